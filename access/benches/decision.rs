@@ -1,4 +1,5 @@
-//! Benchmarks policy evaluation with ten identity policies and a bucket policy, of ten statements each.
+//! Benchmarks policy evaluation with ten identity policies and a bucket policy, of ten statements
+//! each.
 //!
 //! `cargo bench -p tenfour-access` prints nanoseconds per decision, and per request context built.
 
@@ -21,7 +22,10 @@ fn main() {
         name: Some("alice".to_owned()),
         canonical_id: None,
     };
-    let plain = policies(r#""Resource": "arn:aws:s3:::bucket-N/*""#, r#""Resource": "arn:aws:s3:::data/*""#);
+    let plain = policies(
+        r#""Resource": "arn:aws:s3:::bucket-N/*""#,
+        r#""Resource": "arn:aws:s3:::data/*""#,
+    );
     let conditions = policies(
         r#""Resource": "arn:aws:s3:::*/home/${aws:username}/N/*", "Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}"#,
         r#""Resource": "arn:aws:s3:::data/*", "Condition": {"StringLike": {"aws:UserAgent": "*Boto*"}, "Bool": {"aws:SecureTransport": "true"}}"#,
@@ -38,22 +42,37 @@ fn main() {
         ("differing only in conditions", &dirs),
     ] {
         let (bucket, rest) = policies.split_last().expect("policies");
-        let rules =
-            ApplicablePolicies { identity: rest, resource: Some(bucket), ..ApplicablePolicies::default() };
+        let rules = ApplicablePolicies {
+            identity: rest,
+            resource: Some(bucket),
+            ..ApplicablePolicies::default()
+        };
         for (outcome, resource) in [
-            ("allowed", "arn:aws:s3:::data/home/alice/set/part-00017.parquet"),
+            (
+                "allowed",
+                "arn:aws:s3:::data/home/alice/set/part-00017.parquet",
+            ),
             ("denied", "arn:aws:s3:::other/part-00017.parquet"),
         ] {
-            let request =
-                Request { principal: &principal, action: "s3:GetObject", resource, context: &context };
+            let request = Request {
+                principal: &principal,
+                action: "s3:GetObject",
+                resource,
+                context: &context,
+            };
             assert_eq!(decide(&rules, &request).is_allowed, outcome == "allowed");
-            measure(&format!("{label}, {outcome}"), || decide(&rules, &request).is_allowed);
+            measure(&format!("{label}, {outcome}"), || {
+                decide(&rules, &request).is_allowed
+            });
         }
     }
-    measure("building a request context", || self::context() == Context::default());
+    measure("building a request context", || {
+        self::context() == Context::default()
+    });
 }
 
-/// Builds ten identity policies and a bucket policy, of ten statements each. Only the last statement of the last identity policy allows a benchmarked request.
+/// Builds ten identity policies and a bucket policy, of ten statements each. Only the last
+/// statement of the last identity policy allows a benchmarked request.
 fn policies(other: &str, last: &str) -> Vec<Arc<NamedPolicy>> {
     let statement = |policy: usize, number: usize| {
         let resource = if (policy, number) == (9, 9) {
@@ -62,15 +81,26 @@ fn policies(other: &str, last: &str) -> Vec<Arc<NamedPolicy>> {
             other.replace('N', &format!("{policy}{number}"))
         };
         let effect = if number % 5 == 0 { "Deny" } else { "Allow" };
-        let principal = if policy == 10 { r#""Principal": "*","# } else { "" };
+        let principal = if policy == 10 {
+            r#""Principal": "*","#
+        } else {
+            ""
+        };
         format!(
             r#"{{"Sid": "S{number}", "Effect": "{effect}", {principal} "Action": ["s3:Get*", "s3:PutObject"], {resource}}}"#
         )
     };
     let policy = |policy: usize| {
         let statements: Vec<String> = (0..10).map(|number| statement(policy, number)).collect();
-        let text = format!(r#"{{"Version": "2012-10-17", "Statement": [{}]}}"#, statements.join(","));
-        let parse = if policy == 10 { Policy::parse_resource } else { Policy::parse_identity };
+        let text = format!(
+            r#"{{"Version": "2012-10-17", "Statement": [{}]}}"#,
+            statements.join(",")
+        );
+        let parse = if policy == 10 {
+            Policy::parse_resource
+        } else {
+            Policy::parse_identity
+        };
         Arc::new(NamedPolicy {
             name: format!("policy {policy} of the user alice"),
             policy: parse(&text).expect("valid policy"),

@@ -44,9 +44,18 @@ pub enum Group {
 
 /// The S3 URIs of the groups.
 const GROUPS: [(Group, &str); 3] = [
-    (Group::AllUsers, "http://acs.amazonaws.com/groups/global/AllUsers"),
-    (Group::AuthenticatedUsers, "http://acs.amazonaws.com/groups/global/AuthenticatedUsers"),
-    (Group::LogDelivery, "http://acs.amazonaws.com/groups/s3/LogDelivery"),
+    (
+        Group::AllUsers,
+        "http://acs.amazonaws.com/groups/global/AllUsers",
+    ),
+    (
+        Group::AuthenticatedUsers,
+        "http://acs.amazonaws.com/groups/global/AuthenticatedUsers",
+    ),
+    (
+        Group::LogDelivery,
+        "http://acs.amazonaws.com/groups/s3/LogDelivery",
+    ),
 ];
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -82,29 +91,46 @@ pub struct Acl {
 
 impl Permission {
     pub fn from_name(name: &str) -> Option<Self> {
-        PERMISSIONS.iter().find(|(_, known)| *known == name).map(|(permission, _)| *permission)
+        PERMISSIONS
+            .iter()
+            .find(|(_, known)| *known == name)
+            .map(|(permission, _)| *permission)
     }
 
     pub fn name(self) -> &'static str {
-        PERMISSIONS.iter().find(|(known, _)| *known == self).map_or("", |(_, name)| name)
+        PERMISSIONS
+            .iter()
+            .find(|(known, _)| *known == self)
+            .map_or("", |(_, name)| name)
     }
 
-    /// Whether this permission covers `action`, according to Amazon's table "Mapping of ACL permissions and access policy permissions".
+    /// Whether this permission covers `action`, according to Amazon's table "Mapping of ACL
+    /// permissions and access policy permissions".
     pub fn permits(self, target: AclTarget, action: &str) -> bool {
-        let is_in = |actions: &[&str]| actions.iter().any(|known| known.eq_ignore_ascii_case(action));
+        let is_in = |actions: &[&str]| {
+            actions
+                .iter()
+                .any(|known| known.eq_ignore_ascii_case(action))
+        };
         match (self, target) {
-            (Self::Read, AclTarget::Bucket) => {
-                is_in(&["s3:ListBucket", "s3:ListBucketVersions", "s3:ListBucketMultipartUploads"])
-            }
+            (Self::Read, AclTarget::Bucket) => is_in(&[
+                "s3:ListBucket",
+                "s3:ListBucketVersions",
+                "s3:ListBucketMultipartUploads",
+            ]),
             (Self::Read, AclTarget::Object) => is_in(&["s3:GetObject", "s3:GetObjectVersion"]),
-            // Amazon limits overwrites and deletes to the owners of the bucket and the object. Here neither
-            // depends on the object's owner.
+            // Amazon limits overwrites and deletes to the owners of the bucket and the object. Here
+            // neither depends on the object's owner.
             (Self::Write, AclTarget::Bucket) => is_in(&["s3:PutObject", "s3:DeleteObject"]),
             (Self::Write, AclTarget::Object) => false,
             (Self::ReadAcp, AclTarget::Bucket) => is_in(&["s3:GetBucketAcl"]),
-            (Self::ReadAcp, AclTarget::Object) => is_in(&["s3:GetObjectAcl", "s3:GetObjectVersionAcl"]),
+            (Self::ReadAcp, AclTarget::Object) => {
+                is_in(&["s3:GetObjectAcl", "s3:GetObjectVersionAcl"])
+            }
             (Self::WriteAcp, AclTarget::Bucket) => is_in(&["s3:PutBucketAcl"]),
-            (Self::WriteAcp, AclTarget::Object) => is_in(&["s3:PutObjectAcl", "s3:PutObjectVersionAcl"]),
+            (Self::WriteAcp, AclTarget::Object) => {
+                is_in(&["s3:PutObjectAcl", "s3:PutObjectVersionAcl"])
+            }
             (Self::FullControl, _) => [Self::Read, Self::Write, Self::ReadAcp, Self::WriteAcp]
                 .iter()
                 .any(|one| one.permits(target, action)),
@@ -114,11 +140,17 @@ impl Permission {
 
 impl Group {
     pub fn from_uri(uri: &str) -> Option<Self> {
-        GROUPS.iter().find(|(_, known)| *known == uri).map(|(group, _)| *group)
+        GROUPS
+            .iter()
+            .find(|(_, known)| *known == uri)
+            .map(|(group, _)| *group)
     }
 
     pub fn uri(self) -> &'static str {
-        GROUPS.iter().find(|(known, _)| *known == self).map_or("", |(_, uri)| uri)
+        GROUPS
+            .iter()
+            .find(|(known, _)| *known == self)
+            .map_or("", |(_, uri)| uri)
     }
 
     /// Whether a grant to this group counts as public access.
@@ -132,7 +164,8 @@ impl Grantee {
         matches!(self, Self::Group(group) if group.is_public())
     }
 
-    /// Whether the requester is this grantee or a member of it. `owner` is the requester's canonical id.
+    /// Whether the requester is this grantee or a member of it. `owner` is the requester's
+    /// canonical id.
     fn includes(&self, principal: &Principal, owner: Option<&str>) -> bool {
         match self {
             Self::User(id) => owner == Some(id),
@@ -155,12 +188,17 @@ impl fmt::Display for Grantee {
 impl Acl {
     /// Returns an ACL whose only grant gives the owner full control.
     pub fn private(owner: &str) -> Self {
-        Self { owner: owner.to_owned(), grants: vec![full_control(owner)] }
+        Self {
+            owner: owner.to_owned(),
+            grants: vec![full_control(owner)],
+        }
     }
 
     /// Whether the owner is the only grantee.
     pub fn is_private(&self) -> bool {
-        self.grants.iter().all(|grant| grant.grantee == Grantee::User(self.owner.clone()))
+        self.grants
+            .iter()
+            .all(|grant| grant.grantee == Grantee::User(self.owner.clone()))
     }
 
     /// Whether any grant is to a public group.
@@ -168,7 +206,8 @@ impl Acl {
         self.grants.iter().any(|grant| grant.grantee.is_public())
     }
 
-    /// Returns the reason for the decision if the ACL allows the requester to perform `action`. `owner` is the requester's canonical id; users without one can match only group grants.
+    /// Returns the reason for the decision if the ACL allows the requester to perform `action`.
+    /// `owner` is the requester's canonical id; users without one can match only group grants.
     pub fn allows(
         &self,
         target: AclTarget,
@@ -181,18 +220,29 @@ impl Acl {
             AclTarget::Object => "object",
         };
         let owner_permissions = [Permission::ReadAcp, Permission::WriteAcp];
-        if owner == Some(&*self.owner) && owner_permissions.iter().any(|one| one.permits(target, action)) {
-            return Some(format!("the {target_name}'s owner may read and change its ACL"));
+        if owner == Some(&*self.owner)
+            && owner_permissions
+                .iter()
+                .any(|one| one.permits(target, action))
+        {
+            return Some(format!(
+                "the {target_name}'s owner may read and change its ACL"
+            ));
         }
         let grant = self.grants.iter().find(|grant| {
             grant.permission.permits(target, action)
                 && grant.grantee.includes(principal, owner)
                 && !(ignores_public && grant.grantee.is_public())
         })?;
-        Some(format!("the {target_name}'s ACL grants {} to {}", grant.permission.name(), grant.grantee))
+        Some(format!(
+            "the {target_name}'s ACL grants {} to {}",
+            grant.permission.name(),
+            grant.grantee
+        ))
     }
 
-    /// Serializes the grants for storage with the bucket or object. Returns `None` for the default ACL.
+    /// Serializes the grants for storage with the bucket or object. Returns `None` for the default
+    /// ACL.
     pub fn to_text(&self) -> Option<String> {
         let is_default = self.grants == [full_control(&self.owner)];
         // Serializing strings and enum variants cannot fail.
@@ -201,13 +251,21 @@ impl Acl {
 
     /// Parses the output of `to_text`. An unparsable ACL grants nothing.
     pub fn from_text(owner: &str, text: Option<&str>) -> Self {
-        let Some(text) = text else { return Self::private(owner) };
-        Self { owner: owner.to_owned(), grants: serde_json::from_str(text).unwrap_or_default() }
+        let Some(text) = text else {
+            return Self::private(owner);
+        };
+        Self {
+            owner: owner.to_owned(),
+            grants: serde_json::from_str(text).unwrap_or_default(),
+        }
     }
 }
 
 pub fn full_control(user: &str) -> Grant {
-    Grant { grantee: Grantee::User(user.to_owned()), permission: Permission::FullControl }
+    Grant {
+        grantee: Grantee::User(user.to_owned()),
+        permission: Permission::FullControl,
+    }
 }
 
 #[cfg(test)]
@@ -215,14 +273,23 @@ mod tests {
     use super::*;
 
     fn user(name: &str) -> Principal {
-        Principal { kind: PrincipalKind::User, name: Some(name.to_owned()), ..Principal::anonymous() }
+        Principal {
+            kind: PrincipalKind::User,
+            name: Some(name.to_owned()),
+            ..Principal::anonymous()
+        }
     }
 
     fn acl_with(grants: &[(Grantee, Permission)]) -> Acl {
         let grants = grants.iter().cloned();
         Acl {
             owner: "alice".to_owned(),
-            grants: grants.map(|(grantee, permission)| Grant { grantee, permission }).collect(),
+            grants: grants
+                .map(|(grantee, permission)| Grant {
+                    grantee,
+                    permission,
+                })
+                .collect(),
         }
     }
 
@@ -250,17 +317,31 @@ mod tests {
             "*",
         ];
         let permitted = |permission: Permission, target| -> Vec<usize> {
-            (0..actions.len()).filter(|at| permission.permits(target, actions[*at])).collect()
+            (0..actions.len())
+                .filter(|at| permission.permits(target, actions[*at]))
+                .collect()
         };
         for (permission, bucket, object) in [
             (Permission::Read, vec![0, 1, 2], vec![6, 7]),
             (Permission::Write, vec![3, 12], vec![]),
             (Permission::ReadAcp, vec![4], vec![8, 9]),
             (Permission::WriteAcp, vec![5], vec![10, 11]),
-            (Permission::FullControl, vec![0, 1, 2, 3, 4, 5, 12], vec![6, 7, 8, 9, 10, 11]),
+            (
+                Permission::FullControl,
+                vec![0, 1, 2, 3, 4, 5, 12],
+                vec![6, 7, 8, 9, 10, 11],
+            ),
         ] {
-            assert_eq!(permitted(permission, AclTarget::Bucket), bucket, "{permission:?}");
-            assert_eq!(permitted(permission, AclTarget::Object), object, "{permission:?}");
+            assert_eq!(
+                permitted(permission, AclTarget::Bucket),
+                bucket,
+                "{permission:?}"
+            );
+            assert_eq!(
+                permitted(permission, AclTarget::Object),
+                object,
+                "{permission:?}"
+            );
             assert_eq!(Permission::from_name(permission.name()), Some(permission));
         }
     }
@@ -272,13 +353,29 @@ mod tests {
         let reads = |grantee: Grantee, ignores_public| {
             let acl = acl_with(&[(grantee, Permission::Read)]);
             principals.map(|principals| {
-                acl.allows(AclTarget::Object, principals, "s3:GetObject", ignores_public).is_some()
+                acl.allows(
+                    AclTarget::Object,
+                    principals,
+                    "s3:GetObject",
+                    ignores_public,
+                )
+                .is_some()
             })
         };
-        assert_eq!(reads(Grantee::User("bob".into()), true), [false, true, false]);
+        assert_eq!(
+            reads(Grantee::User("bob".into()), true),
+            [false, true, false]
+        );
         assert_eq!(reads(Grantee::Group(Group::AllUsers), false), [true; 3]);
-        assert_eq!(reads(Grantee::Group(Group::AuthenticatedUsers), false), [false, true, true]);
-        for group in [Group::AllUsers, Group::AuthenticatedUsers, Group::LogDelivery] {
+        assert_eq!(
+            reads(Grantee::Group(Group::AuthenticatedUsers), false),
+            [false, true, true]
+        );
+        for group in [
+            Group::AllUsers,
+            Group::AuthenticatedUsers,
+            Group::LogDelivery,
+        ] {
             assert_eq!(reads(Grantee::Group(group), true), [false; 3], "{group:?}");
             assert_eq!(
                 acl_with(&[(Grantee::Group(group), Permission::Write)]).is_public(),
@@ -291,11 +388,20 @@ mod tests {
     #[test]
     fn owner_can_manage_empty_acl() {
         let (alice, bob) = (user("alice"), user("bob"));
-        let is_allowed =
-            |principals, action| acl_with(&[]).allows(AclTarget::Object, principals, action, false).is_some();
+        let is_allowed = |principals, action| {
+            acl_with(&[])
+                .allows(AclTarget::Object, principals, action, false)
+                .is_some()
+        };
         let actions = ["s3:GetObjectAcl", "s3:PutObjectVersionAcl", "s3:GetObject"];
-        assert_eq!(actions.map(|action| is_allowed((&alice, Some("alice")), action)), [true, true, false]);
-        assert_eq!(actions.map(|action| is_allowed((&bob, Some("bob")), action)), [false; 3]);
+        assert_eq!(
+            actions.map(|action| is_allowed((&alice, Some("alice")), action)),
+            [true, true, false]
+        );
+        assert_eq!(
+            actions.map(|action| is_allowed((&bob, Some("bob")), action)),
+            [false; 3]
+        );
     }
 
     #[test]
@@ -308,7 +414,10 @@ mod tests {
             (Grantee::Group(Group::AllUsers), Permission::ReadAcp),
         ]);
         let text = shared.to_text().unwrap();
-        assert!(text.contains(r#"{"grantee":{"group":"AllUsers"},"permission":"READ_ACP"}"#), "{text}");
+        assert!(
+            text.contains(r#"{"grantee":{"group":"AllUsers"},"permission":"READ_ACP"}"#),
+            "{text}"
+        );
         assert_eq!(Acl::from_text("alice", Some(&text)), shared);
         assert_eq!(Acl::from_text("alice", Some("[{")), acl_with(&[]));
         assert!(acl_with(&[]).is_private() && !shared.is_private());

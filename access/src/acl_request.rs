@@ -33,7 +33,8 @@ pub enum AclError {
     Enforced,
     /// The bucket blocks public ACLs.
     #[error(
-        "Access Denied: public access control lists (ACLs) are prevented by the BlockPublicAcls setting in S3 Block Public Access."
+        "Access Denied: public access control lists (ACLs) are prevented by the BlockPublicAcls \
+         setting in S3 Block Public Access."
     )]
     Public,
     #[error("The canned ACL '{0}' is not supported.")]
@@ -52,7 +53,8 @@ pub enum AclError {
     NoSuchGroup,
     /// Too many grants, or an incomplete grant.
     #[error(
-        "The XML you provided was not well-formed or did not validate against our published schema: an ACL can have at most {GRANTS_MAX} grants, each with one grantee"
+        "The XML you provided was not well-formed or did not validate against our published \
+         schema: an ACL can have at most {GRANTS_MAX} grants, each with one grantee"
     )]
     Malformed,
 }
@@ -85,16 +87,23 @@ pub enum RequestedAcl {
 
 impl RequestedAcl {
     /// Parses request headers, whose names must be in lower case. Unrelated headers are ignored.
-    pub fn from_headers<'a>(headers: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Self, AclError> {
+    pub fn from_headers<'a>(
+        headers: impl Iterator<Item = (&'a str, &'a str)>,
+    ) -> Result<Self, AclError> {
         let (mut canned, mut grants) = (None, Vec::new());
         for (name, value) in headers {
             if name == CANNED_ACL_HEADER {
                 if canned.replace(value.to_owned()).is_some() {
                     return Err(AclError::Format);
                 }
-            } else if let Some((_, permission)) = GRANT_HEADERS.iter().find(|(known, _)| *known == name) {
+            } else if let Some((_, permission)) =
+                GRANT_HEADERS.iter().find(|(known, _)| *known == name)
+            {
                 for grantee in parse_grantees(value)? {
-                    grants.push(Grant { grantee, permission: *permission });
+                    grants.push(Grant {
+                        grantee,
+                        permission: *permission,
+                    });
                 }
             }
         }
@@ -108,12 +117,20 @@ impl RequestedAcl {
 
     /// Fails if there are more than `GRANTS_MAX` grants.
     pub fn from_grants(grants: Vec<Grant>) -> Result<Self, AclError> {
-        if grants.len() > GRANTS_MAX { Err(AclError::Malformed) } else { Ok(Self::Grants(grants)) }
+        if grants.len() > GRANTS_MAX {
+            Err(AclError::Malformed)
+        } else {
+            Ok(Self::Grants(grants))
+        }
     }
 
     /// Returns the users named as grantees. The caller must check that they exist.
     pub fn users(&self) -> impl Iterator<Item = &str> {
-        let grants = if let Self::Grants(grants) = self { grants.as_slice() } else { &[] };
+        let grants = if let Self::Grants(grants) = self {
+            grants.as_slice()
+        } else {
+            &[]
+        };
         grants.iter().filter_map(|grant| match &grant.grantee {
             Grantee::User(id) => Some(id.as_str()),
             Grantee::Group(_) => None,
@@ -125,10 +142,20 @@ impl RequestedAcl {
         let mut acl = Acl::private(owner);
         let name = match self {
             Self::Unspecified => return Ok(acl),
-            Self::Grants(grants) => return Ok(Acl { grants: grants.clone(), ..acl }),
+            Self::Grants(grants) => {
+                return Ok(Acl {
+                    grants: grants.clone(),
+                    ..acl
+                });
+            }
             Self::Canned(name) => name.as_str(),
         };
-        let mut grant = |grantee, permission| acl.grants.push(Grant { grantee, permission });
+        let mut grant = |grantee, permission| {
+            acl.grants.push(Grant {
+                grantee,
+                permission,
+            })
+        };
         match name {
             // `aws-exec-read` grants access to EC2, which does not exist here.
             "private" | "aws-exec-read" => {}
@@ -137,30 +164,36 @@ impl RequestedAcl {
                 grant(Grantee::Group(Group::AllUsers), Permission::Read);
                 grant(Grantee::Group(Group::AllUsers), Permission::Write);
             }
-            "authenticated-read" => grant(Grantee::Group(Group::AuthenticatedUsers), Permission::Read),
+            "authenticated-read" => {
+                grant(Grantee::Group(Group::AuthenticatedUsers), Permission::Read)
+            }
             "log-delivery-write" if target == AclTarget::Bucket => {
                 grant(Grantee::Group(Group::LogDelivery), Permission::Write);
                 grant(Grantee::Group(Group::LogDelivery), Permission::ReadAcp);
             }
-            // S3 ignores these for buckets, and they add nothing to an object that the bucket owner owns.
+            // S3 ignores these for buckets, and they add nothing to an object that the bucket owner
+            // owns.
             BUCKET_OWNER_READ | BUCKET_OWNER_FULL_CONTROL
                 if target == AclTarget::Bucket || owner == bucket_owner => {}
             BUCKET_OWNER_READ => grant(Grantee::User(bucket_owner.to_owned()), Permission::Read),
-            BUCKET_OWNER_FULL_CONTROL => {
-                grant(Grantee::User(bucket_owner.to_owned()), Permission::FullControl)
-            }
+            BUCKET_OWNER_FULL_CONTROL => grant(
+                Grantee::User(bucket_owner.to_owned()),
+                Permission::FullControl,
+            ),
             _ => return Err(AclError::UnknownCannedAcl(name.to_owned())),
         }
         Ok(acl)
     }
 
-    /// Whether the request results in the default object ACL. `is_bucket_owner` is true if the writer owns the bucket.
+    /// Whether the request results in the default object ACL. `is_bucket_owner` is true if the
+    /// writer owns the bucket.
     pub fn is_default(&self, is_bucket_owner: bool) -> bool {
         match self {
             Self::Unspecified => true,
             Self::Canned(name) => {
                 name == "private"
-                    || (is_bucket_owner && [BUCKET_OWNER_READ, BUCKET_OWNER_FULL_CONTROL].contains(&&**name))
+                    || (is_bucket_owner
+                        && [BUCKET_OWNER_READ, BUCKET_OWNER_FULL_CONTROL].contains(&&**name))
             }
             Self::Grants(_) => false,
         }
@@ -183,7 +216,11 @@ fn parse_grantees(header: &str) -> Result<Vec<Grantee>, AclError> {
                 let after = after.trim_start();
                 (
                     value,
-                    if after.is_empty() { after } else { after.strip_prefix(',').ok_or(AclError::Format)? },
+                    if after.is_empty() {
+                        after
+                    } else {
+                        after.strip_prefix(',').ok_or(AclError::Format)?
+                    },
                 )
             }
             None => value.split_once(',').unwrap_or((value, "")),
@@ -191,14 +228,20 @@ fn parse_grantees(header: &str) -> Result<Vec<Grantee>, AclError> {
         found.push(parse_grantee(kind.trim(), value.trim())?);
         rest = after.trim_start();
     }
-    if found.is_empty() { Err(AclError::Format) } else { Ok(found) }
+    if found.is_empty() {
+        Err(AclError::Format)
+    } else {
+        Ok(found)
+    }
 }
 
 /// Parses one grantee. `kind` is `id`, `uri` or `emailAddress`.
 pub fn parse_grantee(kind: &str, value: &str) -> Result<Grantee, AclError> {
     match kind.to_ascii_lowercase().as_str() {
         "id" if !value.is_empty() => Ok(Grantee::User(value.to_owned())),
-        "uri" => Group::from_uri(value).map(Grantee::Group).ok_or(AclError::NoSuchGroup),
+        "uri" => Group::from_uri(value)
+            .map(Grantee::Group)
+            .ok_or(AclError::NoSuchGroup),
         "emailaddress" => Err(AclError::Email),
         _ => Err(AclError::Format),
     }
@@ -218,9 +261,13 @@ pub enum Ownership {
 
 impl Ownership {
     pub fn from_name(name: &str) -> Option<Self> {
-        [Self::BucketOwnerEnforced, Self::BucketOwnerPreferred, Self::ObjectWriter]
-            .into_iter()
-            .find(|known| known.name() == name)
+        [
+            Self::BucketOwnerEnforced,
+            Self::BucketOwnerPreferred,
+            Self::ObjectWriter,
+        ]
+        .into_iter()
+        .find(|known| known.name() == name)
     }
 
     pub fn name(self) -> &'static str {
@@ -250,7 +297,11 @@ impl AclControls {
 
     /// Validates the requested ACL of a bucket and returns it.
     pub fn bucket_acl(&self, requested: &RequestedAcl, owner: &str) -> Result<Acl, AclError> {
-        self.validate(requested, requested.to_acl(AclTarget::Bucket, owner, owner)?, owner)
+        self.validate(
+            requested,
+            requested.to_acl(AclTarget::Bucket, owner, owner)?,
+            owner,
+        )
     }
 
     /// Validates the requested ACL of an existing object and returns it. The owner does not change.
@@ -260,10 +311,15 @@ impl AclControls {
         owner: &str,
         bucket_owner: &str,
     ) -> Result<Acl, AclError> {
-        self.validate(requested, requested.to_acl(AclTarget::Object, owner, bucket_owner)?, bucket_owner)
+        self.validate(
+            requested,
+            requested.to_acl(AclTarget::Object, owner, bucket_owner)?,
+            bucket_owner,
+        )
     }
 
-    /// Returns the ACL and owner of a new object. Objects written anonymously belong to the bucket owner.
+    /// Returns the ACL and owner of a new object. Objects written anonymously belong to the bucket
+    /// owner.
     pub fn new_object_acl(
         &self,
         requested: &RequestedAcl,
@@ -275,21 +331,38 @@ impl AclControls {
             Ownership::BucketOwnerPreferred => requested.is_canned(BUCKET_OWNER_FULL_CONTROL),
             Ownership::ObjectWriter => false,
         };
-        let owner = writer.filter(|_| !is_owned_by_bucket_owner).unwrap_or(bucket_owner);
+        let owner = writer
+            .filter(|_| !is_owned_by_bucket_owner)
+            .unwrap_or(bucket_owner);
         self.object_acl(requested, owner, bucket_owner)
     }
 
-    fn validate(&self, requested: &RequestedAcl, acl: Acl, bucket_owner: &str) -> Result<Acl, AclError> {
+    fn validate(
+        &self,
+        requested: &RequestedAcl,
+        acl: Acl,
+        bucket_owner: &str,
+    ) -> Result<Acl, AclError> {
         if !self.acls_enabled() {
             // With ACLs disabled, accept only requests that are equivalent to the default.
             let is_default = match requested {
                 RequestedAcl::Unspecified => true,
-                RequestedAcl::Canned(name) => ["private", BUCKET_OWNER_FULL_CONTROL].contains(&name.as_str()),
+                RequestedAcl::Canned(name) => {
+                    ["private", BUCKET_OWNER_FULL_CONTROL].contains(&name.as_str())
+                }
                 RequestedAcl::Grants(grants) => *grants == [full_control(bucket_owner)],
             };
-            return if is_default { Ok(Acl::private(bucket_owner)) } else { Err(AclError::NotSupported) };
+            return if is_default {
+                Ok(Acl::private(bucket_owner))
+            } else {
+                Err(AclError::NotSupported)
+            };
         }
-        if self.blocks_public && acl.is_public() { Err(AclError::Public) } else { Ok(acl) }
+        if self.blocks_public && acl.is_public() {
+            Err(AclError::Public)
+        } else {
+            Ok(acl)
+        }
     }
 }
 
@@ -297,8 +370,11 @@ impl AclControls {
 mod tests {
     use super::*;
 
-    const OPEN: AclControls =
-        AclControls { ownership: Ownership::ObjectWriter, blocks_public: false, ignores_public: false };
+    const OPEN: AclControls = AclControls {
+        ownership: Ownership::ObjectWriter,
+        blocks_public: false,
+        ignores_public: false,
+    };
 
     fn parse(headers: &[(&str, &str)]) -> Result<RequestedAcl, AclError> {
         RequestedAcl::from_headers(headers.iter().copied())
@@ -309,7 +385,10 @@ mod tests {
     }
 
     fn describe(acl: &Acl) -> String {
-        let grants = acl.grants.iter().map(|grant| format!("{} {}", grant.grantee, grant.permission.name()));
+        let grants = acl
+            .grants
+            .iter()
+            .map(|grant| format!("{} {}", grant.grantee, grant.permission.name()));
         grants.collect::<Vec<_>>().join(", ")
     }
 
@@ -319,25 +398,46 @@ mod tests {
         for (name, object, bucket) in [
             ("private", "", ""),
             ("public-read", ", AllUsers READ", ", AllUsers READ"),
-            ("public-read-write", ", AllUsers READ, AllUsers WRITE", ", AllUsers READ, AllUsers WRITE"),
-            ("authenticated-read", ", AuthenticatedUsers READ", ", AuthenticatedUsers READ"),
+            (
+                "public-read-write",
+                ", AllUsers READ, AllUsers WRITE",
+                ", AllUsers READ, AllUsers WRITE",
+            ),
+            (
+                "authenticated-read",
+                ", AuthenticatedUsers READ",
+                ", AuthenticatedUsers READ",
+            ),
             ("aws-exec-read", "", ""),
             ("bucket-owner-read", ", alice READ", ""),
             ("bucket-owner-full-control", ", alice FULL_CONTROL", ""),
         ] {
-            let acl = OPEN.new_object_acl(&canned(name), Some("bob"), "alice").unwrap();
+            let acl = OPEN
+                .new_object_acl(&canned(name), Some("bob"), "alice")
+                .unwrap();
             assert_eq!(
                 (acl.owner.as_str(), describe(&acl)),
                 ("bob", format!("bob FULL_CONTROL{object}")),
                 "{name}"
             );
             let acl = OPEN.bucket_acl(&canned(name), "alice").unwrap();
-            assert_eq!(describe(&acl), format!("alice FULL_CONTROL{bucket}"), "{name}");
+            assert_eq!(
+                describe(&acl),
+                format!("alice FULL_CONTROL{bucket}"),
+                "{name}"
+            );
         }
-        let logs = OPEN.bucket_acl(&canned("log-delivery-write"), "alice").unwrap();
-        assert_eq!(describe(&logs), "alice FULL_CONTROL, LogDelivery WRITE, LogDelivery READ_ACP");
+        let logs = OPEN
+            .bucket_acl(&canned("log-delivery-write"), "alice")
+            .unwrap();
+        assert_eq!(
+            describe(&logs),
+            "alice FULL_CONTROL, LogDelivery WRITE, LogDelivery READ_ACP"
+        );
         for name in ["log-delivery-write", "Private", ""] {
-            let rejected = OPEN.new_object_acl(&canned(name), Some("bob"), "alice").unwrap_err();
+            let rejected = OPEN
+                .new_object_acl(&canned(name), Some("bob"), "alice")
+                .unwrap_err();
             assert_eq!(rejected, AclError::UnknownCannedAcl(name.to_owned()));
         }
     }
@@ -346,17 +446,31 @@ mod tests {
     fn grant_headers_are_parsed() {
         let all = "uri=\"http://acs.amazonaws.com/groups/global/AllUsers\"";
         let requested = parse(&[
-            ("x-amz-grant-read", &format!("id=\"b,o=b\" , {all},id=carol")),
+            (
+                "x-amz-grant-read",
+                &format!("id=\"b,o=b\" , {all},id=carol"),
+            ),
             ("x-amz-grant-full-control", "ID=alice"),
             ("x-amz-meta-grant", "id=x"),
         ]);
-        let acl = OPEN.new_object_acl(&requested.clone().unwrap(), Some("dave"), "alice").unwrap();
-        assert_eq!(describe(&acl), "b,o=b READ, AllUsers READ, carol READ, alice FULL_CONTROL");
+        let acl = OPEN
+            .new_object_acl(&requested.clone().unwrap(), Some("dave"), "alice")
+            .unwrap();
+        assert_eq!(
+            describe(&acl),
+            "b,o=b READ, AllUsers READ, carol READ, alice FULL_CONTROL"
+        );
         assert_eq!(acl.owner, "dave");
-        assert_eq!(requested.unwrap().users().collect::<Vec<_>>(), ["b,o=b", "carol", "alice"]);
+        assert_eq!(
+            requested.unwrap().users().collect::<Vec<_>>(),
+            ["b,o=b", "carol", "alice"]
+        );
         assert_eq!(parse(&[("x-amz-date", "d")]), Ok(RequestedAcl::Unspecified));
         for (value, code) in [
-            ("emailAddress=a@example.com", "UnresolvableGrantByEmailAddress"),
+            (
+                "emailAddress=a@example.com",
+                "UnresolvableGrantByEmailAddress",
+            ),
             ("uri=http://example.com/all", "InvalidArgument"),
             ("id=", "InvalidArgument"),
             ("id=\"x", "InvalidArgument"),
@@ -366,7 +480,11 @@ mod tests {
             ("", "InvalidArgument"),
             (&vec!["id=x"; GRANTS_MAX + 1].join(","), "MalformedACLError"),
         ] {
-            assert_eq!(parse(&[("x-amz-grant-read", value)]).unwrap_err().code(), code, "{value}");
+            assert_eq!(
+                parse(&[("x-amz-grant-read", value)]).unwrap_err().code(),
+                code,
+                "{value}"
+            );
         }
         assert!(parse(&[("x-amz-grant-read", &vec!["id=x"; GRANTS_MAX].join(","))]).is_ok());
         let both = parse(&[("x-amz-acl", "private"), ("x-amz-grant-read", "id=x")]);
@@ -377,17 +495,27 @@ mod tests {
 
     #[test]
     fn bucket_owner_enforced_disables_acls() {
-        let off = AclControls { ownership: Ownership::BucketOwnerEnforced, ..OPEN };
+        let off = AclControls {
+            ownership: Ownership::BucketOwnerEnforced,
+            ..OPEN
+        };
         let owner_grant = parse(&[("x-amz-grant-full-control", "id=alice")]).unwrap();
-        for requested in
-            [RequestedAcl::Unspecified, canned("private"), canned("bucket-owner-full-control"), owner_grant]
-        {
+        for requested in [
+            RequestedAcl::Unspecified,
+            canned("private"),
+            canned("bucket-owner-full-control"),
+            owner_grant,
+        ] {
             assert_eq!(
                 off.new_object_acl(&requested, Some("bob"), "alice"),
                 Ok(Acl::private("alice")),
                 "{requested:?}"
             );
-            assert_eq!(off.bucket_acl(&requested, "alice"), Ok(Acl::private("alice")), "{requested:?}");
+            assert_eq!(
+                off.bucket_acl(&requested, "alice"),
+                Ok(Acl::private("alice")),
+                "{requested:?}"
+            );
         }
         let grants = parse(&[("x-amz-grant-full-control", "id=bob")]).unwrap();
         for requested in [canned("public-read"), canned("bucket-owner-read"), grants] {
@@ -408,25 +536,44 @@ mod tests {
             [true, false]
         );
         assert!(!canned("public-read").is_default(true));
-        for requested in
-            [RequestedAcl::Unspecified, canned("private"), owner_full_control, canned("bucket-owner-read")]
-        {
-            assert_eq!(OPEN.new_object_acl(&requested, Some("alice"), "alice"), Ok(Acl::private("alice")));
+        for requested in [
+            RequestedAcl::Unspecified,
+            canned("private"),
+            owner_full_control,
+            canned("bucket-owner-read"),
+        ] {
+            assert_eq!(
+                OPEN.new_object_acl(&requested, Some("alice"), "alice"),
+                Ok(Acl::private("alice"))
+            );
         }
     }
 
     #[test]
     fn ownership_setting_determines_object_owner() {
-        let preferred = AclControls { ownership: Ownership::BucketOwnerPreferred, ..OPEN };
+        let preferred = AclControls {
+            ownership: Ownership::BucketOwnerPreferred,
+            ..OPEN
+        };
         let owner = |controls: AclControls, requested: &RequestedAcl, writer| {
-            controls.new_object_acl(requested, writer, "alice").unwrap().owner
+            controls
+                .new_object_acl(requested, writer, "alice")
+                .unwrap()
+                .owner
         };
         let full_control_acl = canned("bucket-owner-full-control");
         assert_eq!(owner(preferred, &full_control_acl, Some("bob")), "alice");
-        assert_eq!(owner(preferred, &RequestedAcl::Unspecified, Some("bob")), "bob");
+        assert_eq!(
+            owner(preferred, &RequestedAcl::Unspecified, Some("bob")),
+            "bob"
+        );
         assert_eq!(owner(OPEN, &full_control_acl, Some("bob")), "bob");
         assert_eq!(owner(OPEN, &RequestedAcl::Unspecified, None), "alice");
-        for name in ["BucketOwnerEnforced", "BucketOwnerPreferred", "ObjectWriter"] {
+        for name in [
+            "BucketOwnerEnforced",
+            "BucketOwnerPreferred",
+            "ObjectWriter",
+        ] {
             assert_eq!(Ownership::from_name(name).unwrap().name(), name);
         }
         assert_eq!(Ownership::from_name("objectwriter"), None);
@@ -434,7 +581,10 @@ mod tests {
 
     #[test]
     fn public_acls_can_be_blocked() {
-        let blocked = AclControls { blocks_public: true, ..OPEN };
+        let blocked = AclControls {
+            blocks_public: true,
+            ..OPEN
+        };
         for (name, is_public) in [
             ("public-read", true),
             ("authenticated-read", true),
@@ -442,11 +592,17 @@ mod tests {
             ("bucket-owner-read", false),
         ] {
             assert_eq!(
-                blocked.new_object_acl(&canned(name), Some("bob"), "alice").is_err(),
+                blocked
+                    .new_object_acl(&canned(name), Some("bob"), "alice")
+                    .is_err(),
                 is_public,
                 "{name}"
             );
-            assert_eq!(blocked.bucket_acl(&canned(name), "alice").is_err(), is_public, "{name}");
+            assert_eq!(
+                blocked.bucket_acl(&canned(name), "alice").is_err(),
+                is_public,
+                "{name}"
+            );
         }
     }
 }

@@ -18,14 +18,20 @@ pub struct BucketDefaults {
 
 impl Default for BucketDefaults {
     fn default() -> Self {
-        Self { object_ownership: Ownership::default(), public_access_block: true }
+        Self {
+            object_ownership: Ownership::default(),
+            public_access_block: true,
+        }
     }
 }
 
 impl BucketDefaults {
-    /// Parses the stored document. Falls back to the restrictive S3 defaults if it is missing or unparsable.
+    /// Parses the stored document. Falls back to the restrictive S3 defaults if it is missing or
+    /// unparsable.
     pub fn from_document(document: Option<&String>) -> Self {
-        document.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+        document
+            .and_then(|text| serde_json::from_str(text).ok())
+            .unwrap_or_default()
     }
 
     pub fn to_text(&self) -> String {
@@ -40,12 +46,27 @@ mod tests {
 
     #[test]
     fn defaults_match_s3_unless_overridden() {
-        let open = BucketDefaults { object_ownership: Ownership::ObjectWriter, public_access_block: false };
+        let open = BucketDefaults {
+            object_ownership: Ownership::ObjectWriter,
+            public_access_block: false,
+        };
         assert_eq!(BucketDefaults::from_document(Some(&open.to_text())), open);
         let defaults = BucketDefaults::default();
-        assert!(defaults.public_access_block && defaults.object_ownership == Ownership::BucketOwnerEnforced);
-        for text in [None, Some("{}"), Some("[1]"), Some(r#"{"object_ownership":"Anybody"}"#)] {
-            assert_eq!(BucketDefaults::from_document(text.map(str::to_owned).as_ref()), defaults, "{text:?}");
+        assert!(
+            defaults.public_access_block
+                && defaults.object_ownership == Ownership::BucketOwnerEnforced
+        );
+        for text in [
+            None,
+            Some("{}"),
+            Some("[1]"),
+            Some(r#"{"object_ownership":"Anybody"}"#),
+        ] {
+            assert_eq!(
+                BucketDefaults::from_document(text.map(str::to_owned).as_ref()),
+                defaults,
+                "{text:?}"
+            );
         }
     }
 }

@@ -61,7 +61,8 @@ const ALL: [BuiltinPolicy; 6] = [
     },
     BuiltinPolicy {
         name: "AmazonS3WriteOnlyAccess",
-        description: "Provides write access to objects in all buckets, without read, list or delete access. Not an AWS managed policy.",
+        description: "Provides write access to objects in all buckets, without read, list or delete \
+             access. Not an AWS managed policy.",
         text: r#"{
     "Version": "2012-10-17",
     "Statement": [
@@ -146,6 +147,9 @@ mod tests {
             assert_eq!(find(policy.name), Some(policy));
         }
         assert!(ALL.is_sorted_by_key(|policy| policy.name));
-        assert_eq!(find("arn:aws:iam::000000000000:policy/AdministratorAccess"), None);
+        assert_eq!(
+            find("arn:aws:iam::000000000000:policy/AdministratorAccess"),
+            None
+        );
     }
 }

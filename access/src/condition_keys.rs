@@ -41,10 +41,23 @@ const GENERAL: &[&str] = &[
 
 const CREATE: &[&str] = &["s3:CreateBucket"];
 const PUT: &[&str] = &["s3:PutObject"];
-const LIST: &[&str] = &["s3:ListBucket", "s3:ListBucketVersions", "s3:ListBucketMultipartUploads"];
-const ACL: &[&str] =
-    &["s3:CreateBucket", "s3:PutBucketAcl", "s3:PutObject", "s3:PutObjectAcl", "s3:PutObjectVersionAcl"];
-const TAGGING: &[&str] = &["s3:PutObject", "s3:PutObjectTagging", "s3:PutObjectVersionTagging"];
+const LIST: &[&str] = &[
+    "s3:ListBucket",
+    "s3:ListBucketVersions",
+    "s3:ListBucketMultipartUploads",
+];
+const ACL: &[&str] = &[
+    "s3:CreateBucket",
+    "s3:PutBucketAcl",
+    "s3:PutObject",
+    "s3:PutObjectAcl",
+    "s3:PutObjectVersionAcl",
+];
+const TAGGING: &[&str] = &[
+    "s3:PutObject",
+    "s3:PutObjectTagging",
+    "s3:PutObjectVersionTagging",
+];
 const RETENTION: &[&str] = &["s3:PutObject", "s3:PutObjectRetention"];
 const EXISTING_OBJECT: &[&str] = &[
     "s3:DeleteObjectTagging",
@@ -77,7 +90,8 @@ const VERSION: &[&str] = &[
     "s3:PutObjectVersionTagging",
 ];
 
-/// Keys that only requests for these actions have. Other operations ignore the header or parameter, so a client could choose its value freely.
+/// Keys that only requests for these actions have. Other operations ignore the header or parameter,
+/// so a client could choose its value freely.
 const BY_ACTION: &[(&str, &[&str])] = &[
     ("s3:ExistingObjectTag/", EXISTING_OBJECT),
     ("s3:ObjectCreationOperation", PUT),
@@ -85,11 +99,17 @@ const BY_ACTION: &[(&str, &[&str])] = &[
     ("s3:RequestObjectTagKeys", TAGGING),
     ("s3:VersionId", VERSION),
     ("s3:delimiter", LIST),
-    ("s3:if-match", &["s3:PutObject", "s3:DeleteObject", "s3:DeleteObjectVersion"]),
+    (
+        "s3:if-match",
+        &["s3:PutObject", "s3:DeleteObject", "s3:DeleteObjectVersion"],
+    ),
     ("s3:if-none-match", PUT),
     ("s3:locationconstraint", CREATE),
     ("s3:max-keys", LIST),
-    ("s3:object-lock-legal-hold", &["s3:PutObject", "s3:PutObjectLegalHold"]),
+    (
+        "s3:object-lock-legal-hold",
+        &["s3:PutObject", "s3:PutObjectLegalHold"],
+    ),
     ("s3:object-lock-mode", RETENTION),
     ("s3:object-lock-remaining-retention-days", RETENTION),
     ("s3:object-lock-retain-until-date", RETENTION),
@@ -113,7 +133,8 @@ const BY_ACTION: &[(&str, &[&str])] = &[
     ("s3:x-amz-website-redirect-location", PUT),
 ];
 
-/// Further actions that a request for the first one may need. They are authorized with that request's keys.
+/// Further actions that a request for the first one may need. They are authorized with that
+/// request's keys.
 const DEPENDENT_ACTIONS: &[(&str, &[&str])] = &[
     (
         "s3:PutObject",
@@ -126,7 +147,14 @@ const DEPENDENT_ACTIONS: &[(&str, &[&str])] = &[
             "s3:PutObjectVersionAcl",
         ],
     ),
-    ("s3:GetObject", &["s3:GetObjectAttributes", "s3:GetObjectLegalHold", "s3:GetObjectRetention"]),
+    (
+        "s3:GetObject",
+        &[
+            "s3:GetObjectAttributes",
+            "s3:GetObjectLegalHold",
+            "s3:GetObjectRetention",
+        ],
+    ),
     ("s3:DeleteObjectVersion", &["s3:BypassGovernanceRetention"]),
     (
         "s3:CreateBucket",
@@ -140,8 +168,9 @@ const DEPENDENT_ACTIONS: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Keys of features that a cluster does not have: organizations, VPCs, MFA, other services, access points, batch jobs, annotations. They are
-/// absent from every request, as on Amazon when the feature is not involved.
+/// Keys of features that a cluster does not have: organizations, VPCs, MFA, other services, access
+/// points, batch jobs, annotations. They are absent from every request, as on Amazon when the
+/// feature is not involved.
 const ABSENT: &[&str] = &[
     "aws:AssumedRoot",
     "aws:CalledVia",
@@ -201,7 +230,8 @@ const ABSENT: &[&str] = &[
     "ssm:SourceInstanceArn",
 ];
 
-/// Amazon supplies these for buckets with attribute-based access control, which cannot be enabled here.
+/// Amazon supplies these for buckets with attribute-based access control, which cannot be enabled
+/// here.
 const BUCKET_TAGS: &[&str] = &["aws:ResourceTag/", "s3:BucketTag/"];
 
 /// The claims of a web identity that its session keeps, as `ISSUER:CLAIM`.
@@ -225,27 +255,39 @@ pub enum Availability {
 
 fn key_matches(name: &str, key: &str) -> bool {
     if name.ends_with('/') {
-        key.len() > name.len() && key.get(..name.len()).is_some_and(|head| head.eq_ignore_ascii_case(name))
+        key.len() > name.len()
+            && key
+                .get(..name.len())
+                .is_some_and(|head| head.eq_ignore_ascii_case(name))
     } else {
         key.eq_ignore_ascii_case(name)
     }
 }
 
 fn actions_with(key: &str) -> Option<&'static [&'static str]> {
-    BY_ACTION.iter().find(|(name, _)| key_matches(name, key)).map(|(_, actions)| *actions)
+    BY_ACTION
+        .iter()
+        .find(|(name, _)| key_matches(name, key))
+        .map(|(_, actions)| *actions)
 }
 
 /// Whether a key belongs to an identity provider rather than to a service.
 pub(crate) fn is_provider_key(key: &str) -> bool {
-    key.split_once(':')
-        .is_some_and(|(prefix, _)| !SERVICES.iter().any(|name| name.eq_ignore_ascii_case(prefix)))
+    key.split_once(':').is_some_and(|(prefix, _)| {
+        !SERVICES
+            .iter()
+            .any(|name| name.eq_ignore_ascii_case(prefix))
+    })
 }
 
 /// `None` if S3 does not know the key.
 pub fn availability(key: &str) -> Option<Availability> {
     let is_in = |names: &[&str]| names.iter().any(|name| key_matches(name, key));
     let is_claim = key.rsplit_once(':').is_some_and(|(_, claim)| {
-        is_provider_key(key) && SESSION_CLAIMS.iter().any(|name| name.eq_ignore_ascii_case(claim))
+        is_provider_key(key)
+            && SESSION_CLAIMS
+                .iter()
+                .any(|name| name.eq_ignore_ascii_case(claim))
     });
     if is_claim || is_in(GENERAL) {
         Some(Availability::General)
@@ -260,17 +302,29 @@ pub fn availability(key: &str) -> Option<Availability> {
 
 /// Whether a request whose main action is `action` keeps this key.
 pub fn applies_to(key: &str, action: &str) -> bool {
-    actions_with(key).is_none_or(|actions| actions.iter().any(|name| name.eq_ignore_ascii_case(action)))
+    actions_with(key)
+        .is_none_or(|actions| actions.iter().any(|name| name.eq_ignore_ascii_case(action)))
 }
 
 /// The given actions, and those that their requests may need as well.
 pub fn with_dependents(actions: &'static [&'static str]) -> impl Iterator<Item = &'static str> {
-    let dependent = DEPENDENT_ACTIONS.iter().filter(move |(main, _)| actions.contains(main));
-    actions.iter().chain(dependent.flat_map(|(_, actions)| *actions)).copied()
+    let dependent = DEPENDENT_ACTIONS
+        .iter()
+        .filter(move |(main, _)| actions.contains(main));
+    actions
+        .iter()
+        .chain(dependent.flat_map(|(_, actions)| *actions))
+        .copied()
 }
 
-/// A key as policies store it: in lower case, and without the slash that some issuers end in (`id.example/:sub` is `id.example:sub`).
+/// A key as policies store it: in lower case, and without the slash that some issuers end in
+/// (`id.example/:sub` is `id.example:sub`).
 pub(crate) fn normalize(key: &str) -> Box<str> {
     let key = key.to_lowercase();
-    if is_provider_key(&key) { key.replacen("/:", ":", 1) } else { key }.into()
+    if is_provider_key(&key) {
+        key.replacen("/:", ":", 1)
+    } else {
+        key
+    }
+    .into()
 }

@@ -26,11 +26,17 @@ impl Context {
 
     /// Returns the values of a key, or `None` if the request does not have it.
     pub fn get(&self, key: &str) -> Option<&[String]> {
-        self.0.iter().find(|(known, _)| known.eq_ignore_ascii_case(key)).map(|(_, values)| values.as_slice())
+        self.0
+            .iter()
+            .find(|(known, _)| known.eq_ignore_ascii_case(key))
+            .map(|(_, values)| values.as_slice())
     }
 
     /// Like `get`, for a key that is already in lower case.
     pub(crate) fn get_lowercase(&self, key: &str) -> Option<&[String]> {
-        self.0.iter().find(|(known, _)| known == key).map(|(_, values)| values.as_slice())
+        self.0
+            .iter()
+            .find(|(known, _)| known == key)
+            .map(|(_, values)| values.as_slice())
     }
 }

@@ -25,7 +25,8 @@ pub struct ApplicablePolicies<'a> {
     pub is_owner: bool,
     /// Description of the ACL grant that allows the request, if any.
     pub acl_grant: Option<&'a str>,
-    /// `RestrictPublicBuckets`: a public resource policy allows nothing to principals outside the account.
+    /// `RestrictPublicBuckets`: a public resource policy allows nothing to principals outside the
+    /// account.
     pub restricts_public: bool,
 }
 
@@ -39,42 +40,83 @@ pub struct Decision {
 
 impl Decision {
     fn allowed(reason: impl Into<String>) -> Self {
-        Self { is_allowed: true, reason: reason.into() }
+        Self {
+            is_allowed: true,
+            reason: reason.into(),
+        }
     }
 
     fn denied(reason: impl Into<String>) -> Self {
-        Self { is_allowed: false, reason: reason.into() }
+        Self {
+            is_allowed: false,
+            reason: reason.into(),
+        }
     }
 }
 
 impl fmt::Display for Decision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", if self.is_allowed { "allowed" } else { "denied" }, self.reason)
+        write!(
+            f,
+            "{}: {}",
+            if self.is_allowed { "allowed" } else { "denied" },
+            self.reason
+        )
     }
 }
 
 /// Authorizes a request.
 ///
-/// An explicit deny in any policy wins. Otherwise the resource policy may allow the request directly. Failing that, the request needs an allow, and must also be allowed by the permissions boundary and a session policy, if present. Root may do everything, so that it cannot be locked out, but its sessions are limited by their policies. A federated user may do only what its issuer may, unless the resource policy names it; an explicit deny for the issuer always applies to it.
+/// An explicit deny in any policy wins. Otherwise the resource policy may allow the request
+/// directly. Failing that, the request needs an allow, and must also be allowed by the permissions
+/// boundary and a session policy, if present. Root may do everything, so that it cannot be locked
+/// out, but its sessions are limited by their policies. A federated user may do only what its
+/// issuer may, unless the resource policy names it; an explicit deny for the issuer always applies
+/// to it.
 pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decision {
     let is_root = request.principal.kind == PrincipalKind::Root;
     if is_root && policies.session.is_empty() {
         return Decision::allowed("root has full access");
     }
     let decision = with_prepared_request(request, |query| evaluate(policies, is_root, query));
-    let issuer = request.principal.issuer.as_deref().filter(|issuer| issuer.kind != PrincipalKind::Root);
-    let Some(issuer) = issuer.filter(|_| decision.is_allowed) else { return decision };
-    // The issuer chooses the session's name, which changes `aws:username`, `aws:userid` and `aws:PrincipalArn`.
+    let issuer = request
+        .principal
+        .issuer
+        .as_deref()
+        .filter(|issuer| issuer.kind != PrincipalKind::Root);
+    let Some(issuer) = issuer.filter(|_| decision.is_allowed) else {
+        return decision;
+    };
+    // The issuer chooses the session's name, which changes `aws:username`, `aws:userid` and
+    // `aws:PrincipalArn`.
     let is_named = request.context.get(UNAUTHORIZED_NAME).is_none()
         && with_prepared_request(request, |query| {
-            matches!(policies.resource_allow(query), Some((PrincipalMatch::Direct, _)))
+            matches!(
+                policies.resource_allow(query),
+                Some((PrincipalMatch::Direct, _))
+            )
         });
-    let policies = ApplicablePolicies { session: &[], ..*policies };
-    let issuer_decision = with_prepared_request(&Request { principal: issuer, ..*request }, |query| {
-        if is_named { policies.explicit_deny(query) } else { Some(evaluate(&policies, false, query)) }
-    });
+    let policies = ApplicablePolicies {
+        session: &[],
+        ..*policies
+    };
+    let issuer_decision = with_prepared_request(
+        &Request {
+            principal: issuer,
+            ..*request
+        },
+        |query| {
+            if is_named {
+                policies.explicit_deny(query)
+            } else {
+                Some(evaluate(&policies, false, query))
+            }
+        },
+    );
     match issuer_decision.filter(|issuer_decision| !issuer_decision.is_allowed) {
-        Some(denial) => Decision::denied(format!("{}, for its issuer {}", denial.reason, issuer.arn)),
+        Some(denial) => {
+            Decision::denied(format!("{}, for its issuer {}", denial.reason, issuer.arn))
+        }
         None => decision,
     }
 }
@@ -97,17 +139,26 @@ pub fn matching_statements<'a>(
 ) -> Vec<MatchedStatement<'a>> {
     let matches_in = |named: &'a NamedPolicy, query: &PreparedRequest<'_>| {
         let matching = named.policy.matching(query);
-        let matched =
-            matching.map(|(statement, allows)| MatchedStatement { policy: &named.name, statement, allows });
+        let matched = matching.map(|(statement, allows)| MatchedStatement {
+            policy: &named.name,
+            statement,
+            allows,
+        });
         matched.collect::<Vec<_>>()
     };
     with_prepared_request(request, |query| {
-        policies.into_iter().flat_map(|named| matches_in(named, query)).collect()
+        policies
+            .into_iter()
+            .flat_map(|named| matches_in(named, query))
+            .collect()
     })
 }
 
 /// Normalizes the request for matching and passes it to `evaluate_fn`.
-fn with_prepared_request<T>(request: &Request<'_>, evaluate_fn: impl FnOnce(&PreparedRequest<'_>) -> T) -> T {
+fn with_prepared_request<T>(
+    request: &Request<'_>,
+    evaluate_fn: impl FnOnce(&PreparedRequest<'_>) -> T,
+) -> T {
     let mut buffer = [0; 64];
     let action = to_lowercase(request.action, &mut buffer);
     // An S3 action without a specific resource applies to all buckets.
@@ -115,26 +166,48 @@ fn with_prepared_request<T>(request: &Request<'_>, evaluate_fn: impl FnOnce(&Pre
         "*" if action.starts_with("s3:") => "arn:aws:s3:::*",
         resource => resource,
     };
-    evaluate_fn(&PreparedRequest::new(Request { action: &action, resource, ..*request }))
+    evaluate_fn(&PreparedRequest::new(Request {
+        action: &action,
+        resource,
+        ..*request
+    }))
 }
 
-fn evaluate(policies: &ApplicablePolicies<'_>, is_root: bool, query: &PreparedRequest<'_>) -> Decision {
+fn evaluate(
+    policies: &ApplicablePolicies<'_>,
+    is_root: bool,
+    query: &PreparedRequest<'_>,
+) -> Decision {
     if !is_root && let Some(denial) = policies.explicit_deny(query) {
         return denial;
     }
-    if is_root && let Some(denial) = policies.session.iter().find_map(|policy| denial(policy, query)) {
+    if is_root
+        && let Some(denial) = policies
+            .session
+            .iter()
+            .find_map(|policy| denial(policy, query))
+    {
         return denial;
     }
-    let base = if is_root { Ok("root has full access".into()) } else { policies.find_allow(query) };
+    let base = if is_root {
+        Ok("root has full access".into())
+    } else {
+        policies.find_allow(query)
+    };
     match base {
         Err(decision) => decision,
-        Ok(reason) => policies.check_limits(query).unwrap_or(Decision { is_allowed: true, reason }),
+        Ok(reason) => policies.check_limits(query).unwrap_or(Decision {
+            is_allowed: true,
+            reason,
+        }),
     }
 }
 
 /// Does not allocate if the action fits in `buffer`, as all known actions do.
 fn to_lowercase<'a>(action: &str, buffer: &'a mut [u8; 64]) -> Cow<'a, str> {
-    let Some(copy) = buffer.get_mut(..action.len()) else { return action.to_ascii_lowercase().into() };
+    let Some(copy) = buffer.get_mut(..action.len()) else {
+        return action.to_ascii_lowercase().into();
+    };
     copy.copy_from_slice(action.as_bytes());
     copy.make_ascii_lowercase();
     String::from_utf8_lossy(copy)
@@ -153,7 +226,9 @@ impl fmt::Display for StatementRef<'_> {
 
 fn denial(policy: &NamedPolicy, query: &PreparedRequest<'_>) -> Option<Decision> {
     let statement = policy.policy.find_deny(query)?;
-    Some(Decision::denied(StatementRef(statement, &policy.name).to_string()))
+    Some(Decision::denied(
+        StatementRef(statement, &policy.name).to_string(),
+    ))
 }
 
 fn find_allowing<'a>(
@@ -167,7 +242,11 @@ fn find_allowing<'a>(
 impl ApplicablePolicies<'_> {
     /// Returns the first explicit deny in any of the policies.
     fn explicit_deny(&self, query: &PreparedRequest<'_>) -> Option<Decision> {
-        let identity = self.identity.iter().chain(self.session).map(|policy| &**policy);
+        let identity = self
+            .identity
+            .iter()
+            .chain(self.session)
+            .map(|policy| &**policy);
         self.resource
             .into_iter()
             .chain(self.boundary)
@@ -175,10 +254,14 @@ impl ApplicablePolicies<'_> {
             .find_map(|policy| denial(policy, query))
     }
 
-    /// Returns the reason for an allow that is still subject to the boundary and session policies, or `Err` with a final decision.
+    /// Returns the reason for an allow that is still subject to the boundary and session policies,
+    /// or `Err` with a final decision.
     fn find_allow(&self, query: &PreparedRequest<'_>) -> Result<String, Decision> {
-        // Assuming a role requires its trust policy: the requester's own policies do not suffice. `sts:TagSession` also applies to federated users, which have no trust policy.
-        let is_trust = TRUST_ACTIONS.iter().any(|action| query.request.action.starts_with(action))
+        // Assuming a role requires its trust policy: the requester's own policies do not suffice.
+        // `sts:TagSession` also applies to federated users, which have no trust policy.
+        let is_trust = TRUST_ACTIONS
+            .iter()
+            .any(|action| query.request.action.starts_with(action))
             && !query.request.resource.starts_with("arn:aws:sts::");
         let by_resource = self.resource_allow(query);
         match by_resource {
@@ -187,19 +270,36 @@ impl ApplicablePolicies<'_> {
             {
                 return Err(Decision::allowed(source.to_string()));
             }
-            Some((PrincipalMatch::Direct | PrincipalMatch::Wildcard | PrincipalMatch::Role, source)) => {
+            Some((
+                PrincipalMatch::Direct | PrincipalMatch::Wildcard | PrincipalMatch::Role,
+                source,
+            )) => {
                 return Ok(source.to_string());
             }
-            None if is_trust => return Err(Decision::denied("the role's trust policy does not allow it")),
+            None if is_trust => {
+                return Err(Decision::denied(
+                    "the role's trust policy does not allow it",
+                ));
+            }
             _ => {}
         }
-        if query.request.principal.issuer.as_ref().is_some_and(|issuer| issuer.kind == PrincipalKind::Root) {
+        if query
+            .request
+            .principal
+            .issuer
+            .as_ref()
+            .is_some_and(|issuer| issuer.kind == PrincipalKind::Root)
+        {
             return Ok("root issued the session".to_owned());
         }
         if self.is_owner && !is_trust {
             return Ok("the bucket owner has full access".to_owned());
         }
-        if let Some(source) = self.identity.iter().find_map(|policy| find_allowing(policy, query)) {
+        if let Some(source) = self
+            .identity
+            .iter()
+            .find_map(|policy| find_allowing(policy, query))
+        {
             return Ok(source.1.to_string());
         }
         match (self.acl_grant, by_resource) {
@@ -211,17 +311,30 @@ impl ApplicablePolicies<'_> {
         }
     }
 
-    /// Returns the resource policy's allowing statement, unless `restricts_public` disables it for this requester.
-    fn resource_allow(&self, query: &PreparedRequest<'_>) -> Option<(PrincipalMatch, StatementRef<'_>)> {
+    /// Returns the resource policy's allowing statement, unless `restricts_public` disables it for
+    /// this requester.
+    fn resource_allow(
+        &self,
+        query: &PreparedRequest<'_>,
+    ) -> Option<(PrincipalMatch, StatementRef<'_>)> {
         let policy = self.resource?;
         let is_restricted = self.restricts_public && !query.request.principal.is_in_account();
-        if is_restricted && policy.policy.is_public() { None } else { find_allowing(policy, query) }
+        if is_restricted && policy.policy.is_public() {
+            None
+        } else {
+            find_allowing(policy, query)
+        }
     }
 
-    /// Whether a policy that names the requester names the session itself, rather than the user behind it.
+    /// Whether a policy that names the requester names the session itself, rather than the user
+    /// behind it.
     fn names_session(&self, query: &PreparedRequest<'_>) -> bool {
         let kind = query.request.principal.kind;
-        self.session.is_empty() || matches!(kind, PrincipalKind::AssumedRole | PrincipalKind::FederatedUser)
+        self.session.is_empty()
+            || matches!(
+                kind,
+                PrincipalKind::AssumedRole | PrincipalKind::FederatedUser
+            )
     }
 
     /// Returns a denial if the boundary or the session policies do not allow the request.
@@ -233,8 +346,14 @@ impl ApplicablePolicies<'_> {
                 boundary.name
             )));
         }
-        let session = self.session.first().filter(|_| !self.session.iter().any(|policy| allows(policy)))?;
-        Some(Decision::denied(format!("{} does not allow it", session.name)))
+        let session = self
+            .session
+            .first()
+            .filter(|_| !self.session.iter().any(|policy| allows(policy)))?;
+        Some(Decision::denied(format!(
+            "{} does not allow it",
+            session.name
+        )))
     }
 }
 
@@ -256,7 +375,10 @@ mod tests {
     }
 
     fn named(name: &str, policy: Result<Policy, crate::PolicyError>) -> Arc<NamedPolicy> {
-        Arc::new(NamedPolicy { name: name.to_owned(), policy: policy.unwrap() })
+        Arc::new(NamedPolicy {
+            name: name.to_owned(),
+            policy: policy.unwrap(),
+        })
     }
 
     fn identity(statement: &str) -> Arc<NamedPolicy> {
@@ -271,18 +393,34 @@ mod tests {
 
     fn get(policies: &ApplicablePolicies<'_>, principal: &Principal) -> Decision {
         let (context, resource) = (Context::default(), "arn:aws:s3:::data/a");
-        decide(policies, &Request { principal, action: "s3:GetObject", resource, context: &context })
+        decide(
+            policies,
+            &Request {
+                principal,
+                action: "s3:GetObject",
+                resource,
+                context: &context,
+            },
+        )
     }
 
     #[test]
     fn reasons_name_the_statement() {
-        let read = r#"{"Sid": "ReadOnly", "Effect": "Allow", "Action": "s3:Get*", "Resource": "*"}"#;
+        let read =
+            r#"{"Sid": "ReadOnly", "Effect": "Allow", "Action": "s3:Get*", "Resource": "*"}"#;
         let policies = [identity(read)];
-        let decision =
-            get(&ApplicablePolicies { identity: &policies, ..ApplicablePolicies::default() }, &user("alice"));
-        assert_eq!(decision.to_string(), r#"allowed: statement "ReadOnly" of policy P of the user alice"#);
-        let deny =
-            r#"{"Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": "arn:aws:s3:::data/*"}"#;
+        let decision = get(
+            &ApplicablePolicies {
+                identity: &policies,
+                ..ApplicablePolicies::default()
+            },
+            &user("alice"),
+        );
+        assert_eq!(
+            decision.to_string(),
+            r#"allowed: statement "ReadOnly" of policy P of the user alice"#
+        );
+        let deny = r#"{"Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": "arn:aws:s3:::data/*"}"#;
         let policy = bucket(deny);
         let policies = ApplicablePolicies {
             identity: &policies,
@@ -290,8 +428,14 @@ mod tests {
             is_owner: true,
             ..ApplicablePolicies::default()
         };
-        assert_eq!(get(&policies, &user("alice")).to_string(), "denied: statement 1 of the bucket policy");
-        let root = Principal { kind: PrincipalKind::Root, ..user("root") };
+        assert_eq!(
+            get(&policies, &user("alice")).to_string(),
+            "denied: statement 1 of the bucket policy"
+        );
+        let root = Principal {
+            kind: PrincipalKind::Root,
+            ..user("root")
+        };
         assert!(get(&policies, &root).is_allowed);
         assert_eq!(
             get(&ApplicablePolicies::default(), &user("alice")).to_string(),

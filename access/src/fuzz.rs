@@ -1,11 +1,17 @@
 //! The fuzz target for policy parsing and evaluation. A unit test replays it over `fuzz/corpus`.
 
-use crate::{ApplicablePolicies, Context, NamedPolicy, Policy, Principal, PrincipalKind, Request, decide};
+use crate::{
+    ApplicablePolicies, Context, NamedPolicy, Policy, Principal, PrincipalKind, Request, decide,
+};
 use std::sync::Arc;
 
-/// Checks that parsing and evaluation never panic and are deterministic, that an explicit deny wins, and that a policy used as its own boundary changes nothing. Returns whether the input is a valid policy.
+/// Checks that parsing and evaluation never panic and are deterministic, that an explicit deny
+/// wins, and that a policy used as its own boundary changes nothing. Returns whether the input is a
+/// valid policy.
 pub fn policy(bytes: &[u8]) -> bool {
-    let Ok(text) = std::str::from_utf8(bytes) else { return false };
+    let Ok(text) = std::str::from_utf8(bytes) else {
+        return false;
+    };
     let identity = Policy::parse_identity(text);
     let resource = Policy::parse_resource(text);
     assert!(
@@ -20,7 +26,12 @@ pub fn policy(bytes: &[u8]) -> bool {
     let is_policy = identity.is_ok() || resource.is_ok();
     for principal in [anonymous(), user()] {
         for action in ["s3:GetObject", "sts:AssumeRole"] {
-            check_invariants(identity.as_ref().ok(), resource.as_ref().ok(), &principal, action);
+            check_invariants(
+                identity.as_ref().ok(),
+                resource.as_ref().ok(),
+                &principal,
+                action,
+            );
         }
     }
     is_policy
@@ -59,8 +70,12 @@ fn check_invariants(
     for (key, value) in keys {
         context.add(key, value);
     }
-    let named =
-        |policy: &Policy| Arc::new(NamedPolicy { name: "the policy".to_owned(), policy: policy.clone() });
+    let named = |policy: &Policy| {
+        Arc::new(NamedPolicy {
+            name: "the policy".to_owned(),
+            policy: policy.clone(),
+        })
+    };
     let (identity, resource) = (identity.map(named), resource.map(named));
     let policies: Vec<Arc<NamedPolicy>> = identity.into_iter().collect();
     let rules = ApplicablePolicies {
@@ -68,22 +83,44 @@ fn check_invariants(
         resource: resource.as_deref(),
         ..ApplicablePolicies::default()
     };
-    let request =
-        Request { principal, action, resource: "arn:aws:s3:::data/home/alice/a", context: &context };
+    let request = Request {
+        principal,
+        action,
+        resource: "arn:aws:s3:::data/home/alice/a",
+        context: &context,
+    };
     let decision = decide(&rules, &request);
     assert_eq!(decide(&rules, &request), decision);
     let uppercase = action.to_uppercase();
     assert_eq!(
-        decide(&rules, &Request { action: &uppercase, ..request }),
+        decide(
+            &rules,
+            &Request {
+                action: &uppercase,
+                ..request
+            }
+        ),
         decision,
         "actions must be case-insensitive"
     );
     let denies = decision.reason.starts_with("statement ") && !decision.is_allowed;
-    let as_owner =
-        decide(&ApplicablePolicies { is_owner: true, acl_grant: Some("a grant"), ..rules }, &request);
+    let as_owner = decide(
+        &ApplicablePolicies {
+            is_owner: true,
+            acl_grant: Some("a grant"),
+            ..rules
+        },
+        &request,
+    );
     assert!(!denies || !as_owner.is_allowed, "an explicit deny must win");
-    assert!(!decision.is_allowed || as_owner.is_allowed, "ownership must not remove access");
-    let limited = ApplicablePolicies { boundary: policies.first().map(|policy| &**policy), ..rules };
+    assert!(
+        !decision.is_allowed || as_owner.is_allowed,
+        "ownership must not remove access"
+    );
+    let limited = ApplicablePolicies {
+        boundary: policies.first().map(|policy| &**policy),
+        ..rules
+    };
     assert_eq!(
         decide(&limited, &request).is_allowed,
         decision.is_allowed,
@@ -115,7 +152,12 @@ mod tests {
              "NumericLessThanEquals": {"s3:max-keys": 10}, "ArnNotLike": {"aws:SourceArn": "arn:aws:*:::x"}, "BinaryEquals": {"a:b": "YQ=="}}}}"#;
         let trust = r#"{"Statement": [{"Effect": "Allow", "Principal": {"Federated": "id.example.com"}, "Action": "sts:AssumeRoleWithWebIdentity",
             "Condition": {"StringEquals": {"id.example.com:aud": "sts.amazonaws.com"}}}]}"#;
-        let seeds = [("builtin", builtin), ("home", home), ("bucket", bucket), ("trust", trust)];
+        let seeds = [
+            ("builtin", builtin),
+            ("home", home),
+            ("bucket", bucket),
+            ("trust", trust),
+        ];
         let seeds = seeds.map(|(name, text)| (name, text.as_bytes().to_vec()));
         replay("access_policy", policy, &seeds);
     }

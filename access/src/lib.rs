@@ -1,6 +1,8 @@
-//! Access control: IAM identities, policies, ACLs and authorization decisions, compatible with Amazon's IAM.
+//! Access control: IAM identities, policies, ACLs and authorization decisions, compatible with
+//! Amazon's IAM.
 //!
-//! The crate is pure: no I/O, clocks or randomness. Anything that it cannot interpret results in a denial.
+//! The crate is pure: no I/O, clocks or randomness. Anything that it cannot interpret results in a
+//! denial.
 
 pub mod acl;
 pub mod acl_request;

@@ -27,7 +27,8 @@ use json::Json;
 use statement::{PolicyKind, Statement};
 use std::collections::BTreeMap;
 
-/// The unique ids of the users, roles and role sessions that a policy names, by their ARNs at the time it was stored.
+/// The unique ids of the users, roles and role sessions that a policy names, by their ARNs at the
+/// time it was stored.
 pub type PrincipalIds = BTreeMap<String, String>;
 
 /// A parsed policy.
@@ -53,7 +54,8 @@ impl Policy {
         Self::parse(text, PolicyKind::Identity)
     }
 
-    /// Parses a resource policy: a bucket policy or a role's trust policy. The latter may have only STS actions.
+    /// Parses a resource policy: a bucket policy or a role's trust policy. The latter may have only
+    /// STS actions.
     pub fn parse_resource(text: &str) -> Result<Self, PolicyError> {
         Self::parse_trust(text).or_else(|_| Self::parse(text, PolicyKind::Resource))
     }
@@ -77,7 +79,9 @@ impl Policy {
         let json = Json::parse(text)?;
         let Json::Object(elements) = &json else {
             let text = match kind {
-                PolicyKind::Resource => "Policies must be valid JSON and the first byte must be '{'",
+                PolicyKind::Resource => {
+                    "Policies must be valid JSON and the first byte must be '{'"
+                }
                 PolicyKind::Identity | PolicyKind::Trust => "Syntax errors in policy.",
             };
             return Err(PolicyError(text.to_owned()));
@@ -85,7 +89,9 @@ impl Policy {
         let (mut has_variables, mut statements) = (false, None);
         for (name, value) in elements {
             match (name.as_str(), value) {
-                ("Version", Json::String(version)) if version == "2012-10-17" => has_variables = true,
+                ("Version", Json::String(version)) if version == "2012-10-17" => {
+                    has_variables = true
+                }
                 ("Version", Json::String(version)) if version == "2008-10-17" => {}
                 ("Version", _) => {
                     let text = "Policy document must be version 2012-10-17 or greater.";
@@ -117,36 +123,53 @@ impl Policy {
             let at = |error: ParseError| error.at(format_args!("Statement[{position}]"));
             let statement = Statement::parse(json, position, kind, has_variables).map_err(at)?;
             if statement.sid.is_some() && all.iter().any(|other| other.sid == statement.sid) {
-                return Err(at(ParseError::new("Statement IDs (SID) in a single policy must be unique.")));
+                return Err(at(ParseError::new(
+                    "Statement IDs (SID) in a single policy must be unique.",
+                )));
             }
             all.push(statement);
         }
         all.sort_by_key(|statement| statement.allows);
         let deny_count = all.iter().filter(|statement| !statement.allows).count();
         let is_public = all.iter().any(public::is_public);
-        Ok(Self { statements: all.into(), deny_count, is_public })
+        Ok(Self {
+            statements: all.into(),
+            deny_count,
+            is_public,
+        })
     }
 
     /// Makes the policy match these principals by id instead of by ARN.
     #[must_use]
     pub fn with_principal_ids(mut self, ids: &PrincipalIds) -> Self {
-        let elements = self.statements.iter_mut().filter_map(|statement| statement.principals.as_mut());
+        let elements = self
+            .statements
+            .iter_mut()
+            .filter_map(|statement| statement.principals.as_mut());
         for principal in elements.flat_map(|element| element.list.iter_mut()) {
             if let PolicyPrincipal::Arn(arn) = principal
                 && let Some(id) = ids.get(&**arn)
             {
-                *principal = PolicyPrincipal::Bound { arn: arn.clone(), id: id.as_str().into() };
+                *principal = PolicyPrincipal::Bound {
+                    arn: arn.clone(),
+                    id: id.as_str().into(),
+                };
             }
         }
         self
     }
 
-    /// Whether a `Deny` names this ARN without being bound to an id, so that renaming its user would end the `Deny`.
+    /// Whether a `Deny` names this ARN without being bound to an id, so that renaming its user
+    /// would end the `Deny`.
     pub fn has_unbound_deny(&self, arn: &str) -> bool {
-        let elements =
-            self.statements[..self.deny_count].iter().filter_map(|statement| statement.principals.as_ref());
-        let mut principals = elements.filter(|element| !element.is_negated).flat_map(|element| &element.list);
-        principals.any(|principal| matches!(principal, PolicyPrincipal::Arn(named) if **named == *arn))
+        let elements = self.statements[..self.deny_count]
+            .iter()
+            .filter_map(|statement| statement.principals.as_ref());
+        let mut principals = elements
+            .filter(|element| !element.is_negated)
+            .flat_map(|element| &element.list);
+        principals
+            .any(|principal| matches!(principal, PolicyPrincipal::Arn(named) if **named == *arn))
     }
 
     /// The entries of all `Principal` and `NotPrincipal` elements.
@@ -157,12 +180,14 @@ impl Policy {
             .flat_map(|element| &element.list)
     }
 
-    /// Whether the policy is public, as S3 defines it for `GetBucketPolicyStatus` and Block Public Access.
+    /// Whether the policy is public, as S3 defines it for `GetBucketPolicyStatus` and Block Public
+    /// Access.
     pub fn is_public(&self) -> bool {
         self.is_public
     }
 
-    /// Returns the label of each statement that matches the request and its principal, and whether it is an `Allow`.
+    /// Returns the label of each statement that matches the request and its principal, and whether
+    /// it is an `Allow`.
     pub(crate) fn matching<'a>(
         &'a self,
         query: &PreparedRequest<'_>,
@@ -170,27 +195,35 @@ impl Policy {
         let applies = move |statement: &&Statement| {
             statement.covers(query) && statement.principal_match(&query.request).is_some()
         };
-        self.statements.iter().filter(applies).map(|statement| (&*statement.label, statement.allows))
+        self.statements
+            .iter()
+            .filter(applies)
+            .map(|statement| (&*statement.label, statement.allows))
     }
 
     /// Returns the label of the first statement that denies the request.
     pub(crate) fn find_deny<'a>(&'a self, query: &PreparedRequest<'_>) -> Option<&'a str> {
         let mut denies = self.statements[..self.deny_count].iter();
-        let denial = denies
-            .find(|statement| statement.covers(query) && statement.principal_match(&query.request).is_some());
+        let denial = denies.find(|statement| {
+            statement.covers(query) && statement.principal_match(&query.request).is_some()
+        });
         denial.map(|statement| &*statement.label)
     }
 
-    /// Returns the label of the `Allow` statement with the strongest principal match, and that match.
-    pub(crate) fn find_allow<'a>(&'a self, query: &PreparedRequest<'_>) -> Option<(PrincipalMatch, &'a str)> {
+    /// Returns the label of the `Allow` statement with the strongest principal match, and that
+    /// match.
+    pub(crate) fn find_allow<'a>(
+        &'a self,
+        query: &PreparedRequest<'_>,
+    ) -> Option<(PrincipalMatch, &'a str)> {
         let mut best: Option<(PrincipalMatch, &str)> = None;
         for statement in &self.statements[self.deny_count..] {
             if !statement.covers(query) {
                 continue;
             }
             let principal_match = statement.principal_match(&query.request);
-            if let Some(principal_match) =
-                principal_match.filter(|principal_match| best.is_none_or(|(best, _)| *principal_match > best))
+            if let Some(principal_match) = principal_match
+                .filter(|principal_match| best.is_none_or(|(best, _)| *principal_match > best))
             {
                 best = Some((principal_match, &statement.label));
                 if principal_match == PrincipalMatch::Direct {

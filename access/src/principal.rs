@@ -5,7 +5,8 @@ use std::sync::Arc;
 /// The service principal that writes server access logs.
 pub const LOG_DELIVERY: &str = "logging.s3.amazonaws.com";
 
-/// The id of a cluster's single account. It is the same in all clusters, so that policies are portable between them.
+/// The id of a cluster's single account. It is the same in all clusters, so that policies are
+/// portable between them.
 pub const ACCOUNT: &str = "000000000000";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,7 +30,8 @@ pub enum PrincipalKind {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Principal {
     pub kind: PrincipalKind,
-    /// `arn:aws:iam::ACCOUNT:user/alice` or `arn:aws:sts::ACCOUNT:assumed-role/ROLE/SESSION`; empty if anonymous.
+    /// `arn:aws:iam::ACCOUNT:user/alice` or `arn:aws:sts::ACCOUNT:assumed-role/ROLE/SESSION`; empty
+    /// if anonymous.
     pub arn: String,
     /// The role of a session, `arn:aws:iam::ACCOUNT:role/ROLE`.
     pub role: Option<String>,
@@ -57,7 +59,8 @@ impl Principal {
         }
     }
 
-    /// Returns the principal of a web identity token. `provider` is `arn:aws:iam::ACCOUNT:oidc-provider/HOST/PATH`.
+    /// Returns the principal of a web identity token. `provider` is
+    /// `arn:aws:iam::ACCOUNT:oidc-provider/HOST/PATH`.
     pub fn federated(provider: &str, subject: &str) -> Self {
         Self {
             kind: PrincipalKind::Federated,
@@ -69,12 +72,19 @@ impl Principal {
 
     /// The service that writes server access logs.
     pub fn log_delivery() -> Self {
-        Self { kind: PrincipalKind::Service, id: LOG_DELIVERY.to_owned(), ..Self::anonymous() }
+        Self {
+            kind: PrincipalKind::Service,
+            id: LOG_DELIVERY.to_owned(),
+            ..Self::anonymous()
+        }
     }
 
     /// Whether the principal's credentials belong to this cluster.
     pub fn is_in_account(&self) -> bool {
-        !matches!(self.kind, PrincipalKind::Anonymous | PrincipalKind::Federated | PrincipalKind::Service)
+        !matches!(
+            self.kind,
+            PrincipalKind::Anonymous | PrincipalKind::Federated | PrincipalKind::Service
+        )
     }
 
     /// Whether the principal's token comes from `provider`, given as an ARN or as a host and path.

@@ -41,7 +41,8 @@ impl<'a> Values<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// Returns the values of a lower-case condition key. Keys that describe the principal are derived from it, never from the context.
+    /// Returns the values of a lower-case condition key. Keys that describe the principal are
+    /// derived from it, never from the context.
     pub fn values(&self, key: &str) -> Option<Values<'a>> {
         let Some(name) = key.strip_prefix("aws:") else {
             return self.context.get_lowercase(key).map(Values::Many);
@@ -52,17 +53,25 @@ impl<'a> Request<'a> {
         let known = match name {
             "username" => principal.name.as_deref(),
             "userid" => Some(principal.id.as_str()),
-            "principalarn" => {
-                principal.role.as_deref().or(Some(principal.arn.as_str())).filter(|arn| !arn.is_empty())
-            }
+            "principalarn" => principal
+                .role
+                .as_deref()
+                .or(Some(principal.arn.as_str()))
+                .filter(|arn| !arn.is_empty()),
             "principalaccount" if is_anonymous => Some("anonymous"),
             "principalaccount" => principal.is_in_account().then_some(ACCOUNT),
-            "principalisawsservice" => (!is_anonymous).then_some(if is_service { "true" } else { "false" }),
+            "principalisawsservice" => {
+                (!is_anonymous).then_some(if is_service { "true" } else { "false" })
+            }
             "principalservicename" | "principalservicenameslist" => {
                 is_service.then_some(principal.id.as_str())
             }
             // On Amazon it is S3 that calls KMS, on behalf of the principal.
-            "viaawsservice" => Some(if self.action.starts_with("kms:") { "true" } else { "false" }),
+            "viaawsservice" => Some(if self.action.starts_with("kms:") {
+                "true"
+            } else {
+                "false"
+            }),
             "viaawsmcpservice" => Some("false"),
             "resourceaccount" => Some(ACCOUNT),
             "principaltype" => Some(match principal.kind {

@@ -1,4 +1,5 @@
-//! Measures the wall-clock time of an operation, and the CPU time of this process and the local servers.
+//! Measures the wall-clock time of an operation, and the CPU time of this process and the local
+//! servers.
 
 use super::processes::{CpuSeconds, Processes, cpu_seconds};
 use anyhow::Result;
@@ -28,7 +29,14 @@ impl Cost {
             (role, after - before)
         };
         let servers = processes.cpu()?.into_iter().map(used).collect();
-        Ok((result, Self { seconds, servers, client_seconds }))
+        Ok((
+            result,
+            Self {
+                seconds,
+                servers,
+                client_seconds,
+            },
+        ))
     }
 
     /// Returns the total CPU time of all servers.

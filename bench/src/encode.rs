@@ -1,4 +1,6 @@
-//! `tenfour bench encode`: compares every encoder on this machine, including the GPU if present, with `reed-solomon-erasure`, ISA-L and memory bandwidth. The measurements are in `tenfour_erasure::bench` and `tenfour_gpu::measure`; this module handles the options and output.
+//! `tenfour bench encode`: compares every encoder on this machine, including the GPU if present,
+//! with `reed-solomon-erasure`, ISA-L and memory bandwidth. The measurements are in
+//! `tenfour_erasure::bench` and `tenfour_gpu::measure`; this module handles the options and output.
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
@@ -10,14 +12,20 @@ use tenfour_gpu::measure::Row as GpuRow;
 use tenfour_gpu::{Gpu, When};
 use tenfour_report::units::ByteSize;
 
-/// GPU rows are measured this many times longer than CPU rows, because the first launches are slower.
+/// GPU rows are measured this many times longer than CPU rows, because the first launches are
+/// slower.
 const GPU_TIME_FACTOR: u32 = 25;
 
 /// Options of `tenfour bench encode`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct EncodeArguments {
     /// Shard payload sizes: multiples of 64 bytes, up to 16 MiB.
-    #[arg(long, value_name = "SIZES", value_delimiter = ',', default_value = "4KiB,64KiB,1MiB,8MiB")]
+    #[arg(
+        long,
+        value_name = "SIZES",
+        value_delimiter = ',',
+        default_value = "4KiB,64KiB,1MiB,8MiB"
+    )]
     shards: Vec<ByteSize>,
     /// Number of rounds. Every encoder runs once per round, and the median is reported.
     #[arg(long, value_name = "N", default_value_t = 9)]
@@ -25,7 +33,8 @@ pub struct EncodeArguments {
     /// Duration of each run, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 8)]
     milliseconds: u64,
-    /// Path of the ISA-L library, to measure it too (Debian: package libisal2, `/usr/lib/x86_64-linux-gnu/libisal.so.2`).
+    /// Path of the ISA-L library, to measure it too (Debian: package libisal2,
+    /// `/usr/lib/x86_64-linux-gnu/libisal.so.2`).
     #[arg(long, value_name = "PATH")]
     isal: Option<PathBuf>,
     /// Write all results and ratios to this file, as JSON.
@@ -35,14 +44,21 @@ pub struct EncodeArguments {
 
 pub fn run(arguments: &EncodeArguments) -> Result<()> {
     let options = Options {
-        shard_bytes: arguments.shards.iter().map(|size| size.as_usize()).collect(),
+        shard_bytes: arguments
+            .shards
+            .iter()
+            .map(|size| size.as_usize())
+            .collect(),
         isa_l: arguments.isal.clone(),
         rounds: arguments.rounds,
         slice: Duration::from_millis(arguments.milliseconds),
     };
     let report = measure(&options, |part| eprintln!("{part}"))?;
     println!("{report}");
-    let (mut machine, mut rows) = (report.machine.clone(), report.rows.iter().map(row).collect::<Vec<_>>());
+    let (mut machine, mut rows) = (
+        report.machine.clone(),
+        report.rows.iter().map(row).collect::<Vec<_>>(),
+    );
     match Gpu::open(tenfour_erasure::best(), When::Always, 1) {
         Err(error) => println!("{error}"),
         Ok(gpu) => match gpu.bench(&options.shard_bytes, options.slice * GPU_TIME_FACTOR) {
@@ -68,12 +84,24 @@ fn print_gpu(device: &str, rows: &[GpuRow]) {
         "  {:<14}{:>10}  {:<12}{:>8}{:>9}{:>16}",
         "operation", "shard", "bytes in", "callers", "GB/s", "of a copy"
     );
-    for GpuRow { op, shard_bytes, residency, callers, gb_per_s, of_copy_bandwidth } in rows {
+    for GpuRow {
+        op,
+        shard_bytes,
+        residency,
+        callers,
+        gb_per_s,
+        of_copy_bandwidth,
+    } in rows
+    {
         let share = of_copy_bandwidth.map_or("-".to_owned(), |share| format!("{share:.2}"));
-        println!("  {op:<14}{shard_bytes:>10}  {residency:<12}{callers:>8}{gb_per_s:>9.1}{share:>16}");
+        println!(
+            "  {op:<14}{shard_bytes:>10}  {residency:<12}{callers:>8}{gb_per_s:>9.1}{share:>16}"
+        );
     }
     println!(
-        "\n  device: the kernel alone, compared with the device's own memory copy rate. registered, host: end to end, including\n  transfers, from memory that the device reads in place and from ordinary host memory."
+        "\n  device: the kernel alone, compared with the device's own memory copy rate. \
+         registered, host: end to end, including\n  transfers, from memory that the device reads \
+         in place and from ordinary host memory."
     );
 }
 
@@ -104,7 +132,8 @@ fn row(row: &Row) -> Value {
 mod tests {
     use super::*;
 
-    /// Ignores speed; checks that every encoder runs, produces correct output, and appears in the file under its name.
+    /// Ignores speed; checks that every encoder runs, produces correct output, and appears in the
+    /// file under its name.
     #[test]
     fn json_has_a_row_for_every_encoder() {
         let dir = tempfile::tempdir().unwrap();
@@ -122,9 +151,15 @@ mod tests {
         let rows = found["rows"].as_array().unwrap();
         for codec in tenfour_erasure::all() {
             let name = codec.name().to_owned();
-            let name = if name == "reed-solomon-erasure" { name } else { format!("tenfour-{name}") };
+            let name = if name == "reed-solomon-erasure" {
+                name
+            } else {
+                format!("tenfour-{name}")
+            };
             for operation in ["encode", "encode+crc", "reconstruct1", "reconstruct4"] {
-                let matching = rows.iter().filter(|row| row["kernel"] == name && row["op"] == operation);
+                let matching = rows
+                    .iter()
+                    .filter(|row| row["kernel"] == name && row["op"] == operation);
                 let residencies: Vec<_> = matching
                     .map(|row| {
                         assert_eq!(row["shard_bytes"], 4096);
@@ -148,7 +183,9 @@ mod tests {
             isal: isal.map(PathBuf::from),
             json: None,
         };
-        let error = run(&arguments("4KiB", Some("/nonexistent/libisal.so"))).unwrap_err().to_string();
+        let error = run(&arguments("4KiB", Some("/nonexistent/libisal.so")))
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("/nonexistent/libisal.so"), "{error}");
         let error = run(&arguments("100", None)).unwrap_err().to_string();
         assert!(error.contains("invalid shard size 100"), "{error}");

@@ -1,4 +1,5 @@
-//! Selects the gateway, or other S3 server, that `tenfour bench rdma`, `train` and `encryption` run against: either a local cluster's, or the one given by the options.
+//! Selects the gateway, or other S3 server, that `tenfour bench rdma`, `train` and `encryption` run
+//! against: either a local cluster's, or the one given by the options.
 
 use super::processes::Processes;
 use anyhow::{Context, Result, bail};
@@ -15,7 +16,9 @@ use tenfour_rdma::{Endpoint, Fabric, Provider};
 /// Endpoint and credentials for the benchmark.
 #[derive(clap::Args, Clone, Debug)]
 pub struct GatewayArguments {
-    /// Directory of a local cluster run by `tenfour up`. It provides the endpoints, the credentials and the processes to measure. Otherwise pass --endpoint, --access-key and --secret-key, and --at for S3 over RDMA.
+    /// Directory of a local cluster run by `tenfour up`. It provides the endpoints, the credentials
+    /// and the processes to measure. Otherwise pass --endpoint, --access-key and --secret-key, and
+    /// --at for S3 over RDMA.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["at", "endpoint", "pids"])]
     data: Option<PathBuf>,
     /// The gateway's endpoints for S3 over RDMA: shm:PATH, tcp:ADDRESS:PORT, verbs:ADDRESS:PORT.
@@ -27,7 +30,8 @@ pub struct GatewayArguments {
     /// The same gateway's HTTP endpoint, such as http://10.0.0.4:9000.
     #[arg(long, value_name = "URL")]
     endpoint: Option<String>,
-    /// PEM file with the CA certificates to trust for an https:// endpoint, instead of the system's.
+    /// PEM file with the CA certificates to trust for an https:// endpoint, instead of the
+    /// system's.
     #[arg(long, value_name = "FILE", env = "AWS_CA_BUNDLE")]
     ca_bundle: Option<PathBuf>,
     /// Region to sign requests for.
@@ -37,12 +41,23 @@ pub struct GatewayArguments {
     #[arg(long, value_name = "NAME", default_value = "tenfour-bench")]
     bucket: String,
     /// Access key [default with --data: the root user's].
-    #[arg(long, value_name = "KEY", env = "AWS_ACCESS_KEY_ID", hide_env_values = true)]
+    #[arg(
+        long,
+        value_name = "KEY",
+        env = "AWS_ACCESS_KEY_ID",
+        hide_env_values = true
+    )]
     access_key: Option<String>,
     /// Secret key. Prefer the environment variable: command-line options are visible in `ps`.
-    #[arg(long, value_name = "SECRET", env = "AWS_SECRET_ACCESS_KEY", hide_env_values = true)]
+    #[arg(
+        long,
+        value_name = "SECRET",
+        env = "AWS_SECRET_ACCESS_KEY",
+        hide_env_values = true
+    )]
     secret_key: Option<String>,
-    /// Ids of local server processes whose total CPU time is measured. Only --data reports gateways and nodes separately.
+    /// Ids of local server processes whose total CPU time is measured. Only --data reports gateways
+    /// and nodes separately.
     #[arg(long, value_name = "PIDS", value_delimiter = ',')]
     pids: Vec<u32>,
 }
@@ -77,15 +92,23 @@ impl TargetGateway {
         };
         if !arguments.fabric.is_empty() {
             for provider in &arguments.fabric {
-                provider.available().with_context(|| format!("--fabric {provider}"))?;
-                if !gateway.rdma.iter().any(|endpoint| endpoint.provider() == *provider) {
+                provider
+                    .available()
+                    .with_context(|| format!("--fabric {provider}"))?;
+                if !gateway
+                    .rdma
+                    .iter()
+                    .any(|endpoint| endpoint.provider() == *provider)
+                {
                     bail!(
                         "--fabric {provider}: the gateway does not serve S3 over this transport{}",
                         gateway.rdma_hint()
                     );
                 }
             }
-            gateway.rdma.retain(|endpoint| arguments.fabric.contains(&endpoint.provider()));
+            gateway
+                .rdma
+                .retain(|endpoint| arguments.fabric.contains(&endpoint.provider()));
         }
         Ok(gateway)
     }
@@ -114,18 +137,24 @@ impl TargetGateway {
     }
 
     fn from_arguments(arguments: &GatewayArguments) -> Result<Self> {
-        let (Some(http), Some(access_key), Some(secret_key)) =
-            (arguments.endpoint.clone(), arguments.access_key.clone(), arguments.secret_key.clone())
-        else {
+        let (Some(http), Some(access_key), Some(secret_key)) = (
+            arguments.endpoint.clone(),
+            arguments.access_key.clone(),
+            arguments.secret_key.clone(),
+        ) else {
             bail!(
-                "no endpoint given: pass --data DIR for a local cluster, or --endpoint, --access-key and --secret-key, and --at for S3 over RDMA"
+                "no endpoint given: pass --data DIR for a local cluster, or --endpoint, \
+                 --access-key and --secret-key, and --at for S3 over RDMA"
             );
         };
         Ok(Self {
             http,
             rdma: arguments.at.clone(),
             region: arguments.region.clone(),
-            keys: Credentials { access_key, secret_key },
+            keys: Credentials {
+                access_key,
+                secret_key,
+            },
             processes: Processes::from_pids(&arguments.pids)?,
             dir: None,
             ca_bundle: arguments.ca_bundle.clone(),
@@ -141,14 +170,19 @@ impl TargetGateway {
         }
     }
 
-    /// Returns an error message suffix that explains how to enable S3 over RDMA; empty if there are endpoints already.
+    /// Returns an error message suffix that explains how to enable S3 over RDMA; empty if there are
+    /// endpoints already.
     fn rdma_hint(&self) -> String {
         match &self.dir {
             _ if !self.rdma.is_empty() => String::new(),
             Some(dir) => {
-                format!(": start the cluster in {} with `tenfour up --rdma`", dir.display())
+                format!(
+                    ": start the cluster in {} with `tenfour up --rdma`",
+                    dir.display()
+                )
             }
-            None => ": pass the gateway's RDMA endpoint with --at, such as verbs:10.0.0.4:9100".to_owned(),
+            None => ": pass the gateway's RDMA endpoint with --at, such as verbs:10.0.0.4:9100"
+                .to_owned(),
         }
     }
 
@@ -156,8 +190,14 @@ impl TargetGateway {
     pub(super) async fn bucket(&self) -> Result<S3> {
         let (keys, trusted) = (&self.keys, self.ca_bundle.as_deref());
         let (http, region) = (&self.http, &self.region);
-        let client =
-            S3::with_ca_bundle(http, region, &self.bucket, &keys.access_key, &keys.secret_key, trusted)?;
+        let client = S3::with_ca_bundle(
+            http,
+            region,
+            &self.bucket,
+            &keys.access_key,
+            &keys.secret_key,
+            trusted,
+        )?;
         client
             .create_bucket()
             .await
@@ -166,7 +206,10 @@ impl TargetGateway {
     }
 
     pub(super) fn with_bucket(&self, bucket: String) -> Self {
-        Self { bucket, ..self.clone() }
+        Self {
+            bucket,
+            ..self.clone()
+        }
     }
 
     pub(super) fn bucket_name(&self) -> &str {
@@ -176,7 +219,9 @@ impl TargetGateway {
     /// Returns the summed counters of a local cluster's gateways; empty for any other target.
     pub(super) async fn counters(&self) -> Result<Counters> {
         match &self.dir {
-            Some(dir) => Ok(counters::sums(&counter_sockets(dir)?).await.unwrap_or_default()),
+            Some(dir) => Ok(counters::sums(&counter_sockets(dir)?)
+                .await
+                .unwrap_or_default()),
             None => Ok(Counters::new()),
         }
     }

@@ -27,26 +27,35 @@ use tenfour_client::S3;
 pub enum BenchCommand {
     /// Run a closed-loop PUT and GET benchmark against any S3 endpoint, verifying the contents.
     S3(s3::S3Arguments),
-    /// Benchmark every erasure encoder that this machine supports, compared with reed-solomon-erasure, ISA-L and memory bandwidth.
+    /// Benchmark every erasure encoder that this machine supports, compared with
+    /// reed-solomon-erasure, ISA-L and memory bandwidth.
     Encode(encode::EncodeArguments),
-    /// Measure the CPU time that SSE-S3 adds to a PUT and a GET, compared with `openssl speed`. Runs over HTTP, and over the transports given by --fabric or --at.
+    /// Measure the CPU time that SSE-S3 adds to a PUT and a GET, compared with `openssl speed`.
+    /// Runs over HTTP, and over the transports given by --fabric or --at.
     Encryption(encryption::EncryptionArguments),
-    /// Measure the fabric between two local processes: latency and throughput of WRITE, READ, SEND and grants, by size and transport.
+    /// Measure the fabric between two local processes: latency and throughput of WRITE, READ, SEND
+    /// and grants, by size and transport.
     Fabric(fabric::FabricBenchArguments),
     /// Internal: the peer process of `fabric`.
     #[command(hide = true)]
     FabricPeer(fabric::PeerArguments),
-    /// Compare S3 over RDMA with HTTP: interleaved GET and PUT runs over every transport that a gateway serves, verifying the contents.
+    /// Compare S3 over RDMA with HTTP: interleaved GET and PUT runs over every transport that a
+    /// gateway serves, verifying the contents.
     Rdma(rdma::RdmaArguments),
-    /// Simulate ML training over HTTP and RDMA: epochs over images and tar shards, checkpoints, and concurrent tenants.
+    /// Simulate ML training over HTTP and RDMA: epochs over images and tar shards, checkpoints, and
+    /// concurrent tenants.
     Train(train::TrainArguments),
-    /// Start a temporary cluster, fail a disk, and measure the repair: rate, bytes read, CPU time, and time to full redundancy.
+    /// Start a temporary cluster, fail a disk, and measure the repair: rate, bytes read, CPU time,
+    /// and time to full redundancy.
     Repair(repair::RepairArguments),
-    /// Time listings of many keys under a few common prefixes. The time should not grow with the number of keys skipped.
+    /// Time listings of many keys under a few common prefixes. The time should not grow with the
+    /// number of keys skipped.
     List(list::ListArguments),
-    /// Measure the cost of versioning: GET and PUT of a key with many versions, and listings of keys with several.
+    /// Measure the cost of versioning: GET and PUT of a key with many versions, and listings of
+    /// keys with several.
     Versions(versions::VersionsArguments),
-    /// Measure how time, memory, disk space and traffic grow with 10 and 100 times as many objects, disks and nodes, on this machine.
+    /// Measure how time, memory, disk space and traffic grow with 10 and 100 times as many objects,
+    /// disks and nodes, on this machine.
     Scale(scale::ScaleArguments),
     /// Internal: the reader process of `scale`.
     #[command(hide = true)]
@@ -94,7 +103,8 @@ pub struct Endpoint {
     /// The S3 endpoint, http:// or https://.
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:9000")]
     pub endpoint: String,
-    /// PEM file with the CA certificates to trust for an https:// endpoint, instead of the system's.
+    /// PEM file with the CA certificates to trust for an https:// endpoint, instead of the
+    /// system's.
     #[arg(long, value_name = "FILE", env = "AWS_CA_BUNDLE")]
     pub ca_bundle: Option<PathBuf>,
     /// Region to sign requests for.
@@ -104,10 +114,20 @@ pub struct Endpoint {
     #[arg(long, value_name = "NAME", default_value = "tenfour-bench")]
     pub bucket: String,
     /// Access key.
-    #[arg(long, value_name = "KEY", env = "AWS_ACCESS_KEY_ID", hide_env_values = true)]
+    #[arg(
+        long,
+        value_name = "KEY",
+        env = "AWS_ACCESS_KEY_ID",
+        hide_env_values = true
+    )]
     pub access_key: String,
     /// Secret key. Prefer the environment variable: command-line options are visible in `ps`.
-    #[arg(long, value_name = "SECRET", env = "AWS_SECRET_ACCESS_KEY", hide_env_values = true)]
+    #[arg(
+        long,
+        value_name = "SECRET",
+        env = "AWS_SECRET_ACCESS_KEY",
+        hide_env_values = true
+    )]
     pub secret_key: String,
 }
 
@@ -115,11 +135,20 @@ impl Endpoint {
     async fn client(&self) -> Result<S3> {
         let (endpoint, keys) = (&self.endpoint, (&self.access_key, &self.secret_key));
         let trusted = self.ca_bundle.as_deref();
-        let client = S3::with_ca_bundle(endpoint, &self.region, &self.bucket, keys.0, keys.1, trusted)?;
-        client
-            .create_bucket()
-            .await
-            .with_context(|| format!("failed to create bucket {} at {}", self.bucket, self.endpoint))?;
+        let client = S3::with_ca_bundle(
+            endpoint,
+            &self.region,
+            &self.bucket,
+            keys.0,
+            keys.1,
+            trusted,
+        )?;
+        client.create_bucket().await.with_context(|| {
+            format!(
+                "failed to create bucket {} at {}",
+                self.bucket, self.endpoint
+            )
+        })?;
         Ok(client)
     }
 }

@@ -1,4 +1,5 @@
-//! `tenfour bench list`: times LIST with a delimiter as the number of keys under a few common prefixes grows.
+//! `tenfour bench list`: times LIST with a delimiter as the number of keys under a few common
+//! prefixes grows.
 
 use super::Endpoint;
 use anyhow::{Result, bail};
@@ -32,11 +33,21 @@ pub async fn run(arguments: ListArguments) -> Result<()> {
     let mut stored = 0;
     let mut rows = Vec::new();
     for step in [arguments.keys / 100, arguments.keys / 10, arguments.keys] {
-        store(&client, stored, step, prefixes, arguments.concurrency.max(1)).await?;
+        store(
+            &client,
+            stored,
+            step,
+            prefixes,
+            arguments.concurrency.max(1),
+        )
+        .await?;
         stored = step.max(stored);
         rows.push(measure(&client, stored, prefixes.min(stored)).await?);
     }
-    table::print(&["keys", "delimiter '/': ms", "one page of 1,000 keys: ms"], &rows);
+    table::print(
+        &["keys", "delimiter '/': ms", "one page of 1,000 keys: ms"],
+        &rows,
+    );
     Ok(())
 }
 
@@ -48,14 +59,22 @@ fn key(number: u64, prefixes: u64) -> String {
 }
 
 /// Stores keys number `from..to` as empty objects.
-pub(super) async fn store(client: &S3, from: u64, to: u64, prefixes: u64, concurrency: u64) -> Result<()> {
+pub(super) async fn store(
+    client: &S3,
+    from: u64,
+    to: u64,
+    prefixes: u64,
+    concurrency: u64,
+) -> Result<()> {
     let bar = ProgressBar::new(to.saturating_sub(from));
     let mut workers = tokio::task::JoinSet::new();
     for worker in 0..concurrency {
         let (client, bar) = (client.clone(), bar.clone());
         workers.spawn(async move {
             for number in (from + worker..to).step_by(concurrency as usize) {
-                client.put(&key(number, prefixes), tenfour_client::Body::empty()).await?;
+                client
+                    .put(&key(number, prefixes), tenfour_client::Body::empty())
+                    .await?;
                 bar.inc(1);
             }
             anyhow::Ok(())
@@ -77,7 +96,8 @@ async fn measure(client: &S3, stored: u64, prefixes: u64) -> Result<Vec<String>>
         rolled_up.push(started.elapsed());
         if listing.prefixes.len() as u64 != prefixes || !listing.objects.is_empty() {
             bail!(
-                "the listing returned {} common prefixes and {} keys; expected {prefixes} prefixes and no keys",
+                "the listing returned {} common prefixes and {} keys; expected {prefixes} \
+                 prefixes and no keys",
                 listing.prefixes.len(),
                 listing.objects.len()
             );
@@ -86,14 +106,28 @@ async fn measure(client: &S3, stored: u64, prefixes: u64) -> Result<Vec<String>>
         let listing = client.list(PREFIX, None, None).await?;
         page.push(started.elapsed());
         if listing.objects.len() as u64 != stored.min(1000) {
-            bail!("the page has {} keys; expected {}", listing.objects.len(), stored.min(1000));
+            bail!(
+                "the page has {} keys; expected {}",
+                listing.objects.len(),
+                stored.min(1000)
+            );
         }
     }
-    Ok(vec![stored.to_string(), median(&mut rolled_up), median(&mut page)])
+    Ok(vec![
+        stored.to_string(),
+        median(&mut rolled_up),
+        median(&mut page),
+    ])
 }
 
 /// Formats the median of `times` in milliseconds.
 pub(super) fn median(times: &mut [Duration]) -> String {
     times.sort_unstable();
-    format!("{:.2}", times.get(times.len() / 2).map_or(0.0, Duration::as_secs_f64) * 1e3)
+    format!(
+        "{:.2}",
+        times
+            .get(times.len() / 2)
+            .map_or(0.0, Duration::as_secs_f64)
+            * 1e3
+    )
 }

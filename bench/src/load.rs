@@ -1,6 +1,8 @@
 //! Closed-loop load generator: each worker sends one request after another until the time is up.
 //!
-//! An object's content is derived from its number, and every byte read is verified. The generator does little work itself (contents are slices of one block), but it shares the machine with the servers, so rates are lower bounds.
+//! An object's content is derived from its number, and every byte read is verified. The generator
+//! does little work itself (contents are slices of one block), but it shares the machine with the
+//! servers, so rates are lower bounds.
 
 use super::cost::Cost;
 use super::processes::{CpuSeconds, Processes};
@@ -39,7 +41,8 @@ impl Operation {
 
 /// The client through which a worker accesses the store.
 pub(super) trait LoadClient: Send + 'static {
-    /// Writes the object's content into the buffer that the next PUT sends; not timed. By default, content is generated during the PUT.
+    /// Writes the object's content into the buffer that the next PUT sends; not timed. By default,
+    /// content is generated during the PUT.
     fn prepare(&mut self, _content: Pattern) -> impl Future<Output = Result<()>> + Send {
         std::future::ready(Ok(()))
     }
@@ -91,11 +94,18 @@ impl ObjectSet {
 
     /// Limits the objects' total size to `bytes`, keeping at least one object.
     pub(super) fn limited_to(self, bytes: ByteSize) -> Self {
-        Self { keys: (bytes.0 / self.size.max(1)).clamp(1, self.keys), ..self }
+        Self {
+            keys: (bytes.0 / self.size.max(1)).clamp(1, self.keys),
+            ..self
+        }
     }
 
     /// Sends one request and returns its latency.
-    async fn timed_request<W: LoadClient>(&self, client: &mut W, operation: Operation) -> Result<Duration> {
+    async fn timed_request<W: LoadClient>(
+        &self,
+        client: &mut W,
+        operation: Operation,
+    ) -> Result<Duration> {
         match operation {
             Operation::Put => {
                 let key = self.puts.fetch_add(1, Ordering::Relaxed) % self.keys;
@@ -108,10 +118,15 @@ impl ObjectSet {
             }
             Operation::Get => {
                 let stored = self.stored.load(Ordering::Relaxed).max(1);
-                let key =
-                    self.gets.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15) % stored;
+                let key = self
+                    .gets
+                    .fetch_add(1, Ordering::Relaxed)
+                    .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+                    % stored;
                 let started = Instant::now();
-                client.get(&self.key(key), Pattern::new(key, self.size)).await?;
+                client
+                    .get(&self.key(key), Pattern::new(key, self.size))
+                    .await?;
                 Ok(started.elapsed())
             }
         }
@@ -151,7 +166,10 @@ impl Measurement {
         self.latency_ns.add(other.latency_ns)?;
         self.failures += other.failures;
         self.first_failure = self.first_failure.take().or(other.first_failure);
-        other.cpu.into_iter().for_each(|(role, seconds)| *self.cpu.entry(role).or_default() += seconds);
+        other
+            .cpu
+            .into_iter()
+            .for_each(|(role, seconds)| *self.cpu.entry(role).or_default() += seconds);
         self.client_cpu_seconds += other.client_cpu_seconds;
         Ok(())
     }
@@ -216,7 +234,9 @@ async fn work<W: LoadClient>(
             Ok(took) => tally.latency_ns.record(took.as_nanos() as u64)?,
             Err(error) => {
                 tally.failures += 1;
-                tally.first_failure.get_or_insert_with(|| format!("{} {error:#}", operation.name()));
+                tally
+                    .first_failure
+                    .get_or_insert_with(|| format!("{} {error:#}", operation.name()));
             }
         }
     }

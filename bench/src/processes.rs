@@ -1,4 +1,5 @@
-//! Reads the CPU time and memory of server processes from /proc, so that any local server can be measured in the same way.
+//! Reads the CPU time and memory of server processes from /proc, so that any local server can be
+//! measured in the same way.
 
 use anyhow::{Context, Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,20 +18,32 @@ pub const SERVER_ROLE: &str = "server";
 pub type CpuSeconds = BTreeMap<String, f64>;
 
 impl Processes {
-    /// Measures the given processes as one role. Their threads are included, their children are not.
+    /// Measures the given processes as one role. Their threads are included, their children are
+    /// not.
     pub fn from_pids(pids: &[u32]) -> Result<Self> {
         for pid in pids {
             cpu_seconds(*pid)?;
         }
-        Ok(Self(pids.iter().map(|pid| (SERVER_ROLE.to_owned(), *pid)).collect()))
+        Ok(Self(
+            pids.iter()
+                .map(|pid| (SERVER_ROLE.to_owned(), *pid))
+                .collect(),
+        ))
     }
 
-    /// Finds the processes of the cluster in `dir`: those started with a configuration file under it.
+    /// Finds the processes of the cluster in `dir`: those started with a configuration file under
+    /// it.
     pub fn from_cluster(dir: &Path) -> Result<Self> {
-        let dir = dir.canonicalize().with_context(|| format!("no cluster in {}", dir.display()))?;
+        let dir = dir
+            .canonicalize()
+            .with_context(|| format!("no cluster in {}", dir.display()))?;
         let mut found = Vec::new();
         for entry in std::fs::read_dir("/proc")? {
-            let Some(pid) = entry?.file_name().to_str().and_then(|name| name.parse::<u32>().ok()) else {
+            let Some(pid) = entry?
+                .file_name()
+                .to_str()
+                .and_then(|name| name.parse::<u32>().ok())
+            else {
                 continue;
             };
             let command = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -57,10 +70,16 @@ impl Processes {
 
     /// Returns the distinct roles, sorted.
     pub fn roles(&self) -> Vec<String> {
-        self.0.iter().map(|(role, _)| role.clone()).collect::<BTreeSet<_>>().into_iter().collect()
+        self.0
+            .iter()
+            .map(|(role, _)| role.clone())
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .collect()
     }
 
-    /// Returns the CPU time used so far. Fails if a process has exited, since its time would be missing from the difference between two readings.
+    /// Returns the CPU time used so far. Fails if a process has exited, since its time would be
+    /// missing from the difference between two readings.
     pub fn cpu(&self) -> Result<CpuSeconds> {
         let mut sums = CpuSeconds::new();
         for (role, pid) in &self.0 {
@@ -82,11 +101,15 @@ impl Processes {
     }
 }
 
-/// Returns the user and system time of a process and all its threads, in seconds (proc(5): fields 14 and 15 of stat, in ticks of 10 ms).
+/// Returns the user and system time of a process and all its threads, in seconds (proc(5): fields
+/// 14 and 15 of stat, in ticks of 10 ms).
 pub(super) fn cpu_seconds(pid: u32) -> Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))
         .with_context(|| format!("process {pid} not found"))?;
-    let fields = stat.rsplit_once(')').map(|(_, fields)| fields).unwrap_or_default();
+    let fields = stat
+        .rsplit_once(')')
+        .map(|(_, fields)| fields)
+        .unwrap_or_default();
     let ticks = fields
         .split_whitespace()
         .skip(11)
@@ -109,14 +132,18 @@ mod tests {
 
     #[test]
     fn exited_process_is_an_error() {
-        let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        let mut child = std::process::Command::new("sleep")
+            .arg("60")
+            .spawn()
+            .unwrap();
         let processes = Processes::from_pids(&[child.id()]).unwrap();
         assert!(processes.cpu().unwrap().contains_key(SERVER_ROLE));
         child.kill().unwrap();
         child.wait().unwrap();
         let error = format!("{:#}", processes.cpu().unwrap_err());
         assert!(
-            error.contains("exited during the measurement") && error.contains(&child.id().to_string()),
+            error.contains("exited during the measurement")
+                && error.contains(&child.id().to_string()),
             "{error}"
         );
     }

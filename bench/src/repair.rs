@@ -1,6 +1,11 @@
-//! `tenfour bench repair`: starts a temporary cluster, fails one node's disk, and measures the repair.
+//! `tenfour bench repair`: starts a temporary cluster, fails one node's disk, and measures the
+//! repair.
 //!
-//! The failure is simulated by deleting a running node's data directory, without notifying the cluster. The benchmark measures the time from the loss until every stripe is back at full width, and the part of it spent repairing. CPU time covers all processes of the cluster, which is otherwise idle. Afterwards every shard is read back, and a model extrapolates to clusters of realistic sizes.
+//! The failure is simulated by deleting a running node's data directory, without notifying the
+//! cluster. The benchmark measures the time from the loss until every stripe is back at full width,
+//! and the part of it spent repairing. CPU time covers all processes of the cluster, which is
+//! otherwise idle. Afterwards every shard is read back, and a model extrapolates to clusters of
+//! realistic sizes.
 
 pub(super) mod model;
 
@@ -38,7 +43,8 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Options of `tenfour bench repair`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct RepairArguments {
-    /// Amount of object data to store before the failure. The lost disk holds a tenth of this (1.4 times the data, over 14 disks).
+    /// Amount of object data to store before the failure. The lost disk holds a tenth of this (1.4
+    /// times the data, over 14 disks).
     #[arg(long, value_name = "SIZE", default_value = "1GiB")]
     data: ByteSize,
     /// Size of each object.
@@ -86,7 +92,12 @@ pub async fn run(arguments: RepairArguments) -> Result<()> {
     let dir = tempfile::Builder::new()
         .prefix("tenfour-bench-")
         .tempdir_in(&parent)
-        .with_context(|| format!("failed to create a temporary directory in {}", parent.display()))?;
+        .with_context(|| {
+            format!(
+                "failed to create a temporary directory in {}",
+                parent.display()
+            )
+        })?;
     eprintln!("starting a cluster in {} …", dir.path().display());
     let options = ClusterOptions {
         s3: *free_addresses(1, &[])?.first().context("no free port")?,
@@ -127,37 +138,61 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
     let mut node: NodeFile = config::read(&file)?;
     node.repair_bandwidth = arguments.repair_bandwidth;
     config::write_private(&file, &node)?;
-    let target = node.targets.first().context("the node has no disk")?.folder.clone();
+    let target = node
+        .targets
+        .first()
+        .context("the node has no disk")?
+        .folder
+        .clone();
 
     let (before, read_before) = (cpu(cluster)?, read_by_others(cluster).await?);
     let epoch = cluster.metadata().refresh_map().await?.epoch.0;
     eprintln!("simulating the loss of a disk: {}", target.display());
     let lost_at = Instant::now();
-    std::fs::remove_dir_all(&target).with_context(|| format!("failed to remove {}", target.display()))?;
+    std::fs::remove_dir_all(&target)
+        .with_context(|| format!("failed to remove {}", target.display()))?;
     let repairing = wait_for_repair(cluster, epoch).await?;
     let healed = lost_at.elapsed();
     let after = cpu(cluster)?;
-    // The node that lost its disk has restarted with a new pid, so all its CPU time counts towards the repair.
+    // The node that lost its disk has restarted with a new pid, so all its CPU time counts towards
+    // the repair.
     let used = after.iter().map(|(pid, seconds)| {
-        let earlier = before.iter().find(|(known, _)| known == pid).map_or(0.0, |(_, seconds)| *seconds);
+        let earlier = before
+            .iter()
+            .find(|(known, _)| known == pid)
+            .map_or(0.0, |(_, seconds)| *seconds);
         seconds - earlier
     });
     let cpu_seconds = used.sum();
     sleep(FINAL_REPORT_DELAY.scaled()).await;
     let status = cluster_status(cluster.metadata()).await?;
-    let mut repair =
-        status.repair.get(&VICTIM.0).copied().context("the node has not reported any repair progress")?;
+    let mut repair = status
+        .repair
+        .get(&VICTIM.0)
+        .copied()
+        .context("the node has not reported any repair progress")?;
     // Include the reads of the helper nodes that reconstruct shards for it.
     repair.bytes_read += read_by_others(cluster).await?.saturating_sub(read_before);
     verify_shards(arguments, cluster).await?;
-    Ok(Measurement { time_to_full_width: healed, repair_time: repairing, repair, cpu_seconds })
+    Ok(Measurement {
+        time_to_full_width: healed,
+        repair_time: repairing,
+        repair,
+        cpu_seconds,
+    })
 }
 
 async fn store(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()> {
     let (keys, endpoints) = (cluster.credentials(), cluster.endpoints());
     let endpoint = endpoints.first().context("the cluster has no gateway")?;
     let region = &cluster.layout.plan.region;
-    let client = S3::new(endpoint, region, "bench", &keys.access_key, &keys.secret_key)?;
+    let client = S3::new(
+        endpoint,
+        region,
+        "bench",
+        &keys.access_key,
+        &keys.secret_key,
+    )?;
     client.create_bucket().await?;
     let (count, bytes) = (arguments.data.0 / arguments.object.0, arguments.object.0);
     eprintln!("storing {count} objects of {} …", arguments.object);
@@ -166,7 +201,9 @@ async fn store(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()
         let client = client.clone();
         workers.spawn(async move {
             for number in (worker..count).step_by(CONCURRENCY as usize) {
-                client.put(&format!("{number:08}"), Pattern::new(number, bytes)).await?;
+                client
+                    .put(&format!("{number:08}"), Pattern::new(number, bytes))
+                    .await?;
             }
             anyhow::Ok(())
         });
@@ -177,16 +214,21 @@ async fn store(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()
     Ok(())
 }
 
-/// Waits until every shard is at its home in a map newer than `epoch`. Returns how long shards were known to be missing.
+/// Waits until every shard is at its home in a map newer than `epoch`. Returns how long shards were
+/// known to be missing.
 async fn wait_for_repair(cluster: &LocalCluster, epoch: u64) -> Result<Duration> {
     let deadline = Instant::now() + REPAIR_TIMEOUT.scaled();
     let mut missing_since = None;
     loop {
-        // Poll only the map, which is sent only when it has changed: the cost of these queries is included in the measurement.
+        // Poll only the map, which is sent only when it has changed: the cost of these queries is
+        // included in the measurement.
         let map = cluster.metadata().refresh_map().await?;
         let is_narrow = map.groups_at_full_width() < map.groups.len();
         let targets: Vec<_> = map.targets.keys().copied().collect();
-        if map.epoch.0 > epoch && !is_narrow && misplaced_on(cluster.metadata(), &targets).await? == 0 {
+        if map.epoch.0 > epoch
+            && !is_narrow
+            && misplaced_on(cluster.metadata(), &targets).await? == 0
+        {
             return Ok(missing_since.map_or(Duration::ZERO, |since: Instant| since.elapsed()));
         }
         if map.epoch.0 > epoch {
@@ -205,35 +247,62 @@ async fn wait_for_repair(cluster: &LocalCluster, epoch: u64) -> Result<Duration>
 /// Returns the bytes read for repair by all nodes except the victim.
 async fn read_by_others(cluster: &LocalCluster) -> Result<u64> {
     let status = cluster_status(cluster.metadata()).await?;
-    let victim_bytes = status.repair.get(&VICTIM.0).map_or(0, |repair| repair.bytes_read);
-    Ok(tenfour_report::repair::sum(&status).bytes_read.saturating_sub(victim_bytes))
+    let victim_bytes = status
+        .repair
+        .get(&VICTIM.0)
+        .map_or(0, |repair| repair.bytes_read);
+    Ok(tenfour_report::repair::sum(&status)
+        .bytes_read
+        .saturating_sub(victim_bytes))
 }
 
 /// CPU seconds by process.
 fn cpu(cluster: &LocalCluster) -> Result<Vec<(u32, f64)>> {
-    cluster.pids().into_iter().map(|pid| Ok((pid, cpu_seconds(pid)?))).collect()
+    cluster
+        .pids()
+        .into_iter()
+        .map(|pid| Ok((pid, cpu_seconds(pid)?)))
+        .collect()
 }
 
 /// Reads every shard back, to verify that the measured repair was complete.
 async fn verify_shards(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()> {
-    let gateway = internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric).await?;
+    let gateway =
+        internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric).await?;
     let rows = all_stripes(cluster.metadata()).await?;
     let found = widths(&gateway, &rows).await?;
     gateway.shutdown().await;
     if found.full < found.stripes || found.stripes == 0 {
-        bail!("only {} of {} stripes have 14 intact shards after the repair", found.full, found.stripes);
+        bail!(
+            "only {} of {} stripes have 14 intact shards after the repair",
+            found.full,
+            found.stripes
+        );
     }
     Ok(())
 }
 
 fn report(arguments: &RepairArguments, measured: &Measurement) -> Result<()> {
-    let Measurement { time_to_full_width: healed, repair_time: repairing, repair, cpu_seconds } = measured;
+    let Measurement {
+        time_to_full_width: healed,
+        repair_time: repairing,
+        repair,
+        cpu_seconds,
+    } = measured;
     let rebuilt = repair.bytes_rebuilt.max(1) as f64;
     let rate = rebuilt / 1e6 / repairing.as_secs_f64().max(0.001);
     let read = repair.bytes_read as f64 / rebuilt;
     let cpu = cpu_seconds / (rebuilt / f64::from(1 << 30));
     table::print(
-        &["stored", "rebuilt", "shards", "MB/s rebuilt", "read per byte", "CPU s/GiB", "back to full width"],
+        &[
+            "stored",
+            "rebuilt",
+            "shards",
+            "MB/s rebuilt",
+            "read per byte",
+            "CPU s/GiB",
+            "back to full width",
+        ],
         &[vec![
             arguments.data.to_string(),
             ByteSize(repair.bytes_rebuilt).to_string(),

@@ -21,18 +21,34 @@ pub struct S3Arguments {
     #[command(flatten)]
     endpoint: Endpoint,
     /// Object sizes.
-    #[arg(long, value_name = "SIZES", value_delimiter = ',', default_value = "4KiB,1MiB,64MiB")]
+    #[arg(
+        long,
+        value_name = "SIZES",
+        value_delimiter = ',',
+        default_value = "4KiB,1MiB,64MiB"
+    )]
     sizes: Vec<ByteSize>,
     /// Concurrent requests.
-    #[arg(long, value_name = "COUNTS", value_delimiter = ',', default_value = "1,16")]
+    #[arg(
+        long,
+        value_name = "COUNTS",
+        value_delimiter = ',',
+        default_value = "1,16"
+    )]
     concurrency: Vec<usize>,
     /// Duration of each PUT and each GET measurement, in seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     seconds: u64,
     /// Ids of server processes whose CPU time and memory are measured.
-    #[arg(long, value_name = "PIDS", value_delimiter = ',', conflicts_with = "data")]
+    #[arg(
+        long,
+        value_name = "PIDS",
+        value_delimiter = ',',
+        conflicts_with = "data"
+    )]
     pids: Vec<u32>,
-    /// Instead of --pids: measure, by role, the processes of the cluster that `tenfour up` runs in this directory.
+    /// Instead of --pids: measure, by role, the processes of the cluster that `tenfour up` runs in
+    /// this directory.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// With --data: also show the CPU seconds per GiB of each stage of the gateways' data path.
@@ -71,7 +87,8 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
             for operation in [Operation::Put, Operation::Get] {
                 let before = counters(&arguments).await?;
                 let clients = vec![client.clone(); concurrency];
-                let (measured, _) = run_load(operation, &objects, clients, duration, &processes).await?;
+                let (measured, _) =
+                    run_load(operation, &objects, clients, duration, &processes).await?;
                 let after = counters(&arguments).await?;
                 let stages = counters::stages(&before, &after);
                 let hits = |counters: &Counters| counters.get("cache_hits").copied().unwrap_or(0);
@@ -82,7 +99,14 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                     measured.operations(),
                     measured.seconds
                 );
-                rounds.push(Round { operation, size: *size, concurrency, measured, stages, cache_hits });
+                rounds.push(Round {
+                    operation,
+                    size: *size,
+                    concurrency,
+                    measured,
+                    stages,
+                    cache_hits,
+                });
             }
         }
     }
@@ -94,7 +118,10 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
     let failures: u64 = rounds.iter().map(|round| round.measured.failures).sum();
-    match rounds.iter().find_map(|round| round.measured.first_failure.as_deref()) {
+    match rounds
+        .iter()
+        .find_map(|round| round.measured.first_failure.as_deref())
+    {
         Some(failure) => bail!("{failures} requests failed; the first: {failure}"),
         None => Ok(()),
     }
@@ -105,7 +132,12 @@ async fn counters(arguments: &S3Arguments) -> Result<Counters> {
     match arguments.data.as_deref().filter(|_| arguments.stages) {
         Some(dir) => counters::sums(&counter_sockets(dir)?)
             .await
-            .with_context(|| format!("failed to read the counters of any gateway in {}", dir.display())),
+            .with_context(|| {
+                format!(
+                    "failed to read the counters of any gateway in {}",
+                    dir.display()
+                )
+            }),
         None => Ok(Counters::new()),
     }
 }
@@ -121,13 +153,27 @@ impl Round {
 
 fn print(rounds: &[Round], processes: &Processes) {
     let measured = !processes.is_empty();
-    let mut header =
-        vec!["operation", "size", "in flight", "ops/s", "MB/s", "p50 ms", "p99 ms", "p99.9 ms", "failed"];
+    let mut header = vec![
+        "operation",
+        "size",
+        "in flight",
+        "ops/s",
+        "MB/s",
+        "p50 ms",
+        "p99 ms",
+        "p99.9 ms",
+        "failed",
+    ];
     if measured {
         header.extend(["CPU s/GiB", "CPU ms/op", "by role (ms/op)"]);
     }
     let row = |round: &Round| {
-        let Measurement { seconds, failures, cpu, .. } = &round.measured;
+        let Measurement {
+            seconds,
+            failures,
+            cpu,
+            ..
+        } = &round.measured;
         let operations = round.measured.operations().max(1) as f64;
         let mut row = vec![
             round.operation.name().to_owned(),
@@ -141,13 +187,17 @@ fn print(rounds: &[Round], processes: &Processes) {
             failures.to_string(),
         ];
         if measured {
-            let by_role =
-                cpu.iter().map(|(role, seconds)| format!("{role} {:.2}", seconds * 1e3 / operations));
+            let by_role = cpu
+                .iter()
+                .map(|(role, seconds)| format!("{role} {:.2}", seconds * 1e3 / operations));
             row.push(format!(
                 "{:.2}",
                 round.measured.cpu_seconds() / (round.bytes().max(1.0) / f64::from(1 << 30))
             ));
-            row.push(format!("{:.3}", round.measured.cpu_seconds() * 1e3 / operations));
+            row.push(format!(
+                "{:.3}",
+                round.measured.cpu_seconds() * 1e3 / operations
+            ));
             row.push(by_role.collect::<Vec<_>>().join(", "));
         }
         row
@@ -158,15 +208,21 @@ fn print(rounds: &[Round], processes: &Processes) {
         let peaks = processes.peak_mib();
         println!(
             "\n  peak memory per process, MiB: {}",
-            peaks.iter().map(|(role, peak)| format!("{role} {peak}")).collect::<Vec<_>>().join(", ")
+            peaks
+                .iter()
+                .map(|(role, peak)| format!("{role} {peak}"))
+                .collect::<Vec<_>>()
+                .join(", ")
         );
     }
 }
 
 /// Prints the cost of the gateways' stages, one row per round.
 fn print_stages(rounds: &[Round]) {
-    let names: Vec<&str> =
-        rounds.iter().flat_map(|round| round.stages.iter().map(|stage| stage.name)).collect();
+    let names: Vec<&str> = rounds
+        .iter()
+        .flat_map(|round| round.stages.iter().map(|stage| stage.name))
+        .collect();
     let mut columns: Vec<&str> = Vec::new();
     names.into_iter().for_each(|name| {
         if !columns.contains(&name) {
@@ -186,8 +242,11 @@ fn print_stages(rounds: &[Round]) {
                 format!("{:.3} ({each_ms:.2})", stage.busy_seconds / gib)
             })
         };
-        let mut row =
-            vec![round.operation.name().to_owned(), round.size.to_string(), round.concurrency.to_string()];
+        let mut row = vec![
+            round.operation.name().to_owned(),
+            round.size.to_string(),
+            round.concurrency.to_string(),
+        ];
         row.extend(columns.iter().map(cell));
         row.push(format!(
             "{:.0}",
@@ -202,12 +261,18 @@ fn print_stages(rounds: &[Round]) {
         .collect();
     table::print(&header, &rounds.iter().map(row).collect::<Vec<_>>());
     println!(
-        "\n  cached: GETs served from the gateway's cache, without reading from a node; use `tenfour up --cache 0` to measure the nodes."
+        "\n  cached: GETs served from the gateway's cache, without reading from a node; use \
+         `tenfour up --cache 0` to measure the nodes."
     );
 }
 
 fn as_json(round: &Round) -> Value {
-    let Measurement { seconds, failures, cpu, .. } = &round.measured;
+    let Measurement {
+        seconds,
+        failures,
+        cpu,
+        ..
+    } = &round.measured;
     let operations = round.measured.operations();
     json!({
         "operation": round.operation.name(),

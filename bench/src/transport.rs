@@ -1,14 +1,16 @@
-//! The clients that `tenfour bench rdma`, `train` and `encryption` compare: a plain S3 client over HTTP, and the SDK over one transport of the fabric.
+//! The clients that `tenfour bench rdma`, `train` and `encryption` compare: a plain S3 client over
+//! HTTP, and the SDK over one transport of the fabric.
 //!
-//! Invariant: both do the same work. A PUT starts with the object's data in memory, as in a training job; a GET reads into the worker's buffer, and then verifies the data.
+//! Invariant: both do the same work. A PUT starts with the object's data in memory, as in a
+//! training job; a GET reads into the worker's buffer, and then verifies the data.
 
 use super::gateway::TargetGateway;
 use super::load::LoadClient;
 use anyhow::{Context, Result, bail};
 use bytes::{Bytes, BytesMut};
 use tenfour_client::native::{
-    Buffer, Client, ClientConfig, CompleteOptions, GetOptions, Headers, NamedPart, PutOptions, Range,
-    WireEncryption, parse_etag,
+    Buffer, Client, ClientConfig, CompleteOptions, GetOptions, Headers, NamedPart, PutOptions,
+    Range, WireEncryption, parse_etag,
 };
 use tenfour_client::{Pattern, S3, next_frame};
 use tenfour_rdma::Endpoint;
@@ -33,7 +35,10 @@ enum TransportClient {
 
 impl Transport {
     pub(super) fn http(bucket: S3) -> Self {
-        Self { name: HTTP.to_owned(), client: TransportClient::Http(Box::new(bucket)) }
+        Self {
+            name: HTTP.to_owned(),
+            client: TransportClient::Http(Box::new(bucket)),
+        }
     }
 
     /// Connects with the SDK, registering enough memory for `workers` objects of `bytes` bytes.
@@ -55,15 +60,23 @@ impl Transport {
         if encryption == WireEncryption::Always {
             name.push_str(", encrypted");
         }
-        Ok(Self { name, client: TransportClient::Native(client, gateway.bucket_name().to_owned()) })
+        Ok(Self {
+            name,
+            client: TransportClient::Native(client, gateway.bucket_name().to_owned()),
+        })
     }
 
     pub(super) fn workers(&self, count: usize) -> Vec<Worker> {
         let worker = || match self.client.clone() {
-            TransportClient::Http(bucket) => Worker::Http(HttpWorker { bucket, memory: BytesMut::new() }),
-            TransportClient::Native(client, bucket) => {
-                Worker::Native(NativeWorker { client, bucket, buffer: None })
-            }
+            TransportClient::Http(bucket) => Worker::Http(HttpWorker {
+                bucket,
+                memory: BytesMut::new(),
+            }),
+            TransportClient::Native(client, bucket) => Worker::Native(NativeWorker {
+                client,
+                bucket,
+                buffer: None,
+            }),
         };
         (0..count).map(|_| worker()).collect()
     }
@@ -85,7 +98,9 @@ pub(super) struct Upload {
 
 impl Upload {
     fn next_part(&self) -> u32 {
-        u32::try_from(self.etags.len()).unwrap_or(u32::MAX).saturating_add(1)
+        u32::try_from(self.etags.len())
+            .unwrap_or(u32::MAX)
+            .saturating_add(1)
     }
 }
 
@@ -106,10 +121,17 @@ impl Worker {
         let id = match self {
             Self::Http(http) => http.bucket.create_upload(key).await?,
             Self::Native(native) => {
-                native.client.create_upload(&native.bucket, key, &Headers::default(), None).await?
+                native
+                    .client
+                    .create_upload(&native.bucket, key, &Headers::default(), None)
+                    .await?
             }
         };
-        Ok(Upload { key: key.to_owned(), id, etags: Vec::new() })
+        Ok(Upload {
+            key: key.to_owned(),
+            id,
+            etags: Vec::new(),
+        })
     }
 
     /// Uploads the buffer as the next part.
@@ -129,12 +151,19 @@ impl Worker {
             Self::Http(http) => http.bucket.complete_upload(key, id, etags).await?,
             Self::Native(native) => {
                 let part = |(number, etag): (u32, &String)| {
-                    Some(NamedPart { number, etag: parse_etag(etag)?, checksum: None })
+                    Some(NamedPart {
+                        number,
+                        etag: parse_etag(etag)?,
+                        checksum: None,
+                    })
                 };
                 let parts: Option<Vec<NamedPart>> = (1..).zip(etags).map(part).collect();
                 let parts = parts.context("a part has an invalid ETag")?;
                 let options = CompleteOptions::default();
-                native.client.complete_upload(&native.bucket, key, id, &parts, &options).await?;
+                native
+                    .client
+                    .complete_upload(&native.bucket, key, id, &parts, &options)
+                    .await?;
             }
         }
         Ok(())
@@ -183,7 +212,11 @@ impl HttpWorker {
     async fn put(&mut self, key: &str, part: Option<(&str, u32)>) -> Result<String> {
         let body = std::mem::take(&mut self.memory).freeze();
         let stored = match part {
-            Some((upload, number)) => self.bucket.upload_part(key, upload, number, body.clone()).await,
+            Some((upload, number)) => {
+                self.bucket
+                    .upload_part(key, upload, number, body.clone())
+                    .await
+            }
             None => self.bucket.put(key, body.clone()).await,
         };
         self.memory = body.try_into_mut().unwrap_or_default();
@@ -222,7 +255,8 @@ impl NativeWorker {
         Ok(self.buffer.insert(buffer))
     }
 
-    /// Reuses the worker's buffer if its length is in `bytes..=max_bytes`, or else leases one of `bytes` bytes.
+    /// Reuses the worker's buffer if its length is in `bytes..=max_bytes`, or else leases one of
+    /// `bytes` bytes.
     async fn lease(&mut self, bytes: usize, max_bytes: usize) -> Result<Buffer> {
         match self.buffer.take() {
             Some(buffer) if (bytes..=max_bytes).contains(&buffer.len()) => Ok(buffer),
@@ -235,13 +269,23 @@ impl NativeWorker {
 
     /// Uploads the buffer as an object or a part, and returns the ETag.
     async fn put(&mut self, key: &str, part: Option<(&str, u32)>) -> Result<String> {
-        let body = self.buffer.take().context("no data was prepared for the PUT")?.freeze();
+        let body = self
+            .buffer
+            .take()
+            .context("no data was prepared for the PUT")?
+            .freeze();
         let options = PutOptions::default();
         let stored = match part {
             Some((upload, number)) => {
-                self.client.upload_part(&self.bucket, key, upload, number, &body, &options).await
+                self.client
+                    .upload_part(&self.bucket, key, upload, number, &body, &options)
+                    .await
             }
-            None => self.client.put_object(&self.bucket, key, &body, &options).await,
+            None => {
+                self.client
+                    .put_object(&self.bucket, key, &body, &options)
+                    .await
+            }
         };
         self.buffer = body.try_unfreeze().ok();
         Ok(stored?.etag.to_string())
@@ -251,8 +295,14 @@ impl NativeWorker {
         let destination = usize::try_from(bytes)?;
         let into = self.lease(destination, usize::MAX).await?;
         let range = from.map_or(Range::All, |first| Range::From(first, Some(first + bytes)));
-        let options = GetOptions { range, ..GetOptions::default() };
-        let (buffer, result) = self.client.get_object(&self.bucket, key, into, &options).await;
+        let options = GetOptions {
+            range,
+            ..GetOptions::default()
+        };
+        let (buffer, result) = self
+            .client
+            .get_object(&self.bucket, key, into, &options)
+            .await;
         self.buffer = buffer;
         let bytes = result?.bytes;
         self.buffer

@@ -1,4 +1,5 @@
-//! `tenfour bench versions`: measures the cost of versioning for GET and PUT of one key, and for listings of keys with several versions.
+//! `tenfour bench versions`: measures the cost of versioning for GET and PUT of one key, and for
+//! listings of keys with several versions.
 
 use super::{Endpoint, list};
 use anyhow::{Result, ensure};
@@ -33,7 +34,10 @@ pub struct VersionsArguments {
 pub async fn run(arguments: VersionsArguments) -> Result<()> {
     let client = arguments.endpoint.client().await?;
     client.enable_versioning().await?;
-    let (few, many) = (format!("versions/one/{}", rand::random::<u32>()), "versions/many");
+    let (few, many) = (
+        format!("versions/one/{}", rand::random::<u32>()),
+        "versions/many",
+    );
     let mut rows = vec![measure_key(&client, &few, 1).await?];
     rows.push(measure_key(&client, many, arguments.versions).await?);
     table::print(&["versions of the key", "GET: ms", "PUT: ms"], &rows);
@@ -46,16 +50,26 @@ pub async fn run(arguments: VersionsArguments) -> Result<()> {
         let started = Instant::now();
         let listed = client.list(list::PREFIX, None, None).await?.objects.len();
         current.push(started.elapsed());
-        ensure!(listed == PAGE.min(arguments.keys as usize), "unexpected page size: {listed} keys");
+        ensure!(
+            listed == PAGE.min(arguments.keys as usize),
+            "unexpected page size: {listed} keys"
+        );
         let started = Instant::now();
         let listed = client.list_versions(list::PREFIX).await?;
         all.push(started.elapsed());
-        ensure!(listed >= PAGE.min(arguments.keys as usize), "unexpected page size: {listed} versions");
+        ensure!(
+            listed >= PAGE.min(arguments.keys as usize),
+            "unexpected page size: {listed} versions"
+        );
     }
     let keys = format!("{} × {}", arguments.keys, arguments.versions_each);
     let row = vec![keys, list::median(&mut current), list::median(&mut all)];
     table::print(
-        &["keys × versions", "one page of 1,000 keys: ms", "one page of 1,000 versions: ms"],
+        &[
+            "keys × versions",
+            "one page of 1,000 keys: ms",
+            "one page of 1,000 versions: ms",
+        ],
         &[row],
     );
     Ok(())
@@ -77,5 +91,9 @@ async fn measure_key(client: &S3, key: &str, versions: u64) -> Result<Vec<String
         client.put(key, Body::empty()).await?;
         puts.push(started.elapsed());
     }
-    Ok(vec![versions.to_string(), list::median(&mut gets), list::median(&mut puts)])
+    Ok(vec![
+        versions.to_string(),
+        list::median(&mut gets),
+        list::median(&mut puts),
+    ])
 }

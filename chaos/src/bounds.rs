@@ -1,6 +1,9 @@
-//! `tenfour-chaos bounds`: measures recovery times and checks them against limits. Covers metadata leader failover, a restart of all processes, the repair of a wiped node, and the read slowdown while a node is dead.
+//! `tenfour-chaos bounds`: measures recovery times and checks them against limits. Covers metadata
+//! leader failover, a restart of all processes, the repair of a wiped node, and the read slowdown
+//! while a node is dead.
 //!
-//! Faults are injected one at a time into a cluster that holds data. Recovery and latency are measured as clients see them.
+//! Faults are injected one at a time into a cluster that holds data. Recovery and latency are
+//! measured as clients see them.
 
 use crate::checks::convergence;
 use crate::cluster::{BACKUP_INTERVAL, Cluster, ClusterOptions, KEYS, METAS};
@@ -74,11 +77,20 @@ pub async fn run(arguments: BoundsArguments) -> Result<usize> {
     cluster.stop().await?;
     let measurements = measured?;
     println!("\n{:<58}{:>12}{:>12}", "", "measured", "limit");
-    for Measurement { label, measured, limit, unit } in &measurements {
+    for Measurement {
+        label,
+        measured,
+        limit,
+        unit,
+    } in &measurements
+    {
         let verdict = if measured <= limit { "" } else { "   MISSED" };
         println!("{label:<58}{measured:>10.1} {unit}{limit:>10.1} {unit}{verdict}");
     }
-    Ok(measurements.iter().filter(|line| line.measured > line.limit).count())
+    Ok(measurements
+        .iter()
+        .filter(|line| line.measured > line.limit)
+        .count())
 }
 
 async fn measure(cluster: &Cluster, objects: u64) -> Result<Vec<Measurement>> {
@@ -87,15 +99,25 @@ async fn measure(cluster: &Cluster, objects: u64) -> Result<Vec<Measurement>> {
         .iter()
         .map(|address| S3::new(address, "us-east-1", BUCKET, KEYS.0, KEYS.1))
         .collect::<Result<_, _>>()?;
-    clients.first().context("no gateway serves HTTP")?.create_bucket().await?;
+    clients
+        .first()
+        .context("no gateway serves HTTP")?
+        .create_bucket()
+        .await?;
     let started = Instant::now();
     let bytes = fill(&clients, objects).await?;
-    println!("{objects} objects, {} MiB, stored in {:.0} s", bytes >> 20, started.elapsed().as_secs_f64());
+    println!(
+        "{objects} objects, {} MiB, stored in {:.0} s",
+        bytes >> 20,
+        started.elapsed().as_secs_f64()
+    );
     let baseline = read_p99_ms(&clients, objects).await?;
     let dead = read_p99_with_dead_node(cluster, &clients, objects).await?;
     println!("GET p99: {baseline:.1} ms, and {dead:.1} ms with a dead node");
-    let (leader, all) =
-        (leader_failover_time(cluster, &clients).await?, full_restart_time(cluster, &clients).await?);
+    let (leader, all) = (
+        leader_failover_time(cluster, &clients).await?,
+        full_restart_time(cluster, &clients).await?,
+    );
     let wiped = wiped_node_repair_time(cluster).await?;
     Ok(vec![
         Measurement {
@@ -110,7 +132,12 @@ async fn measure(cluster: &Cluster, objects: u64) -> Result<Vec<Measurement>> {
             limit: 30.0,
             unit: "s",
         },
-        Measurement { label: "repair of one wiped node of 14", measured: wiped, limit: 90.0, unit: "s" },
+        Measurement {
+            label: "repair of one wiped node of 14",
+            measured: wiped,
+            limit: 90.0,
+            unit: "s",
+        },
         Measurement {
             label: "GET p99 with a dead node, relative to baseline",
             measured: dead / baseline,
@@ -131,9 +158,15 @@ async fn fill(clients: &[S3], objects: u64) -> Result<u64> {
         let clients = clients.to_vec();
         writers.spawn(async move {
             let mut bytes = 0;
-            for (number, client) in (first..objects).step_by(WRITERS as usize).zip(clients.iter().cycle()) {
+            for (number, client) in (first..objects)
+                .step_by(WRITERS as usize)
+                .zip(clients.iter().cycle())
+            {
                 let pattern = Pattern::new(number, 1 + BYTES_MAX * number / objects.max(1));
-                client.put(&key(number), pattern).await.with_context(|| format!("object {number}"))?;
+                client
+                    .put(&key(number), pattern)
+                    .await
+                    .with_context(|| format!("object {number}"))?;
                 bytes += pattern.len();
             }
             anyhow::Ok(bytes)
@@ -153,7 +186,10 @@ async fn read_p99_ms(clients: &[S3], objects: u64) -> Result<f64> {
             while Instant::now() < end {
                 let number = random.random_range(0..objects.div_ceil(8));
                 let started = Instant::now();
-                client.get_bytes(&key(number), None).await.with_context(|| format!("object {number}"))?;
+                client
+                    .get_bytes(&key(number), None)
+                    .await
+                    .with_context(|| format!("object {number}"))?;
                 latencies.push(started.elapsed());
             }
             anyhow::Ok(latencies)
@@ -162,7 +198,9 @@ async fn read_p99_ms(clients: &[S3], objects: u64) -> Result<f64> {
     let latencies: Result<Vec<Vec<Duration>>> = readers.join_all().await.into_iter().collect();
     let mut latencies = latencies?.concat();
     latencies.sort_unstable();
-    let p99 = latencies.get(latencies.len() * 99 / 100).context("no reads completed")?;
+    let p99 = latencies
+        .get(latencies.len() * 99 / 100)
+        .context("no reads completed")?;
     Ok(p99.as_secs_f64() * 1000.0)
 }
 
@@ -176,13 +214,20 @@ async fn read_p99_with_dead_node(cluster: &Cluster, clients: &[S3], objects: u64
     p99
 }
 
-/// Kills the leader of the first index group, and returns the seconds until the cluster serves again.
+/// Kills the leader of the first index group, and returns the seconds until the cluster serves
+/// again.
 async fn leader_failover_time(cluster: &Cluster, clients: &[S3]) -> Result<f64> {
     let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
     let status = metadata.status().await?;
-    let group = metadata.index_groups().first().copied().unwrap_or(MetaGroupId(0));
-    let leader =
-        status.group(group).and_then(|group| group.leader).context("the metadata group has no leader")?;
+    let group = metadata
+        .index_groups()
+        .first()
+        .copied()
+        .unwrap_or(MetaGroupId(0));
+    let leader = status
+        .group(group)
+        .and_then(|group| group.leader)
+        .context("the metadata group has no leader")?;
     kill(cluster, |name| name == format!("meta-{leader}"))?;
     let served = time_until_serving(clients).await;
     faults::wait_for_processes(cluster, cluster.names.len(), WAIT_TIMEOUT).await?;
@@ -197,7 +242,12 @@ async fn full_restart_time(cluster: &Cluster, clients: &[S3]) -> Result<f64> {
 }
 
 async fn wiped_node_repair_time(cluster: &Cluster) -> Result<f64> {
-    let (_, before) = (convergence::wait(cluster, WAIT_TIMEOUT, false).await?.repaired?, Instant::now());
+    let (_, before) = (
+        convergence::wait(cluster, WAIT_TIMEOUT, false)
+            .await?
+            .repaired?,
+        Instant::now(),
+    );
     faults::wipe(&cluster.dir.join("node-07").join("target"))?;
     // Wait until the loss is detected; before that, the cluster looks healthy.
     let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
@@ -207,13 +257,22 @@ async fn wiped_node_repair_time(cluster: &Cluster) -> Result<f64> {
         }
         sleep(Duration::from_millis(100)).await;
     }
-    convergence::wait(cluster, WAIT_TIMEOUT, false).await?.repaired?;
+    convergence::wait(cluster, WAIT_TIMEOUT, false)
+        .await?
+        .repaired?;
     Ok(before.elapsed().as_secs_f64())
 }
 
 fn kill(cluster: &Cluster, is_victim: impl Fn(&str) -> bool) -> Result<()> {
-    for (_, pid) in cluster.pids().into_iter().filter(|(name, _)| is_victim(name)) {
-        kill_process(Pid::from_raw(pid).context("invalid process id")?, Signal::KILL)?;
+    for (_, pid) in cluster
+        .pids()
+        .into_iter()
+        .filter(|(name, _)| is_victim(name))
+    {
+        kill_process(
+            Pid::from_raw(pid).context("invalid process id")?,
+            Signal::KILL,
+        )?;
     }
     Ok(())
 }
@@ -221,7 +280,9 @@ fn kill(cluster: &Cluster, is_victim: impl Fn(&str) -> bool) -> Result<()> {
 /// Returns the seconds until every gateway has written and read back keys of all metadata groups.
 async fn time_until_serving(clients: &[S3]) -> Result<f64> {
     let started = Instant::now();
-    let probes = clients.iter().flat_map(|client| (0..PROBES).map(move |number| (client, number)));
+    let probes = clients
+        .iter()
+        .flat_map(|client| (0..PROBES).map(move |number| (client, number)));
     for (client, number) in probes {
         let key = format!("probe/{number}");
         loop {
@@ -233,7 +294,10 @@ async fn time_until_serving(clients: &[S3]) -> Result<f64> {
                 break;
             }
             if started.elapsed() > WAIT_TIMEOUT {
-                bail!("no request was served for {} s ({METAS} metadata replicas)", WAIT_TIMEOUT.as_secs());
+                bail!(
+                    "no request was served for {} s ({METAS} metadata replicas)",
+                    WAIT_TIMEOUT.as_secs()
+                );
             }
             sleep(Duration::from_millis(20)).await;
         }

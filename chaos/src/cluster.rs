@@ -1,4 +1,8 @@
-//! A cluster under test, started with `tenfour up`; its processes are discovered through `/proc`.\n\n`up` restarts processes that die, so a kill needs no follow-up. Closing its standard input stops the whole cluster, however the harness exits. Each process is started by a launcher script, which enters the process's network namespace and applies the variable set by [`Cluster::set_next_env`].
+//! A cluster under test, started with `tenfour up`; its processes are discovered through
+//! `/proc`.\n\n`up` restarts processes that die, so a kill needs no follow-up. Closing its standard
+//! input stops the whole cluster, however the harness exits. Each process is started by a launcher
+//! script, which enters the process's network namespace and applies the variable set by
+//! [`Cluster::set_next_env`].
 
 use crate::net::Network;
 use crate::schedule::SMALL_DISKS;
@@ -14,7 +18,8 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
 const START_TIMEOUT: Duration = Duration::from_secs(90);
-/// Timeout for a graceful shutdown: gateways, nodes and metadata replicas get 30 s each, one role after the other.
+/// Timeout for a graceful shutdown: gateways, nodes and metadata replicas get 30 s each, one role
+/// after the other.
 const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Access key and secret key of the root user.
 pub const KEYS: (&str, &str) = ("chaos-harness", "chaos-harness-secret");
@@ -22,7 +27,8 @@ pub const KEYS: (&str, &str) = ("chaos-harness", "chaos-harness-secret");
 const ROLES: [&str; 3] = ["meta", "node", "gateway"];
 /// Capacity of each small disk. These are tmpfs mounts, so only the used part takes memory.
 pub const SMALL_DISK_BYTES: u64 = 4 << 30;
-/// The latest backup pins data that was replaced after it was taken, so an idle cluster retains garbage for at most this long.
+/// The latest backup pins data that was replaced after it was taken, so an idle cluster retains
+/// garbage for at most this long.
 pub const BACKUP_INTERVAL: &str = "20s";
 /// Number of metadata replicas that `tenfour up` starts.
 pub const METAS: u32 = 3;
@@ -33,7 +39,8 @@ pub struct ClusterOptions {
     pub program: PathBuf,
     pub nodes: u32,
     pub gateways: u16,
-    /// Enables network partitions, and gives some nodes small disks. Requires the harness to run in its own namespaces.
+    /// Enables network partitions, and gives some nodes small disks. Requires the harness to run in
+    /// its own namespaces.
     pub isolated: bool,
     /// Enables the gateways' read cache.
     pub cache: bool,
@@ -50,7 +57,10 @@ impl ClusterOptions {
     pub fn names(&self) -> Vec<String> {
         let metas = (1..=METAS).map(|number| format!("meta-{number}"));
         let nodes = (1..=self.nodes).map(|number| format!("node-{number:02}"));
-        metas.chain(nodes).chain((1..=self.gateways).map(|number| format!("gateway-{number}"))).collect()
+        metas
+            .chain(nodes)
+            .chain((1..=self.gateways).map(|number| format!("gateway-{number}")))
+            .collect()
     }
 }
 
@@ -75,24 +85,32 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a cluster in `dir`, creating it if needed, and waits until it is serving. Reusing a directory restarts the same cluster.
+    /// Starts a cluster in `dir`, creating it if needed, and waits until it is serving. Reusing a
+    /// directory restarts the same cluster.
     pub async fn start(dir: &Path, options: &ClusterOptions) -> Result<Self> {
-        std::fs::create_dir_all(dir).with_context(|| format!("failed to create {}", dir.display()))?;
+        std::fs::create_dir_all(dir)
+            .with_context(|| format!("failed to create {}", dir.display()))?;
         let dir = dir.canonicalize()?;
         let (data, log, next) = (dir.join("cluster"), dir.join("up.log"), dir.join("next"));
         std::fs::create_dir_all(&next)?;
         let names = options.names();
-        let network = options.isolated.then(|| Network::create(&names)).transpose()?;
+        let network = options
+            .isolated
+            .then(|| Network::create(&names))
+            .transpose()?;
         let s3 = free_ports(2 * options.gateways)?;
         let rdma = s3 + options.gateways;
         let mut command = Command::new(&options.program);
         command.args(["up", "--end-with-stdin", "--segment", "8MiB"]);
-        command.args(["--metadata-backup-every", options.backup_interval, "--data"]).arg(&data).args([
-            "--nodes",
-            &options.nodes.to_string(),
-            "--gateways",
-            &options.gateways.to_string(),
-        ]);
+        command
+            .args(["--metadata-backup-every", options.backup_interval, "--data"])
+            .arg(&data)
+            .args([
+                "--nodes",
+                &options.nodes.to_string(),
+                "--gateways",
+                &options.gateways.to_string(),
+            ]);
         if let Some(day) = options.lifecycle_day {
             command.args(["--lifecycle-day", &format!("{}s", day.as_secs())]);
         }
@@ -102,11 +120,25 @@ impl Cluster {
         if !options.cache {
             command.args(["--cache", "0"]);
         }
-        let bind_address = if network.is_some() { "0.0.0.0" } else { "127.0.0.1" };
-        command.args(["--s3", &format!("{bind_address}:{s3}"), "--rdma", &format!("{bind_address}:{rdma}")]);
+        let bind_address = if network.is_some() {
+            "0.0.0.0"
+        } else {
+            "127.0.0.1"
+        };
+        command.args([
+            "--s3",
+            &format!("{bind_address}:{s3}"),
+            "--rdma",
+            &format!("{bind_address}:{rdma}"),
+        ]);
         if let Some(network) = &network {
             // Use TCP, because shared-memory traffic would bypass network partitions.
-            command.args(["--fabric", "tcp", "--node-addresses", &network.addresses("node")]);
+            command.args([
+                "--fabric",
+                "tcp",
+                "--node-addresses",
+                &network.addresses("node"),
+            ]);
             command.args(["--metadata-addresses", &network.addresses("meta")]);
         }
         let mut child = command
@@ -128,9 +160,17 @@ impl Cluster {
             bail!("the cluster did not start: {}", log_text.trim());
         };
         let with_scheme = |kind: &str| {
-            endpoints.iter().filter(|endpoint| endpoint.starts_with(kind)).cloned().collect::<Vec<_>>()
+            endpoints
+                .iter()
+                .filter(|endpoint| endpoint.starts_with(kind))
+                .cloned()
+                .collect::<Vec<_>>()
         };
-        let (http, tcp, shm) = (with_scheme("http:"), with_scheme("tcp:"), with_scheme("shm:"));
+        let (http, tcp, shm) = (
+            with_scheme("http:"),
+            with_scheme("tcp:"),
+            with_scheme("shm:"),
+        );
         let endpoints = |endpoints: Vec<String>| match &network {
             Some(network) => (1..)
                 .zip(endpoints)
@@ -143,9 +183,20 @@ impl Cluster {
         };
         let (http, tcp) = (endpoints(http), endpoints(tcp));
         let alternating = tcp.iter().zip(&shm).enumerate();
-        let rdma =
-            alternating.map(|(index, (tcp, shm))| if index % 2 == 0 { tcp } else { shm }.clone()).collect();
-        Ok(Self { dir: data, http, rdma, names, network, next_start_dir: next, log, child, _stdout: stdout })
+        let rdma = alternating
+            .map(|(index, (tcp, shm))| if index % 2 == 0 { tcp } else { shm }.clone())
+            .collect();
+        Ok(Self {
+            dir: data,
+            http,
+            rdma,
+            names,
+            network,
+            next_start_dir: next,
+            log,
+            child,
+            _stdout: stdout,
+        })
     }
 
     /// Returns the pids of the running processes, by name.
@@ -159,39 +210,56 @@ impl Cluster {
                 let words: Vec<&str> = command.split('\0').collect();
                 let (role, config) = (words.get(1)?, Path::new(words.get(3)?));
                 let name = config.parent()?.strip_prefix(&self.dir).ok()?;
-                ROLES.contains(role).then(|| (name.display().to_string(), pid))
+                ROLES
+                    .contains(role)
+                    .then(|| (name.display().to_string(), pid))
             })
             .collect()
     }
 
     /// Sets an environment variable for the next start of a process only.
     pub fn set_next_env(&self, process: &str, variable: &str, value: &str) -> Result<()> {
-        Ok(std::fs::write(self.next_start_dir.join(process), format!("export {variable}='{value}'\n"))?)
+        Ok(std::fs::write(
+            self.next_start_dir.join(process),
+            format!("export {variable}='{value}'\n"),
+        )?)
     }
 
     /// Prevents a process from restarting after it exits, until it is released.
     pub fn hold(&self, process: &str) -> Result<()> {
-        Ok(std::fs::write(self.next_start_dir.join(format!("{process}.hold")), "")?)
+        Ok(std::fs::write(
+            self.next_start_dir.join(format!("{process}.hold")),
+            "",
+        )?)
     }
 
     /// Allows a held process to restart.
     pub fn release(&self, process: &str) -> Result<()> {
-        Ok(std::fs::remove_file(self.next_start_dir.join(format!("{process}.hold")))?)
+        Ok(std::fs::remove_file(
+            self.next_start_dir.join(format!("{process}.hold")),
+        )?)
     }
 
     /// Returns the supervisor's log lines about processes that exited or had to be killed.
     pub fn exit_log_lines(&self) -> Vec<String> {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
         let is_exit = |line: &&str| {
-            line.contains("a process exited unexpectedly") || line.contains("a process did not stop")
+            line.contains("a process exited unexpectedly")
+                || line.contains("a process did not stop")
         };
         log.lines().filter(is_exit).map(str::to_owned).collect()
     }
 
     /// Returns the log of each process, by name.
     pub fn logs(&self) -> BTreeMap<String, String> {
-        let entries = std::fs::read_dir(self.dir.join("logs")).into_iter().flatten().flatten();
-        let name = |path: &Path| path.file_stem().map(|name| name.to_string_lossy().into_owned());
+        let entries = std::fs::read_dir(self.dir.join("logs"))
+            .into_iter()
+            .flatten()
+            .flatten();
+        let name = |path: &Path| {
+            path.file_stem()
+                .map(|name| name.to_string_lossy().into_owned())
+        };
         let read = |path: PathBuf| Some((name(&path)?, std::fs::read_to_string(&path).ok()?));
         entries.filter_map(|entry| read(entry.path())).collect()
     }
@@ -201,7 +269,10 @@ impl Cluster {
         drop(self.child.stdin.take());
         if timeout(STOP_TIMEOUT, self.child.wait()).await.is_err() {
             self.child.kill().await?;
-            bail!("the cluster did not stop within {} s", STOP_TIMEOUT.as_secs());
+            bail!(
+                "the cluster did not stop within {} s",
+                STOP_TIMEOUT.as_secs()
+            );
         }
         Ok(())
     }
@@ -211,20 +282,29 @@ impl Cluster {
 fn write_launcher(dir: &Path, next: &Path, options: &ClusterOptions) -> Result<PathBuf> {
     let path = dir.join("launcher");
     let next = next.display();
-    let enter_netns = if options.isolated { "nsenter --net=/run/netns/$name -- " } else { "" };
+    let enter_netns = if options.isolated {
+        "nsenter --net=/run/netns/$name -- "
+    } else {
+        ""
+    };
     let first = options.nodes + 1 - SMALL_DISKS.min(options.nodes);
-    let small: Vec<String> = (first..=options.nodes).map(|number| format!("node-{number:02}")).collect();
+    let small: Vec<String> = (first..=options.nodes)
+        .map(|number| format!("node-{number:02}"))
+        .collect();
     let disk = if options.isolated {
         let target = format!("'{}'/cluster/$name/target", dir.display());
         format!(
-            "case $name in {})\n    mkdir -p {target}\n    mountpoint -q {target} || mount -t tmpfs -o size={SMALL_DISK_BYTES} none {target} ;;\nesac\n",
+            "case $name in {})\n    mkdir -p {target}\n    mountpoint -q {target} || mount -t \
+             tmpfs -o size={SMALL_DISK_BYTES} none {target} ;;\nesac\n",
             small.join("|")
         )
     } else {
         String::new()
     };
     let script = format!(
-        "#!/bin/sh\nname=$1\nshift\nwhile [ -f '{next}'/$name.hold ]; do sleep 0.2; done\nif [ -f '{next}'/$name ]; then\n    . '{next}'/$name\n    rm '{next}'/$name\nfi\n{disk}exec {enter_netns}\"$@\"\n"
+        "#!/bin/sh\nname=$1\nshift\nwhile [ -f '{next}'/$name.hold ]; do sleep 0.2; done\nif [ -f \
+         '{next}'/$name ]; then\n    . '{next}'/$name\n    rm '{next}'/$name\nfi\n{disk}exec \
+         {enter_netns}\"$@\"\n"
     );
     std::fs::write(&path, script)?;
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755))?;
@@ -237,7 +317,11 @@ async fn read_endpoints(stdout: &mut BufReader<ChildStdout>) -> Option<Vec<Strin
     let mut lines = stdout.lines();
     while let Ok(Some(line)) = lines.next_line().await {
         if line.starts_with("  S3 ") || line.starts_with("  over RDMA ") {
-            endpoints.extend(line.split_whitespace().filter(|word| word.contains(':')).map(str::to_owned));
+            endpoints.extend(
+                line.split_whitespace()
+                    .filter(|word| word.contains(':'))
+                    .map(str::to_owned),
+            );
         }
         if line.starts_with("  data ") {
             return Some(endpoints);
@@ -248,8 +332,9 @@ async fn read_endpoints(stdout: &mut BufReader<ChildStdout>) -> Option<Vec<Strin
 
 /// Returns the first of `count` consecutive free ports.
 fn free_ports(count: u16) -> Result<u16> {
-    let is_free =
-        |first: &u16| (0..count).all(|offset| TcpListener::bind(("127.0.0.1", first + offset)).is_ok());
+    let is_free = |first: &u16| {
+        (0..count).all(|offset| TcpListener::bind(("127.0.0.1", first + offset)).is_ok())
+    };
     let mut tries = (0..1000).map(|_| rand::random_range(10_000..19_000u16));
     tries.find(is_free).context("no free ports found")
 }

@@ -1,4 +1,5 @@
-//! Renders a run as a self-contained HTML page: a timeline of faults, latency and errors, followed by the text report.
+//! Renders a run as a self-contained HTML page: a timeline of faults, latency and errors, followed
+//! by the text report.
 
 use crate::load::history::Record;
 use crate::report::RunReport;
@@ -17,10 +18,20 @@ pre{background:#f5f5f5;padding:1em;overflow-x:auto}.key span{margin-right:1.5em}
 pub fn page(run: &RunReport) -> String {
     let verdict = match run.violations.len() {
         0 => "<p class=\"good\">No invariant was violated.</p>".to_owned(),
-        count => format!("<p class=\"bad\">{count} invariant violations; they are listed below.</p>"),
+        count => {
+            format!("<p class=\"bad\">{count} invariant violations; they are listed below.</p>")
+        }
     };
     format!(
-        "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>tenfour chaos, seed {seed}</title><style>{STYLE}</style><h1>tenfour under faults, seed {seed}</h1>{verdict}<p class=\"key\">Each mark is one operation, with latency on the vertical axis: <span style=\"color:{}\">● read</span><span style=\"color:{}\">● write</span><span style=\"color:{}\">✕ failed</span><span style=\"color:{}\">✕ unknown</span><span style=\"color:{}\">✕ wrong</span>The lanes below show faults by process: a yellow bar is a pause, a blue bar a partition, a black bar a slow node or a full disk, a tick a kill, and a ring a wiped directory or corrupted files. Hover over a mark for details.</p>{}<pre>{}</pre></html>\n",
+        "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>tenfour chaos, seed \
+         {seed}</title><style>{STYLE}</style><h1>tenfour under faults, seed \
+         {seed}</h1>{verdict}<p class=\"key\">Each mark is one operation, with latency on the \
+         vertical axis: <span style=\"color:{}\">● read</span><span style=\"color:{}\">● \
+         write</span><span style=\"color:{}\">✕ failed</span><span style=\"color:{}\">✕ \
+         unknown</span><span style=\"color:{}\">✕ wrong</span>The lanes below show faults by \
+         process: a yellow bar is a pause, a blue bar a partition, a black bar a slow node or a \
+         full disk, a tick a kill, and a ring a wiped directory or corrupted files. Hover over a \
+         mark for details.</p>{}<pre>{}</pre></html>\n",
         colour("read"),
         colour("write"),
         colour("failed"),
@@ -43,34 +54,63 @@ fn colour(kind: &str) -> &'static str {
 }
 
 fn timeline(run: &RunReport) -> String {
-    let last =
-        run.history.iter().map(|record| record.ended).chain(run.faults.iter().map(|fault| fault.until)).max();
+    let last = run
+        .history
+        .iter()
+        .map(|record| record.ended)
+        .chain(run.faults.iter().map(|fault| fault.until))
+        .max();
     let scale = (WIDTH - LEFT - 10.0) / last.unwrap_or(1).max(1) as f64;
     let x = |micros: u64| LEFT + micros as f64 * scale;
-    let mut victims: Vec<&str> = run.faults.iter().map(|fault| fault.victim.as_str()).collect();
+    let mut victims: Vec<&str> = run
+        .faults
+        .iter()
+        .map(|fault| fault.victim.as_str())
+        .collect();
     victims.sort_unstable();
     victims.dedup();
     let lanes = PLOT_TOP + PLOT_HEIGHT + 30.0;
     let height = lanes + victims.len() as f64 * LANE_HEIGHT + 20.0;
-    let mut svg = format!("<svg width=\"{WIDTH}\" height=\"{height}\" role=\"img\" aria-label=\"timeline\">");
+    let mut svg =
+        format!("<svg width=\"{WIDTH}\" height=\"{height}\" role=\"img\" aria-label=\"timeline\">");
     axes(&mut svg, last.unwrap_or(0), &x);
     for record in &run.history {
         draw_marker(&mut svg, record, x(record.began));
     }
     for (lane, victim) in victims.iter().enumerate() {
         let y = lanes + lane as f64 * LANE_HEIGHT;
-        let _ = write!(svg, "<text x=\"4\" y=\"{:.1}\">{}</text>", y + 10.0, escaped(victim));
-        let _ = write!(svg, "<path d=\"M{LEFT} {0:.1}H{WIDTH}\" stroke=\"#eee\"/>", y + LANE_HEIGHT / 2.0);
-        for fault in run.faults.iter().filter(|fault| fault.happened && fault.victim == *victim) {
+        let _ = write!(
+            svg,
+            "<text x=\"4\" y=\"{:.1}\">{}</text>",
+            y + 10.0,
+            escaped(victim)
+        );
+        let _ = write!(
+            svg,
+            "<path d=\"M{LEFT} {0:.1}H{WIDTH}\" stroke=\"#eee\"/>",
+            y + LANE_HEIGHT / 2.0
+        );
+        for fault in run
+            .faults
+            .iter()
+            .filter(|fault| fault.happened && fault.victim == *victim)
+        {
             let (from, width) = (x(fault.at), (x(fault.until) - x(fault.at)).max(3.0));
-            let title = format!("{} at {:.1} s: {}", fault.kind.name(), fault.at as f64 / 1e6, fault.note);
+            let title = format!(
+                "{} at {:.1} s: {}",
+                fault.kind.name(),
+                fault.at as f64 / 1e6,
+                fault.note
+            );
             let shape = match fault.kind.name() {
                 "flip-bits" | "wipe-node" => format!(
-                    "<circle cx=\"{from:.1}\" cy=\"{:.1}\" r=\"4\" fill=\"none\" stroke=\"#b00020\">",
+                    "<circle cx=\"{from:.1}\" cy=\"{:.1}\" r=\"4\" fill=\"none\" \
+                     stroke=\"#b00020\">",
                     y + LANE_HEIGHT / 2.0
                 ),
                 name => format!(
-                    "<rect x=\"{from:.1}\" y=\"{:.1}\" width=\"{width:.1}\" height=\"10\" fill=\"{}\">",
+                    "<rect x=\"{from:.1}\" y=\"{:.1}\" width=\"{width:.1}\" height=\"10\" \
+                     fill=\"{}\">",
                     y + 2.0,
                     match name.split('-').next() {
                         Some("pause") => "#c9b458",
@@ -79,7 +119,11 @@ fn timeline(run: &RunReport) -> String {
                     }
                 ),
             };
-            let close = if shape.starts_with("<circle") { "</circle>" } else { "</rect>" };
+            let close = if shape.starts_with("<circle") {
+                "</circle>"
+            } else {
+                "</rect>"
+            };
             let _ = write!(svg, "{shape}<title>{}</title>{close}", escaped(&title));
         }
     }
@@ -95,22 +139,32 @@ fn y(micros: u64) -> f64 {
 }
 
 fn axes(svg: &mut String, last: u64, x: &impl Fn(u64) -> f64) {
-    for (micros, text) in
-        [(1000, "1 ms"), (10_000, "10 ms"), (100_000, "100 ms"), (1_000_000, "1 s"), (10_000_000, "10 s")]
-    {
+    for (micros, text) in [
+        (1000, "1 ms"),
+        (10_000, "10 ms"),
+        (100_000, "100 ms"),
+        (1_000_000, "1 s"),
+        (10_000_000, "10 s"),
+    ] {
         let at = y(micros);
         let _ = write!(
             svg,
-            "<path d=\"M{LEFT} {at:.1}H{WIDTH}\" stroke=\"#ddd\"/><text x=\"60\" y=\"{:.1}\">{text}</text>",
+            "<path d=\"M{LEFT} {at:.1}H{WIDTH}\" stroke=\"#ddd\"/><text x=\"60\" \
+             y=\"{:.1}\">{text}</text>",
             at + 4.0
         );
     }
-    let step =
-        [1, 2, 5, 10, 30, 60, 300].into_iter().find(|step| last / 1_000_000 / step <= 20).unwrap_or(600);
+    let step = [1, 2, 5, 10, 30, 60, 300]
+        .into_iter()
+        .find(|step| last / 1_000_000 / step <= 20)
+        .unwrap_or(600);
     for second in (0..=last / 1_000_000).step_by(usize::try_from(step).unwrap_or(600)) {
         let at = x(second * 1_000_000);
-        let _ =
-            write!(svg, "<text x=\"{at:.1}\" y=\"{:.1}\">{second} s</text>", PLOT_TOP + PLOT_HEIGHT + 16.0);
+        let _ = write!(
+            svg,
+            "<text x=\"{at:.1}\" y=\"{:.1}\">{second} s</text>",
+            PLOT_TOP + PLOT_HEIGHT + 16.0
+        );
     }
 }
 
@@ -129,11 +183,17 @@ fn draw_marker(svg: &mut String, record: &Record, x: f64) {
         );
         return;
     }
-    let title =
-        format!("{} {} through {}: {:?}", record.action.kind(), record.key, record.endpoint, record.outcome);
+    let title = format!(
+        "{} {} through {}: {:?}",
+        record.action.kind(),
+        record.key,
+        record.endpoint,
+        record.outcome
+    );
     let _ = write!(
         svg,
-        "<path d=\"M{:.1} {:.1}l6 6m0 -6l-6 6\" stroke=\"{colour}\" stroke-width=\"1.5\"><title>{}</title></path>",
+        "<path d=\"M{:.1} {:.1}l6 6m0 -6l-6 6\" stroke=\"{colour}\" \
+         stroke-width=\"1.5\"><title>{}</title></path>",
         x - 3.0,
         at - 3.0,
         escaped(&title)
@@ -141,5 +201,8 @@ fn draw_marker(svg: &mut String, record: &Record, x: f64) {
 }
 
 fn escaped(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
+        .replace('"', "&quot;")
 }

@@ -40,7 +40,11 @@ fn main() -> ExitCode {
     let command = Arguments::parse().command;
     // Enter the namespaces before any threads exist, since they would stay in the old ones.
     let namespace_error = match &command {
-        Command::Run(run) if run.kinds().is_ok_and(|kinds| kinds.iter().any(|kind| kind.needs_root())) => {
+        Command::Run(run)
+            if run
+                .kinds()
+                .is_ok_and(|kinds| kinds.iter().any(|kind| kind.needs_root())) =>
+        {
             net::enter_namespaces().err()
         }
         _ => None,
@@ -69,7 +73,12 @@ async fn execute(command: Command, no_network: Option<anyhow::Error>) -> Result<
             history.extend(expiry::possible_expirations(&history, true));
             let violations = checks::check(&history);
             for violation in &violations {
-                println!("{} at {:.3} s: {}", violation.invariant, violation.at as f64 / 1e6, violation.text);
+                println!(
+                    "{} at {:.3} s: {}",
+                    violation.invariant,
+                    violation.at as f64 / 1e6,
+                    violation.text
+                );
             }
             println!("{} violations", violations.len());
             Ok(violations.len())

@@ -1,8 +1,13 @@
 //! A private network for the run, in which processes can be partitioned from each other.
 //!
-//! The harness re-executes itself in new network and mount namespaces, so that nothing is left behind however it exits. Each cluster process gets its own network namespace, connected to the harness's by a veth pair. The harness's namespace routes between them, and a routing rule there silently drops traffic from one process to another. Partitions are therefore directional, and the clients, which run in the router's namespace, can still reach every process.
+//! The harness re-executes itself in new network and mount namespaces, so that nothing is left
+//! behind however it exits. Each cluster process gets its own network namespace, connected to the
+//! harness's by a veth pair. The harness's namespace routes between them, and a routing rule there
+//! silently drops traffic from one process to another. Partitions are therefore directional, and
+//! the clients, which run in the router's namespace, can still reach every process.
 //!
-//! Requires root, `ip` (iproute2), `unshare` and `nsenter` (util-linux). Without them, the faults that need this network are skipped.
+//! Requires root, `ip` (iproute2), `unshare` and `nsenter` (util-linux). Without them, the faults
+//! that need this network are skipped.
 
 use anyhow::{Context, Result, bail};
 use std::fmt::Write as _;
@@ -18,7 +23,8 @@ const UNSHARE: [&str; 4] = ["--net", "--mount", "--propagation", "private"];
 /// Address of the router, as seen by the cluster's processes.
 const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 44, 0, 1);
 
-/// Re-executes this program in new namespaces. Returns only if it is already inside them, or on failure.
+/// Re-executes this program in new namespaces. Returns only if it is already inside them, or on
+/// failure.
 pub fn enter_namespaces() -> Result<()> {
     if std::env::var_os(INSIDE_ENV).is_some() {
         // A cluster without network isolation communicates over loopback.
@@ -27,10 +33,16 @@ pub fn enter_namespaces() -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         bail!("creating network namespaces requires root");
     }
-    let probe = Command::new("unshare").args(UNSHARE).args(["ip", "link", "set", "lo", "up"]).output();
+    let probe = Command::new("unshare")
+        .args(UNSHARE)
+        .args(["ip", "link", "set", "lo", "up"])
+        .output();
     let probe = probe.context("failed to run unshare (util-linux)")?;
     if !probe.status.success() {
-        bail!("failed to create a network namespace: {}", String::from_utf8_lossy(&probe.stderr).trim());
+        bail!(
+            "failed to create a network namespace: {}",
+            String::from_utf8_lossy(&probe.stderr).trim()
+        );
     }
     let this = std::env::current_exe()?;
     let error = Command::new("unshare")
@@ -54,14 +66,18 @@ pub struct Partition {
 }
 
 impl Network {
-    /// Creates a network for the named processes. The harness must be running in its own namespaces.
+    /// Creates a network for the named processes. The harness must be running in its own
+    /// namespaces.
     pub fn create(names: &[String]) -> Result<Self> {
         if std::env::var_os(INSIDE_ENV).is_none() {
             bail!("the harness is not running in its own network namespace");
         }
         let address = |number: usize| Ipv4Addr::from_bits(ROUTER.to_bits() + 9 + number as u32);
-        let hosts: Vec<(String, Ipv4Addr)> =
-            names.iter().enumerate().map(|(number, name)| (name.clone(), address(number))).collect();
+        let hosts: Vec<(String, Ipv4Addr)> = names
+            .iter()
+            .enumerate()
+            .map(|(number, name)| (name.clone(), address(number)))
+            .collect();
         let mut script = format!(
             "set -e\nip link set lo up\nip addr replace {ROUTER}/32 dev lo\nmkdir -p /run/netns\n\
              mountpoint -q /run/netns || mount -t tmpfs tenfour-chaos /run/netns\n\
@@ -70,10 +86,12 @@ impl Network {
         for (name, address) in &hosts {
             let _ = write!(
                 script,
-                "ip netns del {name} 2>/dev/null || true\nip link del {name} 2>/dev/null || true\nip netns add {name}\nip link add {name} type veth peer name eth0 netns {name}\nip link set {name} up\n\
-                 ip route replace {address}/32 dev {name} src {ROUTER}\n\
-                 ip -n {name} -batch - <<END\nlink set lo up\nlink set eth0 up\naddr add {address}/32 dev eth0\n\
-                 route add {ROUTER}/32 dev eth0\nroute add default via {ROUTER} dev eth0\nEND\n"
+                "ip netns del {name} 2>/dev/null || true\nip link del {name} 2>/dev/null || \
+                 true\nip netns add {name}\nip link add {name} type veth peer name eth0 netns \
+                 {name}\nip link set {name} up\nip route replace {address}/32 dev {name} src \
+                 {ROUTER}\nip -n {name} -batch - <<END\nlink set lo up\nlink set eth0 up\naddr \
+                 add {address}/32 dev eth0\nroute add {ROUTER}/32 dev eth0\nroute add default via \
+                 {ROUTER} dev eth0\nEND\n"
             );
         }
         run("sh", &[], &script).context("failed to set up the network")?;
@@ -82,22 +100,38 @@ impl Network {
 
     /// Returns the address of a process.
     pub fn address(&self, name: &str) -> Option<Ipv4Addr> {
-        self.hosts.iter().find(|(host, _)| host == name).map(|(_, address)| *address)
+        self.hosts
+            .iter()
+            .find(|(host, _)| host == name)
+            .map(|(_, address)| *address)
     }
 
     /// Returns the addresses of all processes with this role, in order and separated by commas.
     pub fn addresses(&self, role: &str) -> String {
         let of_role = self.hosts.iter().filter(|(name, _)| name.starts_with(role));
-        of_role.map(|(_, address)| address.to_string()).collect::<Vec<_>>().join(",")
+        of_role
+            .map(|(_, address)| address.to_string())
+            .collect::<Vec<_>>()
+            .join(",")
     }
 
-    /// Starts dropping traffic from the first process of each pair to the second. `number` distinguishes concurrent partitions.
+    /// Starts dropping traffic from the first process of each pair to the second. `number`
+    /// distinguishes concurrent partitions.
     pub fn cut(&self, number: u16, pairs: &[(&str, &str)]) -> Result<Partition> {
-        let cut = Partition { preference: 1000 + u32::from(number), rules: pairs.len() };
+        let cut = Partition {
+            preference: 1000 + u32::from(number),
+            rules: pairs.len(),
+        };
         let mut rules = String::new();
         for (from, to) in pairs {
-            let to = self.address(to).with_context(|| format!("{to} is not in the network"))?;
-            let _ = writeln!(rules, "rule add pref {} iif {from} to {to} blackhole", cut.preference);
+            let to = self
+                .address(to)
+                .with_context(|| format!("{to} is not in the network"))?;
+            let _ = writeln!(
+                rules,
+                "rule add pref {} iif {from} to {to} blackhole",
+                cut.preference
+            );
         }
         run("ip", &["-batch", "-"], &rules)?;
         Ok(cut)
@@ -105,7 +139,11 @@ impl Network {
 
     /// Ends a partition.
     pub fn heal(&self, cut: Partition) -> Result<()> {
-        run("ip", &["-batch", "-"], &format!("rule del pref {}\n", cut.preference).repeat(cut.rules))
+        run(
+            "ip",
+            &["-batch", "-"],
+            &format!("rule del pref {}\n", cut.preference).repeat(cut.rules),
+        )
     }
 }
 
@@ -118,10 +156,17 @@ fn run(program: &str, arguments: &[&str], input: &str) -> Result<()> {
         .stderr(Stdio::piped())
         .spawn()
         .with_context(|| format!("failed to run {program}"))?;
-    child.stdin.take().context("stdin is not piped")?.write_all(input.as_bytes())?;
+    child
+        .stdin
+        .take()
+        .context("stdin is not piped")?
+        .write_all(input.as_bytes())?;
     let output = child.wait_with_output()?;
     if !output.status.success() {
-        bail!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim());
+        bail!(
+            "{program}: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
     }
     Ok(())
 }

@@ -25,7 +25,8 @@ pub struct RunReport {
     pub verified: usize,
     /// Samples of the health model during the load.
     pub samples: Vec<Sample>,
-    /// Processes stopped in the final drill, because the health model claimed that their loss was tolerable.
+    /// Processes stopped in the final drill, because the health model claimed that their loss was
+    /// tolerable.
     pub drilled: Vec<String>,
     /// Resource usage of each process at the end.
     pub usage: BTreeMap<String, Usage>,
@@ -54,7 +55,9 @@ impl OperationStats {
     pub fn quantile_ms(&self, quantile: f64) -> f64 {
         let last = self.latencies.len().saturating_sub(1);
         let at = (last as f64 * quantile).round() as usize;
-        self.latencies.get(at).map_or(0.0, |micros| *micros as f64 / 1000.0)
+        self.latencies
+            .get(at)
+            .map_or(0.0, |micros| *micros as f64 / 1000.0)
     }
 }
 
@@ -66,7 +69,8 @@ impl RunReport {
             let line = lines.entry(record.action.kind()).or_default();
             *line.outcomes.entry(record.outcome.kind()).or_default() += 1;
             if matches!(record.outcome.kind(), "ok" | "refused") {
-                line.latencies.push(record.ended.saturating_sub(record.began));
+                line.latencies
+                    .push(record.ended.saturating_sub(record.began));
             }
         }
         for line in lines.values_mut() {
@@ -94,7 +98,10 @@ impl RunReport {
             .map(|record| record.ended)
             .collect();
         ends.sort_unstable();
-        let longest = ends.windows(2).filter_map(|pair| Some(pair.last()? - pair.first()?)).max();
+        let longest = ends
+            .windows(2)
+            .filter_map(|pair| Some(pair.last()? - pair.first()?))
+            .max();
         longest.unwrap_or(0) as f64 / 1000.0
     }
 
@@ -104,7 +111,15 @@ impl RunReport {
         let _ = writeln!(
             out,
             "\n{:<18}{:>8}{:>9}{:>8}{:>9}{:>7}{:>10}{:>10}{:>10}",
-            "operations", "ok", "refused", "failed", "unknown", "wrong", "p50 ms", "p99 ms", "max ms"
+            "operations",
+            "ok",
+            "refused",
+            "failed",
+            "unknown",
+            "wrong",
+            "p50 ms",
+            "p99 ms",
+            "max ms"
         );
         for (kind, line) in self.operation_stats() {
             let count = |outcome| line.outcomes.get(outcome).copied().unwrap_or(0);
@@ -119,9 +134,19 @@ impl RunReport {
                 count("wrong")
             );
         }
-        let _ = writeln!(out, "{:<18}{:>8} in {:.0} s\n", "all", self.history.len(), self.load.as_secs_f64());
+        let _ = writeln!(
+            out,
+            "{:<18}{:>8} in {:.0} s\n",
+            "all",
+            self.history.len(),
+            self.load.as_secs_f64()
+        );
         for (kind, (happened, skipped)) in self.faults_by_kind() {
-            let skipped = if skipped == 0 { String::new() } else { format!(", {skipped} skipped") };
+            let skipped = if skipped == 0 {
+                String::new()
+            } else {
+                format!(", {skipped} skipped")
+            };
             let _ = writeln!(out, "fault {kind:<12}{happened:>8}{skipped}");
         }
         let ok = self.samples.iter().filter(|sample| sample.is_ok).count();
@@ -131,14 +156,29 @@ impl RunReport {
             self.samples.len(),
             self.drilled
         );
-        let max_memory = self.usage.values().map(|usage| usage.memory_kib >> 10).max().unwrap_or(0);
-        let descriptors = self.usage.values().map(|usage| usage.descriptors).max().unwrap_or(0);
+        let max_memory = self
+            .usage
+            .values()
+            .map(|usage| usage.memory_kib >> 10)
+            .max()
+            .unwrap_or(0);
+        let descriptors = self
+            .usage
+            .values()
+            .map(|usage| usage.descriptors)
+            .max()
+            .unwrap_or(0);
         let after = |time: Option<Duration>| {
-            time.map_or("timed out".to_owned(), |time| format!("{:.1} s", time.as_secs_f64()))
+            time.map_or("timed out".to_owned(), |time| {
+                format!("{:.1} s", time.as_secs_f64())
+            })
         };
         let _ = writeln!(
             out,
-            "\nlongest time without a success: {:.0} ms; recovery after the faults: {}; final reads: {}\nall stripes repaired after the faults: {}\n{}\nunauthorized requests rejected: {}; uploads aborted: {}; leaders elected: {}\npeak process memory: {max_memory} MiB; peak file descriptors: {descriptors}\n\nviolations: {}",
+            "\nlongest time without a success: {:.0} ms; recovery after the faults: {}; final \
+             reads: {}\nall stripes repaired after the faults: {}\n{}\nunauthorized requests \
+             rejected: {}; uploads aborted: {}; leaders elected: {}\npeak process memory: \
+             {max_memory} MiB; peak file descriptors: {descriptors}\n\nviolations: {}",
             self.longest_outage_ms(),
             after(self.recovery_time),
             self.verified,
@@ -149,7 +189,12 @@ impl RunReport {
             self.terms,
             self.violations.len()
         );
-        for Violation { invariant, text, at } in &self.violations {
+        for Violation {
+            invariant,
+            text,
+            at,
+        } in &self.violations
+        {
             let _ = writeln!(out, "  {invariant} at {:.3} s: {text}", *at as f64 / 1e6);
         }
         out

@@ -23,13 +23,18 @@ pub struct Usage {
     pub pid: i32,
     /// Resident memory.
     pub memory_kib: u64,
-    /// Open file descriptors, excluding metadata table files, of which each group keeps up to 900 open.
+    /// Open file descriptors, excluding metadata table files, of which each group keeps up to 900
+    /// open.
     pub descriptors: u64,
 }
 
 /// Returns the current usage of each process, by name.
 pub fn usage(cluster: &Cluster) -> BTreeMap<String, Usage> {
-    cluster.pids().into_iter().filter_map(|(name, pid)| Some((name, usage_of(pid)?))).collect()
+    cluster
+        .pids()
+        .into_iter()
+        .filter_map(|(name, pid)| Some((name, usage_of(pid)?)))
+        .collect()
 }
 
 fn usage_of(pid: i32) -> Option<Usage> {
@@ -40,7 +45,11 @@ fn usage_of(pid: i32) -> Option<Usage> {
     };
     let open = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
     let descriptors = open.filter(|entry| !is_table(entry)).count() as u64;
-    Some(Usage { pid, memory_kib, descriptors })
+    Some(Usage {
+        pid,
+        memory_kib,
+        descriptors,
+    })
 }
 
 /// Returns the peak resident memory of a process.
@@ -55,28 +64,40 @@ fn memory(pid: i32, field: &str) -> Option<u64> {
 }
 
 /// Reports processes that use too much memory or leak file descriptors.
-pub fn check_usage(before: &BTreeMap<String, Usage>, after: &BTreeMap<String, Usage>) -> Vec<Violation> {
+pub fn check_usage(
+    before: &BTreeMap<String, Usage>,
+    after: &BTreeMap<String, Usage>,
+) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (name, now) in after {
         if now.memory_kib > MEMORY_KIB_MAX {
-            violations.push(Violation::new("I9", format!("{name} uses {} MiB", now.memory_kib >> 10)));
+            violations.push(Violation::new(
+                "I9",
+                format!("{name} uses {} MiB", now.memory_kib >> 10),
+            ));
         }
-        let Some(then) = before.get(name).filter(|then| then.pid == now.pid) else { continue };
+        let Some(then) = before.get(name).filter(|then| then.pid == now.pid) else {
+            continue;
+        };
         if now.descriptors > then.descriptors + DESCRIPTOR_GROWTH_MAX {
-            let text =
-                format!("{name} has {} file descriptors, up from {}", now.descriptors, then.descriptors);
+            let text = format!(
+                "{name} has {} file descriptors, up from {}",
+                now.descriptors, then.descriptors
+            );
             violations.push(Violation::new("I9", text));
         }
     }
     violations
 }
 
-/// Reports panics, and exits that no fault explains, including those during shutdown. Fault times are relative to `start_us`, in µs since the Unix epoch.
+/// Reports panics, and exits that no fault explains, including those during shutdown. Fault times
+/// are relative to `start_us`, in µs since the Unix epoch.
 pub fn check_exits(cluster: &Cluster, faults: &[InjectedFault], start_us: u64) -> Vec<Violation> {
-    let mut violations: Vec<Violation> = unexplained_exits(&cluster.exit_log_lines(), faults, start_us)
-        .into_iter()
-        .map(|text| Violation::new("I9", text))
-        .collect();
+    let mut violations: Vec<Violation> =
+        unexplained_exits(&cluster.exit_log_lines(), faults, start_us)
+            .into_iter()
+            .map(|text| Violation::new("I9", text))
+            .collect();
     for (name, log) in cluster.logs() {
         let panics = log.lines().filter(|line| line.contains("panicked at"));
         violations.extend(panics.map(|line| Violation::new("I9", format!("{name}: {line}"))));
@@ -86,8 +107,11 @@ pub fn check_exits(cluster: &Cluster, faults: &[InjectedFault], start_us: u64) -
 
 /// Returns the process exits that no fault explains.
 fn unexplained_exits(lines: &[String], faults: &[InjectedFault], start_us: u64) -> Vec<String> {
-    let fault =
-        |kinds: &'static [Kind]| faults.iter().filter(|fault| fault.happened && kinds.contains(&fault.kind));
+    let fault = |kinds: &'static [Kind]| {
+        faults
+            .iter()
+            .filter(|fault| fault.happened && kinds.contains(&fault.kind))
+    };
     let killed = fault(&[
         Kind::KillNode,
         Kind::KillMeta,
@@ -112,21 +136,29 @@ fn unexplained_exits(lines: &[String], faults: &[InjectedFault], start_us: u64) 
     };
     let (by_kill, spontaneous): (Vec<&String>, Vec<&String>) =
         lines.iter().partition(|line| line.contains("SIGKILL"));
-    let mut found: Vec<String> =
-        spontaneous.into_iter().filter(|line| !is_explained(line)).cloned().collect();
+    let mut found: Vec<String> = spontaneous
+        .into_iter()
+        .filter(|line| !is_explained(line))
+        .cloned()
+        .collect();
     if by_kill.len() > killed {
-        found
-            .push(format!("{} processes were killed, but only {killed} by an injected fault", by_kill.len()));
+        found.push(format!(
+            "{} processes were killed, but only {killed} by an injected fault",
+            by_kill.len()
+        ));
     }
     found
 }
 
-/// Parses a log line's leading timestamp (`2026-12-20T08:15:30.123456Z`) into µs since the Unix epoch.
+/// Parses a log line's leading timestamp (`2026-12-20T08:15:30.123456Z`) into µs since the Unix
+/// epoch.
 fn logged_at(line: &str) -> Option<u64> {
     let (date, time) = line.split_once('Z')?.0.split_once('T')?;
     let (time, micros) = time.split_once('.')?;
     let days = u64::try_from(day_number(&date.replace('-', ""))?).ok()?;
-    let seconds = time.split(':').try_fold(0, |sum, part| Some(sum * 60 + part.parse::<u64>().ok()?))?;
+    let seconds = time
+        .split(':')
+        .try_fold(0, |sum, part| Some(sum * 60 + part.parse::<u64>().ok()?))?;
     Some((days * 86_400 + seconds) * 1_000_000 + micros.parse::<u64>().ok()?)
 }
 
@@ -144,19 +176,30 @@ mod tests {
             note: String::new(),
             happened: true,
         };
-        let pause = InjectedFault { kind: Kind::PauseNode, ..kill.clone() };
+        let pause = InjectedFault {
+            kind: Kind::PauseNode,
+            ..kill.clone()
+        };
         let start_us = logged_at("2026-12-20T23:59:00.000000Z").unwrap();
         let at = |time: &str, status: &str| {
             format!(
-                "2026-12-{time}.500000Z  WARN a process exited unexpectedly process=\"node-01\" reason=\"{status}\""
+                "2026-12-{time}.500000Z  WARN a process exited unexpectedly process=\"node-01\" \
+                 reason=\"{status}\""
             )
         };
         let line = |status: &str| at("20T23:59:30", status);
-        let found =
-            |line: String, faults: &[InjectedFault]| unexplained_exits(&[line], faults, start_us).len();
-        assert_eq!(found(line("signal: 9 (SIGKILL)"), &[kill.clone(), pause.clone()]), 0);
+        let found = |line: String, faults: &[InjectedFault]| {
+            unexplained_exits(&[line], faults, start_us).len()
+        };
+        assert_eq!(
+            found(line("signal: 9 (SIGKILL)"), &[kill.clone(), pause.clone()]),
+            0
+        );
         assert_eq!(found(line("signal: 9 (SIGKILL)"), &[pause]), 1);
-        assert_eq!(found(line("exit status: 101"), std::slice::from_ref(&kill)), 1);
+        assert_eq!(
+            found(line("exit status: 101"), std::slice::from_ref(&kill)),
+            1
+        );
         let wipe = |victim: &str| InjectedFault {
             kind: Kind::WipeNode,
             victim: victim.to_owned(),
@@ -165,14 +208,26 @@ mod tests {
         };
         assert_eq!(found(line("exit status: 1"), &[wipe("node-01")]), 0);
         assert_eq!(found(line("exit status: 1"), &[wipe("node-02")]), 1);
-        assert_eq!(found(at("21T00:00:19", "exit status: 1"), &[wipe("node-01")]), 0);
-        assert_eq!(found(at("21T00:00:20", "exit status: 1"), &[wipe("node-01")]), 1, "a minute later");
-        assert_eq!(found(at("20T23:59:19", "exit status: 1"), &[wipe("node-01")]), 1, "before");
+        assert_eq!(
+            found(at("21T00:00:19", "exit status: 1"), &[wipe("node-01")]),
+            0
+        );
+        assert_eq!(
+            found(at("21T00:00:20", "exit status: 1"), &[wipe("node-01")]),
+            1,
+            "a minute later"
+        );
+        assert_eq!(
+            found(at("20T23:59:19", "exit status: 1"), &[wipe("node-01")]),
+            1,
+            "before"
+        );
     }
 
     #[test]
     fn detects_process_killed_at_shutdown() {
-        let line = "2026-12-20T08:15:30.123456Z  WARN a process did not stop in time; killing it process=\"node-01\"";
+        let line = "2026-12-20T08:15:30.123456Z  WARN a process did not stop in time; killing it \
+             process=\"node-01\"";
         assert_eq!(unexplained_exits(&[line.to_owned()], &[], 0).len(), 1);
     }
 }

@@ -1,4 +1,5 @@
-//! Executes one run: starts a cluster, applies load and faults, reads everything back, and checks the invariants.
+//! Executes one run: starts a cluster, applies load and faults, reads everything back, and checks
+//! the invariants.
 
 use crate::checks;
 use crate::checks::Violation;
@@ -65,7 +66,8 @@ pub struct RunArguments {
     /// Treat orphaned shards on disk as a violation.
     #[arg(long)]
     pub no_orphans: bool,
-    /// Directory in which to keep the history, logs and report, and the cluster's data if an invariant was violated.
+    /// Directory in which to keep the history, logs and report, and the cluster's data if an
+    /// invariant was violated.
     #[arg(long, value_name = "DIR")]
     pub keep: Option<PathBuf>,
     /// Binary under test [default: `tenfour` in the same directory as this program].
@@ -93,11 +95,19 @@ impl RunArguments {
     /// Returns the fault kinds selected by `--faults`.
     pub fn kinds(&self) -> Result<Vec<Kind>> {
         let all = || Kind::value_variants().to_vec();
-        let Some(list) = &self.faults else { return Ok(all()) };
+        let Some(list) = &self.faults else {
+            return Ok(all());
+        };
         let kind = |name: &str| {
             Kind::from_str(name, false).map_err(|_| {
-                let known: Vec<&str> = Kind::value_variants().iter().map(|kind| kind.name()).collect();
-                anyhow::anyhow!("--faults: unknown fault {name:?}: expected {}, or none", known.join(", "))
+                let known: Vec<&str> = Kind::value_variants()
+                    .iter()
+                    .map(|kind| kind.name())
+                    .collect();
+                anyhow::anyhow!(
+                    "--faults: unknown fault {name:?}: expected {}, or none",
+                    known.join(", ")
+                )
             })
         };
         match list.as_str() {
@@ -107,7 +117,8 @@ impl RunArguments {
     }
 }
 
-/// Returns the binary under test: `explicit`, or else the one next to this program. Under `cargo run` the latter is rebuilt first, since it could be stale.
+/// Returns the binary under test: `explicit`, or else the one next to this program. Under
+/// `cargo run` the latter is rebuilt first, since it could be stale.
 pub fn program(explicit: Option<&Path>) -> Result<PathBuf> {
     let program = match explicit {
         Some(explicit) => explicit.to_path_buf(),
@@ -120,27 +131,42 @@ pub fn program(explicit: Option<&Path>) -> Result<PathBuf> {
     }
     if !program.is_file() {
         let path = program.display();
-        bail!("{path} does not exist: build it (cargo build --release), or specify a binary with --tenfour");
+        bail!(
+            "{path} does not exist: build it (cargo build --release), or specify a binary with \
+             --tenfour"
+        );
     }
     Ok(program)
 }
 
 /// Builds `program` with the same cargo profile as the running harness.
 fn build(cargo: &OsStr, program: &Path) -> Result<()> {
-    let profile = match program.parent().and_then(Path::file_name).and_then(OsStr::to_str) {
+    let profile = match program
+        .parent()
+        .and_then(Path::file_name)
+        .and_then(OsStr::to_str)
+    {
         Some("debug") | None => "dev",
         Some(dir) => dir,
     };
     let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/Cargo.toml");
-    let built =
-        Command::new(cargo).args(["build", "--manifest-path", manifest, "--profile", profile]).status()?;
-    ensure!(built.success(), "failed to build {}: {built}", program.display());
+    let built = Command::new(cargo)
+        .args(["build", "--manifest-path", manifest, "--profile", profile])
+        .status()?;
+    ensure!(
+        built.success(),
+        "failed to build {}: {built}",
+        program.display()
+    );
     Ok(())
 }
 
-/// Executes a run, and returns the number of invariant violations. If namespaces are unavailable (`no_network` holds the reason), partitions cannot be injected.
+/// Executes a run, and returns the number of invariant violations. If namespaces are unavailable
+/// (`no_network` holds the reason), partitions cannot be injected.
 pub async fn run(arguments: RunArguments, no_network: Option<anyhow::Error>) -> Result<usize> {
-    let seed = arguments.seed.unwrap_or_else(|| rand::random_range(0..1_000_000));
+    let seed = arguments
+        .seed
+        .unwrap_or_else(|| rand::random_range(0..1_000_000));
     println!("seed {seed}");
     let mut kinds = arguments.kinds()?;
     if let Some(reason) = no_network.filter(|_| kinds.iter().any(|kind| kind.needs_root())) {
@@ -154,10 +180,16 @@ pub async fn run(arguments: RunArguments, no_network: Option<anyhow::Error>) -> 
     if !(0.2..=24.0 * 60.0).contains(&minutes) {
         bail!("invalid --minutes {minutes}: must be between 0.2 and 1440");
     }
-    let temporary = arguments.keep.is_none().then(tempfile::tempdir).transpose()?;
+    let temporary = arguments
+        .keep
+        .is_none()
+        .then(tempfile::tempdir)
+        .transpose()?;
     let keep_dir = arguments.keep.as_deref();
-    let dir =
-        keep_dir.or(temporary.as_ref().map(TempDir::path)).context("no working directory")?.to_path_buf();
+    let dir = keep_dir
+        .or(temporary.as_ref().map(TempDir::path))
+        .context("no working directory")?
+        .to_path_buf();
     let run = match run_cluster(&arguments, seed, &kinds, &dir).await {
         Ok(run) => run,
         Err(error) => {
@@ -184,8 +216,14 @@ pub fn keep(temporary: Option<TempDir>) {
     }
 }
 
-/// Starts a cluster in `dir`, runs the workload, stops the cluster, and checks the history and the disks.
-async fn run_cluster(arguments: &RunArguments, seed: u64, kinds: &[Kind], dir: &Path) -> Result<RunReport> {
+/// Starts a cluster in `dir`, runs the workload, stops the cluster, and checks the history and the
+/// disks.
+async fn run_cluster(
+    arguments: &RunArguments,
+    seed: u64,
+    kinds: &[Kind],
+    dir: &Path,
+) -> Result<RunReport> {
     let options = ClusterOptions {
         program: program(arguments.tenfour.as_deref())?,
         nodes: arguments.nodes,
@@ -198,21 +236,28 @@ async fn run_cluster(arguments: &RunArguments, seed: u64, kinds: &[Kind], dir: &
         backup_interval: BACKUP_INTERVAL,
     };
     let mut cluster = Cluster::start(dir, &options).await?;
-    let (journal, start_time) =
-        (Journal::default(), SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?);
-    let result = LocalSet::new().run_until(run_workload(&cluster, arguments, seed, kinds, &journal)).await;
+    let (journal, start_time) = (
+        Journal::default(),
+        SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?,
+    );
+    let result = LocalSet::new()
+        .run_until(run_workload(&cluster, arguments, seed, kinds, &journal))
+        .await;
     // Save the history even if the run failed, so that it can still be checked.
     save(&dir.join("history.jsonl"), &journal.records())?;
     let stopped = cluster.stop().await;
     let (mut run, table) = result?;
     if let Err(error) = stopped {
-        run.violations.push(Violation::new("I9", format!("{error:#}")));
+        run.violations
+            .push(Violation::new("I9", format!("{error:#}")));
     }
     let start_time = u64::try_from(start_time.as_micros()).unwrap_or(0);
-    run.violations.extend(resources::check_exits(&cluster, &run.faults, start_time));
+    run.violations
+        .extend(resources::check_exits(&cluster, &run.faults, start_time));
     if let Some(table) = table {
         let (data, no_orphans) = (dir.join("cluster"), arguments.no_orphans);
-        let disk_check = tokio::task::spawn_blocking(move || disks::check(&data, &table, no_orphans));
+        let disk_check =
+            tokio::task::spawn_blocking(move || disks::check(&data, &table, no_orphans));
         let (disks, found) = disk_check.await?;
         run.violations.extend(found);
         run.disks = disks;
@@ -227,7 +272,10 @@ fn save_faults(path: &Path, run: &RunReport) -> Result<()> {
 
 /// Removes the processes' data, but keeps their logs.
 pub fn remove_data(cluster: &Path) -> Result<()> {
-    for entry in std::fs::read_dir(cluster)?.flatten().filter(|entry| entry.file_name() != "logs") {
+    for entry in std::fs::read_dir(cluster)?
+        .flatten()
+        .filter(|entry| entry.file_name() != "logs")
+    {
         let target = entry.path().join("target");
         if is_mounted(&target) {
             std::process::Command::new("umount").arg(&target).status()?;
@@ -240,7 +288,8 @@ pub fn remove_data(cluster: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Runs the load and faults. Once the load has started, failures are reported as violations rather than errors. Also returns the stripe table of the idle cluster, if it could be read.
+/// Runs the load and faults. Once the load has started, failures are reported as violations rather
+/// than errors. Also returns the stripe table of the idle cluster, if it could be read.
 async fn run_workload(
     cluster: &Cluster,
     arguments: &RunArguments,
@@ -250,26 +299,34 @@ async fn run_workload(
 ) -> Result<(RunReport, Option<StripeTable>)> {
     let load = Duration::from_secs_f64(arguments.minutes * 60.0);
     let http = cluster.http.first().context("no gateway serves HTTP")?;
-    S3::new(http, "us-east-1", BUCKET, KEYS.0, KEYS.1)?.create_bucket().await?;
+    S3::new(http, "us-east-1", BUCKET, KEYS.0, KEYS.1)?
+        .create_bucket()
+        .await?;
     VersionedBucket::create(http).await?;
     let versions = VersionRegistry::default();
     let endpoints = endpoints(cluster, &versions).await?;
     let (process_count, before) = (cluster.pids().len(), resources::usage(cluster));
     let end = Instant::now() + load;
     let mut workers = JoinSet::new();
-    let per_endpoint =
-        endpoints.iter().flat_map(|endpoint| std::iter::repeat_n(endpoint, arguments.clients.into()));
+    let per_endpoint = endpoints
+        .iter()
+        .flat_map(|endpoint| std::iter::repeat_n(endpoint, arguments.clients.into()));
     for (client, endpoint) in (0..).zip(per_endpoint) {
         workers.spawn_local(Worker::new(client, endpoint.clone(), journal.clone(), seed).run(end));
     }
     let mut proxies = Vec::new();
     for (number, address) in (1..).zip(&cluster.http) {
         let proxy = Proxy::start(address, seed).await?;
-        let endpoint =
-            Endpoint::open(format!("gateway-{number} proxy"), &proxy.address, versions.clone()).await?;
+        let endpoint = Endpoint::open(
+            format!("gateway-{number} proxy"),
+            &proxy.address,
+            versions.clone(),
+        )
+        .await?;
         let endpoint = endpoint.with_versions(&proxy.address);
-        workers
-            .spawn_local(Worker::new(PROXY_CLIENT_BASE + number, endpoint, journal.clone(), seed).run(end));
+        workers.spawn_local(
+            Worker::new(PROXY_CLIENT_BASE + number, endpoint, journal.clone(), seed).run(end),
+        );
         proxies.push(proxy);
     }
     let mut intruders = JoinSet::new();
@@ -278,23 +335,56 @@ async fn run_workload(
         intruders.spawn_local(intruder.run(end));
     }
     let metadata = tenfour_daemon::connect::connect(&cluster_section_of(&cluster.dir)?).await?;
-    let elections = tokio::spawn(Elections::watch(metadata.clone(), METAS as usize, journal.clone(), end));
+    let elections = tokio::spawn(Elections::watch(
+        metadata.clone(),
+        METAS as usize,
+        journal.clone(),
+        end,
+    ));
     let mut guests = JoinSet::new();
-    guests.spawn(permissions::run(metadata.clone(), cluster.http.clone(), journal.clone(), seed, end));
-    guests.spawn(sharing::run(metadata.clone(), cluster.http.clone(), journal.clone(), seed, end));
-    let processes =
-        ProcessCounts { nodes: arguments.nodes, metas: METAS, gateways: arguments.gateways.into() };
-    let planned = plan(seed, load.saturating_sub(2 * FAULT_FREE_TIME), kinds, processes);
+    guests.spawn(permissions::run(
+        metadata.clone(),
+        cluster.http.clone(),
+        journal.clone(),
+        seed,
+        end,
+    ));
+    guests.spawn(sharing::run(
+        metadata.clone(),
+        cluster.http.clone(),
+        journal.clone(),
+        seed,
+        end,
+    ));
+    let processes = ProcessCounts {
+        nodes: arguments.nodes,
+        metas: METAS,
+        gateways: arguments.gateways.into(),
+    };
+    let planned = plan(
+        seed,
+        load.saturating_sub(2 * FAULT_FREE_TIME),
+        kinds,
+        processes,
+    );
     let injected = async {
         sleep(FAULT_FREE_TIME.min(load / 4)).await;
         let faults = inject(cluster, &metadata, planned, journal, seed).await;
-        (faults, Instant::now(), wait_for_processes(cluster, process_count, RECOVERY_TIMEOUT).await)
+        (
+            faults,
+            Instant::now(),
+            wait_for_processes(cluster, process_count, RECOVERY_TIMEOUT).await,
+        )
     };
     let ((faults, faults_ended, restarted), samples) =
         tokio::join!(injected, health::watch(cluster, &metadata, journal, end));
     workers.join_all().await;
     let mut intruder_report = IntruderReport::default();
-    intruders.join_all().await.into_iter().for_each(|one| intruder_report.merge(one));
+    intruders
+        .join_all()
+        .await
+        .into_iter()
+        .for_each(|one| intruder_report.merge(one));
     let elections = elections.await?;
     let mut violations = elections.violations.clone();
     violations.append(&mut intruder_report.violations);
@@ -305,13 +395,16 @@ async fn run_workload(
     violations.extend(write_all(&endpoints, journal, seed).await);
     let (verified, unread) = read_all(&endpoints, journal, seed).await;
     violations.extend(unread);
-    // The load continued after the last fault, so recovery time is measured to when the final reads could have started.
+    // The load continued after the last fault, so recovery time is measured to when the final reads
+    // could have started.
     let healed = restarted
         .ok()
         .filter(|_| violations.iter().all(|found| found.invariant != "I7"))
         .map(|restarted| restarted.max(recovery_time(journal, faults_ended)));
     let since_faults = faults_ended.elapsed();
-    let timeout = REPAIR_TIMEOUT.saturating_sub(since_faults).max(MIN_CHECK_TIME);
+    let timeout = REPAIR_TIMEOUT
+        .saturating_sub(since_faults)
+        .max(MIN_CHECK_TIME);
     let restored = convergence::wait_until_intact(cluster, timeout).await;
     let repair_time = restored.as_ref().ok().map(|took| since_faults + *took);
     let mut drilled = Vec::new();
@@ -321,9 +414,16 @@ async fn run_workload(
             Err(error) => violations.push(Violation::new("I13", format!("{error:#}"))),
         }
     }
-    // The drill is itself a fault, and gets a fresh timeout. If it was skipped, the timeout has already expired.
-    let timeout = if restored.is_ok() { REPAIR_TIMEOUT } else { Duration::ZERO };
-    // Replaced stripes stay in the table while they may be read, and the latest backup counts as a reader. Wait for them to be removed: otherwise nodes would collect them once the gateways stop, and the disks would hold less than the table lists.
+    // The drill is itself a fault, and gets a fresh timeout. If it was skipped, the timeout has
+    // already expired.
+    let timeout = if restored.is_ok() {
+        REPAIR_TIMEOUT
+    } else {
+        Duration::ZERO
+    };
+    // Replaced stripes stay in the table while they may be read, and the latest backup counts as a
+    // reader. Wait for them to be removed: otherwise nodes would collect them once the gateways
+    // stop, and the disks would hold less than the table lists.
     let mut table = None;
     match convergence::wait(cluster, timeout, true).await {
         Ok(mut converged) => {
@@ -333,9 +433,14 @@ async fn run_workload(
         }
         Err(error) => violations.push(convergence_violation(&error)),
     }
-    // If an object's stripes were collected by mistake, the stripe check cannot see it; only a read can. One endpoint is enough.
+    // If an object's stripes were collected by mistake, the stripe check cannot see it; only a read
+    // can. One endpoint is enough.
     if violations.iter().all(|found| found.invariant != "I7") {
-        violations.extend(read_all(endpoints.get(..1).unwrap_or_default(), journal, seed).await.1);
+        violations.extend(
+            read_all(endpoints.get(..1).unwrap_or_default(), journal, seed)
+                .await
+                .1,
+        );
     }
     let usage = resources::usage(cluster);
     violations.extend(resources::check_usage(&before, &usage));
@@ -371,7 +476,11 @@ pub async fn endpoints(cluster: &Cluster, versions: &VersionRegistry) -> Result<
     for (number, (http, rdma)) in (1..).zip(cluster.http.iter().zip(&cluster.rdma)) {
         let transport = rdma.split(':').next().unwrap_or_default();
         for (name, address) in [("http", http), (transport, rdma)] {
-            let endpoint = Endpoint::open(format!("gateway-{number} {name}"), address, versions.clone());
+            let endpoint = Endpoint::open(
+                format!("gateway-{number} {name}"),
+                address,
+                versions.clone(),
+            );
             endpoints.push(endpoint.await?.with_versions(address));
         }
     }
@@ -380,9 +489,15 @@ pub async fn endpoints(cluster: &Cluster, versions: &VersionRegistry) -> Result<
 
 /// Returns the time from the end of the faults to the last failed operation.
 fn recovery_time(journal: &Journal, faults_ended: Instant) -> Duration {
-    let faults_ended =
-        journal.now().saturating_sub(u64::try_from(faults_ended.elapsed().as_micros()).unwrap_or(0));
+    let faults_ended = journal
+        .now()
+        .saturating_sub(u64::try_from(faults_ended.elapsed().as_micros()).unwrap_or(0));
     let bad = |record: &Record| matches!(record.outcome.kind(), "failed" | "unknown");
-    let last = journal.records().iter().filter(|record| bad(record)).map(|record| record.ended).max();
+    let last = journal
+        .records()
+        .iter()
+        .filter(|record| bad(record))
+        .map(|record| record.ended)
+        .max();
     Duration::from_micros(last.unwrap_or(0).saturating_sub(faults_ended))
 }

@@ -1,6 +1,10 @@
 //! Plans a run's faults in advance, from its seed.
 //!
-//! Invariant, as far as a plan can ensure it: at most four nodes, one metadata replica and one gateway are faulty at any time. A killed process counts as faulty until its supervisor is expected to have restarted it; a node with corrupted files, for the rest of the run; a wiped node, until its shards are expected to be rebuilt. Faults that exceed the cluster's tolerance (killing many nodes, or all processes) are injected alone, with quiet time before and after.
+//! Invariant, as far as a plan can ensure it: at most four nodes, one metadata replica and one
+//! gateway are faulty at any time. A killed process counts as faulty until its supervisor is
+//! expected to have restarted it; a node with corrupted files, for the rest of the run; a wiped
+//! node, until its shards are expected to be rebuilt. Faults that exceed the cluster's tolerance
+//! (killing many nodes, or all processes) are injected alone, with quiet time before and after.
 
 use clap::ValueEnum;
 use rand::rngs::StdRng;
@@ -11,15 +15,19 @@ use std::time::Duration;
 
 /// Maximum number of simultaneously faulty nodes: the erasure code tolerates four losses.
 pub const FAULTY_NODES_MAX: usize = 4;
-/// Maximum number of faulty nodes that have lost data, since a write while nodes are down may place two shards of a stripe on one node. If most nodes were down it may place more, in which case no node is wiped until the stripe is spread out again.
+/// Maximum number of faulty nodes that have lost data, since a write while nodes are down may place
+/// two shards of a stripe on one node. If most nodes were down it may place more, in which case no
+/// node is wiped until the stripe is spread out again.
 pub const NODES_DAMAGED_MAX: usize = 2;
-/// Maximum number of damaged nodes with flipped bits. The corruption may persist until the data is read.
+/// Maximum number of damaged nodes with flipped bits. The corruption may persist until the data is
+/// read.
 const NODES_FLIPPED_MAX: usize = 1;
 /// Maximum number of nodes killed simultaneously.
 const KILLED_AT_ONCE_MAX: usize = 4;
 /// Time allowed for a killed process to restart. Its supervisor waits up to 10 s.
 const RESTART_TIME: Duration = Duration::from_secs(15);
-/// Time allowed for a gateway that crashes again after its restart, or for a metadata replica that must rejoin.
+/// Time allowed for a gateway that crashes again after its restart, or for a metadata replica that
+/// must rejoin.
 const DOUBLE_RESTART_TIME: Duration = Duration::from_secs(40);
 /// Time allowed to rebuild the shards of a wiped node.
 const REBUILD_TIME: Duration = Duration::from_secs(60);
@@ -104,7 +112,10 @@ impl Kind {
 
     /// Whether the fault requires private network and mount namespaces.
     pub fn needs_root(self) -> bool {
-        matches!(self, Self::CutNode | Self::CutMeta | Self::CutGateway | Self::FillDisk)
+        matches!(
+            self,
+            Self::CutNode | Self::CutMeta | Self::CutGateway | Self::FillDisk
+        )
     }
 
     /// Whether the fault exceeds the cluster's tolerance, and so interrupts service.
@@ -114,7 +125,10 @@ impl Kind {
 
     fn has_duration(self) -> bool {
         self.needs_root()
-            || matches!(self, Self::PauseNode | Self::PauseMeta | Self::PauseGateway | Self::SlowNode)
+            || matches!(
+                self,
+                Self::PauseNode | Self::PauseMeta | Self::PauseGateway | Self::SlowNode
+            )
     }
 
     fn damages(self) -> bool {
@@ -124,7 +138,9 @@ impl Kind {
     fn role(self) -> &'static str {
         match self {
             Self::KillMeta | Self::PauseMeta | Self::CutMeta | Self::WipeMeta => "meta",
-            Self::KillGateway | Self::PauseGateway | Self::StopGateway | Self::CutGateway => "gateway",
+            Self::KillGateway | Self::PauseGateway | Self::StopGateway | Self::CutGateway => {
+                "gateway"
+            }
             _ => "node",
         }
     }
@@ -150,16 +166,29 @@ pub struct ProcessCounts {
 }
 
 /// Plans the faults for a run of the given length.
-pub fn plan(seed: u64, length: Duration, kinds: &[Kind], processes: ProcessCounts) -> Vec<PlannedFault> {
+pub fn plan(
+    seed: u64,
+    length: Duration,
+    kinds: &[Kind],
+    processes: ProcessCounts,
+) -> Vec<PlannedFault> {
     let mut random = StdRng::seed_from_u64(seed ^ 0xfa17);
-    let (outages, tolerable): (Vec<Kind>, Vec<Kind>) = kinds.iter().partition(|kind| kind.causes_outage());
-    let moments = if outages.is_empty() { Vec::new() } else { outage_times(length) };
+    let (outages, tolerable): (Vec<Kind>, Vec<Kind>) =
+        kinds.iter().partition(|kind| kind.causes_outage());
+    let moments = if outages.is_empty() {
+        Vec::new()
+    } else {
+        outage_times(length)
+    };
     let mut planned = plan_tolerable(&mut random, length, &tolerable, processes, &moments);
     let first = random.random_range(0..2);
     for (number, at) in moments.into_iter().enumerate() {
-        let Some(&kind) = outages.get((number + first) % outages.len().max(1)) else { break };
-        let mut victims: Vec<String> =
-            (1..=processes.nodes).map(|number| format!("node-{number:02}")).collect();
+        let Some(&kind) = outages.get((number + first) % outages.len().max(1)) else {
+            break;
+        };
+        let mut victims: Vec<String> = (1..=processes.nodes)
+            .map(|number| format!("node-{number:02}"))
+            .collect();
         if kind == Kind::KillMany {
             victims.shuffle(&mut random);
             victims.truncate(random.random_range(MASS_KILL_NODES));
@@ -178,10 +207,16 @@ pub fn plan(seed: u64, length: Duration, kinds: &[Kind], processes: ProcessCount
     planned
 }
 
-/// Returns the times of outages: shortly before the end of the run, and at regular intervals before that.
+/// Returns the times of outages: shortly before the end of the run, and at regular intervals before
+/// that.
 fn outage_times(length: Duration) -> Vec<Duration> {
-    let last = length.checked_sub(OUTAGE_QUIET_TIME.1 / 2).filter(|last| *last > OUTAGE_QUIET_TIME.0);
-    let earlier = |at: &Duration| at.checked_sub(OUTAGE_INTERVAL).filter(|at| *at > OUTAGE_QUIET_TIME.0);
+    let last = length
+        .checked_sub(OUTAGE_QUIET_TIME.1 / 2)
+        .filter(|last| *last > OUTAGE_QUIET_TIME.0);
+    let earlier = |at: &Duration| {
+        at.checked_sub(OUTAGE_INTERVAL)
+            .filter(|at| *at > OUTAGE_QUIET_TIME.0)
+    };
     std::iter::successors(last, earlier).collect()
 }
 
@@ -196,21 +231,40 @@ fn plan_tolerable(
     let mut at = Duration::from_secs(1);
     loop {
         at += Duration::from_millis(random.random_range(GAP_MS));
-        let Some(&kind) = kinds.choose(random).filter(|_| at < length) else { return planned };
-        let count = if kind == Kind::KillNode { random.random_range(1..=KILLED_AT_ONCE_MAX) } else { 1 };
+        let Some(&kind) = kinds.choose(random).filter(|_| at < length) else {
+            return planned;
+        };
+        let count = if kind == Kind::KillNode {
+            random.random_range(1..=KILLED_AT_ONCE_MAX)
+        } else {
+            1
+        };
         for _ in 0..count {
-            let first = if kind == Kind::FillDisk { processes.nodes + 1 - SMALL_DISKS } else { 1 };
+            let first = if kind == Kind::FillDisk {
+                processes.nodes + 1 - SMALL_DISKS
+            } else {
+                1
+            };
             let victim = match kind.role() {
                 "node" => format!("node-{:02}", random.random_range(first..=processes.nodes)),
                 "meta" => format!("meta-{}", random.random_range(1..=processes.metas)),
                 role => format!("{role}-{}", random.random_range(1..=processes.gateways)),
             };
             let duration = Duration::from_millis(random.random_range(500..PAUSE_MS_MAX));
-            let duration = if kind.has_duration() { duration } else { Duration::ZERO };
-            let fault = PlannedFault { at, kind, victim, duration };
-            let is_near_outage = outage_times
-                .iter()
-                .any(|moment| at + OUTAGE_QUIET_TIME.0 > *moment && at < *moment + OUTAGE_QUIET_TIME.1);
+            let duration = if kind.has_duration() {
+                duration
+            } else {
+                Duration::ZERO
+            };
+            let fault = PlannedFault {
+                at,
+                kind,
+                victim,
+                duration,
+            };
+            let is_near_outage = outage_times.iter().any(|moment| {
+                at + OUTAGE_QUIET_TIME.0 > *moment && at < *moment + OUTAGE_QUIET_TIME.1
+            });
             if !is_near_outage && is_tolerable(&planned, &fault) {
                 planned.push(fault);
             }
@@ -232,21 +286,34 @@ fn recovered_at(fault: &PlannedFault) -> Duration {
 /// Whether the cluster can tolerate `fault` in addition to the faults in `before`.
 fn is_tolerable(before: &[PlannedFault], fault: &PlannedFault) -> bool {
     let role = |name: &str| name.split('-').next().map(str::to_owned);
-    let of_role = before.iter().filter(|other| role(&other.victim) == role(&fault.victim));
-    let active: Vec<&PlannedFault> = of_role.filter(|other| recovered_at(other) > fault.at).collect();
+    let of_role = before
+        .iter()
+        .filter(|other| role(&other.victim) == role(&fault.victim));
+    let active: Vec<&PlannedFault> = of_role
+        .filter(|other| recovered_at(other) > fault.at)
+        .collect();
     let distinct = |filter: &dyn Fn(&PlannedFault) -> bool| {
-        let mut names: Vec<&str> =
-            active.iter().filter(|other| filter(other)).map(|other| other.victim.as_str()).collect();
+        let mut names: Vec<&str> = active
+            .iter()
+            .filter(|other| filter(other))
+            .map(|other| other.victim.as_str())
+            .collect();
         names.push(&fault.victim);
         names.sort_unstable();
         names.dedup();
         names.len()
     };
-    let limit = if fault.victim.starts_with("node") { FAULTY_NODES_MAX } else { 1 };
+    let limit = if fault.victim.starts_with("node") {
+        FAULTY_NODES_MAX
+    } else {
+        1
+    };
     let is_flip = |other: &PlannedFault| other.kind == Kind::FlipBits;
     let is_damage = |other: &PlannedFault| other.kind.damages();
     // Bit flips need a running node, and a process must not have two other faults at once.
-    let is_down = active.iter().any(|other| !is_flip(other) && other.victim == fault.victim);
+    let is_down = active
+        .iter()
+        .any(|other| !is_flip(other) && other.victim == fault.victim);
     !is_down
         && distinct(&|_| true) <= limit
         && (!is_damage(fault) || distinct(&is_damage) <= NODES_DAMAGED_MAX)
@@ -258,29 +325,56 @@ mod tests {
     use super::*;
     use std::collections::{BTreeMap, BTreeSet};
 
-    const PROCESSES: ProcessCounts = ProcessCounts { nodes: 14, metas: 3, gateways: 2 };
+    const PROCESSES: ProcessCounts = ProcessCounts {
+        nodes: 14,
+        metas: 3,
+        gateways: 2,
+    };
 
     #[test]
     fn plan_stays_within_fault_tolerance() {
         let mut seeds: BTreeMap<Kind, u32> = BTreeMap::new();
         for seed in 0..200 {
-            let planned = plan(seed, Duration::from_secs(600), Kind::value_variants(), PROCESSES);
-            assert!(planned.len() > 50, "{} faults in ten minutes", planned.len());
+            let planned = plan(
+                seed,
+                Duration::from_secs(600),
+                Kind::value_variants(),
+                PROCESSES,
+            );
+            assert!(
+                planned.len() > 50,
+                "{} faults in ten minutes",
+                planned.len()
+            );
             for fault in &planned {
                 if fault.kind.causes_outage() {
                     continue;
                 }
                 let affected = |role: &str| -> BTreeSet<&str> {
                     let now = planned.iter().filter(|other| {
-                        !other.kind.causes_outage() && other.at <= fault.at && recovered_at(other) > fault.at
+                        !other.kind.causes_outage()
+                            && other.at <= fault.at
+                            && recovered_at(other) > fault.at
                     });
-                    now.map(|other| other.victim.as_str()).filter(|name| name.starts_with(role)).collect()
+                    now.map(|other| other.victim.as_str())
+                        .filter(|name| name.starts_with(role))
+                        .collect()
                 };
-                assert!(affected("node").len() <= 4, "seed {seed} at {:?}: {:?}", fault.at, affected("node"));
-                assert!(affected("meta").len() <= 1 && affected("gateway").len() <= 1, "seed {seed}");
+                assert!(
+                    affected("node").len() <= 4,
+                    "seed {seed} at {:?}: {:?}",
+                    fault.at,
+                    affected("node")
+                );
+                assert!(
+                    affected("meta").len() <= 1 && affected("gateway").len() <= 1,
+                    "seed {seed}"
+                );
             }
             let kinds: BTreeSet<Kind> = planned.iter().map(|fault| fault.kind).collect();
-            kinds.into_iter().for_each(|kind| *seeds.entry(kind).or_insert(0) += 1);
+            kinds
+                .into_iter()
+                .for_each(|kind| *seeds.entry(kind).or_insert(0) += 1);
         }
         assert_eq!(seeds.len(), Kind::value_variants().len());
         assert!(
@@ -292,12 +386,24 @@ mod tests {
     #[test]
     fn outages_do_not_overlap_other_faults() {
         for seed in 0..50 {
-            let planned = plan(seed, Duration::from_secs(600), Kind::value_variants(), PROCESSES);
+            let planned = plan(
+                seed,
+                Duration::from_secs(600),
+                Kind::value_variants(),
+                PROCESSES,
+            );
             for outage in planned.iter().filter(|fault| fault.kind.causes_outage()) {
                 let is_near = |other: &&PlannedFault| {
-                    other.at + OUTAGE_QUIET_TIME.0 > outage.at && other.at < outage.at + OUTAGE_QUIET_TIME.1
+                    other.at + OUTAGE_QUIET_TIME.0 > outage.at
+                        && other.at < outage.at + OUTAGE_QUIET_TIME.1
                 };
-                assert!(planned.iter().filter(is_near).all(|other| other.kind == outage.kind), "seed {seed}");
+                assert!(
+                    planned
+                        .iter()
+                        .filter(is_near)
+                        .all(|other| other.kind == outage.kind),
+                    "seed {seed}"
+                );
             }
         }
         assert!(plan(1, Duration::from_secs(28), &[Kind::KillAll], PROCESSES).len() == 19);
@@ -306,7 +412,14 @@ mod tests {
 
     #[test]
     fn plan_is_determined_by_seed() {
-        let plan = |seed| plan(seed, Duration::from_secs(60), &[Kind::KillNode, Kind::PauseMeta], PROCESSES);
+        let plan = |seed| {
+            plan(
+                seed,
+                Duration::from_secs(60),
+                &[Kind::KillNode, Kind::PauseMeta],
+                PROCESSES,
+            )
+        };
         assert_eq!(plan(1), plan(1));
         assert_ne!(plan(1), plan(2));
     }

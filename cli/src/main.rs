@@ -1,6 +1,7 @@
 //! The `tenfour` binary.
 
-/// Requests allocate and free many buffers of a few KiB, on which glibc's allocator spends a sixth of a gateway's CPU time.
+/// Requests allocate and free many buffers of a few KiB, on which glibc's allocator spends a sixth
+/// of a gateway's CPU time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

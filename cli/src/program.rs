@@ -1,6 +1,7 @@
 //! Entry point: parses the command line, sets up logging, and dispatches the command.
 //!
-//! It is in the library so that the commands are compiled only once for both the binary and the tests.
+//! It is in the library so that the commands are compiled only once for both the binary and the
+//! tests.
 
 use crate::commands::{admin, config, join, status, support, top, up};
 use crate::demo;
@@ -15,14 +16,21 @@ use tenfour_daemon::process::removed::NodeRemoved;
 use tenfour_daemon::process::{self, ProcessArguments};
 use tenfour_daemon::{exporter, log};
 
-/// Exit status when the role is not configured for this host, or the node was removed. Service managers do not restart the process.
+/// Exit status when the role is not configured for this host, or the node was removed. Service
+/// managers do not restart the process.
 const EXIT_NOT_CONFIGURED: u8 = 77;
 /// Exit status for a usage error.
 const EXIT_USAGE: u8 = 2;
 
 /// A distributed, erasure-coded S3 object store.
 #[derive(Parser)]
-#[command(name = "tenfour", version, about, propagate_version = true, arg_required_else_help = true)]
+#[command(
+    name = "tenfour",
+    version,
+    about,
+    propagate_version = true,
+    arg_required_else_help = true
+)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -71,11 +79,17 @@ impl Command {
         matches!(self, Self::Meta(_) | Self::Node(_) | Self::Gateway(_))
     }
 
-    /// Whether the command writes files that only their owner may read: keys, objects, or the metadata, which holds all users' secret keys.
+    /// Whether the command writes files that only their owner may read: keys, objects, or the
+    /// metadata, which holds all users' secret keys.
     fn writes_secrets(&self) -> bool {
         let writes = matches!(
             self,
-            Self::Up(_) | Self::Demo(_) | Self::Admin(_) | Self::Config(_) | Self::Support(_) | Self::Join(_)
+            Self::Up(_)
+                | Self::Demo(_)
+                | Self::Admin(_)
+                | Self::Config(_)
+                | Self::Support(_)
+                | Self::Join(_)
         );
         self.is_server() || writes
     }
@@ -85,7 +99,11 @@ impl Command {
 pub fn main() -> ExitCode {
     disable_huge_pages();
     let arguments = Arguments::parse();
-    let level = if arguments.command.is_server() { log::SERVER_DEFAULT_LEVEL } else { "warn" };
+    let level = if arguments.command.is_server() {
+        log::SERVER_DEFAULT_LEVEL
+    } else {
+        "warn"
+    };
     if arguments.command.writes_secrets() {
         umask(Mode::RWXG | Mode::RWXO);
     }
@@ -111,7 +129,9 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Disables transparent huge pages if base pages are larger than 4 KiB. With 64 KiB pages, common on AArch64, a huge page is 512 MiB, and the allocator would take memory in steps of that size. Child processes inherit the setting.
+/// Disables transparent huge pages if base pages are larger than 4 KiB. With 64 KiB pages, common
+/// on AArch64, a huge page is 512 MiB, and the allocator would take memory in steps of that size.
+/// Child processes inherit the setting.
 fn disable_huge_pages() {
     if rustix::param::page_size() > 4096 {
         // If this is not permitted, the process only uses more memory.
@@ -119,7 +139,8 @@ fn disable_huge_pages() {
     }
 }
 
-/// Exits silently if standard output is closed early, as in `tenfour status | head`. The exit status is that of a process killed by SIGPIPE, since the work may be unfinished.
+/// Exits silently if standard output is closed early, as in `tenfour status | head`. The exit
+/// status is that of a process killed by SIGPIPE, since the work may be unfinished.
 fn exit_on_broken_pipe() {
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -131,7 +152,8 @@ fn exit_on_broken_pipe() {
     }));
 }
 
-/// An error with its chain of causes. A cause that an error already includes in its own text is not repeated.
+/// An error with its chain of causes. A cause that an error already includes in its own text is not
+/// repeated.
 fn error_text(error: &anyhow::Error) -> String {
     let mut text = error.to_string();
     for cause in error.chain().skip(1).map(ToString::to_string) {
@@ -152,7 +174,9 @@ fn dispatch(command: Command) -> Result<()> {
         Command::Top(arguments) => process::run(1, top::run(arguments)),
         Command::Support(arguments) => process::run(1, support::run(arguments)),
         Command::Demo(arguments) => process::run(cores, demo::run(arguments)),
-        Command::Bench(command) => process::run(command.workers(cores), tenfour_bench::run(command)),
+        Command::Bench(command) => {
+            process::run(command.workers(cores), tenfour_bench::run(command))
+        }
         Command::Admin(command) => process::run(1, admin::run(command)),
         Command::Config(command) => config::run(command),
         Command::Join(arguments) => process::run(1, join::run(arguments)),
@@ -170,9 +194,19 @@ mod tests {
 
     #[test]
     fn error_causes_are_not_repeated() {
-        let plain = anyhow!("no space").context("the disk").context("the node cannot start");
-        assert_eq!(error_text(&plain), "the node cannot start: the disk: no space");
-        let repeated = anyhow!("no space").context("the disk: no space").context("the node cannot start");
-        assert_eq!(error_text(&repeated), "the node cannot start: the disk: no space");
+        let plain = anyhow!("no space")
+            .context("the disk")
+            .context("the node cannot start");
+        assert_eq!(
+            error_text(&plain),
+            "the node cannot start: the disk: no space"
+        );
+        let repeated = anyhow!("no space")
+            .context("the disk: no space")
+            .context("the node cannot start");
+        assert_eq!(
+            error_text(&repeated),
+            "the node cannot start: the disk: no space"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Request bodies: in-memory bytes, files, or a pattern generated on the fly, which makes test loads of any size nearly free.
+//! Request bodies: in-memory bytes, files, or a pattern generated on the fly, which makes test
+//! loads of any size nearly free.
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -8,12 +9,14 @@ use std::pin::Pin;
 use std::sync::OnceLock;
 use std::task::{Context, Poll};
 
-/// Size of the block that all patterns repeat. It is prime, so that misplaced data cannot match by alignment.
+/// Size of the block that all patterns repeat. It is prime, so that misplaced data cannot match by
+/// alignment.
 const BLOCK_BYTES: usize = 1_048_573;
 /// Size of an outgoing body frame.
 const FRAME_BYTES: usize = 256 << 10;
 
-/// Deterministic content, defined by a seed and a length. The first eight bytes are the seed; after that, byte *i* is `block[(seed + i) mod BLOCK_BYTES]`.
+/// Deterministic content, defined by a seed and a length. The first eight bytes are the seed; after
+/// that, byte *i* is `block[(seed + i) mod BLOCK_BYTES]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pattern {
     seed: u64,
@@ -76,7 +79,9 @@ impl Pattern {
 
     /// Returns up to `max_len` bytes at `position`, without copying the block; empty at the end.
     fn chunk_at(&self, position: u64, max_len: usize) -> Bytes {
-        let remaining = usize::try_from(self.len.saturating_sub(position)).unwrap_or(usize::MAX).min(max_len);
+        let remaining = usize::try_from(self.len.saturating_sub(position))
+            .unwrap_or(usize::MAX)
+            .min(max_len);
         let seed = self.seed.to_le_bytes();
         if let Some(head) = usize::try_from(position)
             .ok()
@@ -102,7 +107,11 @@ fn block() -> &'static Bytes {
             word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
             word ^ (word >> 31)
         });
-        words.flat_map(u64::to_le_bytes).take(BLOCK_BYTES).collect::<Vec<u8>>().into()
+        words
+            .flat_map(u64::to_le_bytes)
+            .take(BLOCK_BYTES)
+            .collect::<Vec<u8>>()
+            .into()
     })
 }
 
@@ -140,7 +149,10 @@ impl From<String> for Body {
 }
 impl From<Pattern> for Body {
     fn from(pattern: Pattern) -> Self {
-        Self(Kind::Pattern { pattern, position: 0 })
+        Self(Kind::Pattern {
+            pattern,
+            position: 0,
+        })
     }
 }
 
@@ -153,14 +165,17 @@ impl HttpBody for Body {
         context: &mut Context<'_>,
     ) -> Poll<Option<std::io::Result<Frame<Bytes>>>> {
         match &mut self.get_mut().0 {
-            Kind::Bytes(bytes) => Pin::new(bytes).poll_frame(context).map_err(|never| match never {}),
+            Kind::Bytes(bytes) => Pin::new(bytes)
+                .poll_frame(context)
+                .map_err(|never| match never {}),
             Kind::File { file, remaining } => {
                 let bytes = FRAME_BYTES.min(usize::try_from(*remaining).unwrap_or(FRAME_BYTES));
                 let mut frame = vec![0; bytes];
                 *remaining -= bytes as u64;
-                Poll::Ready(
-                    (bytes > 0).then(|| file.read_exact(&mut frame).map(|()| Frame::data(frame.into()))),
-                )
+                Poll::Ready((bytes > 0).then(|| {
+                    file.read_exact(&mut frame)
+                        .map(|()| Frame::data(frame.into()))
+                }))
             }
             Kind::Pattern { pattern, position } => {
                 let chunk = pattern.chunk_at(*position, FRAME_BYTES);

@@ -1,6 +1,8 @@
-//! A minimal S3 client over HTTP with SigV4, for demos, load generation and tests against any S3 endpoint.
+//! A minimal S3 client over HTTP with SigV4, for demos, load generation and tests against any S3
+//! endpoint.
 //!
-//! It keeps no state except its connections, and never retries, since a load generator must see every failure. The SDK, which retries and supports S3 over RDMA, is [`native`].
+//! It keeps no state except its connections, and never retries, since a load generator must see
+//! every failure. The SDK, which retries and supports S3 over RDMA, is [`native`].
 #![warn(missing_docs)]
 
 mod body;
@@ -116,7 +118,8 @@ impl S3 {
         Self::with_ca_bundle(endpoint, region, bucket, access_key, secret_key, None)
     }
 
-    /// Like `new`. For `https://`, the PEM file `ca_bundle` replaces the system's trust store: it must contain the endpoint's certificate or its CA.
+    /// Like `new`. For `https://`, the PEM file `ca_bundle` replaces the system's trust store: it
+    /// must contain the endpoint's certificate or its CA.
     pub fn with_ca_bundle(
         endpoint: &str,
         region: &str,
@@ -126,9 +129,18 @@ impl S3 {
         ca_bundle: Option<&Path>,
     ) -> Result<Self, ClientError> {
         bucket_path(bucket)?;
-        let access = ServiceConfig { endpoint, region, access_key, secret_key, session_token: None };
+        let access = ServiceConfig {
+            endpoint,
+            region,
+            access_key,
+            secret_key,
+            session_token: None,
+        };
         let service = Service::with_tls(ca_bundle, &access, CONNECT_DEADLINE, RESPONSE_DEADLINE)?;
-        Ok(Self { bucket: bucket.to_owned(), service })
+        Ok(Self {
+            bucket: bucket.to_owned(),
+            service,
+        })
     }
 
     /// The bucket's name.
@@ -138,13 +150,16 @@ impl S3 {
 
     /// Creates the bucket; succeeds if this user already owns it.
     pub async fn create_bucket(&self) -> Result<(), ClientError> {
-        match self.service.send(Call::new(Method::PUT, bucket_path(&self.bucket)?)).await {
+        match self
+            .service
+            .send(Call::new(Method::PUT, bucket_path(&self.bucket)?))
+            .await
+        {
             Ok(_) => Ok(()),
-            Err(ClientError::Status { status: StatusCode::CONFLICT, text })
-                if text.contains("BucketAlreadyOwnedByYou") =>
-            {
-                Ok(())
-            }
+            Err(ClientError::Status {
+                status: StatusCode::CONFLICT,
+                text,
+            }) if text.contains("BucketAlreadyOwnedByYou") => Ok(()),
             Err(error) => Err(error),
         }
     }
@@ -162,26 +177,49 @@ impl S3 {
     /// Returns the number of versions and delete markers on the first page of the listing.
     pub async fn list_versions(&self, prefix: &str) -> Result<usize, ClientError> {
         let mut call = Call::new(Method::GET, bucket_path(&self.bucket)?);
-        call.query = [("versions", ""), ("encoding-type", "url"), ("prefix", prefix)].map(owned).into();
+        call.query = [
+            ("versions", ""),
+            ("encoding-type", "url"),
+            ("prefix", prefix),
+        ]
+        .map(owned)
+        .into();
         let page = read_body(self.service.send(call).await?.into_body()).await?;
         Ok(xml::elements(&String::from_utf8_lossy(&page), "VersionId").count())
     }
 
     /// Stores an object; returns its ETag without quotes.
     pub async fn put(&self, key: &str, body: impl Into<Body>) -> Result<String, ClientError> {
-        let response = self.service.send(Call { body: body.into(), ..self.call(Method::PUT, key)? }).await?;
+        let response = self
+            .service
+            .send(Call {
+                body: body.into(),
+                ..self.call(Method::PUT, key)?
+            })
+            .await?;
         unquoted(response.headers().get(header::ETAG))
             .ok_or_else(|| ClientError::Malformed("missing ETag".to_owned()))
     }
 
     /// Starts reading an object, or a range of it (first and last byte, inclusive).
-    pub async fn get(&self, key: &str, range: Option<(u64, u64)>) -> Result<Response<Incoming>, ClientError> {
-        let range = range.map(|(first, last)| ("range".to_owned(), format!("bytes={first}-{last}")));
+    pub async fn get(
+        &self,
+        key: &str,
+        range: Option<(u64, u64)>,
+    ) -> Result<Response<Incoming>, ClientError> {
+        let range =
+            range.map(|(first, last)| ("range".to_owned(), format!("bytes={first}-{last}")));
         let headers = range.into_iter().collect();
-        self.service.send(Call { headers, ..self.call(Method::GET, key)? }).await
+        self.service
+            .send(Call {
+                headers,
+                ..self.call(Method::GET, key)?
+            })
+            .await
     }
 
-    /// Sends an arbitrary request for an object, or for the bucket if `key` is `None`. Pass names and values unencoded, and header names in lower case.
+    /// Sends an arbitrary request for an object, or for the bucket if `key` is `None`. Pass names
+    /// and values unencoded, and header names in lower case.
     pub async fn ask(
         &self,
         method: &str,
@@ -194,13 +232,28 @@ impl S3 {
             Some(key) => object_path(&self.bucket, key)?,
             None => bucket_path(&self.bucket)?,
         };
-        let method =
-            method.parse().map_err(|_| ClientError::Malformed(format!("invalid HTTP method {method:?}")))?;
-        let query = query.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
-        let headers = headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        let call = Call { query, headers, body: body.into(), ..Call::new(method, path) };
+        let method = method
+            .parse()
+            .map_err(|_| ClientError::Malformed(format!("invalid HTTP method {method:?}")))?;
+        let query = query
+            .iter()
+            .map(|(name, value)| (*name, (*value).to_owned()))
+            .collect();
+        let headers = headers
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect();
+        let call = Call {
+            query,
+            headers,
+            body: body.into(),
+            ..Call::new(method, path)
+        };
         let (head, body) = self.service.send(call).await?.into_parts();
-        Ok(Answer { headers: head.headers, body: read_body(body).await?.into() })
+        Ok(Answer {
+            headers: head.headers,
+            body: read_body(body).await?.into(),
+        })
     }
 
     fn call(&self, method: Method, key: &str) -> Result<Call<'static>, ClientError> {
@@ -208,8 +261,14 @@ impl S3 {
     }
 
     /// Reads a whole object, or a range of it, into memory.
-    pub async fn get_bytes(&self, key: &str, range: Option<(u64, u64)>) -> Result<Bytes, ClientError> {
-        read_body(self.get(key, range).await?.into_body()).await.map(Bytes::from)
+    pub async fn get_bytes(
+        &self,
+        key: &str,
+        range: Option<(u64, u64)>,
+    ) -> Result<Bytes, ClientError> {
+        read_body(self.get(key, range).await?.into_body())
+            .await
+            .map(Bytes::from)
     }
 
     /// Streams a whole object and compares it with `expected`, holding one frame at a time.
@@ -217,7 +276,9 @@ impl S3 {
         let mut body = self.get(key, None).await?.into_body();
         let mut position = 0;
         while let Some(frame) = next_frame(&mut body).await? {
-            let Ok(data) = frame.into_data() else { continue };
+            let Ok(data) = frame.into_data() else {
+                continue;
+            };
             if !expected.matches(position, &data) {
                 return Err(ClientError::Content(format!(
                     "{key}: data differs in the {} bytes at offset {position}",
@@ -229,12 +290,18 @@ impl S3 {
         if position == expected.len() {
             return Ok(position);
         }
-        Err(ClientError::Content(format!("{key}: received {position} bytes, expected {}", expected.len())))
+        Err(ClientError::Content(format!(
+            "{key}: received {position} bytes, expected {}",
+            expected.len()
+        )))
     }
 
     /// Deletes an object.
     pub async fn delete(&self, key: &str) -> Result<(), ClientError> {
-        self.service.send(self.call(Method::DELETE, key)?).await.map(drop)
+        self.service
+            .send(self.call(Method::DELETE, key)?)
+            .await
+            .map(drop)
     }
 
     /// Returns one page of a listing.
@@ -246,14 +313,29 @@ impl S3 {
     ) -> Result<Listing, ClientError> {
         let mut call = Call::new(Method::GET, bucket_path(&self.bucket)?);
         let optional = [("delimiter", delimiter), ("continuation-token", token)];
-        call.query = [("list-type", "2"), ("encoding-type", "url"), ("prefix", prefix)].map(owned).into();
-        call.query.extend(optional.into_iter().filter_map(|(name, value)| Some(owned((name, value?)))));
+        call.query = [
+            ("list-type", "2"),
+            ("encoding-type", "url"),
+            ("prefix", prefix),
+        ]
+        .map(owned)
+        .into();
+        call.query.extend(
+            optional
+                .into_iter()
+                .filter_map(|(name, value)| Some(owned((name, value?)))),
+        );
         let response = self.service.send(call).await?;
         let body = read_body(response.into_body()).await?;
-        let text = std::str::from_utf8(&body).map_err(|error| ClientError::Malformed(error.to_string()))?;
+        let text = std::str::from_utf8(&body)
+            .map_err(|error| ClientError::Malformed(error.to_string()))?;
         let page = xml::object_page(text)?;
         Ok(Listing {
-            objects: page.objects.into_iter().map(|object| (object.key, object.size)).collect(),
+            objects: page
+                .objects
+                .into_iter()
+                .map(|object| (object.key, object.size))
+                .collect(),
             prefixes: page.prefixes,
             next: page.next_token,
         })
@@ -289,7 +371,8 @@ fn connection_error(error: hyper::Error) -> ClientError {
     ClientError::Connection(error_chain(&error))
 }
 
-/// Formats an error with its causes, since hyper's own message omits details such as "connection refused".
+/// Formats an error with its causes, since hyper's own message omits details such as "connection
+/// refused".
 pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

@@ -23,7 +23,10 @@ impl S3 {
         body: impl Into<Body>,
     ) -> Result<String, ClientError> {
         let mut call = self.call(Method::PUT, key)?;
-        call.query = vec![("partNumber", number.to_string()), ("uploadId", upload.to_owned())];
+        call.query = vec![
+            ("partNumber", number.to_string()),
+            ("uploadId", upload.to_owned()),
+        ];
         call.body = body.into();
         let response = self.service.send(call).await?;
         unquoted(response.headers().get(header::ETAG))
@@ -40,16 +43,25 @@ impl S3 {
         let mut parts = String::new();
         for (number, etag) in (1..).zip(etags) {
             // Writing to a `String` cannot fail.
-            let _ = write!(parts, "<Part><PartNumber>{number}</PartNumber><ETag>\"{etag}\"</ETag></Part>");
+            let _ = write!(
+                parts,
+                "<Part><PartNumber>{number}</PartNumber><ETag>\"{etag}\"</ETag></Part>"
+            );
         }
         let mut call = self.call(Method::POST, key)?;
         call.query = vec![("uploadId", upload.to_owned())];
-        call.body = Bytes::from(format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>")).into();
+        call.body = Bytes::from(format!(
+            "<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>"
+        ))
+        .into();
         let response = read_body(self.service.send(call).await?.into_body()).await?;
         let text = String::from_utf8_lossy(&response);
         // A slow completion returns status 200 early, and reports any error in the body.
         match text.contains("<Error>") {
-            true => Err(ClientError::Status { status: StatusCode::OK, text: text.into_owned() }),
+            true => Err(ClientError::Status {
+                status: StatusCode::OK,
+                text: text.into_owned(),
+            }),
             false => Ok(()),
         }
     }

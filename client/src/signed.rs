@@ -1,8 +1,11 @@
 //! Builds and sends HTTP requests, signed with SigV4 in the `Authorization` header.
 //!
-//! This module knows nothing of S3 operations. It builds paths without a URL library, which would resolve `.` and `..` in a key, and so produce a validly signed request for another object, another bucket, or the bucket itself.
+//! This module knows nothing of S3 operations. It builds paths without a URL library, which would
+//! resolve `.` and `..` in a key, and so produce a validly signed request for another object,
+//! another bucket, or the bucket itself.
 //!
-//! Invariant: what is sent is exactly what is signed, including every header except `Content-Length`, and paths consist of validated names.
+//! Invariant: what is sent is exactly what is signed, including every header except
+//! `Content-Length`, and paths consist of validated names.
 
 use crate::tls::{self, Http};
 use crate::{Body, ClientError, error_chain, next_frame, response_timeout};
@@ -20,7 +23,8 @@ use tokio::time::timeout;
 
 /// TCP keepalive idle time and probe interval.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
-/// `TCP_USER_TIMEOUT`: the connection is closed if data or probes stay unacknowledged for this long. A gateway that is waiting for its nodes may stop reading for up to half of it.
+/// `TCP_USER_TIMEOUT`: the connection is closed if data or probes stay unacknowledged for this
+/// long. A gateway that is waiting for its nodes may stop reading for up to half of it.
 const USER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum length of an error body that is read and reported.
 const ERROR_TEXT_BYTES_MAX: usize = 4096;
@@ -67,7 +71,14 @@ pub(crate) struct Call<'a> {
 
 impl Call<'_> {
     pub(crate) fn new(method: Method, path: String) -> Self {
-        Self { method, path, query: Vec::new(), headers: Vec::new(), body: Body::empty(), sha256: None }
+        Self {
+            method,
+            path,
+            query: Vec::new(),
+            headers: Vec::new(),
+            body: Body::empty(),
+            sha256: None,
+        }
     }
 }
 
@@ -77,17 +88,30 @@ impl Service {
         connect_deadline: Duration,
         response_deadline: Duration,
     ) -> Result<Self, ClientError> {
-        Self::build(&["http"], None, service_config, connect_deadline, response_deadline)
+        Self::build(
+            &["http"],
+            None,
+            service_config,
+            connect_deadline,
+            response_deadline,
+        )
     }
 
-    /// Like `new`, but also accepts HTTPS endpoints, which are verified against `ca_bundle` or else the system's trust store.
+    /// Like `new`, but also accepts HTTPS endpoints, which are verified against `ca_bundle` or else
+    /// the system's trust store.
     pub(crate) fn with_tls(
         ca_bundle: Option<&Path>,
         service_config: &ServiceConfig<'_>,
         connect_deadline: Duration,
         response_deadline: Duration,
     ) -> Result<Self, ClientError> {
-        Self::build(&["http", "https"], ca_bundle, service_config, connect_deadline, response_deadline)
+        Self::build(
+            &["http", "https"],
+            ca_bundle,
+            service_config,
+            connect_deadline,
+            response_deadline,
+        )
     }
 
     fn build(
@@ -99,7 +123,10 @@ impl Service {
     ) -> Result<Self, ClientError> {
         let unusable = || ClientError::Endpoint(service_config.endpoint.to_owned());
         let uri: http::Uri = service_config.endpoint.parse().map_err(|_| unusable())?;
-        let scheme = uri.scheme_str().filter(|scheme| schemes.contains(scheme)).ok_or_else(unusable)?;
+        let scheme = uri
+            .scheme_str()
+            .filter(|scheme| schemes.contains(scheme))
+            .ok_or_else(unusable)?;
         let host = uri.authority().ok_or_else(unusable)?.as_str();
         if host.contains('@') || uri.query().is_some() {
             return Err(unusable());
@@ -131,40 +158,73 @@ impl Service {
         let bytes = call.body.size_hint().exact().unwrap_or(0);
         let request = self.sign(call, SystemTime::now())?;
         let time_limit = response_timeout(self.response_deadline, bytes).scaled();
-        let reply =
-            timeout(time_limit, self.http.request(request)).await.map_err(|_| ClientError::TimedOut)?;
+        let reply = timeout(time_limit, self.http.request(request))
+            .await
+            .map_err(|_| ClientError::TimedOut)?;
         let response = reply.map_err(|error| match error.is_connect() {
-            true => {
-                ClientError::Unreachable(format!("failed to reach {}: {}", self.origin, error_chain(&error)))
-            }
+            true => ClientError::Unreachable(format!(
+                "failed to reach {}: {}",
+                self.origin,
+                error_chain(&error)
+            )),
             false => ClientError::Connection(error_chain(&error)),
         })?;
         let status = response.status();
         if status.is_success() {
             return Ok(response);
         }
-        Err(ClientError::Status { status, text: error_text(response.into_body()).await })
+        Err(ClientError::Status {
+            status,
+            text: error_text(response.into_body()).await,
+        })
     }
 
     fn sign(&self, call: Call<'_>, now: SystemTime) -> Result<Request<Body>, ClientError> {
-        let Call { method, path, query, headers: extra_headers, body, sha256 } = call;
+        let Call {
+            method,
+            path,
+            query,
+            headers: extra_headers,
+            body,
+            sha256,
+        } = call;
         let stamp = timestamp(now);
         let path = format!("{}{path}", self.prefix);
         let query = canonical_query(query.iter().map(|(name, value)| (*name, value.as_str())));
         let mut headers = BTreeMap::from([
             ("host".to_owned(), self.host.clone()),
-            ("x-amz-content-sha256".to_owned(), sha256.map_or("UNSIGNED-PAYLOAD".to_owned(), to_hex)),
+            (
+                "x-amz-content-sha256".to_owned(),
+                sha256.map_or("UNSIGNED-PAYLOAD".to_owned(), to_hex),
+            ),
             ("x-amz-date".to_owned(), stamp.clone()),
         ]);
-        headers.extend(self.session_token.clone().map(|token| ("x-amz-security-token".to_owned(), token)));
+        headers.extend(
+            self.session_token
+                .clone()
+                .map(|token| ("x-amz-security-token".to_owned(), token)),
+        );
         for (name, value) in extra_headers {
             // S3 treats repeated headers as one, with comma-separated values.
-            headers.entry(name).and_modify(|first| *first += &format!(",{value}")).or_insert(value);
+            headers
+                .entry(name)
+                .and_modify(|first| *first += &format!(",{value}"))
+                .or_insert(value);
         }
-        let plain: Vec<(&str, String)> =
-            headers.iter().map(|(name, value)| (&**name, collapse_spaces(value))).collect();
-        let plain: Vec<(&str, &str)> = plain.iter().map(|(name, value)| (*name, &**value)).collect();
-        let Self { region, access_key, secret_key, .. } = self;
+        let plain: Vec<(&str, String)> = headers
+            .iter()
+            .map(|(name, value)| (&**name, collapse_spaces(value)))
+            .collect();
+        let plain: Vec<(&str, &str)> = plain
+            .iter()
+            .map(|(name, value)| (*name, &**value))
+            .collect();
+        let Self {
+            region,
+            access_key,
+            secret_key,
+            ..
+        } = self;
         let canonical = CanonicalRequest {
             method: method.as_str(),
             path: &path,
@@ -172,7 +232,12 @@ impl Service {
             headers: &plain,
             payload_hash: &collapse_spaces(&headers["x-amz-content-sha256"]),
         };
-        let signer = Signer { access_key, secret_key, region, service: "s3" };
+        let signer = Signer {
+            access_key,
+            secret_key,
+            region,
+            service: "s3",
+        };
         let authorization = signer.authorization(&canonical, &stamp);
         let separator = if query.is_empty() { "" } else { "?" };
         let mut request = Request::builder()
@@ -182,7 +247,10 @@ impl Service {
             request = request.header(header::CONTENT_LENGTH, bytes);
         }
         for (name, value) in &headers {
-            request = request.header(name, HeaderValue::from_bytes(value.as_bytes()).map_err(malformed)?);
+            request = request.header(
+                name,
+                HeaderValue::from_bytes(value.as_bytes()).map_err(malformed)?,
+            );
         }
         request.method(method).body(body).map_err(malformed)
     }
@@ -209,7 +277,11 @@ pub(crate) fn bucket_path(bucket: &str) -> Result<String, NameError> {
 }
 
 pub(crate) fn object_path(bucket: &str, key: &str) -> Result<String, NameError> {
-    Ok(format!("{}/{}", bucket_path(bucket)?, encode_path(ObjectKey::new(key)?.as_str())))
+    Ok(format!(
+        "{}/{}",
+        bucket_path(bucket)?,
+        encode_path(ObjectKey::new(key)?.as_str())
+    ))
 }
 
 /// Canonicalizes a header value for SigV4.
@@ -230,7 +302,12 @@ fn timestamp(now: SystemTime) -> String {
     let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let (day, second) = (seconds / 86_400, seconds % 86_400);
     let date = format_date(i64::try_from(day).unwrap_or_default());
-    format!("{date}T{:02}{:02}{:02}Z", second / 3600, second / 60 % 60, second % 60)
+    format!(
+        "{date}T{:02}{:02}{:02}Z",
+        second / 3600,
+        second / 60 % 60,
+        second % 60
+    )
 }
 
 #[cfg(test)]
@@ -255,13 +332,19 @@ mod tests {
     }
 
     fn signed(endpoint: &str, call: Call<'_>) -> Request<Body> {
-        service(endpoint).unwrap().sign(call, UNIX_EPOCH + SIGNING_TIME).unwrap()
+        service(endpoint)
+            .unwrap()
+            .sign(call, UNIX_EPOCH + SIGNING_TIME)
+            .unwrap()
     }
 
     #[test]
     fn timestamps_and_paths_follow_sigv4() {
         assert_eq!(timestamp(UNIX_EPOCH + SIGNING_TIME), "19941106T084937Z");
-        assert_eq!(object_path("bucket", "a key/ä+").unwrap(), "/bucket/a%20key/%C3%A4%2B");
+        assert_eq!(
+            object_path("bucket", "a key/ä+").unwrap(),
+            "/bucket/a%20key/%C3%A4%2B"
+        );
     }
 
     #[test]
@@ -272,10 +355,19 @@ mod tests {
             assert_eq!(request.uri().path(), path);
             assert_eq!(path, format!("/bucket/{}", key.replace('%', "%25")));
         }
-        for (bucket, key) in [("..", "k"), (".", "k"), ("bucket", ""), ("a/b", "k"), ("bucket?x", "k")] {
+        for (bucket, key) in [
+            ("..", "k"),
+            (".", "k"),
+            ("bucket", ""),
+            ("a/b", "k"),
+            ("bucket?x", "k"),
+        ] {
             assert!(object_path(bucket, key).is_err(), "{bucket:?} {key:?}");
         }
-        let below = signed("http://host/s3/", Call::new(Method::GET, bucket_path("bucket").unwrap()));
+        let below = signed(
+            "http://host/s3/",
+            Call::new(Method::GET, bucket_path("bucket").unwrap()),
+        );
         assert_eq!(below.uri(), "http://host/s3/bucket");
     }
 
@@ -283,11 +375,20 @@ mod tests {
     fn signed_request_matches_sent_request() {
         let mut call = Call::new(Method::PUT, object_path("bucket", "k").unwrap());
         call.query = vec![("uploadId", "a/b=".into()), ("partNumber", "3".into())];
-        let headers = [("x-amz-meta-b", "two  words "), ("x-amz-meta-a", "ä"), ("x-amz-meta-a", "2")];
-        call.headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        let headers = [
+            ("x-amz-meta-b", "two  words "),
+            ("x-amz-meta-a", "ä"),
+            ("x-amz-meta-a", "2"),
+        ];
+        call.headers = headers
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .into();
         call.sha256 = Some([0xab; 32]);
         let request = signed("http://host:9000", call);
-        assert_eq!(request.uri().query(), Some("partNumber=3&uploadId=a%2Fb%3D"));
+        assert_eq!(
+            request.uri().query(),
+            Some("partNumber=3&uploadId=a%2Fb%3D")
+        );
         let value = |name: &str| request.headers().get(name).unwrap().as_bytes();
         assert_eq!(value("x-amz-meta-a"), "ä,2".as_bytes());
         assert_eq!(value("x-amz-content-sha256"), "ab".repeat(32).as_bytes());
@@ -309,7 +410,9 @@ mod tests {
         let local = format!("0100007F:{:04X}", client.port());
         let is_probed = || {
             let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
-            let mut lines = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+            let mut lines = table
+                .lines()
+                .map(|line| line.split_whitespace().collect::<Vec<_>>());
             lines.any(|line| line[1] == local && line[5].starts_with("02:"))
         };
         while !is_probed() {
@@ -321,10 +424,18 @@ mod tests {
 
     #[test]
     fn endpoint_must_be_an_http_url() {
-        for endpoint in
-            ["nonsense", "https://host", "host:9000", "http://", "http://u:p@host", "http://host/?a=b"]
-        {
-            assert!(matches!(service(endpoint), Err(ClientError::Endpoint(_))), "{endpoint}");
+        for endpoint in [
+            "nonsense",
+            "https://host",
+            "host:9000",
+            "http://",
+            "http://u:p@host",
+            "http://host/?a=b",
+        ] {
+            assert!(
+                matches!(service(endpoint), Err(ClientError::Endpoint(_))),
+                "{endpoint}"
+            );
         }
     }
 }

@@ -8,7 +8,9 @@ use hyper_util::client::legacy::{Client, ResponseFuture};
 use hyper_util::rt::TokioExecutor;
 use std::path::Path;
 use std::sync::Arc;
-use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::client::danger::{
+    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
+};
 use tokio_rustls::rustls::client::{WebPkiServerVerifier, verify_server_name};
 use tokio_rustls::rustls::crypto::aws_lc_rs;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
@@ -37,7 +39,10 @@ impl Http {
 
     pub(crate) fn tls(mut connector: HttpConnector, config: ClientConfig) -> Self {
         connector.enforce_http(false);
-        let builder = HttpsConnectorBuilder::new().with_tls_config(config).https_only().enable_http1();
+        let builder = HttpsConnectorBuilder::new()
+            .with_tls_config(config)
+            .https_only()
+            .enable_http1();
         Self::Tls(client(builder.wrap_connector(connector)))
     }
 
@@ -51,7 +56,10 @@ impl Http {
 
 fn client<C: Connect + Clone>(connector: C) -> Client<C, Body> {
     let mut builder = Client::builder(TokioExecutor::new());
-    builder.pool_max_idle_per_host(IDLE_MAX).http1_max_headers(HEADERS_MAX).build(connector)
+    builder
+        .pool_max_idle_per_host(IDLE_MAX)
+        .http1_max_headers(HEADERS_MAX)
+        .build(connector)
 }
 
 /// Builds a TLS configuration that trusts `ca_bundle`, or else the system's trust store.
@@ -66,19 +74,30 @@ pub(crate) fn config(ca_bundle: Option<&Path>) -> Result<ClientConfig, ClientErr
     let root_verifier =
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build();
     let root_verifier = root_verifier.map_err(|error| {
-        let message = format!("cannot verify certificates: {error}. Specify a file of trusted certificates.");
+        let message =
+            format!("cannot verify certificates: {error}. Specify a file of trusted certificates.");
         ClientError::Unreachable(message)
     })?;
-    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let config =
+        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config.map_err(|error| ClientError::Unreachable(error.to_string()))?;
-    let verifier = Arc::new(Verifier { root_verifier, trusted });
-    Ok(config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
+    let verifier = Arc::new(Verifier {
+        root_verifier,
+        trusted,
+    });
+    Ok(config
+        .dangerous()
+        .with_custom_certificate_verifier(verifier)
+        .with_no_client_auth())
 }
 
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError> {
     let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let unusable = |reason: &str| {
-        ClientError::Unreachable(format!("no trusted certificates found in {}: {reason}", file.display()))
+        ClientError::Unreachable(format!(
+            "no trusted certificates found in {}: {reason}",
+            file.display()
+        ))
     };
     match read {
         Ok(found) if found.is_empty() => Err(unusable("no PEM block (-----BEGIN) found")),
@@ -87,7 +106,8 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError
     }
 }
 
-/// Verifies as rustls does, but also accepts a trusted CA certificate as the server's own. `openssl req -x509` creates such certificates, and other clients accept them.
+/// Verifies as rustls does, but also accepts a trusted CA certificate as the server's own.
+/// `openssl req -x509` creates such certificates, and other clients accept them.
 #[derive(Debug)]
 struct Verifier {
     root_verifier: Arc<WebPkiServerVerifier>,
@@ -103,8 +123,13 @@ impl ServerCertVerifier for Verifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let verified =
-            self.root_verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
+        let verified = self.root_verifier.verify_server_cert(
+            end_entity,
+            intermediates,
+            server_name,
+            ocsp_response,
+            now,
+        );
         match verified {
             // rustls has already checked the validity period, but not the server name.
             Err(rustls::Error::InvalidCertificate(CertificateError::Other(_)))
@@ -123,7 +148,8 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.root_verifier.verify_tls12_signature(message, certificate, signature)
+        self.root_verifier
+            .verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -132,7 +158,8 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.root_verifier.verify_tls13_signature(message, certificate, signature)
+        self.root_verifier
+            .verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -15,7 +15,11 @@ pub(crate) fn elements<'a>(xml: &'a str, name: &'a str) -> impl Iterator<Item = 
     let xml = xml.trim_start_matches('\u{feff}');
     let mut reader = Reader::from_str(xml);
     let config = reader.config_mut();
-    (config.check_end_names, config.allow_unmatched_ends, config.allow_dangling_amp) = (false, true, true);
+    (
+        config.check_end_names,
+        config.allow_unmatched_ends,
+        config.allow_dangling_amp,
+    ) = (false, true, true);
     std::iter::from_fn(move || {
         loop {
             match reader.read_event().ok()? {
@@ -92,7 +96,11 @@ pub(crate) fn object_page(xml: &str) -> Result<ObjectPage, ClientError> {
     let is_encoded = text_of(xml, "EncodingType").as_deref() == Some("url");
     let key = |entry: &str, name: &str| -> Result<String, ClientError> {
         let text = text_of(entry, name).ok_or_else(|| missing(name))?;
-        Ok(if is_encoded { url_decode(&text).unwrap_or(text) } else { text })
+        Ok(if is_encoded {
+            url_decode(&text).unwrap_or(text)
+        } else {
+            text
+        })
     };
     let object = |entry: &str| -> Result<ListedObject, ClientError> {
         let size = text_of(entry, "Size").map_or(Ok(0), |size| size.trim().parse());
@@ -110,7 +118,9 @@ pub(crate) fn object_page(xml: &str) -> Result<ObjectPage, ClientError> {
         None => token,
     };
     Ok(ObjectPage {
-        objects: elements(xml, "Contents").map(object).collect::<Result<_, _>>()?,
+        objects: elements(xml, "Contents")
+            .map(object)
+            .collect::<Result<_, _>>()?,
         prefixes: elements(xml, "CommonPrefixes")
             .map(|entry| key(entry, "Prefix"))
             .collect::<Result<_, _>>()?,
@@ -130,10 +140,14 @@ mod tests {
 
     #[test]
     fn text_keeps_whitespace_and_resolves_character_references() {
-        let xml = "\u{feff}<?xml version=\"1.0\"?><E><!-- <M>no</M> --><M a=\"b\"> &#34;ä&#x22; </M><Cut>x";
+        let xml = "\u{feff}<?xml version=\"1.0\"?><E><!-- <M>no</M> --><M a=\"b\"> &#34;ä&#x22; \
+             </M><Cut>x";
         assert_eq!(text_of(xml, "M").as_deref(), Some(" \"ä\" "));
         assert_eq!(text_of(xml, "Cut"), None);
-        assert_eq!(text_of("<html><hr></p>a & b<M>c & d</M>", "M").as_deref(), Some("c & d"));
+        assert_eq!(
+            text_of("<html><hr></p>a & b<M>c & d</M>", "M").as_deref(),
+            Some("c & d")
+        );
     }
 
     #[test]
@@ -144,19 +158,36 @@ mod tests {
                    <CommonPrefixes><Prefix>a%2F</Prefix></CommonPrefixes>\
                    <EncodingType>url</EncodingType></ListBucketResult>";
         let page = object_page(xml).unwrap();
-        assert_eq!((page.objects[0].key.as_str(), page.objects[0].size), ("a b+", 3));
+        assert_eq!(
+            (page.objects[0].key.as_str(), page.objects[0].size),
+            ("a b+", 3)
+        );
         assert_eq!(page.prefixes, ["a/"]);
         assert_eq!(page.next_token.as_deref(), Some("t+"));
-        assert_eq!(object_page(&xml.replace(">url<", "><")).unwrap().objects[0].key, "a+b%2B");
-        assert_eq!(object_page(&xml.replace("true", "false")).unwrap().next_token, None);
-        for broken in [&xml.replace("t+", ""), &xml.replace("</ListBucketResult>", ""), "<Error/>", ""] {
+        assert_eq!(
+            object_page(&xml.replace(">url<", "><")).unwrap().objects[0].key,
+            "a+b%2B"
+        );
+        assert_eq!(
+            object_page(&xml.replace("true", "false"))
+                .unwrap()
+                .next_token,
+            None
+        );
+        for broken in [
+            &xml.replace("t+", ""),
+            &xml.replace("</ListBucketResult>", ""),
+            "<Error/>",
+            "",
+        ] {
             assert!(object_page(broken).is_err(), "{broken}");
         }
     }
 
     #[test]
     fn upload_id_requires_the_expected_root() {
-        let xml = "<InitiateMultipartUploadResult><UploadId>7</UploadId></InitiateMultipartUploadResult>";
+        let xml =
+            "<InitiateMultipartUploadResult><UploadId>7</UploadId></InitiateMultipartUploadResult>";
         assert_eq!(upload_id(xml).unwrap(), "7");
         assert!(upload_id("<Error><UploadId>7</UploadId></Error>").is_err());
     }

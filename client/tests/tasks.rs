@@ -1,12 +1,13 @@
-//! Checks at compile time that every SDK call can be spawned (`tokio::spawn`): its future and arguments are `Send`.
+//! Checks at compile time that every SDK call can be spawned (`tokio::spawn`): its future and
+//! arguments are `Send`.
 //!
 //! The calls are never run. A test checks that none is missing.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use std::path::Path;
 use tenfour_client::native::{
-    Client, ClientConfig, CompleteOptions, DeviceRegion, GetOptions, Headers, ListOptions, Precondition,
-    PutOptions,
+    Client, ClientConfig, CompleteOptions, DeviceRegion, GetOptions, Headers, ListOptions,
+    Precondition, PutOptions,
 };
 
 fn assert_spawnable(_: impl Future<Output = ()> + Send + 'static) {}
@@ -34,32 +35,63 @@ fn every_call(client: &Client, device: &DeviceRegion) {
         client.head_version("b", "k", "v", &get).await.unwrap();
         let into = client.buffer(1).await.unwrap();
         let (into, _) = client.get_object("b", "k", into, &get).await;
-        client.get_version("b", "k", "v", into.unwrap(), &get).await.1.unwrap();
-        client.delete_object("b", "k", &Precondition::None).await.unwrap();
-        client.delete_version("b", "k", Some("v"), &Precondition::None).await.unwrap();
+        client
+            .get_version("b", "k", "v", into.unwrap(), &get)
+            .await
+            .1
+            .unwrap();
+        client
+            .delete_object("b", "k", &Precondition::None)
+            .await
+            .unwrap();
+        client
+            .delete_version("b", "k", Some("v"), &Precondition::None)
+            .await
+            .unwrap();
     });
     let (client, device) = (cloned(), device.clone());
     assert_spawnable(async move {
         let (get, put) = (GetOptions::default(), PutOptions::default());
-        client.put_from_device("b", "k", &device, &put).await.unwrap();
-        client.upload_part_from_device("b", "k", "u", 1, &device, &put).await.unwrap();
+        client
+            .put_from_device("b", "k", &device, &put)
+            .await
+            .unwrap();
+        client
+            .upload_part_from_device("b", "k", "u", 1, &device, &put)
+            .await
+            .unwrap();
         client.get_to_device("b", "k", &device, &get).await.unwrap();
     });
     let client = cloned();
     assert_spawnable(async move {
         let (options, mut count) = (ListOptions::default(), 0);
         client.list("b", &options).await.unwrap();
-        client.list_each("b", &options, &mut |entries| count += entries.len()).await.unwrap();
+        client
+            .list_each("b", &options, &mut |entries| count += entries.len())
+            .await
+            .unwrap();
         client.list_versions("b", &options).await.unwrap();
     });
     let client = cloned();
     assert_spawnable(async move {
         let whole = CompleteOptions::default();
         let body = client.buffer(1).await.unwrap().freeze();
-        let upload = client.create_upload("b", "k", &Headers::default(), None).await.unwrap();
-        client.upload_part("b", "k", &upload, 1, &body, &PutOptions::default()).await.unwrap();
-        client.complete_upload("b", "k", &upload, &[], &whole).await.unwrap();
-        client.complete_version("b", "k", &upload, &[], &whole).await.unwrap();
+        let upload = client
+            .create_upload("b", "k", &Headers::default(), None)
+            .await
+            .unwrap();
+        client
+            .upload_part("b", "k", &upload, 1, &body, &PutOptions::default())
+            .await
+            .unwrap();
+        client
+            .complete_upload("b", "k", &upload, &[], &whole)
+            .await
+            .unwrap();
+        client
+            .complete_version("b", "k", &upload, &[], &whole)
+            .await
+            .unwrap();
         client.abort_upload("b", "k", &upload).await.unwrap();
     });
 }
@@ -69,8 +101,15 @@ fn every_public_call_is_covered() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/native");
     let this_file = include_str!("tasks.rs");
     let mut calls = 0;
-    for file in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
-        let text = if file.is_file() { std::fs::read_to_string(&file).unwrap() } else { String::new() };
+    for file in std::fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+    {
+        let text = if file.is_file() {
+            std::fs::read_to_string(&file).unwrap()
+        } else {
+            String::new()
+        };
         for call in text.split("\n    pub async fn ").skip(1) {
             let name = call.split('(').next().unwrap();
             assert!(

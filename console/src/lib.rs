@@ -1,4 +1,6 @@
-//! The web console's static files, which the gateway serves under `/-/console/`.\n\n`web` holds the sources, and `dist` the output of `tools/console`. `dist` is committed, so that building tenfour does not require Node.js.
+//! The web console's static files, which the gateway serves under `/-/console/`.\n\n`web` holds the
+//! sources, and `dist` the output of `tools/console`. `dist` is committed, so that building tenfour
+//! does not require Node.js.
 
 /// A static file of the console.
 #[derive(Debug)]
@@ -13,12 +15,25 @@ pub struct Asset {
 const ETAG: &str = include_str!("../dist/etag");
 
 const fn text(bytes: &'static [u8], content_type: &'static str) -> Asset {
-    Asset { bytes, content_type, etag: ETAG }
+    Asset {
+        bytes,
+        content_type,
+        etag: ETAG,
+    }
 }
 
-static PAGE: Asset = text(include_bytes!("../dist/index.html"), "text/html; charset=utf-8");
-static SCRIPT: Asset = text(include_bytes!("../dist/console.js"), "text/javascript; charset=utf-8");
-static STYLE: Asset = text(include_bytes!("../dist/console.css"), "text/css; charset=utf-8");
+static PAGE: Asset = text(
+    include_bytes!("../dist/index.html"),
+    "text/html; charset=utf-8",
+);
+static SCRIPT: Asset = text(
+    include_bytes!("../dist/console.js"),
+    "text/javascript; charset=utf-8",
+);
+static STYLE: Asset = text(
+    include_bytes!("../dist/console.css"),
+    "text/css; charset=utf-8",
+);
 static ICON: Asset = text(include_bytes!("../dist/icon.svg"), "image/svg+xml");
 
 /// Returns the file at `path`, relative to `/-/console/`. The empty path is the index page.
@@ -39,7 +54,9 @@ mod tests {
 
     /// Returns the values of the page's `src` and `href` attributes.
     fn references(page: &str) -> Vec<&str> {
-        let tails = ["src=\"", "href=\""].into_iter().flat_map(|name| page.split(name).skip(1));
+        let tails = ["src=\"", "href=\""]
+            .into_iter()
+            .flat_map(|name| page.split(name).skip(1));
         tails.filter_map(|tail| tail.split('"').next()).collect()
     }
 
@@ -48,9 +65,16 @@ mod tests {
         let page = asset("").expect("the page");
         let text = std::str::from_utf8(page.bytes).expect("UTF-8");
         let references = references(text);
-        assert_eq!(references.len(), 3, "script, style and icon: {references:?}");
+        assert_eq!(
+            references.len(),
+            3,
+            "script, style and icon: {references:?}"
+        );
         for path in references {
-            assert!(asset(path).is_some_and(|found| !found.bytes.is_empty()), "{path}");
+            assert!(
+                asset(path).is_some_and(|found| !found.bytes.is_empty()),
+                "{path}"
+            );
         }
         assert!(asset("gone.js").is_none() && asset("../src/lib.rs").is_none());
     }
@@ -59,12 +83,21 @@ mod tests {
     fn page_has_no_inline_scripts_or_styles() {
         let text = std::str::from_utf8(asset("").expect("the page").bytes).expect("UTF-8");
         assert!(!text.contains("<style") && !text.contains("style=") && !text.contains("onload="));
-        assert_eq!(text.matches("<script").count(), text.matches("<script src=").count());
+        assert_eq!(
+            text.matches("<script").count(),
+            text.matches("<script src=").count()
+        );
     }
 
     #[test]
     fn etag_is_a_valid_header_value() {
-        let inner = ETAG.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).expect("quotes");
-        assert!(inner.len() >= 16 && inner.bytes().all(|next| next.is_ascii_alphanumeric()), "{ETAG}");
+        let inner = ETAG
+            .strip_prefix('"')
+            .and_then(|rest| rest.strip_suffix('"'))
+            .expect("quotes");
+        assert!(
+            inner.len() >= 16 && inner.bytes().all(|next| next.is_ascii_alphanumeric()),
+            "{ETAG}"
+        );
     }
 }

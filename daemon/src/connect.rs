@@ -28,11 +28,15 @@ pub struct ClusterArguments {
 }
 
 impl ClusterArguments {
-    /// Returns the cluster's connection settings, and applies its `timeout_scale` and level to this process.
+    /// Returns the cluster's connection settings, and applies its `timeout_scale` and level to this
+    /// process.
     pub fn section(&self) -> Result<ClusterSection> {
         let (mut section, file) = match &self.config {
             Some(path) => (config::read_cluster_section(path)?, path.clone()),
-            None => (cluster_section_of(&self.data)?, self.data.join("gateway-1").join("config.toml")),
+            None => (
+                cluster_section_of(&self.data)?,
+                self.data.join("gateway-1").join("config.toml"),
+            ),
         };
         section.add_known_replicas(&file);
         section.apply_to_process();
@@ -40,12 +44,14 @@ impl ClusterArguments {
     }
 }
 
-/// Returns the connection settings of the cluster in the directory `root`. Works while another process is running it.
+/// Returns the connection settings of the cluster in the directory `root`. Works while another
+/// process is running it.
 pub fn cluster_section_of(root: &Path) -> Result<ClusterSection> {
     let plan_file = root.join("cluster.toml");
     if !plan_file.try_exists().with_path(&plan_file)? {
         bail!(
-            "no cluster found in {} (no cluster.toml): pass its directory with --data, or start one with `tenfour up`",
+            "no cluster found in {} (no cluster.toml): pass its directory with --data, or start \
+             one with `tenfour up`",
             root.display()
         );
     }
@@ -55,11 +61,19 @@ pub fn cluster_section_of(root: &Path) -> Result<ClusterSection> {
         true => config::read::<AnyFile>(&last_start)?.cluster.timeout_scale,
         false => TimeScale::default(),
     };
-    Ok(cluster_section(&root.canonicalize().with_path(root)?, &config::read(&plan_file)?, timeout_scale))
+    Ok(cluster_section(
+        &root.canonicalize().with_path(root)?,
+        &config::read(&plan_file)?,
+        timeout_scale,
+    ))
 }
 
 /// Builds the `[cluster]` section for the cluster with this plan in the directory `root`.
-pub(crate) fn cluster_section(root: &Path, plan: &Plan, timeout_scale: TimeScale) -> ClusterSection {
+pub(crate) fn cluster_section(
+    root: &Path,
+    plan: &Plan,
+    timeout_scale: TimeScale,
+) -> ClusterSection {
     ClusterSection {
         id: plan.cluster.clone(),
         key_file: root.join("cluster.key"),
@@ -98,21 +112,29 @@ async fn connect_with(section: &ClusterSection, scope: ConfigScope) -> Result<Me
     };
     let peers: Vec<String> = section.metadata.iter().map(ToString::to_string).collect();
     let peers = peers.join(", ");
-    Metadata::connect_with(config, scope).await.map_err(|error| {
-        let what = match &error {
-            MetadataError::ClusterMismatch(_) => format!(
-                "the metadata replicas at {peers} rejected this process: check that `id`, `wire_encryption` and the key in {} match theirs",
-                section.key_file.display()
-            ),
-            _ => format!("no metadata replica responded at {peers}: check that the replicas are running and reachable (a single-machine cluster is started with `tenfour up`)"),
-        };
-        anyhow::Error::new(error).context(what)
-    })
+    Metadata::connect_with(config, scope)
+        .await
+        .map_err(|error| {
+            let what = match &error {
+                MetadataError::ClusterMismatch(_) => format!(
+                    "the metadata replicas at {peers} rejected this process: check that `id`, \
+                 `wire_encryption` and the key in {} match theirs",
+                    section.key_file.display()
+                ),
+                _ => format!(
+                    "no metadata replica responded at {peers}: check that the replicas are running \
+                 and reachable (a single-machine cluster is started with `tenfour up`)"
+                ),
+            };
+            anyhow::Error::new(error).context(what)
+        })
 }
 
-/// Like [`connect`], for a process that starts together with the replicas: retries until one responds and the cluster is bootstrapped.
+/// Like [`connect`], for a process that starts together with the replicas: retries until one
+/// responds and the cluster is bootstrapped.
 ///
-/// Errors that an operator must fix (another cluster's key, a missing file) back off exponentially, and are logged once a minute.
+/// Errors that an operator must fix (another cluster's key, a missing file) back off exponentially,
+/// and are logged once a minute.
 pub async fn connect_within(section: &ClusterSection, deadline: Duration) -> Result<Metadata> {
     connect_scope_within(section, ConfigScope::Full, deadline).await
 }
@@ -123,13 +145,19 @@ pub async fn connect_scope_within(
     scope: ConfigScope,
     deadline: Duration,
 ) -> Result<Metadata> {
-    let (end, mut pause, mut log_limiter) = (Instant::now() + deadline, POLL_INTERVAL, LogLimiter::default());
+    let (end, mut pause, mut log_limiter) = (
+        Instant::now() + deadline,
+        POLL_INTERVAL,
+        LogLimiter::default(),
+    );
     loop {
         let (error, is_transient) = match connect_with(section, scope).await {
             Ok(metadata) if !metadata.config().slots.is_empty() => return Ok(metadata),
             Ok(_) => (NotBootstrapped.into(), true),
             Err(error) => {
-                let is_transient = error.downcast_ref().is_some_and(MetadataError::is_retryable);
+                let is_transient = error
+                    .downcast_ref()
+                    .is_some_and(MetadataError::is_retryable);
                 (error, is_transient)
             }
         };
@@ -141,7 +169,11 @@ pub async fn connect_scope_within(
         if let Some(left_out) = log_limiter.admit(&line, now.into_std()) {
             tracing::warn!(left_out, "{line}");
         }
-        pause = if is_transient { POLL_INTERVAL } else { (pause * 2).min(MISCONFIGURED_BACKOFF_MAX) };
+        pause = if is_transient {
+            POLL_INTERVAL
+        } else {
+            (pause * 2).min(MISCONFIGURED_BACKOFF_MAX)
+        };
         sleep(pause).await;
     }
 }
@@ -157,7 +189,10 @@ mod tests {
     #[tokio::test]
     async fn misconfiguration_backs_off_and_is_reported() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, attempts) = (listener.local_addr().unwrap(), Arc::<AtomicUsize>::default());
+        let (address, attempts) = (
+            listener.local_addr().unwrap(),
+            Arc::<AtomicUsize>::default(),
+        );
         let count = Arc::clone(&attempts);
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
@@ -167,17 +202,39 @@ mod tests {
         });
         let dir = tempfile::tempdir().unwrap();
         let key = dir.path().join("cluster.key");
-        let text =
-            format!("id = '{}'\nkey_file = '{}'\nmetadata = ['{address}']", "11".repeat(16), key.display());
+        let text = format!(
+            "id = '{}'\nkey_file = '{}'\nmetadata = ['{address}']",
+            "11".repeat(16),
+            key.display()
+        );
         let section: ClusterSection = toml::from_str(&text).unwrap();
         let reason = |error: anyhow::Error| format!("{error:#}");
-        let missing = reason(connect_within(&section, Duration::ZERO).await.err().unwrap());
-        assert!(missing.contains("cluster.key") && missing.contains("No such file"), "{missing}");
+        let missing = reason(
+            connect_within(&section, Duration::ZERO)
+                .await
+                .err()
+                .unwrap(),
+        );
+        assert!(
+            missing.contains("cluster.key") && missing.contains("No such file"),
+            "{missing}"
+        );
 
         std::fs::write(&key, "5e".repeat(32)).unwrap();
-        let other = reason(connect_within(&section, Duration::from_secs(2)).await.err().unwrap());
-        assert!(other.contains("rejected this process") && other.contains("cluster.key"), "{other}");
+        let other = reason(
+            connect_within(&section, Duration::from_secs(2))
+                .await
+                .err()
+                .unwrap(),
+        );
+        assert!(
+            other.contains("rejected this process") && other.contains("cluster.key"),
+            "{other}"
+        );
         // Attempts are made no earlier than at 0, 100, 300, 700, 1,500 and 3,100 ms.
-        assert!((1..=6).contains(&attempts.load(Ordering::Relaxed)), "{attempts:?}");
+        assert!(
+            (1..=6).contains(&attempts.load(Ordering::Relaxed)),
+            "{attempts:?}"
+        );
     }
 }

@@ -1,6 +1,8 @@
 //! `tenfour exporter`: serves the cluster's state and the gateways' metrics to Prometheus.
 //!
-//! One exporter per cluster is enough, on any machine that reaches the metadata replicas, since the nodes report to those. A gateway's metrics are available only on its own machine, to its own user. No state is kept between scrapes, so running several exporters is harmless.
+//! One exporter per cluster is enough, on any machine that reaches the metadata replicas, since the
+//! nodes report to those. A gateway's metrics are available only on its own machine, to its own
+//! user. No state is kept between scrapes, so running several exporters is harmless.
 
 use crate::config::{self, ClusterSection, GatewayFile};
 use crate::connect::{ClusterArguments, connect};
@@ -23,7 +25,8 @@ use tokio::time::timeout;
 
 /// Timeout for the metadata queries of a scrape; below Prometheus's default of 10 s.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(8);
-/// Timeout of each step of a scrape: waiting for heartbeats, and scanning for misplaced shards. Not scaled, since Prometheus's timeout is not.
+/// Timeout of each step of a scrape: waiting for heartbeats, and scanning for misplaced shards. Not
+/// scaled, since Prometheus's timeout is not.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for fetching bucket usage.
 const BUCKETS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -51,13 +54,25 @@ struct Exporter {
 
 /// Serves `/metrics` until a shutdown signal arrives.
 pub async fn run(arguments: ExporterArguments) -> Result<()> {
-    let ExporterArguments { which: cluster, listen, buckets: buckets_max } = arguments;
+    let ExporterArguments {
+        which: cluster,
+        listen,
+        buckets: buckets_max,
+    } = arguments;
     let section = cluster.section()?;
-    let exporter = Exporter { cluster, section, metadata: OnceCell::new(), buckets_max };
-    let listener = TcpListener::bind(listen)
-        .await
-        .with_context(|| format!("failed to listen on {listen}; choose another address with --listen"))?;
-    println!("metrics for Prometheus: http://{}/metrics", listener.local_addr()?);
+    let exporter = Exporter {
+        cluster,
+        section,
+        metadata: OnceCell::new(),
+        buckets_max,
+    };
+    let listener = TcpListener::bind(listen).await.with_context(|| {
+        format!("failed to listen on {listen}; choose another address with --listen")
+    })?;
+    println!(
+        "metrics for Prometheus: http://{}/metrics",
+        listener.local_addr()?
+    );
     tokio::select! {
         ended = shutdown_signal(false) => ended,
         () = metrics::serve(&listener, async || exporter.page().await) => Ok(()),
@@ -65,13 +80,17 @@ pub async fn run(arguments: ExporterArguments) -> Result<()> {
 }
 
 impl Exporter {
-    /// Collects all metrics. If the metadata service does not respond, the page reports it as down, and still has the gateways' metrics.
+    /// Collects all metrics. If the metadata service does not respond, the page reports it as down,
+    /// and still has the gateways' metrics.
     async fn page(&self) -> MetricsPage {
         let mut page = MetricsPage::default();
         let result = timeout(SCRAPE_TIMEOUT, self.add_cluster_metrics(&mut page)).await;
-        let result = result.unwrap_or_else(|_| Err(anyhow::anyhow!("no response within {SCRAPE_TIMEOUT:?}")));
+        let result = result
+            .unwrap_or_else(|_| Err(anyhow::anyhow!("no response within {SCRAPE_TIMEOUT:?}")));
         if let Err(error) = &result {
-            tracing::warn!("failed to get the cluster's state from the metadata service: {error:#}");
+            tracing::warn!(
+                "failed to get the cluster's state from the metadata service: {error:#}"
+            );
         }
         page.metadata_up(result.is_ok());
         match gateway_sockets(&self.cluster) {
@@ -85,7 +104,10 @@ impl Exporter {
     }
 
     async fn add_cluster_metrics(&self, page: &mut MetricsPage) -> Result<()> {
-        let metadata = self.metadata.get_or_try_init(|| connect(&self.section)).await?;
+        let metadata = self
+            .metadata
+            .get_or_try_init(|| connect(&self.section))
+            .await?;
         // Run concurrently, since an unreachable replica delays each query by the same timeout.
         let budget = Budget {
             responses: STEP_TIMEOUT,
@@ -123,9 +145,12 @@ impl Exporter {
     }
 }
 
-/// Returns the metrics sockets of this machine's gateways: those of `tenfour up`, or the one configured by `--config`.
+/// Returns the metrics sockets of this machine's gateways: those of `tenfour up`, or the one
+/// configured by `--config`.
 pub fn gateway_sockets(cluster: &ClusterArguments) -> Result<Vec<PathBuf>> {
-    let Some(file) = &cluster.config else { return counter_sockets(&cluster.data) };
+    let Some(file) = &cluster.config else {
+        return counter_sockets(&cluster.data);
+    };
     // `--config` may name another process's file; there is then no gateway to query.
     let known = config::read_process_config::<GatewayFile>(file, None).ok();
     Ok(known.and_then(|known| known.counters).into_iter().collect())
@@ -134,6 +159,11 @@ pub fn gateway_sockets(cluster: &ClusterArguments) -> Result<Vec<PathBuf>> {
 /// Returns the text of a single scrape.
 pub async fn scrape_once(cluster: &ClusterArguments) -> Result<String> {
     let section = cluster.section()?;
-    let exporter = Exporter { cluster: cluster.clone(), section, metadata: OnceCell::new(), buckets_max: 0 };
+    let exporter = Exporter {
+        cluster: cluster.clone(),
+        section,
+        metadata: OnceCell::new(),
+        buckets_max: 0,
+    };
     Ok(exporter.page().await.into_text())
 }

@@ -1,4 +1,5 @@
-//! File system helpers: errors that include the path, free space, and atomic writes of private files.
+//! File system helpers: errors that include the path, free space, and atomic writes of private
+//! files.
 
 use anyhow::{Context, Result, bail};
 use rustix::process::geteuid;
@@ -32,26 +33,39 @@ pub fn free_bytes(path: &Path) -> Result<u64> {
     Ok(status.f_bavail.saturating_mul(status.f_frsize))
 }
 
-/// Atomically writes a file that only its owner can read: writes a temporary file, syncs it, renames it, and syncs the directory.
+/// Atomically writes a file that only its owner can read: writes a temporary file, syncs it,
+/// renames it, and syncs the directory.
 pub fn write_private_text(path: &Path, text: &str) -> Result<()> {
-    let Some(dir) = path.parent() else { bail!("{} has no parent directory", path.display()) };
+    let Some(dir) = path.parent() else {
+        bail!("{} has no parent directory", path.display())
+    };
     let context = || format!("failed to write {}", path.display());
     let temp_path = path.with_extension("new");
     match std::fs::remove_file(&temp_path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error).with_context(context),
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            return Err(error).with_context(context);
+        }
         _ => {}
     }
-    // Create the file exclusively: following a planted symlink could overwrite another file or leak the contents.
-    let mut file =
-        File::options().write(true).create_new(true).mode(0o600).open(&temp_path).with_context(context)?;
+    // Create the file exclusively: following a planted symlink could overwrite another file or leak
+    // the contents.
+    let mut file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&temp_path)
+        .with_context(context)?;
     keep_owner(&file, path).with_context(context)?;
     file.write_all(text.as_bytes()).with_context(context)?;
     file.sync_all().with_context(context)?;
     std::fs::rename(&temp_path, path).with_context(context)?;
-    File::open(dir).and_then(|dir| dir.sync_all()).with_context(context)
+    File::open(dir)
+        .and_then(|dir| dir.sync_all())
+        .with_context(context)
 }
 
-/// Like [`write_private_text`], but safe for concurrent writers. When run as root, gives the file to the directory's owner.
+/// Like [`write_private_text`], but safe for concurrent writers. When run as root, gives the file
+/// to the directory's owner.
 pub fn replace_private_text(path: &Path, text: &str) -> Result<()> {
     let context = || format!("failed to write {}", path.display());
     let dir = parent_dir(path);
@@ -63,7 +77,9 @@ pub fn replace_private_text(path: &Path, text: &str) -> Result<()> {
     file.write_all(text.as_bytes()).with_context(context)?;
     file.as_file().sync_all().with_context(context)?;
     file.persist(path).with_context(context)?;
-    File::open(dir).and_then(|dir| dir.sync_all()).with_context(context)
+    File::open(dir)
+        .and_then(|dir| dir.sync_all())
+        .with_context(context)
 }
 
 /// When run as root, gives `path` the same owner as `other`.
@@ -77,10 +93,13 @@ pub fn chown_like(path: &Path, other: &Path) -> Result<()> {
 
 /// Returns the directory that contains `path`, or `.` for a bare file name.
 pub fn parent_dir(path: &Path) -> &Path {
-    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent()
+        .filter(|dir| !dir.as_os_str().is_empty())
+        .unwrap_or(Path::new("."))
 }
 
-/// When root replaces a file, keeps its owner, so that the cluster's service user can still read it.
+/// When root replaces a file, keeps its owner, so that the cluster's service user can still read
+/// it.
 fn keep_owner(file: &File, other: &Path) -> io::Result<()> {
     match other.metadata() {
         Ok(other) if geteuid().is_root() && other.uid() != 0 => {

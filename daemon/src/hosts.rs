@@ -1,6 +1,8 @@
 //! Resolves the local addresses that operators give as IP addresses or host names.
 //!
-//! A listen name is resolved immediately. It is an error if it resolves to no local address, or only to a loopback address. If the latter is the machine's own name, as in Debian's `/etc/hosts`, services that authenticate all peers listen on all addresses instead.
+//! A listen name is resolved immediately. It is an error if it resolves to no local address, or
+//! only to a loopback address. If the latter is the machine's own name, as in Debian's
+//! `/etc/hosts`, services that authenticate all peers listen on all addresses instead.
 
 use anyhow::{Context, Result};
 use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs};
@@ -15,13 +17,17 @@ pub fn listen_address(at: &HostPort) -> Result<SocketAddr> {
     }
 }
 
-/// Like `listen_address`, for a service that peers reach by the machine's name and that authenticates them.
+/// Like `listen_address`, for a service that peers reach by the machine's name and that
+/// authenticates them.
 pub fn cluster_listen_address(at: &HostPort) -> Result<SocketAddr> {
     match at {
         HostPort::Ip(address) => Ok(*address),
         HostPort::Name(name) => {
             let found = listen_addresses_for_name(name.name(), resolve(name.name())?)?;
-            Ok(SocketAddr::new(first_local(name.name(), found)?, name.port()))
+            Ok(SocketAddr::new(
+                first_local(name.name(), found)?,
+                name.port(),
+            ))
         }
     }
 }
@@ -46,18 +52,24 @@ fn resolve_local(name: &str) -> Result<IpAddr> {
 }
 
 fn resolve(name: &str) -> Result<Vec<IpAddr>> {
-    let addresses =
-        (name, 0).to_socket_addrs().with_context(|| format!("failed to resolve the host name {name:?}"))?;
+    let addresses = (name, 0)
+        .to_socket_addrs()
+        .with_context(|| format!("failed to resolve the host name {name:?}"))?;
     Ok(addresses.map(|address| address.ip()).collect())
 }
 
 /// Returns the first address that can be bound. Prefers IPv4, since not every client supports IPv6.
 fn first_local(name: &str, mut addresses: Vec<IpAddr>) -> Result<IpAddr> {
     addresses.sort_by_key(IpAddr::is_ipv6);
-    let local = addresses.iter().find(|address| TcpListener::bind((**address, 0)).is_ok());
+    let local = addresses
+        .iter()
+        .find(|address| TcpListener::bind((**address, 0)).is_ok());
     local.copied().with_context(|| {
         let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-        format!("{name:?} resolves to {}, which is not an address of this machine", addresses.join(", "))
+        format!(
+            "{name:?} resolves to {}, which is not an address of this machine",
+            addresses.join(", ")
+        )
     })
 }
 
@@ -67,16 +79,30 @@ mod tests {
 
     #[test]
     fn local_names_and_addresses_resolve() {
-        assert_eq!(parse_listen_address("localhost:9000").unwrap().to_string(), "127.0.0.1:9000");
-        assert_eq!(parse_listen_address("[::1]:9000").unwrap().to_string(), "[::1]:9000");
+        assert_eq!(
+            parse_listen_address("localhost:9000").unwrap().to_string(),
+            "127.0.0.1:9000"
+        );
+        assert_eq!(
+            parse_listen_address("[::1]:9000").unwrap().to_string(),
+            "[::1]:9000"
+        );
         assert_eq!(parse_ip("localhost").unwrap().to_string(), "127.0.0.1");
         assert_eq!(parse_ip("[::1]").unwrap().to_string(), "::1");
         for wrong in ["9000", "localhost", "10.0.0:9000"] {
             assert!(
-                parse_listen_address(wrong).unwrap_err().to_string().contains("expected a host and port"),
+                parse_listen_address(wrong)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("expected a host and port"),
                 "{wrong}"
             );
         }
-        assert!(parse_ip("10.0.0.300").unwrap_err().to_string().contains("neither"));
+        assert!(
+            parse_ip("10.0.0.300")
+                .unwrap_err()
+                .to_string()
+                .contains("neither")
+        );
     }
 }

@@ -12,7 +12,8 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
-/// A connection carries one request and lasts at most this long, so that no client can starve others.
+/// A connection carries one request and lasts at most this long, so that no client can starve
+/// others.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECTIONS_MAX: usize = 32;
 /// Pause after a failed `accept(2)`.
@@ -30,7 +31,9 @@ pub(crate) async fn serve(
     let page = &page;
     let clients = stream::unfold((), |()| async { Some((accept(listener).await, ())) });
     clients
-        .for_each_concurrent(CONNECTIONS_MAX, |client| serve_connection(client, path, not_found, page))
+        .for_each_concurrent(CONNECTIONS_MAX, |client| {
+            serve_connection(client, path, not_found, page)
+        })
         .await;
 }
 
@@ -64,7 +67,9 @@ async fn serve_connection(
             text_reply(StatusCode::NOT_FOUND, not_found)
         })
     });
-    let connection = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(client), service);
+    let connection = http1::Builder::new()
+        .keep_alive(false)
+        .serve_connection(TokioIo::new(client), service);
     // An error here only means that the client went away.
     drop(timeout(CONNECTION_TIMEOUT, connection).await);
 }

@@ -15,11 +15,16 @@ fn config(section: &ClusterSection, fabric: Fabric) -> Result<GatewayConfig> {
     Ok(GatewayConfig {
         fabric,
         pool_bytes: 64 << 20,
-        ..GatewayConfig::new(section.cluster_id()?, section.cluster_key()?, section.metadata.clone())
+        ..GatewayConfig::new(
+            section.cluster_id()?,
+            section.cluster_key()?,
+            section.metadata.clone(),
+        )
     })
 }
 
-/// Runs `work` with an in-process gateway. The gateway is shut down even if `work` fails or is interrupted, because a leftover lease would delay garbage collection.
+/// Runs `work` with an in-process gateway. The gateway is shut down even if `work` fails or is
+/// interrupted, because a leftover lease would delay garbage collection.
 pub async fn with_internal_gateway<T>(
     section: &ClusterSection,
     fabric: Fabric,

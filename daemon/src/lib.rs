@@ -1,7 +1,9 @@
-//! Turns configuration into running servers: metadata replicas, storage nodes, gateways and the exporter. No protocol logic.
+//! Turns configuration into running servers: metadata replicas, storage nodes, gateways and the
+//! exporter. No protocol logic.
 //!
-//! Start at [`process`], which wires up and runs each server from its [`config`] file. [`local`] supervises a whole cluster on one machine, and
-//! [`connect`] and [`internal_gateway`] give commands access to a running cluster.
+//! Start at [`process`], which wires up and runs each server from its [`config`] file. [`local`]
+//! supervises a whole cluster on one machine, and [`connect`] and [`internal_gateway`] give
+//! commands access to a running cluster.
 
 pub mod config;
 pub mod connect;

@@ -1,8 +1,10 @@
 //! Logging to standard error, filtered by level and target.
 //!
-//! The systemd journal reads a number in angle brackets at the start of a line as its priority (`sd-daemon(3)`). That prefix is written only when standard error is the journal.
+//! The systemd journal reads a number in angle brackets at the start of a line as its priority
+//! (`sd-daemon(3)`). That prefix is written only when standard error is the journal.
 //!
-//! The level and format can change at run time. The configuration file takes precedence over the environment.
+//! The level and format can change at run time. The configuration file takes precedence over the
+//! environment.
 
 use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
@@ -31,10 +33,12 @@ const FORMAT_VARIABLE: &str = "TENFOUR_LOG_FORMAT";
 pub const SERVER_DEFAULT_LEVEL: &str = "info";
 /// Default levels of noisy libraries, unless the filter names them explicitly.
 const LIBRARY_LEVELS: &str = "fjall=warn,lsm_tree=warn,openraft=off,sled=warn,hyper_util=warn";
-/// This target is never logged. On a signature mismatch it logs the expected signature, which would let readers of the log impersonate any user. It also logs every rejected request as an error.
+/// This target is never logged. On a signature mismatch it logs the expected signature, which would
+/// let readers of the log impersonate any user. It also logs every rejected request as an error.
 const SUPPRESSED_TARGET: &str = "s3s";
 
-/// Crates that released versions had, and the crates that hold parts of their code. A filter for the former applies to the latter too.
+/// Crates that released versions had, and the crates that hold parts of their code. A filter for
+/// the former applies to the latter too.
 const SPLIT_CRATES: &[(&str, &[&str])] = &[
     ("tenfour_cli", &["tenfour_daemon"]),
     ("tenfour_metadata", &["tenfour_metadata_client"]),
@@ -93,7 +97,10 @@ pub fn reconfigure(level: Option<&str>, format: Option<LogFormat>) -> Result<()>
             &std::env::var(FILTER_VARIABLE).unwrap_or_else(|_| SERVER_DEFAULT_LEVEL.to_owned()),
         )?,
     };
-    format.or(LogFormat::from_environment()?).unwrap_or(LogFormat::Text).set_for_process();
+    format
+        .or(LogFormat::from_environment()?)
+        .unwrap_or(LogFormat::Text)
+        .set_for_process();
     if let Some(handle) = FILTER.get() {
         handle.reload(directives)?;
     }
@@ -112,13 +119,23 @@ pub fn init(level: &str) -> Result<()> {
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         .with_ansi(false)
-        .map_event_format(|inner| LineFormatter { inner, with_priority, is_json: &IS_JSON });
-    tracing_subscriber::registry().with(filter).with(lines).init();
+        .map_event_format(|inner| LineFormatter {
+            inner,
+            with_priority,
+            is_json: &IS_JSON,
+        });
+    tracing_subscriber::registry()
+        .with(filter)
+        .with(lines)
+        .init();
     if with_priority || IS_JSON.load(Ordering::Relaxed) {
         std::panic::set_hook(Box::new(|panic| {
             let trace = Backtrace::capture();
-            let trace =
-                if trace.status() == BacktraceStatus::Captured { trace.to_string() } else { String::new() };
+            let trace = if trace.status() == BacktraceStatus::Captured {
+                trace.to_string()
+            } else {
+                String::new()
+            };
             write(Level::ERROR, &format!("{panic}\n{trace}"));
         }));
     }
@@ -137,19 +154,33 @@ pub fn report_error(text: &str) {
 
 fn write(level: Level, text: &str) {
     let text = if IS_JSON.load(Ordering::Relaxed) {
-        as_json(level, "tenfour", Map::from_iter([(MESSAGE.to_owned(), text.into())]), Vec::new())
+        as_json(
+            level,
+            "tenfour",
+            Map::from_iter([(MESSAGE.to_owned(), text.into())]),
+            Vec::new(),
+        )
     } else {
         text.to_owned()
     };
-    let text = if is_journal() { with_priority_prefix(level, &text) } else { format!("{text}\n") };
+    let text = if is_journal() {
+        with_priority_prefix(level, &text)
+    } else {
+        format!("{text}\n")
+    };
     let _ = std::io::stderr().write_all(text.as_bytes());
 }
 
-/// Whether standard error is the journal. The variable alone is not enough, because children inherit it even if their standard error is redirected.
+/// Whether standard error is the journal. The variable alone is not enough, because children
+/// inherit it even if their standard error is redirected.
 fn is_journal() -> bool {
-    let Ok(journal) = std::env::var(JOURNAL) else { return false };
+    let Ok(journal) = std::env::var(JOURNAL) else {
+        return false;
+    };
     let stderr_stat = rustix::fs::fstat(std::io::stderr());
-    stderr_stat.is_ok_and(|stderr_stat| journal == format!("{}:{}", stderr_stat.st_dev, stderr_stat.st_ino))
+    stderr_stat.is_ok_and(|stderr_stat| {
+        journal == format!("{}:{}", stderr_stat.st_dev, stderr_stat.st_ino)
+    })
 }
 
 /// Maps a level to its `syslog(3)` priority.
@@ -165,7 +196,9 @@ fn priority(level: Level) -> u8 {
 /// Prefixes each line with its priority.
 fn with_priority_prefix(level: Level, text: &str) -> String {
     let lines = text.lines().filter(|line| !line.is_empty());
-    lines.map(|line| format!("<{}>{line}\n", priority(level))).collect()
+    lines
+        .map(|line| format!("<{}>{line}\n", priority(level)))
+        .collect()
 }
 
 /// Formats events as text or JSON, with an optional priority prefix.
@@ -187,7 +220,10 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let (is_json, level) = (self.is_json.load(Ordering::Relaxed), *event.metadata().level());
+        let (is_json, level) = (
+            self.is_json.load(Ordering::Relaxed),
+            *event.metadata().level(),
+        );
         if !self.with_priority && !is_json {
             return self.inner.format_event(context, writer, event);
         }
@@ -198,9 +234,14 @@ where
             text = as_json(level, event.metadata().target(), fields.0, spans(context));
             text.push('\n');
         } else {
-            self.inner.format_event(context, Writer::new(&mut text), event)?;
+            self.inner
+                .format_event(context, Writer::new(&mut text), event)?;
         }
-        writer.write_str(&if self.with_priority { with_priority_prefix(level, &text) } else { text })
+        writer.write_str(&if self.with_priority {
+            with_priority_prefix(level, &text)
+        } else {
+            text
+        })
     }
 }
 
@@ -213,7 +254,8 @@ struct Fields(Map<String, Value>);
 
 impl Visit for Fields {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
-        self.0.insert(field.name().to_owned(), format!("{value:?}").into());
+        self.0
+            .insert(field.name().to_owned(), format!("{value:?}").into());
     }
     fn record_str(&mut self, field: &Field, value: &str) {
         self.0.insert(field.name().to_owned(), value.into());
@@ -241,19 +283,27 @@ where
     let scope = context.event_scope().into_iter().flat_map(Scope::from_root);
     let rendered = scope.map(|span| {
         let extensions = span.extensions();
-        let fields = extensions.get::<FormattedFields<N>>().map_or("", |fields| fields.fields.as_str());
+        let fields = extensions
+            .get::<FormattedFields<N>>()
+            .map_or("", |fields| fields.fields.as_str());
         json!({"name": span.name(), "fields": fields})
     });
     rendered.collect()
 }
 
 /// Formats an event as a JSON object, without a trailing newline.
-fn as_json(level: Level, target: &str, mut fields: Map<String, Value>, spans: Vec<Value>) -> String {
+fn as_json(
+    level: Level,
+    target: &str,
+    mut fields: Map<String, Value>,
+    spans: Vec<Value>,
+) -> String {
     let mut time = String::new();
     // Writing to a `String` cannot fail.
     let _ = SystemTime.format_time(&mut Writer::new(&mut time));
     let message = fields.remove(MESSAGE).unwrap_or_default();
-    let mut line = json!({"time": time, "level": level.as_str(), "target": target, MESSAGE: message});
+    let mut line =
+        json!({"time": time, "level": level.as_str(), "target": target, MESSAGE: message});
     if !fields.is_empty() {
         line["fields"] = fields.into();
     }
@@ -266,14 +316,20 @@ fn as_json(level: Level, target: &str, mut fields: Map<String, Value>, spans: Ve
 /// Parses `level` and `target=level` directives, which override `LIBRARY_LEVELS`.
 fn filter(option: &str, directives: &str) -> Result<Targets> {
     let (mut filter, mut inherited) = (Targets::new(), Targets::new());
-    for part in
-        LIBRARY_LEVELS.split(',').chain(directives.split(',')).map(str::trim).filter(|part| !part.is_empty())
+    for part in LIBRARY_LEVELS
+        .split(',')
+        .chain(directives.split(','))
+        .map(str::trim)
+        .filter(|part| !part.is_empty())
     {
-        let (target, level) =
-            part.split_once('=').map_or((None, part), |(target, level)| (Some(target), level));
+        let (target, level) = part
+            .split_once('=')
+            .map_or((None, part), |(target, level)| (Some(target), level));
         let Ok(level) = level.parse::<LevelFilter>() else {
             bail!(
-                "invalid {option}={directives}: {level:?} is not a log level. Use off, error, warn, info, debug or trace, optionally per module, as in info,tenfour_gateway::access=debug"
+                "invalid {option}={directives}: {level:?} is not a log level. Use off, error, \
+                 warn, info, debug or trace, optionally per module, as in \
+                 info,tenfour_gateway::access=debug"
             );
         };
         filter = match target {
@@ -294,7 +350,10 @@ fn filter(option: &str, directives: &str) -> Result<Targets> {
 /// The same module path in each crate that was split from the crate of `target`.
 fn split_targets(target: &str) -> impl Iterator<Item = String> {
     let (name, path) = target.split_at(target.find("::").unwrap_or(target.len()));
-    let parts = SPLIT_CRATES.iter().filter(move |(whole, _)| *whole == name).flat_map(|(_, parts)| *parts);
+    let parts = SPLIT_CRATES
+        .iter()
+        .filter(move |(whole, _)| *whole == name)
+        .flat_map(|(_, parts)| *parts);
     parts.map(move |part| format!("{part}{path}"))
 }
 
@@ -308,7 +367,11 @@ mod tests {
 
     #[test]
     fn levels_apply_globally_or_per_target() {
-        let filter = filter(FILTER_VARIABLE, "info,, sled=warn, tenfour_gateway::access=debug,").unwrap();
+        let filter = filter(
+            FILTER_VARIABLE,
+            "info,, sled=warn, tenfour_gateway::access=debug,",
+        )
+        .unwrap();
         assert!(
             filter.would_enable("tenfour_node", &Level::INFO)
                 && !filter.would_enable("tenfour_node", &Level::DEBUG)
@@ -330,14 +393,21 @@ mod tests {
 
     #[test]
     fn journal_lines_have_priority_prefix() {
-        let (first, second) = (Arc::new(Mutex::new(Vec::new())), Arc::new(Mutex::new(Vec::new())));
+        let (first, second) = (
+            Arc::new(Mutex::new(Vec::new())),
+            Arc::new(Mutex::new(Vec::new())),
+        );
         for (written, with_priority) in [(&first, true), (&second, false)] {
             let written = Arc::clone(written);
             let lines = tracing_subscriber::fmt::layer()
                 .with_writer(move || SharedBuffer(Arc::clone(&written)))
                 .with_ansi(false)
                 .without_time()
-                .map_event_format(|inner| LineFormatter { inner, with_priority, is_json: &PLAIN });
+                .map_event_format(|inner| LineFormatter {
+                    inner,
+                    with_priority,
+                    is_json: &PLAIN,
+                });
             tracing::subscriber::with_default(tracing_subscriber::registry().with(lines), || {
                 tracing::error!("no disk\nand no node");
                 tracing::warn!("late");
@@ -345,11 +415,15 @@ mod tests {
                 tracing::debug!("a detail");
             });
         }
-        let text = |written: &Mutex<Vec<u8>>| String::from_utf8(written.lock().unwrap().clone()).unwrap();
+        let text =
+            |written: &Mutex<Vec<u8>>| String::from_utf8(written.lock().unwrap().clone()).unwrap();
         let (with, without) = (text(&first), text(&second));
         let priorities: Vec<_> = with.lines().map(|line| &line[..3]).collect();
         assert_eq!(priorities, ["<3>", "<3>", "<4>", "<6>", "<7>"]);
-        let plain: String = with.lines().map(|line| format!("{}\n", &line[3..])).collect();
+        let plain: String = with
+            .lines()
+            .map(|line| format!("{}\n", &line[3..]))
+            .collect();
         assert_eq!(plain, without);
     }
 
@@ -360,17 +434,30 @@ mod tests {
         let lines = tracing_subscriber::fmt::layer()
             .with_writer(move || SharedBuffer(Arc::clone(&into)))
             .with_ansi(false)
-            .map_event_format(|inner| LineFormatter { inner, with_priority: true, is_json: &JSON });
+            .map_event_format(|inner| LineFormatter {
+                inner,
+                with_priority: true,
+                is_json: &JSON,
+            });
         tracing::subscriber::with_default(tracing_subscriber::registry().with(lines), || {
             let _disk = tracing::error_span!("disk", folder = %"/mnt/1").entered();
             tracing::warn!(target_id = %"t1", left = 7, "late\n\"again\"");
         });
         let text = String::from_utf8(written.lock().unwrap().clone()).unwrap();
         let line: Value = serde_json::from_str(text.strip_prefix("<4>").unwrap()).unwrap();
-        assert!(text.lines().count() == 1 && line["time"].as_str().unwrap().ends_with('Z'), "{text}");
-        assert_eq!((&line["level"], &line["message"]), (&json!("WARN"), &json!("late\n\"again\"")));
+        assert!(
+            text.lines().count() == 1 && line["time"].as_str().unwrap().ends_with('Z'),
+            "{text}"
+        );
+        assert_eq!(
+            (&line["level"], &line["message"]),
+            (&json!("WARN"), &json!("late\n\"again\""))
+        );
         assert_eq!(line["fields"], json!({"target_id": "t1", "left": 7}));
-        assert_eq!(line["spans"][0], json!({"name": "disk", "fields": "folder=/mnt/1"}));
+        assert_eq!(
+            line["spans"][0],
+            json!({"name": "disk", "fields": "folder=/mnt/1"})
+        );
     }
 
     struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
@@ -386,7 +473,11 @@ mod tests {
 
     #[test]
     fn libraries_are_quiet_unless_named() {
-        assert!(!filter(FILTER_VARIABLE, "debug").unwrap().would_enable("openraft::core", &Level::INFO));
+        assert!(
+            !filter(FILTER_VARIABLE, "debug")
+                .unwrap()
+                .would_enable("openraft::core", &Level::INFO)
+        );
         assert!(
             filter(FILTER_VARIABLE, "info,openraft=debug")
                 .unwrap()
@@ -410,7 +501,10 @@ mod tests {
     fn invalid_level_is_named_in_error() {
         for wrong in ["inof", "tenfour_node", "info,sled=loud", "a=b=info"] {
             assert!(
-                filter(FILTER_VARIABLE, wrong).unwrap_err().to_string().contains("is not a log level"),
+                filter(FILTER_VARIABLE, wrong)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("is not a log level"),
                 "{wrong}"
             );
         }

@@ -1,7 +1,9 @@
-//! Mounted file systems, and the checks that keep new data out of mount points whose disks are not mounted.
+//! Mounted file systems, and the checks that keep new data out of mount points whose disks are not
+//! mounted.
 //!
-//! An unmounted mount point is an ordinary empty directory, so the checks go by what the host declares (`/etc/fstab`, systemd mount units) and by the
-//! convention that disks are mounted below `/mnt` or `/media`. The `root` parameters are `/`, except in tests.
+//! An unmounted mount point is an ordinary empty directory, so the checks go by what the host
+//! declares (`/etc/fstab`, systemd mount units) and by the convention that disks are mounted below
+//! `/mnt` or `/media`. The `root` parameters are `/`, except in tests.
 
 use anyhow::{Result, bail};
 use std::fs;
@@ -46,9 +48,16 @@ pub fn mounts(root: &Path) -> Vec<Mount> {
 
 /// Decodes octal escapes such as `\040` in paths.
 fn unescape(text: &str) -> String {
-    [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")]
-        .iter()
-        .fold(text.to_owned(), |text, (escaped, plain)| text.replace(escaped, plain))
+    [
+        ("\\040", " "),
+        ("\\011", "\t"),
+        ("\\012", "\n"),
+        ("\\134", "\\"),
+    ]
+    .iter()
+    .fold(text.to_owned(), |text, (escaped, plain)| {
+        text.replace(escaped, plain)
+    })
 }
 
 /// Returns the file system that contains `dir`.
@@ -60,25 +69,48 @@ pub fn mount_of<'a>(mounts: &'a [Mount], dir: &Path) -> Option<&'a Mount> {
         .max_by_key(|mount| mount.point.components().count())
 }
 
-/// Returns a mount point above `dir` that is declared but not mounted, and the file that declares it. `mount` is the file system that currently contains `dir`.
+/// Returns a mount point above `dir` that is declared but not mounted, and the file that declares
+/// it. `mount` is the file system that currently contains `dir`.
 pub fn missing_mount(root: &Path, dir: &Path, mount: &Mount) -> Option<(PathBuf, String)> {
     let fstab = text_of(&root.join("etc/fstab"));
-    let entries = fstab.lines().filter(|line| !line.trim_start().starts_with('#'));
-    let in_fstab =
-        entries.filter_map(|line| Some((unescape(line.split_whitespace().nth(1)?), "/etc/fstab".to_owned())));
-    let in_units =
-        fs::read_dir(root.join(SYSTEMD_UNIT_DIR)).into_iter().flatten().flatten().filter_map(|unit| {
-            let name = unit.file_name().into_string().ok().filter(|name| name.ends_with(".mount"))?;
+    let entries = fstab
+        .lines()
+        .filter(|line| !line.trim_start().starts_with('#'));
+    let in_fstab = entries.filter_map(|line| {
+        Some((
+            unescape(line.split_whitespace().nth(1)?),
+            "/etc/fstab".to_owned(),
+        ))
+    });
+    let in_units = fs::read_dir(root.join(SYSTEMD_UNIT_DIR))
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|unit| {
+            let name = unit
+                .file_name()
+                .into_string()
+                .ok()
+                .filter(|name| name.ends_with(".mount"))?;
             let text = text_of(&unit.path());
-            let point = text
-                .lines()
-                .find_map(|line| line.trim().strip_prefix("Where")?.trim_start().strip_prefix('='))?;
-            Some((point.trim().to_owned(), format!("/{SYSTEMD_UNIT_DIR}/{name}")))
+            let point = text.lines().find_map(|line| {
+                line.trim()
+                    .strip_prefix("Where")?
+                    .trim_start()
+                    .strip_prefix('=')
+            })?;
+            Some((
+                point.trim().to_owned(),
+                format!("/{SYSTEMD_UNIT_DIR}/{name}"),
+            ))
         });
-    let absolute = in_fstab.chain(in_units).filter(|(point, _)| point.starts_with('/'));
+    let absolute = in_fstab
+        .chain(in_units)
+        .filter(|(point, _)| point.starts_with('/'));
     let mut declared = absolute.map(|(point, source)| (resolve(root, Path::new(&point)), source));
-    declared
-        .find(|(point, _)| dir.starts_with(point) && *point != mount.point && point.starts_with(&mount.point))
+    declared.find(|(point, _)| {
+        dir.starts_with(point) && *point != mount.point && point.starts_with(&mount.point)
+    })
 }
 
 /// Fails if the host declares a mount point above `dir` that is not mounted.
@@ -93,7 +125,8 @@ pub fn require_mounted(dir: &Path) -> Result<()> {
 
 /// Whether a file system other than the root file system is mounted exactly at `dir`.
 pub fn is_mount_point(dir: &Path) -> bool {
-    Location::new(Path::new("/"), dir).is_some_and(|at| at.mount.point == at.dir && !at.is_on_root())
+    Location::new(Path::new("/"), dir)
+        .is_some_and(|at| at.mount.point == at.dir && !at.is_on_root())
 }
 
 /// A directory, which need not exist, and the file system that it is on.
@@ -122,7 +155,8 @@ impl<'a> Location<'a> {
             return Ok(());
         };
         bail!(
-            "the disk for {} is not mounted: {source} declares a mount point at {1}. Run `mount {1}`, or remove that entry",
+            "the disk for {} is not mounted: {source} declares a mount point at {1}. Run `mount \
+             {1}`, or remove that entry",
             self.dir.display(),
             point.display()
         )
@@ -132,17 +166,23 @@ impl<'a> Location<'a> {
         self.check_declared()?;
         if self.is_on_root() && self.looks_like_mount_point() {
             bail!(
-                "the disk for {0} is not mounted: the directory would be on the root file system. Mount the disk. To use the root file system on purpose, first create the directory, at least two levels below /mnt or /media",
+                "the disk for {0} is not mounted: the directory would be on the root file system. \
+                 Mount the disk. To use the root file system on purpose, first create the \
+                 directory, at least two levels below /mnt or /media",
                 self.dir.display()
             );
         }
         Ok(())
     }
 
-    /// Whether the path leads through a missing or empty directory below `/mnt` or `/media`. An existing directory at least two levels below them was
-    /// created on purpose, and does not count.
+    /// Whether the path leads through a missing or empty directory below `/mnt` or `/media`. An
+    /// existing directory at least two levels below them was created on purpose, and does not
+    /// count.
     fn looks_like_mount_point(&self) -> bool {
-        let Some(below) = MOUNT_PARENTS.iter().find_map(|parent| self.dir.strip_prefix(parent).ok()) else {
+        let Some(below) = MOUNT_PARENTS
+            .iter()
+            .find_map(|parent| self.dir.strip_prefix(parent).ok())
+        else {
             return false;
         };
         let depth = below.components().count();
@@ -150,9 +190,8 @@ impl<'a> Location<'a> {
         match candidates.find(|(_, path)| under(self.root, path).exists()) {
             None => depth > 0,
             Some((0, _)) if depth > 1 => false,
-            Some((_, path)) => {
-                fs::read_dir(under(self.root, path)).is_ok_and(|mut entries| entries.next().is_none())
-            }
+            Some((_, path)) => fs::read_dir(under(self.root, path))
+                .is_ok_and(|mut entries| entries.next().is_none()),
         }
     }
 }
@@ -166,7 +205,11 @@ fn resolve(root: &Path, path: &Path) -> PathBuf {
     let resolved = path.ancestors().find_map(|above| {
         let real = under(root, above).canonicalize().ok()?;
         let real = Path::new("/").join(real.strip_prefix(root).ok()?);
-        Some(real.components().chain(path.strip_prefix(above).ok()?.components()).collect::<PathBuf>())
+        Some(
+            real.components()
+                .chain(path.strip_prefix(above).ok()?.components())
+                .collect::<PathBuf>(),
+        )
     });
     resolved.unwrap_or_else(|| path.to_owned())
 }
@@ -179,11 +222,10 @@ fn text_of(file: &Path) -> String {
 mod tests {
     use super::*;
 
-    const MOUNTINFO: &str = "28 1 254:0 / / rw,relatime - ext4 /dev/vda rw\n\
-                             30 28 8:1 / /mnt/disk\\0401 rw,noatime shared:1 - xfs /dev/sda1 rw,nobarrier\n\
-                             31 28 8:17 / /srv rw - xfs /dev/sdb1 rw\n";
-    const FSTAB: &str = "# LABEL=old /data/old ext4\nLABEL=root / ext4\nLABEL=swap none swap\nLABEL=srv /srv xfs\n\
-                         LABEL=one /mnt/disk\\0401 xfs\nLABEL=two /srv/disk-2/ ext4 nofail 0 2\n";
+    const MOUNTINFO: &str = "28 1 254:0 / / rw,relatime - ext4 /dev/vda rw\n30 28 8:1 / /mnt/disk\\0401 rw,noatime \
+         shared:1 - xfs /dev/sda1 rw,nobarrier\n31 28 8:17 / /srv rw - xfs /dev/sdb1 rw\n";
+    const FSTAB: &str = "# LABEL=old /data/old ext4\nLABEL=root / ext4\nLABEL=swap none swap\nLABEL=srv /srv \
+         xfs\nLABEL=one /mnt/disk\\0401 xfs\nLABEL=two /srv/disk-2/ ext4 nofail 0 2\n";
 
     fn host() -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
@@ -214,7 +256,13 @@ mod tests {
     fn directory_is_on_the_nearest_file_system() {
         let mounts = mounts(host().path());
         let device = |dir: &str| mount_of(&mounts, Path::new(dir)).unwrap().device.as_str();
-        assert_eq!((device("/mnt/disk 1/tenfour"), device("/mnt/disk 10/tenfour")), ("8:1", "254:0"));
+        assert_eq!(
+            (
+                device("/mnt/disk 1/tenfour"),
+                device("/mnt/disk 10/tenfour")
+            ),
+            ("8:1", "254:0")
+        );
         assert_eq!(mounts[1].options, ["rw", "noatime", "rw", "nobarrier"]);
     }
 
@@ -222,16 +270,35 @@ mod tests {
     fn unmounted_mount_points_are_rejected() {
         let host = host();
         let root = host.path().canonicalize().unwrap();
-        let accepts = |dir: &str| Location::new(&root, Path::new(dir)).unwrap().check_mounted().is_ok();
-        let declared = ["/srv/disk-2", "/srv/disk-2/tenfour", "/link/tenfour", "/data/ssd/meta"];
-        let conventional =
-            ["/mnt/disk-3", "/mnt/disk-3/tenfour", "/mnt/disks/4/tenfour", "/mnt/disk-9/tenfour", "/media/a"];
+        let accepts = |dir: &str| {
+            Location::new(&root, Path::new(dir))
+                .unwrap()
+                .check_mounted()
+                .is_ok()
+        };
+        let declared = [
+            "/srv/disk-2",
+            "/srv/disk-2/tenfour",
+            "/link/tenfour",
+            "/data/ssd/meta",
+        ];
+        let conventional = [
+            "/mnt/disk-3",
+            "/mnt/disk-3/tenfour",
+            "/mnt/disks/4/tenfour",
+            "/mnt/disk-9/tenfour",
+            "/media/a",
+        ];
         for dir in declared.into_iter().chain(conventional) {
             assert!(!accepts(dir), "{dir}");
         }
         let mounted = ["/mnt/disk 1", "/mnt/disk 1/tenfour", "/srv/disk-20/tenfour"];
-        let on_purpose =
-            ["/mnt/trial/tenfour", "/mnt/trial/other", "/var/lib/tenfour/meta", "/data/old/tenfour"];
+        let on_purpose = [
+            "/mnt/trial/tenfour",
+            "/mnt/trial/other",
+            "/var/lib/tenfour/meta",
+            "/data/old/tenfour",
+        ];
         for dir in mounted.into_iter().chain(on_purpose) {
             assert!(accepts(dir), "{dir}");
         }

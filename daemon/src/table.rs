@@ -2,13 +2,24 @@
 
 use tenfour_access::directory::printable;
 
-/// Prints an aligned table, with numeric columns other than the first right-aligned. Control characters are escaped.
+/// Prints an aligned table, with numeric columns other than the first right-aligned. Control
+/// characters are escaped.
 pub fn print(header: &[&str], rows: &[Vec<String>]) {
-    let escaped = |row: &Vec<String>| row.iter().map(|cell| printable(cell).into_owned()).collect();
+    let escaped = |row: &Vec<String>| {
+        row.iter()
+            .map(|cell| printable(cell).into_owned())
+            .collect()
+    };
     let rows: Vec<Vec<String>> = rows.iter().map(escaped).collect();
     let width = |column: usize| {
-        let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count());
-        cells.chain(header.get(column).map(|title| title.chars().count())).max().unwrap_or(0)
+        let cells = rows
+            .iter()
+            .filter_map(|row| row.get(column))
+            .map(|cell| cell.chars().count());
+        cells
+            .chain(header.get(column).map(|title| title.chars().count()))
+            .max()
+            .unwrap_or(0)
     };
     let widths: Vec<usize> = (0..header.len()).map(width).collect();
     let right = |column: usize| {
@@ -20,12 +31,26 @@ pub fn print(header: &[&str], rows: &[Vec<String>]) {
     };
     let is_right_aligned: Vec<bool> = (0..header.len()).map(right).collect();
     let line = |cells: &[String]| {
-        let padded = cells.iter().zip(&widths).zip(&is_right_aligned).map(|((cell, width), right)| {
-            let gap = " ".repeat(width.saturating_sub(cell.chars().count()));
-            if *right { format!("{gap}{cell}") } else { format!("{cell}{gap}") }
-        });
+        let padded =
+            cells
+                .iter()
+                .zip(&widths)
+                .zip(&is_right_aligned)
+                .map(|((cell, width), right)| {
+                    let gap = " ".repeat(width.saturating_sub(cell.chars().count()));
+                    if *right {
+                        format!("{gap}{cell}")
+                    } else {
+                        format!("{cell}{gap}")
+                    }
+                });
         println!("  {}", padded.collect::<Vec<_>>().join("   ").trim_end());
     };
-    line(&header.iter().map(|title| (*title).to_owned()).collect::<Vec<_>>());
+    line(
+        &header
+            .iter()
+            .map(|title| (*title).to_owned())
+            .collect::<Vec<_>>(),
+    );
     rows.iter().for_each(|row| line(row));
 }

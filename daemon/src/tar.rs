@@ -2,7 +2,8 @@
 
 use std::io::{self, ErrorKind};
 
-/// Tar block size. A header is one block, files are zero-padded to whole blocks, and two zero blocks end an archive.
+/// Tar block size. A header is one block, files are zero-padded to whole blocks, and two zero
+/// blocks end an archive.
 pub const BLOCK_BYTES: usize = 512;
 /// Maximum length of a file name in a header.
 const NAME_MAX: usize = 100;

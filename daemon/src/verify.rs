@@ -29,7 +29,11 @@ pub struct WidthSummary {
 
 impl Default for WidthSummary {
     fn default() -> Self {
-        Self { stripes: 0, full: 0, min_intact: TOTAL_SHARDS }
+        Self {
+            stripes: 0,
+            full: 0,
+            min_intact: TOTAL_SHARDS,
+        }
     }
 }
 
@@ -47,7 +51,10 @@ pub async fn run(section: &ClusterSection, fabric: Fabric) -> Result<()> {
     with_internal_gateway(section, fabric, async |gateway| {
         for group in gateway.metadata().index_groups() {
             let mut after = None;
-            let query = |after| IndexQuery::Stripes { after, limit: BATCH_STRIPES };
+            let query = |after| IndexQuery::Stripes {
+                after,
+                limit: BATCH_STRIPES,
+            };
             while let Some(rows) = page(gateway.metadata(), group, query(after)).await? {
                 after = rows.last().map(|row| row.id);
                 check(gateway, &rows, &mut widths).await?;
@@ -56,7 +63,11 @@ pub async fn run(section: &ClusterSection, fabric: Fabric) -> Result<()> {
         Ok(())
     })
     .await?;
-    let WidthSummary { stripes, full, min_intact } = widths;
+    let WidthSummary {
+        stripes,
+        full,
+        min_intact,
+    } = widths;
     println!("{stripes} stripes; {full} with 14 intact shards; the worst has {min_intact}");
     if full < stripes {
         bail!("{} stripes are below full width", stripes - full);
@@ -64,7 +75,8 @@ pub async fn run(section: &ClusterSection, fabric: Fabric) -> Result<()> {
     Ok(())
 }
 
-/// Makes the nodes verify every shard of these stripes. Stripes deleted since their rows were read are not counted.
+/// Makes the nodes verify every shard of these stripes. Stripes deleted since their rows were read
+/// are not counted.
 pub async fn widths(gateway: &Gateway, rows: &[StripeRow]) -> Result<WidthSummary> {
     let mut widths = WidthSummary::default();
     check(gateway, rows, &mut widths).await?;
@@ -75,14 +87,19 @@ async fn check(gateway: &Gateway, rows: &[StripeRow], widths: &mut WidthSummary)
     let mut rows = rows.to_vec();
     for is_last in [false, true] {
         let intact = gateway.verify(&rows).await;
-        let (full, degraded): (Vec<_>, Vec<_>) =
-            rows.into_iter().zip(intact).partition(|(_, intact)| *intact == TOTAL_SHARDS);
+        let (full, degraded): (Vec<_>, Vec<_>) = rows
+            .into_iter()
+            .zip(intact)
+            .partition(|(_, intact)| *intact == TOTAL_SHARDS);
         // A missing shard may have been moved, or deleted with its object, since the row was read.
         let degraded = refresh_rows(gateway.metadata(), degraded).await?;
         let map = gateway.metadata().map();
-        let (settled, to_recheck): (Vec<_>, Vec<_>) =
-            degraded.into_iter().partition(|(row, intact)| is_last || *intact >= reachable_shards(&map, row));
-        full.into_iter().chain(settled).for_each(|(_, intact)| widths.add(intact));
+        let (settled, to_recheck): (Vec<_>, Vec<_>) = degraded
+            .into_iter()
+            .partition(|(row, intact)| is_last || *intact >= reachable_shards(&map, row));
+        full.into_iter()
+            .chain(settled)
+            .for_each(|(_, intact)| widths.add(intact));
         rows = to_recheck.into_iter().map(|(row, _)| row).collect();
     }
     Ok(())
@@ -90,27 +107,48 @@ async fn check(gateway: &Gateway, rows: &[StripeRow], widths: &mut WidthSummary)
 
 /// Number of the stripe's shards on nodes that are up: the most that a recheck can find.
 fn reachable_shards(map: &ClusterMap, row: &StripeRow) -> usize {
-    let is_up = |node| map.nodes.get(&node).is_some_and(|node| node.state == NodeState::Up);
-    let is_reachable =
-        |index: &ShardIndex| map.holders(row, *index).any(|target| map.node_of(target).is_some_and(is_up));
+    let is_up = |node| {
+        map.nodes
+            .get(&node)
+            .is_some_and(|node| node.state == NodeState::Up)
+    };
+    let is_reachable = |index: &ShardIndex| {
+        map.holders(row, *index)
+            .any(|target| map.node_of(target).is_some_and(is_up))
+    };
     ShardIndex::all().filter(is_reachable).count()
 }
 
-/// Refreshes the rows' placement and drops deleted stripes, keeping each row's count of intact shards.
-async fn refresh_rows(metadata: &Metadata, rows: Vec<(StripeRow, usize)>) -> Result<Vec<(StripeRow, usize)>> {
+/// Refreshes the rows' placement and drops deleted stripes, keeping each row's count of intact
+/// shards.
+async fn refresh_rows(
+    metadata: &Metadata,
+    rows: Vec<(StripeRow, usize)>,
+) -> Result<Vec<(StripeRow, usize)>> {
     let mut refreshed = Vec::new();
     for rows in rows.chunk_by(|(one, _), (next, _)| one.id.meta_group == next.id.meta_group) {
         for rows in rows.chunks(STRIPE_STATES_MAX) {
             let stripes: Vec<_> = rows.iter().map(|(row, _)| row.id).collect();
-            let Some(group) = stripes.first().map(|stripe| stripe.meta_group) else { continue };
-            let response = metadata.query(group, IndexQuery::StripeStates { stripes }).await?;
+            let Some(group) = stripes.first().map(|stripe| stripe.meta_group) else {
+                continue;
+            };
+            let response = metadata
+                .query(group, IndexQuery::StripeStates { stripes })
+                .await?;
             let IndexResponse::StripeStates(outcomes) = response.response else {
                 bail!("unexpected response type from {group}")
             };
             for ((row, intact), outcome) in rows.iter().zip(outcomes) {
                 match outcome {
                     StripeState::Referenced { group, overrides } => {
-                        refreshed.push((StripeRow { group, overrides, ..row.clone() }, *intact));
+                        refreshed.push((
+                            StripeRow {
+                                group,
+                                overrides,
+                                ..row.clone()
+                            },
+                            *intact,
+                        ));
                     }
                     StripeState::Undecided | StripeState::Garbage => {}
                     StripeState::Unknown => refreshed.push((row.clone(), *intact)),

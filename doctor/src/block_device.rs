@@ -3,13 +3,24 @@
 use super::root::HostRoot;
 use tenfour_daemon::mounts::Mount;
 
-/// Returns the disk and partition that back `mount`, or `None` if it is not backed by a single disk.
+/// Returns the disk and partition that back `mount`, or `None` if it is not backed by a single
+/// disk.
 pub fn disk_of(root: &HostRoot, mount: &Mount) -> Option<BlockDevice> {
-    let partition = root.path(format!("sys/dev/block/{}", mount.device)).canonicalize().ok()?;
-    let device =
-        if partition.join("partition").exists() { partition.parent()?.to_owned() } else { partition.clone() };
+    let partition = root
+        .path(format!("sys/dev/block/{}", mount.device))
+        .canonicalize()
+        .ok()?;
+    let device = if partition.join("partition").exists() {
+        partition.parent()?.to_owned()
+    } else {
+        partition.clone()
+    };
     let name = device.file_name()?.to_string_lossy().into_owned();
-    Some(BlockDevice { name, partition: HostRoot::new(partition), device: HostRoot::new(device) })
+    Some(BlockDevice {
+        name,
+        partition: HostRoot::new(partition),
+        device: HostRoot::new(device),
+    })
 }
 
 /// A disk in `/sys`.

@@ -3,7 +3,9 @@
 //! Constants and structures are from the kernel's include/uapi/linux/dcbnl.h and rtnetlink.h.
 
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with};
+use rustix::net::{
+    AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with,
+};
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
@@ -37,7 +39,12 @@ pub struct TrafficClasses {
 
 /// Queries the kernel for the traffic classes of `interface`.
 pub fn classes_of(interface: &str) -> io::Result<TrafficClasses> {
-    let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
+    let socket = socket_with(
+        AddressFamily::NETLINK,
+        SocketType::RAW,
+        SocketFlags::CLOEXEC,
+        None,
+    )?;
     set_socket_timeout(&socket, Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
     send(&socket, &request(interface), SendFlags::empty())?;
     let mut response = vec![0; 32 << 10];
@@ -66,15 +73,25 @@ fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
 }
 
 fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
-    let malformed =
-        || io::Error::new(io::ErrorKind::InvalidData, "failed to parse the kernel's netlink response");
+    let malformed = || {
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            "failed to parse the kernel's netlink response",
+        )
+    };
     let kind = u16_at(response, 4).ok_or_else(malformed)?;
     let rest = response.get(NETLINK_HEADER_BYTES..).ok_or_else(malformed)?;
     if kind == NLMSG_ERROR {
-        let code = rest.first_chunk().map(|code| i32::from_ne_bytes(*code)).ok_or_else(malformed)?;
+        let code = rest
+            .first_chunk()
+            .map(|code| i32::from_ne_bytes(*code))
+            .ok_or_else(malformed)?;
         return Err(io::Error::from_raw_os_error(-code));
     }
-    let payload = rest.get(DCB_HEADER_BYTES..).filter(|_| kind == RTM_GETDCB).ok_or_else(malformed)?;
+    let payload = rest
+        .get(DCB_HEADER_BYTES..)
+        .filter(|_| kind == RTM_GETDCB)
+        .ok_or_else(malformed)?;
     let mut classes = TrafficClasses::default();
     for (_, ieee) in attributes(payload).filter(|(kind, _)| *kind == DCB_ATTR_IEEE) {
         for (kind, value) in attributes(ieee) {
@@ -88,7 +105,8 @@ fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
     Ok(classes)
 }
 
-/// Parses `struct ieee_pfc`: the priority mask at offset 1, and 8-byte counters of pause frames sent (offset 8) and received (offset 72).
+/// Parses `struct ieee_pfc`: the priority mask at offset 1, and 8-byte counters of pause frames
+/// sent (offset 8) and received (offset 72).
 fn read_pauses(value: &[u8], classes: &mut TrafficClasses) -> Option<()> {
     classes.pfc_priorities = Some(*value.get(1)?);
     let count = |at: usize| Some(u64::from_ne_bytes(*value.get(at..)?.first_chunk()?));
@@ -137,10 +155,14 @@ mod tests {
         pauses[1] = 0b1000;
         pauses[8 + 24] = 7;
         pauses[72 + 24] = 9;
-        let entries =
-            [[5, 3, 26, 0], [1, 6, 0, 0]].map(|entry| attribute(DCB_ATTR_IEEE_APP, &entry)).concat();
-        let ieee =
-            [attribute(DCB_ATTR_IEEE_PFC, &pauses), attribute(DCB_ATTR_IEEE_APP_TABLE, &entries)].concat();
+        let entries = [[5, 3, 26, 0], [1, 6, 0, 0]]
+            .map(|entry| attribute(DCB_ATTR_IEEE_APP, &entry))
+            .concat();
+        let ieee = [
+            attribute(DCB_ATTR_IEEE_PFC, &pauses),
+            attribute(DCB_ATTR_IEEE_APP_TABLE, &entries),
+        ]
+        .concat();
         let payload = [
             vec![0; DCB_HEADER_BYTES],
             attribute(DCB_ATTR_IFNAME, b"eth1\0"),
@@ -148,7 +170,10 @@ mod tests {
         ]
         .concat();
         let classes = parse_response(&response(RTM_GETDCB, &payload)).unwrap();
-        assert_eq!((classes.pfc_priorities, classes.pauses[3]), (Some(8), (7, 9)));
+        assert_eq!(
+            (classes.pfc_priorities, classes.pauses[3]),
+            (Some(8), (7, 9))
+        );
         assert_eq!(classes.priority_of_dscp, BTreeMap::from([(26, 3)]));
         for end in 0..payload.len() {
             let _ = parse_response(&response(RTM_GETDCB, &payload[..end]));
@@ -158,7 +183,10 @@ mod tests {
     #[test]
     fn netlink_error_is_returned() {
         let rejected = response(NLMSG_ERROR, &(-libc::EOPNOTSUPP).to_ne_bytes());
-        assert_eq!(parse_response(&rejected).unwrap_err().raw_os_error(), Some(libc::EOPNOTSUPP));
+        assert_eq!(
+            parse_response(&rejected).unwrap_err().raw_os_error(),
+            Some(libc::EOPNOTSUPP)
+        );
         assert!(parse_response(&[0; 7]).is_err());
     }
 
@@ -166,7 +194,13 @@ mod tests {
     #[test]
     fn kernel_accepts_the_request() {
         let error = classes_of("lo").unwrap_err().raw_os_error();
-        assert!([Some(libc::EOPNOTSUPP), Some(libc::EPERM)].contains(&error), "{error:?}");
-        assert_eq!(classes_of("nosuch0").unwrap_err().raw_os_error(), Some(libc::ENODEV));
+        assert!(
+            [Some(libc::EOPNOTSUPP), Some(libc::EPERM)].contains(&error),
+            "{error:?}"
+        );
+        assert_eq!(
+            classes_of("nosuch0").unwrap_err().raw_os_error(),
+            Some(libc::ENODEV)
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Checks the directories of nodes and metadata replicas: that their disks are mounted and not shared, have free space, and make flushed writes durable.
+//! Checks the directories of nodes and metadata replicas: that their disks are mounted and not
+//! shared, have free space, and make flushed writes durable.
 
 use super::block_device::disk_of;
 use super::finding::Finding;
@@ -30,8 +31,10 @@ pub fn check(root: &HostRoot, configured: &HostConfig) -> Vec<Finding> {
         for disk in &role.disks {
             let shown = disk.dir.display().to_string();
             let Some(mount) = mount_of(&mounts, &disk.dir) else {
-                findings
-                    .push(Finding::unchecked(TOPIC, format!("cannot determine which disk {shown} is on")));
+                findings.push(Finding::unchecked(
+                    TOPIC,
+                    format!("cannot determine which disk {shown} is on"),
+                ));
                 continue;
             };
             if let Some(finding) = check_mounted(root, disk, mount) {
@@ -53,7 +56,8 @@ pub fn check(root: &HostRoot, configured: &HostConfig) -> Vec<Finding> {
     }
     for (point, dirs) in shared.iter().filter(|(_, dirs)| dirs.len() > 1) {
         let text = format!(
-            "{} share one file system ({}), so they fail and fill up together. Give each its own disk",
+            "{} share one file system ({}), so they fail and fill up together. Give each its own \
+             disk",
             dirs.join(" and "),
             point.display()
         );
@@ -62,21 +66,30 @@ pub fn check(root: &HostRoot, configured: &HostConfig) -> Vec<Finding> {
     findings
 }
 
-/// Detects an unmounted disk, whose directory would end up on the system disk. Includes the capacity check that a node makes at startup.
+/// Detects an unmounted disk, whose directory would end up on the system disk. Includes the
+/// capacity check that a node makes at startup.
 fn check_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding> {
     let shown = disk.dir.display();
     if let Some((point, source)) = missing_mount(&root.path("/"), &disk.dir, mount) {
-        let text =
-            format!("the disk for {shown} is not mounted at {}, where {source} expects it", point.display());
+        let text = format!(
+            "the disk for {shown} is not mounted at {}, where {source} expects it",
+            point.display()
+        );
         return Some(Finding::fatal(TOPIC, text).with_fix(format!("mount {}", point.display())));
     }
-    let size = disk.dir.ancestors().find_map(|ancestor| size_bytes(&root.path(ancestor)).ok())?;
-    let capacity = disk.capacity.filter(|capacity| size > 0 && capacity / 8 * 7 > size)?;
+    let size = disk
+        .dir
+        .ancestors()
+        .find_map(|ancestor| size_bytes(&root.path(ancestor)).ok())?;
+    let capacity = disk
+        .capacity
+        .filter(|capacity| size > 0 && capacity / 8 * 7 > size)?;
     if !root.is_absent(disk.dir.join(SUPERBLOCK)) {
         return None;
     }
     let text = format!(
-        "{shown} has a configured capacity of {}, but its file system has only {}: the disk is not mounted, or `capacity` is too large",
+        "{shown} has a configured capacity of {}, but its file system has only {}: the disk is \
+         not mounted, or `capacity` is too large",
         ByteSize(capacity),
         ByteSize(size)
     );
@@ -90,11 +103,18 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
     let (shown, path) = (disk.dir.display(), root.path(&disk.dir));
     let mut findings = Vec::new();
     if mount.point.parent().is_none() && role.name == "node" {
-        let text = format!("{shown} is on the system disk: if it fills up, so does the root file system");
+        let text =
+            format!("{shown} is on the system disk: if it fills up, so does the root file system");
         findings.push(Finding::warning(TOPIC, text));
     }
     let user = root.text("etc/passwd").and_then(|users| {
-        users.lines().find_map(|line| line.strip_prefix("tenfour:")?.split(':').nth(1)?.parse::<u32>().ok())
+        users.lines().find_map(|line| {
+            line.strip_prefix("tenfour:")?
+                .split(':')
+                .nth(1)?
+                .parse::<u32>()
+                .ok()
+        })
     });
     match path.metadata() {
         // If the user `tenfour` does not exist, the processes run as another user.
@@ -113,19 +133,28 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
             );
         }
         Ok(dir) if user.is_some_and(|user| user != dir.uid()) => {
-            let text = format!("{shown} is not owned by the user tenfour, which runs the {}", role.name);
-            findings.push(Finding::fatal(TOPIC, text).with_fix(format!("chown -R tenfour: {shown}")));
+            let text = format!(
+                "{shown} is not owned by the user tenfour, which runs the {}",
+                role.name
+            );
+            findings
+                .push(Finding::fatal(TOPIC, text).with_fix(format!("chown -R tenfour: {shown}")));
         }
         _ => {}
     }
-    let Some(free) = disk.dir.ancestors().find_map(|ancestor| free_bytes(&root.path(ancestor)).ok()) else {
+    let Some(free) = disk
+        .dir
+        .ancestors()
+        .find_map(|ancestor| free_bytes(&root.path(ancestor)).ok())
+    else {
         return findings;
     };
     let is_new = root.is_absent(disk.dir.join(SUPERBLOCK));
     findings.push(match disk.capacity {
         Some(capacity) if is_new && capacity / 8 * 7 > free => {
             let text = format!(
-                "{shown} has a configured capacity of {}, but only {} are free: lower its `capacity`",
+                "{shown} has a configured capacity of {}, but only {} are free: lower its \
+                 `capacity`",
                 ByteSize(capacity),
                 ByteSize(free)
             );
@@ -133,14 +162,20 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
         }
         None if free < METADATA_BYTES_MIN => {
             let text = format!(
-                "the metadata directory {shown} has only {} free: metadata grows by 1 KiB per object",
+                "the metadata directory {shown} has only {} free: metadata grows by 1 KiB per \
+                 object",
                 ByteSize(free)
             );
             Finding::fatal(TOPIC, text)
         }
         _ => Finding::ok(
             TOPIC,
-            format!("{shown} is on {} ({}), with {} free", mount.point.display(), mount.kind, ByteSize(free)),
+            format!(
+                "{shown} is on {} ({}), with {} free",
+                mount.point.display(),
+                mount.kind,
+                ByteSize(free)
+            ),
         ),
     });
     findings
@@ -157,12 +192,21 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
     if ["tmpfs", "ramfs"].contains(&mount.kind.as_str()) {
         findings.push(Finding::fatal(
             TOPIC,
-            format!("{point} is in memory ({}): its contents are lost on reboot", mount.kind),
+            format!(
+                "{point} is in memory ({}): its contents are lost on reboot",
+                mount.kind
+            ),
         ));
-    } else if NETWORK_FILE_SYSTEMS.iter().any(|kind| mount.kind == *kind || mount.kind.starts_with("fuse.")) {
+    } else if NETWORK_FILE_SYSTEMS
+        .iter()
+        .any(|kind| mount.kind == *kind || mount.kind.starts_with("fuse."))
+    {
         findings.push(Finding::warning(
             TOPIC,
-            format!("{point} is not a local disk ({}): acknowledged writes may be lost", mount.kind),
+            format!(
+                "{point} is not a local disk ({}): acknowledged writes may be lost",
+                mount.kind
+            ),
         ));
     }
     if has("ro") {
@@ -170,53 +214,77 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
         findings.push(Finding::fatal(TOPIC, text).with_fix(format!("mount -o remount,rw {point}")));
     }
     if has("nobarrier") || has("barrier=0") {
-        let text =
-            format!("{point} is mounted without barriers, so a power failure loses acknowledged writes");
-        findings.push(Finding::fatal(TOPIC, text).with_fix(format!("mount -o remount,barrier {point}")));
+        let text = format!(
+            "{point} is mounted without barriers, so a power failure loses acknowledged writes"
+        );
+        findings.push(
+            Finding::fatal(TOPIC, text).with_fix(format!("mount -o remount,barrier {point}")),
+        );
     }
     let Some(disk) = disk_of(root, mount) else {
         findings.push(Finding::unchecked(
             TOPIC,
-            format!("cannot identify the disk under {point}: write cache and sector size were not checked"),
+            format!(
+                "cannot identify the disk under {point}: write cache and sector size were not \
+                 checked"
+            ),
         ));
         return findings;
     };
     let name = &disk.name;
-    // Documentation/ABI/stable/sysfs-block: `write_cache` is the kernel's view of the disk, and it sends no flushes if that is write-through.
+    // Documentation/ABI/stable/sysfs-block: `write_cache` is the kernel's view of the disk, and it
+    // sends no flushes if that is write-through.
     let kernel_cache = disk.device.text("queue/write_cache").unwrap_or_default();
     let scsi = disk.device.names("device/scsi_disk").into_iter().next();
-    let device_cache =
-        scsi.and_then(|address| disk.device.text(format!("device/scsi_disk/{address}/cache_type")));
+    let device_cache = scsi.and_then(|address| {
+        disk.device
+            .text(format!("device/scsi_disk/{address}/cache_type"))
+    });
     if kernel_cache == "write through"
         && device_cache.is_some_and(|device_cache| device_cache.starts_with("write back"))
     {
         let text = format!(
-            "{name} has a write cache, but the kernel is set to assume it has none: a power failure loses acknowledged writes"
+            "{name} has a write cache, but the kernel is set to assume it has none: a power \
+             failure loses acknowledged writes"
         );
-        findings.push(
-            Finding::fatal(TOPIC, text)
-                .with_fix(format!("echo 'write back' > /sys/block/{name}/queue/write_cache")),
-        );
+        findings.push(Finding::fatal(TOPIC, text).with_fix(format!(
+            "echo 'write back' > /sys/block/{name}/queue/write_cache"
+        )));
     } else if kernel_cache.is_empty() {
-        findings.push(Finding::unchecked(TOPIC, format!("cannot read the write cache mode of {name}")));
+        findings.push(Finding::unchecked(
+            TOPIC,
+            format!("cannot read the write cache mode of {name}"),
+        ));
     } else {
         let detail = if kernel_cache == "write back" {
             "its write cache is flushed"
         } else {
             "it has no volatile write cache"
         };
-        findings.push(Finding::ok(TOPIC, format!("acknowledged writes to {name} are durable: {detail}")));
+        findings.push(Finding::ok(
+            TOPIC,
+            format!("acknowledged writes to {name} are durable: {detail}"),
+        ));
     }
-    let sector = disk.device.number("queue/logical_block_size").unwrap_or(512);
+    let sector = disk
+        .device
+        .number("queue/logical_block_size")
+        .unwrap_or(512);
     if sector > BLOCK_BYTES as u64 {
         let text = format!(
-            "{name} has {sector}-byte sectors, but tenfour writes {BLOCK_BYTES}-byte blocks: reformat it with smaller sectors, or use another disk"
+            "{name} has {sector}-byte sectors, but tenfour writes {BLOCK_BYTES}-byte blocks: \
+             reformat it with smaller sectors, or use another disk"
         );
         findings.push(Finding::fatal(TOPIC, text).with_fix(format!("nvme id-ns -H /dev/{name}")));
     }
-    if disk.partition.number("alignment_offset").is_some_and(|offset| offset > 0) {
+    if disk
+        .partition
+        .number("alignment_offset")
+        .is_some_and(|offset| offset > 0)
+    {
         let text = format!(
-            "the partition of {point} is not aligned to a sector of {name}, so small writes need a read first: recreate the partition (this erases it)"
+            "the partition of {point} is not aligned to a sector of {name}, so small writes need \
+             a read first: recreate the partition (this erases it)"
         );
         findings.push(Finding::warning(TOPIC, text));
     }
@@ -226,7 +294,8 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
 fn check_rotational(root: &HostRoot, mount: &Mount) -> Option<Finding> {
     let disk = disk_of(root, mount)?;
     let text = format!(
-        "{} is a rotational disk according to the kernel (which can be wrong for virtual disks), and every PUT waits for a metadata flush on it: an SSD is much faster",
+        "{} is a rotational disk according to the kernel (which can be wrong for virtual disks), \
+         and every PUT waits for a metadata flush on it: an SSD is much faster",
         disk.name
     );
     (disk.device.number("queue/rotational")? == 1).then(|| Finding::warning(TOPIC, text))
@@ -243,7 +312,8 @@ mod tests {
         30 28 8:1 / /mnt/disk-1 rw,noatime - ext4 /dev/sda1 rw\n\
         31 28 8:1 / /mnt/disk-2 rw,noatime - ext4 /dev/sda1 rw,nobarrier\n";
 
-    /// Checks a node with these directories and a metadata replica. All are on `sda1`, except those under `/srv`.
+    /// Checks a node with these directories and a metadata replica. All are on `sda1`, except those
+    /// under `/srv`.
     fn run_checks(files: &[(&str, &str)], dirs: &[&str], capacity: u64) -> Vec<Finding> {
         let disk = [
             ("proc/self/mountinfo", MOUNTS),
@@ -256,31 +326,64 @@ mod tests {
         std::fs::create_dir_all(root.path("sys/dev/block")).unwrap();
         symlink("../../devices/sda/sda1", root.path("sys/dev/block/8:1")).unwrap();
         symlink("../../devices/vda", root.path("sys/dev/block/254:0")).unwrap();
-        let disks =
-            |dirs: &[&str], capacity| dirs.iter().map(|dir| Disk { dir: dir.into(), capacity }).collect();
-        let node = Role { name: "node", disks: disks(dirs, Some(capacity)), ..Role::default() };
-        let meta = Role { name: "meta", disks: disks(&["/mnt/disk-1/meta"], None), ..Role::default() };
-        check(&root, &HostConfig { roles: vec![node, meta], ..HostConfig::default() })
+        let disks = |dirs: &[&str], capacity| {
+            dirs.iter()
+                .map(|dir| Disk {
+                    dir: dir.into(),
+                    capacity,
+                })
+                .collect()
+        };
+        let node = Role {
+            name: "node",
+            disks: disks(dirs, Some(capacity)),
+            ..Role::default()
+        };
+        let meta = Role {
+            name: "meta",
+            disks: disks(&["/mnt/disk-1/meta"], None),
+            ..Role::default()
+        };
+        check(
+            &root,
+            &HostConfig {
+                roles: vec![node, meta],
+                ..HostConfig::default()
+            },
+        )
     }
 
     #[test]
     fn mounted_disks_pass() {
         let findings = run_checks(&[], &["/mnt/disk-1/tenfour"], 1 << 20);
         assert!(
-            findings.len() > 2 && findings.iter().all(|finding| finding.verdict == Severity::Well),
+            findings.len() > 2
+                && findings
+                    .iter()
+                    .all(|finding| finding.verdict == Severity::Well),
             "{findings:#?}"
         );
     }
 
     #[test]
     fn unmounted_disks_are_reported() {
-        let table = ("etc/fstab", "LABEL=disk-3 /mnt/disk-3 ext4 noatime,nofail 0 2");
+        let table = (
+            "etc/fstab",
+            "LABEL=disk-3 /mnt/disk-3 ext4 noatime,nofail 0 2",
+        );
         let findings = run_checks(&[table], &["/mnt/disk-3/tenfour"], 1 << 20);
         let missing = find_by_prefix(&findings, "the disk for /mnt/disk-3/tenfour is not mounted");
-        assert_eq!((missing.verdict, &*missing.commands[0]), (Severity::Stops, "mount /mnt/disk-3"));
+        assert_eq!(
+            (missing.verdict, &*missing.commands[0]),
+            (Severity::Stops, "mount /mnt/disk-3")
+        );
         let findings = run_checks(&[], &["/srv/tenfour"], 1 << 60);
         assert!(
-            find_by_prefix(&findings, "/srv/tenfour has a configured capacity of 1048576TiB").commands[0]
+            find_by_prefix(
+                &findings,
+                "/srv/tenfour has a configured capacity of 1048576TiB"
+            )
+            .commands[0]
                 .ends_with("mount DISK /srv")
         );
         let findings = run_checks(&[], &["/srv/tenfour"], 1 << 20);
@@ -295,7 +398,10 @@ mod tests {
         let files = [
             ("sys/devices/sda/queue/write_cache", "write through"),
             ("sys/devices/sda/queue/rotational", "1"),
-            ("sys/devices/sda/device/scsi_disk/0:0:0:0/cache_type", "write back"),
+            (
+                "sys/devices/sda/device/scsi_disk/0:0:0:0/cache_type",
+                "write back",
+            ),
             ("sys/devices/sda/queue/logical_block_size", "16384"),
             ("sys/devices/sda/sda1/alignment_offset", "3584"),
         ];
@@ -308,18 +414,32 @@ mod tests {
             find_by_prefix(&findings, "/mnt/disk-2 is mounted without barriers").commands,
             ["mount -o remount,barrier /mnt/disk-2"]
         );
-        assert_eq!(find_by_prefix(&findings, "sda has 16384-byte sectors").verdict, Severity::Stops);
-        assert_eq!(find_by_prefix(&findings, "the partition of /mnt/disk-2").verdict, Severity::Warning);
-        assert_eq!(find_by_prefix(&findings, "sda is a rotational disk").verdict, Severity::Warning);
+        assert_eq!(
+            find_by_prefix(&findings, "sda has 16384-byte sectors").verdict,
+            Severity::Stops
+        );
+        assert_eq!(
+            find_by_prefix(&findings, "the partition of /mnt/disk-2").verdict,
+            Severity::Warning
+        );
+        assert_eq!(
+            find_by_prefix(&findings, "sda is a rotational disk").verdict,
+            Severity::Warning
+        );
         assert!(
-            find_by_prefix(&findings, "/mnt/disk-2/a and /mnt/disk-2/b").text.contains("one file system")
+            find_by_prefix(&findings, "/mnt/disk-2/a and /mnt/disk-2/b")
+                .text
+                .contains("one file system")
         );
     }
 
     #[test]
     fn directories_with_wrong_owner_are_reported() {
         let (dir, _) = fake_host(&[]);
-        let other = format!("tenfour:x:{}:998::/:/bin/false", dir.path().metadata().unwrap().uid() + 1);
+        let other = format!(
+            "tenfour:x:{}:998::/:/bin/false",
+            dir.path().metadata().unwrap().uid() + 1
+        );
         let files = [("etc/passwd", &*other), ("mnt/disk-1/tenfour/x", "")];
         let findings = run_checks(&files, &["/mnt/disk-1/tenfour", "/mnt/disk-1/new"], 1 << 20);
         assert_eq!(

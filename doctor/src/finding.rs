@@ -31,7 +31,12 @@ pub struct Finding {
 
 impl Finding {
     fn new(verdict: Severity, about: &'static str, text: impl Into<String>) -> Self {
-        Self { verdict, about, text: text.into(), commands: Vec::new() }
+        Self {
+            verdict,
+            about,
+            text: text.into(),
+            commands: Vec::new(),
+        }
     }
 
     pub fn fatal(about: &'static str, text: impl Into<String>) -> Self {
@@ -52,7 +57,10 @@ impl Finding {
 
     /// Turns a fatal finding into a warning, for when there is a fallback.
     pub fn downgrade_to_warning(self) -> Self {
-        Self { verdict: self.verdict.max(Severity::Warning), ..self }
+        Self {
+            verdict: self.verdict.max(Severity::Warning),
+            ..self
+        }
     }
 
     /// Adds a command that fixes the problem.
@@ -65,6 +73,8 @@ impl Finding {
 /// Returns the first finding whose text starts with `prefix`, or panics.
 #[cfg(test)]
 pub fn find_by_prefix<'a>(findings: &'a [Finding], prefix: &str) -> &'a Finding {
-    let found = findings.iter().find(|finding| finding.text.starts_with(prefix));
+    let found = findings
+        .iter()
+        .find(|finding| finding.text.starts_with(prefix));
     found.unwrap_or_else(|| panic!("no finding starts with {prefix:?}: {findings:#?}"))
 }

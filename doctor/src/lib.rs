@@ -1,6 +1,8 @@
-//! `tenfour doctor`: checks a host, or the network path between two hosts, before a cluster runs on them over RDMA.
+//! `tenfour doctor`: checks a host, or the network path between two hosts, before a cluster runs on
+//! them over RDMA.
 //!
-//! Each check reads files under a [`HostRoot`] and returns [`Finding`]s; none changes anything. Checks that cannot be run are reported too.
+//! Each check reads files under a [`HostRoot`] and returns [`Finding`]s; none changes anything.
+//! Checks that cannot be run are reported too.
 
 mod block_device;
 mod dcb;
@@ -39,10 +41,12 @@ pub struct DoctorArguments {
     /// The host to check, if the file covers all hosts. Defaults to this machine's host name.
     #[arg(long, value_name = "NAME", env = "TENFOUR_HOST")]
     host: Option<String>,
-    /// Check the network path to another host instead. `tenfour doctor --serve` must be running there.
+    /// Check the network path to another host instead. `tenfour doctor --serve` must be running
+    /// there.
     #[arg(long, value_name = "ADDRESS")]
     peer: Option<String>,
-    /// Serve `tenfour doctor --peer` requests from other hosts until Ctrl-C, on this address or on port 9301.
+    /// Serve `tenfour doctor --peer` requests from other hosts until Ctrl-C, on this address or on
+    /// port 9301.
     #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, default_missing_value = pair::DEFAULT_LISTEN, conflicts_with = "peer",
           value_parser = parse_listen_address)]
     serve: Option<SocketAddr>,
@@ -64,7 +68,8 @@ pub struct DoctorArguments {
 pub async fn run(arguments: DoctorArguments) -> Result<()> {
     let root = HostRoot::new(&arguments.root);
     let read = HostConfig::read(arguments.config.as_deref(), arguments.host.as_deref());
-    let is_explicit = arguments.config.is_some() || arguments.peer.is_some() || arguments.serve.is_some();
+    let is_explicit =
+        arguments.config.is_some() || arguments.peer.is_some() || arguments.serve.is_some();
     let (configured, mut findings) = match read {
         Err(error) if !is_explicit => (HostConfig::default(), vec![config_error_finding(&error)]),
         read => (read?, Vec::new()),
@@ -86,13 +91,24 @@ pub async fn run(arguments: DoctorArguments) -> Result<()> {
         () => as_text(&findings),
     };
     println!("{text}");
-    let worst = if arguments.strict { Severity::Warning } else { Severity::Stops };
-    if findings.iter().any(|finding| finding.verdict <= worst) { Err(CheckFailed.into()) } else { Ok(()) }
+    let worst = if arguments.strict {
+        Severity::Warning
+    } else {
+        Severity::Stops
+    };
+    if findings.iter().any(|finding| finding.verdict <= worst) {
+        Err(CheckFailed.into())
+    } else {
+        Ok(())
+    }
 }
 
-/// Reports a failure to load the files in /etc/tenfour. A permission error is expected for users other than the cluster's own; any other error would keep the processes from starting.
+/// Reports a failure to load the files in /etc/tenfour. A permission error is expected for users
+/// other than the cluster's own; any other error would keep the processes from starting.
 fn config_error_finding(error: &anyhow::Error) -> Finding {
-    let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<io::Error>());
+    let mut causes = error
+        .chain()
+        .filter_map(|cause| cause.downcast_ref::<io::Error>());
     let text = format!("{error:#}");
     match causes.any(|cause| cause.kind() == io::ErrorKind::PermissionDenied) {
         true => Finding::unchecked("configuration", text),
@@ -109,13 +125,24 @@ fn run_checks(
     let (ports, processes) = (devices::ports(root), processes::running(root));
     let mut all = Vec::new();
     if configured.roles.is_empty() {
-        let text = "no process is configured for this host, so ports, disks and limits were not checked (pass a file with --config)";
+        let text = "no process is configured for this host, so ports, disks and limits were not checked \
+             (pass a file with --config)";
         all.push(Finding::unchecked("configuration", text));
     }
     all.extend(link::check(root, &ports, configured));
-    all.extend(lossless::check(root, &ports, configured.traffic_class(), query_classes));
+    all.extend(lossless::check(
+        root,
+        &ports,
+        configured.traffic_class(),
+        query_classes,
+    ));
     all.extend(pci::check(root, &ports));
-    all.extend(limits::check(root, configured, &processes, !ports.is_empty()));
+    all.extend(limits::check(
+        root,
+        configured,
+        &processes,
+        !ports.is_empty(),
+    ));
     all.extend(ports::check(root, configured, &processes));
     all.extend(disks::check(root, configured));
     all.extend(system::check(root, &processes));
@@ -130,12 +157,21 @@ fn run_checks(
 }
 
 fn count(findings: &[Finding], verdict: Severity) -> usize {
-    findings.iter().filter(|finding| finding.verdict == verdict).count()
+    findings
+        .iter()
+        .filter(|finding| finding.verdict == verdict)
+        .count()
 }
 
 fn as_text(findings: &[Finding]) -> String {
     let mut text = String::new();
-    for Finding { verdict, about, text: sentence, commands } in findings {
+    for Finding {
+        verdict,
+        about,
+        text: sentence,
+        commands,
+    } in findings
+    {
         let mark = match verdict {
             Severity::Stops => '✘',
             Severity::Warning => '!',
@@ -147,8 +183,8 @@ fn as_text(findings: &[Finding]) -> String {
             text += &format!("{:16}    {command}\n", "");
         }
     }
-    let [fatal, warnings, unchecked] =
-        [Severity::Stops, Severity::Warning, Severity::Unseen].map(|verdict| count(findings, verdict));
+    let [fatal, warnings, unchecked] = [Severity::Stops, Severity::Warning, Severity::Unseen]
+        .map(|verdict| count(findings, verdict));
     let summary = match (fatal, warnings) {
         (0, 0) => "no problems found".to_owned(),
         (0, _) => format!("no fatal problems; {warnings} warnings"),
@@ -159,21 +195,35 @@ fn as_text(findings: &[Finding]) -> String {
 
 /// Formats the fixes as a shell script, with the findings as comments.
 fn as_commands(findings: &[Finding]) -> String {
-    let bad = findings.iter().filter(|finding| finding.verdict <= Severity::Warning);
+    let bad = findings
+        .iter()
+        .filter(|finding| finding.verdict <= Severity::Warning);
     let lines = bad.map(|finding| {
-        let without = if finding.commands.is_empty() { " (no command can fix this)" } else { "" };
-        [vec![format!("# {}: {}{without}", finding.about, finding.text)], finding.commands.clone()]
-            .concat()
-            .join("\n")
+        let without = if finding.commands.is_empty() {
+            " (no command can fix this)"
+        } else {
+            ""
+        };
+        [
+            vec![format!("# {}: {}{without}", finding.about, finding.text)],
+            finding.commands.clone(),
+        ]
+        .concat()
+        .join("\n")
     });
     let lines: Vec<String> = lines.collect();
-    if lines.is_empty() { "# nothing to fix".to_owned() } else { lines.join("\n") }
+    if lines.is_empty() {
+        "# nothing to fix".to_owned()
+    } else {
+        lines.join("\n")
+    }
 }
 
 fn as_json(findings: &[Finding]) -> String {
-    let [fatal, warnings, unchecked] =
-        [Severity::Stops, Severity::Warning, Severity::Unseen].map(|verdict| count(findings, verdict));
-    json!({ "stops": fatal, "warnings": warnings, "unseen": unchecked, "findings": findings }).to_string()
+    let [fatal, warnings, unchecked] = [Severity::Stops, Severity::Warning, Severity::Unseen]
+        .map(|verdict| count(findings, verdict));
+    json!({ "stops": fatal, "warnings": warnings, "unseen": unchecked, "findings": findings })
+        .to_string()
 }
 
 #[cfg(test)]
@@ -182,8 +232,9 @@ mod tests {
     use finding::find_by_prefix;
     use root::fake_host;
 
-    const CONFIGURATION: &str = "id = 1\nlisten = ['10.0.0.4:9201']\n[[target]]\nid = 1\nfolder = '/mnt/disk-1/tenfour'\ncapacity = '1MiB'\n\
-                                 [cluster]\nid = '00'\nkey_file = 'k'\nmetadata = []\n";
+    const CONFIGURATION: &str = "id = 1\nlisten = ['10.0.0.4:9201']\n[[target]]\nid = 1\nfolder = \
+         '/mnt/disk-1/tenfour'\ncapacity = '1MiB'\n[cluster]\nid = '00'\nkey_file = 'k'\nmetadata \
+         = []\n";
 
     /// A host with an RDMA card and every kind of misconfiguration.
     #[test]
@@ -192,20 +243,30 @@ mod tests {
             ("node.toml", CONFIGURATION),
             ("sys/class/net/eth1/mtu", "1500"),
             ("sys/class/infiniband/mlx5_0/device/iommu_group/type", "DMA"),
-            ("proc/self/limits", "Max open files 1024 1024 files\nMax locked memory 65536 65536 bytes\n"),
-            ("proc/self/mountinfo", "28 1 254:0 / / rw - ext4 /dev/vda rw\n"),
+            (
+                "proc/self/limits",
+                "Max open files 1024 1024 files\nMax locked memory 65536 65536 bytes\n",
+            ),
+            (
+                "proc/self/mountinfo",
+                "28 1 254:0 / / rw - ext4 /dev/vda rw\n",
+            ),
             ("etc/fstab", "LABEL=disk-1 /mnt/disk-1 ext4 noatime 0 2\n"),
             ("proc/sys/kernel/osrelease", "5.4.0"),
             ("proc/2/comm", "kthreadd"),
             (
                 "proc/net/tcp",
-                "  sl\n 0: 0400000A:23F1 00000000:0000 0A 00000000:00000000 00:00000000 00000000  0  0 777 1 0 100\n",
+                "  sl\n 0: 0400000A:23F1 00000000:0000 0A 00000000:00000000 00:00000000 00000000  \
+                 0  0 777 1 0 100\n",
             ),
         ];
         let (_dir, root) = fake_host(&[devices::HEALTHY, &mistakes].concat());
         let configured = HostConfig::read(Some(&root.path("node.toml")), None).unwrap();
         let mut findings = run_checks(&root, &configured, |_| {
-            Ok(TrafficClasses { pfc_priorities: Some(0), ..TrafficClasses::default() })
+            Ok(TrafficClasses {
+                pfc_priorities: Some(0),
+                ..TrafficClasses::default()
+            })
         });
         for prefix in [
             "eth1 has an MTU of 1500",
@@ -218,20 +279,41 @@ mod tests {
             "Linux 5.4 does not support io_uring",
             "no time synchronisation service is running",
         ] {
-            assert!(find_by_prefix(&findings, prefix).verdict <= Severity::Warning, "{prefix}");
+            assert!(
+                find_by_prefix(&findings, prefix).verdict <= Severity::Warning,
+                "{prefix}"
+            );
         }
         assert_eq!(
-            find_by_prefix(&findings, "10.0.0.4:9201, the node's listen address, is in use").verdict,
+            find_by_prefix(
+                &findings,
+                "10.0.0.4:9201, the node's listen address, is in use"
+            )
+            .verdict,
             Severity::Unseen
         );
 
         findings.sort_by_key(|finding| finding.verdict);
         let text = as_text(&findings);
-        assert!(text.starts_with('✘') && text.contains("    mount /mnt/disk-1\n"), "{text}");
-        assert!(text.contains(" fatal problems") && !text.contains("no fatal problems"), "{text}");
+        assert!(
+            text.starts_with('✘') && text.contains("    mount /mnt/disk-1\n"),
+            "{text}"
+        );
+        assert!(
+            text.contains(" fatal problems") && !text.contains("no fatal problems"),
+            "{text}"
+        );
         let script = as_commands(&findings);
-        assert!(script.lines().any(|line| line == "ip link set dev eth1 mtu 9000"), "{script}");
-        assert!(!script.contains("ss -ltnp"), "unchecked findings need no fix: {script}");
+        assert!(
+            script
+                .lines()
+                .any(|line| line == "ip link set dev eth1 mtu 9000"),
+            "{script}"
+        );
+        assert!(
+            !script.contains("ss -ltnp"),
+            "unchecked findings need no fix: {script}"
+        );
         let json: serde_json::Value = serde_json::from_str(&as_json(&findings)).unwrap();
         assert_eq!(json["stops"], count(&findings, Severity::Stops));
         assert_eq!(json["findings"][0]["verdict"], "stops");
@@ -240,7 +322,9 @@ mod tests {
     #[test]
     fn invalid_config_is_fatal_and_unreadable_config_is_unchecked() {
         let (_dir, root) = fake_host(&[("node.toml", "id = ")]);
-        let malformed = HostConfig::read(Some(&root.path("node.toml")), None).err().unwrap();
+        let malformed = HostConfig::read(Some(&root.path("node.toml")), None)
+            .err()
+            .unwrap();
         assert_eq!(config_error_finding(&malformed).verdict, Severity::Stops);
         let hidden = anyhow::Error::from(io::Error::from(io::ErrorKind::PermissionDenied));
         assert_eq!(
@@ -253,7 +337,9 @@ mod tests {
     #[test]
     fn unavailable_checks_are_reported() {
         let (_dir, root) = fake_host(&[]);
-        let findings = run_checks(&root, &HostConfig::default(), |_| Err(io::ErrorKind::NotFound.into()));
+        let findings = run_checks(&root, &HostConfig::default(), |_| {
+            Err(io::ErrorKind::NotFound.into())
+        });
         assert!(
             count(&findings, Severity::Unseen) >= 3 && count(&findings, Severity::Stops) == 0,
             "{findings:#?}"

@@ -13,7 +13,11 @@ const CAP_IPC_LOCK: u32 = 14;
 const SYSTEMD_DEFAULT_MEMLOCK: u64 = 8 << 20;
 const SYSTEMD_DEFAULT_NOFILE: u64 = 524_288;
 /// Directories searched for the unit file.
-const UNIT_DIRS: [&str; 3] = ["etc/systemd/system", "usr/local/lib/systemd/system", "usr/lib/systemd/system"];
+const UNIT_DIRS: [&str; 3] = [
+    "etc/systemd/system",
+    "usr/local/lib/systemd/system",
+    "usr/lib/systemd/system",
+];
 
 #[derive(Clone, Copy, Debug)]
 struct Limits {
@@ -44,7 +48,9 @@ pub fn check(
     for role in &configured.roles {
         match limits_of(root, role, processes) {
             Some(limits) => {
-                findings.extend(check_memlock(role, limits, configured.needs_rdma).filter(|_| has_device));
+                findings.extend(
+                    check_memlock(role, limits, configured.needs_rdma).filter(|_| has_device),
+                );
                 findings.push(check_nofile(role, limits));
             }
             None => findings.push(Finding::unchecked(
@@ -59,13 +65,28 @@ pub fn check(
 }
 
 fn limits_of(root: &HostRoot, role: &Role, processes: &[Process]) -> Option<Limits> {
-    let running = processes.iter().find(|process| process.role.as_deref() == Some(role.name));
+    let running = processes
+        .iter()
+        .find(|process| process.role.as_deref() == Some(role.name));
     if let Some(process) = running {
         let id = process.id.to_string();
-        let is_ours = process.service(root).is_some_and(|service| service.starts_with("tenfour@"));
-        let limits =
-            process_limits(root, &id, if is_ours { LimitSource::Process } else { LimitSource::Shell })?;
-        let memlock = if has_ipc_lock(root, &id) { u64::MAX } else { limits.memlock };
+        let is_ours = process
+            .service(root)
+            .is_some_and(|service| service.starts_with("tenfour@"));
+        let limits = process_limits(
+            root,
+            &id,
+            if is_ours {
+                LimitSource::Process
+            } else {
+                LimitSource::Shell
+            },
+        )?;
+        let memlock = if has_ipc_lock(root, &id) {
+            u64::MAX
+        } else {
+            limits.memlock
+        };
         return Some(Limits { memlock, ..limits });
     }
     service_limits(root, role.name).or_else(|| process_limits(root, "self", LimitSource::Shell))
@@ -79,7 +100,11 @@ fn process_limits(root: &HostRoot, id: &str, source: LimitSource) -> Option<Limi
         parse_limit(line.split_whitespace().nth(column)?)
     };
     // Use the hard limit for open files: each process raises its own soft limit.
-    Some(Limits { memlock: limit("Max locked memory", 0)?, nofile: limit("Max open files", 1)?, source })
+    Some(Limits {
+        memlock: limit("Max locked memory", 0)?,
+        nofile: limit("Max open files", 1)?,
+        source,
+    })
 }
 
 fn has_ipc_lock(root: &HostRoot, id: &str) -> bool {
@@ -91,18 +116,28 @@ fn has_ipc_lock(root: &HostRoot, id: &str) -> bool {
 
 /// Reads the limits from the systemd unit and its drop-in files.
 fn service_limits(root: &HostRoot, role: &str) -> Option<Limits> {
-    let unit_names = ["tenfour@.service".to_owned(), format!("tenfour@{role}.service")];
-    let unit = UNIT_DIRS.iter().find_map(|dir| root.text(format!("{dir}/{}", unit_names[0])))?;
+    let unit_names = [
+        "tenfour@.service".to_owned(),
+        format!("tenfour@{role}.service"),
+    ];
+    let unit = UNIT_DIRS
+        .iter()
+        .find_map(|dir| root.text(format!("{dir}/{}", unit_names[0])))?;
     let mut text = unit;
     for name in &unit_names {
         let dir = format!("etc/systemd/system/{name}.d");
         for file in root.names(&dir) {
-            text = format!("{text}\n{}", root.text(format!("{dir}/{file}")).unwrap_or_default());
+            text = format!(
+                "{text}\n{}",
+                root.text(format!("{dir}/{file}")).unwrap_or_default()
+            );
         }
     }
     let limit = |name: &str| {
-        let setting =
-            text.lines().filter_map(|line| line.trim().strip_prefix(name)?.strip_prefix('=')).next_back()?;
+        let setting = text
+            .lines()
+            .filter_map(|line| line.trim().strip_prefix(name)?.strip_prefix('='))
+            .next_back()?;
         parse_limit(setting.rsplit(':').next()?)
     };
     Some(Limits {
@@ -129,9 +164,12 @@ fn parse_limit(text: &str) -> Option<u64> {
     digits.parse::<u64>().ok()?.checked_mul(1 << shift)
 }
 
-/// A low limit is only a warning unless RDMA is required, since the process falls back to another transport.
+/// A low limit is only a warning unless RDMA is required, since the process falls back to another
+/// transport.
 fn check_memlock(role: &Role, limits: Limits, needs_rdma: bool) -> Option<Finding> {
-    let Role { name, registered, .. } = *role;
+    let Role {
+        name, registered, ..
+    } = *role;
     let text = format!(
         "an RDMA device locks {} of the {name}'s memory, and the process may lock",
         ByteSize(registered)
@@ -140,23 +178,47 @@ fn check_memlock(role: &Role, limits: Limits, needs_rdma: bool) -> Option<Findin
         Finding::ok(TOPIC, format!("{text} that much"))
     } else {
         let finding = Finding::fatal(TOPIC, format!("{text} {}", ByteSize(limits.memlock)));
-        let finding = if needs_rdma { finding } else { finding.downgrade_to_warning() };
+        let finding = if needs_rdma {
+            finding
+        } else {
+            finding.downgrade_to_warning()
+        };
         with_limit_fix(finding, limits.source, "LimitMEMLOCK", "memlock", name)
     };
     (registered > 0).then_some(finding)
 }
 
 fn check_nofile(role: &Role, limits: Limits) -> Finding {
-    let Role { name, descriptors, .. } = *role;
+    let Role {
+        name, descriptors, ..
+    } = *role;
     if limits.nofile >= descriptors {
-        return Finding::ok(TOPIC, format!("the {name} may open the {descriptors} files that it may need"));
+        return Finding::ok(
+            TOPIC,
+            format!("the {name} may open the {descriptors} files that it may need"),
+        );
     }
-    let text = format!("the {name} is limited to {} open files, but may need {descriptors}", limits.nofile);
-    with_limit_fix(Finding::warning(TOPIC, text), limits.source, "LimitNOFILE", "nofile", name)
+    let text = format!(
+        "the {name} is limited to {} open files, but may need {descriptors}",
+        limits.nofile
+    );
+    with_limit_fix(
+        Finding::warning(TOPIC, text),
+        limits.source,
+        "LimitNOFILE",
+        "nofile",
+        name,
+    )
 }
 
 /// Adds the commands that raise a limit.
-fn with_limit_fix(finding: Finding, source: LimitSource, option: &str, kind: &str, role: &str) -> Finding {
+fn with_limit_fix(
+    finding: Finding,
+    source: LimitSource,
+    option: &str,
+    kind: &str,
+    role: &str,
+) -> Finding {
     let shell = format!(
         "echo 'tenfour - {kind} {}' >> /etc/security/limits.d/tenfour.conf",
         match kind {
@@ -170,7 +232,9 @@ fn with_limit_fix(finding: Finding, source: LimitSource, option: &str, kind: &st
     }
     let dir = "/etc/systemd/system/tenfour@.service.d";
     let finding = finding
-        .with_fix(format!("mkdir -p {dir} && printf '[Service]\\n{option}=infinity\\n' > {dir}/{kind}.conf"))
+        .with_fix(format!(
+            "mkdir -p {dir} && printf '[Service]\\n{option}=infinity\\n' > {dir}/{kind}.conf"
+        ))
         .with_fix("systemctl daemon-reload");
     if source == LimitSource::Process {
         finding.with_fix(format!("systemctl restart tenfour@{role}"))
@@ -181,12 +245,18 @@ fn with_limit_fix(finding: Finding, source: LimitSource, option: &str, kind: &st
 
 fn check_huge_pages(root: &HostRoot, configured: &HostConfig, has_device: bool) -> Option<Finding> {
     let registered: u64 = configured.roles.iter().map(|role| role.registered).sum();
-    let free = root.memory("HugePages_Free")?.saturating_mul(root.memory("Hugepagesize")?);
+    let free = root
+        .memory("HugePages_Free")?
+        .saturating_mul(root.memory("Hugepagesize")?);
     if registered > 0 && free >= registered {
-        let text = format!("{} of huge pages are reserved for registered memory", ByteSize(free));
+        let text = format!(
+            "{} of huge pages are reserved for registered memory",
+            ByteSize(free)
+        );
         return Some(Finding::ok(TOPIC, text));
     }
-    // Registered memory requests huge pages with `madvise`, so `advise` suffices (kernel: Documentation/admin-guide/mm/transhuge.rst).
+    // Registered memory requests huge pages with `madvise`, so `advise` suffices (kernel:
+    // Documentation/admin-guide/mm/transhuge.rst).
     let file = "sys/kernel/mm/transparent_hugepage/shmem_enabled";
     let Some(mode) = root.text(file) else {
         return Some(Finding::unchecked(
@@ -195,13 +265,25 @@ fn check_huge_pages(root: &HostRoot, configured: &HostConfig, has_device: bool) 
         ));
     };
     if !["[never]", "[deny]"].iter().any(|off| mode.contains(off)) {
-        return Some(Finding::ok(TOPIC, "transparent huge pages are enabled for registered memory"));
+        return Some(Finding::ok(
+            TOPIC,
+            "transparent huge pages are enabled for registered memory",
+        ));
     }
-    let hardware = if has_device { "RDMA cards" } else { "processors" };
-    let text =
-        format!("registered memory does not use huge pages, so {hardware} need more address translations");
+    let hardware = if has_device {
+        "RDMA cards"
+    } else {
+        "processors"
+    };
+    let text = format!(
+        "registered memory does not use huge pages, so {hardware} need more address translations"
+    );
     let at_boot = format!("echo 'w /{file} - - - - advise' > /etc/tmpfiles.d/tenfour.conf");
-    Some(Finding::warning(TOPIC, text).with_fix(format!("echo advise > /{file}")).with_fix(at_boot))
+    Some(
+        Finding::warning(TOPIC, text)
+            .with_fix(format!("echo advise > /{file}"))
+            .with_fix(at_boot),
+    )
 }
 
 fn memory(root: &HostRoot, configured: &HostConfig) -> Option<Finding> {
@@ -219,9 +301,10 @@ fn memory(root: &HostRoot, configured: &HostConfig) -> Option<Finding> {
         _ if requested >= total => {
             Finding::fatal(TOPIC, format!("{text}: lower `pool`, `cache` or `staging`"))
         }
-        _ if requested > total / 4 * 3 => {
-            Finding::warning(TOPIC, format!("{text}, which leaves little for anything else: lower `cache`"))
-        }
+        _ if requested > total / 4 * 3 => Finding::warning(
+            TOPIC,
+            format!("{text}, which leaves little for anything else: lower `cache`"),
+        ),
         _ => Finding::ok(TOPIC, text),
     })
 }
@@ -233,27 +316,46 @@ mod tests {
     use crate::processes::running;
     use crate::root::fake_host;
 
-    const LIMITS: &str = "Limit                     Soft Limit           Hard Limit           Units\n\
-        Max open files            1024                 1024                 files\n\
-        Max locked memory         8388608              8388608              bytes\n";
+    const LIMITS: &str = "Limit                     Soft Limit           Hard Limit           Units\nMax open \
+         files            1024                 1024                 files\nMax locked \
+         memory         8388608              8388608              bytes\n";
     const MEMORY: &str = "MemTotal: 4194304 kB\nHugePages_Free: 0\nHugepagesize: 2048 kB\n";
     const SHMEM: &str = "sys/kernel/mm/transparent_hugepage/shmem_enabled";
 
     fn run_checks(files: &[(&str, &str)], memory: u64) -> Vec<Finding> {
-        let all = [&[("proc/self/limits", LIMITS), ("proc/meminfo", MEMORY)][..], files].concat();
+        let all = [
+            &[("proc/self/limits", LIMITS), ("proc/meminfo", MEMORY)][..],
+            files,
+        ]
+        .concat();
         let (_dir, root) = fake_host(&all);
-        let role = Role { name: "node", memory, registered: memory, descriptors: 2000, ..Role::default() };
-        let configured = HostConfig { roles: vec![role], needs_rdma: true, ..HostConfig::default() };
+        let role = Role {
+            name: "node",
+            memory,
+            registered: memory,
+            descriptors: 2000,
+            ..Role::default()
+        };
+        let configured = HostConfig {
+            roles: vec![role],
+            needs_rdma: true,
+            ..HostConfig::default()
+        };
         check(&root, &configured, &running(&root), true)
     }
 
     #[test]
     fn shell_limits_are_too_low() {
-        let findings = run_checks(&[(SHMEM, "always within_size advise [never] deny force")], 1 << 30);
+        let findings = run_checks(
+            &[(SHMEM, "always within_size advise [never] deny force")],
+            1 << 30,
+        );
         let memlock = find_by_prefix(&findings, "an RDMA device locks");
         assert_eq!(memlock.verdict, Severity::Stops);
         assert!(
-            memlock.text.ends_with("locks 1GiB of the node's memory, and the process may lock 8MiB"),
+            memlock
+                .text
+                .ends_with("locks 1GiB of the node's memory, and the process may lock 8MiB"),
             "{}",
             memlock.text
         );
@@ -266,7 +368,10 @@ mod tests {
             find_by_prefix(&findings, "registered memory does not use huge pages").commands[0]
                 .starts_with("echo advise > /sys")
         );
-        assert_eq!(find_by_prefix(&findings, "this host's processes are configured").verdict, Severity::Well);
+        assert_eq!(
+            find_by_prefix(&findings, "this host's processes are configured").verdict,
+            Severity::Well
+        );
     }
 
     #[test]
@@ -276,15 +381,30 @@ mod tests {
             "[Service]\nLimitNOFILE=infinity\nLimitMEMLOCK=infinity\n",
         );
         let findings = run_checks(&[unit, (SHMEM, "[advise] never")], 1 << 30);
-        assert!(findings.iter().all(|finding| finding.verdict == Severity::Well), "{findings:#?}");
-        let less = ("etc/systemd/system/tenfour@node.service.d/less.conf", "[Service]\nLimitMEMLOCK=64M\n");
+        assert!(
+            findings
+                .iter()
+                .all(|finding| finding.verdict == Severity::Well),
+            "{findings:#?}"
+        );
+        let less = (
+            "etc/systemd/system/tenfour@node.service.d/less.conf",
+            "[Service]\nLimitMEMLOCK=64M\n",
+        );
         let findings = run_checks(&[unit, less], 1 << 30);
-        assert!(find_by_prefix(&findings, "an RDMA device locks").text.ends_with("may lock 64MiB"));
+        assert!(
+            find_by_prefix(&findings, "an RDMA device locks")
+                .text
+                .ends_with("may lock 64MiB")
+        );
 
         let process = [
             ("proc/7/comm", "tenfour"),
             ("proc/7/cmdline", "tenfour\0node"),
-            ("proc/7/cgroup", "0::/system.slice/system-tenfour.slice/tenfour@node.service"),
+            (
+                "proc/7/cgroup",
+                "0::/system.slice/system-tenfour.slice/tenfour@node.service",
+            ),
             ("proc/7/limits", LIMITS),
             ("proc/7/status", "CapEff:\t0000000000000000\n"),
         ];
@@ -293,26 +413,44 @@ mod tests {
             find_by_prefix(&findings, "an RDMA device locks").commands[2],
             "systemctl restart tenfour@node"
         );
-        let by_hand = ("proc/7/cgroup", "0::/user.slice/user-1000.slice/session-1.scope");
+        let by_hand = (
+            "proc/7/cgroup",
+            "0::/user.slice/user-1000.slice/session-1.scope",
+        );
         let findings = run_checks(&[&process[..], &[by_hand]].concat(), 1 << 30);
         assert!(find_by_prefix(&findings, "an RDMA device locks").commands[0].contains("limits.d"));
         let capable = ("proc/7/status", "CapEff:\t0000000000004000\n");
         let findings = run_checks(&[&process[..], &[capable]].concat(), 1 << 30);
-        assert_eq!(find_by_prefix(&findings, "an RDMA device locks").verdict, Severity::Well);
+        assert_eq!(
+            find_by_prefix(&findings, "an RDMA device locks").verdict,
+            Severity::Well
+        );
     }
 
     #[test]
     fn memory_overcommit_is_reported() {
         assert_eq!(
-            find_by_prefix(&run_checks(&[], 5 << 30), "this host's processes are configured").verdict,
+            find_by_prefix(
+                &run_checks(&[], 5 << 30),
+                "this host's processes are configured"
+            )
+            .verdict,
             Severity::Stops
         );
         assert_eq!(
-            find_by_prefix(&run_checks(&[], 7 << 29), "this host's processes are configured").verdict,
+            find_by_prefix(
+                &run_checks(&[], 7 << 29),
+                "this host's processes are configured"
+            )
+            .verdict,
             Severity::Warning
         );
         assert_eq!(
-            (parse_limit("8M"), parse_limit("infinity"), parse_limit("8X")),
+            (
+                parse_limit("8M"),
+                parse_limit("infinity"),
+                parse_limit("8X")
+            ),
             (Some(8 << 20), Some(u64::MAX), None)
         );
     }

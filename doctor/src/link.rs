@@ -8,7 +8,8 @@ use std::net::IpAddr;
 use tenfour_types::HostPort;
 
 const TOPIC: &str = "link";
-/// Smallest MTU that allows 4 KiB RDMA payloads: the kernel's `iboe_get_mtu` (include/rdma/ib_addr.h) reserves 96 bytes for headers.
+/// Smallest MTU that allows 4 KiB RDMA payloads: the kernel's `iboe_get_mtu`
+/// (include/rdma/ib_addr.h) reserves 96 bytes for headers.
 pub const MTU_MIN: u64 = 4096 + 96;
 /// `MTU_MIN` rounded up, as in the manual.
 const MTU_RECOMMENDED: u64 = 4200;
@@ -20,20 +21,26 @@ pub fn check(root: &HostRoot, ports: &[Port], configured: &HostConfig) -> Vec<Fi
     }
     let mut findings = Vec::new();
     if !cfg!(feature = "verbs") {
-        let text =
-            "this host has RDMA devices, but this binary was built without `verbs` and cannot use them";
-        findings.push(Finding::warning(TOPIC, text).with_fix("cargo build --release --features verbs"));
+        let text = "this host has RDMA devices, but this binary was built without `verbs` and cannot use \
+             them";
+        findings
+            .push(Finding::warning(TOPIC, text).with_fix("cargo build --release --features verbs"));
     }
     // The RDMA libraries need these files to find devices.
-    for (file, module) in
-        [("sys/class/infiniband_verbs/abi_version", "ib_uverbs"), ("sys/class/misc/rdma_cm", "rdma_ucm")]
-    {
+    for (file, module) in [
+        ("sys/class/infiniband_verbs/abi_version", "ib_uverbs"),
+        ("sys/class/misc/rdma_cm", "rdma_ucm"),
+    ] {
         if !root.has(file) {
-            let text =
-                format!("the kernel module {module} is not loaded, so programs cannot find the RDMA devices");
+            let text = format!(
+                "the kernel module {module} is not loaded, so programs cannot find the RDMA devices"
+            );
             let at_boot = format!("echo {module} > /etc/modules-load.d/{module}.conf");
-            findings
-                .push(Finding::fatal(TOPIC, text).with_fix(format!("modprobe {module}")).with_fix(at_boot));
+            findings.push(
+                Finding::fatal(TOPIC, text)
+                    .with_fix(format!("modprobe {module}"))
+                    .with_fix(at_boot),
+            );
         }
     }
     let any_active = ports.iter().any(|port| port.is_active);
@@ -46,34 +53,48 @@ pub fn check(root: &HostRoot, ports: &[Port], configured: &HostConfig) -> Vec<Fi
         findings.extend(check_pcie_slot(root, port));
     }
     findings.extend(check_listen_addresses(ports, configured));
-    let adjust_severity =
-        |finding: Finding| if configured.needs_rdma { finding } else { finding.downgrade_to_warning() };
+    let adjust_severity = |finding: Finding| {
+        if configured.needs_rdma {
+            finding
+        } else {
+            finding.downgrade_to_warning()
+        }
+    };
     findings.into_iter().map(adjust_severity).collect()
 }
 
-/// Reports that there is no RDMA device. NVIDIA (Mellanox) cards need a driver that some systems do not load automatically.
+/// Reports that there is no RDMA device. NVIDIA (Mellanox) cards need a driver that some systems do
+/// not load automatically.
 fn report_no_device(root: &HostRoot, is_needed: bool) -> Finding {
     let is_card = |address: &String| {
-        let text =
-            |name: &str| root.text(format!("sys/bus/pci/devices/{address}/{name}")).unwrap_or_default();
+        let text = |name: &str| {
+            root.text(format!("sys/bus/pci/devices/{address}/{name}"))
+                .unwrap_or_default()
+        };
         text("vendor") == "0x15b3" && text("class").starts_with("0x02")
     };
     if root.names("sys/bus/pci/devices").iter().any(is_card) {
         let text = "an NVIDIA network card is installed, but its RDMA driver is not loaded";
         let finding = Finding::fatal(TOPIC, text).with_fix("modprobe mlx5_ib");
-        return if is_needed { finding } else { finding.downgrade_to_warning() };
+        return if is_needed {
+            finding
+        } else {
+            finding.downgrade_to_warning()
+        };
     }
     let text = "this host has no RDMA device";
     match is_needed {
         true => Finding::fatal(
             TOPIC,
             format!(
-                "{text}, but its configuration requires one: set `fabric` to \"auto\", and use plain addresses in `listen`"
+                "{text}, but its configuration requires one: set `fabric` to \"auto\", and use \
+                 plain addresses in `listen`"
             ),
         ),
-        false => {
-            Finding::unchecked(TOPIC, format!("{text}: link, GIDs, PFC, ECN and trust mode were not checked"))
-        }
+        false => Finding::unchecked(
+            TOPIC,
+            format!("{text}: link, GIDs, PFC, ECN and trust mode were not checked"),
+        ),
     }
 }
 
@@ -85,14 +106,22 @@ fn check_inactive_port(root: &HostRoot, port: &Port, others_active: bool) -> Fin
             "no subnet manager has configured it: run one on a host or switch of the network",
             Some("systemctl enable --now opensm".to_owned()),
         ),
-        (_, Some(interface)) if !physical.contains("LinkUp") && is_admin_down(root, interface) => {
-            ("its interface is down", Some(format!("ip link set dev {interface} up")))
-        }
+        (_, Some(interface)) if !physical.contains("LinkUp") && is_admin_down(root, interface) => (
+            "its interface is down",
+            Some(format!("ip link set dev {interface} up")),
+        ),
         _ if physical.contains("LinkUp") => ("the link is up, but the port is not", None),
         _ => ("no link partner: check the cable and the switch port", None),
     };
-    let text = format!("{} is not active ({state}, {physical}): {reason}", port.name());
-    let finding = if others_active { Finding::warning(TOPIC, text) } else { Finding::fatal(TOPIC, text) };
+    let text = format!(
+        "{} is not active ({state}, {physical}): {reason}",
+        port.name()
+    );
+    let finding = if others_active {
+        Finding::warning(TOPIC, text)
+    } else {
+        Finding::fatal(TOPIC, text)
+    };
     match command {
         Some(command) => finding.with_fix(command),
         None => finding,
@@ -102,31 +131,47 @@ fn check_inactive_port(root: &HostRoot, port: &Port, others_active: bool) -> Fin
 /// `IFF_UP` is the lowest bit.
 fn is_admin_down(root: &HostRoot, interface: &str) -> bool {
     let flags = root.text(format!("sys/class/net/{interface}/flags"));
-    let flags = flags.and_then(|flags| u32::from_str_radix(flags.trim_start_matches("0x"), 16).ok());
+    let flags =
+        flags.and_then(|flags| u32::from_str_radix(flags.trim_start_matches("0x"), 16).ok());
     flags.is_some_and(|flags| flags & 1 == 0)
 }
 
 fn check_active_port(root: &HostRoot, port: &Port) -> Vec<Finding> {
     let name = port.name();
-    let rate = root.text(port.sysfs_path("rate")).unwrap_or_else(|| "an unknown rate".to_owned());
+    let rate = root
+        .text(port.sysfs_path("rate"))
+        .unwrap_or_else(|| "an unknown rate".to_owned());
     let mut findings = vec![Finding::ok(TOPIC, format!("{name} is active at {rate}"))];
     if port.kind == Kind::Roce {
         findings.extend(check_gids(root, port));
     }
-    let Some(interface) = port.interface.as_deref().filter(|_| port.kind != Kind::InfiniBand) else {
+    let Some(interface) = port
+        .interface
+        .as_deref()
+        .filter(|_| port.kind != Kind::InfiniBand)
+    else {
         return findings;
     };
     match root.number(format!("sys/class/net/{interface}/mtu")) {
         Some(mtu) if mtu < MTU_MIN => {
             let text = format!(
-                "{interface} has an MTU of {mtu}, so RDMA packets carry less than 4 KiB: an MTU of {MTU_RECOMMENDED} or more on all hosts and switches at least halves the packet count"
+                "{interface} has an MTU of {mtu}, so RDMA packets carry less than 4 KiB: an MTU \
+                 of {MTU_RECOMMENDED} or more on all hosts and switches at least halves the \
+                 packet count"
             );
             findings.push(
-                Finding::warning(TOPIC, text).with_fix(format!("ip link set dev {interface} mtu 9000")),
+                Finding::warning(TOPIC, text)
+                    .with_fix(format!("ip link set dev {interface} mtu 9000")),
             );
         }
-        Some(mtu) => findings.push(Finding::ok(TOPIC, format!("{interface} has an MTU of {mtu}"))),
-        None => findings.push(Finding::unchecked(TOPIC, format!("cannot read the MTU of {interface}"))),
+        Some(mtu) => findings.push(Finding::ok(
+            TOPIC,
+            format!("{interface} has an MTU of {mtu}"),
+        )),
+        None => findings.push(Finding::unchecked(
+            TOPIC,
+            format!("cannot read the MTU of {interface}"),
+        )),
     }
     findings
 }
@@ -134,22 +179,34 @@ fn check_active_port(root: &HostRoot, port: &Port) -> Vec<Finding> {
 fn check_gids(root: &HostRoot, port: &Port) -> Vec<Finding> {
     let (name, interface) = (port.name(), port.interface.as_deref().unwrap_or("DEVICE"));
     let mut findings = Vec::new();
-    let addresses: Vec<String> = port.addresses().map(|address| address.to_string()).collect();
+    let addresses: Vec<String> = port
+        .addresses()
+        .map(|address| address.to_string())
+        .collect();
     if !addresses.is_empty() {
-        findings.push(Finding::ok(TOPIC, format!("{name} uses RoCE v2 on {}", addresses.join(", "))));
+        findings.push(Finding::ok(
+            TOPIC,
+            format!("{name} uses RoCE v2 on {}", addresses.join(", ")),
+        ));
     } else if port.gids.iter().any(|(_, kind)| kind == "RoCE v2") {
         let text = format!("{name} has no IP address, so it cannot accept RDMA connections");
         findings.push(
-            Finding::fatal(TOPIC, text).with_fix(format!("ip address add ADDRESS/BITS dev {interface}")),
+            Finding::fatal(TOPIC, text)
+                .with_fix(format!("ip address add ADDRESS/BITS dev {interface}")),
         );
     } else {
         let text = format!("{name} has no RoCE v2 GID, which tenfour and routers require");
         findings.push(
-            Finding::fatal(TOPIC, text).with_fix(format!("ip address add ADDRESS/BITS dev {interface}")),
+            Finding::fatal(TOPIC, text)
+                .with_fix(format!("ip address add ADDRESS/BITS dev {interface}")),
         );
     }
     // If this configfs directory was created, it sets the RoCE version of new connections.
-    let mode = format!("sys/kernel/config/rdma_cm/{}/ports/{}/default_roce_mode", port.device, port.number());
+    let mode = format!(
+        "sys/kernel/config/rdma_cm/{}/ports/{}/default_roce_mode",
+        port.device,
+        port.number()
+    );
     if root.text(&mode).is_some_and(|mode| mode.ends_with("v1")) {
         let text = format!("connections from {name} default to RoCE v1, which is not routable");
         findings.push(Finding::fatal(TOPIC, text).with_fix(format!("echo 'RoCE v2' > /{mode}")));
@@ -164,14 +221,18 @@ fn check_pcie_slot(root: &HostRoot, port: &Port) -> Option<Finding> {
         text.split(' ').next()?.parse::<f64>().ok()
     };
     let (current, max) = (lanes("current")?, lanes("max")?);
-    let slower = speed("current").zip(speed("max")).filter(|(current, max)| current < max);
+    let slower = speed("current")
+        .zip(speed("max"))
+        .filter(|(current, max)| current < max);
     let how = match slower {
         _ if current < max => format!("{current} of its {max} PCI Express lanes"),
         Some((current, max)) => format!("{current} of the {max} GT/s of its PCI Express link"),
         None => return None,
     };
-    let text =
-        format!("the card of {} uses only {how}: try another slot, or check its BIOS setting", port.name());
+    let text = format!(
+        "the card of {} uses only {how}: try another slot, or check its BIOS setting",
+        port.name()
+    );
     Some(Finding::warning(TOPIC, text))
 }
 
@@ -183,27 +244,34 @@ fn check_listen_addresses(ports: &[Port], configured: &HostConfig) -> Vec<Findin
     }
     let mut findings = Vec::new();
     for role in &configured.roles {
-        let mut addresses =
-            role.endpoints.iter().filter(|endpoint| endpoint.is_rdma).filter_map(|endpoint| {
-                match endpoint.address {
-                    HostPort::Ip(address) => Some((address.ip().to_canonical(), endpoint.is_tcp)),
-                    HostPort::Name(_) => None,
-                }
+        let mut addresses = role
+            .endpoints
+            .iter()
+            .filter(|endpoint| endpoint.is_rdma)
+            .filter_map(|endpoint| match endpoint.address {
+                HostPort::Ip(address) => Some((address.ip().to_canonical(), endpoint.is_tcp)),
+                HostPort::Name(_) => None,
             });
         let first = addresses.next();
-        let is_known =
-            |(address, _): (IpAddr, bool)| address.is_unspecified() || rdma_addresses.contains(&address);
-        let Some((address, is_tcp)) = first.filter(|first| !is_known(*first) && !addresses.any(is_known))
+        let is_known = |(address, _): (IpAddr, bool)| {
+            address.is_unspecified() || rdma_addresses.contains(&address)
+        };
+        let Some((address, is_tcp)) =
+            first.filter(|first| !is_known(*first) && !addresses.any(is_known))
         else {
             continue;
         };
         let rdma_addresses: Vec<String> = rdma_addresses.iter().map(ToString::to_string).collect();
         let (name, rdma_addresses) = (role.name, rdma_addresses.join(", "));
         let text = format!(
-            "the {name} listens on {address}, which is not an address of an RDMA device: configure it to listen on {rdma_addresses}"
+            "the {name} listens on {address}, which is not an address of an RDMA device: \
+             configure it to listen on {rdma_addresses}"
         );
         findings.push(if is_tcp {
-            Finding::warning(TOPIC, format!("{text}, or it will be reachable over TCP only"))
+            Finding::warning(
+                TOPIC,
+                format!("{text}, or it will be reachable over TCP only"),
+            )
         } else {
             Finding::fatal(TOPIC, text)
         });
@@ -229,65 +297,114 @@ mod tests {
     #[test]
     fn healthy_card_passes() {
         let findings = run_checks(&[], &HostConfig::default());
-        let is_ok =
-            |finding: &Finding| finding.verdict == Severity::Well || finding.text.contains("built without");
-        assert!(findings.len() > 2 && findings.iter().all(is_ok), "{findings:#?}");
+        let is_ok = |finding: &Finding| {
+            finding.verdict == Severity::Well || finding.text.contains("built without")
+        };
+        assert!(
+            findings.len() > 2 && findings.iter().all(is_ok),
+            "{findings:#?}"
+        );
     }
 
     #[test]
     fn each_misconfiguration_has_message_and_fix() {
-        let needs = HostConfig { needs_rdma: true, ..HostConfig::default() };
+        let needs = HostConfig {
+            needs_rdma: true,
+            ..HostConfig::default()
+        };
         let findings = run_checks(
             &[
-                (&format!("{PORT}/gids/1"), "fe80:0000:0000:0000:0ac0:ebff:fe12:3456"),
+                (
+                    &format!("{PORT}/gids/1"),
+                    "fe80:0000:0000:0000:0ac0:ebff:fe12:3456",
+                ),
                 ("sys/class/net/eth1/mtu", "1500"),
                 ("sys/class/infiniband/mlx5_0/device/current_link_width", "8"),
-                ("sys/kernel/config/rdma_cm/mlx5_0/ports/1/default_roce_mode", "IB/RoCE v1"),
+                (
+                    "sys/kernel/config/rdma_cm/mlx5_0/ports/1/default_roce_mode",
+                    "IB/RoCE v1",
+                ),
             ],
             &needs,
         );
         let small = find_by_prefix(&findings, "eth1 has an MTU of 1500");
         assert_eq!(
             (small.verdict, &small.commands[..]),
-            (Severity::Warning, &["ip link set dev eth1 mtu 9000".to_owned()][..])
+            (
+                Severity::Warning,
+                &["ip link set dev eth1 mtu 9000".to_owned()][..]
+            )
         );
-        assert_eq!(find_by_prefix(&findings, "mlx5_0 (eth1) has no IP address").verdict, Severity::Stops);
+        assert_eq!(
+            find_by_prefix(&findings, "mlx5_0 (eth1) has no IP address").verdict,
+            Severity::Stops
+        );
         assert!(
-            find_by_prefix(&findings, "the card of mlx5_0").text.contains("8 of its 16 PCI Express lanes")
+            find_by_prefix(&findings, "the card of mlx5_0")
+                .text
+                .contains("8 of its 16 PCI Express lanes")
         );
         assert!(
             find_by_prefix(&findings, "connections from mlx5_0").commands[0]
                 .starts_with("echo 'RoCE v2' > /sys/kernel/config")
         );
 
-        let off = [(&*format!("{PORT}/state"), "1: DOWN"), (&*format!("{PORT}/phys_state"), "3: Disabled")];
+        let off = [
+            (&*format!("{PORT}/state"), "1: DOWN"),
+            (&*format!("{PORT}/phys_state"), "3: Disabled"),
+        ];
         let off = [&off[..], &[("sys/class/net/eth1/flags", "0x1002")]].concat();
-        for (configured, verdict) in [(needs, Severity::Stops), (HostConfig::default(), Severity::Warning)] {
+        for (configured, verdict) in [
+            (needs, Severity::Stops),
+            (HostConfig::default(), Severity::Warning),
+        ] {
             let findings = run_checks(&off, &configured);
             let down = find_by_prefix(&findings, "mlx5_0 (eth1) is not active");
-            assert_eq!((down.verdict, &*down.commands[0]), (verdict, "ip link set dev eth1 up"));
+            assert_eq!(
+                (down.verdict, &*down.commands[0]),
+                (verdict, "ip link set dev eth1 up")
+            );
         }
     }
 
     #[test]
     fn missing_device_is_fatal_only_if_required() {
         let (_dir, root) = fake_host(&[]);
-        assert_eq!(check(&root, &[], &HostConfig::default())[0].verdict, Severity::Unseen);
-        let needs = HostConfig { needs_rdma: true, ..HostConfig::default() };
+        assert_eq!(
+            check(&root, &[], &HostConfig::default())[0].verdict,
+            Severity::Unseen
+        );
+        let needs = HostConfig {
+            needs_rdma: true,
+            ..HostConfig::default()
+        };
         assert_eq!(check(&root, &[], &needs)[0].verdict, Severity::Stops);
         let card = "sys/bus/pci/devices/0000:3b:00.0";
-        let (_dir, root) =
-            fake_host(&[(&format!("{card}/vendor"), "0x15b3"), (&format!("{card}/class"), "0x020000")]);
+        let (_dir, root) = fake_host(&[
+            (&format!("{card}/vendor"), "0x15b3"),
+            (&format!("{card}/class"), "0x020000"),
+        ]);
         let unloaded = &check(&root, &[], &needs)[0];
-        assert_eq!((unloaded.verdict, &*unloaded.commands[0]), (Severity::Stops, "modprobe mlx5_ib"));
+        assert_eq!(
+            (unloaded.verdict, &*unloaded.commands[0]),
+            (Severity::Stops, "modprobe mlx5_ib")
+        );
     }
 
     #[test]
     fn listener_on_non_rdma_address_is_reported() {
         let listens = |address: &str| {
-            let endpoint = ListenEndpoint { address: address.parse().unwrap(), is_tcp: true, is_rdma: true };
+            let endpoint = ListenEndpoint {
+                address: address.parse().unwrap(),
+                is_tcp: true,
+                is_rdma: true,
+            };
             HostConfig {
-                roles: vec![Role { name: "node", endpoints: vec![endpoint], ..Role::default() }],
+                roles: vec![Role {
+                    name: "node",
+                    endpoints: vec![endpoint],
+                    ..Role::default()
+                }],
                 ..HostConfig::default()
             }
         };

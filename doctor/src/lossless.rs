@@ -1,4 +1,5 @@
-//! Checks that RoCE traffic is in a lossless class: trust mode, DSCP, PFC, ECN, and packet loss counters.
+//! Checks that RoCE traffic is in a lossless class: trust mode, DSCP, PFC, ECN, and packet loss
+//! counters.
 
 use super::dcb::TrafficClasses;
 use super::devices::{Kind, Port};
@@ -9,9 +10,15 @@ use std::io;
 const TOPIC: &str = "lossless";
 /// The priority that vendors' guides use for RDMA (docs/operations/rdma.md).
 const PRIORITY_RECOMMENDED: u8 = 3;
-/// Packet loss counters of mlx5 (kernel: drivers/infiniband/hw/mlx5/counters.c) and Soft-RoCE (sw/rxe/rxe_hw_counters.c).
-const LOSS_COUNTERS: [&str; 5] =
-    ["out_of_sequence", "packet_seq_err", "local_ack_timeout_err", "out_of_seq_request", "rcvd_seq_err"];
+/// Packet loss counters of mlx5 (kernel: drivers/infiniband/hw/mlx5/counters.c) and Soft-RoCE
+/// (sw/rxe/rxe_hw_counters.c).
+const LOSS_COUNTERS: [&str; 5] = [
+    "out_of_sequence",
+    "packet_seq_err",
+    "local_ack_timeout_err",
+    "out_of_seq_request",
+    "rcvd_seq_err",
+];
 
 /// Runs all checks. `query_classes` returns an interface's DCB settings.
 pub fn check(
@@ -25,7 +32,12 @@ pub fn check(
         findings.extend(check_packet_loss(root, port));
         match &port.interface {
             Some(interface) if !port.is_software => {
-                findings.extend(check_card(root, interface, traffic_class >> 2, query_classes(interface)));
+                findings.extend(check_card(
+                    root,
+                    interface,
+                    traffic_class >> 2,
+                    query_classes(interface),
+                ));
                 findings.extend(report_congestion(root, port));
             }
             _ => {
@@ -41,8 +53,12 @@ pub fn check(
 }
 
 fn check_packet_loss(root: &HostRoot, port: &Port) -> Option<Finding> {
-    let count =
-        |name: &&'static str| Some((*name, root.number(port.sysfs_path(&format!("hw_counters/{name}")))?));
+    let count = |name: &&'static str| {
+        Some((
+            *name,
+            root.number(port.sysfs_path(&format!("hw_counters/{name}")))?,
+        ))
+    };
     let counts: Vec<_> = LOSS_COUNTERS.iter().filter_map(count).collect();
     let lost: Vec<String> = counts
         .iter()
@@ -56,10 +72,14 @@ fn check_packet_loss(root: &HostRoot, port: &Port) -> Option<Finding> {
         ));
     }
     if lost.is_empty() {
-        return Some(Finding::ok(TOPIC, format!("{} has lost no packets", port.name())));
+        return Some(Finding::ok(
+            TOPIC,
+            format!("{} has lost no packets", port.name()),
+        ));
     }
     let text = format!(
-        "{} has lost packets since it was started ({}): if these counters grow, a switch is dropping this traffic class, or has no PFC for it",
+        "{} has lost packets since it was started ({}): if these counters grow, a switch is \
+         dropping this traffic class, or has no PFC for it",
         port.name(),
         lost.join(", ")
     );
@@ -72,27 +92,33 @@ fn check_card(
     dscp: u8,
     classes: io::Result<TrafficClasses>,
 ) -> Vec<Finding> {
-    // NVIDIA's driver package provides `mlnx_qos`, and shows the trust mode in sysfs. Otherwise, adding the first DSCP mapping switches the card to DSCP trust ("net/mlx5e: Add dcbnl dscp to priority support").
+    // NVIDIA's driver package provides `mlnx_qos`, and shows the trust mode in sysfs. Otherwise,
+    // adding the first DSCP mapping switches the card to DSCP trust ("net/mlx5e: Add dcbnl dscp to
+    // priority support").
     let has_tool = root.has("usr/bin/mlnx_qos");
     let trust_mode = root.text(format!("sys/class/net/{interface}/qos/trust"));
     let classes = match classes {
         Ok(classes) => classes,
         Err(error) => {
             let text = format!(
-                "cannot read the PFC and trust mode of {interface}: its driver does not report them ({error})"
+                "cannot read the PFC and trust mode of {interface}: its driver does not report \
+                 them ({error})"
             );
             return vec![Finding::unchecked(TOPIC, text)];
         }
     };
     let mapped_priority = classes.priority_of_dscp.get(&dscp).copied();
     let is_trusted = trust_mode.map_or(!classes.priority_of_dscp.is_empty(), |mode| mode == "dscp");
-    let priority =
-        mapped_priority.filter(|priority| is_trusted && *priority > 0).unwrap_or(PRIORITY_RECOMMENDED);
+    let priority = mapped_priority
+        .filter(|priority| is_trusted && *priority > 0)
+        .unwrap_or(PRIORITY_RECOMMENDED);
     let mut findings = Vec::new();
     if !is_trusted || mapped_priority.is_none_or(|priority| priority == 0) {
         let reason = match is_trusted {
             false => "ignores the DSCP of packets".to_owned(),
-            true => format!("gives RDMA packets (DSCP {dscp}) the same priority as all other traffic"),
+            true => {
+                format!("gives RDMA packets (DSCP {dscp}) the same priority as all other traffic")
+            }
         };
         let command = match has_tool {
             true if !is_trusted => format!("mlnx_qos -i {interface} --trust dscp"),
@@ -106,7 +132,11 @@ fn check_card(
             format!("{interface} maps RDMA packets (DSCP {dscp}) to priority {priority}"),
         ));
     }
-    let (sent, received) = classes.pauses.get(usize::from(priority)).copied().unwrap_or_default();
+    let (sent, received) = classes
+        .pauses
+        .get(usize::from(priority))
+        .copied()
+        .unwrap_or_default();
     match classes.pfc_priorities {
         None => findings.push(Finding::unchecked(
             TOPIC,
@@ -114,16 +144,20 @@ fn check_card(
         )),
         Some(paused) if paused >> priority & 1 == 1 => {
             let text = format!(
-                "{interface} has PFC enabled for priority {priority}: {sent} pause frames sent, {received} received"
+                "{interface} has PFC enabled for priority {priority}: {sent} pause frames sent, \
+                 {received} received"
             );
             findings.push(Finding::ok(TOPIC, text));
         }
         Some(_) => {
             let text = format!(
-                "{interface} has PFC disabled for priority {priority}: under congestion, packets are dropped and retransmitted"
+                "{interface} has PFC disabled for priority {priority}: under congestion, packets \
+                 are dropped and retransmitted"
             );
-            let on =
-                (0..8).map(|each| if each == priority { "1" } else { "0" }).collect::<Vec<_>>().join(",");
+            let on = (0..8)
+                .map(|each| if each == priority { "1" } else { "0" })
+                .collect::<Vec<_>>()
+                .join(",");
             findings.push(Finding::warning(TOPIC, text).with_fix(match has_tool {
                 true => format!("mlnx_qos -i {interface} --pfc {on}"),
                 false => format!("dcb pfc set dev {interface} prio-pfc {priority}:on"),
@@ -134,14 +168,19 @@ fn check_card(
     findings
 }
 
-/// Checks ECN, which only NVIDIA's driver package exposes (docs.nvidia.com, Explicit Congestion Notification).
+/// Checks ECN, which only NVIDIA's driver package exposes (docs.nvidia.com, Explicit Congestion
+/// Notification).
 fn check_ecn(root: &HostRoot, interface: &str, priority: u8) -> Option<Finding> {
-    let files =
-        ["roce_np", "roce_rp"].map(|end| format!("sys/class/net/{interface}/ecn/{end}/enable/{priority}"));
-    let mut off = files.iter().filter(|file| root.text(file).as_deref() == Some("0")).peekable();
+    let files = ["roce_np", "roce_rp"]
+        .map(|end| format!("sys/class/net/{interface}/ecn/{end}/enable/{priority}"));
+    let mut off = files
+        .iter()
+        .filter(|file| root.text(file).as_deref() == Some("0"))
+        .peekable();
     if !files.iter().any(|file| root.has(file)) {
         let text = format!(
-            "cannot read the ECN settings of {interface}: only NVIDIA's own driver exposes them; the in-kernel driver has ECN enabled"
+            "cannot read the ECN settings of {interface}: only NVIDIA's own driver exposes them; \
+             the in-kernel driver has ECN enabled"
         );
         return Some(Finding::unchecked(TOPIC, text));
     }
@@ -152,13 +191,12 @@ fn check_ecn(root: &HostRoot, interface: &str, priority: u8) -> Option<Finding> 
         ));
     }
     let text = format!(
-        "{interface} has ECN disabled for priority {priority}, so pause frames spread through the network"
+        "{interface} has ECN disabled for priority {priority}, so pause frames spread through the \
+         network"
     );
-    Some(
-        off.fold(Finding::warning(TOPIC, text), |finding, file| {
-            finding.with_fix(format!("echo 1 > /{file}"))
-        }),
-    )
+    Some(off.fold(Finding::warning(TOPIC, text), |finding, file| {
+        finding.with_fix(format!("echo 1 > /{file}"))
+    }))
 }
 
 fn report_congestion(root: &HostRoot, port: &Port) -> Option<Finding> {
@@ -167,7 +205,8 @@ fn report_congestion(root: &HostRoot, port: &Port) -> Option<Finding> {
     let handled = count("rp_cnp_handled")?;
     let name = port.name();
     let text = format!(
-        "{name}: {marked} ECN-marked packets received, {sent} congestion notifications sent, {handled} handled"
+        "{name}: {marked} ECN-marked packets received, {sent} congestion notifications sent, \
+         {handled} handled"
     );
     Some(Finding::ok(TOPIC, text))
 }
@@ -201,11 +240,17 @@ mod tests {
         let files = [
             ("sys/class/net/eth1/ecn/roce_np/enable/3", "1"),
             ("sys/class/net/eth1/ecn/roce_rp/enable/3", "1"),
-            ("sys/class/infiniband/mlx5_0/ports/1/hw_counters/out_of_sequence", "0"),
+            (
+                "sys/class/infiniband/mlx5_0/ports/1/hw_counters/out_of_sequence",
+                "0",
+            ),
         ];
         let findings = run_checks(&files, &healthy());
         assert!(
-            findings.len() > 3 && findings.iter().all(|finding| finding.verdict == Severity::Well),
+            findings.len() > 3
+                && findings
+                    .iter()
+                    .all(|finding| finding.verdict == Severity::Well),
             "{findings:#?}"
         );
     }
@@ -215,12 +260,22 @@ mod tests {
         let files = [
             ("sys/class/net/eth1/ecn/roce_np/enable/3", "1"),
             ("sys/class/net/eth1/ecn/roce_rp/enable/3", "0"),
-            ("sys/class/infiniband/mlx5_0/ports/1/hw_counters/packet_seq_err", "12"),
+            (
+                "sys/class/infiniband/mlx5_0/ports/1/hw_counters/packet_seq_err",
+                "12",
+            ),
         ];
-        let untouched = TrafficClasses { pfc_priorities: Some(0), ..TrafficClasses::default() };
+        let untouched = TrafficClasses {
+            pfc_priorities: Some(0),
+            ..TrafficClasses::default()
+        };
         let findings = run_checks(&files, &untouched);
-        let commands = |findings: &[Finding], prefix| find_by_prefix(findings, prefix).commands.join("; ");
-        assert_eq!(commands(&findings, "eth1 ignores the DSCP"), "dcb app replace dev eth1 dscp-prio 26:3");
+        let commands =
+            |findings: &[Finding], prefix| find_by_prefix(findings, prefix).commands.join("; ");
+        assert_eq!(
+            commands(&findings, "eth1 ignores the DSCP"),
+            "dcb app replace dev eth1 dscp-prio 26:3"
+        );
         assert_eq!(
             commands(&findings, "eth1 has PFC disabled for priority 3"),
             "dcb pfc set dev eth1 prio-pfc 3:on"
@@ -229,12 +284,27 @@ mod tests {
             commands(&findings, "eth1 has ECN disabled"),
             "echo 1 > /sys/class/net/eth1/ecn/roce_rp/enable/3"
         );
-        assert!(find_by_prefix(&findings, "mlx5_0 has lost packets").text.contains("packet_seq_err 12"));
+        assert!(
+            find_by_prefix(&findings, "mlx5_0 has lost packets")
+                .text
+                .contains("packet_seq_err 12")
+        );
 
-        let with_tool =
-            run_checks(&[("usr/bin/mlnx_qos", ""), ("sys/class/net/eth1/qos/trust", "pcp")], &untouched);
-        assert_eq!(commands(&with_tool, "eth1 ignores the DSCP"), "mlnx_qos -i eth1 --trust dscp");
-        assert_eq!(commands(&with_tool, "eth1 has PFC disabled"), "mlnx_qos -i eth1 --pfc 0,0,0,1,0,0,0,0");
+        let with_tool = run_checks(
+            &[
+                ("usr/bin/mlnx_qos", ""),
+                ("sys/class/net/eth1/qos/trust", "pcp"),
+            ],
+            &untouched,
+        );
+        assert_eq!(
+            commands(&with_tool, "eth1 ignores the DSCP"),
+            "mlnx_qos -i eth1 --trust dscp"
+        );
+        assert_eq!(
+            commands(&with_tool, "eth1 has PFC disabled"),
+            "mlnx_qos -i eth1 --pfc 0,0,0,1,0,0,0,0"
+        );
     }
 
     #[test]
@@ -245,16 +315,29 @@ mod tests {
             ..TrafficClasses::default()
         };
         assert_eq!(
-            find_by_prefix(&run_checks(&[], &other), "eth1 has PFC disabled for priority 5").verdict,
+            find_by_prefix(
+                &run_checks(&[], &other),
+                "eth1 has PFC disabled for priority 5"
+            )
+            .verdict,
             Severity::Warning
         );
-        let lowest = TrafficClasses { priority_of_dscp: BTreeMap::from([(26, 0)]), ..healthy() };
+        let lowest = TrafficClasses {
+            priority_of_dscp: BTreeMap::from([(26, 0)]),
+            ..healthy()
+        };
         assert_eq!(
-            find_by_prefix(&run_checks(&[], &lowest), "eth1 gives RDMA packets (DSCP 26)").commands,
+            find_by_prefix(
+                &run_checks(&[], &lowest),
+                "eth1 gives RDMA packets (DSCP 26)"
+            )
+            .commands,
             ["dcb app replace dev eth1 dscp-prio 26:3"]
         );
         let (_dir, root) = fake_host(HEALTHY);
-        let silent = check(&root, &ports(&root), 106, |_| Err(io::ErrorKind::Unsupported.into()));
+        let silent = check(&root, &ports(&root), 106, |_| {
+            Err(io::ErrorKind::Unsupported.into())
+        });
         assert_eq!(
             find_by_prefix(&silent, "cannot read the PFC and trust mode of eth1").verdict,
             Severity::Unseen

@@ -1,4 +1,5 @@
-//! Checks the PCI path between RDMA cards, memory and GPUs: the IOMMU, Access Control Services (ACS), and GPU peer memory drivers.
+//! Checks the PCI path between RDMA cards, memory and GPUs: the IOMMU, Access Control Services
+//! (ACS), and GPU peer memory drivers.
 
 use super::devices::Port;
 use super::finding::Finding;
@@ -6,7 +7,9 @@ use super::root::HostRoot;
 use std::fs;
 
 const TOPIC: &str = "pci";
-/// From the kernel's include/uapi/linux/pci_regs.h: the offset of the extended capabilities, the ACS capability id, its control register, and the bits that redirect peer-to-peer traffic to the root complex.
+/// From the kernel's include/uapi/linux/pci_regs.h: the offset of the extended capabilities, the
+/// ACS capability id, its control register, and the bits that redirect peer-to-peer traffic to the
+/// root complex.
 const EXTENDED_CAPABILITIES_OFFSET: usize = 0x100;
 const ACS: u32 = 0x0d;
 const ACS_CONTROL: usize = 6;
@@ -18,7 +21,10 @@ const CAPABILITIES_MAX: usize = 960;
 pub fn check(root: &HostRoot, ports: &[Port]) -> Vec<Finding> {
     let mut cards: Vec<&Port> = ports.iter().filter(|port| !port.is_software).collect();
     cards.dedup_by_key(|port| &port.device);
-    let mut findings: Vec<Finding> = cards.iter().filter_map(|card| check_iommu(root, card)).collect();
+    let mut findings: Vec<Finding> = cards
+        .iter()
+        .filter_map(|card| check_iommu(root, card))
+        .collect();
     if has_gpu(root) && !cards.is_empty() {
         findings.push(check_peer_memory(root));
         findings.push(check_acs(root));
@@ -26,24 +32,33 @@ pub fn check(root: &HostRoot, ports: &[Port]) -> Vec<Finding> {
     findings
 }
 
-/// An IOMMU group of type `identity` is in passthrough mode (Documentation/ABI/testing/sysfs-kernel-iommu_groups).
+/// An IOMMU group of type `identity` is in passthrough mode
+/// (Documentation/ABI/testing/sysfs-kernel-iommu_groups).
 fn check_iommu(root: &HostRoot, card: &Port) -> Option<Finding> {
     let device = &card.device;
     let Some(kind) = root.text(card.device_sysfs_path("iommu_group/type")) else {
-        return Some(Finding::ok(TOPIC, format!("no IOMMU is between {device} and memory")));
+        return Some(Finding::ok(
+            TOPIC,
+            format!("no IOMMU is between {device} and memory"),
+        ));
     };
     if kind == "identity" {
-        return Some(Finding::ok(TOPIC, format!("the IOMMU is in passthrough mode for {device}")));
+        return Some(Finding::ok(
+            TOPIC,
+            format!("the IOMMU is in passthrough mode for {device}"),
+        ));
     }
     let text = format!(
-        "the IOMMU translates every address for {device} ({kind}), which reduces throughput: boot with `iommu=pt` to enable passthrough for the host's own devices"
+        "the IOMMU translates every address for {device} ({kind}), which reduces throughput: boot \
+         with `iommu=pt` to enable passthrough for the host's own devices"
     );
     let command = "sed -i 's/^GRUB_CMDLINE_LINUX=\"/&iommu=pt /' /etc/default/grub && update-grub";
     Some(Finding::warning(TOPIC, text).with_fix(command))
 }
 
 fn device_attribute(root: &HostRoot, address: &str, name: &str) -> String {
-    root.text(format!("sys/bus/pci/devices/{address}/{name}")).unwrap_or_default()
+    root.text(format!("sys/bus/pci/devices/{address}/{name}"))
+        .unwrap_or_default()
 }
 
 /// Looks for an NVIDIA display or 3D controller.
@@ -55,19 +70,25 @@ fn has_gpu(root: &HostRoot) -> bool {
     root.names("sys/bus/pci/devices").iter().any(is_gpu)
 }
 
-/// GPUDirect RDMA needs either DMA-BUF, which NVIDIA's open kernel modules support, or a peer memory module (docs.nvidia.com, GPUDirect RDMA).
+/// GPUDirect RDMA needs either DMA-BUF, which NVIDIA's open kernel modules support, or a peer
+/// memory module (docs.nvidia.com, GPUDirect RDMA).
 fn check_peer_memory(root: &HostRoot) -> Finding {
     let version = root.text("proc/driver/nvidia/version").unwrap_or_default();
-    let module =
-        ["nvidia_peermem", "nv_peer_mem"].into_iter().find(|name| root.has(format!("sys/module/{name}")));
+    let module = ["nvidia_peermem", "nv_peer_mem"]
+        .into_iter()
+        .find(|name| root.has(format!("sys/module/{name}")));
     match module {
-        Some(module) => Finding::ok(TOPIC, format!("RDMA cards can access GPU memory ({module})")),
+        Some(module) => Finding::ok(
+            TOPIC,
+            format!("RDMA cards can access GPU memory ({module})"),
+        ),
         None if version.contains("Open Kernel Module") && root.kernel() >= Some((5, 12)) => {
             Finding::ok(TOPIC, "RDMA cards can access GPU memory (DMA-BUF)")
         }
         None => Finding::warning(
             TOPIC,
-            "RDMA cards cannot access GPU memory on this host: the GPU driver's peer memory module is not loaded",
+            "RDMA cards cannot access GPU memory on this host: the GPU driver's peer memory \
+             module is not loaded",
         )
         .with_fix("modprobe nvidia-peermem")
         .with_fix("echo nvidia-peermem > /etc/modules-load.d/nvidia-peermem.conf"),
@@ -81,8 +102,8 @@ fn check_acs(root: &HostRoot) -> Finding {
         if !device_attribute(root, &address, "class").starts_with("0x0604") {
             continue;
         }
-        let registers =
-            fs::read(root.path(format!("sys/bus/pci/devices/{address}/config"))).unwrap_or_default();
+        let registers = fs::read(root.path(format!("sys/bus/pci/devices/{address}/config")))
+            .unwrap_or_default();
         // Non-root users can read only the first 64 bytes.
         is_unreadable |= registers.len() < EXTENDED_CAPABILITIES_OFFSET;
         if acs_control(&registers).is_some_and(|control| control & ACS_REDIRECT_BITS != 0) {
@@ -94,14 +115,22 @@ fn check_acs(root: &HostRoot) -> Finding {
             TOPIC,
             "only root can check whether PCI bridges redirect transfers to GPUs (ACS)",
         ),
-        [] => Finding::ok(TOPIC, "no PCI bridge redirects transfers between cards and GPUs (ACS)"),
+        [] => Finding::ok(
+            TOPIC,
+            "no PCI bridge redirects transfers between cards and GPUs (ACS)",
+        ),
         _ => {
             let text = format!(
-                "{} PCI bridges route transfers between cards and GPUs through the CPU (ACS): disable ACS at each boot, unless devices are passed through to virtual machines here",
+                "{} PCI bridges route transfers between cards and GPUs through the CPU (ACS): \
+                 disable ACS at each boot, unless devices are passed through to virtual machines \
+                 here",
                 bridges.len()
             );
             let off = |bridge: &String| format!("setpci -s {bridge} ECAP_ACS+0x6.w=0000");
-            bridges.iter().map(off).fold(Finding::warning(TOPIC, text), Finding::with_fix)
+            bridges
+                .iter()
+                .map(off)
+                .fold(Finding::warning(TOPIC, text), Finding::with_fix)
         }
     }
 }
@@ -111,7 +140,9 @@ fn acs_control(registers: &[u8]) -> Option<u16> {
     for _ in 0..CAPABILITIES_MAX {
         let head = u32::from_le_bytes(*registers.get(at..)?.first_chunk()?);
         if head & 0xffff == ACS {
-            return Some(u16::from_le_bytes(*registers.get(at + ACS_CONTROL..)?.first_chunk()?));
+            return Some(u16::from_le_bytes(
+                *registers.get(at + ACS_CONTROL..)?.first_chunk()?,
+            ));
         }
         at = (head >> 20) as usize;
         if at < EXTENDED_CAPABILITIES_OFFSET {
@@ -149,8 +180,18 @@ mod tests {
 
     #[test]
     fn translating_iommu_is_reported() {
-        assert!(run_checks(&[], 0).iter().all(|finding| finding.verdict == Severity::Well));
-        let findings = run_checks(&[("sys/class/infiniband/mlx5_0/device/iommu_group/type", "DMA-FQ")], 0);
+        assert!(
+            run_checks(&[], 0)
+                .iter()
+                .all(|finding| finding.verdict == Severity::Well)
+        );
+        let findings = run_checks(
+            &[(
+                "sys/class/infiniband/mlx5_0/device/iommu_group/type",
+                "DMA-FQ",
+            )],
+            0,
+        );
         let slow = find_by_prefix(&findings, "the IOMMU translates");
         assert!(slow.verdict == Severity::Warning && slow.commands[0].contains("iommu=pt"));
     }
@@ -160,13 +201,21 @@ mod tests {
         let bridge = (&*format!("{BRIDGE}/class"), "0x060400");
         let findings = run_checks(&[&GPU[..], &[bridge]].concat(), 0x1d);
         let redirected = find_by_prefix(&findings, "1 PCI bridges");
-        assert_eq!(redirected.commands, ["setpci -s 0000:16:00.0 ECAP_ACS+0x6.w=0000"]);
+        assert_eq!(
+            redirected.commands,
+            ["setpci -s 0000:16:00.0 ECAP_ACS+0x6.w=0000"]
+        );
         assert_eq!(
             find_by_prefix(&findings, "RDMA cards cannot access").commands[0],
             "modprobe nvidia-peermem"
         );
         let module = ("sys/module/nvidia_peermem/refcnt", "0");
         let findings = run_checks(&[&GPU[..], &[bridge, module]].concat(), 0x01);
-        assert!(findings.iter().all(|finding| finding.verdict == Severity::Well), "{findings:#?}");
+        assert!(
+            findings
+                .iter()
+                .all(|finding| finding.verdict == Severity::Well),
+            "{findings:#?}"
+        );
     }
 }

@@ -21,10 +21,21 @@ struct Listener {
 /// Checks every configured listen address.
 pub fn check(root: &HostRoot, configured: &HostConfig, processes: &[Process]) -> Vec<Finding> {
     let (listeners, local_addresses) = (listeners(root), addresses(root));
-    let endpoints =
-        configured.roles.iter().flat_map(|role| role.endpoints.iter().map(move |endpoint| (role, endpoint)));
+    let endpoints = configured
+        .roles
+        .iter()
+        .flat_map(|role| role.endpoints.iter().map(move |endpoint| (role, endpoint)));
     endpoints
-        .map(|(role, endpoint)| check_endpoint(root, role, endpoint, &listeners, &local_addresses, processes))
+        .map(|(role, endpoint)| {
+            check_endpoint(
+                root,
+                role,
+                endpoint,
+                &listeners,
+                &local_addresses,
+                processes,
+            )
+        })
         .collect()
 }
 
@@ -41,16 +52,20 @@ fn check_endpoint(
         HostPort::Ip(address) => Some(address.ip()),
         HostPort::Name(_) => None,
     };
-    let is_local = |ip: &IpAddr| ip.is_unspecified() || ip.is_loopback() || local_addresses.contains(ip);
+    let is_local =
+        |ip: &IpAddr| ip.is_unspecified() || ip.is_loopback() || local_addresses.contains(ip);
     if let Some(ip) = ip.filter(|ip| !local_addresses.is_empty() && !is_local(ip)) {
         let text = format!(
-            "the {name} is configured to listen on {address}, but {ip} is not an address of this host"
+            "the {name} is configured to listen on {address}, but {ip} is not an address of this \
+             host"
         );
-        return Finding::fatal(TOPIC, text).with_fix(format!("ip address add {ip}/BITS dev DEVICE"));
+        return Finding::fatal(TOPIC, text)
+            .with_fix(format!("ip address add {ip}/BITS dev DEVICE"));
     }
     let conflicts = |listener: &&Listener| {
-        let overlaps =
-            |ip: IpAddr| ip == listener.address || ip.is_unspecified() || listener.address.is_unspecified();
+        let overlaps = |ip: IpAddr| {
+            ip == listener.address || ip.is_unspecified() || listener.address.is_unspecified()
+        };
         listener.port == port && ip.is_none_or(overlaps)
     };
     let Some(occupant) = listeners.iter().filter(|_| endpoint.is_tcp).find(conflicts) else {
@@ -59,13 +74,18 @@ fn check_endpoint(
     match owner_of(root, processes, &occupant.inode) {
         None => {
             let text = format!(
-                "{address}, the {name}'s listen address, is in use; only root can see by which process"
+                "{address}, the {name}'s listen address, is in use; only root can see by which \
+                 process"
             );
             Finding::unchecked(TOPIC, text).with_fix(format!("ss -ltnp 'sport = :{port}'"))
         }
-        Some(process) if process.role.as_deref() == Some(name) => {
-            Finding::ok(TOPIC, format!("the {name} is listening on {address} (process {})", process.id))
-        }
+        Some(process) if process.role.as_deref() == Some(name) => Finding::ok(
+            TOPIC,
+            format!(
+                "the {name} is listening on {address} (process {})",
+                process.id
+            ),
+        ),
         Some(process) => {
             let owner = match &process.role {
                 Some(role) => format!("`tenfour {role}`"),
@@ -87,7 +107,10 @@ fn check_endpoint(
 
 fn listeners(root: &HostRoot) -> Vec<Listener> {
     let text = ["proc/net/tcp", "proc/net/tcp6"].map(|file| root.text(file).unwrap_or_default());
-    text.iter().flat_map(|text| text.lines().skip(1)).filter_map(listener).collect()
+    text.iter()
+        .flat_map(|text| text.lines().skip(1))
+        .filter_map(listener)
+        .collect()
 }
 
 /// Parses a line such as `0: 0100007F:2382 00000000:0000 0A …`. The inode is the tenth field.
@@ -96,12 +119,22 @@ fn listener(line: &str) -> Option<Listener> {
     let (address, port) = words.get(1)?.split_once(':')?;
     let inode = (*words.get(9)?).to_owned();
     let port = u16::from_str_radix(port, 16).ok()?;
-    (words.get(3) == Some(&TCP_LISTEN)).then_some(Listener { address: address_of(address)?, port, inode })
+    (words.get(3) == Some(&TCP_LISTEN)).then_some(Listener {
+        address: address_of(address)?,
+        port,
+        inode,
+    })
 }
 
 /// Parses an address written as hexadecimal 32-bit words in native byte order.
 fn address_of(text: &str) -> Option<IpAddr> {
-    let word = |at: usize| Some(u32::from_str_radix(text.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
+    let word = |at: usize| {
+        Some(
+            u32::from_str_radix(text.get(at..at + 8)?, 16)
+                .ok()?
+                .to_ne_bytes(),
+        )
+    };
     match text.len() {
         8 => Some(Ipv4Addr::from(word(0)?).into()),
         32 => {
@@ -117,16 +150,25 @@ fn addresses(root: &HostRoot) -> Vec<IpAddr> {
     // A local address is a line `|-- 10.0.0.4` followed by `/32 host LOCAL`.
     let routes = root.text("proc/net/fib_trie").unwrap_or_default();
     let lines: Vec<&str> = routes.lines().map(str::trim).collect();
-    let is_local = |pair: &&[&str]| pair.get(1).is_some_and(|below| below.starts_with("/32 host LOCAL"));
-    let ipv4 =
-        lines.windows(2).filter(is_local).filter_map(|pair| pair.first()?.strip_prefix("|-- ")?.parse().ok());
+    let is_local = |pair: &&[&str]| {
+        pair.get(1)
+            .is_some_and(|below| below.starts_with("/32 host LOCAL"))
+    };
+    let ipv4 = lines
+        .windows(2)
+        .filter(is_local)
+        .filter_map(|pair| pair.first()?.strip_prefix("|-- ")?.parse().ok());
     let interfaces = root.text("proc/net/if_inet6").unwrap_or_default();
     let ipv6 = interfaces.lines().filter_map(|line| {
         let digits = u128::from_str_radix(line.split(' ').next()?, 16).ok()?;
         Some(IpAddr::V6(Ipv6Addr::from(digits)))
     });
     let ipv4: Vec<IpAddr> = ipv4.collect();
-    if ipv4.is_empty() { ipv4 } else { ipv4.into_iter().chain(ipv6).collect() }
+    if ipv4.is_empty() {
+        ipv4
+    } else {
+        ipv4.into_iter().chain(ipv6).collect()
+    }
 }
 
 #[cfg(test)]
@@ -137,11 +179,13 @@ mod tests {
     use crate::root::fake_host;
     use std::os::unix::fs::symlink;
 
-    const TCP: &str = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n\
-        0: 00000000:2328 00000000:0000 0A 00000000:00000000 00:00000000 00000000  0  0 777 1 0 100 0 0 10 0\n\
-        1: 0400000A:23F1 00000000:0000 0A 00000000:00000000 00:00000000 00000000  0  0 888 1 0 100 0 0 10 0\n\
-        2: 0400000A:2500 0400000A:2500 01 00000000:00000000 00:00000000 00000000  0  0 999 1 0 100 0 0 10 0\n";
-    const ROUTES: &str = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 10.0.0.0\n        /24 link UNICAST\n     |-- 10.0.0.4\n        /32 host LOCAL\n";
+    const TCP: &str = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  \
+         timeout inode\n0: 00000000:2328 00000000:0000 0A 00000000:00000000 00:00000000 00000000  \
+         0  0 777 1 0 100 0 0 10 0\n1: 0400000A:23F1 00000000:0000 0A 00000000:00000000 \
+         00:00000000 00000000  0  0 888 1 0 100 0 0 10 0\n2: 0400000A:2500 0400000A:2500 01 \
+         00000000:00000000 00:00000000 00000000  0  0 999 1 0 100 0 0 10 0\n";
+    const ROUTES: &str = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 10.0.0.0\n        /24 link UNICAST\n     |-- \
+         10.0.0.4\n        /32 host LOCAL\n";
 
     fn run_check(name: &'static str, address: &str) -> Finding {
         let (_dir, root) = fake_host(&[
@@ -151,23 +195,41 @@ mod tests {
             ("proc/41/cmdline", "nginx: master\0"),
             ("proc/41/cgroup", "0::/system.slice/nginx.service\n"),
             ("proc/42/comm", "tenfour\n"),
-            ("proc/42/cmdline", "/usr/local/bin/tenfour\0node\0--config\0x\0"),
+            (
+                "proc/42/cmdline",
+                "/usr/local/bin/tenfour\0node\0--config\0x\0",
+            ),
         ]);
         for (process, inode) in [(41, 777), (42, 888)] {
             let files = root.path(format!("proc/{process}/fd"));
             std::fs::create_dir_all(&files).unwrap();
             symlink(format!("socket:[{inode}]"), files.join("3")).unwrap();
         }
-        let endpoint = ListenEndpoint { address: address.parse().unwrap(), is_tcp: true, is_rdma: false };
-        let role = Role { name, endpoints: vec![endpoint], ..Role::default() };
-        let configured = HostConfig { roles: vec![role], ..HostConfig::default() };
+        let endpoint = ListenEndpoint {
+            address: address.parse().unwrap(),
+            is_tcp: true,
+            is_rdma: false,
+        };
+        let role = Role {
+            name,
+            endpoints: vec![endpoint],
+            ..Role::default()
+        };
+        let configured = HostConfig {
+            roles: vec![role],
+            ..HostConfig::default()
+        };
         check(&root, &configured, &running(&root)).remove(0)
     }
 
     #[test]
     fn ports_are_free_or_taken_by_the_right_process() {
         let occupant = run_check("gateway", "10.0.0.4:9000");
-        assert!(occupant.text.contains("is in use by nginx (process 41)"), "{}", occupant.text);
+        assert!(
+            occupant.text.contains("is in use by nginx (process 41)"),
+            "{}",
+            occupant.text
+        );
         assert_eq!(
             (occupant.verdict, &*occupant.commands[0]),
             (Severity::Stops, "systemctl disable --now nginx.service")
@@ -177,21 +239,37 @@ mod tests {
             other.text.contains("in use by `tenfour node`") && other.commands == ["kill 42"],
             "{other:?}"
         );
-        assert!(run_check("node", "10.0.0.4:9201").text.starts_with("the node is listening on"));
+        assert!(
+            run_check("node", "10.0.0.4:9201")
+                .text
+                .starts_with("the node is listening on")
+        );
         assert!(
             run_check("meta", "10.0.0.4:9472").text.contains("is free"),
             "an established connection is not a listener"
         );
-        assert!(run_check("meta", "127.0.0.2:9101").text.contains("is free"), "all of 127.0.0.0/8 is local");
+        assert!(
+            run_check("meta", "127.0.0.2:9101").text.contains("is free"),
+            "all of 127.0.0.0/8 is local"
+        );
         let foreign = run_check("meta", "10.0.0.5:9101");
-        assert!(foreign.verdict == Severity::Stops && foreign.text.contains("not an address of this host"));
+        assert!(
+            foreign.verdict == Severity::Stops
+                && foreign.text.contains("not an address of this host")
+        );
     }
 
     #[test]
     fn kernel_address_format_is_parsed() {
         assert_eq!(address_of("0100007F"), Some("127.0.0.1".parse().unwrap()));
-        assert_eq!(address_of("00000000000000000000000001000000"), Some("::1".parse().unwrap()));
-        assert_eq!(address_of("0000000000000000FFFF00000400000A"), Some("10.0.0.4".parse().unwrap()));
+        assert_eq!(
+            address_of("00000000000000000000000001000000"),
+            Some("::1".parse().unwrap())
+        );
+        assert_eq!(
+            address_of("0000000000000000FFFF00000400000A"),
+            Some("10.0.0.4".parse().unwrap())
+        );
         assert_eq!(address_of("é00007F"), None);
     }
 }

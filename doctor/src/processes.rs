@@ -17,21 +17,34 @@ impl Process {
     /// Returns the systemd system service that the process belongs to, if any.
     pub fn service(&self, root: &HostRoot) -> Option<String> {
         let groups = root.text(format!("proc/{}/cgroup", self.id))?;
-        let groups = groups.lines().filter(|line| line.contains("/system.slice/"));
+        let groups = groups
+            .lines()
+            .filter(|line| line.contains("/system.slice/"));
         let services = groups.filter_map(|line| line.rsplit('/').next());
-        services.map(str::to_owned).find(|name| name.ends_with(".service"))
+        services
+            .map(str::to_owned)
+            .find(|name| name.ends_with(".service"))
     }
 }
 
 /// Returns all visible processes.
 pub fn running(root: &HostRoot) -> Vec<Process> {
-    let ids = root.names("proc").into_iter().filter_map(|name| name.parse::<u32>().ok());
+    let ids = root
+        .names("proc")
+        .into_iter()
+        .filter_map(|name| name.parse::<u32>().ok());
     let process = |id: u32| {
         let name = root.text(format!("proc/{id}/comm"))?;
         let line = root.text(format!("proc/{id}/cmdline")).unwrap_or_default();
         let mut words = line.split('\0');
-        let program = words.next().and_then(|path| Path::new(path).file_name()).unwrap_or_default();
-        let role = words.next().filter(|_| program == "tenfour").map(str::to_owned);
+        let program = words
+            .next()
+            .and_then(|path| Path::new(path).file_name())
+            .unwrap_or_default();
+        let role = words
+            .next()
+            .filter(|_| program == "tenfour")
+            .map(str::to_owned);
         Some(Process { id, name, role })
     };
     ids.filter_map(process).collect()
@@ -41,9 +54,13 @@ pub fn running(root: &HostRoot) -> Vec<Process> {
 pub fn owner_of(root: &HostRoot, processes: &[Process], inode: &str) -> Option<Process> {
     let socket = format!("socket:[{inode}]");
     let owns_socket = |process: &&Process| {
-        let files =
-            fs::read_dir(root.path(format!("proc/{}/fd", process.id))).into_iter().flatten().flatten();
-        files.filter_map(|file| fs::read_link(file.path()).ok()).any(|open| open.as_os_str() == &*socket)
+        let files = fs::read_dir(root.path(format!("proc/{}/fd", process.id)))
+            .into_iter()
+            .flatten()
+            .flatten();
+        files
+            .filter_map(|file| fs::read_link(file.path()).ok())
+            .any(|open| open.as_os_str() == &*socket)
     };
     processes.iter().find(owns_socket).cloned()
 }

@@ -1,10 +1,11 @@
-//! Derives from the configuration what this host runs: each process's listen addresses, disks and resource requirements.
+//! Derives from the configuration what this host runs: each process's listen addresses, disks and
+//! resource requirements.
 
 use anyhow::Result;
 use std::path::{Path, PathBuf};
 use tenfour_daemon::config::{
-    self, ClusterSection, GatewayFile, MetaFile, NodeFile, ProcessFile, RoleNotOnHost, SharedConfig,
-    default_config_path,
+    self, ClusterSection, GatewayFile, MetaFile, NodeFile, ProcessFile, RoleNotOnHost,
+    SharedConfig, default_config_path,
 };
 use tenfour_daemon::process::node::DESCRIPTORS_PER_TARGET;
 use tenfour_daemon::process::{CONNECTION_DESCRIPTORS, meta};
@@ -50,17 +51,26 @@ pub struct ListenEndpoint {
 
 impl ListenEndpoint {
     fn tcp(address: &HostPort) -> Self {
-        Self { address: address.clone(), is_tcp: true, is_rdma: false }
+        Self {
+            address: address.clone(),
+            is_tcp: true,
+            is_rdma: false,
+        }
     }
 
-    /// Parses a fabric endpoint, for shard traffic or RDMA clients. Returns `None` for a Unix socket.
+    /// Parses a fabric endpoint, for shard traffic or RDMA clients. Returns `None` for a Unix
+    /// socket.
     fn from_fabric(text: &str, fabric: &str) -> Option<Self> {
         let (provider, address) = match text.split_once(':') {
             Some((provider @ ("verbs" | "tcp"), address)) => (provider, address),
             _ => (fabric, text),
         };
         let address = address.parse().ok()?;
-        Some(Self { address, is_tcp: provider != "verbs", is_rdma: provider != "tcp" })
+        Some(Self {
+            address,
+            is_tcp: provider != "verbs",
+            is_rdma: provider != "tcp",
+        })
     }
 
     pub fn port(&self) -> u16 {
@@ -79,7 +89,8 @@ pub struct Disk {
 }
 
 impl HostConfig {
-    /// Reads `file`, or by default the files in `/etc/tenfour`. Skips roles that this host does not run.
+    /// Reads `file`, or by default the files in `/etc/tenfour`. Skips roles that this host does not
+    /// run.
     pub fn read(file: Option<&Path>, host: Option<&str>) -> Result<Self> {
         let mut all = Self::default();
         all.add::<MetaFile>(file, host)?;
@@ -88,7 +99,11 @@ impl HostConfig {
         Ok(all)
     }
 
-    fn add<T: ProcessFile + Requirements>(&mut self, file: Option<&Path>, host: Option<&str>) -> Result<()> {
+    fn add<T: ProcessFile + Requirements>(
+        &mut self,
+        file: Option<&Path>,
+        host: Option<&str>,
+    ) -> Result<()> {
         let path = match file {
             Some(file) if covers::<T>(file)? => file.to_owned(),
             Some(_) => return Ok(()),
@@ -102,18 +117,26 @@ impl HostConfig {
             process_config => process_config?,
         };
         self.needs_rdma |= process_config.needs_rdma();
-        self.roles.push(Role { name: T::ROLE, ..process_config.role() });
-        self.cluster.get_or_insert_with(|| process_config.cluster().clone());
+        self.roles.push(Role {
+            name: T::ROLE,
+            ..process_config.role()
+        });
+        self.cluster
+            .get_or_insert_with(|| process_config.cluster().clone());
         Ok(())
     }
 
     /// The traffic class of RDMA packets (DSCP and ECN bits).
     pub fn traffic_class(&self) -> u8 {
-        self.cluster.as_ref().and_then(|cluster| cluster.rdma_traffic_class).unwrap_or(TRAFFIC_CLASS)
+        self.cluster
+            .as_ref()
+            .and_then(|cluster| cluster.rdma_traffic_class)
+            .unwrap_or(TRAFFIC_CLASS)
     }
 }
 
-/// Returns whether `file` can configure this kind of process. A shared file can configure all kinds.
+/// Returns whether `file` can configure this kind of process. A shared file can configure all
+/// kinds.
 fn covers<T: ProcessFile>(file: &Path) -> Result<bool> {
     let table = config::read_table(file)?;
     let kind = match () {
@@ -134,11 +157,16 @@ trait Requirements {
 
 /// Returns whether any of these endpoints is unusable without an RDMA device.
 fn requires_rdma_device(endpoints: &[String]) -> bool {
-    endpoints.iter().any(|endpoint| endpoint.starts_with("verbs:") || endpoint.starts_with("auto:"))
+    endpoints
+        .iter()
+        .any(|endpoint| endpoint.starts_with("verbs:") || endpoint.starts_with("auto:"))
 }
 
 fn disk(dir: &Path, capacity: Option<u64>) -> Disk {
-    Disk { dir: std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()), capacity }
+    Disk {
+        dir: std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()),
+        capacity,
+    }
 }
 
 impl Requirements for MetaFile {
@@ -162,7 +190,10 @@ impl Requirements for MetaFile {
 
 impl Requirements for NodeFile {
     fn role(&self) -> Role {
-        let repair = RepairConfig { memory_bytes: self.repair_memory.as_usize(), ..RepairConfig::default() };
+        let repair = RepairConfig {
+            memory_bytes: self.repair_memory.as_usize(),
+            ..RepairConfig::default()
+        };
         let memory = self.staging.0 + repair.memory_for(self.targets.len()) as u64;
         Role {
             endpoints: self
@@ -170,10 +201,15 @@ impl Requirements for NodeFile {
                 .iter()
                 .filter_map(|text| ListenEndpoint::from_fabric(text, &self.fabric))
                 .collect(),
-            disks: self.targets.iter().map(|each| disk(&each.folder, Some(each.capacity.0))).collect(),
+            disks: self
+                .targets
+                .iter()
+                .map(|each| disk(&each.folder, Some(each.capacity.0)))
+                .collect(),
             memory,
             registered: memory,
-            descriptors: (self.targets.len() * DESCRIPTORS_PER_TARGET + CONNECTION_DESCRIPTORS) as u64,
+            descriptors: (self.targets.len() * DESCRIPTORS_PER_TARGET + CONNECTION_DESCRIPTORS)
+                as u64,
             ..Role::default()
         }
     }
@@ -189,10 +225,20 @@ impl Requirements for NodeFile {
 
 impl Requirements for GatewayFile {
     fn role(&self) -> Role {
-        let clients = if self.rdma_listen.is_empty() { 0 } else { self.rdma_memory.0 };
-        let rdma = self.rdma_listen.iter().filter_map(|text| ListenEndpoint::from_fabric(text, "auto"));
+        let clients = if self.rdma_listen.is_empty() {
+            0
+        } else {
+            self.rdma_memory.0
+        };
+        let rdma = self
+            .rdma_listen
+            .iter()
+            .filter_map(|text| ListenEndpoint::from_fabric(text, "auto"));
         Role {
-            endpoints: [ListenEndpoint::tcp(&self.listen)].into_iter().chain(rdma).collect(),
+            endpoints: [ListenEndpoint::tcp(&self.listen)]
+                .into_iter()
+                .chain(rdma)
+                .collect(),
             memory: self.pool.0 + self.cache.0 + clients,
             registered: self.pool.0 + clients,
             descriptors: (self.connections_max + CONNECTION_DESCRIPTORS) as u64,
@@ -244,16 +290,34 @@ gateway = true
         let file = dir.path().join("cluster.toml");
         std::fs::write(&file, FILE).unwrap();
         let storage = HostConfig::read(Some(&file), Some("storage-2")).unwrap();
-        let [meta, node] = &storage.roles[..] else { panic!("{} roles", storage.roles.len()) };
-        assert_eq!((meta.name, node.name, storage.traffic_class()), ("meta", "node", 96));
-        assert_eq!((meta.endpoints[0].port(), node.endpoints[0].port()), (9101, 9201));
+        let [meta, node] = &storage.roles[..] else {
+            panic!("{} roles", storage.roles.len())
+        };
+        assert_eq!(
+            (meta.name, node.name, storage.traffic_class()),
+            ("meta", "node", 96)
+        );
+        assert_eq!(
+            (meta.endpoints[0].port(), node.endpoints[0].port()),
+            (9101, 9201)
+        );
         assert!(node.endpoints[0].is_rdma && node.endpoints[0].is_tcp && !storage.needs_rdma);
-        assert_eq!((node.disks.len(), node.disks[1].capacity), (2, Some(1 << 40)));
-        assert_eq!(node.registered, (1 << 30) + 2 * (32 << 20), "includes repair memory for each disk");
+        assert_eq!(
+            (node.disks.len(), node.disks[1].capacity),
+            (2, Some(1 << 40))
+        );
+        assert_eq!(
+            node.registered,
+            (1 << 30) + 2 * (32 << 20),
+            "includes repair memory for each disk"
+        );
         assert!(node.descriptors > 1300);
         let edge = HostConfig::read(Some(&file), Some("edge")).unwrap();
         let endpoints = &edge.roles[0].endpoints;
-        assert!(edge.needs_rdma && endpoints.len() == 2 && !endpoints[1].is_tcp, "{endpoints:?}");
+        assert!(
+            edge.needs_rdma && endpoints.len() == 2 && !endpoints[1].is_tcp,
+            "{endpoints:?}"
+        );
         assert!(HostConfig::read(Some(&file), Some("nobody")).is_err());
     }
 
@@ -265,6 +329,9 @@ gateway = true
         std::fs::write(&file, format!("listen = '10.0.0.7:9000'\n{cluster}")).unwrap();
         let only = HostConfig::read(Some(&file), None).unwrap();
         let names: Vec<_> = only.roles.iter().map(|role| role.name).collect();
-        assert_eq!((names, only.traffic_class()), (vec!["gateway"], TRAFFIC_CLASS));
+        assert_eq!(
+            (names, only.traffic_class()),
+            (vec!["gateway"], TRAFFIC_CLASS)
+        );
     }
 }

@@ -34,8 +34,9 @@ impl HostRoot {
     /// Returns the sorted names of a directory's entries.
     pub fn names(&self, dir: impl AsRef<Path>) -> Vec<String> {
         let entries = fs::read_dir(self.path(dir)).into_iter().flatten().flatten();
-        let mut names: Vec<_> =
-            entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+        let mut names: Vec<_> = entries
+            .map(|entry| entry.file_name().to_string_lossy().into_owned())
+            .collect();
         names.sort();
         names
     }
@@ -44,7 +45,8 @@ impl HostRoot {
         self.path(path).exists()
     }
 
-    /// Returns whether the path definitely does not exist. False if that cannot be determined, as for a non-root user without permission.
+    /// Returns whether the path definitely does not exist. False if that cannot be determined, as
+    /// for a non-root user without permission.
     pub fn is_absent(&self, path: impl AsRef<Path>) -> bool {
         self.path(path).try_exists().is_ok_and(|exists| !exists)
     }
@@ -59,10 +61,16 @@ impl HostRoot {
     /// Returns a value from `/proc/meminfo`, in bytes or as a page count.
     pub fn memory(&self, name: &str) -> Option<u64> {
         let text = self.text("proc/meminfo")?;
-        let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+        let line = text
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
         let mut words = line.split_whitespace();
         let number: u64 = words.next()?.parse().ok()?;
-        Some(if words.next() == Some("kB") { number << 10 } else { number })
+        Some(if words.next() == Some("kB") {
+            number << 10
+        } else {
+            number
+        })
     }
 }
 
@@ -87,14 +95,26 @@ mod tests {
     fn files_are_read_below_the_root() {
         let (_dir, root) = fake_host(&[
             ("proc/sys/kernel/osrelease", "6.12.3-amd64\n"),
-            ("proc/meminfo", "MemTotal:       16384 kB\nHugePages_Free:     12\n"),
+            (
+                "proc/meminfo",
+                "MemTotal:       16384 kB\nHugePages_Free:     12\n",
+            ),
             ("sys/empty", "\n"),
         ]);
         assert_eq!(root.kernel(), Some((6, 12)));
-        assert_eq!((root.memory("MemTotal"), root.memory("HugePages_Free")), (Some(16 << 20), Some(12)));
-        assert_eq!((root.text("/sys/empty"), root.text("/sys/none")), (None, None));
+        assert_eq!(
+            (root.memory("MemTotal"), root.memory("HugePages_Free")),
+            (Some(16 << 20), Some(12))
+        );
+        assert_eq!(
+            (root.text("/sys/empty"), root.text("/sys/none")),
+            (None, None)
+        );
         assert_eq!(root.names("/"), ["proc", "sys"]);
         assert!(root.is_absent("/sys/none") && !root.is_absent("/sys/empty"));
-        assert!(!root.is_absent("/sys/empty/below"), "a failed lookup does not prove absence");
+        assert!(
+            !root.is_absent("/sys/empty/below"),
+            "a failed lookup does not prove absence"
+        );
     }
 }

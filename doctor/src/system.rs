@@ -7,7 +7,14 @@ use super::root::HostRoot;
 const KERNEL: &str = "kernel";
 const CLOCK: &str = "clock";
 /// Process names of time synchronisation daemons; the kernel truncates names to 15 characters.
-const TIME_SERVICES: [&str; 6] = ["chronyd", "ntpd", "openntpd", "ptp4l", "phc2sys", "systemd-timesyn"];
+const TIME_SERVICES: [&str; 6] = [
+    "chronyd",
+    "ntpd",
+    "openntpd",
+    "ptp4l",
+    "phc2sys",
+    "systemd-timesyn",
+];
 const CLOCKSOURCE_DIR: &str = "sys/devices/system/clocksource/clocksource0";
 
 pub fn check(root: &HostRoot, processes: &[Process]) -> Vec<Finding> {
@@ -23,14 +30,16 @@ fn check_version(root: &HostRoot) -> Finding {
         // `IORING_OP_READ` requires Linux 5.6 (io_uring_enter(2)).
         Some((major, minor)) if (major, minor) < (5, 6) => {
             let text = format!(
-                "Linux {major}.{minor} does not support io_uring reads, so nodes read sequentially: upgrade to 5.6 or later"
+                "Linux {major}.{minor} does not support io_uring reads, so nodes read \
+                 sequentially: upgrade to 5.6 or later"
             );
             Finding::warning(KERNEL, text)
         }
         // See client/python/README.md for the reason.
         Some((major, minor)) if (major, minor) < (5, 12) => {
             let text = format!(
-                "Linux {major}.{minor} is supported, but RDMA clients in programs that fork need 5.12"
+                "Linux {major}.{minor} is supported, but RDMA clients in programs that fork need \
+                 5.12"
             );
             Finding::warning(KERNEL, text)
         }
@@ -39,7 +48,8 @@ fn check_version(root: &HostRoot) -> Finding {
     }
 }
 
-/// `io_uring_disabled` = 1 restricts io_uring to members of `io_uring_group`; 2 disables it (Documentation/admin-guide/sysctl/kernel.rst).
+/// `io_uring_disabled` = 1 restricts io_uring to members of `io_uring_group`; 2 disables it
+/// (Documentation/admin-guide/sysctl/kernel.rst).
 fn check_io_uring(root: &HostRoot) -> Option<Finding> {
     if root.kernel()? < (5, 6) {
         return None;
@@ -56,15 +66,27 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
         Some(1) => {
             let group = root.number("proc/sys/kernel/io_uring_group");
             let tenfour_gid = root.text("etc/group").and_then(|groups| {
-                groups.lines().find_map(|line| line.strip_prefix("tenfour:")?.split(':').nth(1)?.parse().ok())
+                groups.lines().find_map(|line| {
+                    line.strip_prefix("tenfour:")?
+                        .split(':')
+                        .nth(1)?
+                        .parse()
+                        .ok()
+                })
             });
             if tenfour_gid.is_some() && tenfour_gid == group {
                 return Some(Finding::ok(KERNEL, "io_uring is available to nodes"));
             }
             let text = format!("{text} for all groups but one");
-            with_fix(Finding::warning(KERNEL, text), "sysctl -w kernel.io_uring_group=$(id -g tenfour)")
+            with_fix(
+                Finding::warning(KERNEL, text),
+                "sysctl -w kernel.io_uring_group=$(id -g tenfour)",
+            )
         }
-        Some(_) => with_fix(Finding::warning(KERNEL, text), "sysctl -w kernel.io_uring_disabled=0"),
+        Some(_) => with_fix(
+            Finding::warning(KERNEL, text),
+            "sysctl -w kernel.io_uring_disabled=0",
+        ),
     })
 }
 
@@ -72,10 +94,16 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
 fn check_clock_source(root: &HostRoot) -> Option<Finding> {
     let current = root.text(format!("{CLOCKSOURCE_DIR}/current_clocksource"))?;
     if !["hpet", "acpi_pm", "jiffies"].contains(&current.as_str()) {
-        return Some(Finding::ok(CLOCK, format!("the clock source is fast ({current})")));
+        return Some(Finding::ok(
+            CLOCK,
+            format!("the clock source is fast ({current})"),
+        ));
     }
-    let text = format!("the clock source is slow ({current}), and every request reads it many times");
-    let available = root.text(format!("{CLOCKSOURCE_DIR}/available_clocksource")).unwrap_or_default();
+    let text =
+        format!("the clock source is slow ({current}), and every request reads it many times");
+    let available = root
+        .text(format!("{CLOCKSOURCE_DIR}/available_clocksource"))
+        .unwrap_or_default();
     Some(match available.split(' ').find(|source| *source == "tsc") {
         Some(_) => Finding::warning(CLOCK, text)
             .with_fix(format!("echo tsc > /{CLOCKSOURCE_DIR}/current_clocksource")),
@@ -87,23 +115,31 @@ fn check_clock_source(root: &HostRoot) -> Option<Finding> {
 }
 
 fn check_time_service(root: &HostRoot, processes: &[Process]) -> Finding {
-    let running = processes.iter().find(|process| TIME_SERVICES.contains(&process.name.as_str()));
+    let running = processes
+        .iter()
+        .find(|process| TIME_SERVICES.contains(&process.name.as_str()));
     match running {
         // This file exists once the clock has been synchronised (systemd-timesyncd.service(8)).
         Some(process)
-            if process.name == "systemd-timesyn" && !root.has("run/systemd/timesync/synchronized") =>
+            if process.name == "systemd-timesyn"
+                && !root.has("run/systemd/timesync/synchronized") =>
         {
             let text = "systemd-timesyncd is running, but has not reached a time server yet";
             Finding::warning(CLOCK, text).with_fix("timedatectl timesync-status")
         }
-        Some(process) => Finding::ok(CLOCK, format!("{} is synchronising the clock", process.name)),
+        Some(process) => Finding::ok(
+            CLOCK,
+            format!("{} is synchronising the clock", process.name),
+        ),
         // If kthreadd is not visible, this is a container, or other users' processes are hidden.
         None if root.text("proc/2/comm").as_deref() != Some("kthreadd") => Finding::unchecked(
             CLOCK,
-            "cannot check whether the clock is synchronised: the host's processes are not visible from here",
+            "cannot check whether the clock is synchronised: the host's processes are not visible \
+             from here",
         ),
         None => {
-            let text = "no time synchronisation service is running: requests are rejected once the clock is 15 minutes off";
+            let text = "no time synchronisation service is running: requests are rejected once the clock \
+                 is 15 minutes off";
             Finding::warning(CLOCK, text).with_fix("apt-get install -y chrony")
         }
     }
@@ -126,11 +162,17 @@ mod tests {
         let findings = run_checks(&[
             ("proc/sys/kernel/osrelease", "6.12.3"),
             ("proc/sys/kernel/io_uring_disabled", "0"),
-            ("sys/devices/system/clocksource/clocksource0/current_clocksource", "tsc"),
+            (
+                "sys/devices/system/clocksource/clocksource0/current_clocksource",
+                "tsc",
+            ),
             ("proc/9/comm", "chronyd"),
         ]);
         assert!(
-            findings.len() == 4 && findings.iter().all(|finding| finding.verdict == Severity::Well),
+            findings.len() == 4
+                && findings
+                    .iter()
+                    .all(|finding| finding.verdict == Severity::Well),
             "{findings:#?}"
         );
     }
@@ -140,26 +182,49 @@ mod tests {
         let findings = run_checks(&[
             ("proc/sys/kernel/osrelease", "5.10.0-8"),
             ("proc/sys/kernel/io_uring_disabled", "2"),
-            ("sys/devices/system/clocksource/clocksource0/current_clocksource", "hpet"),
-            ("sys/devices/system/clocksource/clocksource0/available_clocksource", "tsc hpet acpi_pm"),
+            (
+                "sys/devices/system/clocksource/clocksource0/current_clocksource",
+                "hpet",
+            ),
+            (
+                "sys/devices/system/clocksource/clocksource0/available_clocksource",
+                "tsc hpet acpi_pm",
+            ),
             ("proc/9/comm", "systemd-timesyn"),
         ]);
-        assert!(find_by_prefix(&findings, "Linux 5.10 is supported").text.contains("5.12"));
+        assert!(
+            find_by_prefix(&findings, "Linux 5.10 is supported")
+                .text
+                .contains("5.12")
+        );
         assert_eq!(
             find_by_prefix(&findings, "nodes read sequentially").commands[0],
             "sysctl -w kernel.io_uring_disabled=0"
         );
         assert!(
-            find_by_prefix(&findings, "the clock source is slow").commands[0].starts_with("echo tsc > /sys")
+            find_by_prefix(&findings, "the clock source is slow").commands[0]
+                .starts_with("echo tsc > /sys")
         );
-        assert_eq!(find_by_prefix(&findings, "systemd-timesyncd is running").verdict, Severity::Warning);
-        let old = run_checks(&[("proc/sys/kernel/osrelease", "4.19.0"), ("proc/2/comm", "kthreadd")]);
-        assert_eq!(find_by_prefix(&old, "Linux 4.19 does not support").verdict, Severity::Warning);
+        assert_eq!(
+            find_by_prefix(&findings, "systemd-timesyncd is running").verdict,
+            Severity::Warning
+        );
+        let old = run_checks(&[
+            ("proc/sys/kernel/osrelease", "4.19.0"),
+            ("proc/2/comm", "kthreadd"),
+        ]);
+        assert_eq!(
+            find_by_prefix(&old, "Linux 4.19 does not support").verdict,
+            Severity::Warning
+        );
         assert_eq!(
             find_by_prefix(&old, "no time synchronisation service").commands,
             ["apt-get install -y chrony"]
         );
-        assert_eq!(find_by_prefix(&run_checks(&[]), "cannot check whether").verdict, Severity::Unseen);
+        assert_eq!(
+            find_by_prefix(&run_checks(&[]), "cannot check whether").verdict,
+            Severity::Unseen
+        );
     }
 
     #[test]
@@ -172,7 +237,10 @@ mod tests {
                 ("etc/group", "root:x:0:\ntenfour:x:998:\n"),
             ])
         };
-        assert_eq!(find_by_prefix(&with_group("998"), "io_uring is available").verdict, Severity::Well);
+        assert_eq!(
+            find_by_prefix(&with_group("998"), "io_uring is available").verdict,
+            Severity::Well
+        );
         assert!(
             find_by_prefix(&with_group("-1"), "nodes read sequentially").commands[0]
                 .contains("io_uring_group=$(id -g tenfour)")

@@ -1,10 +1,18 @@
-//! Encryption of an extent, the part of an object that is stored in one stripe. It is split into separately authenticated 64 KiB packages, so that a range can be read on its own.
+//! Encryption of an extent, the part of an object that is stored in one stripe. It is split into
+//! separately authenticated 64 KiB packages, so that a range can be read on its own.
 //!
-//! Extents in a manifest count plaintext bytes. The stored form is longer by [`TRAILER_BYTES`] per package: see [`stored_bytes`].
+//! Extents in a manifest count plaintext bytes. The stored form is longer by [`TRAILER_BYTES`] per
+//! package: see [`stored_bytes`].
 //!
-//! A package decrypts only at the position where it was encrypted. Its key is derived from the object's key, the stripe id and the offset, and its number and a last-package flag are authenticated. Packages therefore cannot be moved, swapped, dropped, or replayed from another stripe.
+//! A package decrypts only at the position where it was encrypted. Its key is derived from the
+//! object's key, the stripe id and the offset, and its number and a last-package flag are
+//! authenticated. Packages therefore cannot be moved, swapped, dropped, or replayed from another
+//! stripe.
 //!
-//! Invariant: no nonce is reused with the same key. Each key belongs to one offset of one stripe, which is written once. Even if a stripe id were issued twice (replicas restored from old copies of their directories, or a machine resumed twice), the nonces would differ, because they start at a random value each time an extent is encrypted.
+//! Invariant: no nonce is reused with the same key. Each key belongs to one offset of one stripe,
+//! which is written once. Even if a stripe id were issued twice (replicas restored from old copies
+//! of their directories, or a machine resumed twice), the nonces would differ, because they start
+//! at a random value each time an extent is encrypted.
 
 use crate::{DataKey, DecryptError};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -44,12 +52,17 @@ pub struct PackageRange {
     pub skipped: usize,
 }
 
-/// Finds the packages that cover the non-empty `range` of an extent with `bytes` bytes of plaintext.
+/// Finds the packages that cover the non-empty `range` of an extent with `bytes` bytes of
+/// plaintext.
 pub fn covering_packages(range: Range<usize>, bytes: usize) -> PackageRange {
     let first = range.start / PLAIN_BYTES;
     let end = range.end.div_ceil(PLAIN_BYTES) * PACKAGE_BYTES;
     let stored = first * PACKAGE_BYTES..end.min(stored_bytes(bytes));
-    PackageRange { first: first as u32, stored, skipped: range.start - first * PLAIN_BYTES }
+    PackageRange {
+        first: first as u32,
+        stored,
+        skipped: range.start - first * PLAIN_BYTES,
+    }
 }
 
 /// Encrypts an extent, one package at a time.
@@ -67,17 +80,23 @@ impl Sealer {
     pub(crate) fn new(key: &DataKey, stripe: StripeId, offset: u32) -> Self {
         let mut nonce = [0; NONCE_LEN];
         getrandom::fill(&mut nonce).expect("failed to get random bytes from the operating system");
-        Self { key: derive(key, stripe, offset), nonce, next: 0 }
+        Self {
+            key: derive(key, stripe, offset),
+            nonce,
+            next: 0,
+        }
     }
 
-    /// Encrypts the next package and appends it to `stored`. `plain` must have [`PLAIN_BYTES`] bytes, or fewer for the last package.
+    /// Encrypts the next package and appends it to `stored`. `plain` must have [`PLAIN_BYTES`]
+    /// bytes, or fewer for the last package.
     pub fn seal(&mut self, plain: &[u8], is_last: bool, stored: &mut Vec<u8>) {
         let start = stored.len();
         stored.resize(start + plain.len() + TRAILER_BYTES, 0);
         self.seal_into(plain, is_last, stored.split_at_mut(start).1);
     }
 
-    /// Like `seal`, but writes to `stored`, which must be [`TRAILER_BYTES`] longer than `plain`. Plaintext is never written there.
+    /// Like `seal`, but writes to `stored`, which must be [`TRAILER_BYTES`] longer than `plain`.
+    /// Plaintext is never written there.
     ///
     /// # Panics
     /// If `stored` has another length, or the package exceeds 64 GiB.
@@ -93,7 +112,14 @@ impl Sealer {
         let (sealed, trailer) = stored.split_at_mut(plain.len());
         let (tag_out, nonce_out) = trailer.split_at_mut(TAG_BYTES);
         nonce_out.copy_from_slice(&nonce);
-        let result = self.key.seal_out_of_place_scatter(unique, associated_data, plain, sealed, &[], tag_out);
+        let result = self.key.seal_out_of_place_scatter(
+            unique,
+            associated_data,
+            plain,
+            sealed,
+            &[],
+            tag_out,
+        );
         result.expect("a package is within AES-GCM's length limit");
     }
 
@@ -117,21 +143,39 @@ pub struct Opener {
 impl Opener {
     pub(crate) fn new(key: &DataKey, extent: &Extent) -> Self {
         let packages = (extent.bytes as usize).div_ceil(PLAIN_BYTES) as u32;
-        Self { key: derive(key, extent.stripe, extent.offset), packages }
+        Self {
+            key: derive(key, extent.stripe, extent.offset),
+            packages,
+        }
     }
 
-    /// Decrypts package `number` into the start of `plain`, and returns the plaintext length. A buffer of [`PLAIN_BYTES`] is always large enough.
+    /// Decrypts package `number` into the start of `plain`, and returns the plaintext length. A
+    /// buffer of [`PLAIN_BYTES`] is always large enough.
     ///
     /// # Errors
     /// If authentication fails, in which case the output is zeroed, or if `plain` is too short.
-    pub fn open(&self, number: u32, package: &[u8], plain: &mut [u8]) -> Result<usize, DecryptError> {
-        let bytes = package.len().checked_sub(TRAILER_BYTES).ok_or(DecryptError)?;
+    pub fn open(
+        &self,
+        number: u32,
+        package: &[u8],
+        plain: &mut [u8],
+    ) -> Result<usize, DecryptError> {
+        let bytes = package
+            .len()
+            .checked_sub(TRAILER_BYTES)
+            .ok_or(DecryptError)?;
         let plain = plain.get_mut(..bytes).ok_or(DecryptError)?;
-        self.open_exact(number, package, plain).inspect_err(|DecryptError| plain.fill(0))?;
+        self.open_exact(number, package, plain)
+            .inspect_err(|DecryptError| plain.fill(0))?;
         Ok(bytes)
     }
 
-    fn open_exact(&self, number: u32, package: &[u8], bytes: &mut [u8]) -> Result<(), DecryptError> {
+    fn open_exact(
+        &self,
+        number: u32,
+        package: &[u8],
+        bytes: &mut [u8],
+    ) -> Result<(), DecryptError> {
         let (sealed, trailer) = package.split_at(bytes.len());
         let (tag, nonce) = trailer.split_at(TAG_BYTES);
         let associated_data = Aad::from(aad(number, number + 1 == self.packages));
@@ -139,11 +183,19 @@ impl Opener {
         if is_planted(Bug::AuthTagIgnored) {
             // In counter mode, encrypting also decrypts, but without checking the tag.
             let ignored = &mut [0; TAG_BYTES];
-            let decrypted =
-                self.key.seal_out_of_place_scatter(nonce()?, associated_data, sealed, bytes, &[], ignored);
+            let decrypted = self.key.seal_out_of_place_scatter(
+                nonce()?,
+                associated_data,
+                sealed,
+                bytes,
+                &[],
+                ignored,
+            );
             return decrypted.map_err(|_| DecryptError);
         }
-        self.key.open_separate_gather(nonce()?, associated_data, sealed, tag, bytes).map_err(|_| DecryptError)
+        self.key
+            .open_separate_gather(nonce()?, associated_data, sealed, tag, bytes)
+            .map_err(|_| DecryptError)
     }
 }
 
@@ -165,16 +217,26 @@ impl DataKey {
 /// Derives the key for the extent at `offset` in `stripe`.
 #[allow(clippy::expect_used)] // The lengths are constants.
 fn derive(key: &DataKey, stripe: StripeId, offset: u32) -> LessSafeKey {
-    let id = if is_planted(Bug::StripeNotAuthenticated) { [0; _] } else { stripe.to_bytes() };
+    let id = if is_planted(Bug::StripeNotAuthenticated) {
+        [0; _]
+    } else {
+        stripe.to_bytes()
+    };
     let info = [&id[..], &offset.to_be_bytes()];
     let secret = Salt::new(HKDF_SHA256, CONTEXT).extract(key.bytes());
-    let derived = secret.expand(&info, &AES_256_GCM).expect("the key length is within HKDF's output limit");
+    let derived = secret
+        .expand(&info, &AES_256_GCM)
+        .expect("the key length is within HKDF's output limit");
     LessSafeKey::new(UnboundKey::from(derived))
 }
 
 /// Returns a package's additional authenticated data.
 fn aad(number: u32, is_last: bool) -> [u8; 5] {
-    let number = if is_planted(Bug::NumberNotAuthenticated) { 0 } else { number };
+    let number = if is_planted(Bug::NumberNotAuthenticated) {
+        0
+    } else {
+        number
+    };
     let is_last = is_last && !is_planted(Bug::EndNotAuthenticated);
     let [a, b, c, d] = number.to_be_bytes();
     [a, b, c, d, u8::from(is_last)]
@@ -186,11 +248,17 @@ mod tests {
     use proptest::prelude::*;
     use tenfour_types::{LeaseId, MetaGroupId};
 
-    const STRIPE: StripeId = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(2), counter: 3 };
+    const STRIPE: StripeId = StripeId {
+        meta_group: MetaGroupId(1),
+        lease: LeaseId(2),
+        counter: 3,
+    };
     const OFFSET: u32 = 777;
 
     fn pattern(bytes: usize) -> Vec<u8> {
-        (0..bytes).map(|at| (at.wrapping_mul(2_654_435_761) >> 11) as u8).collect()
+        (0..bytes)
+            .map(|at| (at.wrapping_mul(2_654_435_761) >> 11) as u8)
+            .collect()
     }
 
     /// Decrypts a range of an extent from the packages that cover it.
@@ -200,8 +268,16 @@ mod tests {
         range: Range<usize>,
         bytes: usize,
     ) -> Result<Vec<u8>, DecryptError> {
-        let opener = key.opener(&Extent { stripe: STRIPE, offset: OFFSET, bytes: bytes as u32 });
-        let PackageRange { first, stored: buffer, skipped } = covering_packages(range.clone(), bytes);
+        let opener = key.opener(&Extent {
+            stripe: STRIPE,
+            offset: OFFSET,
+            bytes: bytes as u32,
+        });
+        let PackageRange {
+            first,
+            stored: buffer,
+            skipped,
+        } = covering_packages(range.clone(), bytes);
         let mut plain = Vec::new();
         for (number, package) in (first..).zip(stored[buffer].chunks(PACKAGE_BYTES)) {
             let mut buffer = vec![0; PLAIN_BYTES];
@@ -212,13 +288,17 @@ mod tests {
             );
             plain.extend_from_slice(&buffer[..opened?]);
         }
-        assert!(plain.len() < range.len() + 2 * PLAIN_BYTES, "more packages were read than necessary");
+        assert!(
+            plain.len() < range.len() + 2 * PLAIN_BYTES,
+            "more packages were read than necessary"
+        );
         Ok(plain[skipped..skipped + range.len()].to_vec())
     }
 
     /// Generates lengths near package boundaries, and arbitrary ones.
     fn lengths() -> impl Strategy<Value = usize> {
-        let border = (1..4_usize, 0..5_usize).prop_map(|(packages, more)| packages * PLAIN_BYTES + more - 2);
+        let border =
+            (1..4_usize, 0..5_usize).prop_map(|(packages, more)| packages * PLAIN_BYTES + more - 2);
         prop_oneof![border, 1..100_usize, 1..4 * PLAIN_BYTES]
     }
 
@@ -235,7 +315,11 @@ mod tests {
             assert_eq!((stored_bytes(plain), plain_bytes(stored)), (stored, plain));
         }
         assert_eq!(plain_bytes(TRAILER_BYTES), 0);
-        assert_eq!(plain_bytes(PACKAGE_BYTES + 3), PLAIN_BYTES, "too little space for a one-byte package");
+        assert_eq!(
+            plain_bytes(PACKAGE_BYTES + 3),
+            PLAIN_BYTES,
+            "too little space for a one-byte package"
+        );
     }
 
     #[test]
@@ -250,9 +334,21 @@ mod tests {
         };
         let all: [Vec<Vec<u8>>; 2] = [nonces(&one), nonces(&other)];
         let distinct: std::collections::BTreeSet<&Vec<u8>> = all.iter().flatten().collect();
-        assert_eq!(distinct.len(), 4, "nonces must differ even if a stripe id is reused");
-        assert!(one.chunks(16).zip(other.chunks(16)).all(|(one, other)| one != other));
-        assert!(one.chunks(16).zip(plain.chunks(16)).all(|(one, plain)| one != plain));
+        assert_eq!(
+            distinct.len(),
+            4,
+            "nonces must differ even if a stripe id is reused"
+        );
+        assert!(
+            one.chunks(16)
+                .zip(other.chunks(16))
+                .all(|(one, other)| one != other)
+        );
+        assert!(
+            one.chunks(16)
+                .zip(plain.chunks(16))
+                .all(|(one, plain)| one != plain)
+        );
     }
 
     proptest! {

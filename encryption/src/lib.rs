@@ -8,11 +8,13 @@ pub mod wrap;
 
 pub use data_key::DataKey;
 pub use extent::{
-    Opener, PACKAGE_BYTES, PLAIN_BYTES, Sealer, TRAILER_BYTES, covering_packages, plain_bytes, stored_bytes,
+    Opener, PACKAGE_BYTES, PLAIN_BYTES, Sealer, TRAILER_BYTES, covering_packages, plain_bytes,
+    stored_bytes,
 };
 pub use wrap::WrappingKey;
 
-/// Authentication failed: the data was not encrypted with this key at this position, or was modified.
+/// Authentication failed: the data was not encrypted with this key at this position, or was
+/// modified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("decryption failed: the data is damaged or was encrypted with another key")]
 pub struct DecryptError;

@@ -1,6 +1,9 @@
-//! Key-encryption keys: a keyring's key, the key that seals a keyring, and the key that a client sends with each request (SSE-C).
+//! Key-encryption keys: a keyring's key, the key that seals a keyring, and the key that a client
+//! sends with each request (SSE-C).
 //!
-//! Invariant: no AES-GCM key is used twice. Each wrap derives a fresh key from a random 192-bit salt, so one key can wrap any number of others. Random 96-bit nonces alone would limit it to 2³² wraps, which a busy cluster reaches within days.
+//! Invariant: no AES-GCM key is used twice. Each wrap derives a fresh key from a random 192-bit
+//! salt, so one key can wrap any number of others. Random 96-bit nonces alone would limit it to 2³²
+//! wraps, which a busy cluster reaches within days.
 
 use crate::data_key::KEY_BYTES;
 use crate::{DataKey, DecryptError};
@@ -33,8 +36,9 @@ impl WrappingKey {
     #[allow(clippy::expect_used)] // The lengths are constants.
     fn derive(&self, salt: &[u8]) -> LessSafeKey {
         let secret = Salt::new(HKDF_SHA256, salt).extract(self.0.bytes());
-        let derived =
-            secret.expand(&[PURPOSE], &AES_256_GCM).expect("the key length is within HKDF's output limit");
+        let derived = secret
+            .expand(&[PURPOSE], &AES_256_GCM)
+            .expect("the key length is within HKDF's output limit");
         LessSafeKey::new(UnboundKey::from(derived))
     }
 
@@ -49,8 +53,14 @@ impl WrappingKey {
         let (sealed, tag) = sealed.split_at_mut(KEY_BYTES);
         getrandom::fill(salt).expect("failed to get random bytes from the operating system");
         sealed.copy_from_slice(key.bytes());
-        let result = self.derive(salt).seal_in_place_separate_tag(nonce(), Aad::from(context), sealed);
-        tag.copy_from_slice(result.expect("a key is within AES-GCM's length limit").as_ref());
+        let result =
+            self.derive(salt)
+                .seal_in_place_separate_tag(nonce(), Aad::from(context), sealed);
+        tag.copy_from_slice(
+            result
+                .expect("a key is within AES-GCM's length limit")
+                .as_ref(),
+        );
         wrapped
     }
 
@@ -58,9 +68,13 @@ impl WrappingKey {
     pub fn unwrap(&self, wrapped: &[u8], context: &[u8]) -> Result<DataKey, DecryptError> {
         let (salt, sealed) = wrapped.split_at_checked(SALT_BYTES).ok_or(DecryptError)?;
         let mut sealed = Zeroizing::new(sealed.to_vec());
-        let opened = self.derive(salt).open_in_place(nonce(), Aad::from(context), &mut sealed);
+        let opened = self
+            .derive(salt)
+            .open_in_place(nonce(), Aad::from(context), &mut sealed);
         let opened = opened.map_err(|_| DecryptError)?;
-        Ok(DataKey::new(<[u8; KEY_BYTES]>::try_from(&*opened).map_err(|_| DecryptError)?))
+        Ok(DataKey::new(
+            <[u8; KEY_BYTES]>::try_from(&*opened).map_err(|_| DecryptError)?,
+        ))
     }
 }
 
@@ -84,9 +98,16 @@ mod tests {
         let (wrapping, key) = (WrappingKey::new(&[7; KEY_BYTES]), DataKey::random());
         let wrapped = wrapping.wrap(&key, b"here");
         assert_eq!(wrapped.len(), WRAPPED_BYTES);
-        assert_eq!(wrapping.unwrap(&wrapped, b"here").unwrap().bytes(), key.bytes());
+        assert_eq!(
+            wrapping.unwrap(&wrapped, b"here").unwrap().bytes(),
+            key.bytes()
+        );
         assert!(wrapping.unwrap(&wrapped, b"there").is_err());
-        assert!(WrappingKey::new(&[8; KEY_BYTES]).unwrap(&wrapped, b"here").is_err());
+        assert!(
+            WrappingKey::new(&[8; KEY_BYTES])
+                .unwrap(&wrapped, b"here")
+                .is_err()
+        );
         for at in 0..wrapped.len() {
             let mut changed = wrapped.clone();
             changed[at] ^= 1;

@@ -1,6 +1,8 @@
 //! Compares the encoders, as `tenfour bench encode` does, without building the rest of tenfour.
 //!
-//! Run with `cargo bench -p tenfour-erasure --features bench --bench encode`. Set `ISAL` to the path of the ISA-L library to include it, `SHARDS` to a list of shard sizes in bytes, `ROUNDS` to the number of rounds, and `MS` to the duration of each measurement.
+//! Run with `cargo bench -p tenfour-erasure --features bench --bench
+//! encode`. Set `ISAL` to the path of the ISA-L library to include it, `SHARDS` to a list of shard sizes in bytes, `ROUNDS` to the number of rounds, and `MS`
+//! to the duration of each measurement.
 
 use std::env;
 use std::time::Duration;
@@ -15,9 +17,15 @@ fn main() {
     if env::args().any(|argument| argument == "--test") {
         return;
     }
-    let mut options = Options { isa_l: env::var_os("ISAL").map(Into::into), ..Options::default() };
+    let mut options = Options {
+        isa_l: env::var_os("ISAL").map(Into::into),
+        ..Options::default()
+    };
     if let Ok(lengths) = env::var("SHARDS") {
-        options.shard_bytes = lengths.split(',').map(|length| length.parse().expect("bytes")).collect();
+        options.shard_bytes = lengths
+            .split(',')
+            .map(|length| length.parse().expect("bytes"))
+            .collect();
     }
     options.rounds = number("ROUNDS").unwrap_or(options.rounds);
     options.slice = number("MS").map_or(options.slice, |ms| Duration::from_millis(ms as u64));

@@ -1,6 +1,9 @@
-//! Compares multi-stream MD5 with hashing the streams sequentially (with the `md-5` crate and our single-stream code). Measurements are interleaved in one process on the same buffers, and reported as aggregate GB/s.
+//! Compares multi-stream MD5 with hashing the streams sequentially (with the `md-5` crate and our
+//! single-stream code). Measurements are interleaved in one process on the same buffers, and
+//! reported as aggregate GB/s.
 //!
-//! Run with `cargo bench -p tenfour-erasure --bench md5`. The ratios are more reliable than the absolute values.
+//! Run with `cargo bench -p tenfour-erasure --bench md5`. The ratios are more reliable than the
+//! absolute values.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -20,10 +23,17 @@ fn measure(streams: &[&[u8]], mut step: impl FnMut(&[&[u8]])) -> f64 {
     let (mut done, mut at) = (0_usize, 0);
     let start = Instant::now();
     while start.elapsed() < SLICE {
-        let runs: Vec<&[u8]> = streams.iter().map(|stream| &stream[at..at + RUN_BYTES]).collect();
+        let runs: Vec<&[u8]> = streams
+            .iter()
+            .map(|stream| &stream[at..at + RUN_BYTES])
+            .collect();
         step(&runs);
         done += RUN_BYTES * streams.len();
-        at = if at + 2 * RUN_BYTES > streams[0].len() { 0 } else { at + RUN_BYTES };
+        at = if at + 2 * RUN_BYTES > streams[0].len() {
+            0
+        } else {
+            at + RUN_BYTES
+        };
     }
     done as f64 / start.elapsed().as_secs_f64() / 1e9
 }
@@ -37,39 +47,59 @@ fn main() {
     if std::env::args().any(|argument| argument == "--test") {
         return;
     }
-    let memory: Vec<u8> = (0..COLD_BYTES).map(|i| (i.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
+    let memory: Vec<u8> = (0..COLD_BYTES)
+        .map(|i| (i.wrapping_mul(2_654_435_761) >> 13) as u8)
+        .collect();
     let kernels = Md5Lanes::all();
-    print!("{:<8}{:>8}{:>12}{:>12}", "streams", "", "md-5", "sequential");
-    kernels.iter().for_each(|kernel| print!("{:>16}", kernel.name()));
+    print!(
+        "{:<8}{:>8}{:>12}{:>12}",
+        "streams", "", "md-5", "sequential"
+    );
+    kernels
+        .iter()
+        .for_each(|kernel| print!("{:>16}", kernel.name()));
     println!("   (GB/s of all streams, ratio to md-5)");
     for count in COUNTS {
         let distance = COLD_BYTES / count;
         for (residency, bytes) in [("warm", RUN_BYTES), ("cold", distance)] {
-            let streams: Vec<&[u8]> =
-                (0..count).map(|stream| &memory[stream * distance..stream * distance + bytes]).collect();
+            let streams: Vec<&[u8]> = (0..count)
+                .map(|stream| &memory[stream * distance..stream * distance + bytes])
+                .collect();
             let mut metrics = vec![Vec::new(); 2 + kernels.len()];
             for _ in 0..ROUNDS {
                 let mut reference = vec![Reference::new(); count];
                 metrics[0].push(measure(&streams, |runs| {
-                    reference.iter_mut().zip(runs).for_each(|(md5, run)| md5.update(run));
+                    reference
+                        .iter_mut()
+                        .zip(runs)
+                        .for_each(|(md5, run)| md5.update(run));
                 }));
                 black_box(&reference);
                 let mut sequential = vec![Md5::new(); count];
                 metrics[1].push(measure(&streams, |runs| {
-                    sequential.iter_mut().zip(runs).for_each(|(md5, run)| md5.update(run));
+                    sequential
+                        .iter_mut()
+                        .zip(runs)
+                        .for_each(|(md5, run)| md5.update(run));
                 }));
                 for (kernel, metrics) in kernels.iter().zip(&mut metrics[2..]) {
                     let mut parallel = sequential.clone();
                     metrics.push(measure(&streams, |runs| {
-                        let mut jobs: Vec<_> = parallel.iter_mut().zip(runs.iter().copied()).collect();
+                        let mut jobs: Vec<_> =
+                            parallel.iter_mut().zip(runs.iter().copied()).collect();
                         kernel.update(&mut jobs);
                     }));
                     black_box(&parallel);
                 }
             }
             let medians: Vec<f64> = metrics.into_iter().map(median).collect();
-            print!("{count:<8}{residency:>8}{:>12.2}{:>12.2}", medians[0], medians[1]);
-            medians[2..].iter().for_each(|rate| print!("{rate:>8.2} ({:>4.1}x)", rate / medians[0]));
+            print!(
+                "{count:<8}{residency:>8}{:>12.2}{:>12.2}",
+                medians[0], medians[1]
+            );
+            medians[2..]
+                .iter()
+                .for_each(|rate| print!("{rate:>8.2} ({:>4.1}x)", rate / medians[0]));
             println!();
         }
     }

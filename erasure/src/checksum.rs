@@ -1,6 +1,8 @@
 //! Block checksums: one CRC-64/NVME per `CRC_BLOCK_BYTES` of a shard's payload.
 //!
-//! CRC-64/NVME is the checksum that S3 clients send by default, and the block CRCs combine into the object's without a second pass over the data. It detects accidental corruption only; BLAKE3 over these checksums protects against tampering.
+//! CRC-64/NVME is the checksum that S3 clients send by default, and the block CRCs combine into the
+//! object's without a second pass over the data. It detects accidental corruption only; BLAKE3 over
+//! these checksums protects against tampering.
 //!
 //! Invariant: a [`BlockSums`] never allocates and never holds more than `CRC_BLOCKS_MAX` values.
 
@@ -13,7 +15,8 @@ use tenfour_types::limits::{CRC_BLOCK_BYTES, CRC_BLOCKS_MAX};
 /// The CRC-64/NVME polynomial, reflected.
 const POLYNOMIAL: u64 = 0x9a6c_9329_ac4b_c9b5;
 
-/// The CRC-64/NVME of `bytes` (reflected polynomial 0x9a6c9329ac4bc9b5, initial value and final xor all ones).
+/// The CRC-64/NVME of `bytes` (reflected polynomial 0x9a6c9329ac4bc9b5, initial value and final xor
+/// all ones).
 #[must_use]
 pub fn crc64(bytes: &[u8]) -> u64 {
     crc_fast::checksum(Crc64Nvme, bytes)
@@ -22,7 +25,11 @@ pub fn crc64(bytes: &[u8]) -> u64 {
 /// The CRC of `a ++ b` from the CRC of `a`, the CRC of `b` and the length of `b` in bytes.
 #[must_use]
 pub const fn crc64_combine(a: u64, b: u64, b_bytes: u64) -> u64 {
-    if b_bytes == 0 { a ^ b } else { multiply(a, shift_for(b_bytes)) ^ b }
+    if b_bytes == 0 {
+        a ^ b
+    } else {
+        multiply(a, shift_for(b_bytes)) ^ b
+    }
 }
 
 /// The product modulo the polynomial. Bit 63 is the coefficient of `x^0`.
@@ -37,7 +44,8 @@ const fn multiply(a: u64, mut b: u64) -> u64 {
     product
 }
 
-/// `x^(8 · digit · 16^place)`, indexed by place and digit, so that a shift takes one multiplication per hexadecimal digit of the length.
+/// `x^(8 · digit · 16^place)`, indexed by place and digit, so that a shift takes one multiplication
+/// per hexadecimal digit of the length.
 static POWERS: [[u64; 16]; 16] = {
     let mut powers = [[1 << 63; 16]; 16];
     // `x^(8 · 16^place)`, starting with x^8.
@@ -69,7 +77,8 @@ const fn shift_for(bytes: u64) -> u64 {
     shift
 }
 
-/// Computes the block CRCs of a shard's payload. Blocks beyond `CRC_BLOCKS_MAX` (in a payload longer than `SHARD_BYTES_MAX`) are ignored, so check [`BlockSums::fits`] first.
+/// Computes the block CRCs of a shard's payload. Blocks beyond `CRC_BLOCKS_MAX` (in a payload
+/// longer than `SHARD_BYTES_MAX`) are ignored, so check [`BlockSums::fits`] first.
 #[must_use]
 pub fn block_sums(bytes: &[u8]) -> BlockSums {
     let mut sums = BlockSums::new();
@@ -79,7 +88,10 @@ pub fn block_sums(bytes: &[u8]) -> BlockSums {
     sums
 }
 
-/// Verifies `bytes`, which start at block `first_block` of a payload, against that payload's block checksums. A partial block is checked as if it were complete, so pass whole blocks ([`geometry::whole_blocks`](crate::geometry::whole_blocks)); only the payload's last block may be shorter.
+/// Verifies `bytes`, which start at block `first_block` of a payload, against that payload's block
+/// checksums. A partial block is checked as if it were complete, so pass whole blocks
+/// ([`geometry::whole_blocks`](crate::geometry::whole_blocks)); only the payload's last block may
+/// be shorter.
 pub fn verify_blocks(bytes: &[u8], first_block: usize, sums: &[u64]) -> Result<(), BadBlock> {
     for (position, block) in bytes.chunks(CRC_BLOCK_BYTES).enumerate() {
         let number = first_block.saturating_add(position);
@@ -90,7 +102,8 @@ pub fn verify_blocks(bytes: &[u8], first_block: usize, sums: &[u64]) -> Result<(
     Ok(())
 }
 
-/// Combines block CRCs into the CRC of the whole payload. Returns `None` if their number does not match `payload_bytes`.
+/// Combines block CRCs into the CRC of the whole payload. Returns `None` if their number does not
+/// match `payload_bytes`.
 #[must_use]
 pub fn crc64_of_blocks(sums: &[u64], payload_bytes: usize) -> Option<u64> {
     if sums.len() != payload_bytes.div_ceil(CRC_BLOCK_BYTES) {
@@ -98,12 +111,18 @@ pub fn crc64_of_blocks(sums: &[u64], payload_bytes: usize) -> Option<u64> {
     }
     const BLOCK: u64 = shift_for(CRC_BLOCK_BYTES as u64);
     let (blocks, rest) = sums.split_at(payload_bytes / CRC_BLOCK_BYTES);
-    let whole = blocks.iter().fold(0, |whole, sum| multiply(whole, BLOCK) ^ sum);
+    let whole = blocks
+        .iter()
+        .fold(0, |whole, sum| multiply(whole, BLOCK) ^ sum);
     let rest_bytes = (payload_bytes % CRC_BLOCK_BYTES) as u64;
-    Some(rest.first().map_or(whole, |sum| crc64_combine(whole, *sum, rest_bytes)))
+    Some(
+        rest.first()
+            .map_or(whole, |sum| crc64_combine(whole, *sum, rest_bytes)),
+    )
 }
 
-/// A block does not match its checksum. Rereading the same copy rarely helps; read another shard instead.
+/// A block does not match its checksum. Rereading the same copy rarely helps; read another shard
+/// instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("block {block} does not match its checksum")]
 pub struct BadBlock {
@@ -119,7 +138,8 @@ pub struct TooManyBlocks {
     pub blocks: usize,
 }
 
-/// The CRCs of a shard's blocks, in order. Holds up to `CRC_BLOCKS_MAX` without allocating, and dereferences to a slice.
+/// The CRCs of a shard's blocks, in order. Holds up to `CRC_BLOCKS_MAX` without allocating, and
+/// dereferences to a slice.
 #[derive(Clone)]
 pub struct BlockSums {
     sums: [u64; CRC_BLOCKS_MAX],
@@ -130,7 +150,10 @@ impl BlockSums {
     /// Creates an empty list.
     #[must_use]
     pub const fn new() -> Self {
-        Self { sums: [0; CRC_BLOCKS_MAX], blocks: 0 }
+        Self {
+            sums: [0; CRC_BLOCKS_MAX],
+            blocks: 0,
+        }
     }
 
     /// Whether the checksums of a payload of this length fit.
@@ -139,9 +162,12 @@ impl BlockSums {
         payload_bytes.div_ceil(CRC_BLOCK_BYTES) <= CRC_BLOCKS_MAX
     }
 
-    /// Appends the next block's checksum. Returns false, without changing anything, if the list is full.
+    /// Appends the next block's checksum. Returns false, without changing anything, if the list is
+    /// full.
     pub fn push(&mut self, sum: u64) -> bool {
-        let Some(slot) = self.sums.get_mut(self.blocks) else { return false };
+        let Some(slot) = self.sums.get_mut(self.blocks) else {
+            return false;
+        };
         *slot = sum;
         self.blocks += 1;
         true
@@ -172,7 +198,9 @@ impl TryFrom<&[u64]> for BlockSums {
 
     fn try_from(values: &[u64]) -> Result<Self, TooManyBlocks> {
         let mut sums = Self::new();
-        let destination = sums.sums.get_mut(..values.len()).ok_or(TooManyBlocks { blocks: values.len() })?;
+        let destination = sums.sums.get_mut(..values.len()).ok_or(TooManyBlocks {
+            blocks: values.len(),
+        })?;
         destination.copy_from_slice(values);
         sums.blocks = values.len();
         Ok(sums)
@@ -189,7 +217,13 @@ impl Eq for BlockSums {}
 
 impl fmt::Debug for BlockSums {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_list().entries(self.iter().map(|sum| format_args!("{sum:016x}").to_string())).finish()
+        formatter
+            .debug_list()
+            .entries(
+                self.iter()
+                    .map(|sum| format_args!("{sum:016x}").to_string()),
+            )
+            .finish()
     }
 }
 
@@ -251,12 +285,27 @@ mod tests {
         let sums = block_sums(&payload);
         assert_eq!(sums.len(), 4);
         assert_eq!(verify_blocks(&payload, 0, &sums), Ok(()));
-        assert_eq!(verify_blocks(&payload[2 * CRC_BLOCK_BYTES..], 2, &sums), Ok(()));
-        assert_eq!(verify_blocks(&[0; 64], 4, &sums), Err(BadBlock { block: 4 }));
-        assert_eq!(verify_blocks(&payload, usize::MAX, &sums), Err(BadBlock { block: usize::MAX }));
+        assert_eq!(
+            verify_blocks(&payload[2 * CRC_BLOCK_BYTES..], 2, &sums),
+            Ok(())
+        );
+        assert_eq!(
+            verify_blocks(&[0; 64], 4, &sums),
+            Err(BadBlock { block: 4 })
+        );
+        assert_eq!(
+            verify_blocks(&payload, usize::MAX, &sums),
+            Err(BadBlock { block: usize::MAX })
+        );
         payload[3 * CRC_BLOCK_BYTES + 5] ^= 1;
-        assert_eq!(verify_blocks(&payload, 0, &sums), Err(BadBlock { block: 3 }));
-        assert_eq!(verify_blocks(&payload[CRC_BLOCK_BYTES..2 * CRC_BLOCK_BYTES], 1, &sums), Ok(()));
+        assert_eq!(
+            verify_blocks(&payload, 0, &sums),
+            Err(BadBlock { block: 3 })
+        );
+        assert_eq!(
+            verify_blocks(&payload[CRC_BLOCK_BYTES..2 * CRC_BLOCK_BYTES], 1, &sums),
+            Ok(())
+        );
     }
 
     #[test]
@@ -270,9 +319,14 @@ mod tests {
         assert_eq!(BlockSums::try_from(&sums[..]), Ok(sums.clone()));
         assert_eq!(
             BlockSums::try_from(&[0; CRC_BLOCKS_MAX + 1][..]),
-            Err(TooManyBlocks { blocks: CRC_BLOCKS_MAX + 1 })
+            Err(TooManyBlocks {
+                blocks: CRC_BLOCKS_MAX + 1
+            })
         );
-        assert_eq!(block_sums(&vec![0; (CRC_BLOCKS_MAX + 2) * CRC_BLOCK_BYTES]).len(), CRC_BLOCKS_MAX);
+        assert_eq!(
+            block_sums(&vec![0; (CRC_BLOCKS_MAX + 2) * CRC_BLOCK_BYTES]).len(),
+            CRC_BLOCKS_MAX
+        );
         assert!(
             BlockSums::fits(CRC_BLOCKS_MAX * CRC_BLOCK_BYTES)
                 && !BlockSums::fits(CRC_BLOCKS_MAX * CRC_BLOCK_BYTES + 1)

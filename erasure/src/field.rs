@@ -1,8 +1,10 @@
 //! GF(2^8) with the polynomial 0x11d, its tables, and the parity matrix of the 10+4 code.
 //!
-//! All tables are computed from the polynomial at compile time. This module is not optimized; the kernels are.
+//! All tables are computed from the polynomial at compile time. This module is not optimized; the
+//! kernels are.
 //!
-//! Invariant: [`PARITY_MATRIX`] is the matrix that `reed-solomon-erasure` and klauspost/reedsolomon use for 10+4. It is part of the on-disk format, and a test compares it with the former.
+//! Invariant: [`PARITY_MATRIX`] is the matrix that `reed-solomon-erasure` and klauspost/reedsolomon
+//! use for 10+4. It is part of the on-disk format, and a test compares it with the former.
 
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 
@@ -38,7 +40,8 @@ const fn multiply_naive(a: u8, b: u8) -> u8 {
 
 /// Exponential and logarithm tables for the generator 2.
 ///
-/// They occupy a dozen cache lines. A full product table would save a step, but every stripe would evict it from the L1 cache, and planning a reconstruction needs hundreds of lookups.
+/// They occupy a dozen cache lines. A full product table would save a step, but every stripe would
+/// evict it from the L1 cache, and planning a reconstruction needs hundreds of lookups.
 static POWERS: Powers = powers();
 
 struct Powers {
@@ -51,7 +54,10 @@ struct Powers {
 const ORDER: usize = 255;
 
 const fn powers() -> Powers {
-    let mut powers = Powers { values: [0; 2 * ORDER], exponents: [0; 256] };
+    let mut powers = Powers {
+        values: [0; 2 * ORDER],
+        exponents: [0; 256],
+    };
     let (mut value, mut exponent) = (1, 0);
     while exponent < ORDER {
         powers.values[exponent] = value;
@@ -69,12 +75,20 @@ fn exponent(a: u8) -> usize {
 
 /// `a · b`.
 pub(crate) fn multiply(a: u8, b: u8) -> u8 {
-    if a == 0 || b == 0 { 0 } else { POWERS.values[exponent(a) + exponent(b)] }
+    if a == 0 || b == 0 {
+        0
+    } else {
+        POWERS.values[exponent(a) + exponent(b)]
+    }
 }
 
 /// `1 / a` (0 for 0).
 pub(crate) fn invert(a: u8) -> u8 {
-    if a == 0 { 0 } else { POWERS.values[ORDER - exponent(a)] }
+    if a == 0 {
+        0
+    } else {
+        POWERS.values[ORDER - exponent(a)]
+    }
 }
 
 /// [`bit_matrix`] of every constant.
@@ -100,7 +114,8 @@ pub(crate) static NIBBLE_TABLES: [[[u8; 16]; 2]; 256] = {
     tables
 };
 
-/// Returns multiplication by `constant` as the 8×8 bit matrix for `gf2p8affineqb`: byte `7 - i` selects the operand bits that form bit `i` of the product.
+/// Returns multiplication by `constant` as the 8×8 bit matrix for `gf2p8affineqb`: byte `7 - i`
+/// selects the operand bits that form bit `i` of the product.
 #[cfg(any(target_arch = "x86_64", test))]
 const fn bit_matrix(constant: u8) -> u64 {
     let mut matrix = 0;
@@ -152,9 +167,13 @@ mod tests {
             let matrix = BIT_MATRICES[usize::from(constant)].to_be_bytes();
             for x in 0..=255_u8 {
                 let product = multiply(constant, x);
-                assert_eq!(low[usize::from(x & 15)] ^ high[usize::from(x >> 4)], product);
-                let affine =
-                    (0..8).fold(0, |bits, row| bits | ((matrix[row] & x).count_ones() as u8 & 1) << row);
+                assert_eq!(
+                    low[usize::from(x & 15)] ^ high[usize::from(x >> 4)],
+                    product
+                );
+                let affine = (0..8).fold(0, |bits, row| {
+                    bits | ((matrix[row] & x).count_ones() as u8 & 1) << row
+                });
                 assert_eq!(affine, product, "{constant} · {x}");
             }
         }
@@ -162,9 +181,12 @@ mod tests {
 
     #[test]
     fn matrix_matches_reed_solomon_erasure() {
-        let code = reed_solomon_erasure::galois_8::ReedSolomon::new(DATA_SHARDS, PARITY_SHARDS).unwrap();
+        let code =
+            reed_solomon_erasure::galois_8::ReedSolomon::new(DATA_SHARDS, PARITY_SHARDS).unwrap();
         for column in 0..DATA_SHARDS {
-            let data: Vec<[u8; 1]> = (0..DATA_SHARDS).map(|shard| [u8::from(shard == column)]).collect();
+            let data: Vec<[u8; 1]> = (0..DATA_SHARDS)
+                .map(|shard| [u8::from(shard == column)])
+                .collect();
             let mut parity = vec![[0_u8; 1]; PARITY_SHARDS];
             code.encode_sep(&data, &mut parity).unwrap();
             for (row, [product]) in PARITY_MATRIX.iter().zip(parity) {

@@ -1,6 +1,9 @@
-//! Fuzz target for arbitrary losses, lengths and alignments. A regular test replays it over `fuzz/corpus`.
+//! Fuzz target for arbitrary losses, lengths and alignments. A regular test replays it over
+//! `fuzz/corpus`.
 //!
-//! The input selects the lost and the requested shards, the shard length, and the buffers' misalignment. Every codec on this machine must either reconstruct the data, or return the same error as the reference without writing anything. None may write outside its buffers.
+//! The input selects the lost and the requested shards, the shard length, and the buffers'
+//! misalignment. Every codec on this machine must either reconstruct the data, or return the same
+//! error as the reference without writing anything. None may write outside its buffers.
 
 use crate::{BlockSums, Codec, CodecError, all, block_sums, crc64, crc64_of_blocks, verify_blocks};
 
@@ -25,32 +28,61 @@ struct Case {
 
 /// Encodes a stripe, drops shards and reconstructs them. Returns whether reconstruction succeeded.
 pub fn reconstruct(bytes: &[u8]) -> bool {
-    let Some((header, fill)) = bytes.split_first_chunk::<HEADER_BYTES>() else { return false };
+    let Some((header, fill)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
+        return false;
+    };
     let case = Case::read(header);
     let stripe = stripe(&case, fill);
     let codecs = all();
-    let Some((reference, others)) = codecs.split_last() else { return false };
+    let Some((reference, others)) = codecs.split_last() else {
+        return false;
+    };
     let expected = run(&**reference, &case, &stripe);
     if let Ok(rebuilt) = &expected {
         for (index, shard) in case.requested.iter().zip(rebuilt) {
-            assert_eq!(shard, &stripe[*index], "the reference rebuilt shard {index} incorrectly");
+            assert_eq!(
+                shard, &stripe[*index],
+                "the reference rebuilt shard {index} incorrectly"
+            );
         }
     }
     for codec in others {
-        assert_eq!(run(&**codec, &case, &stripe), expected, "{} differs from the reference", codec.name());
+        assert_eq!(
+            run(&**codec, &case, &stripe),
+            expected,
+            "{} differs from the reference",
+            codec.name()
+        );
     }
     expected.is_ok()
 }
 
 impl Case {
     fn read(header: &[u8; HEADER_BYTES]) -> Self {
-        let [p0, p1, wants, w0, w1, w2, w3, units, rest, odd, input_skew, output_skew] =
-            header.map(usize::from);
+        let [
+            p0,
+            p1,
+            wants,
+            w0,
+            w1,
+            w2,
+            w3,
+            units,
+            rest,
+            odd,
+            input_skew,
+            output_skew,
+        ] = header.map(usize::from);
         let is_ragged = rest >= 250;
         Self {
             present: (p0 | p1 << 8) as u16,
-            requested: [w0, w1, w2, w3, w0 ^ w1].into_iter().take(wants % 6).map(|want| want % 16).collect(),
-            shard_bytes: units % UNITS_MAX * UNIT_BYTES + if is_ragged { rest % UNIT_BYTES } else { 0 },
+            requested: [w0, w1, w2, w3, w0 ^ w1]
+                .into_iter()
+                .take(wants % 6)
+                .map(|want| want % 16)
+                .collect(),
+            shard_bytes: units % UNITS_MAX * UNIT_BYTES
+                + if is_ragged { rest % UNIT_BYTES } else { 0 },
             odd: (odd >= 240).then_some((odd % 14, UNIT_BYTES)),
             input_skew: input_skew % UNIT_BYTES,
             output_skew: output_skew % UNIT_BYTES,
@@ -58,7 +90,11 @@ impl Case {
     }
 
     fn shard_len(&self, index: usize) -> usize {
-        self.shard_bytes + self.odd.filter(|(odd, _)| *odd == index).map_or(0, |(_, more)| more)
+        self.shard_bytes
+            + self
+                .odd
+                .filter(|(odd, _)| *odd == index)
+                .map_or(0, |(_, more)| more)
     }
 
     fn is_present(&self, index: usize) -> bool {
@@ -66,22 +102,36 @@ impl Case {
     }
 }
 
-/// Builds a stripe, and checks that all codecs agree on its parity. For invalid lengths the parity is not computed.
+/// Builds a stripe, and checks that all codecs agree on its parity. For invalid lengths the parity
+/// is not computed.
 fn stripe(case: &Case, fill: &[u8]) -> [Vec<u8>; 14] {
     let bytes = case.shard_bytes;
     let byte = |index: usize, at: usize| {
-        let given = fill.get((index * 31 + at) % fill.len().max(1)).copied().unwrap_or(index as u8);
-        given.wrapping_mul(((at / 7) as u8) << 1 | 1).wrapping_add(index as u8)
+        let given = fill
+            .get((index * 31 + at) % fill.len().max(1))
+            .copied()
+            .unwrap_or(index as u8);
+        given
+            .wrapping_mul(((at / 7) as u8) << 1 | 1)
+            .wrapping_add(index as u8)
     };
     let mut shards: [Vec<u8>; 14] =
         std::array::from_fn(|index| (0..bytes).map(|at| byte(index, at)).collect());
     let (data, parity) = shards.split_at_mut(10);
-    let encoded: Vec<_> = all().into_iter().map(|codec| (codec.name(), encode(&*codec, data))).collect();
+    let encoded: Vec<_> = all()
+        .into_iter()
+        .map(|codec| (codec.name(), encode(&*codec, data)))
+        .collect();
     if let Some((_, first)) = encoded.first() {
-        encoded.iter().for_each(|(name, other)| assert_eq!(other, first, "{name} encodes differently"));
+        encoded
+            .iter()
+            .for_each(|(name, other)| assert_eq!(other, first, "{name} encodes differently"));
         assert_eq!(first.is_ok(), bytes > 0 && bytes.is_multiple_of(UNIT_BYTES));
         if let Ok(first) = first {
-            parity.iter_mut().zip(first).for_each(|(parity, found)| parity.clone_from(found));
+            parity
+                .iter_mut()
+                .zip(first)
+                .for_each(|(parity, found)| parity.clone_from(found));
         }
     }
     shards
@@ -92,9 +142,13 @@ fn encode(codec: &dyn Codec, data: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, CodecErro
     let bytes = data.first().map_or(0, Vec::len);
     let mut parity = vec![vec![UNTOUCHED; bytes]; 4];
     let mut sums: [BlockSums; 14] = Default::default();
-    let inputs: [&[u8]; 10] = std::array::from_fn(|index| data.get(index).map_or(&[][..], Vec::as_slice));
+    let inputs: [&[u8]; 10] =
+        std::array::from_fn(|index| data.get(index).map_or(&[][..], Vec::as_slice));
     let mut outputs: [&mut [u8]; 4] = Default::default();
-    outputs.iter_mut().zip(&mut parity).for_each(|(output, parity)| *output = parity);
+    outputs
+        .iter_mut()
+        .zip(&mut parity)
+        .for_each(|(output, parity)| *output = parity);
     codec.encode(&inputs, &mut outputs, Some(&mut sums))?;
     for (sums, shard) in sums.iter().zip(data.iter().chain(&parity)) {
         assert_eq!(*sums, block_sums(shard), "{}", codec.name());
@@ -104,7 +158,8 @@ fn encode(codec: &dyn Codec, data: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, CodecErro
     Ok(parity)
 }
 
-/// Returns the rebuilt shards in request order. Inputs and outputs are placed in larger buffers, offset by the case's skews.
+/// Returns the rebuilt shards in request order. Inputs and outputs are placed in larger buffers,
+/// offset by the case's skews.
 fn run(codec: &dyn Codec, case: &Case, stripe: &[Vec<u8>; 14]) -> Result<Vec<Vec<u8>>, CodecError> {
     let skewed = |index: usize| {
         let mut buffer = vec![UNTOUCHED; case.input_skew];
@@ -114,9 +169,13 @@ fn run(codec: &dyn Codec, case: &Case, stripe: &[Vec<u8>; 14]) -> Result<Vec<Vec
     };
     let inputs: Vec<Vec<u8>> = (0..14).map(skewed).collect();
     let present: [Option<&[u8]>; 14] = std::array::from_fn(|index| {
-        inputs.get(index).filter(|_| case.is_present(index)).and_then(|input| input.get(case.input_skew..))
+        inputs
+            .get(index)
+            .filter(|_| case.is_present(index))
+            .and_then(|input| input.get(case.input_skew..))
     });
-    let new_buffer = |index: &usize| vec![UNTOUCHED; case.output_skew + case.shard_len(*index) + UNIT_BYTES];
+    let new_buffer =
+        |index: &usize| vec![UNTOUCHED; case.output_skew + case.shard_len(*index) + UNIT_BYTES];
     let mut buffers: Vec<Vec<u8>> = case.requested.iter().map(new_buffer).collect();
     let mut rebuild: Vec<(usize, &mut [u8])> = Vec::new();
     for (index, buffer) in case.requested.iter().zip(&mut buffers) {
@@ -156,11 +215,25 @@ mod tests {
 
     /// Builds an input that loses and requests the shards in `lost`, each `units` units long.
     fn case(lost: &[u8], units: u8, skew: u8) -> Vec<u8> {
-        let present = lost.iter().fold((1_u16 << 14) - 1, |present, index| present & !(1 << index));
+        let present = lost
+            .iter()
+            .fold((1_u16 << 14) - 1, |present, index| present & !(1 << index));
         let want = |at: usize| lost.get(at).copied().unwrap_or_default();
         let [low, high] = present.to_le_bytes();
-        let header =
-            [low, high, lost.len() as u8, want(0), want(1), want(2), want(3), units, 0, 0, skew, skew * 3];
+        let header = [
+            low,
+            high,
+            lost.len() as u8,
+            want(0),
+            want(1),
+            want(2),
+            want(3),
+            units,
+            0,
+            0,
+            skew,
+            skew * 3,
+        ];
         [&header[..], b"some bytes that fill the shards"].concat()
     }
 

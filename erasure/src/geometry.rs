@@ -1,6 +1,9 @@
 //! Maps an object's bytes to positions in a stripe's data shards.
 //!
-//! This is pure arithmetic, and owns no memory. Data shard `i` holds the stripe's bytes from `i * shard_bytes` on, and the end is padded with zeros, so a range touches as few shards as possible. (Interleaving the shards in 64 KiB units would improve the encoder's cache hit rate, but spread a 1 MiB range over ten nodes, which took 1.5 times the CPU to read.)
+//! This is pure arithmetic, and owns no memory. Data shard `i` holds the stripe's bytes from
+//! `i * shard_bytes` on, and the end is padded with zeros, so a range touches as few shards as
+//! possible. (Interleaving the shards in 64 KiB units would improve the encoder's cache hit rate,
+//! but spread a 1 MiB range over ten nodes, which took 1.5 times the CPU to read.)
 //!
 //! Invariant: every returned range lies within its stripe or shard.
 
@@ -14,21 +17,27 @@ use tenfour_types::limits::{CRC_BLOCK_BYTES, STRIPE_DATA_BYTES_MAX};
 pub struct StripeGeometry {
     /// Object bytes in the stripe, 1 to `STRIPE_DATA_BYTES_MAX`.
     pub data_bytes: usize,
-    /// Payload size of each of the 14 shards: a tenth of `data_bytes`, rounded up ([`tenfour_types::shard_bytes`]).
+    /// Payload size of each of the 14 shards: a tenth of `data_bytes`, rounded up
+    /// ([`tenfour_types::shard_bytes`]).
     pub shard_bytes: usize,
 }
 
 impl StripeGeometry {
-    /// Returns the geometry of a stripe with `data_bytes` object bytes, or `None` if that is zero or exceeds `STRIPE_DATA_BYTES_MAX`.
+    /// Returns the geometry of a stripe with `data_bytes` object bytes, or `None` if that is zero
+    /// or exceeds `STRIPE_DATA_BYTES_MAX`.
     #[must_use]
     pub fn new(data_bytes: usize) -> Option<Self> {
         if data_bytes == 0 || data_bytes > STRIPE_DATA_BYTES_MAX {
             return None;
         }
-        Some(Self { data_bytes, shard_bytes: tenfour_types::shard_bytes(data_bytes) })
+        Some(Self {
+            data_bytes,
+            shard_bytes: tenfour_types::shard_bytes(data_bytes),
+        })
     }
 
-    /// The object bytes of data shard `shard`, as a range of the stripe's data; empty for a shard that is all padding.
+    /// The object bytes of data shard `shard`, as a range of the stripe's data; empty for a shard
+    /// that is all padding.
     #[must_use]
     pub const fn shard_data(&self, shard: usize) -> Range<usize> {
         let start = shard.saturating_mul(self.shard_bytes);
@@ -37,13 +46,18 @@ impl StripeGeometry {
         (if start < last { start } else { last })..(if end < last { end } else { last })
     }
 
-    /// Returns the non-empty ranges of the data shards that hold `range` of the stripe's data, in order. `range` is clamped to the end of the stripe.
+    /// Returns the non-empty ranges of the data shards that hold `range` of the stripe's data, in
+    /// order. `range` is clamped to the end of the stripe.
     pub fn touched(&self, range: Range<usize>) -> impl Iterator<Item = ShardRange> + use<> {
         let geometry = *self;
         let end = range.end.min(self.data_bytes);
         let start = range.start.min(end);
         let first = start / self.shard_bytes;
-        let shards = if start == end { 0..0 } else { first..end.div_ceil(self.shard_bytes) };
+        let shards = if start == end {
+            0..0
+        } else {
+            first..end.div_ceil(self.shard_bytes)
+        };
         shards.map(move |shard| {
             let data = geometry.shard_data(shard);
             let within = start.max(data.start) - data.start..end.min(data.end) - data.start;
@@ -61,14 +75,19 @@ pub struct ShardRange {
     pub within: Range<usize>,
 }
 
-/// The smallest run of whole CRC blocks of a payload that covers `range`; the payload's last block may be short.
+/// The smallest run of whole CRC blocks of a payload that covers `range`; the payload's last block
+/// may be short.
 #[must_use]
 pub fn whole_blocks(range: Range<usize>, shard_bytes: usize) -> Range<usize> {
     let end = range.end.min(shard_bytes);
     let start = range.start.min(end);
     let first = start - start % CRC_BLOCK_BYTES;
-    let last =
-        if start == end { first } else { end.div_ceil(CRC_BLOCK_BYTES).saturating_mul(CRC_BLOCK_BYTES) };
+    let last = if start == end {
+        first
+    } else {
+        end.div_ceil(CRC_BLOCK_BYTES)
+            .saturating_mul(CRC_BLOCK_BYTES)
+    };
     first..last.min(shard_bytes)
 }
 
@@ -89,7 +108,13 @@ mod tests {
         assert_eq!(full.touched(5..5).count(), 0);
         let one = StripeGeometry::new(1).unwrap();
         let touched: Vec<_> = one.touched(0..usize::MAX).collect();
-        assert_eq!(touched, [ShardRange { shard: 0, within: 0..1 }]);
+        assert_eq!(
+            touched,
+            [ShardRange {
+                shard: 0,
+                within: 0..1
+            }]
+        );
         assert_eq!(one.shard_data(usize::MAX), 1..1);
         assert!(whole_blocks(usize::MAX..usize::MAX, 640).is_empty());
     }

@@ -1,8 +1,11 @@
 //! MD5 of one stream or of many in parallel. S3 clients expect it as the ETag.
 //!
-//! MD5 of a single stream is inherently 40 times slower than the encoder, but 16 streams take hardly longer than one, so callers with several streams should update them together ([`Md5Lanes::update`]). MD5 provides no security here; BLAKE3 protects against tampering.
+//! MD5 of a single stream is inherently 40 times slower than the encoder, but 16 streams take
+//! hardly longer than one, so callers with several streams should update them together
+//! ([`Md5Lanes::update`]). MD5 provides no security here; BLAKE3 protects against tampering.
 //!
-//! Threads and queues are left to the caller. Invariant: the digest is that of RFC 1321, however the input is split or interleaved with other streams.
+//! Threads and queues are left to the caller. Invariant: the digest is that of RFC 1321, however
+//! the input is split or interleaved with other streams.
 
 use std::fmt;
 
@@ -23,7 +26,11 @@ impl Md5 {
     #[must_use]
     pub const fn new() -> Self {
         let chain = [0x6745_2301, 0xefcd_ab89, 0x98ba_dcfe, 0x1032_5476];
-        Self { chain, tail: [0; BLOCK_BYTES], bytes: 0 }
+        Self {
+            chain,
+            tail: [0; BLOCK_BYTES],
+            bytes: 0,
+        }
     }
 
     /// Hashes the next bytes of the stream.
@@ -35,7 +42,8 @@ impl Md5 {
         self.buffer_tail(rest);
     }
 
-    /// Hashes the next bytes, and returns the CRC-64/NVME `before`, extended over them. Costs little more than the MD5 alone.
+    /// Hashes the next bytes, and returns the CRC-64/NVME `before`, extended over them. Costs
+    /// little more than the MD5 alone.
     #[must_use]
     pub fn update_summed(&mut self, bytes: &[u8], before: u64) -> u64 {
         let rest = self.fill_tail(bytes);
@@ -56,7 +64,11 @@ impl Md5 {
         padding[0] = 0x80;
         // Padding: one 0x80 byte, zeros, and the length in the last 8 bytes of a block.
         let end = BLOCK_BYTES + (BLOCK_BYTES - 8) - self.tail_bytes();
-        let padding_bytes = if end > BLOCK_BYTES { end - BLOCK_BYTES } else { end };
+        let padding_bytes = if end > BLOCK_BYTES {
+            end - BLOCK_BYTES
+        } else {
+            end
+        };
         padding[padding_bytes..padding_bytes + 8].copy_from_slice(&bits.to_le_bytes());
         self.update(&padding[..padding_bytes + 8]);
         let mut digest = [0; 16];
@@ -70,7 +82,8 @@ impl Md5 {
         (self.bytes % BLOCK_BYTES as u64) as usize
     }
 
-    /// Fills the partial block, if there is one, and returns the remaining bytes. Afterwards either no bytes remain, or there is no partial block.
+    /// Fills the partial block, if there is one, and returns the remaining bytes. Afterwards either
+    /// no bytes remain, or there is no partial block.
     fn fill_tail<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
         let buffered = self.tail_bytes();
         if buffered == 0 {
@@ -117,16 +130,29 @@ impl Md5Lanes {
     #[must_use]
     pub fn best() -> Self {
         let verified = Self::all().into_iter().find(Self::passes_self_test);
-        verified.unwrap_or_else(|| Self { kernel: Box::new(kernel::Portable4) })
+        verified.unwrap_or_else(|| Self {
+            kernel: Box::new(kernel::Portable4),
+        })
     }
 
-    /// Compares the kernel with sequential hashing at run time. It may never have been tested on this processor, and wrong digests would reject valid uploads.
+    /// Compares the kernel with sequential hashing at run time. It may never have been tested on
+    /// this processor, and wrong digests would reject valid uploads.
     fn passes_self_test(&self) -> bool {
-        let bytes: Vec<u8> = (0..=u8::MAX).cycle().map(|byte| byte.wrapping_mul(167)).take(1024).collect();
-        let inputs: Vec<&[u8]> =
-            (0..self.lanes()).filter_map(|lane| bytes.get(lane * 7..lane * 7 + 640)).collect();
+        let bytes: Vec<u8> = (0..=u8::MAX)
+            .cycle()
+            .map(|byte| byte.wrapping_mul(167))
+            .take(1024)
+            .collect();
+        let inputs: Vec<&[u8]> = (0..self.lanes())
+            .filter_map(|lane| bytes.get(lane * 7..lane * 7 + 640))
+            .collect();
         let mut streams = vec![Md5::new(); inputs.len()];
-        self.update(&mut streams.iter_mut().zip(inputs.iter().copied()).collect::<Vec<_>>());
+        self.update(
+            &mut streams
+                .iter_mut()
+                .zip(inputs.iter().copied())
+                .collect::<Vec<_>>(),
+        );
         streams.into_iter().zip(inputs).all(|(parallel, input)| {
             let mut sequential = Md5::new();
             sequential.update(input);
@@ -140,12 +166,18 @@ impl Md5Lanes {
         let mut kernels: Vec<Box<dyn Kernel>> = vec![Box::new(kernel::Portable4)];
         #[cfg(target_arch = "x86_64")]
         {
-            kernels.extend(kernel::Avx2::detect().map(|kernel| Box::new(kernel) as Box<dyn Kernel>));
-            kernels.extend(kernel::Avx512::detect().map(|kernel| Box::new(kernel) as Box<dyn Kernel>));
+            kernels
+                .extend(kernel::Avx2::detect().map(|kernel| Box::new(kernel) as Box<dyn Kernel>));
+            kernels
+                .extend(kernel::Avx512::detect().map(|kernel| Box::new(kernel) as Box<dyn Kernel>));
         }
         #[cfg(target_arch = "aarch64")]
         kernels.extend(kernel::Neon::detect().map(|kernel| Box::new(kernel) as Box<dyn Kernel>));
-        kernels.into_iter().rev().map(|kernel| Self { kernel }).collect()
+        kernels
+            .into_iter()
+            .rev()
+            .map(|kernel| Self { kernel })
+            .collect()
     }
 
     /// Returns the name of the kernel's instruction set.
@@ -160,7 +192,8 @@ impl Md5Lanes {
         self.kernel.lanes()
     }
 
-    /// Hashes the next bytes of each stream; equivalent to calling [`Md5::update`] on each, but faster. Works best with at most [`Md5Lanes::lanes`] streams and inputs of equal length.
+    /// Hashes the next bytes of each stream; equivalent to calling [`Md5::update`] on each, but
+    /// faster. Works best with at most [`Md5Lanes::lanes`] streams and inputs of equal length.
     pub fn update(&self, streams: &mut [(&mut Md5, &[u8])]) {
         for (md5, bytes) in streams.iter_mut() {
             *bytes = md5.fill_tail(bytes);
@@ -171,11 +204,16 @@ impl Md5Lanes {
         }
     }
 
-    /// Advances up to one stream per lane by the number of blocks that all of them have. Returns false if no stream has a whole block.
+    /// Advances up to one stream per lane by the number of blocks that all of them have. Returns
+    /// false if no stream has a whole block.
     fn step(&self, streams: &mut [(&mut Md5, &[u8])]) -> bool {
         let whole = |bytes: &[u8]| bytes.len() / BLOCK_BYTES * BLOCK_BYTES;
         let has_block = |stream: &&mut (&mut Md5, &[u8])| stream.1.len() >= BLOCK_BYTES;
-        let mut chosen: Vec<_> = streams.iter_mut().filter(has_block).take(self.lanes()).collect();
+        let mut chosen: Vec<_> = streams
+            .iter_mut()
+            .filter(has_block)
+            .take(self.lanes())
+            .collect();
         let count = chosen.len();
         match chosen.as_mut_slice() {
             [] => false,
@@ -187,10 +225,16 @@ impl Md5Lanes {
                 true
             }
             chosen => {
-                let common = chosen.iter().map(|(_, bytes)| whole(bytes)).min().unwrap_or_default();
+                let common = chosen
+                    .iter()
+                    .map(|(_, bytes)| whole(bytes))
+                    .min()
+                    .unwrap_or_default();
                 let mut chains = [Chain::default(); LANES_MAX];
                 let mut inputs: [&[u8]; LANES_MAX] = [&[]; LANES_MAX];
-                for ((chain, input), (md5, bytes)) in chains.iter_mut().zip(&mut inputs).zip(&mut *chosen) {
+                for ((chain, input), (md5, bytes)) in
+                    chains.iter_mut().zip(&mut inputs).zip(&mut *chosen)
+                {
                     (*input, *bytes) = bytes.split_at(common);
                     *chain = md5.chain;
                 }
@@ -227,12 +271,21 @@ mod tests {
         let md5_hex = |text: &str| {
             let mut md5 = Md5::new();
             md5.update(text.as_bytes());
-            md5.finish().iter().map(|byte| format!("{byte:02x}")).collect::<String>()
+            md5.finish()
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect::<String>()
         };
         assert_eq!(md5_hex(""), "d41d8cd98f00b204e9800998ecf8427e");
         assert_eq!(md5_hex("abc"), "900150983cd24fb0d6963f7d28e17f72");
-        assert_eq!(md5_hex("abcdefghijklmnopqrstuvwxyz"), "c3fcd3d76192e4007dfb496cca67e13b");
-        assert_eq!(md5_hex(&"1234567890".repeat(8)), "57edf4a22be3c955ac49da2e2107b67a");
+        assert_eq!(
+            md5_hex("abcdefghijklmnopqrstuvwxyz"),
+            "c3fcd3d76192e4007dfb496cca67e13b"
+        );
+        assert_eq!(
+            md5_hex(&"1234567890".repeat(8)),
+            "57edf4a22be3c955ac49da2e2107b67a"
+        );
     }
 
     #[test]
@@ -255,12 +308,22 @@ mod tests {
     fn every_number_of_streams_in_every_kernel() {
         for lanes in Md5Lanes::all() {
             for count in 0..=2 * LANES_MAX + 1 {
-                let inputs: Vec<Vec<u8>> = (0..count).map(|stream| bytes(64 * 7, stream as u64)).collect();
+                let inputs: Vec<Vec<u8>> = (0..count)
+                    .map(|stream| bytes(64 * 7, stream as u64))
+                    .collect();
                 let mut streams = vec![Md5::new(); count];
-                let mut jobs: Vec<_> = streams.iter_mut().zip(inputs.iter().map(Vec::as_slice)).collect();
+                let mut jobs: Vec<_> = streams
+                    .iter_mut()
+                    .zip(inputs.iter().map(Vec::as_slice))
+                    .collect();
                 lanes.update(&mut jobs);
                 for (md5, input) in streams.into_iter().zip(&inputs) {
-                    assert_eq!(md5.finish(), reference(input), "{} with {count}", lanes.name());
+                    assert_eq!(
+                        md5.finish(),
+                        reference(input),
+                        "{} with {count}",
+                        lanes.name()
+                    );
                 }
             }
         }

@@ -1,8 +1,10 @@
 //! Computes the coefficients with which lost shards are reconstructed.
 //!
-//! Only lost *data* shards need a matrix inversion, of at most 4×4. That takes well under a microsecond, less than locking a cache of the 1,471 cases, so plans are not cached.
+//! Only lost *data* shards need a matrix inversion, of at most 4×4. That takes well under a
+//! microsecond, less than locking a cache of the 1,471 cases, so plans are not cached.
 //!
-//! Invariant: a plan exists whenever at least 10 shards are present (the code is MDS). All loss patterns are tested.
+//! Invariant: a plan exists whenever at least 10 shards are present (the code is MDS). All loss
+//! patterns are tested.
 
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 
@@ -12,7 +14,9 @@ type Square = [[u8; PARITY_SHARDS]; PARITY_SHARDS];
 
 /// The linear map of a reconstruction, in two forms, with one row per requested shard.
 ///
-/// Let `T[q]` be parity `q` computed with the lost data as zeros, plus the stored parity `q` if it is present. Then requested shard `n` is the sum of `combine[n][q] · T[q]` (the syndrome form), and also the sum of `rows[n][s]` times shard `sources[s]`.
+/// Let `T[q]` be parity `q` computed with the lost data as zeros, plus the stored parity `q` if it
+/// is present. Then requested shard `n` is the sum of `combine[n][q] · T[q]` (the syndrome form),
+/// and also the sum of `rows[n][s]` times shard `sources[s]`.
 #[derive(Debug)]
 pub struct Plan {
     /// Coefficients of the syndrome form.
@@ -24,13 +28,18 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Computes a plan. At least 10 shards must be `present`, and `requested` must be distinct shards that are not.
+    /// Computes a plan. At least 10 shards must be `present`, and `requested` must be distinct
+    /// shards that are not.
     #[must_use]
     pub fn new(present: [bool; TOTAL_SHARDS], requested: &[usize]) -> Self {
         let (have_data, have_parity) = present.split_at(DATA_SHARDS);
         let lost = collect_indexes((0..DATA_SHARDS).filter(|shard| !have_data[*shard]));
         let lost = &lost.0[..lost.1];
-        let parity = collect_indexes((0..PARITY_SHARDS).filter(|row| have_parity[*row]).take(lost.len()));
+        let parity = collect_indexes(
+            (0..PARITY_SHARDS)
+                .filter(|row| have_parity[*row])
+                .take(lost.len()),
+        );
         let parity = &parity.0[..parity.1];
         debug_assert_eq!(parity.len(), lost.len(), "10 shards are present");
 
@@ -43,12 +52,21 @@ impl Plan {
         for (shard, row) in lost.iter().zip(parity) {
             sources[*shard] = DATA_SHARDS + row;
         }
-        Self { combine, rows: combine.map(|coefficients| row_over(&coefficients, &sources)), sources }
+        Self {
+            combine,
+            rows: combine.map(|coefficients| row_over(&coefficients, &sources)),
+            sources,
+        }
     }
 
-    /// Returns the data and stored parity inputs for the syndrome form. Lost shards are filled in with present ones, which cancel out, so no buffer of zeros is needed.
+    /// Returns the data and stored parity inputs for the syndrome form. Lost shards are filled in
+    /// with present ones, which cancel out, so no buffer of zeros is needed.
     ///
-    /// Suppose that `f` replaces lost data shard `n`. That adds `f` times column `n` of the parity matrix to `T`. The combination that solves for `n` turns this into `f`, and all others into zero, so adding `f` at the end cancels it. The same holds for a requested parity shard, which affects only its own `T`. So the `n`th requested shard is `stored[n]` plus the sum of `combine[n][q] · T[q]`, provided that `stored[n]` is its filler.
+    /// Suppose that `f` replaces lost data shard `n`. That adds `f` times column `n` of the parity
+    /// matrix to `T`. The combination that solves for `n` turns this into `f`, and all others into
+    /// zero, so adding `f` at the end cancels it. The same holds for a requested parity shard,
+    /// which affects only its own `T`. So the `n`th requested shard is `stored[n]` plus the sum of
+    /// `combine[n][q] · T[q]`, provided that `stored[n]` is its filler.
     pub(crate) fn syndrome_inputs<'a>(
         &self,
         present: &[Option<&'a [u8]>; TOTAL_SHARDS],
@@ -65,7 +83,8 @@ impl Plan {
                 }
             }
         }
-        let mut data: [&[u8]; DATA_SHARDS] = std::array::from_fn(|shard| present[shard].unwrap_or(any));
+        let mut data: [&[u8]; DATA_SHARDS] =
+            std::array::from_fn(|shard| present[shard].unwrap_or(any));
         for (position, want) in requested.iter().enumerate() {
             if let Some(slot) = data.get_mut(*want) {
                 *slot = stored[position];
@@ -78,18 +97,28 @@ impl Plan {
 /// Number of terms in a correction.
 pub(crate) const TERMS: usize = 5;
 
-/// A plan for four lost shards in four different pairs (`2k` and `2k + 1`), which computes each as its partner plus a correction.
+/// A plan for four lost shards in four different pairs (`2k` and `2k + 1`), which computes each as
+/// its partner plus a correction.
 ///
-/// Let `a` be the sum of a pair and `m` its second shard (or its surviving one), and number the pairs from 7 down to 1. Every stripe satisfies `Σ weight · a = 0` and `Σ weight · (m + 2k · a) = 0`, with two weights per pair that are linear over GF(2) in the pair's number ([`weights`]). The correction of a lost shard is its pair's `a`. Solving for these four leaves only five known terms: `a` of the three intact pairs, and the two sums of `weight · m` over all seven.
+/// Let `a` be the sum of a pair and `m` its second shard (or its surviving one), and number the
+/// pairs from 7 down to 1. Every stripe satisfies `Σ weight · a = 0` and
+/// `Σ weight · (m + 2k · a) = 0`, with two weights per pair that are linear over GF(2) in the
+/// pair's number ([`weights`]). The correction of a lost shard is its pair's `a`. Solving for these
+/// four leaves only five known terms: `a` of the three intact pairs, and the two sums of
+/// `weight · m` over all seven.
 ///
-/// Those sums need no table of weights. Given a basis of three pair numbers, each pair adds its `m` to the sums of the basis numbers that make up its own. The third sum, multiplied by two constants, is then added to the first and the second.
+/// Those sums need no table of weights. Given a basis of three pair numbers, each pair adds its `m`
+/// to the sums of the basis numbers that make up its own. The third sum, multiplied by two
+/// constants, is then added to the first and the second.
 #[derive(Debug)]
 pub(crate) struct Partners {
-    /// The second shards of the intact pairs, then their first shards, then the partners of the lost shards.
+    /// The second shards of the intact pairs, then their first shards, then the partners of the
+    /// lost shards.
     pub sources: [usize; DATA_SHARDS],
     /// For each partner, the position of its lost shard among the requested ones.
     pub places: [usize; PARITY_SHARDS],
-    /// Whether the numbers of the intact pairs XOR to 0. If so, the basis is two of them and the first partner's number; otherwise it is all three.
+    /// Whether the numbers of the intact pairs XOR to 0. If so, the basis is two of them and the
+    /// first partner's number; otherwise it is all three.
     pub on_a_line: bool,
     /// The weights of the third basis number, as a combination of those of the first two.
     pub third: [u8; 2],
@@ -101,7 +130,9 @@ impl Plan {
     /// Returns the partner form, if the four requested shards are in different pairs.
     pub(crate) fn partners(&self, requested: &[usize]) -> Option<Partners> {
         let is_whole = |number: &usize| !requested.iter().any(|shard| PAIRS - shard / 2 == *number);
-        let (whole, 3) = collect_indexes((1..=PAIRS).filter(is_whole)) else { return None };
+        let (whole, 3) = collect_indexes((1..=PAIRS).filter(is_whole)) else {
+            return None;
+        };
         let [a, b, c, _] = whole;
         let collinear = a ^ b == c;
         let lost = if collinear {
@@ -112,11 +143,24 @@ impl Plan {
         };
         let mut output_indexes = [0; PARITY_SHARDS];
         for (place, number) in output_indexes.iter_mut().zip(lost) {
-            *place = requested.iter().position(|shard| PAIRS - shard / 2 == number)?;
+            *place = requested
+                .iter()
+                .position(|shard| PAIRS - shard / 2 == number)?;
         }
         let [first_a, first_b, first_c] = [a, b, c].map(|number| 2 * (PAIRS - number));
         let [w, x, y, z] = output_indexes.map(|place| requested[place] ^ 1);
-        let sources = [first_a + 1, first_b + 1, first_c + 1, first_a, first_b, first_c, w, x, y, z];
+        let sources = [
+            first_a + 1,
+            first_b + 1,
+            first_c + 1,
+            first_a,
+            first_b,
+            first_c,
+            w,
+            x,
+            y,
+            z,
+        ];
         let rows = output_indexes.map(|place| {
             let coefficient_of = |shard: usize| {
                 self.sources
@@ -125,10 +169,26 @@ impl Plan {
                     .map_or(0, |slot| self.rows[place][slot])
             };
             let [a, b, c] = [first_a, first_b, first_c].map(coefficient_of);
-            [a, b, c, a ^ coefficient_of(first_a + 1), b ^ coefficient_of(first_b + 1)]
+            [
+                a,
+                b,
+                c,
+                a ^ coefficient_of(first_a + 1),
+                b ^ coefficient_of(first_b + 1),
+            ]
         });
-        let third = decompose(weights(a), weights(b), weights(if collinear { lost[0] } else { c }));
-        Some(Partners { sources, places: output_indexes, on_a_line: collinear, third, rows })
+        let third = decompose(
+            weights(a),
+            weights(b),
+            weights(if collinear { lost[0] } else { c }),
+        );
+        Some(Partners {
+            sources,
+            places: output_indexes,
+            on_a_line: collinear,
+            third,
+            rows,
+        })
     }
 }
 
@@ -137,11 +197,17 @@ const PAIRS: usize = TOTAL_SHARDS / 2;
 /// Returns the two weights of the pair with this number.
 fn weights(number: usize) -> [u8; 2] {
     const BIT_WEIGHTS: [[u8; 2]; 3] = [[0, 1], [1, 0], [22, 104]];
-    let bits = BIT_WEIGHTS.iter().enumerate().filter(|(bit, _)| number >> bit & 1 == 1);
-    bits.fold([0, 0], |sum, (_, weights)| [sum[0] ^ weights[0], sum[1] ^ weights[1]])
+    let bits = BIT_WEIGHTS
+        .iter()
+        .enumerate()
+        .filter(|(bit, _)| number >> bit & 1 == 1);
+    bits.fold([0, 0], |sum, (_, weights)| {
+        [sum[0] ^ weights[0], sum[1] ^ weights[1]]
+    })
 }
 
-/// Returns the coefficients that express `c` as a combination of `a` and `b`. The weights of different pairs are linearly independent.
+/// Returns the coefficients that express `c` as a combination of `a` and `b`. The weights of
+/// different pairs are linearly independent.
 fn decompose(a: [u8; 2], b: [u8; 2], c: [u8; 2]) -> [u8; 2] {
     let cross = |x: [u8; 2], y: [u8; 2]| multiply(x[0], y[1]) ^ multiply(x[1], y[0]);
     let scale = invert(cross(a, b));
@@ -159,9 +225,14 @@ fn collect_indexes(numbers: impl Iterator<Item = usize>) -> ([usize; PARITY_SHAR
     (array, length)
 }
 
-/// A lost data shard is its row of the inverse times the syndromes; a lost parity shard is the parity of the survivors plus that
-/// of the lost data.
-fn combination(want: usize, lost: &[usize], parity: &[usize], inverse: &Square) -> [u8; PARITY_SHARDS] {
+/// A lost data shard is its row of the inverse times the syndromes; a lost parity shard is the
+/// parity of the survivors plus that of the lost data.
+fn combination(
+    want: usize,
+    lost: &[usize],
+    parity: &[usize],
+    inverse: &Square,
+) -> [u8; PARITY_SHARDS] {
     let mut coefficients = [0; PARITY_SHARDS];
     for (position, shard) in lost.iter().enumerate() {
         let share = match want.checked_sub(DATA_SHARDS) {
@@ -179,16 +250,21 @@ fn combination(want: usize, lost: &[usize], parity: &[usize], inverse: &Square) 
 }
 
 /// Converts a syndrome combination into coefficients over the ten source shards.
-fn row_over(coefficients: &[u8; PARITY_SHARDS], sources: &[usize; DATA_SHARDS]) -> [u8; DATA_SHARDS] {
+fn row_over(
+    coefficients: &[u8; PARITY_SHARDS],
+    sources: &[usize; DATA_SHARDS],
+) -> [u8; DATA_SHARDS] {
     std::array::from_fn(|slot| match sources[slot].checked_sub(DATA_SHARDS) {
         Some(row) => coefficients[row],
-        None => {
-            (0..PARITY_SHARDS).fold(0, |sum, row| sum ^ multiply(coefficients[row], PARITY_MATRIX[row][slot]))
-        }
+        None => (0..PARITY_SHARDS).fold(0, |sum, row| {
+            sum ^ multiply(coefficients[row], PARITY_MATRIX[row][slot])
+        }),
     })
 }
 
-/// Inverts the submatrix of the parity matrix with rows `parity` and columns `lost`, by Gauss-Jordan elimination. No pivot is zero, because every square submatrix of an MDS code's parity matrix is nonsingular.
+/// Inverts the submatrix of the parity matrix with rows `parity` and columns `lost`, by
+/// Gauss-Jordan elimination. No pivot is zero, because every square submatrix of an MDS code's
+/// parity matrix is nonsingular.
 fn invert_matrix(lost: &[usize], parity: &[usize]) -> Square {
     let size = lost.len();
     let mut left: Square = [[0; PARITY_SHARDS]; PARITY_SHARDS];

@@ -1,4 +1,5 @@
-//! Tests every codec on this machine against `reed-solomon-erasure`: all loss patterns, and unusual lengths and alignments.
+//! Tests every codec on this machine against `reed-solomon-erasure`: all loss patterns, and unusual
+//! lengths and alignments.
 #![allow(clippy::unwrap_used)] // Also covers helpers, which clippy does not treat as tests.
 
 use proptest::prelude::*;
@@ -18,7 +19,10 @@ fn stripe(shard_bytes: usize, seed: u64) -> Stripe {
     for shard in &mut shards[..10] {
         random.fill_bytes(shard);
     }
-    ReedSolomon::new(10, 4).unwrap().encode(&mut shards[..]).unwrap();
+    ReedSolomon::new(10, 4)
+        .unwrap()
+        .encode(&mut shards[..])
+        .unwrap();
     shards
 }
 
@@ -30,22 +34,38 @@ fn lost(mask: u32) -> Vec<usize> {
     (0..14).filter(|shard| mask >> shard & 1 == 1).collect()
 }
 
-/// Drops the shards in `mask`, rebuilds `requested` into buffers misaligned by `skew` bytes, and verifies them.
+/// Drops the shards in `mask`, rebuilds `requested` into buffers misaligned by `skew` bytes, and
+/// verifies them.
 fn rebuild(codec: &dyn Codec, stripe: &Stripe, mask: u32, requested: &[usize], skew: usize) {
     let shard_bytes = stripe[0].len();
-    let present = std::array::from_fn(|shard| (mask >> shard & 1 == 0).then_some(&stripe[shard][..]));
-    let mut buffers: Vec<Vec<u8>> = requested.iter().map(|_| vec![0xa5; shard_bytes + skew + 1]).collect();
+    let present =
+        std::array::from_fn(|shard| (mask >> shard & 1 == 0).then_some(&stripe[shard][..]));
+    let mut buffers: Vec<Vec<u8>> = requested
+        .iter()
+        .map(|_| vec![0xa5; shard_bytes + skew + 1])
+        .collect();
     let mut outputs: Vec<(usize, &mut [u8])> = requested
         .iter()
         .copied()
-        .zip(buffers.iter_mut().map(|buffer| &mut buffer[skew..skew + shard_bytes]))
+        .zip(
+            buffers
+                .iter_mut()
+                .map(|buffer| &mut buffer[skew..skew + shard_bytes]),
+        )
         .collect();
     codec.reconstruct(&present, &mut outputs).unwrap();
     for (shard, buffer) in requested.iter().zip(&buffers) {
         let name = codec.name();
-        assert_eq!(buffer[skew..skew + shard_bytes], stripe[*shard], "{name} lost {mask:014b} shard {shard}");
+        assert_eq!(
+            buffer[skew..skew + shard_bytes],
+            stripe[*shard],
+            "{name} lost {mask:014b} shard {shard}"
+        );
         assert!(
-            buffer[..skew].iter().chain(&buffer[skew + shard_bytes..]).all(|byte| *byte == 0xa5),
+            buffer[..skew]
+                .iter()
+                .chain(&buffer[skew + shard_bytes..])
+                .all(|byte| *byte == 0xa5),
             "{name} wrote outside"
         );
     }
@@ -53,7 +73,9 @@ fn rebuild(codec: &dyn Codec, stripe: &Stripe, mask: u32, requested: &[usize], s
 
 #[test]
 fn all_1471_loss_patterns_of_every_codec() {
-    let masks: Vec<u32> = (0..1 << 14).filter(|mask: &u32| mask.count_ones() <= 4).collect();
+    let masks: Vec<u32> = (0..1 << 14)
+        .filter(|mask: &u32| mask.count_ones() <= 4)
+        .collect();
     assert_eq!(masks.len(), 1471);
     for shard_bytes in [64, 64 * 3, 64 * 17, 8192 + 64, 64 * 301] {
         let stripe = stripe(shard_bytes, shard_bytes as u64);
@@ -75,12 +97,23 @@ fn the_reference_rebuilds_what_we_encode() {
         let (data, parity) = ours.split_at_mut(10);
         let data: [&[u8]; 10] = std::array::from_fn(|shard| &data[shard][..]);
         let mut parity: Vec<&mut [u8]> = parity.iter_mut().map(|shard| &mut shard[..]).collect();
-        codec.encode(&data, parity.as_mut_slice().try_into().unwrap(), None).unwrap();
+        codec
+            .encode(&data, parity.as_mut_slice().try_into().unwrap(), None)
+            .unwrap();
         for mask in (0..1_u32 << 14).filter(|mask| mask.count_ones() == 4) {
-            let mut shards: Vec<Option<Vec<u8>>> =
-                (0..14).map(|shard| (mask >> shard & 1 == 0).then(|| ours[shard].clone())).collect();
-            ReedSolomon::new(10, 4).unwrap().reconstruct(&mut shards).unwrap();
-            assert!(shards.iter().zip(&original).all(|(found, shard)| found.as_ref() == Some(shard)));
+            let mut shards: Vec<Option<Vec<u8>>> = (0..14)
+                .map(|shard| (mask >> shard & 1 == 0).then(|| ours[shard].clone()))
+                .collect();
+            ReedSolomon::new(10, 4)
+                .unwrap()
+                .reconstruct(&mut shards)
+                .unwrap();
+            assert!(
+                shards
+                    .iter()
+                    .zip(&original)
+                    .all(|(found, shard)| found.as_ref() == Some(shard))
+            );
         }
     }
 }
@@ -100,9 +133,16 @@ fn rebuilds_a_subset_of_lost_shards() {
 }
 
 /// Returns the shards with their checksums, except those in `mask`.
-fn sources<'a>(stripe: &'a Stripe, sums: &'a [BlockSums; 14], mask: u32) -> [Option<Source<'a>>; 14] {
+fn sources<'a>(
+    stripe: &'a Stripe,
+    sums: &'a [BlockSums; 14],
+    mask: u32,
+) -> [Option<Source<'a>>; 14] {
     std::array::from_fn(|shard| {
-        let source = Source { bytes: &stripe[shard], sums: &sums[shard] };
+        let source = Source {
+            bytes: &stripe[shard],
+            sums: &sums[shard],
+        };
         (mask >> shard & 1 == 0).then_some(source)
     })
 }
@@ -114,17 +154,34 @@ fn verified_reconstruction_of_all_loss_patterns() {
         let sums = stripe.each_ref().map(|shard| block_sums(shard));
         for codec in all() {
             for mask in (0..1_u32 << 14).filter(|mask| mask.count_ones() <= 4) {
-                let mut buffers = [const { Vec::new() }; 4].map(|_: Vec<u8>| vec![0x77; shard_bytes]);
+                let mut buffers =
+                    [const { Vec::new() }; 4].map(|_: Vec<u8>| vec![0x77; shard_bytes]);
                 let stale = || BlockSums::try_from(&[1, 2, 3][..]).unwrap();
                 let mut rebuild: Vec<Rebuilt<'_>> = lost(mask)
                     .into_iter()
                     .zip(&mut buffers)
-                    .map(|(index, bytes)| Rebuilt { index, bytes, sums: stale() })
+                    .map(|(index, bytes)| Rebuilt {
+                        index,
+                        bytes,
+                        sums: stale(),
+                    })
                     .collect();
-                codec.reconstruct_verified(&sources(&stripe, &sums, mask), &mut rebuild).unwrap();
+                codec
+                    .reconstruct_verified(&sources(&stripe, &sums, mask), &mut rebuild)
+                    .unwrap();
                 for shard in rebuild {
-                    assert_eq!(shard.bytes, stripe[shard.index], "{} {mask:014b}", codec.name());
-                    assert_eq!(shard.sums, sums[shard.index], "{} {mask:014b}", codec.name());
+                    assert_eq!(
+                        shard.bytes,
+                        stripe[shard.index],
+                        "{} {mask:014b}",
+                        codec.name()
+                    );
+                    assert_eq!(
+                        shard.sums,
+                        sums[shard.index],
+                        "{} {mask:014b}",
+                        codec.name()
+                    );
                 }
             }
         }
@@ -138,7 +195,9 @@ fn verified_reconstruction_reports_the_bad_shard() {
     let good = stripe(shard_bytes, 23);
     let sums = good.each_ref().map(|shard| block_sums(shard));
     for codec in all() {
-        for (bad, at) in (0..14).flat_map(|bad| [0, 16383, 16384, shard_bytes - 1].map(|at| (bad, at))) {
+        for (bad, at) in
+            (0..14).flat_map(|bad| [0, 16383, 16384, shard_bytes - 1].map(|at| (bad, at)))
+        {
             let mut damaged = good.clone();
             damaged[bad][at] ^= 0x10;
             let lost = (bad + 5) % 14;
@@ -146,7 +205,11 @@ fn verified_reconstruction_reports_the_bad_shard() {
             let mut mask = 1 << lost;
             let mut reported = Vec::new();
             loop {
-                let mut rebuild = [Rebuilt { index: lost, bytes: &mut buffer, sums: BlockSums::new() }];
+                let mut rebuild = [Rebuilt {
+                    index: lost,
+                    bytes: &mut buffer,
+                    sums: BlockSums::new(),
+                }];
                 match codec.reconstruct_verified(&sources(&damaged, &sums, mask), &mut rebuild) {
                     Ok(()) => break,
                     Err(CodecError::BadShard { index, block }) => {
@@ -164,25 +227,48 @@ fn verified_reconstruction_reports_the_bad_shard() {
                 codec.name()
             );
             // With only ten shards present, the corrupt one must be read.
-            let others: Vec<usize> =
-                (0..14).filter(|shard| *shard != bad && *shard != lost).take(3).collect();
-            let mask = others.iter().fold(1 << lost, |mask, shard| mask | 1 << shard);
-            let mut rebuild = [Rebuilt { index: lost, bytes: &mut buffer, sums: BlockSums::new() }];
+            let others: Vec<usize> = (0..14)
+                .filter(|shard| *shard != bad && *shard != lost)
+                .take(3)
+                .collect();
+            let mask = others
+                .iter()
+                .fold(1 << lost, |mask, shard| mask | 1 << shard);
+            let mut rebuild = [Rebuilt {
+                index: lost,
+                bytes: &mut buffer,
+                sums: BlockSums::new(),
+            }];
             let result = codec.reconstruct_verified(&sources(&damaged, &sums, mask), &mut rebuild);
             assert_eq!(
                 result,
-                Err(CodecError::BadShard { index: bad, block: at / 16384 }),
+                Err(CodecError::BadShard {
+                    index: bad,
+                    block: at / 16384
+                }),
                 "{}",
                 codec.name()
             );
         }
         // A shard with too few checksums also counts as bad.
         let mut buffer = vec![0; shard_bytes];
-        let mut rebuild = [Rebuilt { index: 0, bytes: &mut buffer, sums: BlockSums::new() }];
+        let mut rebuild = [Rebuilt {
+            index: 0,
+            bytes: &mut buffer,
+            sums: BlockSums::new(),
+        }];
         let mut present = sources(&good, &sums, 0b11_1000_0000_0001);
-        present[4] = Some(Source { bytes: &good[4], sums: &sums[4][..2] });
+        present[4] = Some(Source {
+            bytes: &good[4],
+            sums: &sums[4][..2],
+        });
         let result = codec.reconstruct_verified(&present, &mut rebuild);
-        assert_eq!(result, Err(CodecError::BadShard { index: 4, block: 2 }), "{}", codec.name());
+        assert_eq!(
+            result,
+            Err(CodecError::BadShard { index: 4, block: 2 }),
+            "{}",
+            codec.name()
+        );
     }
 }
 
@@ -194,15 +280,26 @@ fn update_adjusts_parity_for_changed_shard() {
             for index in 0..10 {
                 let mut after = before.clone();
                 after[index].clone_from(&other[index]);
-                ReedSolomon::new(10, 4).unwrap().encode(&mut after[..]).unwrap();
+                ReedSolomon::new(10, 4)
+                    .unwrap()
+                    .encode(&mut after[..])
+                    .unwrap();
                 let mut parity: [Vec<u8>; 4] = std::array::from_fn(|row| {
                     [&vec![0x3c; skew], &before[10 + row][..], &[0x3c; 3]].concat()
                 });
-                let mut outputs = parity.each_mut().map(|shard| &mut shard[skew..skew + shard_bytes]);
-                codec.update(index, &before[index], &after[index], &mut outputs).unwrap();
+                let mut outputs = parity
+                    .each_mut()
+                    .map(|shard| &mut shard[skew..skew + shard_bytes]);
+                codec
+                    .update(index, &before[index], &after[index], &mut outputs)
+                    .unwrap();
                 for (row, shard) in parity.iter().enumerate() {
                     let name = codec.name();
-                    assert_eq!(shard[skew..skew + shard_bytes], after[10 + row], "{name} {index} {row}");
+                    assert_eq!(
+                        shard[skew..skew + shard_bytes],
+                        after[10 + row],
+                        "{name} {index} {row}"
+                    );
                     let mut padding = shard[..skew].iter().chain(&shard[skew + shard_bytes..]);
                     assert!(padding.all(|byte| *byte == 0x3c), "{name} wrote outside");
                 }
@@ -227,10 +324,13 @@ fn encodes_all_80_basis_vectors() {
                 )
                 .unwrap();
             for row in 0..4 {
-                let expected = (0..8).fold((0_u8, PARITY_MATRIX[row][bit / 8]), |(sum, power), position| {
-                    let doubled = (power << 1) ^ (if power >> 7 == 1 { 0x1d } else { 0 });
-                    (if position == bit % 8 { power } else { sum }, doubled)
-                });
+                let expected = (0..8).fold(
+                    (0_u8, PARITY_MATRIX[row][bit / 8]),
+                    |(sum, power), position| {
+                        let doubled = (power << 1) ^ (if power >> 7 == 1 { 0x1d } else { 0 });
+                        (if position == bit % 8 { power } else { sum }, doubled)
+                    },
+                );
                 let mut shard = [0; 64];
                 shard[bit % 64] = expected.0;
                 assert_eq!(parity[row], shard, "{} bit {bit} row {row}", codec.name());
@@ -248,12 +348,17 @@ fn check_encode(codec: &dyn Codec, stripe: &Stripe, skews: [usize; 14], with_sum
     for (shard, skew) in skews.iter().enumerate().take(10) {
         buffers[shard][*skew..skew + shard_bytes].copy_from_slice(&stripe[shard]);
     }
-    let mut slices =
-        buffers.iter_mut().zip(skews).map(|(buffer, skew)| &mut buffer[skew..skew + shard_bytes]);
+    let mut slices = buffers
+        .iter_mut()
+        .zip(skews)
+        .map(|(buffer, skew)| &mut buffer[skew..skew + shard_bytes]);
     let data: [&[u8]; 10] = std::array::from_fn(|_| &*slices.next().unwrap());
     let mut parity: [&mut [u8]; 4] = std::array::from_fn(|_| slices.next().unwrap());
-    let mut sums: [BlockSums; 14] = std::array::from_fn(|_| BlockSums::try_from(&[1, 2, 3][..]).unwrap());
-    codec.encode(&data, &mut parity, with_sums.then_some(&mut sums)).unwrap();
+    let mut sums: [BlockSums; 14] =
+        std::array::from_fn(|_| BlockSums::try_from(&[1, 2, 3][..]).unwrap());
+    codec
+        .encode(&data, &mut parity, with_sums.then_some(&mut sums))
+        .unwrap();
     for (shard, skew) in skews.iter().enumerate() {
         assert_eq!(
             buffers[shard][*skew..skew + shard_bytes],
@@ -261,16 +366,34 @@ fn check_encode(codec: &dyn Codec, stripe: &Stripe, skews: [usize; 14], with_sum
             "{} shard {shard}",
             codec.name()
         );
-        assert!(buffers[shard][skew + shard_bytes..].iter().all(|byte| *byte == 0x5a));
+        assert!(
+            buffers[shard][skew + shard_bytes..]
+                .iter()
+                .all(|byte| *byte == 0x5a)
+        );
         if with_sums {
-            assert_eq!(sums[shard], block_sums(&stripe[shard]), "{} sums of shard {shard}", codec.name());
+            assert_eq!(
+                sums[shard],
+                block_sums(&stripe[shard]),
+                "{} sums of shard {shard}",
+                codec.name()
+            );
         }
     }
 }
 
 #[test]
 fn lengths_around_block_and_cache_sizes() {
-    for shard_bytes in [64, 16384 - 64, 16384, 16384 + 64, 3 * 16384 + 128, 299_584, 299_648, 1 << 20] {
+    for shard_bytes in [
+        64,
+        16384 - 64,
+        16384,
+        16384 + 64,
+        3 * 16384 + 128,
+        299_584,
+        299_648,
+        1 << 20,
+    ] {
         let stripe = stripe(shard_bytes, 5);
         for codec in all() {
             // Non-temporal stores are used only if the memory is 64-byte aligned.
@@ -332,10 +455,21 @@ fn invalid_calls_return_specific_errors() {
     let mut output = [0; 128];
     for codec in all() {
         let mut parity = [[0; 128]; 4];
-        let mut encode =
-            |data: [&[u8]; 10]| codec.encode(&data, &mut parity.each_mut().map(|shard| &mut shard[..]), None);
-        assert_eq!(encode([&[]; 10]), Err(CodecError::ShardBytes { shard_bytes: 0 }));
-        assert_eq!(encode([&[0; 65]; 10]), Err(CodecError::ShardBytes { shard_bytes: 65 }));
+        let mut encode = |data: [&[u8]; 10]| {
+            codec.encode(
+                &data,
+                &mut parity.each_mut().map(|shard| &mut shard[..]),
+                None,
+            )
+        };
+        assert_eq!(
+            encode([&[]; 10]),
+            Err(CodecError::ShardBytes { shard_bytes: 0 })
+        );
+        assert_eq!(
+            encode([&[0; 65]; 10]),
+            Err(CodecError::ShardBytes { shard_bytes: 65 })
+        );
         let unequal = |index, found_bytes, expected_bytes| CodecError::UnequalShards {
             index,
             expected_bytes,
@@ -353,24 +487,53 @@ fn invalid_calls_return_specific_errors() {
             |present, requested| codec.reconstruct(&present, &mut [(requested, &mut output[..])]);
         let mut few = present;
         few[5] = None;
-        assert_eq!(rebuild(few, 1), Err(CodecError::TooFewShards { present: 9 }));
+        assert_eq!(
+            rebuild(few, 1),
+            Err(CodecError::TooFewShards { present: 9 })
+        );
         assert!(CodecError::TooFewShards { present: 9 }.is_retryable());
-        assert_eq!(rebuild([None; 14], 1), Err(CodecError::TooFewShards { present: 0 }));
-        assert_eq!(rebuild(present, 14), Err(CodecError::NoSuchShard { index: 14 }));
-        assert_eq!(rebuild(present, 4), Err(CodecError::NotMissing { index: 4 }));
+        assert_eq!(
+            rebuild([None; 14], 1),
+            Err(CodecError::TooFewShards { present: 0 })
+        );
+        assert_eq!(
+            rebuild(present, 14),
+            Err(CodecError::NoSuchShard { index: 14 })
+        );
+        assert_eq!(
+            rebuild(present, 4),
+            Err(CodecError::NotMissing { index: 4 })
+        );
         assert!(!CodecError::NotMissing { index: 4 }.is_retryable());
         let mut twice = [(2, &mut output[..]), (2, &mut other[..])];
-        assert_eq!(codec.reconstruct(&present, &mut twice), Err(CodecError::AskedTwice { index: 2 }));
+        assert_eq!(
+            codec.reconstruct(&present, &mut twice),
+            Err(CodecError::AskedTwice { index: 2 })
+        );
 
         let mut parity = [[0x3c; 128]; 4];
         let mut update = |index: usize, old: &[u8], new: &[u8]| {
-            codec.update(index, old, new, &mut parity.each_mut().map(|shard| &mut shard[..]))
+            codec.update(
+                index,
+                old,
+                new,
+                &mut parity.each_mut().map(|shard| &mut shard[..]),
+            )
         };
-        assert_eq!(update(10, &[0; 128], &[0; 128]), Err(CodecError::NotData { index: 10 }));
-        assert_eq!(update(usize::MAX, &[0; 128], &[0; 128]), Err(CodecError::NotData { index: usize::MAX }));
+        assert_eq!(
+            update(10, &[0; 128], &[0; 128]),
+            Err(CodecError::NotData { index: 10 })
+        );
+        assert_eq!(
+            update(usize::MAX, &[0; 128], &[0; 128]),
+            Err(CodecError::NotData { index: usize::MAX })
+        );
         assert_eq!(update(3, &[0; 128], &[0; 64]), Err(unequal(3, 64, 128)));
         assert_eq!(update(3, &[0; 64], &[0; 64]), Err(unequal(10, 128, 64)));
-        assert_eq!(update(3, &[0; 63], &[0; 63]), Err(CodecError::ShardBytes { shard_bytes: 63 }));
+        assert_eq!(
+            update(3, &[0; 63], &[0; 63]),
+            Err(CodecError::ShardBytes { shard_bytes: 63 })
+        );
         assert_eq!(parity, [[0x3c; 128]; 4]);
 
         let long = vec![0; (1 << 20) + 64];
@@ -378,7 +541,12 @@ fn invalid_calls_return_specific_errors() {
         let mut sums = std::array::from_fn(|_| BlockSums::new());
         let mut parity = parity.each_mut().map(|shard| &mut shard[..]);
         let result = codec.encode(&[&long; 10], &mut parity, Some(&mut sums));
-        assert_eq!(result, Err(CodecError::TooManyBlocks { shard_bytes: (1 << 20) + 64 }));
+        assert_eq!(
+            result,
+            Err(CodecError::TooManyBlocks {
+                shard_bytes: (1 << 20) + 64
+            })
+        );
     }
 }
 

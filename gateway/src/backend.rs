@@ -1,4 +1,5 @@
-//! Implements [`Backend`] for the gateway, on top of its pipelines and metadata client, and converts their errors.
+//! Implements [`Backend`] for the gateway, on top of its pipelines and metadata client, and
+//! converts their errors.
 
 use crate::Gateway;
 use crate::commit::{CommitError, QueryError};
@@ -11,7 +12,8 @@ use tenfour_metadata_client::api::{ClusterCommand, Config, IndexResponse, ListPa
 use tenfour_ops::NotReady;
 use tenfour_ops::encryption::EncryptionRules;
 use tenfour_ops::transfer::{
-    Authorise, Destination, OpenBucket, OpenObject, ReadError, ReadRange, Source, Stored, WriteError,
+    Authorise, Destination, OpenBucket, OpenObject, ReadError, ReadRange, Source, Stored,
+    WriteError,
 };
 use tenfour_ops::{AdminHandles, Backend, IndexGroup, MakeCommand, MakeQuery, OpError};
 use tenfour_outbound::events::EventTargets;
@@ -33,7 +35,11 @@ impl Backend for Gateway {
 
     fn admin_handles(&self) -> Option<AdminHandles<'_>> {
         let (metadata, gateway) = (self.metadata(), self.shared.name.as_str());
-        Some(AdminHandles { metadata, gateway, counters: self.counters() })
+        Some(AdminHandles {
+            metadata,
+            gateway,
+            counters: self.counters(),
+        })
     }
 
     fn event_targets(&self) -> Arc<EventTargets> {
@@ -56,15 +62,32 @@ impl Backend for Gateway {
         Ok(self.metadata().refresh_config().await?)
     }
 
-    async fn admit_completion(&self, authoriser: &dyn Authorise, key: &ObjectKey) -> Result<(), WriteError> {
+    async fn admit_completion(
+        &self,
+        authoriser: &dyn Authorise,
+        key: &ObjectKey,
+    ) -> Result<(), WriteError> {
         let (headers, precondition) = Default::default();
-        self.admit(authoriser, &Destination::Object { key: key.clone(), headers, precondition }, 0).await
+        self.admit(
+            authoriser,
+            &Destination::Object {
+                key: key.clone(),
+                headers,
+                precondition,
+            },
+            0,
+        )
+        .await
     }
 
     async fn wait_for_time(&self, authoriser: &dyn Authorise, key: &ObjectKey, at_ms: u64) -> bool {
         let metadata = self.metadata();
-        let Ok(bucket) = authoriser.check(&metadata.config()) else { return false };
-        metadata.wait_for_time(metadata.group_of(bucket.id, key), at_ms).await
+        let Ok(bucket) = authoriser.check(&metadata.config()) else {
+            return false;
+        };
+        metadata
+            .wait_for_time(metadata.group_of(bucket.id, key), at_ms)
+            .await
     }
 
     async fn try_update(
@@ -84,7 +107,9 @@ impl Backend for Gateway {
         version: Option<VersionRef>,
         requested: ReadRange,
     ) -> Result<OpenObject, ReadError> {
-        self.get_version(authoriser, key, version, requested).await.map(OpenObject::boxed)
+        self.get_version(authoriser, key, version, requested)
+            .await
+            .map(OpenObject::boxed)
     }
 
     async fn commit(
@@ -116,7 +141,10 @@ impl Backend for Gateway {
         Ok(self.metadata().list(request).await?)
     }
 
-    async fn list_versions(&self, request: VersionsRequest) -> Result<(ConfigVersion, VersionPage), OpError> {
+    async fn list_versions(
+        &self,
+        request: VersionsRequest,
+    ) -> Result<(ConfigVersion, VersionPage), OpError> {
         Ok(self.metadata().list_versions(request).await?)
     }
 

@@ -1,10 +1,18 @@
-//! An in-memory cache of recently and repeatedly read data, so that hot objects cause no load on the nodes.
+//! An in-memory cache of recently and repeatedly read data, so that hot objects cause no load on
+//! the nodes.
 //!
-//! The key is a range of a stripe, identified by its id and a digest of its immutable content. Every GET first reads its manifest linearizably, which determines the object's current stripes, so entries are never stale and need no invalidation.
+//! The key is a range of a stripe, identified by its id and a digest of its immutable content.
+//! Every GET first reads its manifest linearizably, which determines the object's current stripes,
+//! so entries are never stale and need no invalidation.
 //!
-//! Two mechanisms make it scan-resistant: a range is admitted only on its second read ([`Doorkeeper`]), and entries with hits are evicted last (`quick_cache`). It uses ordinary rather than registered memory, so that cached data never takes buffers from requests; a hit is copied once to the client, like any other read.
+//! Two mechanisms make it scan-resistant: a range is admitted only on its second read
+//! ([`Doorkeeper`]), and entries with hits are evicted last (`quick_cache`). It uses ordinary
+//! rather than registered memory, so that cached data never takes buffers from requests; a hit is
+//! copied once to the client, like any other read.
 //!
-//! Invariants: all entries, including evicted ones that are still being sent, exceed the capacity by at most one entry per thread; and data is served only if it matches the checksum computed on admission.
+//! Invariants: all entries, including evicted ones that are still being sent, exceed the capacity
+//! by at most one entry per thread; and data is served only if it matches the checksum computed on
+//! admission.
 
 use bytes::Bytes;
 use quick_cache::sync::Cache as Table;
@@ -18,11 +26,13 @@ use tenfour_ops::counters::{Counters, count};
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::{Digest, StripeId};
 
-/// Maximum size of a cached range. For longer ones, the nodes' overhead is small relative to the transfer.
+/// Maximum size of a cached range. For longer ones, the nodes' overhead is small relative to the
+/// transfer.
 pub(crate) const CACHED_BYTES_MAX: usize = 1 << 20;
 /// Approximate overhead of an entry.
 const ENTRY_BYTES: usize = 256;
-/// Capacity per table shard, so that each can hold several entries. There are at most [`SHARDS_MAX`] shards.
+/// Capacity per table shard, so that each can hold several entries. There are at most
+/// [`SHARDS_MAX`] shards.
 const BYTES_PER_SHARD: usize = 16 * CACHED_BYTES_MAX;
 const SHARDS_MAX: usize = 64;
 /// One sixteenth of the capacity is reserved for evicted entries that are still being sent.
@@ -33,7 +43,8 @@ const DOORKEEPER_ENTRIES: usize = 1 << 16;
 /// A fixed-key hasher is safe here, because clients cannot choose stripe ids.
 type RangeHasher = BuildHasherDefault<DefaultHasher>;
 
-/// A range of a stripe's data. It includes a digest, so that it stays unique even if a metadata restore causes a stripe id to be reused.
+/// A range of a stripe's data. It includes a digest, so that it stays unique even if a metadata
+/// restore causes a stripe id to be reused.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct StripeRange {
     pub(crate) stripe: StripeId,
@@ -48,7 +59,8 @@ pub(crate) struct Cache {
     table: Option<Table<StripeRange, Entry, ByteWeighter, RangeHasher>>,
     doorkeeper: Doorkeeper,
     counters: Arc<Counters>,
-    /// Size of all live entries, including evicted ones that are still being sent. At most `capacity_bytes`.
+    /// Size of all live entries, including evicted ones that are still being sent. At most
+    /// `capacity_bytes`.
     used_bytes: Arc<AtomicU64>,
     capacity_bytes: u64,
 }
@@ -79,9 +91,18 @@ impl Cache {
             .weight_capacity(table_bytes as u64)
             .build();
         let table = options.ok().filter(|_| capacity_bytes > 0).map(|options| {
-            Table::with_options(options, ByteWeighter, RangeHasher::default(), Default::default())
+            Table::with_options(
+                options,
+                ByteWeighter,
+                RangeHasher::default(),
+                Default::default(),
+            )
         });
-        let doorkeeper = Doorkeeper::new(if table.is_some() { DOORKEEPER_ENTRIES } else { 0 });
+        let doorkeeper = Doorkeeper::new(if table.is_some() {
+            DOORKEEPER_ENTRIES
+        } else {
+            0
+        });
         Self {
             table,
             doorkeeper,
@@ -94,13 +115,20 @@ impl Cache {
     /// Returns the bytes of `requested`, a subrange of `extent`, if either range is cached.
     pub(crate) fn get(&self, extent: StripeRange, requested: StripeRange) -> Option<Bytes> {
         let table = self.table.as_ref()?;
-        let candidates = [extent, requested].into_iter().take(if extent == requested { 1 } else { 2 });
+        let candidates = [extent, requested]
+            .into_iter()
+            .take(if extent == requested { 1 } else { 2 });
         for range in candidates {
-            let Some(entry) = table.get(&range) else { continue };
-            let within = (requested.first - range.first) as usize..(requested.end - range.first) as usize;
+            let Some(entry) = table.get(&range) else {
+                continue;
+            };
+            let within =
+                (requested.first - range.first) as usize..(requested.end - range.first) as usize;
             if entry.is_intact(&within) {
                 count(&self.counters.cache_hits);
-                self.counters.cache_hit_bytes.fetch_add(within.len() as u64, Ordering::Relaxed);
+                self.counters
+                    .cache_hit_bytes
+                    .fetch_add(within.len() as u64, Ordering::Relaxed);
                 return Some(entry.bytes.slice(within));
             }
             count(&self.counters.cache_damaged);
@@ -116,19 +144,29 @@ impl Cache {
         count(&self.counters.cache_misses);
         let bytes = (range.end - range.first) as usize;
         // Of concurrent readers of a range, only the first few copy it.
-        if bytes > CACHED_BYTES_MAX || !self.doorkeeper.check_and_insert(&range) || table.contains_key(&range)
+        if bytes > CACHED_BYTES_MAX
+            || !self.doorkeeper.check_and_insert(&range)
+            || table.contains_key(&range)
         {
             return;
         }
-        let Some(entry) = self.copy(bytes, parts) else { return };
+        let Some(entry) = self.copy(bytes, parts) else {
+            return;
+        };
         table.insert(range, entry);
-        self.counters.cache_bytes.store(table.weight(), Ordering::Relaxed);
+        self.counters
+            .cache_bytes
+            .store(table.weight(), Ordering::Relaxed);
     }
 
-    /// Copies `parts` into a new entry, and verifies the copy. Returns `None` if there is no space or the copy does not match.
+    /// Copies `parts` into a new entry, and verifies the copy. Returns `None` if there is no space
+    /// or the copy does not match.
     fn copy(&self, bytes: usize, parts: &[Bytes]) -> Option<Entry> {
         let weight = (bytes + ENTRY_BYTES) as u64;
-        let charge = MemoryCharge { bytes: self.used_bytes.clone(), weight };
+        let charge = MemoryCharge {
+            bytes: self.used_bytes.clone(),
+            weight,
+        };
         let used_before = self.used_bytes.fetch_add(weight, Ordering::Relaxed);
         if used_before + weight > self.capacity_bytes {
             return None;
@@ -136,11 +174,18 @@ impl Cache {
         let mut copy = Vec::with_capacity(bytes);
         parts.iter().for_each(|part| copy.extend_from_slice(part));
         let checksums = block_sums(&copy);
-        let source_crc =
-            parts.iter().fold(0, |whole, part| crc64_combine(whole, crc64(part), part.len() as u64));
+        let source_crc = parts.iter().fold(0, |whole, part| {
+            crc64_combine(whole, crc64(part), part.len() as u64)
+        });
         let is_same = copy.len() == bytes && crc64_of_blocks(&checksums, bytes) == Some(source_crc);
-        let bytes = Bytes::from_owner(TrackedBuffer { bytes: copy, _charge: charge });
-        is_same.then(|| Entry { bytes, checksums: checksums.as_ref().into() })
+        let bytes = Bytes::from_owner(TrackedBuffer {
+            bytes: copy,
+            _charge: charge,
+        });
+        is_same.then(|| Entry {
+            bytes,
+            checksums: checksums.as_ref().into(),
+        })
     }
 }
 
@@ -148,7 +193,10 @@ impl Entry {
     /// Whether the blocks that cover `range` still match their checksums.
     fn is_intact(&self, range: &Range<usize>) -> bool {
         let first = range.start / CRC_BLOCK_BYTES;
-        let end = range.end.next_multiple_of(CRC_BLOCK_BYTES).min(self.bytes.len());
+        let end = range
+            .end
+            .next_multiple_of(CRC_BLOCK_BYTES)
+            .min(self.bytes.len());
         let blocks = self.bytes.get(first * CRC_BLOCK_BYTES..end);
         blocks.is_some_and(|blocks| verify_blocks(blocks, first, &self.checksums).is_ok())
     }
@@ -177,7 +225,8 @@ impl Drop for MemoryCharge {
     }
 }
 
-/// A direct-mapped filter of recently read ranges. A range is remembered until another one takes its slot, typically for tens of thousands of reads.
+/// A direct-mapped filter of recently read ranges. A range is remembered until another one takes
+/// its slot, typically for tens of thousands of reads.
 struct Doorkeeper {
     hasher: RangeHasher,
     slots: Box<[AtomicU32]>,
@@ -185,7 +234,10 @@ struct Doorkeeper {
 
 impl Doorkeeper {
     fn new(slots: usize) -> Self {
-        Self { hasher: RangeHasher::default(), slots: (0..slots).map(|_| AtomicU32::new(0)).collect() }
+        Self {
+            hasher: RangeHasher::default(),
+            slots: (0..slots).map(|_| AtomicU32::new(0)).collect(),
+        }
     }
 
     /// Records a read of `range`, and returns whether it had been read recently.
@@ -193,7 +245,9 @@ impl Doorkeeper {
         let hash = self.hasher.hash_one(range);
         let tag = (hash >> 32) as u32;
         let at = hash as usize % self.slots.len().max(1);
-        self.slots.get(at).is_some_and(|range| range.swap(tag, Ordering::Relaxed) == tag)
+        self.slots
+            .get(at)
+            .is_some_and(|range| range.swap(tag, Ordering::Relaxed) == tag)
     }
 }
 
@@ -209,15 +263,27 @@ mod tests {
     }
 
     fn stripe_range(counter: u64, range: Range<usize>) -> StripeRange {
-        let stripe = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter };
-        StripeRange { stripe, digest: Digest([7; _]), first: range.start as u32, end: range.end as u32 }
+        let stripe = StripeId {
+            meta_group: MetaGroupId(1),
+            lease: LeaseId(1),
+            counter,
+        };
+        StripeRange {
+            stripe,
+            digest: Digest([7; _]),
+            first: range.start as u32,
+            end: range.end as u32,
+        }
     }
 
     fn bytes(seed: u64, length: usize) -> Bytes {
-        (0..length).map(|at| (at as u64).wrapping_mul(seed.wrapping_mul(2) + 1) as u8).collect()
+        (0..length)
+            .map(|at| (at as u64).wrapping_mul(seed.wrapping_mul(2) + 1) as u8)
+            .collect()
     }
 
-    /// Reads as a GET does, from the cache or else from simulated nodes. Returns whether it was a hit.
+    /// Reads as a GET does, from the cache or else from simulated nodes. Returns whether it was a
+    /// hit.
     fn read(cache: &Cache, counter: u64, length: usize) -> bool {
         let (range, bytes) = (stripe_range(counter, 0..length), bytes(counter, length));
         match cache.get(range, range) {
@@ -226,7 +292,10 @@ mod tests {
                 true
             }
             None => {
-                cache.offer(range, &[bytes.slice(..length / 3), bytes.slice(length / 3..)]);
+                cache.offer(
+                    range,
+                    &[bytes.slice(..length / 3), bytes.slice(length / 3..)],
+                );
                 false
             }
         }
@@ -236,14 +305,36 @@ mod tests {
     fn third_read_and_its_subranges_hit() {
         let cache = cache(8 << 20);
         let length = 100 * KIB + 77;
-        assert_eq!([(); 4].map(|()| read(&cache, 5, length)), [false, false, true, true]);
+        assert_eq!(
+            [(); 4].map(|()| read(&cache, 5, length)),
+            [false, false, true, true]
+        );
         let whole = stripe_range(5, 0..length);
-        for range in [0..1, 16_383..16_385, 50_000..length, length - 1..length, 16_384..32_768] {
-            assert_eq!(cache.get(whole, stripe_range(5, range.clone())), Some(bytes(5, length).slice(range)));
+        for range in [
+            0..1,
+            16_383..16_385,
+            50_000..length,
+            length - 1..length,
+            16_384..32_768,
+        ] {
+            assert_eq!(
+                cache.get(whole, stripe_range(5, range.clone())),
+                Some(bytes(5, length).slice(range))
+            );
         }
-        assert_eq!(cache.get(stripe_range(6, 0..length), stripe_range(6, 0..1)), None);
-        let other = StripeRange { digest: Digest([8; _]), ..whole };
-        assert_eq!(cache.get(other, other), None, "other bytes under the same id");
+        assert_eq!(
+            cache.get(stripe_range(6, 0..length), stripe_range(6, 0..1)),
+            None
+        );
+        let other = StripeRange {
+            digest: Digest([8; _]),
+            ..whole
+        };
+        assert_eq!(
+            cache.get(other, other),
+            None,
+            "other bytes under the same id"
+        );
         assert_eq!(cache.counters.cache_hits.load(Ordering::Relaxed), 2 + 5);
         assert_eq!(cache.counters.cache_misses.load(Ordering::Relaxed), 2);
     }
@@ -274,9 +365,22 @@ mod tests {
         let entry = table.get(&range).unwrap();
         let mut damaged = entry.bytes.to_vec();
         damaged[20_000] ^= 4;
-        table.insert(range, Entry { bytes: damaged.into(), ..entry });
-        let before = StripeRange { end: 16_384, ..range };
-        assert_eq!(cache.get(range, before), Some(bytes.slice(..16_384)), "other blocks are intact");
+        table.insert(
+            range,
+            Entry {
+                bytes: damaged.into(),
+                ..entry
+            },
+        );
+        let before = StripeRange {
+            end: 16_384,
+            ..range
+        };
+        assert_eq!(
+            cache.get(range, before),
+            Some(bytes.slice(..16_384)),
+            "other blocks are intact"
+        );
         assert_eq!(cache.get(range, range), None);
         assert_eq!(cache.counters.cache_damaged.load(Ordering::Relaxed), 1);
         assert_eq!(cache.get(range, before), None, "the entry was removed");
@@ -326,7 +430,9 @@ mod tests {
         assert!((8..=16).contains(&full), "{full}");
         sending.clear();
         assert!(
-            !read(&cache, 100, 256 * KIB) && !read(&cache, 100, 256 * KIB) && read(&cache, 100, 256 * KIB)
+            !read(&cache, 100, 256 * KIB)
+                && !read(&cache, 100, 256 * KIB)
+                && read(&cache, 100, 256 * KIB)
         );
     }
 

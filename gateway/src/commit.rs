@@ -1,6 +1,10 @@
-//! Sends commands and queries to an index group, ensuring that each is authorised against a configuration (buckets and users) at least as new as the response.
+//! Sends commands and queries to an index group, ensuring that each is authorised against a
+//! configuration (buckets and users) at least as new as the response.
 //!
-//! Once sent, a command runs in its own task, so its outcome is processed even if the client disconnects. Invariant: a ticket is decided only after the reply has been seen. A command with an unknown outcome stays open, and holds back the lease's watermark, until [`PendingCommand::resolve_outcome`] has learned the result.
+//! Once sent, a command runs in its own task, so its outcome is processed even if the client
+//! disconnects. Invariant: a ticket is decided only after the reply has been seen. A command with
+//! an unknown outcome stays open, and holds back the lease's watermark, until
+//! [`PendingCommand::resolve_outcome`] has learned the result.
 
 use crate::failpoints;
 use crate::gateway::Gateway;
@@ -14,13 +18,17 @@ use tenfour_metadata_client::{CommandTicket, MetadataError, ReadTicket, StripeTi
 use tenfour_ops::trace;
 use tenfour_ops::transfer::{AccessError, Authorise, OpenBucket};
 use tenfour_types::bugs::{Bug, is_planted};
-use tenfour_types::{BucketId, CommandId, ConfigVersion, MetaGroupId, ObjectKey, Scaled as _, UploadId};
+use tenfour_types::{
+    BucketId, CommandId, ConfigVersion, MetaGroupId, ObjectKey, Scaled as _, UploadId,
+};
 use thiserror::Error;
 use tokio::time::sleep;
 
-/// Maximum number of attempts. Each retry requires a concurrent change to buckets or users, or other writers using up a bucket's quota.
+/// Maximum number of attempts. Each retry requires a concurrent change to buckets or users, or
+/// other writers using up a bucket's quota.
 const ROUNDS_MAX: usize = 8;
-/// Delay before the [`failpoints::COMMITTING`] failpoint fires, so that the commit can reach the metadata service.
+/// Delay before the [`failpoints::COMMITTING`] failpoint fires, so that the commit can reach the
+/// metadata service.
 const COMMITTING_PAUSE: Duration = Duration::from_millis(2);
 /// Interval between attempts to resolve a command's unknown outcome.
 const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -83,7 +91,8 @@ pub(crate) struct Authorised {
 }
 
 impl Gateway {
-    /// Commits one command to the index group of `key`. `command` is called again, with a new id, if the authorisation turns out to be stale.
+    /// Commits one command to the index group of `key`. `command` is called again, with a new id,
+    /// if the authorisation turns out to be stale.
     pub async fn commit<F>(
         &self,
         authoriser: &dyn Authorise,
@@ -99,7 +108,8 @@ impl Gateway {
             .map(|(_, done)| done)
     }
 
-    /// Like `commit`, for a command that references stripes already written to the bucket's group. Fails if the bucket was recreated and is no longer `expected_bucket`.
+    /// Like `commit`, for a command that references stripes already written to the bucket's group.
+    /// Fails if the bucket was recreated and is no longer `expected_bucket`.
     pub(crate) async fn commit_stripes<F>(
         &self,
         authoriser: &dyn Authorise,
@@ -120,26 +130,46 @@ impl Gateway {
             let id = ticket.id();
             let command = command(&authorised.bucket, id);
             let group = self.metadata().group_of(authorised.bucket.id, key);
-            let envelope = Envelope { id, config: authorised.config, command };
+            let envelope = Envelope {
+                id,
+                config: authorised.config,
+                command,
+            };
             let object = (authorised.bucket.id, key.clone());
-            let pending = PendingCommand { gateway: self.clone(), group, object, ticket, stripes };
+            let pending = PendingCommand {
+                gateway: self.clone(),
+                group,
+                object,
+                ticket,
+                stripes,
+            };
             match pending.execute(envelope).await {
                 (Ok(done), _) => return Ok((id, done)),
-                (Err(CommitError::Rejected(IndexRejection::StaleConfig { current })), returned_stripes) => {
+                (
+                    Err(CommitError::Rejected(IndexRejection::StaleConfig { current })),
+                    returned_stripes,
+                ) => {
                     stripes = returned_stripes;
                     authorised = self.authorise_again(authoriser, current).await?;
                 }
-                (Err(CommitError::Rejected(IndexRejection::QuotaExceeded(more))), returned_stripes) => {
+                (
+                    Err(CommitError::Rejected(IndexRejection::QuotaExceeded(more))),
+                    returned_stripes,
+                ) => {
                     stripes = returned_stripes;
-                    self.rebalance_quota(&authorised.bucket, group, more).await?;
+                    self.rebalance_quota(&authorised.bucket, group, more)
+                        .await?;
                 }
                 (Err(error), _) => return Err(error),
             }
         }
-        Err(CommitError::Metadata("too many concurrent changes to buckets and users".to_owned()))
+        Err(CommitError::Metadata(
+            "too many concurrent changes to buckets and users".to_owned(),
+        ))
     }
 
-    /// Queries an index group. The request is authorised against a configuration at least as new as the response.
+    /// Queries an index group. The request is authorised against a configuration at least as new as
+    /// the response.
     pub async fn index_query<F>(
         &self,
         authoriser: &dyn Authorise,
@@ -148,7 +178,9 @@ impl Gateway {
     where
         F: Fn(&OpenBucket) -> (MetaGroupId, IndexQuery) + Send + Sync,
     {
-        self.query_at(authoriser, query).await.map(|(_, response, _)| response.response)
+        self.query_at(authoriser, query)
+            .await
+            .map(|(_, response, _)| response.response)
     }
 
     /// Like `index_query`, but also returns the ticket that keeps the result's data readable.
@@ -164,7 +196,10 @@ impl Gateway {
         let mut authorised = self.authorise(authoriser).await?;
         for _ in 0..ROUNDS_MAX {
             let (group, request) = query(&authorised.bucket);
-            let result = self.single_flight.query(&self.lease(), group, request).await;
+            let result = self
+                .single_flight
+                .query(&self.lease(), group, request)
+                .await;
             let (response, ticket) = result.map_err(unreachable)?;
             if response.config <= authorised.config || is_planted(Bug::StalePermissions) {
                 return Ok((authorised, response, ticket));
@@ -176,11 +211,16 @@ impl Gateway {
                 return Ok((authorised, response, ticket));
             }
         }
-        Err(QueryError::Metadata("too many concurrent changes to buckets and users".to_owned()))
+        Err(QueryError::Metadata(
+            "too many concurrent changes to buckets and users".to_owned(),
+        ))
     }
 
     /// Authorises against the cached configuration, and against the latest one if that fails.
-    pub(crate) async fn authorise(&self, authoriser: &dyn Authorise) -> Result<Authorised, QueryError> {
+    pub(crate) async fn authorise(
+        &self,
+        authoriser: &dyn Authorise,
+    ) -> Result<Authorised, QueryError> {
         match check(authoriser, &self.metadata().config()) {
             Ok(authorised) => Ok(authorised),
             Err(_) => self.authorise_again(authoriser, ConfigVersion(0)).await,
@@ -219,14 +259,16 @@ struct PendingCommand {
 }
 
 impl PendingCommand {
-    /// Runs the command in its own task. Also returns the stripe tickets, if the rejection allows another command to reference them.
+    /// Runs the command in its own task. Also returns the stripe tickets, if the rejection allows
+    /// another command to reference them.
     async fn execute(
         self,
         envelope: Envelope<IndexCommand>,
     ) -> (Result<IndexDone, CommitError>, Vec<StripeTicket>) {
         match trace::timed("commit", tokio::spawn(self.send(envelope))).await {
             Ok(decided) => decided,
-            // The task panicked or the runtime is shutting down; the tickets were dropped undecided.
+            // The task panicked or the runtime is shutting down; the tickets were dropped
+            // undecided.
             Err(_) => (Err(CommitError::OutcomeUnknown), Vec::new()),
         }
     }
@@ -235,9 +277,14 @@ impl PendingCommand {
         mut self,
         envelope: Envelope<IndexCommand>,
     ) -> (Result<IndexDone, CommitError>, Vec<StripeTicket>) {
-        self.stripes.iter_mut().for_each(StripeTicket::mark_commit_sent);
+        self.stripes
+            .iter_mut()
+            .for_each(StripeTicket::mark_commit_sent);
         let gateway = &self.gateway;
-        let commit = gateway.counters().commit.measure(gateway.metadata().commit(self.group, envelope));
+        let commit = gateway
+            .counters()
+            .commit
+            .measure(gateway.metadata().commit(self.group, envelope));
         let reply = if failpoints::is_armed(failpoints::COMMITTING) {
             failpoint_during(commit).await
         } else {
@@ -262,10 +309,15 @@ impl PendingCommand {
                 self.gateway.shared.renew_lease(self.ticket.id().lease);
                 (Err(CommitError::OutcomeUnknown), Vec::new())
             }
-            Ok(Err(rejection @ (IndexRejection::StaleConfig { .. } | IndexRejection::QuotaExceeded(_)))) => {
+            Ok(Err(
+                rejection @ (IndexRejection::StaleConfig { .. } | IndexRejection::QuotaExceeded(_)),
+            )) => {
                 self.ticket.decided();
-                // Mark them here, because the caller may be gone, in which case dropping the tickets abandons the stripes.
-                self.stripes.iter_mut().for_each(StripeTicket::mark_commit_rejected);
+                // Mark them here, because the caller may be gone, in which case dropping the
+                // tickets abandons the stripes.
+                self.stripes
+                    .iter_mut()
+                    .for_each(StripeTicket::mark_commit_rejected);
                 (Err(CommitError::Rejected(rejection)), self.stripes)
             }
             Ok(Err(rejection)) => {
@@ -285,21 +337,37 @@ impl PendingCommand {
         }
     }
 
-    /// Resolves the outcome of a command that got no reply, retrying for as long as the lease lasts.
+    /// Resolves the outcome of a command that got no reply, retrying for as long as the lease
+    /// lasts.
     ///
-    /// Sends a no-op with the same command id: an abort of an upload that does not exist. The metadata service applies each id only once, so the no-op either returns the original's reply, or takes its place and prevents it from being applied later.
+    /// Sends a no-op with the same command id: an abort of an upload that does not exist. The
+    /// metadata service applies each id only once, so the no-op either returns the original's
+    /// reply, or takes its place and prevents it from being applied later.
     async fn resolve_outcome(self) {
         let (id, (bucket, key)) = (self.ticket.id(), self.object.clone());
-        let command = IndexCommand::AbortUpload { bucket, key, upload: UploadId(id) };
+        let command = IndexCommand::AbortUpload {
+            bucket,
+            key,
+            upload: UploadId(id),
+        };
         // Valid under any configuration version.
-        let envelope = Envelope { id, config: ConfigVersion(u64::MAX), command };
+        let envelope = Envelope {
+            id,
+            config: ConfigVersion(u64::MAX),
+            command,
+        };
         loop {
             sleep(RESOLVE_RETRY_INTERVAL.scaled()).await;
             let lease = self.gateway.shared.lease.load_full();
             if lease.id() != id.lease || lease.is_ended() {
                 return;
             }
-            if let Ok(reply) = self.gateway.metadata().commit(self.group, envelope.clone()).await {
+            if let Ok(reply) = self
+                .gateway
+                .metadata()
+                .commit(self.group, envelope.clone())
+                .await
+            {
                 drop(self.handle_reply(Ok(reply)));
                 return;
             }

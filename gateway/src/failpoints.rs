@@ -1,6 +1,8 @@
-//! Failpoints in the PUT protocol, at which tests abort the process to check what a crash leaves behind.
+//! Failpoints in the PUT protocol, at which tests abort the process to check what a crash leaves
+//! behind.
 //!
-//! `TENFOUR_STOP_AT=NAME` aborts the first time that NAME is reached, `NAME:3` the third time. The environment is read once; without the variable, a failpoint costs one load.
+//! `TENFOUR_STOP_AT=NAME` aborts the first time that NAME is reached, `NAME:3` the third time. The
+//! environment is read once; without the variable, a failpoint costs one load.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,8 +29,9 @@ pub const COMMITTING: &str = "put.committing";
 pub const COMMITTED: &str = "put.committed";
 
 /// All failpoints, in protocol order.
-pub const NAMES: [&str; 10] =
-    [LEASED, RECEIVED, ENCODED, CREDITED, SENDING, SENT, DURABLE, VERIFIED, COMMITTING, COMMITTED];
+pub const NAMES: [&str; 10] = [
+    LEASED, RECEIVED, ENCODED, CREDITED, SENDING, SENT, DURABLE, VERIFIED, COMMITTING, COMMITTED,
+];
 
 struct Failpoint {
     name: String,
@@ -38,12 +41,21 @@ struct Failpoint {
 static FAILPOINT: OnceLock<Option<Failpoint>> = OnceLock::new();
 
 fn configured() -> Option<&'static Failpoint> {
-    FAILPOINT.get_or_init(|| std::env::var("TENFOUR_STOP_AT").ok().map(|text| parse(&text))).as_ref()
+    FAILPOINT
+        .get_or_init(|| {
+            std::env::var("TENFOUR_STOP_AT")
+                .ok()
+                .map(|text| parse(&text))
+        })
+        .as_ref()
 }
 
 fn parse(text: &str) -> Failpoint {
     let (name, times) = text.rsplit_once(':').unwrap_or((text, "1"));
-    Failpoint { name: name.to_owned(), times_left: AtomicU64::new(times.parse().unwrap_or(1).max(1)) }
+    Failpoint {
+        name: name.to_owned(),
+        times_left: AtomicU64::new(times.parse().unwrap_or(1).max(1)),
+    }
 }
 
 /// Returns whether this failpoint is configured.
@@ -53,7 +65,9 @@ pub fn is_armed(name: &str) -> bool {
 
 /// Aborts the process if this failpoint is configured and its count is reached.
 pub fn reached(name: &str) {
-    let Some(failpoint) = configured().filter(|failpoint| failpoint.name == name) else { return };
+    let Some(failpoint) = configured().filter(|failpoint| failpoint.name == name) else {
+        return;
+    };
     if failpoint.times_left.fetch_sub(1, Ordering::Relaxed) == 1 {
         tracing::warn!(name, "TENFOUR_STOP_AT: failpoint reached; exiting");
         std::process::abort();
@@ -67,9 +81,15 @@ mod tests {
     #[test]
     fn failpoint_parses_with_or_without_count() {
         let configured = parse("put.sending:3");
-        assert_eq!((configured.name.as_str(), configured.times_left.into_inner()), ("put.sending", 3));
+        assert_eq!(
+            (configured.name.as_str(), configured.times_left.into_inner()),
+            ("put.sending", 3)
+        );
         let configured = parse("put.durable");
-        assert_eq!((configured.name.as_str(), configured.times_left.into_inner()), ("put.durable", 1));
+        assert_eq!(
+            (configured.name.as_str(), configured.times_left.into_inner()),
+            ("put.durable", 1)
+        );
     }
 
     #[test]

@@ -1,6 +1,11 @@
-//! The write fan-out: stores an encoded stripe as 14 durable shards, or fails. It never succeeds with fewer.
+//! The write fan-out: stores an encoded stripe as 14 durable shards, or fails. It never succeeds
+//! with fewer.
 //!
-//! All 14 records are posted together, once each of their nodes has a free staging slot. If a shard is rejected, its node is lost, or its response is overdue, the shard is also written to a substitute. The first durable copy is recorded, and the other becomes garbage. A node with a newer map rejects a shard whose slot has moved; the fan-out then continues with that map. A [`DurableStripe`] can only be built from 14 node acknowledgements.
+//! All 14 records are posted together, once each of their nodes has a free staging slot. If a shard
+//! is rejected, its node is lost, or its response is overdue, the shard is also written to a
+//! substitute. The first durable copy is recorded, and the other becomes garbage. A node with a
+//! newer map rejects a shard whose slot has moved; the fan-out then continues with that map. A
+//! [`DurableStripe`] can only be built from 14 node acknowledgements.
 
 mod availability;
 mod placement;
@@ -29,7 +34,8 @@ use tenfour_types::shard_service::ShardError;
 use tenfour_types::{Epoch, NodeId, Override, ShardIndex, StripeRow, TargetId};
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// How long to wait for a shard's first-choice target when a substitute copy is already durable, but would narrow the stripe's spread over nodes.
+/// How long to wait for a shard's first-choice target when a substitute copy is already durable,
+/// but would narrow the stripe's spread over nodes.
 const HOME_GRACE: Duration = Duration::from_millis(500);
 /// Targets tried for one shard before the write fails.
 const ATTEMPTS_MAX: usize = 8;
@@ -68,7 +74,12 @@ impl DurableStripe {
         let elsewhere = ShardIndex::all()
             .zip(&holders)
             .filter(|(index, (target, _))| placement.home[index.get()] != *target);
-        let overrides = elsewhere.map(|(index, (target, _))| Override { index, target: *target }).collect();
+        let overrides = elsewhere
+            .map(|(index, (target, _))| Override {
+                index,
+                target: *target,
+            })
+            .collect();
         let row = StripeRow {
             id: stripe.id(),
             group: placement.group,
@@ -92,19 +103,31 @@ impl DurableStripe {
     }
 }
 
-/// Writes a stripe to the nodes. `on_start` is called with the stripe as soon as its bytes are final.
+/// Writes a stripe to the nodes. `on_start` is called with the stripe as soon as its bytes are
+/// final.
 pub(crate) async fn fan_out(
     shared: &Shared,
     encoded: EncodedStripe,
     on_start: impl FnOnce(&AddressedStripe),
 ) -> Result<DurableStripe, FanoutError> {
     let deadline = Instant::now() + shared.write_deadline;
-    let Reservation { map, placement, min_tolerance, credits } =
-        placement::reserve(shared, encoded.id(), deadline).await?;
+    let Reservation {
+        map,
+        placement,
+        min_tolerance,
+        credits,
+    } = placement::reserve(shared, encoded.id(), deadline).await?;
     failpoints::reached(failpoints::CREDITED);
-    let substituted =
-        placement.initial.iter().zip(&placement.home).filter(|(first, home)| first != home).count();
-    shared.counters.substitutes.fetch_add(substituted as u64, Ordering::Relaxed);
+    let substituted = placement
+        .initial
+        .iter()
+        .zip(&placement.home)
+        .filter(|(first, home)| first != home)
+        .count();
+    shared
+        .counters
+        .substitutes
+        .fetch_add(substituted as u64, Ordering::Relaxed);
     let stripe = encoded.address(&placement.initial, map.epoch)?;
     on_start(&stripe);
     let mut fanout = Fanout {
@@ -125,18 +148,31 @@ pub(crate) async fn fan_out(
     };
     fanout.post_initial(credits);
     failpoints::reached(failpoints::SENT);
-    let written = fanout.wait_until_durable(deadline).await.and_then(|()| fanout.check_spread());
+    let written = fanout
+        .wait_until_durable(deadline)
+        .await
+        .and_then(|()| fanout.check_spread());
     fanout.trace_late();
-    let Fanout { map, placement, durable, transports, .. } = fanout;
+    let Fanout {
+        map,
+        placement,
+        durable,
+        transports,
+        ..
+    } = fanout;
     written?;
     let mut all = durable.into_iter();
     let holders = std::array::from_fn(|_| all.next().flatten());
     match all_present(holders) {
         Some(holders) => {
             count(&shared.counters.stripes);
-            Ok(DurableStripe::new(&stripe, map.epoch, &placement, holders, transports))
+            Ok(DurableStripe::new(
+                &stripe, map.epoch, &placement, holders, transports,
+            ))
         }
-        None => Err(FanoutError::Unavailable("fewer than 14 shards were acknowledged".to_owned())),
+        None => Err(FanoutError::Unavailable(
+            "fewer than 14 shards were acknowledged".to_owned(),
+        )),
     }
 }
 
@@ -170,7 +206,8 @@ struct Fanout<'a> {
     inbox: Arc<Inbox<StoreResponse>>,
     attempts: Vec<Attempt<'a>>,
     durable: [Option<(TargetId, Stored)>; TOTAL_SHARDS],
-    /// Durable copies on a node that already holds another shard of this stripe. Held in reserve while the first-choice target may still respond.
+    /// Durable copies on a node that already holds another shard of this stripe. Held in reserve
+    /// while the first-choice target may still respond.
     standby: [Option<(TargetId, Stored)>; TOTAL_SHARDS],
     /// Shards that need another target.
     needs_target: VecDeque<ShardIndex>,
@@ -178,22 +215,27 @@ struct Fanout<'a> {
     failed: Vec<TargetId>,
     /// Shards that were rejected because `map` is stale, and are waiting for a newer one.
     stale: Vec<ShardIndex>,
-    /// Shards whose next attempt goes to their assigned target before any substitute, such as those that a newer map has placed again.
+    /// Shards whose next attempt goes to their assigned target before any substitute, such as those
+    /// that a newer map has placed again.
     moved: Vec<ShardIndex>,
     /// The transports used so far.
     transports: Transports,
 }
 
-/// A substitute's staging slot and the buffer for the shard's copy, or `None` if they could not be acquired in time.
+/// A substitute's staging slot and the buffer for the shard's copy, or `None` if they could not be
+/// acquired in time.
 type Acquired<'a> = (ShardIndex, TargetId, Option<(Credit, Spare<'a>)>);
 type Acquiring<'a> = Pin<Box<dyn Future<Output = Acquired<'a>> + Send + 'a>>;
 /// Resolves to a newer map, if there is one.
 type MapRefresh<'a> = Pin<Box<dyn Future<Output = Option<Arc<ClusterMap>>> + Send + 'a>>;
 
 impl<'a> Fanout<'a> {
-    /// Posts the shards that have a staging slot. If a node has fewer slots than shards, the rest first wait for a slot there before trying a substitute, because two shards on one disk lower the stripe's tolerance.
+    /// Posts the shards that have a staging slot. If a node has fewer slots than shards, the rest
+    /// first wait for a slot there before trying a substitute, because two shards on one disk lower
+    /// the stripe's tolerance.
     fn post_initial(&mut self, credits: Vec<Option<Credit>>) {
-        for ((index, target), credit) in ShardIndex::all().zip(self.placement.initial).zip(credits) {
+        for ((index, target), credit) in ShardIndex::all().zip(self.placement.initial).zip(credits)
+        {
             failpoints::reached(failpoints::SENDING);
             match (credit, self.stripe.record(index)) {
                 (Some(credit), Some(record)) => self.post(index, target, credit, record, None),
@@ -214,20 +256,30 @@ impl<'a> Fanout<'a> {
         spare: Option<SpareGuard<'a>>,
     ) {
         let (provider, bytes) = (credit.provider(), record.len());
-        let finished = credit.post(target, record, &self.inbox, self.attempts.len()).is_err();
+        let finished = credit
+            .post(target, record, &self.inbox, self.attempts.len())
+            .is_err();
         if !finished {
             self.transports.insert(provider);
             self.shared.counters.traffic.record_store(provider, bytes);
         }
         let spare = spare.filter(|_| !finished);
         let (epoch, since) = (self.map.epoch, Instant::now());
-        self.attempts.push(Attempt { index, target, epoch, since, finished, spare });
+        self.attempts.push(Attempt {
+            index,
+            target,
+            epoch,
+            since,
+            finished,
+            spare,
+        });
         if finished {
             self.request_substitute(index);
         }
     }
 
-    /// Processes responses until all shards are durable, hedging overdue writes and replacing failed ones.
+    /// Processes responses until all shards are durable, hedging overdue writes and replacing
+    /// failed ones.
     async fn wait_until_durable(&mut self, deadline: Instant) -> Result<(), FanoutError> {
         let inbox = self.inbox.clone();
         let mut acquiring: Option<Acquiring<'a>> = None;
@@ -241,8 +293,16 @@ impl<'a> Fanout<'a> {
                 map_refresh = Some(Box::pin(self.shared.newer_map(self.map.epoch)));
             }
             // Wake once for all initial responses. After any extra attempt, wake for each response.
-            let outstanding = self.attempts.iter().filter(|attempt| !attempt.finished).count();
-            let at_least = if self.attempts.len() > TOTAL_SHARDS { 1 } else { outstanding };
+            let outstanding = self
+                .attempts
+                .iter()
+                .filter(|attempt| !attempt.finished)
+                .count();
+            let at_least = if self.attempts.len() > TOTAL_SHARDS {
+                1
+            } else {
+                outstanding
+            };
             tokio::select! {
                 biased;
                 responses = inbox.take(at_least) => responses.into_iter().for_each(|response| self.handle_response(response)),
@@ -269,13 +329,23 @@ impl<'a> Fanout<'a> {
     }
 
     fn handle_response(&mut self, response: StoreResponse) {
-        let Some(attempt) = self.attempts.get_mut(response.tag) else { return };
+        let Some(attempt) = self.attempts.get_mut(response.tag) else {
+            return;
+        };
         attempt.finished = true;
         attempt.spare = None;
-        let (index, target, epoch, since) = (attempt.index, attempt.target, attempt.epoch, attempt.since);
+        let (index, target, epoch, since) =
+            (attempt.index, attempt.target, attempt.epoch, attempt.since);
         trace::shard("store shard", since.into_std(), || {
-            let shard = ShardLocation { node: self.map.node_of(target), target, index };
-            (shard, response.result.as_ref().err().map(ToString::to_string))
+            let shard = ShardLocation {
+                node: self.map.node_of(target),
+                target,
+                index,
+            };
+            (
+                shard,
+                response.result.as_ref().err().map(ToString::to_string),
+            )
         });
         match response.result {
             Ok(stored) => self.record_stored(index, target, stored),
@@ -297,20 +367,37 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// Traces the attempts that are still outstanding, which are the likeliest cause of a slow write.
+    /// Traces the attempts that are still outstanding, which are the likeliest cause of a slow
+    /// write.
     fn trace_late(&self) {
-        for Attempt { index, target, since, .. } in self.attempts.iter().filter(|attempt| !attempt.finished) {
+        for Attempt {
+            index,
+            target,
+            since,
+            ..
+        } in self.attempts.iter().filter(|attempt| !attempt.finished)
+        {
             trace::shard("store shard", since.into_std(), || {
-                let shard = ShardLocation { node: self.map.node_of(*target), target: *target, index: *index };
+                let shard = ShardLocation {
+                    node: self.map.node_of(*target),
+                    target: *target,
+                    index: *index,
+                };
                 (shard, Some(trace::LATE.to_owned()))
             });
         }
     }
 
-    /// Accepts the first durable copy of a shard. If that copy would narrow the stripe's spread and the first-choice target is merely late, keeps it as a standby for [`HOME_GRACE`], because a stripe with two shards on one node survives fewer node losses.
+    /// Accepts the first durable copy of a shard. If that copy would narrow the stripe's spread and
+    /// the first-choice target is merely late, keeps it as a standby for [`HOME_GRACE`], because a
+    /// stripe with two shards on one node survives fewer node losses.
     fn record_stored(&mut self, index: ShardIndex, target: TargetId, stored: Stored) {
         let is_standby = self.reduces_spread(index, target) && self.is_home_pending(index);
-        let slots = if is_standby { &mut self.standby } else { &mut self.durable };
+        let slots = if is_standby {
+            &mut self.standby
+        } else {
+            &mut self.durable
+        };
         if let Some(slot @ None) = slots.get_mut(index.get()) {
             *slot = Some((target, stored));
         }
@@ -329,30 +416,42 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// Whether `target` shares its node with another shard of the stripe, and is not the shard's first choice.
+    /// Whether `target` shares its node with another shard of the stripe, and is not the shard's
+    /// first choice.
     fn reduces_spread(&self, index: ShardIndex, target: TargetId) -> bool {
         let node = self.map.node_of(target);
-        let others = ShardIndex::all().zip(self.placement.initial).filter(|(other, _)| *other != index);
+        let others = ShardIndex::all()
+            .zip(self.placement.initial)
+            .filter(|(other, _)| *other != index);
         self.placement.initial[index.get()] != target
-            && others.map(|(_, first)| self.map.node_of(first)).any(|other| other == node)
+            && others
+                .map(|(_, first)| self.map.node_of(first))
+                .any(|other| other == node)
     }
 
     fn is_home_pending(&self, index: ShardIndex) -> bool {
-        let first =
-            self.attempts.iter().rev().find(|attempt| {
-                attempt.index == index && attempt.target == self.placement.initial[index.get()]
-            });
-        first.is_some_and(|attempt| !attempt.finished && attempt.since.elapsed() < HOME_GRACE.scaled())
+        let first = self.attempts.iter().rev().find(|attempt| {
+            attempt.index == index && attempt.target == self.placement.initial[index.get()]
+        });
+        first.is_some_and(|attempt| {
+            !attempt.finished && attempt.since.elapsed() < HOME_GRACE.scaled()
+        })
     }
 
     /// Requests a substitute for every shard whose latest attempt is overdue.
     fn hedge(&mut self) {
         let late_after = self.shared.nodes.store_hedge_delay();
         for index in ShardIndex::all() {
-            let newest = self.attempts.iter().rev().find(|attempt| attempt.index == index);
+            let newest = self
+                .attempts
+                .iter()
+                .rev()
+                .find(|attempt| attempt.index == index);
             if self.is_open(index)
                 && self.standby[index.get()].is_none()
-                && newest.is_some_and(|attempt| !attempt.finished && attempt.since.elapsed() >= late_after)
+                && newest.is_some_and(|attempt| {
+                    !attempt.finished && attempt.since.elapsed() >= late_after
+                })
             {
                 count(&self.shared.counters.write_hedges);
                 self.request_substitute(index);
@@ -370,13 +469,17 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// Picks a target for the next shard that needs one, and starts acquiring a staging slot and buffer for it.
+    /// Picks a target for the next shard that needs one, and starts acquiring a staging slot and
+    /// buffer for it.
     fn acquire_next(&mut self, deadline: Instant) -> Result<Option<Acquiring<'a>>, FanoutError> {
         while let Some(index) = self.needs_target.pop_front() {
             if !self.is_open(index) {
                 continue;
             }
-            let is_pending = self.attempts.iter().any(|attempt| attempt.index == index && !attempt.finished);
+            let is_pending = self
+                .attempts
+                .iter()
+                .any(|attempt| attempt.index == index && !attempt.finished);
             let home = self.new_home(index);
             let chosen = if self.attempt_count(index) < ATTEMPTS_MAX {
                 home.or_else(|| self.substitute(index))
@@ -385,9 +488,20 @@ impl<'a> Fanout<'a> {
             };
             match chosen.and_then(|target| Some((target, self.map.node_of(target)?))) {
                 Some((target, node)) => {
-                    let timeout = self.shared.nodes.store_hedge_delay().min(deadline - Instant::now());
+                    let timeout = self
+                        .shared
+                        .nodes
+                        .store_hedge_delay()
+                        .min(deadline - Instant::now());
                     let bytes = self.stripe.record_bytes();
-                    return Ok(Some(Box::pin(acquire(self.shared, index, target, node, bytes, timeout))));
+                    return Ok(Some(Box::pin(acquire(
+                        self.shared,
+                        index,
+                        target,
+                        node,
+                        bytes,
+                        timeout,
+                    ))));
                 }
                 None if is_pending => {}
                 None => return Err(self.out_of_targets()),
@@ -398,11 +512,15 @@ impl<'a> Fanout<'a> {
 
     fn handle_acquired(&mut self, (index, target, acquired): Acquired<'a>) {
         // No slot or buffer was available in time; another target may be faster.
-        let Some((credit, mut spare)) = acquired else { return self.request_substitute(index) };
+        let Some((credit, mut spare)) = acquired else {
+            return self.request_substitute(index);
+        };
         if !self.is_open(index) {
             return;
         }
-        let copied = self.stripe.copy_for(index, target, self.map.epoch, spare.bytes());
+        let copied = self
+            .stripe
+            .copy_for(index, target, self.map.epoch, spare.bytes());
         if let Some((guard, record)) = copied.and_then(|bytes| spare.share(bytes)) {
             if self.placement.home[index.get()] != target {
                 count(&self.shared.counters.substitutes);
@@ -431,7 +549,9 @@ impl<'a> Fanout<'a> {
             self.map = map;
             self.moved.extend(&stale);
         }
-        stale.into_iter().for_each(|index| self.request_substitute(index));
+        stale
+            .into_iter()
+            .for_each(|index| self.request_substitute(index));
     }
 }
 
@@ -444,9 +564,16 @@ async fn acquire(
     max_wait: Duration,
 ) -> Acquired<'_> {
     let acquired = timeout(max_wait, async {
-        // Acquire the buffer first: holding a slot while waiting for memory would block other writes.
+        // Acquire the buffer first: holding a slot while waiting for memory would block other
+        // writes.
         let spare = shared.memory.spare(bytes).await;
-        let credit = shared.nodes.credits().acquire_all(&[node]).await.ok()?.pop()?;
+        let credit = shared
+            .nodes
+            .credits()
+            .acquire_all(&[node])
+            .await
+            .ok()?
+            .pop()?;
         Some((credit, spare))
     });
     (index, target, acquired.await.ok().flatten())

@@ -1,6 +1,7 @@
 //! The gateway's configuration, startup, shutdown and top-level handle.
 //!
-//! A gateway holds only state that may be lost: a lease, versioned caches and connections. Its handles are cheap to clone.
+//! A gateway holds only state that may be lost: a lease, versioned caches and connections. Its
+//! handles are cheap to clone.
 
 use crate::cache::Cache;
 use crate::etag::{EtagFactory, EtagKind};
@@ -44,10 +45,13 @@ pub const CACHE_BYTES_DEFAULT: usize = 256 << 20;
 /// How long a starting gateway waits for its first connections to nodes.
 const FIRST_CONNECTIONS_WAIT: Duration = Duration::from_secs(3);
 
-/// Gateway configuration. Timeouts and delays are nominal values, which are multiplied by the process's [`tenfour_types::TimeScale`].
+/// Gateway configuration. Timeouts and delays are nominal values, which are multiplied by the
+/// process's [`tenfour_types::TimeScale`].
 #[derive(Clone, Debug)]
 pub struct GatewayConfig {
-    /// Must be unique among running gateways and stable across restarts, because a gateway aborts the undecided operations of its predecessor with the same name. The default is a random name, which has no predecessor.
+    /// Must be unique among running gateways and stable across restarts, because a gateway aborts
+    /// the undecided operations of its predecessor with the same name. The default is a random
+    /// name, which has no predecessor.
     pub name: String,
     pub cluster: ClusterId,
     /// The secret with which cluster members authenticate each other.
@@ -56,7 +60,8 @@ pub struct GatewayConfig {
     pub metadata_peers: Vec<HostPort>,
     /// Timeout of a metadata request. Default 10 s.
     pub metadata_deadline: Duration,
-    /// Transport for shard traffic. The default, `auto`, uses the first of a node's registered endpoints that accepts a connection.
+    /// Transport for shard traffic. The default, `auto`, uses the first of a node's registered
+    /// endpoints that accepts a connection.
     pub fabric: Fabric,
     /// Interval between attempts to move a node's connection to a better endpoint. Default 15 s.
     pub fabric_upgrade_interval: Duration,
@@ -68,7 +73,8 @@ pub struct GatewayConfig {
     pub codec: Arc<dyn Codec>,
     /// How ETags are computed. Default MD5.
     pub etag: EtagKind,
-    /// A node that has not responded to requests for this long is treated as down until it responds. Default 3 s.
+    /// A node that has not responded to requests for this long is treated as down until it
+    /// responds. Default 3 s.
     pub node_down_after: Duration,
     /// Minimum delay before a shard write or read is hedged. Default 75 ms.
     pub hedge_min: Duration,
@@ -78,19 +84,24 @@ pub struct GatewayConfig {
     pub write_deadline: Duration,
     /// Timeout for reading a stripe. Default 20 s.
     pub read_deadline: Duration,
-    /// Interval at which a long read renews its read ticket while its version is current, so that it does not delay the collection of other deleted data. Default one minute.
+    /// Interval at which a long read renews its read ticket while its version is current, so that
+    /// it does not delay the collection of other deleted data. Default one minute.
     pub read_renewal_interval: Duration,
     /// How long a read may continue after its object was replaced or deleted. Default 6 h.
     pub replaced_read_max: Duration,
-    /// Length of a day in lifecycle rules. Shorten it only to test rules. Must be the same on all gateways.
+    /// Length of a day in lifecycle rules. Shorten it only to test rules. Must be the same on all
+    /// gateways.
     pub lifecycle_day: Duration,
-    /// What is encrypted without the client requesting it (by default nothing), and where client-supplied keys are accepted. Must be the same on all gateways.
+    /// What is encrypted without the client requesting it (by default nothing), and where
+    /// client-supplied keys are accepted. Must be the same on all gateways.
     pub encryption: EncryptionRules,
-    /// How long a request waits for memory before it is rejected. Default 15 s, which is longer than an unresponsive fabric peer can hold memory.
+    /// How long a request waits for memory before it is rejected. Default 15 s, which is longer
+    /// than an unresponsive fabric peer can hold memory.
     pub memory_timeout: Duration,
     /// Event notification targets. None by default.
     pub events: EventsConfig,
-    /// The keys and key services that wrap object keys. By default, only client-supplied keys are available.
+    /// The keys and key services that wrap object keys. By default, only client-supplied keys are
+    /// available.
     pub keys: KeysConfig,
     /// Timeouts of the fabric.
     pub tunables: Tunables,
@@ -143,7 +154,8 @@ pub enum StartError {
     Fabric(#[from] SelectionError),
     /// No node offers the configured transport.
     #[error(
-        "fabric = {requested}: no node listens on this transport (registered: {registered}); use a transport that the nodes offer, or auto"
+        "fabric = {requested}: no node listens on this transport (registered: {registered}); use \
+         a transport that the nodes offer, or auto"
     )]
     NotOffered {
         requested: Provider,
@@ -181,26 +193,37 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Registers memory, acquires a lease and connects to the nodes. Nodes that are unreachable are connected when they appear.
+    /// Registers memory, acquires a lease and connects to the nodes. Nodes that are unreachable are
+    /// connected when they appear.
     pub fn start(config: GatewayConfig) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(Self::start_inner(config))
     }
 
     async fn start_inner(config: GatewayConfig) -> Result<Self, StartError> {
         if config.pool_bytes < POOL_BYTES_MIN {
-            return Err(StartError::Config("the gateway's memory pool must be at least 32 MiB"));
+            return Err(StartError::Config(
+                "the gateway's memory pool must be at least 32 MiB",
+            ));
         }
         let events = Arc::new(EventTargets::new(&config.events)?);
         let settings = MetadataConfig {
             deadline: config.metadata_deadline,
-            ..MetadataConfig::new(config.cluster, config.cluster_key.clone(), config.metadata_peers.clone())
+            ..MetadataConfig::new(
+                config.cluster,
+                config.cluster_key.clone(),
+                config.metadata_peers.clone(),
+            )
         };
         let metadata = Metadata::connect(settings).await?;
         check_fabric_offered(config.fabric, &metadata.map())?;
-        let keys = Arc::new(KeyManager::for_cluster(metadata.clone(), config.keys.clone())?);
+        let keys = Arc::new(KeyManager::for_cluster(
+            metadata.clone(),
+            config.keys.clone(),
+        )?);
         let domain = open_domain(&config)?;
         let counters = Arc::<Counters>::default();
-        let etags = EtagFactory::start(config.etag, counters.clone()).map_err(StartError::Threads)?;
+        let etags =
+            EtagFactory::start(config.etag, counters.clone()).map_err(StartError::Threads)?;
         // Acquire the lease after all other fallible steps, since an early return would leak it.
         let lease = metadata.lease(&config.name).await?;
         let memory = Memory::new(domain.pool().clone(), config.memory_timeout.scaled());
@@ -215,7 +238,9 @@ impl Gateway {
             domain,
             metadata.clone(),
         );
-        nodes.wait_for_connections(FIRST_CONNECTIONS_WAIT.scaled()).await;
+        nodes
+            .wait_for_connections(FIRST_CONNECTIONS_WAIT.scaled())
+            .await;
         let shared = Arc::new(Shared {
             name: config.name,
             cluster: config.cluster,
@@ -244,19 +269,26 @@ impl Gateway {
         shared.keys.spawn_maintenance();
         let packer = Packer::new(shared.clone(), config.memory_timeout.scaled());
         let single_flight = SingleFlight::new(shared.counters.clone());
-        Ok(Self { shared, packer, single_flight, readiness: Arc::default() })
+        Ok(Self {
+            shared,
+            packer,
+            single_flight,
+            readiness: Arc::default(),
+        })
     }
 
     pub fn metadata(&self) -> &Metadata {
         &self.shared.metadata
     }
 
-    /// Returns the lease under which commands and stripes are numbered. If the cluster has ended it, it is replaced in the background, and reads under the old lease no longer pin data.
+    /// Returns the lease under which commands and stripes are numbered. If the cluster has ended
+    /// it, it is replaced in the background, and reads under the old lease no longer pin data.
     pub fn lease(&self) -> Arc<Lease> {
         self.shared.lease()
     }
 
-    /// Starts reporting not ready, so that load balancers stop sending requests. The gateway keeps serving.
+    /// Starts reporting not ready, so that load balancers stop sending requests. The gateway keeps
+    /// serving.
     pub fn start_draining(&self) {
         self.readiness.start_draining();
     }
@@ -268,7 +300,9 @@ impl Gateway {
 
     /// Returns `Ok` if the gateway can serve requests, or else the reason why not.
     pub async fn readiness(&self) -> Result<(), NotReady> {
-        self.readiness.check(&self.shared.metadata, &self.shared.nodes).await
+        self.readiness
+            .check(&self.shared.metadata, &self.shared.nodes)
+            .await
     }
 
     pub fn counters(&self) -> &Counters {
@@ -307,7 +341,8 @@ impl Gateway {
 
     async fn shutdown_inner(self) {
         let lease = Lease::clone(&self.lease());
-        // Publish the watermark first, so that decided operations need not be looked up when the lease is fenced.
+        // Publish the watermark first, so that decided operations need not be looked up when the
+        // lease is fenced.
         if let Err(error) = lease.publish().await {
             tracing::debug!(%error, "failed to publish the final watermark");
         }
@@ -318,34 +353,62 @@ impl Gateway {
     }
 }
 
-/// Opens the gateway's fabric domain. With `auto`, falls back to other transports if a verbs device is present but unusable.
+/// Opens the gateway's fabric domain. With `auto`, falls back to other transports if a verbs device
+/// is present but unusable.
 fn open_domain(config: &GatewayConfig) -> Result<Domain, StartError> {
     let providers = config.fabric.providers()?;
-    let mut domain =
-        DomainConfig::with_providers(providers, "gateway", config.cluster_key.clone(), config.pool_bytes);
+    let mut domain = DomainConfig::with_providers(
+        providers,
+        "gateway",
+        config.cluster_key.clone(),
+        config.pool_bytes,
+    );
     domain.tunables = config.tunables.clone();
-    let optional: &[Provider] = if config.fabric == Fabric::Auto { &[Provider::Verbs] } else { &[] };
+    let optional: &[Provider] = if config.fabric == Fabric::Auto {
+        &[Provider::Verbs]
+    } else {
+        &[]
+    };
     Ok(Domain::open_with_fallback(domain, optional)?)
 }
 
-/// Fails if no node offers the configured transport, rather than starting a gateway that can reach no nodes.
+/// Fails if no node offers the configured transport, rather than starting a gateway that can reach
+/// no nodes.
 fn check_fabric_offered(fabric: Fabric, map: &ClusterMap) -> Result<(), StartError> {
-    let Fabric::Only(requested) = fabric else { return Ok(()) };
+    let Fabric::Only(requested) = fabric else {
+        return Ok(());
+    };
     let offered: BTreeSet<String> = map
         .nodes
         .values()
         .flat_map(|node| &node.endpoints)
-        .filter_map(|text| Some(text.parse::<Advertised>().ok()?.endpoint.provider().to_string()))
+        .filter_map(|text| {
+            Some(
+                text.parse::<Advertised>()
+                    .ok()?
+                    .endpoint
+                    .provider()
+                    .to_string(),
+            )
+        })
         .collect();
     if offered.is_empty() || offered.contains(&requested.to_string()) {
         return Ok(());
     }
     let registered = offered.into_iter().collect::<Vec<_>>().join(", ");
-    Err(StartError::NotOffered { requested, registered })
+    Err(StartError::NotOffered {
+        requested,
+        registered,
+    })
 }
 
 /// Generates a unique gateway name.
 fn process_name() -> String {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    format!("gateway {} pid {} {:016x}", host.trim(), std::process::id(), rand::random::<u64>())
+    format!(
+        "gateway {} pid {} {:016x}",
+        host.trim(),
+        std::process::id(),
+        rand::random::<u64>()
+    )
 }

@@ -1,6 +1,9 @@
 //! The read gather: fetches verified bytes of one stripe from as few nodes as possible.
 //!
-//! Nodes write whole CRC blocks into memory granted for that purpose. The data is not inspected until the grant is sealed, and not returned until its blocks match a block table that matches the stripe row's digest. A missing, damaged or overdue shard is reconstructed from ten others, of which only the required blocks are fetched.
+//! Nodes write whole CRC blocks into memory granted for that purpose. The data is not inspected
+//! until the grant is sealed, and not returned until its blocks match a block table that matches
+//! the stripe row's digest. A missing, damaged or overdue shard is reconstructed from ten others,
+//! of which only the required blocks are fetched.
 
 mod holders;
 mod plan;
@@ -44,7 +47,8 @@ impl From<Exhausted> for GatherError {
     }
 }
 
-/// An in-progress read of a stripe range. Nodes keep writing into its buffers even while it is not polled.
+/// An in-progress read of a stripe range. Nodes keep writing into its buffers even while it is not
+/// polled.
 pub(crate) struct Gather {
     shared: Arc<Shared>,
     map: Arc<ClusterMap>,
@@ -52,14 +56,16 @@ pub(crate) struct Gather {
     row: Arc<StripeRow>,
     shards: [ShardState; TOTAL_SHARDS],
     failed_holders: Vec<FailedHolder>,
-    /// Parity shards excluded from reconstruction, because one of them may have been corrupt when it was stored.
+    /// Parity shards excluded from reconstruction, because one of them may have been corrupt when
+    /// it was stored.
     excluded_parity: Vec<ShardIndex>,
     needs: Vec<ShardRange>,
     fetched: Vec<FetchedBlocks>,
     fetches: Vec<Fetch>,
     inbox: Arc<Inbox<FetchResponse>>,
     retry: RetryState,
-    /// Set at the first wait, because a prefetched gather may sit idle for as long as its reader takes.
+    /// Set at the first wait, because a prefetched gather may sit idle for as long as its reader
+    /// takes.
     deadline: Option<Instant>,
 }
 
@@ -91,21 +97,25 @@ struct Fetch {
 }
 
 impl Fetch {
-    /// Returns whether this fetch is outstanding. An earlier, completed fetch may have requested the same blocks from another holder.
+    /// Returns whether this fetch is outstanding. An earlier, completed fetch may have requested
+    /// the same blocks from another holder.
     fn is_in_flight(&self, shard: &ShardState) -> bool {
         !self.completed && shard.in_flight.as_ref() == Some(&self.range)
     }
 }
 
 impl Gather {
-    /// Starts fetching a range of a stripe's data. With `wait`, waits for memory and for enough shards, and the caller must hold no pool memory. Without it, returns `None` if either is unavailable.
+    /// Starts fetching a range of a stripe's data. With `wait`, waits for memory and for enough
+    /// shards, and the caller must hold no pool memory. Without it, returns `None` if either is
+    /// unavailable.
     pub(crate) async fn start(
         shared: &Arc<Shared>,
         row: &Arc<StripeRow>,
         range: Range<usize>,
         wait: bool,
     ) -> Result<Option<Self>, GatherError> {
-        let invalid_row = || GatherError::Unavailable(format!("invalid stripe row for {:?}", row.id));
+        let invalid_row =
+            || GatherError::Unavailable(format!("invalid stripe row for {:?}", row.id));
         let geometry = StripeGeometry::new(row.data_bytes as usize).ok_or_else(invalid_row)?;
         let mut gather = Self {
             shared: shared.clone(),
@@ -127,19 +137,27 @@ impl Gather {
             gather.restart_fetches().await?;
             return Ok(Some(gather));
         }
-        let Some(fetches) = gather.next_fetches() else { return Ok(None) };
+        let Some(fetches) = gather.next_fetches() else {
+            return Ok(None);
+        };
         let has_memory = gather.try_send_fetches(fetches) != FetchStatus::NoMemory;
         Ok(has_memory.then_some(gather))
     }
 
     /// Returns the transports of the shards that would be fetched first for a range of a stripe.
-    pub(crate) fn transports_of(shared: &Shared, row: &StripeRow, range: Range<usize>) -> Transports {
+    pub(crate) fn transports_of(
+        shared: &Shared,
+        row: &StripeRow,
+        range: Range<usize>,
+    ) -> Transports {
         let map = shared.metadata.map();
         let Some(geometry) = StripeGeometry::new(row.data_bytes as usize) else {
             return Transports::default();
         };
         let links = plan::needs(geometry, range).into_iter().filter_map(|need| {
-            let mut nodes = map.holders(row, need.index).filter_map(|target| map.node_of(target));
+            let mut nodes = map
+                .holders(row, need.index)
+                .filter_map(|target| map.node_of(target));
             nodes.find_map(|node| shared.nodes.link(node))
         });
         links.map(|link| link.provider()).collect()
@@ -172,13 +190,23 @@ impl Gather {
                 break;
             }
             let timeout = self.shared.nodes.fetch_hedge_delay();
-            let oldest =
-                self.fetches.iter().filter(|fetch| self.is_awaited(fetch)).map(|fetch| fetch.since).min();
+            let oldest = self
+                .fetches
+                .iter()
+                .filter(|fetch| self.is_awaited(fetch))
+                .map(|fetch| fetch.since)
+                .min();
             let only_late = oldest.is_none();
-            let next_check =
-                oldest.map_or_else(|| Instant::now() + Self::max_backoff(), |since| since + timeout);
+            let next_check = oldest.map_or_else(
+                || Instant::now() + Self::max_backoff(),
+                |since| since + timeout,
+            );
             let next_check = next_check.min(deadline);
-            let waited_for = self.fetches.iter().filter(|fetch| self.is_awaited(fetch)).count();
+            let waited_for = self
+                .fetches
+                .iter()
+                .filter(|fetch| self.is_awaited(fetch))
+                .count();
             let inbox = self.inbox.clone();
             tokio::select! {
                 biased;
@@ -200,7 +228,9 @@ impl Gather {
     }
 
     fn deadline(&mut self) -> Instant {
-        *self.deadline.get_or_insert_with(|| Instant::now() + self.shared.read_deadline)
+        *self
+            .deadline
+            .get_or_insert_with(|| Instant::now() + self.shared.read_deadline)
     }
 
     /// Returns the fetches to send now, or `None` if fewer than ten shards are available.
@@ -211,8 +241,11 @@ impl Gather {
         }
     }
 
-    /// Like `next_fetches`, but retries with the latest map and connections for as long as enough shards may become available.
-    async fn plan_fetches_with_retry(&mut self) -> Result<Vec<(ShardIndex, Range<usize>)>, GatherError> {
+    /// Like `next_fetches`, but retries with the latest map and connections for as long as enough
+    /// shards may become available.
+    async fn plan_fetches_with_retry(
+        &mut self,
+    ) -> Result<Vec<(ShardIndex, Range<usize>)>, GatherError> {
         loop {
             if let Some(fetches) = self.next_fetches() {
                 return Ok(fetches);
@@ -234,7 +267,8 @@ impl Gather {
         }
     }
 
-    /// Releases all buffers, and then waits for all the required memory at once, so that no gather waits while holding memory.
+    /// Releases all buffers, and then waits for all the required memory at once, so that no gather
+    /// waits while holding memory.
     async fn restart_fetches(&mut self) -> Result<(), GatherError> {
         self.fetched.clear();
         self.fetches.clear();
@@ -247,7 +281,11 @@ impl Gather {
         Ok(())
     }
 
-    fn send_fetches(&mut self, fetches: Vec<(ShardIndex, Range<usize>)>, memory: Vec<Buffer>) -> FetchStatus {
+    fn send_fetches(
+        &mut self,
+        fetches: Vec<(ShardIndex, Range<usize>)>,
+        memory: Vec<Buffer>,
+    ) -> FetchStatus {
         let mut outcome = FetchStatus::AllSent;
         for ((index, range), buffer) in fetches.into_iter().zip(memory) {
             if !self.needs.iter().any(|need| need.index == index) {
@@ -283,18 +321,40 @@ impl Gather {
             .and_then(|node| self.shared.nodes.link(node))
             .ok_or(NodeError::Disconnected)?;
         let tag = self.fetches.len();
-        self.shared.counters.traffic.record_fetch(link.provider(), range.len());
+        self.shared
+            .counters
+            .traffic
+            .record_fetch(link.provider(), range.len());
         let epoch = self.map.epoch;
         let (since, completed) = (Instant::now(), false);
-        self.fetches.push(Fetch { index, target, range: range.clone(), epoch, since, completed });
+        self.fetches.push(Fetch {
+            index,
+            target,
+            range: range.clone(),
+            epoch,
+            since,
+            completed,
+        });
         let epoch_and_level = (epoch, self.shared.metadata.level());
-        let sent = link.fetch(self.shard_at(index, target), epoch_and_level, range, buffer, &self.inbox, tag);
+        let sent = link.fetch(
+            self.shard_at(index, target),
+            epoch_and_level,
+            range,
+            buffer,
+            &self.inbox,
+            tag,
+        );
         // A request that was not sent gets no response, so remove its entry.
         sent.inspect_err(|_| self.fetches.truncate(tag))
     }
 
     fn shard_at(&self, index: ShardIndex, target: TargetId) -> ShardRef {
-        ShardRef { stripe: self.row.id, index, target, digest: self.row.digests[index.get()] }
+        ShardRef {
+            stripe: self.row.id,
+            index,
+            target,
+            digest: self.row.digests[index.get()],
+        }
     }
 
     /// Returns whether a fetch is outstanding and its shard is neither late nor failed.
@@ -313,7 +373,14 @@ impl Gather {
                     trace::shard("fetch shard", fetch.since.into_std(), || {
                         let (node, target, index) =
                             (self.map.node_of(fetch.target), fetch.target, fetch.index);
-                        (trace::ShardLocation { node, target, index }, Some(trace::LATE.to_owned()))
+                        (
+                            trace::ShardLocation {
+                                node,
+                                target,
+                                index,
+                            },
+                            Some(trace::LATE.to_owned()),
+                        )
                     });
                 }
                 shard.late = true;
@@ -328,19 +395,34 @@ impl Gather {
 
     async fn handle_responses(&mut self, responses: Vec<FetchResponse>) {
         for FetchResponse { tag, result } in responses {
-            let Some(fetch) = self.fetches.get_mut(tag) else { continue };
+            let Some(fetch) = self.fetches.get_mut(tag) else {
+                continue;
+            };
             fetch.completed = true;
-            let Fetch { index, target, ref range, epoch, since, .. } = *fetch;
+            let Fetch {
+                index,
+                target,
+                ref range,
+                epoch,
+                since,
+                ..
+            } = *fetch;
             let range = range.clone();
             trace::shard("fetch shard", since.into_std(), || {
-                let holder = trace::ShardLocation { node: self.map.node_of(target), target, index };
+                let holder = trace::ShardLocation {
+                    node: self.map.node_of(target),
+                    target,
+                    index,
+                };
                 (holder, result.as_ref().err().map(ToString::to_string))
             });
             let verified = match result {
                 Ok((grant, table)) => {
                     let verified = self.verify(index, &range, grant, &table).await;
                     if let (Err(_), Some(node)) = (&verified, self.map.node_of(target)) {
-                        self.shared.nodes.recheck(node, self.shard_at(index, target));
+                        self.shared
+                            .nodes
+                            .recheck(node, self.shard_at(index, target));
                     }
                     verified
                 }
@@ -355,7 +437,11 @@ impl Gather {
                 Ok(bytes) => {
                     shard.held.push(range.clone());
                     shard.late = false;
-                    self.fetched.push(FetchedBlocks { index, range, bytes });
+                    self.fetched.push(FetchedBlocks {
+                        index,
+                        range,
+                        bytes,
+                    });
                 }
                 Err(failure) => self.fetch_failed(index, target, failure),
             }
@@ -373,21 +459,25 @@ impl Gather {
         let bytes = grant.seal().await.into_buffer().freeze();
         let expected_digest = self.row.digests.get(index.get());
         let digest = shard_digest(self.row.id, index, table.payload_bytes, &table.block_sums);
-        let matches_row =
-            table.payload_bytes as usize == self.row.shard_bytes() && Some(&digest) == expected_digest;
-        let is_intact = verify_blocks(&bytes, range.start / CRC_BLOCK_BYTES, &table.block_sums).is_ok();
+        let matches_row = table.payload_bytes as usize == self.row.shard_bytes()
+            && Some(&digest) == expected_digest;
+        let is_intact =
+            verify_blocks(&bytes, range.start / CRC_BLOCK_BYTES, &table.block_sums).is_ok();
         let is_good = (matches_row && is_intact) || is_planted(Bug::DigestIgnored);
-        if is_good { Ok(bytes) } else { Err(NodeError::Rejected(ShardError::Damaged)) }
+        if is_good {
+            Ok(bytes)
+        } else {
+            Err(NodeError::Rejected(ShardError::Damaged))
+        }
     }
 
     /// Assembles the requested bytes from the fetched and reconstructed blocks.
     fn assemble(&mut self, rebuilt: &[RebuiltBlocks]) -> Result<Vec<Bytes>, GatherError> {
         let mut parts = Vec::with_capacity(self.needs.len());
         for need in &self.needs {
-            let chunk = self
-                .fetched
-                .iter()
-                .find(|chunk| chunk.index == need.index && plan::covers(&chunk.range, &need.blocks));
+            let chunk = self.fetched.iter().find(|chunk| {
+                chunk.index == need.index && plan::covers(&chunk.range, &need.blocks)
+            });
             let computed = || rebuilt.iter().find(|rebuilt| rebuilt.index == need.index);
             let (start, whole) = match chunk {
                 Some(chunk) => (chunk.range.start, Bytes::from_owner(chunk.bytes.clone())),

@@ -1,6 +1,8 @@
 //! **The GET protocol**, step by step. A GET changes no state, so a crash leaves nothing behind.
 //!
-//! Invariant: the stream yields exactly the bytes of one version, verified against the digests committed with it, or ends with an error. When only part of a lost shard is reconstructed, its ten inputs are verified instead.
+//! Invariant: the stream yields exactly the bytes of one version, verified against the digests
+//! committed with it, or ends with an error. When only part of a lost shard is reconstructed, its
+//! ten inputs are verified instead.
 
 mod buffer;
 mod encrypted;
@@ -34,7 +36,9 @@ use tenfour_types::{Body, Extent, ObjectKey, VersionRef};
 use tokio::time::Instant;
 use version::ObjectVersion;
 
-/// Bytes copied for a client at a time, when too much of the pool is lent to clients or only this much is left. Also the initial step size of a reader whose buffered data was evicted; that size doubles with each step.
+/// Bytes copied for a client at a time, when too much of the pool is lent to clients or only this
+/// much is left. Also the initial step size of a reader whose buffered data was evicted; that size
+/// doubles with each step.
 const COPY_CHUNK_BYTES: usize = 64 << 10;
 
 impl Gateway {
@@ -56,47 +60,86 @@ impl Gateway {
         version: Option<VersionRef>,
         requested: ReadRange,
     ) -> Result<OpenObject<ObjectReader>, ReadError> {
-        // 1. Look up the manifest and its stripe rows with one linearizable read at the leader of the key's group. Authorise against a bucket and user configuration at least as new as the response. The version stays readable while the ticket is held, even if the object is replaced.
+        // 1. Look up the manifest and its stripe rows with one linearizable read at the leader of
+        //    the key's group. Authorise against a bucket and user configuration at least as new as
+        //    the response. The version stays readable while the ticket is held, even if the object
+        //    is replaced.
         let queried_versions = AtomicBool::new(false);
         let build_query = |bucket: &OpenBucket| {
             let group = self.metadata().group_of(bucket.id, key);
             let (has_versions, bucket, key) = (bucket.has_versions(), bucket.id, key.clone());
             queried_versions.store(has_versions, Ordering::Relaxed);
-            let part = if let ReadRange::Part(number) = requested { Some(number) } else { None };
+            let part = if let ReadRange::Part(number) = requested {
+                Some(number)
+            } else {
+                None
+            };
             let range = initial_range(requested);
             let query = match part {
-                _ if has_versions => IndexQuery::Version { bucket, key, version, range, part },
-                Some(number) => IndexQuery::ObjectPart { bucket, key, number },
+                _ if has_versions => IndexQuery::Version {
+                    bucket,
+                    key,
+                    version,
+                    range,
+                    part,
+                },
+                Some(number) => IndexQuery::ObjectPart {
+                    bucket,
+                    key,
+                    number,
+                },
                 None => IndexQuery::Object { bucket, key, range },
             };
             (group, query)
         };
         let (authorised, response, ticket) = loop {
-            let lookup = self.counters().lookup.measure(self.query_at(authoriser, build_query));
+            let lookup = self
+                .counters()
+                .lookup
+                .measure(self.query_at(authoriser, build_query));
             let found = trace::timed("look up", lookup).await?;
-            // The response may reveal that the bucket is versioned. The query did not return a version id in that case, so repeat it.
+            // The response may reveal that the bucket is versioned. The query did not return a
+            // version id in that case, so repeat it.
             if found.0.bucket.has_versions() == queried_versions.load(Ordering::Relaxed) {
                 break found;
             }
         };
         let has_versions = authorised.bucket.has_versions();
         // An unversioned bucket has only the null version.
-        let view = view_of(response)?.filter(|_| has_versions || !matches!(version, Some(VersionRef::Id(_))));
-        let missing = if version.is_some() { ReadError::NoSuchVersion } else { ReadError::NoSuchKey };
+        let view = view_of(response)?
+            .filter(|_| has_versions || !matches!(version, Some(VersionRef::Id(_))));
+        let missing = if version.is_some() {
+            ReadError::NoSuchVersion
+        } else {
+            ReadError::NoSuchKey
+        };
         let view = view.ok_or(missing)?;
         let id = view.attributes.id;
         if view.attributes.is_marker {
             let (modified_ms, has_version_id) = (view.manifest.modified_ms, version.is_some());
-            return Err(ReadError::Marker { id, modified_ms, has_version_id });
+            return Err(ReadError::Marker {
+                id,
+                modified_ms,
+                has_version_id,
+            });
         }
 
         // 2. Resolve the range, now that the size is known.
         let range @ (first, end) = resolve_range(requested, &view)?;
 
-        // 3. Fetch data on demand, stripe by stripe, prefetching the next while the current one is sent.
-        let ObjectView { mut manifest, parts, segments, attributes } = view;
+        // 3. Fetch data on demand, stripe by stripe, prefetching the next while the current one is
+        //    sent.
+        let ObjectView {
+            mut manifest,
+            parts,
+            segments,
+            attributes,
+        } = view;
         // A part read keeps the part reference, which is needed to find its checksum.
-        if !matches!((requested, &manifest.body), (ReadRange::Part(_), Body::Parts { .. })) {
+        if !matches!(
+            (requested, &manifest.body),
+            (ReadRange::Part(_), Body::Parts { .. })
+        ) {
             manifest.body = Body::Extents(Vec::new());
         }
         let mut body = ObjectReader {
@@ -106,7 +149,11 @@ impl Gateway {
             delivered: first,
             position: first,
             end,
-            key_state: if attributes.encryption.is_some() { KeyState::Locked } else { KeyState::Unencrypted },
+            key_state: if attributes.encryption.is_some() {
+                KeyState::Locked
+            } else {
+                KeyState::Unencrypted
+            },
             is_cacheable: end - first <= CACHED_BYTES_MAX as u64,
             max_step_bytes: STRIPE_DATA_BYTES_MAX,
             copied_until: first,
@@ -116,7 +163,8 @@ impl Gateway {
             version_pin: VersionPin::new(ticket),
         };
         count(&self.counters().gets);
-        // Cached data is available at once. It cannot be stale, because the cache is keyed by the stripe that the manifest names.
+        // Cached data is available at once. It cannot be stale, because the cache is keyed by the
+        // stripe that the manifest names.
         let transports = body.open();
         let version_id = has_versions.then_some(id);
         Ok(OpenObject {
@@ -142,7 +190,8 @@ fn unexpected() -> ReadError {
     ReadError::Metadata("unexpected response type from the metadata service".to_owned())
 }
 
-/// Streams an object's data to a client. Holds at most two stripes in memory, and more than one only if memory is plentiful. While the client pauses, other requests can reclaim that memory.
+/// Streams an object's data to a client. Holds at most two stripes in memory, and more than one
+/// only if memory is plentiful. While the client pauses, other requests can reclaim that memory.
 pub struct ObjectReader {
     gateway: Gateway,
     object: ObjectVersion,
@@ -199,7 +248,9 @@ impl Sink for ObjectReader {
 }
 
 impl ObjectReader {
-    /// Takes back the parked buffer. If it was evicted, the data is gathered again in small steps that grow while the client keeps up; otherwise a steadily slow client would lose most of a stripe on every eviction.
+    /// Takes back the parked buffer. If it was evicted, the data is gathered again in small steps
+    /// that grow while the client keeps up; otherwise a steadily slow client would lose most of a
+    /// stripe on every eviction.
     fn resume(&mut self) {
         if let Some(pooled) = self.parked.take() {
             match pooled.take() {
@@ -208,12 +259,14 @@ impl ObjectReader {
             }
         }
         if self.max_step_bytes < STRIPE_DATA_BYTES_MAX {
-            // Small objects may have been repacked since the lookup, and a renewed ticket pins only the new location.
+            // Small objects may have been repacked since the lookup, and a renewed ticket pins only
+            // the new location.
             self.segments.clear();
         }
     }
 
-    /// Delivers `bytes`, or a copied prefix of them. The client may hold the result for a long time.
+    /// Delivers `bytes`, or a copied prefix of them. The client may hold the result for a long
+    /// time.
     fn deliver(&mut self, mut bytes: Bytes) -> Bytes {
         let ready = &mut self.buffered.ready;
         let is_last = self.position == self.end && self.buffered.prefetch.is_none();
@@ -224,7 +277,11 @@ impl ObjectReader {
             ready.clear();
         }
         let memory = &self.gateway.shared.memory;
-        let lent = if self.delivered < self.copied_until { None } else { memory.lend(&bytes) };
+        let lent = if self.delivered < self.copied_until {
+            None
+        } else {
+            memory.lend(&bytes)
+        };
         let out = lent.unwrap_or_else(|| {
             self.copied_until = self.delivered + bytes.len() as u64;
             let copy = Bytes::copy_from_slice(&bytes.split_to(bytes.len().min(COPY_CHUNK_BYTES)));
@@ -237,7 +294,8 @@ impl ObjectReader {
         out
     }
 
-    /// Decrypts the first few packages. The plaintext counts as memory lent to the client; if too much is lent already, decrypts only one package.
+    /// Decrypts the first few packages. The plaintext counts as memory lent to the client; if too
+    /// much is lent already, decrypts only one package.
     fn decrypt(&mut self, mut packages: EncryptedPackages) -> Result<Bytes, ReadError> {
         let shared = self.gateway.shared.clone();
         let batch_size = if shared.memory.can_lend(DECRYPT_BATCH_PACKAGES * PLAIN_BYTES) {
@@ -245,12 +303,16 @@ impl ObjectReader {
         } else {
             1
         };
-        let plaintext =
-            packages.decrypt(&self.key_state, batch_size, &shared.memory.decrypted).inspect_err(|error| {
+        let plaintext = packages
+            .decrypt(&self.key_state, batch_size, &shared.memory.decrypted)
+            .inspect_err(|error| {
                 count(&shared.counters.damaged_packages);
                 tracing::error!(%error, key = %self.object.key, "failed to decrypt an object");
             })?;
-        shared.counters.decrypted_bytes.fetch_add(plaintext.len() as u64, Ordering::Relaxed);
+        shared
+            .counters
+            .decrypted_bytes
+            .fetch_add(plaintext.len() as u64, Ordering::Relaxed);
         if !packages.is_empty() {
             self.buffered.packages.push_front(packages);
         }
@@ -258,55 +320,86 @@ impl ObjectReader {
         Ok(shared.memory.lend(&plaintext).unwrap_or(plaintext))
     }
 
-    /// Records `bytes` as delivered, and parks the remaining buffered data, which other requests may evict.
+    /// Records `bytes` as delivered, and parks the remaining buffered data, which other requests
+    /// may evict.
     fn consume(&mut self, bytes: usize) {
         self.delivered += bytes as u64;
-        self.version_pin.start_renewal(&self.gateway, &self.object, self.delivered < self.end);
+        self.version_pin
+            .start_renewal(&self.gateway, &self.object, self.delivered < self.end);
         if !self.buffered.is_empty() {
             let readahead = self.gateway.shared.memory.readahead();
             self.parked = Some(readahead.put(std::mem::take(&mut self.buffered), self.ready_at));
         }
     }
 
-    /// Takes the first stripe's data from the cache if possible. Otherwise returns the transports for its shards, which are representative of later stripes.
+    /// Takes the first stripe's data from the cache if possible. Otherwise returns the transports
+    /// for its shards, which are representative of later stripes.
     fn open(&mut self) -> Transports {
         let is_first = |segment: &&Segment| {
             (segment.object_offset..segment.object_offset + u64::from(segment.extent.bytes))
                 .contains(&self.position)
         };
-        let segment = self.segments.iter().find(is_first).filter(|_| self.position < self.end).cloned();
+        let segment = self
+            .segments
+            .iter()
+            .find(is_first)
+            .filter(|_| self.position < self.end)
+            .cloned();
         match segment {
             None => Transports::default(),
             Some(segment) if self.take_cached(&segment) => Transports::cached(),
-            Some(segment) => {
-                Gather::transports_of(&self.gateway.shared, &segment.row, self.next_step(&segment).stored)
-            }
+            Some(segment) => Gather::transports_of(
+                &self.gateway.shared,
+                &segment.row,
+                self.next_step(&segment).stored,
+            ),
         }
     }
 
     /// Buffers the segment's data at `position` from the cache. Returns false on a miss.
     fn take_cached(&mut self, segment: &Segment) -> bool {
         let step = self.next_step(segment);
-        let Some((extent, requested)) = self.cache_ranges(segment, &step) else { return false };
-        let Some(bytes) = self.gateway.shared.cache.get(extent, requested) else { return false };
+        let Some((extent, requested)) = self.cache_ranges(segment, &step) else {
+            return false;
+        };
+        let Some(bytes) = self.gateway.shared.cache.get(extent, requested) else {
+            return false;
+        };
         self.position += step.bytes as u64;
         self.buffered.add(&step, vec![bytes]);
         true
     }
 
-    /// Returns the cache keys of the whole segment and of the requested part, as ranges of the stripe. Returns `None` if the read is not cacheable.
+    /// Returns the cache keys of the whole segment and of the requested part, as ranges of the
+    /// stripe. Returns `None` if the read is not cacheable.
     fn cache_ranges(
         &self,
         segment: &Segment,
         step: &ReadStep,
     ) -> Option<(cache::StripeRange, cache::StripeRange)> {
-        let Extent { stripe, offset, bytes } = segment.extent;
-        let bytes = if step.packages.is_some() { stored_bytes(bytes as usize) as u32 } else { bytes };
+        let Extent {
+            stripe,
+            offset,
+            bytes,
+        } = segment.extent;
+        let bytes = if step.packages.is_some() {
+            stored_bytes(bytes as usize) as u32
+        } else {
+            bytes
+        };
         let requested = &step.stored;
         let digest = *segment.row.digests.last()?;
-        let cache_range = |first, end| cache::StripeRange { stripe, digest, first, end };
+        let cache_range = |first, end| cache::StripeRange {
+            stripe,
+            digest,
+            first,
+            end,
+        };
         self.is_cacheable.then(|| {
-            (cache_range(offset, offset + bytes), cache_range(requested.start as u32, requested.end as u32))
+            (
+                cache_range(offset, offset + bytes),
+                cache_range(requested.start as u32, requested.end as u32),
+            )
         })
     }
 
@@ -316,12 +409,17 @@ impl ObjectReader {
         let end = (u64::from(extent.bytes)).min(within + self.end - self.position);
         let requested = within as usize..end as usize;
         let (requested, packages) = if let KeyState::Unencrypted = self.key_state {
-            (requested.start..requested.end.min(requested.start + self.max_step_bytes), None)
+            (
+                requested.start..requested.end.min(requested.start + self.max_step_bytes),
+                None,
+            )
         } else {
             let (requested, covering) = whole_packages(requested, self.max_step_bytes, &extent);
             (requested, Some(covering))
         };
-        let stored = packages.as_ref().map_or(&requested, |covering| &covering.stored);
+        let stored = packages
+            .as_ref()
+            .map_or(&requested, |covering| &covering.stored);
         let start = extent.offset as usize;
         ReadStep {
             extent,
@@ -331,18 +429,27 @@ impl ObjectReader {
         }
     }
 
-    /// Buffers the next stripe's data, and starts prefetching the one after it. Returns false at the end of the range. Cancel safe.
+    /// Buffers the next stripe's data, and starts prefetching the one after it. Returns false at
+    /// the end of the range. Cancel safe.
     async fn advance(&mut self) -> Result<bool, ReadError> {
         if self.buffered.prefetch.is_none() && !self.start_fetch(true).await? {
             return Ok(false);
         }
         // There is no prefetch if the data came from the cache.
         if let Some(prefetch) = self.buffered.prefetch.as_mut() {
-            let gathering = self.gateway.shared.counters.gather.measure(prefetch.gather.finish());
+            let gathering = self
+                .gateway
+                .shared
+                .counters
+                .gather
+                .measure(prefetch.gather.finish());
             let gathered = trace::timed("read stripe", gathering).await;
             let prefetch = self.buffered.prefetch.take();
             let gathered = gathered?;
-            if let Some(Prefetch { step, cache_range, .. }) = prefetch {
+            if let Some(Prefetch {
+                step, cache_range, ..
+            }) = prefetch
+            {
                 if let Some(cache_range) = cache_range {
                     self.gateway.shared.cache.offer(cache_range, &gathered);
                 }
@@ -356,13 +463,15 @@ impl ObjectReader {
             && self.gateway.shared.memory.has_headroom()
             && let Err(error) = self.start_fetch(false).await
         {
-            // The buffered data can still be delivered. The failed fetch is retried when its data is needed.
+            // The buffered data can still be delivered. The failed fetch is retried when its data
+            // is needed.
             tracing::debug!(%error, "read-ahead of a stripe failed");
         }
         Ok(true)
     }
 
-    /// Takes the data at `position` from the cache, or starts gathering it. Returns false at the end of the range, or if `wait` is false and the gather cannot start now.
+    /// Takes the data at `position` from the cache, or starts gathering it. Returns false at the
+    /// end of the range, or if `wait` is false and the gather cannot start now.
     async fn start_fetch(&mut self, wait: bool) -> Result<bool, ReadError> {
         if self.position >= self.end {
             return Ok(false);
@@ -372,12 +481,25 @@ impl ObjectReader {
             return Ok(true);
         }
         let step = self.next_step(&segment);
-        let cache_range = self.cache_ranges(&segment, &step).map(|(_, requested)| requested);
-        let Gateway { shared, single_flight, .. } = &self.gateway;
-        match single_flight.read(shared, &segment.row, step.stored.clone(), wait).await? {
+        let cache_range = self
+            .cache_ranges(&segment, &step)
+            .map(|(_, requested)| requested);
+        let Gateway {
+            shared,
+            single_flight,
+            ..
+        } = &self.gateway;
+        match single_flight
+            .read(shared, &segment.row, step.stored.clone(), wait)
+            .await?
+        {
             Some(gather) => {
                 self.position += step.bytes as u64;
-                self.buffered.prefetch = Some(Prefetch { gather, step, cache_range });
+                self.buffered.prefetch = Some(Prefetch {
+                    gather,
+                    step,
+                    cache_range,
+                });
                 self.max_step_bytes = (self.max_step_bytes * 2).min(STRIPE_DATA_BYTES_MAX);
                 Ok(true)
             }
@@ -385,7 +507,8 @@ impl ObjectReader {
         }
     }
 
-    /// Returns the segment that contains `position`, querying the metadata service for more segments if needed.
+    /// Returns the segment that contains `position`, querying the metadata service for more
+    /// segments if needed.
     async fn segment(&mut self) -> Result<Segment, ReadError> {
         for _ in 0..2 {
             while let Some(first) = self.segments.front() {
@@ -399,14 +522,23 @@ impl ObjectReader {
                 }
             }
             let query = self.object.segments_query((self.position, self.end));
-            let response = self.gateway.metadata().query(self.object.group, query).await;
-            match response.map_err(|error| ReadError::Metadata(error.to_string()))?.response {
+            let response = self
+                .gateway
+                .metadata()
+                .query(self.object.group, query)
+                .await;
+            match response
+                .map_err(|error| ReadError::Metadata(error.to_string()))?
+                .response
+            {
                 IndexResponse::Segments(Some(segments)) => self.segments = segments.into(),
                 IndexResponse::Segments(None) => break,
                 _ => return Err(unexpected()),
             }
         }
-        Err(ReadError::Unavailable("the version being read no longer exists".to_owned()))
+        Err(ReadError::Unavailable(
+            "the version being read no longer exists".to_owned(),
+        ))
     }
 }
 

@@ -1,6 +1,8 @@
 //! Tracks response latencies to derive the hedge delay.
 //!
-//! Samples go into a decaying histogram with four buckets per octave. The hedge delay is 1.5 times the p99, within bounds: long enough that a busy cluster does not double its own load, and short enough that a dead node causes only a brief pause.
+//! Samples go into a decaying histogram with four buckets per octave. The hedge delay is 1.5 times
+//! the p99, within bounds: long enough that a busy cluster does not double its own load, and short
+//! enough that a dead node causes only a brief pause.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
@@ -53,8 +55,11 @@ impl LatencyTracker {
     }
 
     fn compute(&self) {
-        let counts: Vec<u64> =
-            self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed).into()).collect();
+        let counts: Vec<u64> = self
+            .buckets
+            .iter()
+            .map(|bucket| bucket.load(Ordering::Relaxed).into())
+            .collect();
         let total: u64 = counts.iter().sum();
         let mut above = total / 100;
         let mut slowest = 0;
@@ -66,7 +71,8 @@ impl LatencyTracker {
             above -= count;
         }
         let delay = (bucket_upper_bound(slowest) * 3 / 2).clamp(self.min_delay, self.max_delay);
-        self.delay_micros.store(delay.as_micros() as u64, Ordering::Relaxed);
+        self.delay_micros
+            .store(delay.as_micros() as u64, Ordering::Relaxed);
     }
 }
 
@@ -94,7 +100,10 @@ mod tests {
             let elapsed = Duration::from_micros(micros);
             let bucket = bucket_of(elapsed);
             assert!(elapsed < bucket_upper_bound(bucket), "{micros}");
-            assert!(bucket == 0 || elapsed >= bucket_upper_bound(bucket - 1), "{micros}");
+            assert!(
+                bucket == 0 || elapsed >= bucket_upper_bound(bucket - 1),
+                "{micros}"
+            );
         }
         assert_eq!(bucket_of(Duration::from_secs(1 << 40)), BUCKETS - 1);
     }
@@ -112,7 +121,10 @@ mod tests {
             latency.record(Duration::from_millis(200));
         }
         let delay = latency.hedge_delay();
-        assert!(delay > Duration::from_millis(300) && delay < Duration::from_millis(400), "{delay:?}");
+        assert!(
+            delay > Duration::from_millis(300) && delay < Duration::from_millis(400),
+            "{delay:?}"
+        );
         for _ in 0..64 {
             latency.record(Duration::from_secs(5));
         }

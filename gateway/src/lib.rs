@@ -1,7 +1,9 @@
-//! The gateway's data path: PUT and GET, the fan-out to fourteen nodes, the gather, packing of small objects, and the cache.
+//! The gateway's data path: PUT and GET, the fan-out to fourteen nodes, the gather, packing of
+//! small objects, and the cache.
 //!
-//! Start with `put.rs` and `get.rs`, which list their protocols step by step. The front ends in `api/` reach them through
-//! [`tenfour_ops::Backend`], which [`Gateway`] implements. Background work is in [`jobs`].
+//! Start with `put.rs` and `get.rs`, which list their protocols step by step. The front ends in
+//! `api/` reach them through [`tenfour_ops::Backend`], which [`Gateway`] implements. Background
+//! work is in [`jobs`].
 
 mod backend;
 mod cache;

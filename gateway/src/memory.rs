@@ -1,10 +1,15 @@
 //! Allocates registered memory to requests, in FIFO order and without deadlock.
 //!
-//! **No request waits for memory while holding some**, except the single one at the turnstile. Every holder therefore finishes and releases its memory, and waiters are served in arrival order. A request that would merely be faster with more memory takes it only if it is free ([`Memory::try_take`]).
+//! **No request waits for memory while holding some**, except the single one at the turnstile.
+//! Every holder therefore finishes and releases its memory, and waiters are served in arrival
+//! order. A request that would merely be faster with more memory takes it only if it is free
+//! ([`Memory::try_take`]).
 //!
-//! A reader's buffered data is evicted if its client pauses and others need the memory ([`ReadaheadPool`]). The memory held by client connections is bounded ([`Memory::lend`]).
+//! A reader's buffered data is evicted if its client pauses and others need the memory
+//! ([`ReadaheadPool`]). The memory held by client connections is bounded ([`Memory::lend`]).
 //!
-//! *Spares* are record-sized buffers reserved at startup. A shard that must be rewritten to another target is copied into one, at a time when its request already holds a whole stripe.
+//! *Spares* are record-sized buffers reserved at startup. A shard that must be rewritten to another
+//! target is copied into one, at a time when its request already holds a whole stripe.
 
 pub(crate) mod buffer_pool;
 pub(crate) mod readahead_pool;
@@ -25,9 +30,12 @@ use tokio::time::{sleep, timeout};
 /// Maximum number of spares. `SPARES_POOL_DIVISOR` also limits them to a fraction of the pool.
 const SPARES_MAX: usize = 12;
 const SPARES_POOL_DIVISOR: usize = 8;
-/// At most this fraction of the pool may be lent to client connections, which can hold it indefinitely.
+/// At most this fraction of the pool may be lent to client connections, which can hold it
+/// indefinitely.
 const LENT_POOL_DIVISOR: usize = 4;
-/// Packages decrypted per batch unless too much memory is lent: one shard's worth, as for plaintext. Each write wakes the client, and a quarter of this batch size costs a GET 20% more CPU.
+/// Packages decrypted per batch unless too much memory is lent: one shard's worth, as for
+/// plaintext. Each write wakes the client, and a quarter of this batch size costs a GET 20% more
+/// CPU.
 pub(crate) const DECRYPT_BATCH_PACKAGES: usize = 16;
 /// Interval at which a waiting request tries to reclaim memory from slow clients.
 const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -60,14 +68,29 @@ pub(crate) struct Exhausted;
 
 impl Memory {
     pub(crate) fn new(pool: Pool, acquire_timeout: Duration) -> Self {
-        let count = (pool.capacity_bytes() / SPARES_POOL_DIVISOR / RECORD_BYTES_MAX).clamp(1, SPARES_MAX);
-        let free = (0..count).filter_map(|_| pool.try_lease(RECORD_BYTES_MAX)).collect();
-        let spares = Mutex::new(Spares { free, still_in_use: Vec::new() });
+        let count =
+            (pool.capacity_bytes() / SPARES_POOL_DIVISOR / RECORD_BYTES_MAX).clamp(1, SPARES_MAX);
+        let free = (0..count)
+            .filter_map(|_| pool.try_lease(RECORD_BYTES_MAX))
+            .collect();
+        let spares = Mutex::new(Spares {
+            free,
+            still_in_use: Vec::new(),
+        });
         let (readahead, lent_bytes) = Default::default();
         let [to_encrypt, decrypted] =
             [1, DECRYPT_BATCH_PACKAGES].map(|count| BufferPool::new(count * PLAIN_BYTES));
         let turnstile = tokio::sync::Mutex::new(());
-        Self { pool, turnstile, acquire_timeout, readahead, lent_bytes, spares, to_encrypt, decrypted }
+        Self {
+            pool,
+            turnstile,
+            acquire_timeout,
+            readahead,
+            lent_bytes,
+            spares,
+            to_encrypt,
+            decrypted,
+        }
     }
 
     /// Waits for one buffer of each length. The caller must hold no other pool memory.
@@ -84,7 +107,9 @@ impl Memory {
             }
             Ok(buffers)
         };
-        timeout(self.acquire_timeout, waiting).await.map_err(|_| Exhausted)?
+        timeout(self.acquire_timeout, waiting)
+            .await
+            .map_err(|_| Exhausted)?
     }
 
     async fn lease(&self, bytes: usize) -> Result<Buffer, Exhausted> {
@@ -93,7 +118,8 @@ impl Memory {
             match timeout(RECLAIM_POLL_INTERVAL, lease.as_mut()).await {
                 Ok(lease) => return lease.map_err(|_| Exhausted),
                 Err(_) => {
-                    // Reclaim at least one entry, since the free memory may be sufficient but fragmented.
+                    // Reclaim at least one entry, since the free memory may be sufficient but
+                    // fragmented.
                     self.readahead.reclaim_oldest();
                     self.reclaim(bytes);
                 }
@@ -101,7 +127,8 @@ impl Memory {
         }
     }
 
-    /// Evicts the buffers of slow readers until `bytes` are free, or will be once nodes have finished writing to them.
+    /// Evicts the buffers of slow readers until `bytes` are free, or will be once nodes have
+    /// finished writing to them.
     fn reclaim(&self, bytes: usize) {
         let mut free = self.pool.free_bytes();
         while free < bytes
@@ -118,30 +145,41 @@ impl Memory {
 
     /// Returns whether `bytes` more can be lent to client connections.
     pub(crate) fn can_lend(&self, bytes: usize) -> bool {
-        self.lent_bytes.load(Ordering::Relaxed) + bytes <= self.pool.capacity_bytes() / LENT_POOL_DIVISOR
+        self.lent_bytes.load(Ordering::Relaxed) + bytes
+            <= self.pool.capacity_bytes() / LENT_POOL_DIVISOR
     }
 
-    /// Lends `bytes` to a client connection, and counts them until they are dropped. Returns `None` if that would exceed the limit.
+    /// Lends `bytes` to a client connection, and counts them until they are dropped. Returns `None`
+    /// if that would exceed the limit.
     pub(crate) fn lend(&self, bytes: &Bytes) -> Option<Bytes> {
         let before = self.lent_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
-        let lent = LentBytes { bytes: bytes.clone(), lent_bytes: self.lent_bytes.clone() };
+        let lent = LentBytes {
+            bytes: bytes.clone(),
+            lent_bytes: self.lent_bytes.clone(),
+        };
         (before + bytes.len() <= self.pool.capacity_bytes() / LENT_POOL_DIVISOR)
             .then(|| Bytes::from_owner(lent))
     }
 
-    /// Takes one buffer of each length without waiting. Fails if memory is short or other requests are queued.
+    /// Takes one buffer of each length without waiting. Fails if memory is short or other requests
+    /// are queued.
     pub(crate) fn try_take(&self, lengths: &[usize]) -> Option<Vec<Buffer>> {
-        lengths.iter().map(|length| self.pool.try_lease(*length)).collect()
+        lengths
+            .iter()
+            .map(|length| self.pool.try_lease(*length))
+            .collect()
     }
 
-    /// Returns whether more than half of the pool is free, after reclaiming from paused readers. If so, read-ahead starves no other request.
+    /// Returns whether more than half of the pool is free, after reclaiming from paused readers. If
+    /// so, read-ahead starves no other request.
     pub(crate) fn has_headroom(&self) -> bool {
         let half = self.pool.capacity_bytes() / 2;
         self.reclaim(half + 1);
         self.pool.free_bytes() > half
     }
 
-    /// How long a request may hold memory for a slow sender while others wait. Shorter than their timeout.
+    /// How long a request may hold memory for a slow sender while others wait. Shorter than their
+    /// timeout.
     pub(crate) fn slow_client_grace(&self) -> Duration {
         self.acquire_timeout / 3
     }
@@ -158,10 +196,16 @@ impl Memory {
     pub(crate) async fn spare(&self, bytes: usize) -> Spare<'_> {
         loop {
             if let Some(buffer) = self.pool.try_lease(bytes) {
-                return Spare { owner: None, buffer: Some(buffer) };
+                return Spare {
+                    owner: None,
+                    buffer: Some(buffer),
+                };
             }
             if let Some(buffer) = self.spares.lock().take() {
-                return Spare { owner: Some(self), buffer: Some(buffer) };
+                return Spare {
+                    owner: Some(self),
+                    buffer: Some(buffer),
+                };
             }
             sleep(SPARE_POLL_INTERVAL).await;
         }
@@ -182,7 +226,8 @@ impl AsRef<[u8]> for LentBytes {
 
 impl Drop for LentBytes {
     fn drop(&mut self) {
-        self.lent_bytes.fetch_sub(self.bytes.len(), Ordering::Relaxed);
+        self.lent_bytes
+            .fetch_sub(self.bytes.len(), Ordering::Relaxed);
     }
 }
 
@@ -202,7 +247,10 @@ impl<'a> Spare<'a> {
     pub(crate) fn share(mut self, bytes: usize) -> Option<(SpareGuard<'a>, Frozen)> {
         let whole = self.buffer.take()?.freeze();
         let record = whole.slice(0..bytes);
-        let guard = SpareGuard { owner: self.owner, buffer: Some(whole) };
+        let guard = SpareGuard {
+            owner: self.owner,
+            buffer: Some(whole),
+        };
         Some((guard, record?))
     }
 }
@@ -215,7 +263,8 @@ impl Drop for Spare<'_> {
     }
 }
 
-/// Holds a frozen copy while operations read it. A spare becomes free once this is dropped and the last operation has finished.
+/// Holds a frozen copy while operations read it. A spare becomes free once this is dropped and the
+/// last operation has finished.
 pub(crate) struct SpareGuard<'a> {
     owner: Option<&'a Memory>,
     buffer: Option<Frozen>,
@@ -248,7 +297,10 @@ mod tests {
 
     fn memory(bytes: usize) -> Memory {
         let config = DomainConfig::new(Provider::Shm, "memory-test", ClusterKey::generate(), bytes);
-        Memory::new(Domain::open(config).unwrap().pool().clone(), Duration::from_millis(500))
+        Memory::new(
+            Domain::open(config).unwrap().pool().clone(),
+            Duration::from_millis(500),
+        )
     }
 
     #[tokio::test]
@@ -266,10 +318,18 @@ mod tests {
         );
         let waiting = tokio::spawn({
             let memory = memory.clone();
-            async move { memory.take(&[8 << 20, 1 << 20]).await.map(|buffers| buffers.len()) }
+            async move {
+                memory
+                    .take(&[8 << 20, 1 << 20])
+                    .await
+                    .map(|buffers| buffers.len())
+            }
         });
         tokio::time::sleep(Duration::from_millis(20)).await;
-        assert!(memory.take(&[8 << 20]).await.is_err(), "the later request should time out");
+        assert!(
+            memory.take(&[8 << 20]).await.is_err(),
+            "the later request should time out"
+        );
         drop(held);
         assert!(waiting.await.unwrap().is_err() || memory.try_take(&[8 << 20]).is_some());
     }
@@ -287,15 +347,28 @@ mod tests {
     #[tokio::test]
     async fn spare_returns_when_last_slice_is_dropped() {
         let memory = memory(16 << 20);
-        let rest = memory.take(&[12 << 20, memory.pool.free_bytes() - (12 << 20)]).await.unwrap();
+        let rest = memory
+            .take(&[12 << 20, memory.pool.free_bytes() - (12 << 20)])
+            .await
+            .unwrap();
         drop(memory.spare(100).await);
         let (lent, slice) = memory.spare(100).await.share(10).unwrap();
         drop(lent);
-        assert!(timeout(Duration::from_millis(30), memory.spare(100)).await.is_err());
+        assert!(
+            timeout(Duration::from_millis(30), memory.spare(100))
+                .await
+                .is_err()
+        );
         drop(slice);
-        let mut spare = timeout(Duration::from_secs(1), memory.spare(100)).await.unwrap();
+        let mut spare = timeout(Duration::from_secs(1), memory.spare(100))
+            .await
+            .unwrap();
         assert_eq!(spare.bytes().len(), RECORD_BYTES_MAX);
         drop(rest);
-        assert_eq!(memory.spare(100).await.bytes().len(), 100, "the pool should be preferred over spares");
+        assert_eq!(
+            memory.spare(100).await.bytes().len(),
+            100,
+            "the pool should be preferred over spares"
+        );
     }
 }

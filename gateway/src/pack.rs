@@ -1,10 +1,16 @@
-//! Packs small objects of one metadata group that arrive together into a shared stripe, so that they need only 14 writes and 14 flushes in total.
+//! Packs small objects of one metadata group that arrive together into a shared stripe, so that
+//! they need only 14 writes and 14 flushes in total.
 //!
-//! The stripes of all groups are written as one batch, so that nodes and metadata replicas can flush once for all of them too. [`batch_timer`] decides when: immediately if no batch is in flight, and otherwise after a bounded wait. A full stripe is written immediately.
+//! The stripes of all groups are written as one batch, so that nodes and metadata replicas can
+//! flush once for all of them too. [`batch_timer`] decides when: immediately if no batch is in
+//! flight, and otherwise after a bounded wait. A full stripe is written immediately.
 //!
-//! Only completely received and verified objects enter a stripe, so no client waits for another's upload. Each object is then committed by its own command, which includes the stripe row; the metadata tracks the stripe's live bytes.
+//! Only completely received and verified objects enter a stripe, so no client waits for another's
+//! upload. Each object is then committed by its own command, which includes the stripe row; the
+//! metadata tracks the stripe's live bytes.
 //!
-//! Invariant: while any object is pending, a task is scheduled to write it ([`flush_scheduled`](State::flush_scheduled)).
+//! Invariant: while any object is pending, a task is scheduled to write it
+//! ([`flush_scheduled`](State::flush_scheduled)).
 
 mod batch_timer;
 mod layout;
@@ -36,7 +42,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 pub(crate) const SMALL_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of objects per stripe.
 const STRIPE_OBJECTS_MAX: usize = 128;
-/// Memory budget for small objects, from their first received byte until they are copied into a stripe. Each is charged [`OBJECT_OVERHEAD_BYTES`] extra.
+/// Memory budget for small objects, from their first received byte until they are copied into a
+/// stripe. Each is charged [`OBJECT_OVERHEAD_BYTES`] extra.
 const BUFFER_BYTES: usize = 64 << 20;
 const OBJECT_OVERHEAD_BYTES: usize = 1 << 10;
 
@@ -100,7 +107,11 @@ pub(crate) struct PackHandle(oneshot::Receiver<Result<PackedObject, WriteError>>
 impl PackHandle {
     /// Waits until the object is durable.
     pub(crate) async fn done(self) -> Result<PackedObject, WriteError> {
-        let lost = || Err(WriteError::Unavailable("the write of the shared stripe was abandoned".to_owned()));
+        let lost = || {
+            Err(WriteError::Unavailable(
+                "the write of the shared stripe was abandoned".to_owned(),
+            ))
+        };
         self.0.await.unwrap_or_else(|_| lost())
     }
 }
@@ -108,7 +119,11 @@ impl PackHandle {
 impl SmallObject {
     /// Size in the stripe, including encryption overhead.
     fn stored_bytes(&self) -> usize {
-        if self.key.is_some() { stored_bytes(self.bytes.len()) } else { self.bytes.len() }
+        if self.key.is_some() {
+            stored_bytes(self.bytes.len())
+        } else {
+            self.bytes.len()
+        }
     }
 }
 
@@ -125,7 +140,9 @@ impl Packer {
         })
     }
 
-    /// Reserves memory for an object. Returns `None` if it should get its own stripe. That includes objects above `SHORT_BYTES_MAX` while memory is scarce, since slow uploads of them would make short objects wait.
+    /// Reserves memory for an object. Returns `None` if it should get its own stripe. That includes
+    /// objects above `SHORT_BYTES_MAX` while memory is scarce, since slow uploads of them would
+    /// make short objects wait.
     pub(crate) async fn reserve(
         &self,
         bytes: u64,
@@ -137,14 +154,27 @@ impl Packer {
         }
         let (reserve, units) = (self.reserve.clone(), bytes + OBJECT_OVERHEAD_BYTES);
         let reserve = if bytes <= SHORT_BYTES_MAX {
-            let reserve = timeout(self.buffer_timeout, reserve.acquire_many_owned(units as u32)).await;
-            Some(reserve.ok().and_then(Result::ok).ok_or(WriteError::Overloaded)?)
+            let reserve = timeout(
+                self.buffer_timeout,
+                reserve.acquire_many_owned(units as u32),
+            )
+            .await;
+            Some(
+                reserve
+                    .ok()
+                    .and_then(Result::ok)
+                    .ok_or(WriteError::Overloaded)?,
+            )
         } else if reserve.available_permits() >= BUFFER_BYTES / 2 + units {
             reserve.try_acquire_many_owned(units as u32).ok()
         } else {
             None
         };
-        Ok(reserve.map(|reserve| SmallObject { bytes: vec![0; bytes], key: key.cloned(), _permit: reserve }))
+        Ok(reserve.map(|reserve| SmallObject {
+            bytes: vec![0; bytes],
+            key: key.cloned(),
+            _permit: reserve,
+        }))
     }
 
     /// Queues a small object to be written in a stripe of its metadata group.
@@ -182,11 +212,15 @@ impl Packer {
         }
     }
 
-    /// Takes the pending objects, if any. If the batch is not due yet, returns its deadline as the error.
+    /// Takes the pending objects, if any. If the batch is not due yet, returns its deadline as the
+    /// error.
     fn try_take_batch(self: &Arc<Self>) -> Result<Option<ReadyBatch>, Instant> {
         let mut state = self.state.lock();
         // Drop objects whose requests were cancelled.
-        state.pending.values_mut().for_each(|load| load.retain(|waiting| !waiting.result_sender.is_closed()));
+        state
+            .pending
+            .values_mut()
+            .for_each(|load| load.retain(|waiting| !waiting.result_sender.is_closed()));
         let has_pending = objects(&state.pending) > 0;
         if has_pending && let Some(until) = state.wait_until() {
             return Err(until);
@@ -198,7 +232,14 @@ impl Packer {
 
 fn pending_pair(small: SmallObject) -> (PendingObject, PackHandle) {
     let (result_sender, response) = oneshot::channel();
-    (PendingObject { small, result_sender, trace: trace::current() }, PackHandle(response))
+    (
+        PendingObject {
+            small,
+            result_sender,
+            trace: trace::current(),
+        },
+        PackHandle(response),
+    )
 }
 
 /// A batch with all pending objects, so that none can starve.
@@ -206,14 +247,20 @@ type ReadyBatch = (Arc<Batch>, PendingByGroup);
 
 impl State {
     fn wait_until(&self) -> Option<Instant> {
-        self.timer.wait_until(objects(&self.pending), Instant::now())
+        self.timer
+            .wait_until(objects(&self.pending), Instant::now())
     }
 
     fn take_batch(&mut self, packer: &Arc<Packer>) -> ReadyBatch {
         let (pending, now) = (std::mem::take(&mut self.pending), Instant::now());
         let number = self.timer.start_batch(now);
         (
-            Arc::new(Batch { packer: packer.clone(), number, started: now, objects: objects(&pending) }),
+            Arc::new(Batch {
+                packer: packer.clone(),
+                number,
+                started: now,
+                objects: objects(&pending),
+            }),
             pending,
         )
     }
@@ -223,7 +270,9 @@ fn objects(pending: &PendingByGroup) -> usize {
     pending.values().map(Vec::len).sum()
 }
 
-/// Returns whether a stripe is full: it has the maximum number of objects, or each shard is large enough for the longest. More objects would then barely reduce the number of nodes that a GET reads.
+/// Returns whether a stripe is full: it has the maximum number of objects, or each shard is large
+/// enough for the longest. More objects would then barely reduce the number of nodes that a GET
+/// reads.
 pub(crate) fn is_full(lengths: impl Iterator<Item = usize> + Clone) -> bool {
     let longest = lengths.clone().max().unwrap_or(0).max(SHORT_BYTES_MAX);
     lengths.clone().sum::<usize>() >= DATA_SHARDS * longest || lengths.count() >= STRIPE_OBJECTS_MAX
@@ -249,7 +298,9 @@ async fn flush_when_due(packer: Arc<Packer>) {
 
 /// Writes a stripe for each group.
 async fn write_batch((batch, pending): ReadyBatch) {
-    let mut pending = pending.into_iter().filter(|(_, objects)| !objects.is_empty());
+    let mut pending = pending
+        .into_iter()
+        .filter(|(_, objects)| !objects.is_empty());
     let first = pending.next();
     for (group, objects) in pending {
         let batch = batch.clone();
@@ -264,7 +315,12 @@ impl Batch {
     async fn write(self: &Arc<Self>, group: MetaGroupId, objects: Vec<PendingObject>) {
         // If any object in the stripe is traced, its trace records the disk writes.
         let trace = objects.iter().find_map(|waiting| waiting.trace.clone());
-        let writing = self.packer.shared.counters.pack.measure(write_stripe(self, group, objects));
+        let writing = self
+            .packer
+            .shared
+            .counters
+            .pack
+            .measure(write_stripe(self, group, objects));
         trace::scope(trace, writing).await;
     }
 }
@@ -274,7 +330,13 @@ impl Drop for Batch {
         let packer = &self.packer;
         let mut state = packer.state.lock();
         let waiting = objects(&state.pending);
-        state.timer.finish_batch(self.number, self.started, self.objects, waiting, Instant::now());
+        state.timer.finish_batch(
+            self.number,
+            self.started,
+            self.objects,
+            waiting,
+            Instant::now(),
+        );
         if state.flush_scheduled {
             packer.changed.notify_one();
         }
@@ -285,8 +347,10 @@ impl Drop for Batch {
 async fn write_stripe(batch: &Arc<Batch>, group: MetaGroupId, objects: Vec<PendingObject>) {
     let shared = &*batch.packer.shared;
     let ticket = shared.lease.load().stripe(group);
-    let (small, result_sender): (Vec<_>, Vec<_>) =
-        objects.into_iter().map(|waiting| (waiting.small, waiting.result_sender)).unzip();
+    let (small, result_sender): (Vec<_>, Vec<_>) = objects
+        .into_iter()
+        .map(|waiting| (waiting.small, waiting.result_sender))
+        .unzip();
     let lengths: Vec<usize> = small.iter().map(|small| small.bytes.len()).collect();
     match make_durable(shared, ticket.id(), small).await {
         Ok((layout, stripe)) => {
@@ -294,12 +358,27 @@ async fn write_stripe(batch: &Arc<Batch>, group: MetaGroupId, objects: Vec<Pendi
             let row = stripe.into_row();
             if result_sender.len() > 1 {
                 count(&shared.counters.shared_stripes);
-                shared.counters.packed_objects.fetch_add(result_sender.len() as u64, Ordering::Relaxed);
+                shared
+                    .counters
+                    .packed_objects
+                    .fetch_add(result_sender.len() as u64, Ordering::Relaxed);
             }
-            for ((result_sender, range), bytes) in result_sender.into_iter().zip(layout.ranges).zip(lengths) {
-                let extent = Extent { stripe: row.id, offset: range.start as u32, bytes: bytes as u32 };
+            for ((result_sender, range), bytes) in
+                result_sender.into_iter().zip(layout.ranges).zip(lengths)
+            {
+                let extent = Extent {
+                    stripe: row.id,
+                    offset: range.start as u32,
+                    bytes: bytes as u32,
+                };
                 let (ticket, row, batch) = (ticket.share(), row.clone(), batch.clone());
-                let object = PackedObject { ticket, row, extent, transports, batch };
+                let object = PackedObject {
+                    ticket,
+                    row,
+                    extent,
+                    transports,
+                    batch,
+                };
                 // If the request was cancelled, its bytes become garbage in the stripe.
                 let _ = result_sender.send(Ok(object));
             }
@@ -325,7 +404,10 @@ fn fill(
         match &small.key {
             None => builder.put(&small.bytes),
             Some(key) => {
-                shared.counters.encrypted_bytes.fetch_add(small.bytes.len() as u64, Ordering::Relaxed);
+                shared
+                    .counters
+                    .encrypted_bytes
+                    .fetch_add(small.bytes.len() as u64, Ordering::Relaxed);
                 builder.put(&key.sealer(id, range.start as u32).seal_all(&small.bytes));
             }
         }
@@ -340,17 +422,25 @@ async fn make_durable(
     objects: Vec<SmallObject>,
 ) -> Result<(Layout, DurableStripe), WriteError> {
     let lengths: Vec<usize> = objects.iter().map(SmallObject::stored_bytes).collect();
-    let too_large = || WriteError::Unavailable("the small objects do not fit in one stripe".to_owned());
+    let too_large =
+        || WriteError::Unavailable("the small objects do not fit in one stripe".to_owned());
     let layout = plan_layout(&lengths).ok_or_else(too_large)?;
-    let memory = shared.memory.take(&buffer_sizes(layout.geometry)).await.map_err(|_| {
-        count(&shared.counters.overloads);
-        WriteError::Overloaded
-    })?;
+    let memory = shared
+        .memory
+        .take(&buffer_sizes(layout.geometry))
+        .await
+        .map_err(|_| {
+            count(&shared.counters.overloads);
+            WriteError::Overloaded
+        })?;
     failpoints::reached(failpoints::LEASED);
     let builder = fill(shared, memory, (id, &layout), &objects).ok_or_else(too_large)?;
     // The objects are now in the stripe, so release their memory budget.
     drop(objects);
-    let encoding = shared.counters.encode.measure(builder.encode_yielding(id, &*shared.codec));
+    let encoding = shared
+        .counters
+        .encode
+        .measure(builder.encode_yielding(id, &*shared.codec));
     let encoded = encoding.await.map_err(FanoutError::from)?;
     failpoints::reached(failpoints::ENCODED);
     let stripe = fan_out(shared, encoded, |_| {}).await?;

@@ -1,10 +1,16 @@
-//! **The PUT protocol** for objects and parts. Each numbered step says what a crash there leaves behind.
+//! **The PUT protocol** for objects and parts. Each numbered step says what a crash there leaves
+//! behind.
 //!
-//! Memory use is bounded by three stripes, regardless of object size: while stripe *n* is written to the nodes, *n* + 1 is encoded and *n* + 2 received. A request that cannot get more memory proceeds with one stripe. Slow clients get shorter stripes when memory is scarce ([`planner`]).
+//! Memory use is bounded by three stripes, regardless of object size: while stripe *n* is written
+//! to the nodes, *n* + 1 is encoded and *n* + 2 received. A request that cannot get more memory
+//! proceeds with one stripe. Slow clients get shorter stripes when memory is scarce ([`planner`]).
 //!
-//! Small objects take a separate path, [`small`], and share stripes. Encrypted objects are encrypted before they enter stripe memory ([`encrypted`]), so parity, nodes and repair see only ciphertext.
+//! Small objects take a separate path, [`small`], and share stripes. Encrypted objects are
+//! encrypted before they enter stripe memory ([`encrypted`]), so parity, nodes and repair see only
+//! ciphertext.
 //!
-//! Invariant: a PUT is acknowledged only after every stripe has 14 durable shards ([`DurableStripe`]) and the commit has succeeded.
+//! Invariant: a PUT is acknowledged only after every stripe has 14 durable shards
+//! ([`DurableStripe`]) and the commit has succeeded.
 
 mod encrypted;
 mod planner;
@@ -48,7 +54,9 @@ use tenfour_types::{Body, CommandId, Extent, Manifest, MetaGroupId, StripeRow};
 const STRIPES_IN_FLIGHT_MAX: usize = 2;
 
 impl Gateway {
-    /// Stores an object or a part. On success it is durable and visible; on failure nothing is, unless the error says that the outcome is unknown. Dropping the future leaves only garbage, which is collected.
+    /// Stores an object or a part. On success it is durable and visible; on failure nothing is,
+    /// unless the error says that the outcome is unknown. Dropping the future leaves only garbage,
+    /// which is collected.
     pub async fn try_update(
         &self,
         authoriser: &dyn Authorise,
@@ -61,17 +69,23 @@ impl Gateway {
             admitted.map_err(|error| WriteError::LevelTooLow(error.to_string()))?;
         }
 
-        // 0. Authorise against this gateway's cached configuration. The commit (step 7) is rejected if it was stale. A crash here leaves nothing.
+        // 0. Authorise against this gateway's cached configuration. The commit (step 7) is rejected
+        //    if it was stale. A crash here leaves nothing.
         let authorised = self.authorise(authoriser).await?;
         let group = self.metadata().group_of(authorised.bucket.id, to.key());
 
         let (summary, durable) = self.write_stripes(group, source).await?;
 
-        // 7. Commit the stripe rows and the manifest, with the precondition, in one Raft entry. The PUT takes effect here. A crash before the commit is sent leaves what step 6 left; after that, the object is either complete or absent, and the client does not know which.
-        self.commit_put(authoriser, authorised, &to, summary, durable).await
+        // 7. Commit the stripe rows and the manifest, with the precondition, in one Raft entry. The
+        //    PUT takes effect here. A crash before the commit is sent leaves what step 6 left;
+        //    after that, the object is either complete or absent, and the client does not know
+        //    which.
+        self.commit_put(authoriser, authorised, &to, summary, durable)
+            .await
     }
 
-    /// Steps 1 to 6: writes the data durably to stripes of a metadata group, without committing them.
+    /// Steps 1 to 6: writes the data durably to stripes of a metadata group, without committing
+    /// them.
     pub(crate) async fn write_stripes(
         &self,
         group: MetaGroupId,
@@ -86,28 +100,42 @@ impl Gateway {
         }
         let lease = self.lease();
 
-        let mut etag = shared.etags.begin(source.size(), EtagOptions::for_source(source));
+        let mut etag = shared
+            .etags
+            .begin(source.size(), EtagOptions::for_source(source));
         let mut writing = FuturesUnordered::new();
         let mut written = WrittenStripes::default();
         let mut planner = StripePlanner::new(source.size(), key.is_some());
         for number in 0.. {
             // Wait for the first bytes before allocating, so that idle uploads hold no buffer.
-            while_writing(&mut writing, &mut written, trace::timed("receive", source.ready())).await??;
+            while_writing(
+                &mut writing,
+                &mut written,
+                trace::timed("receive", source.ready()),
+            )
+            .await??;
             planner.shrink_to(source.size());
-            let Some(geometry) = planner.next_stripe(&shared.memory) else { break };
-            // 1. Take a stripe id from the lease, and memory for one stripe. A crash leaves an unused id, which falls below the watermark once the lease is fenced.
+            let Some(geometry) = planner.next_stripe(&shared.memory) else {
+                break;
+            };
+            // 1. Take a stripe id from the lease, and memory for one stripe. A crash leaves an
+            //    unused id, which falls below the watermark once the lease is fenced.
             let ticket = lease.stripe(group);
             let id = ticket.id();
             let memory = memory_for(shared, geometry, &mut writing, &mut written).await?;
             failpoints::reached(failpoints::LEASED);
 
-            // 2. Fill the stripe from the source, directly or through the cipher, while earlier stripes are written. A crash leaves nothing of this stripe; the shards of earlier ones are garbage, since no manifest references them.
+            // 2. Fill the stripe from the source, directly or through the cipher, while earlier
+            //    stripes are written. A crash leaves nothing of this stripe; the shards of earlier
+            //    ones are garbage, since no manifest references them.
             let builder = async {
                 match &key {
                     None => planner.fill(&shared.memory, memory, geometry, source).await,
                     Some(key) => {
                         let memory = (memory, geometry);
-                        planner.fill_encrypted(shared, memory, source, key.sealer(id, 0), &mut etag).await
+                        planner
+                            .fill_encrypted(shared, memory, source, key.sealer(id, 0), &mut etag)
+                            .await
                     }
                 }
             };
@@ -115,29 +143,45 @@ impl Gateway {
             let filled = while_writing(&mut writing, &mut written, builder).await??;
             failpoints::reached(failpoints::RECEIVED);
 
-            // 3. Encode in place, with all checksums in the same pass. A crash leaves what step 2 left.
-            let encoding = shared.counters.encode.measure(filled.encode_yielding(id, &*shared.codec));
-            let encoded =
-                while_writing(&mut writing, &mut written, encoding).await?.map_err(internal_error)?;
+            // 3. Encode in place, with all checksums in the same pass. A crash leaves what step 2
+            //    left.
+            let encoding = shared
+                .counters
+                .encode
+                .measure(filled.encode_yielding(id, &*shared.codec));
+            let encoded = while_writing(&mut writing, &mut written, encoding)
+                .await?
+                .map_err(internal_error)?;
             // For an encrypted object, step 2 already hashed the plaintext for the ETag.
-            let submitter = if key.is_none() { etag.add_stripe(&encoded) } else { None };
+            let submitter = if key.is_none() {
+                etag.add_stripe(&encoded)
+            } else {
+                None
+            };
             failpoints::reached(failpoints::ENCODED);
 
-            // 4. Choose a placement group, a fully available one if possible, and take all 14 staging slots or none; write the 14 records concurrently.
-            // 5. Each node revokes its slot, verifies and persists the shard, and only then responds. Meanwhile the data is hashed for the ETag, in the memory that it is sent from.
-            // 6. Absent, failed or late targets get substitutes; the row records the first durable copy. A crash leaves 0 to 14 shards (or copies of shards), durable or not, as garbage.
+            // 4. Choose a placement group, a fully available one if possible, and take all 14
+            //    staging slots or none; write the 14 records concurrently.
+            // 5. Each node revokes its slot, verifies and persists the shard, and only then
+            //    responds. Meanwhile the data is hashed for the ETag, in the memory that it is sent
+            //    from.
+            // 6. Absent, failed or late targets get substitutes; the row records the first durable
+            //    copy. A crash leaves 0 to 14 shards (or copies of shards), durable or not, as
+            //    garbage.
             while writing.len() >= STRIPES_IN_FLIGHT_MAX {
                 written.push(writing.next().await)?;
             }
             writing.push(write(shared, number, ticket, encoded, submitter));
         }
-        // Step 6 for the last stripes. A crash leaves up to 14 durable shards per stripe as garbage.
+        // Step 6 for the last stripes. A crash leaves up to 14 durable shards per stripe as
+        // garbage.
         while !writing.is_empty() {
             written.push(writing.next().await)?;
         }
         drop(writing);
 
-        // Verify the client's length, checksums and signature before anything becomes visible. A crash leaves what step 6 left.
+        // Verify the client's length, checksums and signature before anything becomes visible. A
+        // crash leaves what step 6 left.
         let digested = etag.finish().await.map_err(internal_error)?;
         let summary = source.finish(digested).await?;
         failpoints::reached(failpoints::VERIFIED);
@@ -152,17 +196,38 @@ impl Gateway {
         summary: Summary,
         durable: DurableData,
     ) -> Result<Stored, WriteError> {
-        let DurableData { tickets, rows, extents, transports, batch: _batch } = durable;
+        let DurableData {
+            tickets,
+            rows,
+            extents,
+            transports,
+            batch: _batch,
+        } = durable;
         let modified_ms = now_ms();
         let bucket = authorised.bucket.id;
         // Taken from the bucket against which the command was last authorised.
         let has_versions = AtomicBool::new(false);
         let command = |bucket: &OpenBucket, id: CommandId| {
             has_versions.store(bucket.has_versions(), Ordering::Relaxed);
-            commit_command(to, bucket, id, &summary, modified_ms, (extents.clone(), rows.clone()))
+            commit_command(
+                to,
+                bucket,
+                id,
+                &summary,
+                modified_ms,
+                (extents.clone(), rows.clone()),
+            )
         };
-        let committed =
-            self.commit_stripes(authoriser, authorised, to.key(), Some(bucket), tickets, command).await;
+        let committed = self
+            .commit_stripes(
+                authoriser,
+                authorised,
+                to.key(),
+                Some(bucket),
+                tickets,
+                command,
+            )
+            .await;
         let (version, done) = committed.map_err(write_error)?;
         let version_id = match done {
             IndexDone::Version(id) if has_versions.into_inner() => Some(id),
@@ -170,7 +235,13 @@ impl Gateway {
         };
         failpoints::reached(failpoints::COMMITTED);
         count(&self.shared.counters.puts);
-        Ok(Stored { version, version_id, summary, modified_ms, transports })
+        Ok(Stored {
+            version,
+            version_id,
+            summary,
+            modified_ms,
+            transports,
+        })
     }
 }
 
@@ -185,7 +256,8 @@ fn check(to: &Destination, bytes: u64) -> Result<(), WriteError> {
     }
 }
 
-/// Acquires memory for one more stripe. A request never blocks on memory while it holds other stripes; it waits for those to be written first.
+/// Acquires memory for one more stripe. A request never blocks on memory while it holds other
+/// stripes; it waits for those to be written first.
 async fn memory_for<F>(
     shared: &Shared,
     geometry: StripeGeometry,
@@ -248,9 +320,13 @@ async fn write(
     submitter: Option<StripeSubmitter>,
 ) -> Result<WrittenStripe, FanoutError> {
     let mut hashing = None;
-    let started =
-        |stripe: &AddressedStripe| hashing = submitter.map(|submitter| submitter.submit(number, stripe));
-    let writing = shared.counters.fanout.measure(fan_out(shared, encoded, started));
+    let started = |stripe: &AddressedStripe| {
+        hashing = submitter.map(|submitter| submitter.submit(number, stripe))
+    };
+    let writing = shared
+        .counters
+        .fanout
+        .measure(fan_out(shared, encoded, started));
     let stripe = trace::timed("write stripe", writing).await?;
     failpoints::reached(failpoints::DURABLE);
     // Wait here, so that a stripe's memory is free by the time it counts as written.
@@ -259,7 +335,11 @@ async fn write(
     {
         return Err(FanoutError::Unavailable(HashError.to_string()));
     }
-    Ok(WrittenStripe { number, ticket, stripe })
+    Ok(WrittenStripe {
+        number,
+        ticket,
+        stripe,
+    })
 }
 
 /// Written stripes, in order of completion.
@@ -278,16 +358,24 @@ impl WrittenStripes {
         Ok(())
     }
 
-    /// Sorts the stripes into object order. Extents count plaintext bytes, even for an encrypted object.
+    /// Sorts the stripes into object order. Extents count plaintext bytes, even for an encrypted
+    /// object.
     fn into_durable(mut self, is_encrypted: bool) -> DurableData {
         self.stripes.sort_unstable_by_key(|stripe| stripe.number);
         let mut durable = DurableData::default();
         for WrittenStripe { ticket, stripe, .. } in self.stripes {
             durable.transports.extend(stripe.transports());
             let row = stripe.into_row();
-            let bytes =
-                if is_encrypted { plain_bytes(row.data_bytes as usize) as u32 } else { row.data_bytes };
-            durable.extents.push(Extent { stripe: row.id, offset: 0, bytes });
+            let bytes = if is_encrypted {
+                plain_bytes(row.data_bytes as usize) as u32
+            } else {
+                row.data_bytes
+            };
+            durable.extents.push(Extent {
+                stripe: row.id,
+                offset: 0,
+                bytes,
+            });
             durable.rows.push(row);
             durable.tickets.push(ticket);
         }
@@ -330,19 +418,62 @@ fn commit_command(
     let size = extents.iter().map(|extent| u64::from(extent.bytes)).sum();
     let Summary { etag, checksums } = summary.clone();
     match to.clone() {
-        Destination::Object { key, headers, precondition } => {
+        Destination::Object {
+            key,
+            headers,
+            precondition,
+        } => {
             let body = Body::Extents(extents);
             let (headers, attributes) = split(headers);
-            let manifest = Manifest { version: id, size, etag, modified_ms, checksums, headers, body };
+            let manifest = Manifest {
+                version: id,
+                size,
+                etag,
+                modified_ms,
+                checksums,
+                headers,
+                body,
+            };
             let (new, bucket) = (bucket.new_version(&key, attributes, modified_ms), bucket.id);
             match new {
-                None => IndexCommand::PutObject { bucket, key, precondition, manifest, stripes },
-                Some(new) => IndexCommand::PutVersion { bucket, key, precondition, manifest, stripes, new },
+                None => IndexCommand::PutObject {
+                    bucket,
+                    key,
+                    precondition,
+                    manifest,
+                    stripes,
+                },
+                Some(new) => IndexCommand::PutVersion {
+                    bucket,
+                    key,
+                    precondition,
+                    manifest,
+                    stripes,
+                    new,
+                },
             }
         }
-        Destination::Part { key, upload, number } => {
-            let part = Part { number, version: id, size, etag, checksums, modified_ms, extents };
-            IndexCommand::PutPart { bucket: bucket.id, key, upload, part, stripes }
+        Destination::Part {
+            key,
+            upload,
+            number,
+        } => {
+            let part = Part {
+                number,
+                version: id,
+                size,
+                etag,
+                checksums,
+                modified_ms,
+                extents,
+            };
+            IndexCommand::PutPart {
+                bucket: bucket.id,
+                key,
+                upload,
+                part,
+                stripes,
+            }
         }
     }
 }

@@ -1,6 +1,9 @@
 //! Enforces bucket and user quotas in the gateway.
 //!
-//! Before reading the body, the gateway checks a usage sample that is at most a second old, and rejects what cannot fit. A bucket's quota is enforced exactly at commit: each metadata group has a share of it, and rejects commits that exceed that share. The shares are then rebalanced, and the client is rejected only if all groups together have too little left.
+//! Before reading the body, the gateway checks a usage sample that is at most a second old, and
+//! rejects what cannot fit. A bucket's quota is enforced exactly at commit: each metadata group has
+//! a share of it, and rejects commits that exceed that share. The shares are then rebalanced, and
+//! the client is rejected only if all groups together have too little left.
 
 use crate::commit::{CommitError, QueryError};
 use crate::gateway::Gateway;
@@ -18,23 +21,30 @@ use tokio::time::{Instant, timeout};
 
 /// Lifetime of a usage sample while the quota has headroom.
 const USAGE_TTL: Duration = Duration::from_secs(1);
-/// Minimum interval between samples while the quota appears full; objects may have been deleted since.
+/// Minimum interval between samples while the quota appears full; objects may have been deleted
+/// since.
 const USAGE_TTL_WHEN_FULL: Duration = Duration::from_millis(50);
 const USAGE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns whether the bucket or its owner has a storage quota. Conservatively true for an unknown bucket.
+/// Returns whether the bucket or its owner has a storage quota. Conservatively true for an unknown
+/// bucket.
 fn is_limited(config: &Config, bucket: Option<&BucketName>) -> bool {
-    bucket.and_then(|name| config.buckets.get(name)).is_none_or(|bucket| {
-        let bucket_is_limited = config
-            .settings
-            .get(&bucket.id)
-            .is_some_and(|settings| limits_content(Quota::from_settings(settings)));
-        bucket_is_limited || limits_content(quota_of_owner(config, &bucket.owner))
-    })
+    bucket
+        .and_then(|name| config.buckets.get(name))
+        .is_none_or(|bucket| {
+            let bucket_is_limited = config
+                .settings
+                .get(&bucket.id)
+                .is_some_and(|settings| limits_content(Quota::from_settings(settings)));
+            bucket_is_limited || limits_content(quota_of_owner(config, &bucket.owner))
+        })
 }
 
 fn quota_of_owner(config: &Config, owner: &str) -> Quota {
-    let text = config.identities.documents.get(&Quota::user_document(owner));
+    let text = config
+        .identities
+        .documents
+        .get(&Quota::user_document(owner));
     text.map(|text| Quota::parse(text)).unwrap_or_default()
 }
 
@@ -52,7 +62,8 @@ struct PendingWrite<'a> {
 }
 
 impl Gateway {
-    /// Rejects an object or part that exceeds a quota. Before rejecting, refreshes the configuration in case the quota has changed.
+    /// Rejects an object or part that exceeds a quota. Before rejecting, refreshes the
+    /// configuration in case the quota has changed.
     pub(crate) async fn admit(
         &self,
         authoriser: &dyn Authorise,
@@ -61,9 +72,16 @@ impl Gateway {
     ) -> Result<(), WriteError> {
         let cached_version = self.metadata().config().version;
         let result = self.admit_cached(authoriser, to, bytes).await;
-        let is_rejected = matches!(result, Err(WriteError::Access(AccessError::QuotaExceeded(_))));
+        let is_rejected = matches!(
+            result,
+            Err(WriteError::Access(AccessError::QuotaExceeded(_)))
+        );
         if is_rejected
-            && self.metadata().refresh_config().await.is_ok_and(|config| config.version > cached_version)
+            && self
+                .metadata()
+                .refresh_config()
+                .await
+                .is_ok_and(|config| config.version > cached_version)
         {
             return self.admit_cached(authoriser, to, bytes).await;
         }
@@ -81,11 +99,21 @@ impl Gateway {
             return Ok(());
         }
         let bucket = &self.authorise(authoriser).await?.bucket;
-        let check = PendingWrite { authoriser, to, bucket, needs: Usage::object(bytes) };
-        self.check_scope(&check, QuotaScope::Bucket(bucket.id), Quota::from_settings(&bucket.settings))
-            .await?;
+        let check = PendingWrite {
+            authoriser,
+            to,
+            bucket,
+            needs: Usage::object(bytes),
+        };
+        self.check_scope(
+            &check,
+            QuotaScope::Bucket(bucket.id),
+            Quota::from_settings(&bucket.settings),
+        )
+        .await?;
         let owner_quota = quota_of_owner(&self.metadata().config(), &bucket.owner);
-        self.check_scope(&check, QuotaScope::Owner(bucket.owner.clone()), owner_quota).await
+        self.check_scope(&check, QuotaScope::Owner(bucket.owner.clone()), owner_quota)
+            .await
     }
 
     async fn check_scope(
@@ -101,8 +129,9 @@ impl Gateway {
         let cached = self.shared.usage.entry(scope.clone());
         let found = {
             let mut cached = cached.lock().await;
-            let has_space =
-                |sample: &UsageSample| fits(quota, sample.measured.plus(sample.admitted), check.needs);
+            let has_space = |sample: &UsageSample| {
+                fits(quota, sample.measured.plus(sample.admitted), check.needs)
+            };
             // Reuse a sample that another request took while this one waited for the lock.
             let is_fresh = |sample: &UsageSample| {
                 sample.measured_at >= called
@@ -113,19 +142,25 @@ impl Gateway {
                     tokio::time::sleep_until(sample.measured_at + USAGE_TTL_WHEN_FULL).await;
                 }
                 let at = Instant::now();
-                // If the query fails, or usage is still being counted, leave enforcement to the commit.
-                let found = timeout(USAGE_QUERY_TIMEOUT.scaled(), self.fetch_usage(&scope, quota))
-                    .await
-                    .ok()
-                    .and_then(Result::ok)
-                    .flatten();
+                // If the query fails, or usage is still being counted, leave enforcement to the
+                // commit.
+                let found = timeout(
+                    USAGE_QUERY_TIMEOUT.scaled(),
+                    self.fetch_usage(&scope, quota),
+                )
+                .await
+                .ok()
+                .and_then(Result::ok)
+                .flatten();
                 *cached = Some(UsageSample {
                     measured_at: at,
                     measured: found.unwrap_or_default(),
                     admitted: Usage::default(),
                 });
             }
-            let Some(sample) = cached.as_mut() else { return Ok(()) };
+            let Some(sample) = cached.as_mut() else {
+                return Ok(());
+            };
             if has_space(sample) {
                 sample.admitted = sample.admitted.plus(check.added_usage());
                 return Ok(());
@@ -143,10 +178,15 @@ impl Gateway {
     }
 
     /// Returns the current usage, or `None` while it is still being counted.
-    async fn fetch_usage(&self, scope: &QuotaScope, quota: Quota) -> Result<Option<Usage>, MetadataError> {
+    async fn fetch_usage(
+        &self,
+        scope: &QuotaScope,
+        quota: Quota,
+    ) -> Result<Option<Usage>, MetadataError> {
         let metadata = self.metadata();
         match scope {
-            // This also corrects shares that do not match the quota. It runs in its own task, since that can outlast the caller's timeout.
+            // This also corrects shares that do not match the quota. It runs in its own task, since
+            // that can outlast the caller's timeout.
             QuotaScope::Bucket(bucket) => {
                 let (metadata, bucket) = (metadata.clone(), *bucket);
                 let allocation =
@@ -172,15 +212,28 @@ impl Gateway {
     async fn replaced_usage(&self, check: &PendingWrite<'_>) -> Result<Usage, QueryError> {
         let (key, part) = match check.to {
             Destination::Object { key, .. } => (key, None),
-            Destination::Part { key, upload, number } => (key, Some((*upload, *number))),
+            Destination::Part {
+                key,
+                upload,
+                number,
+            } => (key, Some((*upload, *number))),
         };
         let object = match check.bucket.settings.versioning {
             Versioning::Enabled => Usage::default(),
-            Versioning::Off | Versioning::Suspended => self.null_version_usage(check.authoriser, key).await?,
+            Versioning::Off | Versioning::Suspended => {
+                self.null_version_usage(check.authoriser, key).await?
+            }
         };
-        let Some((upload, number)) = part else { return Ok(object) };
-        let bytes = self.part_bytes(check.authoriser, key, upload, number).await?;
-        Ok(Usage { objects: object.objects, bytes })
+        let Some((upload, number)) = part else {
+            return Ok(object);
+        };
+        let bytes = self
+            .part_bytes(check.authoriser, key, upload, number)
+            .await?;
+        Ok(Usage {
+            objects: object.objects,
+            bytes,
+        })
     }
 
     async fn null_version_usage(
@@ -191,7 +244,16 @@ impl Gateway {
         let response = self.index_query(authoriser, |bucket| {
             let (bucket, version, key) = (bucket.id, Some(VersionRef::Null), key.clone());
             let group = self.metadata().group_of(bucket, &key);
-            (group, IndexQuery::Version { bucket, key, version, range: None, part: None })
+            (
+                group,
+                IndexQuery::Version {
+                    bucket,
+                    key,
+                    version,
+                    range: None,
+                    part: None,
+                },
+            )
         });
         Ok(match response.await? {
             IndexResponse::Object(Some(view)) => Usage::object(view.manifest.size),
@@ -209,24 +271,47 @@ impl Gateway {
         let response = self.index_query(authoriser, |bucket| {
             let (bucket, key) = (bucket.id, key.clone());
             let group = self.metadata().group_of(bucket, &key);
-            (group, IndexQuery::Parts { bucket, key, upload, after: number.saturating_sub(1), limit: 1 })
+            (
+                group,
+                IndexQuery::Parts {
+                    bucket,
+                    key,
+                    upload,
+                    after: number.saturating_sub(1),
+                    limit: 1,
+                },
+            )
         });
-        let IndexResponse::Parts(Some(view)) = response.await? else { return Ok(0) };
-        Ok(view.parts.first().filter(|part| part.number == number).map_or(0, |part| part.size))
+        let IndexResponse::Parts(Some(view)) = response.await? else {
+            return Ok(0);
+        };
+        Ok(view
+            .parts
+            .first()
+            .filter(|part| part.number == number)
+            .map_or(0, |part| part.size))
     }
 
-    /// Moves `extra` quota to `group` from the other groups, after it rejected a commit for exceeding its share of the bucket's quota.
+    /// Moves `extra` quota to `group` from the other groups, after it rejected a commit for
+    /// exceeding its share of the bucket's quota.
     pub(crate) async fn rebalance_quota(
         &self,
         bucket: &OpenBucket,
         group: MetaGroupId,
         extra: Usage,
     ) -> Result<(), CommitError> {
-        let (scope, quota) = (QuotaScope::Bucket(bucket.id), Quota::from_settings(&bucket.settings));
+        let (scope, quota) = (
+            QuotaScope::Bucket(bucket.id),
+            Quota::from_settings(&bucket.settings),
+        );
         // Serialise rebalancing, since one round may be enough for the other waiters too.
         let cached = self.shared.usage.entry(scope.clone());
         let _guard = cached.lock().await;
-        match self.metadata().allocate_quota(bucket.id, quota, Some((group, extra))).await {
+        match self
+            .metadata()
+            .allocate_quota(bucket.id, quota, Some((group, extra)))
+            .await
+        {
             Ok(QuotaCheck::Available(_) | QuotaCheck::NotCounted) => Ok(()),
             Ok(QuotaCheck::Full(used)) => {
                 // The quota may have changed meanwhile.
@@ -254,13 +339,22 @@ fn exceeds(quota: Option<u64>, used: u64, extra: u64) -> bool {
 
 /// Returns whether `extra` fits within the quota.
 fn fits(quota: Quota, used: Usage, extra: Usage) -> bool {
-    !exceeds(quota.bytes, used.bytes, extra.bytes) && !exceeds(quota.objects, used.objects, extra.objects)
+    !exceeds(quota.bytes, used.bytes, extra.bytes)
+        && !exceeds(quota.objects, used.objects, extra.objects)
 }
 
-fn exceeded(bucket: &OpenBucket, scope: &QuotaScope, quota: Quota, used: Usage, extra: Usage) -> AccessError {
+fn exceeded(
+    bucket: &OpenBucket,
+    scope: &QuotaScope,
+    quota: Quota,
+    used: Usage,
+    extra: Usage,
+) -> AccessError {
     let subject = match scope {
         QuotaScope::Bucket(_) => format!("The quota of the bucket {}", bucket.name),
-        QuotaScope::Owner(owner) => format!("The quota of {owner}, who owns the bucket {},", bucket.name),
+        QuotaScope::Owner(owner) => {
+            format!("The quota of {owner}, who owns the bucket {},", bucket.name)
+        }
     };
     let (quota, unit, used, extra) = if exceeds(quota.bytes, used.bytes, extra.bytes) {
         (quota.bytes, "bytes", used.bytes, extra.bytes)
@@ -268,7 +362,8 @@ fn exceeded(bucket: &OpenBucket, scope: &QuotaScope, quota: Quota, used: Usage, 
         (quota.objects, "objects", used.objects, extra.objects)
     };
     AccessError::QuotaExceeded(format!(
-        "{subject} is {} {unit}: {used} are in use, and this request needs {extra} more. Delete objects, or have the quota raised.",
+        "{subject} is {} {unit}: {used} are in use, and this request needs {extra} more. Delete \
+         objects, or have the quota raised.",
         quota.unwrap_or(0)
     ))
 }
@@ -283,38 +378,84 @@ mod tests {
     #[test]
     fn only_bucket_and_owner_quotas_apply() {
         let mut config = Config::default();
-        for (id, name, owner) in [(1, "photos", "ann"), (2, "films", "ann"), (3, "songs", "bob")] {
-            let (id, name, owner) = (BucketId(id), BucketName::new(name).unwrap(), owner.to_owned());
-            let bucket = Bucket { id, name: name.clone(), owner, created_ms: 0, state: BucketState::Open };
+        for (id, name, owner) in [
+            (1, "photos", "ann"),
+            (2, "films", "ann"),
+            (3, "songs", "bob"),
+        ] {
+            let (id, name, owner) = (
+                BucketId(id),
+                BucketName::new(name).unwrap(),
+                owner.to_owned(),
+            );
+            let bucket = Bucket {
+                id,
+                name: name.clone(),
+                owner,
+                created_ms: 0,
+                state: BucketState::Open,
+            };
             config.buckets.insert(name, bucket);
         }
         let is_limited =
             |config: &Config, name: &str| is_limited(config, Some(&BucketName::new(name).unwrap()));
-        let documents = [(Quota::BUCKET_DOCUMENT.to_owned(), "bytes=5".to_owned())].into_iter().collect();
-        config
-            .settings
-            .insert(BucketId(1), Arc::new(BucketSettings { documents, ..BucketSettings::default() }));
+        let documents = [(Quota::BUCKET_DOCUMENT.to_owned(), "bytes=5".to_owned())]
+            .into_iter()
+            .collect();
+        config.settings.insert(
+            BucketId(1),
+            Arc::new(BucketSettings {
+                documents,
+                ..BucketSettings::default()
+            }),
+        );
         assert!(is_limited(&config, "photos") && !is_limited(&config, "films"));
         let user_quotas = [("ann", "buckets=5"), ("bob", "objects=5")];
-        let documents =
-            user_quotas.map(|(key, text)| (Quota::user_document(key), text.to_owned())).into_iter().collect();
-        config.identities = Arc::new(Identities { documents, ..Identities::default() });
+        let documents = user_quotas
+            .map(|(key, text)| (Quota::user_document(key), text.to_owned()))
+            .into_iter()
+            .collect();
+        config.identities = Arc::new(Identities {
+            documents,
+            ..Identities::default()
+        });
         assert!(is_limited(&config, "songs") && !is_limited(&config, "films"));
-        assert!(is_limited(&config, "new"), "an unknown bucket may have a quota");
+        assert!(
+            is_limited(&config, "new"),
+            "an unknown bucket may have a quota"
+        );
     }
 
     #[test]
     fn quota_error_names_quota_and_usage() {
         let name = BucketName::new("photos").unwrap();
-        let bucket =
-            Bucket { id: BucketId(1), name, owner: "ann".into(), created_ms: 0, state: BucketState::Open };
+        let bucket = Bucket {
+            id: BucketId(1),
+            name,
+            owner: "ann".into(),
+            created_ms: 0,
+            state: BucketState::Open,
+        };
         let bucket = OpenBucket::new(bucket, &Config::default());
-        let quota = Quota { bytes: Some(100), objects: Some(3), buckets: None };
-        let used = Usage { objects: 3, bytes: 40 };
+        let quota = Quota {
+            bytes: Some(100),
+            objects: Some(3),
+            buckets: None,
+        };
+        let used = Usage {
+            objects: 3,
+            bytes: 40,
+        };
         assert!(fits(quota, used, Usage::parts(60)) && !fits(quota, used, Usage::parts(61)));
         assert!(!fits(quota, used, Usage::object(0)));
-        let over = Usage { objects: 5, bytes: 500 };
-        assert!(fits(quota, over, Usage::default()), "a replacement that adds nothing fits");
+        let over = Usage {
+            objects: 5,
+            bytes: 500,
+        };
+        assert!(
+            fits(quota, over, Usage::default()),
+            "a replacement that adds nothing fits"
+        );
         let text = |scope, extra| match exceeded(&bucket, &scope, quota, used, extra) {
             AccessError::QuotaExceeded(text) => text,
             other => panic!("{other}"),
@@ -324,8 +465,8 @@ mod tests {
             "The quota of the bucket photos is 100 bytes: 40 are in use, and this needs 61 more."
         ));
         let objects = text(QuotaScope::Owner("ann".into()), Usage::object(5));
-        assert!(
-            objects.starts_with("The quota of ann, who owns the bucket photos, is 3 objects: 3 are in use")
-        );
+        assert!(objects.starts_with(
+            "The quota of ann, who owns the bucket photos, is 3 objects: 3 are in use"
+        ));
     }
 }

@@ -1,6 +1,7 @@
 //! The readiness check for load balancers: whether requests should be sent to this gateway.
 //!
-//! This is separate from liveness, since restarting a gateway that cannot reach the metadata service does not help.
+//! This is separate from liveness, since restarting a gateway that cannot reach the metadata
+//! service does not help.
 
 use crate::nodes::{HealthView, Nodes};
 use futures::future::join_all;
@@ -54,9 +55,11 @@ impl Readiness {
         let result = match probe_metadata(metadata).await {
             Ok(()) => can_read(&metadata.map(), &nodes.view()),
             Err((group, reason)) => {
-                // The details include addresses, so log them instead of returning them to the caller.
+                // The details include addresses, so log them instead of returning them to the
+                // caller.
                 if was_ready {
-                    tracing::warn!(%group, why = reason.to_string(), "this gateway is not ready: a group of the metadata service is not responding");
+                    tracing::warn!(%group, why = reason.to_string(), "this gateway is not ready: a group of the metadata service is not \
+                         responding");
                 }
                 Err(NotReady::Metadata(group))
             }
@@ -78,8 +81,13 @@ enum ProbeError {
 async fn probe_metadata(metadata: &Metadata) -> Result<(), (MetaGroupId, ProbeError)> {
     let buckets_and_users = async { metadata.refresh_config().await.map(drop) };
     let probe_group = async |group: MetaGroupId| {
-        let query = IndexQuery::IsEmpty { bucket: BucketId(0) };
-        with_timeout(group, async { metadata.query(group, query).await.map(drop) }).await
+        let query = IndexQuery::IsEmpty {
+            bucket: BucketId(0),
+        };
+        with_timeout(group, async {
+            metadata.query(group, query).await.map(drop)
+        })
+        .await
     };
     let groups = join_all(metadata.index_groups().into_iter().map(probe_group));
     let (first, others) = tokio::join!(with_timeout(MetaGroupId(0), buckets_and_users), groups);
@@ -103,13 +111,27 @@ fn can_read(map: &ClusterMap, nodes: &HealthView) -> Result<(), NotReady> {
     }
     let is_reachable = |slot: &&Slot| {
         let mut targets = std::iter::once(&slot.target).chain(&slot.sources);
-        targets.any(|target| map.node_of(*target).is_some_and(|node| nodes.is_connected(node)))
+        targets.any(|target| {
+            map.node_of(*target)
+                .is_some_and(|node| nodes.is_connected(node))
+        })
     };
-    if map.groups.iter().any(|row| row.slots.iter().filter(is_reachable).count() >= DATA_SHARDS) {
+    if map
+        .groups
+        .iter()
+        .any(|row| row.slots.iter().filter(is_reachable).count() >= DATA_SHARDS)
+    {
         return Ok(());
     }
-    let connected = map.nodes.keys().filter(|node| nodes.is_connected(**node)).count();
-    Err(NotReady::TooFewNodes { connected, total: map.nodes.len() })
+    let connected = map
+        .nodes
+        .keys()
+        .filter(|node| nodes.is_connected(**node))
+        .count();
+    Err(NotReady::TooFewNodes {
+        connected,
+        total: map.nodes.len(),
+    })
 }
 
 #[cfg(test)]
@@ -120,21 +142,42 @@ mod tests {
 
     #[test]
     fn ten_of_fourteen_shards_must_be_reachable() {
-        let node = |_| Node { endpoints: Vec::new(), rack: String::new(), state: NodeState::Up };
-        let target = |id| Target { node: NodeId(id), weight: 1, state: TargetState::Up };
-        let slot = |at: usize| Slot { target: TargetId(at as u32), sources: Vec::new() };
+        let node = |_| Node {
+            endpoints: Vec::new(),
+            rack: String::new(),
+            state: NodeState::Up,
+        };
+        let target = |id| Target {
+            node: NodeId(id),
+            weight: 1,
+            state: TargetState::Up,
+        };
+        let slot = |at: usize| Slot {
+            target: TargetId(at as u32),
+            sources: Vec::new(),
+        };
         let mut map = ClusterMap {
             nodes: (0..14).map(|id| (NodeId(id), node(id))).collect(),
             targets: (0..14).map(|id| (TargetId(id), target(id))).collect(),
             ..ClusterMap::default()
         };
         assert!(
-            can_read(&map, &HealthView::all_connected(14)).unwrap_err().to_string().contains("lay-groups")
+            can_read(&map, &HealthView::all_connected(14))
+                .unwrap_err()
+                .to_string()
+                .contains("lay-groups")
         );
-        map.groups = vec![PlacementGroup { slots: std::array::from_fn(slot) }];
+        map.groups = vec![PlacementGroup {
+            slots: std::array::from_fn(slot),
+        }];
         assert_eq!(can_read(&map, &HealthView::all_connected(10)), Ok(()));
-        let reason = can_read(&map, &HealthView::all_connected(9)).unwrap_err().to_string();
-        assert!(reason.starts_with("only 9 of 14 nodes are reachable"), "{reason}");
+        let reason = can_read(&map, &HealthView::all_connected(9))
+            .unwrap_err()
+            .to_string();
+        assert!(
+            reason.starts_with("only 9 of 14 nodes are reachable"),
+            "{reason}"
+        );
         map.groups[0].slots[13].sources = vec![TargetId(0)];
         assert_eq!(
             can_read(&map, &HealthView::all_connected(9)),

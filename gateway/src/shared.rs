@@ -1,4 +1,5 @@
-//! State shared by a gateway's pipelines: the metadata client and lease, node connections, memory, the cache and counters.
+//! State shared by a gateway's pipelines: the metadata client and lease, node connections, memory,
+//! the cache and counters.
 
 use crate::cache::Cache;
 use crate::etag::EtagFactory;
@@ -60,7 +61,8 @@ pub(crate) struct LeaseRenewal {
 }
 
 impl Shared {
-    /// Returns the lease under which commands and stripes are numbered. If the cluster has ended it, starts a renewal, since it no longer protects reads.
+    /// Returns the lease under which commands and stripes are numbered. If the cluster has ended
+    /// it, starts a renewal, since it no longer protects reads.
     pub(crate) fn lease(self: &Arc<Self>) -> Arc<Lease> {
         let lease = self.lease.load_full();
         if lease.is_ended() {
@@ -89,30 +91,39 @@ impl Shared {
         });
     }
 
-    /// A single loss follows a long pause or an operator's command. Repeated losses mean that another gateway has the same name.
+    /// A single loss follows a long pause or an operator's command. Repeated losses mean that
+    /// another gateway has the same name.
     fn log_lost_lease(&self, lease: LeaseId) {
         let name = &self.name;
         let before = self.renewal.lost.lock().replace((lease, Instant::now()));
-        if before.is_some_and(|(before, at)| before != lease && at.elapsed() < REPEATED_LOSS_WINDOW.scaled())
-        {
+        if before.is_some_and(|(before, at)| {
+            before != lease && at.elapsed() < REPEATED_LOSS_WINDOW.scaled()
+        }) {
             tracing::error!(
                 name,
                 %lease,
-                "the cluster has ended this gateway's lease again. If another gateway runs under the same name, each makes the other's writes fail: give each a unique `name`"
+                "the cluster has ended this gateway's lease again. If another gateway runs under \
+                 the same name, each makes the other's writes fail: give each a unique `name`"
             );
         } else {
             tracing::warn!(name, %lease, "the cluster has ended this gateway's lease; acquiring a new one");
         }
     }
 
-    /// Returns a map newer than `stale_epoch`, with which a node rejected a request. Returns `None` if the metadata service is unavailable.
+    /// Returns a map newer than `stale_epoch`, with which a node rejected a request. Returns `None`
+    /// if the metadata service is unavailable.
     pub(crate) async fn newer_map(&self, stale_epoch: Epoch) -> Option<Arc<ClusterMap>> {
         let _guard = self.map_refresh_lock.lock().await;
         let known = self.metadata.map();
         if known.epoch > stale_epoch {
             return Some(known);
         }
-        // Nodes know only committed epochs, and this read is linearizable, so it returns at least the node's epoch.
-        self.metadata.refresh_map().await.ok().filter(|newest| newest.epoch > stale_epoch)
+        // Nodes know only committed epochs, and this read is linearizable, so it returns at least
+        // the node's epoch.
+        self.metadata
+            .refresh_map()
+            .await
+            .ok()
+            .filter(|newest| newest.epoch > stale_epoch)
     }
 }

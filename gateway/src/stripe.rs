@@ -1,6 +1,9 @@
-//! The stages of a stripe being written: filled with object data, encoded in place, and addressed to 14 targets.
+//! The stages of a stripe being written: filled with object data, encoded in place, and addressed
+//! to 14 targets.
 //!
-//! Each stage consumes the previous one, so data cannot change after it has been checksummed. Data is copied only once, by the source, into the stripe's memory. Each shard has its own buffer, held until its node has accepted it, so a hung node pins only a fourteenth of each stripe.
+//! Each stage consumes the previous one, so data cannot change after it has been checksummed. Data
+//! is copied only once, by the source, into the stripe's memory. Each shard has its own buffer,
+//! held until its node has accepted it, so a hung node pins only a fourteenth of each stripe.
 
 mod encoding;
 
@@ -13,17 +16,24 @@ use tenfour_types::limits::{CRC_BLOCK_BYTES, DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::record::{ShardHeader, header_bytes};
 use tenfour_types::{Digest, Epoch, ShardIndex, StripeId, TargetId};
 
-/// Offset between adjacent shards modulo 4 KiB. Without it, the encoder's 14 streams would evict each other from the L1 cache.
+/// Offset between adjacent shards modulo 4 KiB. Without it, the encoder's 14 streams would evict
+/// each other from the L1 cache.
 const STAGGER_BYTES: usize = 256;
-/// Shorter shards are not staggered: they fit in the cache anyway, and a one-page record stays within one page.
+/// Shorter shards are not staggered: they fit in the cache anyway, and a one-page record stays
+/// within one page.
 const STAGGERED_FROM_BYTES: usize = 32 << 10;
 
-/// Size of each copy. For larger ones glibc uses `rep movsb`, which on AMD takes twice as long on freshly encrypted data as encrypting it did.
+/// Size of each copy. For larger ones glibc uses `rep movsb`, which on AMD takes twice as long on
+/// freshly encrypted data as encrypting it did.
 const COPY_CHUNK_BYTES: usize = 1 << 10;
 
 /// Returns the offset of a shard's record in its buffer.
 fn record_start(geometry: StripeGeometry, shard: usize) -> usize {
-    if geometry.shard_bytes < STAGGERED_FROM_BYTES { 0 } else { shard * STAGGER_BYTES }
+    if geometry.shard_bytes < STAGGERED_FROM_BYTES {
+        0
+    } else {
+        shard * STAGGER_BYTES
+    }
 }
 
 /// Returns the buffer size for each shard of a stripe.
@@ -67,15 +77,23 @@ pub(crate) enum StripeError {
 }
 
 fn copy(from: &[u8], to: &mut [u8]) {
-    for (to, from) in to.chunks_mut(COPY_CHUNK_BYTES).zip(from.chunks(COPY_CHUNK_BYTES)) {
+    for (to, from) in to
+        .chunks_mut(COPY_CHUNK_BYTES)
+        .zip(from.chunks(COPY_CHUNK_BYTES))
+    {
         to.copy_from_slice(from);
     }
 }
 
 impl StripeBuilder {
-    /// The buffers must have the lengths given by [`buffer_sizes`]. Returns `None` unless there are 14.
+    /// The buffers must have the lengths given by [`buffer_sizes`]. Returns `None` unless there are
+    /// 14.
     pub(crate) fn new(buffers: Vec<Buffer>, geometry: StripeGeometry) -> Option<Self> {
-        Some(Self { shards: buffers.try_into().ok()?, geometry, filled: 0 })
+        Some(Self {
+            shards: buffers.try_into().ok()?,
+            geometry,
+            filled: 0,
+        })
     }
 
     /// Returns the unfilled rest of the current data shard; empty if the stripe is full.
@@ -84,9 +102,9 @@ impl StripeBuilder {
         let data = self.geometry.shard_data(shard);
         let done = self.filled.saturating_sub(data.start);
         match self.shards.get_mut(shard).filter(|_| shard < DATA_SHARDS) {
-            Some(buffer) => {
-                payload(self.geometry, shard, buffer).get_mut(done..data.len()).unwrap_or_default()
-            }
+            Some(buffer) => payload(self.geometry, shard, buffer)
+                .get_mut(done..data.len())
+                .unwrap_or_default(),
             None => &mut [],
         }
     }
@@ -101,7 +119,9 @@ impl StripeBuilder {
         while !bytes.is_empty() {
             let space = self.space();
             let (now, rest) = bytes.split_at(bytes.len().min(space.len()));
-            let Some(place) = space.get_mut(..now.len()).filter(|place| !place.is_empty()) else { return };
+            let Some(place) = space.get_mut(..now.len()).filter(|place| !place.is_empty()) else {
+                return;
+            };
             copy(now, place);
             self.advance(now.len());
             bytes = rest;
@@ -114,13 +134,16 @@ impl StripeBuilder {
             let missing = offset - self.filled;
             let space = self.space();
             let zeros = missing.min(space.len());
-            let Some(space) = space.get_mut(..zeros).filter(|space| !space.is_empty()) else { return };
+            let Some(space) = space.get_mut(..zeros).filter(|space| !space.is_empty()) else {
+                return;
+            };
             space.fill(0);
             self.advance(zeros);
         }
     }
 
-    /// Shrinks the stripe to the data received so far, which is laid out again for the smaller geometry.
+    /// Shrinks the stripe to the data received so far, which is laid out again for the smaller
+    /// geometry.
     pub(crate) fn truncate(mut self) -> Option<Self> {
         let geometry = StripeGeometry::new(self.filled)?;
         let mut bytes = Vec::with_capacity(self.filled);
@@ -129,7 +152,11 @@ impl StripeBuilder {
             let filled = payload.len().min(self.filled - bytes.len());
             bytes.extend_from_slice(payload.get(..filled)?);
         }
-        let mut truncated = Self { geometry, filled: 0, ..self };
+        let mut truncated = Self {
+            geometry,
+            filled: 0,
+            ..self
+        };
         truncated.put(&bytes);
         Some(truncated)
     }
@@ -148,7 +175,9 @@ fn object_range(geometry: StripeGeometry, shard: usize) -> Range<usize> {
 /// Returns the payload within a shard's buffer.
 fn payload(geometry: StripeGeometry, shard: usize, buffer: &mut Buffer) -> &mut [u8] {
     let start = record_start(geometry, shard) + header_bytes(geometry.shard_bytes);
-    buffer.get_mut(start..start + geometry.shard_bytes).unwrap_or_default()
+    buffer
+        .get_mut(start..start + geometry.shard_bytes)
+        .unwrap_or_default()
 }
 
 impl EncodedStripe {
@@ -157,28 +186,45 @@ impl EncodedStripe {
     }
 
     fn object_bytes(&self) -> impl Iterator<Item = &[u8]> {
-        self.shards.iter().enumerate().take(DATA_SHARDS).map(|(shard, buffer)| {
-            let place = object_range(self.geometry, shard);
-            buffer.get(place).unwrap_or_default()
-        })
+        self.shards
+            .iter()
+            .enumerate()
+            .take(DATA_SHARDS)
+            .map(|(shard, buffer)| {
+                let place = object_range(self.geometry, shard);
+                buffer.get(place).unwrap_or_default()
+            })
     }
 
-    /// The CRC-64/NVME of each block of the data shards, padding included, in the order of the object's bytes.
+    /// The CRC-64/NVME of each block of the data shards, padding included, in the order of the
+    /// object's bytes.
     pub(crate) fn data_sums(&self) -> impl Iterator<Item = u64> {
-        self.sums.iter().take(DATA_SHARDS).flat_map(|sums| sums.iter().copied())
+        self.sums
+            .iter()
+            .take(DATA_SHARDS)
+            .flat_map(|sums| sums.iter().copied())
     }
 
-    /// Extends the CRC-64/NVME `before` over this stripe's object data, using the block checksums. Only padded blocks are read again.
+    /// Extends the CRC-64/NVME `before` over this stripe's object data, using the block checksums.
+    /// Only padded blocks are read again.
     pub(crate) fn object_crc64(&self, before: u64) -> u64 {
-        self.object_bytes().zip(self.sums.iter()).fold(before, |whole, (bytes, sums)| {
-            let is_padded = bytes.len() < self.geometry.shard_bytes;
-            let summed = if is_padded { bytes.len() - bytes.len() % CRC_BLOCK_BYTES } else { bytes.len() };
-            let sums = sums.get(..summed.div_ceil(CRC_BLOCK_BYTES)).unwrap_or_default();
-            let (summed_bytes, rest) = bytes.split_at(summed);
-            let summed = crc64_of_blocks(sums, summed).unwrap_or_else(|| crc64(summed_bytes));
-            let shard = crc64_combine(summed, crc64(rest), rest.len() as u64);
-            crc64_combine(whole, shard, bytes.len() as u64)
-        })
+        self.object_bytes()
+            .zip(self.sums.iter())
+            .fold(before, |whole, (bytes, sums)| {
+                let is_padded = bytes.len() < self.geometry.shard_bytes;
+                let summed = if is_padded {
+                    bytes.len() - bytes.len() % CRC_BLOCK_BYTES
+                } else {
+                    bytes.len()
+                };
+                let sums = sums
+                    .get(..summed.div_ceil(CRC_BLOCK_BYTES))
+                    .unwrap_or_default();
+                let (summed_bytes, rest) = bytes.split_at(summed);
+                let summed = crc64_of_blocks(sums, summed).unwrap_or_else(|| crc64(summed_bytes));
+                let shard = crc64_combine(summed, crc64(rest), rest.len() as u64);
+                crc64_combine(whole, shard, bytes.len() as u64)
+            })
     }
 
     /// Writes the shard headers for these targets and this map epoch.
@@ -187,20 +233,40 @@ impl EncodedStripe {
         targets: &[TargetId; TOTAL_SHARDS],
         epoch: Epoch,
     ) -> Result<AddressedStripe, StripeError> {
-        let Self { shards, geometry, sums, id, digests } = self;
+        let Self {
+            shards,
+            geometry,
+            sums,
+            id,
+            digests,
+        } = self;
         let header_bytes = header_bytes(geometry.shard_bytes);
         let mut records = [const { None }; TOTAL_SHARDS];
-        let parts = ShardIndex::all().zip(shards).zip(targets).zip(sums.iter()).zip(&mut records);
+        let parts = ShardIndex::all()
+            .zip(shards)
+            .zip(targets)
+            .zip(sums.iter())
+            .zip(&mut records);
         for ((((index, mut buffer), target), sums), record) in parts {
             let start = record_start(geometry, index.get());
             let header = shard_header(id, geometry, &digests, epoch, index, *target);
-            let place = buffer.get_mut(start..start + header_bytes).ok_or(StripeError::Memory)?;
+            let place = buffer
+                .get_mut(start..start + header_bytes)
+                .ok_or(StripeError::Memory)?;
             if !header.write(sums, crc64, place) {
                 return Err(StripeError::Memory);
             }
-            *record = buffer.freeze().slice(start..start + header_bytes + geometry.shard_bytes);
+            *record = buffer
+                .freeze()
+                .slice(start..start + header_bytes + geometry.shard_bytes);
         }
-        Ok(AddressedStripe { records, geometry, sums, id, digests })
+        Ok(AddressedStripe {
+            records,
+            geometry,
+            sums,
+            id,
+            digests,
+        })
     }
 }
 
@@ -226,13 +292,21 @@ impl AddressedStripe {
     /// Returns shared handles to the object data, in order.
     pub(crate) fn object_chunks(&self) -> impl Iterator<Item = Frozen> {
         let header_bytes = header_bytes(self.geometry.shard_bytes);
-        self.records.iter().enumerate().take(DATA_SHARDS).filter_map(move |(shard, record)| {
-            let bytes = self.geometry.shard_data(shard).len();
-            record.as_ref().filter(|_| bytes > 0)?.slice(header_bytes..header_bytes + bytes)
-        })
+        self.records
+            .iter()
+            .enumerate()
+            .take(DATA_SHARDS)
+            .filter_map(move |(shard, record)| {
+                let bytes = self.geometry.shard_data(shard).len();
+                record
+                    .as_ref()
+                    .filter(|_| bytes > 0)?
+                    .slice(header_bytes..header_bytes + bytes)
+            })
     }
 
-    /// Copies a record to `buffer`, with a header for another target or epoch. Returns its length, or `None` if it does not fit.
+    /// Copies a record to `buffer`, with a header for another target or epoch. Returns its length,
+    /// or `None` if it does not fit.
     pub(crate) fn copy_for(
         &self,
         index: ShardIndex,
@@ -244,7 +318,9 @@ impl AddressedStripe {
         buffer.get_mut(..record.len())?.copy_from_slice(&record);
         let header = shard_header(self.id, self.geometry, &self.digests, epoch, index, target);
         let buffer = buffer.get_mut(..header_bytes(self.geometry.shard_bytes))?;
-        header.write(self.sums.get(index.get())?, crc64, buffer).then_some(record.len())
+        header
+            .write(self.sums.get(index.get())?, crc64, buffer)
+            .then_some(record.len())
     }
 }
 
@@ -257,7 +333,14 @@ fn shard_header(
     target: TargetId,
 ) -> ShardHeader {
     let digest = digests[index.get()];
-    ShardHeader { stripe, index, payload_bytes: geometry.shard_bytes as u32, epoch, target, digest }
+    ShardHeader {
+        stripe,
+        index,
+        payload_bytes: geometry.shard_bytes as u32,
+        epoch,
+        target,
+        digest,
+    }
 }
 
 #[cfg(test)]
@@ -267,11 +350,20 @@ mod tests {
     use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Provider};
     use tenfour_types::{LeaseId, MetaGroupId};
 
-    const ID: StripeId = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(2), counter: 3 };
+    const ID: StripeId = StripeId {
+        meta_group: MetaGroupId(1),
+        lease: LeaseId(2),
+        counter: 3,
+    };
 
     /// Builds a stripe of sequential bytes, addressed to targets 0 to 13.
     fn stripe(data_bytes: usize) -> AddressedStripe {
-        let config = DomainConfig::new(Provider::Shm, "stripe-test", ClusterKey::generate(), 16 << 20);
+        let config = DomainConfig::new(
+            Provider::Shm,
+            "stripe-test",
+            ClusterKey::generate(),
+            16 << 20,
+        );
         let domain = Domain::open(config).unwrap();
         let geometry = StripeGeometry::new(data_bytes).unwrap();
         let lease = |bytes: &usize| {
@@ -280,7 +372,8 @@ mod tests {
             buffer
         };
         let mut builder =
-            StripeBuilder::new(buffer_sizes(geometry).iter().map(lease).collect(), geometry).unwrap();
+            StripeBuilder::new(buffer_sizes(geometry).iter().map(lease).collect(), geometry)
+                .unwrap();
         let mut next = 0usize;
         while !builder.is_full() {
             let space = builder.space();
@@ -295,18 +388,36 @@ mod tests {
         assert_eq!(next, data_bytes);
         let encoded = builder.encode(ID, &*tenfour_erasure::best()).unwrap();
         let whole: Vec<u8> = encoded.object_bytes().flatten().copied().collect();
-        assert!(whole.iter().enumerate().all(|(at, byte)| *byte == at as u8) && whole.len() == data_bytes);
-        assert_eq!(encoded.object_crc64(crc64(b"before")), crc64(&[b"before", &whole[..]].concat()));
-        encoded.address(&std::array::from_fn(|index| TargetId(index as u32)), Epoch(9)).unwrap()
+        assert!(
+            whole.iter().enumerate().all(|(at, byte)| *byte == at as u8)
+                && whole.len() == data_bytes
+        );
+        assert_eq!(
+            encoded.object_crc64(crc64(b"before")),
+            crc64(&[b"before", &whole[..]].concat())
+        );
+        encoded
+            .address(
+                &std::array::from_fn(|index| TargetId(index as u32)),
+                Epoch(9),
+            )
+            .unwrap()
     }
 
     #[test]
     fn records_are_valid_and_data_shards_hold_the_object() {
         for data_bytes in [1, 3904, 3905, 39_040, 400_000, 10 << 20] {
             let stripe = stripe(data_bytes);
-            let chunks: Vec<u8> = stripe.object_chunks().flat_map(|chunk| chunk.to_vec()).collect();
+            let chunks: Vec<u8> = stripe
+                .object_chunks()
+                .flat_map(|chunk| chunk.to_vec())
+                .collect();
             assert!(
-                chunks.iter().enumerate().all(|(at, byte)| *byte == at as u8) && chunks.len() == data_bytes
+                chunks
+                    .iter()
+                    .enumerate()
+                    .all(|(at, byte)| *byte == at as u8)
+                    && chunks.len() == data_bytes
             );
             let mut object = Vec::new();
             for index in ShardIndex::all() {
@@ -324,7 +435,13 @@ mod tests {
                     object.extend_from_slice(payload);
                 }
             }
-            assert!(object.iter().take(data_bytes).enumerate().all(|(at, byte)| *byte == at as u8));
+            assert!(
+                object
+                    .iter()
+                    .take(data_bytes)
+                    .enumerate()
+                    .all(|(at, byte)| *byte == at as u8)
+            );
             assert!(object[data_bytes..].iter().all(|byte| *byte == 0));
         }
     }
@@ -337,12 +454,19 @@ mod tests {
 
     #[test]
     fn encoding_a_long_stripe_yields() {
-        let config = DomainConfig::new(Provider::Shm, "turns-test", ClusterKey::generate(), 16 << 20);
+        let config = DomainConfig::new(
+            Provider::Shm,
+            "turns-test",
+            ClusterKey::generate(),
+            16 << 20,
+        );
         let domain = Domain::open(config).unwrap();
         let codec = tenfour_erasure::best();
         let completes_in_one_poll = |data_bytes| {
             let encoding = empty(&domain, data_bytes).encode_yielding(ID, &*codec);
-            encoding.now_or_never().is_some_and(|encoded| encoded.is_ok())
+            encoding
+                .now_or_never()
+                .is_some_and(|encoded| encoded.is_ok())
         };
         assert!(completes_in_one_poll(1 << 20) && !completes_in_one_poll(10 << 20));
     }
@@ -361,7 +485,12 @@ mod tests {
             assert!(truncated.is_full());
             let [planned, truncated] = [planned, truncated].map(|builder| {
                 let encoded = builder.encode(ID, &*tenfour_erasure::best()).unwrap();
-                encoded.address(&std::array::from_fn(|index| TargetId(index as u32)), Epoch(9)).unwrap()
+                encoded
+                    .address(
+                        &std::array::from_fn(|index| TargetId(index as u32)),
+                        Epoch(9),
+                    )
+                    .unwrap()
             });
             assert_eq!(truncated.data_bytes() as usize, data_bytes);
             for index in ShardIndex::all() {
@@ -379,14 +508,26 @@ mod tests {
         let stripe = stripe(50_000);
         let index = ShardIndex::new(11).unwrap();
         let mut place = vec![0xee; 1 << 20];
-        assert_eq!(stripe.copy_for(index, TargetId(77), Epoch(10), &mut place[..100]), None);
-        let bytes = stripe.copy_for(index, TargetId(77), Epoch(10), &mut place).unwrap();
+        assert_eq!(
+            stripe.copy_for(index, TargetId(77), Epoch(10), &mut place[..100]),
+            None
+        );
+        let bytes = stripe
+            .copy_for(index, TargetId(77), Epoch(10), &mut place)
+            .unwrap();
         let copy = &place[..bytes];
         let (original, copied) = (
             ShardHeader::read(&stripe.record(index).unwrap(), crc64).unwrap(),
             ShardHeader::read(copy, crc64).unwrap(),
         );
-        assert_eq!(copied, ShardHeader { target: TargetId(77), epoch: Epoch(10), ..original });
+        assert_eq!(
+            copied,
+            ShardHeader {
+                target: TargetId(77),
+                epoch: Epoch(10),
+                ..original
+            }
+        );
         assert_eq!(copy[128..], stripe.record(index).unwrap()[128..]);
     }
 }

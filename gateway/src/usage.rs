@@ -22,7 +22,8 @@ pub(crate) enum QuotaScope {
 pub(crate) struct UsageSample {
     pub(crate) measured_at: Instant,
     pub(crate) measured: Usage,
-    /// An upper bound, since admitted writes may replace existing objects or fail. It triggers a new measurement, but never a rejection.
+    /// An upper bound, since admitted writes may replace existing objects or fail. It triggers a
+    /// new measurement, but never a rejection.
     pub(crate) admitted: Usage,
 }
 
@@ -54,6 +55,9 @@ mod tests {
             usage.entry(QuotaScope::Bucket(BucketId(number)));
         }
         assert!(usage.0.lock().len() < 10);
-        assert!(Arc::ptr_eq(&held, &usage.entry(QuotaScope::Bucket(BucketId(7)))));
+        assert!(Arc::ptr_eq(
+            &held,
+            &usage.entry(QuotaScope::Bucket(BucketId(7)))
+        ));
     }
 }

@@ -1,4 +1,5 @@
-//! Has nodes read shards from disk and verify them. Used by operators and demonstrations; repairs nothing.
+//! Has nodes read shards from disk and verify them. Used by operators and demonstrations; repairs
+//! nothing.
 
 use crate::gateway::Gateway;
 use crate::nodes::Nodes;
@@ -23,21 +24,31 @@ impl Gateway {
         for (position, row) in rows.iter().enumerate() {
             for index in ShardIndex::all() {
                 for target in map.holders(row, index) {
-                    let shard = ShardRef { stripe: row.id, index, target, digest: row.digests[index.get()] };
+                    let shard = ShardRef {
+                        stripe: row.id,
+                        index,
+                        target,
+                        digest: row.digests[index.get()],
+                    };
                     if let Some(node) = map.node_of(target) {
                         by_node.entry(node).or_default().push((position, shard));
                     }
                 }
             }
         }
-        let requests = by_node.iter().map(|(node, shards)| intact_shards(&self.shared.nodes, *node, shards));
+        let requests = by_node
+            .iter()
+            .map(|(node, shards)| intact_shards(&self.shared.nodes, *node, shards));
         let mut intact = vec![[false; 14]; rows.len()];
         for (position, index) in join_all(requests).await.into_iter().flatten() {
             if let Some(place) = intact.get_mut(position) {
                 place[index.get()] = true;
             }
         }
-        intact.iter().map(|shards| shards.iter().filter(|is_intact| **is_intact).count()).collect()
+        intact
+            .iter()
+            .map(|shards| shards.iter().filter(|is_intact| **is_intact).count())
+            .collect()
     }
 }
 
@@ -49,12 +60,21 @@ async fn intact_shards(
 ) -> Vec<(usize, ShardIndex)> {
     let mut intact = Vec::new();
     for shards in shards.chunks(SHARDS_PER_REQUEST) {
-        let Some(link) = nodes.link(node) else { return intact };
+        let Some(link) = nodes.link(node) else {
+            return intact;
+        };
         let refs: Vec<ShardRef> = shards.iter().map(|(_, shard)| *shard).collect();
-        let response = link.call(|request| ToNode::Verify { request, shards: refs });
-        if let Ok(Ok(FromNode::Verified { results, .. })) = timeout(RESPONSE_TIMEOUT.scaled(), response).await
+        let response = link.call(|request| ToNode::Verify {
+            request,
+            shards: refs,
+        });
+        if let Ok(Ok(FromNode::Verified { results, .. })) =
+            timeout(RESPONSE_TIMEOUT.scaled(), response).await
         {
-            let good = shards.iter().zip(results).filter(|(_, result)| result.is_ok());
+            let good = shards
+                .iter()
+                .zip(results)
+                .filter(|(_, result)| result.is_ok());
             intact.extend(good.map(|((position, shard), _)| (*position, shard.index)));
         }
     }

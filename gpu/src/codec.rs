@@ -1,16 +1,23 @@
 //! [`DeviceCodec`]: a [`Codec`] that runs on a device, with the CPU codec for verification and fallback.
 //!
-//! The CPU handles whatever the device cannot: invalid arguments (the CPU codec reports the error), oversized shards, stripes that find no free slot, and all work once the device has failed, hung or returned wrong data. Callers notice only that a call blocks and allocates a little. Block CRCs are always computed on the CPU, those of the data while the device computes parity.
+//! The CPU handles whatever the device cannot: invalid arguments (the CPU codec reports the error),
+//! oversized shards, stripes that find no free slot, and all work once the device has failed, hung
+//! or returned wrong data. Callers notice only that a call blocks and allocates a little. Block
+//! CRCs are always computed on the CPU, those of the data while the device computes parity.
 //!
-//! Every byte that the device computes is verified, by running the same operation on the CPU over the sources [`folded`] into one line each.
+//! Every byte that the device computes is verified, by running the same operation on the CPU over
+//! the sources [`folded`] into one line each.
 //!
-//! Invariant: device output reaches the caller's memory only after verification, copied by the calling thread. A disabled device can write only into slots.
+//! Invariant: device output reaches the caller's memory only after verification, copied by the
+//! calling thread. A disabled device can write only into slots.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tenfour_erasure::{BlockSums, Codec, CodecError};
-use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, SHARD_ALIGN_BYTES, SHARD_BYTES_MAX, TOTAL_SHARDS};
+use tenfour_types::limits::{
+    DATA_SHARDS, PARITY_SHARDS, SHARD_ALIGN_BYTES, SHARD_BYTES_MAX, TOTAL_SHARDS,
+};
 
 use crate::counters::Counters;
 use crate::device::{Device, DeviceError, Input, Job, Slot};
@@ -27,7 +34,11 @@ pub(crate) struct DeviceCodec<D: Device> {
 
 impl<D: Device> DeviceCodec<D> {
     pub(crate) fn new(engine: Engine<D>, cpu: Arc<dyn Codec>, counters: Arc<Counters>) -> Self {
-        Self { engine, cpu, counters }
+        Self {
+            engine,
+            cpu,
+            counters,
+        }
     }
 
     pub(crate) fn engine(&self) -> &Engine<D> {
@@ -44,7 +55,11 @@ impl<D: Device> DeviceCodec<D> {
     }
 
     /// Submits a stripe to the device, or returns `None` if no slot is free.
-    fn submit<'a>(&self, work: Work, shard: impl Fn(usize) -> &'a [u8]) -> Option<Pending<D::Slot>> {
+    fn submit<'a>(
+        &self,
+        work: Work,
+        shard: impl Fn(usize) -> &'a [u8],
+    ) -> Option<Pending<D::Slot>> {
         let Some(mut slot) = self.engine.take_slot() else {
             self.counters.declined.fetch_add(1, Ordering::Relaxed);
             return None;
@@ -58,10 +73,17 @@ impl<D: Device> DeviceCodec<D> {
                 None => buffer.copy_from_slice(shard(source)),
             }
         }
-        Some(self.engine.submit(Job { work, shard_bytes, inputs, slot }))
+        Some(self.engine.submit(Job {
+            work,
+            shard_bytes,
+            inputs,
+            slot,
+        }))
     }
 
-    /// Waits for the device, verifies its output against the `expected` folded lines, and copies it to `outputs`. Also fills `sums`, if given. Returns `false` if the device was disabled, in which case the caller must recompute the outputs.
+    /// Waits for the device, verifies its output against the `expected` folded lines, and copies it
+    /// to `outputs`. Also fills `sums`, if given. Returns `false` if the device was disabled, in
+    /// which case the caller must recompute the outputs.
     fn finish<'a>(
         &self,
         pending: &Pending<D::Slot>,
@@ -75,17 +97,23 @@ impl<D: Device> DeviceCodec<D> {
         };
         let computed = || job.slot.outputs().chunks_exact(job.shard_bytes);
         let mut sums = sums.into_iter().flatten();
-        let is_correct =
-            computed().zip(expected).all(|(shard, expected)| folded(shard, sums.next()) == *expected);
+        let is_correct = computed()
+            .zip(expected)
+            .all(|(shard, expected)| folded(shard, sums.next()) == *expected);
         if is_correct {
             for (output, computed) in outputs.zip(computed()) {
                 output.copy_from_slice(computed);
             }
             self.counters.stripes.fetch_add(1, Ordering::Relaxed);
-            self.counters.bytes.fetch_add((job.shard_bytes * DATA_SHARDS) as u64, Ordering::Relaxed);
+            self.counters
+                .bytes
+                .fetch_add((job.shard_bytes * DATA_SHARDS) as u64, Ordering::Relaxed);
         } else {
             let (kernel, shard_bytes) = (job.work.kernel.name(), job.shard_bytes);
-            self.engine.disable(DeviceError::Wrong { kernel, shard_bytes });
+            self.engine.disable(DeviceError::Wrong {
+                kernel,
+                shard_bytes,
+            });
             self.counters.cpu_fallbacks.fetch_add(1, Ordering::Relaxed);
         }
         self.engine.release_slot(job.slot);
@@ -101,7 +129,10 @@ fn fits(shard_bytes: usize, lengths: impl IntoIterator<Item = usize>) -> bool {
 }
 
 /// Plans a reconstruction, if the arguments are valid for [`Codec::reconstruct`] and fit in a slot.
-fn rebuild_work(present: &[Option<&[u8]>; TOTAL_SHARDS], rebuild: &[(usize, &mut [u8])]) -> Option<Work> {
+fn rebuild_work(
+    present: &[Option<&[u8]>; TOTAL_SHARDS],
+    rebuild: &[(usize, &mut [u8])],
+) -> Option<Work> {
     let lengths = || present.iter().flatten().map(|shard| shard.len());
     let shard_bytes = lengths().next()?;
     let requested: Vec<usize> = rebuild.iter().map(|(index, _)| *index).collect();
@@ -109,9 +140,14 @@ fn rebuild_work(present: &[Option<&[u8]>; TOTAL_SHARDS], rebuild: &[(usize, &mut
         present.get(*index).is_some_and(Option::is_none) && !requested[..position].contains(index)
     };
     let is_well_formed = lengths().count() >= DATA_SHARDS
-        && fits(shard_bytes, lengths().chain(rebuild.iter().map(|(_, buffer)| buffer.len())))
+        && fits(
+            shard_bytes,
+            lengths().chain(rebuild.iter().map(|(_, buffer)| buffer.len())),
+        )
         && requested.iter().enumerate().all(is_unique);
-    is_well_formed.then(|| Work::rebuild(present.each_ref().map(Option::is_some), &requested)).flatten()
+    is_well_formed
+        .then(|| Work::rebuild(present.each_ref().map(Option::is_some), &requested))
+        .flatten()
 }
 
 impl<D: Device> Codec for DeviceCodec<D> {
@@ -130,19 +166,28 @@ impl<D: Device> Codec for DeviceCodec<D> {
         parity: &mut [&mut [u8]; PARITY_SHARDS],
         sums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
     ) -> Result<(), CodecError> {
-        let lengths = data.iter().map(|shard| shard.len()).chain(parity.iter().map(|shard| shard.len()));
+        let lengths = data
+            .iter()
+            .map(|shard| shard.len())
+            .chain(parity.iter().map(|shard| shard.len()));
         let started = match fits(data[0].len(), lengths) {
             true => self.submit(Work::encode(), |shard| data[shard]),
             false => None,
         };
-        let Some(pending) = started else { return self.cpu.encode(data, parity, sums) };
+        let Some(pending) = started else {
+            return self.cpu.encode(data, parity, sums);
+        };
         let mut sums = sums;
-        let (data_sums, parity_sums) = sums.as_deref_mut().map(|sums| sums.split_at_mut(DATA_SHARDS)).unzip();
+        let (data_sums, parity_sums) = sums
+            .as_deref_mut()
+            .map(|sums| sums.split_at_mut(DATA_SHARDS))
+            .unzip();
         let mut data_sums = data_sums.into_iter().flatten();
         let lines = data.map(|shard| folded(shard, data_sums.next()));
         let mut expected = [[0; SHARD_ALIGN_BYTES]; PARITY_SHARDS];
         let mut rows = expected.each_mut().map(|line| &mut line[..]);
-        self.cpu.encode(&lines.each_ref().map(|line| &line[..]), &mut rows, None)?;
+        self.cpu
+            .encode(&lines.each_ref().map(|line| &line[..]), &mut rows, None)?;
         let outputs = parity.iter_mut().map(|shard| &mut **shard);
         if self.finish(&pending, outputs, &expected, parity_sums) {
             return Ok(());
@@ -168,10 +213,15 @@ impl<D: Device> Codec for DeviceCodec<D> {
         }
         let mut expected = vec![[0; SHARD_ALIGN_BYTES]; rebuild.len()];
         let buffers = rebuild.iter().zip(&mut expected);
-        let mut buffers: Vec<(usize, &mut [u8])> =
-            buffers.map(|((index, _), line)| (*index, &mut line[..])).collect();
-        self.cpu
-            .reconstruct(&lines.each_ref().map(|line| line.as_ref().map(|line| &line[..])), &mut buffers)?;
+        let mut buffers: Vec<(usize, &mut [u8])> = buffers
+            .map(|((index, _), line)| (*index, &mut line[..]))
+            .collect();
+        self.cpu.reconstruct(
+            &lines
+                .each_ref()
+                .map(|line| line.as_ref().map(|line| &line[..])),
+            &mut buffers,
+        )?;
         let outputs = rebuild.iter_mut().map(|(_, buffer)| &mut **buffer);
         if self.finish(&pending, outputs, &expected, None) {
             return Ok(());

@@ -1,6 +1,8 @@
 //! [`Device`]: an accelerator that processes batches of stripes. CUDA is one implementation; tests use the same kernels compiled for the CPU, optionally with injected faults.
 //!
-//! Memory is passed by value: only the owner of a job may touch its slot. A device that never responds therefore keeps the memory that it may still write to, and its caller continues without it.
+//! Memory is passed by value: only the owner of a job may touch its slot. A device that never
+//! responds therefore keeps the memory that it may still write to, and its caller continues without
+//! it.
 
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -30,7 +32,8 @@ pub(crate) trait Device: Sized + Debug + 'static {
     /// Returns the host memory ranges that the device reads without a staging copy.
     fn registrations(&self) -> Registrations;
 
-    /// Starts copying in, computing and copying out, without waiting. `lane` must be idle, and below [`LANES`].
+    /// Starts copying in, computing and copying out, without waiting. `lane` must be idle, and
+    /// below [`LANES`].
     fn launch(&mut self, lane: usize, jobs: &mut [Job<Self::Slot>]) -> Result<(), DeviceError>;
 
     /// Whether all work launched in `lane` has finished.
@@ -64,8 +67,12 @@ pub(crate) enum Input {
     Registered(RegisteredSlice),
 }
 
-/// Groups stripes by `Work`, in order of first appearance. `base` returns the start address of a job's slot.
-pub(crate) fn group_by_work<S>(jobs: &[Job<S>], base: impl Fn(usize, &S) -> u64) -> Vec<(Work, Vec<Stripe>)> {
+/// Groups stripes by `Work`, in order of first appearance. `base` returns the start address of a
+/// job's slot.
+pub(crate) fn group_by_work<S>(
+    jobs: &[Job<S>],
+    base: impl Fn(usize, &S) -> u64,
+) -> Vec<(Work, Vec<Stripe>)> {
     let mut groups: Vec<(Work, Vec<Stripe>)> = Vec::new();
     for (number, job) in jobs.iter().enumerate() {
         let stripe = Stripe::at(base(number, &job.slot), job.shard_bytes, &job.work);
@@ -118,27 +125,38 @@ pub enum DeviceError {
 }
 
 impl DeviceError {
-    /// Formats the error for a failed device startup. A timeout gets a hint to keep the driver loaded.
+    /// Formats the error for a failed device startup. A timeout gets a hint to keep the driver
+    /// loaded.
     pub(crate) fn startup_message(&self) -> String {
         match self {
             Self::Hung(_) => format!(
-                "{self}. Without the persistence daemon, the driver reinitializes all GPUs whenever the first program opens one; enable it with: systemctl enable --now nvidia-persistenced"
+                "{self}. Without the persistence daemon, the driver reinitializes all GPUs \
+                 whenever the first program opens one; enable it with: systemctl enable --now \
+                 nvidia-persistenced"
             ),
             error => error.to_string(),
         }
     }
 }
 
-/// Converts a panic into an error. The bindings panic if the driver lacks a symbol, which must not terminate the process.
-pub(crate) fn catch_driver_panic<T>(call: impl FnOnce() -> Result<T, DeviceError>) -> Result<T, DeviceError> {
+/// Converts a panic into an error. The bindings panic if the driver lacks a symbol, which must not
+/// terminate the process.
+pub(crate) fn catch_driver_panic<T>(
+    call: impl FnOnce() -> Result<T, DeviceError>,
+) -> Result<T, DeviceError> {
     catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| {
-        let text =
-            panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
-        Err(DeviceError::Missing(text.unwrap_or("no details available").to_owned()))
+        let text = panic
+            .downcast_ref::<String>()
+            .map(String::as_str)
+            .or(panic.downcast_ref::<&str>().copied());
+        Err(DeviceError::Missing(
+            text.unwrap_or("no details available").to_owned(),
+        ))
     })
 }
 
-/// Calls the driver on a separate thread and waits at most `limit`, because a call may never return.
+/// Calls the driver on a separate thread and waits at most `limit`, because a call may never
+/// return.
 pub(crate) fn call_with_timeout<T: Send + 'static>(
     limit: Duration,
     call: impl FnOnce() -> Result<T, DeviceError> + Send + 'static,
@@ -148,7 +166,9 @@ pub(crate) fn call_with_timeout<T: Send + 'static>(
         .name("tenfour-gpu-ask".to_owned())
         .spawn(move || drop(sender.send(catch_driver_panic(call))))
         .map_err(|error| DeviceError::Thread(error.to_string()))?;
-    receiver.recv_timeout(limit).unwrap_or(Err(DeviceError::Hung(limit)))
+    receiver
+        .recv_timeout(limit)
+        .unwrap_or(Err(DeviceError::Hung(limit)))
 }
 
 #[cfg(test)]
@@ -159,7 +179,11 @@ mod tests {
     fn slow_driver_start_is_awaited_and_timeout_has_hint() {
         let (gpus, each) = (16, Duration::from_secs(3));
         assert!(crate::selector::STARTUP_TIMEOUT > each * gpus);
-        assert!(DeviceError::Hung(each).startup_message().contains("enable --now nvidia-persistenced"));
+        assert!(
+            DeviceError::Hung(each)
+                .startup_message()
+                .contains("enable --now nvidia-persistenced")
+        );
         assert_eq!(
             DeviceError::Missing("cuFoo".into()).startup_message(),
             "the CUDA driver is missing or too old: cuFoo"
@@ -174,6 +198,9 @@ mod tests {
         let formatted: Result<(), _> = catch_driver_panic(|| panic!("no {}", "cuBar"));
         std::panic::set_hook(default_hook);
         assert_eq!(literal, Err(DeviceError::Missing("no cuFoo".into())));
-        assert_eq!(formatted.unwrap_err().to_string(), "the CUDA driver is missing or too old: no cuBar");
+        assert_eq!(
+            formatted.unwrap_err().to_string(),
+            "the CUDA driver is missing or too old: no cuBar"
+        );
     }
 }

@@ -1,8 +1,13 @@
-//! BLAKE3 of data in device memory. The device computes the chaining values of whole subtrees ([`SUBTREE_BYTES`]). The CPU hashes the last subtree and the upper levels, so only that subtree has to be copied.
+//! BLAKE3 of data in device memory. The device computes the chaining values of whole subtrees
+//! ([`SUBTREE_BYTES`]). The CPU hashes the last subtree and the upper levels, so only that subtree
+//! has to be copied.
 //!
-//! Invariant: the CPU always hashes the last subtree, even a full one, so the device never computes the root, which is finalised differently.
+//! Invariant: the CPU always hashes the last subtree, even a full one, so the device never computes
+//! the root, which is finalised differently.
 
-use blake3::hazmat::{ChainingValue, HasherExt as _, Mode, merge_subtrees_non_root, merge_subtrees_root};
+use blake3::hazmat::{
+    ChainingValue, HasherExt as _, Mode, merge_subtrees_non_root, merge_subtrees_root,
+};
 
 /// Number of tree levels above the chunks that the device computes.
 pub(crate) const LEVELS: u32 = 8;
@@ -14,13 +19,19 @@ pub(crate) fn subtree_count(bytes: usize) -> usize {
     bytes.saturating_sub(1) / SUBTREE_BYTES
 }
 
-/// Computes the digest from the chaining values of all subtrees but the last, and the data of the last.
+/// Computes the digest from the chaining values of all subtrees but the last, and the data of the
+/// last.
 pub(crate) fn digest(mut values: Vec<ChainingValue>, last: &[u8]) -> [u8; 32] {
     if values.is_empty() {
         return *blake3::hash(last).as_bytes();
     }
     let begin = (values.len() * SUBTREE_BYTES) as u64;
-    values.push(blake3::Hasher::new().set_input_offset(begin).update(last).finalize_non_root());
+    values.push(
+        blake3::Hasher::new()
+            .set_input_offset(begin)
+            .update(last)
+            .finalize_non_root(),
+    );
     let (left, right) = values.split_at(left_len(values.len()));
     *merge_subtrees_root(&merge(left), &merge(right), Mode::Hash).as_bytes()
 }
@@ -47,7 +58,9 @@ mod tests {
 
     #[test]
     fn subtrees_combine_to_the_full_digest() {
-        let bytes: Vec<u8> = (0..9 * SUBTREE_BYTES + 1).map(|index| ((index * 31) >> 3) as u8).collect();
+        let bytes: Vec<u8> = (0..9 * SUBTREE_BYTES + 1)
+            .map(|index| ((index * 31) >> 3) as u8)
+            .collect();
         for length in (0..=9).flat_map(|count| [count * SUBTREE_BYTES, count * SUBTREE_BYTES + 1]) {
             let bytes = &bytes[..length];
             let (whole, last) = bytes.split_at(subtree_count(length) * SUBTREE_BYTES);
@@ -58,7 +71,11 @@ mod tests {
                     .finalize_non_root()
             };
             let values = whole.chunks(SUBTREE_BYTES).enumerate().map(value).collect();
-            assert_eq!(digest(values, last), *blake3::hash(bytes).as_bytes(), "{length} bytes");
+            assert_eq!(
+                digest(values, last),
+                *blake3::hash(bytes).as_bytes(),
+                "{length} bytes"
+            );
         }
     }
 }

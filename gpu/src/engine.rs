@@ -1,8 +1,12 @@
-//! The thread that drives a device: it launches queued jobs, polls for completion, and disables the device if it fails.
+//! The thread that drives a device: it launches queued jobs, polls for completion, and disables the
+//! device if it fails.
 //!
-//! A batch is whatever was queued while all lanes were busy. If a lane is idle, a stripe is launched alone and immediately, so batching adds no latency at low load. Callers never call the driver themselves, so they can continue if it hangs.
+//! A batch is whatever was queued while all lanes were busy. If a lane is idle, a stripe is
+//! launched alone and immediately, so batching adds no latency at low load. Callers never call the
+//! driver themselves, so they can continue if it hangs.
 //!
-//! Invariant: once the device is disabled, no slot or result is handed out, and no memory that it may still write to is freed.
+//! Invariant: once the device is disabled, no slot or result is handed out, and no memory that it
+//! may still write to is freed.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -19,9 +23,11 @@ use tenfour_types::Scaled;
 use crate::device::{Device, DeviceError, Job, LANES, catch_driver_panic};
 use crate::host_memory::Registrations;
 
-/// Maximum number of stripes in flight. Each takes 14 MiB of pinned memory, and as much device memory.
+/// Maximum number of stripes in flight. Each takes 14 MiB of pinned memory, and as much device
+/// memory.
 pub(crate) const SLOTS: usize = 8;
-/// The device is disabled if a batch takes longer than this. The longest normally takes a few milliseconds.
+/// The device is disabled if a batch takes longer than this. The longest normally takes a few
+/// milliseconds.
 pub(crate) const BATCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Polling interval for running batches.
 const POLL_INTERVAL: Duration = Duration::from_micros(20);
@@ -56,7 +62,8 @@ struct Queued<S> {
 pub(crate) struct Pending<S>(Receiver<Job<S>>);
 
 impl<D: Device> Engine<D> {
-    /// Opens the device on a dedicated thread, which then owns it. Fails if opening takes longer than `open_timeout`.
+    /// Opens the device on a dedicated thread, which then owns it. Fails if opening takes longer
+    /// than `open_timeout`.
     pub(crate) fn start(
         open: impl FnOnce() -> Result<D, DeviceError> + Send + 'static,
         timeout: Duration,
@@ -79,10 +86,18 @@ impl<D: Device> Engine<D> {
             Err(error) => drop(opened.send(Err(error))),
             Ok((device, slots)) => {
                 thread_shared.state.lock().free = slots;
-                if opened.send(Ok((device.name(), device.registrations()))).is_err() {
+                if opened
+                    .send(Ok((device.name(), device.registrations())))
+                    .is_err()
+                {
                     return; // The caller has already timed out.
                 }
-                Driver { device, shared: thread_shared, lanes: [const { None }; LANES] }.run();
+                Driver {
+                    device,
+                    shared: thread_shared,
+                    lanes: [const { None }; LANES],
+                }
+                .run();
             }
         };
         thread::Builder::new()
@@ -90,9 +105,14 @@ impl<D: Device> Engine<D> {
             .spawn(body)
             .map_err(|error| DeviceError::Thread(error.to_string()))?;
         let open_timeout = open_timeout.scaled();
-        let (name, registrations) =
-            response.recv_timeout(open_timeout).unwrap_or(Err(DeviceError::Hung(open_timeout)))?;
-        Ok(Self { shared, name, registrations })
+        let (name, registrations) = response
+            .recv_timeout(open_timeout)
+            .unwrap_or(Err(DeviceError::Hung(open_timeout)))?;
+        Ok(Self {
+            shared,
+            name,
+            registrations,
+        })
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -117,10 +137,15 @@ impl<D: Device> Engine<D> {
         self.shared.state.lock().failure.clone()
     }
 
-    /// Takes a free slot. Returns `None` if there is none, or if the device is disabled or shutting down.
+    /// Takes a free slot. Returns `None` if there is none, or if the device is disabled or shutting
+    /// down.
     pub(crate) fn take_slot(&self) -> Option<D::Slot> {
         let mut state = self.shared.state.lock();
-        if state.stopping { None } else { state.free.pop() }
+        if state.stopping {
+            None
+        } else {
+            state.free.pop()
+        }
     }
 
     pub(crate) fn release_slot(&self, slot: D::Slot) {
@@ -139,14 +164,19 @@ impl<D: Device> Engine<D> {
         Pending(response)
     }
 
-    /// Waits for a job. Returns `None` if the device was disabled meanwhile, or disables it on timeout.
+    /// Waits for a job. Returns `None` if the device was disabled meanwhile, or disables it on
+    /// timeout.
     pub(crate) fn wait(&self, pending: &Pending<D::Slot>) -> Option<Job<D::Slot>> {
         let timeout = self.shared.timeout;
-        // At worst, a job waits as long in the queue as it runs; beyond that, the driver thread itself hangs. Wait once more, in case the whole process was suspended.
-        let response = pending.0.recv_timeout(timeout * 3).or_else(|error| match error {
-            RecvTimeoutError::Timeout => pending.0.recv_timeout(timeout),
-            RecvTimeoutError::Disconnected => Err(error),
-        });
+        // At worst, a job waits as long in the queue as it runs; beyond that, the driver thread
+        // itself hangs. Wait once more, in case the whole process was suspended.
+        let response = pending
+            .0
+            .recv_timeout(timeout * 3)
+            .or_else(|error| match error {
+                RecvTimeoutError::Timeout => pending.0.recv_timeout(timeout),
+                RecvTimeoutError::Disconnected => Err(error),
+            });
         match response {
             Ok(job) if self.failure().is_some() => {
                 self.release_slot(job.slot);
@@ -161,7 +191,8 @@ impl<D: Device> Engine<D> {
         }
     }
 
-    /// Starts shutting down. The thread frees the device's resources once all slots have been returned.
+    /// Starts shutting down. The thread frees the device's resources once all slots have been
+    /// returned.
     pub(crate) fn shutdown(&self) {
         self.shared.state.lock().stopping = true;
         self.shared.changed.notify_one();
@@ -181,12 +212,18 @@ impl<D: Device> Drop for Engine<D> {
 
 impl<D: Device> fmt::Debug for Engine<D> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Engine").field("name", &self.name).field("lost", &self.failure()).finish()
+        formatter
+            .debug_struct("Engine")
+            .field("name", &self.name)
+            .field("lost", &self.failure())
+            .finish()
     }
 }
 
 fn with_slots<D: Device>(mut device: D) -> Result<(D, Vec<D::Slot>), DeviceError> {
-    let slots = (0..SLOTS).map(|_| device.slot()).collect::<Result<_, _>>()?;
+    let slots = (0..SLOTS)
+        .map(|_| device.slot())
+        .collect::<Result<_, _>>()?;
     Ok((device, slots))
 }
 
@@ -272,11 +309,15 @@ impl<D: Device> Driver<D> {
     fn complete_batches(&mut self) -> Result<bool, DeviceError> {
         let mut progress = false;
         for lane in 0..LANES {
-            let Some(batch) = &self.lanes[lane] else { continue };
+            let Some(batch) = &self.lanes[lane] else {
+                continue;
+            };
             // Read the clock before polling, since the process may be suspended between the two.
             let is_overdue = batch.started.elapsed() > self.shared.timeout;
             if self.device.is_done(lane)? {
-                let Some(RunningBatch { jobs, done, .. }) = self.lanes[lane].take() else { continue };
+                let Some(RunningBatch { jobs, done, .. }) = self.lanes[lane].take() else {
+                    continue;
+                };
                 for (job, done) in jobs.into_iter().zip(done) {
                     if let Err(unwanted) = done.send(job) {
                         self.shared.release_slot(unwanted.0.slot);
@@ -292,14 +333,24 @@ impl<D: Device> Driver<D> {
 
     /// Launches all queued jobs as one batch, if a lane is idle.
     fn launch_batch(&mut self) -> Result<bool, DeviceError> {
-        let Some(lane) = self.lanes.iter().position(Option::is_none) else { return Ok(false) };
+        let Some(lane) = self.lanes.iter().position(Option::is_none) else {
+            return Ok(false);
+        };
         let queued = std::mem::take(&mut self.shared.state.lock().queue);
         if queued.is_empty() {
             return Ok(false);
         }
-        let (jobs, done) = queued.into_iter().map(|Queued { job, done }| (job, done)).unzip();
-        // Store the batch before launching it: if the launch fails halfway, the device may be using its memory.
-        let batch = self.lanes[lane].insert(RunningBatch { jobs, done, started: Instant::now() });
+        let (jobs, done) = queued
+            .into_iter()
+            .map(|Queued { job, done }| (job, done))
+            .unzip();
+        // Store the batch before launching it: if the launch fails halfway, the device may be using
+        // its memory.
+        let batch = self.lanes[lane].insert(RunningBatch {
+            jobs,
+            done,
+            started: Instant::now(),
+        });
         self.device.launch(lane, &mut batch.jobs)?;
         batch.started = Instant::now();
         self.shared.batches.fetch_add(1, Ordering::Relaxed);

@@ -1,16 +1,23 @@
 //! Folds a shard of any length into one 64-byte line, so that it can be verified cheaply.
 //!
-//! The erasure code computes each parity byte as the same linear combination of the data bytes at that offset. It therefore commutes with any weighted sum of lines: the parity of the folded data equals the folded parity. A single wrong byte is always detected, and so are several, unless they fall in the same column of the line and cancel out.
+//! The erasure code computes each parity byte as the same linear combination of the data bytes at
+//! that offset. It therefore commutes with any weighted sum of lines: the parity of the folded data
+//! equals the folded parity. A single wrong byte is always detected, and so are several, unless
+//! they fall in the same column of the line and cancel out.
 
 use tenfour_erasure::{BlockSums, crc64};
 use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_ALIGN_BYTES};
 
-/// Number of lines that are simply XORed before the running sum is doubled. It is odd, so that an identical error in all of them does not cancel out. Two equal errors in the same column of a group go undetected; doubling after every line would take more than twice as long, about as long as encoding.
+/// Number of lines that are simply XORed before the running sum is doubled. It is odd, so that an
+/// identical error in all of them does not cancel out. Two equal errors in the same column of a
+/// group go undetected; doubling after every line would take more than twice as long, about as long
+/// as encoding.
 const GROUP_LINES: usize = 15;
 
 pub(crate) type Line = [u8; SHARD_ALIGN_BYTES];
 
-/// Folds a shard, whose length must be a multiple of a line. Also computes its block CRCs into `sums`, while the data is in cache.
+/// Folds a shard, whose length must be a multiple of a line. Also computes its block CRCs into
+/// `sums`, while the data is in cache.
 pub(crate) fn folded(shard: &[u8], mut sums: Option<&mut BlockSums>) -> Line {
     let mut sum = [0; SHARD_ALIGN_BYTES];
     if let Some(sums) = &mut sums {
@@ -23,14 +30,17 @@ pub(crate) fn folded(shard: &[u8], mut sums: Option<&mut BlockSums>) -> Line {
         for group in block.chunks(GROUP_LINES * SHARD_ALIGN_BYTES) {
             sum = sum.map(doubled);
             for line in group.as_chunks::<SHARD_ALIGN_BYTES>().0 {
-                sum.iter_mut().zip(line).for_each(|(sum, byte)| *sum ^= byte);
+                sum.iter_mut()
+                    .zip(line)
+                    .for_each(|(sum, byte)| *sum ^= byte);
             }
         }
     }
     sum
 }
 
-/// Multiplies by two in the code's field, GF(2^8) over 0x11d. Branch-free, so that the compiler vectorises it.
+/// Multiplies by two in the code's field, GF(2^8) over 0x11d. Branch-free, so that the compiler
+/// vectorises it.
 fn doubled(byte: u8) -> u8 {
     let overflow = (byte.cast_signed() >> 7).cast_unsigned();
     (byte << 1) ^ (overflow & 0x1d)
@@ -49,10 +59,15 @@ mod tests {
             let lines = data(&shards).map(|shard| folded(shard, None));
             let mut expected = [[0; SHARD_ALIGN_BYTES]; 4];
             let mut rows = expected.each_mut().map(|line| &mut line[..]);
-            best().encode(&lines.each_ref().map(|line| &line[..]), &mut rows, None).unwrap();
+            best()
+                .encode(&lines.each_ref().map(|line| &line[..]), &mut rows, None)
+                .unwrap();
             for (shard, expected) in shards[10..].iter().zip(expected) {
                 let mut sums = BlockSums::new();
-                assert_eq!((folded(shard, Some(&mut sums)), sums), (expected, block_sums(shard)));
+                assert_eq!(
+                    (folded(shard, Some(&mut sums)), sums),
+                    (expected, block_sums(shard))
+                );
                 for wrong in [0, 63, shard_bytes / 2, shard_bytes - 1] {
                     let mut shard = shard.clone();
                     shard[wrong] ^= 0x80;

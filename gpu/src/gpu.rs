@@ -52,14 +52,21 @@ impl Gpu {
 
     fn require_device(found: Probe) -> Result<Probe, OpenError> {
         let reason = match &found {
-            Probe { driver: Err(reason), .. } => reason.clone(),
-            Probe { devices, .. } if devices.is_empty() => "the driver reports no devices".to_owned(),
+            Probe {
+                driver: Err(reason),
+                ..
+            } => reason.clone(),
+            Probe { devices, .. } if devices.is_empty() => {
+                "the driver reports no devices".to_owned()
+            }
             _ => return Ok(found),
         };
         Err(OpenError { reason, found })
     }
 
-    /// Opens the first device, as selected by `CUDA_VISIBLE_DEVICES`. `cpu` is the CPU codec, and `processors` the number of calls that can run concurrently at full speed. Unless `when` is `Always`, nothing goes to the device before [`Gpu::measure`].
+    /// Opens the first device, as selected by `CUDA_VISIBLE_DEVICES`. `cpu` is the CPU codec, and
+    /// `processors` the number of calls that can run concurrently at full speed. Unless `when` is
+    /// `Always`, nothing goes to the device before [`Gpu::measure`].
     pub fn open(cpu: Arc<dyn Codec>, when: When, processors: usize) -> Result<Self, OpenError> {
         let found = Self::require_device(probe_with_timeout(STARTUP_TIMEOUT))?;
         let (opened, module) = sync_channel(1);
@@ -69,17 +76,32 @@ impl Gpu {
             let _ = opened.send(module);
             Ok(device)
         };
-        let engine = Engine::start(open, BATCH_TIMEOUT, STARTUP_TIMEOUT)
-            .map_err(|error| OpenError { reason: error.startup_message(), found: found.clone() })?;
-        let module =
-            module.recv().map_err(|_| OpenError { reason: "the GPU thread exited".to_owned(), found })?;
+        let engine =
+            Engine::start(open, BATCH_TIMEOUT, STARTUP_TIMEOUT).map_err(|error| OpenError {
+                reason: error.startup_message(),
+                found: found.clone(),
+            })?;
+        let module = module.recv().map_err(|_| OpenError {
+            reason: "the GPU thread exited".to_owned(),
+            found,
+        })?;
         let counters = Arc::<Counters>::default();
         let codec = DeviceCodec::new(engine, cpu, counters.clone());
-        let selector = Arc::new(CodecSelector::new(codec, when, processors, counters.clone()));
-        Ok(Self { selector, module, counters })
+        let selector = Arc::new(CodecSelector::new(
+            codec,
+            when,
+            processors,
+            counters.clone(),
+        ));
+        Ok(Self {
+            selector,
+            module,
+            counters,
+        })
     }
 
-    /// Returns a codec that uses the device where that is cheaper, and the CPU otherwise or after a device failure.
+    /// Returns a codec that uses the device where that is cheaper, and the CPU otherwise or after a
+    /// device failure.
     #[must_use]
     pub fn codec(&self) -> Arc<dyn Codec> {
         self.selector.clone()
@@ -97,20 +119,27 @@ impl Gpu {
         self.selector.codec().engine().failure()
     }
 
-    /// Registers host memory, so that the device reads it without a staging copy. The range must be whole pages, and `owner` must keep it mapped.
+    /// Registers host memory, so that the device reads it without a staging copy. The range must be
+    /// whole pages, and `owner` must keep it mapped.
     pub fn register(
         &self,
         owner: impl Any + Send + Sync,
         start: usize,
         bytes: usize,
     ) -> Result<(), DeviceError> {
-        let (module, list) = (self.module.clone(), self.selector.codec().engine().registrations().clone());
+        let (module, list) = (
+            self.module.clone(),
+            self.selector.codec().engine().registrations().clone(),
+        );
         // Registration makes every page resident.
         let extra_time = REGISTER_TIME_PER_GIB * (bytes >> 30) as u32;
-        self.call_driver(extra_time, move || ffi::register(&module, &list, Box::new(owner), start, bytes))
+        self.call_driver(extra_time, move || {
+            ffi::register(&module, &list, Box::new(owner), start, bytes)
+        })
     }
 
-    /// Calls the driver with a timeout, extended by `extra_time`. Disables the device if it expires.
+    /// Calls the driver with a timeout, extended by `extra_time`. Disables the device if it
+    /// expires.
     fn call_driver<T: Send + 'static>(
         &self,
         extra_time: Duration,
@@ -134,15 +163,19 @@ impl Gpu {
         self.selector.is_device_useful()
     }
 
-    /// Releases the device's memory, registrations and context on a background thread. The codec keeps working on the CPU.
+    /// Releases the device's memory, registrations and context on a background thread. The codec
+    /// keeps working on the CPU.
     pub fn release(self) {
-        let Self { selector, module, .. } = self;
+        let Self {
+            selector, module, ..
+        } = self;
         // Drop this first, so that the engine's thread holds the last reference.
         drop(module);
         selector.codec().engine().shutdown();
     }
 
-    /// Measures the CPU and the device with registered and unregistered memory, and uses the results for selection from now on.
+    /// Measures the CPU and the device with registered and unregistered memory, and uses the
+    /// results for selection from now on.
     pub fn measure(&self) -> Result<Costs, DeviceError> {
         let mut costs = self.costs(&mut vec![0xa5; STRIPE_BYTES])?;
         let mut pinned = self.pinned(1)?;
@@ -178,11 +211,14 @@ impl Gpu {
         &self.module
     }
 
-    /// Runs benchmarks, each for `duration`: the kernels alone, relative to a plain device copy; and, for shards of up to `SHARD_BYTES_MAX`, with transfers and end to end.
+    /// Runs benchmarks, each for `duration`: the kernels alone, relative to a plain device copy;
+    /// and, for shards of up to `SHARD_BYTES_MAX`, with transfers and end to end.
     pub fn bench(&self, shards: &[usize], duration: Duration) -> Result<Vec<Row>, DeviceError> {
         let mut rows = Vec::new();
         for shard_bytes in shards.iter().copied() {
-            rows.extend(catch_driver_panic(|| self.bench_kernels(shard_bytes, duration))?);
+            rows.extend(catch_driver_panic(|| {
+                self.bench_kernels(shard_bytes, duration)
+            })?);
             if shard_bytes > SHARD_BYTES_MAX {
                 continue; // Too large for a slot.
             }
@@ -190,13 +226,17 @@ impl Gpu {
             let mut host = vec![vec![0xa5; STRIPE_BYTES]; SLOTS];
             for callers in [1, SLOTS] {
                 let mut registered: Vec<&mut [u8]> = pinned.buffers().take(callers).collect();
-                let mut host: Vec<&mut [u8]> =
-                    host.iter_mut().take(callers).map(|memory| &mut memory[..]).collect();
+                let mut host: Vec<&mut [u8]> = host
+                    .iter_mut()
+                    .take(callers)
+                    .map(|memory| &mut memory[..])
+                    .collect();
                 for (residency, buffers) in [("registered", &mut registered), ("host", &mut host)] {
                     for (op, with_sums) in [("encode", false), ("encode+crc", true)] {
                         let codec = self.selector.codec();
-                        let gb_per_s = measure::rate(codec, buffers, shard_bytes, with_sums, duration)
-                            .map_err(measurement_error)?;
+                        let gb_per_s =
+                            measure::rate(codec, buffers, shard_bytes, with_sums, duration)
+                                .map_err(measurement_error)?;
                         rows.push(Row {
                             op,
                             shard_bytes,
@@ -212,7 +252,11 @@ impl Gpu {
         Ok(rows)
     }
 
-    fn bench_kernels(&self, shard_bytes: usize, duration: Duration) -> Result<Vec<Row>, DeviceError> {
+    fn bench_kernels(
+        &self,
+        shard_bytes: usize,
+        duration: Duration,
+    ) -> Result<Vec<Row>, DeviceError> {
         let mut memory = DeviceMemory::new(&self.module, BENCH_BYTES)?;
         let half = BENCH_BYTES / 2;
         let (copies, time) = repeat(&mut memory, duration, |memory| memory.launch_copy(half))?;
@@ -221,14 +265,23 @@ impl Gpu {
         let lost = |count: usize| std::array::from_fn(|shard| shard >= count);
         let ops = [
             ("encode", Some(Work::encode()), TOTAL_SHARDS),
-            ("reconstruct1", Work::rebuild(lost(1), &[0]), DATA_SHARDS + 1),
-            ("reconstruct4", Work::rebuild(lost(4), &[0, 1, 2, 3]), TOTAL_SHARDS),
+            (
+                "reconstruct1",
+                Work::rebuild(lost(1), &[0]),
+                DATA_SHARDS + 1,
+            ),
+            (
+                "reconstruct4",
+                Work::rebuild(lost(4), &[0, 1, 2, 3]),
+                TOTAL_SHARDS,
+            ),
         ];
         let mut rows = Vec::new();
         for (op, work, moved_shards) in ops {
             let Some(work) = work else { continue };
-            let (launches, time) =
-                repeat(&mut memory, duration, |memory| memory.launch(stripes, shard_bytes, &work))?;
+            let (launches, time) = repeat(&mut memory, duration, |memory| {
+                memory.launch(stripes, shard_bytes, &work)
+            })?;
             let gb_per_s = measure::gb_per_s(launches * stripes as u64, shard_bytes, time);
             let share = gb_per_s * moved_shards as f64 / DATA_SHARDS as f64 / copied_gb_per_s;
             rows.push(Row {
@@ -245,20 +298,29 @@ impl Gpu {
 
     /// Allocates pinned stripes that the device reads without a staging copy.
     fn pinned(&self, stripes: usize) -> Result<PinnedStripes<'_>, DeviceError> {
-        let mut all = PinnedStripes { gpu: self, stripes: Vec::new() };
+        let mut all = PinnedStripes {
+            gpu: self,
+            stripes: Vec::new(),
+        };
         for _ in 0..stripes {
             let module = self.module.clone();
-            let mut memory =
-                self.call_driver(Duration::ZERO, move || Pinned::new(module.context(), STRIPE_BYTES))?;
+            let mut memory = self.call_driver(Duration::ZERO, move || {
+                Pinned::new(module.context(), STRIPE_BYTES)
+            })?;
             memory.fill(0xa5);
-            self.selector.codec().engine().registrations().add(memory.as_ptr().addr(), STRIPE_BYTES, ());
+            self.selector.codec().engine().registrations().add(
+                memory.as_ptr().addr(),
+                STRIPE_BYTES,
+                (),
+            );
             all.stripes.push(memory);
         }
         Ok(all)
     }
 }
 
-/// Repeats `launch` for `duration`, in batches that take well under a second. Returns the number of launches and the elapsed time.
+/// Repeats `launch` for `duration`, in batches that take well under a second. Returns the number of
+/// launches and the elapsed time.
 fn repeat(
     memory: &mut DeviceMemory,
     duration: Duration,
@@ -280,7 +342,10 @@ fn repeat(
 
 /// Converts a codec error on a benchmark stripe.
 fn measurement_error(error: CodecError) -> DeviceError {
-    DeviceError::Driver { call: "measurement", reason: error.to_string() }
+    DeviceError::Driver {
+        call: "measurement",
+        reason: error.to_string(),
+    }
 }
 
 struct PinnedStripes<'a> {
@@ -290,7 +355,10 @@ struct PinnedStripes<'a> {
 
 impl PinnedStripes<'_> {
     fn memory(&mut self, number: usize) -> &mut [u8] {
-        self.stripes.get_mut(number).map(|memory| &mut **memory).unwrap_or_default()
+        self.stripes
+            .get_mut(number)
+            .map(|memory| &mut **memory)
+            .unwrap_or_default()
     }
 
     fn buffers(&mut self) -> impl Iterator<Item = &mut [u8]> {
@@ -313,6 +381,11 @@ impl Drop for PinnedStripes<'_> {
 
 impl fmt::Display for Gpu {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{} and the CPU ({})", self.device_name(), self.selector.codec().cpu().name())
+        write!(
+            formatter,
+            "{} and the CPU ({})",
+            self.device_name(),
+            self.selector.codec().cpu().name()
+        )
     }
 }

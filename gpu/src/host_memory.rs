@@ -1,6 +1,8 @@
 //! Tracks the host memory that the device can read without a staging copy.
 //!
-//! Invariant: a [`RegisteredSlice`] is created only for a slice within a registered range, and a range's owner lives as long as the range is listed. The device only reads such memory, so a caller that has stopped waiting may release it at any time.
+//! Invariant: a [`RegisteredSlice`] is created only for a slice within a registered range, and a
+//! range's owner lives as long as the range is listed. The device only reads such memory, so a
+//! caller that has stopped waiting may release it at any time.
 
 use std::any::Any;
 use std::fmt;
@@ -27,7 +29,11 @@ pub(crate) struct RegisteredSlice {
 impl Registrations {
     /// Adds a range, which `owner` keeps registered.
     pub(crate) fn add(&self, start: usize, bytes: usize, owner: impl Any + Send + Sync) {
-        self.0.write().push(Range { start, bytes, _owner: Box::new(owner) });
+        self.0.write().push(Range {
+            start,
+            bytes,
+            _owner: Box::new(owner),
+        });
     }
 
     /// Removes the range that begins at `start`.
@@ -48,14 +54,21 @@ impl Registrations {
                 .checked_sub(range.start)
                 .is_some_and(|offset| offset <= range.bytes && range.bytes - offset >= slice.len())
         };
-        self.0.read().iter().any(covers).then_some(RegisteredSlice { address })
+        self.0
+            .read()
+            .iter()
+            .any(covers)
+            .then_some(RegisteredSlice { address })
     }
 }
 
 impl fmt::Debug for Registrations {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ranges = self.0.read();
-        formatter.debug_list().entries(ranges.iter().map(|range| (range.start, range.bytes))).finish()
+        formatter
+            .debug_list()
+            .entries(ranges.iter().map(|range| (range.start, range.bytes)))
+            .finish()
     }
 }
 
@@ -69,7 +82,10 @@ mod tests {
         let registrations = Registrations::default();
         assert!(registrations.find(&memory[10..20]).is_none());
         registrations.add(memory[10..].as_ptr().addr(), 50, ());
-        assert_eq!(registrations.find(&memory[10..60]).unwrap().address, memory[10..].as_ptr().addr());
+        assert_eq!(
+            registrations.find(&memory[10..60]).unwrap().address,
+            memory[10..].as_ptr().addr()
+        );
         assert!(registrations.find(&memory[59..60]).is_some());
         assert!(registrations.find(&memory[9..20]).is_none());
         assert!(registrations.find(&memory[59..61]).is_none());

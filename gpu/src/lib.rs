@@ -1,14 +1,21 @@
 //! The 10+4 erasure code of tenfour on CUDA, which is detected at run time.
 //!
-//! [`Gpu::codec`] is a [`Codec`](tenfour_erasure::Codec) that runs each stripe on the device or the CPU, whichever is cheaper, and only on the CPU once the device has failed. [`probe`] reports the available driver and devices.
+//! [`Gpu::codec`] is a [`Codec`](tenfour_erasure::Codec) that runs each stripe on the device or the
+//! CPU, whichever is cheaper, and only on the CPU once the device has failed. [`probe`] reports the
+//! available driver and devices.
 //!
-//! [`CudaDevices`] gives access to applications' device memory, for clients that upload from it and download into it.
+//! [`CudaDevices`] gives access to applications' device memory, for clients that upload from it and
+//! download into it.
 //!
-//! **Nothing here has run on a GPU yet.** The kernel source, compiled for the CPU, and the bundled PTX, run by an interpreter, are checked byte for byte against the reference. The watchdog is tested with mock devices that inject faults.
+//! **Nothing here has run on a GPU yet.** The kernel source, compiled for the CPU, and the bundled
+//! PTX, run by an interpreter, are checked byte for byte against the reference. The watchdog is
+//! tested with mock devices that inject faults.
 //!
-//! This crate knows nothing about nodes or gateways, and does not link to CUDA at build time, so it works on machines without a driver.
+//! This crate knows nothing about nodes or gateways, and does not link to CUDA at build time, so it
+//! works on machines without a driver.
 //!
-//! Invariant: callers never wait for a device without a timeout, and never receive unverified output from it.
+//! Invariant: callers never wait for a device without a timeout, and never receive unverified
+//! output from it.
 #![warn(missing_docs)]
 
 mod codec;
@@ -29,7 +36,8 @@ mod work;
 
 pub use device::DeviceError;
 pub use ffi::{
-    CudaDevices, CudaMemory, CudaRegion, DeviceMemory, DmaBuf, FoundDevice, Module, NotShared, PointerError,
+    CudaDevices, CudaMemory, CudaRegion, DeviceMemory, DmaBuf, FoundDevice, Module, NotShared,
+    PointerError,
 };
 pub use gpu::{Gpu, OpenError};
 pub use probe::{LOOKED_FOR, Probe, probe};

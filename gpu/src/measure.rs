@@ -1,4 +1,5 @@
-//! Measures the cost of a stripe on this machine's CPU and device, for codec selection at startup and for benchmarks.
+//! Measures the cost of a stripe on this machine's CPU and device, for codec selection at startup
+//! and for benchmarks.
 //!
 //! Invariant: CPU and device rounds alternate, and the medians are used.
 
@@ -28,13 +29,15 @@ pub struct Row {
     pub op: &'static str,
     /// Size of each shard.
     pub shard_bytes: usize,
-    /// Where the data is: `device` (the kernel alone), `registered` (copied in and out by the device) or `host` (also staged).
+    /// Where the data is: `device` (the kernel alone), `registered` (copied in and out by the
+    /// device) or `host` (also staged).
     pub residency: &'static str,
     /// Number of concurrent callers.
     pub callers: usize,
     /// Data throughput in 10^9 bytes per second.
     pub gb_per_s: f64,
-    /// For kernel-only rows: the rate of bytes read and written, as a fraction of the device's memory copy bandwidth.
+    /// For kernel-only rows: the rate of bytes read and written, as a fraction of the device's
+    /// memory copy bandwidth.
     pub of_copy_bandwidth: Option<f64>,
 }
 
@@ -49,7 +52,11 @@ impl<'a> Stripe<'a> {
     /// `memory` must hold at least 14 shards.
     fn new(memory: &'a mut [u8], shard_bytes: usize) -> Self {
         let sums = Box::new([const { BlockSums::new() }; TOTAL_SHARDS]);
-        Self { memory, shard_bytes, sums }
+        Self {
+            memory,
+            shard_bytes,
+            sums,
+        }
     }
 
     fn encode(&mut self, codec: &dyn Codec, with_sums: bool) -> Result<(), CodecError> {
@@ -78,14 +85,21 @@ impl<'a> Stripe<'a> {
     }
 
     /// Runs one round, and returns the wall-clock and CPU time per call.
-    fn round(&mut self, codec: &dyn Codec, operation: Operation) -> Result<(Duration, Duration), CodecError> {
+    fn round(
+        &mut self,
+        codec: &dyn Codec,
+        operation: Operation,
+    ) -> Result<(Duration, Duration), CodecError> {
         let (started, busy) = (Instant::now(), thread_cpu_time());
         let mut calls = 0;
         loop {
             self.run(codec, operation)?;
             calls += 1;
             if started.elapsed() >= ROUND_DURATION {
-                return Ok((started.elapsed() / calls, thread_cpu_time().saturating_sub(busy) / calls));
+                return Ok((
+                    started.elapsed() / calls,
+                    thread_cpu_time().saturating_sub(busy) / calls,
+                ));
             }
         }
     }
@@ -94,7 +108,10 @@ impl<'a> Stripe<'a> {
 /// Returns the calling thread's CPU time.
 fn thread_cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
-    Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32)
+    Duration::new(
+        time.tv_sec.unsigned_abs(),
+        time.tv_nsec.unsigned_abs() as u32,
+    )
 }
 
 fn median<T: Ord + Copy + Default>(mut values: Vec<T>) -> T {
@@ -102,8 +119,12 @@ fn median<T: Ord + Copy + Default>(mut values: Vec<T>) -> T {
     values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
-/// Measures costs in `memory`, which holds [`STRIPE_BYTES`] and may or may not be registered. Takes well under a second.
-pub(crate) fn costs<D: Device>(codec: &DeviceCodec<D>, memory: &mut [u8]) -> Result<Costs, CodecError> {
+/// Measures costs in `memory`, which holds [`STRIPE_BYTES`] and may or may not be registered. Takes
+/// well under a second.
+pub(crate) fn costs<D: Device>(
+    codec: &DeviceCodec<D>,
+    memory: &mut [u8],
+) -> Result<Costs, CodecError> {
     let mut costs = Vec::new();
     let in_place = codec.is_registered(memory);
     for operation in [Operation::Encode, Operation::Rebuild] {
@@ -117,7 +138,14 @@ pub(crate) fn costs<D: Device>(codec: &DeviceCodec<D>, memory: &mut [u8]) -> Res
                 device_busy.push(busy);
             }
             let (cpu, device, device_busy) = (median(cpu), median(device), median(device_busy));
-            costs.push(Cost { operation, shard_bytes, in_place, cpu, device, device_busy });
+            costs.push(Cost {
+                operation,
+                shard_bytes,
+                in_place,
+                cpu,
+                device,
+                device_busy,
+            });
         }
     }
     Ok(Costs(costs))
@@ -149,7 +177,10 @@ pub(crate) fn rate(
                 })
             })
             .collect();
-        callers.into_iter().map(|caller| caller.join().unwrap_or(Ok(0))).sum::<Result<u64, CodecError>>()
+        callers
+            .into_iter()
+            .map(|caller| caller.join().unwrap_or(Ok(0)))
+            .sum::<Result<u64, CodecError>>()
     })?;
     Ok(gb_per_s(stripes, shard_bytes, started.elapsed()))
 }

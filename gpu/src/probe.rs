@@ -1,6 +1,7 @@
 //! Detects the CUDA driver and devices on this machine.
 //!
-//! Invariant: [`probe`] never panics, fails or hangs; it describes what is missing instead. It creates no context on any device.
+//! Invariant: [`probe`] never panics, fails or hangs; it describes what is missing instead. It
+//! creates no context on any device.
 
 use std::fmt;
 use std::time::Duration;
@@ -12,7 +13,10 @@ use crate::ffi::{self, FoundDevice};
 use crate::selector::STARTUP_TIMEOUT;
 
 /// The libraries that [`probe`] tries to load, by their Linux names.
-pub const LOOKED_FOR: [&str; 2] = ["libcuda.so (the NVIDIA driver)", "libnvrtc.so (the run-time compiler)"];
+pub const LOOKED_FOR: [&str; 2] = [
+    "libcuda.so (the NVIDIA driver)",
+    "libnvrtc.so (the run-time compiler)",
+];
 
 /// The result of probing for CUDA.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,7 +29,8 @@ pub struct Probe {
     pub devices: Vec<FoundDevice>,
 }
 
-/// Detects the driver, the run-time compiler and the devices. Takes at most a minute, multiplied by the process's timeout scale. Creates no context on any device.
+/// Detects the driver, the run-time compiler and the devices. Takes at most a minute, multiplied by
+/// the process's timeout scale. Creates no context on any device.
 #[must_use]
 pub fn probe() -> Probe {
     probe_with_timeout(STARTUP_TIMEOUT)
@@ -44,11 +49,23 @@ fn detect() -> Probe {
     let compiler = catch_driver_panic(|| Ok(ffi::probe::compiler_is_present())).unwrap_or(false);
     if !catch_driver_panic(|| Ok(ffi::probe::driver_is_present())).unwrap_or(false) {
         let reason = format!("the dynamic loader could not find {}", LOOKED_FOR[0]);
-        return Probe { driver: Err(reason), compiler, devices: Vec::new() };
+        return Probe {
+            driver: Err(reason),
+            compiler,
+            devices: Vec::new(),
+        };
     }
     match catch_driver_panic(|| Ok((ffi::probe::driver_version()?, ffi::probe::devices()?))) {
-        Ok((version, devices)) => Probe { driver: Ok(version), compiler, devices },
-        Err(reason) => Probe { driver: Err(reason.to_string()), compiler, devices: Vec::new() },
+        Ok((version, devices)) => Probe {
+            driver: Ok(version),
+            compiler,
+            devices,
+        },
+        Err(reason) => Probe {
+            driver: Err(reason.to_string()),
+            compiler,
+            devices: Vec::new(),
+        },
     }
 }
 
@@ -58,9 +75,24 @@ impl fmt::Display for Probe {
             Ok((major, minor)) => writeln!(formatter, "CUDA driver: {major}.{minor}")?,
             Err(reason) => writeln!(formatter, "CUDA driver: none ({reason})")?,
         }
-        writeln!(formatter, "{}: {}", LOOKED_FOR[1], if self.compiler { "found" } else { "not found" })?;
-        for FoundDevice { ordinal, name, compute_capability: (major, minor), memory_bytes } in &self.devices {
-            writeln!(formatter, "device {ordinal}: {name}, sm_{major}{minor}, {} MiB", memory_bytes >> 20)?;
+        writeln!(
+            formatter,
+            "{}: {}",
+            LOOKED_FOR[1],
+            if self.compiler { "found" } else { "not found" }
+        )?;
+        for FoundDevice {
+            ordinal,
+            name,
+            compute_capability: (major, minor),
+            memory_bytes,
+        } in &self.devices
+        {
+            writeln!(
+                formatter,
+                "device {ordinal}: {name}, sm_{major}{minor}, {} MiB",
+                memory_bytes >> 20
+            )?;
         }
         write!(formatter, "devices: {}", self.devices.len())
     }
@@ -72,9 +104,17 @@ mod tests {
 
     #[test]
     fn display_lists_findings() {
-        let device =
-            FoundDevice { ordinal: 0, name: "H".into(), compute_capability: (9, 0), memory_bytes: 80 << 30 };
-        let detect = Probe { driver: Ok((13, 0)), compiler: true, devices: vec![device] };
+        let device = FoundDevice {
+            ordinal: 0,
+            name: "H".into(),
+            compute_capability: (9, 0),
+            memory_bytes: 80 << 30,
+        };
+        let detect = Probe {
+            driver: Ok((13, 0)),
+            compiler: true,
+            devices: vec![device],
+        };
         assert!(detect.to_string().contains("device 0: H, sm_90, 81920 MiB"));
     }
 }

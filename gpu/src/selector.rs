@@ -1,8 +1,11 @@
 //! [`CodecSelector`]: chooses between the GPU and the CPU for each stripe.
 //!
-//! The choice uses costs measured on this machine for the stripe's size and kind of memory. With idle cores, the lower latency wins. When all cores are already encoding, the lower CPU time wins: the copies and checksums for the device, against doing all the work on the CPU.
+//! The choice uses costs measured on this machine for the stripe's size and kind of memory. With
+//! idle cores, the lower latency wins. When all cores are already encoding, the lower CPU time
+//! wins: the copies and checksums for the device, against doing all the work on the CPU.
 //!
-//! Invariant: no stripe goes to the device before it has been measured, unless the operator has forced its use.
+//! Invariant: no stripe goes to the device before it has been measured, unless the operator has
+//! forced its use.
 
 use std::fmt;
 use std::sync::Arc;
@@ -26,7 +29,9 @@ pub enum When {
     Always,
 }
 
-/// Timeout for slow driver calls at process startup. The driver may have to compile the kernels, and without its persistence daemon it reinitialises every GPU in the machine, at 1 to 3 s each (docs.nvidia.com/deploy/driver-persistence, "Overview").
+/// Timeout for slow driver calls at process startup. The driver may have to compile the kernels,
+/// and without its persistence daemon it reinitialises every GPU in the machine, at 1 to 3 s each
+/// (docs.nvidia.com/deploy/driver-persistence, "Overview").
 pub(crate) const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An erasure coding operation on a stripe.
@@ -60,7 +65,8 @@ pub struct Cost {
 pub struct Costs(pub Vec<Cost>);
 
 impl Costs {
-    /// Whether the device is the better choice. Its advantage grows with size, so the next smaller measured size is used.
+    /// Whether the device is the better choice. Its advantage grows with size, so the next smaller
+    /// measured size is used.
     fn prefer_device(
         &self,
         operation: Operation,
@@ -69,16 +75,28 @@ impl Costs {
         is_loaded: bool,
     ) -> bool {
         let is_same_kind = |cost: &&Cost| cost.operation == operation && cost.in_place == in_place;
-        let candidates = self.0.iter().filter(is_same_kind).filter(|cost| cost.shard_bytes <= shard_bytes);
-        candidates.max_by_key(|cost| cost.shard_bytes).is_some_and(|cost| {
-            let device_cost = if is_loaded { cost.device_busy } else { cost.device };
-            device_cost < cost.cpu
-        })
+        let candidates = self
+            .0
+            .iter()
+            .filter(is_same_kind)
+            .filter(|cost| cost.shard_bytes <= shard_bytes);
+        candidates
+            .max_by_key(|cost| cost.shard_bytes)
+            .is_some_and(|cost| {
+                let device_cost = if is_loaded {
+                    cost.device_busy
+                } else {
+                    cost.device
+                };
+                device_cost < cost.cpu
+            })
     }
 
     /// Whether the device is the better choice in any measured case.
     fn ever_prefer_device(&self) -> bool {
-        self.0.iter().any(|cost| cost.device.min(cost.device_busy) < cost.cpu)
+        self.0
+            .iter()
+            .any(|cost| cost.device.min(cost.device_busy) < cost.cpu)
     }
 
     /// Returns the smallest shard size at which the device is chosen for encoding.
@@ -86,7 +104,9 @@ impl Costs {
     pub fn encodes_from(&self, in_place: bool, is_loaded: bool) -> Option<usize> {
         let mut sizes: Vec<usize> = self.0.iter().map(|cost| cost.shard_bytes).collect();
         sizes.sort_unstable();
-        sizes.into_iter().find(|bytes| self.prefer_device(Operation::Encode, *bytes, in_place, is_loaded))
+        sizes
+            .into_iter()
+            .find(|bytes| self.prefer_device(Operation::Encode, *bytes, in_place, is_loaded))
     }
 }
 
@@ -94,16 +114,22 @@ impl fmt::Display for Costs {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let memory_kinds = [(true, "registered"), (false, "other")];
         let loads = [(false, "an idle"), (true, "a busy")];
-        for (number, ((in_place, memory_kind), (is_loaded, load))) in
-            memory_kinds.into_iter().flat_map(|memory_kind| loads.map(|load| (memory_kind, load))).enumerate()
+        for (number, ((in_place, memory_kind), (is_loaded, load))) in memory_kinds
+            .into_iter()
+            .flat_map(|memory_kind| loads.map(|load| (memory_kind, load)))
+            .enumerate()
         {
             let comma = if number == 0 { "" } else { ", " };
             match self.encodes_from(in_place, is_loaded) {
                 Some(bytes) => write!(
                     formatter,
-                    "{comma}{memory_kind} memory on {load} machine: GPU for shards of at least {bytes} bytes"
+                    "{comma}{memory_kind} memory on {load} machine: GPU for shards of at least \
+                     {bytes} bytes"
                 )?,
-                None => write!(formatter, "{comma}{memory_kind} memory on {load} machine: CPU")?,
+                None => write!(
+                    formatter,
+                    "{comma}{memory_kind} memory on {load} machine: CPU"
+                )?,
             }
         }
         Ok(())
@@ -122,7 +148,12 @@ pub(crate) struct CodecSelector<D: Device> {
 }
 
 impl<D: Device> CodecSelector<D> {
-    pub(crate) fn new(codec: DeviceCodec<D>, when: When, processors: usize, counters: Arc<Counters>) -> Self {
+    pub(crate) fn new(
+        codec: DeviceCodec<D>,
+        when: When,
+        processors: usize,
+        counters: Arc<Counters>,
+    ) -> Self {
         Self {
             codec,
             mode: when,
@@ -154,7 +185,9 @@ impl<D: Device> CodecSelector<D> {
                 // Count this call too.
                 let is_loaded = self.on_cpu.load(Ordering::Relaxed) + 1 >= self.processors;
                 let in_place = self.codec.is_registered(sample);
-                self.costs.read().prefer_device(operation, sample.len(), in_place, is_loaded)
+                self.costs
+                    .read()
+                    .prefer_device(operation, sample.len(), in_place, is_loaded)
                     && self.codec.engine().has_free_slot()
             }
         }
@@ -178,7 +211,8 @@ impl<D: Device> Codec for CodecSelector<D> {
         }
     }
 
-    /// Follows the device codec if any stripe may go there, because selection and measurements are based on the length of a call.
+    /// Follows the device codec if any stripe may go there, because selection and measurements are
+    /// based on the length of a call.
     fn takes_whole_stripes(&self) -> bool {
         self.is_device_useful() && self.codec.takes_whole_stripes()
     }
@@ -214,7 +248,11 @@ impl<D: Device> Codec for CodecSelector<D> {
         present: &[Option<Source<'_>>; TOTAL_SHARDS],
         rebuild: &mut [Rebuilt<'_>],
     ) -> Result<(), CodecError> {
-        let sample = present.iter().flatten().next().map_or(&[][..], |source| source.bytes);
+        let sample = present
+            .iter()
+            .flatten()
+            .next()
+            .map_or(&[][..], |source| source.bytes);
         if self.should_offload(Operation::Rebuild, sample) {
             self.codec.reconstruct_verified(present, rebuild)
         } else {
@@ -251,10 +289,20 @@ mod tests {
 
     #[test]
     fn selects_by_size_load_and_memory_kind() {
-        let costs = Costs(vec![cost(4096, 4, 60, 10), cost(1 << 20, 600, 300, 200), cost(65536, 40, 80, 15)]);
+        let costs = Costs(vec![
+            cost(4096, 4, 60, 10),
+            cost(1 << 20, 600, 300, 200),
+            cost(65536, 40, 80, 15),
+        ]);
         let prefer = |bytes, loaded| costs.prefer_device(Operation::Encode, bytes, true, loaded);
-        assert_eq!([4095, 4096, 65535, 65536].map(|bytes| prefer(bytes, true)), [false, false, false, true]);
-        assert_eq!([65536, (1 << 20) - 64, 1 << 20].map(|bytes| prefer(bytes, false)), [false, false, true]);
+        assert_eq!(
+            [4095, 4096, 65535, 65536].map(|bytes| prefer(bytes, true)),
+            [false, false, false, true]
+        );
+        assert_eq!(
+            [65536, (1 << 20) - 64, 1 << 20].map(|bytes| prefer(bytes, false)),
+            [false, false, true]
+        );
         assert!(
             !costs.prefer_device(Operation::Encode, 1 << 20, false, true),
             "not measured for this kind of memory"
@@ -264,15 +312,18 @@ mod tests {
             "not measured for this operation"
         );
         assert_eq!(
-            (costs.encodes_from(true, true), costs.encodes_from(true, false)),
+            (
+                costs.encodes_from(true, true),
+                costs.encodes_from(true, false)
+            ),
             (Some(65536), Some(1 << 20))
         );
-        assert!(
-            costs
-                .to_string()
-                .ends_with("other memory on an idle machine: CPU, other memory on a busy machine: CPU")
-        );
+        assert!(costs.to_string().ends_with(
+            "other memory on an idle machine: CPU, other memory on a busy machine: CPU"
+        ));
         assert!(!Costs::default().prefer_device(Operation::Encode, 1 << 20, true, true));
-        assert!(costs.ever_prefer_device() && !Costs(vec![cost(4096, 4, 60, 10)]).ever_prefer_device());
+        assert!(
+            costs.ever_prefer_device() && !Costs(vec![cost(4096, 4, 60, 10)]).ever_prefer_device()
+        );
     }
 }

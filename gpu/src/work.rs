@@ -1,6 +1,9 @@
-//! Describes a kernel's work on one stripe, and builds its parameters, which must match the structs in `kernel/code.cu` exactly.
+//! Describes a kernel's work on one stripe, and builds its parameters, which must match the structs
+//! in `kernel/code.cu` exactly.
 //!
-//! Invariant: a stripe's memory is fourteen buffers of equal length: the ten sources in the order of [`Work::sources`], then the requested shards. A kernel therefore needs no other memory, and its output is contiguous.
+//! Invariant: a stripe's memory is fourteen buffers of equal length: the ten sources in the order
+//! of [`Work::sources`], then the requested shards. A kernel therefore needs no other memory, and
+//! its output is contiguous.
 
 use tenfour_erasure::Plan;
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
@@ -11,7 +14,8 @@ pub(crate) const STRIPES_MAX: usize = 24;
 pub(crate) const THREADS: u32 = 256;
 /// Bytes of each shard that one thread processes.
 const VECTOR_BYTES: usize = 16;
-/// Up to this many rebuilt shards, the plain matrix product needs fewer multiplications than the syndrome form, and no more memory traffic.
+/// Up to this many rebuilt shards, the plain matrix product needs fewer multiplications than the
+/// syndrome form, and no more memory traffic.
 const PLAIN_PRODUCT_ROWS: usize = 2;
 
 /// The functions of `kernel/code.cu`.
@@ -25,8 +29,13 @@ pub(crate) enum Kernel {
 }
 
 impl Kernel {
-    pub(crate) const ALL: [Self; 5] =
-        [Self::Encode, Self::Product1, Self::Product2, Self::Syndrome3, Self::Syndrome4];
+    pub(crate) const ALL: [Self; 5] = [
+        Self::Encode,
+        Self::Product1,
+        Self::Product2,
+        Self::Syndrome3,
+        Self::Syndrome4,
+    ];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -64,7 +73,8 @@ impl Work {
         }
     }
 
-    /// Returns the work that reconstructs `requested` from at least ten present shards, or `None` unless one to four are requested.
+    /// Returns the work that reconstructs `requested` from at least ten present shards, or `None`
+    /// unless one to four are requested.
     pub(crate) fn rebuild(present: [bool; TOTAL_SHARDS], requested: &[usize]) -> Option<Self> {
         let kernel = match requested.len() {
             1 => Kernel::Product1,
@@ -83,7 +93,13 @@ impl Work {
         }
         let mut indexes = [0; PARITY_SHARDS];
         indexes[..requested.len()].copy_from_slice(requested);
-        Some(Self { kernel, sources: plan.sources, requested: indexes, rows: requested.len(), coefficients })
+        Some(Self {
+            kernel,
+            sources: plan.sources,
+            requested: indexes,
+            rows: requested.len(),
+            coefficients,
+        })
     }
 
     /// Returns the output shards, in the order in which they follow the sources.
@@ -91,7 +107,8 @@ impl Work {
         &self.requested[..self.rows]
     }
 
-    /// Builds the kernel's second parameter. `Product` and `Syndrome` consist only of 32-bit words, so they have no padding.
+    /// Builds the kernel's second parameter. `Product` and `Syndrome` consist only of 32-bit words,
+    /// so they have no padding.
     pub(crate) fn plan(&self) -> Vec<u32> {
         let terms = match self.kernel {
             Kernel::Encode => return Vec::new(),
@@ -101,13 +118,24 @@ impl Work {
         let mut words = Vec::new();
         for row in &self.coefficients[..self.rows] {
             for bit in 0..8 {
-                let mask = |coefficient: &u8| if coefficient >> bit & 1 == 1 { u32::MAX } else { 0 };
+                let mask = |coefficient: &u8| {
+                    if coefficient >> bit & 1 == 1 {
+                        u32::MAX
+                    } else {
+                        0
+                    }
+                };
                 words.extend(row[..terms].iter().map(mask));
             }
         }
         let requested = self.requested().iter().map(|shard| *shard as u32);
         if terms == DATA_SHARDS {
-            words.extend(self.sources.iter().map(|shard| *shard as u32).chain(requested));
+            words.extend(
+                self.sources
+                    .iter()
+                    .map(|shard| *shard as u32)
+                    .chain(requested),
+            );
         } else {
             words.extend(requested);
             words.push(self.sources.iter().fold(0, |used, shard| used | 1 << shard));
@@ -131,13 +159,19 @@ impl Stripe {
         for (place, shard) in work.sources.iter().chain(work.requested()).enumerate() {
             shards[*shard] = base + (place * shard_bytes) as u64;
         }
-        Self { shards, vectors: (shard_bytes / VECTOR_BYTES) as u64 }
+        Self {
+            shards,
+            vectors: (shard_bytes / VECTOR_BYTES) as u64,
+        }
     }
 
     /// Lays out fourteen consecutive shards in index order.
     pub(crate) fn in_order(base: u64, shard_bytes: usize) -> Self {
         let shards = std::array::from_fn(|shard| base + (shard * shard_bytes) as u64);
-        Self { shards, vectors: (shard_bytes / VECTOR_BYTES) as u64 }
+        Self {
+            shards,
+            vectors: (shard_bytes / VECTOR_BYTES) as u64,
+        }
     }
 
     /// Returns the number of thread blocks needed.
@@ -155,7 +189,10 @@ pub(crate) struct Batch([Stripe; STRIPES_MAX]);
 impl Batch {
     /// Returns the in-memory representation.
     pub(crate) fn bytes(&self) -> Vec<u8> {
-        let words = self.0.iter().flat_map(|stripe| stripe.shards.into_iter().chain([stripe.vectors]));
+        let words = self
+            .0
+            .iter()
+            .flat_map(|stripe| stripe.shards.into_iter().chain([stripe.vectors]));
         words.flat_map(u64::to_le_bytes).collect()
     }
 }
@@ -192,7 +229,10 @@ mod tests {
         for requested in 1..=4 {
             let lost: Vec<usize> = (0..requested).collect();
             let work = Work::rebuild(present, &lost).unwrap();
-            assert!(size_of::<Batch>() + 4 * work.plan().len() <= 4096, "{requested}");
+            assert!(
+                size_of::<Batch>() + 4 * work.plan().len() <= 4096,
+                "{requested}"
+            );
         }
         assert_eq!(Work::rebuild(present, &[]), None);
         assert_eq!(Work::rebuild(present, &[0, 1, 2, 3, 4]), None);
@@ -201,8 +241,9 @@ mod tests {
     #[test]
     fn grid_width_follows_longest_stripe() {
         let work = Work::encode();
-        let stripes: Vec<Stripe> =
-            (1..=30).map(|number| Stripe::at(4096, number * 64 * 100, &work)).collect();
+        let stripes: Vec<Stripe> = (1..=30)
+            .map(|number| Stripe::at(4096, number * 64 * 100, &work))
+            .collect();
         let launches: Vec<Launch> = launches(&stripes).collect();
         assert_eq!(launches.len(), 2);
         assert_eq!((launches[0].stripes, launches[1].stripes), (24, 6));

@@ -7,14 +7,21 @@ use std::time::Duration;
 use tenfour_types::Scaled;
 use tokio::time::{Instant, sleep};
 
-/// How long to wait for cluster time to advance. It advances every 30 seconds while a majority of the nodes is up.
+/// How long to wait for cluster time to advance. It advances every 30 seconds while a majority of
+/// the nodes is up.
 const CLUSTER_TIME_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Disables a key at once, and schedules its deletion after `wait`.
 ///
-/// The cluster advances its time only while something depends on it, so the current value may be arbitrarily stale. The key is therefore marked first, and the waiting period starts once the time has advanced. If interrupted before that, the key stays disabled and is not deleted.
-pub async fn delete_after(store: &dyn KeyringStore, id: &str, wait: Duration) -> Result<(), KeyError> {
+/// The cluster advances its time only while something depends on it, so the current value may be
+/// arbitrarily stale. The key is therefore marked first, and the waiting period starts once the
+/// time has advanced. If interrupted before that, the key stays disabled and is not deleted.
+pub async fn delete_after(
+    store: &dyn KeyringStore,
+    id: &str,
+    wait: Duration,
+) -> Result<(), KeyError> {
     delete(store, id, wait, CLUSTER_TIME_TIMEOUT.scaled()).await
 }
 
@@ -25,10 +32,17 @@ async fn delete(
     timeout: Duration,
 ) -> Result<(), KeyError> {
     let before = store.time_s().await?;
-    change(store, |ring| Ok(ring.put(&ring.find(id)?.scheduled_for_deletion(DELETION_TIME_UNSET)?))).await?;
+    change(store, |ring| {
+        Ok(ring.put(&ring.find(id)?.scheduled_for_deletion(DELETION_TIME_UNSET)?))
+    })
+    .await?;
     let now_s = wait_for_time_advance(store, before, timeout).await?;
-    let at_s = now_s.saturating_add(wait.as_secs()).min(DELETION_TIME_UNSET - 1);
-    change(store, |ring| set_deletion_time(ring, id, at_s)).await.map(drop)
+    let at_s = now_s
+        .saturating_add(wait.as_secs())
+        .min(DELETION_TIME_UNSET - 1);
+    change(store, |ring| set_deletion_time(ring, id, at_s))
+        .await
+        .map(drop)
 }
 
 fn set_deletion_time(ring: &Keyring, id: &str, at_s: u64) -> Result<DocumentChanges, KeyError> {
@@ -51,7 +65,9 @@ async fn wait_for_time_advance(
         match store.time_s().await? {
             Some(now_s) if Some(now_s) > before => return Ok(now_s),
             _ if Instant::now() > deadline => {
-                let reason = "the cluster time is not advancing, which happens while half of the nodes are down. The key is disabled, but will not be deleted until you repeat this command";
+                let reason = "the cluster time is not advancing, which happens while half of the nodes are \
+                     down. The key is disabled, but will not be deleted until you repeat this \
+                     command";
                 return Err(KeyError::Unavailable(reason.to_owned()));
             }
             _ => sleep(POLL_INTERVAL.scaled()).await,
@@ -83,10 +99,18 @@ mod tests {
 
         async fn time_s(&self) -> Result<Option<u64>, KeyError> {
             let mut times = self.1.lock();
-            Ok(if times.len() > 1 { times.remove(0) } else { times[0] })
+            Ok(if times.len() > 1 {
+                times.remove(0)
+            } else {
+                times[0]
+            })
         }
 
-        async fn change(&self, revision: u64, documents: DocumentChanges) -> Result<bool, KeyError> {
+        async fn change(
+            &self,
+            revision: u64,
+            documents: DocumentChanges,
+        ) -> Result<bool, KeyError> {
             self.0.change(revision, documents).await
         }
     }
@@ -96,18 +120,34 @@ mod tests {
         let (wait, long) = (Duration::from_secs(100), Duration::from_secs(60));
         // Cluster time is stale, was never set, or does not advance.
         for (times, delete_at, timeout) in [
-            (vec![Some(1000), Some(1000), Some(90_000)], Some(90_100), long),
+            (
+                vec![Some(1000), Some(1000), Some(90_000)],
+                Some(90_100),
+                long,
+            ),
             (vec![None, None, Some(5000), Some(6000)], Some(5100), long),
             (vec![Some(1000)], None, Duration::ZERO),
         ] {
             let store = MockClockStore(MemoryStore::default(), Mutex::new(times));
-            let key = ("key/a".to_owned(), Some("{\"id\":\"a\",\"state\":\"enabled\"}".to_owned()));
+            let key = (
+                "key/a".to_owned(),
+                Some("{\"id\":\"a\",\"state\":\"enabled\"}".to_owned()),
+            );
             assert!(store.change(0, vec![key]).await.unwrap());
-            assert_eq!(delete(&store, "a", wait, timeout).await.is_ok(), delete_at.is_some());
-            let key = Keyring::from_config(&store.cached()).find("a").unwrap().clone();
+            assert_eq!(
+                delete(&store, "a", wait, timeout).await.is_ok(),
+                delete_at.is_some()
+            );
+            let key = Keyring::from_config(&store.cached())
+                .find("a")
+                .unwrap()
+                .clone();
             assert_eq!(
                 (key.state, key.delete_at_s),
-                (KeyState::PendingDeletion, delete_at.or(Some(DELETION_TIME_UNSET)))
+                (
+                    KeyState::PendingDeletion,
+                    delete_at.or(Some(DELETION_TIME_UNSET))
+                )
             );
         }
     }

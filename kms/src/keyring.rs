@@ -1,6 +1,8 @@
-//! The cluster's keyring: one JSON document per key, stored with the IAM documents, with its key material sealed by a master key.
+//! The cluster's keyring: one JSON document per key, stored with the IAM documents, with its key
+//! material sealed by a master key.
 //!
-//! This module computes changes from one version of the documents; [`super::store`] commits them. Fields may be added, and take their defaults in older documents.
+//! This module computes changes from one version of the documents; [`super::store`] commits them.
+//! Fields may be added, and take their defaults in older documents.
 
 use crate::KeyError;
 use crate::master::{MasterKey, MasterKeys};
@@ -12,7 +14,8 @@ use tenfour_encryption::{DataKey, WrappingKey};
 use tenfour_metadata_client::api::Config;
 use tenfour_types::SharedMap;
 
-/// The key that wraps data keys for SSE-S3, and for SSE-KMS requests that name no key. Created on first use.
+/// The key that wraps data keys for SSE-S3, and for SSE-KMS requests that name no key. Created on
+/// first use.
 pub const DEFAULT_KEY: &str = "default";
 /// Placeholder deletion time of a key whose waiting period has not started yet.
 pub const DELETION_TIME_UNSET: u64 = u64::MAX;
@@ -47,7 +50,8 @@ pub struct RingKey {
     /// Creation time, in Unix seconds.
     pub created_s: u64,
     pub state: KeyState,
-    /// Scheduled deletion time, in Unix seconds. The metadata service looks for this field name to learn that cluster time is needed.
+    /// Scheduled deletion time, in Unix seconds. The metadata service looks for this field name to
+    /// learn that cluster time is needed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delete_at_s: Option<u64>,
     /// If set, using the key with SSE-KMS requires a policy that allows it.
@@ -85,13 +89,17 @@ pub type DocumentChanges = Vec<(String, Option<String>)>;
 impl Keyring {
     /// Returns the configuration's keyring, which is parsed once per version.
     pub fn from_config(config: &Config) -> Arc<Self> {
-        config.memo.get_or_init(|| Self::from_documents(&config.identities.documents))
+        config
+            .memo
+            .get_or_init(|| Self::from_documents(&config.identities.documents))
     }
 
     fn from_documents(documents: &SharedMap<String, String>) -> Self {
         let mut ring = Self::default();
         for (document_name, text) in documents.range(PREFIX.to_owned()..) {
-            let Some(id) = document_name.strip_prefix(PREFIX) else { break };
+            let Some(id) = document_name.strip_prefix(PREFIX) else {
+                break;
+            };
             match serde_json::from_str::<RingKey>(text) {
                 Ok(key) if key.id == id => drop(ring.keys.insert(id.to_owned(), key)),
                 _ => drop(ring.unreadable.insert(id.to_owned())),
@@ -114,41 +122,53 @@ impl Keyring {
         self.keys().map(key).collect()
     }
 
-    /// Returns the ids of keys whose documents cannot be parsed, perhaps because a newer release wrote them.
+    /// Returns the ids of keys whose documents cannot be parsed, perhaps because a newer release
+    /// wrote them.
     pub fn unreadable(&self) -> impl Iterator<Item = &str> {
         self.unreadable.iter().map(String::as_str)
     }
 
     pub fn find(&self, id: &str) -> Result<&RingKey, KeyError> {
         if self.unreadable.contains(id) {
-            let reason = format!("this version of tenfour cannot parse the document of the key {id}");
+            let reason =
+                format!("this version of tenfour cannot parse the document of the key {id}");
             return Err(KeyError::Unavailable(reason));
         }
-        self.keys.get(id).ok_or_else(|| KeyError::NoSuchKey(id.to_owned()))
+        self.keys
+            .get(id)
+            .ok_or_else(|| KeyError::NoSuchKey(id.to_owned()))
     }
 
     /// Returns the key with this id, if it is enabled.
     pub fn usable(&self, id: &str) -> Result<&RingKey, KeyError> {
         let key = self.find(id)?;
-        if key.state == KeyState::Enabled { Ok(key) } else { Err(KeyError::Disabled(id.to_owned())) }
+        if key.state == KeyState::Enabled {
+            Ok(key)
+        } else {
+            Err(KeyError::Disabled(id.to_owned()))
+        }
     }
 
     /// Returns the names of the master keys that seal the keyring.
     pub fn masters(&self) -> BTreeSet<&str> {
-        self.versions().map(|version| version.master.as_str()).collect()
+        self.versions()
+            .map(|version| version.master.as_str())
+            .collect()
     }
 
     fn versions(&self) -> impl Iterator<Item = &KeyVersion> {
         self.keys.values().flat_map(|key| &key.versions)
     }
 
-    /// Returns the master key for sealing new material: the one that sealed the newest existing version. A new master key, which some gateways may still lack, is thus not used until the keyring is resealed.
+    /// Returns the master key for sealing new material: the one that sealed the newest existing
+    /// version. A new master key, which some gateways may still lack, is thus not used until the
+    /// keyring is resealed.
     fn sealing_key<'a>(&self, masters: &'a MasterKeys) -> Result<&'a MasterKey, KeyError> {
         let newest = self.versions().max_by_key(|version| version.created_s);
         match newest {
-            Some(version) => {
-                masters.find(&version.master).ok_or_else(|| missing_master_error(masters, &version.master))
-            }
+            Some(version) => masters
+                .find(&version.master)
+                .ok_or_else(|| missing_master_error(masters, &version.master)),
             None => masters.iter().next().ok_or(KeyError::NoMasterKey),
         }
     }
@@ -163,28 +183,43 @@ impl Keyring {
     ) -> Result<DocumentChanges, KeyError> {
         if !is_valid_id(id) {
             let reason = format!(
-                "invalid key id {id:?}: must be 1 to {ID_BYTES_MAX} letters, digits, `-`, `_` or `.`"
+                "invalid key id {id:?}: must be 1 to {ID_BYTES_MAX} letters, digits, `-`, `_` or \
+                 `.`"
             );
             return Err(KeyError::Rejected(reason));
         }
         if self.keys.contains_key(id) || self.unreadable.contains(id) {
             return Err(KeyError::Rejected(format!("the key {id} already exists")));
         }
-        let mut key = RingKey { id: id.to_owned(), created_s: now_s, ..RingKey::default() };
+        let mut key = RingKey {
+            id: id.to_owned(),
+            created_s: now_s,
+            ..RingKey::default()
+        };
         key.set_description(description)?;
         key.add_version(self.sealing_key(masters)?, now_s)?;
         Ok(vec![key.document()])
     }
 
     /// Adds a new version to a key. It wraps from now on, and older versions can still unwrap.
-    pub fn rotate(&self, masters: &MasterKeys, id: &str, now_s: u64) -> Result<DocumentChanges, KeyError> {
+    pub fn rotate(
+        &self,
+        masters: &MasterKeys,
+        id: &str,
+        now_s: u64,
+    ) -> Result<DocumentChanges, KeyError> {
         let mut key = self.usable(id)?.clone();
         key.add_version(self.sealing_key(masters)?, now_s)?;
         Ok(vec![key.document()])
     }
 
-    /// Reseals all key material with `new_master`. The master keys that currently seal it must be in `masters`.
-    pub fn reseal(&self, masters: &MasterKeys, new_master: &MasterKey) -> Result<DocumentChanges, KeyError> {
+    /// Reseals all key material with `new_master`. The master keys that currently seal it must be
+    /// in `masters`.
+    pub fn reseal(
+        &self,
+        masters: &MasterKeys,
+        new_master: &MasterKey,
+    ) -> Result<DocumentChanges, KeyError> {
         if let Some(id) = self.unreadable().next() {
             return self.find(id).map(|_| Vec::new());
         }
@@ -192,7 +227,11 @@ impl Keyring {
         for key in self.keys.values() {
             let mut key = key.clone();
             let id = key.id.clone();
-            for version in key.versions.iter_mut().filter(|version| version.master != new_master.name()) {
+            for version in key
+                .versions
+                .iter_mut()
+                .filter(|version| version.master != new_master.name())
+            {
                 let material = version.open(&id, masters)?;
                 version.seal(&id, &material, new_master);
             }
@@ -212,16 +251,23 @@ impl Keyring {
     pub fn remove_overdue(&self, now_s: u64) -> DocumentChanges {
         let is_due = |key: &&RingKey| {
             key.state == KeyState::PendingDeletion
-                && key.delete_at_s.is_some_and(|at| at <= now_s && at != DELETION_TIME_UNSET)
+                && key
+                    .delete_at_s
+                    .is_some_and(|at| at <= now_s && at != DELETION_TIME_UNSET)
         };
-        self.keys.values().filter(is_due).map(|key| (document_name(&key.id), None)).collect()
+        self.keys
+            .values()
+            .filter(is_due)
+            .map(|key| (document_name(&key.id), None))
+            .collect()
     }
 }
 
 impl RingKey {
     pub fn set_description(&mut self, description: &str) -> Result<(), KeyError> {
         if description.chars().count() > DESCRIPTION_CHARS_MAX {
-            let reason = format!("the description must be at most {DESCRIPTION_CHARS_MAX} characters");
+            let reason =
+                format!("the description must be at most {DESCRIPTION_CHARS_MAX} characters");
             return Err(KeyError::Rejected(reason));
         }
         self.description = description.to_owned();
@@ -229,17 +275,23 @@ impl RingKey {
     }
 
     fn with_state(&self, state: KeyState, delete_at_s: Option<u64>) -> Self {
-        Self { state, delete_at_s, ..self.clone() }
+        Self {
+            state,
+            delete_at_s,
+            ..self.clone()
+        }
     }
 
     /// Returns a disabled copy of the key.
     pub fn disabled(&self) -> Result<Self, KeyError> {
-        self.check_not_pending_deletion().map(|()| self.with_state(KeyState::Disabled, None))
+        self.check_not_pending_deletion()
+            .map(|()| self.with_state(KeyState::Disabled, None))
     }
 
     /// Returns an enabled copy of the key.
     pub fn enabled(&self) -> Result<Self, KeyError> {
-        self.check_not_pending_deletion().map(|()| self.with_state(KeyState::Enabled, None))
+        self.check_not_pending_deletion()
+            .map(|()| self.with_state(KeyState::Enabled, None))
     }
 
     /// Returns a copy that is pending deletion at `at_s`, in Unix seconds.
@@ -251,19 +303,26 @@ impl RingKey {
     pub fn deletion_cancelled(&self) -> Result<Self, KeyError> {
         match self.state {
             KeyState::PendingDeletion => Ok(self.with_state(KeyState::Disabled, None)),
-            _ => Err(KeyError::Rejected(format!("the key {} is not pending deletion", self.id))),
+            _ => Err(KeyError::Rejected(format!(
+                "the key {} is not pending deletion",
+                self.id
+            ))),
         }
     }
 
     /// Returns a copy with the `restricted` flag set or cleared.
     pub fn restricted(&self, restricted: bool) -> Self {
-        Self { restricted, ..self.clone() }
+        Self {
+            restricted,
+            ..self.clone()
+        }
     }
 
     fn check_not_pending_deletion(&self) -> Result<(), KeyError> {
         match self.state {
             KeyState::PendingDeletion => Err(KeyError::Rejected(format!(
-                "the key {0} is pending deletion; run `tenfour admin kms cancel-deletion {0}` to keep it",
+                "the key {0} is pending deletion; run `tenfour admin kms cancel-deletion {0}` to \
+                 keep it",
                 self.id
             ))),
             _ => Ok(()),
@@ -272,7 +331,9 @@ impl RingKey {
 
     /// Checks that `masters` can unseal all versions of the key.
     pub fn check(&self, masters: &MasterKeys) -> Result<(), KeyError> {
-        self.versions.iter().try_for_each(|version| version.open(&self.id, masters).map(drop))
+        self.versions
+            .iter()
+            .try_for_each(|version| version.open(&self.id, masters).map(drop))
     }
 
     fn add_version(&mut self, master: &MasterKey, now_s: u64) -> Result<(), KeyError> {
@@ -283,8 +344,14 @@ impl RingKey {
             )));
         }
         let known = |id: &u32| self.versions.iter().any(|version| version.id == *id);
-        let id = std::iter::repeat_with(rand::random).find(|id| !known(id)).unwrap_or_default();
-        let mut version = KeyVersion { id, created_s: now_s, ..KeyVersion::default() };
+        let id = std::iter::repeat_with(rand::random)
+            .find(|id| !known(id))
+            .unwrap_or_default();
+        let mut version = KeyVersion {
+            id,
+            created_s: now_s,
+            ..KeyVersion::default()
+        };
         version.seal(&self.id, &DataKey::random(), master);
         self.versions.push(version);
         Ok(())
@@ -293,7 +360,10 @@ impl RingKey {
     /// Unseals the newest version, and returns its id and wrapping key.
     pub(super) fn newest(&self, masters: &MasterKeys) -> Result<(u32, WrappingKey), KeyError> {
         let version = self.versions.last().ok_or(KeyError::Damaged)?;
-        Ok((version.id, WrappingKey::from_data_key(version.open(&self.id, masters)?)))
+        Ok((
+            version.id,
+            WrappingKey::from_data_key(version.open(&self.id, masters)?),
+        ))
     }
 
     /// Unseals the version with this id.
@@ -304,7 +374,10 @@ impl RingKey {
     }
 
     fn document(&self) -> (String, Option<String>) {
-        (document_name(&self.id), Some(serde_json::to_string(self).unwrap_or_default()))
+        (
+            document_name(&self.id),
+            Some(serde_json::to_string(self).unwrap_or_default()),
+        )
     }
 }
 
@@ -319,9 +392,14 @@ impl KeyVersion {
     }
 
     fn open(&self, key: &str, masters: &MasterKeys) -> Result<DataKey, KeyError> {
-        let master = masters.find(&self.master).ok_or_else(|| missing_master_error(masters, &self.master))?;
+        let master = masters
+            .find(&self.master)
+            .ok_or_else(|| missing_master_error(masters, &self.master))?;
         let sealed = hex::decode(&self.sealed).map_err(|_| KeyError::Damaged)?;
-        master.key().unwrap(&sealed, &self.context(key)).map_err(|_| KeyError::Damaged)
+        master
+            .key()
+            .unwrap(&sealed, &self.context(key))
+            .map_err(|_| KeyError::Damaged)
     }
 }
 

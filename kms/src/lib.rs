@@ -1,9 +1,11 @@
 //! Key management. Start with [`KeyManager`].
 //!
-//! Data keys of objects: made when one is stored, wrapped by who has the key for that, and unwrapped when it is read.
+//! Data keys of objects: made when one is stored, wrapped by who has the key for that, and
+//! unwrapped when it is read.
 //!
-//! The cluster's own keys are a [`keyring`] among IAM's documents, sealed by [`master`] keys that the gateways are given. Each use opens what it
-//! needs of it, and forgets it: in the memory of a gateway lie the master keys, and data keys as long as something is done with them. Keys of
+//! The cluster's own keys are a [`keyring`] among IAM's documents, sealed by [`master`] keys that
+//! the gateways are given. Each use opens what it needs of it, and forgets it: in the memory of a
+//! gateway lie the master keys, and data keys as long as something is done with them. Keys of
 //! others are a [`service`]'s.
 
 pub mod deletion;
@@ -37,7 +39,8 @@ const SERVICE_TAG: u8 = 2;
 /// A gateway's master keys and key services.
 #[derive(Clone, Debug)]
 pub struct KeysConfig {
-    /// The keys that seal the keyring. Empty by default, in which case keyring keys can be neither used nor created.
+    /// The keys that seal the keyring. Empty by default, in which case keyring keys can be neither
+    /// used nor created.
     pub masters: MasterKeys,
     /// External key services. None by default.
     pub services: Vec<ServiceConfig>,
@@ -48,7 +51,11 @@ pub struct KeysConfig {
 impl Default for KeysConfig {
     fn default() -> Self {
         let region = "us-east-1".to_owned();
-        Self { masters: MasterKeys::default(), services: Vec::new(), region }
+        Self {
+            masters: MasterKeys::default(),
+            services: Vec::new(),
+            region,
+        }
     }
 }
 
@@ -84,11 +91,13 @@ impl fmt::Debug for CustomerKey {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum KeyError {
     #[error(
-        "this gateway has no master key, so it cannot use or create the cluster's keys; set `master_key_file`"
+        "this gateway has no master key, so it cannot use or create the cluster's keys; set \
+         `master_key_file`"
     )]
     NoMasterKey,
     #[error(
-        "this gateway does not have the master key {0} that seals this key; add it to the file named by `master_key_file`"
+        "this gateway does not have the master key {0} that seals this key; add it to the file \
+         named by `master_key_file`"
     )]
     WrongMasterKey(String),
     #[error("the key {0} does not exist")]
@@ -103,7 +112,10 @@ pub enum KeyError {
     Unavailable(String),
     #[error("the object was encrypted with a different key")]
     WrongCustomerKey,
-    #[error("the object was encrypted with a customer-provided key (SSE-C); send that key with the request")]
+    #[error(
+        "the object was encrypted with a customer-provided key (SSE-C); send that key with the \
+         request"
+    )]
     CustomerKeyNeeded,
     /// A wrapped key failed authentication under the key that should have wrapped it.
     #[error("the wrapped key of the object is damaged")]
@@ -123,40 +135,72 @@ pub struct KeyManager {
 
 impl Default for KeyManager {
     fn default() -> Self {
-        let KeysConfig { masters, region, .. } = KeysConfig::default();
-        Self { masters, services: Services::default(), region, store: Arc::<MemoryStore>::default() }
+        let KeysConfig {
+            masters, region, ..
+        } = KeysConfig::default();
+        Self {
+            masters,
+            services: Services::default(),
+            region,
+            store: Arc::<MemoryStore>::default(),
+        }
     }
 }
 
 impl KeyManager {
     /// For tests: creates a manager with one master key and an in-memory keyring.
     pub fn new(master: &DataKey) -> Self {
-        Self { masters: MasterKeys::single(master), ..Self::default() }
+        Self {
+            masters: MasterKeys::single(master),
+            ..Self::default()
+        }
     }
 
     /// Creates a manager whose keyring is stored in the cluster's metadata.
     pub fn for_cluster(metadata: Metadata, config: KeysConfig) -> Result<Self, ServiceConfigError> {
-        let KeysConfig { masters, services, region } = config;
-        Ok(Self { masters, services: Services::new(&services)?, region, store: Arc::new(metadata) })
+        let KeysConfig {
+            masters,
+            services,
+            region,
+        } = config;
+        Ok(Self {
+            masters,
+            services: Services::new(&services)?,
+            region,
+            store: Arc::new(metadata),
+        })
     }
 
-    /// Returns the ARN of the key that wraps an object's data key, if that key is restricted by policy.
+    /// Returns the ARN of the key that wraps an object's data key, if that key is restricted by
+    /// policy.
     pub fn restricted_key_arn(&self, config: &Config, encryption: &Encryption) -> Option<String> {
-        let Encryption { kind, data_key, key_id, .. } = encryption;
+        let Encryption {
+            kind,
+            data_key,
+            key_id,
+            ..
+        } = encryption;
         if *kind != EncryptionKind::Kms || data_key.first() != Some(&KEYRING_TAG) {
             return None;
         }
         let ring = self.cached_ring(config);
         let key = ring.find(key_id).ok().filter(|key| key.restricted)?;
-        Some(format!("arn:aws:kms:{}:{ACCOUNT}:key/{}", self.region, key.id))
+        Some(format!(
+            "arn:aws:kms:{}:{ACCOUNT}:key/{}",
+            self.region, key.id
+        ))
     }
 
     /// Returns whether the key that wraps an object's data key is disabled or pending deletion.
     pub fn is_key_unusable(&self, config: &Config, encryption: &Encryption) -> bool {
-        matches!(self.check_cached(config, encryption), Err(KeyError::Disabled(_)))
+        matches!(
+            self.check_cached(config, encryption),
+            Err(KeyError::Disabled(_))
+        )
     }
 
-    /// Rejects an unusable keyring key as [`KeyManager::unwrap_data_key`] would, but without unwrapping, so it needs no master key or key service.
+    /// Rejects an unusable keyring key as [`KeyManager::unwrap_data_key`] would, but without
+    /// unwrapping, so it needs no master key or key service.
     pub async fn check(&self, config: &Config, encryption: &Encryption) -> Result<(), KeyError> {
         match self.check_cached(config, encryption) {
             // The key may be newer than the cached keyring.
@@ -170,7 +214,12 @@ impl KeyManager {
 
     /// Like `check`, using only the cached keyring.
     pub fn check_cached(&self, config: &Config, encryption: &Encryption) -> Result<(), KeyError> {
-        let Encryption { kind, data_key, key_id, .. } = encryption;
+        let Encryption {
+            kind,
+            data_key,
+            key_id,
+            ..
+        } = encryption;
         if *kind != EncryptionKind::Customer && data_key.first() == Some(&KEYRING_TAG) {
             self.cached_ring(config).usable(key_id)?;
         }
@@ -185,16 +234,37 @@ impl KeyManager {
     ) -> Result<(DataKey, Encryption), KeyError> {
         let key = DataKey::random();
         let encryption = match request {
-            EncryptionRequest::S3 => self.wrap(config, &key, EncryptionKind::S3, None, None, true).await?,
-            EncryptionRequest::Kms { key_id, context, bucket_key } => {
+            EncryptionRequest::S3 => {
+                self.wrap(config, &key, EncryptionKind::S3, None, None, true)
+                    .await?
+            }
+            EncryptionRequest::Kms {
+                key_id,
+                context,
+                bucket_key,
+            } => {
                 let (key_id, context) = (key_id.as_deref(), context.as_deref());
-                self.wrap(config, &key, EncryptionKind::Kms, key_id, context, *bucket_key).await?
+                self.wrap(
+                    config,
+                    &key,
+                    EncryptionKind::Kms,
+                    key_id,
+                    context,
+                    *bucket_key,
+                )
+                .await?
             }
             EncryptionRequest::Customer(customer) => {
                 let kind = EncryptionKind::Customer;
                 let data_key = WrappingKey::from_data_key(customer.0.clone())
                     .wrap(&key, &associated_data(kind, "", None));
-                Encryption { kind, data_key, key_id: String::new(), context: None, bucket_key: false }
+                Encryption {
+                    kind,
+                    data_key,
+                    key_id: String::new(),
+                    context: None,
+                    bucket_key: false,
+                }
             }
         };
         Ok((key, encryption))
@@ -207,28 +277,41 @@ impl KeyManager {
         encryption: &Encryption,
         customer: Option<&CustomerKey>,
     ) -> Result<DataKey, KeyError> {
-        let Encryption { kind, data_key, key_id, context, .. } = encryption;
+        let Encryption {
+            kind,
+            data_key,
+            key_id,
+            context,
+            ..
+        } = encryption;
         let context = context.as_deref();
         let bound_to = associated_data(*kind, key_id, context);
         if *kind == EncryptionKind::Customer {
-            let customer = WrappingKey::from_data_key(customer.ok_or(KeyError::CustomerKeyNeeded)?.0.clone());
-            return customer.unwrap(data_key, &bound_to).map_err(|_| KeyError::WrongCustomerKey);
+            let customer =
+                WrappingKey::from_data_key(customer.ok_or(KeyError::CustomerKeyNeeded)?.0.clone());
+            return customer
+                .unwrap(data_key, &bound_to)
+                .map_err(|_| KeyError::WrongCustomerKey);
         }
         match data_key.split_first().ok_or(KeyError::Damaged)? {
             (&KEYRING_TAG, wrapped) => {
                 let (version, wrapped) = wrapped.split_first_chunk().ok_or(KeyError::Damaged)?;
-                let version = self.version(config, key_id, u32::from_be_bytes(*version)).await?;
-                version.unwrap(wrapped, &bound_to).map_err(|_| KeyError::Damaged)
+                let version = self
+                    .version(config, key_id, u32::from_be_bytes(*version))
+                    .await?;
+                version
+                    .unwrap(wrapped, &bound_to)
+                    .map_err(|_| KeyError::Damaged)
             }
             (&SERVICE_TAG, wrapped) => {
                 let listed_key = self.services.find(key_id, id_of(key_id));
                 let service_key = listed_key
                     .or_else(|| self.services.find_wildcard(key_id, id_of(key_id)))
                     .ok_or_else(|| {
-                    KeyError::Unavailable(format!(
-                        "no `[[kms]]` entry of this gateway lists the key {key_id}"
-                    ))
-                })?;
+                        KeyError::Unavailable(format!(
+                            "no `[[kms]]` entry of this gateway lists the key {key_id}"
+                        ))
+                    })?;
                 service_key.unwrap(wrapped, &bound_to, context).await
             }
             _ => Err(KeyError::Damaged),
@@ -270,14 +353,27 @@ impl KeyManager {
         })
     }
 
-    /// Resolves a key name to its id and, unless the keyring has it, its key service. Uses the cached keyring, to avoid a metadata query per write; a new key reaches all gateways before its creation is acknowledged.
-    fn resolve_key<'a>(&'a self, config: &Config, key_name: &'a str) -> (&'a str, Option<ServiceKey<'a>>) {
+    /// Resolves a key name to its id and, unless the keyring has it, its key service. Uses the
+    /// cached keyring, to avoid a metadata query per write; a new key reaches all gateways before
+    /// its creation is acknowledged.
+    fn resolve_key<'a>(
+        &'a self,
+        config: &Config,
+        key_name: &'a str,
+    ) -> (&'a str, Option<ServiceKey<'a>>) {
         let id = id_of(key_name);
         if let Some(service_key) = self.services.find(key_name, id) {
             return (service_key.id, Some(service_key));
         }
-        let is_foreign = matches!(self.cached_ring(config).find(id), Err(KeyError::NoSuchKey(_)));
-        match self.services.find_wildcard(key_name, id).filter(|_| is_foreign) {
+        let is_foreign = matches!(
+            self.cached_ring(config).find(id),
+            Err(KeyError::NoSuchKey(_))
+        );
+        match self
+            .services
+            .find_wildcard(key_name, id)
+            .filter(|_| is_foreign)
+        {
             Some(service_key) => (service_key.id, Some(service_key)),
             None => (id, None),
         }
@@ -291,27 +387,45 @@ impl KeyManager {
         associated_data: &[u8],
     ) -> Result<Vec<u8>, KeyError> {
         let ring = match self.ring_with(config, id).await {
-            Err(KeyError::NoSuchKey(missing)) if missing == DEFAULT_KEY => self.with_default_key().await?,
+            Err(KeyError::NoSuchKey(missing)) if missing == DEFAULT_KEY => {
+                self.with_default_key().await?
+            }
             found => found?,
         };
         let (version, wrapping) = ring.usable(id)?.newest(&self.masters)?;
-        Ok([&[KEYRING_TAG][..], &version.to_be_bytes(), &wrapping.wrap(key, associated_data)].concat())
+        Ok([
+            &[KEYRING_TAG][..],
+            &version.to_be_bytes(),
+            &wrapping.wrap(key, associated_data),
+        ]
+        .concat())
     }
 
     /// Unseals a key version, refreshing the keyring if the version is newer than the cached one.
-    async fn version(&self, config: &Config, id: &str, number: u32) -> Result<WrappingKey, KeyError> {
+    async fn version(
+        &self,
+        config: &Config,
+        id: &str,
+        number: u32,
+    ) -> Result<WrappingKey, KeyError> {
         let ring = self.ring_with(config, id).await?;
         match ring.usable(id)?.version(number, &self.masters) {
             Err(KeyError::NoSuchKey(_)) => {}
             found => return found,
         }
-        Keyring::from_config(&*self.store.latest().await?).usable(id)?.version(number, &self.masters)
+        Keyring::from_config(&*self.store.latest().await?)
+            .usable(id)?
+            .version(number, &self.masters)
     }
 
     /// Returns the keyring of `config` or of the store's cache, whichever is newer.
     fn cached_ring(&self, config: &Config) -> Arc<Keyring> {
         let known = self.store.cached();
-        Keyring::from_config(if known.version > config.version { &known } else { config })
+        Keyring::from_config(if known.version > config.version {
+            &known
+        } else {
+            config
+        })
     }
 
     /// Returns a keyring that contains this key: the cached one if possible, otherwise the latest.
@@ -329,25 +443,37 @@ impl KeyManager {
     async fn with_default_key(&self) -> Result<Arc<Keyring>, KeyError> {
         let description = "created automatically, for SSE-S3 and for SSE-KMS without a key id";
         let make = |ring: &Keyring| match ring.find(DEFAULT_KEY) {
-            Err(KeyError::NoSuchKey(_)) => ring.create(&self.masters, DEFAULT_KEY, description, now_s()),
+            Err(KeyError::NoSuchKey(_)) => {
+                ring.create(&self.masters, DEFAULT_KEY, description, now_s())
+            }
             found => found.map(|_| Vec::new()),
         };
         let config = store::change(&*self.store, make).await?;
-        tracing::info!(key = DEFAULT_KEY, "created the cluster's default encryption key");
+        tracing::info!(
+            key = DEFAULT_KEY,
+            "created the cluster's default encryption key"
+        );
         Ok(Keyring::from_config(&config))
     }
 }
 
 /// Returns this machine's clock, in Unix seconds.
 pub fn now_s() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |now| now.as_secs())
+    SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .map_or(0, |now| now.as_secs())
 }
 
 /// Extracts the key id from a key name, which may be an ARN or an alias.
 pub fn id_of(key_name: &str) -> &str {
-    let last =
-        if key_name.starts_with("arn:") { key_name.rsplit(':').next().unwrap_or(key_name) } else { key_name };
-    last.strip_prefix("key/").or_else(|| last.strip_prefix("alias/")).unwrap_or(last)
+    let last = if key_name.starts_with("arn:") {
+        key_name.rsplit(':').next().unwrap_or(key_name)
+    } else {
+        key_name
+    };
+    last.strip_prefix("key/")
+        .or_else(|| last.strip_prefix("alias/"))
+        .unwrap_or(last)
 }
 
 /// Returns the associated data of a wrapped key, so that it cannot be unwrapped in another context.
@@ -357,5 +483,9 @@ fn associated_data(kind: EncryptionKind, key_id: &str, client_context: Option<&s
         EncryptionKind::Kms => "kms",
         EncryptionKind::Customer => "customer",
     };
-    format!("tenfour data key v1\0{kind}\0{key_id}\0{}", client_context.unwrap_or_default()).into_bytes()
+    format!(
+        "tenfour data key v1\0{kind}\0{key_id}\0{}",
+        client_context.unwrap_or_default()
+    )
+    .into_bytes()
 }

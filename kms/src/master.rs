@@ -1,4 +1,5 @@
-//! Master keys, which seal the keyring. The cluster never stores them; operators supply them to each gateway.
+//! Master keys, which seal the keyring. The cluster never stores them; operators supply them to
+//! each gateway.
 
 use std::fmt;
 use tenfour_encryption::data_key::KEY_BYTES;
@@ -6,7 +7,8 @@ use tenfour_encryption::{DataKey, WrappingKey};
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-/// Maximum number of master keys. Rotation needs two; the rest allows for those of restored keyrings.
+/// Maximum number of master keys. Rotation needs two; the rest allows for those of restored
+/// keyrings.
 const MASTER_KEYS_MAX: usize = 16;
 const NAME_CONTEXT: &str = "tenfour 2026 names of master keys v1";
 /// Long enough to avoid name collisions within a cluster, and too short to help guess a key.
@@ -72,7 +74,10 @@ impl MasterKeys {
 impl MasterKey {
     fn new(key: &DataKey) -> Self {
         let digest = blake3::derive_key(NAME_CONTEXT, key.bytes());
-        Self { name: hex::encode(&digest[..NAME_BYTES]), key: WrappingKey::from_data_key(key.clone()) }
+        Self {
+            name: hex::encode(&digest[..NAME_BYTES]),
+            key: WrappingKey::from_data_key(key.clone()),
+        }
     }
 
     /// Returns the key's public name, which reveals nothing about the key.
@@ -87,7 +92,9 @@ impl MasterKey {
 
 impl fmt::Debug for MasterKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.0.iter().map(MasterKey::name)).finish()
+        f.debug_list()
+            .entries(self.0.iter().map(MasterKey::name))
+            .finish()
     }
 }
 
@@ -98,13 +105,22 @@ mod tests {
     #[test]
     fn keys_parse_with_any_separator_and_are_redacted() {
         let (old, new) = ("1f".repeat(32), "A0".repeat(32));
-        for text in [format!("{old}\n{new}\n"), format!("\u{feff}{old},{new}"), format!(" {old} {new} ")] {
+        for text in [
+            format!("{old}\n{new}\n"),
+            format!("\u{feff}{old},{new}"),
+            format!(" {old} {new} "),
+        ] {
             let keys = MasterKeys::parse(&text).unwrap();
             assert_eq!(keys.iter().count(), 2);
             let debug_output = format!("{keys:?}").to_lowercase();
-            assert!(!debug_output.contains("1f1f") && !debug_output.contains("a0a0"), "{debug_output}");
+            assert!(
+                !debug_output.contains("1f1f") && !debug_output.contains("a0a0"),
+                "{debug_output}"
+            );
             let names: Vec<_> = keys.iter().map(MasterKey::name).collect();
-            assert!(names[0] != names[1] && keys.find(names[1]).is_some() && keys.find("").is_none());
+            assert!(
+                names[0] != names[1] && keys.find(names[1]).is_some() && keys.find("").is_none()
+            );
         }
     }
 
@@ -112,8 +128,14 @@ mod tests {
     fn invalid_key_is_reported_by_position() {
         let parse = |text: &str| MasterKeys::parse(text).unwrap_err();
         assert_eq!(parse(" \n"), MasterKeyError::Empty);
-        assert_eq!(parse(&format!("{}\n{}", "00".repeat(32), "00".repeat(31))), MasterKeyError::NotAKey(2));
-        assert_eq!(parse(&format!("{}\n", "00".repeat(32)).repeat(17)), MasterKeyError::TooMany);
+        assert_eq!(
+            parse(&format!("{}\n{}", "00".repeat(32), "00".repeat(31))),
+            MasterKeyError::NotAKey(2)
+        );
+        assert_eq!(
+            parse(&format!("{}\n", "00".repeat(32)).repeat(17)),
+            MasterKeyError::TooMany
+        );
         assert!(!parse("secret").to_string().contains("secret"));
     }
 }

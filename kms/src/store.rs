@@ -1,4 +1,5 @@
-//! Storage for the keyring's documents. Changes use optimistic concurrency: each is computed from the latest revision, and committed only if that is still the latest.
+//! Storage for the keyring's documents. Changes use optimistic concurrency: each is computed from
+//! the latest revision, and committed only if that is still the latest.
 
 use crate::keyring::{DocumentChanges, Keyring};
 use crate::{KeyError, now_s};
@@ -7,7 +8,9 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::{Identities, IdentityChange};
-use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, Config, IndexQuery, IndexResponse};
+use tenfour_metadata_client::api::{
+    ClusterCommand, ClusterRejection, Config, IndexQuery, IndexResponse,
+};
 use tenfour_types::ConfigVersion;
 
 /// Maximum number of attempts when a change conflicts with others.
@@ -22,14 +25,17 @@ pub trait KeyringStore: Send + Sync {
     /// Fetches the latest configuration.
     async fn latest(&self) -> Result<Arc<Config>, KeyError>;
 
-    /// Returns the cluster time, as agreed by a majority of machines, in Unix seconds. `None` if it is not known yet.
+    /// Returns the cluster time, as agreed by a majority of machines, in Unix seconds. `None` if it
+    /// is not known yet.
     async fn time_s(&self) -> Result<Option<u64>, KeyError>;
 
-    /// Applies the changes if the documents are still at `revision`, and otherwise returns false. Returns once the change is in effect on all gateways.
+    /// Applies the changes if the documents are still at `revision`, and otherwise returns false.
+    /// Returns once the change is in effect on all gateways.
     async fn change(&self, revision: u64, documents: DocumentChanges) -> Result<bool, KeyError>;
 }
 
-/// Applies the changes that `decide` computes from the latest keyring, retrying on conflicts. An empty change is not submitted.
+/// Applies the changes that `decide` computes from the latest keyring, retrying on conflicts. An
+/// empty change is not submitted.
 pub async fn change(
     store: &dyn KeyringStore,
     decide: impl Fn(&Keyring) -> Result<DocumentChanges, KeyError> + Send,
@@ -41,7 +47,9 @@ pub async fn change(
             return store.latest().await;
         }
     }
-    Err(KeyError::Unavailable("too many concurrent changes to users and keys; try again".to_owned()))
+    Err(KeyError::Unavailable(
+        "too many concurrent changes to users and keys; try again".to_owned(),
+    ))
 }
 
 #[async_trait]
@@ -51,21 +59,35 @@ impl KeyringStore for Metadata {
     }
 
     async fn latest(&self) -> Result<Arc<Config>, KeyError> {
-        self.refresh_config().await.map_err(|error| KeyError::Unavailable(error.to_string()))
+        self.refresh_config()
+            .await
+            .map_err(|error| KeyError::Unavailable(error.to_string()))
     }
 
     async fn time_s(&self) -> Result<Option<u64>, KeyError> {
-        let Some(group) = self.index_groups().into_iter().next() else { return Ok(None) };
+        let Some(group) = self.index_groups().into_iter().next() else {
+            return Ok(None);
+        };
         let result = self.query(group, IndexQuery::Time).await;
-        match result.map_err(|error| KeyError::Unavailable(error.to_string()))?.response {
+        match result
+            .map_err(|error| KeyError::Unavailable(error.to_string()))?
+            .response
+        {
             IndexResponse::Time(now_ms) if now_ms > 0 => Ok(Some(now_ms / 1000)),
             _ => Ok(None),
         }
     }
 
     async fn change(&self, revision: u64, documents: DocumentChanges) -> Result<bool, KeyError> {
-        let change = IdentityChange { revision, documents, ..IdentityChange::default() };
-        match self.cluster(ClusterCommand::ChangeIdentities { change }).await {
+        let change = IdentityChange {
+            revision,
+            documents,
+            ..IdentityChange::default()
+        };
+        match self
+            .cluster(ClusterCommand::ChangeIdentities { change })
+            .await
+        {
             Ok(Ok(_)) => Ok(true),
             Ok(Err(ClusterRejection::IdentitiesChanged)) => Ok(false),
             Ok(Err(rejection)) => Err(KeyError::Rejected(rejection.to_string())),
@@ -97,7 +119,10 @@ impl KeyringStore for MemoryStore {
         if config.identities.revision != revision {
             return Ok(false);
         }
-        let mut identities = Identities { revision: revision + 1, ..(*config.identities).clone() };
+        let mut identities = Identities {
+            revision: revision + 1,
+            ..(*config.identities).clone()
+        };
         for (name, text) in documents {
             match text {
                 Some(text) => drop(identities.documents.insert(name, text)),
@@ -105,7 +130,11 @@ impl KeyringStore for MemoryStore {
             }
         }
         let version = ConfigVersion(config.version.0 + 1);
-        *config = Arc::new(Config { version, identities: Arc::new(identities), ..Config::default() });
+        *config = Arc::new(Config {
+            version,
+            identities: Arc::new(identities),
+            ..Config::default()
+        });
         Ok(true)
     }
 }

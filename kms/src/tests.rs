@@ -13,8 +13,16 @@ const NEW: &str = "0202020202020202020202020202020202020202020202020202020202020
 fn gateways<const N: usize>(masters: [&str; N]) -> [KeyManager; N] {
     let store = Arc::<MemoryStore>::default();
     let keys = |text: &str| {
-        let masters = if text.is_empty() { MasterKeys::default() } else { MasterKeys::parse(text).unwrap() };
-        KeyManager { masters, store: store.clone(), ..KeyManager::default() }
+        let masters = if text.is_empty() {
+            MasterKeys::default()
+        } else {
+            MasterKeys::parse(text).unwrap()
+        };
+        KeyManager {
+            masters,
+            store: store.clone(),
+            ..KeyManager::default()
+        }
     };
     masters.map(keys)
 }
@@ -28,12 +36,18 @@ fn kms(key_id: Option<&str>, context: Option<&str>) -> EncryptionRequest {
 }
 
 impl KeyManager {
-    async fn generate(&self, request: &EncryptionRequest) -> Result<(DataKey, Encryption), KeyError> {
+    async fn generate(
+        &self,
+        request: &EncryptionRequest,
+    ) -> Result<(DataKey, Encryption), KeyError> {
         self.generate_data_key(&Config::default(), request).await
     }
 
     async fn unwrap_key(&self, encryption: &Encryption) -> Result<[u8; 32], KeyError> {
-        Ok(*self.unwrap_data_key(&Config::default(), encryption, None).await?.bytes())
+        Ok(*self
+            .unwrap_data_key(&Config::default(), encryption, None)
+            .await?
+            .bytes())
     }
 
     async fn ring(&self) -> Arc<Keyring> {
@@ -43,7 +57,11 @@ impl KeyManager {
     async fn set(&self, id: &str, state: KeyState, delete_at_s: Option<u64>) {
         let set = |ring: &Keyring| {
             let key = ring.find(id)?.clone();
-            Ok(ring.put(&keyring::RingKey { state, delete_at_s, ..key }))
+            Ok(ring.put(&keyring::RingKey {
+                state,
+                delete_at_s,
+                ..key
+            }))
         };
         change(&*self.store, set).await.unwrap();
     }
@@ -52,16 +70,31 @@ impl KeyManager {
 #[tokio::test]
 async fn first_object_creates_shared_default_key() {
     let [one, other, without, wrong] = gateways([OLD, OLD, "", NEW]);
-    assert_eq!(without.generate(&EncryptionRequest::S3).await.unwrap_err(), KeyError::NoMasterKey);
+    assert_eq!(
+        without.generate(&EncryptionRequest::S3).await.unwrap_err(),
+        KeyError::NoMasterKey
+    );
     let (key, encryption) = one.generate(&EncryptionRequest::S3).await.unwrap();
     assert_eq!(other.unwrap_key(&encryption).await.unwrap(), *key.bytes());
     let (second, _) = other.generate(&EncryptionRequest::S3).await.unwrap();
     assert_ne!(second.bytes(), key.bytes());
-    assert_eq!(other.ring().await.find(DEFAULT_KEY).unwrap().versions.len(), 1);
-    assert_eq!(without.unwrap_key(&encryption).await, Err(KeyError::NoMasterKey));
+    assert_eq!(
+        other.ring().await.find(DEFAULT_KEY).unwrap().versions.len(),
+        1
+    );
+    assert_eq!(
+        without.unwrap_key(&encryption).await,
+        Err(KeyError::NoMasterKey)
+    );
     let name = one.masters.iter().next().unwrap().name().to_owned();
-    assert_eq!(wrong.unwrap_key(&encryption).await, Err(KeyError::WrongMasterKey(name.clone())));
-    assert_eq!(wrong.generate(&EncryptionRequest::S3).await.unwrap_err(), KeyError::WrongMasterKey(name));
+    assert_eq!(
+        wrong.unwrap_key(&encryption).await,
+        Err(KeyError::WrongMasterKey(name.clone()))
+    );
+    assert_eq!(
+        wrong.generate(&EncryptionRequest::S3).await.unwrap_err(),
+        KeyError::WrongMasterKey(name)
+    );
 }
 
 #[tokio::test]
@@ -69,27 +102,54 @@ async fn keys_are_named_by_id_or_arn_and_bound_to_their_context() {
     let [keys] = gateways([OLD]);
     let missing = keys.generate(&kms(Some("orders"), None)).await.unwrap_err();
     assert_eq!(missing, KeyError::NoSuchKey("orders".to_owned()));
-    change(&*keys.store, |ring| ring.create(&keys.masters, "orders", "", 1)).await.unwrap();
+    change(&*keys.store, |ring| {
+        ring.create(&keys.masters, "orders", "", 1)
+    })
+    .await
+    .unwrap();
     let arn = "arn:aws:kms:us-east-1:000000000000:key/orders";
-    let (key, encryption) = keys.generate(&kms(Some(arn), Some("{\"a\":\"b\"}"))).await.unwrap();
-    assert_eq!((encryption.key_id.as_str(), encryption.kind), ("orders", EncryptionKind::Kms));
+    let (key, encryption) = keys
+        .generate(&kms(Some(arn), Some("{\"a\":\"b\"}")))
+        .await
+        .unwrap();
+    assert_eq!(
+        (encryption.key_id.as_str(), encryption.kind),
+        ("orders", EncryptionKind::Kms)
+    );
     assert_eq!(keys.unwrap_key(&encryption).await.unwrap(), *key.bytes());
     for other in [
-        Encryption { context: None, ..encryption.clone() },
-        Encryption { kind: EncryptionKind::S3, ..encryption.clone() },
+        Encryption {
+            context: None,
+            ..encryption.clone()
+        },
+        Encryption {
+            kind: EncryptionKind::S3,
+            ..encryption.clone()
+        },
     ] {
         assert_eq!(keys.unwrap_key(&other).await, Err(KeyError::Damaged));
     }
-    assert_eq!(keys.generate(&kms(None, None)).await.unwrap().1.key_id, DEFAULT_KEY);
+    assert_eq!(
+        keys.generate(&kms(None, None)).await.unwrap().1.key_id,
+        DEFAULT_KEY
+    );
 }
 
 #[tokio::test]
 async fn old_data_keys_unwrap_after_rotation() {
     let [keys] = gateways([OLD]);
     let (key, before) = keys.generate(&EncryptionRequest::S3).await.unwrap();
-    change(&*keys.store, |ring| ring.rotate(&keys.masters, DEFAULT_KEY, 2)).await.unwrap();
+    change(&*keys.store, |ring| {
+        ring.rotate(&keys.masters, DEFAULT_KEY, 2)
+    })
+    .await
+    .unwrap();
     let (_, after) = keys.generate(&EncryptionRequest::S3).await.unwrap();
-    assert_ne!(before.data_key[1..5], after.data_key[1..5], "the newest version should wrap");
+    assert_ne!(
+        before.data_key[1..5],
+        after.data_key[1..5],
+        "the newest version should wrap"
+    );
     assert_eq!(keys.unwrap_key(&before).await.unwrap(), *key.bytes());
 }
 
@@ -98,20 +158,33 @@ async fn disabled_pending_and_deleted_keys_are_rejected() {
     let [keys] = gateways([OLD]);
     let (key, encryption) = keys.generate(&EncryptionRequest::S3).await.unwrap();
     let disabled = KeyError::Disabled(DEFAULT_KEY.to_owned());
-    for (state, at) in [(KeyState::Disabled, None), (KeyState::PendingDeletion, Some(now_s() + 60))] {
+    for (state, at) in [
+        (KeyState::Disabled, None),
+        (KeyState::PendingDeletion, Some(now_s() + 60)),
+    ] {
         keys.set(DEFAULT_KEY, state, at).await;
         keys.remove_overdue().await;
         assert_eq!(keys.unwrap_key(&encryption).await, Err(disabled.clone()));
-        assert_eq!(keys.generate(&EncryptionRequest::S3).await.unwrap_err(), disabled);
-        assert_eq!(keys.check(&Config::default(), &encryption).await, Err(disabled.clone()));
+        assert_eq!(
+            keys.generate(&EncryptionRequest::S3).await.unwrap_err(),
+            disabled
+        );
+        assert_eq!(
+            keys.check(&Config::default(), &encryption).await,
+            Err(disabled.clone())
+        );
     }
     keys.set(DEFAULT_KEY, KeyState::Enabled, None).await;
     assert_eq!(keys.unwrap_key(&encryption).await.unwrap(), *key.bytes());
-    keys.set(DEFAULT_KEY, KeyState::PendingDeletion, Some(now_s())).await;
+    keys.set(DEFAULT_KEY, KeyState::PendingDeletion, Some(now_s()))
+        .await;
     keys.remove_overdue().await;
     let no_such_key = KeyError::NoSuchKey(DEFAULT_KEY.to_owned());
     assert_eq!(keys.unwrap_key(&encryption).await, Err(no_such_key.clone()));
-    assert_eq!(keys.check(&Config::default(), &encryption).await, Err(no_such_key.clone()));
+    assert_eq!(
+        keys.check(&Config::default(), &encryption).await,
+        Err(no_such_key.clone())
+    );
     keys.generate(&EncryptionRequest::S3).await.unwrap();
     assert_eq!(
         keys.unwrap_key(&encryption).await,
@@ -150,11 +223,25 @@ impl KeyringStore for StaleStore {
 async fn key_deletion_uses_only_cluster_time() {
     let [keys] = gateways([OLD]);
     keys.generate(&EncryptionRequest::S3).await.unwrap();
-    keys.set(DEFAULT_KEY, KeyState::PendingDeletion, Some(1000)).await;
+    keys.set(DEFAULT_KEY, KeyState::PendingDeletion, Some(1000))
+        .await;
     for (time_s, survives) in [(None, true), (Some(999), true), (Some(1000), false)] {
-        let store = Arc::new(StaleStore { inner: keys.store.clone(), cached: keys.store.cached(), time_s });
-        KeyManager { store, ..KeyManager::default() }.remove_overdue().await;
-        assert_eq!(keys.ring().await.find(DEFAULT_KEY).is_ok(), survives, "{time_s:?}");
+        let store = Arc::new(StaleStore {
+            inner: keys.store.clone(),
+            cached: keys.store.cached(),
+            time_s,
+        });
+        KeyManager {
+            store,
+            ..KeyManager::default()
+        }
+        .remove_overdue()
+        .await;
+        assert_eq!(
+            keys.ring().await.find(DEFAULT_KEY).is_ok(),
+            survives,
+            "{time_s:?}"
+        );
     }
 }
 
@@ -163,14 +250,33 @@ async fn key_material_newer_than_cache_is_fetched() {
     let [keys] = gateways([OLD]);
     keys.generate(&EncryptionRequest::S3).await.unwrap();
     let cached = keys.store.cached();
-    change(&*keys.store, |ring| ring.rotate(&keys.masters, DEFAULT_KEY, 2)).await.unwrap();
+    change(&*keys.store, |ring| {
+        ring.rotate(&keys.masters, DEFAULT_KEY, 2)
+    })
+    .await
+    .unwrap();
     let (key, encryption) = keys.generate(&EncryptionRequest::S3).await.unwrap();
-    let store = Arc::new(StaleStore { inner: keys.store.clone(), cached, time_s: None });
-    let lagging = KeyManager { masters: keys.masters.clone(), store, ..KeyManager::default() };
+    let store = Arc::new(StaleStore {
+        inner: keys.store.clone(),
+        cached,
+        time_s: None,
+    });
+    let lagging = KeyManager {
+        masters: keys.masters.clone(),
+        store,
+        ..KeyManager::default()
+    };
     assert_eq!(lagging.unwrap_key(&encryption).await.unwrap(), *key.bytes());
 
-    let store = Arc::new(StaleStore { inner: keys.store.clone(), cached: Arc::default(), time_s: None });
-    let without_any = KeyManager { store, ..KeyManager::default() };
+    let store = Arc::new(StaleStore {
+        inner: keys.store.clone(),
+        cached: Arc::default(),
+        time_s: None,
+    });
+    let without_any = KeyManager {
+        store,
+        ..KeyManager::default()
+    };
     let config = Config::default();
     let unknown = KeyError::NoSuchKey(DEFAULT_KEY.to_owned());
     assert_eq!(without_any.check_cached(&config, &encryption), Err(unknown));
@@ -187,29 +293,54 @@ async fn master_key_rotates_during_rolling_restart() {
     let [old, changing, new] = gateways([OLD, &both, NEW]);
     let (_, first) = old.generate(&EncryptionRequest::S3).await.unwrap();
     // A gateway that has both master keys still seals with the old one, which all gateways have.
-    change(&*changing.store, |ring| ring.create(&changing.masters, "b", "", 2)).await.unwrap();
+    change(&*changing.store, |ring| {
+        ring.create(&changing.masters, "b", "", 2)
+    })
+    .await
+    .unwrap();
     let (_, second) = old.generate(&kms(Some("b"), None)).await.unwrap();
     let new_master = changing.masters.iter().next_back().unwrap();
     let reseal = |ring: &Keyring| ring.reseal(&changing.masters, new_master);
     change(&*changing.store, reseal).await.unwrap();
     for encryption in [&first, &second] {
-        assert_eq!(new.unwrap_key(encryption).await.unwrap(), changing.unwrap_key(encryption).await.unwrap());
-        assert!(matches!(old.unwrap_key(encryption).await, Err(KeyError::WrongMasterKey(_))));
+        assert_eq!(
+            new.unwrap_key(encryption).await.unwrap(),
+            changing.unwrap_key(encryption).await.unwrap()
+        );
+        assert!(matches!(
+            old.unwrap_key(encryption).await,
+            Err(KeyError::WrongMasterKey(_))
+        ));
     }
     assert!(
-        changing.ring().await.reseal(&changing.masters, new_master).unwrap().is_empty(),
+        changing
+            .ring()
+            .await
+            .reseal(&changing.masters, new_master)
+            .unwrap()
+            .is_empty(),
         "a second reseal should change nothing"
     );
-    assert!(old.ring().await.reseal(&old.masters, old.masters.iter().next().unwrap()).is_err());
+    assert!(
+        old.ring()
+            .await
+            .reseal(&old.masters, old.masters.iter().next().unwrap())
+            .is_err()
+    );
 }
 
 #[tokio::test]
 async fn customer_key_needs_no_master_key() {
     let keys = KeyManager::default();
     let customer = CustomerKey(DataKey::new([5; 32]));
-    let (key, encryption) = keys.generate(&EncryptionRequest::Customer(customer.clone())).await.unwrap();
+    let (key, encryption) = keys
+        .generate(&EncryptionRequest::Customer(customer.clone()))
+        .await
+        .unwrap();
     let open = async |customer: Option<&CustomerKey>| {
-        keys.unwrap_data_key(&Config::default(), &encryption, customer).await.map(|key| *key.bytes())
+        keys.unwrap_data_key(&Config::default(), &encryption, customer)
+            .await
+            .map(|key| *key.bytes())
     };
     assert_eq!(open(Some(&customer)).await.unwrap(), *key.bytes());
     assert_eq!(open(None).await, Err(KeyError::CustomerKeyNeeded));
@@ -220,12 +351,23 @@ async fn customer_key_needs_no_master_key() {
 #[tokio::test]
 async fn unparsable_key_documents_are_preserved() {
     let [keys] = gateways([OLD]);
-    let newer = ("key/default".to_owned(), Some("[\"of a newer version\"]".to_owned()));
+    let newer = (
+        "key/default".to_owned(),
+        Some("[\"of a newer version\"]".to_owned()),
+    );
     assert!(keys.store.change(0, vec![newer]).await.unwrap());
-    assert!(matches!(keys.generate(&EncryptionRequest::S3).await, Err(KeyError::Unavailable(_))));
+    assert!(matches!(
+        keys.generate(&EncryptionRequest::S3).await,
+        Err(KeyError::Unavailable(_))
+    ));
     let master = keys.masters.iter().next().unwrap();
     assert!(keys.ring().await.reseal(&keys.masters, master).is_err());
-    assert!(keys.ring().await.create(&keys.masters, DEFAULT_KEY, "", 1).is_err());
+    assert!(
+        keys.ring()
+            .await
+            .create(&keys.masters, DEFAULT_KEY, "", 1)
+            .is_err()
+    );
 }
 
 #[test]

@@ -1,6 +1,9 @@
-//! Benchmarks commits and linearizable reads through the client, against three replicas over loopback TCP with real flushes.
+//! Benchmarks commits and linearizable reads through the client, against three replicas over
+//! loopback TCP with real flushes.
 //!
-//! Run with `cargo bench -p tenfour-metadata` (or `--profile release`). For 1, 16 and 64 concurrent callers, it prints operations per second, median latency, and the total CPU time per operation of the caller and all three replicas.
+//! Run with `cargo bench -p tenfour-metadata` (or `--profile release`). For 1, 16 and 64 concurrent
+//! callers, it prints operations per second, median latency, and the total CPU time per operation
+//! of the caller and all three replicas.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,24 +11,32 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata::{MetadataServer, MetadataServerConfig};
 use tenfour_metadata_client::api::cluster::ClusterDone;
-use tenfour_metadata_client::api::{ClusterCommand, Envelope, IndexCommand, IndexQuery, Precondition};
+use tenfour_metadata_client::api::{
+    ClusterCommand, Envelope, IndexCommand, IndexQuery, Precondition,
+};
 use tenfour_metadata_client::{Lease, Metadata, MetadataConfig};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{
-    Body, BucketId, BucketName, ClusterId, CommandId, Digest, ETag, Epoch, Extent, GroupId, Headers,
-    Manifest, ObjectKey, StripeRow,
+    Body, BucketId, BucketName, ClusterId, CommandId, Digest, ETag, Epoch, Extent, GroupId,
+    Headers, Manifest, ObjectKey, StripeRow,
 };
 
 const RUN_DURATION: Duration = Duration::from_secs(3);
 
 fn main() {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    runtime.expect("failed to build the runtime").block_on(run());
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build();
+    runtime
+        .expect("failed to build the runtime")
+        .block_on(run());
 }
 
 async fn run() {
-    let dir = tempfile::tempdir_in(std::env::var_os("TENFOUR_BENCH_DIR").unwrap_or_else(|| ".".into()))
-        .expect("failed to create a temporary directory");
+    let dir =
+        tempfile::tempdir_in(std::env::var_os("TENFOUR_BENCH_DIR").unwrap_or_else(|| ".".into()))
+            .expect("failed to create a temporary directory");
     let (cluster, key) = (ClusterId([1; 16]), ClusterKey::from_bytes([2; 32]));
     let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
     let root = tenfour_metadata_client::api::User {
@@ -37,12 +48,20 @@ async fn run() {
     };
     let servers = (1..=3).map(|id| {
         let replica_dir = dir.path().join(id.to_string());
-        let mut config =
-            MetadataServerConfig::new(id, cluster, key.clone(), peers.clone(), peers[&id], replica_dir);
+        let mut config = MetadataServerConfig::new(
+            id,
+            cluster,
+            key.clone(),
+            peers.clone(),
+            peers[&id],
+            replica_dir,
+        );
         (config.bootstrap, config.root_user) = (id == 1, Some(root.clone()));
         MetadataServer::start(config)
     });
-    let servers = futures::future::try_join_all(servers).await.expect("replicas");
+    let servers = futures::future::try_join_all(servers)
+        .await
+        .expect("replicas");
     let config = MetadataConfig::new(cluster, key, peers.values().copied().collect());
     let metadata = loop {
         match Metadata::connect(config.clone()).await {
@@ -51,23 +70,45 @@ async fn run() {
         }
     };
     let name = BucketName::new("bench").expect("valid bucket name");
-    let create = ClusterCommand::CreateBucket { name, owner: "bench".to_owned(), created_ms: 0 };
-    let Ok(ClusterDone::Bucket(bucket)) =
-        metadata.cluster(create).await.expect("the metadata service should respond")
+    let create = ClusterCommand::CreateBucket {
+        name,
+        owner: "bench".to_owned(),
+        created_ms: 0,
+    };
+    let Ok(ClusterDone::Bucket(bucket)) = metadata
+        .cluster(create)
+        .await
+        .expect("the metadata service should respond")
     else {
         panic!("failed to create the bucket")
     };
-    metadata.refresh_config().await.expect("failed to refresh the config");
-    let lease = metadata.lease("bench").await.expect("failed to acquire a lease");
+    metadata
+        .refresh_config()
+        .await
+        .expect("failed to refresh the config");
+    let lease = metadata
+        .lease("bench")
+        .await
+        .expect("failed to acquire a lease");
 
     tokio::time::sleep(Duration::from_secs(1)).await;
     let (cpu, idle) = (cpu_time(), Duration::from_secs(3));
     tokio::time::sleep(idle).await;
     let busy = (cpu_time() - cpu).as_secs_f64() / idle.as_secs_f64();
-    println!("idle: 3 replicas, 3 groups and a client use {:.2} % of a core", busy * 100.0);
+    println!(
+        "idle: 3 replicas, 3 groups and a client use {:.2} % of a core",
+        busy * 100.0
+    );
 
-    println!("{:>8} {:>8} {:>12} {:>10} {:>12}", "what", "callers", "ops/s", "p50 us", "CPU us/op");
-    let caller = Arc::new(Caller { metadata, lease, bucket: bucket.id });
+    println!(
+        "{:>8} {:>8} {:>12} {:>10} {:>12}",
+        "what", "callers", "ops/s", "p50 us", "CPU us/op"
+    );
+    let caller = Arc::new(Caller {
+        metadata,
+        lease,
+        bucket: bucket.id,
+    });
     for callers in [1, 16, 64] {
         measure("commit", callers, &caller, Caller::commit).await;
     }
@@ -75,7 +116,11 @@ async fn run() {
         measure("read", callers, &caller, Caller::read).await;
     }
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let peak = status.lines().find(|line| line.starts_with("VmHWM")).unwrap_or("VmHWM: unknown").to_owned();
+    let peak = status
+        .lines()
+        .find(|line| line.starts_with("VmHWM"))
+        .unwrap_or("VmHWM: unknown")
+        .to_owned();
     let log = std::fs::metadata(dir.path().join("1/log/db")).map_or(0, |file| file.len());
     println!(
         "{} for the whole process; one replica's log uses {} MiB of disk",
@@ -102,7 +147,8 @@ struct Caller {
 impl Caller {
     /// Commits a 4 KiB PUT: one stripe and one object.
     async fn commit(self: Arc<Self>, caller: usize, round: u64) {
-        let key = ObjectKey::new(&format!("caller-{caller}/object-{}", round % 64)).expect("valid key");
+        let key =
+            ObjectKey::new(&format!("caller-{caller}/object-{}", round % 64)).expect("valid key");
         let group = self.metadata.group_of(self.bucket, &key);
         let (ticket, mut stripe) = (self.lease.command(), self.lease.stripe(group));
         let row = StripeRow {
@@ -115,7 +161,11 @@ impl Caller {
             overrides: Vec::new(),
         };
         let command = put(self.bucket, key, ticket.id(), row);
-        let envelope = Envelope { id: ticket.id(), config: self.metadata.config().version, command };
+        let envelope = Envelope {
+            id: ticket.id(),
+            config: self.metadata.config().version,
+            command,
+        };
         stripe.mark_commit_sent();
         self.metadata
             .commit(group, envelope)
@@ -127,11 +177,19 @@ impl Caller {
     }
 
     async fn read(self: Arc<Self>, caller: usize, round: u64) {
-        let key = ObjectKey::new(&format!("caller-{caller}/object-{}", round % 8)).expect("valid key");
+        let key =
+            ObjectKey::new(&format!("caller-{caller}/object-{}", round % 8)).expect("valid key");
         let group = self.metadata.group_of(self.bucket, &key);
-        let query = IndexQuery::Object { bucket: self.bucket, key, range: Some((0, 4096)) };
-        let (response, ticket) =
-            self.lease.query(group, query).await.expect("the metadata service should respond");
+        let query = IndexQuery::Object {
+            bucket: self.bucket,
+            key,
+            range: Some((0, 4096)),
+        };
+        let (response, ticket) = self
+            .lease
+            .query(group, query)
+            .await
+            .expect("the metadata service should respond");
         drop((response, ticket));
     }
 }
@@ -140,13 +198,29 @@ fn put(bucket: BucketId, key: ObjectKey, id: CommandId, row: StripeRow) -> Index
     let manifest = Manifest {
         version: id,
         size: 4096,
-        etag: ETag { md5: [3; 16], parts: None },
+        etag: ETag {
+            md5: [3; 16],
+            parts: None,
+        },
         modified_ms: 0,
         checksums: Vec::new(),
-        headers: Headers(vec![("content-type".to_owned(), "application/octet-stream".to_owned())]),
-        body: Body::Extents(vec![Extent { stripe: row.id, offset: 0, bytes: 4096 }]),
+        headers: Headers(vec![(
+            "content-type".to_owned(),
+            "application/octet-stream".to_owned(),
+        )]),
+        body: Body::Extents(vec![Extent {
+            stripe: row.id,
+            offset: 0,
+            bytes: 4096,
+        }]),
     };
-    IndexCommand::PutObject { bucket, key, precondition: Precondition::None, manifest, stripes: vec![row] }
+    IndexCommand::PutObject {
+        bucket,
+        key,
+        precondition: Precondition::None,
+        manifest,
+        stripes: vec![row],
+    }
 }
 
 async fn measure<F, R>(label: &str, callers: usize, caller: &Arc<Caller>, operation: F)
@@ -184,7 +258,11 @@ where
 fn cpu_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields = stat.rsplit(')').next().unwrap_or_default();
-    let ticks: u64 =
-        fields.split_whitespace().skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum();
+    let ticks: u64 = fields
+        .split_whitespace()
+        .skip(11)
+        .take(2)
+        .filter_map(|field| field.parse::<u64>().ok())
+        .sum();
     Duration::from_millis(ticks * 10)
 }

@@ -1,6 +1,9 @@
-//! Fuzz targets for bytes from peers and disks, which regular tests replay over `fuzz/corpus`. The state machine's are in `state/fuzz.rs`.
+//! Fuzz targets for bytes from peers and disks, which regular tests replay over `fuzz/corpus`. The
+//! state machine's are in `state/fuzz.rs`.
 //!
-//! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether the input was valid. Where a checksum would reject almost all input, the bytes are also tried with a valid one.
+//! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether the
+//! input was valid. Where a checksum would reject almost all input, the bytes are also tried with a
+//! valid one.
 
 pub use crate::state::fuzz::{cluster_commands, index_commands, rows};
 
@@ -27,9 +30,12 @@ use tenfour_types::limits::MESSAGE_BYTES_MAX;
 use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{ClusterId, ConfigVersion, Epoch, Wire};
 
-/// A stream yields the same frames however it is split, and each frame re-encodes to its original bytes.
+/// A stream yields the same frames however it is split, and each frame re-encodes to its original
+/// bytes.
 pub fn frames(bytes: &[u8]) -> bool {
-    let Some((&cut, stream)) = bytes.split_first() else { return false };
+    let Some((&cut, stream)) = bytes.split_first() else {
+        return false;
+    };
     let (whole, taken) = take_frames(stream, stream.len());
     let (again, _) = take_frames(stream, usize::from(cut) % (stream.len() + 1));
     assert_eq!(whole, again, "split at {cut}");
@@ -51,7 +57,12 @@ fn take_frames(stream: &[u8], cut: usize) -> (Vec<Vec<u8>>, usize) {
                 Some(chunk) => buffer.extend_from_slice(chunk),
                 None => break,
             },
-            Ok(Some(Frame { id, kind, group, body })) => {
+            Ok(Some(Frame {
+                id,
+                kind,
+                group,
+                body,
+            })) => {
                 let mut written = Vec::new();
                 let fill = |out: &mut Vec<u8>| {
                     out.extend_from_slice(&body);
@@ -69,9 +80,14 @@ fn take_frames(stream: &[u8], cut: usize) -> (Vec<Vec<u8>>, usize) {
 /// The hello that a peer sends during the handshake.
 pub fn hello(bytes: &[u8]) -> bool {
     let ours = Hello::new(ClusterId([9; 16]), Role::Client);
-    let Ok(theirs) = ours.check(bytes) else { return false };
+    let Ok(theirs) = ours.check(bytes) else {
+        return false;
+    };
     assert_eq!(ours.check(&theirs.to_bytes()).as_ref(), Ok(&theirs));
-    assert_eq!((theirs.protocol, theirs.cluster), (ours.protocol, ours.cluster));
+    assert_eq!(
+        (theirs.protocol, theirs.cluster),
+        (ours.protocol, ours.cluster)
+    );
     true
 }
 
@@ -99,15 +115,22 @@ pub fn messages(bytes: &[u8]) -> bool {
         |bytes| round_trips::<Entry>(bytes) | round_trips::<StoredMembership>(bytes),
         batch,
     ];
-    let Some((kind, body)) = bytes.split_first() else { return false };
-    kinds.get(usize::from(*kind)).is_some_and(|check| check(body))
+    let Some((kind, body)) = bytes.split_first() else {
+        return false;
+    };
+    kinds
+        .get(usize::from(*kind))
+        .is_some_and(|check| check(body))
 }
 
 /// A decoded value must re-encode to no more bytes, and that encoding must be stable.
 fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
-    let Ok((value, [])) = postcard::take_from_bytes::<T>(bytes) else { return false };
+    let Ok((value, [])) = postcard::take_from_bytes::<T>(bytes) else {
+        return false;
+    };
     let name = std::any::type_name::<T>();
-    let encode = |value: &T| postcard::to_stdvec(value).unwrap_or_else(|error| panic!("{name}: {error}"));
+    let encode =
+        |value: &T| postcard::to_stdvec(value).unwrap_or_else(|error| panic!("{name}: {error}"));
     let encoded = encode(&value);
     assert!(encoded.len() <= bytes.len(), "{name} grew");
     let again = postcard::from_bytes(&encoded).map(|value| encode(&value));
@@ -117,9 +140,13 @@ fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
 
 /// A batch of envelopes that decodes completely must be rebuilt identically from them.
 fn batch(bytes: &[u8]) -> bool {
-    let Ok((batch, [])) = postcard::take_from_bytes::<Batch>(bytes) else { return false };
+    let Ok((batch, [])) = postcard::take_from_bytes::<Batch>(bytes) else {
+        return false;
+    };
     let envelopes: Result<Vec<_>, _> = batch.envelopes().collect();
-    let Ok(envelopes) = envelopes else { return false };
+    let Ok(envelopes) = envelopes else {
+        return false;
+    };
     let mut builder = BatchBuilder::new();
     if envelopes.iter().all(|envelope| builder.push(envelope)) {
         assert_eq!(builder.build(), batch);
@@ -141,7 +168,11 @@ pub fn marks(bytes: &[u8]) -> bool {
 
 /// fjall's journal must be truncated at a batch boundary, and truncation must be idempotent.
 pub fn journal(bytes: &[u8]) -> bool {
-    let intact = |bytes: &[u8]| intact_bytes(bytes).ok().and_then(|intact| usize::try_from(intact).ok());
+    let intact = |bytes: &[u8]| {
+        intact_bytes(bytes)
+            .ok()
+            .and_then(|intact| usize::try_from(intact).ok())
+    };
     let kept = intact(bytes).unwrap_or(usize::MAX);
     assert!(kept <= bytes.len());
     assert_eq!(intact(bytes.get(..kept).unwrap_or_default()), Some(kept));
@@ -159,21 +190,31 @@ fn installs(stream: &[u8]) -> bool {
         assert_eq!(count(&store), 0, "a rejected snapshot left rows behind");
         return false;
     };
-    assert_eq!((summary.rows, summary.bytes), (count(&store), stream_bytes(stream)));
+    assert_eq!(
+        (summary.rows, summary.bytes),
+        (count(&store), stream_bytes(stream))
+    );
     let again = MemoryStore::new();
     let mut written = Vec::new();
     let copied = store.read(|table| write_snapshot(table, &mut written));
     let installed = again.install(&mut &written[..]);
     assert!(installed.is_ok_and(|installed| copied.is_ok_and(|copied| copied == installed)));
     let mut twice = Vec::new();
-    assert!(again.read(|table| write_snapshot(table, &mut twice)).is_ok());
+    assert!(
+        again
+            .read(|table| write_snapshot(table, &mut twice))
+            .is_ok()
+    );
     assert_eq!(written, twice);
     true
 }
 
-/// Formats of incremental backups. The first byte selects change log records, an increment, or a catalogue.
+/// Formats of incremental backups. The first byte selects change log records, an increment, or a
+/// catalogue.
 pub fn increments(bytes: &[u8]) -> bool {
-    let Some((&which, bytes)) = bytes.split_first() else { return false };
+    let Some((&which, bytes)) = bytes.split_first() else {
+        return false;
+    };
     match which % 3 {
         0 => {
             let (notes, keys) = read_records(bytes);
@@ -190,9 +231,16 @@ pub fn increments(bytes: &[u8]) -> bool {
             read.is_ok()
         }
         _ => {
-            let Ok(backup) = Backup::from_bytes(bytes) else { return false };
+            let Ok(backup) = Backup::from_bytes(bytes) else {
+                return false;
+            };
             assert_eq!(Backup::from_bytes(&backup.to_bytes()).as_ref(), Ok(&backup));
-            assert_eq!(Chains::new([&backup]).chain_to(backup.catalogue.number).is_ok(), backup.is_full());
+            assert_eq!(
+                Chains::new([&backup])
+                    .chain_to(backup.catalogue.number)
+                    .is_ok(),
+                backup.is_full()
+            );
             true
         }
     }
@@ -202,9 +250,15 @@ pub fn increments(bytes: &[u8]) -> bool {
 fn stream_bytes(stream: &[u8]) -> u64 {
     let mut at = 16;
     loop {
-        let length =
-            stream.get(at..at + 4).and_then(|length| length.try_into().ok()).map_or(0, u32::from_le_bytes);
-        at += if length == 0 { 4 + 8 + 16 } else { 4 + length as usize + 16 };
+        let length = stream
+            .get(at..at + 4)
+            .and_then(|length| length.try_into().ok())
+            .map_or(0, u32::from_le_bytes);
+        at += if length == 0 {
+            4 + 8 + 16
+        } else {
+            4 + length as usize + 16
+        };
         if length == 0 {
             return at as u64;
         }
@@ -251,9 +305,14 @@ fn rows_in(mut chunk: &[u8]) -> u64 {
     let mut rows = 0;
     while let Some((head, rest)) = chunk.split_first_chunk::<9>() {
         let [_, k0, k1, k2, k3, v0, v1, v2, v3] = *head;
-        let bytes =
-            u64::from(u32::from_le_bytes([k0, k1, k2, k3])) + u64::from(u32::from_le_bytes([v0, v1, v2, v3]));
-        let Some(next) = usize::try_from(bytes).ok().and_then(|bytes| rest.get(bytes..)) else { break };
+        let bytes = u64::from(u32::from_le_bytes([k0, k1, k2, k3]))
+            + u64::from(u32::from_le_bytes([v0, v1, v2, v3]));
+        let Some(next) = usize::try_from(bytes)
+            .ok()
+            .and_then(|bytes| rest.get(bytes..))
+        else {
+            break;
+        };
         (chunk, rows) = (next, rows + 1);
     }
     rows
@@ -271,13 +330,13 @@ mod tests {
     use openraft::{EntryPayload, LeaderId, Membership};
     use std::sync::Arc;
     use tenfour_metadata_client::api::cluster::{
-        BucketChange, BucketSettings, DefaultRetention, GcProgress, ObjectLock, OfflineDisk, RepairProgress,
-        ScrubProgress, StateMark,
+        BucketChange, BucketSettings, DefaultRetention, GcProgress, ObjectLock, OfflineDisk,
+        RepairProgress, ScrubProgress, StateMark,
     };
     use tenfour_metadata_client::api::index::{
-        Backlog, Conditions, Event, EventKind, EventNotification, EventPage, IndexDone, IndexRejection,
-        IndexResponse, ListPage, NewVersion, ObjectView, Precondition, VersionEntry, VersionListEntry,
-        VersionPage, VersionsRequest,
+        Backlog, Conditions, Event, EventKind, EventNotification, EventPage, IndexDone,
+        IndexRejection, IndexResponse, ListPage, NewVersion, ObjectView, Precondition,
+        VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
     };
     use tenfour_metadata_client::api::{ClusterCommand, Config};
     use tenfour_metadata_client::backup::{Catalogue, GroupSnapshot};
@@ -285,8 +344,8 @@ mod tests {
     use tenfour_metadata_client::net::Kind;
     use tenfour_types::metrics::DiskMetrics;
     use tenfour_types::{
-        Attributes, Body, BucketId, CommandId, ETag, Headers, LeaseId, Manifest, MetaGroupId, NodeId,
-        ObjectKey, Retention, RetentionMode, TargetId, VersionId, VersionRef, Versioning,
+        Attributes, Body, BucketId, CommandId, ETag, Headers, LeaseId, Manifest, MetaGroupId,
+        NodeId, ObjectKey, Retention, RetentionMode, TargetId, VersionId, VersionRef, Versioning,
     };
     use xxhash_rust::xxh3::xxh3_64;
 
@@ -297,18 +356,36 @@ mod tests {
     }
 
     fn membership() -> StoredMembership {
-        let replica =
-            |id: u64| (id, Replica { address: format!("127.0.0.1:{}", 7100 + id), incarnation: u128::MAX });
+        let replica = |id: u64| {
+            (
+                id,
+                Replica {
+                    address: format!("127.0.0.1:{}", 7100 + id),
+                    incarnation: u128::MAX,
+                },
+            )
+        };
         let nodes: BTreeMap<u64, Replica> = (1..=3).map(replica).collect();
         let voters = nodes.keys().copied().collect();
         StoredMembership::new(Some(log_id(1)), Membership::new(vec![voters], nodes))
     }
 
     fn envelope() -> Envelope<IndexCommand> {
-        let id = CommandId { lease: LeaseId(70_000), sequence: 12 };
+        let id = CommandId {
+            lease: LeaseId(70_000),
+            sequence: 12,
+        };
         let (bucket, key) = (BucketId(3), ObjectKey::new("photos/ä").unwrap());
-        let command = IndexCommand::DeleteObject { bucket, key, precondition: Precondition::Version(id) };
-        Envelope { id, config: ConfigVersion(300), command }
+        let command = IndexCommand::DeleteObject {
+            bucket,
+            key,
+            precondition: Precondition::Version(id),
+        };
+        Envelope {
+            id,
+            config: ConfigVersion(300),
+            command,
+        }
     }
 
     fn batch_of(envelopes: usize) -> Batch {
@@ -332,11 +409,17 @@ mod tests {
     #[test]
     fn hello_corpus_passes() {
         let hello_of = |role| Hello::new(ClusterId([9; 16]), role).to_bytes();
-        let replica = Role::Replica { id: 3, incarnation: u128::MAX };
+        let replica = Role::Replica {
+            id: 3,
+            incarnation: u128::MAX,
+        };
         replay(
             "metadata_hello",
             hello,
-            &[("client", hello_of(Role::Client)), ("replica", hello_of(replica))],
+            &[
+                ("client", hello_of(Role::Client)),
+                ("replica", hello_of(replica)),
+            ],
         );
     }
 
@@ -348,9 +431,20 @@ mod tests {
     fn version_messages() -> Vec<(&'static str, Vec<u8>)> {
         let Envelope { id, config, .. } = envelope();
         let (bucket, key) = (BucketId(3), ObjectKey::new("photos/ä").unwrap());
-        let version = VersionId { order: 300, nonce: 1 << 40 };
-        let retention = Some(Retention { mode: RetentionMode::Governance, until_ms: 1 << 40 });
-        let attributes = Attributes { id: version, retention, legal_hold: true, ..Attributes::default() };
+        let version = VersionId {
+            order: 300,
+            nonce: 1 << 40,
+        };
+        let retention = Some(Retention {
+            mode: RetentionMode::Governance,
+            until_ms: 1 << 40,
+        });
+        let attributes = Attributes {
+            id: version,
+            retention,
+            legal_hold: true,
+            ..Attributes::default()
+        };
         let kind = EventKind::Deleted;
         let [user, address, request, name, owner, rule, target] =
             ["root", "::1", "R1", "photos", "root", "all", "queue"].map(str::to_owned);
@@ -372,7 +466,10 @@ mod tests {
             notification: Some(notice.clone()),
             is_retained_by_default: true,
         };
-        let object = Precondition::Match(vec![ETag { md5: [7; 16], parts: Some(3) }]);
+        let object = Precondition::Match(vec![ETag {
+            md5: [7; 16],
+            parts: Some(3),
+        }]);
         let conditions = Conditions {
             object,
             modified_s: Some(300),
@@ -390,17 +487,40 @@ mod tests {
             deleted_ms: 300,
             bypass_governance: true,
         };
-        let backlog = Backlog { waiting: 300, dropped: 1, delivered_below: 2, error: "away".to_owned() };
+        let backlog = Backlog {
+            waiting: 300,
+            dropped: 1,
+            delivered_below: 2,
+            error: "away".to_owned(),
+        };
         let after = Some(("photos/ä".to_owned(), Some(VersionRef::Null)));
         let (prefix, delimiter) = ("photos/".to_owned(), Some("/".to_owned()));
-        let list = VersionsRequest { bucket, prefix, delimiter, after, limit: 300, with_tags: true };
+        let list = VersionsRequest {
+            bucket,
+            prefix,
+            delimiter,
+            after,
+            limit: 300,
+            with_tags: true,
+        };
         let response = |response| {
-            encode_with_kind(4, &IndexResponseAt { config, applied: 300, response, grouping_version: config })
+            encode_with_kind(
+                4,
+                &IndexResponseAt {
+                    config,
+                    applied: 300,
+                    response,
+                    grouping_version: config,
+                },
+            )
         };
         let manifest = Manifest {
             version: id,
             size: 0,
-            etag: ETag { md5: [7; 16], parts: None },
+            etag: ETag {
+                md5: [7; 16],
+                parts: None,
+            },
             modified_ms: 300,
             checksums: Vec::new(),
             headers: Headers::default(),
@@ -416,12 +536,35 @@ mod tests {
             version: id,
             attributes: attributes.clone(),
         });
-        let entries = vec![entry, VersionListEntry::CommonPrefix("photos/2026/".to_owned())];
-        let view = ObjectView { manifest, parts: None, segments: Vec::new(), attributes };
-        let event = Event { number: 300, bucket, key, version, size: 5, etag: None, notification: notice };
-        let gone: IndexReply = Ok(IndexDone::VersionDeleted { id: Some(version), is_marker: true });
+        let entries = vec![
+            entry,
+            VersionListEntry::CommonPrefix("photos/2026/".to_owned()),
+        ];
+        let view = ObjectView {
+            manifest,
+            parts: None,
+            segments: Vec::new(),
+            attributes,
+        };
+        let event = Event {
+            number: 300,
+            bucket,
+            key,
+            version,
+            size: 5,
+            etag: None,
+            notification: notice,
+        };
+        let gone: IndexReply = Ok(IndexDone::VersionDeleted {
+            id: Some(version),
+            is_marker: true,
+        });
         let lock = BucketChange::ObjectLock(ObjectLock {
-            default: Some(DefaultRetention { mode: RetentionMode::Compliance, count: 7, is_years: true }),
+            default: Some(DefaultRetention {
+                mode: RetentionMode::Compliance,
+                count: 7,
+                is_years: true,
+            }),
         });
         let settings = BucketSettings {
             versioning: Versioning::Enabled,
@@ -429,16 +572,32 @@ mod tests {
             documents: [("cors".to_owned(), "<all/>".to_owned())].into(),
             ..BucketSettings::default()
         };
-        let config = Config { settings: [(bucket, Arc::new(settings))].into(), ..Config::default() };
+        let config = Config {
+            settings: [(bucket, Arc::new(settings))].into(),
+            ..Config::default()
+        };
         vec![
-            ("delete-version", encode_with_kind(0, &Envelope { id, config: ConfigVersion(300), command })),
+            (
+                "delete-version",
+                encode_with_kind(
+                    0,
+                    &Envelope {
+                        id,
+                        config: ConfigVersion(300),
+                        command,
+                    },
+                ),
+            ),
             (
                 "change-bucket",
                 encode_with_kind(
                     1,
                     &ClusterEnvelope {
                         id: None,
-                        command: ClusterCommand::ChangeBucket { bucket, change: lock },
+                        command: ClusterCommand::ChangeBucket {
+                            bucket,
+                            change: lock,
+                        },
                     },
                 ),
             ),
@@ -446,7 +605,10 @@ mod tests {
             ("object-answer", response(IndexResponse::Object(Some(view)))),
             (
                 "versions-answer",
-                response(IndexResponse::Versions(VersionPage { entries, is_truncated: true })),
+                response(IndexResponse::Versions(VersionPage {
+                    entries,
+                    is_truncated: true,
+                })),
             ),
             (
                 "events-answer",
@@ -455,7 +617,10 @@ mod tests {
                     backlogs: [(target, backlog)].into(),
                 })),
             ),
-            ("config", encode_with_kind(5, &ClusterResponse::Config(Arc::new(config)))),
+            (
+                "config",
+                encode_with_kind(5, &ClusterResponse::Config(Arc::new(config))),
+            ),
             ("version-deleted", encode_with_kind(6, &gone)),
         ]
     }
@@ -463,11 +628,17 @@ mod tests {
     #[test]
     fn message_corpus_passes() {
         let vote = Vote::new_committed(4, 2);
-        let entry = |payload| Entry { log_id: log_id(9), payload };
+        let entry = |payload| Entry {
+            log_id: log_id(9),
+            payload,
+        };
         let append = AppendEntriesRequest::<TypeConfig> {
             vote,
             prev_log_id: Some(log_id(8)),
-            entries: vec![entry(EntryPayload::Normal(batch_of(2))), entry(EntryPayload::Blank)],
+            entries: vec![
+                entry(EntryPayload::Normal(batch_of(2))),
+                entry(EntryPayload::Blank),
+            ],
             leader_commit: Some(log_id(7)),
         };
         let group = GroupStatus {
@@ -485,7 +656,10 @@ mod tests {
             last_membership: membership(),
             snapshot_id: "9".into(),
         };
-        let page = IndexResponse::List(ListPage { entries: Vec::new(), has_more: true });
+        let page = IndexResponse::List(ListPage {
+            entries: Vec::new(),
+            has_more: true,
+        });
         let response = IndexResponseAt {
             config: ConfigVersion(3),
             applied: 300,
@@ -498,9 +672,21 @@ mod tests {
             rack: "r1".into(),
             targets: vec![(TargetId(7), 300)],
         };
-        let repair = RepairProgress { shards_left: 300, bytes_rebuilt: 1 << 33, ..RepairProgress::default() };
-        let collect = GcProgress { copies_buried: 300, targets_barred: 1, ..GcProgress::default() };
-        let scrub = ScrubProgress { running: 1, ended_seconds_ago: Some(300), ..ScrubProgress::default() };
+        let repair = RepairProgress {
+            shards_left: 300,
+            bytes_rebuilt: 1 << 33,
+            ..RepairProgress::default()
+        };
+        let collect = GcProgress {
+            copies_buried: 300,
+            targets_barred: 1,
+            ..GcProgress::default()
+        };
+        let scrub = ScrubProgress {
+            running: 1,
+            ended_seconds_ago: Some(300),
+            ..ScrubProgress::default()
+        };
         let (node, epoch, poisoned) = (NodeId(3), Epoch(8), vec![TargetId(7)]);
         let targets = vec![TargetStatus {
             target: TargetId(7),
@@ -511,7 +697,12 @@ mod tests {
             flushes: 5,
         }];
         let (dir, reason) = ("/mnt/7".to_owned(), "it is being opened".to_owned());
-        let disks_out = vec![OfflineDisk { target: TargetId(7), folder: dir, is_late: true, why: reason }];
+        let disks_out = vec![OfflineDisk {
+            target: TargetId(7),
+            folder: dir,
+            is_late: true,
+            why: reason,
+        }];
         let (is_opening, clock_ms) = (true, 1_767_225_600_000);
         let heartbeat = Heartbeat {
             node,
@@ -524,57 +715,139 @@ mod tests {
             targets,
             disks_out,
             clock_ms,
-            metrics: vec![DiskMetrics { target: TargetId(7), waiting: 300, ..DiskMetrics::default() }],
+            metrics: vec![DiskMetrics {
+                target: TargetId(7),
+                waiting: 300,
+                ..DiskMetrics::default()
+            }],
         };
-        let nodes: BTreeMap<u64, Replica> = [(1, Replica { address: "a:1".into(), incarnation: 5 })].into();
+        let nodes: BTreeMap<u64, Replica> = [(
+            1,
+            Replica {
+                address: "a:1".into(),
+                incarnation: 5,
+            },
+        )]
+        .into();
         let reply: IndexReply = Ok(IndexDone::Deleted { existed: true });
         let rejected: IndexReply = Err(IndexRejection::Malformed("what".into()));
         let seeds = [
             ("envelope", encode_with_kind(0, &envelope())),
-            ("cluster-envelope", encode_with_kind(1, &ClusterEnvelope { id: None, command: register })),
-            ("query", encode_with_kind(2, &IndexQuery::IsEmpty { bucket: BucketId(3) })),
-            ("cluster-query", encode_with_kind(3, &ClusterQuery::Map { known: Epoch(8) })),
-            ("fates", encode_with_kind(2, &IndexQuery::StripeStates { stripes: Vec::new() })),
+            (
+                "cluster-envelope",
+                encode_with_kind(
+                    1,
+                    &ClusterEnvelope {
+                        id: None,
+                        command: register,
+                    },
+                ),
+            ),
+            (
+                "query",
+                encode_with_kind(
+                    2,
+                    &IndexQuery::IsEmpty {
+                        bucket: BucketId(3),
+                    },
+                ),
+            ),
+            (
+                "cluster-query",
+                encode_with_kind(3, &ClusterQuery::Map { known: Epoch(8) }),
+            ),
+            (
+                "fates",
+                encode_with_kind(
+                    2,
+                    &IndexQuery::StripeStates {
+                        stripes: Vec::new(),
+                    },
+                ),
+            ),
             (
                 "founding",
                 encode_with_kind(
                     5,
-                    &ClusterResponse::StateMark(Some(StateMark { mark: 7 << 99, adopts_all: true })),
+                    &ClusterResponse::StateMark(Some(StateMark {
+                        mark: 7 << 99,
+                        adopts_all: true,
+                    })),
                 ),
             ),
             (
                 "cluster-query-since",
-                encode_with_kind(3, &ClusterQuery::ConfigSince { known: ConfigVersion(5) }),
+                encode_with_kind(
+                    3,
+                    &ClusterQuery::ConfigSince {
+                        known: ConfigVersion(5),
+                    },
+                ),
             ),
             ("answer", encode_with_kind(4, &response)),
-            ("cluster-answer", encode_with_kind(5, &ClusterResponse::Map(None))),
-            ("cluster-answer-newest", encode_with_kind(5, &ClusterResponse::ConfigUpToDate)),
+            (
+                "cluster-answer",
+                encode_with_kind(5, &ClusterResponse::Map(None)),
+            ),
+            (
+                "cluster-answer-newest",
+                encode_with_kind(5, &ClusterResponse::ConfigUpToDate),
+            ),
             ("reply", encode_with_kind(6, &reply)),
             ("refusal", encode_with_kind(6, &rejected)),
             (
                 "cluster-reply",
                 encode_with_kind(
                     7,
-                    &ClusterReply::Ok(tenfour_metadata_client::api::cluster::ClusterDone::Epoch(Epoch(9))),
+                    &ClusterReply::Ok(tenfour_metadata_client::api::cluster::ClusterDone::Epoch(
+                        Epoch(9),
+                    )),
                 ),
             ),
             ("heartbeat", encode_with_kind(8, &heartbeat)),
             ("watch", encode_with_kind(9, &(Epoch(8), ConfigVersion(3)))),
-            ("not-leader", encode_with_kind(10, &Some((2u64, "127.0.0.1:7102")))),
-            ("status", encode_with_kind(11, &ReplicaStatus { replica: 1, groups: vec![group] })),
+            (
+                "not-leader",
+                encode_with_kind(10, &Some((2u64, "127.0.0.1:7102"))),
+            ),
+            (
+                "status",
+                encode_with_kind(
+                    11,
+                    &ReplicaStatus {
+                        replica: 1,
+                        groups: vec![group],
+                    },
+                ),
+            ),
             ("plan", encode_with_kind(12, &nodes)),
             ("append", encode_with_kind(13, &append)),
             (
                 "appended",
-                encode_with_kind(14, &AppendEntriesResponse::<u64>::PartialSuccess(Some(log_id(9)))),
+                encode_with_kind(
+                    14,
+                    &AppendEntriesResponse::<u64>::PartialSuccess(Some(log_id(9))),
+                ),
             ),
-            ("ask-vote", encode_with_kind(15, &VoteRequest::new(vote, Some(log_id(9))))),
+            (
+                "ask-vote",
+                encode_with_kind(15, &VoteRequest::new(vote, Some(log_id(9)))),
+            ),
             ("vote", encode_with_kind(15, &vote)),
-            ("voted", encode_with_kind(16, &VoteResponse::new(vote, Some(log_id(9)), true))),
-            ("snapshot", encode_with_kind(17, &SnapshotBegin { vote, meta })),
+            (
+                "voted",
+                encode_with_kind(16, &VoteResponse::new(vote, Some(log_id(9)), true)),
+            ),
+            (
+                "snapshot",
+                encode_with_kind(17, &SnapshotBegin { vote, meta }),
+            ),
             (
                 "entry",
-                encode_with_kind(18, &entry(EntryPayload::Membership(membership().membership().clone()))),
+                encode_with_kind(
+                    18,
+                    &entry(EntryPayload::Membership(membership().membership().clone())),
+                ),
             ),
             ("membership", encode_with_kind(18, &membership())),
             ("batch", encode_with_kind(19, &batch_of(3))),
@@ -586,8 +859,20 @@ mod tests {
     #[test]
     fn mark_corpus_passes() {
         let groups: BTreeMap<u16, mark::Mark> = [
-            (0, mark::Mark { vote: Some(Vote::new(4, 2)), last: Some(300) }),
-            (7, mark::Mark { vote: None, last: None }),
+            (
+                0,
+                mark::Mark {
+                    vote: Some(Vote::new(4, 2)),
+                    last: Some(300),
+                },
+            ),
+            (
+                7,
+                mark::Mark {
+                    vote: None,
+                    last: None,
+                },
+            ),
         ]
         .into();
         let block = mark::with_checksum(&postcard::to_extend(&groups, vec![0; 4]).unwrap());
@@ -619,8 +904,17 @@ mod tests {
         };
         let clear = || [&[4][..], &5u64.to_le_bytes()].concat();
         let whole = batch(&[item(b"key", b"value"), clear(), item(b"k", b"")]);
-        let torn = [&whole[..], &batch(&[item(b"key", b"value")])[..30], &[0; 40]].concat();
-        let seeds = [("empty-batch", batch(&[])), ("batch", whole.clone()), ("torn", torn)];
+        let torn = [
+            &whole[..],
+            &batch(&[item(b"key", b"value")])[..30],
+            &[0; 40],
+        ]
+        .concat();
+        let seeds = [
+            ("empty-batch", batch(&[])),
+            ("batch", whole.clone()),
+            ("torn", torn),
+        ];
         replay("metadata_journal", journal, &seeds);
         assert!(!journal(&[0; 100]));
     }
@@ -644,7 +938,12 @@ mod tests {
             bytes: 300,
         };
         let parts = [(0, 7), (1, 300)].map(part).to_vec();
-        let catalogue = Catalogue { cluster: ClusterId([9; 16]), number: 3, taken_ms: 1 << 40, parts };
+        let catalogue = Catalogue {
+            cluster: ClusterId([9; 16]),
+            number: 3,
+            taken_ms: 1 << 40,
+            parts,
+        };
         let increment = Backup {
             series: 7 << 99,
             parent: 2,
@@ -672,11 +971,21 @@ mod tests {
         let mut empty = Vec::new();
         write_snapshot(&MemoryTable::default(), &mut empty).unwrap();
         assert_eq!(snapshot_of_rows(b""), empty);
-        let rows = [&[1, 1, 0, 0, 0, 3, 0, 0, 0][..], b"aone", &[3, 1, 0, 0, 0, 0, 0, 0, 0], b"b"].concat();
+        let rows = [
+            &[1, 1, 0, 0, 0, 3, 0, 0, 0][..],
+            b"aone",
+            &[3, 1, 0, 0, 0, 0, 0, 0, 0],
+            b"b",
+        ]
+        .concat();
         replay(
             "metadata_snapshot",
             snapshot,
-            &[("three-rows", stream), ("empty", empty), ("rows-alone", rows)],
+            &[
+                ("three-rows", stream),
+                ("empty", empty),
+                ("rows-alone", rows),
+            ],
         );
     }
 }

@@ -1,7 +1,9 @@
-//! The metadata service: Raft groups (openraft), their deterministic state machine and its stores, leases, fences and restore.
+//! The metadata service: Raft groups (openraft), their deterministic state machine and its stores,
+//! leases, fences and restore.
 //!
-//! Start at [`server`], which runs a replica. `raft` drives one group, `state` applies its commands, `table` and `store` hold its tables and
-//! log. The commands, the wire format and the client are in [`tenfour_metadata_client`].
+//! Start at [`server`], which runs a replica. `raft` drives one group, `state` applies its
+//! commands, `table` and `store` hold its tables and log. The commands, the wire format and the
+//! client are in [`tenfour_metadata_client`].
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
@@ -15,6 +17,6 @@ mod table;
 
 pub use raft::{RaftTiming, index_groups};
 pub use server::{
-    HandOutError, JoinHandler, JoinRequest, LOG_ARCHIVE_BYTES_DEFAULT, MetadataServer, MetadataServerConfig,
-    StartError,
+    HandOutError, JoinHandler, JoinRequest, LOG_ARCHIVE_BYTES_DEFAULT, MetadataServer,
+    MetadataServerConfig, StartError,
 };

@@ -1,8 +1,15 @@
 //! Rebuilds the replicas of a stopped metadata service, from a backup or from a surviving replica.
 //!
-//! Each rebuilt replica gets a full copy: the first is loaded from the source and prepared for restart, and the others are copied from it. Replicas that are not rebuilt count as members with lost stores, and rejoin when they start with empty directories. Replicas are built in staging directories, and installed when all are complete ([`Restored::publish`]). An interrupted restore starts over, or resumes if only the installation was left. Invariant: a directory that holds a replica is never written to, and existing contents stay in place until all new replicas are complete.
+//! Each rebuilt replica gets a full copy: the first is loaded from the source and prepared for
+//! restart, and the others are copied from it. Replicas that are not rebuilt count as members with
+//! lost stores, and rejoin when they start with empty directories. Replicas are built in staging
+//! directories, and installed when all are complete ([`Restored::publish`]). An interrupted restore
+//! starts over, or resumes if only the installation was left. Invariant: a directory that holds a
+//! replica is never written to, and existing contents stay in place until all new replicas are
+//! complete.
 //!
-//! The cluster keeps its id. The replicas get new incarnations, so that no old replica is accepted if it comes back.
+//! The cluster keeps its id. The replicas get new incarnations, so that no old replica is accepted
+//! if it comes back.
 
 mod compare;
 mod load;
@@ -31,8 +38,10 @@ use thiserror::Error;
 
 /// Included in the marker of a restore from a replica rather than a backup.
 const FROM_REPLICA_SUFFIX: &str = " of a replica";
-/// Error text for a location with neither the replica nor its staging directory. That directory is inside a mount point, but next to an ordinary directory.
-const STAGING_MISSING: &str = "its staging directory is missing: a disk may have been mounted or unmounted there during the restore. Nothing was installed. Run the command again";
+/// Error text for a location with neither the replica nor its staging directory. That directory is
+/// inside a mount point, but next to an ordinary directory.
+const STAGING_MISSING: &str = "its staging directory is missing: a disk may have been mounted or unmounted there during the \
+     restore. Nothing was installed. Run the command again";
 
 /// The address and directory of a replica to restore.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -59,7 +68,8 @@ pub enum RestoreError {
     Survivor { group: u16, error: TableError },
     /// The surviving replica's groups are not from the same point in time.
     #[error(
-        "the replica was still catching up: its copy of group {0} is inconsistent with the other groups. Restore a backup instead"
+        "the replica was still catching up: its copy of group {0} is inconsistent with the other \
+         groups. Restore a backup instead"
     )]
     Behind(MetaGroupId),
     /// An error in the old or new log store.
@@ -90,10 +100,13 @@ impl RestoreFrom<'_> {
         }
     }
 
-    /// For a replica, this is the initial number of groups. Groups created by later splits are added from its group 0.
+    /// For a replica, this is the initial number of groups. Groups created by later splits are
+    /// added from its group 0.
     fn index_groups(&self) -> u16 {
         match self {
-            Self::Backup { chain, .. } => chain.newest().catalogue.parts.len().saturating_sub(1) as u16,
+            Self::Backup { chain, .. } => {
+                chain.newest().catalogue.parts.len().saturating_sub(1) as u16
+            }
             Self::Replica(survivor) => survivor.index_groups(),
         }
     }
@@ -126,10 +139,13 @@ impl Restored {
         self.marker.contains(FROM_REPLICA_SUFFIX)
     }
 
-    /// Returns when staging completed, in milliseconds since the Unix epoch. The staged replicas lack anything that the cluster has done since.
+    /// Returns when staging completed, in milliseconds since the Unix epoch. The staged replicas
+    /// lack anything that the cluster has done since.
     pub fn completed_ms(&self) -> Result<u64, RestoreError> {
         let unpublished = self.unpublished()?;
-        unpublished.first().map_or(Ok(0), |location| marker_time_ms(&staging_dir(&location.dir)))
+        unpublished.first().map_or(Ok(0), |location| {
+            marker_time_ms(&staging_dir(&location.dir))
+        })
     }
 
     /// Returns the target directories whose contents must be moved away first.
@@ -143,14 +159,17 @@ impl Restored {
         Ok(found)
     }
 
-    /// Moves the contents of `dir` aside under a name that includes `seconds`, and returns the new path.
+    /// Moves the contents of `dir` aside under a name that includes `seconds`, and returns the new
+    /// path.
     pub fn move_aside(&self, dir: &Path, seconds: u64) -> Result<PathBuf, RestoreError> {
         ReplicaDir::new(dir).move_aside(seconds)
     }
 
     /// Installs the staged replicas one at a time.
     pub fn publish(self) -> Result<(), RestoreError> {
-        self.unpublished()?.into_iter().try_for_each(|location| ReplicaDir::new(&location.dir).install())
+        self.unpublished()?
+            .into_iter()
+            .try_for_each(|location| ReplicaDir::new(&location.dir).install())
     }
 
     /// Returns the locations whose replicas are not installed yet.
@@ -168,30 +187,51 @@ impl Restored {
 }
 
 /// Returns a restore that was interrupted after staging had completed, if there is one.
-pub fn resume(locations: &BTreeMap<u64, ReplicaLocation>) -> Result<Option<Restored>, RestoreError> {
-    Ok(unfinished_marker(locations)?.map(|marker| Restored { locations: locations.clone(), marker }))
+pub fn resume(
+    locations: &BTreeMap<u64, ReplicaLocation>,
+) -> Result<Option<Restored>, RestoreError> {
+    Ok(unfinished_marker(locations)?.map(|marker| Restored {
+        locations: locations.clone(),
+        marker,
+    }))
 }
 
-/// Builds all replicas in their staging directories. Must be called on a blocking thread of a tokio runtime.
+/// Builds all replicas in their staging directories. Must be called on a blocking thread of a tokio
+/// runtime.
 pub fn restore(
     locations: &BTreeMap<u64, ReplicaLocation>,
     source: RestoreInput<'_, '_>,
 ) -> Result<(Restored, Comparison), RestoreError> {
-    let RestoreInput { mut state, others, in_use, shards, on_mismatch } = source;
+    let RestoreInput {
+        mut state,
+        others,
+        in_use,
+        shards,
+        on_mismatch,
+    } = source;
     // Resolve the staging directories once, in case mounts change meanwhile.
-    let staging_dirs: Vec<PathBuf> = locations.values().map(|location| staging_dir(&location.dir)).collect();
+    let staging_dirs: Vec<PathBuf> = locations
+        .values()
+        .map(|location| staging_dir(&location.dir))
+        .collect();
     for (ReplicaLocation { dir, .. }, staged) in locations.values().zip(&staging_dirs) {
         remove(staged)?;
         let parent = staged.parent().unwrap_or(dir);
         tenfour_metadata_client::dir::create(parent).map_err(|error| dir_error(parent, error))?;
     }
-    let built = locations.iter().map(|(id, location)| (id, &location.address));
+    let built = locations
+        .iter()
+        .map(|(id, location)| (id, &location.address));
     let members: BTreeMap<u64, Replica> = others
         .iter()
         .chain(built)
         .map(|(id, address)| {
-            // Replicas that are not rebuilt get a new incarnation too, which marks their stores as lost.
-            let replica = Replica { address: address.to_string(), incarnation: rand::random() };
+            // Replicas that are not rebuilt get a new incarnation too, which marks their stores as
+            // lost.
+            let replica = Replica {
+                address: address.to_string(),
+                incarnation: rand::random(),
+            };
             (*id, replica)
         })
         .collect();
@@ -211,16 +251,28 @@ pub fn restore(
         first.get_or_insert(staged);
     }
     drop(first);
-    let origin = if matches!(state, RestoreFrom::Replica(_)) { FROM_REPLICA_SUFFIX } else { "" };
+    let origin = if matches!(state, RestoreFrom::Replica(_)) {
+        FROM_REPLICA_SUFFIX
+    } else {
+        ""
+    };
     let marker = format!("restoration {:032x}{origin}\n", rand::random::<u128>());
     for staged in &staging_dirs {
         write_marker(staged, &marker)?;
     }
-    Ok((Restored { locations: locations.clone(), marker }, comparison))
+    Ok((
+        Restored {
+            locations: locations.clone(),
+            marker,
+        },
+        comparison,
+    ))
 }
 
 /// Returns the marker of a restore that was interrupted while installing its complete replicas.
-fn unfinished_marker(locations: &BTreeMap<u64, ReplicaLocation>) -> Result<Option<String>, RestoreError> {
+fn unfinished_marker(
+    locations: &BTreeMap<u64, ReplicaLocation>,
+) -> Result<Option<String>, RestoreError> {
     let (mut markers, mut is_left) = (Vec::new(), false);
     for location in locations.values() {
         let unpublished = read_marker(&staging_dir(&location.dir))?;
@@ -230,8 +282,10 @@ fn unfinished_marker(locations: &BTreeMap<u64, ReplicaLocation>) -> Result<Optio
             None => markers.extend(read_marker(&location.dir)?),
         }
     }
-    let is_one =
-        markers.len() == locations.len() && markers.windows(2).all(|pair| matches!(pair, [a, b] if a == b));
+    let is_one = markers.len() == locations.len()
+        && markers
+            .windows(2)
+            .all(|pair| matches!(pair, [a, b] if a == b));
     Ok(markers.pop().filter(|_| is_left && is_one))
 }
 
@@ -249,7 +303,8 @@ pub fn is_vacant(dir: &Path) -> Result<bool, RestoreError> {
     ReplicaDir::new(dir).is_vacant()
 }
 
-/// Whether `dir` is vacant, or holds a store in which no group ever started. Replicas that start after all stores were lost leave such stores behind. Blocks.
+/// Whether `dir` is vacant, or holds a store in which no group ever started. Replicas that start
+/// after all stores were lost leave such stores behind. Blocks.
 pub fn is_uninitialised(dir: &Path) -> Result<bool, RestoreError> {
     let log = dir.join("log");
     let Some(identity) = Identity::peek(dir).filter(|_| log.join("db").exists()) else {
@@ -269,7 +324,10 @@ fn remove(dir: &Path) -> Result<(), RestoreError> {
 }
 
 fn dir_error(dir: &Path, error: io::Error) -> RestoreError {
-    RestoreError::Directory { dir: dir.to_owned(), error }
+    RestoreError::Directory {
+        dir: dir.to_owned(),
+        error,
+    }
 }
 
 fn group_error(group: u16, error: TableError) -> RestoreError {

@@ -1,6 +1,9 @@
-//! Benchmarks durable appends and verified reads on one target with a real disk: rates, flushes and CPU time.
+//! Benchmarks durable appends and verified reads on one target with a real disk: rates, flushes and
+//! CPU time.
 //!
-//! Run with `cargo bench -p tenfour-node --bench store -- [FOLDER]` (default: the temporary directory). Every append is acknowledged after a real `fdatasync`. CPU time covers the whole process, including building and verifying headers.
+//! Run with `cargo bench -p tenfour-node --bench store -- [FOLDER]` (default: the temporary
+//! directory). Every append is acknowledged after a real `fdatasync`. CPU time covers the whole
+//! process, including building and verifying headers.
 
 #![allow(clippy::unwrap_used)] // A benchmark stops at the first error.
 
@@ -14,7 +17,9 @@ use tenfour_node::store::{
     FetchRange, ShardKey, StoreOutcome, Target, TargetSettings, Verified, fetch_buffer_bytes,
 };
 use tenfour_types::record::{ShardHeader, header_bytes, record_bytes, shard_digest};
-use tenfour_types::{ClusterId, Epoch, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId, TargetId};
+use tenfour_types::{
+    ClusterId, Epoch, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId, TargetId,
+};
 
 const TARGET: TargetId = TargetId(1);
 
@@ -45,19 +50,29 @@ fn main() {
             segment_bytes: 64 << 20,
         };
         let disk = RealDisk::open(home.path()).unwrap();
-        let target: Target<AlignedBuffer> = Target::create(disk, settings, Arc::new(|_| {})).unwrap();
+        let target: Target<AlignedBuffer> =
+            Target::create(disk, settings, Arc::new(|_| {})).unwrap();
         std::thread::sleep(Duration::from_millis(300));
         let keys = appends(&target, payload_bytes, count, depth);
         if depth > 1 {
             reads(&target, &keys, payload_bytes, depth);
         }
         if payload_bytes < 10_000 && depth == 64 {
-            println!("disk {:?}, resident {} MiB", target.disk_kind(), resident_bytes() >> 20);
+            println!(
+                "disk {:?}, resident {} MiB",
+                target.disk_kind(),
+                resident_bytes() >> 20
+            );
         }
     }
 }
 
-fn appends(target: &Target<AlignedBuffer>, payload_bytes: usize, count: u64, depth: usize) -> Vec<ShardKey> {
+fn appends(
+    target: &Target<AlignedBuffer>,
+    payload_bytes: usize,
+    count: u64,
+    depth: usize,
+) -> Vec<ShardKey> {
     let payload: Vec<u8> = (0..payload_bytes).map(|at| (at * 31 % 251) as u8).collect();
     let sums = block_sums(&payload);
     let mut keys = Vec::new();
@@ -77,7 +92,15 @@ fn appends(target: &Target<AlignedBuffer>, payload_bytes: usize, count: u64, dep
         finished.recv().unwrap();
     }
     let flushes = target.status().flushes - flushes;
-    report("", payload_bytes, depth, count, Some(flushes), start.elapsed(), cpu_time() - cpu);
+    report(
+        "",
+        payload_bytes,
+        depth,
+        count,
+        Some(flushes),
+        start.elapsed(),
+        cpu_time() - cpu,
+    );
     keys
 }
 
@@ -92,11 +115,21 @@ fn append(
     bytes: usize,
     done: &Sender<FreeBuffer>,
 ) -> ShardKey {
-    let stripe = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: number };
+    let stripe = StripeId {
+        meta_group: MetaGroupId(1),
+        lease: LeaseId(1),
+        counter: number,
+    };
     let index = ShardIndex::new(0).unwrap();
     let digest = shard_digest(stripe, index, bytes as u32, sums);
-    let header =
-        ShardHeader { stripe, index, payload_bytes: bytes as u32, epoch: Epoch(1), target: TARGET, digest };
+    let header = ShardHeader {
+        stripe,
+        index,
+        payload_bytes: bytes as u32,
+        epoch: Epoch(1),
+        target: TARGET,
+        digest,
+    };
     assert!(header.write(sums, crc64, &mut memory[..header_bytes(bytes)]));
     let Ok(record) = Verified::verify(memory, header_bytes(bytes) + bytes) else {
         panic!("the record failed verification")
@@ -115,7 +148,8 @@ fn append(
 fn reads(target: &Target<AlignedBuffer>, keys: &[ShardKey], bytes: usize, depth: usize) {
     let (done, finished) = channel();
     for _ in 0..depth {
-        done.send(AlignedBuffer::zeroed(fetch_buffer_bytes(bytes))).unwrap();
+        done.send(AlignedBuffer::zeroed(fetch_buffer_bytes(bytes)))
+            .unwrap();
     }
     let count = keys.len().min(20_000) as u64;
     let (cpu, start) = (cpu_time(), Instant::now());
@@ -125,10 +159,16 @@ fn reads(target: &Target<AlignedBuffer>, keys: &[ShardKey], bytes: usize, depth:
         // Use a stride coprime to every count, so that reads are not in write order.
         let key = keys[(number as usize * 7919) % keys.len()];
         target.fetch(
-            FetchRange { key, offset: 0, bytes: bytes as u32 },
+            FetchRange {
+                key,
+                offset: 0,
+                bytes: bytes as u32,
+            },
             memory,
             Box::new(move |result| {
-                let Ok(fetched) = result else { panic!("failed to read a stored shard") };
+                let Ok(fetched) = result else {
+                    panic!("failed to read a stored shard")
+                };
                 let _ = done.send(fetched.memory);
             }),
         );
@@ -136,7 +176,15 @@ fn reads(target: &Target<AlignedBuffer>, keys: &[ShardKey], bytes: usize, depth:
     for _ in 0..depth {
         finished.recv().unwrap();
     }
-    report("read", bytes, depth, count, None, start.elapsed(), cpu_time() - cpu);
+    report(
+        "read",
+        bytes,
+        depth,
+        count,
+        None,
+        start.elapsed(),
+        cpu_time() - cpu,
+    );
 }
 
 fn report(
@@ -150,7 +198,9 @@ fn report(
 ) {
     let (seconds, ops) = (elapsed.as_secs_f64(), count as f64);
     let total = ops * bytes as f64;
-    let per_flush = flushes.map_or(what.to_owned(), |flushes| format!("{:.1}", ops / flushes as f64));
+    let per_flush = flushes.map_or(what.to_owned(), |flushes| {
+        format!("{:.1}", ops / flushes as f64)
+    });
     println!(
         "{bytes:>9} {depth:>6} {:>11.0} {:>9.1} {per_flush:>10} {:>9.1} {:>12.1} {:>10.2}",
         ops / seconds,
@@ -164,12 +214,23 @@ fn report(
 /// User and system time of this process, in ticks of 10 ms.
 fn cpu_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
-    let fields: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
+    let fields: Vec<&str> = stat
+        .rsplit(')')
+        .next()
+        .unwrap()
+        .split_whitespace()
+        .collect();
     let ticks: u64 = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
     Duration::from_millis(10 * ticks)
 }
 
 fn resident_bytes() -> u64 {
     let pages = std::fs::read_to_string("/proc/self/statm").unwrap();
-    pages.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() * rustix::param::page_size() as u64
+    pages
+        .split_whitespace()
+        .nth(1)
+        .unwrap()
+        .parse::<u64>()
+        .unwrap()
+        * rustix::param::page_size() as u64
 }

@@ -1,6 +1,10 @@
-//! Deletes the shards of obsolete metadata backups, complete or not, that a later backup has superseded.
+//! Deletes the shards of obsolete metadata backups, complete or not, that a later backup has
+//! superseded.
 //!
-//! Group 0 decides which backups are retained. A backup that it does not know is newer, or from another incarnation of the cluster, and is kept: nothing is deleted for being unknown. After a restore that no operator has confirmed yet, only backups started by the restored state are deleted.
+//! Group 0 decides which backups are retained. A backup that it does not know is newer, or from
+//! another incarnation of the cluster, and is kept: nothing is deleted for being unknown. After a
+//! restore that no operator has confirmed yet, only backups started by the restored state are
+//! deleted.
 
 use crate::Targets;
 use crate::background::BackgroundTask;
@@ -31,7 +35,9 @@ impl BackupRetention {
             let mut removals = Removals::new();
             loop {
                 sleep(POLL_INTERVAL.scaled()).await;
-                let Some(backups) = known_backups(&metadata).await else { continue };
+                let Some(backups) = known_backups(&metadata).await else {
+                    continue;
+                };
                 let before = match metadata.cluster_query(ClusterQuery::BackupsBefore).await {
                     Ok(ClusterResponse::BackupsBefore(before)) => before,
                     _ => None,
@@ -39,7 +45,13 @@ impl BackupRetention {
                 if let Ok(ClusterResponse::StateMark(Some(bootstrap))) =
                     metadata.cluster_query(ClusterQuery::StateMark).await
                 {
-                    start_removals(&opened.borrow(), &mut removals, backups, bootstrap.mark, before);
+                    start_removals(
+                        &opened.borrow(),
+                        &mut removals,
+                        backups,
+                        bootstrap.mark,
+                        before,
+                    );
                 }
             }
         });
@@ -51,12 +63,15 @@ impl BackupRetention {
 async fn known_backups(metadata: &Metadata) -> Option<BackupSeries> {
     match metadata.cluster_query(ClusterQuery::BackupSeries).await {
         Ok(ClusterResponse::BackupSeries(series)) => Some(series),
-        Err(MetadataError::Level { .. }) => match metadata.cluster_query(ClusterQuery::Backups).await {
-            Ok(ClusterResponse::Backups(backups)) => {
-                Some(BackupSeries { backups, ..BackupSeries::default() })
+        Err(MetadataError::Level { .. }) => {
+            match metadata.cluster_query(ClusterQuery::Backups).await {
+                Ok(ClusterResponse::Backups(backups)) => Some(BackupSeries {
+                    backups,
+                    ..BackupSeries::default()
+                }),
+                _ => None,
             }
-            _ => None,
-        },
+        }
         _ => None,
     }
 }
@@ -77,11 +92,16 @@ fn start_removals<M: RecordMemory>(
     for (id, target) in targets {
         let (target, backups) = (Arc::clone(target), Arc::clone(&backups));
         let remove = async move { remove_obsolete(&target, &backups, mark, before).await };
-        removals.entry(*id).or_insert_with(|| BackgroundTask::spawn(remove));
+        removals
+            .entry(*id)
+            .or_insert_with(|| BackgroundTask::spawn(remove));
     }
 }
 
-/// Deletes all copies of obsolete backups, and returns their number. If the target does not know this metadata incarnation, only backups above `before` are deleted, and none without it. A reinitialised service numbers backups from 1, and would treat as obsolete those needed to restore the lost one.
+/// Deletes all copies of obsolete backups, and returns their number. If the target does not know
+/// this metadata incarnation, only backups above `before` are deleted, and none without it. A
+/// reinitialised service numbers backups from 1, and would treat as obsolete those needed to
+/// restore the lost one.
 async fn remove_obsolete<M: RecordMemory>(
     target: &Arc<Target<M>>,
     backups: &BackupSeries,
@@ -90,14 +110,24 @@ async fn remove_obsolete<M: RecordMemory>(
 ) -> usize {
     let known = target.run_blocking(Target::metadata_incarnation).await;
     let is_known = matches!(known, Ok(Ok(Some(known))) if known.mark == mark);
-    let Some(spared) = (if is_known { Some(0) } else { before }) else { return 0 };
+    let Some(spared) = (if is_known { Some(0) } else { before }) else {
+        return 0;
+    };
     let is_obsolete = |backup| backup > spared && backups.is_obsolete(backup);
-    let lowest = |index| ShardKey { stripe: chunk_stripe_id(0, 0), index, digest: Digest([0; DIGEST_BYTES]) };
+    let lowest = |index| ShardKey {
+        stripe: chunk_stripe_id(0, 0),
+        index,
+        digest: Digest([0; DIGEST_BYTES]),
+    };
     let mut after = ShardIndex::new(0).map(lowest);
     let mut removed = 0;
     loop {
-        let page = target.run_blocking(move |target| target.copies(after, BATCH_COPIES)).await;
-        let Ok(Ok(Page { copies, next })) = page else { break };
+        let page = target
+            .run_blocking(move |target| target.copies(after, BATCH_COPIES))
+            .await;
+        let Ok(Ok(Page { copies, next })) = page else {
+            break;
+        };
         let keys = copies.into_iter().map(|copy| copy.key);
         let obsolete = keys.filter(|key| key.stripe.is_backup() && is_obsolete(key.stripe.lease.0));
         let obsolete: Vec<ShardKey> = obsolete.collect();
@@ -133,8 +163,14 @@ mod tests {
         let (payload, stripe) = ([7; 4096], chunk_stripe_id(backup, 0));
         let (sums, index) = (block_sums(&payload), ShardIndex::new(3).unwrap());
         let digest = shard_digest(stripe, index, 4096, &sums);
-        let header =
-            ShardHeader { stripe, index, payload_bytes: 4096, epoch: Epoch(1), target: TargetId(7), digest };
+        let header = ShardHeader {
+            stripe,
+            index,
+            payload_bytes: 4096,
+            epoch: Epoch(1),
+            target: TargetId(7),
+            digest,
+        };
         let mut memory = AlignedBuffer::zeroed(record_bytes(4096));
         let start = header_bytes(4096);
         assert!(header.write(&sums, crc64, &mut memory[..start]));
@@ -160,17 +196,34 @@ mod tests {
 
     /// Returns a series in which only backup 5 is retained.
     fn backups() -> BackupSeries {
-        let newest = BackupInfo { number: 5, taken_ms: 0, bytes: 0, applied: Vec::new() };
-        BackupSeries { backups: Backups { last_started: 5, kept: vec![newest] }, ..BackupSeries::default() }
+        let newest = BackupInfo {
+            number: 5,
+            taken_ms: 0,
+            bytes: 0,
+            applied: Vec::new(),
+        };
+        BackupSeries {
+            backups: Backups {
+                last_started: 5,
+                kept: vec![newest],
+            },
+            ..BackupSeries::default()
+        }
     }
 
     #[tokio::test]
     async fn hung_disk_does_not_block_removal_on_others() {
         let dir = tempfile::tempdir().unwrap();
         let [hangs, free] = ["hangs", "free"].map(|name| FaultyDisk::new(&dir.path().join(name)));
-        let targets: HashMap<_, _> =
-            [(TargetId(1), target(hangs.clone()).await), (TargetId(2), target(free).await)].into();
-        hangs.set_faults(Faults { flush_delay: Duration::from_secs(100), ..Faults::default() });
+        let targets: HashMap<_, _> = [
+            (TargetId(1), target(hangs.clone()).await),
+            (TargetId(2), target(free).await),
+        ]
+        .into();
+        hangs.set_faults(Faults {
+            flush_delay: Duration::from_secs(100),
+            ..Faults::default()
+        });
         let mut removals = Removals::new();
         for _ in 0..2 {
             start_removals(&targets, &mut removals, backups(), 1, Some(0));
@@ -179,9 +232,20 @@ mod tests {
             }
         }
         let left = [1, 2].map(|id| targets[&TargetId(id)].status().shards);
-        assert_eq!((left, removals[&TargetId(1)].is_finished()), ([4, 1], false));
+        assert_eq!(
+            (left, removals[&TargetId(1)].is_finished()),
+            ([4, 1], false)
+        );
         hangs.set_faults(Faults::default());
-        assert_eq!(removals.get_mut(&TargetId(1)).unwrap().join().await.unwrap(), 3);
+        assert_eq!(
+            removals
+                .get_mut(&TargetId(1))
+                .unwrap()
+                .join()
+                .await
+                .unwrap(),
+            3
+        );
     }
 
     #[tokio::test]
@@ -193,7 +257,12 @@ mod tests {
             0,
             "the target knows no metadata incarnation"
         );
-        target.save_incarnation(&MetadataIncarnation { mark: 2, applied: BTreeMap::new() }).unwrap();
+        target
+            .save_incarnation(&MetadataIncarnation {
+                mark: 2,
+                applied: BTreeMap::new(),
+            })
+            .unwrap();
         assert_eq!(
             remove_obsolete(&target, &backups, 1, None).await,
             0,

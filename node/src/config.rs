@@ -27,7 +27,8 @@ pub const MOVING_BYTES_PER_SECOND_DEFAULT: u64 = 128 << 20;
 /// Resource limits of repair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RepairConfig {
-    /// Registered memory used during repair: at least [`REPAIR_BYTES_MIN`], or 0 for that amount per disk.
+    /// Registered memory used during repair: at least [`REPAIR_BYTES_MIN`], or 0 for that amount
+    /// per disk.
     pub memory_bytes: usize,
     /// Read rate from other nodes; 0 uses the spare bandwidth of disks and links.
     pub bytes_per_second: u64,
@@ -49,7 +50,9 @@ impl RepairConfig {
     /// Returns the repair memory of a node with this many disks.
     pub fn memory_for(&self, disks: usize) -> usize {
         match self.memory_bytes {
-            0 => disks.saturating_mul(REPAIR_BYTES_MIN).clamp(REPAIR_BYTES_MIN, REPAIR_BYTES_AUTO_MAX),
+            0 => disks
+                .saturating_mul(REPAIR_BYTES_MIN)
+                .clamp(REPAIR_BYTES_MIN, REPAIR_BYTES_AUTO_MAX),
             set => set,
         }
     }
@@ -100,7 +103,10 @@ pub struct ScrubConfig {
 
 impl Default for ScrubConfig {
     fn default() -> Self {
-        Self { cycle: Some(SCRUB_CYCLE_DEFAULT), bytes_per_second: SCRUB_BYTES_PER_SECOND_DEFAULT }
+        Self {
+            cycle: Some(SCRUB_CYCLE_DEFAULT),
+            bytes_per_second: SCRUB_BYTES_PER_SECOND_DEFAULT,
+        }
     }
 }
 
@@ -115,10 +121,12 @@ pub struct NodeConfig {
     /// The key with which peers authenticate.
     pub cluster_key: ClusterKey,
     pub node: NodeId,
-    /// Where the shard service listens, in order of preference; connections of every provider share the registered memory.
+    /// Where the shard service listens, in order of preference; connections of every provider share
+    /// the registered memory.
     pub fabric: Vec<ListenEndpoint>,
     pub targets: Vec<TargetConfig>,
-    /// The newest known map, applied before the first peer is served. [`crate::Node::set_map`] supplies later ones.
+    /// The newest known map, applied before the first peer is served. [`crate::Node::set_map`]
+    /// supplies later ones.
     pub map: Arc<ClusterMap>,
     /// Registered memory: three quarters for staging slots, the rest for reads.
     pub staging_bytes: usize,
@@ -126,11 +134,14 @@ pub struct NodeConfig {
     pub slots_per_peer: u16,
     /// Length of the segments of new targets.
     pub segment_bytes: u32,
-    /// How long an existing target's disk may be missing after startup before the target is lost. By default, the time after which a silent node is marked out.
+    /// How long an existing target's disk may be missing after startup before the target is lost.
+    /// By default, the time after which a silent node is marked out.
     pub missing_for: Duration,
-    /// How long a disk may be unresponsive while being opened before its target is lost. A disk that makes progress has no time limit.
+    /// How long a disk may be unresponsive while being opened before its target is lost. A disk
+    /// that makes progress has no time limit.
     pub hung_after: Duration,
-    /// Serve only metadata backups, for a restore while the metadata service is down ([`crate::offline_recovery`]).
+    /// Serve only metadata backups, for a restore while the metadata service is down
+    /// ([`crate::offline_recovery`]).
     pub backups_only: bool,
     /// Timeouts and other settings of the fabric.
     pub tunables: Tunables,
@@ -147,7 +158,9 @@ pub struct TargetConfig {
     pub dir: PathBuf,
     /// Maximum total size of its segments.
     pub capacity_bytes: u64,
-    /// Set if the id was never used, so that an empty directory may become this target. Otherwise an empty directory is rejected, since it could be a wiped or unmounted disk. A directory that already holds this target is always opened.
+    /// Set if the id was never used, so that an empty directory may become this target. Otherwise
+    /// an empty directory is rejected, since it could be a wiped or unmounted disk. A directory
+    /// that already holds this target is always opened.
     pub create: bool,
 }
 

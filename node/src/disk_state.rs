@@ -1,4 +1,5 @@
-//! Why a configured disk is not in service. The disk opener records it, and the service uses it in responses.
+//! Why a configured disk is not in service. The disk opener records it, and the service uses it in
+//! responses.
 
 use crate::store::Progress;
 use std::collections::BTreeMap;

@@ -1,6 +1,9 @@
-//! Opens a node's disks independently: an open disk is served however long the others take, and a missing one is awaited.
+//! Opens a node's disks independently: an open disk is served however long the others take, and a
+//! missing one is awaited.
 //!
-//! Opening takes seconds, or many minutes if all segment headers must be read. A disk is given up only after being unresponsive for long, and without affecting the others. Invariant: a disk that appears in time was never reported as lost, since a lost target is never trusted again.
+//! Opening takes seconds, or many minutes if all segment headers must be read. A disk is given up
+//! only after being unresponsive for long, and without affecting the others. Invariant: a disk that
+//! appears in time was never reported as lost, since a lost target is never trusted again.
 
 use crate::StartError;
 use crate::config::{NodeConfig, TargetConfig};
@@ -22,19 +25,24 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// How long to retry a target that is locked: the node's previous process may not have released it yet.
+/// How long to retry a target that is locked: the node's previous process may not have released it
+/// yet.
 const IN_USE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Retry interval after that. A killed process exits, and releases its disks, only once all of them have responded.
+/// Retry interval after that. A killed process exits, and releases its disks, only once all of them
+/// have responded.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(10);
 /// Once the first target is open, the node waits this long for the others before it starts serving.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(5);
-/// If no disk is open after this long, the node starts without one. A node that cannot start and is being restarted in a loop exits sooner.
+/// If no disk is open after this long, the node starts without one. A node that cannot start and is
+/// being restarted in a loop exits sooner.
 pub(crate) const FIRST_DISK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time in which a target in another disk's directory is detected, however long that disk takes to open.
+/// Time in which a target in another disk's directory is detected, however long that disk takes to
+/// open.
 const MISPLACED_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// If the index lacks more segments than this, the disk is served while they are replayed. A crash leaves fewer.
+/// If the index lacks more segments than this, the disk is served while they are replayed. A crash
+/// leaves fewer.
 const FOREGROUND_REPLAY_SEGMENTS_MAX: usize = 64;
 /// Maximum length of a disk's reason in a heartbeat.
 const REASON_CHARS_MAX: usize = 300;
@@ -62,7 +70,11 @@ pub(crate) fn offline_disks(config: &NodeConfig, inner: &NodeState) -> Vec<Offli
             (Some(reason), _) => Some(offline_disk(target, false, reason.to_owned())),
             (None, Some(progress)) => {
                 let what = "rebuilding its index, and serving only some of its shards meanwhile";
-                Some(offline_disk(target, true, describe_progress(what, progress)))
+                Some(offline_disk(
+                    target,
+                    true,
+                    describe_progress(what, progress),
+                ))
             }
             (None, None) => None,
         }
@@ -130,7 +142,8 @@ impl DiskOpener {
         Self { shared, tasks }
     }
 
-    /// Resolves when the node can serve: all disks have opened or failed, or one is open and the others are slow, or none is open after `first_disk_timeout`.
+    /// Resolves when the node can serve: all disks have opened or failed, or one is open and the
+    /// others are slow, or none is open after `first_disk_timeout`.
     pub(crate) async fn ready(&self, first_disk_timeout: Duration) -> Result<(), StartError> {
         let one_is_open = async {
             self.shared.inner.wait_for_any_target().await;
@@ -178,7 +191,9 @@ impl Shared {
             return None;
         }
         let mut errors = self.errors.lock();
-        let first = errors.iter().min_by_key(|(position, error)| (error.is_missing(), **position));
+        let first = errors
+            .iter()
+            .min_by_key(|(position, error)| (error.is_missing(), **position));
         let first = first.map(|(position, _)| *position);
         first.and_then(|position| errors.remove(&position))
     }
@@ -187,7 +202,12 @@ impl Shared {
     async fn wait_until_settled(&self) {
         let is_settled = |all: &DiskStates| !all.values().any(DiskState::is_opening);
         // Cannot fail: `self` holds the sender.
-        let _ = self.inner.disk_states.subscribe().wait_for(is_settled).await;
+        let _ = self
+            .inner
+            .disk_states
+            .subscribe()
+            .wait_for(is_settled)
+            .await;
     }
 
     /// Opens a target, and waits for its disk when that is missing, read-only, or in use.
@@ -201,16 +221,18 @@ impl Shared {
                 Err(error) => error,
             };
             let is_missing = !target.create && error.is_missing();
-            // A read-only disk may merely be mounted wrongly, so it gets the same grace period as a missing one.
+            // A read-only disk may merely be mounted wrongly, so it gets the same grace period as a
+            // missing one.
             let is_fixable = error.is_read_only()
                 && read_only_since.get_or_insert_with(Instant::now).elapsed() < self.missing_for;
             is_transient = is_fixable || error.is_retryable();
             let is_lost = !target.create && !is_missing && !is_transient && error.is_loss();
             tracing::error!(target_id = %target.id, %error, missing = is_missing, lost = is_lost, "failed to open a disk");
             let state = match &error {
-                StartError::Target { source: source @ OpenError::WrongTarget { found, .. }, .. } => {
-                    DiskState::Misplaced(found.1, source.to_string())
-                }
+                StartError::Target {
+                    source: source @ OpenError::WrongTarget { found, .. },
+                    ..
+                } => DiskState::Misplaced(found.1, source.to_string()),
                 StartError::Target { source, .. } => DiskState::OpenFailed(source.to_string()),
                 _ => DiskState::OpenFailed(error.to_string()),
             };
@@ -231,30 +253,38 @@ impl Shared {
     }
 
     fn set_state(&self, target: &TargetConfig, state: DiskState) {
-        self.inner.disk_states.send_modify(|all| drop(all.insert(target.id, state)));
+        self.inner
+            .disk_states
+            .send_modify(|all| drop(all.insert(target.id, state)));
     }
 
-    /// Returns whether a missing disk appears in time. If not, marks the target as lost, unless it is in another target's directory.
+    /// Returns whether a missing disk appears in time. If not, marks the target as lost, unless it
+    /// is in another target's directory.
     async fn wait_for_disk(&self, target: &TargetConfig) -> bool {
-        if timeout(self.missing_for, wait_for_any_disk(from_ref(target))).await.is_ok() {
+        if timeout(self.missing_for, wait_for_any_disk(from_ref(target)))
+            .await
+            .is_ok()
+        {
             return true;
         }
         self.mark_lost(target).await;
         false
     }
 
-    /// Marks a target as lost, unless it is in another target's directory. Waits briefly for the other disks, since opening them reveals that.
+    /// Marks a target as lost, unless it is in another target's directory. Waits briefly for the
+    /// other disks, since opening them reveals that.
     async fn mark_lost(&self, target: &TargetConfig) {
         let _ = timeout(MISPLACED_CHECK_TIMEOUT.scaled(), self.wait_until_settled()).await;
-        let is_misplaced =
-            |state: &DiskState| matches!(state, DiskState::Misplaced(found, _) if *found == target.id);
+        let is_misplaced = |state: &DiskState| matches!(state, DiskState::Misplaced(found, _) if *found == target.id);
         if !self.inner.disk_states.borrow().values().any(is_misplaced) {
             tracing::error!(target_id = %target.id, folder = %target.dir.display(), "marking a disk as lost: it is still missing");
             (self.on_poison)(target.id);
         }
     }
 
-    /// Opens a target on its own thread, with no time limit while it makes progress. A disk that hangs is marked as lost, but is still served if it opens later, since it may hold the last good copy of a shard.
+    /// Opens a target on its own thread, with no time limit while it makes progress. A disk that
+    /// hangs is marked as lost, but is still served if it opens later, since it may hold the last
+    /// good copy of a shard.
     async fn open_in_thread(
         self: &Arc<Self>,
         target: &TargetConfig,
@@ -267,14 +297,24 @@ impl Shared {
         let open = move || drop(sender.send((this.open)(&target_config, &read)));
         let failed = |source: OpenError| {
             let (target, dir) = (target.id, target.dir.clone());
-            StartError::Target { target, dir, source }
+            StartError::Target {
+                target,
+                dir,
+                source,
+            }
         };
         std::thread::Builder::new()
             .name(format!("open-{}", target.id))
             .spawn(open)
             .map_err(|error| failed(error.into()))?;
-        // A disk that was in use stays reported as out of service, not as opening, until it responds. Otherwise each retry would reset the alert.
-        let until = Instant::now() + if was_in_use { REOPEN_INTERVAL.scaled() } else { Duration::ZERO };
+        // A disk that was in use stays reported as out of service, not as opening, until it
+        // responds. Otherwise each retry would reset the alert.
+        let until = Instant::now()
+            + if was_in_use {
+                REOPEN_INTERVAL.scaled()
+            } else {
+                Duration::ZERO
+            };
         while progress.steps() == 0 && Instant::now() < until {
             if let Ok(opened) = timeout(RETRY_INTERVAL, &mut receiver).await {
                 return opened.map_err(|_| StartError::Panicked)?.map_err(failed);
@@ -341,10 +381,11 @@ fn try_open<D: Disk>(
         capacity_bytes: target.capacity_bytes,
         segment_bytes: config.segment_bytes,
     };
-    let disk = disk(target).map_err(|error| match !target.create && is_missing(target, &error) {
-        true => OpenError::Missing,
-        false => error.into(),
-    })?;
+    let disk =
+        disk(target).map_err(|error| match !target.create && is_missing(target, &error) {
+            true => OpenError::Missing,
+            false => error.into(),
+        })?;
     let has_superblock = disk.list()?.iter().any(|name| name == SUPERBLOCK);
     let opened = match target.create && !has_superblock {
         true => Target::create(disk, settings, Arc::clone(on_poison)),
@@ -371,9 +412,18 @@ mod tests {
     #[tokio::test]
     async fn node_starts_without_its_slow_disk_and_serves_it_once_open() {
         let dir = tempfile::tempdir().unwrap();
-        let mut config = NodeConfig::new(ClusterId([1; 16]), ClusterKey::from_bytes([3; 32]), NodeId(1));
+        let mut config = NodeConfig::new(
+            ClusterId([1; 16]),
+            ClusterKey::from_bytes([3; 32]),
+            NodeId(1),
+        );
         let (id, path) = (TargetId(1), dir.path().to_owned());
-        config.targets = vec![TargetConfig { id, dir: path, capacity_bytes: 256 << 20, create: true }];
+        config.targets = vec![TargetConfig {
+            id,
+            dir: path,
+            capacity_bytes: 256 << 20,
+            create: true,
+        }];
         let inner = Arc::new(NodeState::new(&config));
         let (open, held) = mpsc::channel::<()>();
         let held = parking_lot::Mutex::new(held);
@@ -384,7 +434,10 @@ mod tests {
         let disks = DiskOpener::open(&config, &inner, disk, Arc::new(|_| {}));
         disks.ready(Duration::from_millis(50)).await.unwrap();
         let offline = offline_disks(&config, &inner);
-        assert!(offline.len() == 1 && offline[0].is_late && offline[0].target == id, "{offline:?}");
+        assert!(
+            offline.len() == 1 && offline[0].is_late && offline[0].target == id,
+            "{offline:?}"
+        );
         open.send(()).unwrap();
         inner.wait_for_any_target().await;
         assert_eq!(offline_disks(&config, &inner), []);

@@ -1,6 +1,13 @@
 //! The storage node: shards on disk, and the shard service.
 //!
-//! [`Node::start`] opens the targets, registers staging memory, listens, and serves gateways and repairing nodes until [`Node::shutdown`]. Only `disk` accesses files, only `store` knows their formats, and only `service` accepts requests from peers. `repair` rebuilds shards ([`Node::repair`]), `collect` removes garbage ([`Node::collect`]), `backups` removes old metadata backups ([`Node::retain_backups`]), and `scrub` periodically verifies all shards ([`Node::scrub`]). `offline_recovery` reads disks without the metadata service. The crate knows nothing of buckets, users or S3; the caller registers the node and sends its heartbeats, using [`Node::targets`], [`Node::poisoned`] and [`Node::set_map`].
+//! [`Node::start`] opens the targets, registers staging memory, listens, and serves gateways and
+//! repairing nodes until [`Node::shutdown`]. Only `disk` accesses files, only `store` knows their
+//! formats, and only `service` accepts requests from peers. `repair` rebuilds shards
+//! ([`Node::repair`]), `collect` removes garbage ([`Node::collect`]), `backups` removes old
+//! metadata backups ([`Node::retain_backups`]), and `scrub` periodically verifies all shards
+//! ([`Node::scrub`]). `offline_recovery` reads disks without the metadata service. The crate knows
+//! nothing of buckets, users or S3; the caller registers the node and sends its heartbeats, using
+//! [`Node::targets`], [`Node::poisoned`] and [`Node::set_map`].
 
 mod background;
 mod backups;
@@ -58,7 +65,9 @@ pub struct Node {
 }
 
 impl Node {
-    /// Opens the targets and starts serving, on the current runtime. A failed, slow or missing target does not block the others, and is served once it opens. Fails if no target can be opened.
+    /// Opens the targets and starts serving, on the current runtime. A failed, slow or missing
+    /// target does not block the others, and is served once it opens. Fails if no target can be
+    /// opened.
     pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(Self::start_on(config, |target| RealDisk::open(&target.dir)))
     }
@@ -70,13 +79,20 @@ impl Node {
     ) -> Result<Self, StartError> {
         service::check(&config)?;
         let (report, poisoned) = watch::channel(Vec::new());
-        let on_poison: OnPoison = Arc::new(move |target| report.send_modify(|targets| targets.push(target)));
+        let on_poison: OnPoison =
+            Arc::new(move |target| report.send_modify(|targets| targets.push(target)));
         let inner = Arc::new(NodeState::new(&config));
         inner.epoch_check.set_map(&config.map);
         let disks = DiskOpener::open(&config, &inner, disk, on_poison);
         disks.ready(FIRST_DISK_TIMEOUT.scaled()).await?;
         let listeners = Listeners::start(&config, &inner).await?;
-        Ok(Self { inner, listeners, disks, poisoned, config })
+        Ok(Self {
+            inner,
+            listeners,
+            disks,
+            poisoned,
+            config,
+        })
     }
 
     /// Returns the shard service's endpoints, with the ports that were actually bound.
@@ -91,7 +107,12 @@ impl Node {
 
     /// Returns the latency metrics of the open disks.
     pub fn metrics(&self) -> Vec<DiskMetrics> {
-        let mut metrics: Vec<_> = self.inner.targets().values().map(|target| target.metrics()).collect();
+        let mut metrics: Vec<_> = self
+            .inner
+            .targets()
+            .values()
+            .map(|target| target.metrics())
+            .collect();
         metrics.sort_unstable_by_key(|disk| disk.target);
         metrics
     }
@@ -100,23 +121,35 @@ impl Node {
     pub fn poison_reason(&self, target: TargetId) -> Option<String> {
         match self.inner.target(target) {
             Some(open) => open.poison_reason().map(str::to_owned),
-            None => {
-                self.unopened_targets().into_iter().find(|(id, _)| *id == target).map(|(_, reason)| reason)
-            }
+            None => self
+                .unopened_targets()
+                .into_iter()
+                .find(|(id, _)| *id == target)
+                .map(|(_, reason)| reason),
         }
     }
 
-    /// Returns the targets that failed to open, with the reasons. Those whose shards are lost are also in [`Node::poisoned`]; the others wait for their disks, or for a corrected configuration and a restart.
+    /// Returns the targets that failed to open, with the reasons. Those whose shards are lost are
+    /// also in [`Node::poisoned`]; the others wait for their disks, or for a corrected
+    /// configuration and a restart.
     pub fn unopened_targets(&self) -> Vec<(TargetId, String)> {
-        let unopened_targets = self.offline_disks().into_iter().filter(|disk| !disk.is_late);
+        let unopened_targets = self
+            .offline_disks()
+            .into_iter()
+            .filter(|disk| !disk.is_late);
         let closed = unopened_targets.filter(|disk| self.inner.target(disk.target).is_none());
-        let describe = |OfflineDisk { target, folder: dir, why: reason, .. }| {
-            (target, format!("disk {target} in {dir}: {reason}"))
-        };
+        let describe =
+            |OfflineDisk {
+                 target,
+                 folder: dir,
+                 why: reason,
+                 ..
+             }| { (target, format!("disk {target} in {dir}: {reason}")) };
         closed.map(describe).collect()
     }
 
-    /// Returns targets found in directories that are configured for other targets. They are neither served nor lost.
+    /// Returns targets found in directories that are configured for other targets. They are neither
+    /// served nor lost.
     pub fn misplaced(&self) -> Vec<TargetId> {
         let disk_states = self.inner.disk_states.borrow();
         let misplaced = disk_states.values().filter_map(|state| match state {
@@ -131,9 +164,14 @@ impl Node {
         disks::offline_disks(&self.config, &self.inner)
     }
 
-    /// Returns whether no disk is served yet but some are opening, so that requests to this node are pointless for now.
+    /// Returns whether no disk is served yet but some are opening, so that requests to this node
+    /// are pointless for now.
     pub fn is_opening(&self) -> bool {
-        let is_any_served = self.inner.targets().values().any(|target| target.is_available());
+        let is_any_served = self
+            .inner
+            .targets()
+            .values()
+            .any(|target| target.is_available());
         !is_any_served && self.offline_disks().iter().any(|disk| disk.is_late)
     }
 
@@ -147,23 +185,33 @@ impl Node {
         self.inner.watch_targets()
     }
 
-    /// Watches the targets that were lost at startup or poisoned since. A target whose disk is missing is lost only after [`NodeConfig::missing_for`].
+    /// Watches the targets that were lost at startup or poisoned since. A target whose disk is
+    /// missing is lost only after [`NodeConfig::missing_for`].
     pub fn poisoned(&self) -> watch::Receiver<Vec<TargetId>> {
         self.poisoned.clone()
     }
 
-    /// Applies a newer map; older ones are ignored. Requests based on older maps are then rejected where that saves work, and targets that were marked out stop serving.
+    /// Applies a newer map; older ones are ignored. Requests based on older maps are then rejected
+    /// where that saves work, and targets that were marked out stop serving.
     pub fn set_map(&self, map: &Arc<ClusterMap>) {
         self.inner.epoch_check.set_map(map);
     }
 
     /// Sets the cluster's level, which allows that level's storage formats from now on.
     pub fn set_level(&self, level: Level) {
-        self.inner.targets().values().for_each(|target| target.set_level(level));
+        self.inner
+            .targets()
+            .values()
+            .for_each(|target| target.set_level(level));
     }
 
-    /// Returns a target that served this cluster before, but is unknown to a metadata service that has started over. If there is one, the node must not join that service or keep running with it.
-    pub async fn unknown_to_metadata(&self, metadata: &Metadata) -> Result<Option<TargetId>, MetadataError> {
+    /// Returns a target that served this cluster before, but is unknown to a metadata service that
+    /// has started over. If there is one, the node must not join that service or keep running with
+    /// it.
+    pub async fn unknown_to_metadata(
+        &self,
+        metadata: &Metadata,
+    ) -> Result<Option<TargetId>, MetadataError> {
         collect::unknown_to_metadata(&self.inner.targets(), metadata).await
     }
 
@@ -172,7 +220,8 @@ impl Node {
         self.inner.target(id)
     }
 
-    /// Starts repairing this node's shards, and reconstructing shards for other nodes, until the result is dropped.
+    /// Starts repairing this node's shards, and reconstructing shards for other nodes, until the
+    /// result is dropped.
     pub fn repair(&self, metadata: Metadata) -> Repair {
         let repair = Repair::start(&self.config, self.inner.watch_targets(), metadata);
         self.inner.set_helper(repair.helper());
@@ -189,12 +238,14 @@ impl Node {
         BackupRetention::start(self.inner.watch_targets(), metadata)
     }
 
-    /// Keeps the addresses of all nodes and metadata replicas on its targets, until the result is dropped.
+    /// Keeps the addresses of all nodes and metadata replicas on its targets, until the result is
+    /// dropped.
     pub fn record_topology(&self, metadata: Metadata) -> TopologyRecorder {
         TopologyRecorder::start(Arc::clone(&self.inner), metadata)
     }
 
-    /// Periodically verifies all shards, until the result is dropped. [`Node::repair`] rebuilds the bad ones.
+    /// Periodically verifies all shards, until the result is dropped. [`Node::repair`] rebuilds the
+    /// bad ones.
     pub fn scrub(&self, metadata: &Metadata) -> Scrub {
         Scrub::start(&self.config, self.inner.watch_targets(), metadata)
     }
@@ -208,8 +259,9 @@ impl Node {
         self.disks.stop().await;
         self.listeners.stop().await;
         let inner = self.inner;
-        let closed =
-            tokio::task::spawn_blocking(move || inner.targets().values().for_each(|target| target.close()));
+        let closed = tokio::task::spawn_blocking(move || {
+            inner.targets().values().for_each(|target| target.close())
+        });
         if closed.await.is_err() {
             tracing::error!("panicked while closing the disks");
         }
@@ -219,9 +271,14 @@ impl Node {
 /// Why a node cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// No target can be opened. This is the first error, preferring disks that are not merely missing.
+    /// No target can be opened. This is the first error, preferring disks that are not merely
+    /// missing.
     #[error("failed to open disk {target} in {}: {source}", dir.display())]
-    Target { target: TargetId, dir: PathBuf, source: OpenError },
+    Target {
+        target: TargetId,
+        dir: PathBuf,
+        source: OpenError,
+    },
     /// The configuration is invalid.
     #[error("{0}")]
     Config(&'static str),
@@ -230,7 +287,10 @@ pub enum StartError {
     Memory(#[from] tenfour_rdma::OpenError),
     /// The shard service cannot listen.
     #[error("failed to listen on {endpoint}: {source}")]
-    Listen { endpoint: Endpoint, source: tenfour_rdma::ListenError },
+    Listen {
+        endpoint: Endpoint,
+        source: tenfour_rdma::ListenError,
+    },
     /// A bug: opening a target panicked.
     #[error("panicked while opening a disk")]
     Panicked,
@@ -250,9 +310,16 @@ impl StartError {
         matches!(self, Self::Target { source, .. } if source.is_read_only())
     }
 
-    /// Returns whether all disks are merely missing, as when they are not mounted yet. [`wait_for_any_disk`] waits for them.
+    /// Returns whether all disks are merely missing, as when they are not mounted yet.
+    /// [`wait_for_any_disk`] waits for them.
     pub fn is_missing(&self) -> bool {
-        matches!(self, Self::Target { source: OpenError::Missing, .. })
+        matches!(
+            self,
+            Self::Target {
+                source: OpenError::Missing,
+                ..
+            }
+        )
     }
 }
 

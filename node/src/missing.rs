@@ -1,4 +1,5 @@
-//! Waits for disks that are missing at startup: after a power cut, a node may start before its disks are mounted.
+//! Waits for disks that are missing at startup: after a power cut, a node may start before its
+//! disks are mounted.
 
 use crate::config::TargetConfig;
 use crate::store::SUPERBLOCK;
@@ -19,10 +20,13 @@ pub async fn wait_for_any_disk(targets: &[TargetConfig]) {
 /// Writes nothing, since the directory may be a mount point that is about to be mounted over.
 async fn is_any_present(targets: Vec<TargetConfig>) -> bool {
     let is_present = |target: &TargetConfig| target.dir.join(SUPERBLOCK).exists();
-    tokio::task::spawn_blocking(move || targets.iter().any(is_present)).await.unwrap_or(false)
+    tokio::task::spawn_blocking(move || targets.iter().any(is_present))
+        .await
+        .unwrap_or(false)
 }
 
-/// Returns whether an error means that the disk is absent: the directory does not exist, or is an empty, write-protected mount point.
+/// Returns whether an error means that the disk is absent: the directory does not exist, or is an
+/// empty, write-protected mount point.
 pub(crate) fn is_missing(target: &TargetConfig, error: &io::Error) -> bool {
     match error.kind() {
         ErrorKind::NotFound => true,

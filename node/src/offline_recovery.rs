@@ -1,6 +1,9 @@
 //! Reads a cluster's disks without the metadata service, mainly to recover metadata backups.
 //!
-//! Disks are read directly from their directories while no node runs, or through nodes that are waiting for metadata. Any ten shards of a stripe suffice, wherever they are, so up to four of fourteen disks may be missing. This module writes no records, and verifies everything that it reads: shards by their digests, backup chunks with the cluster key.
+//! Disks are read directly from their directories while no node runs, or through nodes that are
+//! waiting for metadata. Any ten shards of a stripe suffice, wherever they are, so up to four of
+//! fourteen disks may be missing. This module writes no records, and verifies everything that it
+//! reads: shards by their digests, backup chunks with the cluster key.
 
 mod discovery;
 mod nodes;
@@ -105,7 +108,11 @@ pub enum IncompleteBackup {
 
 impl RecoveryDisks {
     /// Opens the targets in these directories; also returns those that failed to open. Blocks.
-    pub fn open(cluster: ClusterId, key: ClusterKey, dirs: &[PathBuf]) -> (Self, Vec<(PathBuf, OpenError)>) {
+    pub fn open(
+        cluster: ClusterId,
+        key: ClusterKey,
+        dirs: &[PathBuf],
+    ) -> (Self, Vec<(PathBuf, OpenError)>) {
         let (mut targets, mut failed) = (Vec::<Box<dyn RecoverySource>>::new(), Vec::new());
         for dir in dirs {
             match OfflineTarget::open(dir, cluster) {
@@ -113,7 +120,14 @@ impl RecoveryDisks {
                 Err(error) => failed.push((dir.clone(), error)),
             }
         }
-        (Self { cluster, key, targets }, failed)
+        (
+            Self {
+                cluster,
+                key,
+                targets,
+            },
+            failed,
+        )
     }
 
     /// Returns the number of open targets.
@@ -125,7 +139,9 @@ impl RecoveryDisks {
     pub fn backups(&self) -> Vec<FoundBackup> {
         let mut widths: BTreeMap<StripeId, u16> = BTreeMap::new();
         for target in &self.targets {
-            for StoredCopy { key, .. } in copies_from(&**target, chunk_stripe_id(0, 0), BATCH_COPIES) {
+            for StoredCopy { key, .. } in
+                copies_from(&**target, chunk_stripe_id(0, 0), BATCH_COPIES)
+            {
                 *widths.entry(key.stripe).or_default() |= 1 << key.index.get();
             }
         }
@@ -138,15 +154,22 @@ impl RecoveryDisks {
         found.collect()
     }
 
-    fn backup(&self, number: u64, widths: &BTreeMap<StripeId, u16>) -> Result<Backup, IncompleteBackup> {
+    fn backup(
+        &self,
+        number: u64,
+        widths: &BTreeMap<StripeId, u16>,
+    ) -> Result<Backup, IncompleteBackup> {
         let first = chunk_stripe_id(number, 0);
         if !widths.contains_key(&first) {
             return Err(IncompleteBackup::Unfinished);
         }
-        let backup = Backup::from_bytes(&self.read_chunk(first)?).map_err(|_| SealError::UnknownFormat);
+        let backup =
+            Backup::from_bytes(&self.read_chunk(first)?).map_err(|_| SealError::UnknownFormat);
         let backup = backup.map_err(RecoveryError::Seal)?;
         let is_lost = |stripe: &StripeId| {
-            widths.get(stripe).is_none_or(|shards| (shards.count_ones() as usize) < DATA_SHARDS)
+            widths
+                .get(stripe)
+                .is_none_or(|shards| (shards.count_ones() as usize) < DATA_SHARDS)
         };
         match backup.catalogue.chunks().filter(is_lost).count() {
             0 => Ok(backup),
@@ -157,7 +180,12 @@ impl RecoveryDisks {
     /// Returns a reader for one group's snapshot.
     pub fn snapshot(self: &Arc<Self>, backup: u64, part: &GroupSnapshot) -> Box<dyn Read + Send> {
         let chunks = part.first_chunk..part.first_chunk.saturating_add(part.chunks);
-        Box::new(SnapshotReader { disks: Arc::clone(self), backup, chunks, current: io::Cursor::default() })
+        Box::new(SnapshotReader {
+            disks: Arc::clone(self),
+            backup,
+            chunks,
+            current: io::Cursor::default(),
+        })
     }
 
     /// Returns the ids that these disks show to have been used. Blocks.
@@ -166,34 +194,60 @@ impl RecoveryDisks {
         for target in &self.targets {
             used_ids.targets.push(target.id());
             let mut next = Some(StripeId::from_bytes([0; StripeId::BYTES]));
-            // Skip from lease to lease, and from backup to backup, since each may have millions of stripes.
+            // Skip from lease to lease, and from backup to backup, since each may have millions of
+            // stripes.
             while let Some(from) = next.take()
-                && let Some(StoredCopy { key: ShardKey { stripe, .. }, .. }) =
-                    copies_from(&**target, from, 1).next()
+                && let Some(StoredCopy {
+                    key: ShardKey { stripe, .. },
+                    ..
+                }) = copies_from(&**target, from, 1).next()
             {
                 match stripe.meta_group {
                     MetaGroupId::BACKUPS => used_ids.backup = used_ids.backup.max(stripe.lease.0),
                     _ => used_ids.lease = used_ids.lease.max(stripe.lease),
                 }
-                let last = u128::from_be_bytes(StripeId { counter: u64::MAX, ..stripe }.to_bytes());
-                next = last.checked_add(1).map(|first| StripeId::from_bytes(first.to_be_bytes()));
+                let last = u128::from_be_bytes(
+                    StripeId {
+                        counter: u64::MAX,
+                        ..stripe
+                    }
+                    .to_bytes(),
+                );
+                next = last
+                    .checked_add(1)
+                    .map(|first| StripeId::from_bytes(first.to_be_bytes()));
             }
         }
         used_ids
     }
 
-    /// Iterates over all shards except backups, in stripe order. Index errors are logged and skipped.
+    /// Iterates over all shards except backups, in stripe order. Index errors are logged and
+    /// skipped.
     pub fn shards(&self) -> impl Iterator<Item = StoredShard> + '_ {
-        let mut lists: Vec<_> = self.targets.iter().map(|target| copy(&**target).peekable()).collect();
+        let mut lists: Vec<_> = self
+            .targets
+            .iter()
+            .map(|target| copy(&**target).peekable())
+            .collect();
         std::iter::from_fn(move || {
-            let first = lists.iter_mut().filter_map(|list| list.peek().map(|shard| shard.stripe)).min()?;
-            lists.iter_mut().find_map(|list| list.next_if(|shard| shard.stripe == first))
+            let first = lists
+                .iter_mut()
+                .filter_map(|list| list.peek().map(|shard| shard.stripe))
+                .min()?;
+            lists
+                .iter_mut()
+                .find_map(|list| list.next_if(|shard| shard.stripe == first))
         })
     }
 
     /// Reads and decrypts a backup chunk.
     fn read_chunk(&self, stripe: StripeId) -> Result<Vec<u8>, RecoveryError> {
-        Ok(open(&self.key, self.cluster, stripe, &self.read_stripe(stripe)?)?)
+        Ok(open(
+            &self.key,
+            self.cluster,
+            stripe,
+            &self.read_stripe(stripe)?,
+        )?)
     }
 
     /// Reads a stripe's data, including padding, from any ten readable shards.
@@ -205,7 +259,9 @@ impl RecoveryDisks {
                 if copy.key.stripe != stripe || found == DATA_SHARDS {
                     break;
                 }
-                let Some(slot @ None) = shards.get_mut(copy.key.index.get()) else { continue };
+                let Some(slot @ None) = shards.get_mut(copy.key.index.get()) else {
+                    continue;
+                };
                 match target.read(&copy) {
                     Ok(payload) => {
                         *slot = Some(payload);
@@ -225,13 +281,18 @@ impl RecoveryDisks {
     }
 }
 
-/// Iterates over a target's copies from stripe `from` on, `batch_size` at a time. An index error is logged and ends the iteration. Blocks.
+/// Iterates over a target's copies from stripe `from` on, `batch_size` at a time. An index error is
+/// logged and ends the iteration. Blocks.
 fn copies_from(
     target: &dyn RecoverySource,
     from: StripeId,
     batch_size: usize,
 ) -> impl Iterator<Item = StoredCopy> + '_ {
-    let before = |index| ShardKey { stripe: from, index, digest: Digest([0; DIGEST_BYTES]) };
+    let before = |index| ShardKey {
+        stripe: from,
+        index,
+        digest: Digest([0; DIGEST_BYTES]),
+    };
     let (mut after, mut is_last) = (ShardIndex::new(0).map(before), false);
     let mut page = Vec::new().into_iter();
     std::iter::from_fn(move || {
@@ -254,11 +315,31 @@ fn copies_from(
 /// Iterates over a target's object shards, in stripe order.
 fn copy(target: &dyn RecoverySource) -> impl Iterator<Item = StoredShard> + '_ {
     let (_, id) = target.id();
-    let copies = copies_from(target, StripeId::from_bytes([0; StripeId::BYTES]), BATCH_COPIES);
-    let stored =
-        copies.map(move |StoredCopy { key: ShardKey { stripe, index, digest }, record_bytes, .. }| {
-            StoredShard { stripe, index, digest, target: id, bytes: record_bytes as u32 }
-        });
+    let copies = copies_from(
+        target,
+        StripeId::from_bytes([0; StripeId::BYTES]),
+        BATCH_COPIES,
+    );
+    let stored = copies.map(
+        move |StoredCopy {
+                  key:
+                      ShardKey {
+                          stripe,
+                          index,
+                          digest,
+                      },
+                  record_bytes,
+                  ..
+              }| {
+            StoredShard {
+                stripe,
+                index,
+                digest,
+                target: id,
+                bytes: record_bytes as u32,
+            }
+        },
+    );
     stored.take_while(|shard| !shard.stripe.is_backup())
 }
 
@@ -277,7 +358,9 @@ fn decode_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS]) -> Option<Vec<u8>> {
         }
     }
     let present = shards.each_ref().map(Option::as_deref);
-    tenfour_erasure::best().reconstruct(&present, &mut missing).ok()?;
+    tenfour_erasure::best()
+        .reconstruct(&present, &mut missing)
+        .ok()?;
     Some(data)
 }
 
@@ -296,10 +379,15 @@ impl Read for SnapshotReader {
             if read > 0 || out.is_empty() {
                 return Ok(read);
             }
-            let Some(number) = self.chunks.next() else { return Ok(0) };
-            let content = self.disks.read_chunk(chunk_stripe_id(self.backup, number)).map_err(|error| {
-                io::Error::other(format!("chunk {number} of backup {}: {error}", self.backup))
-            })?;
+            let Some(number) = self.chunks.next() else {
+                return Ok(0);
+            };
+            let content = self
+                .disks
+                .read_chunk(chunk_stripe_id(self.backup, number))
+                .map_err(|error| {
+                    io::Error::other(format!("chunk {number} of backup {}: {error}", self.backup))
+                })?;
             self.current = io::Cursor::new(content);
         }
     }

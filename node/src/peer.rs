@@ -1,6 +1,8 @@
-//! A connection for fetching data from another node, which WRITEs each shard into memory granted for that request.
+//! A connection for fetching data from another node, which WRITEs each shard into memory granted
+//! for that request.
 //!
-//! Invariants: no data is read before its grant is sealed, and a connection is not reused after a request has timed out.
+//! Invariants: no data is read before its grant is sealed, and a connection is not reused after a
+//! request has timed out.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -8,7 +10,9 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_rdma::{Buffer, ConnectError, ConnectOptions, Connection, Domain, Endpoint, Received, Remote};
+use tenfour_rdma::{
+    Buffer, ConnectError, ConnectOptions, Connection, Domain, Endpoint, Received, Remote,
+};
 use tenfour_types::shard_service::{FromNode, Hello, ShardError, ShardTable, ToNode};
 use tenfour_types::{NodeId, Scaled, Wire};
 use tokio::sync::oneshot;
@@ -67,21 +71,36 @@ impl Peer {
         endpoint: &Endpoint,
         hello: &Hello,
     ) -> Result<Self, PeerError> {
-        let options = ConnectOptions { private_data: hello.to_bytes(), deadline: CONNECT_TIMEOUT };
+        let options = ConnectOptions {
+            private_data: hello.to_bytes(),
+            deadline: CONNECT_TIMEOUT,
+        };
         let connection = domain.connect(endpoint, options).await?;
         let is_expected = |response: &Hello| {
-            response.cluster == hello.cluster && (response.node == hello.node || hello.accepts_any_node())
+            response.cluster == hello.cluster
+                && (response.node == hello.node || hello.accepts_any_node())
         };
-        let response = Hello::from_bytes(connection.peer_private_data()).ok().filter(is_expected);
+        let response = Hello::from_bytes(connection.peer_private_data())
+            .ok()
+            .filter(is_expected);
         let node = response.ok_or(PeerError::WrongNode)?.node;
         match timeout(CONNECT_TIMEOUT.scaled(), connection.recv()).await {
             Ok(Ok(Received::Message(message)))
                 if matches!(FromNode::from_bytes(&message), Ok(FromNode::Slots { .. })) => {}
             _ => return Err(PeerError::UnexpectedMessage),
         }
-        let pending = Arc::new(Mutex::new(PendingRequests { last: 0, responses: Some(HashMap::new()) }));
-        let receiver_task = tokio::spawn(receive_responses(connection.clone(), Arc::clone(&pending)));
-        Ok(Self { node, connection, pending, receiver_task })
+        let pending = Arc::new(Mutex::new(PendingRequests {
+            last: 0,
+            responses: Some(HashMap::new()),
+        }));
+        let receiver_task =
+            tokio::spawn(receive_responses(connection.clone(), Arc::clone(&pending)));
+        Ok(Self {
+            node,
+            connection,
+            pending,
+            receiver_task,
+        })
     }
 
     pub(crate) fn node(&self) -> NodeId {
@@ -92,7 +111,8 @@ impl Peer {
         self.pending.lock().responses.is_some()
     }
 
-    /// Fetches a shard's whole payload into `range` of `buffer`. `message` builds the request from its id and the destination.
+    /// Fetches a shard's whole payload into `range` of `buffer`. `message` builds the request from
+    /// its id and the destination.
     pub(crate) async fn fetch(
         &self,
         buffer: Buffer,
@@ -100,16 +120,22 @@ impl Peer {
         deadline: Duration,
         message: impl FnOnce(u32, Remote) -> ToNode,
     ) -> Result<(Buffer, ShardTable), FetchError> {
-        let grant = self.connection.grant_write(buffer, range, GRANT_TTL.scaled());
+        let grant = self
+            .connection
+            .grant_write(buffer, range, GRANT_TTL.scaled());
         let grant = grant.map_err(|_| FetchError::ConnectionLost)?;
         let into = grant.remote();
-        match self.request(deadline, |request| message(request, into)).await? {
+        match self
+            .request(deadline, |request| message(request, into))
+            .await?
+        {
             FromNode::Fetched { result, .. } => Ok((grant.seal().await.into_buffer(), result?)),
             _ => Err(FetchError::WrongShard),
         }
     }
 
-    /// Sends the request that `message` builds from its id, and waits for the response. A timeout abandons the connection.
+    /// Sends the request that `message` builds from its id, and waits for the response. A timeout
+    /// abandons the connection.
     pub(crate) async fn request(
         &self,
         deadline: Duration,
@@ -118,14 +144,19 @@ impl Peer {
         let (response, responded) = oneshot::channel();
         let request = self.register(response).ok_or(FetchError::ConnectionLost)?;
         let exchange = async {
-            let sent = self.connection.post_send(Bytes::from(message(request).to_bytes())).await;
+            let sent = self
+                .connection
+                .post_send(Bytes::from(message(request).to_bytes()))
+                .await;
             drop(sent.map_err(|_| FetchError::ConnectionLost)?);
             responded.await.map_err(|_| FetchError::ConnectionLost)
         };
-        timeout(deadline.scaled(), exchange).await.unwrap_or_else(|_| {
-            self.pending.lock().responses = None;
-            Err(FetchError::ConnectionLost)
-        })
+        timeout(deadline.scaled(), exchange)
+            .await
+            .unwrap_or_else(|_| {
+                self.pending.lock().responses = None;
+                Err(FetchError::ConnectionLost)
+            })
     }
 
     fn register(&self, response: oneshot::Sender<FromNode>) -> Option<u32> {
@@ -152,9 +183,17 @@ impl Drop for Peer {
 /// Dispatches responses until the connection ends, or the node sends an unexpected message.
 async fn receive_responses(connection: Connection, pending: Arc<Mutex<PendingRequests>>) {
     while let Ok(Received::Message(message)) = connection.recv().await {
-        let Ok(response) = FromNode::from_bytes(&message) else { break };
-        let Some(request) = response.request() else { break };
-        let exchange = pending.lock().responses.as_mut().and_then(|responses| responses.remove(&request));
+        let Ok(response) = FromNode::from_bytes(&message) else {
+            break;
+        };
+        let Some(request) = response.request() else {
+            break;
+        };
+        let exchange = pending
+            .lock()
+            .responses
+            .as_mut()
+            .and_then(|responses| responses.remove(&request));
         // The caller may have been cancelled.
         exchange.map(|exchange| exchange.send(response));
     }

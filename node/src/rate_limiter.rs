@@ -14,7 +14,10 @@ pub(crate) struct RateLimiter {
 impl RateLimiter {
     /// A rate of 0 means unlimited.
     pub(crate) fn new(per_second: u64) -> Self {
-        Self { per_second: AtomicU64::new(per_second), next: Mutex::new(Instant::now()) }
+        Self {
+            per_second: AtomicU64::new(per_second),
+            next: Mutex::new(Instant::now()),
+        }
     }
 
     pub(crate) fn set_rate(&self, per_second: u64) {
@@ -31,15 +34,20 @@ impl RateLimiter {
     /// Returns whether `count` more units would finish in time, given the current reservations.
     pub(crate) fn can_finish_within(&self, count: usize, within: Duration) -> bool {
         let bound = self.per_second.load(Ordering::Relaxed);
-        let nanoseconds = (count as u64).saturating_mul(1_000_000_000).checked_div(bound);
+        let nanoseconds = (count as u64)
+            .saturating_mul(1_000_000_000)
+            .checked_div(bound);
         let waits = self.next.lock().saturating_duration_since(Instant::now());
         nanoseconds.is_none_or(|duration_ns| waits + Duration::from_nanos(duration_ns) <= within)
     }
 
-    /// Reserves `count` units and returns their start time, or `None` if unlimited. Later callers wait for their duration.
+    /// Reserves `count` units and returns their start time, or `None` if unlimited. Later callers
+    /// wait for their duration.
     fn reserve(&self, count: usize, now: Instant) -> Option<Instant> {
         let bound = self.per_second.load(Ordering::Relaxed);
-        let nanoseconds = (count as u64).saturating_mul(1_000_000_000).checked_div(bound)?;
+        let nanoseconds = (count as u64)
+            .saturating_mul(1_000_000_000)
+            .checked_div(bound)?;
         let mut next = self.next.lock();
         let start = (*next).max(now);
         *next = start + Duration::from_nanos(nanoseconds);
@@ -55,11 +63,25 @@ mod tests {
     fn rate_is_enforced_and_idle_time_is_not_banked() {
         let limiter = RateLimiter::new(1000);
         let (started, half) = (Instant::now(), Duration::from_millis(500));
-        let turns: Vec<_> = (0..5).filter_map(|_| limiter.reserve(500, started)).collect();
-        assert_eq!(turns, (0..5).map(|before| started + half * before).collect::<Vec<_>>());
+        let turns: Vec<_> = (0..5)
+            .filter_map(|_| limiter.reserve(500, started))
+            .collect();
+        assert_eq!(
+            turns,
+            (0..5)
+                .map(|before| started + half * before)
+                .collect::<Vec<_>>()
+        );
         let later = started + Duration::from_secs(60);
-        let turns: Vec<_> = (0..3).filter_map(|_| limiter.reserve(1000, later)).collect();
-        assert_eq!(turns, (0..3).map(|before| later + 2 * half * before).collect::<Vec<_>>());
+        let turns: Vec<_> = (0..3)
+            .filter_map(|_| limiter.reserve(1000, later))
+            .collect();
+        assert_eq!(
+            turns,
+            (0..3)
+                .map(|before| later + 2 * half * before)
+                .collect::<Vec<_>>()
+        );
         assert_eq!(RateLimiter::new(0).reserve(usize::MAX, started), None);
     }
 

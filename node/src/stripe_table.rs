@@ -7,7 +7,8 @@ use tenfour_types::{Level, MetaGroupId, StripeId, StripeRow};
 
 /// Rows per page.
 const PAGE_ROWS: u32 = 512;
-/// Up to this many placement groups, a query by selector is cheap regardless of their share of all groups.
+/// Up to this many placement groups, a query by selector is cheap regardless of their share of all
+/// groups.
 const SELECTOR_GROUPS_CHEAP: usize = 256;
 
 /// Failure to fetch stripe rows.
@@ -26,10 +27,16 @@ pub(crate) fn predecessor(stripe: StripeId) -> Option<StripeId> {
 }
 
 /// Returns the stripe's row, if it still exists.
-pub(crate) async fn row_of(metadata: &Metadata, stripe: StripeId) -> Result<Option<StripeRow>, RowsError> {
+pub(crate) async fn row_of(
+    metadata: &Metadata,
+    stripe: StripeId,
+) -> Result<Option<StripeRow>, RowsError> {
     // The row may be in a group that was split from the stripe's original group.
     for group in metadata.groups_of_stripes(stripe.meta_group) {
-        let query = IndexQuery::Stripes { after: predecessor(stripe), limit: 1 };
+        let query = IndexQuery::Stripes {
+            after: predecessor(stripe),
+            limit: 1,
+        };
         let IndexResponse::Stripes(page) = metadata.query(group, query).await?.response else {
             return Err(RowsError::UnexpectedResponse);
         };
@@ -40,14 +47,18 @@ pub(crate) async fn row_of(metadata: &Metadata, stripe: StripeId) -> Result<Opti
     Ok(None)
 }
 
-/// Whether a full scan is cheaper for the metadata service. Each page by selector reads every selected placement group, and would discard thousands of entries.
+/// Whether a full scan is cheaper for the metadata service. Each page by selector reads every
+/// selected placement group, and would discard thousands of entries.
 fn prefers_full_scan(selectors: &[StripeSelector], groups: usize) -> bool {
-    let selected_groups =
-        selectors.iter().filter(|selector| matches!(selector, StripeSelector::Group(_))).count();
+    let selected_groups = selectors
+        .iter()
+        .filter(|selector| matches!(selector, StripeSelector::Group(_)))
+        .count();
     selected_groups > SELECTOR_GROUPS_CHEAP && 8 * selected_groups > groups
 }
 
-/// The rows to scan when querying by selector is not possible. The result then includes unselected rows.
+/// The rows to scan when querying by selector is not possible. The result then includes unselected
+/// rows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Fallback {
     All,
@@ -55,7 +66,8 @@ pub(crate) enum Fallback {
     Overridden,
 }
 
-/// Scans the rows that match some selectors, in id order. Each page is a separate linearizable read.
+/// Scans the rows that match some selectors, in id order. Each page is a separate linearizable
+/// read.
 pub(crate) struct RowScan {
     metadata: Metadata,
     selectors: Vec<StripeSelector>,
@@ -67,13 +79,29 @@ pub(crate) struct RowScan {
 }
 
 impl RowScan {
-    pub(crate) fn new(metadata: &Metadata, selectors: Vec<StripeSelector>, fallback: Fallback) -> Self {
-        let all = if selectors.is_empty() { Vec::new() } else { metadata.index_groups() };
+    pub(crate) fn new(
+        metadata: &Metadata,
+        selectors: Vec<StripeSelector>,
+        fallback: Fallback,
+    ) -> Self {
+        let all = if selectors.is_empty() {
+            Vec::new()
+        } else {
+            metadata.index_groups()
+        };
         let groups = all.iter().rev().copied().collect();
-        Self { metadata: metadata.clone(), selectors, fallback, groups, all, after: None }
+        Self {
+            metadata: metadata.clone(),
+            selectors,
+            fallback,
+            groups,
+            all,
+            after: None,
+        }
     }
 
-    /// Returns the next page, from a single index group, or `None` at the end. After an error, the next call resumes at the same position.
+    /// Returns the next page, from a single index group, or `None` at the end. After an error, the
+    /// next call resumes at the same position.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<StripeRow>>, RowsError> {
         while let Some(group) = self.next_group() {
             let page = match self.by_selectors(group).await? {
@@ -91,7 +119,8 @@ impl RowScan {
         Ok(None)
     }
 
-    /// Restarts the scan if a group was split during it, since rows may have been missed in both halves.
+    /// Restarts the scan if a group was split during it, since rows may have been missed in both
+    /// halves.
     fn next_group(&mut self) -> Option<MetaGroupId> {
         if self.groups.is_empty() && !self.selectors.is_empty() {
             let now = self.metadata.index_groups();
@@ -102,15 +131,31 @@ impl RowScan {
         self.groups.last().copied()
     }
 
-    /// Returns `None` if the cluster's level has no secondary index, if the index is incomplete, or if too many placement groups are selected.
-    async fn by_selectors(&self, group: MetaGroupId) -> Result<Option<StripePage<StripeRow>>, RowsError> {
+    /// Returns `None` if the cluster's level has no secondary index, if the index is incomplete, or
+    /// if too many placement groups are selected.
+    async fn by_selectors(
+        &self,
+        group: MetaGroupId,
+    ) -> Result<Option<StripePage<StripeRow>>, RowsError> {
         if self.metadata.level() == Level::FIRST
             || prefers_full_scan(&self.selectors, self.metadata.map().groups.len())
         {
             return Ok(None);
         }
         let (selectors, after, limit) = (self.selectors.clone(), self.after, PAGE_ROWS);
-        match self.metadata.query(group, IndexQuery::StripesAt { selectors, after, limit }).await?.response {
+        match self
+            .metadata
+            .query(
+                group,
+                IndexQuery::StripesAt {
+                    selectors,
+                    after,
+                    limit,
+                },
+            )
+            .await?
+            .response
+        {
             IndexResponse::StripesAt(page) => Ok(page),
             _ => Err(RowsError::UnexpectedResponse),
         }
@@ -122,11 +167,18 @@ impl RowScan {
             Fallback::All => IndexQuery::Stripes { after, limit },
             Fallback::Overridden => IndexQuery::StripesWithOverrides { after, limit },
         };
-        let IndexResponse::Stripes(found) = self.metadata.query(group, query).await?.response else {
+        let IndexResponse::Stripes(found) = self.metadata.query(group, query).await?.response
+        else {
             return Err(RowsError::UnexpectedResponse);
         };
-        let upto = found.last().map(|row| row.id).filter(|_| found.len() == PAGE_ROWS as usize);
-        Ok(StripePage { items: found, up_to: upto })
+        let upto = found
+            .last()
+            .map(|row| row.id)
+            .filter(|_| found.len() == PAGE_ROWS as usize);
+        Ok(StripePage {
+            items: found,
+            up_to: upto,
+        })
     }
 }
 
@@ -137,17 +189,22 @@ mod tests {
     use tenfour_metadata::{MetadataServer, MetadataServerConfig};
     use tenfour_metadata_client::MetadataConfig;
     use tenfour_metadata_client::api::cluster::ClusterDone;
-    use tenfour_metadata_client::api::{ClusterCommand, Envelope, IndexCommand, Precondition, User};
+    use tenfour_metadata_client::api::{
+        ClusterCommand, Envelope, IndexCommand, Precondition, User,
+    };
     use tenfour_rdma::ClusterKey;
     use tenfour_types::{
-        Body, BucketName, ClusterId, Digest, ETag, Epoch, Extent, GroupId, Headers, Manifest, ObjectKey,
-        Override, ShardIndex, TargetId,
+        Body, BucketName, ClusterId, Digest, ETag, Epoch, Extent, GroupId, Headers, Manifest,
+        ObjectKey, Override, ShardIndex, TargetId,
     };
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 
     async fn start_metadata(dir: &std::path::Path) -> (MetadataServer, Metadata) {
-        let listen = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let listen = std::net::TcpListener::bind("127.0.0.1:0")
+            .unwrap()
+            .local_addr()
+            .unwrap();
         let (cluster, key) = (ClusterId([1; 16]), ClusterKey::from_bytes([3; 32]));
         let root = User {
             access_key: "root".to_owned(),
@@ -157,8 +214,13 @@ mod tests {
             root: true,
         };
         let replicas = [(1, listen)].into();
-        let config = MetadataServerConfig::new(1, cluster, key.clone(), replicas, listen, dir.to_owned());
-        let config = MetadataServerConfig { bootstrap: true, root_user: Some(root), ..config };
+        let config =
+            MetadataServerConfig::new(1, cluster, key.clone(), replicas, listen, dir.to_owned());
+        let config = MetadataServerConfig {
+            bootstrap: true,
+            root_user: Some(root),
+            ..config
+        };
         let (server, started) = (MetadataServer::start(config).await.unwrap(), Instant::now());
         loop {
             match Metadata::connect(MetadataConfig::new(cluster, key.clone(), vec![listen])).await {
@@ -169,18 +231,28 @@ mod tests {
         }
     }
 
-    /// Puts a single-stripe object into each placement group. In every second one, shard 3 is on target 77.
+    /// Puts a single-stripe object into each placement group. In every second one, shard 3 is on
+    /// target 77.
     async fn put_into(metadata: &Metadata, groups: u32) {
         let name = BucketName::new("bucket").unwrap();
-        let create = ClusterCommand::CreateBucket { name, owner: "root".to_owned(), created_ms: 1 };
-        let Ok(ClusterDone::Bucket(bucket)) = metadata.cluster(create).await.unwrap() else { panic!() };
+        let create = ClusterCommand::CreateBucket {
+            name,
+            owner: "root".to_owned(),
+            created_ms: 1,
+        };
+        let Ok(ClusterDone::Bucket(bucket)) = metadata.cluster(create).await.unwrap() else {
+            panic!()
+        };
         let config = metadata.refresh_config().await.unwrap().version;
         let lease = metadata.lease("test").await.unwrap();
         for group in 0..groups {
             let key = ObjectKey::new(&format!("object-{group}")).unwrap();
             let meta_group = metadata.group_of(bucket.id, &key);
             let (mut ticket, command) = (lease.stripe(meta_group), lease.command());
-            let shard_override = Override { index: ShardIndex::new(3).unwrap(), target: TargetId(77) };
+            let shard_override = Override {
+                index: ShardIndex::new(3).unwrap(),
+                target: TargetId(77),
+            };
             let row = StripeRow {
                 id: ticket.id(),
                 group: GroupId(group),
@@ -188,22 +260,47 @@ mod tests {
                 data_bytes: 5,
                 live_bytes: 0,
                 digests: [Digest([7; 16]); 14],
-                overrides: if group % 2 == 0 { vec![shard_override] } else { Vec::new() },
+                overrides: if group % 2 == 0 {
+                    vec![shard_override]
+                } else {
+                    Vec::new()
+                },
             };
             let manifest = Manifest {
                 version: command.id(),
                 size: 5,
-                etag: ETag { md5: [1; 16], parts: None },
+                etag: ETag {
+                    md5: [1; 16],
+                    parts: None,
+                },
                 modified_ms: 1,
                 checksums: Vec::new(),
                 headers: Headers::default(),
-                body: Body::Extents(vec![Extent { stripe: row.id, offset: 0, bytes: 5 }]),
+                body: Body::Extents(vec![Extent {
+                    stripe: row.id,
+                    offset: 0,
+                    bytes: 5,
+                }]),
             };
             let (bucket, precondition, stripes) = (bucket.id, Precondition::None, vec![row]);
-            let put = IndexCommand::PutObject { bucket, key, precondition, manifest, stripes };
+            let put = IndexCommand::PutObject {
+                bucket,
+                key,
+                precondition,
+                manifest,
+                stripes,
+            };
             ticket.mark_commit_sent();
-            let envelope = Envelope { id: command.id(), config, command: put };
-            metadata.commit(meta_group, envelope).await.unwrap().unwrap();
+            let envelope = Envelope {
+                id: command.id(),
+                config,
+                command: put,
+            };
+            metadata
+                .commit(meta_group, envelope)
+                .await
+                .unwrap()
+                .unwrap();
             command.decided();
             ticket.committed();
         }
@@ -224,8 +321,10 @@ mod tests {
             groups
         };
         let [three, five] = [3, 5].map(|index| ShardIndex::new(index).unwrap());
-        let shard_override =
-            [StripeSelector::OverrideFrom(GroupId(8), three), StripeSelector::OverrideFrom(GroupId(8), five)];
+        let shard_override = [
+            StripeSelector::OverrideFrom(GroupId(8), three),
+            StripeSelector::OverrideFrom(GroupId(8), five),
+        ];
         let started = Instant::now();
         // Until the secondary index is complete, the scan returns all rows.
         while groups_at(&shard_override).await != [8] {
@@ -233,7 +332,11 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         assert_eq!(
-            groups_at(&[StripeSelector::Group(GroupId(7)), StripeSelector::Group(GroupId(30))]).await,
+            groups_at(&[
+                StripeSelector::Group(GroupId(7)),
+                StripeSelector::Group(GroupId(30))
+            ])
+            .await,
             [7, 30]
         );
         assert_eq!(
@@ -242,22 +345,48 @@ mod tests {
         );
         assert_eq!(groups_at(&[]).await, []);
         // The map has no groups yet, so any count is a large share of them.
-        let from_seven =
-            |count: u32| (7..7 + count).map(GroupId).map(StripeSelector::Group).collect::<Vec<_>>();
-        assert_eq!(groups_at(&from_seven(256)).await, (7..40).collect::<Vec<_>>());
-        assert_eq!(groups_at(&from_seven(257)).await, (0..40).collect::<Vec<_>>(), "expected a full scan");
+        let from_seven = |count: u32| {
+            (7..7 + count)
+                .map(GroupId)
+                .map(StripeSelector::Group)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(
+            groups_at(&from_seven(256)).await,
+            (7..40).collect::<Vec<_>>()
+        );
+        assert_eq!(
+            groups_at(&from_seven(257)).await,
+            (0..40).collect::<Vec<_>>(),
+            "expected a full scan"
+        );
         server.shutdown().await;
     }
 
     #[test]
     fn wiped_node_of_small_cluster_uses_full_scan() {
-        let groups = |count| (0..count).map(GroupId).map(StripeSelector::Group).collect::<Vec<_>>();
-        assert!(prefers_full_scan(&groups(1433), 2048), "20 nodes with ten disks each");
-        assert!(!prefers_full_scan(&groups(143), 2048), "a single disk of that cluster");
+        let groups = |count| {
+            (0..count)
+                .map(GroupId)
+                .map(StripeSelector::Group)
+                .collect::<Vec<_>>()
+        };
+        assert!(
+            prefers_full_scan(&groups(1433), 2048),
+            "20 nodes with ten disks each"
+        );
+        assert!(
+            !prefers_full_scan(&groups(143), 2048),
+            "a single disk of that cluster"
+        );
         assert!(!prefers_full_scan(&groups(573), 8192), "200 nodes");
         let index = ShardIndex::new(3).unwrap();
-        let shard_override: Vec<StripeSelector> =
-            (0..1433).map(|group| StripeSelector::OverrideFrom(GroupId(group), index)).collect();
-        assert!(!prefers_full_scan(&shard_override, 2048), "nearly all of these are empty");
+        let shard_override: Vec<StripeSelector> = (0..1433)
+            .map(|group| StripeSelector::OverrideFrom(GroupId(group), index))
+            .collect();
+        assert!(
+            !prefers_full_scan(&shard_override, 2048),
+            "nearly all of these are empty"
+        );
     }
 }

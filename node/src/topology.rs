@@ -1,4 +1,5 @@
-//! Keeps the addresses of all nodes and metadata replicas on each of the node's disks, so that they outlive the metadata.
+//! Keeps the addresses of all nodes and metadata replicas on each of the node's disks, so that they
+//! outlive the metadata.
 
 use crate::background::BackgroundTask;
 use crate::service::NodeState;
@@ -50,20 +51,36 @@ impl TopologyRecorder {
 /// The topology as the client sees it, or `known` if that is unchanged.
 fn current(metadata: &Metadata, known: Option<Arc<Topology>>) -> Arc<Topology> {
     let known = known.unwrap_or_default();
-    let nodes: BTreeMap<_, _> =
-        metadata.map().nodes.iter().map(|(id, node)| (*id, node.endpoints.clone())).collect();
-    // The client knows no replicas just after it has connected, or while the membership is still the initial one.
+    let nodes: BTreeMap<_, _> = metadata
+        .map()
+        .nodes
+        .iter()
+        .map(|(id, node)| (*id, node.endpoints.clone()))
+        .collect();
+    // The client knows no replicas just after it has connected, or while the membership is still
+    // the initial one.
     let learned = metadata.replicas().borrow().addresses.clone();
-    let replicas = if learned.is_empty() { known.replicas.clone() } else { learned };
+    let replicas = if learned.is_empty() {
+        known.replicas.clone()
+    } else {
+        learned
+    };
     if known.nodes == nodes && known.replicas == replicas {
         return known;
     }
     let now_ms = UNIX_EPOCH.elapsed().map_or(0, |now| now.as_millis() as u64);
-    Arc::new(Topology { changed_ms: now_ms.max(known.changed_ms.saturating_add(1)), nodes, replicas })
+    Arc::new(Topology {
+        changed_ms: now_ms.max(known.changed_ms.saturating_add(1)),
+        nodes,
+        replicas,
+    })
 }
 
 async fn store(target: Arc<Target<Buffer>>, topology: Arc<Topology>) {
-    if let Ok(Err(error)) = target.run_blocking(move |target| target.store_topology(topology)).await {
+    if let Ok(Err(error)) = target
+        .run_blocking(move |target| target.store_topology(topology))
+        .await
+    {
         tracing::warn!(target_id = %target.id(), %error, "failed to store the cluster topology; will retry");
         sleep(RETRY_DELAY.scaled()).await;
     }

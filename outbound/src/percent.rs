@@ -1,6 +1,7 @@
 //! Percent-encoding and decoding.
 
-/// Decodes `%41` escapes, and optionally `+` as in queries. Returns `None` if the text is malformed or not UTF-8.
+/// Decodes `%41` escapes, and optionally `+` as in queries. Returns `None` if the text is malformed
+/// or not UTF-8.
 pub fn percent_decode(text: &str, plus_is_space: bool) -> Option<String> {
     let mut out = Vec::with_capacity(text.len());
     let mut bytes = text.bytes();
@@ -18,10 +19,13 @@ pub fn percent_decode(text: &str, plus_is_space: bool) -> Option<String> {
 }
 
 fn hex_digit(byte: u8) -> Option<u8> {
-    char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
+    char::from(byte)
+        .to_digit(16)
+        .and_then(|digit| u8::try_from(digit).ok())
 }
 
-/// Encodes everything except unreserved characters and slashes, as S3 does for keys in listings (`encoding-type=url`).
+/// Encodes everything except unreserved characters and slashes, as S3 does for keys in listings
+/// (`encoding-type=url`).
 pub fn percent_encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {

@@ -19,7 +19,8 @@ pub enum TlsClientError {
     Tls(String),
 }
 
-/// Trusts only the certificates in `ca_file`, or the system's if there is none. Blocks while it reads them.
+/// Trusts only the certificates in `ca_file`, or the system's if there is none. Blocks while it
+/// reads them.
 pub fn config(ca_file: Option<&Path>) -> Result<ClientConfig, TlsClientError> {
     static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
         let mut roots = RootCertStore::empty();
@@ -31,7 +32,8 @@ pub fn config(ca_file: Option<&Path>) -> Result<ClientConfig, TlsClientError> {
         None => SYSTEM_ROOTS.clone(),
     };
     let provider = Arc::new(aws_lc_rs::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let builder =
+        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| TlsClientError::Tls(error.to_string()))?;
     Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }
@@ -39,8 +41,14 @@ pub fn config(ca_file: Option<&Path>) -> Result<ClientConfig, TlsClientError> {
 fn read_roots(file: &Path) -> Result<RootCertStore, TlsClientError> {
     let unusable = || TlsClientError::Certificates(file.display().to_string());
     let certificates = CertificateDer::pem_file_iter(file).map_err(|_| unusable())?;
-    let certificates: Vec<_> = certificates.collect::<Result<_, _>>().map_err(|_| unusable())?;
+    let certificates: Vec<_> = certificates
+        .collect::<Result<_, _>>()
+        .map_err(|_| unusable())?;
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates);
-    if roots.is_empty() { Err(unusable()) } else { Ok(roots) }
+    if roots.is_empty() {
+        Err(unusable())
+    } else {
+        Ok(roots)
+    }
 }

@@ -1,6 +1,9 @@
 //! Estimates how much can still be stored, given each node's free space.
 //!
-//! This is less than the total free space: a stripe has one shard on each of 14 nodes, so the smallest ones limit it. New stripes are spread as widely as the nodes with free space allow, down to the minimum tolerance ([`min_node_tolerance`]). After that, PUTs are rejected even if other nodes have space.
+//! This is less than the total free space: a stripe has one shard on each of 14 nodes, so the
+//! smallest ones limit it. New stripes are spread as widely as the nodes with free space allow,
+//! down to the minimum tolerance ([`min_node_tolerance`]). After that, PUTs are rejected even if
+//! other nodes have space.
 
 use crate::redundancy::{even_node_tolerance, min_node_tolerance};
 use crate::tolerance::Tolerance;
@@ -11,16 +14,23 @@ use tenfour_types::limits::TOTAL_SHARDS;
 pub struct FreeCapacity {
     /// Bytes until PUTs are rejected.
     pub shard_bytes: u64,
-    /// The part of `shard_bytes` that can be stored with the same node tolerance as when no node is full.
+    /// The part of `shard_bytes` that can be stored with the same node tolerance as when no node is
+    /// full.
     pub widest_bytes: u64,
 }
 
 /// Returns the usable capacity, given the free bytes of each node, including full ones.
 pub fn free_capacity(free: &[u64]) -> FreeCapacity {
-    capacity_for_tolerances(free, even_node_tolerance(free.len()), min_node_tolerance(free.len()))
+    capacity_for_tolerances(
+        free,
+        even_node_tolerance(free.len()),
+        min_node_tolerance(free.len()),
+    )
 }
 
-/// Like `free_capacity`, given the free bytes of each disk of each node. In small clusters a few full disks can stop writes although every node has free space, because stripes must also keep the [floor](Tolerance::floor) for disks.
+/// Like `free_capacity`, given the free bytes of each disk of each node. In small clusters a few
+/// full disks can stop writes although every node has free space, because stripes must also keep
+/// the [floor](Tolerance::floor) for disks.
 pub fn free_capacity_by_disk(free: &[Vec<u64>]) -> FreeCapacity {
     let sum = |disks: &Vec<u64>| disks.iter().copied().fold(0, u64::saturating_add);
     let by_nodes = free_capacity(&free.iter().map(sum).collect::<Vec<_>>());
@@ -30,12 +40,17 @@ pub fn free_capacity_by_disk(free: &[Vec<u64>]) -> FreeCapacity {
     }
     let floor = widest.floor();
     let by_disks = capacity_for_tolerances(&free.concat(), widest.disks, floor.disks);
-    // Each estimate ignores the other's limit, and the disks with free space may all be in one node.
+    // Each estimate ignores the other's limit, and the disks with free space may all be in one
+    // node.
     let fits = |shard_bytes: u64| {
         let limit = |shards: usize| shard_bytes.saturating_mul(shards as u64);
         let on_node = |disks: &Vec<u64>| {
-            let on_disks = disks.iter().map(|free| limit(floor.shards_per_disk()).min(*free));
-            on_disks.fold(0, u64::saturating_add).min(limit(floor.shards_per_node()))
+            let on_disks = disks
+                .iter()
+                .map(|free| limit(floor.shards_per_disk()).min(*free));
+            on_disks
+                .fold(0, u64::saturating_add)
+                .min(limit(floor.shards_per_node()))
         };
         free.iter().map(on_node).fold(0, u64::saturating_add) >= limit(TOTAL_SHARDS)
     };
@@ -43,11 +58,14 @@ pub fn free_capacity_by_disk(free: &[Vec<u64>]) -> FreeCapacity {
     let shard_bytes = max_satisfying(estimate / TOTAL_SHARDS as u64, fits) * TOTAL_SHARDS as u64;
     FreeCapacity {
         shard_bytes,
-        widest_bytes: shard_bytes.min(by_nodes.widest_bytes).min(by_disks.widest_bytes),
+        widest_bytes: shard_bytes
+            .min(by_nodes.widest_bytes)
+            .min(by_disks.widest_bytes),
     }
 }
 
-/// Returns the capacity of one kind of failure domain: `widest_bytes` while stripes survive `widest` losses, and `shard_bytes` while they survive `last`.
+/// Returns the capacity of one kind of failure domain: `widest_bytes` while stripes survive
+/// `widest` losses, and `shard_bytes` while they survive `last`.
 fn capacity_for_tolerances(free: &[u64], widest: usize, last: usize) -> FreeCapacity {
     let mut left = free.to_vec();
     left.sort_unstable_by(|a, b| b.cmp(a));
@@ -57,7 +75,8 @@ fn capacity_for_tolerances(free: &[u64], widest: usize, last: usize) -> FreeCapa
         if even_node_tolerance(left.len()) >= widest {
             free_capacity.widest_bytes = free_capacity.shard_bytes;
         }
-        // The last domain is now full. With 14 or more, `fill` stops only when at most 13 have space left.
+        // The last domain is now full. With 14 or more, `fill` stops only when at most 13 have
+        // space left.
         left.truncate((left.len() - 1).min(TOTAL_SHARDS - 1));
     }
     free_capacity
@@ -68,17 +87,29 @@ fn shares(nodes: usize) -> (u64, u64) {
     ((TOTAL_SHARDS / nodes) as u64, (TOTAL_SHARDS % nodes) as u64)
 }
 
-/// Fills the nodes with stripes spread over all of them (or 14 of them), and returns the bytes used. `left` is sorted by descending free space, before and after.
+/// Fills the nodes with stripes spread over all of them (or 14 of them), and returns the bytes
+/// used. `left` is sorted by descending free space, before and after.
 fn fill(left: &mut [u64]) -> u64 {
     let (each, more) = shares(left.len());
-    let (max, min) = (left.first().copied().unwrap_or(0), left.last().copied().unwrap_or(0));
-    let total = left.iter().fold(0, |sum: u64, free| sum.saturating_add(*free));
+    let (max, min) = (
+        left.first().copied().unwrap_or(0),
+        left.last().copied().unwrap_or(0),
+    );
+    let total = left
+        .iter()
+        .fold(0, |sum: u64, free| sum.saturating_add(*free));
     // A node's space beyond its base share, capped at one extra shard per stripe.
     let excess = |free: u64, stripes: u64, level: u64| {
-        u128::from(free.saturating_sub(stripes.saturating_mul(each)).saturating_sub(level).min(stripes))
+        u128::from(
+            free.saturating_sub(stripes.saturating_mul(each))
+                .saturating_sub(level)
+                .min(stripes),
+        )
     };
     let fits = |stripes: u64, level: u64| {
-        left.iter().map(|free| excess(*free, stripes, level)).sum::<u128>()
+        left.iter()
+            .map(|free| excess(*free, stripes, level))
+            .sum::<u128>()
             >= u128::from(stripes) * u128::from(more)
     };
     let stripes_max = (total / TOTAL_SHARDS as u64).min(min.checked_div(each).unwrap_or(u64::MAX));
@@ -86,14 +117,17 @@ fn fill(left: &mut [u64]) -> u64 {
     // The extra shards go to the emptiest nodes, which levels their free space.
     let level = max_satisfying(max, |level| fits(stripes, level));
     for free in left.iter_mut() {
-        let used = stripes.saturating_mul(each).saturating_add(excess(*free, stripes, level) as u64);
+        let used = stripes
+            .saturating_mul(each)
+            .saturating_add(excess(*free, stripes, level) as u64);
         *free = free.saturating_sub(used);
     }
     left.sort_unstable_by(|a, b| b.cmp(a));
     stripes.saturating_mul(TOTAL_SHARDS as u64)
 }
 
-/// Binary search for the highest number up to `max` that satisfies a monotonic predicate, which must hold for 0.
+/// Binary search for the highest number up to `max` that satisfies a monotonic predicate, which
+/// must hold for 0.
 fn max_satisfying(max: u64, predicate: impl Fn(u64) -> bool) -> u64 {
     let (mut low, mut high) = (0, max);
     while low < high {
@@ -117,33 +151,61 @@ mod tests {
         let nodes = |small: usize, large: usize| [vec![640; small], vec![3072; large]].concat();
         assert_eq!(
             free_capacity(&nodes(11, 3)),
-            FreeCapacity { shard_bytes: 640 * 14, widest_bytes: 640 * 14 }
+            FreeCapacity {
+                shard_bytes: 640 * 14,
+                widest_bytes: 640 * 14
+            }
         );
-        assert_eq!(free_capacity(&[vec![0; 11], vec![3072; 3]].concat()), FreeCapacity::default());
+        assert_eq!(
+            free_capacity(&[vec![0; 11], vec![3072; 3]].concat()),
+            FreeCapacity::default()
+        );
         assert_eq!(free_capacity(&nodes(14, 0)).widest_bytes, 640 * 14);
         // Once the small nodes are full, the seven large ones take two shards of each stripe.
         let half = free_capacity(&nodes(7, 7));
-        assert_eq!(half, FreeCapacity { shard_bytes: 640 * 14 + (3072 - 640) * 7, widest_bytes: 640 * 14 });
+        assert_eq!(
+            half,
+            FreeCapacity {
+                shard_bytes: 640 * 14 + (3072 - 640) * 7,
+                widest_bytes: 640 * 14
+            }
+        );
         // With more than fourteen nodes, some stripes skip the small ones.
-        assert_eq!(free_capacity(&nodes(13, 3)).widest_bytes, 13 * 640 / 11 * 14);
+        assert_eq!(
+            free_capacity(&nodes(13, 3)).widest_bytes,
+            13 * 640 / 11 * 14
+        );
         // Small clusters have a lower minimum tolerance.
         assert_eq!(free_capacity(&[100; 3]).shard_bytes, 21 * 14);
-        assert_eq!((free_capacity(&[]), free_capacity(&[140]).shard_bytes), (FreeCapacity::default(), 140));
+        assert_eq!(
+            (free_capacity(&[]), free_capacity(&[140]).shard_bytes),
+            (FreeCapacity::default(), 140)
+        );
     }
 
     #[test]
     fn full_disks_limit_capacity_although_every_node_has_free_space() {
         let left = |free: &[&[u64]]| {
-            free_capacity_by_disk(&free.iter().map(|disks| disks.to_vec()).collect::<Vec<_>>()).shard_bytes
+            free_capacity_by_disk(&free.iter().map(|disks| disks.to_vec()).collect::<Vec<_>>())
+                .shard_bytes
         };
         assert_eq!(left(&[&[700; 4]]), 2800);
-        assert_eq!(left(&[&[0, 700, 700, 700]]), 0, "three disks survive no loss");
+        assert_eq!(
+            left(&[&[0, 700, 700, 700]]),
+            0,
+            "three disks survive no loss"
+        );
         assert_eq!(left(&[&[0, 700, 700, 700, 700]]), 2800);
-        assert_eq!(left(&[&[0, 700, 700]]), 1400, "there was no tolerance to keep");
+        assert_eq!(
+            left(&[&[0, 700, 700]]),
+            1400,
+            "there was no tolerance to keep"
+        );
         assert_eq!(left(&[&[700; 8], &[700, 0], &[700, 0], &[700, 0]]), 0);
     }
 
-    /// Writes stripes one at a time over all nodes with space, emptiest first, and returns their number.
+    /// Writes stripes one at a time over all nodes with space, emptiest first, and returns their
+    /// number.
     fn simulate_fill(free: &[u64]) -> u64 {
         let (mut left, mut stripes) = (free.to_vec(), 0);
         loop {
@@ -152,7 +214,8 @@ mod tests {
             if nodes == 0 || even_node_tolerance(nodes) < min_node_tolerance(free.len()) {
                 return stripes;
             }
-            (0..TOTAL_SHARDS).for_each(|shard| left[shard % nodes] = left[shard % nodes].saturating_sub(1));
+            (0..TOTAL_SHARDS)
+                .for_each(|shard| left[shard % nodes] = left[shard % nodes].saturating_sub(1));
             stripes += 1;
         }
     }

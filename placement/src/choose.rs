@@ -1,6 +1,8 @@
-//! A gateway's placement choices for one stripe: its placement group, and substitutes for unavailable targets.
+//! A gateway's placement choices for one stripe: its placement group, and substitutes for
+//! unavailable targets.
 //!
-//! Nothing here blocks or does I/O. The map says which targets are usable, and the caller says which have just failed.
+//! Nothing here blocks or does I/O. The map says which targets are usable, and the caller says
+//! which have just failed.
 
 use crate::map::{ClusterMap, NodeState, PlacementGroup, Target, TargetState};
 use crate::mix;
@@ -14,11 +16,17 @@ use tenfour_types::{GroupId, NodeId, ShardIndex, TargetId};
 const ROWS_TRIED_MAX: u64 = 16;
 
 impl ClusterMap {
-    /// Chooses the placement group for a new stripe, uniformly among those whose 14 targets are all usable. If a few samples find none, returns the sample with the most usable targets. Returns `None` if there are no groups.
+    /// Chooses the placement group for a new stripe, uniformly among those whose 14 targets are all
+    /// usable. If a few samples find none, returns the sample with the most usable targets. Returns
+    /// `None` if there are no groups.
     pub fn choose_group(&self, seed: u64) -> Option<GroupId> {
         let group_count = self.groups.len() as u64;
-        let usable =
-            |row: &PlacementGroup| row.slots.iter().filter(|slot| self.is_usable(slot.target)).count();
+        let usable = |row: &PlacementGroup| {
+            row.slots
+                .iter()
+                .filter(|slot| self.is_usable(slot.target))
+                .count()
+        };
         let mut best = None;
         for attempt in 0..ROWS_TRIED_MAX {
             let group = mix(&[seed, attempt]).checked_rem(group_count)?;
@@ -33,7 +41,9 @@ impl ClusterMap {
         best.map(|(_, group)| group)
     }
 
-    /// Returns the shards that must be placed elsewhere to spread a stripe on these targets as evenly as possible over the nodes with space. Non-empty while slots are still moving to new nodes.
+    /// Returns the shards that must be placed elsewhere to spread a stripe on these targets as
+    /// evenly as possible over the nodes with space. Non-empty while slots are still moving to new
+    /// nodes.
     pub fn overcrowded_shards(
         &self,
         targets: &[TargetId; TOTAL_SHARDS],
@@ -41,13 +51,23 @@ impl ClusterMap {
     ) -> Vec<ShardIndex> {
         let mut shards_by_node: BTreeMap<Option<NodeId>, Vec<ShardIndex>> = BTreeMap::new();
         for (index, target) in ShardIndex::all().zip(targets) {
-            shards_by_node.entry(self.node_of(*target)).or_default().push(index);
+            shards_by_node
+                .entry(self.node_of(*target))
+                .or_default()
+                .push(index);
         }
         if shards_by_node.len() == TOTAL_SHARDS {
             return Vec::new();
         }
-        let open = self.targets.iter().filter(|(id, _)| self.accepts_shards(**id) && has_space(**id));
-        let nodes = open.map(|(_, target)| target.node).collect::<BTreeSet<_>>().len().clamp(1, TOTAL_SHARDS);
+        let open = self
+            .targets
+            .iter()
+            .filter(|(id, _)| self.accepts_shards(**id) && has_space(**id));
+        let nodes = open
+            .map(|(_, target)| target.node)
+            .collect::<BTreeSet<_>>()
+            .len()
+            .clamp(1, TOTAL_SHARDS);
         let mut fullest: Vec<Vec<ShardIndex>> = shards_by_node.into_values().collect();
         fullest.sort_by_key(|shards| Reverse(shards.len()));
         let even = |rank: usize| TOTAL_SHARDS / nodes + usize::from(rank < TOTAL_SHARDS % nodes);
@@ -58,9 +78,14 @@ impl ClusterMap {
             .collect()
     }
 
-    /// Chooses a substitute target for each shard in `absent`, given that the stripe's other shards are on `others`. Each goes to the available target that spreads the stripe most widely: by nodes first, then racks, then targets. Ties are broken at random, in proportion to weight times the free fraction reported by `space`.
+    /// Chooses a substitute target for each shard in `absent`, given that the stripe's other shards
+    /// are on `others`. Each goes to the available target that spreads the stripe most widely: by
+    /// nodes first, then racks, then targets. Ties are broken at random, in proportion to weight
+    /// times the free fraction reported by `space`.
     ///
-    /// A target for which `space` returns 0 is never chosen. Returns `None` if no target is left. `others` may include targets that only might hold a shard; their nodes are avoided while there are alternatives.
+    /// A target for which `space` returns 0 is never chosen. Returns `None` if no target is left.
+    /// `others` may include targets that only might hold a shard; their nodes are avoided while
+    /// there are alternatives.
     pub fn substitutes(
         &self,
         others: &[TargetId],
@@ -69,7 +94,10 @@ impl ClusterMap {
         seed: u64,
     ) -> Option<Vec<(ShardIndex, TargetId)>> {
         let location = |id: TargetId, target: &Target| {
-            let node = self.nodes.get(&target.node).filter(|node| node.state == NodeState::Up)?;
+            let node = self
+                .nodes
+                .get(&target.node)
+                .filter(|node| node.state == NodeState::Up)?;
             (target.state == TargetState::Up).then_some(Location {
                 target: id,
                 node: target.node,
@@ -82,7 +110,9 @@ impl ClusterMap {
             (share > 0).then_some((location, share))
         });
         let shares: Vec<(Location<'_>, u64)> = shares.collect();
-        let used = others.iter().filter_map(|other| location(*other, self.targets.get(other)?));
+        let used = others
+            .iter()
+            .filter_map(|other| location(*other, self.targets.get(other)?));
         let mut used: Vec<Location<'_>> = used.collect();
         absent
             .iter()
@@ -104,12 +134,17 @@ struct Location<'a> {
 }
 
 impl Location<'_> {
-    /// Counts the stripe's shards on this node, rack and target. Iterates over the shards, since a stripe has few and a map has many targets.
+    /// Counts the stripe's shards on this node, rack and target. Iterates over the shards, since a
+    /// stripe has few and a map has many targets.
     fn crowding(&self, used: &[Location<'_>]) -> Crowding {
         let in_rack = used.iter().filter(|other| other.rack == self.rack);
         in_rack.fold((0, 0, 0), |(on_node, in_rack, on_target), other| {
             let (same_node, same_target) = (other.node == self.node, other.target == self.target);
-            (on_node + u16::from(same_node), in_rack + 1, on_target + u16::from(same_target))
+            (
+                on_node + u16::from(same_node),
+                in_rack + 1,
+                on_target + u16::from(same_target),
+            )
         })
     }
 }
@@ -133,7 +168,9 @@ fn pick_least_crowded<'a>(
         }
         tied.push((location, share));
     }
-    let total = tied.iter().fold(0, |total: u64, (_, share)| total.saturating_add(*share));
+    let total = tied
+        .iter()
+        .fold(0, |total: u64, (_, share)| total.saturating_add(*share));
     let mut draw = salt.checked_rem(total)?;
     for (location, share) in tied {
         if draw < share {

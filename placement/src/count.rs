@@ -12,19 +12,25 @@ const GROUPS_MAX: usize = 8192;
 const LEGACY_GROUPS_MAX: usize = 16_384;
 /// Maximum from level [`MANY_GROUPS`] on.
 const MANY_GROUPS_MAX: usize = 131_072;
-/// Counts above the legacy maximum are rounded up to a multiple of this, not to a power of two, because every process holds the map.
+/// Counts above the legacy maximum are rounded up to a multiple of this, not to a power of two,
+/// because every process holds the map.
 const MANY_GROUPS_STEP: usize = 1024;
 
-/// Returns the default number of placement groups for a new cluster: a power of two from 64 to 8,192, with at least 100 slots per target where that range allows.
+/// Returns the default number of placement groups for a new cluster: a power of two from 64 to
+/// 8,192, with at least 100 slots per target where that range allows.
 pub fn default_group_count(targets: usize) -> usize {
     recommended_group_count(targets, Level::FIRST).min(GROUPS_MAX)
 }
 
-/// Like `default_group_count`, but up to [`group_count_max`]. For callers that request an explicit count: the default cannot change, because replicas of all versions must compute the same one.
+/// Like `default_group_count`, but up to [`group_count_max`]. For callers that request an explicit
+/// count: the default cannot change, because replicas of all versions must compute the same one.
 ///
-/// A lost target is rebuilt by as many targets as it had slots. With too few groups for the cluster, adding nodes would make that slower.
+/// A lost target is rebuilt by as many targets as it had slots. With too few groups for the
+/// cluster, adding nodes would make that slower.
 pub fn recommended_group_count(targets: usize, level: Level) -> usize {
-    let count = targets.saturating_mul(SLOTS_PER_TARGET).div_ceil(TOTAL_SHARDS);
+    let count = targets
+        .saturating_mul(SLOTS_PER_TARGET)
+        .div_ceil(TOTAL_SHARDS);
     match count.clamp(GROUPS_MIN, group_count_max(level)) {
         count if count > LEGACY_GROUPS_MAX => count.next_multiple_of(MANY_GROUPS_STEP),
         count => count.next_power_of_two(),
@@ -33,5 +39,9 @@ pub fn recommended_group_count(targets: usize, level: Level) -> usize {
 
 /// Returns the maximum number of placement groups at this level.
 pub fn group_count_max(level: Level) -> usize {
-    if level < MANY_GROUPS { LEGACY_GROUPS_MAX } else { MANY_GROUPS_MAX }
+    if level < MANY_GROUPS {
+        LEGACY_GROUPS_MAX
+    } else {
+        MANY_GROUPS_MAX
+    }
 }

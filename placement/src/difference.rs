@@ -1,6 +1,8 @@
 //! Deltas between cluster maps, which are usually tiny compared with a map of thousands of disks.
 //!
-//! Invariant: [`MapDelta::apply`] returns exactly the later map, byte for byte, or an error. A checksum detects a different base map with the same epoch, as can occur after a metadata restore.
+//! Invariant: [`MapDelta::apply`] returns exactly the later map, byte for byte, or an error. A
+//! checksum detects a different base map with the same epoch, as can occur after a metadata
+//! restore.
 
 use crate::map::{ClusterMap, Node, PlacementGroup, Slot, Target};
 use crate::mix;
@@ -55,7 +57,11 @@ impl MapDelta {
             for index in ShardIndex::all() {
                 let slot: &Slot = row.slot(index);
                 if before.map(|row| row.slot(index)) != Some(slot) {
-                    slots.push(ChangedSlot { group: GroupId(position as u32), index, slot: slot.clone() });
+                    slots.push(ChangedSlot {
+                        group: GroupId(position as u32),
+                        index,
+                        slot: slot.clone(),
+                    });
                 }
             }
         }
@@ -85,7 +91,8 @@ impl MapDelta {
         Self::apply_all([self], old)
     }
 
-    /// Applies consecutive deltas. Only the final checksum is verified, since any earlier error carries through to it.
+    /// Applies consecutive deltas. Only the final checksum is verified, since any earlier error
+    /// carries through to it.
     pub fn apply_all<'a>(
         steps: impl IntoIterator<Item = &'a Self>,
         old: &ClusterMap,
@@ -105,13 +112,19 @@ impl MapDelta {
         if map.epoch != self.from_epoch {
             return Err(DeltaError::EpochMismatch);
         }
-        // A delta lists every slot of a new group, so a bogus count alone cannot cause a large allocation.
+        // A delta lists every slot of a new group, so a bogus count alone cannot cause a large
+        // allocation.
         let groups: usize = self.groups as usize;
         if groups.saturating_sub(map.groups.len()) > self.slots.len() / TOTAL_SHARDS {
             return Err(DeltaError::ChecksumMismatch);
         }
-        let vacant = || Slot { target: TargetId(0), sources: Vec::new() };
-        map.groups.resize_with(groups, || PlacementGroup { slots: std::array::from_fn(|_| vacant()) });
+        let vacant = || Slot {
+            target: TargetId(0),
+            sources: Vec::new(),
+        };
+        map.groups.resize_with(groups, || PlacementGroup {
+            slots: std::array::from_fn(|_| vacant()),
+        });
         for ChangedSlot { group, index, slot } in &self.slots {
             let row: Option<&mut PlacementGroup> = map.groups.get_mut(group.0 as usize);
             row.ok_or(DeltaError::ChecksumMismatch)?.slots[index.get()].clone_from(slot);
@@ -127,12 +140,22 @@ fn diff_entries<K: Ord + Copy, V: PartialEq + Clone>(
     old: &BTreeMap<K, V>,
     new: &BTreeMap<K, V>,
 ) -> BTreeMap<K, Option<V>> {
-    let removed = old.keys().filter(|key| !new.contains_key(key)).map(|key| (*key, None));
-    let changed = new.iter().filter(|(key, value)| old.get(key) != Some(value));
-    removed.chain(changed.map(|(key, value)| (*key, Some(value.clone())))).collect()
+    let removed = old
+        .keys()
+        .filter(|key| !new.contains_key(key))
+        .map(|key| (*key, None));
+    let changed = new
+        .iter()
+        .filter(|(key, value)| old.get(key) != Some(value));
+    removed
+        .chain(changed.map(|(key, value)| (*key, Some(value.clone()))))
+        .collect()
 }
 
-fn apply_changes<K: Ord + Copy, V: Clone>(map: &mut BTreeMap<K, V>, diff_entries: &BTreeMap<K, Option<V>>) {
+fn apply_changes<K: Ord + Copy, V: Clone>(
+    map: &mut BTreeMap<K, V>,
+    diff_entries: &BTreeMap<K, Option<V>>,
+) {
     for (key, value) in diff_entries {
         match value {
             Some(value) => map.insert(*key, value.clone()),
@@ -146,7 +169,10 @@ fn checksum(map: &ClusterMap) -> u64 {
     let bytes: Vec<u8> = map.to_bytes();
     let (words, rest) = bytes.as_chunks::<8>();
     let last: [u8; 8] = std::array::from_fn(|at| rest.get(at).copied().unwrap_or(0));
-    let words = words.iter().chain([&last]).map(|word| u64::from_le_bytes(*word));
+    let words = words
+        .iter()
+        .chain([&last])
+        .map(|word| u64::from_le_bytes(*word));
     words.fold(bytes.len() as u64, |sum, word| mix(&[sum, word]))
 }
 
@@ -158,11 +184,35 @@ mod tests {
     fn cluster(nodes: u32) -> ClusterMap {
         let node = |id: u32| {
             let endpoints = vec![format!("tcp:10.0.0.{id}:7000")];
-            (NodeId(id), Node { endpoints, rack: format!("r{}", id % 3), state: NodeState::Up })
+            (
+                NodeId(id),
+                Node {
+                    endpoints,
+                    rack: format!("r{}", id % 3),
+                    state: NodeState::Up,
+                },
+            )
         };
-        let target = |id: u32| (TargetId(id), Target { node: NodeId(id), weight: 9, state: TargetState::Up });
-        let (nodes, targets) = ((1..=nodes).map(node).collect(), (1..=nodes).map(target).collect());
-        let mut map = ClusterMap { epoch: Epoch(5), nodes, targets, groups: Vec::new() };
+        let target = |id: u32| {
+            (
+                TargetId(id),
+                Target {
+                    node: NodeId(id),
+                    weight: 9,
+                    state: TargetState::Up,
+                },
+            )
+        };
+        let (nodes, targets) = (
+            (1..=nodes).map(node).collect(),
+            (1..=nodes).map(target).collect(),
+        );
+        let mut map = ClusterMap {
+            epoch: Epoch(5),
+            nodes,
+            targets,
+            groups: Vec::new(),
+        };
         map.groups = plan(&map, 64);
         map
     }
@@ -170,13 +220,22 @@ mod tests {
     #[test]
     fn node_down_delta_is_small() {
         let old = cluster(40);
-        let mut new = ClusterMap { epoch: Epoch(6), ..old.clone() };
+        let mut new = ClusterMap {
+            epoch: Epoch(6),
+            ..old.clone()
+        };
         new.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down;
         let step = MapDelta::between(&old, &new);
         assert_eq!(step.apply(&old).as_ref(), Ok(&new));
         assert!(step.slots.is_empty() && step.targets.is_empty() && step.nodes.len() == 1);
-        let mut later = ClusterMap { epoch: Epoch(9), ..new.clone() };
-        later.groups[3].slots[2] = Slot { target: TargetId(9), sources: vec![TargetId(1)] };
+        let mut later = ClusterMap {
+            epoch: Epoch(9),
+            ..new.clone()
+        };
+        later.groups[3].slots[2] = Slot {
+            target: TargetId(9),
+            sources: vec![TargetId(1)],
+        };
         let next = MapDelta::between(&new, &later);
         assert_eq!(next.slots.len(), 1);
         assert_eq!(MapDelta::apply_all([&step, &next], &old), Ok(later));
@@ -186,7 +245,10 @@ mod tests {
     #[test]
     fn wrong_base_map_is_detected() {
         let old = cluster(20);
-        let mut new = ClusterMap { epoch: Epoch(6), ..old.clone() };
+        let mut new = ClusterMap {
+            epoch: Epoch(6),
+            ..old.clone()
+        };
         new.nodes.remove(&NodeId(3));
         let step = MapDelta::between(&old, &new);
         assert_eq!(step.apply(&new), Err(DeltaError::EpochMismatch));
@@ -196,7 +258,10 @@ mod tests {
         let mut other = old.clone();
         other.groups.truncate(10);
         assert_eq!(step.apply(&other), Err(DeltaError::ChecksumMismatch));
-        let endless = MapDelta { groups: u32::MAX, ..step };
+        let endless = MapDelta {
+            groups: u32::MAX,
+            ..step
+        };
         assert_eq!(endless.apply(&old), Err(DeltaError::ChecksumMismatch));
     }
 }

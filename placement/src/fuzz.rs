@@ -1,9 +1,13 @@
 //! Fuzz target for cluster maps. An ordinary test replays it over `fuzz/corpus`.
 //!
-//! A map that decodes may be arbitrary: it may reference missing targets, have absurd weights, or list a node without a rack. No query on it may panic, and plans for it must still meet the guarantees of `plan`.
+//! A map that decodes may be arbitrary: it may reference missing targets, have absurd weights, or
+//! list a node without a rack. No query on it may panic, and plans for it must still meet the
+//! guarantees of `plan`.
 
 use crate::{ClusterMap, PlacementGroup, rebalance};
-use tenfour_types::{Digest, GroupId, LeaseId, MetaGroupId, Override, ShardIndex, StripeId, StripeRow, Wire};
+use tenfour_types::{
+    Digest, GroupId, LeaseId, MetaGroupId, Override, ShardIndex, StripeId, StripeRow, Wire,
+};
 
 /// Above these limits, planning is too slow for millions of runs.
 const ROWS_MAX: usize = 8;
@@ -11,9 +15,14 @@ const TARGETS_MAX: usize = 32;
 
 /// Checks a cluster map in its wire encoding.
 pub fn map(bytes: &[u8]) -> bool {
-    let Ok(map) = ClusterMap::from_bytes(bytes) else { return false };
+    let Ok(map) = ClusterMap::from_bytes(bytes) else {
+        return false;
+    };
     let encoded = map.to_bytes();
-    assert!(encoded.len() <= bytes.len(), "the map grew when re-encoded: {map:?}");
+    assert!(
+        encoded.len() <= bytes.len(),
+        "the map grew when re-encoded: {map:?}"
+    );
     assert_eq!(ClusterMap::from_bytes(&encoded).as_ref(), Ok(&map));
     exercise_queries(&map, bytes.len() as u64);
     if map.groups.len() <= ROWS_MAX && map.targets.len() <= TARGETS_MAX {
@@ -24,13 +33,23 @@ pub fn map(bytes: &[u8]) -> bool {
 
 fn exercise_queries(map: &ClusterMap, seed: u64) {
     assert!(map.groups_at_full_width() <= map.groups.len());
-    let Some(group) = map.choose_group(seed) else { return assert!(map.groups.is_empty()) };
+    let Some(group) = map.choose_group(seed) else {
+        return assert!(map.groups.is_empty());
+    };
     assert!(map.row(group).is_some());
     let all: Vec<ShardIndex> = ShardIndex::all().collect();
-    let others: Vec<_> =
-        map.row(group).into_iter().flat_map(|row| &row.slots).map(|slot| slot.target).collect();
+    let others: Vec<_> = map
+        .row(group)
+        .into_iter()
+        .flat_map(|row| &row.slots)
+        .map(|slot| slot.target)
+        .collect();
     for absent in [&all[..1], &all[3..7], &all[..]] {
-        for (index, target) in map.substitutes(&others, absent, |_| 1, seed).into_iter().flatten() {
+        for (index, target) in map
+            .substitutes(&others, absent, |_| 1, seed)
+            .into_iter()
+            .flatten()
+        {
             assert!(absent.contains(&index) && map.is_usable(target));
         }
     }
@@ -39,7 +58,9 @@ fn exercise_queries(map: &ClusterMap, seed: u64) {
         let overridden = map.holders(&row, all[13]).collect::<Vec<_>>();
         assert_eq!(overridden, [row.overrides[0].target]);
         let slot = map.row(group).map(|row| row.slot(all[0]));
-        let chain = slot.into_iter().flat_map(|slot| std::iter::once(&slot.target).chain(&slot.sources));
+        let chain = slot
+            .into_iter()
+            .flat_map(|slot| std::iter::once(&slot.target).chain(&slot.sources));
         assert_eq!(map.holders(&row, all[0]).count(), chain.count());
         let redundancy = map.redundancy(&row);
         assert!(redundancy.missing <= all.len() && redundancy.misplaced == row.overrides.len());
@@ -47,15 +68,31 @@ fn exercise_queries(map: &ClusterMap, seed: u64) {
 }
 
 fn stripe(map: &ClusterMap, group: GroupId) -> StripeRow {
-    let id = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 1 };
+    let id = StripeId {
+        meta_group: MetaGroupId(1),
+        lease: LeaseId(1),
+        counter: 1,
+    };
     let index = ShardIndex::all().last();
     let target = map.targets.keys().next().copied().unwrap_or_default();
-    let overrides = index.map(|index| Override { index, target }).into_iter().collect();
+    let overrides = index
+        .map(|index| Override { index, target })
+        .into_iter()
+        .collect();
     let digests = [Digest([0; 16]); 14];
-    StripeRow { id, group, epoch: map.epoch, data_bytes: 1, live_bytes: 1, digests, overrides }
+    StripeRow {
+        id,
+        group,
+        epoch: map.epoch,
+        data_bytes: 1,
+        live_bytes: 1,
+        digests,
+        overrides,
+    }
 }
 
-/// Checks that rebalancing assigns every slot to an eligible target, if there is one, and that refills and stepwise moves are consistent with it.
+/// Checks that rebalancing assigns every slot to an eligible target, if there is one, and that
+/// refills and stepwise moves are consistent with it.
 fn check_replan(map: &ClusterMap) {
     let rows = rebalance(&map.groups, map);
     assert_eq!(rows.len(), map.groups.len());
@@ -63,23 +100,42 @@ fn check_replan(map: &ClusterMap) {
     assert_eq!(rebalance_moves(map, &rows), moved.len());
     let no_eligible_target = map.targets.values().all(|target| {
         let node = map.nodes.get(&target.node);
-        target.state != crate::TargetState::Up || node.is_none_or(|node| node.state == crate::NodeState::Out)
+        target.state != crate::TargetState::Up
+            || node.is_none_or(|node| node.state == crate::NodeState::Out)
     });
-    let is_eligible = |id| map.targets.get(id).is_some_and(|target| target.state == crate::TargetState::Up);
+    let is_eligible = |id| {
+        map.targets
+            .get(id)
+            .is_some_and(|target| target.state == crate::TargetState::Up)
+    };
     let refilled = crate::diff(&map.groups, &crate::refill(&map.groups, map));
-    assert!(refilled.iter().all(|step| is_eligible(&step.to)), "{refilled:?}");
+    assert!(
+        refilled.iter().all(|step| is_eligible(&step.to)),
+        "{refilled:?}"
+    );
     let rest = crate::next_moves(map, 5);
     assert!(rest.remaining == moved.len() && rest.next.iter().all(|step| moved.contains(step)));
     assert!(
-        no_eligible_target || rows.iter().flat_map(|row| &row.slots).all(|slot| is_eligible(&slot.target))
+        no_eligible_target
+            || rows
+                .iter()
+                .flat_map(|row| &row.slots)
+                .all(|slot| is_eligible(&slot.target))
     );
 }
 
 fn rebalance_moves(map: &ClusterMap, rows: &[PlacementGroup]) -> usize {
     let slots = |rows: &[PlacementGroup]| {
-        rows.iter().flat_map(|row| &row.slots).map(|slot| slot.target).collect::<Vec<_>>()
+        rows.iter()
+            .flat_map(|row| &row.slots)
+            .map(|slot| slot.target)
+            .collect::<Vec<_>>()
     };
-    slots(&map.groups).into_iter().zip(slots(rows)).filter(|(old, new)| old != new).count()
+    slots(&map.groups)
+        .into_iter()
+        .zip(slots(rows))
+        .filter(|(old, new)| old != new)
+        .count()
 }
 
 #[cfg(test)]
@@ -96,10 +152,25 @@ mod tests {
     fn cluster(nodes: u32, groups: usize) -> ClusterMap {
         let node = |id: u32| {
             let endpoints = vec![format!("tcp:127.0.0.1:{}", 7000 + id), "shm:/run/t".into()];
-            (NodeId(id), Node { endpoints, rack: format!("r{}", id % 3), state: NodeState::Up })
+            (
+                NodeId(id),
+                Node {
+                    endpoints,
+                    rack: format!("r{}", id % 3),
+                    state: NodeState::Up,
+                },
+            )
         };
-        let target =
-            |id: u32| (TargetId(id), Target { node: NodeId(id), weight: 100 + id, state: TargetState::Up });
+        let target = |id: u32| {
+            (
+                TargetId(id),
+                Target {
+                    node: NodeId(id),
+                    weight: 100 + id,
+                    state: TargetState::Up,
+                },
+            )
+        };
         let mut map = ClusterMap {
             epoch: Epoch(300),
             nodes: (0..nodes).map(node).collect(),

@@ -1,10 +1,20 @@
 //! The cluster map, failure domains and placement groups, as pure functions.
 //!
-//! A stripe's placement group is a row of 14 targets; shard *i* is stored on target *i*. This crate computes the initial rows ([`plan`]), and how they change when targets are lost ([`refill`]) or added and removed ([`rebalance`], or step by step with [`next_moves`]). It also chooses the row for a new stripe ([`ClusterMap::choose_group`]), substitutes for unavailable targets ([`ClusterMap::substitutes`]), and where to read a shard ([`ClusterMap::holders`]). Map changes are sent as [`MapDelta`]s.
+//! A stripe's placement group is a row of 14 targets; shard *i* is stored on target *i*. This crate
+//! computes the initial rows ([`plan`]), and how they change when targets are lost ([`refill`]) or
+//! added and removed ([`rebalance`], or step by step with [`next_moves`]). It also chooses the row
+//! for a new stripe ([`ClusterMap::choose_group`]), substitutes for unavailable targets
+//! ([`ClusterMap::substitutes`]), and where to read a shard ([`ClusterMap::holders`]). Map changes
+//! are sent as [`MapDelta`]s.
 //!
-//! The same map must give the same rows on every machine, so the crate uses no I/O, clocks, floating point or ambient randomness. Random choices take a `seed`.
+//! The same map must give the same rows on every machine, so the crate uses no I/O, clocks,
+//! floating point or ambient randomness. Random choices take a `seed`.
 //!
-//! **Failure domains** nest: rack > node > target. The *widest* row is the one that spreads its 14 shards most evenly over nodes, then over racks, then over targets. Nodes have priority because they fail more often. With one small and one large rack, balancing racks first would pile shards on the small rack's nodes, and one node failure could take more than the four shards that a stripe can lose.
+//! **Failure domains** nest: rack > node > target. The *widest* row is the one that spreads its 14
+//! shards most evenly over nodes, then over racks, then over targets. Nodes have priority because
+//! they fail more often. With one small and one large rack, balancing racks first would pile shards
+//! on the small rack's nodes, and one node failure could take more than the four shards that a
+//! stripe can lose.
 
 mod capacity;
 mod choose;
@@ -34,10 +44,15 @@ pub use tolerance::Tolerance;
 
 /// Hashes a few numbers with the `SplitMix64` finalizer. The result is the same on every machine.
 pub(crate) fn mix(numbers: &[u64]) -> u64 {
-    numbers.iter().fold(0x9e37_79b9_7f4a_7c15, |state, &number| mix_in(state, number))
+    numbers
+        .iter()
+        .fold(0x9e37_79b9_7f4a_7c15, |state, &number| {
+            mix_in(state, number)
+        })
 }
 
-/// Mixes one more number into a hash. For a given `mixed`, different numbers give different results.
+/// Mixes one more number into a hash. For a given `mixed`, different numbers give different
+/// results.
 pub(crate) fn mix_in(mixed: u64, number: u64) -> u64 {
     let mut x = (mixed ^ number).wrapping_add(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -1,6 +1,8 @@
 //! The cluster map: nodes, targets and placement groups, versioned by an epoch.
 //!
-//! The map is a plain value; the metadata service changes and distributes it. A decoded map may reference targets or nodes that it does not contain. These count as unusable, and never cause a panic.
+//! The map is a plain value; the metadata service changes and distributes it. A decoded map may
+//! reference targets or nodes that it does not contain. These count as unusable, and never cause a
+//! panic.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -47,7 +49,8 @@ pub enum NodeState {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Target {
     pub node: NodeId,
-    /// Its share of the data relative to other targets; at least 1. By convention, its capacity in GiB.
+    /// Its share of the data relative to other targets; at least 1. By convention, its capacity in
+    /// GiB.
     pub weight: u32,
     pub state: TargetState,
 }
@@ -57,11 +60,13 @@ pub struct Target {
 pub enum TargetState {
     /// In service.
     Up,
-    /// A flush failed, or its directory disappeared. It is never written again, and its slots move elsewhere.
+    /// A flush failed, or its directory disappeared. It is never written again, and its slots move
+    /// elsewhere.
     Poisoned,
     /// Taken out deliberately; its slots move elsewhere.
     Out,
-    /// Being emptied. It serves its shards and gets no new slots, while its slots move elsewhere a few at a time.
+    /// Being emptied. It serves its shards and gets no new slots, while its slots move elsewhere a
+    /// few at a time.
     Draining,
     /// New and not yet admitted; it has no slots.
     Held,
@@ -92,30 +97,45 @@ impl PlacementGroup {
 pub struct Slot {
     /// Where shards of this index are written, and looked for first.
     pub target: TargetId,
-    /// The slot's previous targets, most recent first, including lost ones. Cleared once repair reports that all its shards are on `target`.
+    /// The slot's previous targets, most recent first, including lost ones. Cleared once repair
+    /// reports that all its shards are on `target`.
     pub sources: Vec<TargetId>,
 }
 
 impl ClusterMap {
-    /// Whether a target can serve requests: it is in service (possibly draining), and its node is up.
+    /// Whether a target can serve requests: it is in service (possibly draining), and its node is
+    /// up.
     pub fn is_usable(&self, target: TargetId) -> bool {
         self.targets.get(&target).is_some_and(|target| {
             target.state.is_in_service()
-                && self.nodes.get(&target.node).is_some_and(|node| node.state == NodeState::Up)
+                && self
+                    .nodes
+                    .get(&target.node)
+                    .is_some_and(|node| node.state == NodeState::Up)
         })
     }
 
     /// Whether a target can take shards as a substitute for another.
     pub fn accepts_shards(&self, target: TargetId) -> bool {
         self.is_usable(target)
-            && self.targets.get(&target).is_some_and(|target| target.state == TargetState::Up)
+            && self
+                .targets
+                .get(&target)
+                .is_some_and(|target| target.state == TargetState::Up)
     }
 
     /// Counts the slots that have one of these targets as their target or as a source.
     pub fn slots_referencing(&self, targets: &[TargetId]) -> usize {
-        let references =
-            |slot: &&Slot| std::iter::once(&slot.target).chain(&slot.sources).any(|id| targets.contains(id));
-        self.groups.iter().flat_map(|row| &row.slots).filter(references).count()
+        let references = |slot: &&Slot| {
+            std::iter::once(&slot.target)
+                .chain(&slot.sources)
+                .any(|id| targets.contains(id))
+        };
+        self.groups
+            .iter()
+            .flat_map(|row| &row.slots)
+            .filter(references)
+            .count()
     }
 
     /// Returns the node that a target belongs to.
@@ -127,10 +147,16 @@ impl ClusterMap {
         self.groups.get(group.0 as usize)
     }
 
-    /// Returns the targets on which a shard may be found, best first: the stripe's override if there is one, otherwise the slot's target followed by its sources. They may be unusable; poisoned ones come last.
+    /// Returns the targets on which a shard may be found, best first: the stripe's override if
+    /// there is one, otherwise the slot's target followed by its sources. They may be unusable;
+    /// poisoned ones come last.
     pub fn holders(&self, row: &StripeRow, index: ShardIndex) -> impl Iterator<Item = TargetId> {
         let overridden = row.override_for(index);
-        let slot = if overridden.is_none() { self.row(row.group).map(|row| row.slot(index)) } else { None };
+        let slot = if overridden.is_none() {
+            self.row(row.group).map(|row| row.slot(index))
+        } else {
+            None
+        };
         let at_home = slot
             .into_iter()
             .flat_map(|slot| std::iter::once(slot.target).chain(slot.sources.iter().copied()));
@@ -144,12 +170,17 @@ impl ClusterMap {
         self.row(row.group).map(|row| row.slot(index).target)
     }
 
-    /// Whether a target's shards count as lost. Its disk may still be readable, and is tried as a last resort.
+    /// Whether a target's shards count as lost. Its disk may still be readable, and is tried as a
+    /// last resort.
     pub fn is_lost(&self, target: TargetId) -> bool {
-        self.targets.get(&target).is_some_and(|target| target.state == TargetState::Poisoned)
+        self.targets
+            .get(&target)
+            .is_some_and(|target| target.state == TargetState::Poisoned)
     }
 
-    /// Returns a usable target that holds a slot's shards, as far as the map can tell. While the slot is moving, new shards are only on its target and older ones may be on any source, so all of these must be usable.
+    /// Returns a usable target that holds a slot's shards, as far as the map can tell. While the
+    /// slot is moving, new shards are only on its target and older ones may be on any source, so
+    /// all of these must be usable.
     pub fn guaranteed_holder(&self, slot: &Slot) -> Option<TargetId> {
         let mut all = std::iter::once(&slot.target).chain(&slot.sources);
         let first = slot.sources.first().unwrap_or(&slot.target);
@@ -159,7 +190,9 @@ impl ClusterMap {
     /// The number of groups with all 14 targets usable and no slot moving.
     pub fn groups_at_full_width(&self) -> usize {
         let is_full_width = |row: &&PlacementGroup| {
-            row.slots.iter().all(|slot| slot.sources.is_empty() && self.is_usable(slot.target))
+            row.slots
+                .iter()
+                .all(|slot| slot.sources.is_empty() && self.is_usable(slot.target))
         };
         self.groups.iter().filter(is_full_width).count()
     }
@@ -173,22 +206,55 @@ mod tests {
     fn map() -> ClusterMap {
         let node = |id: u32| {
             let endpoints = vec![format!("tcp:127.0.0.1:{}", 7000 + id)];
-            (NodeId(id), Node { endpoints, rack: format!("r{}", id % 2), state: NodeState::Up })
+            (
+                NodeId(id),
+                Node {
+                    endpoints,
+                    rack: format!("r{}", id % 2),
+                    state: NodeState::Up,
+                },
+            )
         };
-        let target = |id: u32| (TargetId(id), Target { node: NodeId(id), weight: 1, state: TargetState::Up });
-        let slot = |id: usize| Slot { target: TargetId(id as u32), sources: Vec::new() };
+        let target = |id: u32| {
+            (
+                TargetId(id),
+                Target {
+                    node: NodeId(id),
+                    weight: 1,
+                    state: TargetState::Up,
+                },
+            )
+        };
+        let slot = |id: usize| Slot {
+            target: TargetId(id as u32),
+            sources: Vec::new(),
+        };
         ClusterMap {
             epoch: Epoch(3),
             nodes: (0..15).map(node).collect(),
             targets: (0..15).map(target).collect(),
-            groups: vec![PlacementGroup { slots: std::array::from_fn(slot) }],
+            groups: vec![PlacementGroup {
+                slots: std::array::from_fn(slot),
+            }],
         }
     }
 
     fn stripe(overrides: Vec<Override>) -> StripeRow {
-        let id = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 1 };
+        let id = StripeId {
+            meta_group: MetaGroupId(1),
+            lease: LeaseId(1),
+            counter: 1,
+        };
         let digests = [Digest([0; 16]); TOTAL_SHARDS];
-        StripeRow { id, group: GroupId(0), epoch: Epoch(3), data_bytes: 1, live_bytes: 1, digests, overrides }
+        StripeRow {
+            id,
+            group: GroupId(0),
+            epoch: Epoch(3),
+            data_bytes: 1,
+            live_bytes: 1,
+            digests,
+            overrides,
+        }
     }
 
     #[test]
@@ -197,13 +263,37 @@ mod tests {
         map.groups[0].slots[2].sources = vec![TargetId(14), TargetId(9)];
         let two = ShardIndex::new(2).unwrap();
         let holders = |map: &ClusterMap, stripe: &StripeRow| {
-            map.holders(stripe, two).map(|target| target.0).collect::<Vec<_>>()
+            map.holders(stripe, two)
+                .map(|target| target.0)
+                .collect::<Vec<_>>()
         };
         assert_eq!(holders(&map, &stripe(Vec::new())), [2, 14, 9]);
-        assert_eq!(holders(&map, &stripe(vec![Override { index: two, target: TargetId(7) }])), [7]);
-        assert_eq!(holders(&map, &StripeRow { group: GroupId(99), ..stripe(Vec::new()) }), [0u32; 0]);
+        assert_eq!(
+            holders(
+                &map,
+                &stripe(vec![Override {
+                    index: two,
+                    target: TargetId(7)
+                }])
+            ),
+            [7]
+        );
+        assert_eq!(
+            holders(
+                &map,
+                &StripeRow {
+                    group: GroupId(99),
+                    ..stripe(Vec::new())
+                }
+            ),
+            [0u32; 0]
+        );
         map.targets.get_mut(&TargetId(14)).unwrap().state = TargetState::Poisoned;
-        assert_eq!(holders(&map, &stripe(Vec::new())), [2, 9, 14], "a lost target is tried last");
+        assert_eq!(
+            holders(&map, &stripe(Vec::new())),
+            [2, 9, 14],
+            "a lost target is tried last"
+        );
         map.targets.get_mut(&TargetId(2)).unwrap().state = TargetState::Poisoned;
         map.groups[0].slots[2].sources.clear();
         assert_eq!(
@@ -220,12 +310,24 @@ mod tests {
             target: TargetId(2),
             sources: sources.iter().copied().map(TargetId).collect(),
         };
-        let holder = |map: &ClusterMap, sources| map.guaranteed_holder(&slot(sources)).map(|target| target.0);
-        assert_eq!((holder(&map, &[]), holder(&map, &[14, 9])), (Some(2), Some(14)));
+        let holder = |map: &ClusterMap, sources| {
+            map.guaranteed_holder(&slot(sources)).map(|target| target.0)
+        };
+        assert_eq!(
+            (holder(&map, &[]), holder(&map, &[14, 9])),
+            (Some(2), Some(14))
+        );
         map.nodes.get_mut(&NodeId(9)).unwrap().state = NodeState::Down;
-        assert_eq!((holder(&map, &[14]), holder(&map, &[14, 9])), (Some(14), None));
+        assert_eq!(
+            (holder(&map, &[14]), holder(&map, &[14, 9])),
+            (Some(14), None)
+        );
         map.nodes.get_mut(&NodeId(2)).unwrap().state = NodeState::Down;
-        assert_eq!(holder(&map, &[14]), None, "shards written since the move are only on the target");
+        assert_eq!(
+            holder(&map, &[14]),
+            None,
+            "shards written since the move are only on the target"
+        );
     }
 
     #[test]
@@ -240,7 +342,10 @@ mod tests {
         map.nodes.get_mut(&NodeId(13)).unwrap().state = NodeState::Up;
         map.targets.get_mut(&TargetId(4)).unwrap().state = TargetState::Poisoned;
         assert_eq!(map.groups_at_full_width(), 0);
-        assert!(!map.is_usable(TargetId(99)), "an unknown target is unusable");
+        assert!(
+            !map.is_usable(TargetId(99)),
+            "an unknown target is unusable"
+        );
     }
 
     #[test]

@@ -1,6 +1,8 @@
-//! Decides which misplaced shards (those not on their slot's target) may stay where they are, and which should move.
+//! Decides which misplaced shards (those not on their slot's target) may stay where they are, and
+//! which should move.
 //!
-//! A shard returns to its slot's target as soon as that has space. Until then, many shards of one stripe may be concentrated on a few nodes, and be lost together.
+//! A shard returns to its slot's target as soon as that has space. Until then, many shards of one
+//! stripe may be concentrated on a few nodes, and be lost together.
 
 use crate::map::{ClusterMap, NodeState, TargetState};
 use crate::redundancy::node_tolerance;
@@ -9,14 +11,20 @@ use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{NodeId, Override, ShardIndex, StripeRow, TargetId};
 
 impl ClusterMap {
-    /// Whether a misplaced shard should stay where it is: its current target still accepts shards, and the stripe would tolerate fewer node losses with all shards at home. This can happen while slots are moving to new nodes.
+    /// Whether a misplaced shard should stay where it is: its current target still accepts shards,
+    /// and the stripe would tolerate fewer node losses with all shards at home. This can happen
+    /// while slots are moving to new nodes.
     pub fn should_stay_misplaced(&self, row: &StripeRow, index: ShardIndex) -> bool {
         let homes = ShardIndex::all().filter_map(|index| self.node_of(self.home(row, index)?));
-        row.override_for(index).is_some_and(|misplaced| self.accepts_shards(misplaced))
+        row.override_for(index)
+            .is_some_and(|misplaced| self.accepts_shards(misplaced))
             && node_tolerance(homes) < self.redundancy(row).survives
     }
 
-    /// Whether marking a moving slot as repaired now would reduce the number of node losses that the stripe survives. The slot's new target may be on a node that also holds a misplaced shard, until that shard returns home. Misplaced shards whose homes accept no shards (according to `accepts`) are not waited for.
+    /// Whether marking a moving slot as repaired now would reduce the number of node losses that
+    /// the stripe survives. The slot's new target may be on a node that also holds a misplaced
+    /// shard, until that shard returns home. Misplaced shards whose homes accept no shards
+    /// (according to `accepts`) are not waited for.
     pub fn move_reduces_tolerance(
         &self,
         row: &StripeRow,
@@ -24,7 +32,8 @@ impl ClusterMap {
         accepts: impl Fn(TargetId) -> bool,
     ) -> bool {
         let comes_home = |misplaced: &Override| {
-            self.home(row, misplaced.index).is_some_and(|home| self.is_usable(home) && accepts(home))
+            self.home(row, misplaced.index)
+                .is_some_and(|home| self.is_usable(home) && accepts(home))
                 && !self.should_stay_misplaced(row, misplaced.index)
         };
         if row.override_for(index).is_some() || !row.overrides.iter().any(comes_home) {
@@ -36,14 +45,18 @@ impl ClusterMap {
                 Some(misplaced) => Some(misplaced),
                 None => self.guaranteed_holder(self.row(row.group)?.slot(index)),
             };
-            let holders = ShardIndex::all().filter_map(holder).filter(|target| self.is_usable(*target));
+            let holders = ShardIndex::all()
+                .filter_map(holder)
+                .filter(|target| self.is_usable(*target));
             node_tolerance(holders.filter_map(|target| self.node_of(target)))
         };
         // The group's other slots may be marked repaired before or after this one.
         survives(&|other| other == index).min(survives(&|_| true)) < survives(&|_| false)
     }
 
-    /// Returns the moves that leave a stripe with fewer missing shards, or able to survive more node losses. Only misplaced shards that cannot return home are moved. The result is deterministic for a given map and `has_space`.
+    /// Returns the moves that leave a stripe with fewer missing shards, or able to survive more
+    /// node losses. Only misplaced shards that cannot return home are moved. The result is
+    /// deterministic for a given map and `has_space`.
     pub fn respread_misplaced(
         &self,
         row: &StripeRow,
@@ -51,14 +64,22 @@ impl ClusterMap {
     ) -> Vec<(ShardIndex, TargetId)> {
         let before = self.redundancy(row);
         let is_movable = |misplaced: &&Override| {
-            !self.home(row, misplaced.index).is_some_and(|home| self.accepts_shards(home) && has_space(home))
+            !self
+                .home(row, misplaced.index)
+                .is_some_and(|home| self.accepts_shards(home) && has_space(home))
         };
-        let misplaced: Vec<ShardIndex> =
-            row.overrides.iter().filter(is_movable).map(|misplaced| misplaced.index).collect();
+        let misplaced: Vec<ShardIndex> = row
+            .overrides
+            .iter()
+            .filter(is_movable)
+            .map(|misplaced| misplaced.index)
+            .collect();
         let mut row = row.clone();
         let mut moves = BTreeMap::new();
         for _ in 0..TOTAL_SHARDS {
-            let Some((index, to)) = self.next_respread_move(&row, &misplaced, &has_space) else { break };
+            let Some((index, to)) = self.next_respread_move(&row, &misplaced, &has_space) else {
+                break;
+            };
             moves.insert(index, to);
             row.overrides
                 .iter_mut()
@@ -67,25 +88,37 @@ impl ClusterMap {
         }
         let after = self.redundancy(&row);
         let is_better = after.missing < before.missing || after.survives > before.survives;
-        if is_better { moves.into_iter().collect() } else { Vec::new() }
+        if is_better {
+            moves.into_iter().collect()
+        } else {
+            Vec::new()
+        }
     }
 
     /// Whether a target's shards must be rebuilt elsewhere. False while its node is only down.
     fn needs_rebuild(&self, target: TargetId) -> bool {
         self.targets.get(&target).is_none_or(|target| {
             matches!(target.state, TargetState::Poisoned | TargetState::Out)
-                || self.nodes.get(&target.node).is_none_or(|node| node.state == NodeState::Out)
+                || self
+                    .nodes
+                    .get(&target.node)
+                    .is_none_or(|node| node.state == NodeState::Out)
         })
     }
 
-    /// Picks the next move: a shard on a lost target, to any target; otherwise a shard from the node with the most shards of this stripe, to a node with at least two fewer.
+    /// Picks the next move: a shard on a lost target, to any target; otherwise a shard from the
+    /// node with the most shards of this stripe, to a node with at least two fewer.
     fn next_respread_move(
         &self,
         row: &StripeRow,
         misplaced: &[ShardIndex],
         has_space: impl Fn(TargetId) -> bool,
     ) -> Option<(ShardIndex, TargetId)> {
-        let holder = |index| self.holders(row, index).next().filter(|target| !self.needs_rebuild(*target));
+        let holder = |index| {
+            self.holders(row, index)
+                .next()
+                .filter(|target| !self.needs_rebuild(*target))
+        };
         let mut shards_per_node: BTreeMap<NodeId, usize> = BTreeMap::new();
         let nodes = ShardIndex::all().filter_map(|index| self.node_of(holder(index)?));
         nodes.for_each(|node| *shards_per_node.entry(node).or_default() += 1);
@@ -99,13 +132,23 @@ impl ClusterMap {
             .iter()
             .copied()
             .max_by_key(|index| (holder(*index).is_none(), colocated_shards(*index), *index))?;
-        let others: Vec<TargetId> =
-            ShardIndex::all().filter(|other| *other != index).filter_map(holder).collect();
+        let others: Vec<TargetId> = ShardIndex::all()
+            .filter(|other| *other != index)
+            .filter_map(holder)
+            .collect();
         let space = |target| u64::from(has_space(target));
-        let (_, to) = self.substitutes(&others, &[index], space, row.id.counter)?.first().copied()?;
-        let on_destination =
-            self.node_of(to).and_then(|node| shards_per_node.get(&node)).copied().unwrap_or(0);
-        colocated_shards(index).is_none_or(|colocated| on_destination + 1 < colocated).then_some((index, to))
+        let (_, to) = self
+            .substitutes(&others, &[index], space, row.id.counter)?
+            .first()
+            .copied()?;
+        let on_destination = self
+            .node_of(to)
+            .and_then(|node| shards_per_node.get(&node))
+            .copied()
+            .unwrap_or(0);
+        colocated_shards(index)
+            .is_none_or(|colocated| on_destination + 1 < colocated)
+            .then_some((index, to))
     }
 }
 
@@ -118,19 +161,44 @@ mod tests {
 
     fn add(map: &mut ClusterMap, nodes: std::ops::RangeInclusive<u32>) {
         for id in nodes {
-            let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
+            let node = Node {
+                endpoints: Vec::new(),
+                rack: "r".to_owned(),
+                state: NodeState::Up,
+            };
             map.nodes.insert(NodeId(id), node);
-            map.targets.insert(TargetId(id), Target { node: NodeId(id), weight: 1, state: TargetState::Up });
+            map.targets.insert(
+                TargetId(id),
+                Target {
+                    node: NodeId(id),
+                    weight: 1,
+                    state: TargetState::Up,
+                },
+            );
         }
     }
 
     /// Returns a stripe whose shards are placed round-robin on the given nodes.
     fn stripe(map: &ClusterMap, on: &[u32]) -> StripeRow {
-        let id = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 7 };
+        let id = StripeId {
+            meta_group: MetaGroupId(1),
+            lease: LeaseId(1),
+            counter: 7,
+        };
         let (digests, group, epoch) = ([Digest([0; 16]); 14], GroupId(0), Epoch(1));
-        let mut row =
-            StripeRow { id, group, epoch, data_bytes: 1, live_bytes: 1, digests, overrides: Vec::new() };
-        let place = |index: ShardIndex| Override { index, target: TargetId(on[index.get() % on.len()]) };
+        let mut row = StripeRow {
+            id,
+            group,
+            epoch,
+            data_bytes: 1,
+            live_bytes: 1,
+            digests,
+            overrides: Vec::new(),
+        };
+        let place = |index: ShardIndex| Override {
+            index,
+            target: TargetId(on[index.get() % on.len()]),
+        };
         row.overrides = ShardIndex::all()
             .map(place)
             .filter(|misplaced| map.home(&row, misplaced.index) != Some(misplaced.target))
@@ -158,8 +226,16 @@ mod tests {
             }
             (moves.len(), map.redundancy(&row).survives)
         };
-        assert_eq!(spread(&map, &|target| target.0 > 11), (0, Some(0)), "no other target has space");
-        assert_eq!(spread(&map, &|_| true), (0, Some(0)), "the shards can return home instead");
+        assert_eq!(
+            spread(&map, &|target| target.0 > 11),
+            (0, Some(0)),
+            "no other target has space"
+        );
+        assert_eq!(
+            spread(&map, &|_| true),
+            (0, Some(0)),
+            "the shards can return home instead"
+        );
         add(&mut map, 15..=18);
         let (moves, survives) = spread(&map, &|target| target.0 > 11);
         assert!(moves < 14 && survives == Some(2), "{moves} {survives:?}");
@@ -172,21 +248,42 @@ mod tests {
         add(&mut map, 1..=14);
         map.groups = plan(&map, 1);
         add(&mut map, 15..=17);
-        let id = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 7 };
-        let mut row = StripeRow { id, ..stripe(&map, &[1]) };
+        let id = StripeId {
+            meta_group: MetaGroupId(1),
+            lease: LeaseId(1),
+            counter: 7,
+        };
+        let mut row = StripeRow {
+            id,
+            ..stripe(&map, &[1])
+        };
         let index = ShardIndex::new(3).unwrap();
-        row.overrides = vec![Override { index, target: TargetId(15) }];
+        row.overrides = vec![Override {
+            index,
+            target: TargetId(15),
+        }];
         let home = map.home(&row, index).unwrap();
         let spread = |map: &ClusterMap| map.respread_misplaced(&row, |target| target != home);
         assert_eq!(spread(&map), []);
         map.nodes.get_mut(&NodeId(15)).unwrap().state = NodeState::Down;
-        assert_eq!(spread(&map), [], "a node that is only down is expected back");
+        assert_eq!(
+            spread(&map),
+            [],
+            "a node that is only down is expected back"
+        );
         for state in [TargetState::Poisoned, TargetState::Out] {
             map.nodes.get_mut(&NodeId(15)).unwrap().state = NodeState::Up;
             map.targets.get_mut(&TargetId(15)).unwrap().state = state;
             let moves = spread(&map);
-            assert!(matches!(moves[..], [(moved, TargetId(16 | 17))] if moved == index), "{moves:?}");
-            assert_eq!(map.respread_misplaced(&row, |_| true), [], "the shard can return home instead");
+            assert!(
+                matches!(moves[..], [(moved, TargetId(16 | 17))] if moved == index),
+                "{moves:?}"
+            );
+            assert_eq!(
+                map.respread_misplaced(&row, |_| true),
+                [],
+                "the shard can return home instead"
+            );
             // Also when only one target has space.
             assert_eq!(
                 map.respread_misplaced(&row, |target| target == TargetId(16)),
@@ -206,10 +303,16 @@ mod tests {
         assert!(map.should_stay_misplaced(&wide, misplaced));
         map.groups = plan(&map, 1);
         let moved = stripe(&map, &(1..=14).collect::<Vec<_>>());
-        assert!(moved.overrides.iter().all(|misplaced| !map.should_stay_misplaced(&moved, misplaced.index)));
+        assert!(
+            moved
+                .overrides
+                .iter()
+                .all(|misplaced| !map.should_stay_misplaced(&moved, misplaced.index))
+        );
     }
 
-    /// A node died while stripes were being stored, and comes back in another zone, so each placement group moves a slot.
+    /// A node died while stripes were being stored, and comes back in another zone, so each
+    /// placement group moves a slot.
     #[test]
     fn slot_move_is_incomplete_while_it_reduces_tolerance() {
         let mut map = ClusterMap::default();
@@ -217,27 +320,47 @@ mod tests {
         let zone = |map: &mut ClusterMap, node: u32, zone: &str| {
             zone.clone_into(&mut map.nodes.get_mut(&NodeId(node)).unwrap().rack);
         };
-        [(1, "a"), (2, "b"), (3, "c"), (4, "a")].iter().for_each(|(node, name)| zone(&mut map, *node, name));
+        [(1, "a"), (2, "b"), (3, "c"), (4, "a")]
+            .iter()
+            .for_each(|(node, name)| zone(&mut map, *node, name));
         map.groups = plan(&map, 64);
         let before = map.clone();
         zone(&mut map, 1, "b");
         map.groups = rebalance(&map.groups, &map);
         let mut narrowed = 0;
         for group in (0..64).map(GroupId) {
-            let id = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 7 };
+            let id = StripeId {
+                meta_group: MetaGroupId(1),
+                lease: LeaseId(1),
+                counter: 7,
+            };
             let (digests, epoch) = ([Digest([0; 16]); 14], Epoch(1));
-            let home =
-                StripeRow { id, group, epoch, data_bytes: 1, live_bytes: 1, digests, overrides: Vec::new() };
+            let home = StripeRow {
+                id,
+                group,
+                epoch,
+                data_bytes: 1,
+                live_bytes: 1,
+                digests,
+                overrides: Vec::new(),
+            };
             let is_on_node = |index: &ShardIndex| {
-                [&before, &map].iter().all(|map| map.home(&home, *index) == Some(TargetId(1)))
+                [&before, &map]
+                    .iter()
+                    .all(|map| map.home(&home, *index) == Some(TargetId(1)))
             };
             let index = ShardIndex::all().find(is_on_node).unwrap();
             // The other shards were durable before the node died.
             let others = ShardIndex::all().filter(|other| *other != index);
-            let others: Vec<TargetId> = others.filter_map(|other| before.home(&home, other)).collect();
+            let others: Vec<TargetId> = others
+                .filter_map(|other| before.home(&home, other))
+                .collect();
             let space = |target| u64::from(target != TargetId(1));
             let (_, target) = before.substitutes(&others, &[index], space, 7).unwrap()[0];
-            let row = StripeRow { overrides: vec![Override { index, target }], ..home.clone() };
+            let row = StripeRow {
+                overrides: vec![Override { index, target }],
+                ..home.clone()
+            };
             for moving in ShardIndex::all()
                 .filter(|index| !map.groups[group.0 as usize].slot(*index).sources.is_empty())
             {
@@ -246,18 +369,29 @@ mod tests {
                 }
                 narrowed += 1;
                 let mut whole = map.clone();
-                whole.groups[group.0 as usize].slots[moving.get()].sources.clear();
+                whole.groups[group.0 as usize].slots[moving.get()]
+                    .sources
+                    .clear();
                 assert_eq!(
-                    (map.redundancy(&row).survives, whole.redundancy(&row).survives),
+                    (
+                        map.redundancy(&row).survives,
+                        whole.redundancy(&row).survives
+                    ),
                     (Some(1), Some(0))
                 );
-                assert!(!map.move_reduces_tolerance(&home, moving, |_| true), "no shard is misplaced");
+                assert!(
+                    !map.move_reduces_tolerance(&home, moving, |_| true),
+                    "no shard is misplaced"
+                );
                 assert!(
                     !map.move_reduces_tolerance(&row, moving, |_| false),
                     "the misplaced shard's home is full"
                 );
             }
         }
-        assert!(narrowed > 0, "expected some reduced tolerance with only four nodes");
+        assert!(
+            narrowed > 0,
+            "expected some reduced tolerance with only four nodes"
+        );
     }
 }

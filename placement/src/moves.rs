@@ -12,14 +12,20 @@ pub struct Move {
     pub to: TargetId,
 }
 
-/// Returns the slots whose target differs between two tables, in order. Rows present in only one table are ignored.
+/// Returns the slots whose target differs between two tables, in order. Rows present in only one
+/// table are ignored.
 pub fn diff(old: &[PlacementGroup], new: &[PlacementGroup]) -> Vec<Move> {
     let mut moves = Vec::new();
     for (group, (old, new)) in old.iter().zip(new).enumerate() {
         for index in ShardIndex::all() {
             let (from, to) = (old.slot(index).target, new.slot(index).target);
             if from != to {
-                moves.push(Move { group: GroupId(group as u32), index, from, to });
+                moves.push(Move {
+                    group: GroupId(group as u32),
+                    index,
+                    from,
+                    to,
+                });
             }
         }
     }

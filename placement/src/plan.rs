@@ -1,11 +1,18 @@
 //! Plans the rows of the placement table, and updates them when targets are added or removed.
 //!
-//! The same three steps apply to an initial plan (all slots vacant) and to a change (vacant where a target left):
-//! 1. *fill*: each vacant slot gets the least crowded target; ties go to the least loaded, then to a pseudo-random draw;
-//! 2. *widen*: where the failure domains now allow a wider row, slots move until the row is as wide as possible;
-//! 3. *balance*: slots move from loaded to idle targets without narrowing any row, via a few intermediate targets if needed.
+//! The same three steps apply to an initial plan (all slots vacant) and to a change (vacant where a
+//! target left):
+//! 1. *fill*: each vacant slot gets the least crowded target; ties go to the least loaded, then to
+//!    a pseudo-random draw;
+//! 2. *widen*: where the failure domains now allow a wider row, slots move until the row is as wide
+//!    as possible;
+//! 3. *balance*: slots move from loaded to idle targets without narrowing any row, via a few
+//!    intermediate targets if needed.
 //!
-//! The draw is a hash of group and target, as in rendezvous hashing, so each target shares rows with many others and its repair reads from all of them. Load is slots per unit of weight; width takes priority over it. Movement is minimal: a slot keeps its position, and keeps its target unless one of the three steps needs to change it.
+//! The draw is a hash of group and target, as in rendezvous hashing, so each target shares rows
+//! with many others and its repair reads from all of them. Load is slots per unit of weight; width
+//! takes priority over it. Movement is minimal: a slot keeps its position, and keeps its target
+//! unless one of the three steps needs to change it.
 
 use crate::map::{ClusterMap, PlacementGroup, Slot};
 use crate::mix;
@@ -18,7 +25,8 @@ use tenfour_types::limits::TOTAL_SHARDS;
 
 /// A slot with this many sources is no longer moved just for balance.
 const CHAIN_MAX: usize = 4;
-/// Loads within a sixteenth of each other count as balanced. Evening out the rest could cause nearly 50% more moves, where unequal racks restrict which targets can exchange slots.
+/// Loads within a sixteenth of each other count as balanced. Evening out the rest could cause
+/// nearly 50% more moves, where unequal racks restrict which targets can exchange slots.
 const BALANCE_TOLERANCE_DIVISOR: u64 = 16;
 /// Maximum number of exchanges in one balancing path.
 const PATH_MAX: usize = 3;
@@ -28,7 +36,8 @@ const VACANT: u32 = u32::MAX;
 
 /// Plans the rows of a new cluster. Returns none if the map has no eligible target.
 ///
-/// For any number of nodes, every row is as wide as possible, and targets get slots in proportion to their weights as far as the width allows.
+/// For any number of nodes, every row is as wide as possible, and targets get slots in proportion
+/// to their weights as far as the width allows.
 pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
     let domains = Domains::for_eligible_targets(map);
     if domains.targets.is_empty() {
@@ -39,11 +48,23 @@ pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
         vec![[VACANT; TOTAL_SHARDS]; group_count],
         vec![[true; TOTAL_SHARDS]; group_count],
     );
-    let slot = |&number: &u32| Slot { target: domains.targets[number as usize].id, sources: Vec::new() };
-    table.rows.iter().map(|row| PlacementGroup { slots: row.each_ref().map(slot) }).collect()
+    let slot = |&number: &u32| Slot {
+        target: domains.targets[number as usize].id,
+        sources: Vec::new(),
+    };
+    table
+        .rows
+        .iter()
+        .map(|row| PlacementGroup {
+            slots: row.each_ref().map(slot),
+        })
+        .collect()
 }
 
-/// Returns the rows after targets were added, removed or reweighted: as wide and balanced as a new plan, with close to minimal movement. At most 1.3 times the slots of the added or removed target or node move, or about 1.5 times where unequal racks force other shares to shift too. A moved slot records where its shards may still be ([`Slot::sources`]).
+/// Returns the rows after targets were added, removed or reweighted: as wide and balanced as a new
+/// plan, with close to minimal movement. At most 1.3 times the slots of the added or removed target
+/// or node move, or about 1.5 times where unequal racks force other shares to shift too. A moved
+/// slot records where its shards may still be ([`Slot::sources`]).
 ///
 /// If there is no eligible target, the rows are unchanged.
 pub fn rebalance(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
@@ -51,14 +72,29 @@ pub fn rebalance(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup
     if domains.targets.is_empty() {
         return old.to_vec();
     }
-    let number = |slot: &Slot| domains.find(slot.target).map_or(VACANT, |number| number as u32);
-    let rows = old.iter().map(|row| row.slots.each_ref().map(number)).collect();
-    let movable: Vec<_> =
-        old.iter().map(|row| row.slots.each_ref().map(|slot| slot.sources.len() < CHAIN_MAX)).collect();
+    let number = |slot: &Slot| {
+        domains
+            .find(slot.target)
+            .map_or(VACANT, |number| number as u32)
+    };
+    let rows = old
+        .iter()
+        .map(|row| row.slots.each_ref().map(number))
+        .collect();
+    let movable: Vec<_> = old
+        .iter()
+        .map(|row| {
+            row.slots
+                .each_ref()
+                .map(|slot| slot.sources.len() < CHAIN_MAX)
+        })
+        .collect();
     successors(old, &Table::settled(&domains, rows, movable), map)
 }
 
-/// Returns the rows after targets were lost or nodes taken out. Only their slots move, all at once, to the targets that keep the rows widest. Rebalancing follows later, step by step ([`crate::next_moves`]).
+/// Returns the rows after targets were lost or nodes taken out. Only their slots move, all at once,
+/// to the targets that keep the rows widest. Rebalancing follows later, step by step
+/// ([`crate::next_moves`]).
 ///
 /// If there is no eligible target, the rows are unchanged.
 pub fn refill(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
@@ -66,8 +102,15 @@ pub fn refill(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
     if !domains.targets.iter().any(|place| place.is_open) {
         return old.to_vec();
     }
-    let number = |slot: &Slot| domains.find(slot.target).map_or(VACANT, |number| number as u32);
-    let rows = old.iter().map(|row| row.slots.each_ref().map(number)).collect();
+    let number = |slot: &Slot| {
+        domains
+            .find(slot.target)
+            .map_or(VACANT, |number| number as u32)
+    };
+    let rows = old
+        .iter()
+        .map(|row| row.slots.each_ref().map(number))
+        .collect();
     let mut table = Table::new(&domains, rows, Vec::new());
     table.fill();
     successors(old, &table, map)
@@ -75,13 +118,22 @@ pub fn refill(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
 
 fn successors(old: &[PlacementGroup], table: &Table<'_>, map: &ClusterMap) -> Vec<PlacementGroup> {
     let moved = |(old, row): (&PlacementGroup, &[u32; TOTAL_SHARDS])| {
-        let slot = |at: usize| successor(&old.slots[at], table.domains.targets[row[at] as usize].id, map);
-        PlacementGroup { slots: std::array::from_fn(slot) }
+        let slot = |at: usize| {
+            successor(
+                &old.slots[at],
+                table.domains.targets[row[at] as usize].id,
+                map,
+            )
+        };
+        PlacementGroup {
+            slots: std::array::from_fn(slot),
+        }
     };
     old.iter().zip(&table.rows).map(moved).collect()
 }
 
-/// Returns the slot after a move to `target`, with the old target added to its sources. Lost targets stay in the sources, because an empty list would mean that the slot is repaired.
+/// Returns the slot after a move to `target`, with the old target added to its sources. Lost
+/// targets stay in the sources, because an empty list would mean that the slot is repaired.
 pub(crate) fn successor(old: &Slot, target: TargetId, map: &ClusterMap) -> Slot {
     if old.target == target {
         return old.clone();
@@ -89,7 +141,10 @@ pub(crate) fn successor(old: &Slot, target: TargetId, map: &ClusterMap) -> Slot 
     let mut seen = BTreeSet::from([target]);
     let chain = std::iter::once(old.target).chain(old.sources.iter().copied());
     let known = chain.filter(|id| map.targets.contains_key(id));
-    Slot { target, sources: known.filter(|&id| seen.insert(id)).collect() }
+    Slot {
+        target,
+        sources: known.filter(|&id| seen.insert(id)).collect(),
+    }
 }
 
 /// A placement table under construction. Targets are dense indexes into `domains`.
@@ -119,12 +174,22 @@ impl<'a> Table<'a> {
         table
     }
 
-    fn new(domains: &'a Domains, rows: Vec<[u32; TOTAL_SHARDS]>, movable: Vec<[bool; TOTAL_SHARDS]>) -> Self {
+    fn new(
+        domains: &'a Domains,
+        rows: Vec<[u32; TOTAL_SHARDS]>,
+        movable: Vec<[bool; TOTAL_SHARDS]>,
+    ) -> Self {
         let mut load = vec![0; domains.targets.len()];
         for &number in rows.iter().flatten().filter(|&&number| number != VACANT) {
             load[number as usize] += 1;
         }
-        Self { domains, origin: rows.clone(), rows, movable, load }
+        Self {
+            domains,
+            origin: rows.clone(),
+            rows,
+            movable,
+            load,
+        }
     }
 
     fn fill(&mut self) {
@@ -138,7 +203,9 @@ impl<'a> Table<'a> {
             ranking.draw(group);
             for position in 0..TOTAL_SHARDS {
                 if self.rows[group][position] == VACANT {
-                    let target = ranking.next(&counts).unwrap_or_else(|| self.best_for(group, &counts));
+                    let target = ranking
+                        .next(&counts)
+                        .unwrap_or_else(|| self.best_for(group, &counts));
                     counts.add(target);
                     self.put((group, position), target);
                     ranking.add_slot(target, self.load[target] - 1);
@@ -150,13 +217,24 @@ impl<'a> Table<'a> {
 
     /// Returns the least crowded target. Ties go to the least loaded, then to the lowest draw.
     fn best_for(&self, group: usize, counts: &Counts<'_>) -> usize {
-        let drawn =
-            |target: usize| (target, mix(&[group as u64, u64::from(self.domains.targets[target].id.0)]));
-        let better = |&(a, draw_a): &(usize, u64), &(b, draw_b): &(usize, u64)| {
-            self.cmp_load((a, self.load[a] + 1), (b, self.load[b] + 1)).then(draw_a.cmp(&draw_b))
+        let drawn = |target: usize| {
+            (
+                target,
+                mix(&[group as u64, u64::from(self.domains.targets[target].id.0)]),
+            )
         };
-        let least = counts.least_crowded().into_iter().flat_map(|(_, targets)| targets);
-        least.map(drawn).min_by(better).map_or(0, |(target, _)| target)
+        let better = |&(a, draw_a): &(usize, u64), &(b, draw_b): &(usize, u64)| {
+            self.cmp_load((a, self.load[a] + 1), (b, self.load[b] + 1))
+                .then(draw_a.cmp(&draw_b))
+        };
+        let least = counts
+            .least_crowded()
+            .into_iter()
+            .flat_map(|(_, targets)| targets);
+        least
+            .map(drawn)
+            .min_by(better)
+            .map_or(0, |(target, _)| target)
     }
 
     fn widen(&mut self) {
@@ -172,20 +250,27 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// Returns the exchange that widens a row the most. Ties go to slots that are already moving, then to the most loaded target.
+    /// Returns the exchange that widens a row the most. Ties go to slots that are already moving,
+    /// then to the most loaded target.
     fn best_widening_swap(&self, group: usize, counts: &mut Counts<'_>) -> Option<(usize, usize)> {
         let exchange = |position: usize| {
             let from = self.rows[group][position] as usize;
             counts.remove(from);
-            let gain = counts.min_crowding().map(|least| spread_gain(counts.crowding(from), least));
+            let gain = counts
+                .min_crowding()
+                .map(|least| spread_gain(counts.crowding(from), least));
             counts.add(from);
             let gain = gain.filter(|&gain| gain > (0, 0, 0))?;
             Some((position, from, (gain, self.is_moving((group, position)))))
         };
         let (position, from, _) =
-            (0..TOTAL_SHARDS).filter_map(exchange).max_by(|(_, a, gain_a), (_, b, gain_b)| {
-                gain_a.cmp(gain_b).then_with(|| self.cmp_load((*a, self.load[*a]), (*b, self.load[*b])))
-            })?;
+            (0..TOTAL_SHARDS)
+                .filter_map(exchange)
+                .max_by(|(_, a, gain_a), (_, b, gain_b)| {
+                    gain_a
+                        .cmp(gain_b)
+                        .then_with(|| self.cmp_load((*a, self.load[*a]), (*b, self.load[*b])))
+                })?;
         counts.remove(from);
         let to = self.best_for(group, counts);
         counts.add(from);
@@ -228,12 +313,17 @@ impl<'a> Table<'a> {
     }
 
     fn most_loaded(&self, stuck: &[bool]) -> Option<usize> {
-        let by_load =
-            |&a: &usize, &b: &usize| self.cmp_load((a, self.load[a]), (b, self.load[b])).then(b.cmp(&a));
-        (0..self.load.len()).filter(|&target| !stuck[target] && self.load[target] > 0).max_by(by_load)
+        let by_load = |&a: &usize, &b: &usize| {
+            self.cmp_load((a, self.load[a]), (b, self.load[b]))
+                .then(b.cmp(&a))
+        };
+        (0..self.load.len())
+            .filter(|&target| !stuck[target] && self.load[target] > 0)
+            .max_by(by_load)
     }
 
-    /// Finds the shortest chain of exchanges, in distinct rows, that takes one slot off `source` and improves the balance without narrowing any row. Empty if there is none.
+    /// Finds the shortest chain of exchanges, in distinct rows, that takes one slot off `source`
+    /// and improves the balance without narrowing any row. Empty if there is none.
     fn find_unload_path(
         &self,
         source: usize,
@@ -256,10 +346,13 @@ impl<'a> Table<'a> {
                 });
             }
             let by_load = |&&a: &&usize, &&b: &&usize| {
-                self.cmp_load((a, self.load[a]), (b, self.load[b])).then(a.cmp(&b))
+                self.cmp_load((a, self.load[a]), (b, self.load[b]))
+                    .then(a.cmp(&b))
             };
-            if let Some(&best) =
-                next.iter().min_by(by_load).filter(|&&best| self.improves_balance(source, best))
+            if let Some(&best) = next
+                .iter()
+                .min_by(by_load)
+                .filter(|&&best| self.improves_balance(source, best))
             {
                 return trace_path(source, best, &reached);
             }
@@ -268,7 +361,9 @@ impl<'a> Table<'a> {
         Vec::new()
     }
 
-    /// Removes from `others` (grouped by rack) each target that could take a slot of `from` without changing the row's width, and calls `visit` with it and the first such slot. Slots that are already moving are tried first. `counts` is empty before and after.
+    /// Removes from `others` (grouped by rack) each target that could take a slot of `from` without
+    /// changing the row's width, and calls `visit` with it and the first such slot. Slots that are
+    /// already moving are tried first. `counts` is empty before and after.
     fn exchanges(
         &self,
         from: usize,
@@ -279,7 +374,10 @@ impl<'a> Table<'a> {
     ) {
         let mut found = Vec::new();
         for moving in [true, false] {
-            for &at in slots_of[from].iter().filter(|&&at| self.is_moving(at) == moving) {
+            for &at in slots_of[from]
+                .iter()
+                .filter(|&&at| self.is_moving(at) == moving)
+            {
                 if others.is_empty() {
                     return;
                 }
@@ -290,8 +388,12 @@ impl<'a> Table<'a> {
                 row.iter().for_each(|&target| counts.add(target));
                 counts.remove(from);
                 let crowding = counts.crowding(from);
-                // Skip whole racks with a different shard count. With unequal racks, that excludes most targets for nearly every slot.
-                for (_, others) in others.iter_mut().filter(|(rack, _)| counts.in_rack(*rack) == crowding.1) {
+                // Skip whole racks with a different shard count. With unequal racks, that excludes
+                // most targets for nearly every slot.
+                for (_, others) in others
+                    .iter_mut()
+                    .filter(|(rack, _)| counts.in_rack(*rack) == crowding.1)
+                {
                     found.extend(others.extract_if(.., |to| counts.crowding(*to) == crowding));
                 }
                 if !found.is_empty() {
@@ -310,10 +412,15 @@ impl<'a> Table<'a> {
         (0..self.load.len()).any(|target| self.improves_balance(source, target))
     }
 
-    /// Whether moving one slot between two targets lowers the higher of their loads by more than the tolerance.
+    /// Whether moving one slot between two targets lowers the higher of their loads by more than
+    /// the tolerance.
     fn improves_balance(&self, from: usize, to: usize) -> bool {
         let new_load = self.load[to] + 1;
-        self.cmp_load((to, new_load + new_load / BALANCE_TOLERANCE_DIVISOR), (from, self.load[from])).is_lt()
+        self.cmp_load(
+            (to, new_load + new_load / BALANCE_TOLERANCE_DIVISOR),
+            (from, self.load[from]),
+        )
+        .is_lt()
     }
 
     /// Compares slots per weight.
@@ -342,20 +449,27 @@ impl<'a> Table<'a> {
         row.for_each(|number| counts.add(*number as usize));
     }
 
-    /// Removes a row's shards from `counts`. Cheaper than resetting it, since its size is that of the cluster.
+    /// Removes a row's shards from `counts`. Cheaper than resetting it, since its size is that of
+    /// the cluster.
     fn uncount(&self, group: usize, counts: &mut Counts<'_>) {
         let row = self.rows[group].iter().filter(|number| **number != VACANT);
         row.for_each(|number| counts.remove(*number as usize));
     }
 }
 
-/// Returns the gain in width when a shard's crowding changes from `now` to `then`, for nodes, racks and targets.
+/// Returns the gain in width when a shard's crowding changes from `now` to `then`, for nodes, racks
+/// and targets.
 fn spread_gain(now: Crowding, then: Crowding) -> (i32, i32, i32) {
     let less = |now: u16, then: u16| i32::from(now) - i32::from(then);
-    (less(now.0, then.0), less(now.1, then.1), less(now.2, then.2))
+    (
+        less(now.0, then.0),
+        less(now.1, then.1),
+        less(now.2, then.2),
+    )
 }
 
-/// Returns the exchanges from `source` to `end`. Empty if two are in the same row, since each was validated on its own.
+/// Returns the exchanges from `source` to `end`. Empty if two are in the same row, since each was
+/// validated on its own.
 fn trace_path(
     source: usize,
     end: usize,
@@ -365,7 +479,9 @@ fn trace_path(
     let mut rows = BTreeSet::new();
     let mut to = end;
     while to != source {
-        let Some((from, at)) = reached[to] else { return Vec::new() };
+        let Some((from, at)) = reached[to] else {
+            return Vec::new();
+        };
         if !rows.insert(at.0) {
             return Vec::new();
         }

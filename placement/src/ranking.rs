@@ -1,13 +1,15 @@
 //! Ranks targets by load, so that filling a row does not scan all targets for each slot.
 //!
-//! Invariant: [`Ranking::next`] returns either `None` or the same open target as a full scan: the least crowded, then the least loaded, then the one with the lowest draw.
+//! Invariant: [`Ranking::next`] returns either `None` or the same open target as a full scan: the
+//! least crowded, then the least loaded, then the one with the lowest draw.
 
 use crate::spread::{Counts, Domains};
 use crate::{mix, mix_in};
 use std::collections::BTreeMap;
 use tenfour_types::TargetId;
 
-/// Approximate number of candidates drawn per row. Large enough that they are rarely all in racks that the row has already used enough.
+/// Approximate number of candidates drawn per row. Large enough that they are rarely all in racks
+/// that the row has already used enough.
 const CANDIDATES_PER_ROW: usize = 64;
 
 /// The open targets of a table by load, and the best candidates for the current row.
@@ -31,7 +33,10 @@ impl<'a> Ranking<'a> {
             positions,
             candidates: Vec::with_capacity(2 * CANDIDATES_PER_ROW),
         };
-        for (number, slots) in slots.iter().enumerate().filter(|(number, _)| domains.targets[*number].is_open)
+        for (number, slots) in slots
+            .iter()
+            .enumerate()
+            .filter(|(number, _)| domains.targets[*number].is_open)
         {
             ranking.insert(number, *slots);
         }
@@ -72,8 +77,11 @@ impl<'a> Ranking<'a> {
                 true => u64::MAX / same_load.len() as u64 * missing as u64,
                 false => u64::MAX,
             };
-            let drawn = same_load.iter().map(|&(id, number)| (load, mix_in(row, id.0.into()), number));
-            self.candidates.extend(drawn.filter(|(_, draw, _)| *draw <= max_draw));
+            let drawn = same_load
+                .iter()
+                .map(|&(id, number)| (load, mix_in(row, id.0.into()), number));
+            self.candidates
+                .extend(drawn.filter(|(_, draw, _)| *draw <= max_draw));
             if same_load.len() >= missing {
                 break;
             }
@@ -81,15 +89,20 @@ impl<'a> Ranking<'a> {
         self.candidates.sort_unstable();
     }
 
-    /// Returns the next target for the row in `counts`, on a node that the row does not use yet. `None` means that a full scan is needed.
+    /// Returns the next target for the row in `counts`, on a node that the row does not use yet.
+    /// `None` means that a full scan is needed.
     pub(crate) fn next(&self, counts: &Counts<'_>) -> Option<usize> {
         let least = counts.min_crowding_on_unused()?;
-        let mut numbers = self.candidates.iter().map(|(_, _, number)| *number as usize);
+        let mut numbers = self
+            .candidates
+            .iter()
+            .map(|(_, _, number)| *number as usize);
         numbers.find(|number| counts.crowding(*number) == least)
     }
 }
 
-/// Returns slots per weight after adding one slot, in fixed point. Weights have 32 bits, so different loads never round to the same value.
+/// Returns slots per weight after adding one slot, in fixed point. Weights have 32 bits, so
+/// different loads never round to the same value.
 fn load(slots: u64, weight: u64) -> u128 {
     (u128::from(slots + 1) << 64) / u128::from(weight)
 }

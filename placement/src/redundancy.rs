@@ -1,13 +1,17 @@
-//! A stripe's redundancy according to the map: how many shards are missing, and how many more nodes may fail.
+//! A stripe's redundancy according to the map: how many shards are missing, and how many more nodes
+//! may fail.
 //!
-//! The map knows the state of targets, not of shards, so undetected damage is not counted. While a slot is moving, a shard may be on its target or on a source, and counts only if it is certain to be available.
+//! The map knows the state of targets, not of shards, so undetected damage is not counted. While a
+//! slot is moving, a shard may be on its target or on a source, and counts only if it is certain to
+//! be available.
 
 use crate::map::ClusterMap;
 use std::collections::BTreeMap;
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{NodeId, ShardIndex, StripeRow, TargetId};
 
-/// Number of node losses, and of disk losses, that a new stripe must survive however many disks are full. Lower only in clusters too small for it.
+/// Number of node losses, and of disk losses, that a new stripe must survive however many disks are
+/// full. Lower only in clusters too small for it.
 pub(crate) const MIN_TOLERANCE_WHEN_FULL: usize = 2;
 
 /// The redundancy of one stripe.
@@ -30,11 +34,16 @@ impl Redundancy {
 
 impl ClusterMap {
     pub fn redundancy(&self, row: &StripeRow) -> Redundancy {
-        let found: Vec<TargetId> =
-            ShardIndex::all().filter_map(|index| self.shard_holder(row, index)).collect();
+        let found: Vec<TargetId> = ShardIndex::all()
+            .filter_map(|index| self.shard_holder(row, index))
+            .collect();
         let missing = ShardIndex::all().count() - found.len();
         let nodes = found.into_iter().filter_map(|target| self.node_of(target));
-        Redundancy { missing, misplaced: row.overrides.len(), survives: node_tolerance(nodes) }
+        Redundancy {
+            missing,
+            misplaced: row.overrides.len(),
+            survives: node_tolerance(nodes),
+        }
     }
 
     /// Returns a usable target that holds the shard, as far as the map can tell.
@@ -46,7 +55,8 @@ impl ClusterMap {
     }
 }
 
-/// Returns how many arbitrary nodes a stripe can lose, given the node of each shard. `None` if there are fewer than 10 shards.
+/// Returns how many arbitrary nodes a stripe can lose, given the node of each shard. `None` if
+/// there are fewer than 10 shards.
 pub fn node_tolerance(holders: impl Iterator<Item = NodeId>) -> Option<usize> {
     losses_survived(holders)
 }
@@ -58,9 +68,12 @@ pub(crate) fn losses_survived<D: Ord>(holders: impl Iterator<Item = D>) -> Optio
     let mut spare = shards.values().sum::<usize>().checked_sub(DATA_SHARDS)?;
     let mut fullest: Vec<usize> = shards.into_values().collect();
     fullest.sort_unstable_by(|a, b| b.cmp(a));
-    let lost = fullest
-        .into_iter()
-        .take_while(|held| spare.checked_sub(*held).inspect(|left| spare = *left).is_some());
+    let lost = fullest.into_iter().take_while(|held| {
+        spare
+            .checked_sub(*held)
+            .inspect(|left| spare = *left)
+            .is_some()
+    });
     Some(lost.count())
 }
 
@@ -70,7 +83,8 @@ pub fn even_node_tolerance(nodes: usize) -> usize {
     node_tolerance(holders.map(|node| NodeId(node as u32))).unwrap_or(0)
 }
 
-/// Returns the minimum number of node losses that a new stripe must survive with `nodes_up` nodes up, full or not. Full disks may narrow a stripe only this far.
+/// Returns the minimum number of node losses that a new stripe must survive with `nodes_up` nodes
+/// up, full or not. Full disks may narrow a stripe only this far.
 pub fn min_node_tolerance(nodes_up: usize) -> usize {
     even_node_tolerance(nodes_up).min(MIN_TOLERANCE_WHEN_FULL)
 }
@@ -85,9 +99,17 @@ mod tests {
     fn cluster(nodes: u32) -> ClusterMap {
         let mut map = ClusterMap::default();
         for number in 1..=nodes {
-            let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
+            let node = Node {
+                endpoints: Vec::new(),
+                rack: "r".to_owned(),
+                state: NodeState::Up,
+            };
             map.nodes.insert(NodeId(number), node);
-            let target = Target { node: NodeId(number), weight: 1, state: TargetState::Up };
+            let target = Target {
+                node: NodeId(number),
+                weight: 1,
+                state: TargetState::Up,
+            };
             map.targets.insert(TargetId(number), target);
         }
         map.groups = plan(&map, 4);
@@ -95,10 +117,22 @@ mod tests {
     }
 
     fn stripe() -> StripeRow {
-        let id = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 1 };
+        let id = StripeId {
+            meta_group: MetaGroupId(1),
+            lease: LeaseId(1),
+            counter: 1,
+        };
         let (digests, overrides) = ([Digest([0; 16]); 14], Vec::new());
         let (group, epoch) = (GroupId(0), Epoch(1));
-        StripeRow { id, group, epoch, data_bytes: 1, live_bytes: 1, digests, overrides }
+        StripeRow {
+            id,
+            group,
+            epoch,
+            data_bytes: 1,
+            live_bytes: 1,
+            digests,
+            overrides,
+        }
     }
 
     fn redundancy(map: &ClusterMap) -> (usize, Option<usize>) {
@@ -110,7 +144,11 @@ mod tests {
     fn tolerance_counts_nodes_not_targets() {
         assert_eq!(redundancy(&cluster(14)), (0, Some(4)));
         assert_eq!(redundancy(&cluster(7)), (0, Some(2)));
-        assert_eq!(redundancy(&cluster(3)), (0, Some(0)), "five of the fourteen shards are on one node");
+        assert_eq!(
+            redundancy(&cluster(3)),
+            (0, Some(0)),
+            "five of the fourteen shards are on one node"
+        );
         let mut map = cluster(14);
         for number in 1..=5 {
             map.nodes.get_mut(&NodeId(number)).unwrap().state = NodeState::Down;
@@ -120,8 +158,9 @@ mod tests {
 
     #[test]
     fn tolerance_depends_on_usable_nodes() {
-        let survives =
-            |nodes: std::ops::RangeInclusive<usize>| nodes.map(even_node_tolerance).collect::<Vec<_>>();
+        let survives = |nodes: std::ops::RangeInclusive<usize>| {
+            nodes.map(even_node_tolerance).collect::<Vec<_>>()
+        };
         assert_eq!(survives(0..=3), [0; 4]);
         assert_eq!(survives(4..=6), [1; 3]);
         assert_eq!(survives(7..=12), [2; 6]);
@@ -133,11 +172,18 @@ mod tests {
     fn lost_shard_is_missing_until_slot_is_repaired() {
         let mut map = cluster(14);
         map.targets.get_mut(&TargetId(5)).unwrap().state = TargetState::Poisoned;
-        let replaced = Target { node: NodeId(5), weight: 1, state: TargetState::Up };
+        let replaced = Target {
+            node: NodeId(5),
+            weight: 1,
+            state: TargetState::Up,
+        };
         map.targets.insert(TargetId(15), replaced);
         map.groups = rebalance(&map.groups, &map);
         assert_eq!(redundancy(&map), (1, Some(3)));
-        map.groups.iter_mut().flat_map(|row| &mut row.slots).for_each(|slot| slot.sources.clear());
+        map.groups
+            .iter_mut()
+            .flat_map(|row| &mut row.slots)
+            .for_each(|slot| slot.sources.clear());
         assert_eq!(redundancy(&map), (0, Some(4)));
         assert!(map.redundancy(&stripe()).is_full());
     }
@@ -148,9 +194,22 @@ mod tests {
         let home = map.home(&stripe(), ShardIndex::new(3).unwrap()).unwrap();
         let neighbor = map.home(&stripe(), ShardIndex::new(4).unwrap()).unwrap();
         assert_ne!(home, neighbor);
-        let overrides = vec![Override { index: ShardIndex::new(3).unwrap(), target: neighbor }];
-        let redundancy = map.redundancy(&StripeRow { overrides, ..stripe() });
-        assert_eq!((redundancy.missing, redundancy.misplaced, redundancy.survives), (0, 1, Some(3)));
+        let overrides = vec![Override {
+            index: ShardIndex::new(3).unwrap(),
+            target: neighbor,
+        }];
+        let redundancy = map.redundancy(&StripeRow {
+            overrides,
+            ..stripe()
+        });
+        assert_eq!(
+            (
+                redundancy.missing,
+                redundancy.misplaced,
+                redundancy.survives
+            ),
+            (0, 1, Some(3))
+        );
         assert!(!redundancy.is_full());
     }
 }

@@ -1,6 +1,9 @@
 //! Measures how widely a row is spread, by counting its shards per target, node and rack.
 //!
-//! "Most even" means the smallest sum of squares. The three sums are compared in the order nodes, racks, targets. Since the domains nest, a row that no single exchange can widen is optimal (the sums are M-natural-convex over a laminar family: Murota, *Discrete Convex Analysis*, 2003), so checking single exchanges is enough.
+//! "Most even" means the smallest sum of squares. The three sums are compared in the order nodes,
+//! racks, targets. Since the domains nest, a row that no single exchange can widen is optimal (the
+//! sums are M-natural-convex over a laminar family: Murota, *Discrete Convex Analysis*, 2003), so
+//! checking single exchanges is enough.
 
 use crate::map::{ClusterMap, NodeState, TargetState};
 use std::collections::BTreeMap;
@@ -32,22 +35,30 @@ pub(crate) struct DomainTarget {
 }
 
 impl Domains {
-    /// Returns the targets eligible for slots. Excludes nodes that are out, but includes nodes that are down, since those are expected back.
+    /// Returns the targets eligible for slots. Excludes nodes that are out, but includes nodes that
+    /// are down, since those are expected back.
     pub(crate) fn for_eligible_targets(map: &ClusterMap) -> Self {
         Self::new(map, |id| {
             map.targets.get(&id).is_some_and(|target| {
                 target.state == TargetState::Up
-                    && map.nodes.get(&target.node).is_some_and(|node| node.state != NodeState::Out)
+                    && map
+                        .nodes
+                        .get(&target.node)
+                        .is_some_and(|node| node.state != NodeState::Out)
             })
         })
     }
 
-    /// Like `for_eligible_targets`, plus draining and held targets. Their slots count, but they get no new ones.
+    /// Like `for_eligible_targets`, plus draining and held targets. Their slots count, but they get
+    /// no new ones.
     pub(crate) fn for_holding_targets(map: &ClusterMap) -> Self {
         Self::new(map, |id| {
             map.targets.get(&id).is_some_and(|target| {
                 target.state.is_in_service()
-                    && map.nodes.get(&target.node).is_some_and(|node| node.state != NodeState::Out)
+                    && map
+                        .nodes
+                        .get(&target.node)
+                        .is_some_and(|node| node.state != NodeState::Out)
             })
         })
     }
@@ -59,11 +70,16 @@ impl Domains {
         let mut targets = Vec::new();
         let mut nodes = Vec::new();
         for (&id, target) in &map.targets {
-            let Some(node) = map.nodes.get(&target.node).filter(|_| accept(id)) else { continue };
+            let Some(node) = map.nodes.get(&target.node).filter(|_| accept(id)) else {
+                continue;
+            };
             let next_rack = rack_numbers.len();
             let rack_number = *rack_numbers.entry(node.rack.as_str()).or_insert(next_rack);
             let node_number = *node_numbers.entry(target.node).or_insert_with(|| {
-                nodes.push(DomainNode { rack: rack_number, open: Vec::new() });
+                nodes.push(DomainNode {
+                    rack: rack_number,
+                    open: Vec::new(),
+                });
                 nodes.len() - 1
             });
             let weight = u64::from(target.weight.max(1));
@@ -71,18 +87,30 @@ impl Domains {
             if is_open {
                 nodes[node_number].open.push(targets.len());
             }
-            targets.push(DomainTarget { id, weight, is_open, node: node_number, rack: rack_number });
+            targets.push(DomainTarget {
+                id,
+                weight,
+                is_open,
+                node: node_number,
+                rack: rack_number,
+            });
         }
         let mut open_nodes = vec![0; rack_numbers.len()];
         for node in nodes.iter().filter(|node| !node.open.is_empty()) {
             open_nodes[node.rack] += 1;
         }
-        Self { targets, nodes, open_nodes }
+        Self {
+            targets,
+            nodes,
+            open_nodes,
+        }
     }
 
     /// Returns each rack's index and its targets, in order.
     pub(crate) fn targets_of_racks(&self) -> Vec<(usize, Vec<usize>)> {
-        let mut racks: Vec<_> = (0..self.open_nodes.len()).map(|rack| (rack, Vec::new())).collect();
+        let mut racks: Vec<_> = (0..self.open_nodes.len())
+            .map(|rack| (rack, Vec::new()))
+            .collect();
         for (number, target) in self.targets.iter().enumerate() {
             racks[target.rack].1.push(number);
         }
@@ -95,7 +123,9 @@ impl Domains {
 
     /// Returns a target's dense index, if it is included.
     pub(crate) fn find(&self, id: TargetId) -> Option<usize> {
-        self.targets.binary_search_by_key(&id, |target| target.id).ok()
+        self.targets
+            .binary_search_by_key(&id, |target| target.id)
+            .ok()
     }
 }
 
@@ -109,7 +139,8 @@ pub(crate) struct Counts<'a> {
     unused: Vec<u32>,
 }
 
-/// The cost of adding a shard to a target: the shards already on its node, in its rack and on the target itself. Lower is wider.
+/// The cost of adding a shard to a target: the shards already on its node, in its rack and on the
+/// target itself. Lower is wider.
 pub(crate) type Crowding = (u16, u16, u16);
 
 impl<'a> Counts<'a> {
@@ -156,13 +187,20 @@ impl<'a> Counts<'a> {
 
     /// Returns the lowest crowding of any open target, or `None` if there is none.
     pub(crate) fn min_crowding(&self) -> Option<Crowding> {
-        self.min_crowding_on_unused().or_else(|| self.least_crowded().map(|(least, _)| least))
+        self.min_crowding_on_unused()
+            .or_else(|| self.least_crowded().map(|(least, _)| least))
     }
 
-    /// Like `min_crowding`, for nodes without a shard; `None` if every open node has one. Scans racks instead of nodes, and can stop early because a row uses few racks.
+    /// Like `min_crowding`, for nodes without a shard; `None` if every open node has one. Scans
+    /// racks instead of nodes, and can stop early because a row uses few racks.
     pub(crate) fn min_crowding_on_unused(&self) -> Option<Crowding> {
         let mut least = None;
-        for (&in_rack, _) in self.rack.iter().zip(&self.unused).filter(|(_, unused)| **unused > 0) {
+        for (&in_rack, _) in self
+            .rack
+            .iter()
+            .zip(&self.unused)
+            .filter(|(_, unused)| **unused > 0)
+        {
             if in_rack == 0 {
                 return Some((0, 0, 0));
             }
@@ -171,17 +209,29 @@ impl<'a> Counts<'a> {
         least.map(|in_rack| (0, in_rack, 0))
     }
 
-    /// Returns the lowest crowding and the open targets that have it, or `None` if no target is open.
+    /// Returns the lowest crowding and the open targets that have it, or `None` if no target is
+    /// open.
     ///
-    /// Compares nodes first, since a node's targets differ only in their own shard counts, and a map has about ten times as many targets as nodes.
+    /// Compares nodes first, since a node's targets differ only in their own shard counts, and a
+    /// map has about ten times as many targets as nodes.
     pub(crate) fn least_crowded(&self) -> Option<(Crowding, impl Iterator<Item = usize> + Clone)> {
-        let nodes = self.domains.nodes.iter().zip(&self.node).filter(|(node, _)| !node.open.is_empty());
+        let nodes = self
+            .domains
+            .nodes
+            .iter()
+            .zip(&self.node)
+            .filter(|(node, _)| !node.open.is_empty());
         let crowds = nodes.map(|(node, &on_node)| (on_node, self.rack[node.rack], &node.open));
-        let (on_node, in_rack, _) = crowds.clone().min_by_key(|&(on_node, in_rack, _)| (on_node, in_rack))?;
-        let open =
-            crowds.filter(move |crowd| (crowd.0, crowd.1) == (on_node, in_rack)).flat_map(|crowd| crowd.2);
+        let (on_node, in_rack, _) = crowds
+            .clone()
+            .min_by_key(|&(on_node, in_rack, _)| (on_node, in_rack))?;
+        let open = crowds
+            .filter(move |crowd| (crowd.0, crowd.1) == (on_node, in_rack))
+            .flat_map(|crowd| crowd.2);
         let on_target = open.clone().map(|&target| self.target[target]).min()?;
-        let least = open.copied().filter(move |&target| self.target[target] == on_target);
+        let least = open
+            .copied()
+            .filter(move |&target| self.target[target] == on_target);
         Some(((on_node, in_rack, on_target), least))
     }
 }
@@ -200,9 +250,27 @@ mod tests {
             let mut map = ClusterMap::default();
             for id in 0..3 * nodes {
                 let (node, rack) = (NodeId(id % nodes), format!("r{}", id % nodes % racks));
-                map.nodes.insert(node, Node { endpoints: Vec::new(), rack, state: NodeState::Up });
-                let state = if node.0 % 5 == 4 { TargetState::Draining } else { TargetState::Up };
-                map.targets.insert(TargetId(id), Target { node, weight: 1, state });
+                map.nodes.insert(
+                    node,
+                    Node {
+                        endpoints: Vec::new(),
+                        rack,
+                        state: NodeState::Up,
+                    },
+                );
+                let state = if node.0 % 5 == 4 {
+                    TargetState::Draining
+                } else {
+                    TargetState::Up
+                };
+                map.targets.insert(
+                    TargetId(id),
+                    Target {
+                        node,
+                        weight: 1,
+                        state,
+                    },
+                );
             }
             let domains = Domains::for_holding_targets(&map);
             for row in 0..50 {
@@ -216,13 +284,25 @@ mod tests {
                         counts.add(drawn % domains.targets.len());
                     }
                     let (least, targets) = counts.least_crowded().unwrap();
-                    assert_eq!(counts.min_crowding(), Some(least), "{nodes} nodes in {racks} racks");
-                    assert_eq!(counts.min_crowding_on_unused(), Some(least).filter(|least| least.0 == 0));
+                    assert_eq!(
+                        counts.min_crowding(),
+                        Some(least),
+                        "{nodes} nodes in {racks} racks"
+                    );
+                    assert_eq!(
+                        counts.min_crowding_on_unused(),
+                        Some(least).filter(|least| least.0 == 0)
+                    );
                     let is_least = |number: &usize| {
                         domains.targets[*number].is_open && counts.crowding(*number) == least
                     };
-                    let expected: BTreeSet<usize> = (0..domains.targets.len()).filter(is_least).collect();
-                    assert_eq!(targets.collect::<BTreeSet<_>>(), expected, "{nodes} nodes in {racks} racks");
+                    let expected: BTreeSet<usize> =
+                        (0..domains.targets.len()).filter(is_least).collect();
+                    assert_eq!(
+                        targets.collect::<BTreeSet<_>>(),
+                        expected,
+                        "{nodes} nodes in {racks} racks"
+                    );
                 }
             }
         }

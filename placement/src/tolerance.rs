@@ -5,7 +5,8 @@ use crate::redundancy::{MIN_TOLERANCE_WHEN_FULL, losses_survived};
 use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{NodeId, Override, ShardIndex, StripeRow, TargetId};
 
-/// The number of arbitrary nodes, or of arbitrary disks, whose loss leaves ten shards. The two are alternatives and do not add up.
+/// The number of arbitrary nodes, or of arbitrary disks, whose loss leaves ten shards. The two are
+/// alternatives and do not add up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Tolerance {
     /// Nodes, each with all of its disks.
@@ -16,23 +17,36 @@ pub struct Tolerance {
 
 impl Tolerance {
     /// One shard on each of 14 nodes.
-    pub const MAX: Self = Self { nodes: PARITY_SHARDS, disks: PARITY_SHARDS };
+    pub const MAX: Self = Self {
+        nodes: PARITY_SHARDS,
+        disks: PARITY_SHARDS,
+    };
     /// This many nodes satisfy every [floor](Self::floor), however few disks they have.
-    pub const NODES_FOR_ANY_FLOOR: usize = TOTAL_SHARDS.div_ceil(PARITY_SHARDS / MIN_TOLERANCE_WHEN_FULL);
+    pub const NODES_FOR_ANY_FLOOR: usize =
+        TOTAL_SHARDS.div_ceil(PARITY_SHARDS / MIN_TOLERANCE_WHEN_FULL);
 
-    /// The tolerance of a stripe, given the location of each shard; `None` with fewer than ten shards.
+    /// The tolerance of a stripe, given the location of each shard; `None` with fewer than ten
+    /// shards.
     pub fn for_shards(shards: &[(NodeId, TargetId)]) -> Option<Self> {
         let nodes = losses_survived(shards.iter().map(|(node, _)| node))?;
-        Some(Self { nodes, disks: losses_survived(shards.iter())? })
+        Some(Self {
+            nodes,
+            disks: losses_survived(shards.iter())?,
+        })
     }
 
-    /// The tolerance of a stripe that is spread as placement does it: evenly over nodes, and then over each node's disks.
+    /// The tolerance of a stripe that is spread as placement does it: evenly over nodes, and then
+    /// over each node's disks.
     pub fn for_layout(disks_per_node: &[usize]) -> Self {
-        let usable = disks_per_node.iter().filter(|disks| **disks > 0).take(TOTAL_SHARDS);
+        let usable = disks_per_node
+            .iter()
+            .filter(|disks| **disks > 0)
+            .take(TOTAL_SHARDS);
         let mut nodes: Vec<(usize, usize)> = usable.map(|disks| (0, *disks)).collect();
         let mut place = |_| {
             let numbered = nodes.iter_mut().enumerate();
-            let (node, (held, disks)) = numbered.min_by_key(|(_, (held, disks))| (*held, *held / *disks))?;
+            let (node, (held, disks)) =
+                numbered.min_by_key(|(_, (held, disks))| (*held, *held / *disks))?;
             let disk = *held % *disks;
             *held += 1;
             Some((NodeId(node as u32), TargetId(disk as u32)))
@@ -43,7 +57,10 @@ impl Tolerance {
 
     /// Returns the minimum of both tolerances, for nodes and disks separately.
     pub fn lowest(self, other: Self) -> Self {
-        Self { nodes: self.nodes.min(other.nodes), disks: self.disks.min(other.disks) }
+        Self {
+            nodes: self.nodes.min(other.nodes),
+            disks: self.disks.min(other.disks),
+        }
     }
 
     /// Whether this is at least `other`, for both nodes and disks.
@@ -51,19 +68,27 @@ impl Tolerance {
         self.lowest(other) == other
     }
 
-    /// Returns the tolerance that a new stripe must keep when disks are full. A write that cannot keep it is rejected.
+    /// Returns the tolerance that a new stripe must keep when disks are full. A write that cannot
+    /// keep it is rejected.
     pub fn floor(self) -> Self {
-        self.lowest(Self { nodes: MIN_TOLERANCE_WHEN_FULL, disks: MIN_TOLERANCE_WHEN_FULL })
+        self.lowest(Self {
+            nodes: MIN_TOLERANCE_WHEN_FULL,
+            disks: MIN_TOLERANCE_WHEN_FULL,
+        })
     }
 
     /// The most shards of one stripe that a node may hold to keep this tolerance.
     pub fn shards_per_node(self) -> usize {
-        PARITY_SHARDS.checked_div(self.nodes).unwrap_or(TOTAL_SHARDS)
+        PARITY_SHARDS
+            .checked_div(self.nodes)
+            .unwrap_or(TOTAL_SHARDS)
     }
 
     /// The most shards of one stripe that a disk may hold to keep this tolerance.
     pub fn shards_per_disk(self) -> usize {
-        PARITY_SHARDS.checked_div(self.disks).unwrap_or(TOTAL_SHARDS)
+        PARITY_SHARDS
+            .checked_div(self.disks)
+            .unwrap_or(TOTAL_SHARDS)
     }
 
     /// Whether a stripe fits on these disks within both limits.
@@ -79,12 +104,14 @@ impl ClusterMap {
         self.group_tolerance(self.row(row.group)?, &row.overrides)
     }
 
-    /// The current tolerance of all stripes without overrides; `None` if some cannot be read, or if there are no placement groups.
+    /// The current tolerance of all stripes without overrides; `None` if some cannot be read, or if
+    /// there are no placement groups.
     pub fn tolerance(&self) -> Option<Tolerance> {
         self.min_over_groups(|group| self.group_tolerance(group, &[]))
     }
 
-    /// The tolerance of the placement groups once all their disks are in service and no slot is moving.
+    /// The tolerance of the placement groups once all their disks are in service and no slot is
+    /// moving.
     pub fn planned_tolerance(&self) -> Option<Tolerance> {
         self.min_over_groups(|group| self.tolerance_on(group.slots.iter().map(|slot| slot.target)))
     }
@@ -93,10 +120,14 @@ impl ClusterMap {
         &self,
         tolerance_fn: impl Fn(&PlacementGroup) -> Option<Tolerance>,
     ) -> Option<Tolerance> {
-        self.groups.iter().map(tolerance_fn).reduce(|a, b| Some(a?.lowest(b?)))?
+        self.groups
+            .iter()
+            .map(tolerance_fn)
+            .reduce(|a, b| Some(a?.lowest(b?)))?
     }
 
-    /// While slots move, older stripes are on their sources and newer ones on their targets, so the worse of the two counts.
+    /// While slots move, older stripes are on their sources and newer ones on their targets, so the
+    /// worse of the two counts.
     fn group_tolerance(&self, group: &PlacementGroup, overrides: &[Override]) -> Option<Tolerance> {
         let with = |holder: &dyn Fn(&Slot) -> Option<TargetId>| {
             self.tolerance_on(ShardIndex::all().filter_map(|index| {
@@ -110,11 +141,15 @@ impl ClusterMap {
         if group.slots.iter().all(|slot| slot.sources.is_empty()) {
             return Some(older);
         }
-        Some(older.lowest(with(&|slot| self.guaranteed_holder(slot).map(|_| slot.target))?))
+        Some(older.lowest(with(&|slot| {
+            self.guaranteed_holder(slot).map(|_| slot.target)
+        })?))
     }
 
     fn tolerance_on(&self, targets: impl Iterator<Item = TargetId>) -> Option<Tolerance> {
-        let shards: Vec<_> = targets.filter_map(|target| Some((self.node_of(target)?, target))).collect();
+        let shards: Vec<_> = targets
+            .filter_map(|target| Some((self.node_of(target)?, target)))
+            .collect();
         Tolerance::for_shards(&shards)
     }
 }
@@ -128,10 +163,18 @@ mod tests {
     fn cluster(disks_per_node: &[usize]) -> ClusterMap {
         let mut map = ClusterMap::default();
         for (id, disks) in (1..).zip(disks_per_node) {
-            let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
+            let node = Node {
+                endpoints: Vec::new(),
+                rack: "r".to_owned(),
+                state: NodeState::Up,
+            };
             map.nodes.insert(NodeId(id), node);
             for disk in 0..*disks as u32 {
-                let target = Target { node: NodeId(id), weight: 1, state: TargetState::Up };
+                let target = Target {
+                    node: NodeId(id),
+                    weight: 1,
+                    state: TargetState::Up,
+                };
                 map.targets.insert(TargetId(100 * id + disk), target);
             }
         }
@@ -159,7 +202,10 @@ mod tests {
             assert!(expected.floor().fits(layout), "{layout:?}");
         }
         assert_eq!(
-            (Tolerance::for_layout(&[]), ClusterMap::default().tolerance()),
+            (
+                Tolerance::for_layout(&[]),
+                ClusterMap::default().tolerance()
+            ),
             (Tolerance::default(), None)
         );
     }
@@ -170,7 +216,11 @@ mod tests {
         assert!(one_disk.fits(&[4]) && one_disk.fits(&[1, 3]) && !one_disk.fits(&[3]));
         let both = Tolerance { nodes: 1, disks: 2 };
         assert!(both.fits(&[2, 2, 2, 1]) && !both.fits(&[10, 1, 1, 1]) && !both.fits(&[9, 9, 9]));
-        assert!(Tolerance::MAX.floor().fits(&[1; Tolerance::NODES_FOR_ANY_FLOOR]));
+        assert!(
+            Tolerance::MAX
+                .floor()
+                .fits(&[1; Tolerance::NODES_FOR_ANY_FLOOR])
+        );
         assert!(!Tolerance::default().fits(&[]));
     }
 

@@ -9,12 +9,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::sync::oneshot;
 
-/// Resolves when the peer has executed the operation: a WRITE is in its memory, a READ's bytes have arrived, or a message is in its receive queue. This does not imply durability.
+/// Resolves when the peer has executed the operation: a WRITE is in its memory, a READ's bytes have
+/// arrived, or a message is in its receive queue. This does not imply durability.
 ///
-/// On `shm`, a completion costs a wake-up only if it is awaited. A caller that learns the outcome from the peer's next message may keep it until then, or drop it at once. The operation's memory is released when the connection's next event is handled, when a task waits for pool memory, or after at most a second.
+/// On `shm`, a completion costs a wake-up only if it is awaited. A caller that learns the outcome
+/// from the peer's next message may keep it until then, or drop it at once. The operation's memory
+/// is released when the connection's next event is handled, when a task waits for pool memory, or
+/// after at most a second.
 pub struct Completion<T> {
     receiver: oneshot::Receiver<Result<T, OperationError>>,
-    /// Used to tell the connection that a task is waiting. Taken once that is done or no longer needed.
+    /// Used to tell the connection that a task is waiting. Taken once that is done or no longer
+    /// needed.
     interest: Option<Interest>,
 }
 
@@ -40,7 +45,10 @@ impl<T> Future for Completion<T> {
         if polled.is_pending()
             && let Some(interest) = self.interest.take()
         {
-            interest.connection.link.request_completion(interest.sequence);
+            interest
+                .connection
+                .link
+                .request_completion(interest.sequence);
             polled = Pin::new(&mut self.receiver).poll(context);
         }
         polled.map(|received| {

@@ -7,17 +7,20 @@ use tenfour_types::{Scaled, WireEncryption};
 
 /// Maximum size of one SEND, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 10;
-/// Maximum private data in a connection request or response, in bytes. This is the limit of RDMA connection management.
+/// Maximum private data in a connection request or response, in bytes. This is the limit of RDMA
+/// connection management.
 pub const PRIVATE_DATA_BYTES_MAX: usize = 56;
 /// Expiry for a grant that has no time limit, and ends with its connection at the latest.
 pub const WHILE_CONNECTED: Duration = Duration::MAX;
 /// Maximum outstanding operations per connection. Further posts wait.
 pub(crate) const SEND_QUEUE_OPERATIONS: usize = 128;
-/// Maximum messages and immediates per connection waiting for `recv`. Beyond this, the receiver is not ready.
+/// Maximum messages and immediates per connection waiting for `recv`. Beyond this, the receiver is
+/// not ready.
 pub(crate) const RECEIVE_QUEUE_ENTRIES: usize = 256;
 /// Maximum concurrent grants per connection.
 pub(crate) const GRANTS_MAX: usize = 4096;
-/// Maximum connections per domain; more are rejected. A gateway has one per node, and sometimes a second that is about to replace it.
+/// Maximum connections per domain; more are rejected. A gateway has one per node, and sometimes a
+/// second that is about to replace it.
 pub(crate) const CONNECTIONS_MAX: usize = 4096;
 /// Maximum connection requests per listener that are in their handshake or waiting for `accept`.
 pub(crate) const INCOMING_MAX: usize = 256;
@@ -27,17 +30,21 @@ pub(crate) const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(5);
 /// Options for opening a [`crate::Domain`].
 #[derive(Clone, Debug)]
 pub struct DomainConfig {
-    /// At least one provider. Each connection uses the provider of its endpoint, and all share one pool.
+    /// At least one provider. Each connection uses the provider of its endpoint, and all share one
+    /// pool.
     pub providers: Vec<Provider>,
     /// Used in logs, and as the name of the memory in `/proc`.
     pub name: String,
     /// The key that peers must prove they have.
     pub cluster_key: ClusterKey,
-    /// Size of the registered memory in bytes, rounded up to 4 KiB. Only the part in use becomes resident.
+    /// Size of the registered memory in bytes, rounded up to 4 KiB. Only the part in use becomes
+    /// resident.
     pub pool_bytes: usize,
     /// Whether `tcp` connections are encrypted. Defaults to the process-wide setting.
     pub encryption: WireEncryption,
-    /// Whether `shm` and `verbs` connections can be encrypted too; off by default. On such a connection, WRITEs need exclusively owned memory, no byte can be sent twice, and read grants are unavailable. With `encryption = auto`, this happens only if the peer asks for it.
+    /// Whether `shm` and `verbs` connections can be encrypted too; off by default. On such a
+    /// connection, WRITEs need exclusively owned memory, no byte can be sent twice, and read grants
+    /// are unavailable. With `encryption = auto`, this happens only if the peer asks for it.
     pub encrypts_payloads: bool,
     /// Timeouts and other settings that have sensible defaults.
     pub tunables: Tunables,
@@ -58,28 +65,45 @@ impl DomainConfig {
     ) -> Self {
         let (name, encryption) = (name.to_owned(), WireEncryption::of_process());
         let (encrypts_payloads, tunables) = (false, Tunables::default());
-        Self { providers, name, cluster_key, pool_bytes, encryption, encrypts_payloads, tunables }
+        Self {
+            providers,
+            name,
+            cluster_key,
+            pool_bytes,
+            encryption,
+            encrypts_payloads,
+            tunables,
+        }
     }
 }
 
-/// A domain's timeouts and packet marking. All durations except `spin` are multiplied by the process's [`tenfour_types::TimeScale`] when the domain is opened.
+/// A domain's timeouts and packet marking. All durations except `spin` are multiplied by the
+/// process's [`tenfour_types::TimeScale`] when the domain is opened.
 #[derive(Clone, Debug)]
 pub struct Tunables {
-    /// An operation fails with `RetryExceeded` if the peer has not executed it this long after the preceding ones. On `verbs`, also the interval at which an idle connection probes the peer's device. Default 10 s.
+    /// An operation fails with `RetryExceeded` if the peer has not executed it this long after the
+    /// preceding ones. On `verbs`, also the interval at which an idle connection probes the peer's
+    /// device. Default 10 s.
     pub operation_timeout: Duration,
     /// Delay before each retry when the peer's receive queue is full. Default 100 ms.
     pub receiver_not_ready_timer: Duration,
     /// Number of such retries before failing with `ReceiverNotReady`. Default 20.
     pub receiver_not_ready_retries: u32,
-    /// `shm` and `verbs`: how long to busy-poll before sleeping. Trades a whole core for latency, which pays off between two busy processes with a core each. On a shared core, it delays every step by this long. Default zero.
+    /// `shm` and `verbs`: how long to busy-poll before sleeping. Trades a whole core for latency,
+    /// which pays off between two busy processes with a core each. On a shared core, it delays
+    /// every step by this long. Default zero.
     pub spin: Duration,
-    /// `verbs`: the packets' traffic class, six bits of DSCP and two of ECN. Defaults to the process-wide setting, initially [`TRAFFIC_CLASS`].
+    /// `verbs`: the packets' traffic class, six bits of DSCP and two of ECN. Defaults to the
+    /// process-wide setting, initially [`TRAFFIC_CLASS`].
     pub traffic_class: u8,
-    /// `verbs` on InfiniBand: the service level of connections negotiated through HTTP headers. Others get theirs from the subnet manager. Defaults to the process-wide setting, initially 0.
+    /// `verbs` on InfiniBand: the service level of connections negotiated through HTTP headers.
+    /// Others get theirs from the subnet manager. Defaults to the process-wide setting, initially
+    /// 0.
     pub service_level: u8,
 }
 
-/// DSCP 26 with ECN, which vendors' RoCE guides map to lossless priority 3. On other networks it is best effort.
+/// DSCP 26 with ECN, which vendors' RoCE guides map to lossless priority 3. On other networks it is
+/// best effort.
 pub const TRAFFIC_CLASS: u8 = 26 << 2 | 2;
 /// Number of InfiniBand service levels.
 pub const SERVICE_LEVELS: u8 = 16;
@@ -119,14 +143,19 @@ impl Default for Tunables {
 /// Options for an outgoing connection.
 #[derive(Clone, Debug)]
 pub struct ConnectOptions {
-    /// Sent to the peer before it decides whether to accept. At most [`PRIVATE_DATA_BYTES_MAX`] bytes.
+    /// Sent to the peer before it decides whether to accept. At most [`PRIVATE_DATA_BYTES_MAX`]
+    /// bytes.
     pub private_data: Vec<u8>,
-    /// Timeout for establishing the connection; multiplied by the process's [`tenfour_types::TimeScale`].
+    /// Timeout for establishing the connection; multiplied by the process's
+    /// [`tenfour_types::TimeScale`].
     pub deadline: Duration,
 }
 
 impl Default for ConnectOptions {
     fn default() -> Self {
-        Self { private_data: Vec::new(), deadline: Duration::from_secs(10) }
+        Self {
+            private_data: Vec::new(),
+            deadline: Duration::from_secs(10),
+        }
     }
 }

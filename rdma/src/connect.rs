@@ -12,31 +12,47 @@ use tenfour_types::Scaled;
 use tokio::time::timeout;
 
 impl Domain {
-    /// Returns the peer's advertised endpoints that are usable from this host, in the order to try them. The peer's order is kept, except that among endpoints of one provider, those that match this host's ports come first. Different values of `rotation` spread connections over equally good endpoints.
+    /// Returns the peer's advertised endpoints that are usable from this host, in the order to try
+    /// them. The peer's order is kept, except that among endpoints of one provider, those that
+    /// match this host's ports come first. Different values of `rotation` spread connections over
+    /// equally good endpoints.
     pub fn candidate_endpoints(&self, advertised: &[String], rotation: usize) -> Vec<Endpoint> {
-        let parsed = advertised.iter().filter_map(|text| text.parse::<Advertised>().ok());
-        let usable = parsed.filter(|each| each.is_reachable() && self.supports(each.endpoint.provider()));
+        let parsed = advertised
+            .iter()
+            .filter_map(|text| text.parse::<Advertised>().ok());
+        let usable =
+            parsed.filter(|each| each.is_reachable() && self.supports(each.endpoint.provider()));
         spread(usable.map(|each| each.endpoint).collect(), rotation)
     }
 
     /// Connects, authenticates with the cluster key, and waits for the peer to accept or reject.
-    pub async fn connect(&self, to: &Endpoint, options: ConnectOptions) -> Result<Connection, ConnectError> {
+    pub async fn connect(
+        &self,
+        to: &Endpoint,
+        options: ConnectOptions,
+    ) -> Result<Connection, ConnectError> {
         if options.private_data.len() > PRIVATE_DATA_BYTES_MAX {
             return Err(ConnectError::PrivateDataTooLong);
         }
         if !self.supports(to.provider()) {
-            return Err(ConnectError::WrongProvider { endpoint: to.provider() });
+            return Err(ConnectError::WrongProvider {
+                endpoint: to.provider(),
+            });
         }
         let deadline = options.deadline.scaled();
         let connected = timeout(deadline, async {
             let endpoints = to.resolved().await?;
-            // Split the deadline among the addresses, so that one that drops packets cannot use all of it.
+            // Split the deadline among the addresses, so that one that drops packets cannot use all
+            // of it.
             let share = deadline / endpoints.len().max(1) as u32;
             let mut connected = Err(ConnectError::Timeout);
             for endpoint in &endpoints {
-                connected = timeout(share, self.connect_at(endpoint, options.private_data.clone()))
-                    .await
-                    .unwrap_or(Err(ConnectError::Timeout));
+                connected = timeout(
+                    share,
+                    self.connect_at(endpoint, options.private_data.clone()),
+                )
+                .await
+                .unwrap_or(Err(ConnectError::Timeout));
                 if matches!(connected, Ok(_) | Err(ConnectError::Rejected)) {
                     break;
                 }
@@ -46,7 +62,11 @@ impl Domain {
         connected.await.map_err(|_| ConnectError::Timeout)?
     }
 
-    async fn connect_at(&self, to: &Endpoint, private_data: Vec<u8>) -> Result<Connection, ConnectError> {
+    async fn connect_at(
+        &self,
+        to: &Endpoint,
+        private_data: Vec<u8>,
+    ) -> Result<Connection, ConnectError> {
         let (reserved, local) = (self.reserve_connection()?, self.local());
         let link = match to {
             Endpoint::Shm(path) => Link::Shm(shm::connect(local, path, private_data).await?),
@@ -55,9 +75,14 @@ impl Domain {
             Endpoint::Verbs(address) => {
                 Link::Verbs(verbs::connect(local, self.devices()?, *address, private_data).await?)
             }
-            // Unreachable in practice: a domain has no provider that the build lacks, and names are already resolved.
+            // Unreachable in practice: a domain has no provider that the build lacks, and names are
+            // already resolved.
             #[cfg(not(feature = "verbs"))]
-            Endpoint::Verbs(_) => return Err(ConnectError::WrongProvider { endpoint: to.provider() }),
+            Endpoint::Verbs(_) => {
+                return Err(ConnectError::WrongProvider {
+                    endpoint: to.provider(),
+                });
+            }
             Endpoint::TcpHost(_) | Endpoint::VerbsHost(_) => {
                 return Err(ConnectError::Io(std::io::ErrorKind::InvalidInput.into()));
             }

@@ -12,8 +12,8 @@ use crate::engine::send_queue::{Completer, Operation};
 use crate::link::Link;
 use crate::sealed;
 use crate::{
-    Buffer, ConnectionError, DeviceRegion, Frozen, GrantError, NotGranted, OperationError, Pool, Provider,
-    Remote,
+    Buffer, ConnectionError, DeviceRegion, Frozen, GrantError, NotGranted, OperationError, Pool,
+    Provider, Remote,
 };
 use bytes::Bytes;
 use std::fmt;
@@ -25,7 +25,8 @@ use tenfour_types::Scaled;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// How long `close` waits for the peer to release our memory. After that, the release continues in the background.
+/// How long `close` waits for the peer to release our memory. After that, the release continues in
+/// the background.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
 
 /// One end of a reliable, ordered connection. Clones share it, and dropping the last one closes it.
@@ -36,7 +37,9 @@ pub struct Connection {
 
 impl Connection {
     pub(crate) fn new(link: OpenLink) -> Self {
-        Self { handle: Arc::new(link) }
+        Self {
+            handle: Arc::new(link),
+        }
     }
 
     #[cfg(all(test, feature = "verbs"))]
@@ -44,7 +47,8 @@ impl Connection {
         &self.handle.link
     }
 
-    /// Allows the peer to WRITE to exactly this range of the buffer, over this connection. On failure, the error returns the buffer.
+    /// Allows the peer to WRITE to exactly this range of the buffer, over this connection. On
+    /// failure, the error returns the buffer.
     pub fn grant_write(
         &self,
         buffer: Buffer,
@@ -53,7 +57,10 @@ impl Connection {
     ) -> Result<Grant<Open>, NotGranted> {
         let queue_pair = self.queue_pair();
         if !queue_pair.pool.owns(&buffer) {
-            return Err(NotGranted { error: GrantError::OtherDomain, buffer });
+            return Err(NotGranted {
+                error: GrantError::OtherDomain,
+                buffer,
+            });
         }
         let link = &self.handle.link;
         let keys = link.key_allocator(buffer.host().cloned());
@@ -84,7 +91,9 @@ impl Connection {
         Ok(granted)
     }
 
-    /// Allows the peer to READ exactly this range of device memory. Requires an unencrypted `verbs` connection; on others it fails with [`GrantError::NotShared`], and the caller must send a copy.
+    /// Allows the peer to READ exactly this range of device memory. Requires an unencrypted `verbs`
+    /// connection; on others it fails with [`GrantError::NotShared`], and the caller must send a
+    /// copy.
     pub fn grant_device_read(
         &self,
         region: &DeviceRegion,
@@ -128,7 +137,9 @@ impl Connection {
         Ok(granted)
     }
 
-    /// Whether these bytes can be the source of a WRITE without being copied into the pool. Pool memory always can. External memory cannot on `shm`, and can on `verbs` if the device accepts it. On a connection that encrypts payloads, only whole, exclusively owned buffers can.
+    /// Whether these bytes can be the source of a WRITE without being copied into the pool. Pool
+    /// memory always can. External memory cannot on `shm`, and can on `verbs` if the device accepts
+    /// it. On a connection that encrypts payloads, only whole, exclusively owned buffers can.
     pub fn can_send(&self, source: &Frozen) -> bool {
         !self.is_inaccessible(source) && self.handle.link.prepare(source.host()).is_ok()
     }
@@ -139,7 +150,9 @@ impl Connection {
             || (self.queue_pair().payload_cipher().is_some() && !source.is_unique())
     }
 
-    /// Waits for space in the send queue, and posts a one-sided WRITE of all of `source` to the start of `to`. With immediate data, the peer is notified through [`Connection::recv`]. An empty WRITE needs no grant.
+    /// Waits for space in the send queue, and posts a one-sided WRITE of all of `source` to the
+    /// start of `to`. With immediate data, the peer is notified through [`Connection::recv`]. An
+    /// empty WRITE needs no grant.
     pub async fn post_write(
         &self,
         source: Frozen,
@@ -147,11 +160,24 @@ impl Connection {
         immediate: Option<u32>,
     ) -> Result<Completion<()>, OperationError> {
         self.check_write(&source, to)?;
-        self.post_unit([], Operation::Write { source, to, immediate }).await
+        self.post_unit(
+            [],
+            Operation::Write {
+                source,
+                to,
+                immediate,
+            },
+        )
+        .await
     }
 
-    /// Waits for space in the send queue, and posts a one-sided READ of all of `from` into the start of `into`. The completion returns the buffer.
-    pub async fn post_read(&self, into: Buffer, from: Remote) -> Result<Completion<Buffer>, OperationError> {
+    /// Waits for space in the send queue, and posts a one-sided READ of all of `from` into the
+    /// start of `into`. The completion returns the buffer.
+    pub async fn post_read(
+        &self,
+        into: Buffer,
+        from: Remote,
+    ) -> Result<Completion<Buffer>, OperationError> {
         if !self.queue_pair().pool.owns(&into) || into.len() < from.bytes as usize {
             return Err(OperationError::LocalProtection);
         }
@@ -165,13 +191,15 @@ impl Connection {
         Ok(Completion::new(receiver, self.interest(sequence)))
     }
 
-    /// Waits for space in the send queue, and posts a message of at most [`MESSAGE_BYTES_MAX`] bytes.
+    /// Waits for space in the send queue, and posts a message of at most [`MESSAGE_BYTES_MAX`]
+    /// bytes.
     pub async fn post_send(&self, message: Bytes) -> Result<Completion<()>, OperationError> {
         check_message(&message)?;
         self.post_unit([], Operation::Send { message }).await
     }
 
-    /// Posts a WRITE followed by a SEND, with one doorbell and one completion. The data is in place before the message is received.
+    /// Posts a WRITE followed by a SEND, with one doorbell and one completion. The data is in place
+    /// before the message is received.
     pub async fn post_write_then_send(
         &self,
         source: Frozen,
@@ -180,7 +208,14 @@ impl Connection {
     ) -> Result<Completion<()>, OperationError> {
         self.check_write(&source, to)?;
         check_message(&message)?;
-        let write = (Operation::Write { source, to, immediate: None }, Completer::ByNext);
+        let write = (
+            Operation::Write {
+                source,
+                to,
+                immediate: None,
+            },
+            Completer::ByNext,
+        );
         self.post_unit([write], Operation::Send { message }).await
     }
 
@@ -204,37 +239,48 @@ impl Connection {
         self.post_send(message).await?.await
     }
 
-    /// Returns the next message or immediate, in the order the peer posted them. Anything that arrived before a connection failure is still delivered. Meant for a single consumer: two would each get some of the messages. Cancel safe.
+    /// Returns the next message or immediate, in the order the peer posted them. Anything that
+    /// arrived before a connection failure is still delivered. Meant for a single consumer: two
+    /// would each get some of the messages. Cancel safe.
     pub async fn recv(&self) -> Result<Received, ConnectionError> {
         let queue_pair = self.queue_pair();
         loop {
             let received = queue_pair.receives.receive().await?;
-            let Some(payloads) = queue_pair.payload_cipher() else { return Ok(received) };
+            let Some(payloads) = queue_pair.payload_cipher() else {
+                return Ok(received);
+            };
             match sealed::open(queue_pair, payloads, &received) {
                 Ok(Some(received)) => return Ok(received),
                 Ok(None) => {}
-                Err(error) => {
-                    self.handle.link.fail(ConnectionError::Rejected(error), OperationError::Flushed)
-                }
+                Err(error) => self
+                    .handle
+                    .link
+                    .fail(ConnectionError::Rejected(error), OperationError::Flushed),
             }
         }
     }
 
-    /// Returns the domain's pool. With several NUMA nodes, it prefers memory near this connection's device.
+    /// Returns the domain's pool. With several NUMA nodes, it prefers memory near this connection's
+    /// device.
     pub fn pool(&self) -> &Pool {
         &self.queue_pair().pool
     }
 
     /// Returns the private data that the peer sent when it connected or accepted.
     pub fn peer_private_data(&self) -> &[u8] {
-        self.queue_pair().peer_private_data.get().map_or(&[], Vec::as_slice)
+        self.queue_pair()
+            .peer_private_data
+            .get()
+            .map_or(&[], Vec::as_slice)
     }
 
     pub fn provider(&self) -> Provider {
         self.handle.link.provider()
     }
 
-    /// Returns a value unique to this encrypted connection and known only to its two ends. Authenticating over it rules out a man in the middle, even one who has the cluster key. `None` on a plaintext connection.
+    /// Returns a value unique to this encrypted connection and known only to its two ends.
+    /// Authenticating over it rules out a man in the middle, even one who has the cluster key.
+    /// `None` on a plaintext connection.
     pub fn channel_binding(&self) -> Option<[u8; 32]> {
         self.queue_pair().protection.get()?.binding
     }
@@ -244,12 +290,17 @@ impl Connection {
         self.channel_binding().is_some()
     }
 
-    /// Whether this end asked for encryption. If the peer supports it, the connection is then encrypted, unless the handshake was tampered with.
+    /// Whether this end asked for encryption. If the peer supports it, the connection is then
+    /// encrypted, unless the handshake was tampered with.
     pub fn wanted_encryption(&self) -> bool {
-        self.queue_pair().protection.get().is_some_and(|protection| protection.is_preferred)
+        self.queue_pair()
+            .protection
+            .get()
+            .is_some_and(|protection| protection.is_preferred)
     }
 
-    /// Returns the descriptor whose closing tells the peer that this process has exited. A forked child inherits it, and a killed parent appears alive as long as the child keeps it open.
+    /// Returns the descriptor whose closing tells the peer that this process has exited. A forked
+    /// child inherits it, and a killed parent appears alive as long as the child keeps it open.
     pub fn liveness_fd(&self) -> BorrowedFd<'_> {
         self.handle.link.liveness_fd()
     }
@@ -259,7 +310,8 @@ impl Connection {
         self.queue_pair().id
     }
 
-    /// Whether the connection is not in the error state. This does not probe the peer, so it reflects only failures already noticed.
+    /// Whether the connection is not in the error state. This does not probe the peer, so it
+    /// reflects only failures already noticed.
     pub fn is_connected(&self) -> bool {
         self.queue_pair().error().is_none()
     }
@@ -274,7 +326,8 @@ impl Connection {
         self.queue_pair().failed().await;
     }
 
-    /// Enters the error state, flushing all outstanding operations and notifying the peer. Waits briefly for the peer to release our memory; any that it still holds stays in quarantine.
+    /// Enters the error state, flushing all outstanding operations and notifying the peer. Waits
+    /// briefly for the peer to release our memory; any that it still holds stays in quarantine.
     pub async fn close(&self) {
         let link = &self.handle.link;
         link.fail(ConnectionError::Closed, OperationError::Flushed);
@@ -288,7 +341,10 @@ impl Connection {
 
     fn interest(&self, sequence: u64) -> Option<Interest> {
         match self.handle.link {
-            Link::Shm(_) => Some(Interest { connection: self.handle.clone(), sequence }),
+            Link::Shm(_) => Some(Interest {
+                connection: self.handle.clone(),
+                sequence,
+            }),
             Link::Tcp(_) => None,
             #[cfg(feature = "verbs")]
             Link::Verbs(_) => None,
@@ -309,7 +365,9 @@ impl Connection {
         last: Operation,
     ) -> Result<Completion<()>, OperationError> {
         let (done, receiver) = oneshot::channel();
-        let sequence = self.post(chain.into_iter().chain([(last, Completer::Unit(done))])).await?;
+        let sequence = self
+            .post(chain.into_iter().chain([(last, Completer::Unit(done))]))
+            .await?;
         Ok(Completion::new(receiver, self.interest(sequence)))
     }
 
@@ -327,7 +385,8 @@ impl Connection {
                 link.request_completion(u64::MAX);
             }
             let reserved = sends.reserve(queue_entries).await?;
-            // Hold the guard while posting, so that operations are posted in the order they are sealed.
+            // Hold the guard while posting, so that operations are posted in the order they are
+            // sealed.
             let mut sealing = payloads.seal();
             let posted = link.post(sealed::seal(&mut sealing, chain)?.into_iter())?;
             reserved.commit();

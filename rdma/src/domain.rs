@@ -1,6 +1,9 @@
-//! A domain: one registered pool, the providers for its connections, and a watchdog for their timeouts.
+//! A domain: one registered pool, the providers for its connections, and a watchdog for their
+//! timeouts.
 //!
-//! Pool memory can be used on any of the connections, so one fan-out may reach some peers over shared memory and others over TCP. The `shm` module describes what peers can see of the pool; peers that must not see it need a separate domain.
+//! Pool memory can be used on any of the connections, so one fan-out may reach some peers over
+//! shared memory and others over TCP. The `shm` module describes what peers can see of the pool;
+//! peers that must not see it need a separate domain.
 
 use crate::config::{CONNECTIONS_MAX, DomainConfig};
 use crate::link::{Link, WeakLink};
@@ -24,7 +27,8 @@ pub struct Domain {
 }
 
 struct Shared {
-    /// Declared before the pool so that it is dropped first: the devices hold the pool's registrations.
+    /// Declared before the pool so that it is dropped first: the devices hold the pool's
+    /// registrations.
     #[cfg(feature = "verbs")]
     devices: Option<Arc<verbs::Devices>>,
     local: LocalEnd,
@@ -40,14 +44,21 @@ struct Links {
 }
 
 impl Domain {
-    /// Opens a domain and registers its pool. Does not listen or connect, and needs no async runtime.
+    /// Opens a domain and registers its pool. Does not listen or connect, and needs no async
+    /// runtime.
     pub fn open(mut config: DomainConfig) -> Result<Domain, OpenError> {
         if config.providers.is_empty() {
             return Err(OpenError::NoProvider);
         }
-        config.providers.iter().try_for_each(|provider| provider.available())?;
+        config
+            .providers
+            .iter()
+            .try_for_each(|provider| provider.available())?;
         config.tunables = config.tunables.scaled();
-        let pool = pool(&config).map_err(|source| OpenError::Memory { bytes: config.pool_bytes, source })?;
+        let pool = pool(&config).map_err(|source| OpenError::Memory {
+            bytes: config.pool_bytes,
+            source,
+        })?;
         let shared = Arc::new(Shared {
             #[cfg(feature = "verbs")]
             devices: devices(&config, &pool)?,
@@ -57,18 +68,32 @@ impl Domain {
         let weak = Arc::downgrade(&shared);
         shared.local.pool.on_shortage(move || {
             let shared = weak.upgrade();
-            let links =
-                shared.map(|shared| shared.links.lock().all.iter().flat_map(WeakLink::upgrade).collect());
+            let links = shared.map(|shared| {
+                shared
+                    .links
+                    .lock()
+                    .all
+                    .iter()
+                    .flat_map(WeakLink::upgrade)
+                    .collect()
+            });
             let links: Vec<Link> = links.unwrap_or_default();
-            links.iter().for_each(|link| link.request_completion(u64::MAX));
+            links
+                .iter()
+                .for_each(|link| link.request_completion(u64::MAX));
         });
         Ok(Self { shared })
     }
 
-    /// Like [`Domain::open`], but on failure logs a warning and retries without the `optional` providers.
-    pub fn open_with_fallback(config: DomainConfig, optional: &[Provider]) -> Result<Domain, OpenError> {
+    /// Like [`Domain::open`], but on failure logs a warning and retries without the `optional`
+    /// providers.
+    pub fn open_with_fallback(
+        config: DomainConfig,
+        optional: &[Provider],
+    ) -> Result<Domain, OpenError> {
         let mut rest = config.clone();
-        rest.providers.retain(|provider| !optional.contains(provider));
+        rest.providers
+            .retain(|provider| !optional.contains(provider));
         match Self::open(config) {
             Err(error) if !rest.providers.is_empty() => {
                 tracing::warn!(%error, without = ?optional, "failed to open an optional fabric provider; continuing without it");
@@ -100,7 +125,10 @@ impl Domain {
     /// Returns the domain's RDMA devices, or an error if it does not use `verbs`.
     #[cfg(feature = "verbs")]
     pub(crate) fn devices(&self) -> std::io::Result<&Arc<verbs::Devices>> {
-        self.shared.devices.as_ref().ok_or_else(|| std::io::ErrorKind::Unsupported.into())
+        self.shared
+            .devices
+            .as_ref()
+            .ok_or_else(|| std::io::ErrorKind::Unsupported.into())
     }
 
     /// Reserves capacity for one connection, within `CONNECTIONS_MAX`.
@@ -113,7 +141,9 @@ impl Domain {
             return Err(ConnectError::TooMany);
         }
         links.reserved += 1;
-        Ok(Reservation { domain: self.clone() })
+        Ok(Reservation {
+            domain: self.clone(),
+        })
     }
 }
 
@@ -138,7 +168,10 @@ fn devices(config: &DomainConfig, pool: &Pool) -> Result<Option<Arc<verbs::Devic
         return Ok(None);
     }
     let devices = verbs::Devices::open(pool, config.tunables.spin);
-    devices.map(Some).map_err(|source| OpenError::Device { bytes: config.pool_bytes, source })
+    devices.map(Some).map_err(|source| OpenError::Device {
+        bytes: config.pool_bytes,
+        source,
+    })
 }
 
 /// Capacity for one more connection, released on drop.
@@ -154,7 +187,10 @@ impl Reservation {
         links.all.push(link.downgrade());
         if !std::mem::replace(&mut links.watched, true) {
             let interval = WATCH_INTERVAL.min(shared.local.config.tunables.operation_timeout / 2);
-            tokio::spawn(watchdog(Arc::downgrade(shared), interval.max(Duration::from_millis(10))));
+            tokio::spawn(watchdog(
+                Arc::downgrade(shared),
+                interval.max(Duration::from_millis(10)),
+            ));
         }
         OpenLink::new(link, self.domain.clone())
     }
@@ -175,29 +211,39 @@ pub(crate) struct OpenLink {
 
 impl OpenLink {
     pub(crate) fn new(link: Link, domain: Domain) -> Self {
-        Self { link, _domain: domain }
+        Self {
+            link,
+            _domain: domain,
+        }
     }
 }
 
 impl Drop for OpenLink {
     fn drop(&mut self) {
-        self.link.fail(ConnectionError::Closed, OperationError::Flushed);
+        self.link
+            .fail(ConnectionError::Closed, OperationError::Flushed);
     }
 }
 
-/// Fails connections whose peer has stopped executing operations. Exits when no connections are left.
+/// Fails connections whose peer has stopped executing operations. Exits when no connections are
+/// left.
 async fn watchdog(shared: Weak<Shared>, interval: Duration) {
     loop {
         tokio::time::sleep(interval).await;
-        let Some(shared) = shared.upgrade() else { return };
+        let Some(shared) = shared.upgrade() else {
+            return;
+        };
         let mut late = Vec::new();
         {
             let mut links = shared.links.lock();
             links.all.retain(|weak| {
-                let Some(link) = weak.upgrade() else { return false };
+                let Some(link) = weak.upgrade() else {
+                    return false;
+                };
                 // Process pending completions first, so that none of them counts as late.
                 link.request_completion(0);
-                if link.queue_pair().sends.oldest_age() > Some(shared.local.config.tunables.operation_timeout)
+                if link.queue_pair().sends.oldest_age()
+                    > Some(shared.local.config.tunables.operation_timeout)
                 {
                     late.push(link);
                 }
@@ -217,6 +263,12 @@ async fn watchdog(shared: Weak<Shared>, interval: Duration) {
 
 impl fmt::Debug for Domain {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "Domain({}, {:?}, {:?})", self.shared.local.config.name, self.providers(), self.pool())
+        write!(
+            out,
+            "Domain({}, {:?}, {:?})",
+            self.shared.local.config.name,
+            self.providers(),
+            self.pool()
+        )
     }
 }

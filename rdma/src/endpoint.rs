@@ -1,4 +1,6 @@
-//! Fabric endpoints: `shm:/path/fabric.sock`, `tcp:127.0.0.1:7001`, `verbs:10.77.0.1:7001`, or with a host name, `tcp:node-4.lan:7001`. Every build can parse all of them; [`Provider::available`] says which it can use.
+//! Fabric endpoints: `shm:/path/fabric.sock`, `tcp:127.0.0.1:7001`, `verbs:10.77.0.1:7001`, or with
+//! a host name, `tcp:node-4.lan:7001`. Every build can parse all of them; [`Provider::available`]
+//! says which it can use.
 
 pub(crate) mod advertised;
 pub(crate) mod resolve;
@@ -32,7 +34,9 @@ pub struct Unavailable {
 
 impl Unavailable {
     pub(crate) fn new(reason: impl Into<String>) -> Self {
-        Self { reason: reason.into() }
+        Self {
+            reason: reason.into(),
+        }
     }
 }
 
@@ -74,16 +78,21 @@ pub enum Endpoint {
     VerbsHost(HostName),
 }
 
-/// The text is not `shm:PATH`, `tcp:ADDRESS:PORT` or `verbs:ADDRESS:PORT`. The address may be a host name.
+/// The text is not `shm:PATH`, `tcp:ADDRESS:PORT` or `verbs:ADDRESS:PORT`. The address may be a
+/// host name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("invalid fabric endpoint {text:?}: expected shm:PATH, tcp:ADDRESS:PORT or verbs:ADDRESS:PORT")]
+#[error(
+    "invalid fabric endpoint {text:?}: expected shm:PATH, tcp:ADDRESS:PORT or verbs:ADDRESS:PORT"
+)]
 pub struct EndpointError {
     text: String,
 }
 
 impl EndpointError {
     pub(crate) fn new(text: &str) -> Self {
-        Self { text: text.to_owned() }
+        Self {
+            text: text.to_owned(),
+        }
     }
 }
 
@@ -112,7 +121,8 @@ impl Endpoint {
         }
     }
 
-    /// Resolves a host name into one endpoint per current address, in the order to try them. Other endpoints are returned unchanged.
+    /// Resolves a host name into one endpoint per current address, in the order to try them. Other
+    /// endpoints are returned unchanged.
     pub async fn resolved(&self) -> io::Result<Vec<Self>> {
         Ok(match self {
             Self::TcpHost(name) => resolve(name).await?.into_iter().map(Self::Tcp).collect(),
@@ -121,18 +131,23 @@ impl Endpoint {
         })
     }
 
-    /// Like `resolved`, but returns the addresses to listen on. For `verbs`, the name must resolve to the device's address.
+    /// Like `resolved`, but returns the addresses to listen on. For `verbs`, the name must resolve
+    /// to the device's address.
     pub(crate) async fn resolve_for_listen(&self) -> io::Result<Vec<Self>> {
         let endpoints = self.resolved().await?;
         let found = endpoints.iter().filter_map(Self::ip).collect();
         Ok(match self {
             Self::TcpHost(name) => {
                 let endpoints = listen_addresses_for_name(name.name(), found)?.into_iter();
-                endpoints.map(|address| Self::Tcp(SocketAddr::new(address, name.port()))).collect()
+                endpoints
+                    .map(|address| Self::Tcp(SocketAddr::new(address, name.port())))
+                    .collect()
             }
             Self::VerbsHost(name) => {
                 let endpoints = reachable_addresses(name.name(), found)?.into_iter();
-                endpoints.map(|address| Self::Verbs(SocketAddr::new(address, name.port()))).collect()
+                endpoints
+                    .map(|address| Self::Verbs(SocketAddr::new(address, name.port())))
+                    .collect()
             }
             Self::Shm(_) | Self::Tcp(_) | Self::Verbs(_) => endpoints,
         })
@@ -146,11 +161,16 @@ impl Endpoint {
         }
     }
 
-    /// Returns the endpoint to advertise: the host name, if any, with the port that was actually bound.
+    /// Returns the endpoint to advertise: the host name, if any, with the port that was actually
+    /// bound.
     pub(crate) fn with_port_of(&self, listening: Self) -> Self {
         match (self, listening) {
-            (Self::TcpHost(name), Self::Tcp(address)) => Self::TcpHost(name.with_port(address.port())),
-            (Self::VerbsHost(name), Self::Verbs(address)) => Self::VerbsHost(name.with_port(address.port())),
+            (Self::TcpHost(name), Self::Tcp(address)) => {
+                Self::TcpHost(name.with_port(address.port()))
+            }
+            (Self::VerbsHost(name), Self::Verbs(address)) => {
+                Self::VerbsHost(name.with_port(address.port()))
+            }
             (_, listening) => listening,
         }
     }
@@ -191,10 +211,17 @@ mod tests {
         if cfg!(feature = "verbs") {
             return;
         }
-        let config =
-            crate::DomainConfig::new(Provider::Verbs, "test", crate::ClusterKey::generate(), 1 << 20);
+        let config = crate::DomainConfig::new(
+            Provider::Verbs,
+            "test",
+            crate::ClusterKey::generate(),
+            1 << 20,
+        );
         let rejected = crate::Domain::open(config).unwrap_err();
-        assert!(rejected.to_string().contains("build with --features verbs"), "{rejected}");
+        assert!(
+            rejected.to_string().contains("build with --features verbs"),
+            "{rejected}"
+        );
     }
 
     #[test]
@@ -209,7 +236,15 @@ mod tests {
         ] {
             assert_eq!(text.parse::<Endpoint>().unwrap().to_string(), text);
         }
-        for text in ["", "shm:", "tcp:", "tcp:10.0.0:1", "verbs:rxe0", "udp:127.0.0.1:1", "/run/x"] {
+        for text in [
+            "",
+            "shm:",
+            "tcp:",
+            "tcp:10.0.0:1",
+            "verbs:rxe0",
+            "udp:127.0.0.1:1",
+            "/run/x",
+        ] {
             assert!(text.parse::<Endpoint>().is_err(), "{text}");
         }
     }

@@ -5,16 +5,19 @@ use crate::{Buffer, HandshakeError, Provider, Unavailable};
 use std::io;
 use thiserror::Error;
 
-/// Why an operation failed; modelled on `ibv_wc_status`. The connection is in its error state afterwards, unless the variant says that nothing was posted.
+/// Why an operation failed; modelled on `ibv_wc_status`. The connection is in its error state
+/// afterwards, unless the variant says that nothing was posted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum OperationError {
-    /// The peer has not granted this access: the key, range, right or connection is wrong, or the grant was revoked, sealed or has expired.
+    /// The peer has not granted this access: the key, range, right or connection is wrong, or the
+    /// grant was revoked, sealed or has expired.
     #[error("remote access error: the peer has not granted this access")]
     RemoteAccess,
     /// The memory belongs to another domain, or is too short for the operation. Nothing was posted.
     #[error("local protection error: the buffer is too short or belongs to another domain")]
     LocalProtection,
-    /// An earlier operation failed, or the connection was closed. This operation may or may not have been executed.
+    /// An earlier operation failed, or the connection was closed. This operation may or may not
+    /// have been executed.
     #[error("operation flushed: the connection has failed or was closed")]
     Flushed,
     /// The peer's receive queue stayed full.
@@ -34,7 +37,10 @@ pub enum OperationError {
 impl OperationError {
     /// Whether the same operation can succeed over a fresh connection.
     pub fn is_retryable(self) -> bool {
-        matches!(self, Self::Flushed | Self::ReceiverNotReady | Self::RetryExceeded)
+        matches!(
+            self,
+            Self::Flushed | Self::ReceiverNotReady | Self::RetryExceeded
+        )
     }
 
     /// Returns the wire code, which is never zero.
@@ -108,7 +114,8 @@ pub enum GrantError {
     /// The device could not allocate a memory window or registration.
     #[error("the RDMA device is out of resources for grants")]
     NoResources,
-    /// A shared-memory peer can read only pool memory. Copy the data into a pool buffer, or send it.
+    /// A shared-memory peer can read only pool memory. Copy the data into a pool buffer, or send
+    /// it.
     #[error("a shared-memory peer can only read pool memory")]
     NotShared,
 }
@@ -147,7 +154,8 @@ pub enum OpenError {
     Memory { bytes: usize, source: io::Error },
     /// The RDMA device could not register the pool.
     #[error(
-        "failed to register {bytes} bytes with the RDMA device: {source} (check the locked memory limit with ulimit -l)"
+        "failed to register {bytes} bytes with the RDMA device: {source} (check the locked memory \
+         limit with ulimit -l)"
     )]
     Device { bytes: usize, source: io::Error },
     /// The build lacks the provider, or the machine has no device for it.

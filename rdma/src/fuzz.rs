@@ -1,6 +1,9 @@
-//! Fuzz targets for everything that a fabric peer sends. Ordinary tests replay them over `fuzz/corpus`.
+//! Fuzz targets for everything that a fabric peer sends. Ordinary tests replay them over
+//! `fuzz/corpus`.
 //!
-//! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether they could be decoded. Input protected by a MAC is also tried with a valid one, since a peer with the key must not be able to cause harm either.
+//! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether
+//! they could be decoded. Input protected by a MAC is also tried with a valid one, since a peer
+//! with the key must not be able to cause harm either.
 
 use crate::handshake::{HELLO_BYTES_MAX, accept_session, initiate_session, read_opening};
 use crate::setup::{Role, SETUP_BYTES, SIGNED_BYTES, Setup, mac};
@@ -31,44 +34,65 @@ pub fn message(bytes: &[u8]) -> bool {
 
 /// Checks that TCP frame headers have a canonical encoding.
 pub fn frame(bytes: &[u8]) -> bool {
-    let Some(head) = bytes.first_chunk::<HEADER_BYTES>() else { return false };
-    let Some(frame) = Frame::decode(head) else { return false };
+    let Some(head) = bytes.first_chunk::<HEADER_BYTES>() else {
+        return false;
+    };
+    let Some(frame) = Frame::decode(head) else {
+        return false;
+    };
     assert_eq!(frame.encode(), *head, "{frame:?}");
     true
 }
 
-/// Checks that `shm` ring descriptors have a canonical encoding, and a length that a ring position can represent.
+/// Checks that `shm` ring descriptors have a canonical encoding, and a length that a ring position
+/// can represent.
 pub fn descriptor(bytes: &[u8]) -> bool {
-    let Some(encoded) = bytes.first_chunk::<DESCRIPTOR_BYTES>() else { return false };
-    let Some(descriptor) = Descriptor::decode(encoded) else { return false };
+    let Some(encoded) = bytes.first_chunk::<DESCRIPTOR_BYTES>() else {
+        return false;
+    };
+    let Some(descriptor) = Descriptor::decode(encoded) else {
+        return false;
+    };
     assert_eq!(descriptor.encode(), *encoded, "{descriptor:?}");
     let ring_bytes = descriptor.ring_bytes();
     assert!(
-        ring_bytes >= DESCRIPTOR_BYTES as u64 && ring_bytes.is_multiple_of(8) && ring_bytes <= (1 << 32) + 48
+        ring_bytes >= DESCRIPTOR_BYTES as u64
+            && ring_bytes.is_multiple_of(8)
+            && ring_bytes <= (1 << 32) + 48
     );
     true
 }
 
 /// Checks the setup messages that follow the handshake, both as given and with a valid MAC.
 pub fn setup(bytes: &[u8]) -> bool {
-    let Some(signed) = bytes.first_chunk::<SIGNED_BYTES>() else { return false };
+    let Some(signed) = bytes.first_chunk::<SIGNED_BYTES>() else {
+        return false;
+    };
     let key = ClusterKey::from_bytes([3; 32]);
-    let as_sent = bytes.first_chunk::<SETUP_BYTES>().is_some_and(|whole| decodes(whole, &key));
+    let as_sent = bytes
+        .first_chunk::<SETUP_BYTES>()
+        .is_some_and(|whole| decodes(whole, &key));
     let mut sealed = [0; SETUP_BYTES];
     let mac = mac(&key, Role::Initiator, signed);
-    sealed.iter_mut().zip(signed.iter().chain(mac.as_bytes())).for_each(|(place, byte)| *place = *byte);
+    sealed
+        .iter_mut()
+        .zip(signed.iter().chain(mac.as_bytes()))
+        .for_each(|(place, byte)| *place = *byte);
     decodes(&sealed, &key) | as_sent
 }
 
 fn decodes(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
-    let decoded = [Role::Initiator, Role::Acceptor].map(|role| (role, Setup::decode(bytes, key, role)));
+    let decoded =
+        [Role::Initiator, Role::Acceptor].map(|role| (role, Setup::decode(bytes, key, role)));
     assert!(
         decoded.iter().filter(|(_, setup)| setup.is_some()).count() <= 1,
         "a setup message must not decode for both roles"
     );
     decoded.into_iter().any(|(role, setup)| {
         let Some(setup) = setup else { return false };
-        let reencoded = setup.encode(key, role).and_then(|bytes| Setup::decode(&bytes, key, role));
+        let reencoded = setup
+            .encode(key, role)
+            .and_then(|bytes| Setup::decode(&bytes, key, role));
         assert_eq!(reencoded.as_ref(), Some(&setup));
         true
     })
@@ -81,16 +105,26 @@ pub fn opening(bytes: &[u8]) -> bool {
     let opening = poll_once(read_opening(&mut input)).is_some_and(|opened| match opened {
         Ok((opening, hello)) => {
             assert!(hello.len() <= HELLO_BYTES_MAX && opening.ends_with(&hello));
-            assert_eq!([&opening, input].concat(), bytes, "an opening must be consumed exactly");
+            assert_eq!(
+                [&opening, input].concat(),
+                bytes,
+                "an opening must be consumed exactly"
+            );
             true
         }
         Err(_) => false,
     });
     // The local nonce is fresh each time, so no recorded proof is valid.
     let mut stream = tokio::io::join(bytes, tokio::io::sink());
-    assert!(poll_once(accept_session(&mut stream, &key, b"ours")).is_some_and(|session| session.is_err()));
+    assert!(
+        poll_once(accept_session(&mut stream, &key, b"ours"))
+            .is_some_and(|session| session.is_err())
+    );
     let mut stream = tokio::io::join(bytes, tokio::io::sink());
-    assert!(poll_once(initiate_session(&mut stream, &key, b"ours")).is_some_and(|session| session.is_err()));
+    assert!(
+        poll_once(initiate_session(&mut stream, &key, b"ours"))
+            .is_some_and(|session| session.is_err())
+    );
     opening
 }
 
@@ -104,7 +138,9 @@ fn poll_once<F: Future>(future: F) -> Option<F::Output> {
 
 /// Checks that the endpoints in the cluster map round-trip.
 pub fn endpoint(bytes: &[u8]) -> bool {
-    let Ok(text) = std::str::from_utf8(bytes) else { return false };
+    let Ok(text) = std::str::from_utf8(bytes) else {
+        return false;
+    };
     let endpoint = text.parse::<Endpoint>().is_ok_and(|endpoint| {
         assert_eq!(endpoint.to_string().parse().as_ref(), Ok(&endpoint));
         true
@@ -132,32 +168,74 @@ mod tests {
     fn frames_are_canonical() {
         let (sequence, key, address, bytes) = (300, u64::MAX, 1 << 40, 1 << 20);
         let frames = [
-            ("write", Frame::Write { sequence, key, address, bytes, immediate: None }),
-            ("write-with-immediate", Frame::Write { sequence, key, address, bytes, immediate: Some(7) }),
-            ("read", Frame::Read { sequence, key, address, bytes }),
+            (
+                "write",
+                Frame::Write {
+                    sequence,
+                    key,
+                    address,
+                    bytes,
+                    immediate: None,
+                },
+            ),
+            (
+                "write-with-immediate",
+                Frame::Write {
+                    sequence,
+                    key,
+                    address,
+                    bytes,
+                    immediate: Some(7),
+                },
+            ),
+            (
+                "read",
+                Frame::Read {
+                    sequence,
+                    key,
+                    address,
+                    bytes,
+                },
+            ),
             ("send", Frame::Send { sequence, bytes }),
             ("ack", Frame::Ack { sequence }),
             ("read-data", Frame::ReadData { sequence, bytes }),
             ("refuse", Frame::Reject { sequence, code: 13 }),
             ("bye", Frame::Bye),
         ];
-        replay("rdma_frame", frame, &frames.map(|(name, frame)| (name, frame.encode().to_vec())));
+        replay(
+            "rdma_frame",
+            frame,
+            &frames.map(|(name, frame)| (name, frame.encode().to_vec())),
+        );
     }
 
     #[test]
     fn verbs_messages_are_canonical() {
         use super::message::{Bye, Greeting, Header, Kind};
-        let encode = |kind, payload: &[u8]| [&Header { kind, credits: 300 }.encode()[..], payload].concat();
-        let (local_error, remote_error) =
-            (crate::OperationError::RemoteAccess, crate::OperationError::ReceiverNotReady);
+        let encode =
+            |kind, payload: &[u8]| [&Header { kind, credits: 300 }.encode()[..], payload].concat();
+        let (local_error, remote_error) = (
+            crate::OperationError::RemoteAccess,
+            crate::OperationError::ReceiverNotReady,
+        );
         let seeds = [
             ("fragment", encode(Kind::Fragment { last: false }, b"part")),
             ("last-fragment", encode(Kind::Fragment { last: true }, b"")),
             ("credits", encode(Kind::Credits, b"")),
             ("closed", encode(Kind::Bye(Bye::Closed), b"")),
-            ("mine", encode(Kind::Bye(Bye::SenderError(local_error)), b"")),
-            ("yours", encode(Kind::Bye(Bye::ReceiverError(remote_error)), b"")),
-            ("greeting", [&Greeting { receives: 64 }.encode()[..], &[0; 44]].concat()),
+            (
+                "mine",
+                encode(Kind::Bye(Bye::SenderError(local_error)), b""),
+            ),
+            (
+                "yours",
+                encode(Kind::Bye(Bye::ReceiverError(remote_error)), b""),
+            ),
+            (
+                "greeting",
+                [&Greeting { receives: 64 }.encode()[..], &[0; 44]].concat(),
+            ),
         ];
         replay("rdma_message", message, &seeds);
     }
@@ -166,27 +244,77 @@ mod tests {
     fn descriptors_are_canonical() {
         let (key, address, bytes, offset) = (u64::MAX, 1 << 40, 1 << 20, 4096);
         let descriptors = [
-            ("write", Descriptor::Write { key, address, bytes, offset, immediate: None }),
-            ("write-with-immediate", Descriptor::Write { key, address, bytes, offset, immediate: Some(7) }),
-            ("read", Descriptor::Read { key, address, bytes }),
+            (
+                "write",
+                Descriptor::Write {
+                    key,
+                    address,
+                    bytes,
+                    offset,
+                    immediate: None,
+                },
+            ),
+            (
+                "write-with-immediate",
+                Descriptor::Write {
+                    key,
+                    address,
+                    bytes,
+                    offset,
+                    immediate: Some(7),
+                },
+            ),
+            (
+                "read",
+                Descriptor::Read {
+                    key,
+                    address,
+                    bytes,
+                },
+            ),
             ("send", Descriptor::Send { bytes: 100 }),
             ("longest-send", Descriptor::Send { bytes: u32::MAX }),
         ];
-        replay("rdma_descriptor", descriptor, &descriptors.map(|(name, one)| (name, one.encode().to_vec())));
+        replay(
+            "rdma_descriptor",
+            descriptor,
+            &descriptors.map(|(name, one)| (name, one.encode().to_vec())),
+        );
     }
 
     #[test]
     fn setup_messages_round_trip() {
         let setup_of = |kind, provider, private_data: &[u8], role| {
             let (private_data, encryption) = (private_data.to_vec(), EncryptionOffer::PlainText);
-            let setup = Setup { kind, provider, private_data, encryption, pool_bytes: 1 << 30 };
-            setup.encode(&ClusterKey::from_bytes([3; 32]), role).unwrap().to_vec()
+            let setup = Setup {
+                kind,
+                provider,
+                private_data,
+                encryption,
+                pool_bytes: 1 << 30,
+            };
+            setup
+                .encode(&ClusterKey::from_bytes([3; 32]), role)
+                .unwrap()
+                .to_vec()
         };
         let seeds = [
-            ("request", setup_of(Kind::Request, Provider::Shm, b"hello", Role::Initiator)),
-            ("accept", setup_of(Kind::Accept, Provider::Tcp, &[7; 56], Role::Acceptor)),
-            ("request-over-a-device", setup_of(Kind::Request, Provider::Verbs, b"hello", Role::Initiator)),
-            ("reject", setup_of(Kind::Reject, Provider::Tcp, b"", Role::Acceptor)),
+            (
+                "request",
+                setup_of(Kind::Request, Provider::Shm, b"hello", Role::Initiator),
+            ),
+            (
+                "accept",
+                setup_of(Kind::Accept, Provider::Tcp, &[7; 56], Role::Acceptor),
+            ),
+            (
+                "request-over-a-device",
+                setup_of(Kind::Request, Provider::Verbs, b"hello", Role::Initiator),
+            ),
+            (
+                "reject",
+                setup_of(Kind::Reject, Provider::Tcp, b"", Role::Acceptor),
+            ),
         ];
         replay("rdma_setup", setup, &seeds);
     }
@@ -213,7 +341,10 @@ mod tests {
             ("tcp", "tcp:127.0.0.1:7001"),
             ("tcp6", "tcp:[fe80::1%2]:7001"),
             ("verbs", "verbs:10.0.0.4:9201"),
-            ("shm-on-a-host", "shm@41d6a3c8b2f0917e:/run/tenfour/node.sock"),
+            (
+                "shm-on-a-host",
+                "shm@41d6a3c8b2f0917e:/run/tenfour/node.sock",
+            ),
         ];
         let seeds = named.map(|(name, text)| (name, text.as_bytes().to_vec()));
         replay("rdma_endpoint", endpoint, &seeds);

@@ -1,4 +1,5 @@
-//! Both ends of a stream prove that they have the cluster key, before the first request. The key never travels.
+//! Both ends of a stream prove that they have the cluster key, before the first request. The key
+//! never travels.
 //!
 //! ```text
 //! initiator → acceptor   magic, nonce, hello
@@ -6,12 +7,14 @@
 //! initiator → acceptor   MAC("initiator", transcript)
 //! ```
 //!
-//! The MAC is BLAKE3 keyed with the cluster key, over a label of the role and everything that was said before: both nonces
-//! and both hellos. A replay meets a fresh nonce, a reflection the wrong label. Hellos are authenticated, not secret: whoever
-//! can reach the port sees the acceptor's.
+//! The MAC is BLAKE3 keyed with the cluster key, over a label of the role and everything that was
+//! said before: both nonces and both hellos. A replay meets a fresh nonce, a reflection the wrong
+//! label. Hellos are authenticated, not secret: whoever can reach the port sees the acceptor's.
 //!
-//! Two ends can then encrypt what follows ([`Session::encrypt`]): with TLS 1.3 if both nonces carry the flag for it, and otherwise with the
-//! legacy key exchange, whose X25519 public keys are the nonces. Whether they encrypt is for them to say in what they sign. The handshake sets no deadline: that is the caller's, 5 s is what the fabric uses.
+//! Two ends can then encrypt what follows ([`Session::encrypt`]): with TLS 1.3 if both nonces carry
+//! the flag for it, and otherwise with the legacy key exchange, whose X25519 public keys are the
+//! nonces. Whether they encrypt is for them to say in what they sign. The handshake sets no
+//! deadline: that is the caller's, 5 s is what the fabric uses.
 
 pub(crate) mod key;
 pub(crate) mod unauthenticated_peers;
@@ -46,9 +49,11 @@ const CONTEXT: &str = "tenfour handshake v1";
 /// Why the handshake failed.
 #[derive(Debug, Error)]
 pub enum HandshakeError {
-    /// The stream failed. This is also what happens when the peer rejects our proof and disconnects.
+    /// The stream failed. This is also what happens when the peer rejects our proof and
+    /// disconnects.
     #[error(
-        "connection lost during the handshake ({0}): the peer stopped, the network failed, or the peer has another cluster key or id"
+        "connection lost during the handshake ({0}): the peer stopped, the network failed, or the \
+         peer has another cluster key or id"
     )]
     Io(#[from] io::Error),
     /// The peer uses another protocol or version.
@@ -70,7 +75,11 @@ impl HandshakeError {
 }
 
 /// Runs the handshake as the connecting side, and returns the acceptor's hello.
-pub async fn initiate<S>(stream: &mut S, key: &ClusterKey, hello: &[u8]) -> Result<Vec<u8>, HandshakeError>
+pub async fn initiate<S>(
+    stream: &mut S,
+    key: &ClusterKey,
+    hello: &[u8],
+) -> Result<Vec<u8>, HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -78,7 +87,11 @@ where
 }
 
 /// Runs the handshake as the accepting side, and returns the initiator's hello.
-pub async fn accept<S>(stream: &mut S, key: &ClusterKey, hello: &[u8]) -> Result<Vec<u8>, HandshakeError>
+pub async fn accept<S>(
+    stream: &mut S,
+    key: &ClusterKey,
+    hello: &[u8],
+) -> Result<Vec<u8>, HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -100,8 +113,8 @@ impl Session {
         &self.peer_hello
     }
 
-    /// Exchanges keys over `stream`, for two ends that have agreed to encrypt everything that follows.
-    /// Both ends must call this at the same point of the stream.
+    /// Exchanges keys over `stream`, for two ends that have agreed to encrypt everything that
+    /// follows. Both ends must call this at the same point of the stream.
     pub async fn encrypt<S>(self, stream: &mut S) -> Result<(Sealer, Opener), HandshakeError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -115,10 +128,14 @@ impl Session {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let is_initiator = self.is_initiator;
-        self.exchange_keys(stream).await?.into_channel(is_initiator).map_err(|_| HandshakeError::Protocol)
+        self.exchange_keys(stream)
+            .await?
+            .into_channel(is_initiator)
+            .map_err(|_| HandshakeError::Protocol)
     }
 
-    /// Returns the protection state of an `shm` or `verbs` connection, with a payload cipher if `encrypts` is set.
+    /// Returns the protection state of an `shm` or `verbs` connection, with a payload cipher if
+    /// `encrypts` is set.
     pub(crate) async fn protection<S>(
         self,
         stream: &mut S,
@@ -130,14 +147,24 @@ impl Session {
     {
         let is_requested = offer >= EncryptionOffer::Preferred;
         if !encrypts {
-            return Ok(Protection { is_preferred: is_requested, ..Protection::default() });
+            return Ok(Protection {
+                is_preferred: is_requested,
+                ..Protection::default()
+            });
         }
         let is_initiator = self.is_initiator;
         let exchange = self.exchange_keys(stream).await?;
-        let payloads =
-            PayloadCipher::derive(exchange.secret(), is_initiator).map_err(|_| HandshakeError::Protocol)?;
-        let binding = exchange.secret().bytes("binding").map_err(|_| HandshakeError::Protocol)?;
-        Ok(Protection { binding: Some(binding), is_preferred: is_requested, payloads: Some(payloads) })
+        let payloads = PayloadCipher::derive(exchange.secret(), is_initiator)
+            .map_err(|_| HandshakeError::Protocol)?;
+        let binding = exchange
+            .secret()
+            .bytes("binding")
+            .map_err(|_| HandshakeError::Protocol)?;
+        Ok(Protection {
+            binding: Some(binding),
+            is_preferred: is_requested,
+            payloads: Some(payloads),
+        })
     }
 
     /// There is no fallback: the authenticated openings alone select the protocol.
@@ -147,12 +174,18 @@ impl Session {
     {
         if self.peer_nonce[NONCE_BYTES - 1] & SPEAKS_TLS == 0 {
             let secret = self.ephemeral.agree(&self.peer_nonce, self.key.expose());
-            return Ok(KeyExchange::Legacy(Box::new(secret.map_err(|_| HandshakeError::Protocol)?)));
+            return Ok(KeyExchange::Legacy(Box::new(
+                secret.map_err(|_| HandshakeError::Protocol)?,
+            )));
         }
         // Boxed, since the state of rustls would add kilobytes to the future of every caller.
         let established = Box::pin(Tls::establish(stream, self.key.expose(), self.is_initiator));
-        let tls = timeout(TLS_TIMEOUT.scaled(), established).await.map_err(io::Error::from)??;
-        Ok(KeyExchange::Tls(Box::new(tls.ok_or(HandshakeError::WrongKey)?)))
+        let tls = timeout(TLS_TIMEOUT.scaled(), established)
+            .await
+            .map_err(io::Error::from)??;
+        Ok(KeyExchange::Tls(Box::new(
+            tls.ok_or(HandshakeError::WrongKey)?,
+        )))
     }
 }
 
@@ -174,9 +207,17 @@ where
     if blake3::Hash::from_bytes(proof) != proofs.derive("acceptor") {
         return Err(HandshakeError::WrongKey);
     }
-    stream.write_all(proofs.derive("initiator").as_bytes()).await?;
+    stream
+        .write_all(proofs.derive("initiator").as_bytes())
+        .await?;
     let peer_nonce = nonce_of(&theirs)?;
-    Ok(Session { peer_hello, key: proofs.session_key(), ephemeral, peer_nonce, is_initiator: true })
+    Ok(Session {
+        peer_hello,
+        key: proofs.session_key(),
+        ephemeral,
+        peer_nonce,
+        is_initiator: true,
+    })
 }
 
 /// Like [`accept`], but returns a session that can encrypt the rest of the stream.
@@ -211,11 +252,19 @@ where
         return Err(HandshakeError::WrongKey);
     }
     let peer_nonce = nonce_of(&theirs)?;
-    Ok(Session { peer_hello, key: proofs.session_key(), ephemeral, peer_nonce, is_initiator: false })
+    Ok(Session {
+        peer_hello,
+        key: proofs.session_key(),
+        ephemeral,
+        peer_nonce,
+        is_initiator: false,
+    })
 }
 
 fn nonce_of(opening: &[u8]) -> Result<[u8; NONCE_BYTES], HandshakeError> {
-    let nonce = opening.get(MAGIC.len()..).and_then(|rest| rest.first_chunk());
+    let nonce = opening
+        .get(MAGIC.len()..)
+        .and_then(|rest| rest.first_chunk());
     nonce.copied().ok_or(HandshakeError::Protocol)
 }
 
@@ -225,7 +274,8 @@ fn opening(hello: &[u8]) -> Result<(Vec<u8>, EphemeralKeyPair), HandshakeError> 
     }
     let mut bytes = Vec::with_capacity(OPENING_BYTES + hello.len() + 32);
     bytes.extend_from_slice(&MAGIC);
-    let rng_error = |_: Unspecified| io::Error::other("failed to get random bytes from the operating system");
+    let rng_error =
+        |_: Unspecified| io::Error::other("failed to get random bytes from the operating system");
     let ephemeral = EphemeralKeyPair::generate().map_err(rng_error)?;
     bytes.extend_from_slice(&ephemeral.public);
     bytes[MAGIC.len() + NONCE_BYTES - 1] |= SPEAKS_TLS;
@@ -265,7 +315,10 @@ impl Proofs {
             .update(initiator_opening)
             .update(acceptor_opening)
             .finalize();
-        Self { key: key.clone(), transcript }
+        Self {
+            key: key.clone(),
+            transcript,
+        }
     }
 
     fn derive(&self, label: &str) -> blake3::Hash {
@@ -325,7 +378,10 @@ mod tests {
         assert_eq!(initiator.binding, acceptor.binding);
         let (mut sealer, mut opener, mut record) = (initiator.sealer, acceptor.opener, Vec::new());
         sealer.seal([&b"only for the right"[..]], usize::MAX, &mut record);
-        assert!(record.starts_with(&[23, 3, 3]), "a TLS application data record");
+        assert!(
+            record.starts_with(&[23, 3, 3]),
+            "a TLS application data record"
+        );
         let mut plaintext = [0; 18];
         let received = opener.fetch_keys(&mut plaintext, |into| {
             into[..record.len()].copy_from_slice(&record);
@@ -335,7 +391,11 @@ mod tests {
     }
 
     /// The handshake of release be64bb09, which neither sets nor reads the TLS flag.
-    async fn legacy_peer(stream: &mut DuplexStream, key: &ClusterKey, is_initiator: bool) -> Channel {
+    async fn legacy_peer(
+        stream: &mut DuplexStream,
+        key: &ClusterKey,
+        is_initiator: bool,
+    ) -> Channel {
         let ephemeral = EphemeralKeyPair::generate().unwrap();
         let ours = [&MAGIC[..], &ephemeral.public, &[0, 0]].concat();
         stream.write_all(&ours).await.unwrap();
@@ -344,10 +404,17 @@ mod tests {
             true => (Proofs::new(key, &ours, &theirs), "initiator"),
             false => (Proofs::new(key, &theirs, &ours), "acceptor"),
         };
-        stream.write_all(proofs.derive(role).as_bytes()).await.unwrap();
+        stream
+            .write_all(proofs.derive(role).as_bytes())
+            .await
+            .unwrap();
         stream.read_exact(&mut [0; 32]).await.unwrap();
-        let secret = ephemeral.agree(&nonce_of(&theirs).unwrap(), proofs.session_key().expose()).unwrap();
-        KeyExchange::Legacy(Box::new(secret)).into_channel(is_initiator).unwrap()
+        let secret = ephemeral
+            .agree(&nonce_of(&theirs).unwrap(), proofs.session_key().expose())
+            .unwrap();
+        KeyExchange::Legacy(Box::new(secret))
+            .into_channel(is_initiator)
+            .unwrap()
     }
 
     #[tokio::test]
@@ -368,7 +435,11 @@ mod tests {
                 let (mut record, mut plaintext) = (Vec::new(), [0; 4]);
                 sealer.seal([&b"10-4"[..]], usize::MAX, &mut record);
                 assert!(record.starts_with(&4u32.to_le_bytes()));
-                opener.fetch_keys(&mut plaintext, |into| io::Read::read(&mut &record[..], into)).unwrap();
+                opener
+                    .fetch_keys(&mut plaintext, |into| {
+                        io::Read::read(&mut &record[..], into)
+                    })
+                    .unwrap();
                 assert_eq!(&plaintext, b"10-4");
             }
         }
@@ -378,7 +449,8 @@ mod tests {
     async fn clearing_the_tls_flag_in_transit_fails_the_handshake() {
         let key = ClusterKey::generate();
         for mask in [[SPEAKS_TLS, 0], [0, SPEAKS_TLS], [SPEAKS_TLS; 2]] {
-            let ((mut left, mut relay_left), (mut relay_right, mut right)) = (duplex(4096), duplex(4096));
+            let ((mut left, mut relay_left), (mut relay_right, mut right)) =
+                (duplex(4096), duplex(4096));
             let relay = async move {
                 let (mut request, mut response) = ([0; OPENING_BYTES], [0; OPENING_BYTES + 32]);
                 relay_left.read_exact(&mut request).await.unwrap();
@@ -388,8 +460,15 @@ mod tests {
                 response[OPENING_BYTES - 3] &= !mask[1];
                 relay_left.write_all(&response).await.unwrap();
             };
-            let ends = tokio::join!(initiate(&mut left, &key, b""), accept(&mut right, &key, b""), relay);
-            assert!(matches!(ends, (Err(HandshakeError::WrongKey), Err(_), ())), "{mask:?}");
+            let ends = tokio::join!(
+                initiate(&mut left, &key, b""),
+                accept(&mut right, &key, b""),
+                relay
+            );
+            assert!(
+                matches!(ends, (Err(HandshakeError::WrongKey), Err(_), ())),
+                "{mask:?}"
+            );
         }
     }
 
@@ -444,22 +523,36 @@ mod tests {
         assert!(matches!(result, Err(HandshakeError::WrongKey)));
         let proofs = Proofs::new(&key, b"a", b"b");
         assert_ne!(proofs.derive("initiator"), proofs.derive("acceptor"));
-        assert_ne!(proofs.derive("initiator"), Proofs::new(&key, b"a", b"c").derive("initiator"));
+        assert_ne!(
+            proofs.derive("initiator"),
+            Proofs::new(&key, b"a", b"c").derive("initiator")
+        );
     }
 
     #[tokio::test]
     async fn wrong_protocol_and_oversized_hello_are_rejected() {
         let key = ClusterKey::generate();
         let (mut left, mut right) = duplex(4096);
-        left.write_all(b"GET / HTTP/1.1\r\nHost: example.org\r\nUser-Agent: none\r\n").await.unwrap();
-        assert!(matches!(accept(&mut right, &key, b"").await, Err(HandshakeError::Protocol)));
+        left.write_all(b"GET / HTTP/1.1\r\nHost: example.org\r\nUser-Agent: none\r\n")
+            .await
+            .unwrap();
+        assert!(matches!(
+            accept(&mut right, &key, b"").await,
+            Err(HandshakeError::Protocol)
+        ));
         let too_long = [0; HELLO_BYTES_MAX + 1];
-        assert!(matches!(initiate(&mut left, &key, &too_long).await, Err(HandshakeError::HelloTooLong)));
+        assert!(matches!(
+            initiate(&mut left, &key, &too_long).await,
+            Err(HandshakeError::HelloTooLong)
+        ));
         let (mut opening, _) = opening(b"").unwrap();
         opening.truncate(OPENING_BYTES - 2);
         opening.extend_from_slice(&u16::MAX.to_le_bytes());
         let (mut left, mut right) = duplex(4096);
         left.write_all(&opening).await.unwrap();
-        assert!(matches!(accept(&mut right, &key, b"").await, Err(HandshakeError::Protocol)));
+        assert!(matches!(
+            accept(&mut right, &key, b"").await,
+            Err(HandshakeError::Protocol)
+        ));
     }
 }

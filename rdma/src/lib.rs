@@ -1,10 +1,19 @@
 //! The tenfour fabric: registered memory, grants, connections and one-sided operations.
 //!
-//! A [`Domain`] owns one registered [`Pool`] and the connections that use it, over any of its providers. A [`Connection`] behaves like an RC queue pair. Operations execute in the order they were posted. The responder checks every access against the grants of that connection (key, exact range, one right, expiry). The first failed operation moves both ends into the error state, and all others are flushed. An operation owns its memory until it completes: dropping a future stops waiting, but never cancels a transfer.
+//! A [`Domain`] owns one registered [`Pool`] and the connections that use it, over any of its
+//! providers. A [`Connection`] behaves like an RC queue pair. Operations execute in the order they
+//! were posted. The responder checks every access against the grants of that connection (key, exact
+//! range, one right, expiry). The first failed operation moves both ends into the error state, and
+//! all others are flushed. An operation owns its memory until it completes: dropping a future stops
+//! waiting, but never cancels a transfer.
 //!
-//! Three providers share one engine and one conformance suite (`tests/conformance.rs`): `shm` for processes on one host, `verbs` for RDMA devices (cargo feature `verbs`), and `tcp` for everything else. Each provider's module documents its wire format, and what it can and cannot enforce.
+//! Three providers share one engine and one conformance suite (`tests/conformance.rs`): `shm` for
+//! processes on one host, `verbs` for RDMA devices (cargo feature `verbs`), and `tcp` for
+//! everything else. Each provider's module documents its wire format, and what it can and cannot
+//! enforce.
 //!
-//! A [`ForeignDomain`] is separate: its queue pairs are connected manually, to clients that do not speak the fabric protocol.
+//! A [`ForeignDomain`] is separate: its queue pairs are connected manually, to clients that do not
+//! speak the fabric protocol.
 //!
 //! This crate knows nothing about objects, shards or S3, and leaves all retries to the caller.
 
@@ -40,13 +49,15 @@ mod wire;
 
 pub use completion::Completion;
 pub use config::{
-    ConnectOptions, DomainConfig, MESSAGE_BYTES_MAX, PRIVATE_DATA_BYTES_MAX, SERVICE_LEVELS, TRAFFIC_CLASS,
-    Tunables, WHILE_CONNECTED, set_class_for_process,
+    ConnectOptions, DomainConfig, MESSAGE_BYTES_MAX, PRIVATE_DATA_BYTES_MAX, SERVICE_LEVELS,
+    TRAFFIC_CLASS, Tunables, WHILE_CONNECTED, set_class_for_process,
 };
 pub use connection::Connection;
 pub use domain::Domain;
 pub use endpoint::advertised::{Advertised, HostId};
-pub use endpoint::resolve::{connect_stream, listen_addresses_for_name, reachable_addresses, resolve};
+pub use endpoint::resolve::{
+    connect_stream, listen_addresses_for_name, reachable_addresses, resolve,
+};
 pub use endpoint::{Endpoint, EndpointError, Provider, Unavailable};
 pub use engine::grants::{DeviceGrant, Grant, Open, ReadGrant, Sealed};
 pub use engine::receive_queue::Received;
@@ -56,13 +67,16 @@ pub use error::{
 };
 #[cfg(not(feature = "verbs"))]
 pub use foreign::absent::{Exposed, ForeignCompletion, ForeignDomain, ForeignPair};
-pub use foreign::{Admits, Arrival, DynamicTarget, ForeignConfig, ForeignError, PairAddress, RemoteAddress};
+pub use foreign::{
+    Admits, Arrival, DynamicTarget, ForeignConfig, ForeignError, PairAddress, RemoteAddress,
+};
 pub use handshake::HandshakeError;
 pub use handshake::key::{ClusterKey, KeyError};
 pub use handshake::unauthenticated_peers::{UnauthenticatedPeer, UnauthenticatedPeers};
 pub use listener::{Incoming, Listener};
 pub use memory::{
-    Buffer, DeviceMemory, DeviceRegion, Frozen, HostCounters, HostMemory, HostRegion, LeaseError, Pool,
+    Buffer, DeviceMemory, DeviceRegion, Frozen, HostCounters, HostMemory, HostRegion, LeaseError,
+    Pool,
 };
 pub use port::{Port, PortKind, ports};
 pub use rails::nearest_first;

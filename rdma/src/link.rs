@@ -51,7 +51,8 @@ impl Link {
         }
     }
 
-    /// Signals that a task is waiting for the operation with this sequence number, or for all posted so far if there are fewer.
+    /// Signals that a task is waiting for the operation with this sequence number, or for all
+    /// posted so far if there are fewer.
     pub(crate) fn request_completion(&self, sequence: u64) {
         match self {
             Self::Shm(link) => link.request_completion(sequence),
@@ -84,8 +85,12 @@ impl Link {
         }
     }
 
-    /// Returns the function that allocates a grant's key. `host` is set for memory outside the pool.
-    #[cfg_attr(not(feature = "verbs"), allow(unused_variables, clippy::needless_pass_by_value))]
+    /// Returns the function that allocates a grant's key. `host` is set for memory outside the
+    /// pool.
+    #[cfg_attr(
+        not(feature = "verbs"),
+        allow(unused_variables, clippy::needless_pass_by_value)
+    )]
     pub(crate) fn key_allocator(
         &self,
         host: Option<Arc<AdoptedMemory>>,
@@ -98,7 +103,10 @@ impl Link {
     }
 
     /// Registers memory outside the pool with the RDMA device, before an operation uses it.
-    #[cfg_attr(not(feature = "verbs"), allow(unused_variables, clippy::unnecessary_wraps))]
+    #[cfg_attr(
+        not(feature = "verbs"),
+        allow(unused_variables, clippy::unnecessary_wraps)
+    )]
     pub(crate) fn prepare(&self, host: Option<&Arc<AdoptedMemory>>) -> Result<(), OperationError> {
         #[cfg(feature = "verbs")]
         if let (Self::Verbs(link), Some(host)) = (self, host) {
@@ -107,7 +115,8 @@ impl Link {
         Ok(())
     }
 
-    /// Schedules a grant's revocation on `verbs`, where the device checks accesses. Other providers check the expiry at each access.
+    /// Schedules a grant's revocation on `verbs`, where the device checks accesses. Other providers
+    /// check the expiry at each access.
     #[cfg_attr(not(feature = "verbs"), allow(unused_variables))]
     pub(crate) fn schedule_expiry(&self, expires: Duration) {
         #[cfg(feature = "verbs")]

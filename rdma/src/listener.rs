@@ -1,4 +1,6 @@
-//! Accepts fabric connections. Each one authenticates with the cluster key in its own task, so that a slow or silent peer delays no other, and only then reaches `accept` with its private data. If too many are unauthenticated, the oldest is evicted.
+//! Accepts fabric connections. Each one authenticates with the cluster key in its own task, so that
+//! a slow or silent peer delays no other, and only then reaches `accept` with its private data. If
+//! too many are unauthenticated, the oldest is evicted.
 
 use crate::config::{HANDSHAKE_DEADLINE, INCOMING_MAX, PRIVATE_DATA_BYTES_MAX};
 use crate::connection::Connection;
@@ -11,8 +13,8 @@ use crate::setup::{Kind, Setup};
 #[cfg(feature = "verbs")]
 use crate::verbs;
 use crate::{
-    AcceptError, ClusterKey, ConnectError, Endpoint, HandshakeError, ListenEndpoint, ListenError, Provider,
-    shm, tcp,
+    AcceptError, ClusterKey, ConnectError, Endpoint, HandshakeError, ListenEndpoint, ListenError,
+    Provider, shm, tcp,
 };
 use parking_lot::Mutex;
 use std::fmt;
@@ -35,7 +37,9 @@ impl Domain {
         Listener::bind(self.clone(), at).await
     }
 
-    /// Listens on all these endpoints. Logs and skips optional ones that fail, and addresses that this host lacks (a port may be down) as long as another endpoint of the same provider works. The error includes the failed endpoint.
+    /// Listens on all these endpoints. Logs and skips optional ones that fail, and addresses that
+    /// this host lacks (a port may be down) as long as another endpoint of the same provider works.
+    /// The error includes the failed endpoint.
     pub async fn listen_all(
         &self,
         endpoints: &[ListenEndpoint],
@@ -47,15 +51,21 @@ impl Domain {
                 Err(error) if !required => {
                     tracing::info!(%endpoint, %error, "skipping an optional listen endpoint")
                 }
-                Err(error) if error.is_address_unavailable() => unavailable.push((endpoint.clone(), error)),
+                Err(error) if error.is_address_unavailable() => {
+                    unavailable.push((endpoint.clone(), error))
+                }
                 Err(error) => return Err((endpoint.clone(), error)),
             }
         }
         for (endpoint, error) in unavailable {
-            if !listeners.iter().any(|listener| listener.endpoint.provider() == endpoint.provider()) {
+            if !listeners
+                .iter()
+                .any(|listener| listener.endpoint.provider() == endpoint.provider())
+            {
                 return Err((endpoint, error));
             }
-            tracing::warn!(%endpoint, "not listening on this endpoint until the next restart: this host does not have the address");
+            tracing::warn!(%endpoint, "not listening on this endpoint until the next restart: this host does not have \
+                 the address");
         }
         Ok(listeners)
     }
@@ -71,11 +81,18 @@ pub struct Listener {
 impl Listener {
     async fn bind(domain: Domain, at: &Endpoint) -> Result<Self, ListenError> {
         let failed = |source: io::Error| match source.kind() {
-            io::ErrorKind::AddrInUse => ListenError::InUse { endpoint: at.to_string() },
-            _ => ListenError::Io { endpoint: at.to_string(), source },
+            io::ErrorKind::AddrInUse => ListenError::InUse {
+                endpoint: at.to_string(),
+            },
+            _ => ListenError::Io {
+                endpoint: at.to_string(),
+                source,
+            },
         };
         if !domain.supports(at.provider()) {
-            return Err(ListenError::WrongProvider { endpoint: at.provider() });
+            return Err(ListenError::WrongProvider {
+                endpoint: at.provider(),
+            });
         }
         let (mut socket, mut last_error) = (None, io::Error::from(io::ErrorKind::AddrNotAvailable));
         for endpoint in at.resolve_for_listen().await.map_err(failed)? {
@@ -96,7 +113,11 @@ impl Listener {
         });
         let (deliver, incoming) = mpsc::channel(INCOMING_MAX);
         let task = tokio::spawn(accept_all(domain, socket, deliver));
-        Ok(Self { endpoint, incoming, task })
+        Ok(Self {
+            endpoint,
+            incoming,
+            task,
+        })
     }
 
     /// Waits for the next authenticated peer, which the caller must accept or reject.
@@ -140,10 +161,13 @@ impl Socket {
                 *address,
                 INCOMING_MAX,
             )?)),
-            // Unreachable: no domain supports a provider that is not built in, and host names are already resolved.
+            // Unreachable: no domain supports a provider that is not built in, and host names are
+            // already resolved.
             #[cfg(not(feature = "verbs"))]
             Endpoint::Verbs(_) => Err(io::ErrorKind::Unsupported.into()),
-            Endpoint::TcpHost(_) | Endpoint::VerbsHost(_) => Err(io::ErrorKind::InvalidInput.into()),
+            Endpoint::TcpHost(_) | Endpoint::VerbsHost(_) => {
+                Err(io::ErrorKind::InvalidInput.into())
+            }
         }
     }
 }
@@ -176,7 +200,8 @@ impl Stream {
 }
 
 impl Stream {
-    /// Returns whether the stream closes before its first byte, as the health checks of load balancers and supervisors do.
+    /// Returns whether the stream closes before its first byte, as the health checks of load
+    /// balancers and supervisors do.
     async fn is_probe(&self) -> bool {
         match self {
             Self::Tcp(stream) => !matches!(stream.peek(&mut [0]).await, Ok(1..)),
@@ -186,12 +211,20 @@ impl Stream {
 }
 
 async fn accept_all(domain: Domain, mut socket: Socket, deliver: mpsc::Sender<Incoming>) {
-    let (unauthenticated, limiter) =
-        (UnauthenticatedPeers::new(INCOMING_MAX), Arc::<Mutex<LogLimiter>>::default());
+    let (unauthenticated, limiter) = (
+        UnauthenticatedPeers::new(INCOMING_MAX),
+        Arc::<Mutex<LogLimiter>>::default(),
+    );
     loop {
         let accepted = match &mut socket {
-            Socket::Shm(listener, _) => listener.accept().await.map(|(stream, _)| Stream::Shm(stream)),
-            Socket::Tcp(listener) => listener.accept().await.map(|(stream, _)| Stream::Tcp(stream)),
+            Socket::Shm(listener, _) => listener
+                .accept()
+                .await
+                .map(|(stream, _)| Stream::Shm(stream)),
+            Socket::Tcp(listener) => listener
+                .accept()
+                .await
+                .map(|(stream, _)| Stream::Tcp(stream)),
             #[cfg(feature = "verbs")]
             Socket::Verbs(listener) => listener.accept().await.map(Stream::Verbs),
         };
@@ -207,7 +240,11 @@ async fn accept_all(domain: Domain, mut socket: Socket, deliver: mpsc::Sender<In
         let limiter = Arc::clone(&limiter);
         tokio::spawn(async move {
             let authenticated = timeout(HANDSHAKE_DEADLINE.scaled(), async {
-                if stream.is_probe().await { Ok(None) } else { handshake(domain, stream).await.map(Some) }
+                if stream.is_probe().await {
+                    Ok(None)
+                } else {
+                    handshake(domain, stream).await.map(Some)
+                }
             });
             let delivered = peer.unless_evicted(async {
                 match authenticated.await {
@@ -227,7 +264,11 @@ async fn accept_all(domain: Domain, mut socket: Socket, deliver: mpsc::Sender<In
             if let Some(reason) = delivered.await.unwrap_or_else(too_many)
                 && let Some(suppressed) = limiter.lock().admit(&reason, Instant::now())
             {
-                tracing::warn!(why = reason, left_out = suppressed, "rejected a fabric connection");
+                tracing::warn!(
+                    why = reason,
+                    left_out = suppressed,
+                    "rejected a fabric connection"
+                );
             }
         });
     }
@@ -258,9 +299,16 @@ async fn handshake(domain: Domain, stream: Stream) -> Result<Incoming, ConnectEr
         return Err(HandshakeError::Protocol.into());
     }
     if request.kind != Kind::Request || request.provider != provider {
-        return Err(ConnectError::Setup("expected a connection request for this provider"));
+        return Err(ConnectError::Setup(
+            "expected a connection request for this provider",
+        ));
     }
-    Ok(Incoming { domain, session, request, stream })
+    Ok(Incoming {
+        domain,
+        session,
+        request,
+        stream,
+    })
 }
 
 enum AuthenticatedStream {
@@ -278,7 +326,9 @@ impl AuthenticatedStream {
             Self::Tcp(pending) => pending.reject(&setup(Provider::Tcp), key).await,
             Self::Shm(stream, _) => shm::write_reject(&stream, &setup(Provider::Shm), key).await,
             #[cfg(feature = "verbs")]
-            Self::Verbs(mut pending) => verbs::write_setup(&mut pending, &setup(Provider::Verbs), key).await,
+            Self::Verbs(mut pending) => {
+                verbs::write_setup(&mut pending, &setup(Provider::Verbs), key).await
+            }
         }
     }
 }
@@ -308,7 +358,10 @@ impl Incoming {
         self.accept_into(&domain, private_data).await
     }
 
-    /// Accepts the connection into `domain` instead of the listening one, so that it can reach only that domain's memory. This isolates peers from each other where the provider cannot (`shm`). A `verbs` connection stays in the protection domain of its request, so pass the listening domain.
+    /// Accepts the connection into `domain` instead of the listening one, so that it can reach only
+    /// that domain's memory. This isolates peers from each other where the provider cannot (`shm`).
+    /// A `verbs` connection stays in the protection domain of its request, so pass the listening
+    /// domain.
     pub async fn accept_into(
         self,
         domain: &Domain,
@@ -318,9 +371,16 @@ impl Incoming {
             return Err(ConnectError::PrivateDataTooLong);
         }
         if !domain.supports(self.provider()) {
-            return Err(ConnectError::WrongProvider { endpoint: self.provider() });
+            return Err(ConnectError::WrongProvider {
+                endpoint: self.provider(),
+            });
         }
-        let Self { session, request, stream, .. } = self;
+        let Self {
+            session,
+            request,
+            stream,
+            ..
+        } = self;
         let accepted = timeout(HANDSHAKE_DEADLINE.scaled(), async move {
             let local = domain.local();
             let reserved = match domain.reserve_connection() {
@@ -331,16 +391,18 @@ impl Incoming {
                 }
             };
             let link = match stream {
-                AuthenticatedStream::Tcp(pending) => {
-                    Link::Tcp(pending.accept(local, session, request, private_data).await?)
-                }
-                AuthenticatedStream::Shm(stream, exports) => {
-                    Link::Shm(shm::accept(local, stream, exports, session, request, private_data).await?)
-                }
+                AuthenticatedStream::Tcp(pending) => Link::Tcp(
+                    pending
+                        .accept(local, session, request, private_data)
+                        .await?,
+                ),
+                AuthenticatedStream::Shm(stream, exports) => Link::Shm(
+                    shm::accept(local, stream, exports, session, request, private_data).await?,
+                ),
                 #[cfg(feature = "verbs")]
-                AuthenticatedStream::Verbs(pending) => {
-                    Link::Verbs(verbs::accept(local, pending, session, request, private_data).await?)
-                }
+                AuthenticatedStream::Verbs(pending) => Link::Verbs(
+                    verbs::accept(local, pending, session, request, private_data).await?,
+                ),
             };
             Ok(Connection::new(reserved.open(link)))
         });
@@ -359,7 +421,11 @@ impl Incoming {
 
 impl fmt::Debug for Incoming {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "Incoming({} bytes of private data)", self.request.private_data.len())
+        write!(
+            out,
+            "Incoming({} bytes of private data)",
+            self.request.private_data.len()
+        )
     }
 }
 
@@ -372,7 +438,9 @@ mod tests {
     async fn connection_without_data_is_a_probe() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         for payload in [&b""[..], b"x"] {
-            let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            let mut client = TcpStream::connect(listener.local_addr().unwrap())
+                .await
+                .unwrap();
             let (server, _) = listener.accept().await.unwrap();
             client.write_all(payload).await.unwrap();
             drop(client);
@@ -382,17 +450,27 @@ mod tests {
 
     #[tokio::test]
     async fn one_of_several_addresses_may_be_unavailable() {
-        let config = crate::DomainConfig::new(Provider::Tcp, "test", ClusterKey::generate(), 1 << 20);
+        let config =
+            crate::DomainConfig::new(Provider::Tcp, "test", ClusterKey::generate(), 1 << 20);
         let domain = Domain::open(config).unwrap();
         // 192.0.2.1 is reserved for documentation (RFC 5737).
-        let [first, unavailable, second] = ["127.0.0.2", "192.0.2.1", "127.0.0.3"]
-            .map(|address| ListenEndpoint::from(format!("tcp:{address}:0").parse::<Endpoint>().unwrap()));
-        let listeners = domain.listen_all(&[first.clone(), unavailable.clone(), second]).await.unwrap();
-        let found: Vec<_> =
-            listeners.iter().map(|listener| listener.endpoint.ip().unwrap().to_string()).collect();
+        let [first, unavailable, second] = ["127.0.0.2", "192.0.2.1", "127.0.0.3"].map(|address| {
+            ListenEndpoint::from(format!("tcp:{address}:0").parse::<Endpoint>().unwrap())
+        });
+        let listeners = domain
+            .listen_all(&[first.clone(), unavailable.clone(), second])
+            .await
+            .unwrap();
+        let found: Vec<_> = listeners
+            .iter()
+            .map(|listener| listener.endpoint.ip().unwrap().to_string())
+            .collect();
         assert_eq!(found, ["127.0.0.2", "127.0.0.3"]);
         assert!(domain.listen_all(&[unavailable]).await.is_err());
         let in_use = ListenEndpoint::from(listeners[0].local_endpoint());
-        assert!(matches!(domain.listen_all(&[first, in_use]).await, Err((_, ListenError::InUse { .. }))));
+        assert!(matches!(
+            domain.listen_all(&[first, in_use]).await,
+            Err((_, ListenError::InUse { .. }))
+        ));
     }
 }

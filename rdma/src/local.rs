@@ -1,4 +1,5 @@
-//! The local end of a domain's connections: its configuration and memory, and the setup helpers that all providers share.
+//! The local end of a domain's connections: its configuration and memory, and the setup helpers
+//! that all providers share.
 
 use crate::config::DomainConfig;
 use crate::engine::QueuePair;
@@ -29,18 +30,39 @@ impl LocalEnd {
     /// Builds this end's setup message.
     pub(crate) fn setup(&self, kind: Kind, provider: Provider, private_data: Vec<u8>) -> Setup {
         let pool_bytes = self.pool.capacity_bytes() as u64;
-        Setup { kind, provider, private_data, encryption: EncryptionOffer::PlainText, pool_bytes }
+        Setup {
+            kind,
+            provider,
+            private_data,
+            encryption: EncryptionOffer::PlainText,
+            pool_bytes,
+        }
     }
 
     /// Builds the response that accepts a request, and states whether the connection is encrypted.
-    pub(crate) fn accept(&self, provider: Provider, encrypts: bool, private_data: Vec<u8>) -> Setup {
-        let encryption = if encrypts { EncryptionOffer::Preferred } else { EncryptionOffer::PlainText };
-        Setup { encryption, ..self.setup(Kind::Accept, provider, private_data) }
+    pub(crate) fn accept(
+        &self,
+        provider: Provider,
+        encrypts: bool,
+        private_data: Vec<u8>,
+    ) -> Setup {
+        let encryption = if encrypts {
+            EncryptionOffer::Preferred
+        } else {
+            EncryptionOffer::PlainText
+        };
+        Setup {
+            encryption,
+            ..self.setup(Kind::Accept, provider, private_data)
+        }
     }
 
     /// Builds the rejection for a plaintext-only peer when encryption is required.
     pub(crate) fn reject_plain_text(&self, provider: Provider) -> Setup {
-        Setup { encryption: EncryptionOffer::Required, ..self.setup(Kind::Reject, provider, Vec::new()) }
+        Setup {
+            encryption: EncryptionOffer::Required,
+            ..self.setup(Kind::Reject, provider, Vec::new())
+        }
     }
 
     /// Returns the encryption offer for providers whose peers access memory directly.
@@ -58,10 +80,17 @@ impl LocalEnd {
     }
 
     /// Creates the queue pair of an established connection.
-    pub(crate) fn queue_pair(&self, peer_private_data: Vec<u8>, protection: Protection) -> QueuePair {
+    pub(crate) fn queue_pair(
+        &self,
+        peer_private_data: Vec<u8>,
+        protection: Protection,
+    ) -> QueuePair {
         let pair = self.unconnected_queue_pair();
         // Cannot fail, since a new queue pair has neither value set.
-        let _ = (pair.peer_private_data.set(peer_private_data), pair.protection.set(protection));
+        let _ = (
+            pair.peer_private_data.set(peer_private_data),
+            pair.protection.set(protection),
+        );
         pair
     }
 }

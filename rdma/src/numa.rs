@@ -1,6 +1,8 @@
-//! The NUMA nodes that this process may run on, and their distances to devices. Read from `/sys/devices/system/node` under a root directory that tests can replace.
+//! The NUMA nodes that this process may run on, and their distances to devices. Read from
+//! `/sys/devices/system/node` under a root directory that tests can replace.
 //!
-//! If the process can run on only one node, as on most machines, no NUMA decisions or queries are made.
+//! If the process can run on only one node, as on most machines, no NUMA decisions or queries are
+//! made.
 
 use rustix::process::getpid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_getcpu};
@@ -32,7 +34,8 @@ impl Numa {
     pub(crate) fn for_process() -> &'static Self {
         static TOPOLOGY: OnceLock<Numa> = OnceLock::new();
         TOPOLOGY.get_or_init(|| {
-            // Use the main thread's affinity, since others may be pinned. The call fails on machines with more CPUs than the set holds.
+            // Use the main thread's affinity, since others may be pinned. The call fails on
+            // machines with more CPUs than the set holds.
             let allowed = sched_getaffinity(Some(getpid())).ok();
             Self::read(Path::new("/"), |processor| {
                 allowed
@@ -51,19 +54,35 @@ impl Numa {
             let mut processors = parse_list(&text(&format!("node{number}/cpulist")));
             processors.retain(|processor| may_run_on(*processor));
             let distances = text(&format!("node{number}/distance"));
-            let distances = distances.split_whitespace().filter_map(|distance| distance.parse().ok());
+            let distances = distances
+                .split_whitespace()
+                .filter_map(|distance| distance.parse().ok());
             let distances = online.iter().copied().zip(distances).collect();
-            (!processors.is_empty()).then_some(Node { number, processors, distances })
+            (!processors.is_empty()).then_some(Node {
+                number,
+                processors,
+                distances,
+            })
         };
-        Self { nodes: online.iter().copied().filter_map(node).collect() }
+        Self {
+            nodes: online.iter().copied().filter_map(node).collect(),
+        }
     }
 
-    /// Returns the distance from the process's nearest CPU to a device, or the minimum if the device's node is unknown.
+    /// Returns the distance from the process's nearest CPU to a device, or the minimum if the
+    /// device's node is unknown.
     pub(crate) fn distance_to(&self, device_node: Option<usize>) -> u32 {
         let from = |node: &Node| {
-            node.distances.iter().find(|(to, _)| Some(*to) == device_node).map(|(_, distance)| *distance)
+            node.distances
+                .iter()
+                .find(|(to, _)| Some(*to) == device_node)
+                .map(|(_, distance)| *distance)
         };
-        self.nodes.iter().filter_map(from).min().unwrap_or(LOCAL_DISTANCE)
+        self.nodes
+            .iter()
+            .filter_map(from)
+            .min()
+            .unwrap_or(LOCAL_DISTANCE)
     }
 
     /// Returns the calling thread's current node, or `None` if the process has only one.
@@ -72,14 +91,19 @@ impl Numa {
             return None;
         }
         let processor = sched_getcpu();
-        self.nodes.iter().find(|node| node.processors.contains(&processor)).map(|node| node.number)
+        self.nodes
+            .iter()
+            .find(|node| node.processors.contains(&processor))
+            .map(|node| node.number)
     }
 
     /// Returns a node's usable CPUs, or `None` if the process has only one node.
     #[cfg(feature = "verbs")]
     pub(crate) fn processors_of(&self, number: usize) -> Option<&[usize]> {
         let found = self.nodes.iter().find(|node| node.number == number);
-        found.filter(|_| self.nodes.len() > 1).map(|node| &*node.processors)
+        found
+            .filter(|_| self.nodes.len() > 1)
+            .map(|node| &*node.processors)
     }
 }
 
@@ -102,7 +126,9 @@ mod tests {
     fn distance_is_that_of_nearest_cpu() {
         let root = mock_sysfs(TWO_CARDS);
         let bound_to = |processors: &'static [usize]| {
-            Numa::read(root.path(), move |processor| processors.contains(&processor))
+            Numa::read(root.path(), move |processor| {
+                processors.contains(&processor)
+            })
         };
         let near_both = bound_to(&[0, 1, 2, 3]);
         assert_eq!(
@@ -110,8 +136,15 @@ mod tests {
             [10, 10, 10]
         );
         let near_the_second = bound_to(&[3]);
-        assert_eq!([Some(0), Some(1)].map(|device_node| near_the_second.distance_to(device_node)), [21, 10]);
-        assert_eq!(near_the_second.current(), None, "a single node offers no choice");
+        assert_eq!(
+            [Some(0), Some(1)].map(|device_node| near_the_second.distance_to(device_node)),
+            [21, 10]
+        );
+        assert_eq!(
+            near_the_second.current(),
+            None,
+            "a single node offers no choice"
+        );
     }
 
     #[test]

@@ -1,6 +1,8 @@
-//! The ports of a host's RDMA devices, read from `/sys/class/infiniband` (see the kernel's Documentation/ABI/stable/sysfs-class-infiniband).
+//! The ports of a host's RDMA devices, read from `/sys/class/infiniband` (see the kernel's
+//! Documentation/ABI/stable/sysfs-class-infiniband).
 //!
-//! Paths are relative to a root directory that tests can replace. Neither a library nor the `verbs` feature is needed.
+//! Paths are relative to a root directory that tests can replace. Neither a library nor the `verbs`
+//! feature is needed.
 
 use std::fs;
 use std::net::{IpAddr, Ipv6Addr};
@@ -49,7 +51,8 @@ impl Port {
         let gid_indexes = list_dir(&dir.join("ports").join(number).join("gids"));
         let gids = gid_indexes.iter().filter_map(|index| {
             let gid: Ipv6Addr = read_attribute(&format!("gids/{index}")).parse().ok()?;
-            (!gid.is_unspecified()).then(|| (gid, read_attribute(&format!("gid_attrs/types/{index}"))))
+            (!gid.is_unspecified())
+                .then(|| (gid, read_attribute(&format!("gid_attrs/types/{index}"))))
         });
         let gid_interface = |index: &String| {
             Some(read_attribute(&format!("gid_attrs/ndevs/{index}"))).filter(|it| !it.is_empty())
@@ -61,7 +64,11 @@ impl Port {
         };
         let device_interface = || {
             let interfaces = list_dir(&dir.join("device/net"));
-            interfaces.iter().find(is_of_port).or(interfaces.first()).cloned()
+            interfaces
+                .iter()
+                .find(is_of_port)
+                .or(interfaces.first())
+                .cloned()
         };
         Self {
             device: device.to_owned(),
@@ -72,7 +79,10 @@ impl Port {
             is_active: read_attribute("state").ends_with("ACTIVE"),
             // The file has -1 on hosts with a single node.
             numa_node: text("device/numa_node").parse().ok(),
-            interface: gid_indexes.iter().find_map(gid_interface).or_else(device_interface),
+            interface: gid_indexes
+                .iter()
+                .find_map(gid_interface)
+                .or_else(device_interface),
             gids: gids.collect(),
         }
     }
@@ -84,7 +94,10 @@ impl Port {
 
     /// Returns the path of a port attribute, relative to the root.
     pub fn sysfs_path(&self, name: &str) -> String {
-        format!("sys/class/infiniband/{}/ports/{}/{name}", self.device, self.number)
+        format!(
+            "sys/class/infiniband/{}/ports/{}/{name}",
+            self.device, self.number
+        )
     }
 
     /// Returns the path of an attribute of the physical device, relative to the root.
@@ -102,7 +115,10 @@ impl Port {
 
     /// Returns the port's routable RoCE v2 addresses.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let routed = self.gids.iter().filter(|(gid, kind)| kind == "RoCE v2" && !gid.is_unicast_link_local());
+        let routed = self
+            .gids
+            .iter()
+            .filter(|(gid, kind)| kind == "RoCE v2" && !gid.is_unicast_link_local());
         routed.map(|(gid, _)| IpAddr::V6(*gid).to_canonical())
     }
 }
@@ -112,19 +128,27 @@ pub fn ports(root: &Path) -> Vec<Port> {
     let (devices, mut ports) = (root.join("sys/class/infiniband"), Vec::new());
     for device in list_dir(&devices) {
         let numbers = list_dir(&devices.join(&device).join("ports"));
-        ports.extend(numbers.iter().map(|number| Port::read(root, &device, number)));
+        ports.extend(
+            numbers
+                .iter()
+                .map(|number| Port::read(root, &device, number)),
+        );
     }
     ports
 }
 
 /// Reads and trims a file. Returns an empty string on any error.
 fn read_trimmed(path: &Path) -> String {
-    fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned()).unwrap_or_default()
+    fs::read(path)
+        .map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned())
+        .unwrap_or_default()
 }
 
 fn list_dir(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut names: Vec<_> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+    let mut names: Vec<_> = entries
+        .map(|entry| entry.file_name().to_string_lossy().into_owned())
+        .collect();
     names.sort();
     names
 }
@@ -141,7 +165,8 @@ pub(crate) fn mock_sysfs(files: &[(&str, &str)]) -> tempfile::TempDir {
     root
 }
 
-/// Two NUMA nodes with one device each. The first device has two ports, and its second port is down.
+/// Two NUMA nodes with one device each. The first device has two ports, and its second port is
+/// down.
 #[cfg(test)]
 pub(crate) const TWO_CARDS: &[(&str, &str)] = &[
     ("sys/devices/system/node/online", "0-1\n"),
@@ -152,19 +177,46 @@ pub(crate) const TWO_CARDS: &[(&str, &str)] = &[
     ("sys/class/infiniband/mlx4_0/device/numa_node", "0\n"),
     ("sys/class/infiniband/mlx4_0/device/net/ib0/dev_port", "0\n"),
     ("sys/class/infiniband/mlx4_0/device/net/ib1/dev_port", "1\n"),
-    ("sys/class/infiniband/mlx4_0/ports/1/link_layer", "InfiniBand\n"),
+    (
+        "sys/class/infiniband/mlx4_0/ports/1/link_layer",
+        "InfiniBand\n",
+    ),
     ("sys/class/infiniband/mlx4_0/ports/1/state", "4: ACTIVE\n"),
-    ("sys/class/infiniband/mlx4_0/ports/2/link_layer", "InfiniBand\n"),
+    (
+        "sys/class/infiniband/mlx4_0/ports/2/link_layer",
+        "InfiniBand\n",
+    ),
     ("sys/class/infiniband/mlx4_0/ports/2/state", "1: DOWN\n"),
     ("sys/class/infiniband/mlx5_1/device/numa_node", "1\n"),
-    ("sys/class/infiniband/mlx5_1/ports/1/link_layer", "Ethernet\n"),
+    (
+        "sys/class/infiniband/mlx5_1/ports/1/link_layer",
+        "Ethernet\n",
+    ),
     ("sys/class/infiniband/mlx5_1/ports/1/state", "4: ACTIVE\n"),
-    ("sys/class/infiniband/mlx5_1/ports/1/gids/0", "fe80:0000:0000:0000:0ac0:ebff:fe12:3456\n"),
-    ("sys/class/infiniband/mlx5_1/ports/1/gids/1", "0000:0000:0000:0000:0000:ffff:0a00:0204\n"),
-    ("sys/class/infiniband/mlx5_1/ports/1/gids/2", "0000:0000:0000:0000:0000:0000:0000:0000\n"),
-    ("sys/class/infiniband/mlx5_1/ports/1/gid_attrs/types/0", "IB/RoCE v1\n"),
-    ("sys/class/infiniband/mlx5_1/ports/1/gid_attrs/types/1", "RoCE v2\n"),
-    ("sys/class/infiniband/mlx5_1/ports/1/gid_attrs/ndevs/1", "eth1\n"),
+    (
+        "sys/class/infiniband/mlx5_1/ports/1/gids/0",
+        "fe80:0000:0000:0000:0ac0:ebff:fe12:3456\n",
+    ),
+    (
+        "sys/class/infiniband/mlx5_1/ports/1/gids/1",
+        "0000:0000:0000:0000:0000:ffff:0a00:0204\n",
+    ),
+    (
+        "sys/class/infiniband/mlx5_1/ports/1/gids/2",
+        "0000:0000:0000:0000:0000:0000:0000:0000\n",
+    ),
+    (
+        "sys/class/infiniband/mlx5_1/ports/1/gid_attrs/types/0",
+        "IB/RoCE v1\n",
+    ),
+    (
+        "sys/class/infiniband/mlx5_1/ports/1/gid_attrs/types/1",
+        "RoCE v2\n",
+    ),
+    (
+        "sys/class/infiniband/mlx5_1/ports/1/gid_attrs/ndevs/1",
+        "eth1\n",
+    ),
 ];
 
 #[cfg(test)]
@@ -177,14 +229,37 @@ mod tests {
         let found = ports(root.path());
         let seen: Vec<_> = found
             .iter()
-            .map(|port| (port.name(), port.kind, port.is_active, port.numa_node, port.gids.len()))
+            .map(|port| {
+                (
+                    port.name(),
+                    port.kind,
+                    port.is_active,
+                    port.numa_node,
+                    port.gids.len(),
+                )
+            })
             .collect();
         let expected = [
-            ("mlx4_0 (ib0)".to_owned(), PortKind::InfiniBand, true, Some(0), 0),
-            ("mlx4_0 (ib1)".to_owned(), PortKind::InfiniBand, false, Some(0), 0),
+            (
+                "mlx4_0 (ib0)".to_owned(),
+                PortKind::InfiniBand,
+                true,
+                Some(0),
+                0,
+            ),
+            (
+                "mlx4_0 (ib1)".to_owned(),
+                PortKind::InfiniBand,
+                false,
+                Some(0),
+                0,
+            ),
             ("mlx5_1 (eth1)".to_owned(), PortKind::Roce, true, Some(1), 2),
         ];
         assert_eq!(seen, expected);
-        assert_eq!(found[2].addresses().collect::<Vec<_>>(), ["10.0.2.4".parse::<IpAddr>().unwrap()]);
+        assert_eq!(
+            found[2].addresses().collect::<Vec<_>>(),
+            ["10.0.2.4".parse::<IpAddr>().unwrap()]
+        );
     }
 }

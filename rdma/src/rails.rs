@@ -1,6 +1,9 @@
 //! This host's rails: its RDMA ports, each with its own link to the other hosts.
 //!
-//! Connections to peers with several addresses rotate among those addresses, so that together they use all links. Ports close to this process's CPUs are tried first; routes through other interfaces, and then through ports that are down, come last. The kernel's routing table determines which port leads to an address.
+//! Connections to peers with several addresses rotate among those addresses, so that together they
+//! use all links. Ports close to this process's CPUs are tried first; routes through other
+//! interfaces, and then through ports that are down, come last. The kernel's routing table
+//! determines which port leads to an address.
 
 use crate::numa::Numa;
 use crate::port::{Port, ports};
@@ -12,7 +15,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long the ports are cached. Reading them takes hundreds of small files, and many peers may be resolved at once.
+/// How long the ports are cached. Reading them takes hundreds of small files, and many peers may be
+/// resolved at once.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Placeholder port for route lookups; nothing is sent to it.
 const ANY_PORT: u16 = 9;
@@ -46,7 +50,12 @@ enum Route {
 
 impl Rails {
     pub(crate) fn discover() -> Self {
-        Self::read(Path::new("/"), addresses_of, source_address_for, Numa::for_process())
+        Self::read(
+            Path::new("/"),
+            addresses_of,
+            source_address_for,
+            Numa::for_process(),
+        )
     }
 
     /// Like `discover`, but cached for `REFRESH_INTERVAL`.
@@ -73,13 +82,26 @@ impl Rails {
             let mut addresses: Vec<IpAddr> = port.addresses().collect();
             if addresses.is_empty() {
                 // InfiniBand GIDs, for example, contain no IP addresses.
-                addresses = port.interface.as_deref().map(&addresses_of).unwrap_or_default();
+                addresses = port
+                    .interface
+                    .as_deref()
+                    .map(&addresses_of)
+                    .unwrap_or_default();
             }
             addresses.sort_by_key(IpAddr::is_ipv6);
             let (name, is_active, numa_node) = (port.name(), port.is_active, port.numa_node);
-            Rail { name, addresses, is_active, numa_node, distance: numa.distance_to(numa_node) }
+            Rail {
+                name,
+                addresses,
+                is_active,
+                numa_node,
+                distance: numa.distance_to(numa_node),
+            }
         };
-        Self { all: ports(root).into_iter().map(rail).collect(), source_address_for }
+        Self {
+            all: ports(root).into_iter().map(rail).collect(),
+            source_address_for,
+        }
     }
 
     /// Returns one listen address for each active port.
@@ -89,7 +111,8 @@ impl Rails {
             if found.is_none() {
                 tracing::info!(
                     port = rail.name,
-                    "not listening on this RDMA port until the next restart: it is down or has no address"
+                    "not listening on this RDMA port until the next restart: it is down or has no \
+                     address"
                 );
             }
             found
@@ -110,17 +133,29 @@ impl Rails {
     }
 
     fn route_to(&self, endpoint: &Endpoint) -> Route {
-        let source = endpoint.ip().filter(|_| !self.all.is_empty()).and_then(self.source_address_for);
-        let rail = source.and_then(|source| self.all.iter().find(|rail| rail.addresses.contains(&source)));
+        let source = endpoint
+            .ip()
+            .filter(|_| !self.all.is_empty())
+            .and_then(self.source_address_for);
+        let rail = source.and_then(|source| {
+            self.all
+                .iter()
+                .find(|rail| rail.addresses.contains(&source))
+        });
         match rail {
-            Some(Rail { is_active: true, distance, .. }) => Route::Rail(*distance),
+            Some(Rail {
+                is_active: true,
+                distance,
+                ..
+            }) => Route::Rail(*distance),
             Some(_) => Route::Down,
             None => Route::Other,
         }
     }
 }
 
-/// Orders a peer's endpoints for connecting. Adjacent endpoints of one provider are alternatives, and `rotation` selects which of the best comes first.
+/// Orders a peer's endpoints for connecting. Adjacent endpoints of one provider are alternatives,
+/// and `rotation` selects which of the best comes first.
 pub(crate) fn spread(endpoints: Vec<Endpoint>, rotation: usize) -> Vec<Endpoint> {
     if !has_alternatives(&endpoints) {
         return endpoints;
@@ -129,7 +164,8 @@ pub(crate) fn spread(endpoints: Vec<Endpoint>, rotation: usize) -> Vec<Endpoint>
     sort_by_route(endpoints, rotation, |endpoint| rails.route_to(endpoint))
 }
 
-/// Sorts each run of adjacent `verbs` endpoints: those reached through this host's nearest ports first, and those through ports that are down last. Other endpoints keep their order.
+/// Sorts each run of adjacent `verbs` endpoints: those reached through this host's nearest ports
+/// first, and those through ports that are down last. Other endpoints keep their order.
 pub fn nearest_first(endpoints: Vec<Endpoint>) -> Vec<Endpoint> {
     if !has_alternatives(&endpoints) {
         return endpoints;
@@ -142,7 +178,9 @@ pub fn nearest_first(endpoints: Vec<Endpoint>) -> Vec<Endpoint> {
 }
 
 fn has_alternatives(endpoints: &[Endpoint]) -> bool {
-    endpoints.windows(2).any(|pair| matches!(pair, [a, b] if a.provider() == b.provider()))
+    endpoints
+        .windows(2)
+        .any(|pair| matches!(pair, [a, b] if a.provider() == b.provider()))
 }
 
 fn sort_by_route(
@@ -150,7 +188,10 @@ fn sort_by_route(
     rotation: usize,
     route_to: impl Fn(&Endpoint) -> Route,
 ) -> Vec<Endpoint> {
-    let mut routed: Vec<_> = endpoints.into_iter().map(|endpoint| (route_to(&endpoint), endpoint)).collect();
+    let mut routed: Vec<_> = endpoints
+        .into_iter()
+        .map(|endpoint| (route_to(&endpoint), endpoint))
+        .collect();
     for alternatives in routed.chunk_by_mut(|(_, a), (_, b)| a.provider() == b.provider()) {
         alternatives.sort_by_key(|(route, _)| *route);
         for equals in alternatives.chunk_by_mut(|(a, _), (b, _)| a == b) {
@@ -182,7 +223,8 @@ mod tests {
     use super::*;
     use crate::port::{TWO_CARDS, mock_sysfs};
 
-    /// The ports are on the networks 10.0.1, 10.0.3 (down) and 10.0.2; 10.0.9 is on another interface.
+    /// The ports are on the networks 10.0.1, 10.0.3 (down) and 10.0.2; 10.0.9 is on another
+    /// interface.
     fn rails(processors: &[usize]) -> Rails {
         let root = mock_sysfs(TWO_CARDS);
         let numa = Numa::read(root.path(), |processor| processors.contains(&processor));
@@ -210,10 +252,23 @@ mod tests {
         let expected: Vec<IpAddr> = vec!["10.0.1.4".parse().unwrap(), "10.0.2.4".parse().unwrap()];
         assert_eq!(rails.addresses(), expected);
         let [down, first, second] = ["verbs:10.0.3.7:1", "verbs:10.0.1.7:1", "verbs:10.0.2.7:1"];
-        let peer = [down, first, second, "shm:/a", "tcp:10.0.9.7:1", "tcp:10.0.2.7:1"];
+        let peer = [
+            down,
+            first,
+            second,
+            "shm:/a",
+            "tcp:10.0.9.7:1",
+            "tcp:10.0.2.7:1",
+        ];
         let tcp = ["shm:/a", "tcp:10.0.2.7:1", "tcp:10.0.9.7:1"];
-        assert_eq!(arranged(&rails, &peer, 6), [&[first, second, down][..], &tcp].concat());
-        assert_eq!(arranged(&rails, &peer, 7), [&[second, first, down][..], &tcp].concat());
+        assert_eq!(
+            arranged(&rails, &peer, 6),
+            [&[first, second, down][..], &tcp].concat()
+        );
+        assert_eq!(
+            arranged(&rails, &peer, 7),
+            [&[second, first, down][..], &tcp].concat()
+        );
     }
 
     #[test]
@@ -221,7 +276,10 @@ mod tests {
         let peer = ["verbs:10.0.1.7:1", "verbs:10.0.2.7:1"];
         for rotation in 0..2 {
             assert_eq!(arranged(&rails(&[0]), &peer, rotation), peer);
-            assert_eq!(arranged(&rails(&[2, 3]), &peer, rotation), [peer[1], peer[0]]);
+            assert_eq!(
+                arranged(&rails(&[2, 3]), &peer, rotation),
+                [peer[1], peer[0]]
+            );
         }
         #[cfg(feature = "verbs")]
         assert_eq!(

@@ -1,4 +1,5 @@
-//! Encryption of posted and received operations on `shm` and `verbs` connections, using [`crate::wire::payload`].
+//! Encryption of posted and received operations on `shm` and `verbs` connections, using
+//! [`crate::wire::payload`].
 
 use crate::OperationError;
 use crate::engine::QueuePair;
@@ -6,7 +7,8 @@ use crate::engine::receive_queue::Received;
 use crate::engine::send_queue::{Completer, Operation};
 use crate::wire::payload::{MessageBody, PayloadCipher, SealGuard, WriteNotice};
 
-/// Returns the number of send queue entries for an encrypted chain. A trailing WRITE needs an extra message.
+/// Returns the number of send queue entries for an encrypted chain. A trailing WRITE needs an extra
+/// message.
 pub(crate) fn queue_entries(chain: &[(Operation, Completer)]) -> u32 {
     let is_write = matches!(chain.last(), Some((Operation::Write { .. }, _)));
     chain.len() as u32 + u32::from(is_write)
@@ -22,14 +24,27 @@ pub(crate) fn seal(
     let mut pending_notice: Option<(WriteNotice, MessageBody, Completer)> = None;
     for (operation, done) in chain {
         match operation {
-            Operation::Write { source, to, immediate } => {
+            Operation::Write {
+                source,
+                to,
+                immediate,
+            } => {
                 push_write_notice(sealing, &mut sealed, pending_notice.take());
-                let mut buffer = source.try_unfreeze().map_err(|_| OperationError::LocalProtection)?;
+                let mut buffer = source
+                    .try_unfreeze()
+                    .map_err(|_| OperationError::LocalProtection)?;
                 let written = sealing.seal_write(&mut buffer, to.key, to.address);
-                let write = Operation::Write { source: buffer.freeze(), to, immediate: None };
+                let write = Operation::Write {
+                    source: buffer.freeze(),
+                    to,
+                    immediate: None,
+                };
                 sealed.push((write, Completer::ByNext));
-                pending_notice =
-                    Some((written, immediate.map_or(MessageBody::Empty, MessageBody::Immediate), done));
+                pending_notice = Some((
+                    written,
+                    immediate.map_or(MessageBody::Empty, MessageBody::Immediate),
+                    done,
+                ));
             }
             Operation::Send { message } => {
                 let written = match pending_notice.take() {
@@ -39,8 +54,9 @@ pub(crate) fn seal(
                         None
                     }
                 };
-                let message =
-                    sealing.seal_message(written.as_ref(), &MessageBody::Message(message.to_vec())).into();
+                let message = sealing
+                    .seal_message(written.as_ref(), &MessageBody::Message(message.to_vec()))
+                    .into();
                 sealed.push((Operation::Send { message }, done));
             }
             Operation::Read { .. } => return Err(OperationError::LocalProtection),
@@ -61,17 +77,24 @@ fn push_write_notice(
     }
 }
 
-/// Decrypts a received message. Returns `Ok(None)` if it has nothing for the user, and an error if it is not the peer's authentic next message.
+/// Decrypts a received message. Returns `Ok(None)` if it has nothing for the user, and an error if
+/// it is not the peer's authentic next message.
 pub(crate) fn open(
     queue_pair: &QueuePair,
     payloads: &PayloadCipher,
     received: &Received,
 ) -> Result<Option<Received>, OperationError> {
-    let Received::Message(message) = received else { return Err(OperationError::RemoteOperation) };
-    let (written, notice) = payloads.open(message).ok_or(OperationError::RemoteOperation)?;
+    let Received::Message(message) = received else {
+        return Err(OperationError::RemoteOperation);
+    };
+    let (written, notice) = payloads
+        .open(message)
+        .ok_or(OperationError::RemoteOperation)?;
     let bytes = written.as_ref().map_or(0, |(written, _)| written.bytes);
     if let Some((written, landing)) = written {
-        queue_pair.grants.record_encrypted_write(&written, landing)?;
+        queue_pair
+            .grants
+            .record_encrypted_write(&written, landing)?;
     }
     Ok(match notice {
         MessageBody::Message(message) => Some(Received::Message(message.into())),

@@ -1,6 +1,7 @@
 //! Fabric selection: one named provider, or the best that both ends support.
 //!
-//! Invariant: if a provider is named, it is the only one used. A [`Fabric`] never falls back to another silently.
+//! Invariant: if a provider is named, it is the only one used. A [`Fabric`] never falls back to
+//! another silently.
 
 use crate::rails::Rails;
 use crate::{Endpoint, Provider, Unavailable};
@@ -32,12 +33,17 @@ pub enum SelectionError {
     Unknown(String),
     /// The named provider is unavailable on this machine.
     #[error(
-        "fabric = {provider} is unavailable: {reason}; choose another provider, or auto to use any available one"
+        "fabric = {provider} is unavailable: {reason}; choose another provider, or auto to use \
+         any available one"
     )]
-    Unavailable { provider: Provider, reason: Unavailable },
+    Unavailable {
+        provider: Provider,
+        reason: Unavailable,
+    },
     /// The text is not an endpoint, an address or a path.
     #[error(
-        "invalid listen address {0:?}: expected ADDRESS:PORT (the address may be a host name or auto), an absolute socket PATH, shm:PATH, tcp:ADDRESS:PORT or verbs:ADDRESS:PORT"
+        "invalid listen address {0:?}: expected ADDRESS:PORT (the address may be a host name or \
+         auto), an absolute socket PATH, shm:PATH, tcp:ADDRESS:PORT or verbs:ADDRESS:PORT"
     )]
     Malformed(String),
     /// A listen endpoint belongs to a different provider than the configured one.
@@ -61,17 +67,22 @@ pub enum SelectionError {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ListenEndpoint {
     pub endpoint: Endpoint,
-    /// Whether failing to listen is an error. If not, the failure is logged and the other endpoints are used.
+    /// Whether failing to listen is an error. If not, the failure is logged and the other endpoints
+    /// are used.
     pub required: bool,
 }
 
 impl From<Endpoint> for ListenEndpoint {
     fn from(endpoint: Endpoint) -> Self {
-        Self { endpoint, required: true }
+        Self {
+            endpoint,
+            required: true,
+        }
     }
 }
 
-/// Returns the distinct providers of these endpoints in order, and the subset that is optional because none of its endpoints is required.
+/// Returns the distinct providers of these endpoints in order, and the subset that is optional
+/// because none of its endpoints is required.
 pub fn providers_of(addresses: &[ListenEndpoint]) -> (Vec<Provider>, Vec<Provider>) {
     let mut providers = Vec::new();
     for provider in addresses.iter().map(|at| at.endpoint.provider()) {
@@ -79,13 +90,22 @@ pub fn providers_of(addresses: &[ListenEndpoint]) -> (Vec<Provider>, Vec<Provide
             providers.push(provider);
         }
     }
-    let is_required = |provider| addresses.iter().any(|at| at.required && at.endpoint.provider() == provider);
-    let optional = providers.iter().copied().filter(|provider| !is_required(*provider)).collect();
+    let is_required = |provider| {
+        addresses
+            .iter()
+            .any(|at| at.required && at.endpoint.provider() == provider)
+    };
+    let optional = providers
+        .iter()
+        .copied()
+        .filter(|provider| !is_required(*provider))
+        .collect();
     (providers, optional)
 }
 
 impl Provider {
-    /// Checks that this build includes the provider and that this machine can run it. Probes for devices on every call.
+    /// Checks that this build includes the provider and that this machine can run it. Probes for
+    /// devices on every call.
     pub fn available(self) -> Result<(), Unavailable> {
         match self {
             Self::Shm | Self::Tcp => Ok(()),
@@ -98,21 +118,29 @@ impl Provider {
 }
 
 #[cfg(not(feature = "verbs"))]
-const NO_VERBS: &str = "this build has no verbs support: build with --features verbs (needs libibverbs-dev, librdmacm-dev, pkg-config and libclang)";
+const NO_VERBS: &str = "this build has no verbs support: build with --features verbs (needs libibverbs-dev, \
+     librdmacm-dev, pkg-config and libclang)";
 
 impl Fabric {
-    /// Returns the providers that this process uses, in order of preference. Logs those that `auto` skips.
+    /// Returns the providers that this process uses, in order of preference. Logs those that `auto`
+    /// skips.
     pub fn providers(self) -> Result<Vec<Provider>, SelectionError> {
         match self {
             Self::Only(provider) => match provider.available() {
                 Ok(()) => Ok(vec![provider]),
                 Err(reason) => Err(SelectionError::Unavailable { provider, reason }),
             },
-            Self::Auto => Ok(PREFERENCE.into_iter().filter(|provider| is_available(*provider)).collect()),
+            Self::Auto => Ok(PREFERENCE
+                .into_iter()
+                .filter(|provider| is_available(*provider))
+                .collect()),
         }
     }
 
-    /// Expands listen addresses into endpoints. An entry may be an endpoint, an address (for `verbs` and `tcp`), an absolute path (for `shm`), or `auto:PORT` (one address per active port of this host's RDMA devices). The result is sorted by provider preference, and otherwise keeps its order.
+    /// Expands listen addresses into endpoints. An entry may be an endpoint, an address (for
+    /// `verbs` and `tcp`), an absolute path (for `shm`), or `auto:PORT` (one address per active
+    /// port of this host's RDMA devices). The result is sorted by provider preference, and
+    /// otherwise keeps its order.
     pub fn endpoints(self, addresses: &[String]) -> Result<Vec<ListenEndpoint>, SelectionError> {
         self.endpoints_with_rails(addresses, || Rails::discover().addresses())
     }
@@ -138,10 +166,15 @@ impl Fabric {
                         .map_err(|reason| SelectionError::Unavailable { provider, reason })?;
                     endpoints.push(ListenEndpoint::from(endpoint));
                 }
-                // Without an active port, other hosts could not reach this process, whatever else it listens on.
+                // Without an active port, other hosts could not reach this process, whatever else
+                // it listens on.
                 ListenSpec::Any(candidates) if candidates.is_empty() => {
-                    let needs = "auto:PORT expands to the active ports of RDMA devices, and this host has none: specify an ADDRESS:PORT";
-                    return Err(SelectionError::NoListenAddress { fabric: self, needs });
+                    let needs = "auto:PORT expands to the active ports of RDMA devices, and this host has \
+                         none: specify an ADDRESS:PORT";
+                    return Err(SelectionError::NoListenAddress {
+                        fabric: self,
+                        needs,
+                    });
                 }
                 ListenSpec::Any(candidates) => endpoints.extend(
                     candidates
@@ -155,14 +188,21 @@ impl Fabric {
                 ),
             }
         }
-        endpoints.sort_by_key(|at| PREFERENCE.iter().position(|each| *each == at.endpoint.provider()));
+        endpoints.sort_by_key(|at| {
+            PREFERENCE
+                .iter()
+                .position(|each| *each == at.endpoint.provider())
+        });
         if endpoints.is_empty() {
             let needs = match self {
                 Self::Only(Provider::Shm) => "shm requires an absolute socket path",
                 Self::Only(_) => "specify an ADDRESS:PORT",
                 Self::Auto => "specify an ADDRESS:PORT, an absolute socket path, or both",
             };
-            return Err(SelectionError::NoListenAddress { fabric: self, needs });
+            return Err(SelectionError::NoListenAddress {
+                fabric: self,
+                needs,
+            });
         }
         Ok(endpoints)
     }
@@ -192,18 +232,26 @@ impl ListenSpec {
             return Ok(Self::Any(vec![Endpoint::Shm(PathBuf::from(text))]));
         }
         if let Some(Ok(port)) = text.strip_prefix("auto:").map(str::parse::<u16>) {
-            let addresses = rails().into_iter().map(|address| SocketAddr::new(address, port));
+            let addresses = rails()
+                .into_iter()
+                .map(|address| SocketAddr::new(address, port));
             return Ok(Self::Any(
-                addresses.flat_map(|at| [Endpoint::Verbs(at), Endpoint::Tcp(at)]).collect(),
+                addresses
+                    .flat_map(|at| [Endpoint::Verbs(at), Endpoint::Tcp(at)])
+                    .collect(),
             ));
         }
         // `tcp:7001` is an endpoint without an address, not a host named `tcp`.
         let is_provider = |address: &HostPort| matches!(address, HostPort::Name(name) if name.name().parse::<Provider>().is_ok());
         match text.parse::<HostPort>() {
-            Ok(address) if !is_provider(&address) => {
-                Ok(Self::Any(vec![Endpoint::verbs(address.clone()), Endpoint::tcp(address)]))
-            }
-            _ => text.parse().map(Self::Endpoint).map_err(|_| SelectionError::Malformed(text.to_owned())),
+            Ok(address) if !is_provider(&address) => Ok(Self::Any(vec![
+                Endpoint::verbs(address.clone()),
+                Endpoint::tcp(address),
+            ])),
+            _ => text
+                .parse()
+                .map(Self::Endpoint)
+                .map_err(|_| SelectionError::Malformed(text.to_owned())),
         }
     }
 }
@@ -214,7 +262,10 @@ impl FromStr for Fabric {
     fn from_str(text: &str) -> Result<Self, SelectionError> {
         match text {
             "auto" => Ok(Self::Auto),
-            _ => text.parse().map(Self::Only).map_err(|_| SelectionError::Unknown(text.to_owned())),
+            _ => text
+                .parse()
+                .map(Self::Only)
+                .map_err(|_| SelectionError::Unknown(text.to_owned())),
         }
     }
 }
@@ -233,7 +284,10 @@ mod tests {
     use super::*;
 
     fn endpoints(fabric: &str, addresses: &[&str]) -> Result<Vec<String>, SelectionError> {
-        let addresses: Vec<String> = addresses.iter().map(|address| (*address).to_owned()).collect();
+        let addresses: Vec<String> = addresses
+            .iter()
+            .map(|address| (*address).to_owned())
+            .collect();
         let endpoints = fabric.parse::<Fabric>()?.endpoints(&addresses)?;
         Ok(endpoints
             .iter()
@@ -245,36 +299,76 @@ mod tests {
     #[test]
     fn explicit_provider_excludes_others() {
         let addresses = ["127.0.0.1:7001", "/run/a.sock"];
-        assert_eq!(endpoints("tcp", &addresses).unwrap(), ["tcp:127.0.0.1:7001"]);
+        assert_eq!(
+            endpoints("tcp", &addresses).unwrap(),
+            ["tcp:127.0.0.1:7001"]
+        );
         assert_eq!(endpoints("shm", &addresses).unwrap(), ["shm:/run/a.sock"]);
-        assert_eq!(endpoints("auto", &addresses).unwrap(), ["shm:/run/a.sock", "tcp:127.0.0.1:7001"]);
-        assert!(matches!(endpoints("shm", &addresses[..1]), Err(SelectionError::NoListenAddress { .. })));
-        assert!(matches!(endpoints("auto", &[]), Err(SelectionError::NoListenAddress { .. })));
+        assert_eq!(
+            endpoints("auto", &addresses).unwrap(),
+            ["shm:/run/a.sock", "tcp:127.0.0.1:7001"]
+        );
+        assert!(matches!(
+            endpoints("shm", &addresses[..1]),
+            Err(SelectionError::NoListenAddress { .. })
+        ));
+        assert!(matches!(
+            endpoints("auto", &[]),
+            Err(SelectionError::NoListenAddress { .. })
+        ));
         assert!(matches!(
             endpoints("tcp", &["shm:/run/a.sock"]),
             Err(SelectionError::ProviderMismatch { .. })
         ));
-        assert_eq!(endpoints("auto", &["node-4.lan:7001"]).unwrap(), ["tcp:node-4.lan:7001"]);
+        assert_eq!(
+            endpoints("auto", &["node-4.lan:7001"]).unwrap(),
+            ["tcp:node-4.lan:7001"]
+        );
         for invalid in ["run/a.sock", "tcp:7001", "10.0.0:7001"] {
-            assert!(matches!(endpoints("auto", &[invalid]), Err(SelectionError::Malformed(_))), "{invalid}");
+            assert!(
+                matches!(
+                    endpoints("auto", &[invalid]),
+                    Err(SelectionError::Malformed(_))
+                ),
+                "{invalid}"
+            );
         }
-        assert!(matches!(endpoints("rdma", &addresses), Err(SelectionError::Unknown(_))));
+        assert!(matches!(
+            endpoints("rdma", &addresses),
+            Err(SelectionError::Unknown(_))
+        ));
     }
 
     #[test]
     fn auto_expands_to_all_active_ports() {
         let addresses = ["/run/a.sock".to_owned(), "auto:7001".to_owned()];
         let rails = || vec!["10.0.1.4".parse().unwrap(), "10.0.2.4".parse().unwrap()];
-        let found = Fabric::Only(Provider::Tcp).endpoints_with_rails(&addresses, rails).unwrap();
-        let found: Vec<_> = found.iter().map(|at| (at.endpoint.to_string(), at.required)).collect();
-        assert_eq!(found, ["tcp:10.0.1.4:7001", "tcp:10.0.2.4:7001"].map(|at| (at.to_owned(), true)));
-        let rejected = Fabric::Auto.endpoints_with_rails(&addresses, Vec::new).unwrap_err();
-        assert!(rejected.to_string().contains("specify an ADDRESS:PORT"), "{rejected}");
+        let found = Fabric::Only(Provider::Tcp)
+            .endpoints_with_rails(&addresses, rails)
+            .unwrap();
+        let found: Vec<_> = found
+            .iter()
+            .map(|at| (at.endpoint.to_string(), at.required))
+            .collect();
+        assert_eq!(
+            found,
+            ["tcp:10.0.1.4:7001", "tcp:10.0.2.4:7001"].map(|at| (at.to_owned(), true))
+        );
+        let rejected = Fabric::Auto
+            .endpoints_with_rails(&addresses, Vec::new)
+            .unwrap_err();
+        assert!(
+            rejected.to_string().contains("specify an ADDRESS:PORT"),
+            "{rejected}"
+        );
     }
 
     #[test]
     fn provider_is_optional_if_all_its_endpoints_are() {
-        let at = |endpoint: &str, required| ListenEndpoint { endpoint: endpoint.parse().unwrap(), required };
+        let at = |endpoint: &str, required| ListenEndpoint {
+            endpoint: endpoint.parse().unwrap(),
+            required,
+        };
         let addresses = [
             at("verbs:10.0.0.1:7001", false),
             at("tcp:10.0.0.1:7001", false),
@@ -287,13 +381,23 @@ mod tests {
 
     #[test]
     fn explicit_verbs_without_device_reports_reason() {
-        let Err(reason) = Provider::Verbs.available() else { return };
-        let error = endpoints("verbs", &["127.0.0.1:7001"]).unwrap_err().to_string();
-        assert!(error.starts_with("fabric = verbs: ") && error.contains(&reason.to_string()), "{error}");
+        let Err(reason) = Provider::Verbs.available() else {
+            return;
+        };
+        let error = endpoints("verbs", &["127.0.0.1:7001"])
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.starts_with("fabric = verbs: ") && error.contains(&reason.to_string()),
+            "{error}"
+        );
         assert!(
             endpoints("auto", &["verbs:127.0.0.1:7001"]).is_err(),
             "an explicit endpoint must not be skipped"
         );
-        assert_eq!(endpoints("auto", &["127.0.0.1:7001"]).unwrap(), ["tcp:127.0.0.1:7001"]);
+        assert_eq!(
+            endpoints("auto", &["127.0.0.1:7001"]).unwrap(),
+            ["tcp:127.0.0.1:7001"]
+        );
     }
 }

@@ -1,11 +1,15 @@
-//! The setup messages exchanged between the handshake and the first operation: a request, then an accept or reject. They have a fixed size, so that file descriptors can be attached to the first byte, and are authenticated with the session key.
+//! The setup messages exchanged between the handshake and the first operation: a request, then an
+//! accept or reject. They have a fixed size, so that file descriptors can be attached to the first
+//! byte, and are authenticated with the session key.
 //!
 //! ```text
 //! 0 kind   1 provider   2 length of private data   3..59 private data   59 encryption (tcp)   60..64 zero
 //! 64..72 bytes of the pool (shm)   72..96 zero   96..128 MAC over label and 0..96
 //! ```
 //!
-//! In a request, the encryption byte is the initiator's offer ([`EncryptionOffer`]). In an accept, it states whether all later traffic is encrypted (0 or 2). In a reject, 3 means that plaintext is not allowed. Older versions write zero and ignore the byte.
+//! In a request, the encryption byte is the initiator's offer ([`EncryptionOffer`]). In an accept,
+//! it states whether all later traffic is encrypted (0 or 2). In a reject, 3 means that plaintext
+//! is not allowed. Older versions write zero and ignore the byte.
 
 use crate::config::PRIVATE_DATA_BYTES_MAX;
 use crate::wire::{EncryptionOffer, PlainTextRejected};
@@ -40,7 +44,8 @@ pub(crate) struct Setup {
 }
 
 impl Setup {
-    /// Interprets the response to a request that made `offer`, and returns whether the connection is encrypted.
+    /// Interprets the response to a request that made `offer`, and returns whether the connection
+    /// is encrypted.
     pub(crate) fn encrypts(&self, offer: EncryptionOffer) -> Result<bool, ConnectError> {
         match self.kind {
             Kind::Accept => {}
@@ -48,11 +53,17 @@ impl Setup {
                 return Err(PlainTextRejected.into());
             }
             Kind::Reject => return Err(ConnectError::Rejected),
-            Kind::Request => return Err(ConnectError::Setup("received a request instead of a response")),
+            Kind::Request => {
+                return Err(ConnectError::Setup(
+                    "received a request instead of a response",
+                ));
+            }
         }
         let encrypts = offer.negotiate(self.encryption)?;
         if encrypts != (self.encryption > EncryptionOffer::PlainText) {
-            return Err(ConnectError::Setup("the peer's encryption setting does not match what was offered"));
+            return Err(ConnectError::Setup(
+                "the peer's encryption setting does not match what was offered",
+            ));
         }
         Ok(encrypts)
     }
@@ -83,7 +94,8 @@ impl Setup {
         Some(bytes)
     }
 
-    /// Decodes a message from the end with `role`. Returns `None` if it is malformed or fails authentication.
+    /// Decodes a message from the end with `role`. Returns `None` if it is malformed or fails
+    /// authentication.
     pub(crate) fn decode(bytes: &[u8; SETUP_BYTES], key: &ClusterKey, role: Role) -> Option<Self> {
         let signed = bytes.first_chunk::<SIGNED_BYTES>()?;
         if mac(key, role, signed) != blake3::Hash::from_bytes(*bytes.last_chunk()?) {
@@ -105,7 +117,13 @@ impl Setup {
         let private_data = signed.get(3..59)?.get(..usize::from(length))?.to_vec();
         let pool_bytes = u64::from_le_bytes(*signed.get(64..72)?.first_chunk()?);
         let encryption = EncryptionOffer::from_code(signed[ENCRYPTION_OFFSET]);
-        Some(Self { kind, provider, private_data, encryption, pool_bytes })
+        Some(Self {
+            kind,
+            provider,
+            private_data,
+            encryption,
+            pool_bytes,
+        })
     }
 }
 
@@ -114,7 +132,10 @@ pub(crate) fn mac(key: &ClusterKey, role: Role, signed: &[u8; SIGNED_BYTES]) -> 
         Role::Initiator => b"fabric set-up, initiator",
         Role::Acceptor => b"fabric set-up, acceptor",
     };
-    blake3::Hasher::new_keyed(key.expose()).update(label).update(signed).finalize()
+    blake3::Hasher::new_keyed(key.expose())
+        .update(label)
+        .update(signed)
+        .finalize()
 }
 
 #[cfg(test)]
@@ -130,11 +151,20 @@ mod tests {
         let encoded = |kind, nonce, pool_bytes, role| {
             let private_data = Greeting::new([nonce; 32]).encode().to_vec();
             let encryption = EncryptionOffer::PlainText;
-            let setup = Setup { kind, provider: Provider::Tcp, private_data, encryption, pool_bytes };
+            let setup = Setup {
+                kind,
+                provider: Provider::Tcp,
+                private_data,
+                encryption,
+                pool_bytes,
+            };
             setup.encode(&key, role).unwrap()
         };
         assert_documented(&[
-            ("request", &encoded(Kind::Request, 3, 1 << 20, Role::Initiator)),
+            (
+                "request",
+                &encoded(Kind::Request, 3, 1 << 20, Role::Initiator),
+            ),
             ("accept", &encoded(Kind::Accept, 4, 1 << 24, Role::Acceptor)),
         ]);
     }

@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::{Backups, ClusterQuery, ClusterResponse};
 
-/// Returns the cluster's backups, or none if the query fails, as during an upgrade from a version without backups.
+/// Returns the cluster's backups, or none if the query fails, as during an upgrade from a version
+/// without backups.
 pub async fn fetch(metadata: &Metadata) -> Backups {
     match metadata.cluster_query(ClusterQuery::Backups).await {
         Ok(ClusterResponse::Backups(backups)) => backups,
@@ -20,7 +21,10 @@ pub fn to_text(backups: &Backups) -> String {
         Some(newest) => {
             let bytes = backups.kept.iter().map(|kept| kept.bytes).sum();
             let (age, kept) = (age(newest.taken_ms), backups.kept.len());
-            format!("metadata backup: {age} ago; {kept} kept, {}", ByteSize(bytes))
+            format!(
+                "metadata backup: {age} ago; {kept} kept, {}",
+                ByteSize(bytes)
+            )
         }
     }
 }

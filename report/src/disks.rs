@@ -9,12 +9,21 @@ use tenfour_types::{NodeId, Scaled, TargetId};
 /// A disk that has spent this long on one operation counts as out of service.
 const HUNG_AFTER: Duration = Duration::from_secs(30);
 
-/// Reconciles what nodes report about their disks with the map, so that `TargetStatus::healthy` alone says whether a disk is in service.
+/// Reconciles what nodes report about their disks with the map, so that `TargetStatus::healthy`
+/// alone says whether a disk is in service.
 ///
-/// A failed disk stays in the report until it is replaced or removed from its node's configuration, even after its shards were rebuilt.
+/// A failed disk stays in the report until it is replaced or removed from its node's configuration,
+/// even after its shards were rebuilt.
 pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
-    let ClusterStatus { map, targets, disks_out: offline_disks, figures: metrics, .. } = &mut status;
-    // A node reports all of its disks or none. It omits one whose directory is unreadable if that disk had replaced another.
+    let ClusterStatus {
+        map,
+        targets,
+        disks_out: offline_disks,
+        figures: metrics,
+        ..
+    } = &mut status;
+    // A node reports all of its disks or none. It omits one whose directory is unreadable if that
+    // disk had replaced another.
     for (id, target) in &map.targets {
         let holds_shards = matches!(target.state, TargetState::Up | TargetState::Draining);
         if let Some(reported) = targets.get_mut(&target.node)
@@ -36,49 +45,85 @@ pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
         let reasons = offline_disks.entry(*node).or_default();
         // Nodes give no directory for a disk that is no longer in their configuration.
         let is_retired = |id: TargetId| {
-            let is_unconfigured = reasons.iter().any(|disk| disk.target == id && disk.folder.is_empty());
+            let is_unconfigured = reasons
+                .iter()
+                .any(|disk| disk.target == id && disk.folder.is_empty());
             is_unconfigured && map.is_lost(id) && map.slots_referencing(&[id]) == 0
         };
         reported.retain(|disk| !is_retired(disk.target));
         reasons.retain(|reason| reported.iter().any(|disk| disk.target == reason.target));
         for disk in reported {
-            // When other files fill the file system, shards occupy segments that the node no longer counts as capacity.
+            // When other files fill the file system, shards occupy segments that the node no longer
+            // counts as capacity.
             disk.capacity_bytes = disk.capacity_bytes.max(disk.used_bytes);
-            let timing = metrics.get(node).into_iter().flatten().find(|timing| timing.target == disk.target);
+            let timing = metrics
+                .get(node)
+                .into_iter()
+                .flatten()
+                .find(|timing| timing.target == disk.target);
             let busy = Duration::from_millis(timing.map_or(0, |timing| timing.busy_ms));
             let cause = match () {
                 () if !disk.healthy => continue,
-                () if map.is_lost(disk.target) => "it was declared lost and must be replaced".to_owned(),
-                () if busy > HUNG_AFTER.scaled() => format!("an operation has hung for {} s", busy.as_secs()),
+                () if map.is_lost(disk.target) => {
+                    "it was declared lost and must be replaced".to_owned()
+                }
+                () if busy > HUNG_AFTER.scaled() => {
+                    format!("an operation has hung for {} s", busy.as_secs())
+                }
                 () => continue,
             };
             disk.healthy = false;
-            reasons.push(OfflineDisk { target: disk.target, why: cause, ..OfflineDisk::default() });
+            reasons.push(OfflineDisk {
+                target: disk.target,
+                why: cause,
+                ..OfflineDisk::default()
+            });
         }
     }
     status
 }
 
-/// One line for each disk that is out of service. Disks of nodes that were taken out are reported with their node instead.
+/// One line for each disk that is out of service. Disks of nodes that were taken out are reported
+/// with their node instead.
 pub fn offline_disks(status: &ClusterStatus) -> Vec<String> {
     let of_node = |(node, targets): (&NodeId, &Vec<TargetStatus>)| {
-        let reported = status.disks_out.get(node).map(Vec::as_slice).unwrap_or_default();
-        let is_member = status.map.nodes.get(node).is_some_and(|node| node.state != NodeState::Out);
+        let reported = status
+            .disks_out
+            .get(node)
+            .map(Vec::as_slice)
+            .unwrap_or_default();
+        let is_member = status
+            .map
+            .nodes
+            .get(node)
+            .is_some_and(|node| node.state != NodeState::Out);
         let out = targets.iter().filter(|target| is_member && !target.healthy);
-        out.map(|target| describe(*node, target.target, reported)).collect::<Vec<_>>()
+        out.map(|target| describe(*node, target.target, reported))
+            .collect::<Vec<_>>()
     };
     status.targets.iter().flat_map(of_node).collect()
 }
 
 /// Describes one offline disk. Nodes of earlier versions report no reason.
 fn describe(node: NodeId, target: TargetId, reported: &[OfflineDisk]) -> String {
-    let Some(OfflineDisk { folder: dir, is_late: is_opening, why: reason, .. }) =
-        reported.iter().find(|disk| disk.target == target)
+    let Some(OfflineDisk {
+        folder: dir,
+        is_late: is_opening,
+        why: reason,
+        ..
+    }) = reported.iter().find(|disk| disk.target == target)
     else {
         return format!("{target} of {node}");
     };
-    let location = if dir.is_empty() { String::new() } else { format!(" in {dir}") };
-    format!("{target} of {node}{location} ({}{reason})", if *is_opening { "late: " } else { "" })
+    let location = if dir.is_empty() {
+        String::new()
+    } else {
+        format!(" in {dir}")
+    };
+    format!(
+        "{target} of {node}{location} ({}{reason})",
+        if *is_opening { "late: " } else { "" }
+    )
 }
 
 #[cfg(test)]
@@ -91,13 +136,33 @@ mod tests {
     fn offline_disk_is_reported_with_directory_and_reason() {
         let mut map = ClusterMap::default();
         for id in 1..=14 {
-            let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
+            let node = Node {
+                endpoints: Vec::new(),
+                rack: "r".to_owned(),
+                state: NodeState::Up,
+            };
             map.nodes.insert(NodeId(id), node);
-            map.targets.insert(TargetId(id), Target { node: NodeId(id), weight: 1, state: TargetState::Up });
+            map.targets.insert(
+                TargetId(id),
+                Target {
+                    node: NodeId(id),
+                    weight: 1,
+                    state: TargetState::Up,
+                },
+            );
         }
         map.groups = plan(&map, 4);
-        map.nodes.entry(NodeId(2)).and_modify(|node| node.state = NodeState::Down);
-        map.targets.insert(TargetId(99), Target { node: NodeId(1), weight: 1, state: TargetState::Poisoned });
+        map.nodes
+            .entry(NodeId(2))
+            .and_modify(|node| node.state = NodeState::Down);
+        map.targets.insert(
+            TargetId(99),
+            Target {
+                node: NodeId(1),
+                weight: 1,
+                state: TargetState::Poisoned,
+            },
+        );
         let target = |id, healthy| TargetStatus {
             target: TargetId(id),
             healthy,

@@ -6,7 +6,8 @@ use std::time::Duration;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_types::{LeaseId, Scaled};
 
-/// Time without a heartbeat after which a gateway counts as silent. Gateways send one every ten seconds.
+/// Time without a heartbeat after which a gateway counts as silent. Gateways send one every ten
+/// seconds.
 const SILENT_AFTER: Duration = Duration::from_secs(45);
 
 /// A gateway's lease, which holds back garbage collection on its behalf.
@@ -21,14 +22,19 @@ pub struct GatewayLease<'a> {
 impl GatewayLease<'_> {
     /// Returns whether the gateway appears to be down.
     pub fn is_silent(&self) -> bool {
-        self.silent.is_some_and(|silent| silent > SILENT_AFTER.scaled())
+        self.silent
+            .is_some_and(|silent| silent > SILENT_AFTER.scaled())
     }
 }
 
 /// Returns the leases of all gateways.
 pub fn leases(status: &ClusterStatus) -> impl Iterator<Item = GatewayLease<'_>> {
     status.gateways().map(|(id, name)| {
-        let silent = status.holders_silent_ms.get(&id).copied().map(Duration::from_millis);
+        let silent = status
+            .holders_silent_ms
+            .get(&id)
+            .copied()
+            .map(Duration::from_millis);
         GatewayLease { id, name, silent }
     })
 }
@@ -38,7 +44,8 @@ pub fn describe_silent(status: &ClusterStatus) -> Vec<String> {
     let silent_leases = leases(status).filter(GatewayLease::is_silent);
     silent_leases.map(|lease| {
         format!(
-            "gateway {0:?} has not responded for {1}: the space of deleted objects is not freed until it returns, or until you run `tenfour admin gateway forget {0:?}`",
+            "gateway {0:?} has not responded for {1}: the space of deleted objects is not freed \
+             until it returns, or until you run `tenfour admin gateway forget {0:?}`",
             lease.name,
             format_elapsed(lease.silent.unwrap_or_default().as_secs())
         )
@@ -47,8 +54,7 @@ pub fn describe_silent(status: &ClusterStatus) -> Vec<String> {
 }
 
 pub fn as_json(status: &ClusterStatus) -> Value {
-    let lease =
-        |(lease, gateway)| json!({ "gateway": gateway, "silent_ms": status.holders_silent_ms.get(&lease) });
+    let lease = |(lease, gateway)| json!({ "gateway": gateway, "silent_ms": status.holders_silent_ms.get(&lease) });
     status.gateways().map(lease).collect()
 }
 
@@ -67,6 +73,9 @@ mod tests {
         };
         let lines = describe_silent(&status);
         assert_eq!(lines.len(), 1, "{lines:?}");
-        assert!(lines[0].contains("gateway \"gone\" has not responded for 2 h"), "{lines:?}");
+        assert!(
+            lines[0].contains("gateway \"gone\" has not responded for 2 h"),
+            "{lines:?}"
+        );
     }
 }

@@ -5,7 +5,10 @@ use tenfour_metadata_client::api::LevelStatus;
 /// Formats the level as a short phrase.
 pub fn to_text(status: &LevelStatus) -> String {
     match status.newest > status.level {
-        true => format!("level {} of {}, being upgraded", status.level, status.newest),
+        true => format!(
+            "level {} of {}, being upgraded",
+            status.level, status.newest
+        ),
         false => format!("level {}", status.level),
     }
 }

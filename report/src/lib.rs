@@ -1,4 +1,5 @@
-//! Cluster status as data and text, shared by `tenfour status`, its check, the exporter and the gateway's console. Also implements operator actions on nodes, with their safety checks.
+//! Cluster status as data and text, shared by `tenfour status`, its check, the exporter and the
+//! gateway's console. Also implements operator actions on nodes, with their safety checks.
 
 pub mod backups;
 pub mod disks;
@@ -40,7 +41,8 @@ pub enum ReportError {
     Unexpected(String),
 }
 
-/// Returns the metadata service's view of all nodes, targets and gateways, with the disks [reconciled](disks::reconcile).
+/// Returns the metadata service's view of all nodes, targets and gateways, with the disks
+/// [reconciled](disks::reconcile).
 pub async fn cluster_status(metadata: &Metadata) -> Result<ClusterStatus, ReportError> {
     match metadata.cluster_query(ClusterQuery::Status).await? {
         ClusterResponse::Status(status) => Ok(disks::reconcile(status)),

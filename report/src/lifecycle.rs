@@ -18,16 +18,22 @@ pub struct Lifecycle {
 }
 
 impl Lifecycle {
-    /// Queries all groups, and skips those that fail or time out. Empty during an upgrade from a version without lifecycle rules.
+    /// Queries all groups, and skips those that fail or time out. Empty during an upgrade from a
+    /// version without lifecycle rules.
     pub async fn fetch(metadata: &Metadata) -> Self {
         let queries = metadata.index_groups().into_iter().map(async |group| {
-            let response = timeout(QUERY_TIMEOUT, metadata.query(group, IndexQuery::Lifecycle)).await;
+            let response =
+                timeout(QUERY_TIMEOUT, metadata.query(group, IndexQuery::Lifecycle)).await;
             match response.ok()?.ok()?.response {
-                IndexResponse::Lifecycle(round) => Some(round).filter(|round| round.midnight_ms > 0),
+                IndexResponse::Lifecycle(round) => {
+                    Some(round).filter(|round| round.midnight_ms > 0)
+                }
                 _ => None,
             }
         });
-        Self { rounds: join_all(queries).await.into_iter().flatten().collect() }
+        Self {
+            rounds: join_all(queries).await.into_iter().flatten().collect(),
+        }
     }
 
     /// Returns the start of the latest round, in milliseconds since the Unix epoch.
@@ -38,21 +44,34 @@ impl Lifecycle {
     /// Returns the number of groups that have finished the latest round.
     pub fn groups_done(&self) -> usize {
         let last = self.midnight_ms();
-        self.rounds.iter().filter(|round| round.is_done && Some(round.midnight_ms) == last).count()
+        self.rounds
+            .iter()
+            .filter(|round| round.is_done && Some(round.midnight_ms) == last)
+            .count()
     }
 
     fn sum(&self, field: impl Fn(&LifecycleRound) -> u64) -> u64 {
         let last = self.midnight_ms();
-        self.rounds.iter().filter(|round| Some(round.midnight_ms) == last).map(field).sum()
+        self.rounds
+            .iter()
+            .filter(|round| Some(round.midnight_ms) == last)
+            .map(field)
+            .sum()
     }
 
-    /// Formats the lifecycle line of `tenfour status`, or returns `None` before the first round. `date` formats milliseconds since the Unix epoch.
+    /// Formats the lifecycle line of `tenfour status`, or returns `None` before the first round.
+    /// `date` formats milliseconds since the Unix epoch.
     pub fn to_text(&self, date: impl Fn(u64) -> String) -> Option<String> {
         let midnight = date(self.midnight_ms()?);
         let (done, all) = (self.groups_done(), self.rounds.len());
-        let progress = if done == all { "done".to_owned() } else { format!("{done} of {all} groups done") };
+        let progress = if done == all {
+            "done".to_owned()
+        } else {
+            format!("{done} of {all} groups done")
+        };
         Some(format!(
-            "lifecycle: round of {midnight} {progress}, {} versions and uploads scanned, {} removed",
+            "lifecycle: round of {midnight} {progress}, {} versions and uploads scanned, {} \
+             removed",
             self.sum(|round| round.rows),
             self.sum(|round| round.removed)
         ))
@@ -81,12 +100,24 @@ mod tests {
         };
         let day = 86_400_000;
         let date = |ms: u64| format!("day {}", ms / day);
-        let text = |rounds: &[LifecycleRound]| Lifecycle { rounds: rounds.to_vec() }.to_text(date);
+        let text = |rounds: &[LifecycleRound]| {
+            Lifecycle {
+                rounds: rounds.to_vec(),
+            }
+            .to_text(date)
+        };
         assert_eq!(text(&[]), None);
         assert_eq!(
-            text(&[round(2 * day, true, 7, 1), round(2 * day, false, 5, 2), round(day, true, 100, 100)])
-                .as_deref(),
-            Some("lifecycle: round of day 2 1 of 3 groups done, 12 versions and uploads scanned, 3 removed")
+            text(&[
+                round(2 * day, true, 7, 1),
+                round(2 * day, false, 5, 2),
+                round(day, true, 100, 100)
+            ])
+            .as_deref(),
+            Some(
+                "lifecycle: round of day 2 1 of 3 groups done, 12 versions and uploads scanned, 3 \
+                 removed"
+            )
         );
         let done = text(&[round(day, true, 7, 0)]).expect("a line");
         assert!(done.contains("day 1 done, 7 "), "{done}");

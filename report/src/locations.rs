@@ -12,7 +12,12 @@ pub async fn fetch(metadata: &Metadata) -> Result<Option<Locations>, ReportError
 
 /// Formats a line of `tenfour status` while a group is moving.
 pub fn to_text(locations: Option<&Locations>) -> Option<String> {
-    let GroupMove { group, from, to, is_cancelled } = locations?.current.as_ref()?;
+    let GroupMove {
+        group,
+        from,
+        to,
+        is_cancelled,
+    } = locations?.current.as_ref()?;
     Some(if *is_cancelled {
         format!("the move of metadata group {group} was cancelled: removing replica {to} from it")
     } else {
@@ -36,13 +41,27 @@ mod tests {
     fn move_is_reported_while_in_progress() {
         assert_eq!((to_text(None), as_json(None)), (None, Value::Null));
         let current = |is_cancelled| {
-            let current = GroupMove { group: MetaGroupId(2), from: 1, to: 4, is_cancelled };
-            Locations { current: Some(current), ..Locations::default() }
+            let current = GroupMove {
+                group: MetaGroupId(2),
+                from: 1,
+                to: 4,
+                is_cancelled,
+            };
+            Locations {
+                current: Some(current),
+                ..Locations::default()
+            }
         };
         let text = to_text(Some(&current(false))).unwrap();
-        assert_eq!(text, "metadata group mg2 is moving from replica 1 to replica 4");
+        assert_eq!(
+            text,
+            "metadata group mg2 is moving from replica 1 to replica 4"
+        );
         let text = to_text(Some(&current(true))).unwrap();
-        assert_eq!(text, "the move of metadata group mg2 was cancelled: removing replica 4 from it");
+        assert_eq!(
+            text,
+            "the move of metadata group mg2 was cancelled: removing replica 4 from it"
+        );
         let expected = json!({ "group": 2, "from": 1, "to": 4, "given_up": false });
         assert_eq!(as_json(Some(&current(false))), expected);
     }

@@ -43,7 +43,8 @@ impl MetadataGroup {
 
     /// Returns the leader's process name, or `NONE`.
     pub fn leader_text(&self) -> String {
-        self.leader.map_or("NONE".to_owned(), |leader| format!("meta-{leader}"))
+        self.leader
+            .map_or("NONE".to_owned(), |leader| format!("meta-{leader}"))
     }
 
     /// Formats the number of up-to-date voters, such as `2 of 3, 1 catching up`.
@@ -67,7 +68,9 @@ impl MetadataGroup {
 }
 
 pub fn groups(status: &MetadataStatus) -> impl Iterator<Item = MetadataGroup> {
-    status.groups().map(|group| MetadataGroup::new(status, group))
+    status
+        .groups()
+        .map(|group| MetadataGroup::new(status, group))
 }
 
 #[cfg(test)]
@@ -88,16 +91,29 @@ mod tests {
             purged_index: 0,
         };
         let replica = |(replica, leader, term)| {
-            (([127, 0, 0, 1], 9).into(), ReplicaStatus { replica, groups: vec![view(leader, term)] })
+            (
+                ([127, 0, 0, 1], 9).into(),
+                ReplicaStatus {
+                    replica,
+                    groups: vec![view(leader, term)],
+                },
+            )
         };
         let shown = |replicas: &[(u64, u64, u64)]| {
             let replicas = replicas.iter().copied().map(replica).collect();
-            let status = MetadataStatus { replicas, unreachable: Vec::new() };
+            let status = MetadataStatus {
+                replicas,
+                unreachable: Vec::new(),
+            };
             let describe = |group: MetadataGroup| format!("{} {}", group.leader_text(), group.term);
             groups(&status).map(describe).collect::<Vec<_>>()
         };
         assert_eq!(shown(&[(1, 2, 7), (2, 2, 7), (3, 3, 6)]), ["meta-2 7"]);
-        assert_eq!(shown(&[(1, 2, 7), (3, 2, 7)]), ["NONE 7"], "the leader is unreachable");
+        assert_eq!(
+            shown(&[(1, 2, 7), (3, 2, 7)]),
+            ["NONE 7"],
+            "the leader is unreachable"
+        );
     }
 
     #[test]
@@ -116,7 +132,14 @@ mod tests {
             "voters": "2 of 3, 1 catching up", "group_id": 2, "leader_id": 3, "voters_total": 3, "voters_there": 2, "voters_behind": 1,
         });
         assert_eq!(group.as_json(), expected);
-        let leaderless = MetadataGroup { leader: None, ..group }.as_json();
-        assert_eq!((&leaderless["leader"], &leaderless["leader_id"]), (&json!("NONE"), &Value::Null));
+        let leaderless = MetadataGroup {
+            leader: None,
+            ..group
+        }
+        .as_json();
+        assert_eq!(
+            (&leaderless["leader"], &leaderless["leader_id"]),
+            (&json!("NONE"), &Value::Null)
+        );
     }
 }

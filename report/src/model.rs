@@ -1,7 +1,9 @@
-//! The health model. `tenfour status` (text, JSON and `--check`), the console and the exporter all render one [`Health`].
+//! The health model. `tenfour status` (text, JSON and `--check`), the console and the exporter all
+//! render one [`Health`].
 //!
-//! It counts only what is confirmed. A node without a recent heartbeat counts as down before the failure detector says so, and a metadata
-//! group counts as available only after it has served a linearizable read.
+//! It counts only what is confirmed. A node without a recent heartbeat counts as down before the
+//! failure detector says so, and a metadata group counts as available only after it has served a
+//! linearizable read.
 
 use crate::health::{effective_map, silent_nodes};
 use crate::stripes::{StripeRedundancy, responds};
@@ -24,11 +26,13 @@ const HEARTBEAT_POLL: Duration = Duration::from_millis(NODE_HEARTBEAT_MS / 2);
 pub struct Budget {
     /// How long before the start of the collection a heartbeat may have arrived and still count.
     pub heartbeat_age: Duration,
-    /// How long to wait for such a heartbeat from every node, and for a response from every metadata group.
+    /// How long to wait for such a heartbeat from every node, and for a response from every
+    /// metadata group.
     pub responses: Duration,
     /// Limit for scanning the stripes with misplaced shards, which the tolerance depends on.
     pub misplaced_stripes: Duration,
-    /// Limit for scanning all stripes while placement groups are degraded. Affects only the count of degraded stripes.
+    /// Limit for scanning all stripes while placement groups are degraded. Affects only the count
+    /// of degraded stripes.
     pub all_stripes: Duration,
 }
 
@@ -36,7 +40,11 @@ impl Budget {
     /// For an operator who waits for exact numbers.
     pub fn thorough() -> Self {
         let scan = Duration::from_secs(20).scaled();
-        Self { misplaced_stripes: scan, all_stripes: scan, ..Self::check() }
+        Self {
+            misplaced_stripes: scan,
+            all_stripes: scan,
+            ..Self::check()
+        }
     }
 
     /// For a monitoring system that needs a current tolerance within ten seconds.
@@ -71,7 +79,8 @@ pub struct Health {
     pub effective_map: ClusterMap,
     /// Stripes with missing or misplaced shards, according to `effective_map`.
     pub stripes: StripeRedundancy,
-    /// How many more nodes or disks may be lost; `None` if some objects cannot be read, or if there are no placement groups.
+    /// How many more nodes or disks may be lost; `None` if some objects cannot be read, or if there
+    /// are no placement groups.
     pub tolerance: Option<Tolerance>,
     /// The metadata replicas.
     pub metadata: MetadataStatus,
@@ -88,7 +97,11 @@ impl Health {
         let (heartbeats, replicas, responding, events) = futures::join!(
             await_heartbeats(metadata, budget),
             metadata.status(),
-            join_all(groups.iter().map(|group| responds(metadata, *group, budget.responses))),
+            join_all(
+                groups
+                    .iter()
+                    .map(|group| responds(metadata, *group, budget.responses))
+            ),
             timeout(budget.responses, events::backlogs(metadata)),
         );
         let (status, silent_nodes) = heartbeats?;
@@ -96,12 +109,17 @@ impl Health {
         health.events = events.unwrap_or_default();
         let mut available = Vec::new();
         for (group, responded) in groups.into_iter().zip(responding) {
-            let list = if responded { &mut available } else { &mut health.unavailable_groups };
+            let list = if responded {
+                &mut available
+            } else {
+                &mut health.unavailable_groups
+            };
             list.push(group);
         }
         let (misplaced, all) = (budget.misplaced_stripes, budget.all_stripes);
         let mut stripes =
-            StripeRedundancy::scan(metadata, &health.effective_map, &available, misplaced, all).await;
+            StripeRedundancy::scan(metadata, &health.effective_map, &available, misplaced, all)
+                .await;
         if !health.unavailable_groups.is_empty() {
             (stripes.complete, stripes.counts_exact) = (false, false);
         }
@@ -109,13 +127,24 @@ impl Health {
     }
 
     /// Returns the health of a cluster, assuming that no shard is misplaced.
-    pub fn new(status: ClusterStatus, silent_nodes: BTreeSet<NodeId>, metadata: MetadataStatus) -> Self {
+    pub fn new(
+        status: ClusterStatus,
+        silent_nodes: BTreeSet<NodeId>,
+        metadata: MetadataStatus,
+    ) -> Self {
         let mut effective = effective_map(&status);
-        let silent = effective.nodes.iter_mut().filter(|(id, _)| silent_nodes.contains(id));
+        let silent = effective
+            .nodes
+            .iter_mut()
+            .filter(|(id, _)| silent_nodes.contains(id));
         silent.for_each(|(_, node)| node.state = NodeState::Down);
         Self {
             tolerance: effective.tolerance(),
-            stripes: StripeRedundancy { complete: true, counts_exact: true, ..StripeRedundancy::default() },
+            stripes: StripeRedundancy {
+                complete: true,
+                counts_exact: true,
+                ..StripeRedundancy::default()
+            },
             unavailable_groups: Vec::new(),
             events: BTreeMap::new(),
             status,
@@ -129,7 +158,11 @@ impl Health {
     pub fn with_stripes(self, stripes: StripeRedundancy) -> Self {
         let readable = self.tolerance.filter(|_| stripes.unreadable == 0);
         let tolerance = readable.map(|groups| groups.lowest(stripes.worst.unwrap_or(groups)));
-        Self { stripes, tolerance, ..self }
+        Self {
+            stripes,
+            tolerance,
+            ..self
+        }
     }
 
     /// Whether a node that is up in the map has been silent for too long.
@@ -139,18 +172,23 @@ impl Health {
 
     /// How many more metadata replicas may be lost; `None` if a group is unavailable.
     pub fn tolerated_replica_failures(&self) -> Option<usize> {
-        self.metadata.tolerated_failures().filter(|_| self.unavailable_groups.is_empty())
+        self.metadata
+            .tolerated_failures()
+            .filter(|_| self.unavailable_groups.is_empty())
     }
 
     /// Whether every voter of every metadata group responds and has caught up.
     pub fn has_all_replicas(&self) -> bool {
         let Self { metadata, .. } = self;
         metadata.unreachable.is_empty()
-            && metadata.groups().all(|group| metadata.voters(group).0 == group.voters.len())
+            && metadata
+                .groups()
+                .all(|group| metadata.voters(group).0 == group.voters.len())
     }
 }
 
-/// Returns the status once every node has a recent heartbeat or the time is up, with the nodes that have none.
+/// Returns the status once every node has a recent heartbeat or the time is up, with the nodes that
+/// have none.
 async fn await_heartbeats(
     metadata: &Metadata,
     budget: Budget,
@@ -160,7 +198,11 @@ async fn await_heartbeats(
         // Measured before the query, so that a slow response cannot make an old heartbeat count.
         let waited = start.elapsed();
         let status = cluster_status(metadata).await?;
-        let silent = silent_nodes(&status, waited + budget.heartbeat_age, metadata.level() > Level::FIRST);
+        let silent = silent_nodes(
+            &status,
+            waited + budget.heartbeat_age,
+            metadata.level() > Level::FIRST,
+        );
         if silent.is_empty() || waited > budget.responses {
             return Ok((status, silent));
         }

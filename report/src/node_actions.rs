@@ -1,6 +1,8 @@
 //! Operator actions on nodes, shared by `tenfour admin node` and the console.
 //!
-//! Each action changes the map and returns a description of what follows; the cluster does the rest. An action that would lose redundancy, space or objects is rejected with the reason, unless the operator passes an explicit override.
+//! Each action changes the map and returns a description of what follows; the cluster does the
+//! rest. An action that would lose redundancy, space or objects is rejected with the reason, unless
+//! the operator passes an explicit override.
 
 use crate::ReportError;
 use crate::health::{is_unreadable, planned_node_tolerance};
@@ -57,7 +59,10 @@ pub enum NodeActionError {
     },
     /// The action is not possible yet.
     #[error("{reason}: {retry_hint}, or pass --wait")]
-    NotYet { reason: String, retry_hint: &'static str },
+    NotYet {
+        reason: String,
+        retry_hint: &'static str,
+    },
     /// The action is not possible in the cluster's current state.
     #[error("{0}")]
     Impossible(String),
@@ -93,18 +98,32 @@ pub async fn add(metadata: &Metadata, nodes: Vec<NodeId>) -> Result<String, Node
 }
 
 /// Starts draining a node, which keeps serving its shards until they have moved.
-pub async fn drain(metadata: &Metadata, node: NodeId, force: bool) -> Result<String, NodeActionError> {
+pub async fn drain(
+    metadata: &Metadata,
+    node: NodeId,
+    force: bool,
+) -> Result<String, NodeActionError> {
     let number = node.0;
-    let needs_override = |reason: String| NodeActionError::NeedsOverride { reason, flag: Override::Force };
+    let needs_override = |reason: String| NodeActionError::NeedsOverride {
+        reason,
+        flag: Override::Force,
+    };
     let map = metadata.refresh_map().await?;
     node_state(&map, node)?;
     let mut without = (*map).clone();
-    let targets = without.targets.values_mut().filter(|target| target.node == node);
+    let targets = without
+        .targets
+        .values_mut()
+        .filter(|target| target.node == node);
     targets.for_each(|target| target.state = TargetState::Draining);
-    let (now, after) = (planned_node_tolerance(&map), planned_node_tolerance(&without));
+    let (now, after) = (
+        planned_node_tolerance(&map),
+        planned_node_tolerance(&without),
+    );
     if after < now && !force {
         return Err(needs_override(format!(
-            "without node {number}, some objects would survive the loss of {} nodes instead of {}: add a node first",
+            "without node {number}, some objects would survive the loss of {} nodes instead of \
+             {}: add a node first",
             after.map_or("no more".to_owned(), |more| more.to_string()),
             now.unwrap_or(0)
         )));
@@ -120,23 +139,33 @@ pub async fn drain(metadata: &Metadata, node: NodeId, force: bool) -> Result<Str
     change(metadata, ClusterCommand::DrainNode { node }).await?;
     let share = map.slots_referencing(&targets_of(&map, node)) as u64;
     Ok(format!(
-        "draining node {number}: {share} of {} slots will move, about {}; it keeps serving until they are complete on other nodes",
+        "draining node {number}: {share} of {} slots will move, about {}; it keeps serving until \
+         they are complete on other nodes",
         slots(&map),
         ByteSize(stored / (slots(&map) as u64).max(1) * share)
     ))
 }
 
 /// Replaces `old` with `new`, a node that is waiting for admission.
-pub async fn replace(metadata: &Metadata, old: NodeId, new: NodeId) -> Result<String, NodeActionError> {
+pub async fn replace(
+    metadata: &Metadata,
+    old: NodeId,
+    new: NodeId,
+) -> Result<String, NodeActionError> {
     let map = metadata.refresh_map().await?;
     node_state(&map, old)?;
     if node_state(&map, new)? != NodeState::Up {
-        return Err(NodeActionError::Impossible(format!("node {} is not responding: start it first", new.0)));
+        return Err(NodeActionError::Impossible(format!(
+            "node {} is not responding: start it first",
+            new.0
+        )));
     }
     let share = map.slots_referencing(&targets_of(&map, old)) as u64;
     let bytes = stored_bytes(metadata).await? / (slots(&map) as u64).max(1) * share;
     let new_targets = map.targets.values().filter(|target| target.node == new);
-    let capacity_bytes = new_targets.map(|target| u64::from(target.weight) << 30).sum::<u64>();
+    let capacity_bytes = new_targets
+        .map(|target| u64::from(target.weight) << 30)
+        .sum::<u64>();
     if bytes > capacity_bytes / 100 * FILL_PERCENT_MAX {
         return Err(NodeActionError::Impossible(format!(
             "node {} has a capacity of {}, but node {} holds {}",
@@ -147,12 +176,27 @@ pub async fn replace(metadata: &Metadata, old: NodeId, new: NodeId) -> Result<St
         )));
     }
     change(metadata, ClusterCommand::ReplaceNode { from: old, to: new }).await?;
-    Ok(format!("node {} is replacing node {}: {share} slots, about {}", new.0, old.0, ByteSize(bytes)))
+    Ok(format!(
+        "node {} is replacing node {}: {share} slots, about {}",
+        new.0,
+        old.0,
+        ByteSize(bytes)
+    ))
 }
 
 /// Returns a node that was taken out, and whose disks are intact, to service.
-pub async fn return_to_service(metadata: &Metadata, node: NodeId) -> Result<String, NodeActionError> {
-    change(metadata, ClusterCommand::SetNodeState { node, state: NodeState::Up }).await?;
+pub async fn return_to_service(
+    metadata: &Metadata,
+    node: NodeId,
+) -> Result<String, NodeActionError> {
+    change(
+        metadata,
+        ClusterCommand::SetNodeState {
+            node,
+            state: NodeState::Up,
+        },
+    )
+    .await?;
     Ok(format!("node {} is returned to service: start it", node.0))
 }
 
@@ -166,24 +210,40 @@ pub async fn declare_lost(
     let map = metadata.refresh_map().await?;
     if node_state(&map, node)? == NodeState::Up {
         return Err(NodeActionError::Impossible(format!(
-            "node {number} is up: drain it instead (`tenfour admin node drain {number}`); --force is only for a node that is lost with its disks"
+            "node {number} is up: drain it instead (`tenfour admin node drain {number}`); --force \
+             is only for a node that is lost with its disks"
         )));
     }
     if is_unreadable(&map) && !accept_loss {
         let reason = format!(
-            "without node {number}, some objects have fewer than ten shards and would be lost permanently. Start the other nodes that are down first"
+            "without node {number}, some objects have fewer than ten shards and would be lost \
+             permanently. Start the other nodes that are down first"
         );
-        return Err(NodeActionError::NeedsOverride { reason, flag: Override::AcceptLoss });
+        return Err(NodeActionError::NeedsOverride {
+            reason,
+            flag: Override::AcceptLoss,
+        });
     }
-    // Mark the node out first, or the slots of one disk could move to another disk of the same node.
-    change(metadata, ClusterCommand::SetNodeState { node, state: NodeState::Out }).await?;
+    // Mark the node out first, or the slots of one disk could move to another disk of the same
+    // node.
+    change(
+        metadata,
+        ClusterCommand::SetNodeState {
+            node,
+            state: NodeState::Out,
+        },
+    )
+    .await?;
     for target in targets_of(&map, node) {
         change(metadata, ClusterCommand::PoisonTarget { target }).await?;
     }
-    Ok(format!("node {number} is declared lost: its shards are being rebuilt on the other nodes"))
+    Ok(format!(
+        "node {number} is declared lost: its shards are being rebuilt on the other nodes"
+    ))
 }
 
-/// Closes a node that no placement group uses, so that no new object can have a shard on it. Returns its targets.
+/// Closes a node that no placement group uses, so that no new object can have a shard on it.
+/// Returns its targets.
 pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<TargetId>, NodeActionError> {
     let number = node.0;
     let map = metadata.refresh_map().await?;
@@ -203,7 +263,8 @@ pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<TargetId>, N
             ))
         } else {
             NodeActionError::Impossible(format!(
-                "{needed}: start it and drain it or, if its disks are lost, run `tenfour admin node remove {number} --force`"
+                "{needed}: start it and drain it or, if its disks are lost, run `tenfour admin \
+                 node remove {number} --force`"
             ))
         });
     }
@@ -211,7 +272,8 @@ pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<TargetId>, N
     Ok(targets)
 }
 
-/// Fails if these targets hold misplaced shards, for example as substitutes for a node that is briefly down.
+/// Fails if these targets hold misplaced shards, for example as substitutes for a node that is
+/// briefly down.
 pub async fn ensure_no_misplaced_shards(
     metadata: &Metadata,
     node: NodeId,
@@ -221,10 +283,14 @@ pub async fn ensure_no_misplaced_shards(
         0 => Ok(()),
         count => {
             let reason = format!(
-                "node {} still holds {count} misplaced shards, which are being moved to their home disks",
+                "node {} still holds {count} misplaced shards, which are being moved to their \
+                 home disks",
                 node.0
             );
-            Err(NodeActionError::NotYet { reason, retry_hint: "try again in a moment" })
+            Err(NodeActionError::NotYet {
+                reason,
+                retry_hint: "try again in a moment",
+            })
         }
     }
 }
@@ -232,7 +298,10 @@ pub async fn ensure_no_misplaced_shards(
 /// Permanently removes a closed node that holds no needed data.
 pub async fn remove_closed(metadata: &Metadata, node: NodeId) -> Result<String, NodeActionError> {
     change(metadata, ClusterCommand::RemoveNode { node }).await?;
-    Ok(format!("node {} is removed: it holds no data that is still needed", node.0))
+    Ok(format!(
+        "node {} is removed: it holds no data that is still needed",
+        node.0
+    ))
 }
 
 /// Closes and removes a node, if that is possible without waiting.
@@ -242,10 +311,16 @@ pub async fn remove(metadata: &Metadata, node: NodeId) -> Result<String, NodeAct
     remove_closed(metadata, node).await
 }
 
-/// Whether a node's slots are moving elsewhere. False while it is only down, since it is expected back.
+/// Whether a node's slots are moving elsewhere. False while it is only down, since it is expected
+/// back.
 pub fn is_leaving(map: &ClusterMap, node: NodeId) -> bool {
-    map.nodes.get(&node).is_none_or(|node| node.state == NodeState::Out)
-        || map.targets.values().all(|target| target.node != node || target.state != TargetState::Up)
+    map.nodes
+        .get(&node)
+        .is_none_or(|node| node.state == NodeState::Out)
+        || map
+            .targets
+            .values()
+            .all(|target| target.node != node || target.state != TargetState::Up)
 }
 
 /// Returns a node's state, or an error if the node is unknown.
@@ -260,7 +335,11 @@ pub fn node_state(map: &ClusterMap, node: NodeId) -> Result<NodeState, NodeActio
 }
 
 pub fn targets_of(map: &ClusterMap, node: NodeId) -> Vec<TargetId> {
-    map.targets.iter().filter(|(_, target)| target.node == node).map(|(id, _)| *id).collect()
+    map.targets
+        .iter()
+        .filter(|(_, target)| target.node == node)
+        .map(|(id, _)| *id)
+        .collect()
 }
 
 /// Returns the number of slots that have not started moving yet.
@@ -271,7 +350,11 @@ pub fn pending_slots(map: &ClusterMap) -> usize {
 /// Formats node numbers as `node 3` or `nodes 3, 4`.
 pub fn describe_nodes(nodes: &[NodeId]) -> String {
     let numbers: Vec<String> = nodes.iter().map(|node| node.0.to_string()).collect();
-    format!("{} {}", if nodes.len() == 1 { "node" } else { "nodes" }, numbers.join(", "))
+    format!(
+        "{} {}",
+        if nodes.len() == 1 { "node" } else { "nodes" },
+        numbers.join(", ")
+    )
 }
 
 fn slots(map: &ClusterMap) -> usize {
@@ -281,7 +364,11 @@ fn slots(map: &ClusterMap) -> usize {
 /// Returns the usable capacity of the targets that accept shards, taking their weights as GiB.
 fn capacity(map: &ClusterMap) -> u64 {
     let mut nodes: BTreeMap<NodeId, u64> = BTreeMap::new();
-    for (_, target) in map.targets.iter().filter(|(id, _)| map.accepts_shards(**id)) {
+    for (_, target) in map
+        .targets
+        .iter()
+        .filter(|(id, _)| map.accepts_shards(**id))
+    {
         *nodes.entry(target.node).or_default() += u64::from(target.weight) << 30;
     }
     free_capacity(&nodes.into_values().collect::<Vec<_>>()).shard_bytes
@@ -295,8 +382,16 @@ mod tests {
     #[test]
     fn down_node_is_not_leaving() {
         let leaving = |state, target| {
-            let node = Node { endpoints: Vec::new(), rack: "rack-1".to_owned(), state };
-            let target = Target { node: NodeId(1), weight: 1, state: target };
+            let node = Node {
+                endpoints: Vec::new(),
+                rack: "rack-1".to_owned(),
+                state,
+            };
+            let target = Target {
+                node: NodeId(1),
+                weight: 1,
+                state: target,
+            };
             let map = ClusterMap {
                 nodes: [(NodeId(1), node)].into(),
                 targets: [(TargetId(1), target)].into(),
@@ -304,15 +399,28 @@ mod tests {
             };
             is_leaving(&map, NodeId(1))
         };
-        assert!(!leaving(NodeState::Up, TargetState::Up) && !leaving(NodeState::Down, TargetState::Up));
-        assert!(leaving(NodeState::Out, TargetState::Up) && leaving(NodeState::Down, TargetState::Draining));
+        assert!(
+            !leaving(NodeState::Up, TargetState::Up) && !leaving(NodeState::Down, TargetState::Up)
+        );
+        assert!(
+            leaving(NodeState::Out, TargetState::Up)
+                && leaving(NodeState::Down, TargetState::Draining)
+        );
     }
 
     #[test]
     fn risky_action_names_its_override_flag() {
-        let needs_override =
-            |flag| NodeActionError::NeedsOverride { reason: "add a node first".to_owned(), flag }.to_string();
-        assert_eq!(needs_override(Override::Force), "add a node first, or pass --force");
+        let needs_override = |flag| {
+            NodeActionError::NeedsOverride {
+                reason: "add a node first".to_owned(),
+                flag,
+            }
+            .to_string()
+        };
+        assert_eq!(
+            needs_override(Override::Force),
+            "add a node first, or pass --force"
+        );
         assert_eq!(
             needs_override(Override::AcceptLoss),
             "add a node first; pass --accept-loss to proceed anyway"

@@ -8,7 +8,9 @@ use crate::model::{Budget, Health};
 use crate::rebalancing::{RemainingMoves, pending_nodes};
 use crate::space::SpaceUsage;
 use crate::verdict::Verdict;
-use crate::{ReportError, backups, events, garbage, gateways, locations, repair, scrub, space, splitting};
+use crate::{
+    ReportError, backups, events, garbage, gateways, locations, repair, scrub, space, splitting,
+};
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;
@@ -45,9 +47,16 @@ pub struct Overview {
 
 impl Overview {
     /// Queries the cluster.
-    pub fn collect(metadata: &Metadata, depth: ScanDepth) -> BoxFuture<'_, Result<Self, ReportError>> {
+    pub fn collect(
+        metadata: &Metadata,
+        depth: ScanDepth,
+    ) -> BoxFuture<'_, Result<Self, ReportError>> {
         Box::pin(async move {
-            let budget = if depth == ScanDepth::Thorough { Budget::thorough() } else { Budget::polling() };
+            let budget = if depth == ScanDepth::Thorough {
+                Budget::thorough()
+            } else {
+                Budget::polling()
+            };
             let (health, level, backups, lifecycle, splits, locations) = futures::join!(
                 Health::collect(metadata, budget),
                 metadata.refresh_level(),
@@ -58,24 +67,47 @@ impl Overview {
             );
             let (health, level, splits, locations) = (health?, level?, splits?, locations?);
             let status = &health.status;
-            let remaining_moves = if depth == ScanDepth::Thorough && health.unavailable_groups.is_empty() {
-                RemainingMoves::fetch(metadata, &status.map).await?
-            } else {
-                // Includes garbage that is not collected yet, which is acceptable for an estimate.
-                let stored = status.targets.values().flatten().map(|target| target.used_bytes).sum();
-                RemainingMoves::estimated(metadata, &status.map, stored).await?
-            };
-            Ok(Self { health, level, backups, lifecycle, remaining_moves, splits, locations })
+            let remaining_moves =
+                if depth == ScanDepth::Thorough && health.unavailable_groups.is_empty() {
+                    RemainingMoves::fetch(metadata, &status.map).await?
+                } else {
+                    // Includes garbage that is not collected yet, which is acceptable for an
+                    // estimate.
+                    let stored = status
+                        .targets
+                        .values()
+                        .flatten()
+                        .map(|target| target.used_bytes)
+                        .sum();
+                    RemainingMoves::estimated(metadata, &status.map, stored).await?
+                };
+            Ok(Self {
+                health,
+                level,
+                backups,
+                lifecycle,
+                remaining_moves,
+                splits,
+                locations,
+            })
         })
     }
 
     /// Returns the machine-readable form.
     pub fn as_json(&self) -> Value {
-        let Health { status, effective_map, stripes, tolerance, .. } = &self.health;
+        let Health {
+            status,
+            effective_map,
+            stripes,
+            tolerance,
+            ..
+        } = &self.health;
         let map = &status.map;
         let mut verdict = Verdict::new(&self.health);
         if self.backups.newest().is_none() {
-            verdict.details.push("there is no backup of the metadata yet".to_owned());
+            verdict
+                .details
+                .push("there is no backup of the metadata yet".to_owned());
         }
         let mut repair = repair::as_json(&repair::sum(status));
         repair["seconds_left"] = json!(repair::seconds_left(status));
@@ -133,8 +165,14 @@ impl Overview {
             .into_iter()
             .flatten()
             .find(|reported| reported.target == id);
-        let out =
-            self.health.status.disks_out.get(&target.node).into_iter().flatten().find(|out| out.target == id);
+        let out = self
+            .health
+            .status
+            .disks_out
+            .get(&target.node)
+            .into_iter()
+            .flatten()
+            .find(|out| out.target == id);
         let state = match target.state {
             TargetState::Up => "up",
             TargetState::Held => "waiting",

@@ -32,11 +32,19 @@ impl RemainingMoves {
     }
 
     /// Like `fetch`, but uses `stored` as the total bytes instead of scanning.
-    pub async fn estimated(metadata: &Metadata, map: &ClusterMap, stored: u64) -> Result<Self, ReportError> {
+    pub async fn estimated(
+        metadata: &Metadata,
+        map: &ClusterMap,
+        stored: u64,
+    ) -> Result<Self, ReportError> {
         Self::build(metadata, map, Some(stored)).await
     }
 
-    async fn build(metadata: &Metadata, map: &ClusterMap, stored: Option<u64>) -> Result<Self, ReportError> {
+    async fn build(
+        metadata: &Metadata,
+        map: &ClusterMap,
+        stored: Option<u64>,
+    ) -> Result<Self, ReportError> {
         let (moving, waiting) = (map.slots_moving(), next_moves(map, 0).remaining);
         if moving + waiting == 0 {
             return Ok(Self::default());
@@ -48,7 +56,12 @@ impl RemainingMoves {
             None => stored_bytes(metadata).await?,
         };
         let bytes = stored / slots * (moving + waiting) as u64;
-        Ok(Self { moving, waiting, bytes, rebalancing })
+        Ok(Self {
+            moving,
+            waiting,
+            bytes,
+            rebalancing,
+        })
     }
 
     /// Estimates the remaining time from the last minute's rate, if that is known.
@@ -89,7 +102,8 @@ impl RemainingMoves {
     }
 }
 
-/// Returns the configured rate limit and the measured rate, or defaults if the cluster's level does not support them.
+/// Returns the configured rate limit and the measured rate, or defaults if the cluster's level does
+/// not support them.
 pub async fn fetch_rates(metadata: &Metadata) -> Result<Rebalancing, ReportError> {
     match metadata.cluster_query(ClusterQuery::Rebalancing).await {
         Ok(ClusterResponse::Rebalancing(rebalancing)) => Ok(rebalancing),
@@ -100,15 +114,26 @@ pub async fn fetch_rates(metadata: &Metadata) -> Result<Rebalancing, ReportError
 
 /// Returns the nodes with targets that are waiting for admission.
 pub fn pending_nodes(map: &ClusterMap) -> Vec<NodeId> {
-    let held = map.targets.values().filter(|target| target.state == TargetState::Held);
-    held.map(|target| target.node).collect::<BTreeSet<_>>().into_iter().collect()
+    let held = map
+        .targets
+        .values()
+        .filter(|target| target.state == TargetState::Held);
+    held.map(|target| target.node)
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .collect()
 }
 
 /// Returns a reminder about nodes that are waiting for admission, if any.
 pub fn describe_pending_nodes(map: &ClusterMap) -> Option<String> {
-    let nodes: Vec<String> = pending_nodes(map).iter().map(|node| node.0.to_string()).collect();
+    let nodes: Vec<String> = pending_nodes(map)
+        .iter()
+        .map(|node| node.0.to_string())
+        .collect();
     let nodes = Some(nodes.join(" ")).filter(|nodes| !nodes.is_empty())?;
-    Some(format!("new disks are waiting to be added: run `tenfour admin node add {nodes}`"))
+    Some(format!(
+        "new disks are waiting to be added: run `tenfour admin node add {nodes}`"
+    ))
 }
 
 #[cfg(test)]
@@ -118,16 +143,32 @@ mod tests {
 
     #[test]
     fn remaining_time_is_shown_when_known() {
-        assert_eq!(RemainingMoves::default().to_text(), "rebalancing: nothing to move");
-        let mut left =
-            RemainingMoves { moving: 3, waiting: 4, bytes: 600 << 20, rebalancing: Rebalancing::default() };
+        assert_eq!(
+            RemainingMoves::default().to_text(),
+            "rebalancing: nothing to move"
+        );
+        let mut left = RemainingMoves {
+            moving: 3,
+            waiting: 4,
+            bytes: 600 << 20,
+            rebalancing: Rebalancing::default(),
+        };
         let text = "rebalancing: 3 slots moving, 4 queued, about 600MiB";
         assert_eq!(left.to_text(), format!("{text}; time left unknown"));
         left.rebalancing.bytes_per_second = Some(2 << 20);
-        assert_eq!(left.to_text(), format!("{text} at 2MiB/s; about 5 min left"));
-        left.rebalancing.pace = RebalanceRate { slots: Some(0), bytes_per_second: None };
+        assert_eq!(
+            left.to_text(),
+            format!("{text} at 2MiB/s; about 5 min left")
+        );
+        left.rebalancing.pace = RebalanceRate {
+            slots: Some(0),
+            bytes_per_second: None,
+        };
         assert!(left.to_text().contains("PAUSED"));
         left.waiting = 0;
-        assert!(left.to_text().ends_with("about 5 min left"), "moves in progress continue while paused");
+        assert!(
+            left.to_text().ends_with("about 5 min left"),
+            "moves in progress continue while paused"
+        );
     }
 }

@@ -16,31 +16,53 @@ pub fn sum(status: &ClusterStatus) -> RepairProgress {
     all
 }
 
-/// Estimates the remaining repair time as that of the slowest node, at current rates. `None` if no node is rebuilding, or if no shard has been rebuilt yet from which to estimate the size.
+/// Estimates the remaining repair time as that of the slowest node, at current rates. `None` if no
+/// node is rebuilding, or if no shard has been rebuilt yet from which to estimate the size.
 pub fn seconds_left(status: &ClusterStatus) -> Option<u64> {
     let all = sum(status);
     if all.shards_left == 0 {
         return Some(0);
     }
     let shard_bytes = all.bytes_rebuilt.checked_div(all.shards_rebuilt)?;
-    let active = status.repair.values().filter(|each| each.shards_left > 0 && each.bytes_per_second > 0);
+    let active = status
+        .repair
+        .values()
+        .filter(|each| each.shards_left > 0 && each.bytes_per_second > 0);
     let average_rate = all.bytes_per_second.checked_div(active.count() as u64)?;
     let seconds = |each: &RepairProgress| {
         // Assume the average rate for a node that is between rounds.
-        let rate = if each.bytes_per_second > 0 { each.bytes_per_second } else { average_rate };
-        each.shards_left.saturating_mul(shard_bytes).checked_div(rate)
+        let rate = if each.bytes_per_second > 0 {
+            each.bytes_per_second
+        } else {
+            average_rate
+        };
+        each.shards_left
+            .saturating_mul(shard_bytes)
+            .checked_div(rate)
     };
-    status.repair.values().filter(|each| each.shards_left > 0).filter_map(seconds).max()
+    status
+        .repair
+        .values()
+        .filter(|each| each.shards_left > 0)
+        .filter_map(seconds)
+        .max()
 }
 
 /// Returns the line for `tenfour status`.
 pub fn to_text(status: &ClusterStatus) -> String {
     let all = sum(status);
-    let nodes = status.repair.values().filter(|each| each.shards_left > 0).count();
+    let nodes = status
+        .repair
+        .values()
+        .filter(|each| each.shards_left > 0)
+        .count();
     let mib = |bytes: u64| bytes as f64 / (1 << 20) as f64;
     let now = match all.shards_left {
         0 => "nothing to do".to_owned(),
-        left => format!("{left} shards left on {nodes} nodes, {:.1} MiB/s now", mib(all.bytes_per_second)),
+        left => format!(
+            "{left} shards left on {nodes} nodes, {:.1} MiB/s now",
+            mib(all.bytes_per_second)
+        ),
     };
     format!(
         "repair: {now}; rebuilt since the nodes started: {} shards, {:.1} MiB",
@@ -73,17 +95,27 @@ mod tests {
         };
         let left = |nodes: &[RepairProgress]| {
             let repair = (1..).map(NodeId).zip(nodes.iter().copied()).collect();
-            seconds_left(&ClusterStatus { repair, ..ClusterStatus::default() })
+            seconds_left(&ClusterStatus {
+                repair,
+                ..ClusterStatus::default()
+            })
         };
         assert_eq!(left(&[]), Some(0));
-        assert_eq!(left(&[node(100, 1000), node(100, 500), node(0, 0)]), Some(200));
+        assert_eq!(
+            left(&[node(100, 1000), node(100, 500), node(0, 0)]),
+            Some(200)
+        );
         assert_eq!(
             left(&[node(100, 1000), node(300, 0)]),
             Some(300),
             "an idle node is assumed to have the average rate"
         );
         assert_eq!(left(&[node(100, 0)]), None, "no node is rebuilding");
-        let none_rebuilt = RepairProgress { shards_rebuilt: 0, bytes_rebuilt: 0, ..node(100, 1000) };
+        let none_rebuilt = RepairProgress {
+            shards_rebuilt: 0,
+            bytes_rebuilt: 0,
+            ..node(100, 1000)
+        };
         assert_eq!(left(&[none_rebuilt]), None);
     }
 }

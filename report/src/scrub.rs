@@ -6,14 +6,20 @@ use tenfour_metadata_client::api::cluster::{ClusterStatus, ScrubProgress};
 /// Combines the scrub progress of all nodes.
 pub fn sum(status: &ClusterStatus) -> ScrubProgress {
     let (fulfilled, ended_seconds_ago) = (u64::MAX, Some(0));
-    let mut all = ScrubProgress { fulfilled, ended_seconds_ago, ..ScrubProgress::default() };
+    let mut all = ScrubProgress {
+        fulfilled,
+        ended_seconds_ago,
+        ..ScrubProgress::default()
+    };
     for each in status.scrub.values() {
         all.fulfilled = all.fulfilled.min(each.fulfilled);
         all.running += each.running;
         all.bytes_read += each.bytes_read;
         all.bytes_to_read += each.bytes_to_read;
-        all.ended_seconds_ago =
-            all.ended_seconds_ago.zip(each.ended_seconds_ago).map(|(longest, ago)| longest.max(ago));
+        all.ended_seconds_ago = all
+            .ended_seconds_ago
+            .zip(each.ended_seconds_ago)
+            .map(|(longest, ago)| longest.max(ago));
         all.whole += each.whole;
         all.damaged += each.damaged;
         all.unreadable += each.unreadable;
@@ -39,7 +45,10 @@ pub fn to_text(all: &ScrubProgress) -> String {
     };
     let last = match all.ended_seconds_ago {
         None => "not every disk has been scanned yet".to_owned(),
-        Some(ago) => format!("every disk was fully scanned within the last {}", format_age(ago)),
+        Some(ago) => format!(
+            "every disk was fully scanned within the last {}",
+            format_age(ago)
+        ),
     };
     format!(
         "scrub: {now}; {last}; bad shards since the nodes started: {}, awaiting repair: {}",
@@ -72,18 +81,33 @@ mod tests {
 
     #[test]
     fn line_shows_progress_last_cycle_and_bad_shards() {
-        let quiet = ScrubProgress { ended_seconds_ago: Some(200_000), ..ScrubProgress::default() };
+        let quiet = ScrubProgress {
+            ended_seconds_ago: Some(200_000),
+            ..ScrubProgress::default()
+        };
         assert_eq!(
             to_text(&quiet),
-            "scrub: resting; every disk was fully scanned within the last 3 days; bad shards since the nodes started: 0, awaiting repair: 0"
+            "scrub: resting; every disk was fully scanned within the last 3 days; bad shards \
+             since the nodes started: 0, awaiting repair: 0"
         );
         let (bytes_read, bytes_to_read) = (50, 200);
-        let busy =
-            ScrubProgress { running: 2, bytes_read, bytes_to_read, damaged: 2, missing: 1, left: 1, ..quiet };
-        let text = to_text(&ScrubProgress { ended_seconds_ago: None, ..busy });
+        let busy = ScrubProgress {
+            running: 2,
+            bytes_read,
+            bytes_to_read,
+            damaged: 2,
+            missing: 1,
+            left: 1,
+            ..quiet
+        };
+        let text = to_text(&ScrubProgress {
+            ended_seconds_ago: None,
+            ..busy
+        });
         assert_eq!(
             text,
-            "scrub: scanning 2 disks, 25 % done; not every disk has been scanned yet; bad shards since the nodes started: 3, awaiting repair: 1"
+            "scrub: scanning 2 disks, 25 % done; not every disk has been scanned yet; bad shards \
+             since the nodes started: 3, awaiting repair: 1"
         );
     }
 }

@@ -2,7 +2,8 @@
 
 use tenfour_placement::Tolerance;
 
-/// One warning for each kind of loss that the cluster does not survive. `replicas` is the number of metadata replicas, if it is known.
+/// One warning for each kind of loss that the cluster does not survive. `replicas` is the number of
+/// metadata replicas, if it is known.
 pub fn warnings(tolerance: Tolerance, replicas: Option<usize>) -> Vec<String> {
     let mut warnings = Vec::new();
     if tolerance.nodes == 0 {
@@ -12,13 +13,14 @@ pub fn warnings(tolerance: Tolerance, replicas: Option<usize>) -> Vec<String> {
             disks => format!("It survives the loss of any {disks} disks"),
         };
         warnings.push(format!(
-            "warning: this cluster does not survive the loss of a host: that takes four or more hosts with a node, since a stripe can lose \
-             only 4 of its 14 shards. {disks}."
+            "warning: this cluster does not survive the loss of a host: that takes four or more \
+             hosts with a node, since a stripe can lose only 4 of its 14 shards. {disks}."
         ));
     }
     if let Some(replicas @ 1..=2) = replicas {
         warnings.push(format!(
-            "warning: the metadata does not survive the loss of a replica or its disk: that takes three replicas, and this cluster has {replicas}."
+            "warning: the metadata does not survive the loss of a replica or its disk: that takes \
+             three replicas, and this cluster has {replicas}."
         ));
     }
     warnings

@@ -1,6 +1,7 @@
 //! Disk space usage, and how much of the free space is usable.
 //!
-//! Every node reports its targets' usage to the metadata service. A stripe is spread over many nodes, so free space on a few large disks is unusable once the others are full.
+//! Every node reports its targets' usage to the metadata service. A stripe is spread over many
+//! nodes, so free space on a few large disks is unusable once the others are full.
 
 use crate::units::ByteSize;
 use serde_json::{Value, json};
@@ -10,7 +11,8 @@ use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{NodeId, TargetId};
 
-/// One part in this many of a disk is assumed to stay empty, because a record that does not fit at the end of a segment goes into the next.
+/// One part in this many of a disk is assumed to stay empty, because a record that does not fit at
+/// the end of a segment goes into the next.
 const UNUSABLE_DIVISOR: u64 = 64;
 
 /// Combined usage of a set of targets, excluding those that are out of service.
@@ -25,9 +27,12 @@ pub struct SpaceUsage<'a> {
 }
 
 impl<'a> SpaceUsage<'a> {
-    /// Covers the targets that accept shards: not those that are draining, out or waiting for admission.
+    /// Covers the targets that accept shards: not those that are draining, out or waiting for
+    /// admission.
     pub fn for_cluster(status: &'a ClusterStatus) -> Self {
-        Self::sum(status, |node, target| accepts_shards(&status.map, node, target))
+        Self::sum(status, |node, target| {
+            accepts_shards(&status.map, node, target)
+        })
     }
 
     /// Covers the targets of one node.
@@ -38,13 +43,18 @@ impl<'a> SpaceUsage<'a> {
     /// Sums the nodes' latest reports.
     fn sum(status: &'a ClusterStatus, include: impl Fn(NodeId, TargetId) -> bool) -> Self {
         let reported = status.targets.iter();
-        let targets = reported.flat_map(|(node, targets)| targets.iter().map(|target| (*node, target)));
+        let targets =
+            reported.flat_map(|(node, targets)| targets.iter().map(|target| (*node, target)));
         let mut all = Self::default();
-        for (node, target) in targets.filter(|(node, target)| target.healthy && include(*node, target.target))
+        for (node, target) in
+            targets.filter(|(node, target)| target.healthy && include(*node, target.target))
         {
             all.used_bytes += target.used_bytes;
             all.capacity_bytes += target.capacity_bytes;
-            if all.fullest.is_none_or(|(_, fullest)| fill_ratio(target) > fill_ratio(fullest)) {
+            if all
+                .fullest
+                .is_none_or(|(_, fullest)| fill_ratio(target) > fill_ratio(fullest))
+            {
                 all.fullest = Some((node, target));
             }
         }
@@ -53,13 +63,19 @@ impl<'a> SpaceUsage<'a> {
 
     /// Returns the percentage used, or `None` if no target is in service.
     pub fn used_percent(&self) -> Option<f64> {
-        self.fullest.map(|_| used_share(self.used_bytes, self.capacity_bytes) * 100.0)
+        self.fullest
+            .map(|_| used_share(self.used_bytes, self.capacity_bytes) * 100.0)
     }
 }
 
 fn accepts_shards(map: &ClusterMap, node: NodeId, target: TargetId) -> bool {
-    map.nodes.get(&node).is_some_and(|node| node.state != NodeState::Out)
-        && map.targets.get(&target).is_some_and(|target| target.state == TargetState::Up)
+    map.nodes
+        .get(&node)
+        .is_some_and(|node| node.state != NodeState::Out)
+        && map
+            .targets
+            .get(&target)
+            .is_some_and(|target| target.state == TargetState::Up)
 }
 
 /// Bytes of objects that can still be stored.
@@ -79,16 +95,28 @@ pub fn object_bytes_left(status: &ClusterStatus) -> ObjectSpace {
             .filter(|target| target.healthy && accepts_shards(&status.map, *node, target.target));
         Some(writable.map(free).collect::<Vec<_>>()).filter(|disks| !disks.is_empty())
     };
-    let space = free_capacity_by_disk(&status.targets.iter().filter_map(of_node).collect::<Vec<_>>());
+    let space = free_capacity_by_disk(
+        &status
+            .targets
+            .iter()
+            .filter_map(of_node)
+            .collect::<Vec<_>>(),
+    );
     // Ten of fourteen shards are data.
     let objects = |shard_bytes: u64| shard_bytes / TOTAL_SHARDS as u64 * DATA_SHARDS as u64;
-    ObjectSpace { all: objects(space.shard_bytes), at_full_width: objects(space.widest_bytes) }
+    ObjectSpace {
+        all: objects(space.shard_bytes),
+        at_full_width: objects(space.widest_bytes),
+    }
 }
 
 /// Returns a target's free bytes, minus the allowance for unused segment ends.
 fn free(target: &TargetStatus) -> u64 {
     let unusable = target.capacity_bytes / UNUSABLE_DIVISOR;
-    target.capacity_bytes.saturating_sub(target.used_bytes).saturating_sub(unusable)
+    target
+        .capacity_bytes
+        .saturating_sub(target.used_bytes)
+        .saturating_sub(unusable)
 }
 
 /// Returns a target's fill ratio, from 0 to 1. A target with zero capacity counts as full.
@@ -97,7 +125,11 @@ fn fill_ratio(target: &TargetStatus) -> f64 {
 }
 
 fn used_share(used: u64, capacity: u64) -> f64 {
-    if capacity == 0 { 1.0 } else { used as f64 / capacity as f64 }
+    if capacity == 0 {
+        1.0
+    } else {
+        used as f64 / capacity as f64
+    }
 }
 
 /// Returns the line for `tenfour status`.
@@ -111,7 +143,11 @@ pub fn to_text(status: &ClusterStatus) -> String {
         (0, _) => "NO space for objects: too few nodes or disks have free space".to_owned(),
         (all, wide) if wide == all => format!("room for about {} of objects", ByteSize(all)),
         (all, wide) => {
-            format!("room for about {} of objects, {} of it at full width", ByteSize(all), ByteSize(wide))
+            format!(
+                "room for about {} of objects, {} of it at full width",
+                ByteSize(all),
+                ByteSize(wide)
+            )
         }
     };
     format!(
@@ -151,12 +187,24 @@ mod tests {
             capacity_bytes: capacity_gib * gib,
             flushes: 0,
         };
-        let node = |state| Node { state, rack: "r".to_owned(), endpoints: Vec::new() };
-        let target = |node, state| Target { node: NodeId(node), weight: 1, state };
+        let node = |state| Node {
+            state,
+            rack: "r".to_owned(),
+            endpoints: Vec::new(),
+        };
+        let target = |node, state| Target {
+            node: NodeId(node),
+            weight: 1,
+            state,
+        };
         let map = ClusterMap {
-            nodes: [(1, NodeState::Up), (2, NodeState::Down), (3, NodeState::Out)]
-                .map(|(id, state)| (NodeId(id), node(state)))
-                .into(),
+            nodes: [
+                (1, NodeState::Up),
+                (2, NodeState::Down),
+                (3, NodeState::Out),
+            ]
+            .map(|(id, state)| (NodeId(id), node(state)))
+            .into(),
             targets: [
                 (1, target(1, TargetState::Up)),
                 (2, target(1, TargetState::Up)),
@@ -169,16 +217,31 @@ mod tests {
             ..ClusterMap::default()
         };
         let targets = [
-            (NodeId(1), vec![reported(1, 10, true), reported(2, 100, false)]),
-            (NodeId(2), vec![reported(3, 4, true), reported(4, 100, true)]),
+            (
+                NodeId(1),
+                vec![reported(1, 10, true), reported(2, 100, false)],
+            ),
+            (
+                NodeId(2),
+                vec![reported(3, 4, true), reported(4, 100, true)],
+            ),
             (NodeId(3), vec![reported(5, 100, true)]),
         ];
-        let status =
-            ClusterStatus { map: Arc::new(map), targets: targets.into(), ..ClusterStatus::default() };
+        let status = ClusterStatus {
+            map: Arc::new(map),
+            targets: targets.into(),
+            ..ClusterStatus::default()
+        };
         let text = to_text(&status);
-        assert!(text.starts_with("space: 7.1 % of 14GiB used, room for about 9.1GiB of objects;"), "{text}");
+        assert!(
+            text.starts_with("space: 7.1 % of 14GiB used, room for about 9.1GiB of objects;"),
+            "{text}"
+        );
         assert!(text.ends_with(", t3 of n2: 12.5 %"), "{text}");
-        assert_eq!(SpaceUsage::for_node(&status, NodeId(2)).capacity_bytes, 104 * gib);
+        assert_eq!(
+            SpaceUsage::for_node(&status, NodeId(2)).capacity_bytes,
+            104 * gib
+        );
         assert!(to_text(&ClusterStatus::default()).contains("no disk"));
     }
 
@@ -194,7 +257,9 @@ mod tests {
                 capacity_bytes: if id <= 11 { 640 << 20 } else { 3 << 30 },
                 flushes: 0,
             };
-            let reported = (1..).zip(used).map(|reported| (NodeId(reported.0), vec![target(reported)]));
+            let reported = (1..)
+                .zip(used)
+                .map(|reported| (NodeId(reported.0), vec![target(reported)]));
             ClusterStatus {
                 map: Arc::new(map.clone()),
                 targets: reported.collect(),
@@ -202,9 +267,20 @@ mod tests {
             }
         };
         for id in 1..=14 {
-            let node = Node { state: NodeState::Up, rack: "r".to_owned(), endpoints: Vec::new() };
+            let node = Node {
+                state: NodeState::Up,
+                rack: "r".to_owned(),
+                endpoints: Vec::new(),
+            };
             map.nodes.insert(NodeId(id), node);
-            map.targets.insert(TargetId(id), Target { node: NodeId(id), weight: 1, state: TargetState::Up });
+            map.targets.insert(
+                TargetId(id),
+                Target {
+                    node: NodeId(id),
+                    weight: 1,
+                    state: TargetState::Up,
+                },
+            );
         }
         let empty = object_bytes_left(&status(&map, [0; 14]));
         assert_eq!(
@@ -213,10 +289,23 @@ mod tests {
             "nearly 640 MiB for each of the ten data shards"
         );
         let full = status(&map, [635; 14]);
-        assert_eq!(object_bytes_left(&full), ObjectSpace { all: 0, at_full_width: 0 });
-        assert!(to_text(&full).contains("NO space for objects"), "{}", to_text(&full));
+        assert_eq!(
+            object_bytes_left(&full),
+            ObjectSpace {
+                all: 0,
+                at_full_width: 0
+            }
+        );
+        assert!(
+            to_text(&full).contains("NO space for objects"),
+            "{}",
+            to_text(&full)
+        );
         let five_full = std::array::from_fn(|node| if node < 5 { 635 } else { 0 });
         let text = to_text(&status(&map, five_full));
-        assert!(text.contains("of objects, 0B of it at full width"), "{text}");
+        assert!(
+            text.contains("of objects, 0B of it at full width"),
+            "{text}"
+        );
     }
 }

@@ -9,7 +9,8 @@ use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, IndexQuery, In
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{BucketId, MetaGroupId};
 
-/// Returns the split in progress and the split threshold, or defaults if the cluster's level does not support splits.
+/// Returns the split in progress and the split threshold, or defaults if the cluster's level does
+/// not support splits.
 pub async fn fetch(metadata: &Metadata) -> Result<Splits, ReportError> {
     match metadata.cluster_query(ClusterQuery::Splits).await {
         Ok(ClusterResponse::Splits(splits)) => Ok(splits),
@@ -20,15 +21,24 @@ pub async fn fetch(metadata: &Metadata) -> Result<Splits, ReportError> {
 
 /// Returns the line for `tenfour status`, if a split is in progress.
 pub fn to_text(splits: &Splits) -> Option<String> {
-    let Split { parent, child, phase, copied } = splits.current.as_ref()?;
+    let Split {
+        parent,
+        child,
+        phase,
+        copied,
+    } = splits.current.as_ref()?;
     let progress = match phase {
         SplitPhase::Copying => format!("{} replicas have a copy", copied.len()),
         SplitPhase::Bootstrapping => format!("{child} now owns half of its keys and is starting"),
         SplitPhase::Trimming => {
-            format!("{child} now owns half of its keys; both are deleting the rows they no longer own")
+            format!(
+                "{child} now owns half of its keys; both are deleting the rows they no longer own"
+            )
         }
     };
-    Some(format!("metadata group {parent} is being split: {progress}"))
+    Some(format!(
+        "metadata group {parent} is being split: {progress}"
+    ))
 }
 
 /// Returns the machine-readable form.
@@ -48,12 +58,23 @@ pub fn as_json(splits: &Splits) -> Value {
 pub async fn objects(metadata: &Metadata) -> Result<BTreeMap<MetaGroupId, u64>, ReportError> {
     let config = metadata.refresh_config().await?;
     let buckets: Vec<BucketId> = config.buckets.values().map(|bucket| bucket.id).collect();
-    let mut objects: BTreeMap<MetaGroupId, u64> =
-        metadata.index_groups().into_iter().map(|group| (group, 0)).collect();
+    let mut objects: BTreeMap<MetaGroupId, u64> = metadata
+        .index_groups()
+        .into_iter()
+        .map(|group| (group, 0))
+        .collect();
     for batch in buckets.chunks(USAGE_BUCKETS_MAX) {
-        for (group, response) in metadata.query_all(&IndexQuery::Usage { buckets: batch.to_vec() }).await? {
-            let IndexResponse::Usage(Some(usage)) = response.response else { return Ok(BTreeMap::new()) };
-            *objects.entry(group).or_default() += usage.iter().map(|usage| usage.used.objects).sum::<u64>();
+        for (group, response) in metadata
+            .query_all(&IndexQuery::Usage {
+                buckets: batch.to_vec(),
+            })
+            .await?
+        {
+            let IndexResponse::Usage(Some(usage)) = response.response else {
+                return Ok(BTreeMap::new());
+            };
+            *objects.entry(group).or_default() +=
+                usage.iter().map(|usage| usage.used.objects).sum::<u64>();
         }
     }
     Ok(objects)
@@ -67,13 +88,24 @@ mod tests {
     fn split_is_reported_while_in_progress() {
         assert_eq!(to_text(&Splits::default()), None);
         let (parent, child, copied) = (MetaGroupId(2), MetaGroupId(3), [1, 3].into());
-        let current = Some(Split { parent, child, phase: SplitPhase::Copying, copied });
-        let splits = Splits { current, objects_max: Some(5) };
+        let current = Some(Split {
+            parent,
+            child,
+            phase: SplitPhase::Copying,
+            copied,
+        });
+        let splits = Splits {
+            current,
+            objects_max: Some(5),
+        };
         assert_eq!(
             to_text(&splits).unwrap(),
             format!("metadata group {parent} is being split: 2 replicas have a copy")
         );
         let expected = json!({ "parent": 2, "child": 3, "phase": "copying", "copied": [1, 3] });
-        assert_eq!(as_json(&splits), json!({ "current": expected, "objects_max": 5 }));
+        assert_eq!(
+            as_json(&splits),
+            json!({ "current": expected, "objects_max": 5 })
+        );
     }
 }

@@ -16,13 +16,21 @@ const ROWS_PER_QUERY: u32 = STRIPES_MAX as u32;
 /// After this time, a count stops and returns its partial result.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Returns all stripes in id order. Merges the two rows of a stripe that is shared after a metadata group split.
+/// Returns all stripes in id order. Merges the two rows of a stripe that is shared after a metadata
+/// group split.
 pub async fn all_stripes(metadata: &Metadata) -> Result<Vec<StripeRow>, ReportError> {
     let mut rows = Vec::new();
     for group in metadata.index_groups() {
         let mut after = None;
-        while let Some(page) =
-            page(metadata, group, IndexQuery::Stripes { after, limit: ROWS_PER_QUERY }).await?
+        while let Some(page) = page(
+            metadata,
+            group,
+            IndexQuery::Stripes {
+                after,
+                limit: ROWS_PER_QUERY,
+            },
+        )
+        .await?
         {
             after = page.last().map(|row| row.id);
             rows.extend(page);
@@ -45,12 +53,21 @@ pub async fn stored_bytes(metadata: &Metadata) -> Result<u64, ReportError> {
     let deadline = Instant::now() + COUNT_TIMEOUT.scaled();
     for group in metadata.index_groups() {
         let mut after = None;
-        while let Some(rows) =
-            page(metadata, group, IndexQuery::Stripes { after, limit: ROWS_PER_QUERY }).await?
+        while let Some(rows) = page(
+            metadata,
+            group,
+            IndexQuery::Stripes {
+                after,
+                limit: ROWS_PER_QUERY,
+            },
+        )
+        .await?
         {
             after = rows.last().map(|row| row.id);
-            bytes +=
-                rows.iter().map(|row| (record_bytes(row.shard_bytes()) * TOTAL_SHARDS) as u64).sum::<u64>();
+            bytes += rows
+                .iter()
+                .map(|row| (record_bytes(row.shard_bytes()) * TOTAL_SHARDS) as u64)
+                .sum::<u64>();
             if Instant::now() > deadline {
                 return Ok(bytes);
             }
@@ -65,16 +82,25 @@ pub async fn misplaced_on(metadata: &Metadata, targets: &[TargetId]) -> Result<u
         let (mut found, groups) = (0, metadata.index_groups());
         for group in &groups {
             let mut after = None;
-            while let Some(rows) =
-                page(metadata, *group, IndexQuery::StripesWithOverrides { after, limit: ROWS_PER_QUERY })
-                    .await?
+            while let Some(rows) = page(
+                metadata,
+                *group,
+                IndexQuery::StripesWithOverrides {
+                    after,
+                    limit: ROWS_PER_QUERY,
+                },
+            )
+            .await?
             {
                 after = rows.last().map(|row| row.id);
                 let overrides = rows.iter().flat_map(|row| &row.overrides);
-                found += overrides.filter(|entry| targets.contains(&entry.target)).count();
+                found += overrides
+                    .filter(|entry| targets.contains(&entry.target))
+                    .count();
             }
         }
-        // Retry if a group was split during the scan, since rows may have been missed in both halves.
+        // Retry if a group was split during the scan, since rows may have been missed in both
+        // halves.
         if metadata.index_groups() == groups {
             return Ok(found);
         }
@@ -93,10 +119,20 @@ pub async fn page(
     Ok(Some(page).filter(|page| !page.is_empty()))
 }
 
-/// Whether a metadata group serves a linearizable read in time, which takes a working leader and a majority.
+/// Whether a metadata group serves a linearizable read in time, which takes a working leader and a
+/// majority.
 pub(crate) async fn responds(metadata: &Metadata, group: MetaGroupId, within: Duration) -> bool {
-    let read = metadata.query(group, IndexQuery::StripesWithOverrides { after: None, limit: 1 });
-    matches!(timeout(within, read).await, Ok(Ok(_) | Err(MetadataError::GroupSplit)))
+    let read = metadata.query(
+        group,
+        IndexQuery::StripesWithOverrides {
+            after: None,
+            limit: 1,
+        },
+    );
+    matches!(
+        timeout(within, read).await,
+        Ok(Ok(_) | Err(MetadataError::GroupSplit))
+    )
 }
 
 /// How redundant the stripes of a cluster are.
@@ -110,14 +146,16 @@ pub struct StripeRedundancy {
     pub unreadable: u64,
     /// The lowest tolerance among the readable ones.
     pub worst: Option<Tolerance>,
-    /// Whether all stripes with misplaced shards were scanned. If not, the cluster's tolerance may be lower than reported.
+    /// Whether all stripes with misplaced shards were scanned. If not, the cluster's tolerance may
+    /// be lower than reported.
     pub complete: bool,
     /// If false, `below` and `unreadable` are lower bounds.
     pub counts_exact: bool,
 }
 
 impl StripeRedundancy {
-    /// Scans the stripes with misplaced shards, and then all stripes if any placement group is degraded. Each pass has its own time limit.
+    /// Scans the stripes with misplaced shards, and then all stripes if any placement group is
+    /// degraded. Each pass has its own time limit.
     pub(crate) async fn scan(
         metadata: &Metadata,
         map: &ClusterMap,
@@ -125,22 +163,39 @@ impl StripeRedundancy {
         misplaced_timeout: Duration,
         full_scan_timeout: Duration,
     ) -> Self {
-        let query = |after| IndexQuery::StripesWithOverrides { after, limit: ROWS_PER_QUERY };
+        let query = |after| IndexQuery::StripesWithOverrides {
+            after,
+            limit: ROWS_PER_QUERY,
+        };
         let misplaced = Self::count(metadata, map, groups, query, misplaced_timeout).await;
         let is_full_width = map.groups_at_full_width() == map.groups.len();
         if is_full_width || full_scan_timeout.is_zero() {
-            return Self { stripes: None, counts_exact: is_full_width && misplaced.complete, ..misplaced };
+            return Self {
+                stripes: None,
+                counts_exact: is_full_width && misplaced.complete,
+                ..misplaced
+            };
         }
-        let query = |after| IndexQuery::Stripes { after, limit: ROWS_PER_QUERY };
+        let query = |after| IndexQuery::Stripes {
+            after,
+            limit: ROWS_PER_QUERY,
+        };
         let all = Self::count(metadata, map, groups, query, full_scan_timeout).await;
         if all.complete {
-            return Self { counts_exact: true, ..all };
+            return Self {
+                counts_exact: true,
+                ..all
+            };
         }
         Self {
             stripes: None,
             below: all.below.max(misplaced.below),
             unreadable: all.unreadable.max(misplaced.unreadable),
-            worst: all.worst.into_iter().chain(misplaced.worst).reduce(Tolerance::lowest),
+            worst: all
+                .worst
+                .into_iter()
+                .chain(misplaced.worst)
+                .reduce(Tolerance::lowest),
             ..misplaced
         }
     }
@@ -158,7 +213,8 @@ impl StripeRedundancy {
         for group in groups {
             let mut after = None;
             loop {
-                let Ok(Ok(rows)) = timeout_at(deadline, page(metadata, *group, query(after))).await else {
+                let Ok(Ok(rows)) = timeout_at(deadline, page(metadata, *group, query(after))).await
+                else {
                     return found;
                 };
                 let Some(rows) = rows else { break };
@@ -166,7 +222,10 @@ impl StripeRedundancy {
                 rows.iter().for_each(|row| found.add(map, row));
             }
         }
-        Self { complete: true, ..found }
+        Self {
+            complete: true,
+            ..found
+        }
     }
 
     fn add(&mut self, map: &ClusterMap, row: &StripeRow) {
@@ -184,7 +243,9 @@ impl StripeRedundancy {
 
 /// Returns the line for `tenfour status`.
 pub fn to_text(redundancy: &StripeRedundancy) -> String {
-    let total = redundancy.stripes.map_or(String::new(), |stripes| format!(" of {stripes}"));
+    let total = redundancy
+        .stripes
+        .map_or(String::new(), |stripes| format!(" of {stripes}"));
     let worst = match (redundancy.below, redundancy.unreadable, redundancy.worst) {
         (0, ..) => String::new(),
         (_, 0, Some(Tolerance { nodes, disks })) => {
@@ -192,8 +253,15 @@ pub fn to_text(redundancy: &StripeRedundancy) -> String {
         }
         (_, unreadable, _) => format!("; {unreadable} of them cannot be read now"),
     };
-    let rest = if redundancy.counts_exact { "" } else { " (not all stripes were counted)" };
-    format!("stripes below full width: {}{total}{worst}{rest}", redundancy.below)
+    let rest = if redundancy.counts_exact {
+        ""
+    } else {
+        " (not all stripes were counted)"
+    };
+    format!(
+        "stripes below full width: {}{total}{worst}{rest}",
+        redundancy.below
+    )
 }
 
 #[cfg(test)]
@@ -210,15 +278,26 @@ mod tests {
             complete: true,
             counts_exact: true,
         };
-        assert_eq!(to_text(&width(0, 0, None)), "stripes below full width: 0 of 9");
+        assert_eq!(
+            to_text(&width(0, 0, None)),
+            "stripes below full width: 0 of 9"
+        );
         let text = to_text(&width(4, 0, Some(1)));
         assert_eq!(
             text,
-            "stripes below full width: 4 of 9; the worst survives the loss of 1 more nodes or 2 more disks"
+            "stripes below full width: 4 of 9; the worst survives the loss of 1 more nodes or 2 \
+             more disks"
         );
         let text = to_text(&width(4, 3, Some(0)));
-        assert_eq!(text, "stripes below full width: 4 of 9; 3 of them cannot be read now");
-        let cut = StripeRedundancy { stripes: None, counts_exact: false, ..width(0, 0, None) };
+        assert_eq!(
+            text,
+            "stripes below full width: 4 of 9; 3 of them cannot be read now"
+        );
+        let cut = StripeRedundancy {
+            stripes: None,
+            counts_exact: false,
+            ..width(0, 0, None)
+        };
         assert!(to_text(&cut).ends_with("(not all stripes were counted)"));
     }
 }

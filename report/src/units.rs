@@ -5,8 +5,13 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::{Duration, SystemTime};
 
-const UNITS: [(&str, u64); 5] =
-    [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
+const UNITS: [(&str, u64); 5] = [
+    ("TiB", 1 << 40),
+    ("GiB", 1 << 30),
+    ("MiB", 1 << 20),
+    ("KiB", 1 << 10),
+    ("B", 1),
+];
 
 /// A quantity that cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -54,7 +59,10 @@ impl FromStr for ByteSize {
 
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (unit, factor) = UNITS.iter().find(|(_, factor)| self.0 >= *factor).unwrap_or(&("B", 1));
+        let (unit, factor) = UNITS
+            .iter()
+            .find(|(_, factor)| self.0 >= *factor)
+            .unwrap_or(&("B", 1));
         if self.0.is_multiple_of(*factor) {
             write!(f, "{}{unit}", self.0 / factor)
         } else {
@@ -65,7 +73,9 @@ impl fmt::Display for ByteSize {
 
 impl Serialize for ByteSize {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let exact = UNITS.iter().find(|(_, factor)| self.0 >= *factor && self.0.is_multiple_of(*factor));
+        let exact = UNITS
+            .iter()
+            .find(|(_, factor)| self.0 >= *factor && self.0.is_multiple_of(*factor));
         let (unit, factor) = exact.unwrap_or(&("B", 1));
         serializer.collect_str(&format_args!("{}{unit}", self.0 / factor))
     }
@@ -99,8 +109,13 @@ impl Default for Period {
 }
 
 /// Longest unit first, except that `ms` must be matched before `s`.
-const PERIODS: [(&str, u64); 5] =
-    [("days", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("ms", 1), ("s", 1000)];
+const PERIODS: [(&str, u64); 5] = [
+    ("days", 86_400_000),
+    ("h", 3_600_000),
+    ("min", 60_000),
+    ("ms", 1),
+    ("s", 1000),
+];
 
 impl FromStr for Period {
     type Err = UnitError;
@@ -110,17 +125,27 @@ impl FromStr for Period {
         if trimmed == "0" {
             return Ok(Self(Duration::ZERO));
         }
-        let split = PERIODS.iter().find_map(|(unit, factor)| Some((trimmed.strip_suffix(unit)?, *factor)));
+        let split = PERIODS
+            .iter()
+            .find_map(|(unit, factor)| Some((trimmed.strip_suffix(unit)?, *factor)));
         let (number, factor) = split.ok_or_else(malformed)?;
-        let ms = number.trim().parse::<u64>().ok().and_then(|number| number.checked_mul(factor));
-        ms.map(|ms| Self(Duration::from_millis(ms))).ok_or_else(malformed)
+        let ms = number
+            .trim()
+            .parse::<u64>()
+            .ok()
+            .and_then(|number| number.checked_mul(factor));
+        ms.map(|ms| Self(Duration::from_millis(ms)))
+            .ok_or_else(malformed)
     }
 }
 
 impl fmt::Display for Period {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ms = self.0.as_millis() as u64;
-        match PERIODS.iter().filter(|(unit, _)| *unit != "ms").find(|(_, factor)| ms.is_multiple_of(*factor))
+        match PERIODS
+            .iter()
+            .filter(|(unit, _)| *unit != "ms")
+            .find(|(_, factor)| ms.is_multiple_of(*factor))
         {
             _ if ms == 0 => f.write_str("0"),
             Some((unit, factor)) => write!(f, "{}{unit}", ms / factor),
@@ -152,7 +177,9 @@ pub fn age(moment_ms: u64) -> String {
 
 /// Returns this machine's time in milliseconds since the Unix epoch.
 pub fn now_ms() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |now| now.as_millis() as u64)
+    SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .map_or(0, |now| now.as_millis() as u64)
 }
 
 /// Formats an elapsed time, rounding down.
@@ -201,9 +228,13 @@ mod tests {
 
     #[test]
     fn sizes_parse() {
-        for (text, bytes) in
-            [("0", 0), ("512", 512), ("4KiB", 4096), ("1.5GiB", 3 << 29), (" 2 TiB ", 2 << 40)]
-        {
+        for (text, bytes) in [
+            ("0", 0),
+            ("512", 512),
+            ("4KiB", 4096),
+            ("1.5GiB", 3 << 29),
+            (" 2 TiB ", 2 << 40),
+        ] {
             assert_eq!(text.parse(), Ok(ByteSize(bytes)), "{text}");
         }
         for text in ["", "GiB", "4 kb", "-1", "1e300TiB", "NaN"] {

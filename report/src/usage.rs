@@ -17,13 +17,17 @@ pub struct BucketUsageReport {
     pub quota: Quota,
 }
 
-/// Returns the usage of all buckets, or only of the named one, sorted by name. `None` while usage is still being counted.
+/// Returns the usage of all buckets, or only of the named one, sorted by name. `None` while usage
+/// is still being counted.
 pub async fn fetch(
     metadata: &Metadata,
     config: &Arc<Config>,
     only: Option<&BucketName>,
 ) -> Result<Option<Vec<BucketUsageReport>>, ReportError> {
-    let buckets = config.buckets.values().filter(|bucket| only.is_none_or(|name| bucket.name == *name));
+    let buckets = config
+        .buckets
+        .values()
+        .filter(|bucket| only.is_none_or(|name| bucket.name == *name));
     fetch_for(metadata, config, buckets.collect()).await
 }
 
@@ -35,7 +39,10 @@ pub async fn page(
     limit: usize,
 ) -> Result<Option<Vec<BucketUsageReport>>, ReportError> {
     let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-    let buckets = config.buckets.range::<BucketName, _>((from, Bound::Unbounded)).map(|(_, bucket)| bucket);
+    let buckets = config
+        .buckets
+        .range::<BucketName, _>((from, Bound::Unbounded))
+        .map(|(_, bucket)| bucket);
     fetch_for(metadata, config, buckets.take(limit).collect()).await
 }
 
@@ -47,7 +54,11 @@ async fn fetch_for(
     let ids: Vec<BucketId> = buckets.iter().map(|bucket| bucket.id).collect();
     let to_report = |(bucket, used): (&Bucket, Usage)| {
         let quota = Quota::from_settings(&config.settings_of(bucket.id));
-        BucketUsageReport { bucket: bucket.clone(), used, quota }
+        BucketUsageReport {
+            bucket: bucket.clone(),
+            used,
+            quota,
+        }
     };
     let used = metadata.usage(&ids).await?;
     Ok(used.map(|used| buckets.into_iter().zip(used).map(to_report).collect()))

@@ -58,61 +58,106 @@ pub struct Verdict {
 impl Verdict {
     /// Rates a cluster.
     pub fn new(health: &Health) -> Self {
-        let checks: [fn(&Health) -> Option<Finding>; 6] =
-            [check_metadata, check_space, check_gateways, check_stripes, check_garbage, check_events];
+        let checks: [fn(&Health) -> Option<Finding>; 6] = [
+            check_metadata,
+            check_space,
+            check_gateways,
+            check_stripes,
+            check_garbage,
+            check_events,
+        ];
         let mut found: Vec<Finding> = vec![check_nodes(health)];
         found.extend(checks.iter().filter_map(|finding| finding(health)));
         // The sort is stable, so the finding about nodes comes first among equally severe ones.
         found.sort_by_key(|(state, _)| std::cmp::Reverse(*state));
         let (state, sentence) = found.remove(0);
         let (status, map) = (&health.status, &health.status.map);
-        let disks = offline_disks(status).into_iter().map(|disk| format!("disk out of service: {disk}"));
-        let details = disks.chain(describe_taken_out(map)).chain(describe_pending_nodes(map));
-        let details = details.chain(describe_silent(status)).chain(events::to_text(&health.events)).collect();
-        Self { state, sentence, findings: found.into_iter().map(|(_, text)| text).collect(), details }
+        let disks = offline_disks(status)
+            .into_iter()
+            .map(|disk| format!("disk out of service: {disk}"));
+        let details = disks
+            .chain(describe_taken_out(map))
+            .chain(describe_pending_nodes(map));
+        let details = details
+            .chain(describe_silent(status))
+            .chain(events::to_text(&health.events))
+            .collect();
+        Self {
+            state,
+            sentence,
+            findings: found.into_iter().map(|(_, text)| text).collect(),
+            details,
+        }
     }
 
     /// Returns the machine-readable form.
     pub fn as_json(&self) -> Value {
-        let notes: Vec<String> =
-            self.findings.iter().chain(&self.details).map(|line| capitalised(line)).collect();
+        let notes: Vec<String> = self
+            .findings
+            .iter()
+            .chain(&self.details)
+            .map(|line| capitalised(line))
+            .collect();
         json!({ "state": self.state.name(), "sentence": self.sentence, "notes": notes })
     }
 }
 
 fn capitalised(line: &str) -> String {
     let mut rest = line.chars();
-    rest.next().map_or_else(String::new, |first| first.to_uppercase().chain(rest).collect())
+    rest.next().map_or_else(String::new, |first| {
+        first.to_uppercase().chain(rest).collect()
+    })
 }
 
 fn joined<T: ToString>(items: &[T]) -> String {
-    items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    items
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Returns the nodes that were taken out. Only an operator can return or remove them.
 fn taken_out(map: &ClusterMap) -> Vec<NodeId> {
-    map.nodes.iter().filter(|(_, node)| node.state == NodeState::Out).map(|(id, _)| *id).collect()
+    map.nodes
+        .iter()
+        .filter(|(_, node)| node.state == NodeState::Out)
+        .map(|(id, _)| *id)
+        .collect()
 }
 
 fn describe_taken_out(map: &ClusterMap) -> Vec<String> {
     let line = |NodeId(number): NodeId| {
         format!(
-            "node {number} was taken out, and its shards are being rebuilt on the others: run `tenfour admin node return {number}` if its disks are intact, otherwise `tenfour admin node remove {number}`"
+            "node {number} was taken out, and its shards are being rebuilt on the others: run \
+             `tenfour admin node return {number}` if its disks are intact, otherwise `tenfour \
+             admin node remove {number}`"
         )
     };
     taken_out(map).into_iter().map(line).collect()
 }
 
 fn check_nodes(health: &Health) -> Finding {
-    let Health { status, effective_map, tolerance, .. } = health;
+    let Health {
+        status,
+        effective_map,
+        tolerance,
+        ..
+    } = health;
     let map = &status.map;
     if map.groups.is_empty() {
-        let text = "No placement groups exist yet: once all nodes have registered, create them with `tenfour admin lay-groups`.";
+        let text = "No placement groups exist yet: once all nodes have registered, create them with \
+             `tenfour admin lay-groups`.";
         return (State::Warning, text.to_owned());
     }
     let is_member = |id: &NodeId| !matches!(state_of(map, *id), "waiting" | "empty" | "out");
     let members: Vec<NodeId> = map.nodes.keys().copied().filter(is_member).collect();
-    let is_down = |id: &NodeId| effective_map.nodes.get(id).is_some_and(|node| node.state == NodeState::Down);
+    let is_down = |id: &NodeId| {
+        effective_map
+            .nodes
+            .get(id)
+            .is_some_and(|node| node.state == NodeState::Down)
+    };
     let down: Vec<NodeId> = members.iter().copied().filter(is_down).collect();
     let (out, removed) = (offline_disks(status).len(), taken_out(map));
     let planned = map.planned_tolerance().unwrap_or_default();
@@ -130,21 +175,35 @@ fn check_nodes(health: &Health) -> Finding {
         ([], 0, []) => format!("All {count} nodes are up"),
         ([], 0, [one]) => format!("{count} nodes are up, and {one} is out"),
         ([], 0, several) => {
-            format!("{count} nodes are up, and {} are out ({})", several.len(), joined(several))
+            format!(
+                "{count} nodes are up, and {} are out ({})",
+                several.len(),
+                joined(several)
+            )
         }
         ([], 1, _) => "A disk is out of service".to_owned(),
         ([], out, _) => format!("{out} disks are out of service"),
         ([one], ..) => format!("Of {count} nodes, {one} is not responding"),
         (several, ..) => {
-            format!("Of {count} nodes, {} are not responding ({})", several.len(), joined(several))
+            format!(
+                "Of {count} nodes, {} are not responding ({})",
+                several.len(),
+                joined(several)
+            )
         }
     };
     let may_be_lost = match tolerance {
-        None if is_all_up => "some objects cannot be read: too few of their shards are available".to_owned(),
+        None if is_all_up => {
+            "some objects cannot be read: too few of their shards are available".to_owned()
+        }
         None => "some objects cannot be read until the missing nodes or disks return".to_owned(),
         Some(now) => describe_tolerance(*now, planned, is_all_up),
     };
-    let repair = match (state, repair::sum(status).shards_left, repair::seconds_left(status)) {
+    let repair = match (
+        state,
+        repair::sum(status).shards_left,
+        repair::seconds_left(status),
+    ) {
         (State::Ok, ..) | (_, 0, _) => String::new(),
         (_, _, Some(seconds)) => format!("; repair needs about {} more", remaining(seconds)),
         (_, left, None) => format!("; repair has {left} shards left"),
@@ -154,43 +213,67 @@ fn check_nodes(health: &Health) -> Finding {
 
 fn describe_tolerance(now: Tolerance, planned: Tolerance, is_all_up: bool) -> String {
     let more = if is_all_up { "" } else { " more" };
-    let any = |count, unit| format!("any {count}{more} {unit}{}", if count == 1 { "" } else { "s" });
+    let any = |count, unit| {
+        format!(
+            "any {count}{more} {unit}{}",
+            if count == 1 { "" } else { "s" }
+        )
+    };
     match (now.nodes, now.disks) {
         (0, 0) if is_all_up && planned.disks == 0 => "no node or disk may be lost".to_owned(),
         (0, 0) => "no further node or disk may be lost".to_owned(),
         (0, disks) => format!("{} may be lost, but no node", any(disks, "disk")),
         (nodes, disks) if nodes == disks => format!("any {nodes}{more} may be lost"),
-        (nodes, disks) => format!("{} or {} may be lost", any(nodes, "node"), any(disks, "disk")),
+        (nodes, disks) => format!(
+            "{} or {} may be lost",
+            any(nodes, "node"),
+            any(disks, "disk")
+        ),
     }
 }
 
 fn check_metadata(health: &Health) -> Option<Finding> {
     let silent = joined(&health.metadata.unreachable);
-    Some(match (health.metadata.tolerated_failures(), silent.is_empty()) {
-        (None, _) => {
-            let text = "A metadata group has no majority of its replicas: start those that are down.";
-            (State::Critical, text.to_owned())
-        }
-        _ if !health.unavailable_groups.is_empty() => {
-            let groups = joined(&health.unavailable_groups);
-            (
+    Some(
+        match (health.metadata.tolerated_failures(), silent.is_empty()) {
+            (None, _) => {
+                let text =
+                    "A metadata group has no majority of its replicas: start those that are down.";
+                (State::Critical, text.to_owned())
+            }
+            _ if !health.unavailable_groups.is_empty() => {
+                let groups = joined(&health.unavailable_groups);
+                (
+                    State::Critical,
+                    format!(
+                        "Metadata groups are not responding ({groups}): requests for their \
+                         objects fail."
+                    ),
+                )
+            }
+            (Some(0), false) => (
                 State::Critical,
-                format!("Metadata groups are not responding ({groups}): requests for their objects fail."),
-            )
-        }
-        (Some(0), false) => {
-            (State::Critical, format!("No other metadata replica may be lost: {silent} is not responding."))
-        }
-        (Some(0), true) if health.has_all_replicas() => {
-            (State::Warning, "No metadata replica may be lost: there are fewer than three.".to_owned())
-        }
-        (Some(0), true) => {
-            (State::Warning, "No metadata replica may be lost: one is catching up.".to_owned())
-        }
-        (Some(_), false) => (State::Warning, format!("A metadata replica is not responding: {silent}.")),
-        (Some(_), true) if health.has_all_replicas() => return None,
-        (Some(_), true) => (State::Warning, "A metadata replica is catching up.".to_owned()),
-    })
+                format!("No other metadata replica may be lost: {silent} is not responding."),
+            ),
+            (Some(0), true) if health.has_all_replicas() => (
+                State::Warning,
+                "No metadata replica may be lost: there are fewer than three.".to_owned(),
+            ),
+            (Some(0), true) => (
+                State::Warning,
+                "No metadata replica may be lost: one is catching up.".to_owned(),
+            ),
+            (Some(_), false) => (
+                State::Warning,
+                format!("A metadata replica is not responding: {silent}."),
+            ),
+            (Some(_), true) if health.has_all_replicas() => return None,
+            (Some(_), true) => (
+                State::Warning,
+                "A metadata replica is catching up.".to_owned(),
+            ),
+        },
+    )
 }
 
 fn check_space(Health { status, .. }: &Health) -> Option<Finding> {
@@ -201,28 +284,44 @@ fn check_space(Health { status, .. }: &Health) -> Option<Finding> {
     let percent = (u128::from(left.all) * 100 / u128::from(left.all + stored).max(1)) as u64;
     let low_space = || format!("{percent} % of the capacity for objects is free");
     let (state, text) = match percent {
-        _ if left.all == 0 => {
-            (State::Critical, "There is no space for objects, so PUTs are rejected".to_owned())
-        }
+        _ if left.all == 0 => (
+            State::Critical,
+            "There is no space for objects, so PUTs are rejected".to_owned(),
+        ),
         ..CRITICAL_SPACE_PERCENT => (State::Critical, low_space()),
         CRITICAL_SPACE_PERCENT..LOW_SPACE_PERCENT => (State::Warning, low_space()),
-        _ if left.at_full_width == 0 => {
-            (State::Warning, "Some disks are full, so new objects survive fewer losses".to_owned())
-        }
+        _ if left.at_full_width == 0 => (
+            State::Warning,
+            "Some disks are full, so new objects survive fewer losses".to_owned(),
+        ),
         _ => return None,
     };
-    Some((state, format!("{text}: add disks or nodes, or delete objects.")))
+    Some((
+        state,
+        format!("{text}: add disks or nodes, or delete objects."),
+    ))
 }
 
 fn check_gateways(health: &Health) -> Option<Finding> {
-    let (silent, running): (Vec<_>, Vec<_>) = leases(&health.status).partition(GatewayLease::is_silent);
+    let (silent, running): (Vec<_>, Vec<_>) =
+        leases(&health.status).partition(GatewayLease::is_silent);
     let (state, text) = match (silent.len(), running.len()) {
-        (0, 0) => (State::Warning, "No gateway is running, so no requests are served.".to_owned()),
+        (0, 0) => (
+            State::Warning,
+            "No gateway is running, so no requests are served.".to_owned(),
+        ),
         (0, _) => return None,
-        (_, 0) => (State::Critical, "No gateway is responding, so no requests are served.".to_owned()),
-        (silent, running) => {
-            (State::Warning, format!("Gateways are not responding: {silent} of {}.", silent + running))
-        }
+        (_, 0) => (
+            State::Critical,
+            "No gateway is responding, so no requests are served.".to_owned(),
+        ),
+        (silent, running) => (
+            State::Warning,
+            format!(
+                "Gateways are not responding: {silent} of {}.",
+                silent + running
+            ),
+        ),
     };
     Some((state, text))
 }
@@ -230,7 +329,8 @@ fn check_gateways(health: &Health) -> Option<Finding> {
 /// Reasons why the reported tolerance may be too high.
 fn check_stripes(health: &Health) -> Option<Finding> {
     if !health.stripes.complete {
-        let text = "Not all stripes could be checked in time, so the cluster may survive fewer losses than reported.";
+        let text = "Not all stripes could be checked in time, so the cluster may survive fewer losses \
+             than reported.";
         return Some((State::Warning, text.to_owned()));
     }
     // Repair also counts shards that it only moves, so report them only when nothing is moving.
@@ -238,13 +338,15 @@ fn check_stripes(health: &Health) -> Option<Finding> {
         && health.effective_map.groups_at_full_width() == health.effective_map.groups.len();
     let left = repair::sum(&health.status).shards_left;
     let text = format!(
-        "{left} missing or damaged shards are being rebuilt; until then their objects survive fewer losses."
+        "{left} missing or damaged shards are being rebuilt; until then their objects survive \
+         fewer losses."
     );
     (is_settled && left > 0).then_some((State::Warning, text))
 }
 
 fn check_garbage(health: &Health) -> Option<Finding> {
-    let text = "Garbage collection is suspended: if the metadata's current state is correct, run `tenfour admin collect resume`.";
+    let text = "Garbage collection is suspended: if the metadata's current state is correct, run \
+         `tenfour admin collect resume`.";
     health
         .status
         .collect
@@ -254,8 +356,16 @@ fn check_garbage(health: &Health) -> Option<Finding> {
 }
 
 fn check_events(health: &Health) -> Option<Finding> {
-    let is_failing = health.events.values().any(|backlog| !backlog.error.is_empty());
-    is_failing.then(|| (State::Warning, "An event target is not accepting events.".to_owned()))
+    let is_failing = health
+        .events
+        .values()
+        .any(|backlog| !backlog.error.is_empty());
+    is_failing.then(|| {
+        (
+            State::Warning,
+            "An event target is not accepting events.".to_owned(),
+        )
+    })
 }
 
 #[cfg(test)]
@@ -265,7 +375,9 @@ mod tests {
     use crate::stripes::StripeRedundancy;
     use std::collections::BTreeSet;
     use std::sync::Arc;
-    use tenfour_metadata_client::api::cluster::{ClusterStatus, GcProgress, OfflineDisk, RepairProgress};
+    use tenfour_metadata_client::api::cluster::{
+        ClusterStatus, GcProgress, OfflineDisk, RepairProgress,
+    };
     use tenfour_metadata_client::api::index::Backlog;
     use tenfour_metadata_client::{GroupStatus, MetadataStatus, ReplicaStatus};
     use tenfour_placement::{Node, Target, TargetState, plan};
@@ -277,14 +389,29 @@ mod tests {
 
     /// Disks of 100 GiB are assigned to the nodes round-robin, so disk 1 is the first of node 1.
     fn cluster(nodes: u32, disks: u32, used_bytes: u64) -> ClusterStatus {
-        let mut status =
-            ClusterStatus { leases: vec![(LeaseId(1), "gateway".to_owned())], ..ClusterStatus::default() };
+        let mut status = ClusterStatus {
+            leases: vec![(LeaseId(1), "gateway".to_owned())],
+            ..ClusterStatus::default()
+        };
         let map = Arc::make_mut(&mut status.map);
         for id in 1..=disks {
             let (node, target) = (NodeId((id - 1) % nodes + 1), TargetId(id));
-            map.nodes
-                .insert(node, Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up });
-            map.targets.insert(target, Target { node, weight: 1, state: TargetState::Up });
+            map.nodes.insert(
+                node,
+                Node {
+                    endpoints: Vec::new(),
+                    rack: "r".to_owned(),
+                    state: NodeState::Up,
+                },
+            );
+            map.targets.insert(
+                target,
+                Target {
+                    node,
+                    weight: 1,
+                    state: TargetState::Up,
+                },
+            );
             let disk = TargetStatus {
                 target,
                 healthy: true,
@@ -301,7 +428,9 @@ mod tests {
 
     fn with_nodes(mut status: ClusterStatus, count: u32, state: NodeState) -> ClusterStatus {
         let nodes = Arc::make_mut(&mut status.map).nodes.values_mut();
-        nodes.take(count as usize).for_each(|node| node.state = state);
+        nodes
+            .take(count as usize)
+            .for_each(|node| node.state = state);
         status
     }
 
@@ -322,10 +451,21 @@ mod tests {
         };
         let one = |replica: u64| {
             let address = ([127, 0, 0, 1], replica as u16).into();
-            (address, ReplicaStatus { replica, groups: vec![group.clone()] })
+            (
+                address,
+                ReplicaStatus {
+                    replica,
+                    groups: vec![group.clone()],
+                },
+            )
         };
-        let silent = (reachable + 1..=3).map(|replica| ([127, 0, 0, 1], replica as u16).into()).collect();
-        MetadataStatus { replicas: (1..=reachable).map(one).collect(), unreachable: silent }
+        let silent = (reachable + 1..=3)
+            .map(|replica| ([127, 0, 0, 1], replica as u16).into())
+            .collect();
+        MetadataStatus {
+            replicas: (1..=reachable).map(one).collect(),
+            unreachable: silent,
+        }
     }
 
     fn health(status: ClusterStatus) -> Health {
@@ -340,15 +480,23 @@ mod tests {
     #[test]
     fn sentence_names_missing_nodes_and_the_tolerance() {
         let down = |count| rated(with_nodes(cluster(14, 14, GIB), count, NodeState::Down));
-        assert_eq!(down(0), (State::Ok, "All 14 nodes are up; any 4 may be lost.".into()));
+        assert_eq!(
+            down(0),
+            (State::Ok, "All 14 nodes are up; any 4 may be lost.".into())
+        );
         assert_eq!(
             down(1),
-            (State::Warning, "Of 14 nodes, n1 is not responding; any 3 more may be lost.".into())
+            (
+                State::Warning,
+                "Of 14 nodes, n1 is not responding; any 3 more may be lost.".into()
+            )
         );
-        let expected =
-            "Of 14 nodes, 4 are not responding (n1, n2, n3, n4); no further node or disk may be lost.";
+        let expected = "Of 14 nodes, 4 are not responding (n1, n2, n3, n4); no further node or disk may be \
+             lost.";
         assert_eq!(down(4), (State::Critical, expected.into()));
-        assert!(matches!(down(5), (State::Critical, text) if text.contains("some objects cannot be read")));
+        assert!(
+            matches!(down(5), (State::Critical, text) if text.contains("some objects cannot be read"))
+        );
         assert!(rated(ClusterStatus::default()).1.contains("lay-groups"));
     }
 
@@ -359,7 +507,10 @@ mod tests {
             rated(cluster(1, 4, GIB)),
             ok("The only node is up; any 1 disk may be lost, but no node.")
         );
-        assert_eq!(rated(cluster(3, 3, GIB)), ok("All 3 nodes are up; no node or disk may be lost."));
+        assert_eq!(
+            rated(cluster(3, 3, GIB)),
+            ok("All 3 nodes are up; no node or disk may be lost.")
+        );
         assert_eq!(
             rated(cluster(4, 16, GIB)),
             ok("All 4 nodes are up; any 1 node or any 4 disks may be lost.")
@@ -382,21 +533,43 @@ mod tests {
         );
         first_disk(&mut status).healthy = false;
         let in_dir = |dir: &str| {
-            let reason =
-                OfflineDisk { target: TargetId(1), folder: dir.to_owned(), ..OfflineDisk::default() };
-            health(ClusterStatus { disks_out: [(NodeId(1), vec![reason])].into(), ..status.clone() })
+            let reason = OfflineDisk {
+                target: TargetId(1),
+                folder: dir.to_owned(),
+                ..OfflineDisk::default()
+            };
+            health(ClusterStatus {
+                disks_out: [(NodeId(1), vec![reason])].into(),
+                ..status.clone()
+            })
         };
         let (dead, replaced) = (in_dir("/mnt/1"), in_dir(""));
-        assert_eq!((Verdict::new(&dead).state, offline_disks(&dead.status).len()), (State::Warning, 1));
-        assert_eq!((Verdict::new(&replaced).state, offline_disks(&replaced.status).len()), (State::Ok, 0));
+        assert_eq!(
+            (Verdict::new(&dead).state, offline_disks(&dead.status).len()),
+            (State::Warning, 1)
+        );
+        assert_eq!(
+            (
+                Verdict::new(&replaced).state,
+                offline_disks(&replaced.status).len()
+            ),
+            (State::Ok, 0)
+        );
     }
 
     #[test]
     fn hung_disk_counts_as_lost() {
         let mut status = cluster(14, 14, GIB);
-        let timing = DiskMetrics { target: TargetId(1), busy_ms: 3_600_000, ..DiskMetrics::default() };
+        let timing = DiskMetrics {
+            target: TargetId(1),
+            busy_ms: 3_600_000,
+            ..DiskMetrics::default()
+        };
         status.figures.insert(NodeId(1), vec![timing]);
-        assert_eq!(health(status).tolerance, Some(Tolerance { nodes: 3, disks: 3 }));
+        assert_eq!(
+            health(status).tolerance,
+            Some(Tolerance { nodes: 3, disks: 3 })
+        );
     }
 
     #[test]
@@ -406,35 +579,58 @@ mod tests {
         let one_full = health(status.clone());
         assert_eq!(object_bytes_left(&one_full.status).all, 0);
         assert_eq!(Verdict::new(&one_full).state, State::Critical);
-        status.targets.values_mut().flatten().for_each(|disk| disk.capacity_bytes = GIB / 2);
-        assert_eq!(SpaceUsage::for_node(&health(status).status, NodeId(1)).used_percent(), Some(100.0));
+        status
+            .targets
+            .values_mut()
+            .flatten()
+            .for_each(|disk| disk.capacity_bytes = GIB / 2);
+        assert_eq!(
+            SpaceUsage::for_node(&health(status).status, NodeId(1)).used_percent(),
+            Some(100.0)
+        );
     }
 
     #[test]
     fn every_fault_changes_the_state() {
         type Fault = fn(&mut Health);
         let faults: [(State, Fault); 8] = [
-            (State::Critical, |health| health.unavailable_groups.push(MetaGroupId(1))),
+            (State::Critical, |health| {
+                health.unavailable_groups.push(MetaGroupId(1))
+            }),
             (State::Critical, |health| health.metadata = replicas(2)),
-            (State::Critical, |health| health.status.holders_silent_ms = [(LeaseId(1), 3_600_000)].into()),
+            (State::Critical, |health| {
+                health.status.holders_silent_ms = [(LeaseId(1), 3_600_000)].into()
+            }),
             (State::Warning, |health| health.status.leases.clear()),
-            (State::Warning, |health| health.stripes = StripeRedundancy::default()),
             (State::Warning, |health| {
-                health
-                    .status
-                    .repair
-                    .insert(NodeId(1), RepairProgress { shards_left: 1, ..RepairProgress::default() });
+                health.stripes = StripeRedundancy::default()
             }),
             (State::Warning, |health| {
-                health
-                    .status
-                    .collect
-                    .insert(NodeId(1), GcProgress { targets_barred: 1, ..GcProgress::default() });
+                health.status.repair.insert(
+                    NodeId(1),
+                    RepairProgress {
+                        shards_left: 1,
+                        ..RepairProgress::default()
+                    },
+                );
             }),
             (State::Warning, |health| {
-                health
-                    .events
-                    .insert("hook".to_owned(), Backlog { error: "refused".into(), ..Backlog::default() });
+                health.status.collect.insert(
+                    NodeId(1),
+                    GcProgress {
+                        targets_barred: 1,
+                        ..GcProgress::default()
+                    },
+                );
+            }),
+            (State::Warning, |health| {
+                health.events.insert(
+                    "hook".to_owned(),
+                    Backlog {
+                        error: "refused".into(),
+                        ..Backlog::default()
+                    },
+                );
             }),
         ];
         for (number, (expected, fault)) in faults.into_iter().enumerate() {
@@ -450,8 +646,14 @@ mod tests {
     fn node_that_was_taken_out_is_reported_until_an_operator_decides() {
         let verdict = Verdict::new(&health(with_nodes(cluster(14, 14, GIB), 1, NodeState::Out)));
         assert_eq!(verdict.state, State::Warning);
-        assert_eq!(verdict.sentence, "13 nodes are up, and n1 is out; any 3 more may be lost.");
-        assert!(verdict.details[0].contains("`tenfour admin node return 1`"), "{verdict:?}");
+        assert_eq!(
+            verdict.sentence,
+            "13 nodes are up, and n1 is out; any 3 more may be lost."
+        );
+        assert!(
+            verdict.details[0].contains("`tenfour admin node return 1`"),
+            "{verdict:?}"
+        );
     }
 
     #[test]
@@ -466,7 +668,10 @@ mod tests {
         };
         status.repair.insert(NodeId(2), progress);
         let (_, sentence) = rated(status);
-        assert!(sentence.ends_with("any 3 more may be lost; repair needs about 5 min more."), "{sentence}");
+        assert!(
+            sentence.ends_with("any 3 more may be lost; repair needs about 5 min more."),
+            "{sentence}"
+        );
     }
 
     #[test]
@@ -474,7 +679,10 @@ mod tests {
         let verdict = Verdict::new(&health(cluster(14, 14, 99 * GIB)));
         assert_eq!(verdict.state, State::Critical);
         assert!(verdict.sentence.contains(" for objects"), "{verdict:?}");
-        assert_eq!(verdict.findings, ["All 14 nodes are up; any 4 may be lost."]);
+        assert_eq!(
+            verdict.findings,
+            ["All 14 nodes are up; any 4 may be lost."]
+        );
         assert_eq!(rated(cluster(14, 14, 85 * GIB)).0, State::Warning);
     }
 }

@@ -1,6 +1,7 @@
 //! Network addresses as configured: an IP address or a host name, and a port.
 //!
-//! Names are stored and sent unresolved. They are resolved for each connection, since the address may change.
+//! Names are stored and sent unresolved. They are resolved for each connection, since the address
+//! may change.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
@@ -31,7 +32,8 @@ pub enum HostPort {
 /// The text is not a host and port.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error(
-    "invalid address {text:?}: expected a host and port, such as 10.0.0.1:9101, [2001:db8::1]:9101 or meta-1.lan:9101"
+    "invalid address {text:?}: expected a host and port, such as 10.0.0.1:9101, \
+     [2001:db8::1]:9101 or meta-1.lan:9101"
 )]
 pub struct HostPortError {
     text: String,
@@ -48,14 +50,22 @@ impl HostName {
 
     /// Returns the same host with another port.
     pub fn with_port(&self, port: u16) -> Self {
-        Self { name: self.name.clone(), port }
+        Self {
+            name: self.name.clone(),
+            port,
+        }
     }
 }
 
-/// Whether `text` is a valid host name. A name whose last label is numeric is rejected as a malformed IP address.
+/// Whether `text` is a valid host name. A name whose last label is numeric is rejected as a
+/// malformed IP address.
 pub fn is_host_name(text: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-    let last = text.trim_end_matches('.').rsplit('.').next().unwrap_or_default();
+    let last = text
+        .trim_end_matches('.')
+        .rsplit('.')
+        .next()
+        .unwrap_or_default();
     text.len() <= NAME_BYTES_MAX
         && text.bytes().all(is_plain)
         && !text.starts_with(['.', '-'])
@@ -72,15 +82,23 @@ impl FromStr for HostPort {
     type Err = HostPortError;
 
     fn from_str(text: &str) -> Result<Self, HostPortError> {
-        let error = || HostPortError { text: text.to_owned() };
+        let error = || HostPortError {
+            text: text.to_owned(),
+        };
         let text = text.trim();
         if let Ok(address) = text.parse() {
             return Ok(Self::Ip(address));
         }
-        let (name, port) = text.rsplit_once(':').filter(|(name, _)| is_host_name(name)).ok_or_else(error)?;
+        let (name, port) = text
+            .rsplit_once(':')
+            .filter(|(name, _)| is_host_name(name))
+            .ok_or_else(error)?;
         let digits = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
         let port = port.parse().ok().filter(|_| digits).ok_or_else(error)?;
-        Ok(Self::Name(HostName { name: name.to_ascii_lowercase(), port }))
+        Ok(Self::Name(HostName {
+            name: name.to_ascii_lowercase(),
+            port,
+        }))
     }
 }
 
@@ -108,7 +126,9 @@ impl Serialize for HostPort {
 
 impl<'de> Deserialize<'de> for HostPort {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+        String::deserialize(deserializer)?
+            .parse()
+            .map_err(serde::de::Error::custom)
     }
 }
 
@@ -118,16 +138,30 @@ mod tests {
 
     #[test]
     fn addresses_and_names_round_trip() {
-        for text in
-            ["10.0.0.1:9101", "[::1]:9101", "[2001:db8::1]:9101", "meta-1.lan:9101", "tenfour_meta_1:9101"]
-        {
+        for text in [
+            "10.0.0.1:9101",
+            "[::1]:9101",
+            "[2001:db8::1]:9101",
+            "meta-1.lan:9101",
+            "tenfour_meta_1:9101",
+        ] {
             let address: HostPort = text.parse().unwrap();
             assert_eq!(address.to_string(), text);
-            assert_eq!(matches!(address, HostPort::Name(_)), text.contains("meta"), "{text}");
+            assert_eq!(
+                matches!(address, HostPort::Name(_)),
+                text.contains("meta"),
+                "{text}"
+            );
             let sent = postcard::to_stdvec(&address).unwrap();
             assert_eq!(postcard::from_bytes::<HostPort>(&sent).unwrap(), address);
         }
-        assert_eq!(" Meta-1.LAN:9101\t".parse::<HostPort>().unwrap().to_string(), "meta-1.lan:9101");
+        assert_eq!(
+            " Meta-1.LAN:9101\t"
+                .parse::<HostPort>()
+                .unwrap()
+                .to_string(),
+            "meta-1.lan:9101"
+        );
     }
 
     #[test]

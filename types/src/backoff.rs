@@ -1,6 +1,7 @@
 //! Exponential backoff with jitter.
 //!
-//! When a cluster starts or the network recovers, thousands of processes retry at once. Jitter spreads their attempts, so that they do not overload the server.
+//! When a cluster starts or the network recovers, thousands of processes retry at once. Jitter
+//! spreads their attempts, so that they do not overload the server.
 
 use std::time::Duration;
 
@@ -15,10 +16,15 @@ pub struct Backoff {
 impl Backoff {
     /// Creates a backoff that doubles from `initial` up to `max`.
     pub const fn new(initial: Duration, max: Duration) -> Self {
-        Self { initial, max, next: initial }
+        Self {
+            initial,
+            max,
+            next: initial,
+        }
     }
 
-    /// Returns the next delay: between half and all of the current limit, chosen by `random`, a uniformly random number.
+    /// Returns the next delay: between half and all of the current limit, chosen by `random`, a
+    /// uniformly random number.
     pub fn next_delay(&mut self, random: u32) -> Duration {
         let limit: Duration = self.next;
         self.next = (limit * 2).min(self.max);
@@ -44,7 +50,10 @@ mod tests {
     fn delay_doubles_up_to_max_and_resets() {
         let millis = Duration::from_millis;
         let mut backoff = Backoff::new(millis(20), millis(100));
-        assert_eq!([(); 4].map(|()| backoff.next_delay(u32::MAX)), [20, 40, 80, 100].map(millis));
+        assert_eq!(
+            [(); 4].map(|()| backoff.next_delay(u32::MAX)),
+            [20, 40, 80, 100].map(millis)
+        );
         assert_eq!(backoff.next_delay(0), millis(50));
         backoff.reset();
         assert_eq!(backoff.next_delay(0), millis(10));
@@ -54,7 +63,13 @@ mod tests {
     fn jitter_spreads_simultaneous_retries() {
         let second = Duration::from_secs(1);
         let half = jitter(second, u32::MAX / 2);
-        assert!(half > second * 49 / 100 && half < second * 51 / 100, "{half:?}");
-        assert_eq!((jitter(second, 0), jitter(second, u32::MAX)), (Duration::ZERO, second));
+        assert!(
+            half > second * 49 / 100 && half < second * 51 / 100,
+            "{half:?}"
+        );
+        assert_eq!(
+            (jitter(second, 0), jitter(second, u32::MAX)),
+            (Duration::ZERO, second)
+        );
     }
 }

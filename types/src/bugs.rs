@@ -1,12 +1,15 @@
 //! Deliberately planted bugs, used to verify that the tests catch them.
 //!
-//! They exist only in builds with the `planted-bugs` feature, where one is selected by name in `TENFOUR_PLANTED_BUG` or by a test. In all other builds [`is_planted`] is the constant `false`, and the dependent code is compiled out.
+//! They exist only in builds with the `planted-bugs` feature, where one is selected by name in
+//! `TENFOUR_PLANTED_BUG` or by a test. In all other builds [`is_planted`] is the constant `false`,
+//! and the dependent code is compiled out.
 
 /// Whether this build includes the planted bugs.
 pub const COMPILED_IN: bool = cfg!(feature = "planted-bugs");
 /// Environment variable that selects a bug.
 pub const ENV_VAR: &str = "TENFOUR_PLANTED_BUG";
-/// In a build with planted bugs, a metadata replica that finds this file in its directory removes it and makes its Raft cores panic.
+/// In a build with planted bugs, a metadata replica that finds this file in its directory removes
+/// it and makes its Raft cores panic.
 pub const RAFT_PANIC_FILE: &str = "inject-raft-panic";
 
 /// A bug that can be planted.
@@ -29,9 +32,11 @@ pub enum Bug {
     BufferReuse,
     /// Garbage collection assumes that a stripe not committed within half a second never will be.
     CollectByClock,
-    /// A copy at home can be collected as garbage after repair has verified it, but before the override is cleared.
+    /// A copy at home can be collected as garbage after repair has verified it, but before the
+    /// override is cleared.
     NoPin,
-    /// An object's bytes are subtracted from a stripe twice, so the stripe is freed while other objects still use it.
+    /// An object's bytes are subtracted from a stripe twice, so the stripe is freed while other
+    /// objects still use it.
     CreditTwice,
     /// A version is deleted although it is locked.
     NoObjectLock,
@@ -39,7 +44,8 @@ pub enum Bug {
     MarkerLost,
     /// Lifecycle deletes by key, even if the expired version has been replaced.
     ExpireByName,
-    /// A gateway keeps authorising with its cached buckets and users after learning that they are stale.
+    /// A gateway keeps authorising with its cached buckets and users after learning that they are
+    /// stale.
     StalePermissions,
     /// A gateway keeps using the first policy that it read for a bucket.
     StalePolicy,
@@ -86,7 +92,10 @@ impl Bug {
 
     /// Looks up a bug by name. The error lists the known names.
     pub fn from_name(name: &str) -> Result<Self, UnknownBug> {
-        Self::ALL.into_iter().find(|bug| bug.name() == name).ok_or(UnknownBug)
+        Self::ALL
+            .into_iter()
+            .find(|bug| bug.name() == name)
+            .ok_or(UnknownBug)
     }
 
     /// Returns the name by which the bug is selected.
@@ -139,7 +148,9 @@ mod planted {
     pub fn is_planted(bug: Bug) -> bool {
         let mut planted = PLANTED.load(Ordering::Relaxed);
         if planted == NOT_READ {
-            let found = std::env::var(ENV_VAR).ok().and_then(|name| Bug::from_name(&name).ok());
+            let found = std::env::var(ENV_VAR)
+                .ok()
+                .and_then(|name| Bug::from_name(&name).ok());
             plant(found);
             planted = found.map_or(NONE, |bug| bug as u8);
         }

@@ -1,4 +1,5 @@
-//! The binary encoding: one format version byte followed by postcard. Decoders accept arbitrary input and never panic.
+//! The binary encoding: one format version byte followed by postcard. Decoders accept arbitrary
+//! input and never panic.
 
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
@@ -41,12 +42,17 @@ pub trait Wire: Serialize + DeserializeOwned {
         let malformed = DecodeError::Malformed { name: Self::NAME };
         let (&version, body) = bytes.split_first().ok_or_else(|| malformed.clone())?;
         if version == 0 || version > Self::VERSION {
-            return Err(DecodeError::Version { name: Self::NAME, found: version, newest: Self::VERSION });
+            return Err(DecodeError::Version {
+                name: Self::NAME,
+                found: version,
+                newest: Self::VERSION,
+            });
         }
         Self::from_body(version, body).ok_or(malformed)
     }
 
-    /// Reads the body of a given version; a type whose format changed overrides this with its chain of migrations.
+    /// Reads the body of a given version; a type whose format changed overrides this with its chain
+    /// of migrations.
     fn from_body(_version: u8, body: &[u8]) -> Option<Self> {
         match postcard::take_from_bytes(body) {
             Ok((value, [])) => Some(value),

@@ -1,6 +1,8 @@
 //! Fuzz targets for this crate's decoders. Ordinary tests replay them over `fuzz/corpus`.
 //!
-//! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether they could be decoded. The fuzz target for shard records is in `node`, which has the checksum implementation.
+//! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether
+//! they could be decoded. The fuzz target for shard records is in `node`, which has the checksum
+//! implementation.
 
 use crate::native::frame::{self, Opener, Sealer};
 use crate::native::login::{day_number, format_date};
@@ -16,7 +18,8 @@ pub fn messages(bytes: &[u8]) -> bool {
     round_trips::<Hello>(bytes) | round_trips::<ToNode>(bytes) | round_trips::<FromNode>(bytes)
 }
 
-/// S3 over RDMA: greetings, logins, frames (as given, and with a valid MAC around arbitrary bytes), requests and responses.
+/// S3 over RDMA: greetings, logins, frames (as given, and with a valid MAC around arbitrary bytes),
+/// requests and responses.
 pub fn native(bytes: &[u8]) -> bool {
     let greeting = Greeting::decode(bytes).is_ok_and(|greeting| greeting.encode() == bytes);
     let login = Login::from_bytes(bytes).is_ok_and(|login| {
@@ -39,7 +42,10 @@ fn check_frame(bytes: &[u8]) -> bool {
     let [key, other] = KEYS;
     let (mut sealer, mut opener) = (Sealer::new(key), Opener::new(key));
     sealer.advance();
-    assert!(opener.open(&sealed(&sealer, bytes)).is_err(), "an out-of-order frame was accepted");
+    assert!(
+        opener.open(&sealed(&sealer, bytes)).is_err(),
+        "an out-of-order frame was accepted"
+    );
     let sealed = sealed(&Sealer::new(key), bytes);
     assert_eq!(opener.open(&sealed), Ok((bytes, &[][..])));
     assert!(opener.open(&sealed).is_err() && frame::open(&other, 0, &sealed).is_err());
@@ -50,24 +56,38 @@ fn check_frame(bytes: &[u8]) -> bool {
 }
 
 fn sealed(sealer: &Sealer, message: &[u8]) -> Vec<u8> {
-    sealer.header(message).map(|head| [&head[..], message].concat()).unwrap_or_default()
+    sealer
+        .header(message)
+        .map(|head| [&head[..], message].concat())
+        .unwrap_or_default()
 }
 
 /// Clients' memory descriptors, and the headers of control requests as lines of `name: value`.
 pub fn rdma_token(bytes: &[u8]) -> bool {
-    let Ok(text) = std::str::from_utf8(bytes) else { return false };
+    let Ok(text) = std::str::from_utf8(bytes) else {
+        return false;
+    };
     let is_token = text.parse::<Token>().is_ok_and(|token| {
-        assert_eq!(token.to_string().parse(), Ok(token), "descriptor must round-trip");
+        assert_eq!(
+            token.to_string().parse(),
+            Ok(token),
+            "descriptor must round-trip"
+        );
         true
     });
     let lines = text.lines().filter_map(|line| line.split_once(": "));
-    let headers: Vec<(&str, String)> = lines.map(|(name, value)| (name, value.to_owned())).collect();
+    let headers: Vec<(&str, String)> = lines
+        .map(|(name, value)| (name, value.to_owned()))
+        .collect();
     let connect = Connect::from_headers(&headers[..]).is_ok_and(|read| {
         assert_eq!(Connect::from_headers(&read.to_headers()[..]), Ok(read));
         true
     });
     let connected = Connected::from_headers(&headers[..]).is_ok_and(|read| {
-        assert_eq!(Connected::from_headers(&read.to_prepare_headers()[..]), Ok(read));
+        assert_eq!(
+            Connected::from_headers(&read.to_prepare_headers()[..]),
+            Ok(read)
+        );
         true
     });
     let prepare = Prepare::from_headers(&headers[..]).is_ok_and(|read| {
@@ -91,7 +111,9 @@ pub fn names(bytes: &[u8]) -> bool {
     if let Some(id) = bytes.first_chunk() {
         assert_eq!(StripeId::from_bytes(*id).to_bytes(), *id);
     }
-    let Ok(text) = std::str::from_utf8(bytes) else { return false };
+    let Ok(text) = std::str::from_utf8(bytes) else {
+        return false;
+    };
     let upload = text.parse::<UploadId>().is_ok_and(|id| {
         assert_eq!(id.to_string(), text, "upload id must be canonical");
         true
@@ -101,11 +123,18 @@ pub fn names(bytes: &[u8]) -> bool {
     upload | bucket | key
 }
 
-/// Checks that a decoded value re-encodes to no more bytes, and decodes to the same value again. The bytes may differ, because postcard accepts overlong integers.
+/// Checks that a decoded value re-encodes to no more bytes, and decodes to the same value again.
+/// The bytes may differ, because postcard accepts overlong integers.
 fn round_trips<T: Wire + PartialEq + Debug>(bytes: &[u8]) -> bool {
-    let Ok(value) = T::from_bytes(bytes) else { return false };
+    let Ok(value) = T::from_bytes(bytes) else {
+        return false;
+    };
     let encoded = value.to_bytes();
-    assert!(encoded.len() <= bytes.len(), "{} grew when re-encoded: {value:?}", T::NAME);
+    assert!(
+        encoded.len() <= bytes.len(),
+        "{} grew when re-encoded: {value:?}",
+        T::NAME
+    );
     assert_eq!(T::from_bytes(&encoded).as_ref(), Ok(&value));
     true
 }
@@ -120,22 +149,35 @@ mod tests {
     use super::*;
     use crate::shard_service::{Copies, CopyKey, ShardError, ShardRef, ShardTable, TargetStatus};
     use crate::{
-        Body, Checksum, ChecksumKind, ClusterId, CommandId, Digest, ETag, Epoch, Extent, GroupId, Headers,
-        LeaseId, MetaGroupId, NodeId, Override, PartRef, Remote, ShardIndex, TargetId,
+        Body, Checksum, ChecksumKind, ClusterId, CommandId, Digest, ETag, Epoch, Extent, GroupId,
+        Headers, LeaseId, MetaGroupId, NodeId, Override, PartRef, Remote, ShardIndex, TargetId,
     };
 
     fn stripe() -> StripeId {
-        StripeId { meta_group: MetaGroupId(3), lease: LeaseId(70_000), counter: 9 }
+        StripeId {
+            meta_group: MetaGroupId(3),
+            lease: LeaseId(70_000),
+            counter: 9,
+        }
     }
 
     fn shard(index: usize) -> ShardRef {
         let index = ShardIndex::new(index).unwrap();
-        ShardRef { stripe: stripe(), index, target: TargetId(7), digest: Digest([5; 16]) }
+        ShardRef {
+            stripe: stripe(),
+            index,
+            target: TargetId(7),
+            digest: Digest([5; 16]),
+        }
     }
 
     #[test]
     fn messages_round_trip() {
-        let remote = Remote { address: 0x7f00_0000_1000, bytes: 1 << 20, key: u64::MAX };
+        let remote = Remote {
+            address: 0x7f00_0000_1000,
+            bytes: 1 << 20,
+            key: u64::MAX,
+        };
         let status = TargetStatus {
             target: TargetId(7),
             healthy: true,
@@ -144,11 +186,27 @@ mod tests {
             capacity_bytes: 1 << 40,
             flushes: 12,
         };
-        let table = ShardTable { payload_bytes: 32 << 10, block_sums: vec![1, u64::MAX] };
-        let hello = Hello { cluster: ClusterId([9; 16]), node: NodeId(3), will_store: true };
-        let fetcher = Hello { will_store: false, ..hello.clone() };
+        let table = ShardTable {
+            payload_bytes: 32 << 10,
+            block_sums: vec![1, u64::MAX],
+        };
+        let hello = Hello {
+            cluster: ClusterId([9; 16]),
+            node: NodeId(3),
+            will_store: true,
+        };
+        let fetcher = Hello {
+            will_store: false,
+            ..hello.clone()
+        };
         let (request, shards) = (4, vec![shard(0), shard(13)]);
-        let fetch = ToNode::Fetch { request, shard: shard(2), offset: 16 << 10, bytes: 5000, into: remote };
+        let fetch = ToNode::Fetch {
+            request,
+            shard: shard(2),
+            offset: 16 << 10,
+            bytes: 5000,
+            into: remote,
+        };
         let fetch_at_epoch = ToNode::FetchAtEpoch {
             epoch: Epoch(9),
             request,
@@ -158,8 +216,14 @@ mod tests {
             into: remote,
         };
         let (epoch, offset, bytes) = (Epoch(9), 0, 64);
-        let unverified =
-            ToNode::FetchUnverified { epoch, request, shard: shard(2), offset, bytes, into: remote };
+        let unverified = ToNode::FetchUnverified {
+            epoch,
+            request,
+            shard: shard(2),
+            offset,
+            bytes,
+            into: remote,
+        };
         let row = StripeRow {
             id: stripe(),
             group: GroupId(300),
@@ -167,14 +231,34 @@ mod tests {
             data_bytes: 640,
             live_bytes: 640,
             digests: [Digest([5; 16]); 14],
-            overrides: vec![Override { index: ShardIndex::new(3).unwrap(), target: TargetId(7) }],
+            overrides: vec![Override {
+                index: ShardIndex::new(3).unwrap(),
+                target: TargetId(7),
+            }],
         };
         let (row, index) = (Box::new(row), ShardIndex::new(2).unwrap());
-        let compute = ToNode::Reconstruct { request, row, index, into: remote };
+        let compute = ToNode::Reconstruct {
+            request,
+            row,
+            index,
+            into: remote,
+        };
         let rejected = Err(ShardError::StaleEpoch);
-        let ShardRef { stripe, index, digest, .. } = shard(13);
-        let name = CopyKey { stripe, index, digest };
-        let copies = Copies { entries: vec![(name, 4096); 2], next: Some(name) };
+        let ShardRef {
+            stripe,
+            index,
+            digest,
+            ..
+        } = shard(13);
+        let name = CopyKey {
+            stripe,
+            index,
+            digest,
+        };
+        let copies = Copies {
+            entries: vec![(name, 4096); 2],
+            next: Some(name),
+        };
         let seeds = [
             ("hello", hello.to_bytes()),
             ("hello-of-a-fetcher", fetcher.to_bytes()),
@@ -186,16 +270,80 @@ mod tests {
             ("ask-status", ToNode::Status { request }.to_bytes()),
             (
                 "ask-copies",
-                ToNode::ListCopies { request, target: TargetId(7), after: Some(name), limit: 9 }.to_bytes(),
+                ToNode::ListCopies {
+                    request,
+                    target: TargetId(7),
+                    after: Some(name),
+                    limit: 9,
+                }
+                .to_bytes(),
             ),
-            ("copies", FromNode::Copies { request, result: Ok(copies) }.to_bytes()),
-            ("slots", FromNode::Slots { slots: vec![remote; 3], epoch: Epoch(8) }.to_bytes()),
-            ("stored", FromNode::Stored { slot: 2, result: Ok(()), next: remote }.to_bytes()),
-            ("refused", FromNode::Stored { slot: 300, result: rejected, next: remote }.to_bytes()),
-            ("fetched", FromNode::Fetched { request, result: Ok(table) }.to_bytes()),
-            ("not-fetched", FromNode::Fetched { request, result: Err(ShardError::NotFound) }.to_bytes()),
-            ("verified", FromNode::Verified { request, results: vec![Ok(()), rejected] }.to_bytes()),
-            ("status", FromNode::Status { request, targets: vec![status] }.to_bytes()),
+            (
+                "copies",
+                FromNode::Copies {
+                    request,
+                    result: Ok(copies),
+                }
+                .to_bytes(),
+            ),
+            (
+                "slots",
+                FromNode::Slots {
+                    slots: vec![remote; 3],
+                    epoch: Epoch(8),
+                }
+                .to_bytes(),
+            ),
+            (
+                "stored",
+                FromNode::Stored {
+                    slot: 2,
+                    result: Ok(()),
+                    next: remote,
+                }
+                .to_bytes(),
+            ),
+            (
+                "refused",
+                FromNode::Stored {
+                    slot: 300,
+                    result: rejected,
+                    next: remote,
+                }
+                .to_bytes(),
+            ),
+            (
+                "fetched",
+                FromNode::Fetched {
+                    request,
+                    result: Ok(table),
+                }
+                .to_bytes(),
+            ),
+            (
+                "not-fetched",
+                FromNode::Fetched {
+                    request,
+                    result: Err(ShardError::NotFound),
+                }
+                .to_bytes(),
+            ),
+            (
+                "verified",
+                FromNode::Verified {
+                    request,
+                    results: vec![Ok(()), rejected],
+                }
+                .to_bytes(),
+            ),
+            (
+                "status",
+                FromNode::Status {
+                    request,
+                    targets: vec![status],
+                }
+                .to_bytes(),
+            ),
         ];
         replay("types_messages", messages, &seeds);
     }
@@ -206,11 +354,23 @@ mod tests {
             Content, Entry, Operation, Precondition, Read, Refusal, Request, Response, Retry, Slot,
             TransferMode, Welcome,
         };
-        let remote = Remote { address: 0x7f00_0000_1000, bytes: 1 << 20, key: u64::MAX };
-        let checksum = Checksum { kind: ChecksumKind::Crc32c, value: vec![1; 4], parts: None };
+        let remote = Remote {
+            address: 0x7f00_0000_1000,
+            bytes: 1 << 20,
+            key: u64::MAX,
+        };
+        let checksum = Checksum {
+            kind: ChecksumKind::Crc32c,
+            value: vec![1; 4],
+            parts: None,
+        };
         let encode_request = |operation| {
-            let request =
-                Request { bucket: "b".into(), key: "photos/ä".into(), expected_owner: None, operation };
+            let request = Request {
+                bucket: "b".into(),
+                key: "photos/ä".into(),
+                expected_owner: None,
+                operation,
+            };
             ToGateway::Request { id: 7, request }.to_bytes()
         };
         let content = Content {
@@ -222,29 +382,71 @@ mod tests {
             mode: TransferMode::Pull(vec![remote; 2]),
         };
         let headers = Headers(vec![("content-type".into(), "text/plain".into())]);
-        let put = Operation::Put { headers, precondition: Precondition::Absent, content };
+        let put = Operation::Put {
+            headers,
+            precondition: Precondition::Absent,
+            content,
+        };
         let (access_key, region, proof) = ("AK".to_owned(), "us-east-1".to_owned(), [5; 32]);
-        let login = Login { access_key, date: "20261123".into(), region, proof };
-        let error = || Refusal { code: "SlowDown".into(), message: "later".into(), retry: Retry::Later };
+        let login = Login {
+            access_key,
+            date: "20261123".into(),
+            region,
+            proof,
+        };
+        let error = || Refusal {
+            code: "SlowDown".into(),
+            message: "later".into(),
+            retry: Retry::Later,
+        };
         let slots = vec![Slot { index: 1, remote }];
         let entries = vec![Entry::CommonPrefix("photos/".into())];
         let sealer = Sealer::new([3; 32]);
-        let reply =
-            ToClient::Reply { id: 7, slot: None, fabric: "shm".into(), result: Err::<Response, _>(error()) };
+        let reply = ToClient::Reply {
+            id: 7,
+            slot: None,
+            fabric: "shm".into(),
+            result: Err::<Response, _>(error()),
+        };
         let seeds = [
             ("greeting", Greeting::new([7; 32]).encode().to_vec()),
             ("login", login.to_bytes()),
             ("proved", LoginResponse::Accepted([5; 32]).to_bytes()),
             ("not-believed", LoginResponse::Rejected(error()).to_bytes()),
-            ("frame", sealed(&sealer, &encode_request(Operation::Head(Read::default())))),
-            ("get", encode_request(Operation::Get { read: Read::default(), into: Some(remote) })),
+            (
+                "frame",
+                sealed(&sealer, &encode_request(Operation::Head(Read::default()))),
+            ),
+            (
+                "get",
+                encode_request(Operation::Get {
+                    read: Read::default(),
+                    into: Some(remote),
+                }),
+            ),
             ("put", encode_request(put)),
-            ("written", ToGateway::Written { id: 7, chunk: 300 }.to_bytes()),
+            (
+                "written",
+                ToGateway::Written { id: 7, chunk: 300 }.to_bytes(),
+            ),
             (
                 "welcome",
-                ToClient::Welcome(Welcome { slots, requests_max: 64, carrier: "tcp".into() }).to_bytes(),
+                ToClient::Welcome(Welcome {
+                    slots,
+                    requests_max: 64,
+                    carrier: "tcp".into(),
+                })
+                .to_bytes(),
             ),
-            ("write-here", ToClient::WriteHere { id: 7, chunk: 1, remote }.to_bytes()),
+            (
+                "write-here",
+                ToClient::WriteHere {
+                    id: 7,
+                    chunk: 1,
+                    remote,
+                }
+                .to_bytes(),
+            ),
             ("entries", ToClient::Entries { id: 7, entries }.to_bytes()),
             ("reply", reply.to_bytes()),
             ("closing", ToClient::Closing(error()).to_bytes()),
@@ -260,49 +462,145 @@ mod tests {
         let mut gid = [0; 16];
         gid[10..].copy_from_slice(&[0xff, 0xff, 10, 0, 0, 7]);
         let pair = QueuePairToken::new(0x3344, gid, 1, 0);
-        let staging = QueuePairToken { key: 77, address: 1 << 40, bytes: 4096, ..pair };
+        let staging = QueuePairToken {
+            key: 77,
+            address: 1 << 40,
+            bytes: 4096,
+            ..pair
+        };
         let (address, bytes, key) = (0x7f12_a400_0000, 1 << 20, 77);
-        let dc = DcDescriptor { address, bytes, key, lid: 0, target: 0x12ab, gid: Some(gid), appended: None };
-        let longer = DcDescriptor { appended: Some((address, 1 << 20)), ..dc };
-        let rc = RcToken { session, address, bytes: 1 << 20, key };
+        let dc = DcDescriptor {
+            address,
+            bytes,
+            key,
+            lid: 0,
+            target: 0x12ab,
+            gid: Some(gid),
+            appended: None,
+        };
+        let longer = DcDescriptor {
+            appended: Some((address, 1 << 20)),
+            ..dc
+        };
+        let rc = RcToken {
+            session,
+            address,
+            bytes: 1 << 20,
+            key,
+        };
         let lines = |headers: HeaderList| {
-            let lines = headers.iter().map(|(name, value)| format!("{name}: {value}\n"));
+            let lines = headers
+                .iter()
+                .map(|(name, value)| format!("{name}: {value}\n"));
             lines.collect::<String>().into_bytes()
         };
         let (cookie, op, target) = (0xdead_beef, Op::Put, "/bucket/a%20key".to_owned());
-        let prepare = Prepare { queue_pair: pair, psn, cookie, op, target, bytes: 4096, offset: 0 };
+        let prepare = Prepare {
+            queue_pair: pair,
+            psn,
+            cookie,
+            op,
+            target,
+            bytes: 4096,
+            offset: 0,
+        };
         let seeds = [
             ("dc", dc.to_string().into_bytes()),
             ("dc-with-buffer", format!("{longer};").into_bytes()),
             ("rc", rc.to_string().into_bytes()),
             ("queue-pair", pair.to_string().into_bytes()),
-            ("queue-pair-with-buffer", format!("{pair}:7f12a4000000:100000").into_bytes()),
-            ("connect", lines(Connect { queue_pair: pair, psn }.to_headers())),
-            ("connected", lines(Connected { session, queue_pair: pair, psn }.to_headers())),
+            (
+                "queue-pair-with-buffer",
+                format!("{pair}:7f12a4000000:100000").into_bytes(),
+            ),
+            (
+                "connect",
+                lines(
+                    Connect {
+                        queue_pair: pair,
+                        psn,
+                    }
+                    .to_headers(),
+                ),
+            ),
+            (
+                "connected",
+                lines(
+                    Connected {
+                        session,
+                        queue_pair: pair,
+                        psn,
+                    }
+                    .to_headers(),
+                ),
+            ),
             ("prepare", lines(prepare.to_headers())),
-            ("prepared", lines(Connected { session, queue_pair: staging, psn }.to_prepare_headers())),
-            ("ready", lines(Ready { session, cookie, queue_pair: Some(0x3344), address, key }.to_headers())),
+            (
+                "prepared",
+                lines(
+                    Connected {
+                        session,
+                        queue_pair: staging,
+                        psn,
+                    }
+                    .to_prepare_headers(),
+                ),
+            ),
+            (
+                "ready",
+                lines(
+                    Ready {
+                        session,
+                        cookie,
+                        queue_pair: Some(0x3344),
+                        address,
+                        key,
+                    }
+                    .to_headers(),
+                ),
+            ),
         ];
         replay("types_rdma_token", rdma_token, &seeds);
     }
 
     #[test]
     fn rows_round_trip() {
-        let version = CommandId { lease: LeaseId(70_000), sequence: 12 };
+        let version = CommandId {
+            lease: LeaseId(70_000),
+            sequence: 12,
+        };
         let manifest = |body| Manifest {
             version,
             size: 20 << 20,
-            etag: ETag { md5: [0xab; 16], parts: Some(2) },
+            etag: ETag {
+                md5: [0xab; 16],
+                parts: Some(2),
+            },
             modified_ms: 1_900_000_000_000,
-            checksums: vec![Checksum { kind: ChecksumKind::Crc64Nvme, value: vec![1; 8], parts: None }],
+            checksums: vec![Checksum {
+                kind: ChecksumKind::Crc64Nvme,
+                value: vec![1; 8],
+                parts: None,
+            }],
             headers: Headers(vec![
                 ("content-type".into(), "text/plain".into()),
                 ("x-amz-meta-a".into(), "ä".into()),
             ]),
             body,
         };
-        let extents = vec![Extent { stripe: stripe(), offset: 64, bytes: 10 << 20 }; 2];
-        let parts = vec![PartRef { number: 1, version, bytes: 20 << 20 }];
+        let extents = vec![
+            Extent {
+                stripe: stripe(),
+                offset: 64,
+                bytes: 10 << 20
+            };
+            2
+        ];
+        let parts = vec![PartRef {
+            number: 1,
+            version,
+            bytes: 20 << 20,
+        }];
         let row = StripeRow {
             id: stripe(),
             group: GroupId(77),
@@ -310,12 +608,25 @@ mod tests {
             data_bytes: 10 << 20,
             live_bytes: 5000,
             digests: std::array::from_fn(|index| Digest([index as u8; 16])),
-            overrides: vec![Override { index: ShardIndex::new(13).unwrap(), target: TargetId(1 << 30) }],
+            overrides: vec![Override {
+                index: ShardIndex::new(13).unwrap(),
+                target: TargetId(1 << 30),
+            }],
         };
         let seeds = [
             ("manifest", manifest(Body::Extents(extents)).to_bytes()),
-            ("empty-object", manifest(Body::Extents(Vec::new())).to_bytes()),
-            ("manifest-of-parts", manifest(Body::Parts { upload: UploadId(version), parts }).to_bytes()),
+            (
+                "empty-object",
+                manifest(Body::Extents(Vec::new())).to_bytes(),
+            ),
+            (
+                "manifest-of-parts",
+                manifest(Body::Parts {
+                    upload: UploadId(version),
+                    parts,
+                })
+                .to_bytes(),
+            ),
             ("stripe-row", row.to_bytes()),
         ];
         replay("types_rows", rows, &seeds);
@@ -323,7 +634,10 @@ mod tests {
 
     #[test]
     fn names_are_canonical() {
-        let upload = UploadId(CommandId { lease: LeaseId(70_000), sequence: 0xfeed });
+        let upload = UploadId(CommandId {
+            lease: LeaseId(70_000),
+            sequence: 0xfeed,
+        });
         let seeds = [
             ("upload", upload.to_string().into_bytes()),
             ("bucket", b"my-bucket.v2".to_vec()),

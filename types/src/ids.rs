@@ -1,4 +1,5 @@
-//! Identifier types. Each is a distinct newtype, so that a node id cannot be mistaken for a target id.
+//! Identifier types. Each is a distinct newtype, so that a node id cannot be mistaken for a target
+//! id.
 
 use crate::limits::{DATA_SHARDS, DIGEST_BYTES, KEY_SLOTS, TOTAL_SHARDS};
 use serde::{Deserialize, Serialize};
@@ -36,7 +37,8 @@ number_id!(
     GroupId(u32), "pg"
 );
 number_id!(
-    /// A Raft group of the metadata service; group 0 holds the cluster's own state, the others index objects.
+    /// A Raft group of the metadata service; group 0 holds the cluster's own state, the others
+    /// index objects.
     MetaGroupId(u16), "mg"
 );
 number_id!(
@@ -52,11 +54,13 @@ number_id!(
     BucketId(u64), "b"
 );
 number_id!(
-    /// The version of the buckets and users that requests are authorised against. Fences carry it to every metadata group.
+    /// The version of the buckets and users that requests are authorised against. Fences carry it
+    /// to every metadata group.
     ConfigVersion(u64), "c"
 );
 
-/// Identifies a cluster: 16 random bytes, checked in every superblock and handshake to reject disks and peers of other clusters.
+/// Identifies a cluster: 16 random bytes, checked in every superblock and handshake to reject disks
+/// and peers of other clusters.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct ClusterId(pub [u8; 16]);
 
@@ -79,7 +83,11 @@ pub struct ShardIndex(u8);
 impl ShardIndex {
     /// Returns `None` if `index` is 14 or more.
     pub const fn new(index: usize) -> Option<Self> {
-        if index < TOTAL_SHARDS { Some(Self(index as u8)) } else { None }
+        if index < TOTAL_SHARDS {
+            Some(Self(index as u8))
+        } else {
+            None
+        }
     }
     /// Returns all 14 indexes, in order.
     pub fn all() -> impl Iterator<Item = Self> {
@@ -115,7 +123,8 @@ impl fmt::Debug for ShardIndex {
     }
 }
 
-/// A stripe's permanent id: its metadata group, the lease that wrote it, and a counter within that lease.
+/// A stripe's permanent id: its metadata group, the lease that wrote it, and a counter within that
+/// lease.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct StripeId {
     /// The metadata group of the stripe's row.
@@ -135,12 +144,15 @@ impl StripeId {
     /// Length of [`StripeId::to_bytes`].
     pub const BYTES: usize = 16;
 
-    /// Whether the stripe belongs to a metadata backup. Such a stripe has no row, is found by scanning the disks, and is deleted only by backup retention. Garbage collection, repair and stripe table checks ignore it.
+    /// Whether the stripe belongs to a metadata backup. Such a stripe has no row, is found by
+    /// scanning the disks, and is deleted only by backup retention. Garbage collection, repair and
+    /// stripe table checks ignore it.
     pub fn is_backup(self) -> bool {
         self.meta_group == MetaGroupId::BACKUPS
     }
 
-    /// Encodes the id big-endian, so that byte order matches id order: group (2 bytes), lease (6), counter (8).
+    /// Encodes the id big-endian, so that byte order matches id order: group (2 bytes), lease (6),
+    /// counter (8).
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
         let head = (u64::from(self.meta_group.0) << 48) | (self.lease.0 & LEASE_MASK);
         let mut out = [0; Self::BYTES];
@@ -213,13 +225,21 @@ impl std::str::FromStr for UploadId {
     type Err = &'static str;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         const MALFORMED: &str = "invalid upload id";
-        // Accept only the canonical form: no upper case, and no sign, which `from_str_radix` would allow.
-        if text.len() != 28 || !text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
+        // Accept only the canonical form: no upper case, and no sign, which `from_str_radix` would
+        // allow.
+        if text.len() != 28
+            || !text
+                .bytes()
+                .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+        {
             return Err(MALFORMED);
         }
         let (lease, sequence) = text.split_at(12);
         let number = |digits| u64::from_str_radix(digits, 16).map_err(|_| MALFORMED);
-        Ok(Self(CommandId { lease: LeaseId(number(lease)?), sequence: number(sequence)? }))
+        Ok(Self(CommandId {
+            lease: LeaseId(number(lease)?),
+            sequence: number(sequence)?,
+        }))
     }
 }
 
@@ -246,7 +266,8 @@ impl fmt::Debug for Digest {
     }
 }
 
-/// Returns a key's slot (0..1024). Bucket and key hash to a fixed slot, and slots map to metadata groups.
+/// Returns a key's slot (0..1024). Bucket and key hash to a fixed slot, and slots map to metadata
+/// groups.
 pub fn key_slot(bucket: BucketId, key: &str) -> u16 {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&bucket.0.to_le_bytes());
@@ -291,6 +312,9 @@ mod tests {
     fn shard_index_is_below_14() {
         assert!(ShardIndex::new(14).is_none());
         assert_eq!(ShardIndex::all().count(), 14);
-        assert_eq!(ShardIndex::all().filter(|index| index.is_data()).count(), 10);
+        assert_eq!(
+            ShardIndex::all().filter(|index| index.is_data()).count(),
+            10
+        );
     }
 }

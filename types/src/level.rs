@@ -1,12 +1,22 @@
-//! Feature levels, which define what a cluster's processes may send and store during a rolling upgrade.
+//! Feature levels, which define what a cluster's processes may send and store during a rolling
+//! upgrade.
 //!
-//! Every process reports the newest level that it supports. The cluster's level is raised once all processes support a newer one. It is never lowered, because the stores may then contain data that older processes cannot read. A feature is sent or stored only once the cluster has reached its level.
+//! Every process reports the newest level that it supports. The cluster's level is raised once all
+//! processes support a newer one. It is never lowered, because the stores may then contain data
+//! that older processes cannot read. A feature is sent or stored only once the cluster has reached
+//! its level.
 //!
 //! Level 2 is release d270f17 and level 3 is release be64bb09. Both are closed; level 4 is open.
 //!
-//! **To add a command or query**, append the new variant to its enum. Any variant beyond those counted in [`VariantCounts`] belongs to the newest level, and the client handles do not send it until the cluster has reached that level. When releasing a version, add its level's counts here and open the next level. A new *field* needs its own format version (`crate::Wire`), written according to the cluster's level.
+//! **To add a command or query**, append the new variant to its enum. Any variant beyond those
+//! counted in [`VariantCounts`] belongs to the newest level, and the client handles do not send it
+//! until the cluster has reached that level. When releasing a version, add its level's counts here
+//! and open the next level. A new *field* needs its own format version (`crate::Wire`), written
+//! according to the cluster's level.
 //!
-//! Messages to nodes are not gated automatically: the sender of a newer one must check the cluster's level first, as for [`ToNode::FetchAtEpoch`](crate::shard_service::ToNode::FetchAtEpoch).
+//! Messages to nodes are not gated automatically: the sender of a newer one must check the
+//! cluster's level first, as for
+//! [`ToNode::FetchAtEpoch`](crate::shard_service::ToNode::FetchAtEpoch).
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -31,7 +41,10 @@ impl Level {
 
     /// Limits this process to this level, as if it were an older version.
     pub fn set_process_max(self) {
-        PROCESS_MAX.store(self.0.clamp(Self::FIRST.0, Self::NEWEST.0), Ordering::Relaxed);
+        PROCESS_MAX.store(
+            self.0.clamp(Self::FIRST.0, Self::NEWEST.0),
+            Ordering::Relaxed,
+        );
     }
 }
 
@@ -54,16 +67,19 @@ impl fmt::Debug for Level {
 /// From this level on, the addresses of nodes and metadata replicas may be host names.
 pub const HOST_NAMES: Level = Level(3);
 
-/// From this level on, a reader may ask nodes to skip block verification and do it itself ([`ToNode::FetchUnverified`](crate::shard_service::ToNode::FetchUnverified)).
+/// From this level on, a reader may ask nodes to skip block verification and do it itself
+/// ([`ToNode::FetchUnverified`](crate::shard_service::ToNode::FetchUnverified)).
 pub const VERIFY_AT_READER: Level = Level(3);
 
-/// From this level on, nodes reconstruct lost shards on behalf of the shards' new home ([`ToNode::Reconstruct`](crate::shard_service::ToNode::Reconstruct)).
+/// From this level on, nodes reconstruct lost shards on behalf of the shards' new home
+/// ([`ToNode::Reconstruct`](crate::shard_service::ToNode::Reconstruct)).
 pub const REMOTE_RECONSTRUCTION: Level = Level(3);
 
 /// From this level on, objects have attributes and buckets may be versioned.
 pub const VERSIONS: Level = Level(3);
 
-/// From this level on, index checkpoints include the segment headers. An earlier version has to rebuild such an index.
+/// From this level on, index checkpoints include the segment headers. An earlier version has to
+/// rebuild such an index.
 pub const CHECKPOINTED_HEADERS: Level = Level(3);
 
 /// From this level on, small objects may be repacked into other stripes.
@@ -72,25 +88,31 @@ pub const REPACKING: Level = Level(3);
 /// From this level on, metadata backups may be incremental.
 pub const INCREMENTAL_BACKUPS: Level = Level(3);
 
-/// From this level on, clients of group 0 accept responses of up to [`RESPONSE_BYTES_MAX`](crate::limits::RESPONSE_BYTES_MAX), beyond the size of one message.
+/// From this level on, clients of group 0 accept responses of up to
+/// [`RESPONSE_BYTES_MAX`](crate::limits::RESPONSE_BYTES_MAX), beyond the size of one message.
 pub const LARGE_RESPONSES: Level = Level(3);
 
-/// From this level on, a cluster may have more than 16,384 placement groups, since its map no longer has to fit into one message.
+/// From this level on, a cluster may have more than 16,384 placement groups, since its map no
+/// longer has to fit into one message.
 pub const MANY_GROUPS: Level = LARGE_RESPONSES;
 
-/// From this level on, metadata groups may be hosted on a subset of the replicas, and move between them.
+/// From this level on, metadata groups may be hosted on a subset of the replicas, and move between
+/// them.
 pub const GROUPS_MOVE: Level = Level(3);
 
-/// From this level on, nodes store the cluster's [`Topology`](crate::shard_service::Topology) on their disks.
+/// From this level on, nodes store the cluster's [`Topology`](crate::shard_service::Topology) on
+/// their disks.
 pub const STORED_TOPOLOGY: Level = Level(4);
 
 /// From this level on a plaintext version can be rebound to an encrypted copy of its bytes.
 pub const ENCRYPT_IN_PLACE: Level = Level(4);
 
-/// From this level on buckets, users and their settings are distributed entry by entry and limited per owner, and need not fit into one message.
+/// From this level on buckets, users and their settings are distributed entry by entry and limited
+/// per owner, and need not fit into one message.
 pub const CONFIG_ENTRIES: Level = Level(4);
 
-/// The number of variants that a sent or stored enum had at each closed level, starting with [`Level::FIRST`].
+/// The number of variants that a sent or stored enum had at each closed level, starting with
+/// [`Level::FIRST`].
 #[derive(Clone, Copy, Debug)]
 pub struct VariantCounts(&'static [u32]);
 
@@ -133,7 +155,13 @@ mod tests {
 
     #[test]
     fn appended_variants_belong_to_later_levels() {
-        let all = [Sample::Old { long: [u64::MAX; 8] }, Sample::Newer(vec![9; 99]), Sample::Newest];
+        let all = [
+            Sample::Old {
+                long: [u64::MAX; 8],
+            },
+            Sample::Newer(vec![9; 99]),
+            Sample::Newest,
+        ];
         let levels = |counts: VariantCounts| all.each_ref().map(|value| counts.level_of(value).0);
         assert_eq!(levels(VariantCounts(&[3])), [1, 1, 1]);
         assert_eq!(levels(VariantCounts(&[1])), [1, 2, 2]);

@@ -1,6 +1,8 @@
-//! The shared types of tenfour: ids, names, manifests, stripe rows, the shard record, the shard service's messages, and limits.
+//! The shared types of tenfour: ids, names, manifests, stripe rows, the shard record, the shard
+//! service's messages, and limits.
 //!
-//! The codecs for stored and sent data are defined here. This crate never does I/O, blocks or reads a clock.
+//! The codecs for stored and sent data are defined here. This crate never does I/O, blocks or reads
+//! a clock.
 
 mod address;
 pub mod backoff;
@@ -31,8 +33,8 @@ pub use address::{HostName, HostPort, HostPortError, is_host_name};
 pub use codec::{DecodeError, Wire};
 pub use ids::key_slot;
 pub use ids::{
-    BucketId, ClusterId, CommandId, ConfigVersion, Digest, Epoch, GroupId, LeaseId, MetaGroupId, NodeId,
-    ShardIndex, StripeId, TargetId, UploadId,
+    BucketId, ClusterId, CommandId, ConfigVersion, Digest, Epoch, GroupId, LeaseId, MetaGroupId,
+    NodeId, ShardIndex, StripeId, TargetId, UploadId,
 };
 pub use level::Level;
 pub use log_limiter::{LogLimiter, REPEAT_INTERVAL};

@@ -1,6 +1,8 @@
 //! Limits shared by several files: sizes, counts, depths and timeouts.
 //!
-//! Every queue, buffer, retry and wait must have a limit, either here or at the top of the only file that uses it. Changing a number marked *stored* changes the on-disk format and needs a new format version.
+//! Every queue, buffer, retry and wait must have a limit, either here or at the top of the only
+//! file that uses it. Changing a number marked *stored* changes the on-disk format and needs a new
+//! format version.
 
 /// Data shards of a stripe (*stored*).
 pub const DATA_SHARDS: usize = 10;
@@ -11,27 +13,32 @@ pub const TOTAL_SHARDS: usize = DATA_SHARDS + PARITY_SHARDS;
 
 /// Largest payload of one shard, bytes (*stored*).
 pub const SHARD_BYTES_MAX: usize = 1 << 20;
-/// Smallest payload of one shard, bytes (*stored*). With its header it fills exactly one disk block, so a small object is read from one or two shards, and takes no more space than if it were split into ten.
+/// Smallest payload of one shard, bytes (*stored*). With its header it fills exactly one disk
+/// block, so a small object is read from one or two shards, and takes no more space than if it were
+/// split into ten.
 pub const SHARD_BYTES_MIN: usize = 3904;
 /// Shard payloads are a multiple of this, bytes (*stored*): one cache line, one AVX-512 vector.
 pub const SHARD_ALIGN_BYTES: usize = 64;
 /// Largest number of object bytes in one stripe.
 pub const STRIPE_DATA_BYTES_MAX: usize = DATA_SHARDS * SHARD_BYTES_MAX;
-/// A shard's payload carries one CRC per block of this many bytes (*stored*); the last block may be shorter.
+/// A shard's payload carries one CRC per block of this many bytes (*stored*); the last block may be
+/// shorter.
 pub const CRC_BLOCK_BYTES: usize = 16 << 10;
 /// Most CRC blocks of one shard.
 pub const CRC_BLOCKS_MAX: usize = SHARD_BYTES_MAX / CRC_BLOCK_BYTES;
 /// Length of the digest (truncated BLAKE3) of a shard, a manifest or a message, bytes (*stored*).
 pub const DIGEST_BYTES: usize = 16;
 
-/// Alignment of the start and end of a shard record on disk, bytes (*stored*). Satisfies `O_DIRECT` on every device.
+/// Alignment of the start and end of a shard record on disk, bytes (*stored*). Satisfies `O_DIRECT`
+/// on every device.
 pub const RECORD_ALIGN_BYTES: usize = 4096;
 
 /// Longest object key, bytes of UTF-8 (the S3 limit).
 pub const KEY_BYTES_MAX: usize = 1024;
 /// Longest bucket name, bytes (the S3 limit).
 pub const BUCKET_NAME_BYTES_MAX: usize = 63;
-/// User metadata and standard headers of an object together, bytes (S3: 2 KiB of user metadata, 8 KiB of headers).
+/// User metadata and standard headers of an object together, bytes (S3: 2 KiB of user metadata, 8
+/// KiB of headers).
 pub const HEADERS_BYTES_MAX: usize = 8 << 10;
 /// Largest object of a single PUT and largest part of a multipart upload, bytes (the S3 limit).
 pub const PUT_BYTES_MAX: u64 = 5 << 30;
@@ -47,15 +54,20 @@ pub const LIST_KEYS_MAX: usize = 1000;
 pub const ACCESS_KEY_BYTES_MAX: usize = 128;
 /// Maximum buckets per user. From level 4 on, a bucket quota replaces it.
 pub const BUCKETS_PER_USER_MAX: usize = 1000;
-/// Below level 4, the maximum total size of all buckets and users, bytes, since they are sent in one message.
+/// Below level 4, the maximum total size of all buckets and users, bytes, since they are sent in
+/// one message.
 pub const CONFIG_BYTES_MAX: usize = 3 << 20;
 
-// Replicas enforce the next six limits when they apply a command, so changing one needs a new level.
-/// Maximum total number of buckets, bucket settings, access keys and identity documents in a cluster.
+// Replicas enforce the next six limits when they apply a command, so changing one needs a new
+// level.
+/// Maximum total number of buckets, bucket settings, access keys and identity documents in a
+/// cluster.
 pub const CONFIG_ENTRIES_MAX: u64 = 1_000_000;
-/// Number of versions kept in the change log of buckets and users. A process that is further behind reloads everything.
+/// Number of versions kept in the change log of buckets and users. A process that is further behind
+/// reloads everything.
 pub const CONFIG_LOG_VERSIONS: u64 = 16_384;
-/// Maximum size of one bucket's lifecycle, notification, CORS and tag settings, bytes. A document has to fit into a Raft entry.
+/// Maximum size of one bucket's lifecycle, notification, CORS and tag settings, bytes. A document
+/// has to fit into a Raft entry.
 pub const BUCKET_SETTINGS_BYTES_MAX: usize = 1000 << 10;
 /// Bytes of settings per bucket that do not count against the owner's limit.
 pub const BUCKET_ALLOWANCE_BYTES: usize = 16 << 10;
@@ -66,13 +78,16 @@ pub const ROOT_SETTINGS_BYTES_MAX: u64 = 256 << 20;
 
 /// Largest Raft entry, bytes.
 pub const RAFT_ENTRY_BYTES_MAX: usize = 1 << 20;
-/// Largest value in sled, bytes. sled stores values above a quarter of its segment size in separate files, which it never syncs.
+/// Largest value in sled, bytes. sled stores values above a quarter of its segment size in separate
+/// files, which it never syncs.
 pub const SLED_VALUE_BYTES_MAX: usize = 16 << 10;
 /// Fixed key slots that map to metadata groups (*stored*).
 pub const KEY_SLOTS: u16 = 1024;
-/// Largest message of the metadata service, bytes. Shard service messages are fabric SENDs, limited to 16 KiB.
+/// Largest message of the metadata service, bytes. Shard service messages are fabric SENDs, limited
+/// to 16 KiB.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
-/// Largest response to a group 0 query, bytes, for clients that support [`LARGE_RESPONSES`](crate::level::LARGE_RESPONSES). The map and status grow with the cluster.
+/// Largest response to a group 0 query, bytes, for clients that support
+/// [`LARGE_RESPONSES`](crate::level::LARGE_RESPONSES). The map and status grow with the cluster.
 pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// Default number of staging slots that a node grants each peer, memory permitting.
@@ -82,9 +97,11 @@ pub const SLOTS_PER_PEER: u16 = 16;
 pub const NODE_SUSPECT_AFTER_MS: u64 = 1500;
 /// Time without a heartbeat after which a node is marked down, milliseconds.
 pub const NODE_DOWN_AFTER_MS: u64 = 3000;
-/// Time without a heartbeat after which a node is taken out and its shards are rebuilt elsewhere, milliseconds.
+/// Time without a heartbeat after which a node is taken out and its shards are rebuilt elsewhere,
+/// milliseconds.
 pub const NODE_OUT_AFTER_MS: u64 = 600_000;
-/// Time after which a silent gateway's lease is ended, milliseconds. Data retained for its readers is then released.
+/// Time after which a silent gateway's lease is ended, milliseconds. Data retained for its readers
+/// is then released.
 pub const GATEWAY_OUT_AFTER_MS: u64 = 86_400_000;
 /// Interval between a node's heartbeats, milliseconds.
 pub const NODE_HEARTBEAT_MS: u64 = 500;

@@ -1,4 +1,5 @@
-//! Rate limiting for repeated log lines. A line is logged immediately, then at most once a minute with the number of suppressed repeats.
+//! Rate limiting for repeated log lines. A line is logged immediately, then at most once a minute
+//! with the number of suppressed repeats.
 //!
 //! Otherwise a persistent error that occurs several times a second would flood the log.
 
@@ -7,7 +8,8 @@ use std::time::{Duration, Instant};
 
 /// Minimum interval between repeats of a line.
 pub const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of distinct lines tracked. Further lines share one entry, so that varying the text cannot flood the log.
+/// Maximum number of distinct lines tracked. Further lines share one entry, so that varying the
+/// text cannot flood the log.
 const TRACKED_LINES_MAX: usize = 256;
 
 /// Tracks when each line was last logged.
@@ -21,13 +23,18 @@ struct LastLogged {
 }
 
 impl LogLimiter {
-    /// Returns `Some` if the line should be logged now, with the number of repeats suppressed since it was last logged.
+    /// Returns `Some` if the line should be logged now, with the number of repeats suppressed since
+    /// it was last logged.
     pub fn admit(&mut self, line: &str, now: Instant) -> Option<u64> {
         let is_old = |last: &LastLogged| now.saturating_duration_since(last.at) >= REPEAT_INTERVAL;
         if !self.0.contains_key(line) && self.0.len() >= TRACKED_LINES_MAX {
             self.0.retain(|_, last| !is_old(last));
         }
-        let line = if self.0.contains_key(line) || self.0.len() < TRACKED_LINES_MAX { line } else { "" };
+        let line = if self.0.contains_key(line) || self.0.len() < TRACKED_LINES_MAX {
+            line
+        } else {
+            ""
+        };
         match self.0.get_mut(line) {
             Some(last) if !is_old(last) => {
                 last.suppressed += 1;
@@ -35,7 +42,13 @@ impl LogLimiter {
             }
             last => {
                 let suppressed = last.map_or(0, |last| last.suppressed);
-                self.0.insert(line.to_owned(), LastLogged { at: now, suppressed: 0 });
+                self.0.insert(
+                    line.to_owned(),
+                    LastLogged {
+                        at: now,
+                        suppressed: 0,
+                    },
+                );
                 Some(suppressed)
             }
         }
@@ -51,17 +64,29 @@ mod tests {
         let (mut limiter, start) = (LogLimiter::default(), Instant::now());
         // Twenty times a second for three minutes.
         let times = (0..3_600u64).map(|i| start + Duration::from_millis(50 * i));
-        let suppressed: Vec<u64> = times.filter_map(|now| limiter.admit("wrong key", now)).collect();
+        let suppressed: Vec<u64> = times
+            .filter_map(|now| limiter.admit("wrong key", now))
+            .collect();
         assert_eq!(suppressed, [0, 1_199, 1_199]);
-        assert_eq!(limiter.admit("another", start), Some(0), "lines are limited independently");
+        assert_eq!(
+            limiter.admit("another", start),
+            Some(0),
+            "lines are limited independently"
+        );
     }
 
     #[test]
     fn distinct_lines_are_also_limited() {
         let (mut limiter, start) = (LogLimiter::default(), Instant::now());
-        let logged = (0..10_000).filter(|line| limiter.admit(&format!("{line}"), start).is_some()).count();
+        let logged = (0..10_000)
+            .filter(|line| limiter.admit(&format!("{line}"), start).is_some())
+            .count();
         assert_eq!(logged, TRACKED_LINES_MAX + 1);
         assert_eq!(limiter.admit("0", start + REPEAT_INTERVAL), Some(0));
-        assert_eq!(limiter.admit("new", start + REPEAT_INTERVAL), Some(0), "old lines are evicted");
+        assert_eq!(
+            limiter.admit("new", start + REPEAT_INTERVAL),
+            Some(0),
+            "old lines are evicted"
+        );
     }
 }

@@ -1,16 +1,18 @@
 //! Latency histograms and the metrics that processes report for operators.
 //!
-//! Recording a sample takes a few atomic additions. The bucket bounds are not sent with the counts, so they must never change.
+//! Recording a sample takes a few atomic additions. The bucket bounds are not sent with the counts,
+//! so they must never change.
 
 use crate::{MetaGroupId, TargetId};
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Inclusive upper bound of each bucket, in microseconds. One further bucket counts longer durations.
+/// Inclusive upper bound of each bucket, in microseconds. One further bucket counts longer
+/// durations.
 pub const BOUNDS_MICROS: [u64; 17] = [
-    100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
-    2_500_000, 5_000_000, 10_000_000, 30_000_000,
+    100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
+    1_000_000, 2_500_000, 5_000_000, 10_000_000, 30_000_000,
 ];
 const BUCKETS: usize = BOUNDS_MICROS.len() + 1;
 
@@ -35,7 +37,10 @@ impl Histogram {
     /// Returns the current counts.
     pub fn snapshot(&self) -> HistogramSnapshot {
         let load = |value: &AtomicU64| value.load(Ordering::Relaxed);
-        HistogramSnapshot { counts: self.counts.each_ref().map(load), nanos: load(&self.nanos) }
+        HistogramSnapshot {
+            counts: self.counts.each_ref().map(load),
+            nanos: load(&self.nanos),
+        }
     }
 }
 
@@ -65,7 +70,8 @@ impl HistogramSnapshot {
         (count > 0).then(|| self.seconds() / count as f64)
     }
 
-    /// Estimates a quantile (0.99 for p99) in seconds, by interpolating within its bucket. Capped at the last bound.
+    /// Estimates a quantile (0.99 for p99) in seconds, by interpolating within its bucket. Capped
+    /// at the last bound.
     pub fn quantile(&self, fraction: f64) -> Option<f64> {
         let rank = self.count() as f64 * fraction;
         let (mut below, mut from) = (0.0, 0);
@@ -80,7 +86,8 @@ impl HistogramSnapshot {
         (self.count() > 0).then_some(from as f64 / 1e6)
     }
 
-    /// Returns the samples recorded since `before`. If the count went down, the process has restarted, and all samples are returned.
+    /// Returns the samples recorded since `before`. If the count went down, the process has
+    /// restarted, and all samples are returned.
     pub fn since(&self, before: &Self) -> Self {
         if self.count() < before.count() {
             return self.clone();
@@ -89,7 +96,10 @@ impl HistogramSnapshot {
         for (count, before) in counts.iter_mut().zip(before.counts) {
             *count = count.saturating_sub(before);
         }
-        Self { counts, nanos: self.nanos.saturating_sub(before.nanos) }
+        Self {
+            counts,
+            nanos: self.nanos.saturating_sub(before.nanos),
+        }
     }
 
     /// Merges `other` into this snapshot.
@@ -113,7 +123,8 @@ pub struct DiskMetrics {
     pub reads: HistogramSnapshot,
     /// Number of queued records and reads.
     pub waiting: u64,
-    /// Age of the write, flush or read in progress, in milliseconds. A hung operation never appears in the histograms.
+    /// Age of the write, flush or read in progress, in milliseconds. A hung operation never appears
+    /// in the histograms.
     pub busy_ms: u64,
     /// Number of failed writes, flushes and reads.
     pub errors: u64,
@@ -141,21 +152,38 @@ mod tests {
             histogram.record(Duration::from_micros(micros));
         }
         let times = histogram.snapshot();
-        assert_eq!((times.counts[0], times.counts[1], times.counts[16], times.counts[17]), (2, 2, 1, 2));
+        assert_eq!(
+            (
+                times.counts[0],
+                times.counts[1],
+                times.counts[16],
+                times.counts[17]
+            ),
+            (2, 2, 1, 2)
+        );
         assert_eq!(times.count(), 7);
     }
 
     #[test]
     fn quantile_is_within_its_bucket() {
         let histogram = Histogram::default();
-        assert_eq!((histogram.snapshot().mean(), histogram.snapshot().quantile(0.5)), (None, None));
+        assert_eq!(
+            (
+                histogram.snapshot().mean(),
+                histogram.snapshot().quantile(0.5)
+            ),
+            (None, None)
+        );
         for _ in 0..99 {
             histogram.record(Duration::from_millis(2));
         }
         histogram.record(Duration::from_millis(400));
         let times = histogram.snapshot();
         let (p50, p999) = (times.quantile(0.5).unwrap(), times.quantile(0.999).unwrap());
-        assert!(p50 > 0.001 && p50 < 0.0025 && p999 > 0.25 && p999 <= 0.5, "{p50} {p999}");
+        assert!(
+            p50 > 0.001 && p50 < 0.0025 && p999 > 0.25 && p999 <= 0.5,
+            "{p50} {p999}"
+        );
         assert!((times.mean().unwrap() - 0.00598).abs() < 1e-9);
         histogram.record(Duration::from_secs(3600));
         assert_eq!(histogram.snapshot().since(&times).quantile(0.5), Some(30.0));

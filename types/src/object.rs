@@ -11,7 +11,8 @@ use thiserror::Error;
 pub enum NameError {
     /// See the S3 rules for bucket names.
     #[error(
-        "a bucket name must have 3 to 63 characters from a-z, 0-9, '.' and '-', begin and end with a letter or digit, contain no consecutive dots, and not be an IP address"
+        "a bucket name must have 3 to 63 characters from a-z, 0-9, '.' and '-', begin and end \
+         with a letter or digit, contain no consecutive dots, and not be an IP address"
     )]
     Bucket,
     /// Empty or over 1,024 bytes.
@@ -27,10 +28,12 @@ pub struct BucketName(Arc<str>);
 impl BucketName {
     /// Validates a bucket name.
     pub fn new(name: &str) -> Result<Self, NameError> {
-        let allowed =
-            |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'.' | b'-');
-        let ends =
-            |byte: Option<&u8>| byte.is_some_and(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit());
+        let allowed = |byte: u8| {
+            byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'.' | b'-')
+        };
+        let ends = |byte: Option<&u8>| {
+            byte.is_some_and(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
+        };
         let bytes = name.as_bytes();
         let valid = (3..=BUCKET_NAME_BYTES_MAX).contains(&bytes.len())
             && bytes.iter().all(|&byte| allowed(byte))
@@ -38,7 +41,11 @@ impl BucketName {
             && ends(bytes.last())
             && !name.contains("..")
             && name.parse::<std::net::Ipv4Addr>().is_err();
-        if valid { Ok(Self(name.into())) } else { Err(NameError::Bucket) }
+        if valid {
+            Ok(Self(name.into()))
+        } else {
+            Err(NameError::Bucket)
+        }
     }
     pub fn as_str(&self) -> &str {
         &self.0
@@ -53,7 +60,11 @@ pub struct ObjectKey(Arc<str>);
 impl ObjectKey {
     /// Validates a key.
     pub fn new(key: &str) -> Result<Self, NameError> {
-        if (1..=KEY_BYTES_MAX).contains(&key.len()) { Ok(Self(key.into())) } else { Err(NameError::Key) }
+        if (1..=KEY_BYTES_MAX).contains(&key.len()) {
+            Ok(Self(key.into()))
+        } else {
+            Err(NameError::Key)
+        }
     }
     pub fn as_str(&self) -> &str {
         &self.0
@@ -88,7 +99,8 @@ macro_rules! checked_name {
 checked_name!(BucketName);
 checked_name!(ObjectKey);
 
-/// An S3 entity tag: the MD5 of the bytes or, for a multipart object, the MD5 of its parts' MD5s plus the part count.
+/// An S3 entity tag: the MD5 of the bytes or, for a multipart object, the MD5 of its parts' MD5s
+/// plus the part count.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ETag {
     pub md5: [u8; 16],
@@ -99,7 +111,9 @@ pub struct ETag {
 impl fmt::Display for ETag {
     /// Formats the tag without HTTP's quotes.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.md5.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
+        self.md5
+            .iter()
+            .try_for_each(|byte| write!(f, "{byte:02x}"))?;
         self.parts.map_or(Ok(()), |parts| write!(f, "-{parts}"))
     }
 }
@@ -136,7 +150,8 @@ impl ChecksumKind {
     }
 }
 
-/// A checksum of an object or part, either sent by the client and verified, or computed by the gateway.
+/// A checksum of an object or part, either sent by the client and verified, or computed by the
+/// gateway.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Checksum {
     pub kind: ChecksumKind,
@@ -146,18 +161,25 @@ pub struct Checksum {
     pub parts: Option<u32>,
 }
 
-/// The headers stored with an object, in their original order and with lower-case names: standard headers (`content-type`, `cache-control`, …) and user metadata (`x-amz-meta-…`).
+/// The headers stored with an object, in their original order and with lower-case names: standard
+/// headers (`content-type`, `cache-control`, …) and user metadata (`x-amz-meta-…`).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Headers(pub Vec<(String, String)>);
 
 impl Headers {
     /// Looks up a header by its lower-case name.
     pub fn get(&self, name: &str) -> Option<&str> {
-        self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
+        self.0
+            .iter()
+            .find(|(known, _)| known == name)
+            .map(|(_, value)| value.as_str())
     }
     /// Returns the total bytes of names and values, which `HEADERS_BYTES_MAX` limits.
     pub fn bytes(&self) -> usize {
-        self.0.iter().map(|(name, value)| name.len() + value.len()).sum()
+        self.0
+            .iter()
+            .map(|(name, value)| name.len() + value.len())
+            .sum()
     }
 }
 
@@ -170,7 +192,18 @@ mod tests {
         for good in ["abc", "my-bucket.v2", "0ab", &"a".repeat(63)] {
             assert!(BucketName::new(good).is_ok(), "{good}");
         }
-        for bad in ["ab", "Abc", "-abc", "abc-", "a..b", "192.168.0.1", "a_b", "", "a/b", &"a".repeat(64)] {
+        for bad in [
+            "ab",
+            "Abc",
+            "-abc",
+            "abc-",
+            "a..b",
+            "192.168.0.1",
+            "a_b",
+            "",
+            "a/b",
+            &"a".repeat(64),
+        ] {
             assert_eq!(BucketName::new(bad), Err(NameError::Bucket), "{bad}");
         }
     }
@@ -186,6 +219,13 @@ mod tests {
     fn etags_print_as_clients_expect() {
         let md5 = [0xab; 16];
         assert_eq!(ETag { md5, parts: None }.to_string(), "ab".repeat(16));
-        assert_eq!(ETag { md5, parts: Some(3) }.to_string(), format!("{}-3", "ab".repeat(16)));
+        assert_eq!(
+            ETag {
+                md5,
+                parts: Some(3)
+            }
+            .to_string(),
+            format!("{}-3", "ab".repeat(16))
+        );
     }
 }

@@ -13,7 +13,12 @@
 //!         zeros up to a multiple of RECORD_ALIGN_BYTES
 //! ```
 //!
-//! All numbers are little-endian; each crc64 (CRC-64/NVME) covers the 56 bytes before it. The gateway leaves the stamp zeroed, and sends header, table and payload in one RDMA WRITE. The node seals the slot, verifies the record, stamps it, and appends it otherwise unchanged. The digest covers the stripe id, index, length and block table, so it stays the same when a shard is copied to another target. The header and stamp say where *this* copy belongs, which exposes misdirected and stale copies.
+//! All numbers are little-endian; each crc64 (CRC-64/NVME) covers the 56 bytes before it. The
+//! gateway leaves the stamp zeroed, and sends header, table and payload in one RDMA WRITE. The node
+//! seals the slot, verifies the record, stamps it, and appends it otherwise unchanged. The digest
+//! covers the stripe id, index, length and block table, so it stays the same when a shard is copied
+//! to another target. The header and stamp say where *this* copy belongs, which exposes misdirected
+//! and stale copies.
 
 use crate::codec::{DecodeError, FieldReader};
 use crate::limits::{
@@ -71,8 +76,14 @@ pub struct Stamp {
     pub offset: u32,
 }
 
-/// Computes the digest that identifies a shard, over its stripe, index, payload length and block CRCs.
-pub fn shard_digest(stripe: StripeId, index: ShardIndex, payload_bytes: u32, block_sums: &[u64]) -> Digest {
+/// Computes the digest that identifies a shard, over its stripe, index, payload length and block
+/// CRCs.
+pub fn shard_digest(
+    stripe: StripeId,
+    index: ShardIndex,
+    payload_bytes: u32,
+    block_sums: &[u64],
+) -> Digest {
     let mut hasher = blake3::Hasher::new_derive_key(DIGEST_CONTEXT);
     hasher.update(&stripe.to_bytes());
     hasher.update(&[u8::from(index)]);
@@ -84,13 +95,17 @@ pub fn shard_digest(stripe: StripeId, index: ShardIndex, payload_bytes: u32, blo
 }
 
 impl ShardHeader {
-    /// Writes a zeroed stamp, the header and the block table into `out`, which must be exactly [`header_bytes`] long.
+    /// Writes a zeroed stamp, the header and the block table into `out`, which must be exactly
+    /// [`header_bytes`] long.
     ///
-    /// `crc64` must be CRC-64/NVME; the caller supplies it because this crate has no bulk checksum code. Returns `false`, leaving `out` unspecified, if the lengths are inconsistent.
+    /// `crc64` must be CRC-64/NVME; the caller supplies it because this crate has no bulk checksum
+    /// code. Returns `false`, leaving `out` unspecified, if the lengths are inconsistent.
     #[must_use]
     pub fn write(&self, block_sums: &[u64], crc64: impl Fn(&[u8]) -> u64, out: &mut [u8]) -> bool {
         let payload = self.payload_bytes as usize;
-        if out.len() != header_bytes(payload) || block_sums.len() != payload.div_ceil(CRC_BLOCK_BYTES) {
+        if out.len() != header_bytes(payload)
+            || block_sums.len() != payload.div_ceil(CRC_BLOCK_BYTES)
+        {
             return false;
         }
         out.fill(0);
@@ -114,7 +129,8 @@ impl ShardHeader {
     pub fn read(record: &[u8], crc64: impl Fn(&[u8]) -> u64) -> Result<Self, DecodeError> {
         const NAME: &str = "shard header";
         let malformed = DecodeError::Malformed { name: NAME };
-        let header = verify_crc(record.get(STAMP_BYTES..TABLE_OFFSET), crc64).ok_or(malformed.clone())?;
+        let header =
+            verify_crc(record.get(STAMP_BYTES..TABLE_OFFSET), crc64).ok_or(malformed.clone())?;
         let mut fields = FieldReader(header);
         let mut parse = || {
             let stripe = StripeId::from_bytes(fields.take()?);
@@ -126,24 +142,48 @@ impl ShardHeader {
             let target = TargetId(fields.u32()?);
             fields.u32()?;
             let digest = Digest(fields.take()?);
-            Some((version, Self { stripe, index, payload_bytes, epoch, target, digest }))
+            Some((
+                version,
+                Self {
+                    stripe,
+                    index,
+                    payload_bytes,
+                    epoch,
+                    target,
+                    digest,
+                },
+            ))
         };
         let (version, header) = parse().ok_or(malformed.clone())?;
         if version != VERSION {
-            return Err(DecodeError::Version { name: NAME, found: version, newest: VERSION });
+            return Err(DecodeError::Version {
+                name: NAME,
+                found: version,
+                newest: VERSION,
+            });
         }
         let payload = header.payload_bytes as usize;
-        let valid = (1..=SHARD_BYTES_MAX).contains(&payload) && payload.is_multiple_of(SHARD_ALIGN_BYTES);
+        let valid =
+            (1..=SHARD_BYTES_MAX).contains(&payload) && payload.is_multiple_of(SHARD_ALIGN_BYTES);
         if valid { Ok(header) } else { Err(malformed) }
     }
 
-    /// Parses the block table, given the start of a record, and verifies it against this header's digest.
+    /// Parses the block table, given the start of a record, and verifies it against this header's
+    /// digest.
     pub fn read_table(&self, record: &[u8]) -> Result<Vec<u64>, DecodeError> {
-        let malformed = DecodeError::Malformed { name: "shard block table" };
+        let malformed = DecodeError::Malformed {
+            name: "shard block table",
+        };
         let blocks = (self.payload_bytes as usize).div_ceil(CRC_BLOCK_BYTES);
-        let table = record.get(TABLE_OFFSET..TABLE_OFFSET + 8 * blocks).ok_or(malformed.clone())?;
-        let sums: Vec<u64> =
-            table.as_chunks::<8>().0.iter().map(|entry| u64::from_le_bytes(*entry)).collect();
+        let table = record
+            .get(TABLE_OFFSET..TABLE_OFFSET + 8 * blocks)
+            .ok_or(malformed.clone())?;
+        let sums: Vec<u64> = table
+            .as_chunks::<8>()
+            .0
+            .iter()
+            .map(|entry| u64::from_le_bytes(*entry))
+            .collect();
         let valid = blocks <= CRC_BLOCKS_MAX
             && shard_digest(self.stripe, self.index, self.payload_bytes, &sums) == self.digest;
         if valid { Ok(sums) } else { Err(malformed) }
@@ -156,10 +196,13 @@ impl ShardHeader {
 }
 
 impl Stamp {
-    /// Writes the stamp at the start of a record. Returns `false` if `record` is shorter than [`STAMP_BYTES`].
+    /// Writes the stamp at the start of a record. Returns `false` if `record` is shorter than
+    /// [`STAMP_BYTES`].
     #[must_use]
     pub fn write(&self, crc64: impl Fn(&[u8]) -> u64, record: &mut [u8]) -> bool {
-        let Some(dest) = record.first_chunk_mut::<STAMP_BYTES>() else { return false };
+        let Some(dest) = record.first_chunk_mut::<STAMP_BYTES>() else {
+            return false;
+        };
         let mut stamp = [0; STAMP_BYTES];
         put(&mut stamp, 0, &STAMP_MAGIC);
         put(&mut stamp, 4, &u16::from(VERSION).to_le_bytes());
@@ -183,25 +226,34 @@ impl Stamp {
             let version = fields.u16()?;
             fields.u16()?;
             let (segment, sequence) = (fields.u64()?, fields.u64()?);
-            let stamp = Self { segment, sequence, record_bytes: fields.u32()?, offset: fields.u32()? };
+            let stamp = Self {
+                segment,
+                sequence,
+                record_bytes: fields.u32()?,
+                offset: fields.u32()?,
+            };
             Some((magic, version, stamp))
         };
         match parse() {
             Some((STAMP_MAGIC, version, stamp)) if version == u16::from(VERSION) => Ok(stamp),
-            Some((STAMP_MAGIC, version, _)) => {
-                Err(DecodeError::Version { name: NAME, found: version.min(255) as u8, newest: VERSION })
-            }
+            Some((STAMP_MAGIC, version, _)) => Err(DecodeError::Version {
+                name: NAME,
+                found: version.min(255) as u8,
+                newest: VERSION,
+            }),
             _ => Err(malformed),
         }
     }
 
-    /// Whether the record can have been written at this segment offset; detects misdirected writes. Earlier versions stored offset 0, where no record starts, so that is always accepted.
+    /// Whether the record can have been written at this segment offset; detects misdirected writes.
+    /// Earlier versions stored offset 0, where no record starts, so that is always accepted.
     pub fn belongs_at(&self, offset: u32) -> bool {
         self.offset == offset || self.offset == 0
     }
 }
 
-/// Copies `bytes` to `out[at..]`, truncating if they do not fit. The callers' fixed offsets ensure that they do.
+/// Copies `bytes` to `out[at..]`, truncating if they do not fit. The callers' fixed offsets ensure
+/// that they do.
 fn put(out: &mut [u8], at: usize, bytes: &[u8]) {
     for (dest, byte) in out.iter_mut().skip(at).zip(bytes) {
         *dest = *byte;

@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 
 /// An exact range of a peer's registered memory, and its access key.
 ///
-/// Valid only on the connection on which it was granted, for the granted direction, until the grant ends.
+/// Valid only on the connection on which it was granted, for the granted direction, until the grant
+/// ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Remote {
     /// Start of the range, in the granting side's address space.
@@ -19,6 +20,10 @@ impl Remote {
     pub fn sub(self, offset: u32, bytes: u32) -> Option<Self> {
         let end = offset.checked_add(bytes)?;
         let address = self.address.checked_add(u64::from(offset))?;
-        (end <= self.bytes).then_some(Self { address, bytes, key: self.key })
+        (end <= self.bytes).then_some(Self {
+            address,
+            bytes,
+            key: self.key,
+        })
     }
 }

@@ -1,15 +1,27 @@
 //! The shard service protocol between a gateway (or a repairing node) and a node, over the fabric.
 //!
-//! **Storing a shard** takes one round trip and no request message. The node grants staging slots. The client RDMA-WRITEs a record ([`crate::record`], without its trailing padding) to the start of one, with the slot number as immediate data. The node revokes the grant, verifies and persists the record, and only then responds with [`FromNode::Stored`] and the slot's next grant.
+//! **Storing a shard** takes one round trip and no request message. The node grants staging slots.
+//! The client RDMA-WRITEs a record ([`crate::record`], without its trailing padding) to the start
+//! of one, with the slot number as immediate data. The node revokes the grant, verifies and
+//! persists the record, and only then responds with [`FromNode::Stored`] and the slot's next grant.
 //!
-//! **Fetching** takes one request. The node RDMA-WRITEs the requested blocks into the range that the request grants, then responds with [`FromNode::Fetched`] and the shard's block table, which the client verifies against the digest it knows. With [`ToNode::FetchUnverified`], only the client verifies the blocks. A lost shard is requested with [`ToNode::Reconstruct`], and delivered in the same way.
+//! **Fetching** takes one request. The node RDMA-WRITEs the requested blocks into the range that
+//! the request grants, then responds with [`FromNode::Fetched`] and the shard's block table, which
+//! the client verifies against the digest it knows. With [`ToNode::FetchUnverified`], only the
+//! client verifies the blocks. A lost shard is requested with [`ToNode::Reconstruct`], and
+//! delivered in the same way.
 //!
-//! **Listing** ([`ToNode::ListCopies`]) and fetching are enough to restore lost metadata from the backups on the nodes' disks. The restore does not know which node is at which address or what it holds, and asks each node for both ([`Hello::to_any_node`]). One node is enough to find the others ([`ToNode::Topology`]).
+//! **Listing** ([`ToNode::ListCopies`]) and fetching are enough to restore lost metadata from the
+//! backups on the nodes' disks. The restore does not know which node is at which address or what it
+//! holds, and asks each node for both ([`Hello::to_any_node`]). One node is enough to find the
+//! others ([`ToNode::Topology`]).
 //!
-//! The connection's private data is [`Hello`]. Traffic in both directions is bounded by the fabric's largest SEND (16 KiB) and by the slots granted.
+//! The connection's private data is [`Hello`]. Traffic in both directions is bounded by the
+//! fabric's largest SEND (16 KiB) and by the slots granted.
 
 use crate::{
-    ClusterId, Digest, Epoch, HostPort, NodeId, Remote, ShardIndex, StripeId, StripeRow, TargetId, Wire,
+    ClusterId, Digest, Epoch, HostPort, NodeId, Remote, ShardIndex, StripeId, StripeRow, TargetId,
+    Wire,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -28,14 +40,20 @@ pub struct Hello {
     pub cluster: ClusterId,
     /// The node that the client expects. A mismatch is rejected, which detects reused addresses.
     pub node: NodeId,
-    /// Whether the client will store shards. A fetch-only client, such as a repairing node, gets no slots and uses no staging memory.
+    /// Whether the client will store shards. A fetch-only client, such as a repairing node, gets no
+    /// slots and uses no staging memory.
     pub will_store: bool,
 }
 
 impl Hello {
-    /// Creates a hello for a metadata restore, which does not know the node's id. The response contains it.
+    /// Creates a hello for a metadata restore, which does not know the node's id. The response
+    /// contains it.
     pub fn to_any_node(cluster: ClusterId) -> Self {
-        Self { cluster, node: NO_NODE, will_store: false }
+        Self {
+            cluster,
+            node: NO_NODE,
+            will_store: false,
+        }
     }
 
     /// Whether any node of the cluster may accept this hello.
@@ -56,7 +74,11 @@ impl Wire for Hello {
 
     fn from_body(version: u8, body: &[u8]) -> Option<Self> {
         match postcard::take_from_bytes(body) {
-            Ok(((cluster, node), [])) => Some(Self { cluster, node, will_store: version == 1 }),
+            Ok(((cluster, node), [])) => Some(Self {
+                cluster,
+                node,
+                will_store: version == 1,
+            }),
             _ => None,
         }
     }
@@ -100,7 +122,8 @@ pub enum ToNode {
         /// Echoed in the response.
         request: u32,
     },
-    /// Like `Fetch`, with the sender's map epoch, so that the node can distinguish a moved shard from a missing one.
+    /// Like `Fetch`, with the sender's map epoch, so that the node can distinguish a moved shard
+    /// from a missing one.
     FetchAtEpoch {
         /// Epoch of the sender's map.
         epoch: Epoch,
@@ -114,7 +137,9 @@ pub enum ToNode {
         /// Destination of the WRITE; exactly `bytes` long.
         into: Remote,
     },
-    /// Like `FetchAtEpoch`, but the sender verifies the blocks. The node checks the header and block table, and checks blocks only if the copy is marked damaged. If the sender's check fails, it sends `Verify` for the copy.
+    /// Like `FetchAtEpoch`, but the sender verifies the blocks. The node checks the header and
+    /// block table, and checks blocks only if the copy is marked damaged. If the sender's check
+    /// fails, it sends `Verify` for the copy.
     FetchUnverified {
         /// Epoch of the sender's map.
         epoch: Epoch,
@@ -128,7 +153,8 @@ pub enum ToNode {
         /// Destination of the WRITE; exactly `bytes` long.
         into: Remote,
     },
-    /// Lists the copies on a target. Used when the metadata is lost. Nodes of earlier levels do not support it.
+    /// Lists the copies on a target. Used when the metadata is lost. Nodes of earlier levels do not
+    /// support it.
     ListCopies {
         /// Echoed in the response.
         request: u32,
@@ -138,7 +164,9 @@ pub enum ToNode {
         /// Maximum number of copies; capped at [`COPIES_MAX`].
         limit: u16,
     },
-    /// Reconstructs a lost shard from ten others, for the sender to store. The response is that of a fetch of the whole shard. A node with no memory for it responds `Overloaded`, and can be asked again later.
+    /// Reconstructs a lost shard from ten others, for the sender to store. The response is that of
+    /// a fetch of the whole shard. A node with no memory for it responds `Overloaded`, and can be
+    /// asked again later.
     Reconstruct {
         /// Echoed in the response.
         request: u32,
@@ -148,7 +176,8 @@ pub enum ToNode {
         /// Destination of the WRITE; exactly the shard's length.
         into: Remote,
     },
-    /// Requests a chunk of the node's encoded [`Topology`]. Nodes older than level 4 close the connection.
+    /// Requests a chunk of the node's encoded [`Topology`]. Nodes older than level 4 close the
+    /// connection.
     Topology {
         /// Echoed in the response.
         request: u32,
@@ -209,7 +238,8 @@ pub enum FromNode {
     Topology {
         /// Id of the request.
         request: u32,
-        /// Shorter than [`TOPOLOGY_CHUNK_BYTES`] only at the end. Empty at offset 0 if the node has no topology.
+        /// Shorter than [`TOPOLOGY_CHUNK_BYTES`] only at the end. Empty at offset 0 if the node has
+        /// no topology.
         chunk: Vec<u8>,
     },
 }
@@ -232,11 +262,12 @@ impl FromNode {
     }
 }
 
-/// The addresses of all nodes and metadata replicas, as one node last saw them. Used only to restore lost metadata, when configuration files may
-/// be older than the cluster.
+/// The addresses of all nodes and metadata replicas, as one node last saw them. Used only to
+/// restore lost metadata, when configuration files may be older than the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Topology {
-    /// When the node first saw this state, in milliseconds since the Unix epoch. Map epochs cannot order topologies, because a restore rewinds them.
+    /// When the node first saw this state, in milliseconds since the Unix epoch. Map epochs cannot
+    /// order topologies, because a restore rewinds them.
     pub changed_ms: u64,
     /// The advertised endpoints of each node.
     pub nodes: BTreeMap<NodeId, Vec<String>>,
@@ -304,7 +335,8 @@ pub enum ShardError {
     /// The node is overloaded; retry later or elsewhere.
     #[error("overloaded")]
     Overloaded,
-    /// The slot has moved since the sender's map, so the sender must fetch a newer one. This is not a node failure, and nothing was stored.
+    /// The slot has moved since the sender's map, so the sender must fetch a newer one. This is not
+    /// a node failure, and nothing was stored.
     #[error("the sender's cluster map is stale")]
     StaleEpoch,
 }
@@ -333,13 +365,25 @@ mod tests {
 
     #[test]
     fn largest_copy_list_fits_in_a_message() {
-        let stripe =
-            StripeId { meta_group: MetaGroupId(u16::MAX), lease: LeaseId((1 << 48) - 1), counter: u64::MAX };
+        let stripe = StripeId {
+            meta_group: MetaGroupId(u16::MAX),
+            lease: LeaseId((1 << 48) - 1),
+            counter: u64::MAX,
+        };
         let index = ShardIndex::all().last().unwrap();
-        let name = CopyKey { stripe, index, digest: Digest([255; DIGEST_BYTES]) };
+        let name = CopyKey {
+            stripe,
+            index,
+            digest: Digest([255; DIGEST_BYTES]),
+        };
         let held = vec![(name, u32::MAX); usize::from(COPIES_MAX)];
-        let response =
-            FromNode::Copies { request: u32::MAX, result: Ok(Copies { entries: held, next: Some(name) }) };
+        let response = FromNode::Copies {
+            request: u32::MAX,
+            result: Ok(Copies {
+                entries: held,
+                next: Some(name),
+            }),
+        };
         assert!(response.to_bytes().len() <= 16 << 10);
         assert_eq!(FromNode::from_bytes(&response.to_bytes()), Ok(response));
     }
@@ -350,7 +394,19 @@ mod tests {
         let hello = Hello::to_any_node(cluster);
         assert_eq!(Hello::from_bytes(&hello.to_bytes()), Ok(hello.clone()));
         assert!(hello.accepts_any_node());
-        assert!(!Hello { node: NodeId(1), ..hello.clone() }.accepts_any_node());
-        assert!(!Hello { will_store: true, ..hello }.accepts_any_node());
+        assert!(
+            !Hello {
+                node: NodeId(1),
+                ..hello.clone()
+            }
+            .accepts_any_node()
+        );
+        assert!(
+            !Hello {
+                will_store: true,
+                ..hello
+            }
+            .accepts_any_node()
+        );
     }
 }

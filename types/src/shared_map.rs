@@ -1,7 +1,7 @@
 //! A persistent ordered map: a B-tree whose clones share every node that neither has changed.
 //!
-//! Cloning is O(1), a change is O(log n), and [`SharedMap::diff`] visits only the nodes that two maps do not share. The encoding is that of a
-//! `BTreeMap`.
+//! Cloning is O(1), a change is O(log n), and [`SharedMap::diff`] visits only the nodes that two
+//! maps do not share. The encoding is that of a `BTreeMap`.
 
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -43,16 +43,26 @@ impl<K, V> Clone for Slot<K, V> {
             Content::Value(value) => Content::Value(Arc::clone(value)),
             Content::Node(node) => Content::Node(Arc::clone(node)),
         };
-        Self { key: Arc::clone(&self.key), content }
+        Self {
+            key: Arc::clone(&self.key),
+            content,
+        }
     }
 }
 
 impl<K, V> Slot<K, V> {
     /// The slots for a subtree's root node: none if it is empty, and two if it is too large.
     fn for_node(mut slots: Vec<Self>) -> impl Iterator<Item = Self> {
-        let second = if slots.len() > SLOTS_MAX { slots.split_off(slots.len() / 2) } else { Vec::new() };
+        let second = if slots.len() > SLOTS_MAX {
+            slots.split_off(slots.len() / 2)
+        } else {
+            Vec::new()
+        };
         [slots, second].into_iter().filter_map(|slots| {
-            Some(Self { key: Arc::clone(&slots.first()?.key), content: Content::Node(Arc::new(slots)) })
+            Some(Self {
+                key: Arc::clone(&slots.first()?.key),
+                content: Content::Node(Arc::new(slots)),
+            })
         })
     }
 
@@ -67,12 +77,20 @@ impl<K, V> Slot<K, V> {
 
 /// Returns the position of the only slot that can contain `key`.
 fn position<K: Borrow<Q>, V, Q: Ord + ?Sized>(slots: &[Slot<K, V>], key: &Q) -> usize {
-    slots.partition_point(|slot| K::borrow(&slot.key) <= key).saturating_sub(1)
+    slots
+        .partition_point(|slot| K::borrow(&slot.key) <= key)
+        .saturating_sub(1)
 }
 
 /// Restores the invariants after the child at `at` was changed.
 fn rebalance<K, V>(slots: &mut Vec<Slot<K, V>>, at: usize) {
-    let Slot { key, content: Content::Node(child) } = &mut slots[at] else { return };
+    let Slot {
+        key,
+        content: Content::Node(child),
+    } = &mut slots[at]
+    else {
+        return;
+    };
     let rebuilt = match child.len() {
         SLOTS_MIN..=SLOTS_MAX => {
             *key = Arc::clone(&child[0].key);
@@ -95,16 +113,26 @@ fn insert<K: Ord, V>(node: &mut Node<K, V>, key: K, value: V) -> Option<Arc<V>> 
     let end = slots.partition_point(|slot| *slot.key <= key);
     let at = end.saturating_sub(1);
     match slots.get_mut(at) {
-        Some(Slot { content: Content::Node(child), .. }) => {
+        Some(Slot {
+            content: Content::Node(child),
+            ..
+        }) => {
             let old = insert(child, key, value);
             rebalance(slots, at);
             old
         }
-        Some(Slot { key: found, content: Content::Value(old) }) if **found == key => {
-            Some(std::mem::replace(old, Arc::new(value)))
-        }
+        Some(Slot {
+            key: found,
+            content: Content::Value(old),
+        }) if **found == key => Some(std::mem::replace(old, Arc::new(value))),
         _ => {
-            slots.insert(end, Slot { key: Arc::new(key), content: Content::Value(Arc::new(value)) });
+            slots.insert(
+                end,
+                Slot {
+                    key: Arc::new(key),
+                    content: Content::Value(Arc::new(value)),
+                },
+            );
             None
         }
     }
@@ -141,7 +169,9 @@ impl<K, V> SharedMap<K, V> {
 
     /// The entries, ordered by key.
     pub fn iter(&self) -> Iter<'_, K, V> {
-        Iter { path: vec![&self.root[..]] }
+        Iter {
+            path: vec![&self.root[..]],
+        }
     }
 
     /// The keys, in order.
@@ -216,7 +246,13 @@ impl<K: Ord, V> SharedMap<K, V> {
         self.get(key)?;
         let old = remove(&mut self.root, key);
         self.len -= 1;
-        while let [Slot { content: Content::Node(only), .. }] = &self.root[..] {
+        while let [
+            Slot {
+                content: Content::Node(only),
+                ..
+            },
+        ] = &self.root[..]
+        {
             self.root = Arc::clone(only);
         }
         Some(old)
@@ -240,7 +276,10 @@ impl<K: Ord, V> SharedMap<K, V> {
     }
 
     /// The entries within `range`, ordered by key.
-    pub fn range<Q: Ord + ?Sized, R: RangeBounds<Q>>(&self, range: R) -> impl Iterator<Item = (&K, &V)>
+    pub fn range<Q: Ord + ?Sized, R: RangeBounds<Q>>(
+        &self,
+        range: R,
+    ) -> impl Iterator<Item = (&K, &V)>
     where
         K: Borrow<Q>,
     {
@@ -250,7 +289,10 @@ impl<K: Ord, V> SharedMap<K, V> {
                 let rest = &slots[position(slots, start)..];
                 iter.path.push(rest);
                 match rest.first() {
-                    Some(Slot { content: Content::Node(_), .. }) => iter.descend(),
+                    Some(Slot {
+                        content: Content::Node(_),
+                        ..
+                    }) => iter.descend(),
                     Some(slot) if !range.contains(K::borrow(&slot.key)) => {
                         iter.skip_slot();
                         break;
@@ -263,7 +305,10 @@ impl<K: Ord, V> SharedMap<K, V> {
     }
 
     /// The keys whose values differ, in order, each with its value in `self` and in `other`.
-    pub fn diff<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = (&'a K, Option<&'a V>, Option<&'a V>)>
+    pub fn diff<'a>(
+        &'a self,
+        other: &'a Self,
+    ) -> impl Iterator<Item = (&'a K, Option<&'a V>, Option<&'a V>)>
     where
         V: PartialEq,
     {
@@ -285,8 +330,15 @@ impl<K: Ord, V> SharedMap<K, V> {
                     },
                     only_one => only_one,
                 };
-                let is_node =
-                    |slot: Option<&Slot<K, V>>| matches!(slot, Some(Slot { content: Content::Node(_), .. }));
+                let is_node = |slot: Option<&Slot<K, V>>| {
+                    matches!(
+                        slot,
+                        Some(Slot {
+                            content: Content::Node(_),
+                            ..
+                        })
+                    )
+                };
                 if is_node(one) {
                     left.descend();
                 }
@@ -296,7 +348,10 @@ impl<K: Ord, V> SharedMap<K, V> {
                 if is_node(one) || is_node(other) {
                     continue;
                 }
-                let (old, new) = (one.and_then(|_| left.next()), other.and_then(|_| right.next()));
+                let (old, new) = (
+                    one.and_then(|_| left.next()),
+                    other.and_then(|_| right.next()),
+                );
                 let (key, _) = old.or(new)?;
                 let (old, new) = (old.map(|(_, value)| value), new.map(|(_, value)| value));
                 if old != new {
@@ -332,7 +387,11 @@ impl<'a, K, V> Iter<'a, K, V> {
 
     /// Replaces the next slot, if it is a node, with its children.
     fn descend(&mut self) {
-        if let Some(Slot { content: Content::Node(child), .. }) = self.peek_slot() {
+        if let Some(Slot {
+            content: Content::Node(child),
+            ..
+        }) = self.peek_slot()
+        {
             self.skip_slot();
             self.path.push(child);
         }
@@ -356,7 +415,9 @@ impl<'a, K, V> Iterator for Iter<'a, K, V> {
 
 impl<K, V> Clone for Iter<'_, K, V> {
     fn clone(&self) -> Self {
-        Self { path: self.path.clone() }
+        Self {
+            path: self.path.clone(),
+        }
     }
 }
 
@@ -371,13 +432,19 @@ impl<'a, K, V> IntoIterator for &'a SharedMap<K, V> {
 
 impl<K, V> Clone for SharedMap<K, V> {
     fn clone(&self) -> Self {
-        Self { root: Arc::clone(&self.root), len: self.len }
+        Self {
+            root: Arc::clone(&self.root),
+            len: self.len,
+        }
     }
 }
 
 impl<K, V> Default for SharedMap<K, V> {
     fn default() -> Self {
-        Self { root: Arc::default(), len: 0 }
+        Self {
+            root: Arc::default(),
+            len: 0,
+        }
     }
 }
 
@@ -434,7 +501,8 @@ impl<K: Ord, V> From<BTreeMap<K, V>> for SharedMap<K, V> {
 impl<K: Serialize, V: Serialize> Serialize for SharedMap<K, V> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(Some(self.len))?;
-        self.iter().try_for_each(|(key, value)| map.serialize_entry(key, value))?;
+        self.iter()
+            .try_for_each(|(key, value)| map.serialize_entry(key, value))?;
         map.end()
     }
 }
@@ -454,9 +522,15 @@ mod tests {
 
     type Model = BTreeMap<u16, u8>;
 
-    fn expected_diff<'a>(old: &'a Model, new: &'a Model) -> Vec<(&'a u16, Option<&'a u8>, Option<&'a u8>)> {
+    fn expected_diff<'a>(
+        old: &'a Model,
+        new: &'a Model,
+    ) -> Vec<(&'a u16, Option<&'a u8>, Option<&'a u8>)> {
         let keys: BTreeSet<&u16> = old.keys().chain(new.keys()).collect();
-        keys.into_iter().map(|key| (key, old.get(key), new.get(key))).filter(|(_, a, b)| a != b).collect()
+        keys.into_iter()
+            .map(|key| (key, old.get(key), new.get(key)))
+            .filter(|(_, a, b)| a != b)
+            .collect()
     }
 
     proptest! {
@@ -527,7 +601,10 @@ mod tests {
         new.insert(CountedKey(7_001), ());
         new.remove(&CountedKey(0));
         COMPARISONS.set(0);
-        assert_eq!(old.diff(&new).map(|(key, ..)| key.0).collect::<Vec<_>>(), [0, 7_001]);
+        assert_eq!(
+            old.diff(&new).map(|(key, ..)| key.0).collect::<Vec<_>>(),
+            [0, 7_001]
+        );
         assert!(COMPARISONS.get() < 100, "{} comparisons", COMPARISONS.get());
     }
 }

@@ -1,7 +1,7 @@
 //! AWS Signature Version 4: signing keys, canonical requests and the strings to sign.
 //!
-//! Shared by everything that signs (the SDK, the KMS client) or verifies (IAM and STS calls, browser
-//! forms, streamed chunks, the native login). See
+//! Shared by everything that signs (the SDK, the KMS client) or verifies (IAM and STS calls,
+//! browser forms, streamed chunks, the native login). See
 //! <https://docs.aws.amazon.com/AmazonS3/latest/API/sig-v4-header-based-auth.html>.
 
 use crate::rdma_token::Hexadecimal;
@@ -80,15 +80,31 @@ pub struct CanonicalRequest<'a> {
 impl CanonicalRequest<'_> {
     /// `timestamp` is `YYYYMMDDTHHMMSSZ`, as in `x-amz-date`.
     pub fn string_to_sign(&self, timestamp: &str, scope: &str) -> String {
-        let Self { method, path, query, headers, payload_hash } = self;
-        let lines: String = headers.iter().flat_map(|(name, value)| [*name, ":", *value, "\n"]).collect();
+        let Self {
+            method,
+            path,
+            query,
+            headers,
+            payload_hash,
+        } = self;
+        let lines: String = headers
+            .iter()
+            .flat_map(|(name, value)| [*name, ":", *value, "\n"])
+            .collect();
         let names = self.signed_headers();
         let canonical = format!("{method}\n{path}\n{query}\n{lines}\n{names}\n{payload_hash}");
-        format!("{ALGORITHM}\n{timestamp}\n{scope}\n{}", sha256_hex(canonical.as_bytes()))
+        format!(
+            "{ALGORITHM}\n{timestamp}\n{scope}\n{}",
+            sha256_hex(canonical.as_bytes())
+        )
     }
 
     fn signed_headers(&self) -> String {
-        self.headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";")
+        self.headers
+            .iter()
+            .map(|(name, _)| *name)
+            .collect::<Vec<_>>()
+            .join(";")
     }
 }
 
@@ -107,10 +123,18 @@ pub struct Signer<'a> {
 impl Signer<'_> {
     /// Returns the `Authorization` header of a request whose `x-amz-date` is `timestamp`.
     pub fn authorization(&self, request: &CanonicalRequest<'_>, timestamp: &str) -> String {
-        let Self { access_key, secret_key, region, service } = *self;
+        let Self {
+            access_key,
+            secret_key,
+            region,
+            service,
+        } = *self;
         let date = timestamp.get(..8).unwrap_or_default();
         let parts = [date, region, service, "aws4_request"];
-        let (key, scope) = (SigningKey::from_parts(secret_key, parts.into_iter()), parts.join("/"));
+        let (key, scope) = (
+            SigningKey::from_parts(secret_key, parts.into_iter()),
+            parts.join("/"),
+        );
         let signature = key.sign(request.string_to_sign(timestamp, &scope).as_bytes());
         format!(
             "{ALGORITHM} Credential={access_key}/{scope}, SignedHeaders={}, Signature={}",
@@ -134,16 +158,28 @@ pub fn trailer_string_to_sign(
     previous: &str,
     trailers: &[(String, String)],
 ) -> String {
-    let lines: String = trailers.iter().flat_map(|(name, value)| [name.as_str(), ":", value, "\n"]).collect();
-    format!("{ALGORITHM}-TRAILER\n{timestamp}\n{scope}\n{previous}\n{}", sha256_hex(lines.as_bytes()))
+    let lines: String = trailers
+        .iter()
+        .flat_map(|(name, value)| [name.as_str(), ":", value, "\n"])
+        .collect();
+    format!(
+        "{ALGORITHM}-TRAILER\n{timestamp}\n{scope}\n{previous}\n{}",
+        sha256_hex(lines.as_bytes())
+    )
 }
 
 /// Percent-encodes and sorts query parameters.
 pub fn canonical_query<'a>(parameters: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
-    let encoded = parameters.into_iter().map(|(name, value)| (encode(name, b""), encode(value, b"")));
+    let encoded = parameters
+        .into_iter()
+        .map(|(name, value)| (encode(name, b""), encode(value, b"")));
     let mut pairs: Vec<_> = encoded.collect();
     pairs.sort_unstable();
-    pairs.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join("&")
+    pairs
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect::<Vec<_>>()
+        .join("&")
 }
 
 /// Percent-encodes everything except unreserved characters and slashes.
@@ -192,7 +228,12 @@ mod tests {
             payload_hash: EMPTY_SHA256,
         };
         let access_key = "AKIAIOSFODNN7EXAMPLE";
-        let signer = Signer { access_key, secret_key: S3_SECRET, region: "us-east-1", service: "s3" };
+        let signer = Signer {
+            access_key,
+            secret_key: S3_SECRET,
+            region: "us-east-1",
+            service: "s3",
+        };
         assert_eq!(
             signer.authorization(&request, S3_TIME),
             "AWS4-HMAC-SHA256 Credential=AKIAIOSFODNN7EXAMPLE/20130524/us-east-1/s3/aws4_request, \
@@ -208,7 +249,10 @@ mod tests {
             path: "/",
             query: &canonical_query([("Version", "2010-05-08"), ("Action", "ListUsers")]),
             headers: &[
-                ("content-type", "application/x-www-form-urlencoded; charset=utf-8"),
+                (
+                    "content-type",
+                    "application/x-www-form-urlencoded; charset=utf-8",
+                ),
                 ("host", "iam.amazonaws.com"),
                 ("x-amz-date", "20150830T123600Z"),
             ],

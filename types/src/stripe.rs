@@ -20,7 +20,8 @@ pub struct StripeRow {
     pub group: GroupId,
     /// The map epoch at which the stripe was written.
     pub epoch: Epoch,
-    /// Bytes of object data, from 1 to 10 × `SHARD_BYTES_MAX`. The rest of the data shards is zero padding.
+    /// Bytes of object data, from 1 to 10 × `SHARD_BYTES_MAX`. The rest of the data shards is zero
+    /// padding.
     pub data_bytes: u32,
     /// Bytes that manifests refer to.
     pub live_bytes: u32,
@@ -37,7 +38,10 @@ impl StripeRow {
     }
     /// Returns the target of the shard's override, if it has one.
     pub fn override_for(&self, index: ShardIndex) -> Option<TargetId> {
-        self.overrides.iter().find(|entry| entry.index == index).map(|entry| entry.target)
+        self.overrides
+            .iter()
+            .find(|entry| entry.index == index)
+            .map(|entry| entry.target)
     }
 }
 
@@ -45,7 +49,11 @@ impl Wire for StripeRow {
     const NAME: &'static str = "stripe row";
 }
 
-/// Returns the shard payload size for a stripe of `data_bytes`: a tenth, rounded up to whole cache lines, and at least `SHARD_BYTES_MIN`.
+/// Returns the shard payload size for a stripe of `data_bytes`: a tenth, rounded up to whole cache
+/// lines, and at least `SHARD_BYTES_MIN`.
 pub fn shard_bytes(data_bytes: usize) -> usize {
-    data_bytes.div_ceil(crate::limits::DATA_SHARDS).next_multiple_of(SHARD_ALIGN_BYTES).max(SHARD_BYTES_MIN)
+    data_bytes
+        .div_ceil(crate::limits::DATA_SHARDS)
+        .next_multiple_of(SHARD_ALIGN_BYTES)
+        .max(SHARD_BYTES_MIN)
 }

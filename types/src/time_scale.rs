@@ -1,8 +1,14 @@
 //! A process-wide scale factor for all durations that depend on the machine's speed.
 //!
-//! Deadlines, timeouts, hedge delays and heartbeat intervals are specified for a typical machine, and pass through [`Scaled::scaled`] where they are used. On an emulated or overloaded machine, a factor above 1 lengthens them all in proportion, so that slowness is not mistaken for failure. Limits that exist for other reasons (the lifetime of a signature or a grant) and delays that only save work are not scaled.
+//! Deadlines, timeouts, hedge delays and heartbeat intervals are specified for a typical machine,
+//! and pass through [`Scaled::scaled`] where they are used. On an emulated or overloaded machine, a
+//! factor above 1 lengthens them all in proportion, so that slowness is not mistaken for failure.
+//! Limits that exist for other reasons (the lifetime of a signature or a grant) and delays that
+//! only save work are not scaled.
 //!
-//! The factor is set once from the configuration, before any timer starts. All members of a cluster should use the same factor, since the sender's heartbeat interval must fit the receiver's timeout.
+//! The factor is set once from the configuration, before any timer starts. All members of a cluster
+//! should use the same factor, since the sender's heartbeat interval must fit the receiver's
+//! timeout.
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,7 +25,8 @@ pub struct TimeScale(f64);
 
 #[derive(Clone, PartialEq, Debug, Error)]
 #[error(
-    "invalid timeout scale {input}: must be between 0.1 and 1000 (1 for a typical machine, more for a slow one)"
+    "invalid timeout scale {input}: must be between 0.1 and 1000 (1 for a typical machine, more \
+     for a slow one)"
 )]
 pub struct TimeScaleError {
     input: String,
@@ -38,7 +45,11 @@ impl TimeScale {
 
     /// Multiplies `time` by this factor.
     pub fn apply(self, time: Duration) -> Duration {
-        if self == Self::default() { time } else { time.mul_f64(self.0) }
+        if self == Self::default() {
+            time
+        } else {
+            time.mul_f64(self.0)
+        }
     }
 }
 
@@ -55,7 +66,9 @@ impl TryFrom<f64> for TimeScale {
         if (0.1..=1000.0).contains(&factor) {
             Ok(Self(factor))
         } else {
-            Err(TimeScaleError { input: factor.to_string() })
+            Err(TimeScaleError {
+                input: factor.to_string(),
+            })
         }
     }
 }
@@ -70,7 +83,11 @@ impl FromStr for TimeScale {
     type Err = TimeScaleError;
 
     fn from_str(text: &str) -> Result<Self, TimeScaleError> {
-        text.parse::<f64>().map_err(|_| TimeScaleError { input: format!("{text:?}") })?.try_into()
+        text.parse::<f64>()
+            .map_err(|_| TimeScaleError {
+                input: format!("{text:?}"),
+            })?
+            .try_into()
     }
 }
 
@@ -104,7 +121,10 @@ mod tests {
         }
         let eight: TimeScale = "8".parse().unwrap();
         assert_eq!(
-            (eight.to_string().as_str(), eight.apply(Duration::from_millis(5))),
+            (
+                eight.to_string().as_str(),
+                eight.apply(Duration::from_millis(5))
+            ),
             ("8", Duration::from_millis(40))
         );
         assert_eq!(TimeScale::default().apply(Duration::MAX), Duration::MAX);

@@ -16,10 +16,13 @@ pub enum Versioning {
     Suspended,
 }
 
-/// Identifies a version of a key. Clients see 32 hexadecimal digits, or `null` for the version written while versioning was not enabled.
+/// Identifies a version of a key. Clients see 32 hexadecimal digits, or `null` for the version
+/// written while versioning was not enabled.
 ///
 /// Invariant: newer versions have a higher `order`, and a key has at most one null version.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
+)]
 pub struct VersionId {
     /// Increases with each version of the key.
     pub order: u64,
@@ -41,7 +44,11 @@ impl VersionId {
 
 impl fmt::Display for VersionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_null() { f.write_str(NULL) } else { f.write_str(&self.to_marker()) }
+        if self.is_null() {
+            f.write_str(NULL)
+        } else {
+            f.write_str(&self.to_marker())
+        }
     }
 }
 
@@ -66,21 +73,32 @@ impl std::str::FromStr for VersionRef {
         if text == NULL {
             return Ok(Self::Null);
         }
-        let is_id = text.len() == 32 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-        let (order, nonce) = text.split_at_checked(16).filter(|_| is_id).ok_or(VersionIdError)?;
+        let is_id = text.len() == 32
+            && text
+                .bytes()
+                .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+        let (order, nonce) = text
+            .split_at_checked(16)
+            .filter(|_| is_id)
+            .ok_or(VersionIdError)?;
         let number = |digits| u64::from_str_radix(digits, 16).map_err(|_| VersionIdError);
-        Ok(Self::Id(VersionId { order: number(order)?, nonce: number(nonce)? }))
+        Ok(Self::Id(VersionId {
+            order: number(order)?,
+            nonce: number(nonce)?,
+        }))
     }
 }
 
-/// The attributes of a version, stored alongside its manifest. New fields may be appended; they are empty in older records.
+/// The attributes of a version, stored alongside its manifest. New fields may be appended; they are
+/// empty in older records.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Attributes {
     /// An object stored before versioning was supported is the null version, with the lowest order.
     pub id: VersionId,
     /// Whether this is a delete marker, which has no data.
     pub is_marker: bool,
-    /// When the version became noncurrent, in milliseconds since the Unix epoch; 0 for the current version.
+    /// When the version became noncurrent, in milliseconds since the Unix epoch; 0 for the current
+    /// version.
     pub replaced_ms: u64,
     /// Object tags, in the order in which the client sent them.
     pub tags: Vec<(String, String)>,
@@ -166,7 +184,8 @@ impl Attributes {
         self.access.as_ref()?.grants.as_deref()
     }
 
-    /// Returns whether the version may be deleted at `now_ms`. `bypass` overrides governance-mode retention.
+    /// Returns whether the version may be deleted at `now_ms`. `bypass` overrides governance-mode
+    /// retention.
     pub fn is_deletable(&self, now_ms: u64, bypass: bool) -> bool {
         let allows_delete = |retention: Retention| {
             retention.until_ms <= now_ms || (bypass && retention.mode == RetentionMode::Governance)
@@ -176,9 +195,12 @@ impl Attributes {
 
     /// Returns whether `new` may replace the current retention.
     pub fn can_change_retention(&self, new: Option<Retention>, now_ms: u64, bypass: bool) -> bool {
-        let Some(old) = self.retention.filter(|old| old.until_ms > now_ms) else { return true };
+        let Some(old) = self.retention.filter(|old| old.until_ms > now_ms) else {
+            return true;
+        };
         let is_no_weaker = new.is_some_and(|new| {
-            new.until_ms >= old.until_ms && (new.mode == old.mode || new.mode == RetentionMode::Compliance)
+            new.until_ms >= old.until_ms
+                && (new.mode == old.mode || new.mode == RetentionMode::Compliance)
         });
         is_no_weaker || (bypass && old.mode == RetentionMode::Governance)
     }
@@ -190,41 +212,106 @@ mod tests {
 
     #[test]
     fn version_ids_round_trip() {
-        let id = VersionId { order: 7, nonce: u64::MAX };
+        let id = VersionId {
+            order: 7,
+            nonce: u64::MAX,
+        };
         assert_eq!(id.to_string(), "0000000000000007ffffffffffffffff");
         assert_eq!(id.to_string().parse(), Ok(VersionRef::Id(id)));
         let null = VersionId { order: 9, nonce: 0 };
         assert_eq!(null.to_string(), "null");
         assert_eq!("null".parse(), Ok(VersionRef::Null));
         assert_eq!(null.to_marker().parse(), Ok(VersionRef::Id(null)));
-        for bad in ["", "Null", "7", &"g".repeat(32), &"A".repeat(32), &"é".repeat(16), &"+".repeat(32)] {
+        for bad in [
+            "",
+            "Null",
+            "7",
+            &"g".repeat(32),
+            &"A".repeat(32),
+            &"é".repeat(16),
+            &"+".repeat(32),
+        ] {
             assert_eq!(bad.parse::<VersionRef>(), Err(VersionIdError), "{bad}");
         }
     }
 
     #[test]
     fn retention_restricts_deletion_and_shortening() {
-        let current =
-            |mode| Attributes { retention: Some(Retention { mode, until_ms: 10 }), ..Attributes::default() };
-        let (governed, compliant) = (current(RetentionMode::Governance), current(RetentionMode::Compliance));
-        assert_eq!([9, 10].map(|now| governed.is_deletable(now, false)), [false, true]);
-        assert_eq!([9, 10].map(|now| governed.is_deletable(now, true)), [true, true]);
-        assert_eq!([9, 10].map(|now| compliant.is_deletable(now, true)), [false, true]);
-        assert!(!Attributes { legal_hold: true, ..Attributes::default() }.is_deletable(u64::MAX, true));
+        let current = |mode| Attributes {
+            retention: Some(Retention { mode, until_ms: 10 }),
+            ..Attributes::default()
+        };
+        let (governed, compliant) = (
+            current(RetentionMode::Governance),
+            current(RetentionMode::Compliance),
+        );
+        assert_eq!(
+            [9, 10].map(|now| governed.is_deletable(now, false)),
+            [false, true]
+        );
+        assert_eq!(
+            [9, 10].map(|now| governed.is_deletable(now, true)),
+            [true, true]
+        );
+        assert_eq!(
+            [9, 10].map(|now| compliant.is_deletable(now, true)),
+            [false, true]
+        );
+        assert!(
+            !Attributes {
+                legal_hold: true,
+                ..Attributes::default()
+            }
+            .is_deletable(u64::MAX, true)
+        );
 
         let retention = |mode, until_ms| Some(Retention { mode, until_ms });
         for (current, new, bypass, allowed) in [
-            (&compliant, retention(RetentionMode::Compliance, 11), false, true),
-            (&compliant, retention(RetentionMode::Compliance, 9), true, false),
-            (&compliant, retention(RetentionMode::Governance, 11), true, false),
+            (
+                &compliant,
+                retention(RetentionMode::Compliance, 11),
+                false,
+                true,
+            ),
+            (
+                &compliant,
+                retention(RetentionMode::Compliance, 9),
+                true,
+                false,
+            ),
+            (
+                &compliant,
+                retention(RetentionMode::Governance, 11),
+                true,
+                false,
+            ),
             (&compliant, None, true, false),
-            (&governed, retention(RetentionMode::Compliance, 10), false, true),
-            (&governed, retention(RetentionMode::Governance, 9), false, false),
-            (&governed, retention(RetentionMode::Governance, 9), true, true),
+            (
+                &governed,
+                retention(RetentionMode::Compliance, 10),
+                false,
+                true,
+            ),
+            (
+                &governed,
+                retention(RetentionMode::Governance, 9),
+                false,
+                false,
+            ),
+            (
+                &governed,
+                retention(RetentionMode::Governance, 9),
+                true,
+                true,
+            ),
             (&governed, None, false, false),
             (&governed, None, true, true),
         ] {
-            assert_eq!(current.can_change_retention(new, 5, bypass), allowed, "{current:?} {new:?} {bypass}");
+            assert_eq!(
+                current.can_change_retention(new, 5, bypass),
+                allowed,
+                "{current:?} {new:?} {bypass}"
+            );
             assert!(
                 current.can_change_retention(new, 10, false),
                 "an expired retention may always be changed"

@@ -1,6 +1,7 @@
 //! The setting for encrypting this process's TCP connections to other processes.
 //!
-//! Like [`crate::TimeScale`], it is process-wide, and set once from the configuration before any connection is made.
+//! Like [`crate::TimeScale`], it is process-wide, and set once from the configuration before any
+//! connection is made.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -38,7 +39,10 @@ impl WireEncryption {
     /// Returns this process's mode.
     pub fn of_process() -> Self {
         let set = PROCESS_MODE.load(Ordering::Relaxed);
-        Self::ALL.into_iter().find(|each| *each as u8 == set).unwrap_or_default()
+        Self::ALL
+            .into_iter()
+            .find(|each| *each as u8 == set)
+            .unwrap_or_default()
     }
 }
 
@@ -74,6 +78,9 @@ mod tests {
         }
         WireEncryption::default().set_for_process();
         let rejected = "on".parse::<WireEncryption>().unwrap_err().to_string();
-        assert_eq!(rejected, "invalid encryption mode \"on\": must be auto, always or never");
+        assert_eq!(
+            rejected,
+            "invalid encryption mode \"on\": must be auto, always or never"
+        );
     }
 }

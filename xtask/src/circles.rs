@@ -1,6 +1,8 @@
 //! Checks that there are no import cycles between sibling modules.
 //!
-//! A module includes all its descendants. Imports between a module and its own children are ignored, as are unit tests. The check is textual: it follows paths that start with `crate`, `self`, `super` or a child's name, including through `pub use`.
+//! A module includes all its descendants. Imports between a module and its own children are
+//! ignored, as are unit tests. The check is textual: it follows paths that start with `crate`,
+//! `self`, `super` or a child's name, including through `pub use`.
 
 use crate::source::{files, split};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,14 +22,23 @@ struct Modules {
 
 impl Modules {
     fn add(&mut self, file: &str, text: &str) {
-        let mut module: Module = file.trim_end_matches(".rs").split('/').map(str::to_owned).collect();
-        if module.last().is_some_and(|last| ["mod", "lib", "main"].contains(&last.as_str())) {
+        let mut module: Module = file
+            .trim_end_matches(".rs")
+            .split('/')
+            .map(str::to_owned)
+            .collect();
+        if module
+            .last()
+            .is_some_and(|last| ["mod", "lib", "main"].contains(&last.as_str()))
+        {
             module.pop();
         }
         let (code, _) = split(text);
         let code = without_unit_tests(&code);
-        let (uses, exports) =
-            (self.uses.entry(module.clone()).or_default(), self.exports.entry(module).or_default());
+        let (uses, exports) = (
+            self.uses.entry(module.clone()).or_default(),
+            self.exports.entry(module).or_default(),
+        );
         let mut rest = String::new();
         for statement in code.split_inclusive(';') {
             let Some(at) = find_use(statement) else {
@@ -35,10 +46,13 @@ impl Modules {
                 continue;
             };
             rest.push_str(&statement[..at]);
-            let is_public =
-                statement[..at].trim_end().ends_with("pub") || statement[..at].trim_end().ends_with(')');
-            let tree: String =
-                statement[at + 4..].trim_end_matches(';').split_whitespace().collect::<Vec<_>>().join(" ");
+            let is_public = statement[..at].trim_end().ends_with("pub")
+                || statement[..at].trim_end().ends_with(')');
+            let tree: String = statement[at + 4..]
+                .trim_end_matches(';')
+                .split_whitespace()
+                .collect::<Vec<_>>()
+                .join(" ");
             for (path, name) in leaves(&tree) {
                 if is_public {
                     exports.insert(name, path.clone());
@@ -59,7 +73,10 @@ impl Modules {
         let (mut at, mut rest) = match path.first()?.as_str() {
             "crate" => (Vec::new(), &path[1..]),
             "self" => (module.to_vec(), &path[1..]),
-            "super" => (module[..module.len().checked_sub(above)?].to_vec(), &path[above..]),
+            "super" => (
+                module[..module.len().checked_sub(above)?].to_vec(),
+                &path[above..],
+            ),
             child => {
                 let below = [module, &[child.to_owned()]].concat();
                 self.is_module(&below).then(|| (module.to_vec(), path))?
@@ -73,28 +90,40 @@ impl Modules {
             }
             rest = tail;
         }
-        let exported = rest.first().and_then(|name| self.exports.get(&at)?.get(name));
-        exported.filter(|_| depth < 8).and_then(|path| self.resolve(&at, path, depth + 1)).or(Some(at))
+        let exported = rest
+            .first()
+            .and_then(|name| self.exports.get(&at)?.get(name));
+        exported
+            .filter(|_| depth < 8)
+            .and_then(|path| self.resolve(&at, path, depth + 1))
+            .or(Some(at))
     }
 
     /// Returns the imports that form cycles between sibling modules.
     fn cycles(&self) -> Vec<String> {
         // For each parent module: which child uses which sibling, and through which import.
-        let mut dirs: BTreeMap<Module, BTreeMap<String, BTreeMap<String, String>>> = BTreeMap::new();
+        let mut dirs: BTreeMap<Module, BTreeMap<String, BTreeMap<String, String>>> =
+            BTreeMap::new();
         for (from, uses) in &self.uses {
             for to in uses.iter().filter_map(|path| self.resolve(from, path, 0)) {
                 let shared = from.iter().zip(&to).take_while(|(a, b)| a == b).count();
                 if let (Some(user), Some(used)) = (from.get(shared), to.get(shared)) {
                     let users = dirs.entry(from[..shared].to_vec()).or_default();
                     let reason = format!("{} uses {}", from.join("::"), to.join("::"));
-                    users.entry(user.clone()).or_default().entry(used.clone()).or_insert(reason);
+                    users
+                        .entry(user.clone())
+                        .or_default()
+                        .entry(used.clone())
+                        .or_insert(reason);
                 }
             }
         }
         let mut found = Vec::new();
         for users in dirs.values() {
             for (user, used) in users {
-                let back_edges = used.iter().filter(|(name, _)| is_reachable(users, name, user));
+                let back_edges = used
+                    .iter()
+                    .filter(|(name, _)| is_reachable(users, name, user));
                 found.extend(back_edges.map(|(_, reason)| reason.clone()));
             }
         }
@@ -110,7 +139,12 @@ fn is_reachable(users: &BTreeMap<String, BTreeMap<String, String>>, from: &str, 
             return true;
         }
         if seen.insert(next) {
-            open.extend(users.get(next).into_iter().flat_map(|used| used.keys().map(String::as_str)));
+            open.extend(
+                users
+                    .get(next)
+                    .into_iter()
+                    .flat_map(|used| used.keys().map(String::as_str)),
+            );
         }
     }
     false
@@ -120,26 +154,36 @@ fn without_unit_tests(code: &str) -> &str {
     let end = code.match_indices("#[cfg(test)]").find(|(at, mark)| {
         let next = code[at + mark.len()..].trim_start();
         next.starts_with("mod ")
-            && next.split(['{', ';']).next().is_some_and(|head| next[head.len()..].starts_with('{'))
+            && next
+                .split(['{', ';'])
+                .next()
+                .is_some_and(|head| next[head.len()..].starts_with('{'))
     });
     end.map_or(code, |(at, _)| &code[..at])
 }
 
 /// Returns the position of the `use` keyword in a statement.
 fn find_use(statement: &str) -> Option<usize> {
-    statement.match_indices("use ").map(|(at, _)| at).find(|&at| {
-        let before = statement[..at].chars().next_back();
-        before.is_none_or(char::is_whitespace) && !statement[at..].contains("+ use<")
-    })
+    statement
+        .match_indices("use ")
+        .map(|(at, _)| at)
+        .find(|&at| {
+            let before = statement[..at].chars().next_back();
+            before.is_none_or(char::is_whitespace) && !statement[at..].contains("+ use<")
+        })
 }
 
 /// Flattens a `use` tree into paths, each with the name that it binds.
 fn leaves(tree: &str) -> Vec<(Vec<String>, String)> {
     let tree = tree.trim();
     let Some((head, inner)) = tree.split_once('{') else {
-        let (path, name) =
-            tree.split_once(" as ").unwrap_or((tree, tree.rsplit("::").next().unwrap_or(tree)));
-        let path: Vec<String> = path.split("::").map(|part| part.trim().to_owned()).collect();
+        let (path, name) = tree
+            .split_once(" as ")
+            .unwrap_or((tree, tree.rsplit("::").next().unwrap_or(tree)));
+        let path: Vec<String> = path
+            .split("::")
+            .map(|part| part.trim().to_owned())
+            .collect();
         return vec![(path, name.trim().to_owned())];
     };
     let inner = inner.rsplit_once('}').map_or(inner, |(inner, _)| inner);
@@ -159,24 +203,34 @@ fn leaves(tree: &str) -> Vec<(Vec<String>, String)> {
         }
     }
     let items = chunks.iter().filter(|chunk| !chunk.trim().is_empty());
-    items.flat_map(|chunk| leaves(&format!("{}{}", head.trim(), chunk.trim()))).collect()
+    items
+        .flat_map(|chunk| leaves(&format!("{}{}", head.trim(), chunk.trim())))
+        .collect()
 }
 
 /// Returns the inline paths that start with `crate`, `self` or `super`.
 fn inline_paths(code: &str) -> Vec<Vec<String>> {
     let words = code.split(|next: char| !next.is_alphanumeric() && next != '_' && next != ':');
-    let paths =
-        words.filter(|word| ["crate::", "self::", "super::"].iter().any(|head| word.starts_with(head)));
-    paths.map(|path| path.split("::").map(str::to_owned).collect()).collect()
+    let paths = words.filter(|word| {
+        ["crate::", "self::", "super::"]
+            .iter()
+            .any(|head| word.starts_with(head))
+    });
+    paths
+        .map(|path| path.split("::").map(str::to_owned).collect())
+        .collect()
 }
 
 /// Returns the workspace's crates, keyed by directory.
 fn crates() -> BTreeMap<String, Modules> {
     let mut crates: BTreeMap<String, Modules> = BTreeMap::new();
     for (path, text) in files("rs") {
-        let Some((dir, file)) = path.split_once("/src/") else { continue };
-        let is_test =
-            file.split(['/', '.']).any(|part| part == "tests" || part == "fuzz" || part.ends_with("_tests"));
+        let Some((dir, file)) = path.split_once("/src/") else {
+            continue;
+        };
+        let is_test = file
+            .split(['/', '.'])
+            .any(|part| part == "tests" || part == "fuzz" || part.ends_with("_tests"));
         if !is_test && !EXCLUDED.contains(&dir) {
             crates.entry(dir.to_owned()).or_default().add(file, &text);
         }
@@ -189,7 +243,10 @@ fn no_import_cycles() {
     let crates = crates();
     assert!(crates.contains_key("gateway"), "no sources were found");
     let cycles = crates.iter().flat_map(|(dir, modules)| {
-        modules.cycles().into_iter().map(move |reason| format!("{dir}/src: {reason}"))
+        modules
+            .cycles()
+            .into_iter()
+            .map(move |reason| format!("{dir}/src: {reason}"))
     });
     let cycles: Vec<String> = cycles.collect();
     assert!(cycles.is_empty(), "\n  {}", cycles.join("\n  "));
@@ -199,15 +256,44 @@ fn no_import_cycles() {
 fn cycles_are_detected_in_every_import_form() {
     let cycles = |files: &[(&str, &str)]| {
         let mut modules = Modules::default();
-        files.iter().for_each(|(file, text)| modules.add(file, text));
+        files
+            .iter()
+            .for_each(|(file, text)| modules.add(file, text));
         modules.cycles().len()
     };
-    assert_eq!(cycles(&[("a.rs", "use crate::b::B;"), ("b.rs", "fn f() {}")]), 0);
-    assert_eq!(cycles(&[("a.rs", "use crate::b::B;"), ("b.rs", "fn f() { super::a::g() }")]), 2);
-    assert_eq!(cycles(&[("a.rs", "use crate::{c, b::{self, B}};"), ("b.rs", "use crate::a::A as It;")]), 2);
-    let exported = [("lib.rs", "pub use b::B;"), ("a.rs", "use crate::B;"), ("b.rs", "use crate::a::A;")];
-    assert_eq!(cycles(&exported), 2, "a cycle through a re-export of the parent");
-    let below = [("a/mod.rs", "mod c;"), ("a/c.rs", "use crate::b::B;"), ("b.rs", "use crate::a::c::C;")];
+    assert_eq!(
+        cycles(&[("a.rs", "use crate::b::B;"), ("b.rs", "fn f() {}")]),
+        0
+    );
+    assert_eq!(
+        cycles(&[
+            ("a.rs", "use crate::b::B;"),
+            ("b.rs", "fn f() { super::a::g() }")
+        ]),
+        2
+    );
+    assert_eq!(
+        cycles(&[
+            ("a.rs", "use crate::{c, b::{self, B}};"),
+            ("b.rs", "use crate::a::A as It;")
+        ]),
+        2
+    );
+    let exported = [
+        ("lib.rs", "pub use b::B;"),
+        ("a.rs", "use crate::B;"),
+        ("b.rs", "use crate::a::A;"),
+    ];
+    assert_eq!(
+        cycles(&exported),
+        2,
+        "a cycle through a re-export of the parent"
+    );
+    let below = [
+        ("a/mod.rs", "mod c;"),
+        ("a/c.rs", "use crate::b::B;"),
+        ("b.rs", "use crate::a::c::C;"),
+    ];
     assert_eq!(cycles(&below), 2, "a module includes its descendants");
     assert_eq!(
         cycles(&[("a/mod.rs", "use c::C;"), ("a/c.rs", "use super::A;")]),
@@ -215,7 +301,14 @@ fn cycles_are_detected_in_every_import_form() {
         "a parent and its child"
     );
     let in_tests = "#[cfg(test)]\nmod tests {\n use crate::a::A;\n}";
-    assert_eq!(cycles(&[("a.rs", "use crate::b::B;"), ("b.rs", in_tests)]), 0);
-    let three = [("a.rs", "use crate::b::B;"), ("b.rs", "use crate::c::C;"), ("c.rs", "use crate::a::A;")];
+    assert_eq!(
+        cycles(&[("a.rs", "use crate::b::B;"), ("b.rs", in_tests)]),
+        0
+    );
+    let three = [
+        ("a.rs", "use crate::b::B;"),
+        ("b.rs", "use crate::c::C;"),
+        ("c.rs", "use crate::a::A;"),
+    ];
     assert_eq!(cycles(&three), 3);
 }

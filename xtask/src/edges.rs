@@ -1,6 +1,8 @@
-//! Enforces the allowed dependencies between workspace crates, and restricts some external crates to certain users.
+//! Enforces the allowed dependencies between workspace crates, and restricts some external crates
+//! to certain users.
 //!
-//! `docs/ARCHITECTURE.md` gives the reasons. Dev-dependencies are ignored, since a test may compare a crate with anything. A dependency or crate that is missing from the table is an error.
+//! `docs/ARCHITECTURE.md` gives the reasons. Dev-dependencies are ignored, since a test may compare
+//! a crate with anything. A dependency or crate that is missing from the table is an error.
 
 use serde::Deserialize;
 use std::collections::BTreeSet;
@@ -31,11 +33,15 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("client", "types rdma gpu"),
     ("c", "types rdma client"),
     ("python", "types rdma client"),
-    ("daemon", "types access encryption erasure rdma metadata-client outbound kms gpu placement metadata report node ops gateway api-rdma s3 admin"),
+    ("daemon", "types access encryption erasure rdma metadata-client outbound kms gpu placement metadata \
+         report node ops gateway api-rdma s3 admin"),
     ("doctor", "types rdma metadata-client report node daemon"),
-    ("bench", "types access encryption erasure rdma metadata-client outbound kms gpu placement metadata report ops gateway client daemon"),
-    ("cli", "types access encryption erasure rdma metadata-client outbound kms gpu placement metadata report node ops gateway api-rdma s3 admin client daemon doctor bench"),
-    ("chaos", "types erasure placement rdma metadata-client metadata report node ops gateway client daemon bench"),
+    ("bench", "types access encryption erasure rdma metadata-client outbound kms gpu placement metadata \
+         report ops gateway client daemon"),
+    ("cli", "types access encryption erasure rdma metadata-client outbound kms gpu placement metadata \
+         report node ops gateway api-rdma s3 admin client daemon doctor bench"),
+    ("chaos", "types erasure placement rdma metadata-client metadata report node ops gateway client \
+         daemon bench"),
     ("sim-kernel", ""),
     ("sim", "types metadata-client metadata report client daemon chaos sim-kernel"),
     ("xtask", ""),
@@ -48,14 +54,28 @@ const RESTRICTED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("s3s", &["s3", "admin"]),
     ("cudarc", &["gpu"]),
     ("reed-solomon-erasure", &["erasure"]),
-    ("anyhow", &["daemon", "doctor", "bench", "cli", "chaos", "sim"]),
-    ("hyper", &["outbound", "kms", "s3", "admin", "client", "daemon", "cli"]),
+    (
+        "anyhow",
+        &["daemon", "doctor", "bench", "cli", "chaos", "sim"],
+    ),
+    (
+        "hyper",
+        &["outbound", "kms", "s3", "admin", "client", "daemon", "cli"],
+    ),
     ("pyo3", &["python"]),
 ];
 
 /// Crates that must stay free of an async runtime.
-const WITHOUT_TOKIO: &[&str] =
-    &["types", "access", "encryption", "erasure", "placement", "console", "gpu", "sim-kernel"];
+const WITHOUT_TOKIO: &[&str] = &[
+    "types",
+    "access",
+    "encryption",
+    "erasure",
+    "placement",
+    "console",
+    "gpu",
+    "sim-kernel",
+];
 
 /// The output of `cargo metadata`.
 #[derive(Deserialize)]
@@ -88,17 +108,24 @@ fn violations(edges: &[Edge]) -> Vec<String> {
     let known = |name: &str| ALLOWED_DEPENDENCIES.iter().any(|(known, _)| *known == name);
     let mut found = Vec::new();
     for Edge { from, to } in edges {
-        let internal =
-            ALLOWED_DEPENDENCIES.iter().find(|(name, _)| name == from).map(|(_, allowed)| *allowed);
-        let external =
-            RESTRICTED_DEPENDENCIES.iter().find(|(name, _)| name == to).map(|(_, allowed)| *allowed);
+        let internal = ALLOWED_DEPENDENCIES
+            .iter()
+            .find(|(name, _)| name == from)
+            .map(|(_, allowed)| *allowed);
+        let external = RESTRICTED_DEPENDENCIES
+            .iter()
+            .find(|(name, _)| name == to)
+            .map(|(_, allowed)| *allowed);
         match (internal, external) {
             (None, _) => found.push(format!("{from} is not in the table of crates")),
             (Some(allowed), _) if known(to) && !allowed.split(' ').any(|name| name == to) => {
                 found.push(format!("{from} must not depend on {to}"));
             }
             (_, Some(users)) if !users.contains(&from.as_str()) => {
-                found.push(format!("{from} must not use {to}: only {} may", users.join(", ")));
+                found.push(format!(
+                    "{from} must not use {to}: only {} may",
+                    users.join(", ")
+                ));
             }
             _ if to == "tokio" && WITHOUT_TOKIO.contains(&from.as_str()) => {
                 found.push(format!("{from} must not use tokio"));
@@ -112,17 +139,34 @@ fn violations(edges: &[Edge]) -> Vec<String> {
 /// The normal and build dependencies that the workspace's manifests declare, optional ones too.
 fn declared_edges() -> Vec<Edge> {
     let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml");
-    let arguments = ["metadata", "--format-version=1", "--no-deps", "--offline", "--manifest-path", manifest];
-    let output = Command::new(env!("CARGO")).args(arguments).output().expect("cargo");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let metadata: Metadata =
-        serde_json::from_slice(&output.stdout).expect("failed to parse the output of cargo metadata");
+    let arguments = [
+        "metadata",
+        "--format-version=1",
+        "--no-deps",
+        "--offline",
+        "--manifest-path",
+        manifest,
+    ];
+    let output = Command::new(env!("CARGO"))
+        .args(arguments)
+        .output()
+        .expect("cargo");
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let metadata: Metadata = serde_json::from_slice(&output.stdout)
+        .expect("failed to parse the output of cargo metadata");
     let short_name = |name: &str| name.strip_prefix("tenfour-").unwrap_or(name).to_owned();
     let mut edges = BTreeSet::new();
     for package in &metadata.packages {
         for dependency in &package.dependencies {
             if dependency.kind.as_deref() != Some("dev") {
-                edges.insert(Edge { from: short_name(&package.name), to: short_name(&dependency.name) });
+                edges.insert(Edge {
+                    from: short_name(&package.name),
+                    to: short_name(&dependency.name),
+                });
             }
         }
     }
@@ -132,14 +176,26 @@ fn declared_edges() -> Vec<Edge> {
 #[test]
 fn workspace_has_only_allowed_dependencies() {
     let edges = declared_edges();
-    assert!(edges.iter().any(|edge| edge.from == "node" && edge.to == "types"), "no dependencies were read");
+    assert!(
+        edges
+            .iter()
+            .any(|edge| edge.from == "node" && edge.to == "types"),
+        "no dependencies were read"
+    );
     let found = violations(&edges);
-    assert!(found.is_empty(), "dependencies forbidden by docs/ARCHITECTURE.md:\n  {}", found.join("\n  "));
+    assert!(
+        found.is_empty(),
+        "dependencies forbidden by docs/ARCHITECTURE.md:\n  {}",
+        found.join("\n  ")
+    );
 }
 
 #[test]
 fn forbidden_dependency_is_detected() {
-    let edge = |from: &str, to: &str| Edge { from: from.to_owned(), to: to.to_owned() };
+    let edge = |from: &str, to: &str| Edge {
+        from: from.to_owned(),
+        to: to.to_owned(),
+    };
     for (from, to, message) in [
         ("erasure", "rdma", "erasure must not depend on rdma"),
         ("types", "erasure", "types must not depend on erasure"),
@@ -159,17 +215,33 @@ fn forbidden_dependency_is_detected() {
         ("node", "s3s", "node must not use s3s: only s3, admin may"),
         ("attic", "types", "attic is not in the table of crates"),
     ] {
-        assert_eq!(violations(&[edge("node", "erasure"), edge(from, to)]), [message]);
+        assert_eq!(
+            violations(&[edge("node", "erasure"), edge(from, to)]),
+            [message]
+        );
     }
-    assert!(violations(&[edge("cli", "gpu"), edge("gpu", "erasure"), edge("gateway", "serde")]).is_empty());
+    assert!(
+        violations(&[
+            edge("cli", "gpu"),
+            edge("gpu", "erasure"),
+            edge("gateway", "serde")
+        ])
+        .is_empty()
+    );
 }
 
 #[test]
 fn allowed_dependencies_are_acyclic() {
     for (position, (name, allowed)) in ALLOWED_DEPENDENCIES.iter().enumerate() {
         for known in allowed.split_whitespace() {
-            let above = ALLOWED_DEPENDENCIES.iter().take(position).any(|(earlier, _)| *earlier == known);
-            assert!(above, "{name} may depend on {known}, which is not listed before it");
+            let above = ALLOWED_DEPENDENCIES
+                .iter()
+                .take(position)
+                .any(|(earlier, _)| *earlier == known);
+            assert!(
+                above,
+                "{name} may depend on {known}, which is not listed before it"
+            );
         }
     }
 }

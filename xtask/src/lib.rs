@@ -1,4 +1,5 @@
-//! Checks of the repository itself. Run them with `cargo test -p xtask`; they build no product crate.
+//! Checks of the repository itself. Run them with `cargo test -p xtask`; they build no product
+//! crate.
 //!
 //! - `edges`: which crate may depend on which. A new crate needs a row in its table.
 //! - `circles`: no import cycles among the modules of a crate.

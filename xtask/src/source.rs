@@ -1,10 +1,14 @@
-//! Source access for the lint tests: finds workspace files by extension, and separates code from comments and literals.
+//! Source access for the lint tests: finds workspace files by extension, and separates code from
+//! comments and literals.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 pub fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace's folder").to_path_buf()
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("the workspace's folder")
+        .to_path_buf()
 }
 
 /// Returns the root-relative path and the text of every workspace file with this extension.
@@ -12,16 +16,32 @@ pub fn files(extension_name: &str) -> Vec<(String, String)> {
     let mut found = Vec::new();
     let mut dirs = vec![root()];
     while let Some(dir) = dirs.pop() {
-        for entry in
-            fs::read_dir(&dir).expect("a readable folder").map(|entry| entry.expect("an entry").path())
+        for entry in fs::read_dir(&dir)
+            .expect("a readable folder")
+            .map(|entry| entry.expect("an entry").path())
         {
-            let name = entry.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            let name = entry
+                .file_name()
+                .unwrap_or_default()
+                .to_string_lossy()
+                .into_owned();
             // Skip build output: `node_modules`, and `target` unless it is a module inside `src`.
             let is_built = name == "node_modules" || (name == "target" && !dir.ends_with("src"));
-            if entry.is_dir() && !is_built && !name.starts_with('.') && !name.starts_with("tenfour-data") {
+            if entry.is_dir()
+                && !is_built
+                && !name.starts_with('.')
+                && !name.starts_with("tenfour-data")
+            {
                 dirs.push(entry);
-            } else if entry.extension().is_some_and(|extension| extension == extension_name) {
-                let path = entry.strip_prefix(root()).expect("below the root").to_string_lossy().into_owned();
+            } else if entry
+                .extension()
+                .is_some_and(|extension| extension == extension_name)
+            {
+                let path = entry
+                    .strip_prefix(root())
+                    .expect("below the root")
+                    .to_string_lossy()
+                    .into_owned();
                 found.push((path, fs::read_to_string(&entry).expect("a readable file")));
             }
         }
@@ -61,17 +81,26 @@ pub fn split(text: &str) -> (String, String) {
 
 /// Returns the length of the string or character literal at the start of `text`, if there is one.
 fn literal_len(text: &str, before: &str) -> Option<usize> {
-    let in_word = before.chars().next_back().is_some_and(|last| last.is_alphanumeric() || last == '_');
+    let in_word = before
+        .chars()
+        .next_back()
+        .is_some_and(|last| last.is_alphanumeric() || last == '_');
     if text.starts_with('"') {
         return Some(quoted_len(text, '"'));
     }
-    let hashes = text.strip_prefix('r').map(|tail| tail.len() - tail.trim_start_matches('#').len());
+    let hashes = text
+        .strip_prefix('r')
+        .map(|tail| tail.len() - tail.trim_start_matches('#').len());
     if let Some(hashes) = hashes.filter(|_| !in_word || before.ends_with('b')) {
         let open = 1 + hashes;
         if text[open..].starts_with('"') {
             let close = format!("\"{}", "#".repeat(hashes));
             let body = open + 1;
-            return Some(text[body..].find(&close).map_or(text.len(), |end| body + end + close.len()));
+            return Some(
+                text[body..]
+                    .find(&close)
+                    .map_or(text.len(), |end| body + end + close.len()),
+            );
         }
     }
     // 'x' and '\n' are characters, 'name is a lifetime.

@@ -1,6 +1,8 @@
 //! Repository-wide lint rules for Rust files and documents.
 //!
-//! The checks are textual: they strip comments and literals from Rust and match words, without expanding macros. Rules that clippy can enforce (`unwrap`, undocumented `unsafe` blocks, `todo!`) are left to clippy.
+//! The checks are textual: they strip comments and literals from Rust and match words, without
+//! expanding macros. Rules that clippy can enforce (`unwrap`, undocumented `unsafe` blocks,
+//! `todo!`) are left to clippy.
 
 use crate::source::{files, root, split};
 use std::collections::BTreeSet;
@@ -11,19 +13,26 @@ use std::path::{Path, PathBuf};
 const UNSAFE_ALLOWED: &[(&str, &str)] = &[
     ("rdma/src/verbs", "libibverbs"),
     ("rdma/src/shm", "mapped memory of other processes"),
-    ("rdma/src/memory", "registered memory: anonymous and memfd mappings, and caller-owned buffers"),
+    (
+        "rdma/src/memory",
+        "registered memory: anonymous and memfd mappings, and caller-owned buffers",
+    ),
     ("client/c/src", "C pointers and exported symbols"),
     ("client/python/src/memory", "memory of Python objects"),
     ("erasure/src/kernel", "SIMD intrinsics"),
     ("gpu/src/ffi", "CUDA"),
     ("node/src/disk", "io_uring, O_DIRECT buffers"),
-    ("chaos/sim/kernel/src", "kernel emulation: system calls, their pointer arguments, registers"),
+    (
+        "chaos/sim/kernel/src",
+        "kernel emulation: system calls, their pointer arguments, registers",
+    ),
 ];
 /// Markers of deferred work, which belongs in the issue tracker instead.
 const TODO_MARKERS: &[&str] = &["TODO", "FIXME", "XXX", "HACK"];
 
 fn has_word(text: &str, word: &str) -> bool {
-    text.split(|next: char| !next.is_alphanumeric() && next != '_').any(|found| found == word)
+    text.split(|next: char| !next.is_alphanumeric() && next != '_')
+        .any(|found| found == word)
 }
 
 /// Returns a message for each rule that the file violates.
@@ -31,7 +40,8 @@ fn problems(path: &str, text: &str) -> Vec<String> {
     let (code, comments) = split(text);
     let mut found = Vec::new();
     let may_be_unsafe = UNSAFE_ALLOWED.iter().any(|(prefix, _)| {
-        path.strip_prefix(prefix).is_some_and(|rest| rest.starts_with('/') || rest == ".rs")
+        path.strip_prefix(prefix)
+            .is_some_and(|rest| rest.starts_with('/') || rest == ".rs")
     });
     if !may_be_unsafe && (has_word(&code, "unsafe") || code.contains("allow(unsafe_code)")) {
         found.push(format!("{path}: unsafe code is not allowed here"));
@@ -42,7 +52,9 @@ fn problems(path: &str, text: &str) -> Vec<String> {
         ));
     }
     if code.contains("todo!") || code.contains("unimplemented!") {
-        found.push(format!("{path}: contains an unimplemented placeholder macro"));
+        found.push(format!(
+            "{path}: contains an unimplemented placeholder macro"
+        ));
     }
     for mark in TODO_MARKERS.iter().filter(|mark| has_word(&comments, mark)) {
         found.push(format!("{path}: {mark} in a comment"));
@@ -50,19 +62,37 @@ fn problems(path: &str, text: &str) -> Vec<String> {
     found
 }
 
-/// Returns the paths that a document references: relative link targets, resolved from the document's directory, and `quoted/paths` that start with a crate directory, resolved from the root.
+/// Returns the paths that a document references: relative link targets, resolved from the
+/// document's directory, and `quoted/paths` that start with a crate directory, resolved from the
+/// root.
 fn referenced_paths(document: &str, text: &str) -> Vec<PathBuf> {
-    let dir = root().join(document).parent().map(Path::to_path_buf).unwrap_or_default();
-    let links = text.split("](").skip(1).filter_map(|tail| tail.split([')', '#', ' ']).next());
-    let links = links.filter(|link| !link.is_empty() && !link.contains(':')).map(|link| dir.join(link));
+    let dir = root()
+        .join(document)
+        .parent()
+        .map(Path::to_path_buf)
+        .unwrap_or_default();
+    let links = text
+        .split("](")
+        .skip(1)
+        .filter_map(|tail| tail.split([')', '#', ' ']).next());
+    let links = links
+        .filter(|link| !link.is_empty() && !link.contains(':'))
+        .map(|link| dir.join(link));
     let is_path = |quoted: &&str| {
-        quoted.chars().all(|next| next.is_ascii_alphanumeric() || "/_-.".contains(next))
+        quoted
+            .chars()
+            .all(|next| next.is_ascii_alphanumeric() || "/_-.".contains(next))
             && quoted.starts_with(|next: char| next.is_ascii_lowercase())
             && quoted
                 .match_indices('/')
                 .any(|(at, _)| root().join(&quoted[..at]).join("Cargo.toml").is_file())
     };
-    let quoted = text.split('`').skip(1).step_by(2).filter(is_path).map(|path| root().join(path));
+    let quoted = text
+        .split('`')
+        .skip(1)
+        .step_by(2)
+        .filter(is_path)
+        .map(|path| root().join(path));
     links.chain(quoted).collect()
 }
 
@@ -70,7 +100,9 @@ fn referenced_paths(document: &str, text: &str) -> Vec<PathBuf> {
 fn paths_in_documents_exist() {
     let mut missing = Vec::new();
     for (document, text) in files("md") {
-        let lost = referenced_paths(&document, &text).into_iter().filter(|path| !path.exists());
+        let lost = referenced_paths(&document, &text)
+            .into_iter()
+            .filter(|path| !path.exists());
         missing.extend(lost.map(|path| format!("{document} names {}", path.display())));
     }
     assert!(missing.is_empty(), "\n  {}", missing.join("\n  "));
@@ -87,27 +119,39 @@ fn paths_in_documents_exist() {
 /// Returns the names of a directory's entries, without extensions.
 fn stems(dir: &str) -> BTreeSet<String> {
     let entries = fs::read_dir(root().join(dir)).expect("a readable directory");
-    let stem = |path: PathBuf| path.file_stem().map(|stem| stem.to_string_lossy().into_owned());
-    entries.filter_map(|entry| stem(entry.expect("an entry").path())).collect()
+    let stem = |path: PathBuf| {
+        path.file_stem()
+            .map(|stem| stem.to_string_lossy().into_owned())
+    };
+    entries
+        .filter_map(|entry| stem(entry.expect("an entry").path()))
+        .collect()
 }
 
-/// A target without a corpus is not replayed by `cargo test`, and a corpus without a target is not fuzzed.
+/// A target without a corpus is not replayed by `cargo test`, and a corpus without a target is not
+/// fuzzed.
 #[test]
 fn every_fuzz_target_has_program_corpus_and_replay_test() {
-    let manifest =
-        fs::read_to_string(root().join("fuzz/Cargo.toml")).expect("the manifest of the fuzz targets");
-    let programs = manifest
-        .lines()
-        .filter_map(|line| line.strip_prefix("path = \"fuzz_targets/")?.strip_suffix(".rs\""));
+    let manifest = fs::read_to_string(root().join("fuzz/Cargo.toml"))
+        .expect("the manifest of the fuzz targets");
+    let programs = manifest.lines().filter_map(|line| {
+        line.strip_prefix("path = \"fuzz_targets/")?
+            .strip_suffix(".rs\"")
+    });
     let programs: BTreeSet<String> = programs.map(str::to_owned).collect();
-    let sources = files("rs").into_iter().filter(|(path, _)| path.ends_with("/fuzz.rs"));
+    let sources = files("rs")
+        .into_iter()
+        .filter(|(path, _)| path.ends_with("/fuzz.rs"));
     let text: String = sources.map(|(_, text)| text).collect();
     let calls = text
         .split("replay(")
         .skip(1)
         .filter_map(|tail| tail.trim_start().strip_prefix('"')?.split('"').next());
     let replayed: BTreeSet<String> = calls.map(str::to_owned).collect();
-    assert!(programs.contains("types_messages"), "no fuzz targets were read from the manifest");
+    assert!(
+        programs.contains("types_messages"),
+        "no fuzz targets were read from the manifest"
+    );
     assert_eq!(programs, stems("fuzz/fuzz_targets"));
     assert_eq!(programs, stems("fuzz/corpus"));
     assert_eq!(programs, replayed);
@@ -116,8 +160,14 @@ fn every_fuzz_target_has_program_corpus_and_replay_test() {
 #[test]
 fn every_file_follows_the_lint_rules() {
     let files = files("rs");
-    assert!(files.iter().any(|(path, _)| path == "types/src/ids.rs"), "no source files were found");
-    let found: Vec<String> = files.iter().flat_map(|(path, text)| problems(path, text)).collect();
+    assert!(
+        files.iter().any(|(path, _)| path == "types/src/ids.rs"),
+        "no source files were found"
+    );
+    let found: Vec<String> = files
+        .iter()
+        .flat_map(|(path, text)| problems(path, text))
+        .collect();
     assert!(found.is_empty(), "\n  {}", found.join("\n  "));
 }
 
@@ -126,19 +176,34 @@ fn lint_rules_have_no_false_results() {
     let faults = |path: &str, body: &str| problems(path, &format!("//! Head.\n{body}")).len();
     assert_eq!(faults("node/src/log.rs", "fn f() { unsafe { g() } }"), 1);
     assert_eq!(faults("node/src/log.rs", "#![allow(unsafe_code)]"), 1);
-    assert_eq!(faults("node/src/disk/ring.rs", "fn f() { unsafe { g() } }"), 0);
+    assert_eq!(
+        faults("node/src/disk/ring.rs", "fn f() { unsafe { g() } }"),
+        0
+    );
     assert_eq!(faults("node/src/disk.rs", "fn f() { unsafe { g() } }"), 0);
-    assert_eq!(faults("node/src/disks/ring.rs", "fn f() { unsafe { g() } }"), 1);
     assert_eq!(
-        faults("node/src/log.rs", "// unsafe\nconst A: &str = \"unsafe \\\" unsafe\"; /* unsafe */"),
+        faults("node/src/disks/ring.rs", "fn f() { unsafe { g() } }"),
+        1
+    );
+    assert_eq!(
+        faults(
+            "node/src/log.rs",
+            "// unsafe\nconst A: &str = \"unsafe \\\" unsafe\"; /* unsafe */"
+        ),
         0
     );
     assert_eq!(
-        faults("node/src/log.rs", "const A: &str = r#\"a\" unsafe\"#; const B: char = '\"'; fn f<'a>() {}"),
+        faults(
+            "node/src/log.rs",
+            "const A: &str = r#\"a\" unsafe\"#; const B: char = '\"'; fn f<'a>() {}"
+        ),
         0
     );
     assert_eq!(
-        faults("node/src/log.rs", "const B: char = '\"'; fn f() { unsafe { g() } } const C: char = '\"';"),
+        faults(
+            "node/src/log.rs",
+            "const B: char = '\"'; fn f() { unsafe { g() } } const C: char = '\"';"
+        ),
         1
     );
     assert_eq!(faults("node/src/log.rs", "fn f() { todo!() }"), 1);

@@ -17,30 +17,50 @@ const THUMBPRINTS_MAX: usize = 5;
 const TEXT_MAX: usize = 255;
 
 fn validate_provider(provider: &OidcProvider) -> Result<(), IamError> {
-    let is_digest = |text: &String| text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_digest =
+        |text: &String| text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let is_audience = |text: &String| (1..=TEXT_MAX).contains(&text.chars().count());
     if provider.client_ids.len() > CLIENT_IDS_MAX {
-        return Err(IamError::quota("ClientIdsPerOpenIdConnectProvider", CLIENT_IDS_MAX));
+        return Err(IamError::quota(
+            "ClientIdsPerOpenIdConnectProvider",
+            CLIENT_IDS_MAX,
+        ));
     }
     if provider.thumbprints.len() > THUMBPRINTS_MAX {
-        return Err(IamError::quota("ThumbprintsPerOpenIdConnectProvider", THUMBPRINTS_MAX));
+        return Err(IamError::quota(
+            "ThumbprintsPerOpenIdConnectProvider",
+            THUMBPRINTS_MAX,
+        ));
     }
     if !provider.thumbprints.iter().all(is_digest) {
-        return Err(IamError::InvalidInput("A thumbprint must be 40 hexadecimal digits.".to_owned()));
+        return Err(IamError::InvalidInput(
+            "A thumbprint must be 40 hexadecimal digits.".to_owned(),
+        ));
     }
     if !provider.client_ids.iter().all(is_audience) {
-        return Err(IamError::InvalidInput(format!("A client ID must be 1 to {TEXT_MAX} characters long.")));
+        return Err(IamError::InvalidInput(format!(
+            "A client ID must be 1 to {TEXT_MAX} characters long."
+        )));
     }
     check_tags(&provider.tags)
 }
 
 /// Returns the issuer URL without its scheme and trailing slash.
 fn issuer_name(url: &str) -> Result<&str, IamError> {
-    let name = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
-    let name = name.map(|name| name.strip_suffix('/').unwrap_or(name)).unwrap_or_default();
+    let name = url
+        .strip_prefix("https://")
+        .or_else(|| url.strip_prefix("http://"));
+    let name = name
+        .map(|name| name.strip_suffix('/').unwrap_or(name))
+        .unwrap_or_default();
     let is_plain = |byte: u8| byte.is_ascii_graphic() && !b"?#@\\\"<>".contains(&byte);
-    if name.is_empty() || name.starts_with('/') || url.len() > TEXT_MAX || !name.bytes().all(is_plain) {
-        let text = "Invalid Open ID Connect Provider URL: it must be the token issuer, such as https://login.example.org/realms/lab";
+    if name.is_empty()
+        || name.starts_with('/')
+        || url.len() > TEXT_MAX
+        || !name.bytes().all(is_plain)
+    {
+        let text = "Invalid Open ID Connect Provider URL: it must be the token issuer, such as \
+             https://login.example.org/realms/lab";
         return Err(IamError::ValidationError(text.to_owned()));
     }
     Ok(name)
@@ -53,18 +73,26 @@ impl Directory {
 
     /// Sets or removes the account alias.
     pub fn set_alias(&self, alias: Option<&str>) -> Result<Changes, IamError> {
-        let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-        if alias.is_some_and(|alias| !(3..=63).contains(&alias.len()) || !alias.bytes().all(is_plain)) {
+        let is_plain =
+            |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+        if alias
+            .is_some_and(|alias| !(3..=63).contains(&alias.len()) || !alias.bytes().all(is_plain))
+        {
             let text = "An account alias must be 3 to 63 lower-case letters, digits or hyphens.";
             return Err(IamError::ValidationError(text.to_owned()));
         }
-        Changes::put(&Account { alias: alias.map(str::to_owned) })
+        Changes::put(&Account {
+            alias: alias.map(str::to_owned),
+        })
     }
 
     /// Looks up an identity provider by ARN.
     pub fn provider(&self, arn: &str) -> Result<&OidcProvider, IamError> {
-        let missing = || IamError::NoSuchEntity(format!("OpenIDConnect Provider not found for arn {arn}"));
-        self.providers().find(|provider| provider.arn() == arn).ok_or_else(missing)
+        let missing =
+            || IamError::NoSuchEntity(format!("OpenIDConnect Provider not found for arn {arn}"));
+        self.providers()
+            .find(|provider| provider.arn() == arn)
+            .ok_or_else(missing)
     }
 
     /// Registers an identity provider whose tokens the account trusts.
@@ -86,12 +114,18 @@ impl Directory {
             tags,
         };
         validate_provider(&provider)?;
-        if self.providers.contains_key(&provider.name.to_ascii_lowercase()) {
+        if self
+            .providers
+            .contains_key(&provider.name.to_ascii_lowercase())
+        {
             let text = format!("Provider with url {url} already exists.");
             return Err(IamError::EntityAlreadyExists(text));
         }
         if self.providers.len() >= PROVIDERS_MAX {
-            return Err(IamError::quota("OpenIdConnectProvidersPerAccount", PROVIDERS_MAX));
+            return Err(IamError::quota(
+                "OpenIdConnectProvidersPerAccount",
+                PROVIDERS_MAX,
+            ));
         }
         Ok((Changes::put(&provider)?, provider))
     }

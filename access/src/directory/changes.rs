@@ -1,4 +1,5 @@
-//! Changes to IAM documents and access keys. They are computed here, and the caller commits them atomically.
+//! Changes to IAM documents and access keys. They are computed here, and the caller commits them
+//! atomically.
 
 use super::documents::{Document, key};
 use super::error::IamError;
@@ -20,7 +21,8 @@ pub enum KeyChange {
     /// Records the new name of the key's user.
     Rename(String),
     Remove,
-    /// Disables the key and destroys its secret. The record stays, because the key is its user's owner id.
+    /// Disables the key and destroys its secret. The record stays, because the key is its user's
+    /// owner id.
     Retire,
 }
 
@@ -45,8 +47,8 @@ impl Changes {
     }
 
     pub(super) fn and_put<D: Document>(mut self, document: &D) -> Result<Self, IamError> {
-        let text =
-            serde_json::to_string(document).map_err(|error| IamError::InvalidInput(error.to_string()))?;
+        let text = serde_json::to_string(document)
+            .map_err(|error| IamError::InvalidInput(error.to_string()))?;
         self.documents.push((key::<D>(document.name()), Some(text)));
         Ok(self)
     }

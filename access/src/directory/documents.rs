@@ -1,4 +1,5 @@
-//! The stored form of IAM entities: one JSON document per user, group, role, managed policy and identity provider.
+//! The stored form of IAM entities: one JSON document per user, group, role, managed policy and
+//! identity provider.
 //!
 //! Fields may be added; those missing from an older document default to empty.
 
@@ -27,7 +28,12 @@ pub trait Document: Serialize + DeserializeOwned {
     }
 
     fn arn(&self) -> String {
-        format!("arn:aws:iam::{ACCOUNT}:{}{}{}", Self::resource(), self.path(), self.name())
+        format!(
+            "arn:aws:iam::{ACCOUNT}:{}{}{}",
+            Self::resource(),
+            self.path(),
+            self.name()
+        )
     }
 }
 
@@ -63,7 +69,11 @@ pub struct Entity {
 
 impl Entity {
     fn path(&self) -> &str {
-        if self.path.is_empty() { "/" } else { &self.path }
+        if self.path.is_empty() {
+            "/"
+        } else {
+            &self.path
+        }
     }
 }
 
@@ -78,7 +88,8 @@ pub struct User {
     pub groups: BTreeSet<String>,
     /// Access keys and their creation times, in seconds since the Unix epoch.
     pub keys: BTreeMap<String, u64>,
-    /// The owner id of a user created by `tenfour admin user add`: its first access key, even after that key is deleted. Buckets, quotas, ACLs and `CanonicalUser` refer to it.
+    /// The owner id of a user created by `tenfour admin user add`: its first access key, even after
+    /// that key is deleted. Buckets, quotas, ACLs and `CanonicalUser` refer to it.
     pub owner: Option<String>,
 }
 
@@ -97,7 +108,8 @@ pub struct Role {
     pub description: Option<String>,
     /// The trust policy, which says who may assume the role.
     pub trust: String,
-    /// The principals of `trust`. Empty if an earlier release stored it: they are then matched by ARN.
+    /// The principals of `trust`. Empty if an earlier release stored it: they are then matched by
+    /// ARN.
     #[serde(skip_serializing_if = "PrincipalIds::is_empty")]
     pub trust_ids: PrincipalIds,
     /// Maximum session duration in seconds.
@@ -139,7 +151,8 @@ pub struct PolicyVersion {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OidcProvider {
-    /// The issuer without its scheme, such as `login.example.org/realms/lab`. Policies refer to the provider by this name.
+    /// The issuer without its scheme, such as `login.example.org/realms/lab`. Policies refer to the
+    /// provider by this name.
     pub name: String,
     /// The issuer as it appears in tokens.
     pub url: String,
@@ -194,7 +207,11 @@ impl Document for ManagedPolicy {
 
     fn arn(&self) -> String {
         let account = if self.is_builtin { "aws" } else { ACCOUNT };
-        format!("arn:aws:iam::{account}:policy{}{}", self.path(), self.name())
+        format!(
+            "arn:aws:iam::{account}:policy{}{}",
+            self.path(),
+            self.name()
+        )
     }
 }
 
@@ -221,6 +238,8 @@ impl Document for Account {
 impl ManagedPolicy {
     /// Returns the document of the default version.
     pub fn text(&self) -> &str {
-        self.versions.get(&self.default).map_or("", |version| version.text.as_str())
+        self.versions
+            .get(&self.default)
+            .map_or("", |version| version.text.as_str())
     }
 }

@@ -49,7 +49,9 @@ impl IamError {
             Self::NoSuchEntity(_) => 404,
             Self::EntityAlreadyExists(_) | Self::DeleteConflict(_) | Self::LimitExceeded(_) => 409,
             Self::AccessDenied(_) => 403,
-            Self::MalformedPolicyDocument(_) | Self::InvalidInput(_) | Self::ValidationError(_) => 400,
+            Self::MalformedPolicyDocument(_) | Self::InvalidInput(_) | Self::ValidationError(_) => {
+                400
+            }
         }
     }
 

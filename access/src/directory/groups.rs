@@ -10,13 +10,19 @@ use super::users::EntitySpec;
 impl Directory {
     pub fn group(&self, name: &str) -> Result<&Group, IamError> {
         let entry = self.groups.get(&name.to_ascii_lowercase());
-        let missing = || IamError::NoSuchEntity(format!("The group with name {name} cannot be found."));
+        let missing =
+            || IamError::NoSuchEntity(format!("The group with name {name} cannot be found."));
         entry.map(|entry| &entry.document).ok_or_else(missing)
     }
 
     pub fn members<'a>(&'a self, group: &Group) -> impl Iterator<Item = &'a User> {
-        let members = self.indexes.members.get(&group.entity.name.to_ascii_lowercase());
-        members.filter_map(|name| self.users.get(name)).map(|entry| &entry.document)
+        let members = self
+            .indexes
+            .members
+            .get(&group.entity.name.to_ascii_lowercase());
+        members
+            .filter_map(|name| self.users.get(name))
+            .map(|entry| &entry.document)
     }
 
     pub fn groups_of<'a>(&'a self, user: &'a User) -> impl Iterator<Item = &'a Group> {
@@ -30,13 +36,18 @@ impl Directory {
     ) -> Result<(Changes, Group), IamError> {
         let entity = spec.entity("groupName", LONG_NAME_MAX, "AGPA", creation)?;
         self.check_group_name_free(&entity.name)?;
-        let group = Group { entity, ..Group::default() };
+        let group = Group {
+            entity,
+            ..Group::default()
+        };
         Ok((Changes::put(&group)?, group))
     }
 
     fn check_group_name_free(&self, name: &str) -> Result<(), IamError> {
         if self.groups.contains_key(&name.to_ascii_lowercase()) {
-            return Err(IamError::EntityAlreadyExists(format!("Group with name {name} already exists.")));
+            return Err(IamError::EntityAlreadyExists(format!(
+                "Group with name {name} already exists."
+            )));
         }
         Ok(())
     }
@@ -63,7 +74,9 @@ impl Directory {
             return Changes::put(&group);
         }
         self.check_group_name_free(&group.entity.name)?;
-        let mut changes = Changes::default().and_remove::<Group>(&old_name).and_put(&group)?;
+        let mut changes = Changes::default()
+            .and_remove::<Group>(&old_name)
+            .and_put(&group)?;
         for member in self.members(self.group(name)?) {
             let mut member = member.clone();
             member.groups.remove(&old_name.to_ascii_lowercase());
@@ -85,6 +98,8 @@ impl Directory {
         } else {
             return Ok(Changes::remove(group));
         };
-        Err(IamError::DeleteConflict(format!("Cannot delete entity, must {prerequisite} first.")))
+        Err(IamError::DeleteConflict(format!(
+            "Cannot delete entity, must {prerequisite} first."
+        )))
     }
 }

@@ -29,14 +29,21 @@ pub struct Identity {
     pub boundary: Option<Arc<NamedPolicy>>,
     /// The session policies.
     pub session: Vec<Arc<NamedPolicy>>,
-    /// The access key under which this identity owns buckets. IAM users have none: their buckets belong to root, as on Amazon S3 they belong to the account.
+    /// The access key under which this identity owns buckets. IAM users have none: their buckets
+    /// belong to root, as on Amazon S3 they belong to the account.
     pub owner: Option<String>,
 }
 
 impl Identity {
     fn new(principal: Principal) -> Self {
         let owner = principal.canonical_id.clone();
-        Self { principal, policies: Vec::new(), boundary: None, session: Vec::new(), owner }
+        Self {
+            principal,
+            policies: Vec::new(),
+            boundary: None,
+            session: Vec::new(),
+            owner,
+        }
     }
 
     /// Returns the root identity for this access key.
@@ -86,19 +93,25 @@ impl SessionCache {
         if cache.len() >= SESSIONS_MAX {
             cache.clear();
         }
-        cache.insert(session.access_key.clone(), (session.clone(), identity.clone()));
+        cache.insert(
+            session.access_key.clone(),
+            (session.clone(), identity.clone()),
+        );
         Some(identity)
     }
 }
 
 /// Parses an identity policy. An unparsable one is replaced by a policy that denies everything.
 fn compile_policy(name: String, text: &str) -> Option<Arc<NamedPolicy>> {
-    let policy = Policy::parse_identity(text).or_else(|_| Policy::parse_identity(DENY_ALL_POLICY)).ok()?;
+    let policy = Policy::parse_identity(text)
+        .or_else(|_| Policy::parse_identity(DENY_ALL_POLICY))
+        .ok()?;
     Some(Arc::new(NamedPolicy { name, policy }))
 }
 
 impl Directory {
-    /// Returns the identity of a user, or of a session of a role. Fails for groups, which are not principals.
+    /// Returns the identity of a user, or of a session of a role. Fails for groups, which are not
+    /// principals.
     pub fn identity(&self, holder: PolicyHolder<'_>) -> Result<Arc<Identity>, IamError> {
         let found = match holder {
             PolicyHolder::User(name) => {
@@ -114,17 +127,22 @@ impl Directory {
                 None
             }
         };
-        found.ok_or_else(|| IamError::InvalidInput("The entity's policies cannot be parsed.".to_owned()))
+        found.ok_or_else(|| {
+            IamError::InvalidInput("The entity's policies cannot be parsed.".to_owned())
+        })
     }
 
     /// Returns the identity of a user. `user` must be in lower case.
     pub(super) fn identity_by_name(&self, user: &str) -> Option<Arc<Identity>> {
         let entry = self.users.get(user)?;
-        entry.compiled.get_or_init(&self.generation, || self.user_identity(&entry.document).map(Arc::new))
+        entry.compiled.get_or_init(&self.generation, || {
+            self.user_identity(&entry.document).map(Arc::new)
+        })
     }
 
     fn user_identity(&self, user: &User) -> Option<Identity> {
-        let mut policies = self.compile_policies(&user.rights, &format!("user {}", user.entity.name))?;
+        let mut policies =
+            self.compile_policies(&user.rights, &format!("user {}", user.entity.name))?;
         for group in &user.groups {
             let Entry { document, compiled } = self.groups.get(group)?;
             let name = format!("group {}", document.entity.name);
@@ -132,13 +150,21 @@ impl Directory {
             policies.extend(compiled.get_or_init(&self.generation, compile)?);
         }
         let boundary = self.compile_boundary(user.boundary.as_deref())?;
-        Some(Identity { policies, boundary, ..Identity::user(user) })
+        Some(Identity {
+            policies,
+            boundary,
+            ..Identity::user(user)
+        })
     }
 
-    /// Returns the tags of a user or of an assumed role. A federated user inherits its issuer's tags.
+    /// Returns the tags of a user or of an assumed role. A federated user inherits its issuer's
+    /// tags.
     pub fn tags_of(&self, principal: &Principal) -> Option<&BTreeMap<String, String>> {
         let principal = principal.issuer.as_deref().unwrap_or(principal);
-        let role = principal.role.as_ref().and_then(|arn| arn.rsplit('/').next());
+        let role = principal
+            .role
+            .as_ref()
+            .and_then(|arn| arn.rsplit('/').next());
         let entity = match (role, &principal.name) {
             (Some(role), _) => &self.role(role).ok()?.entity,
             (None, Some(user)) => &self.user(user).ok()?.entity,
@@ -147,21 +173,33 @@ impl Directory {
         Some(&entity.tags)
     }
 
-    /// Returns the identity of a session, or `None` if its user, its role or one of its policies no longer exists.
+    /// Returns the identity of a session, or `None` if its user, its role or one of its policies no
+    /// longer exists.
     pub(super) fn session_identity(&self, session: &Session) -> Option<Identity> {
         let subject = match &session.of {
-            SessionSubject::User { access_key, .. } => (*self.identity_for_key(access_key)?).clone(),
-            SessionSubject::Role { role, id, name } => self.role_identity(role, id, name)?,
-            SessionSubject::Federated { access_key, name, .. } => {
-                self.federated_identity(access_key, name)?
+            SessionSubject::User { access_key, .. } => {
+                (*self.identity_for_key(access_key)?).clone()
             }
+            SessionSubject::Role { role, id, name } => self.role_identity(role, id, name)?,
+            SessionSubject::Federated {
+                access_key, name, ..
+            } => self.federated_identity(access_key, name)?,
         };
-        let limits = session.policies.iter().map(|text| compile_policy("the session".to_owned(), text));
+        let limits = session
+            .policies
+            .iter()
+            .map(|text| compile_policy("the session".to_owned(), text));
         let mut limits: Vec<Arc<NamedPolicy>> = limits.collect::<Option<_>>()?;
         if limits.is_empty() && matches!(session.of, SessionSubject::Federated { .. }) {
-            limits.push(compile_policy("the session, which has no policy,".to_owned(), EMPTY_POLICY)?);
+            limits.push(compile_policy(
+                "the session, which has no policy,".to_owned(),
+                EMPTY_POLICY,
+            )?);
         }
-        Some(Identity { session: limits, ..subject })
+        Some(Identity {
+            session: limits,
+            ..subject
+        })
     }
 
     /// A federated user, with the policies and buckets of its issuer.
@@ -176,7 +214,10 @@ impl Directory {
             canonical_id: issuer.principal.canonical_id.clone(),
             issuer: Some(Arc::new(issuer.principal.clone())),
         };
-        Some(Identity { principal, ..issuer })
+        Some(Identity {
+            principal,
+            ..issuer
+        })
     }
 
     fn role_identity(&self, role: &str, id: &str, session: &str) -> Option<Identity> {
@@ -198,7 +239,11 @@ impl Directory {
             let policies =
                 self.compile_policies(&document.rights, &format!("role {}", document.entity.name))?;
             let boundary = self.compile_boundary(document.boundary.as_deref())?;
-            Some(Arc::new(Identity { policies, boundary, ..Identity::new(principal) }))
+            Some(Arc::new(Identity {
+                policies,
+                boundary,
+                ..Identity::new(principal)
+            }))
         };
         let mut identity = Arc::unwrap_or_clone(compiled.get_or_init(&self.generation, compile)?);
         identity.principal.arn = session_arn(document, session);
@@ -206,17 +251,27 @@ impl Directory {
         Some(identity)
     }
 
-    fn compile_policies(&self, permissions: &PolicySet, holder: &str) -> Option<Vec<Arc<NamedPolicy>>> {
+    fn compile_policies(
+        &self,
+        permissions: &PolicySet,
+        holder: &str,
+    ) -> Option<Vec<Arc<NamedPolicy>>> {
         let inline = permissions
             .inline
             .iter()
             .map(|(name, text)| compile_policy(format!("policy {name} of the {holder}"), text));
-        let attached = permissions.attached.iter().map(|arn| self.compile_managed(arn));
+        let attached = permissions
+            .attached
+            .iter()
+            .map(|arn| self.compile_managed(arn));
         inline.chain(attached).collect()
     }
 
     /// Returns `Some(None)` if there is no boundary, and `None` if it cannot be resolved.
-    #[expect(clippy::option_option, reason = "distinguishes no boundary from an unparsable one")]
+    #[expect(
+        clippy::option_option,
+        reason = "distinguishes no boundary from an unparsable one"
+    )]
     fn compile_boundary(&self, arn: Option<&str>) -> Option<Option<Arc<NamedPolicy>>> {
         match arn {
             Some(arn) => self.compile_managed(arn).map(Some),

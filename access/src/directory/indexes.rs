@@ -10,7 +10,8 @@ pub(super) struct Relation(SharedMap<(String, String), ()>);
 
 impl Relation {
     pub(super) fn set(&mut self, from: &str, to: &str, is_related: bool) {
-        self.0.set((from.to_owned(), to.to_owned()), is_related.then_some(()));
+        self.0
+            .set((from.to_owned(), to.to_owned()), is_related.then_some(()));
     }
 
     /// Returns the values related to `from`, in sorted order.
@@ -28,7 +29,8 @@ pub(super) struct Indexes {
     pub(super) credentials: SharedMap<String, StoredCredential>,
     /// From an access key to the users whose documents list it.
     pub(super) listed_by: Relation,
-    /// From a name to the keys that no document lists and that have it as their display name or access key.
+    /// From a name to the keys that no document lists and that have it as their display name or
+    /// access key.
     pub(super) claims: Relation,
     /// From a key that no document lists to its implicit entry among the users.
     pub(super) implicit_users: SharedMap<String, String>,
@@ -49,8 +51,17 @@ pub(super) struct StoredCredential {
 
 impl Indexes {
     pub(super) fn credential<'a>(&'a self, access_key: &'a str) -> Option<Credential<'a>> {
-        let StoredCredential { display_name, is_enabled, is_root } = self.credentials.get(access_key)?;
-        Some(Credential { access_key, display_name, is_enabled: *is_enabled, is_root: *is_root })
+        let StoredCredential {
+            display_name,
+            is_enabled,
+            is_root,
+        } = self.credentials.get(access_key)?;
+        Some(Credential {
+            access_key,
+            display_name,
+            is_enabled: *is_enabled,
+            is_root: *is_root,
+        })
     }
 
     /// Whether the key needs an implicit user.
@@ -59,17 +70,33 @@ impl Indexes {
     }
 
     pub(super) fn set_user(&mut self, name: &str, user: &User, is_present: bool) {
-        user.key_records().for_each(|access_key| self.listed_by.set(access_key, name, is_present));
-        user.groups.iter().for_each(|group| self.members.set(group, name, is_present));
+        user.key_records()
+            .for_each(|access_key| self.listed_by.set(access_key, name, is_present));
+        user.groups
+            .iter()
+            .for_each(|group| self.members.set(group, name, is_present));
         self.count_uses(&user.rights, user.boundary.as_ref(), is_present);
     }
 
-    pub(super) fn count_uses(&mut self, permissions: &PolicySet, boundary: Option<&String>, is_added: bool) {
+    pub(super) fn count_uses(
+        &mut self,
+        permissions: &PolicySet,
+        boundary: Option<&String>,
+        is_added: bool,
+    ) {
         let attached = permissions.attached.iter().map(|arn| (arn, false));
         for (arn, is_boundary) in attached.chain(boundary.map(|arn| (arn, true))) {
             let mut uses = self.uses.get(arn).copied().unwrap_or_default();
-            let count = if is_boundary { &mut uses.1 } else { &mut uses.0 };
-            *count = if is_added { *count + 1 } else { count.saturating_sub(1) };
+            let count = if is_boundary {
+                &mut uses.1
+            } else {
+                &mut uses.0
+            };
+            *count = if is_added {
+                *count + 1
+            } else {
+                count.saturating_sub(1)
+            };
             self.uses.set(arn.clone(), (uses != (0, 0)).then_some(uses));
         }
     }

@@ -1,6 +1,7 @@
 //! Access keys: their holders, and operations on them.
 //!
-//! A key that no document lists belongs to a user created by `tenfour admin user add`. Such a user gets a document when it is first modified.
+//! A key that no document lists belongs to a user created by `tenfour admin user add`. Such a user
+//! gets a document when it is first modified.
 
 use super::changes::{Changes, CreationInfo, KeyChange};
 use super::documents::{Entity, User};
@@ -32,21 +33,29 @@ impl User {
 
     /// Returns the user's access keys, including the retired one, if any.
     pub fn key_records(&self) -> impl Iterator<Item = &String> {
-        self.keys.keys().chain(self.owner.iter().filter(|owner| self.has_retired(owner)))
+        self.keys
+            .keys()
+            .chain(self.owner.iter().filter(|owner| self.has_retired(owner)))
     }
 }
 
 impl Directory {
-    /// Resolves the holder of each key. `keys` must be sorted, and include every key that competes for a name with one of them.
+    /// Resolves the holder of each key. `keys` must be sorted, and include every key that competes
+    /// for a name with one of them.
     pub(super) fn add_keys(&mut self, keys: &[Credential<'_>], indexes: &Indexes) {
         let mut names: BTreeMap<String, usize> = BTreeMap::new();
         for key in keys.iter().filter(|key| indexes.is_unlisted(key)) {
-            *names.entry(key.display_name.to_ascii_lowercase()).or_default() += 1;
+            *names
+                .entry(key.display_name.to_ascii_lowercase())
+                .or_default() += 1;
         }
         for key in keys {
             let name = key.display_name.to_ascii_lowercase();
             let user = if key.is_root {
-                self.roots.insert(key.access_key.to_owned(), Arc::new(Identity::root(key.access_key)));
+                self.roots.insert(
+                    key.access_key.to_owned(),
+                    Arc::new(Identity::root(key.access_key)),
+                );
                 None
             } else if let Some(name) = indexes.listed_by.get(key.access_key).last() {
                 Some(name.clone())
@@ -57,13 +66,21 @@ impl Directory {
                 let is_unique = names.get(&name) == Some(&1) && !self.users.contains_key(&name);
                 let has_valid_name = is_unique && is_user_name(key.display_name);
                 Some(self.add_implicit_user(
-                    if has_valid_name { key.display_name } else { key.access_key },
+                    if has_valid_name {
+                        key.display_name
+                    } else {
+                        key.access_key
+                    },
                     key.access_key,
                 ))
             };
             let holder = user.as_ref().and_then(|name| self.users.get(name));
-            let is_retired = holder.is_some_and(|holder| holder.document.has_retired(key.access_key));
-            let key_holder = KeyHolder { user, is_enabled: key.is_enabled && !is_retired };
+            let is_retired =
+                holder.is_some_and(|holder| holder.document.has_retired(key.access_key));
+            let key_holder = KeyHolder {
+                user,
+                is_enabled: key.is_enabled && !is_retired,
+            };
             self.keys.insert(key.access_key.to_owned(), key_holder);
         }
     }
@@ -77,42 +94,64 @@ impl Directory {
             ..Entity::default()
         };
         let keys = BTreeMap::from([(access_key.to_owned(), 0)]);
-        let user = User { entity, keys, owner: Some(access_key.to_owned()), ..User::default() };
+        let user = User {
+            entity,
+            keys,
+            owner: Some(access_key.to_owned()),
+            ..User::default()
+        };
         let mut entry_key = name.to_ascii_lowercase();
         if self.users.contains_key(&entry_key) {
-            // Two access keys may differ only in case. The upper-case `KEY` keeps any other name from matching this entry.
+            // Two access keys may differ only in case. The upper-case `KEY` keeps any other name
+            // from matching this entry.
             entry_key = format!("{entry_key}/KEY/{access_key}");
         }
         self.users.insert(entry_key.clone(), user.into());
-        self.indexes.implicit_users.insert(access_key.to_owned(), entry_key.clone());
+        self.indexes
+            .implicit_users
+            .insert(access_key.to_owned(), entry_key.clone());
         entry_key
     }
 
     /// Returns the user that holds a key, or `None` for root's keys and unknown keys.
     pub fn holder_of(&self, access_key: &str) -> Option<&User> {
         let key_holder = self.keys.get(access_key)?;
-        self.users.get(key_holder.user.as_ref()?).map(|entry| &entry.document)
+        self.users
+            .get(key_holder.user.as_ref()?)
+            .map(|entry| &entry.document)
     }
 
-    /// The id under which the holder of a key owns buckets; `None` for IAM users, whose buckets are root's.
+    /// The id under which the holder of a key owns buckets; `None` for IAM users, whose buckets are
+    /// root's.
     pub fn owner_id<'a>(&'a self, access_key: &'a str) -> Option<&'a str> {
-        self.holder_of(access_key).map_or(Some(access_key), |holder| holder.owner.as_deref())
+        self.holder_of(access_key)
+            .map_or(Some(access_key), |holder| holder.owner.as_deref())
     }
 
     /// The stored key records of a user, including a retired key.
     pub(super) fn records_of<'a>(&'a self, user: &'a User) -> impl Iterator<Item = &'a str> {
-        user.key_records().map(String::as_str).filter(|key| self.keys.contains_key(*key))
+        user.key_records()
+            .map(String::as_str)
+            .filter(|key| self.keys.contains_key(*key))
     }
 
     pub fn keys_of<'a>(&'a self, user: &'a User) -> impl Iterator<Item = KeyView<'a>> {
         user.keys.iter().filter_map(|(access_key, created_s)| {
             let is_enabled = self.keys.get(access_key)?.is_enabled;
-            Some(KeyView { access_key, is_enabled, created_s: *created_s })
+            Some(KeyView {
+                access_key,
+                is_enabled,
+                created_s: *created_s,
+            })
         })
     }
 
     pub fn root_keys(&self) -> impl Iterator<Item = KeyView<'_>> {
-        self.roots.keys().map(|access_key| KeyView { access_key, is_enabled: true, created_s: 0 })
+        self.roots.keys().map(|access_key| KeyView {
+            access_key,
+            is_enabled: true,
+            created_s: 0,
+        })
     }
 
     /// Adds an access key to a user.
@@ -136,34 +175,55 @@ impl Directory {
     }
 
     /// Enables or disables an access key.
-    pub fn enable_key(&self, user: &str, access_key: &str, is_enabled: bool) -> Result<Changes, IamError> {
+    pub fn enable_key(
+        &self,
+        user: &str,
+        access_key: &str,
+        is_enabled: bool,
+    ) -> Result<Changes, IamError> {
         self.user_with_key(user, access_key)?;
         Ok(Changes::default().and_key(access_key, KeyChange::SetEnabled(is_enabled)))
     }
 
-    /// Removes an access key. The key that is the user's owner id is retired instead, so that the user keeps its buckets, quota and grants.
-    /// Any other key cannot be removed while buckets name it as their owner (`owns_buckets`): they would become root's.
-    pub fn remove_key(&self, user: &str, access_key: &str, owns_buckets: bool) -> Result<Changes, IamError> {
+    /// Removes an access key. The key that is the user's owner id is retired instead, so that the
+    /// user keeps its buckets, quota and grants. Any other key cannot be removed while buckets name
+    /// it as their owner (`owns_buckets`): they would become root's.
+    pub fn remove_key(
+        &self,
+        user: &str,
+        access_key: &str,
+        owns_buckets: bool,
+    ) -> Result<Changes, IamError> {
         let mut user = self.user_with_key(user, access_key)?.clone();
         let is_owner_id = user.owner.as_deref() == Some(access_key);
         if owns_buckets && !is_owner_id {
             let text = format!(
-                "Cannot delete entity, the access key {access_key} owns buckets: delete them first, deactivate the key instead, or transfer them to root with `tenfour admin user remove`."
+                "Cannot delete entity, the access key {access_key} owns buckets: delete them \
+                 first, deactivate the key instead, or transfer them to root with `tenfour admin \
+                 user remove`."
             );
             return Err(IamError::DeleteConflict(text));
         }
         user.keys.remove(access_key);
-        let change = if is_owner_id { KeyChange::Retire } else { KeyChange::Remove };
+        let change = if is_owner_id {
+            KeyChange::Retire
+        } else {
+            KeyChange::Remove
+        };
         Ok(Changes::put(&user)?.and_key(access_key, change))
     }
 
     fn user_with_key(&self, user: &str, access_key: &str) -> Result<&User, IamError> {
         let user = self.user(user)?;
         let has_key = user.keys.contains_key(access_key) && self.keys.contains_key(access_key);
-        has_key.then_some(user).ok_or_else(|| no_such_key(access_key))
+        has_key
+            .then_some(user)
+            .ok_or_else(|| no_such_key(access_key))
     }
 }
 
 pub fn no_such_key(access_key: &str) -> IamError {
-    IamError::NoSuchEntity(format!("The Access Key with id {access_key} cannot be found."))
+    IamError::NoSuchEntity(format!(
+        "The Access Key with id {access_key} cannot be found."
+    ))
 }

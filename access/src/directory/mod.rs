@@ -1,6 +1,8 @@
 //! The IAM directory: users, access keys, groups, policies, roles and identity providers.
 //!
-//! A directory is an immutable snapshot of the cluster's access keys and IAM documents. Operations on it return [`Changes`], which the caller commits to the metadata service. The next snapshot shares everything that did not change. Policies are parsed on first use.
+//! A directory is an immutable snapshot of the cluster's access keys and IAM documents. Operations
+//! on it return [`Changes`], which the caller commits to the metadata service. The next snapshot
+//! shares everything that did not change. Policies are parsed on first use.
 
 mod account;
 mod changes;
@@ -22,7 +24,8 @@ mod users;
 
 pub use changes::{Changes, CreationInfo, KeyChange};
 pub use documents::{
-    Account, Document, Entity, Group, ManagedPolicy, OidcProvider, PolicySet, PolicyVersion, Role, User, key,
+    Account, Document, Entity, Group, ManagedPolicy, OidcProvider, PolicySet, PolicyVersion, Role,
+    User, key,
 };
 pub use error::IamError;
 pub use identity::Identity;
@@ -60,13 +63,15 @@ struct Entry<D, C> {
 /// Identifies a directory by the address of its allocation.
 type Generation = Arc<()>;
 
-/// A cached value that may depend on other documents. Entries are shared between directories, so it is valid only for the directory that computed it.
+/// A cached value that may depend on other documents. Entries are shared between directories, so it
+/// is valid only for the directory that computed it.
 #[derive(Debug)]
 struct Compiled<C>(RwLock<Option<(Generation, C)>>);
 
 impl<C: Clone> Compiled<C> {
     fn get_or_init(&self, generation: &Generation, compile: impl FnOnce() -> C) -> C {
-        if let Some((cached_generation, value)) = &*self.0.read().unwrap_or_else(PoisonError::into_inner)
+        if let Some((cached_generation, value)) =
+            &*self.0.read().unwrap_or_else(PoisonError::into_inner)
             && Arc::ptr_eq(cached_generation, generation)
         {
             return value.clone();
@@ -80,7 +85,10 @@ impl<C: Clone> Compiled<C> {
 
 impl<D, C> From<D> for Entry<D, C> {
     fn from(document: D) -> Self {
-        Self { document, compiled: Compiled(RwLock::new(None)) }
+        Self {
+            document,
+            compiled: Compiled(RwLock::new(None)),
+        }
     }
 }
 
@@ -116,16 +124,21 @@ struct KeyHolder {
 impl Directory {
     /// Returns the identity of an access key, or `None` if the key is unknown or disabled.
     pub fn identity_for_key(&self, access_key: &str) -> Option<Arc<Identity>> {
-        let key_holder = self.keys.get(access_key).filter(|key_holder| key_holder.is_enabled)?;
+        let key_holder = self
+            .keys
+            .get(access_key)
+            .filter(|key_holder| key_holder.is_enabled)?;
         match &key_holder.user {
             Some(user) => self.identity_by_name(user),
             None => self.roots.get(access_key).cloned(),
         }
     }
 
-    /// Returns the identity of a session, or `None` if its subject no longer exists or has revoked it.
+    /// Returns the identity of a session, or `None` if its subject no longer exists or has revoked
+    /// it.
     pub fn identity_for_session(&self, session: &Session) -> Option<Arc<Identity>> {
-        self.sessions.get_or_insert_with(session, || self.session_identity(session))
+        self.sessions
+            .get_or_insert_with(session, || self.session_identity(session))
     }
 
     /// Returns the users in name order.

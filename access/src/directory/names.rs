@@ -23,7 +23,8 @@ pub fn is_user_name(name: &str) -> bool {
     is_valid_name(name, NAME_MAX)
 }
 
-/// Escapes the characters that control a terminal, reorder or break a line, or are not allowed in XML. Stored display names may contain them.
+/// Escapes the characters that control a terminal, reorder or break a line, or are not allowed in
+/// XML. Stored display names may contain them.
 pub fn printable(text: &str) -> Cow<'_, str> {
     let is_unsafe = |character: char| {
         character.is_control()
@@ -49,18 +50,22 @@ pub fn check(parameter: &str, name: &str, max_len: usize) -> Result<(), IamError
         return Ok(());
     }
     let text = format!(
-        "The specified value for {parameter} is invalid. It must contain only alphanumeric characters and/or the following: +=,.@_- and be 1 to {max_len} characters long"
+        "The specified value for {parameter} is invalid. It must contain only alphanumeric \
+         characters and/or the following: +=,.@_- and be 1 to {max_len} characters long"
     );
     Err(IamError::ValidationError(text))
 }
 
 /// Validates a path: `/`, or printable ASCII that starts and ends with a slash.
 pub fn check_path(path: &str) -> Result<(), IamError> {
-    let is_well_formed = path == "/" || path.len() > 2 && path.starts_with('/') && path.ends_with('/');
-    if is_well_formed && path.len() <= PATH_MAX && path.bytes().all(|byte| byte.is_ascii_graphic()) {
+    let is_well_formed =
+        path == "/" || path.len() > 2 && path.starts_with('/') && path.ends_with('/');
+    if is_well_formed && path.len() <= PATH_MAX && path.bytes().all(|byte| byte.is_ascii_graphic())
+    {
         return Ok(());
     }
-    let text = "The specified value for path is invalid. It must begin and end with / and contain only alphanumeric characters and/or / characters.";
+    let text = "The specified value for path is invalid. It must begin and end with / and contain only \
+         alphanumeric characters and/or / characters.";
     Err(IamError::ValidationError(text.to_owned()))
 }
 
@@ -69,12 +74,19 @@ pub fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), IamError> {
     if tags.len() > TAGS_MAX {
         return Err(IamError::quota("TagsPerResource", TAGS_MAX));
     }
-    let is_allowed = |character: char| character.is_alphanumeric() || " _.:/=+-@".contains(character);
-    let fits = |text: &str, max_len: usize| text.chars().count() <= max_len && text.chars().all(is_allowed);
-    match tags.iter().find(|(key, value)| key.is_empty() || !fits(key, 128) || !fits(value, 256)) {
+    let is_allowed =
+        |character: char| character.is_alphanumeric() || " _.:/=+-@".contains(character);
+    let fits = |text: &str, max_len: usize| {
+        text.chars().count() <= max_len && text.chars().all(is_allowed)
+    };
+    match tags
+        .iter()
+        .find(|(key, value)| key.is_empty() || !fits(key, 128) || !fits(value, 256))
+    {
         Some((key, _)) => {
             let text = format!(
-                "The tag '{key}' is invalid: keys must have 1 to 128 characters and values at most 256, using only letters, digits, spaces and _.:/=+-@"
+                "The tag '{key}' is invalid: keys must have 1 to 128 characters and values at \
+                 most 256, using only letters, digits, spaces and _.:/=+-@"
             );
             Err(IamError::ValidationError(text))
         }
@@ -105,7 +117,10 @@ mod tests {
     #[test]
     fn control_characters_are_escaped() {
         assert_eq!(printable("Ann O'Neil, Büro \\ 1"), "Ann O'Neil, Büro \\ 1");
-        assert_eq!(printable("a\x1b[31m\n\u{9b}\u{202e}\u{ffff}"), r"a\u{1b}[31m\n\u{9b}\u{202e}\u{ffff}");
+        assert_eq!(
+            printable("a\x1b[31m\n\u{9b}\u{202e}\u{ffff}"),
+            r"a\u{1b}[31m\n\u{9b}\u{202e}\u{ffff}"
+        );
     }
 
     #[test]
@@ -114,7 +129,9 @@ mod tests {
         assert!(check_tags(&tags("team", "Büro 1/2")).is_ok());
         assert!(check_tags(&tags("", "x")).is_err());
         assert!(check_tags(&tags("a", "<b>")).is_err());
-        let many = (0..51).map(|number| (number.to_string(), String::new())).collect();
+        let many = (0..51)
+            .map(|number| (number.to_string(), String::new()))
+            .collect();
         assert_eq!(check_tags(&many).unwrap_err().code(), "LimitExceeded");
     }
 }

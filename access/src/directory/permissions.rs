@@ -71,19 +71,37 @@ impl Directory {
     }
 
     pub fn inline_policy(&self, holder: PolicyHolder<'_>, name: &str) -> Result<&str, IamError> {
-        let found = self.permissions(holder)?.inline.get(name).map(String::as_str);
+        let found = self
+            .permissions(holder)?
+            .inline
+            .get(name)
+            .map(String::as_str);
         found.ok_or_else(|| no_such_policy(holder, name))
     }
 
     /// Creates or replaces an inline policy.
-    pub fn put_inline(&self, holder: PolicyHolder<'_>, name: &str, text: &str) -> Result<Changes, IamError> {
+    pub fn put_inline(
+        &self,
+        holder: PolicyHolder<'_>,
+        name: &str,
+        text: &str,
+    ) -> Result<Changes, IamError> {
         names::check("policyName", name, LONG_NAME_MAX)?;
         self.change(holder, |permissions| {
             Policy::parse_identity(text)?;
             permissions.inline.insert(name.to_owned(), text.to_owned());
             let limit = holder.characters_max();
-            if permissions.inline.values().map(|text| limits::size(text)).sum::<usize>() > limit {
-                let text = format!("Maximum policy size of {limit} bytes exceeded for {}", holder.kind());
+            if permissions
+                .inline
+                .values()
+                .map(|text| limits::size(text))
+                .sum::<usize>()
+                > limit
+            {
+                let text = format!(
+                    "Maximum policy size of {limit} bytes exceeded for {}",
+                    holder.kind()
+                );
                 return Err(IamError::LimitExceeded(text));
             }
             Ok(())
@@ -91,9 +109,11 @@ impl Directory {
     }
 
     pub fn delete_inline(&self, holder: PolicyHolder<'_>, name: &str) -> Result<Changes, IamError> {
-        self.change(holder, |permissions| match permissions.inline.remove(name) {
-            Some(_) => Ok(()),
-            None => Err(no_such_policy(holder, name)),
+        self.change(holder, |permissions| {
+            match permissions.inline.remove(name) {
+                Some(_) => Ok(()),
+                None => Err(no_such_policy(holder, name)),
+            }
         })
     }
 
@@ -113,11 +133,16 @@ impl Directory {
             if permissions.attached.remove(arn) {
                 return Ok(());
             }
-            Err(IamError::NoSuchEntity(format!("Policy {arn} was not found.")))
+            Err(IamError::NoSuchEntity(format!(
+                "Policy {arn} was not found."
+            )))
         })
     }
 }
 
 fn no_such_policy(holder: PolicyHolder<'_>, name: &str) -> IamError {
-    IamError::NoSuchEntity(format!("The {} policy with name {name} cannot be found.", holder.kind()))
+    IamError::NoSuchEntity(format!(
+        "The {} policy with name {name} cannot be found.",
+        holder.kind()
+    ))
 }

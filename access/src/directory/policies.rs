@@ -17,8 +17,12 @@ use std::sync::LazyLock;
 const VERSIONS_MAX: usize = 5;
 
 /// The built-in policies in the form of stored documents.
-static BUILTINS: LazyLock<Vec<PolicyEntry>> =
-    LazyLock::new(|| builtin::all().iter().map(|policy| document(policy).into()).collect());
+static BUILTINS: LazyLock<Vec<PolicyEntry>> = LazyLock::new(|| {
+    builtin::all()
+        .iter()
+        .map(|policy| document(policy).into())
+        .collect()
+});
 
 fn document(policy: &BuiltinPolicy) -> ManagedPolicy {
     let entity = Entity {
@@ -27,7 +31,10 @@ fn document(policy: &BuiltinPolicy) -> ManagedPolicy {
         id: format!("ANPA{}", policy.name.to_ascii_uppercase()),
         ..Entity::default()
     };
-    let version = PolicyVersion { text: policy.text.to_owned(), created_s: 0 };
+    let version = PolicyVersion {
+        text: policy.text.to_owned(),
+        created_s: 0,
+    };
     ManagedPolicy {
         entity,
         description: Some(policy.description.to_owned()),
@@ -59,7 +66,9 @@ impl Directory {
         }
         let rest = rest.strip_prefix(ACCOUNT)?.strip_prefix(":policy/")?;
         let name = rest.rsplit('/').next()?.to_ascii_lowercase();
-        self.policies.get(&name).filter(|entry| entry.document.arn() == arn)
+        self.policies
+            .get(&name)
+            .filter(|entry| entry.document.arn() == arn)
     }
 
     /// Returns the customer managed policies.
@@ -69,11 +78,14 @@ impl Directory {
 
     /// Returns the customer managed and built-in policies.
     pub fn all_managed(&self) -> impl Iterator<Item = &ManagedPolicy> {
-        self.customer_policies().chain(BUILTINS.iter().map(|entry| &entry.document))
+        self.customer_policies()
+            .chain(BUILTINS.iter().map(|entry| &entry.document))
     }
 
     pub fn managed(&self, arn: &str) -> Result<&ManagedPolicy, IamError> {
-        self.policy_entry(arn).map(|entry| &entry.document).ok_or_else(|| not_found(arn))
+        self.policy_entry(arn)
+            .map(|entry| &entry.document)
+            .ok_or_else(|| not_found(arn))
     }
 
     /// Returns `arn` if it names an existing managed policy.
@@ -85,7 +97,8 @@ impl Directory {
         Ok(arn.to_owned())
     }
 
-    /// Returns how many entities have the policy attached, and how many use it as their permissions boundary.
+    /// Returns how many entities have the policy attached, and how many use it as their permissions
+    /// boundary.
     pub fn usage_counts(&self, arn: &str) -> (usize, usize) {
         self.indexes.uses.get(arn).copied().unwrap_or_default()
     }
@@ -100,12 +113,20 @@ impl Directory {
         let entity = spec.entity("policyName", LONG_NAME_MAX, "ANPA", creation)?;
         check_description(description.unwrap_or_default())?;
         check_text(text)?;
-        if self.policies.contains_key(&entity.name.to_ascii_lowercase()) {
-            let text =
-                format!("A policy called {} already exists. Duplicate names are not allowed.", entity.name);
+        if self
+            .policies
+            .contains_key(&entity.name.to_ascii_lowercase())
+        {
+            let text = format!(
+                "A policy called {} already exists. Duplicate names are not allowed.",
+                entity.name
+            );
             return Err(IamError::EntityAlreadyExists(text));
         }
-        let first = PolicyVersion { text: text.to_owned(), created_s: creation.now_s };
+        let first = PolicyVersion {
+            text: text.to_owned(),
+            created_s: creation.now_s,
+        };
         let policy = ManagedPolicy {
             entity,
             description: description.map(str::to_owned),
@@ -129,13 +150,20 @@ impl Directory {
         let mut policy = self.mutable_policy(arn)?.clone();
         check_text(text)?;
         if policy.versions.len() >= VERSIONS_MAX {
-            let text = "A managed policy can have up to 5 versions. Before you create a new version, you must delete an existing version.";
+            let text = "A managed policy can have up to 5 versions. Before you create a new version, you \
+                 must delete an existing version.";
             return Err(IamError::LimitExceeded(text.to_owned()));
         }
         let number = policy.next;
         policy.next = number.saturating_add(1);
         policy.updated_s = creation.now_s;
-        policy.versions.insert(number, PolicyVersion { text: text.to_owned(), created_s: creation.now_s });
+        policy.versions.insert(
+            number,
+            PolicyVersion {
+                text: text.to_owned(),
+                created_s: creation.now_s,
+            },
+        );
         if is_default {
             policy.default = number;
         }
@@ -164,7 +192,10 @@ impl Directory {
             let text = "Cannot delete the default version of a policy.";
             return Err(IamError::DeleteConflict(text.to_owned()));
         }
-        policy.versions.remove(&number).ok_or_else(|| no_such_version(arn, number))?;
+        policy
+            .versions
+            .remove(&number)
+            .ok_or_else(|| no_such_version(arn, number))?;
         Changes::put(&policy)
     }
 
@@ -186,8 +217,8 @@ impl Directory {
         let text = if self.usage_counts(arn) != (0, 0) {
             "Cannot delete a policy attached to entities."
         } else if policy.versions.len() > 1 {
-            "This policy has more than one version. Before you delete a policy, you must delete the policy's versions. The default version is \
-             deleted with the policy."
+            "This policy has more than one version. Before you delete a policy, you must delete \
+             the policy's versions. The default version is deleted with the policy."
         } else {
             return Ok(Changes::remove(policy));
         };
@@ -206,5 +237,7 @@ impl Directory {
 }
 
 pub fn no_such_version(arn: &str, number: u32) -> IamError {
-    IamError::NoSuchEntity(format!("Policy {arn} version v{number} does not exist or is not attachable."))
+    IamError::NoSuchEntity(format!(
+        "Policy {arn} version v{number} does not exist or is not attachable."
+    ))
 }

@@ -1,7 +1,7 @@
 //! Resolves the principals that bucket policies and trust policies name.
 //!
-//! A stored policy is bound to the unique ids of its users and roles, as on Amazon: it follows a user who is renamed, and does not apply to a new
-//! user or role that takes an old name.
+//! A stored policy is bound to the unique ids of its users and roles, as on Amazon: it follows a
+//! user who is renamed, and does not apply to a new user or role that takes an old name.
 
 use super::Directory;
 use super::documents::{Document, PolicySet, Role};
@@ -29,11 +29,22 @@ impl Directory {
         let (kind, path) = resource.split_once('/').unwrap_or_default();
         let name = path.rsplit('/').next().unwrap_or_default();
         let found = match kind {
-            "user" => self.user(name).ok().map(|user| (user.arn(), user.entity.id.clone())),
-            "role" => self.role(name).ok().map(|role| (role.arn(), role.entity.id.clone())),
+            "user" => self
+                .user(name)
+                .ok()
+                .map(|user| (user.arn(), user.entity.id.clone())),
+            "role" => self
+                .role(name)
+                .ok()
+                .map(|role| (role.arn(), role.entity.id.clone())),
             "assumed-role" => {
                 let role = self.role(path.split('/').next().unwrap_or_default()).ok();
-                role.map(|role| (session_arn(role, name), format!("{}:{name}", role.entity.id)))
+                role.map(|role| {
+                    (
+                        session_arn(role, name),
+                        format!("{}:{name}", role.entity.id),
+                    )
+                })
             }
             _ if arn == format!("arn:aws:sts::{ACCOUNT}:federated-user/{name}") => {
                 return Resolved::FederatedUser;
@@ -42,23 +53,30 @@ impl Directory {
         };
         match found {
             Some((actual, id)) if actual == arn => Resolved::Id(id),
-            Some((actual, _)) => Resolved::Missing(format!("{arn} does not exist; did you mean {actual}?")),
+            Some((actual, _)) => {
+                Resolved::Missing(format!("{arn} does not exist; did you mean {actual}?"))
+            }
             None => Resolved::Missing(format!("{arn} does not exist")),
         }
     }
 
-    /// Returns the current ARN of the principal that `arn` named when it was bound to `id`, or `None` if that principal was deleted.
+    /// Returns the current ARN of the principal that `arn` named when it was bound to `id`, or
+    /// `None` if that principal was deleted.
     fn current_arn(&self, arn: &str, id: &str) -> Option<String> {
         if matches!(self.resolve(arn), Resolved::Id(current) if current == id) {
             return Some(arn.to_owned());
         }
         // Roles cannot be renamed.
-        self.users().find(|user| user.entity.id == id).map(Document::arn)
+        self.users()
+            .find(|user| user.entity.id == id)
+            .map(Document::arn)
     }
 
     fn is_canonical_id(&self, id: &str) -> bool {
         let has_id = |user: &super::User| user.owner.as_deref() == Some(id);
-        self.roots.contains_key(id) || self.holder_of(id).is_some_and(has_id) || self.users().any(has_id)
+        self.roots.contains_key(id)
+            || self.holder_of(id).is_some_and(has_id)
+            || self.users().any(has_id)
     }
 
     /// Explains why `principal` can match no requester. Returns `None` if it can match.
@@ -70,15 +88,17 @@ impl Directory {
                 Resolved::OtherAccount => Some(format!("{arn} belongs to another account")),
                 Resolved::Missing(text) => Some(text),
             },
-            PolicyPrincipal::Bound { arn, id } => {
-                self.current_arn(arn, id).is_none().then(|| format!("{arn} was deleted"))
-            }
+            PolicyPrincipal::Bound { arn, id } => self
+                .current_arn(arn, id)
+                .is_none()
+                .then(|| format!("{arn} was deleted")),
             PolicyPrincipal::Canonical(id) => {
                 (!self.is_canonical_id(id)).then(|| format!("no user has the canonical id {id}"))
             }
             PolicyPrincipal::Federated(name) => {
-                let exists =
-                    self.providers().any(|provider| provider.name == **name || provider.arn() == **name);
+                let exists = self
+                    .providers()
+                    .any(|provider| provider.name == **name || provider.arn() == **name);
                 (!exists).then(|| format!("the identity provider {name} does not exist"))
             }
             PolicyPrincipal::Service(name) => (**name != *principal::LOG_DELIVERY)
@@ -87,7 +107,8 @@ impl Directory {
         }
     }
 
-    /// Returns the ids to store with a new policy. Fails if the policy names a user or role of this account that does not exist with exactly that ARN.
+    /// Returns the ids to store with a new policy. Fails if the policy names a user or role of this
+    /// account that does not exist with exactly that ARN.
     pub fn bind(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
         let mut ids = PrincipalIds::new();
         for principal in policy.principals() {
@@ -97,19 +118,23 @@ impl Directory {
                     Resolved::Missing(text) => return Err(invalid(&text)),
                     Resolved::FederatedUser | Resolved::OtherAccount => {}
                 },
-                PolicyPrincipal::Canonical(_) => {
-                    self.missing_reason(principal).map_or(Ok(()), |text| Err(invalid(&text)))?
-                }
+                PolicyPrincipal::Canonical(_) => self
+                    .missing_reason(principal)
+                    .map_or(Ok(()), |text| Err(invalid(&text)))?,
                 _ => {}
             }
         }
         Ok(ids)
     }
 
-    /// Like [`Self::bind`], but also rejects other accounts, as S3 rejects accounts that do not exist.
+    /// Like [`Self::bind`], but also rejects other accounts, as S3 rejects accounts that do not
+    /// exist.
     pub fn bind_bucket_policy(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
         let mut accounts = policy.principals().filter(|principal| {
-            matches!(principal, PolicyPrincipal::Arn(_) | PolicyPrincipal::OtherAccount(_))
+            matches!(
+                principal,
+                PolicyPrincipal::Arn(_) | PolicyPrincipal::OtherAccount(_)
+            )
         });
         match accounts.find_map(|principal| self.missing_reason(principal)) {
             Some(text) => Err(invalid(&text)),
@@ -117,17 +142,36 @@ impl Directory {
         }
     }
 
-    /// Renders a stored policy for clients: renamed users appear with their new ARNs, and deleted principals with their ids. Otherwise, storing it again could bind it to a new principal that has taken the old name.
+    /// Renders a stored policy for clients: renamed users appear with their new ARNs, and deleted
+    /// principals with their ids. Otherwise, storing it again could bind it to a new principal that
+    /// has taken the old name.
     pub fn with_current_principals(&self, text: &str, ids: &PrincipalIds) -> String {
-        let current = ids
-            .iter()
-            .map(|(arn, id)| (arn.clone(), self.current_arn(arn, id).unwrap_or_else(|| id.clone())));
+        let current = ids.iter().map(|(arn, id)| {
+            (
+                arn.clone(),
+                self.current_arn(arn, id).unwrap_or_else(|| id.clone()),
+            )
+        });
         let changed: PrincipalIds = current.filter(|(old, new)| old != new).collect();
-        let json = if changed.is_empty() { None } else { serde_json::from_str::<Value>(text).ok() };
-        let Some(mut json) = json else { return text.to_owned() };
-        for statement in json.get_mut("Statement").map(one_or_many).unwrap_or_default() {
+        let json = if changed.is_empty() {
+            None
+        } else {
+            serde_json::from_str::<Value>(text).ok()
+        };
+        let Some(mut json) = json else {
+            return text.to_owned();
+        };
+        for statement in json
+            .get_mut("Statement")
+            .map(one_or_many)
+            .unwrap_or_default()
+        {
             for element in ["/Principal/AWS", "/NotPrincipal/AWS"] {
-                for name in statement.pointer_mut(element).map(one_or_many).unwrap_or_default() {
+                for name in statement
+                    .pointer_mut(element)
+                    .map(one_or_many)
+                    .unwrap_or_default()
+                {
                     if let Some(new) = name.as_str().and_then(|old| changed.get(old)) {
                         *name = Value::String(new.clone());
                     }
@@ -137,36 +181,57 @@ impl Directory {
         json.to_string()
     }
 
-    /// Reports the statements of a policy that have no effect. An unparsable policy yields one finding.
+    /// Reports the statements of a policy that have no effect. An unparsable policy yields one
+    /// finding.
     pub fn findings(&self, policy: Result<Policy, PolicyError>) -> Vec<Finding> {
         match policy {
             Ok(policy) => policy.findings(|principal| self.missing_reason(principal)),
             Err(error) => {
                 let problem = format!("the policy cannot be parsed: {error}");
-                vec![Finding { statement: "every statement".to_owned(), is_deny: true, problem }]
+                vec![Finding {
+                    statement: "every statement".to_owned(),
+                    is_deny: true,
+                    problem,
+                }]
             }
         }
     }
 
-    /// The findings in all inline, managed and trust policies, each with a description of its policy.
+    /// The findings in all inline, managed and trust policies, each with a description of its
+    /// policy.
     pub fn all_findings(&self) -> Vec<(String, Finding)> {
         let mut all = Vec::new();
         let mut check = |name: String, policy| {
-            all.extend(self.findings(policy).into_iter().map(|finding| (name.clone(), finding)));
+            all.extend(
+                self.findings(policy)
+                    .into_iter()
+                    .map(|finding| (name.clone(), finding)),
+            );
         };
         let users = self.users().map(|user| ("user", user.name(), &user.rights));
-        let groups = self.groups().map(|group| ("group", group.name(), &group.rights));
+        let groups = self
+            .groups()
+            .map(|group| ("group", group.name(), &group.rights));
         let roles = self.roles().map(|role| ("role", role.name(), &role.rights));
         for (kind, holder, PolicySet { inline, .. }) in users.chain(groups).chain(roles) {
             for (name, text) in inline {
-                check(format!("policy {name} of {kind} {holder}"), Policy::parse_identity(text));
+                check(
+                    format!("policy {name} of {kind} {holder}"),
+                    Policy::parse_identity(text),
+                );
             }
         }
         for policy in self.customer_policies() {
-            check(format!("managed policy {}", policy.name()), Policy::parse_identity(policy.text()));
+            check(
+                format!("managed policy {}", policy.name()),
+                Policy::parse_identity(policy.text()),
+            );
         }
         for role in self.roles() {
-            check(format!("trust policy of role {}", role.name()), role.trust_policy());
+            check(
+                format!("trust policy of role {}", role.name()),
+                role.trust_policy(),
+            );
         }
         all
     }
@@ -180,7 +245,10 @@ impl Role {
 }
 
 pub(super) fn session_arn(role: &Role, session: &str) -> String {
-    format!("arn:aws:sts::{ACCOUNT}:assumed-role/{}/{session}", role.entity.name)
+    format!(
+        "arn:aws:sts::{ACCOUNT}:assumed-role/{}/{session}",
+        role.entity.name
+    )
 }
 
 fn invalid(text: &str) -> PolicyError {

@@ -64,14 +64,19 @@ pub fn check_description(text: &str) -> Result<(), IamError> {
 impl Directory {
     pub fn role(&self, name: &str) -> Result<&Role, IamError> {
         let entry = self.roles.get(&name.to_ascii_lowercase());
-        let missing = || IamError::NoSuchEntity(format!("The role with name {name} cannot be found."));
+        let missing =
+            || IamError::NoSuchEntity(format!("The role with name {name} cannot be found."));
         entry.map(|entry| &entry.document).ok_or_else(missing)
     }
 
-    /// Returns the role's parsed trust policy, or `None` if it is unparsable, in which case the role cannot be assumed.
+    /// Returns the role's parsed trust policy, or `None` if it is unparsable, in which case the
+    /// role cannot be assumed.
     pub fn trust(&self, role: &Role) -> Option<NamedPolicy> {
         let name = format!("the trust policy of the role {}", role.entity.name);
-        Some(NamedPolicy { name, policy: role.trust_policy().ok()? })
+        Some(NamedPolicy {
+            name,
+            policy: role.trust_policy().ok()?,
+        })
     }
 
     pub fn create_role(
@@ -87,7 +92,12 @@ impl Directory {
             return Err(IamError::EntityAlreadyExists(text));
         }
         let boundary = boundary.map(|arn| self.attachable_arn(arn)).transpose()?;
-        let mut role = Role { entity, boundary, session_s_max: *SESSION_S.start(), ..Role::default() };
+        let mut role = Role {
+            entity,
+            boundary,
+            session_s_max: *SESSION_S.start(),
+            ..Role::default()
+        };
         update.apply(self, &mut role)?;
         Ok((Changes::put(&role)?, role))
     }
@@ -111,7 +121,11 @@ impl Directory {
     }
 
     /// Sets or removes a role's permissions boundary.
-    pub fn set_role_boundary(&self, name: &str, boundary: Option<&str>) -> Result<Changes, IamError> {
+    pub fn set_role_boundary(
+        &self,
+        name: &str,
+        boundary: Option<&str>,
+    ) -> Result<Changes, IamError> {
         let mut role = self.role(name)?.clone();
         role.boundary = boundary.map(|arn| self.attachable_arn(arn)).transpose()?;
         Changes::put(&role)
@@ -127,6 +141,8 @@ impl Directory {
         } else {
             return Ok(Changes::remove(role));
         };
-        Err(IamError::DeleteConflict(format!("Cannot delete entity, must {prerequisite} first.")))
+        Err(IamError::DeleteConflict(format!(
+            "Cannot delete entity, must {prerequisite} first."
+        )))
     }
 }

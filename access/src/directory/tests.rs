@@ -5,12 +5,9 @@ use crate::session::SessionSubject;
 use crate::{ApplicablePolicies, Context, PrincipalKind, Request, decide};
 use std::collections::{BTreeMap, BTreeSet};
 
-const READ: &str =
-    r#"{"Version":"2012-10-17","Statement":{"Effect":"Allow","Action":"s3:GetObject","Resource":"*"}}"#;
-const DENY: &str =
-    r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","Action":"s3:GetObject","Resource":"*"}}"#;
-const TRUST: &str =
-    r#"{"Version":"2012-10-17","Statement":{"Effect":"Allow","Principal":"*","Action":"sts:AssumeRole"}}"#;
+const READ: &str = r#"{"Version":"2012-10-17","Statement":{"Effect":"Allow","Action":"s3:GetObject","Resource":"*"}}"#;
+const DENY: &str = r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","Action":"s3:GetObject","Resource":"*"}}"#;
+const TRUST: &str = r#"{"Version":"2012-10-17","Statement":{"Effect":"Allow","Principal":"*","Action":"sts:AssumeRole"}}"#;
 
 /// Mocks the keys and documents stored in group 0.
 #[derive(Default)]
@@ -23,23 +20,34 @@ struct MockStore {
 
 impl MockStore {
     fn with_keys(keys: &[(&str, &str)]) -> Self {
-        let keys = keys.iter().map(|(key, name)| ((*key).to_owned(), ((*name).to_owned(), true)));
-        Self { keys: keys.collect(), ..Self::default() }
+        let keys = keys
+            .iter()
+            .map(|(key, name)| ((*key).to_owned(), ((*name).to_owned(), true)));
+        Self {
+            keys: keys.collect(),
+            ..Self::default()
+        }
     }
 
     fn directory(&self) -> Directory {
-        let keys = self.keys.iter().map(|(access_key, (display_name, is_enabled))| Credential {
-            access_key,
-            display_name,
-            is_enabled: *is_enabled,
-            is_root: access_key == "root",
-        });
+        let keys = self
+            .keys
+            .iter()
+            .map(|(access_key, (display_name, is_enabled))| Credential {
+                access_key,
+                display_name,
+                is_enabled: *is_enabled,
+                is_root: access_key == "root",
+            });
         Directory::load(keys, &self.documents)
     }
 
     fn creation(&mut self) -> CreationInfo {
         self.created += 1;
-        CreationInfo { now_s: 7, id: format!("{:017}", self.created) }
+        CreationInfo {
+            now_s: 7,
+            id: format!("{:017}", self.created),
+        }
     }
 
     fn apply(&mut self, changes: Changes) {
@@ -67,19 +75,30 @@ impl MockStore {
 
     fn user(&mut self, name: &str, access_key: &str) {
         let creation = self.creation();
-        let spec = EntitySpec { name, ..EntitySpec::default() };
+        let spec = EntitySpec {
+            name,
+            ..EntitySpec::default()
+        };
         self.change(|directory| Ok(directory.create_user(spec, None, &creation)?.0));
         self.change(|directory| directory.create_key(name, access_key, &creation));
     }
 
     fn may_read(&self, access_key: &str) -> bool {
-        let Some(identity) = self.directory().identity_for_key(access_key) else { return false };
+        let Some(identity) = self.directory().identity_for_key(access_key) else {
+            return false;
+        };
         may_read(&identity)
     }
 }
 
 fn may_read(identity: &Identity) -> bool {
-    let Identity { policies, boundary, session, principal, .. } = identity;
+    let Identity {
+        policies,
+        boundary,
+        session,
+        principal,
+        ..
+    } = identity;
     let rules = ApplicablePolicies {
         identity: policies,
         boundary: boundary.as_deref(),
@@ -87,8 +106,12 @@ fn may_read(identity: &Identity) -> bool {
         ..ApplicablePolicies::default()
     };
     let context = Context::default();
-    let request =
-        Request { principal, action: "s3:GetObject", resource: "arn:aws:s3:::b/k", context: &context };
+    let request = Request {
+        principal,
+        action: "s3:GetObject",
+        resource: "arn:aws:s3:::b/k",
+        context: &context,
+    };
     decide(&rules, &request).is_allowed
 }
 
@@ -102,14 +125,20 @@ fn implicit_users_use_display_name_if_unique() {
         ("D", "not a name"),
     ]);
     let directory = store.directory();
-    let names: Vec<&str> = directory.users().map(|user| user.entity.name.as_str()).collect();
+    let names: Vec<&str> = directory
+        .users()
+        .map(|user| user.entity.name.as_str())
+        .collect();
     assert_eq!(names, ["ann", "B", "C", "D"]);
     let ann = directory.identity_for_key("A").unwrap();
     assert_eq!(
         (ann.owner.as_deref(), ann.principal.arn.as_str()),
         (Some("A"), "arn:aws:iam::000000000000:user/ann")
     );
-    assert_eq!(directory.identity_for_key("root").unwrap().principal.kind, PrincipalKind::Root);
+    assert_eq!(
+        directory.identity_for_key("root").unwrap().principal.kind,
+        PrincipalKind::Root
+    );
     assert!(directory.identity_for_key("nobody").is_none());
 }
 
@@ -119,11 +148,16 @@ fn user_with_document_keeps_its_name() {
     store.change(|directory| directory.persist_user("ann"));
     store.keys.insert("B".to_owned(), ("ann".to_owned(), true));
     let directory = store.directory();
-    let (first, second) =
-        (directory.identity_for_key("A").unwrap(), directory.identity_for_key("B").unwrap());
+    let (first, second) = (
+        directory.identity_for_key("A").unwrap(),
+        directory.identity_for_key("B").unwrap(),
+    );
     assert_eq!(first.principal.arn, "arn:aws:iam::000000000000:user/ann");
     assert_eq!(second.principal.arn, "arn:aws:iam::000000000000:user/B");
-    assert_eq!((first.owner.as_deref(), second.owner.as_deref()), (Some("A"), Some("B")));
+    assert_eq!(
+        (first.owner.as_deref(), second.owner.as_deref()),
+        (Some("A"), Some("B"))
+    );
 }
 
 #[test]
@@ -133,7 +167,10 @@ fn user_and_group_policies_apply() {
     assert!(!store.may_read("A"));
     assert_eq!(store.directory().identity_for_key("A").unwrap().owner, None);
     let creation = store.creation();
-    let spec = EntitySpec { name: "Readers", ..EntitySpec::default() };
+    let spec = EntitySpec {
+        name: "Readers",
+        ..EntitySpec::default()
+    };
     store.change(|directory| Ok(directory.create_group(spec, &creation)?.0));
     store.change(|directory| directory.put_inline(PolicyHolder::Group("readers"), "p", READ));
     store.change(|directory| directory.set_membership("ANN", "READERS", true));
@@ -157,7 +194,10 @@ fn unparsable_policy_denies() {
     assert!(store.may_read("A"));
     let document = store.documents["user/ann"].clone();
     // A policy in a future format, which might contain a deny.
-    let later = document.replace(r#""inline":{"#, r#""inline":{"later":"{\"Version\":\"2099-01-01\"}","#);
+    let later = document.replace(
+        r#""inline":{"#,
+        r#""inline":{"later":"{\"Version\":\"2099-01-01\"}","#,
+    );
     assert_ne!(later, document);
     store.documents.insert("user/ann".into(), later);
     assert!(!store.may_read("A"));
@@ -167,7 +207,10 @@ fn unparsable_policy_denies() {
         "the key must not be treated as an implicit user"
     );
     assert!(store.directory().identity_for_key("B").is_some());
-    store.documents.insert("user/ann".into(), document.replace(r#""attached":[]"#, r#""attached":["gone"]"#));
+    store.documents.insert(
+        "user/ann".into(),
+        document.replace(r#""attached":[]"#, r#""attached":["gone"]"#),
+    );
     assert!(!store.may_read("A"));
 }
 
@@ -176,7 +219,11 @@ fn boundary_applies_and_blocks_policy_deletion() {
     let mut store = MockStore::with_keys(&[("root", "root")]);
     store.user("ann", "A");
     let creation = store.creation();
-    let spec = EntitySpec { name: "deny", path: Some("/x/"), ..EntitySpec::default() };
+    let spec = EntitySpec {
+        name: "deny",
+        path: Some("/x/"),
+        ..EntitySpec::default()
+    };
     store.change(|directory| Ok(directory.create_policy(spec, None, DENY, &creation)?.0));
     let arn = "arn:aws:iam::000000000000:policy/x/deny";
     let read = "arn:aws:iam::aws:policy/AmazonS3ReadOnlyAccess";
@@ -184,13 +231,19 @@ fn boundary_applies_and_blocks_policy_deletion() {
     assert!(store.may_read("A"));
     store.change(|directory| directory.set_user_boundary("ann", Some(arn)));
     assert!(!store.may_read("A"));
-    assert_eq!(store.directory().delete_policy(arn).unwrap_err().code(), "DeleteConflict");
+    assert_eq!(
+        store.directory().delete_policy(arn).unwrap_err().code(),
+        "DeleteConflict"
+    );
     store.change(|directory| Ok(directory.add_version(arn, READ, true, &creation)?.0));
     assert!(store.may_read("A"));
     store.change(|directory| directory.set_user_boundary("ann", None));
     store.change(|directory| directory.delete_version(arn, 1));
     store.change(|directory| directory.delete_policy(arn));
-    assert_eq!(store.directory().delete_policy(read).unwrap_err().code(), "AccessDenied");
+    assert_eq!(
+        store.directory().delete_policy(read).unwrap_err().code(),
+        "AccessDenied"
+    );
 }
 
 #[test]
@@ -198,19 +251,55 @@ fn owner_keeps_buckets_after_key_rotation() {
     let mut store = MockStore::with_keys(&[("root", "root"), ("A", "ann")]);
     let creation = store.creation();
     store.change(|directory| directory.create_key("ann", "A2", &creation));
-    assert_eq!(store.directory().identity_for_key("A2").unwrap().owner.as_deref(), Some("A"));
-    let full = store.directory().create_key("ann", "A3", &creation).unwrap_err();
+    assert_eq!(
+        store
+            .directory()
+            .identity_for_key("A2")
+            .unwrap()
+            .owner
+            .as_deref(),
+        Some("A")
+    );
+    let full = store
+        .directory()
+        .create_key("ann", "A3", &creation)
+        .unwrap_err();
     assert_eq!(full.code(), "LimitExceeded");
-    assert_eq!(store.directory().remove_key("ann", "A2", true).unwrap_err().code(), "DeleteConflict");
+    assert_eq!(
+        store
+            .directory()
+            .remove_key("ann", "A2", true)
+            .unwrap_err()
+            .code(),
+        "DeleteConflict"
+    );
     store.change(|directory| directory.remove_key("ann", "A", true));
-    assert_eq!(store.directory().identity_for_key("A2").unwrap().owner.as_deref(), Some("A"));
+    assert_eq!(
+        store
+            .directory()
+            .identity_for_key("A2")
+            .unwrap()
+            .owner
+            .as_deref(),
+        Some("A")
+    );
     store.keys.get_mut("A").unwrap().1 = true;
-    assert!(store.directory().identity_for_key("A").is_none(), "a retired key cannot be enabled again");
+    assert!(
+        store.directory().identity_for_key("A").is_none(),
+        "a retired key cannot be enabled again"
+    );
     store.change(|directory| directory.update_user("ann", Some("anna"), None));
     assert_eq!(store.keys["A2"].0, "anna");
-    assert_eq!(store.directory().delete_user("anna").unwrap_err().code(), "DeleteConflict");
+    assert_eq!(
+        store.directory().delete_user("anna").unwrap_err().code(),
+        "DeleteConflict"
+    );
     store.change(|directory| directory.force_delete_user("anna"));
-    assert!(store.documents.is_empty() && !store.keys.contains_key("A2") && !store.keys.contains_key("A"));
+    assert!(
+        store.documents.is_empty()
+            && !store.keys.contains_key("A2")
+            && !store.keys.contains_key("A")
+    );
 }
 
 #[test]
@@ -218,8 +307,14 @@ fn deleting_role_ends_its_sessions() {
     let mut store = MockStore::with_keys(&[("root", "root")]);
     let create = |store: &mut MockStore| {
         let creation = store.creation();
-        let update = RoleUpdate { trust: Some(TRUST), ..RoleUpdate::default() };
-        let spec = EntitySpec { name: "Job", ..EntitySpec::default() };
+        let update = RoleUpdate {
+            trust: Some(TRUST),
+            ..RoleUpdate::default()
+        };
+        let spec = EntitySpec {
+            name: "Job",
+            ..EntitySpec::default()
+        };
         store.change(|directory| Ok(directory.create_role(spec, None, update, &creation)?.0));
         store.change(|directory| directory.put_inline(PolicyHolder::Role("job"), "p", READ));
     };
@@ -227,7 +322,11 @@ fn deleting_role_ends_its_sessions() {
     let id = store.directory().role("job").unwrap().entity.id.clone();
     let session = |policies: &[&str]| Session {
         access_key: "ASIA".into(),
-        of: SessionSubject::Role { role: "Job".into(), id: id.clone(), name: "run-1".into() },
+        of: SessionSubject::Role {
+            role: "Job".into(),
+            id: id.clone(),
+            name: "run-1".into(),
+        },
         policies: policies.iter().map(|policy| (*policy).to_owned()).collect(),
         context: Vec::new(),
         issued_s: 0,
@@ -235,17 +334,28 @@ fn deleting_role_ends_its_sessions() {
     };
     let directory = store.directory();
     let identity = directory.identity_for_session(&session(&[])).unwrap();
-    assert_eq!(identity.principal.arn, "arn:aws:sts::000000000000:assumed-role/Job/run-1");
+    assert_eq!(
+        identity.principal.arn,
+        "arn:aws:sts::000000000000:assumed-role/Job/run-1"
+    );
     assert_eq!(identity.principal.id, format!("{id}:run-1"));
     assert!(may_read(&identity));
     // A different session with the same access key must not hit the cache.
-    assert!(!may_read(&directory.identity_for_session(&session(&[DENY])).unwrap()));
-    assert_eq!(directory.delete_role("job").unwrap_err().code(), "DeleteConflict");
+    assert!(!may_read(
+        &directory.identity_for_session(&session(&[DENY])).unwrap()
+    ));
+    assert_eq!(
+        directory.delete_role("job").unwrap_err().code(),
+        "DeleteConflict"
+    );
     store.change(|directory| directory.delete_inline(PolicyHolder::Role("job"), "p"));
     store.change(|directory| directory.delete_role("job"));
     create(&mut store);
     assert!(
-        store.directory().identity_for_session(&session(&[])).is_none(),
+        store
+            .directory()
+            .identity_for_session(&session(&[]))
+            .is_none(),
         "a recreated role must not revive old sessions"
     );
 }
@@ -256,10 +366,15 @@ fn federated_user_is_limited_by_issuer_and_session() {
     store.change(|directory| directory.put_inline(PolicyHolder::User("alice"), "p", READ));
     let directory = store.directory();
     let session = |access_key: &str, policies: &[&str]| {
-        let (access_key, secret_digest, name) = (access_key.to_owned(), String::new(), "page".to_owned());
+        let (access_key, secret_digest, name) =
+            (access_key.to_owned(), String::new(), "page".to_owned());
         let session = Session {
             access_key: format!("ASIA{access_key}{}", policies.len()),
-            of: SessionSubject::Federated { access_key, secret_digest, name },
+            of: SessionSubject::Federated {
+                access_key,
+                secret_digest,
+                name,
+            },
             policies: policies.iter().map(|policy| (*policy).to_owned()).collect(),
             context: Vec::new(),
             issued_s: 0,
@@ -268,11 +383,22 @@ fn federated_user_is_limited_by_issuer_and_session() {
         directory.identity_for_session(&session)
     };
     let page = session("alice", &[READ]).unwrap();
-    assert_eq!(page.principal.arn, "arn:aws:sts::000000000000:federated-user/page");
-    assert_eq!((page.principal.id.as_str(), page.principal.name.as_deref()), ("000000000000:page", None));
-    assert_eq!(directory.tags_of(&page.principal), Some(&directory.user("alice").unwrap().entity.tags));
+    assert_eq!(
+        page.principal.arn,
+        "arn:aws:sts::000000000000:federated-user/page"
+    );
+    assert_eq!(
+        (page.principal.id.as_str(), page.principal.name.as_deref()),
+        ("000000000000:page", None)
+    );
+    assert_eq!(
+        directory.tags_of(&page.principal),
+        Some(&directory.user("alice").unwrap().entity.tags)
+    );
     assert!(may_read(&page) && !may_read(&session("alice", &[]).unwrap()));
-    assert!(may_read(&session("root", &[READ]).unwrap()) && !may_read(&session("root", &[]).unwrap()));
+    assert!(
+        may_read(&session("root", &[READ]).unwrap()) && !may_read(&session("root", &[]).unwrap())
+    );
     assert!(session("nobody", &[READ]).is_none());
 }
 
@@ -281,17 +407,38 @@ fn identity_providers_are_named_by_their_issuer() {
     let mut store = MockStore::default();
     let creation = store.creation();
     let create = |directory: &Directory, url: &str| {
-        directory.create_provider(url, BTreeSet::new(), BTreeSet::new(), BTreeMap::new(), &creation)
+        directory.create_provider(
+            url,
+            BTreeSet::new(),
+            BTreeSet::new(),
+            BTreeMap::new(),
+            &creation,
+        )
     };
     store.change(|directory| Ok(create(directory, "https://login.example.org/realms/lab/")?.0));
     let directory = store.directory();
     let arn = "arn:aws:iam::000000000000:oidc-provider/login.example.org/realms/lab";
-    assert_eq!(directory.provider(arn).unwrap().url, "https://login.example.org/realms/lab/");
     assert_eq!(
-        create(&directory, "https://login.example.org/realms/lab").unwrap_err().code(),
+        directory.provider(arn).unwrap().url,
+        "https://login.example.org/realms/lab/"
+    );
+    assert_eq!(
+        create(&directory, "https://login.example.org/realms/lab")
+            .unwrap_err()
+            .code(),
         "EntityAlreadyExists"
     );
-    for url in ["login.example.org", "https://", "ftp://a", "https://a?b", "https://a b"] {
-        assert_eq!(create(&directory, url).unwrap_err().code(), "ValidationError", "{url}");
+    for url in [
+        "login.example.org",
+        "https://",
+        "ftp://a",
+        "https://a?b",
+        "https://a b",
+    ] {
+        assert_eq!(
+            create(&directory, url).unwrap_err().code(),
+            "ValidationError",
+            "{url}"
+        );
     }
 }

@@ -1,6 +1,8 @@
-//! Builds a directory from its predecessor and the changed access keys and documents, at a cost proportional to the change.
+//! Builds a directory from its predecessor and the changed access keys and documents, at a cost
+//! proportional to the change.
 //!
-//! The result depends only on the keys and documents, never on the order in which they changed, because all gateways must agree.
+//! The result depends only on the keys and documents, never on the order in which they changed,
+//! because all gateways must agree.
 
 use super::documents::{Account, Document, Group, ManagedPolicy, OidcProvider, Role, User, key};
 use super::indexes::StoredCredential;
@@ -23,11 +25,14 @@ impl Directory {
         keys: impl Iterator<Item = Credential<'a>>,
         documents: impl IntoIterator<Item = (&'a String, &'a String)>,
     ) -> Self {
-        let documents = documents.into_iter().map(|(name, text)| (name.as_str(), Some(text.as_str())));
+        let documents = documents
+            .into_iter()
+            .map(|(name, text)| (name.as_str(), Some(text.as_str())));
         Self::default().updated(keys.map(|key| (key.access_key, Some(key))), documents)
     }
 
-    /// Returns a copy with the given access keys and documents replaced, or removed where they are `None`. Each may occur only once.
+    /// Returns a copy with the given access keys and documents replaced, or removed where they are
+    /// `None`. Each may occur only once.
     pub fn updated<'a>(
         &self,
         keys: impl Iterator<Item = (&'a str, Option<Credential<'a>>)>,
@@ -52,49 +57,85 @@ impl Directory {
                 Some((Group::KIND, name)) => next.set_group(name, parse(text)),
                 Some((Role::KIND, name)) => next.set_role(name, parse(text)),
                 Some((ManagedPolicy::KIND, name)) => {
-                    next.policies.set(name.to_owned(), parse::<ManagedPolicy>(text).map(Entry::from));
+                    next.policies.set(
+                        name.to_owned(),
+                        parse::<ManagedPolicy>(text).map(Entry::from),
+                    );
                 }
-                Some((OidcProvider::KIND, name)) => next.providers.set(name.to_owned(), parse(text)),
-                _ if document == key::<Account>("settings") => next.account = parse(text).unwrap_or_default(),
+                Some((OidcProvider::KIND, name)) => {
+                    next.providers.set(name.to_owned(), parse(text))
+                }
+                _ if document == key::<Account>("settings") => {
+                    next.account = parse(text).unwrap_or_default()
+                }
                 _ => {}
             }
         }
 
         let keys: Vec<_> = keys.collect();
         let mut changed_keys: Vec<&str> = keys.iter().map(|(access_key, _)| *access_key).collect();
-        let mut changed_names: Vec<String> =
-            keys.iter().filter_map(|(_, key)| *key).flat_map(claimed_names).collect();
+        let mut changed_names: Vec<String> = keys
+            .iter()
+            .filter_map(|(_, key)| *key)
+            .flat_map(claimed_names)
+            .collect();
         for (name, user, _) in &users {
             let old = self.users.get(*name).map(|entry| &entry.document);
-            changed_keys.extend(old.into_iter().chain(user).flat_map(User::key_records).map(String::as_str));
+            changed_keys.extend(
+                old.into_iter()
+                    .chain(user)
+                    .flat_map(User::key_records)
+                    .map(String::as_str),
+            );
             changed_names.push((*name).to_owned());
         }
         let affected = self.affected_keys(changed_keys, changed_names);
 
-        affected.iter().for_each(|access_key| next.release_key(access_key));
+        affected
+            .iter()
+            .for_each(|access_key| next.release_key(access_key));
         for (name, user, exists) in users {
-            next.indexes.unreadable.set(name.to_owned(), (exists && user.is_none()).then_some(()));
+            next.indexes
+                .unreadable
+                .set(name.to_owned(), (exists && user.is_none()).then_some(()));
             next.set_user(name, user);
         }
         for (access_key, key) in keys {
-            let stored = key.map(|Credential { display_name, is_enabled, is_root, .. }| StoredCredential {
-                display_name: display_name.to_owned(),
-                is_enabled,
-                is_root,
-            });
+            let stored = key.map(
+                |Credential {
+                     display_name,
+                     is_enabled,
+                     is_root,
+                     ..
+                 }| StoredCredential {
+                    display_name: display_name.to_owned(),
+                    is_enabled,
+                    is_root,
+                },
+            );
             next.indexes.credentials.set(access_key.to_owned(), stored);
         }
         next.assign_keys(&affected);
         next
     }
 
-    /// The keys whose holders may change. Keys without a document compete for names, so the result is closed under shared names.
-    fn affected_keys<'a>(&'a self, mut keys: Vec<&'a str>, mut names: Vec<String>) -> BTreeSet<String> {
+    /// The keys whose holders may change. Keys without a document compete for names, so the result
+    /// is closed under shared names.
+    fn affected_keys<'a>(
+        &'a self,
+        mut keys: Vec<&'a str>,
+        mut names: Vec<String>,
+    ) -> BTreeSet<String> {
         let (mut affected, mut visited) = (BTreeSet::new(), BTreeSet::new());
         loop {
             if let Some(access_key) = keys.pop() {
                 if affected.insert(access_key.to_owned()) {
-                    names.extend(self.indexes.credential(access_key).into_iter().flat_map(claimed_names));
+                    names.extend(
+                        self.indexes
+                            .credential(access_key)
+                            .into_iter()
+                            .flat_map(claimed_names),
+                    );
                 }
             } else if let Some(name) = names.pop() {
                 if !visited.contains(&name) {
@@ -114,15 +155,23 @@ impl Directory {
         if let Some(name) = self.indexes.implicit_users.remove(access_key) {
             self.users.remove(name.as_str());
         }
-        for name in self.indexes.credential(access_key).map(claimed_names).into_iter().flatten() {
+        for name in self
+            .indexes
+            .credential(access_key)
+            .map(claimed_names)
+            .into_iter()
+            .flatten()
+        {
             self.indexes.claims.set(&name, access_key, false);
         }
     }
 
     fn assign_keys(&mut self, access_keys: &BTreeSet<String>) {
         let indexes = self.indexes.clone();
-        let keys: Vec<_> =
-            access_keys.iter().filter_map(|access_key| indexes.credential(access_key)).collect();
+        let keys: Vec<_> = access_keys
+            .iter()
+            .filter_map(|access_key| indexes.credential(access_key))
+            .collect();
         for key in keys.iter().filter(|key| indexes.is_unlisted(key)) {
             for name in claimed_names(*key) {
                 self.indexes.claims.set(&name, key.access_key, true);
@@ -153,10 +202,12 @@ impl Directory {
 
     fn set_role(&mut self, name: &str, role: Option<Role>) {
         if let Some(Entry { document: old, .. }) = self.roles.get(name) {
-            self.indexes.count_uses(&old.rights, old.boundary.as_ref(), false);
+            self.indexes
+                .count_uses(&old.rights, old.boundary.as_ref(), false);
         }
         if let Some(new) = &role {
-            self.indexes.count_uses(&new.rights, new.boundary.as_ref(), true);
+            self.indexes
+                .count_uses(&new.rights, new.boundary.as_ref(), true);
         }
         self.roles.set(name.to_owned(), role.map(Entry::from));
     }
@@ -178,10 +229,13 @@ mod tests {
         let holders = NAMES.map(|key| {
             (
                 directory.holder_of(key),
-                directory.identity_for_key(key).map(|identity| identity.principal.arn.clone()),
+                directory
+                    .identity_for_key(key)
+                    .map(|identity| identity.principal.arn.clone()),
             )
         });
-        let (users, roots): (Vec<_>, Vec<_>) = (directory.users().collect(), directory.root_keys().collect());
+        let (users, roots): (Vec<_>, Vec<_>) =
+            (directory.users().collect(), directory.root_keys().collect());
         format!(
             "{holders:?} {users:?} {roots:?} {:?} {:?}",
             directory.usage_counts(POLICY),
@@ -243,14 +297,28 @@ mod tests {
 
     #[test]
     fn a_changed_group_takes_effect_for_unchanged_users() {
-        let policy = r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","Action":"*","Resource":"*"}}"#;
+        let policy =
+            r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","Action":"*","Resource":"*"}}"#;
         let group = |name: &str| json!({ "rights": { "inline": { name: policy } } }).to_string();
-        let user = json!({ "entity": { "name": "a" }, "keys": { "a": 1 }, "groups": ["g"] }).to_string();
-        let documents = BTreeMap::from([("user/a".to_owned(), user), ("group/g".to_owned(), group("old"))]);
+        let user =
+            json!({ "entity": { "name": "a" }, "keys": { "a": 1 }, "groups": ["g"] }).to_string();
+        let documents = BTreeMap::from([
+            ("user/a".to_owned(), user),
+            ("group/g".to_owned(), group("old")),
+        ]);
         let old = Directory::load([credential(0, 0, 3)].into_iter(), &documents);
-        let name = |directory: &Directory| directory.identity_for_key("a").unwrap().policies[0].name.clone();
+        let name = |directory: &Directory| {
+            directory.identity_for_key("a").unwrap().policies[0]
+                .name
+                .clone()
+        };
         assert!(name(&old).contains("old"));
-        let new = old.updated(std::iter::empty(), [("group/g", Some(group("new").as_str()))].into_iter());
-        assert!(name(&new).contains("new") && name(&old).contains("old") && name(&new).contains("new"));
+        let new = old.updated(
+            std::iter::empty(),
+            [("group/g", Some(group("new").as_str()))].into_iter(),
+        );
+        assert!(
+            name(&new).contains("new") && name(&old).contains("old") && name(&new).contains("new")
+        );
     }
 }

@@ -45,7 +45,8 @@ impl EntitySpec<'_> {
 impl Directory {
     pub fn user(&self, name: &str) -> Result<&User, IamError> {
         let entry = self.users.get(&name.to_ascii_lowercase());
-        let missing = || IamError::NoSuchEntity(format!("The user with name {name} cannot be found."));
+        let missing =
+            || IamError::NoSuchEntity(format!("The user with name {name} cannot be found."));
         entry.map(|entry| &entry.document).ok_or_else(missing)
     }
 
@@ -59,18 +60,25 @@ impl Directory {
         let entity = spec.entity("userName", NAME_MAX, "AIDA", creation)?;
         self.check_user_name_free(&entity.name)?;
         let boundary = boundary.map(|arn| self.attachable_arn(arn)).transpose()?;
-        let user = User { entity, boundary, ..User::default() };
+        let user = User {
+            entity,
+            boundary,
+            ..User::default()
+        };
         Ok((Changes::put(&user)?, user))
     }
 
     fn check_user_name_free(&self, name: &str) -> Result<(), IamError> {
         if self.users.contains_key(&name.to_ascii_lowercase()) {
-            return Err(IamError::EntityAlreadyExists(format!("User with name {name} already exists.")));
+            return Err(IamError::EntityAlreadyExists(format!(
+                "User with name {name} already exists."
+            )));
         }
         Ok(())
     }
 
-    /// Stores a document for an implicit user, so that it keeps its name if another user with the same display name is added.
+    /// Stores a document for an implicit user, so that it keeps its name if another user with the
+    /// same display name is added.
     pub fn persist_user(&self, name: &str) -> Result<Changes, IamError> {
         Changes::put(self.user(name)?)
     }
@@ -102,7 +110,9 @@ impl Directory {
         let renamed = |changes: Changes, access_key: &str| {
             changes.and_key(access_key, KeyChange::Rename(new_name.to_owned()))
         };
-        Ok(self.records_of(&user).fold(changes.and_put(&user)?, renamed))
+        Ok(self
+            .records_of(&user)
+            .fold(changes.and_put(&user)?, renamed))
     }
 
     /// Applies `change` to a user's tags.
@@ -118,14 +128,23 @@ impl Directory {
     }
 
     /// Sets or removes a user's permissions boundary.
-    pub fn set_user_boundary(&self, name: &str, boundary: Option<&str>) -> Result<Changes, IamError> {
+    pub fn set_user_boundary(
+        &self,
+        name: &str,
+        boundary: Option<&str>,
+    ) -> Result<Changes, IamError> {
         let mut user = self.user(name)?.clone();
         user.boundary = boundary.map(|arn| self.attachable_arn(arn)).transpose()?;
         Changes::put(&user)
     }
 
     /// Adds a user to a group, or removes it.
-    pub fn set_membership(&self, user: &str, group: &str, is_member: bool) -> Result<Changes, IamError> {
+    pub fn set_membership(
+        &self,
+        user: &str,
+        group: &str,
+        is_member: bool,
+    ) -> Result<Changes, IamError> {
         let mut user = self.user(user)?.clone();
         let name = self.group(group)?.entity.name.to_ascii_lowercase();
         if is_member {
@@ -144,7 +163,9 @@ impl Directory {
     pub fn delete_user(&self, name: &str) -> Result<Changes, IamError> {
         let user = self.user(name)?;
         let conflict = |prerequisite: &str| {
-            Err(IamError::DeleteConflict(format!("Cannot delete entity, must {prerequisite} first.")))
+            Err(IamError::DeleteConflict(format!(
+                "Cannot delete entity, must {prerequisite} first."
+            )))
         };
         if self.keys_of(user).next().is_some() {
             return conflict("delete access keys");

@@ -25,15 +25,24 @@ impl Arn {
         }
         let parts = split(text, has_variables);
         let invalid = || not_an_arn(text);
-        if parts.len() != PARTS || !["arn", "*"].contains(&parts[0]) || parts[PARTS - 1].is_empty() {
+        if parts.len() != PARTS || !["arn", "*"].contains(&parts[0]) || parts[PARTS - 1].is_empty()
+        {
             return Err(invalid());
         }
-        let syntax = Syntax { has_wildcards: true, has_variables };
-        if !parts[..PARTS - 1].iter().any(|part| part.contains(['*', '?', '$'])) {
+        let syntax = Syntax {
+            has_wildcards: true,
+            has_variables,
+        };
+        if !parts[..PARTS - 1]
+            .iter()
+            .any(|part| part.contains(['*', '?', '$']))
+        {
             return Ok(Self::Whole(Pattern::parse(text, syntax)?));
         }
-        let parts: Vec<Pattern> =
-            parts.iter().map(|part| Pattern::parse(part, syntax)).collect::<Result<_, _>>()?;
+        let parts: Vec<Pattern> = parts
+            .iter()
+            .map(|part| Pattern::parse(part, syntax))
+            .collect::<Result<_, _>>()?;
         let parts: Box<[Pattern; PARTS]> = parts.try_into().map_err(|_| invalid())?;
         Ok(Self::Parts(parts))
     }
@@ -54,9 +63,13 @@ impl Arn {
 
     /// Whether the pattern matches only `bucket` or objects in it.
     pub(super) fn is_within_bucket(&self, bucket: &str) -> bool {
-        let Self::Whole(pattern) = self else { return false };
-        let name =
-            pattern.literal_prefix().strip_prefix("arn:aws:s3:::").and_then(|name| name.strip_prefix(bucket));
+        let Self::Whole(pattern) = self else {
+            return false;
+        };
+        let name = pattern
+            .literal_prefix()
+            .strip_prefix("arn:aws:s3:::")
+            .and_then(|name| name.strip_prefix(bucket));
         name.is_some_and(|rest| rest.starts_with('/') || rest.is_empty() && pattern.is_fixed())
     }
 
@@ -73,7 +86,10 @@ impl Arn {
         match self {
             Self::All => {}
             Self::Whole(pattern) => pattern.literals().for_each(|text| all.add(text)),
-            Self::Parts(parts) => parts.iter().flat_map(Pattern::literals).for_each(|text| all.add(text)),
+            Self::Parts(parts) => parts
+                .iter()
+                .flat_map(Pattern::literals)
+                .for_each(|text| all.add(text)),
         }
         all
     }
@@ -84,7 +100,11 @@ impl Arn {
             Self::Whole(pattern) => pattern.matches(text, request),
             Self::Parts(patterns) => {
                 let mut parts = text.splitn(PARTS, ':');
-                patterns.iter().all(|pattern| parts.next().is_some_and(|part| pattern.matches(part, request)))
+                patterns.iter().all(|pattern| {
+                    parts
+                        .next()
+                        .is_some_and(|part| pattern.matches(part, request))
+                })
             }
         }
     }

@@ -1,12 +1,17 @@
-//! A fast negative filter, since most statements of a user's policies concern resources other than the requested one.
+//! A fast negative filter, since most statements of a user's policies concern resources other than
+//! the requested one.
 //!
-//! A string that matches a pattern contains all of the pattern's literals, and therefore all of their bigrams (pairs of adjacent bytes). A statement's bigrams are computed when the policy is parsed, and the requested resource's once per decision. They are kept in a single-hash Bloom filter, so false positives are possible and a hit still needs a full match.
+//! A string that matches a pattern contains all of the pattern's literals, and therefore all of
+//! their bigrams (pairs of adjacent bytes). A statement's bigrams are computed when the policy is
+//! parsed, and the requested resource's once per decision. They are kept in a single-hash Bloom
+//! filter, so false positives are possible and a hit still needs a full match.
 
 use crate::Request;
 
 const WORDS: usize = 4;
 
-/// A request with its action in lower case, and values precomputed for matching against all statements.
+/// A request with its action in lower case, and values precomputed for matching against all
+/// statements.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PreparedRequest<'a> {
     pub(crate) request: Request<'a>,
@@ -15,7 +20,10 @@ pub(crate) struct PreparedRequest<'a> {
 
 impl<'a> PreparedRequest<'a> {
     pub(crate) fn new(request: Request<'a>) -> Self {
-        Self { request, resource: Bigrams::from_text(request.resource) }
+        Self {
+            request,
+            resource: Bigrams::from_text(request.resource),
+        }
     }
 }
 
@@ -35,7 +43,8 @@ impl Bigrams {
 
     pub(super) fn add(&mut self, text: &str) {
         for pair in text.as_bytes().windows(2) {
-            let hash = (u32::from(pair[0]) << 8 | u32::from(pair[1])).wrapping_mul(0x9E37_79B1) >> 24;
+            let hash =
+                (u32::from(pair[0]) << 8 | u32::from(pair[1])).wrapping_mul(0x9E37_79B1) >> 24;
             self.0[hash as usize / 64] |= 1 << (hash % 64);
         }
     }
@@ -46,7 +55,11 @@ impl Bigrams {
 
     /// Subset test. Hash collisions can cause false positives.
     pub(super) fn is_subset_of(&self, others: &Self) -> bool {
-        self.0.iter().zip(&others.0).fold(0, |missing, (own, other)| missing | own & !other) == 0
+        self.0
+            .iter()
+            .zip(&others.0)
+            .fold(0, |missing, (own, other)| missing | own & !other)
+            == 0
     }
 }
 
@@ -61,12 +74,20 @@ mod tests {
             assert!(Bigrams::from_text(part).is_subset_of(&text), "{part}");
         }
         let others = (0..1000).map(|number| format!("arn:aws:s3:::bucket-{number}/"));
-        assert!(others.filter(|other| Bigrams::from_text(other).is_subset_of(&text)).count() < 10);
+        assert!(
+            others
+                .filter(|other| Bigrams::from_text(other).is_subset_of(&text))
+                .count()
+                < 10
+        );
     }
 
     #[test]
     fn intersection_is_subset_of_both() {
-        let (one, two) = (Bigrams::from_text("data/home"), Bigrams::from_text("home/data"));
+        let (one, two) = (
+            Bigrams::from_text("data/home"),
+            Bigrams::from_text("home/data"),
+        );
         let common = one.intersection(two);
         assert!(
             common.is_subset_of(&one)

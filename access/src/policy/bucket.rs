@@ -1,4 +1,5 @@
-//! S3's checks on bucket policies. They reject resources outside the bucket, unknown actions, and actions that apply to none of the listed resources.
+//! S3's checks on bucket policies. They reject resources outside the bucket, unknown actions, and
+//! actions that apply to none of the listed resources.
 
 use super::arn::Arn;
 use super::error::ParseError;
@@ -102,7 +103,9 @@ const BUCKET_ACTIONS: [&str; 55] = [
 ];
 
 fn matches_any(action: &Pattern, names: &[&str]) -> bool {
-    names.iter().any(|name| action.matches_action(&format!("s3:{name}")))
+    names
+        .iter()
+        .any(|name| action.matches_action(&format!("s3:{name}")))
 }
 
 /// Whether a pattern matches any action on buckets or objects.
@@ -114,22 +117,34 @@ pub(super) fn is_s3_action(action: &Pattern) -> bool {
 
 /// Rejects a statement whose resources or actions do not apply to `bucket`.
 pub(super) fn check(statement: &Statement, bucket: &str) -> Result<(), ParseError> {
-    let resources = statement.resources.iter().flat_map(|resources| &resources.list);
+    let resources = statement
+        .resources
+        .iter()
+        .flat_map(|resources| &resources.list);
     if !resources.clone().all(|arn| arn.is_within_bucket(bucket)) {
         return Err(ParseError::new("Policy has invalid resource"));
     }
-    let lists_resources = statement.resources.as_ref().is_some_and(|resources| !resources.is_negated);
-    let (bucket_arns, object_arns): (Vec<&Arn>, Vec<&Arn>) = resources.partition(|arn| arn.is_bucket(bucket));
+    let lists_resources = statement
+        .resources
+        .as_ref()
+        .is_some_and(|resources| !resources.is_negated);
+    let (bucket_arns, object_arns): (Vec<&Arn>, Vec<&Arn>) =
+        resources.partition(|arn| arn.is_bucket(bucket));
     let MatchList { list, is_negated } = &statement.actions;
     for action in list {
-        let (on_objects, on_buckets) =
-            (matches_any(action, &OBJECT_ACTIONS), matches_any(action, &BUCKET_ACTIONS));
+        let (on_objects, on_buckets) = (
+            matches_any(action, &OBJECT_ACTIONS),
+            matches_any(action, &BUCKET_ACTIONS),
+        );
         if !on_objects && !on_buckets {
             return Err(ParseError::new("Policy has invalid action"));
         }
-        let applies = on_objects && !object_arns.is_empty() || on_buckets && !bucket_arns.is_empty();
+        let applies =
+            on_objects && !object_arns.is_empty() || on_buckets && !bucket_arns.is_empty();
         if lists_resources && !is_negated && !applies {
-            return Err(ParseError::new("Action does not apply to any resource(s) in statement"));
+            return Err(ParseError::new(
+                "Action does not apply to any resource(s) in statement",
+            ));
         }
     }
     Ok(())

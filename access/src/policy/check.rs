@@ -20,7 +20,8 @@ pub struct Finding {
 }
 
 impl Policy {
-    /// Rejects the conditions that S3 rejects in a new bucket policy. Stored policies are not subject to this.
+    /// Rejects the conditions that S3 rejects in a new bucket policy. Stored policies are not
+    /// subject to this.
     pub fn check_bucket_conditions(&self) -> Result<(), PolicyError> {
         for statement in &self.statements {
             for condition in &statement.conditions {
@@ -29,14 +30,16 @@ impl Policy {
                     None => format!("Policy has an invalid condition key: {key}"),
                     Some(Availability::BucketTag) => {
                         format!(
-                            "Policy has an invalid condition key: {key}. Conditions on bucket tags are not supported"
+                            "Policy has an invalid condition key: {key}. Conditions on bucket \
+                             tags are not supported"
                         )
                     }
                     Some(Availability::Actions(_))
                         if !statement.allows && never_holds(statement, condition) =>
                     {
                         format!(
-                            "Conditions do not apply to combination of actions and resources in statement: {key}"
+                            "Conditions do not apply to combination of actions and resources in \
+                             statement: {key}"
                         )
                     }
                     Some(_) => continue,
@@ -48,7 +51,10 @@ impl Policy {
     }
 
     /// `missing` explains why a principal can match no requester, or returns `None` if it can.
-    pub(crate) fn findings(&self, missing: impl Fn(&PolicyPrincipal) -> Option<String>) -> Vec<Finding> {
+    pub(crate) fn findings(
+        &self,
+        missing: impl Fn(&PolicyPrincipal) -> Option<String>,
+    ) -> Vec<Finding> {
         let mut findings = Vec::new();
         for statement in &self.statements {
             let principals = statement
@@ -56,20 +62,30 @@ impl Policy {
                 .iter()
                 .filter(|principal| !principal.is_negated)
                 .flat_map(|principal| &principal.list);
-            let conditions =
-                statement.conditions.iter().filter(|condition| never_holds(statement, condition));
+            let conditions = statement
+                .conditions
+                .iter()
+                .filter(|condition| never_holds(statement, condition));
             let conditions = conditions.map(|condition| {
-                format!("requests for its actions never have the condition key {}", condition.key)
+                format!(
+                    "requests for its actions never have the condition key {}",
+                    condition.key
+                )
             });
-            let actions = (is_s3_only(statement) && !statement.actions.list.iter().any(is_s3_action))
-                .then(|| "none of its actions exist".to_owned());
-            findings.extend(principals.filter_map(&missing).chain(conditions).chain(actions).map(
-                |problem| Finding {
-                    statement: statement.label.to_string(),
-                    is_deny: !statement.allows,
-                    problem,
-                },
-            ));
+            let actions = (is_s3_only(statement)
+                && !statement.actions.list.iter().any(is_s3_action))
+            .then(|| "none of its actions exist".to_owned());
+            findings.extend(
+                principals
+                    .filter_map(&missing)
+                    .chain(conditions)
+                    .chain(actions)
+                    .map(|problem| Finding {
+                        statement: statement.label.to_string(),
+                        is_deny: !statement.allows,
+                        problem,
+                    }),
+            );
         }
         findings
     }
@@ -78,7 +94,11 @@ impl Policy {
 /// Whether a statement is only evaluated for S3 requests.
 fn is_s3_only(statement: &Statement) -> bool {
     let actions = &statement.actions;
-    !actions.is_negated && actions.list.iter().all(|action| action.literal_prefix().starts_with("s3:"))
+    !actions.is_negated
+        && actions
+            .list
+            .iter()
+            .all(|action| action.literal_prefix().starts_with("s3:"))
 }
 
 /// Whether a condition needs a key that no request covered by the statement has.
@@ -95,7 +115,10 @@ fn never_holds(statement: &Statement, condition: &Condition) -> bool {
         // IAM and STS supply the tags of users and roles.
         Some(Availability::BucketTag) => is_s3_only || key.starts_with("s3:"),
         // IAM, STS and identity providers have keys of their own.
-        None => is_s3_only || !(is_provider_key(key) || key.starts_with("iam:") || key.starts_with("sts:")),
+        None => {
+            is_s3_only
+                || !(is_provider_key(key) || key.starts_with("iam:") || key.starts_with("sts:"))
+        }
     };
     is_absent && !condition.holds_without_key()
 }

@@ -11,7 +11,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use std::cmp::Ordering;
 
-/// The condition key for the source of a copy: `bucket/key`. Policies may write the value with a leading slash, as some clients send it.
+/// The condition key for the source of a copy: `bucket/key`. Policies may write the value with a
+/// leading slash, as some clients send it.
 pub const COPY_SOURCE: &str = "s3:x-amz-copy-source";
 
 /// One operator applied to one key.
@@ -89,7 +90,12 @@ impl Condition {
         keys.iter().map(parse).collect()
     }
 
-    fn parse(operator: &str, key: &str, values: &Json, has_variables: bool) -> Result<Self, ParseError> {
+    fn parse(
+        operator: &str,
+        key: &str,
+        values: &Json,
+        has_variables: bool,
+    ) -> Result<Self, ParseError> {
         if !key.contains(':') || key.contains('*') {
             let text = "Actions/Conditions must be prefaced by a vendor, e.g., iam, sdb, ec2, etc.";
             return Err(ParseError::new(text));
@@ -99,23 +105,37 @@ impl Condition {
             Some(("ForAnyValue", name)) => (Quantifier::Any, name),
             _ => (Quantifier::Single, operator),
         };
-        let (if_exists, name) = name.strip_suffix("IfExists").map_or((false, name), |name| (true, name));
+        let (if_exists, name) = name
+            .strip_suffix("IfExists")
+            .map_or((false, name), |name| (true, name));
         let (is_negated, positive) = split_negation(name);
         let mut values = scalars(values)?;
         if key.eq_ignore_ascii_case(COPY_SOURCE) {
-            values.iter_mut().for_each(|value| *value = value.strip_prefix('/').unwrap_or(value));
+            values
+                .iter_mut()
+                .for_each(|value| *value = value.strip_prefix('/').unwrap_or(value));
         }
         let test = Operator::parse(positive, &values, has_variables)?;
         let test = test.filter(|test| {
             !matches!(test, Operator::Null(_)) || quantifier == Quantifier::Single && !if_exists
         });
-        let test = test.ok_or_else(|| ParseError::new(format!("Invalid Condition type : {operator}")))?;
-        Ok(Self { key: normalize(key), quantifier, if_exists, is_negated, test })
+        let test =
+            test.ok_or_else(|| ParseError::new(format!("Invalid Condition type : {operator}")))?;
+        Ok(Self {
+            key: normalize(key),
+            quantifier,
+            if_exists,
+            is_negated,
+            test,
+        })
     }
 
-    /// Evaluates the condition. If a request value has the wrong type for the operator, it fails closed: an `Allow` does not apply, and a `Deny` does.
+    /// Evaluates the condition. If a request value has the wrong type for the operator, it fails
+    /// closed: an `Allow` does not apply, and a `Deny` does.
     pub(super) fn holds(&self, request: &Request<'_>, allows: bool) -> bool {
-        let values = request.values(&self.key).filter(|values| values.iter().next().is_some());
+        let values = request
+            .values(&self.key)
+            .filter(|values| values.iter().next().is_some());
         if let Operator::Null(expected) = &self.test {
             return expected.contains(&values.is_none());
         }
@@ -123,7 +143,9 @@ impl Condition {
         let values = values.filter(|values| {
             self.quantifier == Quantifier::Single || values.iter().any(|value| !value.is_empty())
         });
-        let Some(values) = values else { return self.holds_without_key() };
+        let Some(values) = values else {
+            return self.holds_without_key();
+        };
         self.holds_for(values, request).unwrap_or(!allows)
     }
 
@@ -138,11 +160,21 @@ impl Condition {
     }
 
     fn holds_for(&self, values: Values<'_>, request: &Request<'_>) -> Option<bool> {
-        let holds = |value| self.test.matches(value, request).map(|matches| matches != self.is_negated);
+        let holds = |value| {
+            self.test
+                .matches(value, request)
+                .map(|matches| matches != self.is_negated)
+        };
         match self.quantifier {
             Quantifier::Single => holds(values.single()?),
-            Quantifier::All => values.iter().map(holds).try_fold(true, |all, holds| Some(all & holds?)),
-            Quantifier::Any => values.iter().map(holds).try_fold(false, |any, holds| Some(any | holds?)),
+            Quantifier::All => values
+                .iter()
+                .map(holds)
+                .try_fold(true, |all, holds| Some(all & holds?)),
+            Quantifier::Any => values
+                .iter()
+                .map(holds)
+                .try_fold(false, |any, holds| Some(any | holds?)),
         }
     }
 
@@ -179,9 +211,9 @@ fn scalars(values: &Json) -> Result<Vec<&str>, ParseError> {
         }
     }
     match values {
-        Json::List(values) if values.is_empty() => {
-            Err(ParseError::new("Syntax errors in policy. A condition key must have at least one value"))
-        }
+        Json::List(values) if values.is_empty() => Err(ParseError::new(
+            "Syntax errors in policy. A condition key must have at least one value",
+        )),
         Json::List(values) => values.iter().map(scalar).collect(),
         value => Ok(vec![scalar(value)?]),
     }
@@ -189,9 +221,21 @@ fn scalars(values: &Json) -> Result<Vec<&str>, ParseError> {
 
 impl Operator {
     /// Returns `None` for an unknown operator.
-    fn parse(operator: &str, values: &[&str], has_variables: bool) -> Result<Option<Self>, ParseError> {
+    fn parse(
+        operator: &str,
+        values: &[&str],
+        has_variables: bool,
+    ) -> Result<Option<Self>, ParseError> {
         let patterns = |has_wildcards| {
-            let parse = |text: &&str| Pattern::parse(text, Syntax { has_wildcards, has_variables });
+            let parse = |text: &&str| {
+                Pattern::parse(
+                    text,
+                    Syntax {
+                        has_wildcards,
+                        has_variables,
+                    },
+                )
+            };
             values.iter().map(parse).collect::<Result<Box<[_]>, _>>()
         };
         let order = |name: &str| {
@@ -205,7 +249,10 @@ impl Operator {
             })
         };
         if let Some(order) = operator.strip_prefix("Numeric").and_then(order) {
-            return Ok(Some(Self::Number(order, parse_each(values, "a number", number)?)));
+            return Ok(Some(Self::Number(
+                order,
+                parse_each(values, "a number", number)?,
+            )));
         }
         if let Some(order) = operator.strip_prefix("Date").and_then(order) {
             return Ok(Some(Self::Date(order, parse_each(values, "a date", date)?)));
@@ -221,7 +268,11 @@ impl Operator {
             }
             "Bool" => Self::Bool(parse_each(values, "a boolean", boolean)?),
             "BinaryEquals" => Self::Binary(parse_each(values, "base64", binary)?),
-            "IpAddress" => Self::Ip(parse_each(values, "an IP address or CIDR range", Network::parse)?),
+            "IpAddress" => Self::Ip(parse_each(
+                values,
+                "an IP address or CIDR range",
+                Network::parse,
+            )?),
             "Null" => Self::Null(parse_each(values, "a boolean", boolean)?),
             _ => return Ok(None),
         }))
@@ -230,10 +281,12 @@ impl Operator {
     /// Returns `None` if `value` has the wrong type for the operator.
     fn matches(&self, value: &str, request: &Request<'_>) -> Option<bool> {
         Some(match self {
-            Self::String(patterns) => patterns.iter().any(|pattern| pattern.matches(value, request)),
-            Self::StringIgnoreCase(patterns) => {
-                patterns.iter().any(|pattern| pattern.matches_ignore_case(value, request))
-            }
+            Self::String(patterns) => patterns
+                .iter()
+                .any(|pattern| pattern.matches(value, request)),
+            Self::StringIgnoreCase(patterns) => patterns
+                .iter()
+                .any(|pattern| pattern.matches_ignore_case(value, request)),
             Self::Arn(arns) => arns.iter().any(|arn| arn.matches(value, request)),
             Self::Number(order, numbers) => {
                 let value = number(value)?;
@@ -261,7 +314,9 @@ fn parse_each<T>(
 ) -> Result<Box<[T]>, ParseError> {
     let parse = |text: &&str| {
         parse(text).ok_or_else(|| {
-            ParseError::new(format!("Invalid value in policy condition: {text:?} is not {expected}"))
+            ParseError::new(format!(
+                "Invalid value in policy condition: {text:?} is not {expected}"
+            ))
         })
     };
     values.iter().map(parse).collect()

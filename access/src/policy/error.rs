@@ -17,18 +17,28 @@ pub(super) struct ParseError {
 
 impl ParseError {
     pub(super) fn new(text: impl Into<String>) -> Self {
-        Self { text: text.into(), location: String::new() }
+        Self {
+            text: text.into(),
+            location: String::new(),
+        }
     }
 
     /// Prepends `element` to the error's location.
     pub(super) fn at(self, element: impl Display) -> Self {
         let dot = if self.location.is_empty() { "" } else { "." };
-        Self { location: format!("{element}{dot}{}", self.location), ..self }
+        Self {
+            location: format!("{element}{dot}{}", self.location),
+            ..self
+        }
     }
 }
 
 impl From<ParseError> for PolicyError {
     fn from(ParseError { text, location }: ParseError) -> Self {
-        Self(if location.is_empty() { text } else { format!("{text} (at {location})") })
+        Self(if location.is_empty() {
+            text
+        } else {
+            format!("{text} (at {location})")
+        })
     }
 }

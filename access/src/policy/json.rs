@@ -1,10 +1,12 @@
-//! A JSON parser for policies. It preserves field order, rejects duplicate fields and limits nesting.
+//! A JSON parser for policies. It preserves field order, rejects duplicate fields and limits
+//! nesting.
 
 use super::error::ParseError;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use std::fmt;
 
-/// Maximum nesting depth. A valid policy needs six levels: policy, statement list, statement, conditions, operator and value list.
+/// Maximum nesting depth. A valid policy needs six levels: policy, statement list, statement,
+/// conditions, operator and value list.
 const DEPTH_MAX: u8 = 8;
 
 #[derive(Clone, PartialEq, Debug)]
@@ -20,9 +22,12 @@ pub(super) enum Json {
 
 impl Json {
     pub(super) fn parse(text: &str) -> Result<Self, ParseError> {
-        let syntax = |error: serde_json::Error| ParseError::new(format!("Syntax errors in policy. {error}"));
+        let syntax =
+            |error: serde_json::Error| ParseError::new(format!("Syntax errors in policy. {error}"));
         let mut reader = serde_json::Deserializer::from_str(text);
-        let value = DepthBudget(DEPTH_MAX).deserialize(&mut reader).map_err(syntax)?;
+        let value = DepthBudget(DEPTH_MAX)
+            .deserialize(&mut reader)
+            .map_err(syntax)?;
         reader.end().map_err(syntax)?;
         Ok(value)
     }
@@ -57,7 +62,9 @@ impl<'de> DeserializeSeed<'de> for DepthBudget {
 
 impl DepthBudget {
     fn descend<E: Error>(&self) -> Result<u8, E> {
-        self.0.checked_sub(1).ok_or_else(|| E::custom("nesting is too deep"))
+        self.0
+            .checked_sub(1)
+            .ok_or_else(|| E::custom("nesting is too deep"))
     }
 }
 

@@ -22,13 +22,17 @@ const TEXT_BYTES: usize = 128 << 10;
 
 /// Returns the size that counts towards the limits: the number of non-whitespace characters.
 pub fn size(text: &str) -> usize {
-    text.chars().filter(|character| !character.is_whitespace()).count()
+    text.chars()
+        .filter(|character| !character.is_whitespace())
+        .count()
 }
 
 /// Rejects text that is too long for any kind of policy, before it is parsed.
 pub(super) fn check(text: &str) -> Result<(), PolicyError> {
     if text.len() > TEXT_BYTES || size(text) > BUCKET_BYTES {
-        return Err(PolicyError("Policy exceeds the maximum allowed document size.".to_owned()));
+        return Err(PolicyError(
+            "Policy exceeds the maximum allowed document size.".to_owned(),
+        ));
     }
     Ok(())
 }

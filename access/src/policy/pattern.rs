@@ -1,6 +1,7 @@
 //! String patterns with wildcards and policy variables.
 //!
-//! Matching does not allocate and backtracks only to the last `*`, so it takes at most O(text length × pattern length) time.
+//! Matching does not allocate and backtracks only to the last `*`, so it takes at most O(text
+//! length × pattern length) time.
 
 use super::error::ParseError;
 use crate::condition_keys::normalize;
@@ -38,7 +39,8 @@ pub(super) enum Token {
     AnyString,
     /// `?`: one character.
     AnyChar,
-    /// A lower-case condition key and an optional default, which is used if the request has no single value for the key.
+    /// A lower-case condition key and an optional default, which is used if the request has no
+    /// single value for the key.
     Variable(Box<str>, Option<Box<str>>),
 }
 
@@ -83,10 +85,11 @@ impl Pattern {
             Self::Exact(text) | Self::Prefix(text) => (Some(&**text), &[][..]),
             Self::Tokens(tokens) => (None, &**tokens),
         };
-        one.into_iter().chain(tokens.iter().filter_map(|token| match token {
-            Token::Text(text) => Some(&**text),
-            _ => None,
-        }))
+        one.into_iter()
+            .chain(tokens.iter().filter_map(|token| match token {
+                Token::Text(text) => Some(&**text),
+                _ => None,
+            }))
     }
 
     /// A variable that has no value matches nothing.
@@ -102,7 +105,12 @@ impl Pattern {
     /// Matches an action name. Action patterns are in lower case and have no variables.
     pub(super) fn matches_action(&self, action: &str) -> bool {
         let (principal, context) = (Principal::anonymous(), Context::default());
-        let request = Request { principal: &principal, action: "", resource: "", context: &context };
+        let request = Request {
+            principal: &principal,
+            action: "",
+            resource: "",
+            context: &context,
+        };
         self.matches(&action.to_ascii_lowercase(), &request)
     }
 
@@ -112,7 +120,8 @@ impl Pattern {
         match self {
             Self::Exact(exact) => exact.eq_ignore_ascii_case(text) || lower(exact) == lower(text),
             Self::Tokens(tokens) => {
-                let resolved: Option<String> = tokens.iter().map(|token| resolve(token, request)).collect();
+                let resolved: Option<String> =
+                    tokens.iter().map(|token| resolve(token, request)).collect();
                 resolved.is_some_and(|resolved| lower(&resolved) == lower(text))
             }
             Self::All | Self::Prefix(_) => false,
@@ -123,9 +132,10 @@ impl Pattern {
 fn resolve<'a>(token: &'a Token, request: &Request<'a>) -> Option<&'a str> {
     match token {
         Token::Text(text) => Some(text),
-        Token::Variable(key, default) => {
-            request.values(key).and_then(super::super::request::Values::single).or(default.as_deref())
-        }
+        Token::Variable(key, default) => request
+            .values(key)
+            .and_then(super::super::request::Values::single)
+            .or(default.as_deref()),
         Token::AnyString | Token::AnyChar => None,
     }
 }
@@ -184,21 +194,29 @@ fn flush(tokens: &mut Vec<Token>, literal: &mut String) {
 fn parse_variable(text: &str) -> Result<(Token, &str), ParseError> {
     let invalid = || ParseError::new(format!("Invalid policy variable: {text:?}"));
     let inner = text.strip_prefix("${").ok_or_else(invalid)?;
-    if let Some((character, after)) = ["*}", "?}", "$}"]
-        .iter()
-        .find_map(|special| inner.strip_prefix(special).map(|after| (&special[..1], after)))
-    {
+    if let Some((character, after)) = ["*}", "?}", "$}"].iter().find_map(|special| {
+        inner
+            .strip_prefix(special)
+            .map(|after| (&special[..1], after))
+    }) {
         return Ok((Token::Text(character.into()), after));
     }
     let end = inner.find(['}', ',']).ok_or_else(invalid)?;
     let key = inner[..end].trim();
     let is_key = key.contains(':') && !key.contains(['$', '{', '*', '?', '\'']);
-    let key: Box<str> = if is_key { normalize(key) } else { return Err(invalid()) };
+    let key: Box<str> = if is_key {
+        normalize(key)
+    } else {
+        return Err(invalid());
+    };
     let after = &inner[end..];
     if let Some(after) = after.strip_prefix('}') {
         return Ok((Token::Variable(key, None), after));
     }
-    let quoted = after[1..].trim_start().strip_prefix('\'').ok_or_else(invalid)?;
+    let quoted = after[1..]
+        .trim_start()
+        .strip_prefix('\'')
+        .ok_or_else(invalid)?;
     let (default, after) = quoted.split_once('\'').ok_or_else(invalid)?;
     let after = after.trim_start().strip_prefix('}').ok_or_else(invalid)?;
     Ok((Token::Variable(key, Some(default.into())), after))
@@ -211,7 +229,8 @@ fn matches(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
         return false;
     }
     let (mut tokens, mut text) = (tokens, text);
-    // Backtracking point: the tokens after the last `*`, and the position at which they were last tried.
+    // Backtracking point: the tokens after the last `*`, and the position at which they were last
+    // tried.
     let mut last: Option<(&[Token], &str)> = None;
     loop {
         let next = match tokens.split_first() {
@@ -219,13 +238,17 @@ fn matches(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
             None => None,
             Some((Token::AnyString, [])) => return true,
             Some((Token::AnyString, rest)) => {
-                let Some(from) = skip_to_candidate(rest, text) else { return false };
+                let Some(from) = skip_to_candidate(rest, text) else {
+                    return false;
+                };
                 last = Some((rest, from));
                 Some((rest, from))
             }
             Some((Token::AnyChar, rest)) => skip_char(text).map(|text| (rest, text)),
             Some((token, rest)) => {
-                let Some(expected) = resolve(token, request) else { return false };
+                let Some(expected) = resolve(token, request) else {
+                    return false;
+                };
                 text.strip_prefix(expected).map(|text| (rest, text))
             }
         };
@@ -244,7 +267,9 @@ fn matches(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
 
 /// Skips to the first position at which `tokens` could match.
 fn skip_to_candidate<'a>(tokens: &[Token], text: &'a str) -> Option<&'a str> {
-    let Some(Token::Text(literal)) = tokens.first() else { return Some(text) };
+    let Some(Token::Text(literal)) = tokens.first() else {
+        return Some(text);
+    };
     let first = literal.chars().next()?;
     text.find(first).map(|at| &text[at..])
 }

@@ -9,7 +9,8 @@ use crate::{ACCOUNT, Principal, PrincipalKind};
 pub(crate) enum PolicyPrincipal {
     /// `*`
     Wildcard,
-    /// Any principal of this cluster. An `Allow` for it delegates to the requester's identity policies.
+    /// Any principal of this cluster. An `Allow` for it delegates to the requester's identity
+    /// policies.
     Account,
     /// A user, role or role session, identified by ARN.
     Arn(Box<str>),
@@ -46,8 +47,13 @@ impl PolicyPrincipal {
             Json::Object(kinds) if !kinds.is_empty() => {
                 let mut all = Vec::new();
                 for (kind, names) in kinds {
-                    let invalid = || ParseError::new(format!("Invalid principal in policy: {kind:?}"));
-                    for name in names.as_strings().filter(|names| !names.is_empty()).ok_or_else(invalid)? {
+                    let invalid =
+                        || ParseError::new(format!("Invalid principal in policy: {kind:?}"));
+                    for name in names
+                        .as_strings()
+                        .filter(|names| !names.is_empty())
+                        .ok_or_else(invalid)?
+                    {
                         let text = format!("Invalid principal in policy: {kind:?}:{name:?}");
                         all.push(Self::parse_one(kind, name).ok_or(ParseError::new(text))?);
                     }
@@ -65,27 +71,40 @@ impl PolicyPrincipal {
             "AWS" => Self::from_arn(name),
             _ if name.is_empty() || name.contains('*') => None,
             "CanonicalUser" => Some(Self::Canonical(name.into())),
-            "Federated" => Some(Self::Federated(name.strip_suffix('/').unwrap_or(name).into())),
+            "Federated" => Some(Self::Federated(
+                name.strip_suffix('/').unwrap_or(name).into(),
+            )),
             "Service" => name.contains('.').then(|| Self::Service(name.into())),
             _ => None,
         }
     }
 
     fn from_account(account: &str) -> Self {
-        if account == ACCOUNT { Self::Account } else { Self::OtherAccount(account.into()) }
+        if account == ACCOUNT {
+            Self::Account
+        } else {
+            Self::OtherAccount(account.into())
+        }
     }
 
     fn from_arn(arn: &str) -> Option<Self> {
         let mut parts = arn.splitn(6, ':');
         let head = [(); 4].map(|()| parts.next());
         let (account, name) = (parts.next()?, parts.next()?);
-        let [Some("arn"), Some("aws" | "aws-cn" | "aws-us-gov"), Some(service), Some("")] = head else {
+        let [
+            Some("arn"),
+            Some("aws" | "aws-cn" | "aws-us-gov"),
+            Some(service),
+            Some(""),
+        ] = head
+        else {
             return None;
         };
         let (kind, path) = name.split_once('/').unwrap_or((name, ""));
         let is_known = match (service, kind) {
             ("iam", "root") => {
-                return (name == "root" && is_account(account)).then(|| Self::from_account(account));
+                return (name == "root" && is_account(account))
+                    .then(|| Self::from_account(account));
             }
             ("iam", "user" | "role") | ("sts", "federated-user") => !path.is_empty(),
             ("sts", "assumed-role") => path.split('/').filter(|part| !part.is_empty()).count() == 2,
@@ -102,7 +121,9 @@ impl PolicyPrincipal {
             Self::Wildcard => Some(PrincipalMatch::Wildcard),
             Self::Account => principal.is_in_account().then_some(PrincipalMatch::Account),
             Self::Arn(arn) if **arn == *principal.arn => Some(PrincipalMatch::Direct),
-            Self::Arn(arn) => (principal.role.as_deref() == Some(arn)).then_some(PrincipalMatch::Role),
+            Self::Arn(arn) => {
+                (principal.role.as_deref() == Some(arn)).then_some(PrincipalMatch::Role)
+            }
             Self::Bound { id, .. } => match principal.kind {
                 PrincipalKind::AssumedRole if principal.id.split(':').next() == Some(id) => {
                     Some(PrincipalMatch::Role)
@@ -110,33 +131,46 @@ impl PolicyPrincipal {
                 PrincipalKind::AssumedRole | PrincipalKind::User => directly(**id == *principal.id),
                 _ => None,
             },
-            // A federated user carries its issuer's canonical id so that it can own what it writes. That id does not name the session.
-            Self::Canonical(id) => {
-                directly(principal.issuer.is_none() && principal.canonical_id.as_deref() == Some(id))
-            }
+            // A federated user carries its issuer's canonical id so that it can own what it writes.
+            // That id does not name the session.
+            Self::Canonical(id) => directly(
+                principal.issuer.is_none() && principal.canonical_id.as_deref() == Some(id),
+            ),
             Self::Federated(provider) => directly(principal.is_from_provider(provider)),
             Self::Service(name) => {
                 directly(principal.kind == PrincipalKind::Service && **name == *principal.id)
             }
             Self::OtherAccount(_) => None,
         };
-        named.or_else(|| self.matches(principal.issuer.as_deref()?).map(|_| PrincipalMatch::Role))
+        named.or_else(|| {
+            self.matches(principal.issuer.as_deref()?)
+                .map(|_| PrincipalMatch::Role)
+        })
     }
 }
 
 /// Returns the strongest match among a statement's principals.
-pub(super) fn strongest_match(all: &[PolicyPrincipal], principal: &Principal) -> Option<PrincipalMatch> {
-    all.iter().filter_map(|entry| entry.matches(principal)).max()
+pub(super) fn strongest_match(
+    all: &[PolicyPrincipal],
+    principal: &Principal,
+) -> Option<PrincipalMatch> {
+    all.iter()
+        .filter_map(|entry| entry.matches(principal))
+        .max()
 }
 
-/// Whether a `NotPrincipal` list exempts `principal`. Policies list the account alongside the individual principals to exempt, so it exempts the whole account only if no individual is named. A session is not exempted through its role or user: it must be named itself.
+/// Whether a `NotPrincipal` list exempts `principal`. Policies list the account alongside the
+/// individual principals to exempt, so it exempts the whole account only if no individual is named.
+/// A session is not exempted through its role or user: it must be named itself.
 pub(super) fn is_exempt(all: &[PolicyPrincipal], principal: &Principal) -> bool {
     match strongest_match(all, principal) {
         Some(PrincipalMatch::Direct | PrincipalMatch::Wildcard) => true,
         Some(PrincipalMatch::Account) => !all.iter().any(|entry| {
             matches!(
                 entry,
-                PolicyPrincipal::Arn(_) | PolicyPrincipal::Bound { .. } | PolicyPrincipal::Canonical(_)
+                PolicyPrincipal::Arn(_)
+                    | PolicyPrincipal::Bound { .. }
+                    | PolicyPrincipal::Canonical(_)
             )
         }),
         Some(PrincipalMatch::Role) | None => false,

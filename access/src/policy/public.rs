@@ -7,7 +7,8 @@ use super::principals::PolicyPrincipal;
 use super::statement::Statement;
 use crate::{Context, Principal, Request};
 
-/// Condition keys that restrict access if compared with fixed values. None of them is under the caller's control. Amazon also lists the KMS key id, but that is a request header.
+/// Condition keys that restrict access if compared with fixed values. None of them is under the
+/// caller's control. Amazon also lists the KMS key id, but that is a request header.
 const RESTRICTING_KEYS: [&str; 12] = [
     "aws:principalorgid",
     "aws:principalarn",
@@ -28,7 +29,10 @@ pub(super) fn is_public(statement: &Statement) -> bool {
     let names_public = statement.principals.as_ref().is_some_and(|principals| {
         principals.is_negated
             || principals.list.iter().any(|principals| {
-                matches!(principals, PolicyPrincipal::Wildcard | PolicyPrincipal::Federated(_))
+                matches!(
+                    principals,
+                    PolicyPrincipal::Wildcard | PolicyPrincipal::Federated(_)
+                )
             })
     });
     statement.allows && names_public && !statement.conditions.iter().any(restricts_access)
@@ -37,18 +41,26 @@ pub(super) fn is_public(statement: &Statement) -> bool {
 fn restricts_access(condition: &Condition) -> bool {
     // Unsigned requests have values for some keys, such as `anonymous` for `aws:userid`.
     let (principal, context) = (Principal::anonymous(), Context::default());
-    let unsigned = Request { principal: &principal, action: "", resource: "", context: &context };
+    let unsigned = Request {
+        principal: &principal,
+        action: "",
+        resource: "",
+        context: &context,
+    };
     if !condition.is_positive() || condition.holds(&unsigned, true) {
         return false;
     }
     match &condition.test {
         Operator::Ip(networks) => {
-            &*condition.key == "aws:sourceip" && !networks.iter().any(super::values::Network::is_public)
+            &*condition.key == "aws:sourceip"
+                && !networks.iter().any(super::values::Network::is_public)
         }
         Operator::String(texts) | Operator::StringIgnoreCase(texts) => {
             RESTRICTING_KEYS.contains(&&*condition.key) && texts.iter().all(Pattern::is_fixed)
         }
-        Operator::Arn(arns) => RESTRICTING_KEYS.contains(&&*condition.key) && arns.iter().all(Arn::is_fixed),
+        Operator::Arn(arns) => {
+            RESTRICTING_KEYS.contains(&&*condition.key) && arns.iter().all(Arn::is_fixed)
+        }
         _ => false,
     }
 }

@@ -59,20 +59,28 @@ impl Statement {
         has_variables: bool,
     ) -> Result<Self, ParseError> {
         let Json::Object(elements) = json else {
-            return Err(ParseError::new("Syntax errors in policy. A statement must be an object"));
+            return Err(ParseError::new(
+                "Syntax errors in policy. A statement must be an object",
+            ));
         };
-        let unknown = elements.iter().find(|(name, _)| !ELEMENTS.contains(&name.as_str()));
+        let unknown = elements
+            .iter()
+            .find(|(name, _)| !ELEMENTS.contains(&name.as_str()));
         if let Some((name, _)) = unknown {
             return Err(ParseError::new(format!("Unknown field {name}")));
         }
         let elements = Elements(elements);
         let sid = elements.sid(kind)?;
-        let label =
-            sid.as_ref().map_or_else(|| format!("statement {position}"), |sid| format!("statement {sid:?}"));
+        let label = sid.as_ref().map_or_else(
+            || format!("statement {position}"),
+            |sid| format!("statement {sid:?}"),
+        );
         let allows = match elements.get("Effect") {
             Some(Json::String(effect)) if effect == "Allow" => true,
             Some(Json::String(effect)) if effect == "Deny" => false,
-            Some(_) => return Err(ParseError::new("Invalid effect: must be Allow or Deny").at("Effect")),
+            Some(_) => {
+                return Err(ParseError::new("Invalid effect: must be Allow or Deny").at("Effect"));
+            }
             None => return Err(ParseError::new("Missing required field Effect")),
         };
         let resources = elements.resources(kind, has_variables)?;
@@ -82,7 +90,9 @@ impl Statement {
             allows,
             principals: elements.principals(kind, allows)?,
             actions: elements.actions(kind)?,
-            resource_bigrams: resources.as_ref().map_or_else(Bigrams::default, common_bigrams),
+            resource_bigrams: resources
+                .as_ref()
+                .map_or_else(Bigrams::default, common_bigrams),
             resources,
             conditions: elements.conditions(has_variables)?,
         })
@@ -92,17 +102,23 @@ impl Statement {
     pub(super) fn covers(&self, query: &PreparedRequest<'_>) -> bool {
         let request = &query.request;
         self.resource_bigrams.is_subset_of(&query.resource)
-            && self.actions.matches(|action| action.matches(request.action, request))
+            && self
+                .actions
+                .matches(|action| action.matches(request.action, request))
             && self
                 .resources
                 .as_ref()
                 .is_none_or(|all| all.matches(|arn| arn.matches(request.resource, request)))
-            && self.conditions.iter().all(|condition| condition.holds(request, self.allows))
+            && self
+                .conditions
+                .iter()
+                .all(|condition| condition.holds(request, self.allows))
     }
 
     /// Whether its `Action` or `NotAction` element covers an action.
     pub(super) fn has_action(&self, action: &str) -> bool {
-        self.actions.matches(|pattern| pattern.matches_action(action))
+        self.actions
+            .matches(|pattern| pattern.matches_action(action))
     }
 
     /// Returns how the statement matches the requester, if it does.
@@ -121,7 +137,9 @@ fn common_bigrams(resources: &MatchList<Arn>) -> Bigrams {
     if resources.is_negated {
         return Bigrams::default();
     }
-    resources.list.iter().fold(Bigrams::ALL, |common, arn| common.intersection(arn.bigrams()))
+    resources.list.iter().fold(Bigrams::ALL, |common, arn| {
+        common.intersection(arn.bigrams())
+    })
 }
 
 const ELEMENTS: [&str; 9] = [
@@ -141,10 +159,14 @@ struct Elements<'a>(&'a [(String, Json)]);
 
 impl<'a> Elements<'a> {
     fn get(&self, name: &str) -> Option<&'a Json> {
-        self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value)
+        self.0
+            .iter()
+            .find(|(known, _)| known == name)
+            .map(|(_, value)| value)
     }
 
-    /// Returns the element or its negated form, and whether it is negated. Fails if both are present.
+    /// Returns the element or its negated form, and whether it is negated. Fails if both are
+    /// present.
     fn either(
         &self,
         name: &'static str,
@@ -161,12 +183,15 @@ impl<'a> Elements<'a> {
     }
 
     fn sid(&self, kind: PolicyKind) -> Result<Option<Box<str>>, ParseError> {
-        let Some(sid) = self.get("Sid") else { return Ok(None) };
-        let sid = sid
-            .as_str()
-            .ok_or_else(|| ParseError::new("Syntax errors in policy. Expected a string").at("Sid"))?;
+        let Some(sid) = self.get("Sid") else {
+            return Ok(None);
+        };
+        let sid = sid.as_str().ok_or_else(|| {
+            ParseError::new("Syntax errors in policy. Expected a string").at("Sid")
+        })?;
         if kind == PolicyKind::Identity && !sid.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
-            let text = "Statement IDs (SID) must be alpha-numeric. Check that your input satisfies the regular expression [0-9A-Za-z]*";
+            let text = "Statement IDs (SID) must be alpha-numeric. Check that your input satisfies the \
+                 regular expression [0-9A-Za-z]*";
             return Err(ParseError::new(text).at("Sid"));
         }
         Ok((!sid.is_empty()).then(|| sid.into()))
@@ -179,19 +204,24 @@ impl<'a> Elements<'a> {
     ) -> Result<Option<MatchList<PolicyPrincipal>>, ParseError> {
         match (self.either("Principal", "NotPrincipal")?, kind) {
             (None, PolicyKind::Identity) => Ok(None),
-            (Some(_), PolicyKind::Identity) => {
-                Err(ParseError::new("Policy document should not specify a principal."))
-            }
+            (Some(_), PolicyKind::Identity) => Err(ParseError::new(
+                "Policy document should not specify a principal.",
+            )),
             (None, _) => Err(ParseError::new("Missing required field Principal")),
             (Some((_, true)), _) if allows => Err(ParseError::new(
                 "Invalid principal in policy: NotPrincipal must be used with \"Effect\":\"Deny\"",
             )),
-            (Some((_, true)), PolicyKind::Trust) => {
-                Err(ParseError::new("AssumeRolepolicy contained an invalid principal: NotPrincipal"))
-            }
+            (Some((_, true)), PolicyKind::Trust) => Err(ParseError::new(
+                "AssumeRolepolicy contained an invalid principal: NotPrincipal",
+            )),
             (Some((element, is_negated)), _) => {
-                let list = PolicyPrincipal::parse(element)
-                    .map_err(|error| error.at(if is_negated { "NotPrincipal" } else { "Principal" }))?;
+                let list = PolicyPrincipal::parse(element).map_err(|error| {
+                    error.at(if is_negated {
+                        "NotPrincipal"
+                    } else {
+                        "Principal"
+                    })
+                })?;
                 Ok(Some(MatchList { list, is_negated }))
             }
         }
@@ -207,32 +237,55 @@ impl<'a> Elements<'a> {
                 || action
                     .split_once(':')
                     .is_some_and(|(vendor, name)| !vendor.is_empty() && !name.is_empty());
-            if !has_service_prefix || action.contains(|character: char| !character.is_ascii_graphic()) {
-                let text = "Actions/Conditions must be prefaced by a vendor, e.g., iam, sdb, ec2, etc.";
+            if !has_service_prefix
+                || action.contains(|character: char| !character.is_ascii_graphic())
+            {
+                let text =
+                    "Actions/Conditions must be prefaced by a vendor, e.g., iam, sdb, ec2, etc.";
                 return Err(ParseError::new(text));
             }
             if action.matches(':').count() > 1 {
-                return Err(ParseError::new("Actions/Condition can contain only one colon."));
+                return Err(ParseError::new(
+                    "Actions/Condition can contain only one colon.",
+                ));
             }
             let action = action.to_ascii_lowercase();
             if kind == PolicyKind::Trust && !action.starts_with("sts:") {
-                return Err(ParseError::new("AssumeRole policy may only specify STS AssumeRole actions."));
+                return Err(ParseError::new(
+                    "AssumeRole policy may only specify STS AssumeRole actions.",
+                ));
             }
-            Pattern::parse(&action, Syntax { has_wildcards: true, has_variables: false })
+            Pattern::parse(
+                &action,
+                Syntax {
+                    has_wildcards: true,
+                    has_variables: false,
+                },
+            )
         };
-        let list =
-            list(element, "Policy statement must contain actions.", parse).map_err(|error| error.at(name))?;
+        let list = list(element, "Policy statement must contain actions.", parse)
+            .map_err(|error| error.at(name))?;
         Ok(MatchList { list, is_negated })
     }
 
-    fn resources(&self, kind: PolicyKind, has_variables: bool) -> Result<Option<MatchList<Arn>>, ParseError> {
+    fn resources(
+        &self,
+        kind: PolicyKind,
+        has_variables: bool,
+    ) -> Result<Option<MatchList<Arn>>, ParseError> {
         let (element, is_negated) = match (self.either("Resource", "NotResource")?, kind) {
             (None, PolicyKind::Trust) => return Ok(None),
-            (Some(_), PolicyKind::Trust) => return Err(ParseError::new("Has prohibited field Resource")),
+            (Some(_), PolicyKind::Trust) => {
+                return Err(ParseError::new("Has prohibited field Resource"));
+            }
             (None, _) => return Err(ParseError::new("Policy statement must contain resources.")),
             (Some(element), _) => element,
         };
-        let name = if is_negated { "NotResource" } else { "Resource" };
+        let name = if is_negated {
+            "NotResource"
+        } else {
+            "Resource"
+        };
         let parse = |text: &str| Arn::parse(text, has_variables)?.check_variable_position(text);
         let list = list(element, "Policy statement must contain resources.", parse)
             .map_err(|error| error.at(name))?;
@@ -244,9 +297,10 @@ impl<'a> Elements<'a> {
             None => return Ok(Box::default()),
             Some(Json::Object(operators)) => operators,
             Some(_) => {
-                return Err(
-                    ParseError::new("Syntax errors in policy. Condition must be an object").at("Condition")
-                );
+                return Err(ParseError::new(
+                    "Syntax errors in policy. Condition must be an object",
+                )
+                .at("Condition"));
             }
         };
         let mut all = Vec::new();
@@ -263,9 +317,9 @@ fn list<T>(
     missing: &str,
     parse: impl Fn(&str) -> Result<T, ParseError>,
 ) -> Result<Box<[T]>, ParseError> {
-    let texts = element
-        .as_strings()
-        .ok_or_else(|| ParseError::new("Syntax errors in policy. Expected a string or a list of strings"))?;
+    let texts = element.as_strings().ok_or_else(|| {
+        ParseError::new("Syntax errors in policy. Expected a string or a list of strings")
+    })?;
     if texts.is_empty() {
         return Err(ParseError::new(missing));
     }

@@ -15,7 +15,8 @@ pub(super) fn number(text: &str) -> Option<i128> {
         None => (false, text.strip_prefix('+').unwrap_or(text)),
     };
     let (integer, fraction) = digits.split_once('.').unwrap_or((digits, "0"));
-    let are_digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    let are_digits =
+        |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let fits = integer.len() <= INTEGER_DIGITS_MAX && fraction.len() <= FRACTION_DIGITS_MAX;
     if !fits || !are_digits(integer) || !are_digits(fraction) {
         return None;
@@ -26,12 +27,15 @@ pub(super) fn number(text: &str) -> Option<i128> {
     Some(if is_negative { -value } else { value })
 }
 
-/// Parses a time into nanoseconds since the Unix epoch. Accepts `2024`, `2024-05`, `2024-05-01`, `2024-05-01T10:00Z`, `2024-05-01T10:00:00.5+02:00`, or epoch seconds.
+/// Parses a time into nanoseconds since the Unix epoch. Accepts `2024`, `2024-05`, `2024-05-01`,
+/// `2024-05-01T10:00Z`, `2024-05-01T10:00:00.5+02:00`, or epoch seconds.
 pub(super) fn date(text: &str) -> Option<i128> {
     if !text.contains('-') && text.len() != 4 || text.starts_with('-') {
         return number(text);
     }
-    let (day, clock) = text.split_once('T').map_or((text, None), |(day, clock)| (day, Some(clock)));
+    let (day, clock) = text
+        .split_once('T')
+        .map_or((text, None), |(day, clock)| (day, Some(clock)));
     let mut parts = day.split('-');
     let year = digits(parts.next()?, 4)?;
     let month = parts.next().map_or(Some(1), |month| digits(month, 2))?;
@@ -94,11 +98,15 @@ pub struct Network {
 impl Network {
     /// Parses `203.0.113.0/24`, `2001:db8::/32`, or a single address.
     pub fn parse(text: &str) -> Option<Self> {
-        let (address, prefix) = text.split_once('/').map_or((text, None), |(ip, prefix)| (ip, Some(prefix)));
+        let (address, prefix) = text
+            .split_once('/')
+            .map_or((text, None), |(ip, prefix)| (ip, Some(prefix)));
         let address: IpAddr = address.parse().ok()?;
         let bits = if address.is_ipv4() { 32 } else { 128 };
         let prefix = match prefix {
-            Some(prefix) if prefix.len() <= 3 && prefix.bytes().all(|byte| byte.is_ascii_digit()) => {
+            Some(prefix)
+                if prefix.len() <= 3 && prefix.bytes().all(|byte| byte.is_ascii_digit()) =>
+            {
                 prefix.parse().ok()?
             }
             Some(_) => return None,
@@ -141,8 +149,18 @@ mod tests {
         assert_eq!(number("-0.5"), Some(-SCALE / 2));
         assert_eq!(number("+10.000000001"), Some(10 * SCALE + 1));
         assert!(number("18446744073709551615").is_some());
-        for text in ["", "-", "1e3", "0x10", " 1", "1.", ".5", "1.0000000001", "１", "999999999999999999999"]
-        {
+        for text in [
+            "",
+            "-",
+            "1e3",
+            "0x10",
+            " 1",
+            "1.",
+            ".5",
+            "1.0000000001",
+            "１",
+            "999999999999999999999",
+        ] {
             assert_eq!(number(text), None, "{text}");
         }
     }
@@ -185,7 +203,9 @@ mod tests {
     #[test]
     fn network_contains_its_addresses() {
         let has = |network: &str, address: &str| {
-            Network::parse(network).expect(network).contains(address.parse().expect(address))
+            Network::parse(network)
+                .expect(network)
+                .contains(address.parse().expect(address))
         };
         assert!(has("203.0.113.0/24", "203.0.113.255") && !has("203.0.113.0/24", "203.0.114.0"));
         assert!(has("203.0.113.7", "203.0.113.7") && !has("203.0.113.7", "203.0.113.6"));
@@ -193,9 +213,16 @@ mod tests {
         assert!(has("10.0.0.0/8", "::ffff:10.1.2.3"));
         assert!(has("2001:DB8:1234:5678::/64", "2001:db8:1234:5678::9"));
         assert!(!has("2001:DB8:1234:5678::/64", "2001:db8:1234:5679::9"));
-        for text in
-            ["", "10.0.0.0/33", "10.0.0/8", "10.0.0.0/", "10.0.0.0/+8", "::/129", "localhost", "10.0.0.0/8/8"]
-        {
+        for text in [
+            "",
+            "10.0.0.0/33",
+            "10.0.0/8",
+            "10.0.0.0/",
+            "10.0.0.0/+8",
+            "::/129",
+            "localhost",
+            "10.0.0.0/8/8",
+        ] {
             assert_eq!(Network::parse(text), None, "{text}");
         }
     }

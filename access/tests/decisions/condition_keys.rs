@@ -1,4 +1,5 @@
-//! Checks the condition key table against Amazon's documentation, and tests the validation based on it.
+//! Checks the condition key table against Amazon's documentation, and tests the validation based on
+//! it.
 
 use crate::scenario::{Scenario, context, document, user};
 use tenfour_access::condition_keys::{Availability, applies_to, availability, with_dependents};
@@ -24,8 +25,10 @@ const UNSUPPORTED: [&str; 14] = [
 
 #[test]
 fn every_documented_key_is_known_and_available_for_its_actions() {
-    let lines: Vec<&str> =
-        include_str!("amazon_condition_keys.txt").lines().filter(|line| !line.starts_with('#')).collect();
+    let lines: Vec<&str> = include_str!("amazon_condition_keys.txt")
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .collect();
     assert!(lines.len() > 100);
     for line in lines {
         let mut words = line.split(' ');
@@ -34,17 +37,25 @@ fn every_documented_key_is_known_and_available_for_its_actions() {
         for action in words {
             let is_supplied = match known {
                 Availability::General => true,
-                Availability::Actions(actions) => with_dependents(actions).any(|known| known[3..] == *action),
+                Availability::Actions(actions) => {
+                    with_dependents(actions).any(|known| known[3..] == *action)
+                }
                 Availability::Absent | Availability::BucketTag => false,
             };
-            assert_eq!(is_supplied, !UNSUPPORTED.contains(&key), "{key} for {action}");
+            assert_eq!(
+                is_supplied,
+                !UNSUPPORTED.contains(&key),
+                "{key} for {action}"
+            );
         }
     }
 }
 
 #[test]
 fn headers_that_an_operation_ignores_are_not_condition_keys() {
-    assert!(applies_to("s3:x-amz-acl", "s3:PutObject") && applies_to("aws:referer", "s3:GetObject"));
+    assert!(
+        applies_to("s3:x-amz-acl", "s3:PutObject") && applies_to("aws:referer", "s3:GetObject")
+    );
     for key in [
         "s3:x-amz-server-side-encryption-aws-kms-key-id",
         "s3:prefix",
@@ -78,21 +89,45 @@ fn new_bucket_policies_need_known_keys_that_fit_their_actions() {
         ("s3:GetObject", "s3:prefix", false),
         ("s3:DeleteObject", "s3:ExistingObjectTag/class", false),
     ] {
-        let policy = bucket_policy("Deny", action, &format!(r#"{{"StringEquals": {{"{key}": "a"}}}}"#));
-        assert_eq!(policy.check_bucket_conditions().is_ok(), is_valid, "{action} {key}");
+        let policy = bucket_policy(
+            "Deny",
+            action,
+            &format!(r#"{{"StringEquals": {{"{key}": "a"}}}}"#),
+        );
+        assert_eq!(
+            policy.check_bucket_conditions().is_ok(),
+            is_valid,
+            "{action} {key}"
+        );
     }
 }
 
 #[test]
 fn caller_controlled_value_leaves_policy_public() {
     for (condition, is_public) in [
-        (r#"{"StringEquals": {"s3:x-amz-server-side-encryption-aws-kms-key-id": "default"}}"#, true),
-        (r#"{"StringEquals": {"aws:userid": ["AIDAalice", "anonymous"]}}"#, true),
-        (r#"{"StringEqualsIgnoreCase": {"aws:PrincipalAccount": "ANONYMOUS"}}"#, true),
+        (
+            r#"{"StringEquals": {"s3:x-amz-server-side-encryption-aws-kms-key-id": "default"}}"#,
+            true,
+        ),
+        (
+            r#"{"StringEquals": {"aws:userid": ["AIDAalice", "anonymous"]}}"#,
+            true,
+        ),
+        (
+            r#"{"StringEqualsIgnoreCase": {"aws:PrincipalAccount": "ANONYMOUS"}}"#,
+            true,
+        ),
         (r#"{"StringEquals": {"aws:userid": "AIDAalice"}}"#, false),
-        (r#"{"StringEquals": {"aws:PrincipalAccount": "000000000000"}}"#, false),
+        (
+            r#"{"StringEquals": {"aws:PrincipalAccount": "000000000000"}}"#,
+            false,
+        ),
     ] {
-        assert_eq!(bucket_policy("Allow", "s3:*", condition).is_public(), is_public, "{condition}");
+        assert_eq!(
+            bucket_policy("Allow", "s3:*", condition).is_public(),
+            is_public,
+            "{condition}"
+        );
     }
 }
 
@@ -105,11 +140,21 @@ fn issuer_may_have_trailing_slash() {
                 "Condition": {{"StringNotEquals": {{"id.example{slash}:sub": "mallory"}}}}}}"#
         );
         let may_assume = |subject| {
-            let (token, claims) =
-                (Principal::federated(provider, subject), context(&[("id.example:sub", subject)]));
-            let scenario = Scenario { bucket: &trust, ..Scenario::default() };
+            let (token, claims) = (
+                Principal::federated(provider, subject),
+                context(&[("id.example:sub", subject)]),
+            );
+            let scenario = Scenario {
+                bucket: &trust,
+                ..Scenario::default()
+            };
             scenario
-                .decide(&token, "sts:AssumeRoleWithWebIdentity", "arn:aws:iam::000000000000:role/r", &claims)
+                .decide(
+                    &token,
+                    "sts:AssumeRoleWithWebIdentity",
+                    "arn:aws:iam::000000000000:role/r",
+                    &claims,
+                )
                 .is_allowed
         };
         assert!(may_assume("alice") && !may_assume("mallory"), "{slash:?}");
@@ -117,7 +162,19 @@ fn issuer_may_have_trailing_slash() {
             r#"{{"Effect": "Allow", "Action": "*", "Resource": "arn:aws:s3:::data/${{id.example{slash}:sub}}"}}"#
         );
         let claims = context(&[("id.example:sub", "a")]);
-        let scenario = Scenario { identity: &home, ..Scenario::default() };
-        assert!(scenario.decide(&user("alice"), "s3:GetObject", "arn:aws:s3:::data/a", &claims).is_allowed);
+        let scenario = Scenario {
+            identity: &home,
+            ..Scenario::default()
+        };
+        assert!(
+            scenario
+                .decide(
+                    &user("alice"),
+                    "s3:GetObject",
+                    "arn:aws:s3:::data/a",
+                    &claims
+                )
+                .is_allowed
+        );
     }
 }

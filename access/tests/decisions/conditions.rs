@@ -2,8 +2,15 @@
 
 use crate::scenario::{Scenario, context, session, user};
 
-/// The heading in <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_elements_condition_operators.html>, the condition, the request's keys, and the expected result.
-type Case = (&'static str, &'static str, &'static [(&'static str, &'static str)], bool);
+/// The heading in
+/// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_elements_condition_operators.html>,
+/// the condition, the request's keys, and the expected result.
+type Case = (
+    &'static str,
+    &'static str,
+    &'static [(&'static str, &'static str)],
+    bool,
+);
 
 const OPERATORS: &[Case] = &[
     (
@@ -36,9 +43,24 @@ const OPERATORS: &[Case] = &[
         &[("s3:prefix", "home/*")],
         true,
     ),
-    ("Conditions_String", r#"{"StringNotEquals": {"s3:prefix": "home/"}}"#, &[("s3:prefix", "home/")], false),
-    ("Conditions_String", r#"{"StringNotEquals": {"s3:prefix": ["a", "b"]}}"#, &[("s3:prefix", "b")], false),
-    ("Conditions_String", r#"{"StringNotEquals": {"s3:prefix": ["a", "b"]}}"#, &[("s3:prefix", "c")], true),
+    (
+        "Conditions_String",
+        r#"{"StringNotEquals": {"s3:prefix": "home/"}}"#,
+        &[("s3:prefix", "home/")],
+        false,
+    ),
+    (
+        "Conditions_String",
+        r#"{"StringNotEquals": {"s3:prefix": ["a", "b"]}}"#,
+        &[("s3:prefix", "b")],
+        false,
+    ),
+    (
+        "Conditions_String",
+        r#"{"StringNotEquals": {"s3:prefix": ["a", "b"]}}"#,
+        &[("s3:prefix", "c")],
+        true,
+    ),
     (
         "Important: a missing key and a negated operator",
         r#"{"StringNotEquals": {"s3:prefix": "home/"}}"#,
@@ -111,16 +133,36 @@ const OPERATORS: &[Case] = &[
         &[("s3:max-keys", "11")],
         false,
     ),
-    ("Conditions_Numeric", r#"{"NumericLessThanEquals": {"s3:max-keys": "10"}}"#, &[], false),
+    (
+        "Conditions_Numeric",
+        r#"{"NumericLessThanEquals": {"s3:max-keys": "10"}}"#,
+        &[],
+        false,
+    ),
     (
         "Conditions_Numeric: by value, not by text",
         r#"{"NumericEquals": {"s3:max-keys": 10.0}}"#,
         &[("s3:max-keys", "010")],
         true,
     ),
-    ("Conditions_Numeric", r#"{"NumericNotEquals": {"s3:max-keys": "10"}}"#, &[("s3:max-keys", "10")], false),
-    ("Conditions_Numeric", r#"{"NumericGreaterThan": {"s3:max-keys": "9"}}"#, &[("s3:max-keys", "10")], true),
-    ("Conditions_Numeric", r#"{"NumericLessThan": {"s3:max-keys": "9"}}"#, &[("s3:max-keys", "10")], false),
+    (
+        "Conditions_Numeric",
+        r#"{"NumericNotEquals": {"s3:max-keys": "10"}}"#,
+        &[("s3:max-keys", "10")],
+        false,
+    ),
+    (
+        "Conditions_Numeric",
+        r#"{"NumericGreaterThan": {"s3:max-keys": "9"}}"#,
+        &[("s3:max-keys", "10")],
+        true,
+    ),
+    (
+        "Conditions_Numeric",
+        r#"{"NumericLessThan": {"s3:max-keys": "9"}}"#,
+        &[("s3:max-keys", "10")],
+        false,
+    ),
     (
         "Conditions_Numeric",
         r#"{"NumericGreaterThanEquals": {"s3:max-keys": "10.5"}}"#,
@@ -241,7 +283,12 @@ const OPERATORS: &[Case] = &[
         &[],
         true,
     ),
-    ("Conditions_Null", r#"{"Null": {"aws:TokenIssueTime": "true"}}"#, &[], true),
+    (
+        "Conditions_Null",
+        r#"{"Null": {"aws:TokenIssueTime": "true"}}"#,
+        &[],
+        true,
+    ),
     (
         "Conditions_Null",
         r#"{"Null": {"aws:TokenIssueTime": "true"}}"#,
@@ -256,18 +303,25 @@ const OPERATORS: &[Case] = &[
     ),
 ];
 
-/// Cases from <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_multi-value-conditions.html>.
+/// Cases from
+/// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_multi-value-conditions.html>.
 const SETS: &[Case] = &[
     (
         "every requested attribute is listed",
         r#"{"ForAllValues:StringLike": {"dynamodb:requestedAttributes": ["PostDateTime", "Message", "Tags"]}}"#,
-        &[("dynamodb:requestedAttributes", "PostDateTime"), ("dynamodb:requestedAttributes", "Message")],
+        &[
+            ("dynamodb:requestedAttributes", "PostDateTime"),
+            ("dynamodb:requestedAttributes", "Message"),
+        ],
         true,
     ),
     (
         "UserName matches none",
         r#"{"ForAllValues:StringLike": {"dynamodb:requestedAttributes": ["PostDateTime", "Message", "Tags"]}}"#,
-        &[("dynamodb:requestedAttributes", "PostDateTime"), ("dynamodb:requestedAttributes", "UserName")],
+        &[
+            ("dynamodb:requestedAttributes", "PostDateTime"),
+            ("dynamodb:requestedAttributes", "UserName"),
+        ],
         false,
     ),
     (
@@ -286,14 +340,24 @@ const SETS: &[Case] = &[
         &[("dynamodb:requestedAttributes", "UserName")],
         false,
     ),
-    ("an empty data set", r#"{"ForAllValues:StringLike": {"aws:TagKeys": "a"}}"#, &[], true),
+    (
+        "an empty data set",
+        r#"{"ForAllValues:StringLike": {"aws:TagKeys": "a"}}"#,
+        &[],
+        true,
+    ),
     (
         "an empty data set, for example an empty string",
         r#"{"ForAllValues:StringLike": {"aws:TagKeys": "a"}}"#,
         &[("aws:TagKeys", "")],
         true,
     ),
-    ("an empty data set", r#"{"ForAnyValue:StringNotLike": {"aws:TagKeys": "a"}}"#, &[], false),
+    (
+        "an empty data set",
+        r#"{"ForAnyValue:StringNotLike": {"aws:TagKeys": "a"}}"#,
+        &[],
+        false,
+    ),
     (
         "operators are joined by AND",
         r#"{"StringEquals": {"s3:prefix": "a"}, "Bool": {"aws:SecureTransport": "true"}}"#,
@@ -309,19 +373,36 @@ const SETS: &[Case] = &[
 ];
 
 fn holds(effect: &str, condition: &str, keys: &[(&str, &str)]) -> bool {
-    let statement =
-        format!(r#"{{"Effect": "{effect}", "Action": "*", "Resource": "*", "Condition": {condition}}}"#);
+    let statement = format!(
+        r#"{{"Effect": "{effect}", "Action": "*", "Resource": "*", "Condition": {condition}}}"#
+    );
     let everything = r#"{"Effect": "Allow", "Action": "*", "Resource": "*"}"#;
-    let identity = if effect == "Deny" { format!("{statement}, {everything}") } else { statement };
-    let scenario = Scenario { identity: &identity, ..Scenario::default() };
-    let decision = scenario.decide(&user("alice"), "s3:ListBucket", "arn:aws:s3:::data", &context(keys));
+    let identity = if effect == "Deny" {
+        format!("{statement}, {everything}")
+    } else {
+        statement
+    };
+    let scenario = Scenario {
+        identity: &identity,
+        ..Scenario::default()
+    };
+    let decision = scenario.decide(
+        &user("alice"),
+        "s3:ListBucket",
+        "arn:aws:s3:::data",
+        &context(keys),
+    );
     decision.is_allowed == (effect == "Allow")
 }
 
 #[test]
 fn operators_hold_as_documented() {
     for (heading, condition, keys, expected) in OPERATORS.iter().chain(SETS) {
-        assert_eq!(holds("Allow", condition, keys), *expected, "{heading}: {condition} with {keys:?}");
+        assert_eq!(
+            holds("Allow", condition, keys),
+            *expected,
+            "{heading}: {condition} with {keys:?}"
+        );
         assert_eq!(
             holds("Deny", condition, keys),
             *expected,
@@ -334,12 +415,30 @@ fn operators_hold_as_documented() {
 #[test]
 fn unparsable_values_fail_closed() {
     let cases: [(&str, &[(&str, &str)]); 6] = [
-        (r#"{"NumericNotEquals": {"s3:max-keys": 10}}"#, &[("s3:max-keys", "many")]),
-        (r#"{"DateLessThan": {"aws:CurrentTime": "2099-01-01"}}"#, &[("aws:CurrentTime", "now")]),
-        (r#"{"NotIpAddress": {"aws:SourceIp": "10.0.0.0/8"}}"#, &[("aws:SourceIp", "localhost")]),
-        (r#"{"Bool": {"aws:SecureTransport": "false"}}"#, &[("aws:SecureTransport", "no")]),
-        (r#"{"StringEquals": {"aws:TagKeys": "a"}}"#, &[("aws:TagKeys", "a"), ("aws:TagKeys", "b")]),
-        (r#"{"ForAnyValue:NumericLessThan": {"x:y": 1}}"#, &[("x:y", "z")]),
+        (
+            r#"{"NumericNotEquals": {"s3:max-keys": 10}}"#,
+            &[("s3:max-keys", "many")],
+        ),
+        (
+            r#"{"DateLessThan": {"aws:CurrentTime": "2099-01-01"}}"#,
+            &[("aws:CurrentTime", "now")],
+        ),
+        (
+            r#"{"NotIpAddress": {"aws:SourceIp": "10.0.0.0/8"}}"#,
+            &[("aws:SourceIp", "localhost")],
+        ),
+        (
+            r#"{"Bool": {"aws:SecureTransport": "false"}}"#,
+            &[("aws:SecureTransport", "no")],
+        ),
+        (
+            r#"{"StringEquals": {"aws:TagKeys": "a"}}"#,
+            &[("aws:TagKeys", "a"), ("aws:TagKeys", "b")],
+        ),
+        (
+            r#"{"ForAnyValue:NumericLessThan": {"x:y": 1}}"#,
+            &[("x:y", "z")],
+        ),
     ];
     for (condition, keys) in cases {
         assert!(!holds("Allow", condition, keys), "{condition}");
@@ -347,19 +446,56 @@ fn unparsable_values_fail_closed() {
     }
 }
 
-/// Each case has a heading, the policy version, the resource pattern, the requested resource, and whether they match.
+/// Each case has a heading, the policy version, the resource pattern, the requested resource, and
+/// whether they match.
 #[test]
 fn resources_match_as_documented() {
     // https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_elements_resource.html
     // https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_variables.html
     let new = "2012-10-17";
     let cases = [
-        ("Resource", new, "arn:aws:s3:::my_corporate_bucket/*", "arn:aws:s3:::my_corporate_bucket/a/b", true),
-        ("Resource", new, "arn:aws:s3:::my_corporate_bucket/*", "arn:aws:s3:::my_corporate_bucket", false),
-        ("Resource: resources are case sensitive", new, "arn:aws:s3:::b/A", "arn:aws:s3:::b/a", false),
-        ("Resource: a wildcard cannot span segments", new, "arn:aws:*:::b/x", "arn:aws:s3:::c/:::b/x", false),
-        ("Resource: a wildcard cannot span segments", new, "arn:aws:*:::b/x", "arn:aws:s3:::b/x", true),
-        ("Resource: all of the last segment", new, "arn:aws:s3:::b/*:z", "arn:aws:s3:::b/x:y:z", true),
+        (
+            "Resource",
+            new,
+            "arn:aws:s3:::my_corporate_bucket/*",
+            "arn:aws:s3:::my_corporate_bucket/a/b",
+            true,
+        ),
+        (
+            "Resource",
+            new,
+            "arn:aws:s3:::my_corporate_bucket/*",
+            "arn:aws:s3:::my_corporate_bucket",
+            false,
+        ),
+        (
+            "Resource: resources are case sensitive",
+            new,
+            "arn:aws:s3:::b/A",
+            "arn:aws:s3:::b/a",
+            false,
+        ),
+        (
+            "Resource: a wildcard cannot span segments",
+            new,
+            "arn:aws:*:::b/x",
+            "arn:aws:s3:::c/:::b/x",
+            false,
+        ),
+        (
+            "Resource: a wildcard cannot span segments",
+            new,
+            "arn:aws:*:::b/x",
+            "arn:aws:s3:::b/x",
+            true,
+        ),
+        (
+            "Resource: all of the last segment",
+            new,
+            "arn:aws:s3:::b/*:z",
+            "arn:aws:s3:::b/x:y:z",
+            true,
+        ),
         (
             "policy-vars-resourceelement",
             new,
@@ -381,8 +517,20 @@ fn resources_match_as_documented() {
             "arn:aws:s3:::b/alice",
             true,
         ),
-        ("policy-vars-specialchars", new, "arn:aws:s3:::b/${*}${?}${$}", "arn:aws:s3:::b/*?$", true),
-        ("policy-vars-specialchars", new, "arn:aws:s3:::b/${*}", "arn:aws:s3:::b/x", false),
+        (
+            "policy-vars-specialchars",
+            new,
+            "arn:aws:s3:::b/${*}${?}${$}",
+            "arn:aws:s3:::b/*?$",
+            true,
+        ),
+        (
+            "policy-vars-specialchars",
+            new,
+            "arn:aws:s3:::b/${*}",
+            "arn:aws:s3:::b/x",
+            false,
+        ),
         (
             "policy-vars-default-values",
             new,
@@ -390,7 +538,13 @@ fn resources_match_as_documented() {
             "arn:aws:s3:::b/all",
             true,
         ),
-        ("a value's wildcard is no wildcard", new, "arn:aws:s3:::b/${s3:prefix}", "arn:aws:s3:::b/x", false),
+        (
+            "a value's wildcard is no wildcard",
+            new,
+            "arn:aws:s3:::b/${s3:prefix}",
+            "arn:aws:s3:::b/x",
+            false,
+        ),
         (
             "a variable without a value",
             new,
@@ -419,8 +573,14 @@ fn resources_match_as_documented() {
             r#"{{"Version": "{version}", "Statement": {{"Effect": "Allow", "Action": "s3:*", "Resource": "{named}"}}}}"#
         );
         let policy = tenfour_access::Policy::parse_identity(&text).unwrap();
-        let policies = [std::sync::Arc::new(tenfour_access::NamedPolicy { name: "P".to_owned(), policy })];
-        let rules = tenfour_access::ApplicablePolicies { identity: &policies, ..Default::default() };
+        let policies = [std::sync::Arc::new(tenfour_access::NamedPolicy {
+            name: "P".to_owned(),
+            policy,
+        })];
+        let rules = tenfour_access::ApplicablePolicies {
+            identity: &policies,
+            ..Default::default()
+        };
         let alice = user("alice");
         let request = tenfour_access::Request {
             principal: &alice,
@@ -429,7 +589,10 @@ fn resources_match_as_documented() {
             context: &keys,
         };
         let decision = tenfour_access::decide(&rules, &request);
-        assert_eq!(decision.is_allowed, expected, "{heading}: {named} and {requested}");
+        assert_eq!(
+            decision.is_allowed, expected,
+            "{heading}: {named} and {requested}"
+        );
     }
 }
 
@@ -440,20 +603,37 @@ fn principal_keys_come_only_from_the_principal() {
         let statement = format!(
             r#"{{"Effect": "Allow", "Action": "*", "Resource": "*", "Condition": {{"StringEquals": {condition}}}}}"#
         );
-        let spoofed =
-            context(&[("aws:username", "mallory"), ("aws:PrincipalType", "Account"), ("aws:userid", "x")]);
-        let scenario = Scenario { identity: &statement, ..Scenario::default() };
-        scenario.decide(principal, "s3:ListAllMyBuckets", "*", &spoofed).is_allowed
+        let spoofed = context(&[
+            ("aws:username", "mallory"),
+            ("aws:PrincipalType", "Account"),
+            ("aws:userid", "x"),
+        ]);
+        let scenario = Scenario {
+            identity: &statement,
+            ..Scenario::default()
+        };
+        scenario
+            .decide(principal, "s3:ListAllMyBuckets", "*", &spoofed)
+            .is_allowed
     };
     assert!(holds(
         &user("alice"),
         r#"{"aws:username": "alice", "aws:PrincipalType": "User", "aws:userid": "AIDAalice"}"#
     ));
     assert!(!holds(&user("alice"), r#"{"aws:username": "mallory"}"#));
-    assert!(holds(&session(), r#"{"aws:userid": "AROAreader:job", "aws:PrincipalType": "AssumedRole"}"#));
-    assert!(!holds(&session(), r#"{"aws:username": "mallory"}"#), "not present");
+    assert!(holds(
+        &session(),
+        r#"{"aws:userid": "AROAreader:job", "aws:PrincipalType": "AssumedRole"}"#
+    ));
     assert!(
-        holds(&session(), r#"{"aws:PrincipalArn": "arn:aws:iam::000000000000:role/reader"}"#),
+        !holds(&session(), r#"{"aws:username": "mallory"}"#),
+        "not present"
+    );
+    assert!(
+        holds(
+            &session(),
+            r#"{"aws:PrincipalArn": "arn:aws:iam::000000000000:role/reader"}"#
+        ),
         "aws:PrincipalArn must be the role's ARN, not the session's"
     );
 }

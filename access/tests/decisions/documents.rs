@@ -7,7 +7,8 @@ fn error(result: Result<Policy, PolicyError>) -> String {
     result.map_or_else(|error| error.to_string(), |_| "no error".to_owned())
 }
 
-/// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_grammar.html>. The messages are Amazon's where it has any.
+/// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_grammar.html>. The messages
+/// are Amazon's where it has any.
 #[test]
 fn invalid_identity_policies_are_rejected() {
     let rest = r#""Effect": "Allow", "Action": "s3:*", "Resource": "*""#;
@@ -15,26 +16,56 @@ fn invalid_identity_policies_are_rejected() {
     let cases = [
         ("{".to_owned(), "Syntax errors in policy."),
         ("[]".to_owned(), "Syntax errors in policy."),
-        (format!("{} x", document(&format!("{{{rest}}}"))), "Syntax errors in policy."),
-        (r#"{"Version": "2012-10-17"}"#.to_owned(), "Missing required field Statement"),
+        (
+            format!("{} x", document(&format!("{{{rest}}}"))),
+            "Syntax errors in policy.",
+        ),
+        (
+            r#"{"Version": "2012-10-17"}"#.to_owned(),
+            "Missing required field Statement",
+        ),
         (
             format!(r#"{{"Version": "2013-01-01", "Statement": {{{rest}}}}}"#),
             "Policy document must be version 2012-10-17 or greater.",
         ),
-        (format!(r#"{{"Id": "x", "Statement": {{{rest}}}}}"#), "Unknown field Id"),
-        (format!(r#"{{"Statements": {{{rest}}}}}"#), "Unknown field Statements"),
+        (
+            format!(r#"{{"Id": "x", "Statement": {{{rest}}}}}"#),
+            "Unknown field Id",
+        ),
+        (
+            format!(r#"{{"Statements": {{{rest}}}}}"#),
+            "Unknown field Statements",
+        ),
         (document(""), "Statement is empty!"),
         (document("1"), "Syntax errors in policy."),
-        (document(&format!(r#"{{{rest}, "Effekt": "Allow"}}"#)), "Unknown field Effekt (at Statement[1])"),
-        (document(&format!(r#"{{{rest}, "Effect": "Deny"}}"#)), "duplicate field \"Effect\""),
-        (document(r#"{"Effect": "allow", "Action": "s3:*", "Resource": "*"}"#), "(at Statement[1].Effect)"),
-        (document(r#"{"Action": "s3:*", "Resource": "*"}"#), "Missing required field Effect"),
-        (document(r#"{"Effect": "Allow", "Resource": "*"}"#), "Policy statement must contain actions."),
+        (
+            document(&format!(r#"{{{rest}, "Effekt": "Allow"}}"#)),
+            "Unknown field Effekt (at Statement[1])",
+        ),
+        (
+            document(&format!(r#"{{{rest}, "Effect": "Deny"}}"#)),
+            "duplicate field \"Effect\"",
+        ),
+        (
+            document(r#"{"Effect": "allow", "Action": "s3:*", "Resource": "*"}"#),
+            "(at Statement[1].Effect)",
+        ),
+        (
+            document(r#"{"Action": "s3:*", "Resource": "*"}"#),
+            "Missing required field Effect",
+        ),
+        (
+            document(r#"{"Effect": "Allow", "Resource": "*"}"#),
+            "Policy statement must contain actions.",
+        ),
         (
             document(r#"{"Effect": "Allow", "Action": [], "Resource": "*"}"#),
             "Policy statement must contain actions.",
         ),
-        (document(r#"{"Effect": "Allow", "Action": "s3:*"}"#), "Policy statement must contain resources."),
+        (
+            document(r#"{"Effect": "Allow", "Action": "s3:*"}"#),
+            "Policy statement must contain resources.",
+        ),
         (
             document(r#"{"Effect": "Allow", "Action": "GetObject", "Resource": "*"}"#),
             "Actions/Conditions must be prefaced by a vendor, e.g., iam, sdb, ec2, etc.",
@@ -43,7 +74,10 @@ fn invalid_identity_policies_are_rejected() {
             document(r#"{"Effect": "Allow", "Action": "s3:a:b", "Resource": "*"}"#),
             "Actions/Condition can contain only one colon.",
         ),
-        (document(r#"{"Effect": "Allow", "Action": 1, "Resource": "*"}"#), "Syntax errors in policy."),
+        (
+            document(r#"{"Effect": "Allow", "Action": 1, "Resource": "*"}"#),
+            "Syntax errors in policy.",
+        ),
         (
             document(r#"{"Effect": "Allow", "Action": "s3:*", "Resource": "data/*"}"#),
             "Resource data/* must be in ARN format or \"*\".",
@@ -53,11 +87,15 @@ fn invalid_identity_policies_are_rejected() {
             "(at Statement[1].Resource)",
         ),
         (
-            document(r#"{"Effect": "Allow", "Action": "s3:*", "Resource": "arn:aws:s3:::a/${aws:username"}"#),
+            document(
+                r#"{"Effect": "Allow", "Action": "s3:*", "Resource": "arn:aws:s3:::a/${aws:username"}"#,
+            ),
             "Invalid policy variable",
         ),
         (
-            document(r#"{"Effect": "Allow", "Action": "s3:*", "Resource": "arn:aws:s3::${aws:userid}:a"}"#),
+            document(
+                r#"{"Effect": "Allow", "Action": "s3:*", "Resource": "arn:aws:s3::${aws:userid}:a"}"#,
+            ),
             "must be in ARN format",
         ),
         (
@@ -68,46 +106,87 @@ fn invalid_identity_policies_are_rejected() {
             document(&format!(r#"{{{rest}, "Principal": "*"}}"#)),
             "Policy document should not specify a principal.",
         ),
-        (document(&format!(r#"{{{rest}, "Sid": "a b"}}"#)), "Statement IDs (SID) must be alpha-numeric."),
         (
-            document(&format!(r#"{{{rest}, "Sid": "a"}}, {{{rest}, "Sid": "a"}}"#)),
+            document(&format!(r#"{{{rest}, "Sid": "a b"}}"#)),
+            "Statement IDs (SID) must be alpha-numeric.",
+        ),
+        (
+            document(&format!(
+                r#"{{{rest}, "Sid": "a"}}, {{{rest}, "Sid": "a"}}"#
+            )),
             "Statement IDs (SID) in a single policy must be unique. (at Statement[2])",
         ),
         (
             document(&with(r#"{"StringEqual": {"a:b": "c"}}"#)),
             "Invalid Condition type : StringEqual (at Statement[1].Condition.StringEqual.a:b)",
         ),
-        (document(&with(r#"{"NullIfExists": {"a:b": "true"}}"#)), "Invalid Condition type : NullIfExists"),
+        (
+            document(&with(r#"{"NullIfExists": {"a:b": "true"}}"#)),
+            "Invalid Condition type : NullIfExists",
+        ),
         (
             document(&with(r#"{"ForSomeValues:Bool": {"a:b": "true"}}"#)),
             "Invalid Condition type : ForSomeValues:Bool",
         ),
-        (document(&with(r#"{"StringEquals": {"prefix": "c"}}"#)), "must be prefaced by a vendor"),
-        (document(&with(r#"{"StringEquals": "c"}"#)), "Syntax errors in policy."),
-        (document(&with(r#"{"StringEquals": {"a:b": []}}"#)), "Syntax errors in policy."),
-        (document(&with(r#"{"StringEquals": {"a:b": null}}"#)), "Syntax errors in policy."),
+        (
+            document(&with(r#"{"StringEquals": {"prefix": "c"}}"#)),
+            "must be prefaced by a vendor",
+        ),
+        (
+            document(&with(r#"{"StringEquals": "c"}"#)),
+            "Syntax errors in policy.",
+        ),
+        (
+            document(&with(r#"{"StringEquals": {"a:b": []}}"#)),
+            "Syntax errors in policy.",
+        ),
+        (
+            document(&with(r#"{"StringEquals": {"a:b": null}}"#)),
+            "Syntax errors in policy.",
+        ),
         (
             document(&with(r#"{"IpAddress": {"aws:SourceIp": "10.0.0.0/33"}}"#)),
             "\"10.0.0.0/33\" is not an IP address or CIDR range",
         ),
-        (document(&with(r#"{"DateLessThan": {"aws:CurrentTime": "soon"}}"#)), "\"soon\" is not a date"),
-        (document(&with(r#"{"NumericEquals": {"s3:max-keys": "1e3"}}"#)), "\"1e3\" is not a number"),
-        (document(&with(r#"{"Bool": {"aws:SecureTransport": "yes"}}"#)), "\"yes\" is not a boolean"),
-        (document(&with(r#"{"BinaryEquals": {"a:b": "%"}}"#)), "\"%\" is not base64"),
-        (document(&with(r#"{"ArnLike": {"aws:SourceArn": "x"}}"#)), "\"x\" is not an ARN"),
+        (
+            document(&with(r#"{"DateLessThan": {"aws:CurrentTime": "soon"}}"#)),
+            "\"soon\" is not a date",
+        ),
+        (
+            document(&with(r#"{"NumericEquals": {"s3:max-keys": "1e3"}}"#)),
+            "\"1e3\" is not a number",
+        ),
+        (
+            document(&with(r#"{"Bool": {"aws:SecureTransport": "yes"}}"#)),
+            "\"yes\" is not a boolean",
+        ),
+        (
+            document(&with(r#"{"BinaryEquals": {"a:b": "%"}}"#)),
+            "\"%\" is not base64",
+        ),
+        (
+            document(&with(r#"{"ArnLike": {"aws:SourceArn": "x"}}"#)),
+            "\"x\" is not an ARN",
+        ),
         (document(&with(&"[".repeat(200))), "nesting is too deep"),
         (
             document(&format!(r#"{{{rest}, "Sid": "{}"}}"#, "a".repeat(20 << 10))),
             "Policy exceeds the maximum allowed document size.",
         ),
         (
-            document(&with(&format!(r#"{{"StringLike": {{"a:b": "{}"}}}}"#, "?".repeat(200)))),
+            document(&with(&format!(
+                r#"{{"StringLike": {{"a:b": "{}"}}}}"#,
+                "?".repeat(200)
+            ))),
             "at most 128 wildcards",
         ),
     ];
     for (text, expected) in cases {
         let error = error(Policy::parse_identity(&text));
-        assert!(error.contains(expected), "{error}\n  instead of {expected}\n  for {text}");
+        assert!(
+            error.contains(expected),
+            "{error}\n  instead of {expected}\n  for {text}"
+        );
     }
 }
 
@@ -121,35 +200,68 @@ fn invalid_bucket_policies_are_rejected() {
     let (all, objects) = (r#""Principal": "*","#, r#""arn:aws:s3:::data/*""#);
     let cases = [
         (with("", objects), "Missing required field Principal"),
-        (with(r#""Principal": "alice","#, objects), "Invalid principal in policy"),
+        (
+            with(r#""Principal": "alice","#, objects),
+            "Invalid principal in policy",
+        ),
         (
             with(r#""Principal": {"AWS": "alice"},"#, objects),
             "Invalid principal in policy: \"AWS\":\"alice\" (at Statement[1].Principal)",
         ),
-        (with(r#""Principal": {"AWS": []},"#, objects), "Invalid principal in policy"),
         (
-            with(r#""Principal": {"AWS": "arn:aws:iam::000000000000:user/*"},"#, objects),
+            with(r#""Principal": {"AWS": []},"#, objects),
             "Invalid principal in policy",
         ),
         (
-            with(r#""Principal": {"AWS": "arn:aws:iam::000000000000:group/a"},"#, objects),
+            with(
+                r#""Principal": {"AWS": "arn:aws:iam::000000000000:user/*"},"#,
+                objects,
+            ),
             "Invalid principal in policy",
         ),
         (
-            with(r#""Principal": {"AWS": "arn:aws:sts::000000000000:assumed-role/a"},"#, objects),
+            with(
+                r#""Principal": {"AWS": "arn:aws:iam::000000000000:group/a"},"#,
+                objects,
+            ),
             "Invalid principal in policy",
         ),
-        (with(r#""Principal": {"Users": "a"},"#, objects), "Invalid principal in policy"),
+        (
+            with(
+                r#""Principal": {"AWS": "arn:aws:sts::000000000000:assumed-role/a"},"#,
+                objects,
+            ),
+            "Invalid principal in policy",
+        ),
+        (
+            with(r#""Principal": {"Users": "a"},"#, objects),
+            "Invalid principal in policy",
+        ),
         (
             with(r#""NotPrincipal": {"AWS": "000000000000"},"#, objects),
             "NotPrincipal must be used with \"Effect\":\"Deny\"",
         ),
         (with(all, r#""*""#), "Policy has invalid resource"),
-        (with(all, r#""arn:aws:s3:::other/*""#), "Policy has invalid resource"),
-        (with(all, r#""arn:aws:s3:::data*""#), "Policy has invalid resource"),
-        (with(all, r#""arn:aws:s3:::data-2/*""#), "Policy has invalid resource"),
-        (with(all, r#""arn:*:s3:::data/*""#), "Policy has invalid resource"),
-        (with(all, r#"["arn:aws:s3:::data/*", "arn:aws:s3:::dat?/a"]"#), "Policy has invalid resource"),
+        (
+            with(all, r#""arn:aws:s3:::other/*""#),
+            "Policy has invalid resource",
+        ),
+        (
+            with(all, r#""arn:aws:s3:::data*""#),
+            "Policy has invalid resource",
+        ),
+        (
+            with(all, r#""arn:aws:s3:::data-2/*""#),
+            "Policy has invalid resource",
+        ),
+        (
+            with(all, r#""arn:*:s3:::data/*""#),
+            "Policy has invalid resource",
+        ),
+        (
+            with(all, r#"["arn:aws:s3:::data/*", "arn:aws:s3:::dat?/a"]"#),
+            "Policy has invalid resource",
+        ),
         (
             with(all, r#""arn:aws:s3:::data""#),
             "Action does not apply to any resource(s) in statement (at statement 1)",
@@ -158,20 +270,35 @@ fn invalid_bucket_policies_are_rejected() {
             with(all, objects).replace("s3:GetObject", "s3:ListBucket"),
             "Action does not apply to any resource(s) in statement",
         ),
-        (with(all, objects).replace("s3:GetObject", "s3:GetObjekt"), "Policy has invalid action"),
-        (with(all, objects).replace("s3:GetObject", "iam:GetUser"), "Policy has invalid action"),
+        (
+            with(all, objects).replace("s3:GetObject", "s3:GetObjekt"),
+            "Policy has invalid action",
+        ),
+        (
+            with(all, objects).replace("s3:GetObject", "iam:GetUser"),
+            "Policy has invalid action",
+        ),
     ];
     for (text, expected) in cases {
         let error = error(Policy::parse_bucket(&text, "data"));
-        assert!(error.contains(expected), "{error}\n  instead of {expected}\n  for {text}");
+        assert!(
+            error.contains(expected),
+            "{error}\n  instead of {expected}\n  for {text}"
+        );
     }
-    let good =
-        with(all, r#"["arn:aws:s3:::data", "arn:aws:s3:::data/*", "arn:aws:s3:::data/${aws:username}/?"]"#);
+    let good = with(
+        all,
+        r#"["arn:aws:s3:::data", "arn:aws:s3:::data/*", "arn:aws:s3:::data/${aws:username}/?"]"#,
+    );
     assert_eq!(error(Policy::parse_bucket(&good, "data")), "no error");
     assert_eq!(error(Policy::parse_resource(&good)), "no error");
     for actions in ["*", "s3:*", "s3:Get*", "s3:getobject"] {
         let text = with(all, objects).replace("s3:GetObject", actions);
-        assert_eq!(error(Policy::parse_bucket(&text, "data")), "no error", "{actions}");
+        assert_eq!(
+            error(Policy::parse_bucket(&text, "data")),
+            "no error",
+            "{actions}"
+        );
     }
 }
 
@@ -186,9 +313,17 @@ fn invalid_trust_policies_are_rejected() {
             "\"s3:GetObject\"",
             "AssumeRole policy may only specify STS AssumeRole actions.",
         ),
-        ("\"Action\"", "\"Resource\": \"*\", \"Action\"", "Has prohibited field Resource"),
+        (
+            "\"Action\"",
+            "\"Resource\": \"*\", \"Action\"",
+            "Has prohibited field Resource",
+        ),
         ("\"Principal\"", "\"NotPrincipal\"", "NotPrincipal"),
-        ("\"Principal\": {\"AWS\": \"000000000000\"},", "", "Missing required field Principal"),
+        (
+            "\"Principal\": {\"AWS\": \"000000000000\"},",
+            "",
+            "Missing required field Principal",
+        ),
     ] {
         let error = error(Policy::parse_trust(&document(&good.replace(from, to))));
         assert!(error.contains(expected), "{error}\n  instead of {expected}");
@@ -198,8 +333,7 @@ fn invalid_trust_policies_are_rejected() {
 /// A single statement or value is equivalent to a list of one.
 #[test]
 fn single_values_equal_one_element_lists() {
-    let short =
-        r#"{"Statement": {"Effect": "Allow", "Action": "s3:*", "Resource": "*"}, "Version": "2008-10-17"}"#;
+    let short = r#"{"Statement": {"Effect": "Allow", "Action": "s3:*", "Resource": "*"}, "Version": "2008-10-17"}"#;
     let long = r#"{"Version": "2008-10-17", "Statement": [{"Resource": ["*"], "Action": ["s3:*"], "Effect": "Allow"}]}"#;
     assert_eq!(Policy::parse_identity(short), Policy::parse_identity(long));
     assert!(Policy::parse_identity(short).is_ok());

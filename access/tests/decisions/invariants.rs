@@ -1,4 +1,5 @@
-//! Property tests of authorization over generated policies, principals and sessions. Identities come from a [`Directory`], as in a gateway.
+//! Property tests of authorization over generated policies, principals and sessions. Identities
+//! come from a [`Directory`], as in a gateway.
 
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -6,8 +7,8 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use tenfour_access::session::SessionSubject;
 use tenfour_access::{
-    ApplicablePolicies, Context, Credential, Directory, Identity, NamedPolicy, Policy, Principal, Request,
-    Session, decide,
+    ApplicablePolicies, Context, Credential, Directory, Identity, NamedPolicy, Policy, Principal,
+    Request, Session, decide,
 };
 
 const USER: &str = "arn:aws:iam::000000000000:user/alice";
@@ -43,12 +44,16 @@ enum Caller {
 }
 
 fn text(statements: &[Value]) -> Option<String> {
-    (!statements.is_empty()).then(|| json!({"Version": "2012-10-17", "Statement": statements}).to_string())
+    (!statements.is_empty())
+        .then(|| json!({"Version": "2012-10-17", "Statement": statements}).to_string())
 }
 
 impl Case {
     fn directory(&self) -> Directory {
-        let inline: BTreeMap<_, _> = text(&self.identity).map(|text| ("p", text)).into_iter().collect();
+        let inline: BTreeMap<_, _> = text(&self.identity)
+            .map(|text| ("p", text))
+            .into_iter()
+            .collect();
         let boundary = text(&self.boundary).map(|_| "arn:aws:iam::000000000000:policy/limit");
         let holder = |name: &str, id: &str, keys: Value| {
             json!({
@@ -62,11 +67,20 @@ impl Case {
             ("role/reader", holder("reader", "AROA1", json!({}))),
             ("policy/limit", limit),
         ];
-        let documents: std::collections::BTreeMap<_, _> =
-            documents.into_iter().map(|(name, json)| (name.to_owned(), json.to_string())).collect();
-        let key =
-            |access_key, is_root| Credential { access_key, display_name: "alice", is_enabled: true, is_root };
-        Directory::load([key("KEY", false), key("ROOT", true)].into_iter(), &documents)
+        let documents: std::collections::BTreeMap<_, _> = documents
+            .into_iter()
+            .map(|(name, json)| (name.to_owned(), json.to_string()))
+            .collect();
+        let key = |access_key, is_root| Credential {
+            access_key,
+            display_name: "alice",
+            is_enabled: true,
+            is_root,
+        };
+        Directory::load(
+            [key("KEY", false), key("ROOT", true)].into_iter(),
+            &documents,
+        )
     }
 
     fn identity(&self, directory: &Directory, caller: Caller) -> Identity {
@@ -75,7 +89,11 @@ impl Case {
             secret_digest: String::new(),
             name: "guest".into(),
         };
-        let role = SessionSubject::Role { role: "reader".into(), id: "AROA1".into(), name: "job".into() };
+        let role = SessionSubject::Role {
+            role: "reader".into(),
+            id: "AROA1".into(),
+            name: "job".into(),
+        };
         let (of, policy) = match caller {
             Caller::Anonymous => {
                 let principal = Principal::anonymous();
@@ -88,9 +106,13 @@ impl Case {
                 };
             }
             Caller::User => return (*directory.identity_for_key("KEY").unwrap()).clone(),
-            Caller::SessionToken => {
-                (SessionSubject::User { access_key: "KEY".into(), secret_digest: String::new() }, None)
-            }
+            Caller::SessionToken => (
+                SessionSubject::User {
+                    access_key: "KEY".into(),
+                    secret_digest: String::new(),
+                },
+                None,
+            ),
             Caller::Federated => (federated("KEY"), text(&self.session)),
             Caller::FederatedByRoot => (federated("ROOT"), text(&self.session)),
             Caller::Role => (role, None),
@@ -114,8 +136,15 @@ impl Case {
         let identity = self.identity(&directory, caller);
         let bucket = text(&self.bucket).map(|text| {
             let policy = Policy::parse_resource(&text).unwrap();
-            let ids = if self.is_bound { directory.bind(&policy).unwrap() } else { BTreeMap::new() };
-            NamedPolicy { name: "the bucket policy".to_owned(), policy: policy.with_principal_ids(&ids) }
+            let ids = if self.is_bound {
+                directory.bind(&policy).unwrap()
+            } else {
+                BTreeMap::new()
+            };
+            NamedPolicy {
+                name: "the bucket policy".to_owned(),
+                policy: policy.with_principal_ids(&ids),
+            }
         });
         let mut context = Context::default();
         context.add("aws:SourceIp", "203.0.113.7");
@@ -146,9 +175,13 @@ impl Case {
     /// Returns the case without the bucket policy's grants to these principals.
     fn without_grants_to(&self, principals: &[&str]) -> Self {
         let mut case = self.clone();
-        let is_named =
-            |statement: &Value| principals.iter().any(|name| statement["Principal"]["AWS"] == *name);
-        case.bucket.retain(|statement| statement["Effect"] == "Deny" || !is_named(statement));
+        let is_named = |statement: &Value| {
+            principals
+                .iter()
+                .any(|name| statement["Principal"]["AWS"] == *name)
+        };
+        case.bucket
+            .retain(|statement| statement["Effect"] == "Deny" || !is_named(statement));
         case
     }
 }
@@ -179,20 +212,34 @@ fn condition() -> impl Strategy<Value = Value> {
     ];
     let string = (select(operators), select(pairs))
         .prop_map(|(operator, (key, value))| json!({operator: {key: value}}));
-    // No narrow network contains the caller: a policy that is limited to its network is not public, on Amazon as here.
-    let address =
-        (select(vec!["IpAddress", "NotIpAddress"]), select(vec!["0.0.0.0/0", "128.0.0.0/1", "10.0.0.0/8"]))
-            .prop_map(|(operator, network)| json!({operator: {"aws:SourceIp": network}}));
+    // No narrow network contains the caller: a policy that is limited to its network is not public,
+    // on Amazon as here.
+    let address = (
+        select(vec!["IpAddress", "NotIpAddress"]),
+        select(vec!["0.0.0.0/0", "128.0.0.0/1", "10.0.0.0/8"]),
+    )
+        .prop_map(|(operator, network)| json!({operator: {"aws:SourceIp": network}}));
     prop_oneof![4 => Just(json!({})), 5 => string, 1 => address]
 }
 
 fn statement(deny_share: f64, has_principal: bool) -> impl Strategy<Value = Value> {
-    let arns =
-        ["*", "*", "000000000000", USER, ROLE, FEDERATED, ROLE_SESSION].map(|name| json!({"AWS": name}));
+    let arns = [
+        "*",
+        "*",
+        "000000000000",
+        USER,
+        ROLE,
+        FEDERATED,
+        ROLE_SESSION,
+    ]
+    .map(|name| json!({"AWS": name}));
     let principals = [&arns[..], &[json!({"CanonicalUser": "KEY"})]].concat();
     let actions = select(vec!["s3:*", "s3:*", "s3:GetObject", "s3:PutObject"]);
-    let resources =
-        select(vec!["arn:aws:s3:::data/*", "arn:aws:s3:::data/*", "arn:aws:s3:::data/${aws:username}/*"]);
+    let resources = select(vec![
+        "arn:aws:s3:::data/*",
+        "arn:aws:s3:::data/*",
+        "arn:aws:s3:::data/${aws:username}/*",
+    ]);
     (
         prop::bool::weighted(deny_share),
         prop::bool::weighted(0.2),
@@ -230,13 +277,22 @@ prop_compose! {
 
 fn caller() -> impl Strategy<Value = Caller> {
     use Caller::{Anonymous, Federated, FederatedByRoot, Role, RoleSession, SessionToken, User};
-    select(vec![Anonymous, User, SessionToken, Federated, FederatedByRoot, Role, RoleSession])
+    select(vec![
+        Anonymous,
+        User,
+        SessionToken,
+        Federated,
+        FederatedByRoot,
+        Role,
+        RoleSession,
+    ])
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// The one exception is a bucket policy that grants something to a federated user by its own ARN.
+    /// The one exception is a bucket policy that grants something to a federated user by its own
+    /// ARN.
     #[test]
     fn a_session_never_has_more_rights_than_its_user_or_role(case in case()) {
         prop_assert_eq!(case.allows(Caller::SessionToken), case.allows(Caller::User));

@@ -18,19 +18,38 @@ fn allow(principal: &str) -> String {
     bucket("Allow", &format!(r#""Principal": {principal}"#))
 }
 
-/// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_evaluation-logic.html>, `policy-eval-denyallow`.
+/// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_evaluation-logic.html>,
+/// `policy-eval-denyallow`.
 #[test]
 fn explicit_deny_always_wins() {
     let (alice, public_allow, none) = (user("alice"), allow(r#""*""#), Scenario::default());
     let denied_bucket = format!("{public_allow}, {}", bucket("Deny", r#""Principal": "*""#));
-    let allowed = Scenario { identity: GET, bucket: &public_allow, owns: true, granted: true, ..none };
+    let allowed = Scenario {
+        identity: GET,
+        bucket: &public_allow,
+        owns: true,
+        granted: true,
+        ..none
+    };
     assert!(allowed.can_get(&alice));
     let both = format!("{GET}, {DENY}");
     for scenario in [
-        Scenario { identity: &both, ..allowed },
-        Scenario { boundary: &both, ..allowed },
-        Scenario { session: &[GET, &both], ..allowed },
-        Scenario { bucket: &denied_bucket, ..allowed },
+        Scenario {
+            identity: &both,
+            ..allowed
+        },
+        Scenario {
+            boundary: &both,
+            ..allowed
+        },
+        Scenario {
+            session: &[GET, &both],
+            ..allowed
+        },
+        Scenario {
+            bucket: &denied_bucket,
+            ..allowed
+        },
     ] {
         assert!(!scenario.can_get(&alice));
         assert!(
@@ -38,29 +57,121 @@ fn explicit_deny_always_wins() {
             "root cannot be locked out, but its sessions are limited"
         );
     }
-    assert!(!none.can_get(&alice), "by default, all requests are implicitly denied");
+    assert!(
+        !none.can_get(&alice),
+        "by default, all requests are implicitly denied"
+    );
     assert!(none.can_get(&root()), "with the exception of the root user");
 }
 
-/// From the same page: permissions are the intersection of identity policies, boundary and session policies. One allowing session policy suffices: Amazon Cognito gives its guests two, one of which allows only sending metrics.
+/// From the same page: permissions are the intersection of identity policies, boundary and session
+/// policies. One allowing session policy suffices: Amazon Cognito gives its guests two, one of
+/// which allows only sending metrics.
 #[test]
 fn boundaries_and_session_policies_restrict_access() {
     let none = Scenario::default();
     for (scenario, expected) in [
-        (Scenario { identity: GET, ..none }, true),
-        (Scenario { identity: PUT, ..none }, false),
-        (Scenario { boundary: GET, ..none }, false),
-        (Scenario { session: &[GET], ..none }, false),
-        (Scenario { identity: GET, boundary: GET, session: &[GET, GET], ..none }, true),
-        (Scenario { identity: GET, boundary: PUT, ..none }, false),
-        (Scenario { identity: GET, session: &[GET, PUT], ..none }, true),
-        (Scenario { identity: GET, session: &[PUT, GET], ..none }, true),
-        (Scenario { identity: GET, session: &[PUT, PUT], ..none }, false),
+        (
+            Scenario {
+                identity: GET,
+                ..none
+            },
+            true,
+        ),
+        (
+            Scenario {
+                identity: PUT,
+                ..none
+            },
+            false,
+        ),
+        (
+            Scenario {
+                boundary: GET,
+                ..none
+            },
+            false,
+        ),
+        (
+            Scenario {
+                session: &[GET],
+                ..none
+            },
+            false,
+        ),
+        (
+            Scenario {
+                identity: GET,
+                boundary: GET,
+                session: &[GET, GET],
+                ..none
+            },
+            true,
+        ),
+        (
+            Scenario {
+                identity: GET,
+                boundary: PUT,
+                ..none
+            },
+            false,
+        ),
+        (
+            Scenario {
+                identity: GET,
+                session: &[GET, PUT],
+                ..none
+            },
+            true,
+        ),
+        (
+            Scenario {
+                identity: GET,
+                session: &[PUT, GET],
+                ..none
+            },
+            true,
+        ),
+        (
+            Scenario {
+                identity: GET,
+                session: &[PUT, PUT],
+                ..none
+            },
+            false,
+        ),
         (Scenario { owns: true, ..none }, true),
-        (Scenario { owns: true, session: &[PUT], ..none }, false),
-        (Scenario { owns: true, boundary: PUT, ..none }, false),
-        (Scenario { granted: true, ..none }, true),
-        (Scenario { granted: true, session: &[PUT], ..none }, false),
+        (
+            Scenario {
+                owns: true,
+                session: &[PUT],
+                ..none
+            },
+            false,
+        ),
+        (
+            Scenario {
+                owns: true,
+                boundary: PUT,
+                ..none
+            },
+            false,
+        ),
+        (
+            Scenario {
+                granted: true,
+                ..none
+            },
+            true,
+        ),
+        (
+            Scenario {
+                granted: true,
+                session: &[PUT],
+                ..none
+            },
+            false,
+        ),
     ] {
         assert_eq!(
             scenario.can_get(&user("alice")),
@@ -72,22 +183,41 @@ fn boundaries_and_session_policies_restrict_access() {
         );
     }
     assert!(
-        !Scenario { session: &[PUT], ..none }.can_get(&root()),
+        !Scenario {
+            session: &[PUT],
+            ..none
+        }
+        .can_get(&root()),
         "session policies must also limit root's sessions"
     );
-    assert!(Scenario { session: &[GET], ..none }.can_get(&root()));
+    assert!(
+        Scenario {
+            session: &[GET],
+            ..none
+        }
+        .can_get(&root())
+    );
 }
 
-/// From the same page, "Resource-based policies": the principal that the policy names determines whether the boundary and session policies apply.
+/// From the same page, "Resource-based policies": the principal that the policy names determines
+/// whether the boundary and session policies apply.
 #[test]
 fn bucket_policy_applies_to_named_principals() {
-    let (alice, bob, job, anonymous) = (user("alice"), user("bob"), session(), Principal::anonymous());
+    let (alice, bob, job, anonymous) = (
+        user("alice"),
+        user("bob"),
+        session(),
+        Principal::anonymous(),
+    );
     let account = "000000000000";
     // The principal, and whether it admits alice, bob, the role session and an anonymous requester.
     let cases = [
         (r#""*""#.to_owned(), [true, true, true, true]),
         (r#"{"AWS": "*"}"#.to_owned(), [true, true, true, true]),
-        (format!(r#"{{"AWS": "arn:aws:iam::{account}:user/alice"}}"#), [true, false, false, false]),
+        (
+            format!(r#"{{"AWS": "arn:aws:iam::{account}:user/alice"}}"#),
+            [true, false, false, false],
+        ),
         (
             format!(
                 r#"{{"AWS": ["arn:aws:iam::{account}:user/bob", "arn:aws:iam::{account}:role/reader"]}}"#
@@ -98,26 +228,52 @@ fn bucket_policy_applies_to_named_principals() {
             format!(r#"{{"AWS": "arn:aws:sts::{account}:assumed-role/reader/job"}}"#),
             [false, false, true, false],
         ),
-        (format!(r#"{{"AWS": "arn:aws:sts::{account}:assumed-role/reader/other"}}"#), [false; 4]),
-        (r#"{"CanonicalUser": "key-bob"}"#.to_owned(), [false, true, false, false]),
-        (r#"{"AWS": "arn:aws:iam::111122223333:user/alice"}"#.to_owned(), [false; 4]),
-        (r#"{"Service": "cloudtrail.amazonaws.com"}"#.to_owned(), [false; 4]),
+        (
+            format!(r#"{{"AWS": "arn:aws:sts::{account}:assumed-role/reader/other"}}"#),
+            [false; 4],
+        ),
+        (
+            r#"{"CanonicalUser": "key-bob"}"#.to_owned(),
+            [false, true, false, false],
+        ),
+        (
+            r#"{"AWS": "arn:aws:iam::111122223333:user/alice"}"#.to_owned(),
+            [false; 4],
+        ),
+        (
+            r#"{"Service": "cloudtrail.amazonaws.com"}"#.to_owned(),
+            [false; 4],
+        ),
         // Naming the account delegates to its identity policies.
         (format!(r#"{{"AWS": "{account}"}}"#), [false; 4]),
-        (format!(r#"{{"AWS": "arn:aws:iam::{account}:root"}}"#), [false; 4]),
+        (
+            format!(r#"{{"AWS": "arn:aws:iam::{account}:root"}}"#),
+            [false; 4],
+        ),
     ];
     for (principal, expected) in cases {
         let policy = allow(&principal);
-        let scenario = Scenario { bucket: &policy, ..Scenario::default() };
+        let scenario = Scenario {
+            bucket: &policy,
+            ..Scenario::default()
+        };
         let allowed = [&alice, &bob, &job, &anonymous].map(|requester| scenario.can_get(requester));
         assert_eq!(allowed, expected, "{principal}");
     }
     let limited = |principal: &str, requester: &Principal| {
         let policy = allow(principal);
-        let by_boundary =
-            Scenario { bucket: &policy, boundary: PUT, ..Scenario::default() }.can_get(requester);
-        let by_session =
-            Scenario { bucket: &policy, session: &[PUT], ..Scenario::default() }.can_get(requester);
+        let by_boundary = Scenario {
+            bucket: &policy,
+            boundary: PUT,
+            ..Scenario::default()
+        }
+        .can_get(requester);
+        let by_session = Scenario {
+            bucket: &policy,
+            session: &[PUT],
+            ..Scenario::default()
+        }
+        .can_get(requester);
         (!by_boundary, !by_session)
     };
     let role = format!(r#"{{"AWS": "arn:aws:iam::{account}:role/reader"}}"#);
@@ -125,13 +281,22 @@ fn bucket_policy_applies_to_named_principals() {
     let named = format!(r#"{{"AWS": "arn:aws:sts::{account}:assumed-role/reader/job"}}"#);
     assert_eq!(limited(&named, &job), (false, false), "IAM role session");
     let named = format!(r#"{{"AWS": "arn:aws:iam::{account}:user/alice"}}"#);
-    assert_eq!(limited(&named, &alice), (false, true), "IAM user; federated user sessions");
+    assert_eq!(
+        limited(&named, &alice),
+        (false, true),
+        "IAM user; federated user sessions"
+    );
 }
 
 #[test]
 fn account_deny_applies_to_all_its_principals() {
     let policy = bucket("Deny", r#""Principal": {"AWS": "000000000000"}"#);
-    let scenario = Scenario { bucket: &policy, identity: GET, granted: true, ..Scenario::default() };
+    let scenario = Scenario {
+        bucket: &policy,
+        identity: GET,
+        granted: true,
+        ..Scenario::default()
+    };
     assert!(
         !scenario.can_get(&user("alice"))
             && !scenario.can_get(&session())
@@ -144,14 +309,23 @@ fn account_deny_applies_to_all_its_principals() {
 fn not_principal_denies_everyone_else() {
     let is_allowed = |names: &str, principal: &Principal| {
         let policy = bucket("Deny", &format!(r#""NotPrincipal": {{"AWS": {names}}}"#));
-        Scenario { bucket: &policy, identity: GET, ..Scenario::default() }.can_get(principal)
+        Scenario {
+            bucket: &policy,
+            identity: GET,
+            ..Scenario::default()
+        }
+        .can_get(principal)
     };
-    let with_account = r#"["arn:aws:iam::000000000000:user/bob", "arn:aws:iam::000000000000:root"]"#;
+    let with_account =
+        r#"["arn:aws:iam::000000000000:user/bob", "arn:aws:iam::000000000000:root"]"#;
     assert!(is_allowed(with_account, &user("bob")) && !is_allowed(with_account, &user("alice")));
     let role = r#"["arn:aws:sts::000000000000:assumed-role/reader/job", "arn:aws:iam::000000000000:role/reader", "arn:aws:iam::000000000000:root"]"#;
     assert!(is_allowed(role, &session()) && !is_allowed(role, &user("bob")));
     let alone = r#"["arn:aws:iam::000000000000:role/reader", "arn:aws:iam::000000000000:root"]"#;
-    assert!(!is_allowed(alone, &session()), "a session has to be named itself");
+    assert!(
+        !is_allowed(alone, &session()),
+        "a session has to be named itself"
+    );
     assert!(
         is_allowed(r#""000000000000""#, &user("bob")),
         "naming only the account must exempt all its principals"
@@ -162,8 +336,13 @@ fn not_principal_denies_everyone_else() {
 #[test]
 fn tagging_a_federated_user_needs_no_trust_policy() {
     let is_allowed = |identity: &str, resource: &str| {
-        let scenario = Scenario { identity, ..Scenario::default() };
-        scenario.decide(&user("alice"), "sts:TagSession", resource, &context(&[])).is_allowed
+        let scenario = Scenario {
+            identity,
+            ..Scenario::default()
+        };
+        scenario
+            .decide(&user("alice"), "sts:TagSession", resource, &context(&[]))
+            .is_allowed
     };
     let allow = r#"{"Effect": "Allow", "Action": "sts:TagSession", "Resource": "*"}"#;
     let guest = "arn:aws:sts::000000000000:federated-user/guest";
@@ -180,17 +359,36 @@ fn only_trust_policy_allows_assuming_a_role() {
         format!(r#"{{"Effect": "Allow", "Principal": {principal}, "Action": "sts:AssumeRole"}}"#)
     };
     let is_allowed = |identity: &str, trust: &str, requester: &Principal| {
-        let scenario = Scenario { identity, bucket: trust, owns: true, granted: true, ..Scenario::default() };
+        let scenario = Scenario {
+            identity,
+            bucket: trust,
+            owns: true,
+            granted: true,
+            ..Scenario::default()
+        };
         scenario
-            .decide(requester, "sts:AssumeRole", "arn:aws:iam::000000000000:role/reader", &context(&[]))
+            .decide(
+                requester,
+                "sts:AssumeRole",
+                "arn:aws:iam::000000000000:role/reader",
+                &context(&[]),
+            )
             .is_allowed
     };
     let alice = user("alice");
     assert!(
         !is_allowed(assume, "", &alice)
-            && !is_allowed(assume, &trust(r#"{"AWS": "arn:aws:iam::000000000000:user/bob"}"#), &alice)
+            && !is_allowed(
+                assume,
+                &trust(r#"{"AWS": "arn:aws:iam::000000000000:user/bob"}"#),
+                &alice
+            )
     );
-    assert!(is_allowed("", &trust(r#"{"AWS": "arn:aws:iam::000000000000:user/alice"}"#), &alice));
+    assert!(is_allowed(
+        "",
+        &trust(r#"{"AWS": "arn:aws:iam::000000000000:user/alice"}"#),
+        &alice
+    ));
     let account = trust(r#"{"AWS": "000000000000"}"#);
     assert!(
         is_allowed(assume, &account, &alice) && !is_allowed("", &account, &alice),
@@ -199,7 +397,11 @@ fn only_trust_policy_allows_assuming_a_role() {
     let provider = "arn:aws:iam::000000000000:oidc-provider/id.example.com/realm";
     let token = Principal::federated(provider, "system:serviceaccount:jobs:train");
     for named in [provider, "id.example.com/realm"] {
-        assert!(is_allowed("", &trust(&format!(r#"{{"Federated": "{named}"}}"#)), &token));
+        assert!(is_allowed(
+            "",
+            &trust(&format!(r#"{{"Federated": "{named}"}}"#)),
+            &token
+        ));
     }
     assert!(
         !is_allowed("", &account, &token)
@@ -218,16 +420,56 @@ fn public_status_matches_s3() {
     let cases = [
         (r#"{"Federated": "graph.facebook.com"}"#, "{}", true),
         (r#""*""#, "{}", true),
-        (r#"{"AWS": "arn:aws:iam::000000000000:user/a"}"#, "{}", false),
-        (r#""*""#, r#"{"StringLike": {"aws:SourceVpc": "vpc-*"}}"#, true),
-        (r#""*""#, r#"{"StringEquals": {"aws:SourceVpc": "vpc-91237329"}}"#, false),
-        (r#""*""#, r#"{"StringEquals": {"aws:SourceVpc": "${aws:PrincipalTag/vpc}"}}"#, true),
-        (r#""*""#, r#"{"StringNotEquals": {"aws:SourceVpc": "vpc-91237329"}}"#, true),
-        (r#""*""#, r#"{"StringEqualsIfExists": {"aws:SourceVpc": "vpc-91237329"}}"#, true),
-        (r#""*""#, r#"{"ForAllValues:StringEquals": {"aws:SourceVpc": "vpc-91237329"}}"#, true),
-        (r#""*""#, r#"{"IpAddress": {"aws:SourceIp": "0.0.0.0/1"}}"#, true),
-        (r#""*""#, r#"{"IpAddress": {"aws:SourceIp": ["10.0.0.0/8", "2001:db8::/32"]}}"#, false),
-        (r#""*""#, r#"{"IpAddress": {"aws:SourceIp": "2001::/16"}}"#, true),
+        (
+            r#"{"AWS": "arn:aws:iam::000000000000:user/a"}"#,
+            "{}",
+            false,
+        ),
+        (
+            r#""*""#,
+            r#"{"StringLike": {"aws:SourceVpc": "vpc-*"}}"#,
+            true,
+        ),
+        (
+            r#""*""#,
+            r#"{"StringEquals": {"aws:SourceVpc": "vpc-91237329"}}"#,
+            false,
+        ),
+        (
+            r#""*""#,
+            r#"{"StringEquals": {"aws:SourceVpc": "${aws:PrincipalTag/vpc}"}}"#,
+            true,
+        ),
+        (
+            r#""*""#,
+            r#"{"StringNotEquals": {"aws:SourceVpc": "vpc-91237329"}}"#,
+            true,
+        ),
+        (
+            r#""*""#,
+            r#"{"StringEqualsIfExists": {"aws:SourceVpc": "vpc-91237329"}}"#,
+            true,
+        ),
+        (
+            r#""*""#,
+            r#"{"ForAllValues:StringEquals": {"aws:SourceVpc": "vpc-91237329"}}"#,
+            true,
+        ),
+        (
+            r#""*""#,
+            r#"{"IpAddress": {"aws:SourceIp": "0.0.0.0/1"}}"#,
+            true,
+        ),
+        (
+            r#""*""#,
+            r#"{"IpAddress": {"aws:SourceIp": ["10.0.0.0/8", "2001:db8::/32"]}}"#,
+            false,
+        ),
+        (
+            r#""*""#,
+            r#"{"IpAddress": {"aws:SourceIp": "2001::/16"}}"#,
+            true,
+        ),
         (r#""*""#, r#"{"StringEquals": {"s3:prefix": "a"}}"#, true),
     ];
     for (principal, condition, expected) in cases {
@@ -239,37 +481,70 @@ fn public_status_matches_s3() {
     assert!(!Policy::parse_bucket(&deny, "data").unwrap().is_public());
 }
 
-/// From the same page, `RestrictPublicBuckets`: the account's users keep the access that a public policy grants, and a non-public policy stays in effect.
+/// From the same page, `RestrictPublicBuckets`: the account's users keep the access that a public
+/// policy grants, and a non-public policy stays in effect.
 #[test]
 fn restricted_bucket_denies_anonymous_access() {
     let public = allow(r#""*""#);
-    let restricted = Scenario { bucket: &public, restricts_public: true, ..Scenario::default() };
+    let restricted = Scenario {
+        bucket: &public,
+        restricts_public: true,
+        ..Scenario::default()
+    };
     assert!(restricted.can_get(&user("alice")) && !restricted.can_get(&Principal::anonymous()));
-    let network = allow(r#""*""#)
-        .replace("\"Resource\"", r#""Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}, "Resource""#);
-    let fixed = Scenario { bucket: &network, ..restricted };
+    let network = allow(r#""*""#).replace(
+        "\"Resource\"",
+        r#""Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}, "Resource""#,
+    );
+    let fixed = Scenario {
+        bucket: &network,
+        ..restricted
+    };
     let keys = context(&[("aws:SourceIp", "10.1.2.3")]);
-    assert!(fixed.decide(&Principal::anonymous(), "s3:GetObject", "arn:aws:s3:::data/a", &keys).is_allowed);
+    assert!(
+        fixed
+            .decide(
+                &Principal::anonymous(),
+                "s3:GetObject",
+                "arn:aws:s3:::data/a",
+                &keys
+            )
+            .is_allowed
+    );
 }
 
 #[test]
 fn actions_ignore_case_and_unnamed_resource_is_wildcard() {
-    let list = r#"{"Effect": "Allow", "Action": "S3:listallmybuckets", "Resource": "arn:aws:s3:::*"}"#;
-    let scenario = Scenario { identity: list, ..Scenario::default() };
-    let is_allowed = |action: &str, resource: &str| {
-        scenario.decide(&user("alice"), action, resource, &context(&[])).is_allowed
+    let list =
+        r#"{"Effect": "Allow", "Action": "S3:listallmybuckets", "Resource": "arn:aws:s3:::*"}"#;
+    let scenario = Scenario {
+        identity: list,
+        ..Scenario::default()
     };
-    assert!(is_allowed("s3:ListAllMyBuckets", "*") && is_allowed("s3:ListAllMyBuckets", "arn:aws:s3:::*"));
+    let is_allowed = |action: &str, resource: &str| {
+        scenario
+            .decide(&user("alice"), action, resource, &context(&[]))
+            .is_allowed
+    };
+    assert!(
+        is_allowed("s3:ListAllMyBuckets", "*")
+            && is_allowed("s3:ListAllMyBuckets", "arn:aws:s3:::*")
+    );
     assert!(
         !is_allowed("s3:ListBuckets", "*")
             && !is_allowed("iam:ListUsers", "*")
             && !is_allowed(&"s3:x".repeat(100), "*")
     );
-    let others =
-        r#"{"Effect": "Allow", "NotAction": ["iam:*", "sts:*"], "NotResource": "arn:aws:s3:::secret/*"}"#;
-    let scenario = Scenario { identity: others, ..Scenario::default() };
-    let is_allowed =
-        |action, resource| scenario.decide(&user("alice"), action, resource, &context(&[])).is_allowed;
+    let others = r#"{"Effect": "Allow", "NotAction": ["iam:*", "sts:*"], "NotResource": "arn:aws:s3:::secret/*"}"#;
+    let scenario = Scenario {
+        identity: others,
+        ..Scenario::default()
+    };
+    let is_allowed = |action, resource| {
+        scenario
+            .decide(&user("alice"), action, resource, &context(&[]))
+            .is_allowed
+    };
     assert!(
         is_allowed("s3:GetObject", "arn:aws:s3:::data/a")
             && !is_allowed("s3:GetObject", "arn:aws:s3:::secret/a")

@@ -1,4 +1,5 @@
-//! Tests of policies and decisions: tables of cases that cite Amazon's documentation, and a naive reference evaluator for arbitrary policies and requests.
+//! Tests of policies and decisions: tables of cases that cite Amazon's documentation, and a naive
+//! reference evaluator for arbitrary policies and requests.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 mod condition_keys;

@@ -1,4 +1,6 @@
-//! Compares the policy evaluator with a slow, simple reference implementation that shares no code with it. The reference reads the JSON for each request and matches wildcards by exhaustive backtracking.
+//! Compares the policy evaluator with a slow, simple reference implementation that shares no code
+//! with it. The reference reads the JSON for each request and matches wildcards by exhaustive
+//! backtracking.
 
 use crate::scenario::{Scenario, context, root, session, user};
 use proptest::prelude::*;
@@ -17,7 +19,10 @@ fn glob_match(pattern: &[char], text: &[char]) -> bool {
 }
 
 fn matches_glob(pattern: &str, text: &str) -> bool {
-    glob_match(&pattern.chars().collect::<Vec<_>>(), &text.chars().collect::<Vec<_>>())
+    glob_match(
+        &pattern.chars().collect::<Vec<_>>(),
+        &text.chars().collect::<Vec<_>>(),
+    )
 }
 
 fn texts(value: &Value) -> Vec<&str> {
@@ -42,10 +47,15 @@ impl TestRequest {
     }
 
     fn values(&self, key: &str) -> Vec<&'static str> {
-        self.keys.iter().filter(|(known, _)| *known == key).map(|(_, value)| *value).collect()
+        self.keys
+            .iter()
+            .filter(|(known, _)| *known == key)
+            .map(|(_, value)| *value)
+            .collect()
     }
 
-    /// Expands `${aws:username}` in `pattern`. Returns `None` if the pattern uses it and the principal has no name.
+    /// Expands `${aws:username}` in `pattern`. Returns `None` if the pattern uses it and the
+    /// principal has no name.
     fn substitute(&self, pattern: &str) -> Option<String> {
         match &self.principal.name {
             Some(name) => Some(pattern.replace("${aws:username}", name)),
@@ -59,14 +69,15 @@ impl TestRequest {
             .trim_start_matches("ForAllValues:")
             .trim_start_matches("ForAnyValue:")
         {
-            "StringEquals" => {
-                expected.iter().any(|expected| self.substitute(expected).as_deref() == Some(value))
-            }
-            "StringNotEquals" => {
-                !expected.iter().any(|expected| self.substitute(expected).as_deref() == Some(value))
-            }
+            "StringEquals" => expected
+                .iter()
+                .any(|expected| self.substitute(expected).as_deref() == Some(value)),
+            "StringNotEquals" => !expected
+                .iter()
+                .any(|expected| self.substitute(expected).as_deref() == Some(value)),
             "StringLike" | "StringLikeIfExists" => expected.iter().any(|expected| {
-                self.substitute(expected).is_some_and(|expected| matches_glob(&expected, value))
+                self.substitute(expected)
+                    .is_some_and(|expected| matches_glob(&expected, value))
             }),
             other => panic!("{other}"),
         };
@@ -79,11 +90,14 @@ impl TestRequest {
         }
     }
 
-    /// Returns whether the statement's action, resource and conditions match this request. Ignores the principal.
+    /// Returns whether the statement's action, resource and conditions match this request. Ignores
+    /// the principal.
     fn is_covered(&self, statement: &Value) -> bool {
-        let action = |pattern: &str| matches_glob(&pattern.to_lowercase(), &self.action.to_lowercase());
+        let action =
+            |pattern: &str| matches_glob(&pattern.to_lowercase(), &self.action.to_lowercase());
         let resource = |pattern: &str| {
-            self.substitute(pattern).is_some_and(|pattern| matches_glob(&pattern, self.resource))
+            self.substitute(pattern)
+                .is_some_and(|pattern| matches_glob(&pattern, self.resource))
         };
         let actions = match (&statement["Action"], &statement["NotAction"]) {
             (Value::Null, not) => !texts(not).into_iter().any(action),
@@ -93,16 +107,21 @@ impl TestRequest {
             (Value::Null, not) => !texts(not).into_iter().any(resource),
             (resources, _) => texts(resources).into_iter().any(resource),
         };
-        let conditions = statement["Condition"].as_object().into_iter().flatten().all(|(operator, keys)| {
-            keys.as_object()
-                .into_iter()
-                .flatten()
-                .all(|(key, expected)| self.holds(operator, key, &texts(expected)))
-        });
+        let conditions = statement["Condition"]
+            .as_object()
+            .into_iter()
+            .flatten()
+            .all(|(operator, keys)| {
+                keys.as_object()
+                    .into_iter()
+                    .flatten()
+                    .all(|(key, expected)| self.holds(operator, key, &texts(expected)))
+            });
         actions && resources && conditions
     }
 
-    /// Returns how the principal is matched: 0 for no match, 1 by account, 2 by role, 3 by its own ARN or `*`.
+    /// Returns how the principal is matched: 0 for no match, 1 by account, 2 by role, 3 by its own
+    /// ARN or `*`.
     fn match_strength(&self, principals: &Value) -> u8 {
         let principal = &self.principal;
         let of = |name: &str| match name {
@@ -112,18 +131,25 @@ impl TestRequest {
             name if Some(name) == principal.role.as_deref() => 2,
             _ => 0,
         };
-        texts(&principals["AWS"]).into_iter().map(of).max().unwrap_or(0)
+        texts(&principals["AWS"])
+            .into_iter()
+            .map(of)
+            .max()
+            .unwrap_or(0)
     }
 
     fn allows(&self, statements: &[Value]) -> bool {
-        statements.iter().any(|statement| statement["Effect"] == "Allow" && self.is_covered(statement))
+        statements
+            .iter()
+            .any(|statement| statement["Effect"] == "Allow" && self.is_covered(statement))
     }
 
     fn is_denied(&self, statements: &[Value]) -> bool {
         statements.iter().any(|statement| {
             statement["Effect"] == "Deny"
                 && self.is_covered(statement)
-                && (statement["Principal"].is_null() || self.match_strength(&statement["Principal"]) > 0)
+                && (statement["Principal"].is_null()
+                    || self.match_strength(&statement["Principal"]) > 0)
         })
     }
 }
@@ -145,7 +171,9 @@ impl Policies {
             return true;
         }
         let limits = [&self.boundary, &self.session];
-        let is_within = limits.iter().all(|policy| policy.is_empty() || request.allows(policy));
+        let is_within = limits
+            .iter()
+            .all(|policy| policy.is_empty() || request.allows(policy));
         if kind == PrincipalKind::Root {
             return is_within && !request.is_denied(&self.session);
         }
@@ -153,7 +181,8 @@ impl Policies {
         if all.iter().any(|policy| request.is_denied(policy)) {
             return false;
         }
-        let allowing = |statement: &&Value| statement["Effect"] == "Allow" && request.is_covered(statement);
+        let allowing =
+            |statement: &&Value| statement["Effect"] == "Allow" && request.is_covered(statement);
         let named = self
             .bucket
             .iter()
@@ -189,18 +218,29 @@ fn condition() -> impl Strategy<Value = Value> {
         let (keys, values) = if operator.starts_with("For") {
             (&["aws:TagKeys"][..], &["a", "b", "a*"][..])
         } else {
-            (&["s3:prefix", "s3:delimiter"][..], &["a", "a*", "?", "${aws:username}", "*b*a"][..])
+            (
+                &["s3:prefix", "s3:delimiter"][..],
+                &["a", "a*", "?", "${aws:username}", "*b*a"][..],
+            )
         };
         (select(keys), one_or_more(values))
             .prop_map(move |(key, values)| json!({ operator: { key: values } }))
     };
-    let null = select(&["true", "false"][..]).prop_map(|expected| json!({"Null": {"s3:prefix": expected}}));
+    let null = select(&["true", "false"][..])
+        .prop_map(|expected| json!({"Null": {"s3:prefix": expected}}));
     prop_oneof![3 => Just(json!({})), 1 => null, 3 => select(operators.to_vec()).prop_flat_map(of)]
 }
 
 fn statement(has_principal: bool) -> impl Strategy<Value = Value> {
-    let actions =
-        one_or_more(&["*", "s3:*", "s3:Get*", "s3:GETOBJECT", "s3:*Object", "s3:PutObject", "s3:?etObject"]);
+    let actions = one_or_more(&[
+        "*",
+        "s3:*",
+        "s3:Get*",
+        "s3:GETOBJECT",
+        "s3:*Object",
+        "s3:PutObject",
+        "s3:?etObject",
+    ]);
     let resources = one_or_more(&[
         "*",
         "arn:aws:s3:::data/*",
@@ -216,7 +256,11 @@ fn statement(has_principal: bool) -> impl Strategy<Value = Value> {
         "arn:aws:iam::000000000000:role/reader",
         "arn:aws:sts::000000000000:assumed-role/reader/job",
     ]);
-    let negated = (prop::bool::weighted(0.2), prop::bool::weighted(0.2), prop::bool::weighted(0.3));
+    let negated = (
+        prop::bool::weighted(0.2),
+        prop::bool::weighted(0.2),
+        prop::bool::weighted(0.3),
+    );
     (negated, actions, resources, principals, condition()).prop_map(
         move |(negated, actions, resources, principal, condition)| {
             let mut statement =
@@ -236,7 +280,13 @@ fn statements(has_principal: bool) -> impl Strategy<Value = Vec<Value>> {
 }
 
 fn policies() -> impl Strategy<Value = Policies> {
-    let all = (statements(false), statements(false), statements(false), statements(true), any::<bool>());
+    let all = (
+        statements(false),
+        statements(false),
+        statements(false),
+        statements(true),
+        any::<bool>(),
+    );
     all.prop_map(|(identity, boundary, session, bucket, owns)| Policies {
         identity,
         boundary,
@@ -247,16 +297,33 @@ fn policies() -> impl Strategy<Value = Policies> {
 }
 
 fn request() -> impl Strategy<Value = TestRequest> {
-    let principals = vec![user("alice"), user("bob"), session(), root(), Principal::anonymous()];
-    let resources =
-        ["arn:aws:s3:::data", "arn:aws:s3:::data/alice/x", "arn:aws:s3:::data/aéb", "arn:aws:s3:::b/aabbaba"];
+    let principals = vec![
+        user("alice"),
+        user("bob"),
+        session(),
+        root(),
+        Principal::anonymous(),
+    ];
+    let resources = [
+        "arn:aws:s3:::data",
+        "arn:aws:s3:::data/alice/x",
+        "arn:aws:s3:::data/aéb",
+        "arn:aws:s3:::b/aabbaba",
+    ];
     let key = |key: &'static str| {
         let value = select(&["", "a", "alice", "ab", "bab", "ababba"][..]);
         prop::option::of(value).prop_map(move |value| value.map(|value| (key, value)))
     };
-    let tags =
-        prop::collection::vec(select(&["a", "b", "ab"][..]).prop_map(|tag| ("aws:TagKeys", tag)), 0..3);
-    let actions = ["s3:GetObject", "s3:PutObject", "s3:ListBucket", "iam:GetUser"];
+    let tags = prop::collection::vec(
+        select(&["a", "b", "ab"][..]).prop_map(|tag| ("aws:TagKeys", tag)),
+        0..3,
+    );
+    let actions = [
+        "s3:GetObject",
+        "s3:PutObject",
+        "s3:ListBucket",
+        "iam:GetUser",
+    ];
     (
         select(principals),
         select(actions.to_vec()),
@@ -267,12 +334,21 @@ fn request() -> impl Strategy<Value = TestRequest> {
     )
         .prop_map(|(principal, action, resource, prefix, delimiter, tags)| {
             let keys = prefix.into_iter().chain(delimiter).chain(tags).collect();
-            TestRequest { principal, action, resource, keys }
+            TestRequest {
+                principal,
+                action,
+                resource,
+                keys,
+            }
         })
 }
 
 fn joined(statements: &[Value]) -> String {
-    statements.iter().map(Value::to_string).collect::<Vec<_>>().join(",")
+    statements
+        .iter()
+        .map(Value::to_string)
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 proptest! {
@@ -311,17 +387,26 @@ proptest! {
     }
 }
 
-/// This input would take a backtracking matcher exponential time. Matching must be O(text length × pattern length).
+/// This input would take a backtracking matcher exponential time. Matching must be O(text length ×
+/// pattern length).
 #[test]
 fn wildcards_take_no_exponential_time() {
     let pattern = format!("{}b", "*a".repeat(120));
     let condition =
         json!({ "StringLike": { "x:y": [pattern, "*?a?a?a?a?a?a?a?a?a?a?a?a?a?a?a?a?a?a?a?ab"] } });
     let statement =
-        json!({ "Effect": "Allow", "Action": "*", "Resource": "*", "Condition": condition }).to_string();
-    let scenario = Scenario { identity: &statement, ..Scenario::default() };
+        json!({ "Effect": "Allow", "Action": "*", "Resource": "*", "Condition": condition })
+            .to_string();
+    let scenario = Scenario {
+        identity: &statement,
+        ..Scenario::default()
+    };
     let keys = context(&[("x:y", &"a".repeat(16 << 10))]);
     let started = std::time::Instant::now();
-    assert!(!scenario.decide(&user("alice"), "s3:GetObject", "arn:aws:s3:::data", &keys).is_allowed);
+    assert!(
+        !scenario
+            .decide(&user("alice"), "s3:GetObject", "arn:aws:s3:::data", &keys)
+            .is_allowed
+    );
     assert!(started.elapsed().as_secs() < 5, "{:?}", started.elapsed());
 }

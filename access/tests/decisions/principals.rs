@@ -1,9 +1,12 @@
-//! Tests that principals are bound to ids when a policy is stored, and that statements that can never apply are reported.
+//! Tests that principals are bound to ids when a policy is stored, and that statements that can
+//! never apply are reported.
 
 use crate::scenario::document;
 use std::collections::BTreeMap;
 use tenfour_access::directory::PolicyHolder;
-use tenfour_access::{ApplicablePolicies, Context, Directory, NamedPolicy, Policy, Request, decide};
+use tenfour_access::{
+    ApplicablePolicies, Context, Directory, NamedPolicy, Policy, Request, decide,
+};
 
 const IAM: &str = "arn:aws:iam::000000000000";
 
@@ -13,8 +16,14 @@ fn directory(name: &str, path: &str, id: &str) -> Directory {
         format!(r#"{{"entity": {{"name": "{name}", "path": "{path}", "id": "{id}"}}}}"#)
     };
     let documents = BTreeMap::from([
-        (format!("user/{}", name.to_lowercase()), entity(name, path, id)),
-        ("role/reader".to_owned(), entity("Reader", "/jobs/", &format!("AROA{id}"))),
+        (
+            format!("user/{}", name.to_lowercase()),
+            entity(name, path, id),
+        ),
+        (
+            "role/reader".to_owned(),
+            entity("Reader", "/jobs/", &format!("AROA{id}")),
+        ),
     ]);
     Directory::load(std::iter::empty(), &documents)
 }
@@ -30,9 +39,15 @@ fn deny_arn(arn: &str) -> String {
 }
 
 fn is_denied(policy: &Policy, directory: &Directory, holder: PolicyHolder<'_>) -> bool {
-    let named = NamedPolicy { name: "the policy".to_owned(), policy: policy.clone() };
-    let rules =
-        ApplicablePolicies { resource: Some(&named), is_owner: true, ..ApplicablePolicies::default() };
+    let named = NamedPolicy {
+        name: "the policy".to_owned(),
+        policy: policy.clone(),
+    };
+    let rules = ApplicablePolicies {
+        resource: Some(&named),
+        is_owner: true,
+        ..ApplicablePolicies::default()
+    };
     let principal = &directory.identity(holder).unwrap().principal;
     let request = Request {
         principal,
@@ -46,7 +61,11 @@ fn is_denied(policy: &Policy, directory: &Directory, holder: PolicyHolder<'_>) -
 #[test]
 fn a_principal_must_be_spelled_exactly() {
     let directory = directory("Alice", "/staff/", "1");
-    let is_valid = |text: &str| directory.bind_bucket_policy(&Policy::parse_resource(text).unwrap()).is_ok();
+    let is_valid = |text: &str| {
+        directory
+            .bind_bucket_policy(&Policy::parse_resource(text).unwrap())
+            .is_ok()
+    };
     for (arn, expected) in [
         ("arn:aws:iam::000000000000:user/staff/Alice", true),
         ("arn:aws:iam::000000000000:role/jobs/Reader", true),
@@ -67,8 +86,11 @@ fn a_principal_must_be_spelled_exactly() {
 
 #[test]
 fn a_bound_policy_follows_a_renamed_user_and_not_a_reused_name() {
-    let (before, renamed, recreated) =
-        (directory("Alice", "/", "1"), directory("Carol", "/hr/", "1"), directory("Alice", "/", "2"));
+    let (before, renamed, recreated) = (
+        directory("Alice", "/", "1"),
+        directory("Carol", "/hr/", "1"),
+        directory("Alice", "/", "2"),
+    );
     let text = deny_arn(&format!("{IAM}:user/Alice"));
     let policy = Policy::parse_resource(&text).unwrap();
     let ids = before.bind(&policy).unwrap();
@@ -80,18 +102,37 @@ fn a_bound_policy_follows_a_renamed_user_and_not_a_reused_name() {
     assert!(is_denied(&policy, &renamed, PolicyHolder::User("Carol")));
     assert!(!is_denied(&policy, &recreated, PolicyHolder::User("Alice")));
     assert_eq!(before.with_current_principals(&text, &ids), text);
-    assert!(renamed.with_current_principals(&text, &ids).contains(":user/hr/Carol"));
-    assert!(!recreated.with_current_principals(&text, &ids).contains("Alice"));
-    assert_eq!([&renamed, &recreated].map(|directory| directory.findings(Ok(policy.clone())).len()), [0, 1]);
+    assert!(
+        renamed
+            .with_current_principals(&text, &ids)
+            .contains(":user/hr/Carol")
+    );
+    assert!(
+        !recreated
+            .with_current_principals(&text, &ids)
+            .contains("Alice")
+    );
+    assert_eq!(
+        [&renamed, &recreated].map(|directory| directory.findings(Ok(policy.clone())).len()),
+        [0, 1]
+    );
 
     for arn in [
         "arn:aws:iam::000000000000:role/jobs/Reader",
         "arn:aws:sts::000000000000:assumed-role/Reader/session",
     ] {
         let policy = Policy::parse_resource(&deny_arn(arn)).unwrap();
-        let policy = policy.clone().with_principal_ids(&before.bind(&policy).unwrap());
-        assert!(is_denied(&policy, &before, PolicyHolder::Role("Reader")), "{arn}");
-        assert!(!is_denied(&policy, &recreated, PolicyHolder::Role("Reader")), "{arn}");
+        let policy = policy
+            .clone()
+            .with_principal_ids(&before.bind(&policy).unwrap());
+        assert!(
+            is_denied(&policy, &before, PolicyHolder::Role("Reader")),
+            "{arn}"
+        );
+        assert!(
+            !is_denied(&policy, &recreated, PolicyHolder::Role("Reader")),
+            "{arn}"
+        );
     }
 }
 
@@ -99,32 +140,68 @@ fn a_bound_policy_follows_a_renamed_user_and_not_a_reused_name() {
 fn statements_that_can_never_apply_are_found() {
     let directory = directory("Alice", "/staff/", "1");
     for (principal, expected) in [
-        (r#"{"AWS": "arn:aws:iam::000000000000:user/staff/Alice"}"#, 0),
+        (
+            r#"{"AWS": "arn:aws:iam::000000000000:user/staff/Alice"}"#,
+            0,
+        ),
         (r#"{"Service": "logging.s3.amazonaws.com"}"#, 0),
-        (r#"{"AWS": ["arn:aws:iam::000000000000:user/Alice", "111122223333"]}"#, 2),
+        (
+            r#"{"AWS": ["arn:aws:iam::000000000000:user/Alice", "111122223333"]}"#,
+            2,
+        ),
         (r#"{"Service": "cloudtrail.amazonaws.com"}"#, 1),
         (r#"{"Federated": "id.example"}"#, 1),
     ] {
         assert_eq!(
-            directory.findings(Policy::parse_resource(&deny(principal))).len(),
+            directory
+                .findings(Policy::parse_resource(&deny(principal)))
+                .len(),
             expected,
             "{principal}"
         );
     }
     for (action, condition, expected) in [
         ("s3:*", r#"{"Bool": {"aws:ViaAWSService": "false"}}"#, 0),
-        ("s3:*", r#"{"StringNotEquals": {"aws:SourceVpce": "vpce-1"}}"#, 0),
-        ("*", r#"{"StringEquals": {"aws:ResourceTag/team": "a", "iam:PolicyARN": "b"}}"#, 0),
+        (
+            "s3:*",
+            r#"{"StringNotEquals": {"aws:SourceVpce": "vpce-1"}}"#,
+            0,
+        ),
+        (
+            "*",
+            r#"{"StringEquals": {"aws:ResourceTag/team": "a", "iam:PolicyARN": "b"}}"#,
+            0,
+        ),
         ("s3:ListAllMyBuckets", "{}", 0),
-        ("s3:*", r#"{"StringEquals": {"aws:SourceVpce": "vpce-1"}}"#, 1),
-        ("*", r#"{"IpAddress": {"aws:SourceAddress": "10.0.0.0/8"}}"#, 1),
-        ("s3:*", r#"{"StringEquals": {"aws:ResourceTag/team": "a"}}"#, 1),
-        ("s3:DeleteObject", r#"{"Null": {"s3:ExistingObjectTag/keep": "false"}}"#, 1),
+        (
+            "s3:*",
+            r#"{"StringEquals": {"aws:SourceVpce": "vpce-1"}}"#,
+            1,
+        ),
+        (
+            "*",
+            r#"{"IpAddress": {"aws:SourceAddress": "10.0.0.0/8"}}"#,
+            1,
+        ),
+        (
+            "s3:*",
+            r#"{"StringEquals": {"aws:ResourceTag/team": "a"}}"#,
+            1,
+        ),
+        (
+            "s3:DeleteObject",
+            r#"{"Null": {"s3:ExistingObjectTag/keep": "false"}}"#,
+            1,
+        ),
         ("s3:GetObjekt", "{}", 1),
     ] {
         let text = document(&format!(
             r#"{{"Effect": "Deny", "Action": "{action}", "Resource": "*", "Condition": {condition}}}"#
         ));
-        assert_eq!(directory.findings(Policy::parse_identity(&text)).len(), expected, "{action} {condition}");
+        assert_eq!(
+            directory.findings(Policy::parse_identity(&text)).len(),
+            expected,
+            "{action} {condition}"
+        );
     }
 }

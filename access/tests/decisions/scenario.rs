@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 use tenfour_access::{
-    ACCOUNT, ApplicablePolicies, Context, Decision, NamedPolicy, Policy, Principal, PrincipalKind, Request,
-    decide,
+    ACCOUNT, ApplicablePolicies, Context, Decision, NamedPolicy, Policy, Principal, PrincipalKind,
+    Request, decide,
 };
 
 pub fn user(name: &str) -> Principal {
@@ -33,7 +33,12 @@ pub fn session() -> Principal {
 
 pub fn root() -> Principal {
     let arn = format!("arn:aws:iam::{ACCOUNT}:root");
-    Principal { kind: PrincipalKind::Root, arn, name: None, ..user("root") }
+    Principal {
+        kind: PrincipalKind::Root,
+        arn,
+        name: None,
+        ..user("root")
+    }
 }
 
 pub fn context(keys: &[(&str, &str)]) -> Context {
@@ -62,16 +67,39 @@ pub fn document(statements: &str) -> String {
 }
 
 fn named(name: &str, statements: &str) -> Option<Arc<NamedPolicy>> {
-    let read = if name == "bucket" { Policy::parse_resource } else { Policy::parse_identity };
-    let policy = || read(&document(statements)).unwrap_or_else(|error| panic!("{error}: {statements}"));
-    (!statements.is_empty()).then(|| Arc::new(NamedPolicy { name: name.to_owned(), policy: policy() }))
+    let read = if name == "bucket" {
+        Policy::parse_resource
+    } else {
+        Policy::parse_identity
+    };
+    let policy =
+        || read(&document(statements)).unwrap_or_else(|error| panic!("{error}: {statements}"));
+    (!statements.is_empty()).then(|| {
+        Arc::new(NamedPolicy {
+            name: name.to_owned(),
+            policy: policy(),
+        })
+    })
 }
 
 impl Scenario<'_> {
-    pub fn decide(&self, principal: &Principal, action: &str, resource: &str, context: &Context) -> Decision {
+    pub fn decide(
+        &self,
+        principal: &Principal,
+        action: &str,
+        resource: &str,
+        context: &Context,
+    ) -> Decision {
         let identity: Vec<_> = named("identity", self.identity).into_iter().collect();
-        let session: Vec<_> = self.session.iter().filter_map(|text| named("session", text)).collect();
-        let (boundary, bucket) = (named("boundary", self.boundary), named("bucket", self.bucket));
+        let session: Vec<_> = self
+            .session
+            .iter()
+            .filter_map(|text| named("session", text))
+            .collect();
+        let (boundary, bucket) = (
+            named("boundary", self.boundary),
+            named("bucket", self.bucket),
+        );
         let rules = ApplicablePolicies {
             identity: &identity,
             boundary: boundary.as_deref(),
@@ -81,11 +109,25 @@ impl Scenario<'_> {
             acl_grant: self.granted.then_some("the list of grants"),
             restricts_public: self.restricts_public,
         };
-        decide(&rules, &Request { principal, action, resource, context })
+        decide(
+            &rules,
+            &Request {
+                principal,
+                action,
+                resource,
+                context,
+            },
+        )
     }
 
     /// Returns whether `principal` may read an object in the bucket `data`.
     pub fn can_get(&self, principal: &Principal) -> bool {
-        self.decide(principal, "s3:GetObject", "arn:aws:s3:::data/a", &Context::default()).is_allowed
+        self.decide(
+            principal,
+            "s3:GetObject",
+            "arn:aws:s3:::data/a",
+            &Context::default(),
+        )
+        .is_allowed
     }
 }

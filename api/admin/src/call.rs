@@ -20,8 +20,11 @@ pub(super) fn service(parameters: &Parameters) -> Result<Service, ApiError> {
             let action = parameters.get("Action").unwrap_or_default();
             let text = match version {
                 Some(version) => format!("Could not find operation {action} for version {version}"),
-                None => "The request has no Version parameter. Use 2010-05-08 for IAM or 2011-06-15 for STS."
-                    .to_owned(),
+                None => {
+                    "The request has no Version parameter. Use 2010-05-08 for IAM or 2011-06-15 \
+                     for STS."
+                        .to_owned()
+                }
             };
             Err(ApiError::new("InvalidAction", 400, text))
         }
@@ -48,10 +51,13 @@ pub struct Call {
 impl Call {
     /// Returns the signer, or an error if the call is unsigned.
     pub fn signer(&self) -> Result<(&Requester, &Arc<Identity>), ApiError> {
-        self.requester.as_ref().zip(self.identity.as_ref()).ok_or_else(|| {
-            let text = "Request is missing Authentication Token";
-            ApiError::new("MissingAuthenticationToken", 403, text)
-        })
+        self.requester
+            .as_ref()
+            .zip(self.identity.as_ref())
+            .ok_or_else(|| {
+                let text = "Request is missing Authentication Token";
+                ApiError::new("MissingAuthenticationToken", 403, text)
+            })
     }
 }
 
@@ -86,7 +92,8 @@ impl Parameters {
     pub fn required(&self, name: &str) -> Result<&str, ApiError> {
         self.get(name).ok_or_else(|| {
             let text = format!(
-                "1 validation error detected: Value at '{name}' failed to satisfy constraint: Member must not be null"
+                "1 validation error detected: Value at '{name}' failed to satisfy constraint: \
+                 Member must not be null"
             );
             ApiError::new("ValidationError", 400, text)
         })
@@ -98,10 +105,16 @@ impl Parameters {
         (1..).map_while(member).collect()
     }
 
-    /// Returns the given fields of each structure in a list (`Name.member.1.Field` and so on). Stops at the first member that has none of them.
-    pub fn structures<const N: usize>(&self, name: &str, fields: [&str; N]) -> Vec<[Option<&str>; N]> {
+    /// Returns the given fields of each structure in a list (`Name.member.1.Field` and so on).
+    /// Stops at the first member that has none of them.
+    pub fn structures<const N: usize>(
+        &self,
+        name: &str,
+        fields: [&str; N],
+    ) -> Vec<[Option<&str>; N]> {
         let member = |index: usize| {
-            let values = fields.map(|field| self.get_raw(&format!("{name}.member.{index}.{field}")));
+            let values =
+                fields.map(|field| self.get_raw(&format!("{name}.member.{index}.{field}")));
             values.iter().any(Option::is_some).then_some(values)
         };
         (1..).map_while(member).collect()
@@ -121,8 +134,15 @@ pub(super) fn context(parts: &Parts, arrival: &RequestContext) -> Context {
     context.add("aws:SecureTransport", arrival.is_tls.to_string());
     context.add("aws:CurrentTime", iso_date(now_ms));
     context.add("aws:EpochTime", (now_ms / 1000).to_string());
-    for (name, header) in [("aws:UserAgent", header::USER_AGENT), ("aws:Referer", header::REFERER)] {
-        if let Some(value) = parts.headers.get(header).and_then(|value| value.to_str().ok()) {
+    for (name, header) in [
+        ("aws:UserAgent", header::USER_AGENT),
+        ("aws:Referer", header::REFERER),
+    ] {
+        if let Some(value) = parts
+            .headers
+            .get(header)
+            .and_then(|value| value.to_str().ok())
+        {
             context.add(name, value);
         }
     }
@@ -135,11 +155,21 @@ mod tests {
 
     #[test]
     fn lists_end_at_first_gap_and_first_value_wins() {
-        let pairs =
-            [("L.member.1", "a"), ("L.member.2", "b"), ("L.member.1", "c"), ("L.member.4", "d"), ("E", "")];
-        let call: Parameters =
-            pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).into_iter().collect();
+        let pairs = [
+            ("L.member.1", "a"),
+            ("L.member.2", "b"),
+            ("L.member.1", "c"),
+            ("L.member.4", "d"),
+            ("E", ""),
+        ];
+        let call: Parameters = pairs
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .into_iter()
+            .collect();
         assert_eq!(call.list("L"), ["a", "b"]);
-        assert_eq!((call.get("E"), call.get_raw("E"), call.get_raw("F")), (None, Some(""), None));
+        assert_eq!(
+            (call.get("E"), call.get_raw("E"), call.get_raw("F")),
+            (None, Some(""), None)
+        );
     }
 }

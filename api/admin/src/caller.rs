@@ -8,10 +8,12 @@ use tenfour_access::{
 };
 use tenfour_ops::requester::Verdict;
 
-/// In a session, lists the tags that chained sessions inherit. In a call, lists the tags that the new session should pass on.
+/// In a session, lists the tags that chained sessions inherit. In a call, lists the tags that the
+/// new session should pass on.
 pub const TRANSITIVE_TAG_KEYS: &str = "sts:TransitiveTagKeys";
 
-/// Returns the call's condition keys, extended with the signing session's keys and the principal's tags.
+/// Returns the call's condition keys, extended with the signing session's keys and the principal's
+/// tags.
 pub fn context(call: &Call, directory: &Directory, principal: &Principal) -> Context {
     let mut context = call.context.clone();
     let session_keys = call.session.iter().flat_map(|session| &session.context);
@@ -36,16 +38,36 @@ pub fn add_resource_tags(context: &mut Context, tags: &BTreeMap<String, String>)
     }
 }
 
-/// Evaluates only the caller's own policies. Root is allowed implicitly; other principals need an explicit allow.
-pub fn evaluate_identity(identity: &Identity, action: &str, resource: &str, context: &Context) -> Decision {
-    let Identity { principal, policies, boundary, session, .. } = identity;
+/// Evaluates only the caller's own policies. Root is allowed implicitly; other principals need an
+/// explicit allow.
+pub fn evaluate_identity(
+    identity: &Identity,
+    action: &str,
+    resource: &str,
+    context: &Context,
+) -> Decision {
+    let Identity {
+        principal,
+        policies,
+        boundary,
+        session,
+        ..
+    } = identity;
     let rules = ApplicablePolicies {
         identity: policies,
         boundary: boundary.as_deref(),
         session,
         ..ApplicablePolicies::default()
     };
-    decide(&rules, &Request { principal, action, resource, context })
+    decide(
+        &rules,
+        &Request {
+            principal,
+            action,
+            resource,
+            context,
+        },
+    )
 }
 
 /// Authorises the call, and records the decision for the audit log. Fails with `AccessDenied`.

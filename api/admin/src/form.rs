@@ -1,4 +1,5 @@
-//! Reads the body of an API call. It is size-limited and fully buffered, because the signature covers all of it.
+//! Reads the body of an API call. It is size-limited and fully buffered, because the signature
+//! covers all of it.
 
 use crate::call::Parameters;
 use crate::response::ApiError;
@@ -32,15 +33,31 @@ pub struct Form {
 pub async fn read(parts: &Parts, body: Incoming, memory: &MemoryBudget) -> Result<Form, ApiError> {
     let (bytes, slot) = read_limited_body(parts, body, memory).await?;
     let query = parts.uri.query().unwrap_or_default().as_bytes();
-    let body = if parts.method == Method::GET { &[][..] } else { &bytes[..] };
-    Ok(Form { parameters: parameters(&[query, body])?, bytes, _slot: slot })
+    let body = if parts.method == Method::GET {
+        &[][..]
+    } else {
+        &bytes[..]
+    };
+    Ok(Form {
+        parameters: parameters(&[query, body])?,
+        bytes,
+        _slot: slot,
+    })
 }
 
 /// Reads a call with a JSON body. Its parameters come only from the query string.
-pub async fn read_json(parts: &Parts, body: Incoming, memory: &MemoryBudget) -> Result<Form, ApiError> {
+pub async fn read_json(
+    parts: &Parts,
+    body: Incoming,
+    memory: &MemoryBudget,
+) -> Result<Form, ApiError> {
     let (bytes, slot) = read_limited_body(parts, body, memory).await?;
     let parameters = parameters(&[parts.uri.query().unwrap_or_default().as_bytes()])?;
-    Ok(Form { bytes, parameters, _slot: slot })
+    Ok(Form {
+        bytes,
+        parameters,
+        _slot: slot,
+    })
 }
 
 async fn read_limited_body(
@@ -48,17 +65,30 @@ async fn read_limited_body(
     body: Incoming,
     memory: &MemoryBudget,
 ) -> Result<(Bytes, Option<Arc<BodyState>>), ApiError> {
-    let content_length =
-        parts.headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
+    let content_length = parts
+        .headers
+        .get(header::CONTENT_LENGTH)
+        .and_then(|value| value.to_str().ok()?.parse().ok());
     if content_length.is_some_and(|bytes: u64| bytes > FORM_BYTES_MAX) {
         let text = format!("The request body must not exceed {FORM_BYTES_MAX} bytes.");
         return Err(ApiError::new("RequestEntityTooLarge", 413, text));
     }
-    if body.is_end_stream() { Ok((Bytes::new(), None)) } else { receive_body(parts, body, memory).await }
+    if body.is_end_stream() {
+        Ok((Bytes::new(), None))
+    } else {
+        receive_body(parts, body, memory).await
+    }
 }
 
 fn parameters(texts: &[&[u8]]) -> Result<Parameters, ApiError> {
-    if texts.iter().copied().flatten().filter(|&&byte| byte == b'&').count() >= PARAMETERS_MAX {
+    if texts
+        .iter()
+        .copied()
+        .flatten()
+        .filter(|&&byte| byte == b'&')
+        .count()
+        >= PARAMETERS_MAX
+    {
         return Err(ApiError::new(
             "MalformedQueryString",
             400,
@@ -66,7 +96,9 @@ fn parameters(texts: &[&[u8]]) -> Result<Parameters, ApiError> {
         ));
     }
     let pairs = texts.iter().copied().flat_map(form_urlencoded::parse);
-    Ok(pairs.map(|(name, value)| (name.into_owned(), value.into_owned())).collect())
+    Ok(pairs
+        .map(|(name, value)| (name.into_owned(), value.into_owned()))
+        .collect())
 }
 
 async fn receive_body(
@@ -74,9 +106,18 @@ async fn receive_body(
     body: Incoming,
     memory: &MemoryBudget,
 ) -> Result<(Bytes, Option<Arc<BodyState>>), ApiError> {
-    let limits = Limits { max_bytes: FORM_BYTES_MAX, tags_max: usize::MAX, budget: memory.clone() };
-    let progress = parts.extensions.get::<BodyProgress>().cloned().unwrap_or_default();
-    let (body, slot) = buffered::verified_body(body, limits, ExpectedDigests::default(), false, progress);
+    let limits = Limits {
+        max_bytes: FORM_BYTES_MAX,
+        tags_max: usize::MAX,
+        budget: memory.clone(),
+    };
+    let progress = parts
+        .extensions
+        .get::<BodyProgress>()
+        .cloned()
+        .unwrap_or_default();
+    let (body, slot) =
+        buffered::verified_body(body, limits, ExpectedDigests::default(), false, progress);
     match body.collect().await {
         Ok(read) => Ok((read.to_bytes(), Some(slot))),
         Err(error) => Err(match slot.error() {

@@ -1,8 +1,9 @@
-//! What is signed at the S3 endpoint and is not S3: IAM and STS, whose calls are forms that name an `Action` (Amazon's query protocol), and the
-//! cluster's own API.
+//! What is signed at the S3 endpoint and is not S3: IAM and STS, whose calls are forms that name an
+//! `Action` (Amazon's query protocol), and the cluster's own API.
 //!
-//! A call is read here and its signature verified. `iam`, `sts` and `admin` answer it. [`console`] serves the web console.
-//! Start with [`AdminConfig`], which adds these routes to a [`tenfour_s3::Server`].
+//! A call is read here and its signature verified. `iam`, `sts` and `admin` answer it. [`console`]
+//! serves the web console. Start with [`AdminConfig`], which adds these routes to a
+//! [`tenfour_s3::Server`].
 
 mod admin;
 mod call;
@@ -77,12 +78,17 @@ impl Api {
         &*self.backend
     }
 
-    /// Whether a request is an API call. This is unambiguous: S3 has no such forms, no `Action` parameter on ListBuckets, and no bucket named `-`. In a virtual-hosted request, the path is an object key.
+    /// Whether a request is an API call. This is unambiguous: S3 has no such forms, no `Action`
+    /// parameter on ListBuckets, and no bucket named `-`. In a virtual-hosted request, the path is
+    /// an object key.
     pub fn is_call(parts: &Parts, rules: &RequestRules) -> bool {
         if parts.uri.path().starts_with(admin::PREFIX) {
             return !host::is_virtual_hosted(&parts.headers, rules);
         }
-        let kind = parts.headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
+        let kind = parts
+            .headers
+            .get(header::CONTENT_TYPE)
+            .and_then(|kind| kind.to_str().ok());
         let is_form = || {
             kind.is_some_and(|kind| {
                 let kind = kind.split(';').next().unwrap_or_default().trim();
@@ -90,7 +96,8 @@ impl Api {
             })
         };
         let query_has = |name| Query::parse(parts.uri.query()).is_some_and(|query| query.has(name));
-        // With virtual-hosted buckets, S3's own POST requests also have the path `/`, and name their subresource in the query.
+        // With virtual-hosted buckets, S3's own POST requests also have the path `/`, and name
+        // their subresource in the query.
         let has_only_signature_parameters = || {
             let query = Query::parse(parts.uri.query());
             query.is_some_and(|query| query.pairs().all(|(name, _)| name.starts_with("X-Amz-")))
@@ -102,8 +109,16 @@ impl Api {
     }
 
     /// Handles a call.
-    pub async fn handle(&self, mut parts: Parts, body: Incoming) -> Result<HttpResponse, Rejection> {
-        let arrival = parts.extensions.get().cloned().unwrap_or_else(|| RequestContext::new(None, ""));
+    pub async fn handle(
+        &self,
+        mut parts: Parts,
+        body: Incoming,
+    ) -> Result<HttpResponse, Rejection> {
+        let arrival = parts
+            .extensions
+            .get()
+            .cloned()
+            .unwrap_or_else(|| RequestContext::new(None, ""));
         if parts.uri.path().starts_with(admin::PREFIX) {
             return Ok(admin::handle(self, &mut parts, body, arrival).await);
         }
@@ -140,7 +155,9 @@ impl Api {
         let signer = signature::signer(parts, &form.bytes, service, &self.users).await?;
         let requester = signer.map(|signer| {
             let requester = Requester::new(&signer.access_key, &signer.secret_key);
-            requester.with_request_context(Some(&arrival)).with_session(session.as_ref())
+            requester
+                .with_request_context(Some(&arrival))
+                .with_session(session.as_ref())
         });
         let identity = match &requester {
             Some(requester) => {
@@ -152,16 +169,29 @@ impl Api {
         };
         let action = form.parameters.get("Action").unwrap_or_default().to_owned();
         let context = call::context(parts, &arrival);
-        Ok(Call { action, parameters: form.parameters, requester, identity, session, arrival, context })
+        Ok(Call {
+            action,
+            parameters: form.parameters,
+            requester,
+            identity,
+            session,
+            arrival,
+            context,
+        })
     }
 
     /// Looks up the caller in the cached configuration, refreshing it if that fails.
-    async fn identity(&self, requester: &Requester) -> Result<Arc<tenfour_access::Identity>, ApiError> {
+    async fn identity(
+        &self,
+        requester: &Requester,
+    ) -> Result<Arc<tenfour_access::Identity>, ApiError> {
         match requester.identity(&self.backend.config()) {
             Ok(identity) => Ok(identity),
             Err(_) => {
                 let config = self.backend.refresh_config().await?;
-                requester.identity(&config).map_err(|_| signature::unknown_key())
+                requester
+                    .identity(&config)
+                    .map_err(|_| signature::unknown_key())
             }
         }
     }

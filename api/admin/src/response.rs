@@ -19,7 +19,8 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
 pub struct Xml(String);
 
 impl Xml {
-    /// Creates a text node. Characters that XML forbids are replaced, because one of them in a stored description would break a whole listing.
+    /// Creates a text node. Characters that XML forbids are replaced, because one of them in a
+    /// stored description would break a whole listing.
     pub fn plain(text: &str) -> Self {
         let is_forbidden = |character| matches!(character, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}');
         Self(escape(text).replace(is_forbidden, "\u{fffd}"))
@@ -52,13 +53,18 @@ impl Xml {
 
     /// Appends a list element with one `member` child per item.
     pub fn members(self, name: &str, members: impl IntoIterator<Item = Self>) -> Self {
-        let list = members.into_iter().fold(Self::default(), |list, member| list.element("member", member));
+        let list = members.into_iter().fold(Self::default(), |list, member| {
+            list.element("member", member)
+        });
         self.element(name, list)
     }
 
     /// Appends a list element with one text `member` per item.
     pub fn texts(self, name: &str, texts: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
-        self.members(name, texts.into_iter().map(|text| Self::plain(text.as_ref())))
+        self.members(
+            name,
+            texts.into_iter().map(|text| Self::plain(text.as_ref())),
+        )
     }
 }
 
@@ -77,7 +83,11 @@ impl ApiError {
         status: u16,
         message: impl Into<Cow<'static, str>>,
     ) -> Self {
-        Self { code: code.into(), status, message: message.into() }
+        Self {
+            code: code.into(),
+            status,
+            message: message.into(),
+        }
     }
 
     /// Returns the error code, HTTP status and message.
@@ -94,7 +104,9 @@ impl ApiError {
 impl From<Rejection> for ApiError {
     fn from(error: Rejection) -> Self {
         let (code, message) = (error.code().to_owned(), error.message().to_owned());
-        let status = s3(error).status_code().map_or(400, |status| status.as_u16());
+        let status = s3(error)
+            .status_code()
+            .map_or(400, |status| status.as_u16());
         match code.as_str() {
             "InternalError" => Self::new("ServiceFailure", 500, message),
             "SlowDown" => Self::new("Throttling", 400, message),
@@ -115,27 +127,59 @@ impl From<OpError> for ApiError {
     }
 }
 
-pub(super) fn success_response(service: Service, action: &str, result: &Xml, id: &str) -> HttpResponse {
+pub(super) fn success_response(
+    service: Service,
+    action: &str,
+    result: &Xml,
+    id: &str,
+) -> HttpResponse {
     let metadata = Xml::default().text("RequestId", id);
     let content = Xml::default()
         .element(&format!("{action}Result"), result.clone())
         .element("ResponseMetadata", metadata);
-    xml_response(service, &format!("{action}Response"), &content, StatusCode::OK, id)
+    xml_response(
+        service,
+        &format!("{action}Response"),
+        &content,
+        StatusCode::OK,
+        id,
+    )
 }
 
 pub(super) fn error_response(service: Service, error: &ApiError, id: &str) -> HttpResponse {
     let status = StatusCode::from_u16(error.status).unwrap_or(StatusCode::BAD_REQUEST);
-    let kind = if status.is_server_error() { "Receiver" } else { "Sender" };
-    let details = Xml::default().text("Type", kind).text("Code", &error.code).text("Message", &error.message);
-    let content = Xml::default().element("Error", details).text("RequestId", id);
+    let kind = if status.is_server_error() {
+        "Receiver"
+    } else {
+        "Sender"
+    };
+    let details = Xml::default()
+        .text("Type", kind)
+        .text("Code", &error.code)
+        .text("Message", &error.message);
+    let content = Xml::default()
+        .element("Error", details)
+        .text("RequestId", id);
     xml_response(service, "ErrorResponse", &content, status, id)
 }
 
-fn xml_response(service: Service, root: &str, content: &Xml, status: StatusCode, id: &str) -> HttpResponse {
-    let text = format!("<{root} xmlns=\"{}\">{}</{root}>\n", service.namespace(), content.0);
+fn xml_response(
+    service: Service,
+    root: &str,
+    content: &Xml,
+    status: StatusCode,
+    id: &str,
+) -> HttpResponse {
+    let text = format!(
+        "<{root} xmlns=\"{}\">{}</{root}>\n",
+        service.namespace(),
+        content.0
+    );
     let mut response = HttpResponse::new(Body::from(xml::escape_references(Bytes::from(text))));
     *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/xml"));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("text/xml"));
     if let Ok(id) = HeaderValue::from_str(id) {
         response.headers_mut().insert(REQUEST_ID, id);
     }
@@ -149,7 +193,9 @@ mod tests {
     #[test]
     fn text_is_escaped() {
         let user = Xml::default().text("UserName", "a<b>&\"'\r");
-        let listed = Xml::default().members("Users", [user]).texts("Names", ["</member>"]);
+        let listed = Xml::default()
+            .members("Users", [user])
+            .texts("Names", ["</member>"]);
         let response = success_response(Service::Iam, "ListUsers", &listed, "ID");
         let text = String::from_utf8(response.body().bytes().unwrap().to_vec()).unwrap();
         assert_eq!(

@@ -16,7 +16,8 @@ use tenfour_s3::routes::{ApiRoutes, ConsoleRoutes, RouteProvider};
 /// Configures the routes that a listener serves in addition to S3.
 #[derive(Debug, Clone, Default)]
 pub struct AdminConfig {
-    /// Whether identity providers' host names may resolve to loopback or link-local addresses; off by default.
+    /// Whether identity providers' host names may resolve to loopback or link-local addresses; off
+    /// by default.
     pub local_identity_providers: bool,
     /// Connection settings of identity providers with a private CA or a token; none by default.
     pub identity_providers: Vec<IdentityProviderConfig>,
@@ -36,7 +37,11 @@ impl RouteProvider for AdminConfig {
     }
 
     fn console(&self, http: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>> {
-        Some(Box::new(Console::new(self.console.as_ref()?, http, self.issuers())))
+        Some(Box::new(Console::new(
+            self.console.as_ref()?,
+            http,
+            self.issuers(),
+        )))
     }
 }
 

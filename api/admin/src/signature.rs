@@ -1,6 +1,8 @@
-//! Verifies Signature Version 4 for API calls, which the S3 library cannot do. The signature is in a header or the query, and covers the method, path, query, headers and body.
+//! Verifies Signature Version 4 for API calls, which the S3 library cannot do. The signature is in
+//! a header or the query, and covers the method, path, query, headers and body.
 //!
-//! Any region is accepted in the scope, because IAM clients sign for us-east-1 regardless of the cluster's region.
+//! Any region is accepted in the scope, because IAM clients sign for us-east-1 regardless of the
+//! cluster's region.
 
 use crate::response::ApiError;
 use hyper::http::request::Parts;
@@ -46,37 +48,59 @@ pub async fn signer(
     users: &impl S3Auth,
 ) -> Result<Option<Signer>, ApiError> {
     let query = Query::parse(parts.uri.query()).ok_or_else(|| {
-        ApiError::new("MalformedQueryString", 400, "The query string is not percent-encoded UTF-8.")
+        ApiError::new(
+            "MalformedQueryString",
+            400,
+            "The query string is not percent-encoded UTF-8.",
+        )
     })?;
-    let Some(claim) = claim(&parts.headers, &query)? else { return Ok(None) };
+    let Some(claim) = claim(&parts.headers, &query)? else {
+        return Ok(None);
+    };
     check_scope(&claim, service)?;
     check_time(&claim, OffsetDateTime::now_utc())?;
-    let secret_key =
-        users.get_secret_key(&claim.access_key).await.map_err(|error| match error.code().as_str() {
+    let secret_key = users
+        .get_secret_key(&claim.access_key)
+        .await
+        .map_err(|error| match error.code().as_str() {
             "InvalidAccessKeyId" => unknown_key(),
-            code => ApiError::new(code.to_owned(), 503, error.message().unwrap_or_default().to_owned()),
+            code => ApiError::new(
+                code.to_owned(),
+                503,
+                error.message().unwrap_or_default().to_owned(),
+            ),
         })?;
     let text = string_to_sign(parts, &query, &claim, body)?;
     if !signature_matches(secret_key.expose(), &claim, &text) {
-        let text = "The request signature we calculated does not match the signature you provided. Check your AWS Secret Access \
-                    Key and signing method. Consult the service documentation for details.";
+        let text = "The request signature we calculated does not match the signature you provided. Check \
+             your AWS Secret Access Key and signing method. Consult the service documentation for \
+             details.";
         return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
     }
-    Ok(Some(Signer { access_key: claim.access_key, secret_key: secret_key.expose().to_owned() }))
+    Ok(Some(Signer {
+        access_key: claim.access_key,
+        secret_key: secret_key.expose().to_owned(),
+    }))
 }
 
 /// The error for an unknown access key or a disabled user.
 pub fn unknown_key() -> ApiError {
-    ApiError::new("InvalidClientTokenId", 403, "The security token included in the request is invalid.")
+    ApiError::new(
+        "InvalidClientTokenId",
+        403,
+        "The security token included in the request is invalid.",
+    )
 }
 
 /// Converts S3's session token errors to their IAM and STS equivalents.
 pub fn token_error(error: Rejection) -> ApiError {
     match error.code() {
         "InvalidToken" | "InvalidAccessKeyId" => unknown_key(),
-        "ExpiredToken" => {
-            ApiError::new("ExpiredToken", 403, "The security token included in the request is expired")
-        }
+        "ExpiredToken" => ApiError::new(
+            "ExpiredToken",
+            403,
+            "The security token included in the request is expired",
+        ),
         _ => error.into(),
     }
 }
@@ -96,7 +120,11 @@ fn claim(headers: &HeaderMap, query: &Query) -> Result<Option<SignatureParams>, 
         let text = value.to_str().unwrap_or_default();
         return parse_header_signature(text, headers).map(Some);
     }
-    if in_query { parse_query_signature(query).map(Some) } else { Ok(None) }
+    if in_query {
+        parse_query_signature(query).map(Some)
+    } else {
+        Ok(None)
+    }
 }
 
 fn parse_header_signature(text: &str, headers: &HeaderMap) -> Result<SignatureParams, ApiError> {
@@ -104,30 +132,59 @@ fn parse_header_signature(text: &str, headers: &HeaderMap) -> Result<SignaturePa
         .strip_prefix(ALGORITHM)
         .ok_or_else(|| incomplete(format!("Unsupported authorization: sign with {ALGORITHM}.")))?;
     let field = |name: &str| {
-        let field = fields.split(',').map(str::trim).find_map(|field| field.strip_prefix(name));
-        let value = field.and_then(|field| field.strip_prefix('=')).filter(|value| !value.is_empty());
-        value.ok_or_else(|| incomplete(format!("Authorization header requires '{name}' parameter.")))
+        let field = fields
+            .split(',')
+            .map(str::trim)
+            .find_map(|field| field.strip_prefix(name));
+        let value = field
+            .and_then(|field| field.strip_prefix('='))
+            .filter(|value| !value.is_empty());
+        value
+            .ok_or_else(|| incomplete(format!("Authorization header requires '{name}' parameter.")))
     };
-    let timestamp = headers.get("x-amz-date").or_else(|| headers.get(header::DATE));
-    let timestamp = timestamp.and_then(|value| value.to_str().ok()).unwrap_or_default();
-    SignatureParams::new(field("Credential")?, field("SignedHeaders")?, field("Signature")?, timestamp, None)
+    let timestamp = headers
+        .get("x-amz-date")
+        .or_else(|| headers.get(header::DATE));
+    let timestamp = timestamp
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default();
+    SignatureParams::new(
+        field("Credential")?,
+        field("SignedHeaders")?,
+        field("Signature")?,
+        timestamp,
+        None,
+    )
 }
 
 fn parse_query_signature(query: &Query) -> Result<SignatureParams, ApiError> {
     let value = |name: &str| {
-        query.get(name).ok_or_else(|| incomplete(format!("The query string requires '{name}'.")))
+        query
+            .get(name)
+            .ok_or_else(|| incomplete(format!("The query string requires '{name}'.")))
     };
     if value("X-Amz-Algorithm")? != ALGORITHM || query.has_duplicates() {
-        return Err(incomplete(format!("Sign with {ALGORITHM}, and do not repeat query parameters.")));
+        return Err(incomplete(format!(
+            "Sign with {ALGORITHM}, and do not repeat query parameters."
+        )));
     }
     // The default is the same as in AWS.
-    let expires = query.get("X-Amz-Expires").map_or(Some(900), |text| text.parse::<u32>().ok());
+    let expires = query
+        .get("X-Amz-Expires")
+        .map_or(Some(900), |text| text.parse::<u32>().ok());
     let expires = expires.filter(|seconds| *seconds <= 7 * 24 * 3600);
-    let expires =
-        expires.ok_or_else(|| incomplete("X-Amz-Expires must be a number of seconds, at most one week."))?;
+    let expires = expires.ok_or_else(|| {
+        incomplete("X-Amz-Expires must be a number of seconds, at most one week.")
+    })?;
     let expires = Some(Duration::seconds(i64::from(expires)));
     let (credential, signature) = (value("X-Amz-Credential")?, value("X-Amz-Signature")?);
-    SignatureParams::new(credential, value("X-Amz-SignedHeaders")?, signature, value("X-Amz-Date")?, expires)
+    SignatureParams::new(
+        credential,
+        value("X-Amz-SignedHeaders")?,
+        signature,
+        value("X-Amz-Date")?,
+        expires,
+    )
 }
 
 impl SignatureParams {
@@ -142,8 +199,13 @@ impl SignatureParams {
         let (access_key, scope) = slash
             .and_then(|at| Some((credential.get(..at)?, credential.get(at + 1..)?)))
             .filter(|(key, scope)| !key.is_empty() && scope.ends_with("/aws4_request"))
-            .ok_or_else(|| incomplete("Credential must be KEY/DATE/REGION/SERVICE/aws4_request."))?;
-        let signed_headers: Vec<String> = signed_headers.split(';').map(str::to_ascii_lowercase).collect();
+            .ok_or_else(|| {
+                incomplete("Credential must be KEY/DATE/REGION/SERVICE/aws4_request.")
+            })?;
+        let signed_headers: Vec<String> = signed_headers
+            .split(';')
+            .map(str::to_ascii_lowercase)
+            .collect();
         if signed_headers.len() > SIGNED_HEADERS_MAX {
             return Err(incomplete("Too many signed headers."));
         }
@@ -160,14 +222,20 @@ impl SignatureParams {
 
 fn check_scope(claim: &SignatureParams, service: &str) -> Result<(), ApiError> {
     let mut scope = claim.scope.split('/');
-    let (date, scoped_service) = (scope.next().unwrap_or_default(), scope.nth(1).unwrap_or_default());
+    let (date, scoped_service) = (
+        scope.next().unwrap_or_default(),
+        scope.nth(1).unwrap_or_default(),
+    );
     let mismatch = |text: String| ApiError::new("SignatureDoesNotMatch", 403, text);
     if scoped_service != service {
-        return Err(mismatch(format!("Credential should be scoped to correct service: '{service}'.")));
+        return Err(mismatch(format!(
+            "Credential should be scoped to correct service: '{service}'."
+        )));
     }
     if claim.timestamp.split('T').next() != Some(date) {
         let text = format!(
-            "Date in Credential scope does not match YYYYMMDD from ISO-8601 version of date from HTTP: {date}"
+            "Date in Credential scope does not match YYYYMMDD from ISO-8601 version of date from \
+             HTTP: {date}"
         );
         return Err(mismatch(text));
     }
@@ -175,17 +243,24 @@ fn check_scope(claim: &SignatureParams, service: &str) -> Result<(), ApiError> {
 }
 
 fn check_time(claim: &SignatureParams, now: OffsetDateTime) -> Result<(), ApiError> {
+    let signed = PrimitiveDateTime::parse(&claim.timestamp, TIMESTAMP_FORMAT)
+        .map(PrimitiveDateTime::assume_utc);
     let signed =
-        PrimitiveDateTime::parse(&claim.timestamp, TIMESTAMP_FORMAT).map(PrimitiveDateTime::assume_utc);
-    let signed = signed.map_err(|_| incomplete("X-Amz-Date must have the form 20261123T071954Z."))?;
+        signed.map_err(|_| incomplete("X-Amz-Date must have the form 20261123T071954Z."))?;
     let skew = Duration::seconds(i64::from(CLOCK_SKEW_MAX_SECONDS));
     let age = now - signed;
     if age > claim.expires.unwrap_or(skew) {
-        let text = format!("Signature expired: {} is too far in the past", claim.timestamp);
+        let text = format!(
+            "Signature expired: {} is too far in the past",
+            claim.timestamp
+        );
         return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
     }
     if -age > skew {
-        let text = format!("Signature not yet current: {} is later than the server's time", claim.timestamp);
+        let text = format!(
+            "Signature not yet current: {} is later than the server's time",
+            claim.timestamp
+        );
         return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
     }
     Ok(())
@@ -200,20 +275,27 @@ fn string_to_sign(
     let is_signed = |name: &str| claim.signed_headers.iter().any(|signed| signed == name);
     let must_be_signed =
         |name: &str| name == "host" || name.starts_with("x-amz-") && name != "x-amz-content-sha256";
-    if let Some(name) =
-        parts.headers.keys().find(|name| must_be_signed(name.as_str()) && !is_signed(name.as_str()))
+    if let Some(name) = parts
+        .headers
+        .keys()
+        .find(|name| must_be_signed(name.as_str()) && !is_signed(name.as_str()))
     {
         let text = format!("'{name}' must be a 'SignedHeader' in the AWS Authorization.");
         return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
     }
     let hash = sha256_hex(body);
-    let declared = parts.headers.get("x-amz-content-sha256").map(header::HeaderValue::as_bytes);
+    let declared = parts
+        .headers
+        .get("x-amz-content-sha256")
+        .map(header::HeaderValue::as_bytes);
     if declared.is_some_and(|declared| declared != hash.as_bytes()) {
         let text = "The x-amz-content-sha256 header does not match the SHA-256 of the body.";
         return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
     }
     let names = claim.signed_headers.iter().map(String::as_str);
-    let values = names.clone().map(|name| canonical_header(&parts.headers, name));
+    let values = names
+        .clone()
+        .map(|name| canonical_header(&parts.headers, name));
     let values = values.collect::<Result<Vec<_>, _>>()?;
     let headers: Vec<_> = names.zip(values.iter().map(String::as_str)).collect();
     let request = CanonicalRequest {
@@ -232,7 +314,12 @@ fn canonical_header(headers: &HeaderMap, name: &str) -> Result<String, ApiError>
         .iter()
         .map(|value| {
             let text = std::str::from_utf8(value.as_bytes()).ok()?;
-            Some(text.split(' ').filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" "))
+            Some(
+                text.split(' ')
+                    .filter(|word| !word.is_empty())
+                    .collect::<Vec<_>>()
+                    .join(" "),
+            )
         })
         .collect();
     let values = values.ok_or_else(|| incomplete(format!("The header {name} is not UTF-8.")))?;
@@ -261,7 +348,10 @@ mod tests {
         );
         let request = Request::get("/?Action=ListUsers&Version=2010-05-08")
             .header("host", "iam.amazonaws.com")
-            .header("content-type", "application/x-www-form-urlencoded; charset=utf-8")
+            .header(
+                "content-type",
+                "application/x-www-form-urlencoded; charset=utf-8",
+            )
             .header("x-amz-date", "20150830T123600Z")
             .header("authorization", authorization);
         request.body(()).unwrap().into_parts().0
@@ -270,7 +360,11 @@ mod tests {
     fn verifies(parts: &Parts, body: &[u8]) -> Result<bool, ApiError> {
         let query = Query::parse(parts.uri.query()).unwrap();
         let claim = claim(&parts.headers, &query)?.expect("it is signed");
-        Ok(signature_matches(SECRET, &claim, &string_to_sign(parts, &query, &claim, body)?))
+        Ok(signature_matches(
+            SECRET,
+            &claim,
+            &string_to_sign(parts, &query, &claim, body)?,
+        ))
     }
 
     #[test]
@@ -286,11 +380,19 @@ mod tests {
     #[test]
     fn control_headers_must_be_signed() {
         for signed in ["content-type;x-amz-date", "content-type;host"] {
-            assert_eq!(verifies(&example(signed), b"").unwrap_err().code(), "SignatureDoesNotMatch");
+            assert_eq!(
+                verifies(&example(signed), b"").unwrap_err().code(),
+                "SignatureDoesNotMatch"
+            );
         }
         let mut with_token = example("content-type;host;x-amz-date");
-        with_token.headers.insert("x-amz-security-token", "t".parse().unwrap());
-        assert_eq!(verifies(&with_token, b"").unwrap_err().code(), "SignatureDoesNotMatch");
+        with_token
+            .headers
+            .insert("x-amz-security-token", "t".parse().unwrap());
+        assert_eq!(
+            verifies(&with_token, b"").unwrap_err().code(),
+            "SignatureDoesNotMatch"
+        );
     }
 
     #[test]
@@ -300,14 +402,18 @@ mod tests {
         let mut claim = claim(&parts.headers, &query).unwrap().unwrap();
         assert!(check_scope(&claim, "iam").is_ok() && check_scope(&claim, "sts").is_err());
         let signed = OffsetDateTime::from_unix_timestamp(1_440_938_160).unwrap();
-        let check =
-            |claim: &SignatureParams, minutes| check_time(claim, signed + Duration::minutes(minutes)).is_ok();
+        let check = |claim: &SignatureParams, minutes| {
+            check_time(claim, signed + Duration::minutes(minutes)).is_ok()
+        };
         assert_eq!(
             [-16, -14, 0, 14, 16].map(|minutes| check(&claim, minutes)),
             [false, true, true, true, false]
         );
         claim.expires = Some(Duration::minutes(1));
-        assert_eq!([-14, 0, 2].map(|minutes| check(&claim, minutes)), [true, true, false]);
+        assert_eq!(
+            [-14, 0, 2].map(|minutes| check(&claim, minutes)),
+            [true, true, false]
+        );
         claim.timestamp = "20150831T123600Z".into();
         assert!(check_scope(&claim, "iam").is_err());
     }

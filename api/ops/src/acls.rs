@@ -34,12 +34,18 @@ pub fn controls(settings: &BucketSettings) -> AclControls {
 fn check_grantees(requested: &RequestedAcl, config: &Config) -> Result<(), AclError> {
     let is_known = |id: &str| {
         let identity = directory(config).identity_for_key(id);
-        config.users.contains_key(id) && identity.is_none_or(|known| known.owner.as_deref() == Some(id))
+        config.users.contains_key(id)
+            && identity.is_none_or(|known| known.owner.as_deref() == Some(id))
     };
-    if requested.users().all(is_known) { Ok(()) } else { Err(AclError::NoSuchUser) }
+    if requested.users().all(is_known) {
+        Ok(())
+    } else {
+        Err(AclError::NoSuchUser)
+    }
 }
 
-/// Validates the requested ACL of a new object and adds it to `headers`. Without one, the object gets its writer's private ACL.
+/// Validates the requested ACL of a new object and adds it to `headers`. Without one, the object
+/// gets its writer's private ACL.
 pub async fn admit(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -47,7 +53,11 @@ pub async fn admit(
     headers: &mut Headers,
 ) -> Result<(), Rejection> {
     let known = backend.config();
-    let owns = || access.check(&known).is_ok_and(|bucket| access.writer(&known) == Some(bucket.owner));
+    let owns = || {
+        access
+            .check(&known)
+            .is_ok_and(|bucket| access.writer(&known) == Some(bucket.owner))
+    };
     if requested.is_default(false) || requested.is_default(true) && owns() {
         return Ok(());
     }
@@ -97,7 +107,8 @@ pub async fn for_object(
     Ok(controls(&settings).object_acl(requested, &owner, &bucket.owner)?)
 }
 
-/// Authorizes CreateBucket, and initializes the new bucket's object ownership, public access block and ACL.
+/// Authorizes CreateBucket, and initializes the new bucket's object ownership, public access block
+/// and ACL.
 pub async fn init_bucket(
     backend: &dyn Backend,
     (requester, name): (&Requester, &BucketName),
@@ -119,17 +130,25 @@ pub async fn init_bucket(
     let defaults = BucketDefaults::from_document(config.identities.documents.get(DOCUMENT_NAME));
     let ownership = ownership.unwrap_or(defaults.object_ownership);
     if ownership != Ownership::default() {
-        settings.documents.insert(OWNERSHIP.to_owned(), ownership.name().to_owned());
+        settings
+            .documents
+            .insert(OWNERSHIP.to_owned(), ownership.name().to_owned());
     }
     if !defaults.public_access_block {
-        settings.documents.insert(PUBLIC_ACCESS.to_owned(), String::new());
+        settings
+            .documents
+            .insert(PUBLIC_ACCESS.to_owned(), String::new());
     }
     check_grantees(requested, &config)?;
     let owner = account(&config, &*requester.identity(&config)?)?.access_key;
-    let acl = controls(settings).bucket_acl(requested, &owner).map_err(|error| match error {
-        AclError::NotSupported => AclError::Enforced,
-        error => error,
-    })?;
-    settings.documents.extend(acl.to_text().map(|text| (ACL.to_owned(), text)));
+    let acl = controls(settings)
+        .bucket_acl(requested, &owner)
+        .map_err(|error| match error {
+            AclError::NotSupported => AclError::Enforced,
+            error => error,
+        })?;
+    settings
+        .documents
+        .extend(acl.to_text().map(|text| (ACL.to_owned(), text)));
     Ok(())
 }

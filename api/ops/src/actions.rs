@@ -1,4 +1,5 @@
-//! Maps S3 operations to IAM actions, following Amazon's table "Actions, resources, and condition keys for Amazon S3". Unlisted operations are restricted to the bucket owner and root.
+//! Maps S3 operations to IAM actions, following Amazon's table "Actions, resources, and condition
+//! keys for Amazon S3". Unlisted operations are restricted to the bucket owner and root.
 
 use crate::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL, TAGGING};
 
@@ -16,10 +17,17 @@ pub const LIST_VERSIONS: &str = "s3:ListBucketVersions";
 /// Allows removing or shortening a governance-mode retention.
 pub const BYPASS_GOVERNANCE: &str = "s3:BypassGovernanceRetention";
 
-/// Returns the actions that an operation requires. `is_version` is true if the request names a version id.
+/// Returns the actions that an operation requires. `is_version` is true if the request names a
+/// version id.
 pub fn for_operation(operation: &str, is_version: bool) -> Option<Actions> {
-    let of_version = if is_version { for_version_operation(operation) } else { None };
-    of_version.or_else(|| for_object_operation(operation)).or_else(|| for_bucket_operation(operation))
+    let of_version = if is_version {
+        for_version_operation(operation)
+    } else {
+        None
+    };
+    of_version
+        .or_else(|| for_object_operation(operation))
+        .or_else(|| for_bucket_operation(operation))
 }
 
 fn for_version_operation(operation: &str) -> Option<Actions> {
@@ -78,7 +86,9 @@ fn for_bucket_operation(operation: &str) -> Option<Actions> {
         "GetPublicAccessBlock" => &["s3:GetBucketPublicAccessBlock"],
         "PutPublicAccessBlock" | "DeletePublicAccessBlock" => &["s3:PutBucketPublicAccessBlock"],
         "GetBucketOwnershipControls" => &["s3:GetBucketOwnershipControls"],
-        "PutBucketOwnershipControls" | "DeleteBucketOwnershipControls" => &["s3:PutBucketOwnershipControls"],
+        "PutBucketOwnershipControls" | "DeleteBucketOwnershipControls" => {
+            &["s3:PutBucketOwnershipControls"]
+        }
         "GetBucketAcl" => &["s3:GetBucketAcl"],
         "PutBucketAcl" => &["s3:PutBucketAcl"],
         "GetBucketCors" => &["s3:GetBucketCORS"],
@@ -106,7 +116,9 @@ fn for_bucket_operation(operation: &str) -> Option<Actions> {
 fn for_configuration_operation(operation: &str) -> Option<Actions> {
     Some(match operation {
         "GetBucketLifecycleConfiguration" => &["s3:GetLifecycleConfiguration"],
-        "PutBucketLifecycleConfiguration" | "DeleteBucketLifecycle" => &["s3:PutLifecycleConfiguration"],
+        "PutBucketLifecycleConfiguration" | "DeleteBucketLifecycle" => {
+            &["s3:PutLifecycleConfiguration"]
+        }
         "GetBucketAccelerateConfiguration" => &["s3:GetAccelerateConfiguration"],
         "PutBucketAccelerateConfiguration" => &["s3:PutAccelerateConfiguration"],
         "GetBucketEncryption" => &["s3:GetEncryptionConfiguration"],
@@ -131,17 +143,20 @@ fn for_configuration_operation(operation: &str) -> Option<Actions> {
         "PutBucketMetricsConfiguration" | "DeleteBucketMetricsConfiguration" => {
             &["s3:PutMetricsConfiguration"]
         }
-        "GetBucketIntelligentTieringConfiguration" | "ListBucketIntelligentTieringConfigurations" => {
+        "GetBucketIntelligentTieringConfiguration"
+        | "ListBucketIntelligentTieringConfigurations" => {
             &["s3:GetIntelligentTieringConfiguration"]
         }
-        "PutBucketIntelligentTieringConfiguration" | "DeleteBucketIntelligentTieringConfiguration" => {
+        "PutBucketIntelligentTieringConfiguration"
+        | "DeleteBucketIntelligentTieringConfiguration" => {
             &["s3:PutIntelligentTieringConfiguration"]
         }
         _ => return None,
     })
 }
 
-/// Whether authorization waits until the request body or the copy source has been read, because conditions may depend on it.
+/// Whether authorization waits until the request body or the copy source has been read, because
+/// conditions may depend on it.
 pub fn is_authorised_after_body(operation: &str) -> bool {
     matches!(
         operation,
@@ -197,13 +212,20 @@ pub fn applies_to_existing_object(action: &str) -> bool {
 pub fn is_upload_operation(operation: &str) -> bool {
     matches!(
         operation,
-        "UploadPart" | "UploadPartCopy" | "CompleteMultipartUpload" | "AbortMultipartUpload" | "ListParts"
+        "UploadPart"
+            | "UploadPartCopy"
+            | "CompleteMultipartUpload"
+            | "AbortMultipartUpload"
+            | "ListParts"
     )
 }
 
 /// Whether the initiator of a multipart upload may perform `action` on it without a grant.
 pub fn is_allowed_for_initiator(action: &str) -> bool {
-    matches!(action, "s3:AbortMultipartUpload" | "s3:ListMultipartUploadParts")
+    matches!(
+        action,
+        "s3:AbortMultipartUpload" | "s3:ListMultipartUploadParts"
+    )
 }
 
 #[cfg(test)]
@@ -212,21 +234,48 @@ mod tests {
 
     #[test]
     fn versions_have_own_actions_and_unknown_operations_none() {
-        assert_eq!(for_operation("GetObject", false), Some(&["s3:GetObject"][..]));
-        assert_eq!(for_operation("HeadObject", true), Some(&["s3:GetObjectVersion"][..]));
-        assert_eq!(for_operation("GetObjectRetention", true), Some(&["s3:GetObjectRetention"][..]));
-        assert_eq!(for_operation("DeleteObject", true), Some(&["s3:DeleteObjectVersion"][..]));
+        assert_eq!(
+            for_operation("GetObject", false),
+            Some(&["s3:GetObject"][..])
+        );
+        assert_eq!(
+            for_operation("HeadObject", true),
+            Some(&["s3:GetObjectVersion"][..])
+        );
+        assert_eq!(
+            for_operation("GetObjectRetention", true),
+            Some(&["s3:GetObjectRetention"][..])
+        );
+        assert_eq!(
+            for_operation("DeleteObject", true),
+            Some(&["s3:DeleteObjectVersion"][..])
+        );
         assert_eq!(for_operation("SelectObjectContent", false), None);
-        assert_eq!(for_operation("DeleteObjects", false), None, "each key is authorized separately");
+        assert_eq!(
+            for_operation("DeleteObjects", false),
+            None,
+            "each key is authorized separately"
+        );
     }
 
     #[test]
     fn put_headers_require_extra_actions() {
         let actions_for = |pairs: &[(&str, &'static str)]| {
-            for_put_headers(|name| pairs.iter().find(|(known, _)| *known == name).map(|(_, value)| *value))
+            for_put_headers(|name| {
+                pairs
+                    .iter()
+                    .find(|(known, _)| *known == name)
+                    .map(|(_, value)| *value)
+            })
         };
-        assert_eq!(actions_for(&[("x-amz-acl", "private"), ("content-type", "a/b")]), Vec::<&str>::new());
-        assert_eq!(actions_for(&[("x-amz-acl", "public-read")]), ["s3:PutObjectAcl"]);
+        assert_eq!(
+            actions_for(&[("x-amz-acl", "private"), ("content-type", "a/b")]),
+            Vec::<&str>::new()
+        );
+        assert_eq!(
+            actions_for(&[("x-amz-acl", "public-read")]),
+            ["s3:PutObjectAcl"]
+        );
         assert_eq!(
             actions_for(&[(TAGGING, "a=b"), (LEGAL_HOLD, "ON")]),
             ["s3:PutObjectTagging", "s3:PutObjectLegalHold"]
@@ -240,7 +289,8 @@ mod tests {
                 && applies_to_existing_object("s3:GetObject")
         );
         assert!(
-            !applies_to_existing_object("s3:PutObject") && !applies_to_existing_object("s3:GetBucketPolicy")
+            !applies_to_existing_object("s3:PutObject")
+                && !applies_to_existing_object("s3:GetBucketPolicy")
         );
     }
 }

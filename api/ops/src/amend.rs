@@ -8,10 +8,12 @@ use tenfour_metadata_client::api::IndexCommand;
 use tenfour_metadata_client::api::index::{AttributeChange, EventKind, IndexDone};
 use tenfour_types::{CommandId, ObjectKey, VersionId, VersionRef};
 
-/// Maximum number of attempts. A retry is needed when policies start to depend on the object's tags in the meantime.
+/// Maximum number of attempts. A retry is needed when policies start to depend on the object's tags
+/// in the meantime.
 const ATTEMPTS_MAX: usize = 4;
 
-/// Applies `change` to a version, or to the current one if `version` is `None`. Returns the version id if the bucket is versioned.
+/// Applies `change` to a version, or to the current one if `version` is `None`. Returns the version
+/// id if the bucket is versioned.
 pub async fn version(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -28,7 +30,10 @@ pub async fn version(
         } else {
             amend(backend, access, key, version, &change).await
         };
-        if changed.is_ok() || attempts == ATTEMPTS_MAX || !access.depends_on_object(&backend.config()) {
+        if changed.is_ok()
+            || attempts == ATTEMPTS_MAX
+            || !access.depends_on_object(&backend.config())
+        {
             return changed;
         }
         attempts += 1;
@@ -43,10 +48,18 @@ async fn not_found_error(
     version: Option<VersionRef>,
 ) -> OpError {
     let error = match backend.get(access, key, version, ReadRange::Head).await {
-        Ok(_) | Err(ReadError::NoSuchKey | ReadError::Marker { has_version_id: false, .. }) => {
-            OpError::NoSuchKey
-        }
-        Err(ReadError::Marker { has_version_id: true, .. }) => OpError::IsMarker,
+        Ok(_)
+        | Err(
+            ReadError::NoSuchKey
+            | ReadError::Marker {
+                has_version_id: false,
+                ..
+            },
+        ) => OpError::NoSuchKey,
+        Err(ReadError::Marker {
+            has_version_id: true,
+            ..
+        }) => OpError::IsMarker,
         Err(error) => error.into(),
     };
     reading::hide_absence(backend, access, key, error)
@@ -71,7 +84,13 @@ async fn amend(
         };
         let notice = kind.and_then(|kind| bucket.notification(kind, key, now_ms()));
         let (key, change) = (key.clone(), change.clone());
-        IndexCommand::ChangeAttributes { bucket: bucket.id, key, version, change, notice }
+        IndexCommand::ChangeAttributes {
+            bucket: bucket.id,
+            key,
+            version,
+            change,
+            notice,
+        }
     };
     let done = backend.commit(access, key, &command).await;
     match done.map_err(|error| reading::hide_absence(backend, access, key, error))? {

@@ -1,4 +1,6 @@
-//! The mutable attributes of an object version: tags, retention, legal hold and storage class. Clients send them as headers, and they are carried among the object's headers until it is stored.
+//! The mutable attributes of an object version: tags, retention, legal hold and storage class.
+//! Clients send them as headers, and they are carried among the object's headers until it is
+//! stored.
 
 use crate::dates::{iso_date, parse_iso_date};
 use crate::rejection::Rejection;
@@ -19,17 +21,20 @@ pub const LEGAL_HOLD: &str = "x-amz-object-lock-legal-hold";
 pub const STORAGE_CLASS: &str = "x-amz-storage-class";
 const VERSION_ID: &str = "x-amz-version-id";
 const TAGGING_COUNT: &str = "x-amz-tagging-count";
-/// Internal header with the object's owner and ACL. Clients specify ACLs in other headers, and cannot send this one, since it is not among the headers that objects store.
+/// Internal header with the object's owner and ACL. Clients specify ACLs in other headers, and
+/// cannot send this one, since it is not among the headers that objects store.
 const ACL_HEADER: &str = "x-amz-access-control-policy";
 /// Internal header with the encryption parameters and wrapped key. Clients cannot send it.
 const ENCRYPTION: &str = "x-tenfour-encryption";
-/// Internal header with the SSE-KMS key as the client named it, against which an upload's parts are checked. It is not stored with the object, and clients cannot send it.
+/// Internal header with the SSE-KMS key as the client named it, against which an upload's parts are
+/// checked. It is not stored with the object, and clients cannot send it.
 const KEY_NAME: &str = "x-tenfour-encryption-key-name";
 const NAMES: [&str; 5] = [TAGGING, LOCK_MODE, LOCK_UNTIL, LEGAL_HOLD, STORAGE_CLASS];
 
 /// The default storage class.
 pub const STANDARD: &str = "STANDARD";
-/// Accepted storage classes, which are all served alike. Archive classes are rejected, because clients do not expect to read from them directly.
+/// Accepted storage classes, which are all served alike. Archive classes are rejected, because
+/// clients do not expect to read from them directly.
 const CLASSES: [&str; 7] = [
     STANDARD,
     "REDUCED_REDUNDANCY",
@@ -52,13 +57,16 @@ pub fn is_attribute(name: &str) -> bool {
     NAMES.contains(&name)
 }
 
-/// Separates the attributes from the headers that an object stores. Invalid attributes are dropped, since client headers have already been [checked](check). The encryption parameters are always kept, because the object is unreadable without them.
+/// Separates the attributes from the headers that an object stores. Invalid attributes are dropped,
+/// since client headers have already been [checked](check). The encryption parameters are always
+/// kept, because the object is unreadable without them.
 pub fn split(mut headers: Headers) -> (Headers, Attributes) {
     let attributes = check(&headers).unwrap_or_else(|_| Attributes {
         encryption: encryption(&headers).map(Box::new),
         ..Attributes::default()
     });
-    let is_header = |name: &str| !is_attribute(name) && ![ACL_HEADER, ENCRYPTION, KEY_NAME].contains(&name);
+    let is_header =
+        |name: &str| !is_attribute(name) && ![ACL_HEADER, ENCRYPTION, KEY_NAME].contains(&name);
     headers.0.retain(|(name, _)| is_header(name));
     (headers, attributes)
 }
@@ -79,8 +87,15 @@ pub fn put_owner(headers: &mut Headers, owner: Option<&str>) {
 
 /// Records the encryption parameters of a new object.
 pub fn put_encryption(headers: &mut Headers, encryption: &Encryption) {
-    let Encryption { kind, data_key, key_id, context, bucket_key } = encryption;
-    let text = serde_json::json!([kind, BASE64.encode(data_key), key_id, context, bucket_key]).to_string();
+    let Encryption {
+        kind,
+        data_key,
+        key_id,
+        context,
+        bucket_key,
+    } = encryption;
+    let text =
+        serde_json::json!([kind, BASE64.encode(data_key), key_id, context, bucket_key]).to_string();
     headers.0.retain(|(name, _)| name != ENCRYPTION);
     headers.0.push((ENCRYPTION.to_owned(), text));
 }
@@ -89,7 +104,13 @@ pub fn put_encryption(headers: &mut Headers, encryption: &Encryption) {
 pub fn encryption(headers: &Headers) -> Option<Encryption> {
     let (kind, data_key, key_id, context, bucket_key): (_, String, _, _, _) =
         serde_json::from_str(headers.get(ENCRYPTION)?).ok()?;
-    Some(Encryption { kind, data_key: BASE64.decode(data_key).ok()?, key_id, context, bucket_key })
+    Some(Encryption {
+        kind,
+        data_key: BASE64.decode(data_key).ok()?,
+        key_id,
+        context,
+        bucket_key,
+    })
 }
 
 /// Records the SSE-KMS key as the client named it.
@@ -103,12 +124,16 @@ pub fn key_name(headers: &Headers) -> Option<&str> {
     headers.get(KEY_NAME)
 }
 
-/// Rejects attributes while the cluster has older processes, which would treat them as ordinary headers.
+/// Rejects attributes while the cluster has older processes, which would treat them as ordinary
+/// headers.
 pub fn admit(headers: &Headers, level: Level) -> Result<(), LevelTooLow> {
     let has_attributes = || split(headers.clone()).1 != Attributes::default();
     let needs_level = |name: &str| is_attribute(name) || name == ENCRYPTION;
     if level < VERSIONS && headers.0.iter().any(|(name, _)| needs_level(name)) && has_attributes() {
-        return Err(LevelTooLow { needed: VERSIONS, level });
+        return Err(LevelTooLow {
+            needed: VERSIONS,
+            level,
+        });
     }
     Ok(())
 }
@@ -116,7 +141,8 @@ pub fn admit(headers: &Headers, level: Level) -> Result<(), LevelTooLow> {
 /// The cluster's level does not support attributes yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error(
-    "Tags, locks, storage classes and encryption need level {needed}, but the cluster is at level {level} during an upgrade. Send the request without them, or retry after the upgrade."
+    "Tags, locks, storage classes and encryption need level {needed}, but the cluster is at level \
+     {level} during an upgrade. Send the request without them, or retry after the upgrade."
 )]
 pub struct LevelTooLow {
     needed: Level,
@@ -140,7 +166,11 @@ pub fn join(mut headers: Headers, attributes: &Attributes) -> Headers {
         add(STORAGE_CLASS, class.clone());
     }
     if let Some(owner) = attributes.owner() {
-        put_acl(&mut headers, owner.to_owned(), attributes.grants().map(str::to_owned));
+        put_acl(
+            &mut headers,
+            owner.to_owned(),
+            attributes.grants().map(str::to_owned),
+        );
     }
     if let Some(encryption) = &attributes.encryption {
         put_encryption(&mut headers, encryption);
@@ -148,14 +178,25 @@ pub fn join(mut headers: Headers, attributes: &Attributes) -> Headers {
     headers
 }
 
-/// Returns the response headers for a version's attributes. Of the tags, only the count is reported.
+/// Returns the response headers for a version's attributes. Of the tags, only the count is
+/// reported.
 pub fn response_headers(
     attributes: &Attributes,
     version_id: Option<VersionId>,
 ) -> Vec<(&'static str, String)> {
-    let Attributes { tags, retention, legal_hold, storage_class, hold_was_set, .. } = attributes;
+    let Attributes {
+        tags,
+        retention,
+        legal_hold,
+        storage_class,
+        hold_was_set,
+        ..
+    } = attributes;
     let lock = retention.map(|Retention { mode, until_ms }| {
-        [(LOCK_MODE, mode_name(mode).to_owned()), (LOCK_UNTIL, iso_date(until_ms))]
+        [
+            (LOCK_MODE, mode_name(mode).to_owned()),
+            (LOCK_UNTIL, iso_date(until_ms)),
+        ]
     });
     let others = [
         version_id.map(|id| (VERSION_ID, id.to_string())),
@@ -163,31 +204,46 @@ pub fn response_headers(
         storage_class.clone().map(|class| (STORAGE_CLASS, class)),
         (*legal_hold || *hold_was_set).then(|| (LEGAL_HOLD, hold_name(*legal_hold).to_owned())),
     ];
-    others.into_iter().flatten().chain(lock.into_iter().flatten()).collect()
+    others
+        .into_iter()
+        .flatten()
+        .chain(lock.into_iter().flatten())
+        .collect()
 }
 
 /// Parses and validates the attributes in `headers`.
 pub fn check(headers: &Headers) -> Result<Attributes, Rejection> {
     let retention = match (headers.get(LOCK_MODE), headers.get(LOCK_UNTIL)) {
         (None, None) => None,
-        (Some(mode), Some(until)) => {
-            Some(Retention { mode: parse_mode(mode)?, until_ms: parse_date(until)? })
-        }
+        (Some(mode), Some(until)) => Some(Retention {
+            mode: parse_mode(mode)?,
+            until_ms: parse_date(until)?,
+        }),
         _ => {
             let text = format!("{LOCK_UNTIL} and {LOCK_MODE} must both be supplied");
             return Err(Rejection::new("InvalidArgument", text));
         }
     };
     let hold = headers.get(LEGAL_HOLD).map(parse_hold).transpose()?;
-    let class = headers.get(STORAGE_CLASS).filter(|class| *class != STANDARD);
+    let class = headers
+        .get(STORAGE_CLASS)
+        .filter(|class| *class != STANDARD);
     if class.is_some_and(|class| !CLASSES.contains(&class)) {
-        let text =
-            format!("The storage class you specified is not valid: choose one of {}.", CLASSES.join(", "));
+        let text = format!(
+            "The storage class you specified is not valid: choose one of {}.",
+            CLASSES.join(", ")
+        );
         return Err(Rejection::new("InvalidStorageClass", text));
     }
-    let tags = headers.get(TAGGING).map(parse_tags).transpose()?.unwrap_or_default();
+    let tags = headers
+        .get(TAGGING)
+        .map(parse_tags)
+        .transpose()?
+        .unwrap_or_default();
     let storage_class = class.map(str::to_owned);
-    let acl = headers.get(ACL_HEADER).and_then(|text| serde_json::from_str(text).ok());
+    let acl = headers
+        .get(ACL_HEADER)
+        .and_then(|text| serde_json::from_str(text).ok());
     let (owner, grants) = acl.unwrap_or_default();
     let mut attributes = Attributes {
         tags,
@@ -204,7 +260,9 @@ pub fn check(headers: &Headers) -> Result<Attributes, Rejection> {
 
 /// Whether the headers request a retention or legal hold.
 pub fn requests_lock(headers: &Headers) -> bool {
-    [LOCK_MODE, LOCK_UNTIL, LEGAL_HOLD].iter().any(|name| headers.get(name).is_some())
+    [LOCK_MODE, LOCK_UNTIL, LEGAL_HOLD]
+        .iter()
+        .any(|name| headers.get(name).is_some())
 }
 
 pub fn mode_name(mode: RetentionMode) -> &'static str {
@@ -218,7 +276,10 @@ pub fn parse_mode(name: &str) -> Result<RetentionMode, Rejection> {
     match name {
         "GOVERNANCE" => Ok(RetentionMode::Governance),
         "COMPLIANCE" => Ok(RetentionMode::Compliance),
-        _ => Err(Rejection::new("InvalidArgument", "Unknown wormMode directive.")),
+        _ => Err(Rejection::new(
+            "InvalidArgument",
+            "Unknown wormMode directive.",
+        )),
     }
 }
 
@@ -232,7 +293,10 @@ pub fn parse_hold(status: &str) -> Result<bool, Rejection> {
     match status {
         "ON" => Ok(true),
         "OFF" => Ok(false),
-        _ => Err(Rejection::new("InvalidArgument", "Legal Hold must be either of 'ON' or 'OFF'")),
+        _ => Err(Rejection::new(
+            "InvalidArgument",
+            "Legal Hold must be either of 'ON' or 'OFF'",
+        )),
     }
 }
 
@@ -244,14 +308,19 @@ fn parse_date(text: &str) -> Result<u64, Rejection> {
 
 /// Encodes tags as a URL query: `name=value&…`.
 pub fn tag_query(tags: &[(String, String)]) -> String {
-    form_urlencoded::Serializer::new(String::new()).extend_pairs(tags).finish()
+    form_urlencoded::Serializer::new(String::new())
+        .extend_pairs(tags)
+        .finish()
 }
 
 fn parse_tags(query: &str) -> Result<Vec<(String, String)>, Rejection> {
     let pairs = form_urlencoded::parse(query.as_bytes());
-    let tags: Vec<_> = pairs.map(|(name, value)| (name.into_owned(), value.into_owned())).collect();
+    let tags: Vec<_> = pairs
+        .map(|(name, value)| (name.into_owned(), value.into_owned()))
+        .collect();
     if (1..tags.len()).any(|at| is_repeated(&tags, at)) {
-        let text = "The header 'x-amz-tagging' shall be encoded as UTF-8 then URLEncoded URL query parameters without tag name duplicates.";
+        let text = "The header 'x-amz-tagging' shall be encoded as UTF-8 then URLEncoded URL query \
+             parameters without tag name duplicates.";
         return Err(Rejection::new("InvalidArgument", text));
     }
     check_tags(&tags, OBJECT_TAGS_MAX)?;
@@ -261,7 +330,11 @@ fn parse_tags(query: &str) -> Result<Vec<(String, String)>, Rejection> {
 /// Validates tags against S3's rules.
 pub fn check_tags(tags: &[(String, String)], limit: usize) -> Result<(), Rejection> {
     if tags.len() > limit {
-        let what = if limit == OBJECT_TAGS_MAX { "Object tags" } else { "Bucket tag count" };
+        let what = if limit == OBJECT_TAGS_MAX {
+            "Object tags"
+        } else {
+            "Bucket tag count"
+        };
         let text = format!("{what} cannot be greater than {limit}");
         return Err(Rejection::new("InvalidTag", text).with_status(400));
     }
@@ -274,10 +347,14 @@ pub fn check_tags(tags: &[(String, String)], limit: usize) -> Result<(), Rejecti
             return Err(invalid_tag("The TagValue you have provided is invalid"));
         }
         if name.starts_with("aws:") {
-            return Err(invalid_tag("System tags cannot be added/updated by requester"));
+            return Err(invalid_tag(
+                "System tags cannot be added/updated by requester",
+            ));
         }
         if is_repeated(tags, at) {
-            return Err(invalid_tag("Cannot provide multiple Tags with the same key"));
+            return Err(invalid_tag(
+                "Cannot provide multiple Tags with the same key",
+            ));
         }
     }
     Ok(())
@@ -298,7 +375,12 @@ mod tests {
     use super::*;
 
     fn headers(input: &[(&str, &str)]) -> Headers {
-        Headers(input.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect())
+        Headers(
+            input
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+                .collect(),
+        )
     }
 
     #[test]
@@ -313,15 +395,27 @@ mod tests {
         ]);
         let (kept, attributes) = split(input);
         assert_eq!(kept, headers(&[("content-type", "text/plain")]));
-        assert_eq!(attributes.tags, [("a".to_owned(), "1".to_owned()), ("b c".to_owned(), "ä".to_owned())]);
+        assert_eq!(
+            attributes.tags,
+            [
+                ("a".to_owned(), "1".to_owned()),
+                ("b c".to_owned(), "ä".to_owned())
+            ]
+        );
         assert_eq!(split(join(kept.clone(), &attributes)), (kept, attributes));
-        assert_eq!(split(headers(&[(STORAGE_CLASS, STANDARD)])).1, Attributes::default());
+        assert_eq!(
+            split(headers(&[(STORAGE_CLASS, STANDARD)])).1,
+            Attributes::default()
+        );
 
         let mut input = headers(&[("content-type", "text/plain")]);
         put_acl(&mut input, "alice".into(), Some("[]".into()));
         put_owner(&mut input, Some("bob"));
         let (kept, attributes) = split(input);
-        assert_eq!((attributes.owner(), attributes.grants()), (Some("alice"), Some("[]")));
+        assert_eq!(
+            (attributes.owner(), attributes.grants()),
+            (Some("alice"), Some("[]"))
+        );
         assert_eq!(split(join(kept.clone(), &attributes)), (kept, attributes));
     }
 
@@ -352,14 +446,22 @@ mod tests {
 
     #[test]
     fn invalid_attributes_are_rejected() {
-        let code = |name, value: &str| check(&headers(&[(name, value)])).unwrap_err().code().to_owned();
+        let code = |name, value: &str| {
+            check(&headers(&[(name, value)]))
+                .unwrap_err()
+                .code()
+                .to_owned()
+        };
         assert_eq!(code(LOCK_MODE, "GOVERNANCE"), "InvalidArgument");
         assert_eq!(code(LEGAL_HOLD, "on"), "InvalidArgument");
         assert_eq!(code(STORAGE_CLASS, "DEEP_ARCHIVE"), "InvalidStorageClass");
         assert_eq!(code(TAGGING, "a=1&a=2"), "InvalidArgument");
         assert_eq!(code(TAGGING, "aws:a=1"), "InvalidTag");
         assert_eq!(code(TAGGING, "a=%3C"), "InvalidTag");
-        assert_eq!(code(TAGGING, &format!("{}=1", "x".repeat(129))), "InvalidTag");
+        assert_eq!(
+            code(TAGGING, &format!("{}=1", "x".repeat(129))),
+            "InvalidTag"
+        );
         let many: Vec<String> = (0..11).map(|number| format!("k{number}=v")).collect();
         assert_eq!(code(TAGGING, &many.join("&")), "InvalidTag");
     }

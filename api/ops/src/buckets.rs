@@ -14,29 +14,48 @@ use tenfour_metadata_client::api::{
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, BucketName, ObjectKey, Versioning};
 
-/// Number of uploads aborted concurrently. The metadata service batches commands that arrive together.
+/// Number of uploads aborted concurrently. The metadata service batches commands that arrive
+/// together.
 const CONCURRENT_ABORTS_MAX: usize = 64;
 
-/// Returns the user that owns an identity's buckets: the identity itself, or root if it has no owner id.
+/// Returns the user that owns an identity's buckets: the identity itself, or root if it has no
+/// owner id.
 pub(super) fn account(config: &Config, identity: &Identity) -> Result<User, AccessError> {
-    let owner_user = identity.owner.as_ref().and_then(|owner| config.users.get(owner));
-    owner_user.or_else(|| root(config)).cloned().ok_or(AccessError::Denied)
+    let owner_user = identity
+        .owner
+        .as_ref()
+        .and_then(|owner| config.users.get(owner));
+    owner_user
+        .or_else(|| root(config))
+        .cloned()
+        .ok_or(AccessError::Denied)
 }
 
-/// Returns the requester's bucket owner and its buckets, sorted by name. Root, and users without buckets of their own, see all buckets.
-pub async fn list(backend: &dyn Backend, requester: &Requester) -> Result<(User, Vec<Bucket>), OpError> {
+/// Returns the requester's bucket owner and its buckets, sorted by name. Root, and users without
+/// buckets of their own, see all buckets.
+pub async fn list(
+    backend: &dyn Backend,
+    requester: &Requester,
+) -> Result<(User, Vec<Bucket>), OpError> {
     if requester.is_anonymous() {
         // No configuration allows this anonymously, so reject it without a refresh.
         requester.authorise(&backend.config(), "s3:ListAllMyBuckets", "*")?;
     }
     let config = backend.refresh_config().await?;
-    let user = account(&config, &*requester.authorise(&config, "s3:ListAllMyBuckets", "*")?)?;
-    let buckets =
-        if user.root { config.buckets.values().collect() } else { config.buckets_of(&user.access_key) };
+    let user = account(
+        &config,
+        &*requester.authorise(&config, "s3:ListAllMyBuckets", "*")?,
+    )?;
+    let buckets = if user.root {
+        config.buckets.values().collect()
+    } else {
+        config.buckets_of(&user.access_key)
+    };
     Ok((user, buckets.into_iter().cloned().collect()))
 }
 
-/// Creates a bucket with initial settings. It belongs to the requester, or to root if the requester has no owner id.
+/// Creates a bucket with initial settings. It belongs to the requester, or to root if the requester
+/// has no owner id.
 pub async fn create(
     backend: &dyn Backend,
     requester: &Requester,
@@ -46,7 +65,10 @@ pub async fn create(
     let config = backend.refresh_config().await?;
     let resource = format!("arn:aws:s3:::{name}");
     let identity = requester.authorise(&config, "s3:CreateBucket", &resource)?;
-    let with_lock = ["s3:PutBucketVersioning", "s3:PutBucketObjectLockConfiguration"];
+    let with_lock = [
+        "s3:PutBucketVersioning",
+        "s3:PutBucketObjectLockConfiguration",
+    ];
     for action in with_lock.iter().filter(|_| settings.object_lock.is_some()) {
         requester.authorise(&config, action, &resource)?;
     }
@@ -54,9 +76,18 @@ pub async fn create(
     let created_ms = now_ms();
     // Use the plain command if possible, since every level supports it.
     let command = if settings == BucketSettings::default() {
-        ClusterCommand::CreateBucket { name, owner, created_ms }
+        ClusterCommand::CreateBucket {
+            name,
+            owner,
+            created_ms,
+        }
     } else {
-        ClusterCommand::CreateBucketWithSettings { name, owner, created_ms, settings }
+        ClusterCommand::CreateBucketWithSettings {
+            name,
+            owner,
+            created_ms,
+            settings,
+        }
     };
     match backend.cluster(command).await? {
         ClusterDone::Bucket(bucket) => Ok(bucket),
@@ -70,7 +101,10 @@ pub async fn find(backend: &dyn Backend, access: &AccessRequest) -> Result<Bucke
 }
 
 /// Returns the bucket's latest settings.
-pub async fn settings(backend: &dyn Backend, access: &AccessRequest) -> Result<Arc<BucketSettings>, OpError> {
+pub async fn settings(
+    backend: &dyn Backend,
+    access: &AccessRequest,
+) -> Result<Arc<BucketSettings>, OpError> {
     let config = backend.refresh_config().await?;
     Ok(config.settings_of(access.check(&config)?.id))
 }
@@ -82,45 +116,84 @@ pub async fn change(
     change: BucketChange,
 ) -> Result<(), OpError> {
     let bucket = find(backend, access).await?.id;
-    backend.cluster(ClusterCommand::ChangeBucket { bucket, change }).await.map(drop)
+    backend
+        .cluster(ClusterCommand::ChangeBucket { bucket, change })
+        .await
+        .map(drop)
 }
 
-/// Deletes a bucket that has no objects, and aborts its uploads in progress, as S3 does. Closes the bucket (nothing can be committed to it after the fence), checks every index group, and then removes or reopens it. If this gateway dies in between, the bucket stays closed until the next delete.
+/// Deletes a bucket that has no objects, and aborts its uploads in progress, as S3 does. Closes the
+/// bucket (nothing can be committed to it after the fence), checks every index group, and then
+/// removes or reopens it. If this gateway dies in between, the bucket stays closed until the next
+/// delete.
 pub async fn remove(backend: &dyn Backend, access: &AccessRequest) -> Result<(), OpError> {
-    let Bucket { id: bucket, state, .. } = find(backend, access).await?;
+    let Bucket {
+        id: bucket, state, ..
+    } = find(backend, access).await?;
     // A bucket that is already closed accepts no commands, so it must first be removed or reopened.
     if state == BucketState::Open && !is_empty(backend, access, bucket).await? {
         ensure_no_objects(backend, access).await?;
         abort_uploads(backend, access).await?;
     }
-    let ClusterDone::Closing { round, .. } = backend.cluster(ClusterCommand::CloseBucket { bucket }).await?
+    let ClusterDone::Closing { round, .. } = backend
+        .cluster(ClusterCommand::CloseBucket { bucket })
+        .await?
     else {
         return Err(OpError::unexpected("CloseBucket"));
     };
     let empty = is_empty(backend, access, bucket).await;
     let found_empty = matches!(empty, Ok(true));
-    backend.cluster(ClusterCommand::FinishCloseBucket { bucket, round, empty: found_empty }).await?;
-    if empty? { Ok(()) } else { Err(OpError::BucketNotEmpty) }
+    backend
+        .cluster(ClusterCommand::FinishCloseBucket {
+            bucket,
+            round,
+            empty: found_empty,
+        })
+        .await?;
+    if empty? {
+        Ok(())
+    } else {
+        Err(OpError::BucketNotEmpty)
+    }
 }
 
 async fn ensure_no_objects(backend: &dyn Backend, access: &AccessRequest) -> Result<(), OpError> {
-    let one = listing::PageRequest { limit: 1, ..listing::PageRequest::default() };
-    let is_empty = match settings(backend, access).await?.versioning {
-        Versioning::Off => listing::page(backend, access, &one).await?.entries.is_empty(),
-        _ => listing::versions(backend, access, &one, None).await?.entries.is_empty(),
+    let one = listing::PageRequest {
+        limit: 1,
+        ..listing::PageRequest::default()
     };
-    if is_empty { Ok(()) } else { Err(OpError::BucketNotEmpty) }
+    let is_empty = match settings(backend, access).await?.versioning {
+        Versioning::Off => listing::page(backend, access, &one)
+            .await?
+            .entries
+            .is_empty(),
+        _ => listing::versions(backend, access, &one, None)
+            .await?
+            .entries
+            .is_empty(),
+    };
+    if is_empty {
+        Ok(())
+    } else {
+        Err(OpError::BucketNotEmpty)
+    }
 }
 
-/// Aborts all uploads, stopping as soon as an object exists. An upload that completes concurrently keeps the bucket alive, but uploads aborted by then are lost. Closing the bucket first would prevent that, but a closed bucket also rejects aborts.
+/// Aborts all uploads, stopping as soon as an object exists. An upload that completes concurrently
+/// keeps the bucket alive, but uploads aborted by then are lost. Closing the bucket first would
+/// prevent that, but a closed bucket also rejects aborts.
 async fn abort_uploads(backend: &dyn Backend, access: &AccessRequest) -> Result<(), OpError> {
-    let mut page = UploadsRequest { limit: LIST_KEYS_MAX as u32, ..UploadsRequest::default() };
+    let mut page = UploadsRequest {
+        limit: LIST_KEYS_MAX as u32,
+        ..UploadsRequest::default()
+    };
     loop {
         let found = upload_listing::list(backend, access, &page).await?;
         for batch in found.uploads.chunks(CONCURRENT_ABORTS_MAX) {
             ensure_no_objects(backend, access).await?;
             let aborts = batch.iter().map(async |upload| {
-                let key = ObjectKey::new(&upload.key).map_err(|error| OpError::Invalid(error.to_string()))?;
+                let key = ObjectKey::new(&upload.key)
+                    .map_err(|error| OpError::Invalid(error.to_string()))?;
                 upload::abort(backend, access, &key, upload.upload).await
             });
             for aborted in join_all(aborts).await {
@@ -137,12 +210,19 @@ async fn abort_uploads(backend: &dyn Backend, access: &AccessRequest) -> Result<
     }
 }
 
-async fn is_empty(backend: &dyn Backend, access: &AccessRequest, bucket: BucketId) -> Result<bool, OpError> {
+async fn is_empty(
+    backend: &dyn Backend,
+    access: &AccessRequest,
+    bucket: BucketId,
+) -> Result<bool, OpError> {
     loop {
         let groups = backend.index_groups();
         for group in &groups {
             let query = |_: &OpenBucket| IndexQuery::IsEmpty { bucket };
-            match backend.query(access, IndexGroup::Id(*group), &query).await? {
+            match backend
+                .query(access, IndexGroup::Id(*group), &query)
+                .await?
+            {
                 IndexResponse::IsEmpty(true) => {}
                 IndexResponse::IsEmpty(false) => return Ok(false),
                 _ => return Err(OpError::unexpected("IsEmpty")),

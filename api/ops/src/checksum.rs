@@ -1,6 +1,8 @@
-//! S3's five kinds of object checksum, computed while the data is in the CPU cache, and multipart ETags.
+//! S3's five kinds of object checksum, computed while the data is in the CPU cache, and multipart
+//! ETags.
 //!
-//! This module is independent of the data's source. Each checksum costs one pass, and only those that were requested or must be stored are computed.
+//! This module is independent of the data's source. Each checksum costs one pass, and only those
+//! that were requested or must be stored are computed.
 
 use crate::transfer::ComputedDigests;
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
@@ -41,12 +43,17 @@ pub const fn header(kind: ChecksumKind) -> &'static str {
 
 /// Parses a kind's name, ignoring case (`CRC32C`, `crc32c`).
 pub fn kind(text: &str) -> Option<ChecksumKind> {
-    KINDS.into_iter().find(|&kind| name(kind).eq_ignore_ascii_case(text))
+    KINDS
+        .into_iter()
+        .find(|&kind| name(kind).eq_ignore_ascii_case(text))
 }
 
 /// Whether part checksums can be combined into a full-object checksum.
 pub const fn is_combinable(kind: ChecksumKind) -> bool {
-    matches!(kind, ChecksumKind::Crc32 | ChecksumKind::Crc32c | ChecksumKind::Crc64Nvme)
+    matches!(
+        kind,
+        ChecksumKind::Crc32 | ChecksumKind::Crc32c | ChecksumKind::Crc64Nvme
+    )
 }
 
 const fn algorithm(kind: ChecksumKind) -> Option<CrcAlgorithm> {
@@ -78,7 +85,9 @@ impl Hasher {
     pub fn new(kind: ChecksumKind) -> Self {
         let state = match algorithm(kind) {
             Some(algorithm) => State::Crc(crc_fast::Digest::new(algorithm)),
-            None if kind == ChecksumKind::Sha1 => State::Sha(Context::new(&SHA1_FOR_LEGACY_USE_ONLY)),
+            None if kind == ChecksumKind::Sha1 => {
+                State::Sha(Context::new(&SHA1_FOR_LEGACY_USE_ONLY))
+            }
             None => State::Sha(Context::new(&SHA256)),
         };
         Self { kind, state }
@@ -100,23 +109,37 @@ impl Hasher {
             State::Crc(digest) => crc_bytes(self.kind, digest.finalize()),
             State::Sha(digest) => digest.finish().as_ref().to_vec(),
         };
-        Checksum { kind: self.kind, value, parts: None }
+        Checksum {
+            kind: self.kind,
+            value,
+            parts: None,
+        }
     }
 }
 
-/// Computes all required checksums of an object or part. CRC-64/NVME needs no pass here, because the erasure encoder provides it.
+/// Computes all required checksums of an object or part. CRC-64/NVME needs no pass here, because
+/// the erasure encoder provides it.
 pub struct Hashers {
     hashers: Vec<(ChecksumKind, Option<Hasher>)>,
 }
 
 impl Hashers {
     pub fn new(kinds: impl IntoIterator<Item = ChecksumKind>) -> Self {
-        let hashers = |kind| (kind, (kind != ChecksumKind::Crc64Nvme).then(|| Hasher::new(kind)));
-        Self { hashers: kinds.into_iter().map(hashers).collect() }
+        let hashers = |kind| {
+            (
+                kind,
+                (kind != ChecksumKind::Crc64Nvme).then(|| Hasher::new(kind)),
+            )
+        };
+        Self {
+            hashers: kinds.into_iter().map(hashers).collect(),
+        }
     }
 
     pub fn needs_crc64(&self) -> bool {
-        self.hashers.iter().any(|(kind, _)| *kind == ChecksumKind::Crc64Nvme)
+        self.hashers
+            .iter()
+            .any(|(kind, _)| *kind == ChecksumKind::Crc64Nvme)
     }
 
     pub fn update(&mut self, bytes: &[u8]) {
@@ -130,7 +153,11 @@ impl Hashers {
     pub fn finish(self, digested: &ComputedDigests) -> Vec<Checksum> {
         let checksum = |(kind, hasher): (ChecksumKind, Option<Hasher>)| match hasher {
             Some(hasher) => Some(hasher.finish()),
-            None => digested.crc64.map(|crc64| Checksum { kind, value: crc_bytes(kind, crc64), parts: None }),
+            None => digested.crc64.map(|crc64| Checksum {
+                kind,
+                value: crc_bytes(kind, crc64),
+                parts: None,
+            }),
         };
         self.hashers.into_iter().filter_map(checksum).collect()
     }
@@ -144,10 +171,15 @@ pub fn multipart_etag(parts: impl IntoIterator<Item = ETag>) -> ETag {
         md5.update(&part.md5);
         count += 1;
     }
-    ETag { md5: md5.finish(), parts: Some(count) }
+    ETag {
+        md5: md5.finish(),
+        parts: Some(count),
+    }
 }
 
-/// Computes a multipart object's checksum from the length and checksum of each part, or returns `None` if one is missing. With `full_object` it covers all bytes, which only CRCs allow; otherwise it is a checksum of the parts' checksums.
+/// Computes a multipart object's checksum from the length and checksum of each part, or returns
+/// `None` if one is missing. With `full_object` it covers all bytes, which only CRCs allow;
+/// otherwise it is a checksum of the parts' checksums.
 pub fn from_parts(
     kind: ChecksumKind,
     full_object: bool,
@@ -160,7 +192,10 @@ pub fn from_parts(
     for (_, checksum) in parts {
         hasher.update(&(*checksum)?.value);
     }
-    Some(Checksum { parts: Some(u32::try_from(parts.len()).ok()?), ..hasher.finish() })
+    Some(Checksum {
+        parts: Some(u32::try_from(parts.len()).ok()?),
+        ..hasher.finish()
+    })
 }
 
 fn combined(kind: ChecksumKind, parts: &[(u64, Option<&Checksum>)]) -> Option<Checksum> {
@@ -173,11 +208,19 @@ fn combined(kind: ChecksumKind, parts: &[(u64, Option<&Checksum>)]) -> Option<Ch
             Some(before) => crc_fast::checksum_combine(algorithm, before, part, size),
         });
     }
-    Some(Checksum { kind, value: crc_bytes(kind, whole?), parts: None })
+    Some(Checksum {
+        kind,
+        value: crc_bytes(kind, whole?),
+        parts: None,
+    })
 }
 
 fn number(bytes: &[u8]) -> Option<u64> {
-    (bytes.len() <= 8).then(|| bytes.iter().fold(0, |number, &byte| (number << 8) | u64::from(byte)))
+    (bytes.len() <= 8).then(|| {
+        bytes
+            .iter()
+            .fold(0, |number, &byte| (number << 8) | u64::from(byte))
+    })
 }
 
 #[cfg(test)]
@@ -195,9 +238,18 @@ mod tests {
     #[test]
     fn known_test_vectors() {
         let bytes = b"123456789";
-        assert_eq!(hex::encode(checksum_of(ChecksumKind::Crc32, bytes).value), "cbf43926");
-        assert_eq!(hex::encode(checksum_of(ChecksumKind::Crc32c, bytes).value), "e3069283");
-        assert_eq!(hex::encode(checksum_of(ChecksumKind::Crc64Nvme, bytes).value), "ae8b14860a799888");
+        assert_eq!(
+            hex::encode(checksum_of(ChecksumKind::Crc32, bytes).value),
+            "cbf43926"
+        );
+        assert_eq!(
+            hex::encode(checksum_of(ChecksumKind::Crc32c, bytes).value),
+            "e3069283"
+        );
+        assert_eq!(
+            hex::encode(checksum_of(ChecksumKind::Crc64Nvme, bytes).value),
+            "ae8b14860a799888"
+        );
         assert_eq!(
             hex::encode(checksum_of(ChecksumKind::Sha1, bytes).value),
             "f7c3bc1d808e04732adf679965ccc34ca7ae3441"
@@ -214,7 +266,10 @@ mod tests {
 
     #[test]
     fn the_multipart_etag_is_the_md5_of_md5s() {
-        let checksum_of = |bytes: &[u8]| ETag { md5: md5::Md5::digest(bytes).into(), parts: None };
+        let checksum_of = |bytes: &[u8]| ETag {
+            md5: md5::Md5::digest(bytes).into(),
+            parts: None,
+        };
         // Computed with Python's hashlib.
         let etag = multipart_etag([checksum_of(b"a"), checksum_of(b"b")]);
         assert_eq!(etag.to_string(), "96e024ba2074fe77e8e965ba43a704be-2");
@@ -248,10 +303,21 @@ mod tests {
     fn a_missing_part_checksum_gives_none() {
         let sum = checksum_of(ChecksumKind::Crc32, b"a");
         for full_object in [true, false] {
-            assert_eq!(from_parts(ChecksumKind::Crc32, full_object, &[(1, Some(&sum)), (1, None)]), None);
+            assert_eq!(
+                from_parts(
+                    ChecksumKind::Crc32,
+                    full_object,
+                    &[(1, Some(&sum)), (1, None)]
+                ),
+                None
+            );
         }
         assert_eq!(
-            from_parts(ChecksumKind::Sha1, true, &[(1, Some(&checksum_of(ChecksumKind::Sha1, b"a")))]),
+            from_parts(
+                ChecksumKind::Sha1,
+                true,
+                &[(1, Some(&checksum_of(ChecksumKind::Sha1, b"a")))]
+            ),
             None
         );
     }

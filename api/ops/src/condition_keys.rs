@@ -1,6 +1,8 @@
 //! Derives policy condition keys from a request's headers and tags, independently of the protocol.
 
-use crate::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL, OBJECT_TAGS_MAX, STORAGE_CLASS, TAGGING};
+use crate::attributes::{
+    LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL, OBJECT_TAGS_MAX, STORAGE_CLASS, TAGGING,
+};
 use crate::now_ms;
 use tenfour_access::policy::COPY_SOURCE;
 use tenfour_metadata_client::api::Precondition;
@@ -23,11 +25,23 @@ const HEADERS: [(&str, &str); 21] = [
     ("x-amz-grant-write-acp", "s3:x-amz-grant-write-acp"),
     ("x-amz-metadata-directive", "s3:x-amz-metadata-directive"),
     ("x-amz-object-ownership", "s3:x-amz-object-ownership"),
-    ("x-amz-server-side-encryption", "s3:x-amz-server-side-encryption"),
-    ("x-amz-server-side-encryption-aws-kms-key-id", "s3:x-amz-server-side-encryption-aws-kms-key-id"),
-    ("x-amz-server-side-encryption-customer-algorithm", "s3:x-amz-server-side-encryption-customer-algorithm"),
+    (
+        "x-amz-server-side-encryption",
+        "s3:x-amz-server-side-encryption",
+    ),
+    (
+        "x-amz-server-side-encryption-aws-kms-key-id",
+        "s3:x-amz-server-side-encryption-aws-kms-key-id",
+    ),
+    (
+        "x-amz-server-side-encryption-customer-algorithm",
+        "s3:x-amz-server-side-encryption-customer-algorithm",
+    ),
     (STORAGE_CLASS, "s3:x-amz-storage-class"),
-    ("x-amz-website-redirect-location", "s3:x-amz-website-redirect-location"),
+    (
+        "x-amz-website-redirect-location",
+        "s3:x-amz-website-redirect-location",
+    ),
     (LOCK_MODE, "s3:object-lock-mode"),
     (LOCK_UNTIL, "s3:object-lock-retain-until-date"),
     (LEGAL_HOLD, "s3:object-lock-legal-hold"),
@@ -37,30 +51,42 @@ const DAY_MS: i128 = 86_400_000;
 /// A condition key and a value.
 pub type ConditionValue = (String, String);
 
-/// Returns the condition keys for a request's headers. `header` looks up a lower-case name, or another protocol's equivalent.
+/// Returns the condition keys for a request's headers. `header` looks up a lower-case name, or
+/// another protocol's equivalent.
 pub fn from_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec<ConditionValue> {
     let header = |name: &str| header(name).map(|value| value.as_ref().to_owned());
     let to_value = |(name, key): &(&str, &str)| Some(((*key).to_owned(), header(name)?));
     let mut values: Vec<_> = HEADERS.iter().filter_map(to_value).collect();
     values.extend(
-        header("x-amz-copy-source").map(|source| (COPY_SOURCE.to_owned(), canonical_copy_source(&source))),
+        header("x-amz-copy-source")
+            .map(|source| (COPY_SOURCE.to_owned(), canonical_copy_source(&source))),
     );
-    if let Some(until) = header(LOCK_UNTIL).and_then(|until| OffsetDateTime::parse(&until, &Rfc3339).ok()) {
+    if let Some(until) =
+        header(LOCK_UNTIL).and_then(|until| OffsetDateTime::parse(&until, &Rfc3339).ok())
+    {
         let left_ms = until.unix_timestamp_nanos() / 1_000_000 - i128::from(now_ms());
         // Round up to whole days.
         let days = (left_ms + DAY_MS - 1).div_euclid(DAY_MS);
-        values.push(("s3:object-lock-remaining-retention-days".to_owned(), days.to_string()));
+        values.push((
+            "s3:object-lock-remaining-retention-days".to_owned(),
+            days.to_string(),
+        ));
     }
     let tags = header(TAGGING).unwrap_or_default();
     // Stop just past the limit: no object can have more tags, and any client can send many.
     let tags = form_urlencoded::parse(tags.as_bytes()).take(OBJECT_TAGS_MAX + 1);
-    values.extend(from_tags(tags.map(|(name, value)| (name.into_owned(), value.into_owned()))));
+    values.extend(from_tags(
+        tags.map(|(name, value)| (name.into_owned(), value.into_owned())),
+    ));
     values
 }
 
-/// Normalizes the source to `bucket/key`, without encoding or version id. Otherwise a client could choose a spelling that no `Deny` matches.
+/// Normalizes the source to `bucket/key`, without encoding or version id. Otherwise a client could
+/// choose a spelling that no `Deny` matches.
 fn canonical_copy_source(header: &str) -> String {
-    let path = header.split_once("?versionId=").map_or(header, |(path, _)| path);
+    let path = header
+        .split_once("?versionId=")
+        .map_or(header, |(path, _)| path);
     // A copy with an undecodable source fails anyway.
     let path = percent_decode(path, true).unwrap_or_else(|| path.to_owned());
     path.strip_prefix('/').unwrap_or(&path).to_owned()
@@ -69,7 +95,10 @@ fn canonical_copy_source(header: &str) -> String {
 /// Returns the condition keys for the object tags in a request.
 pub fn from_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionValue> {
     let to_value = |(name, value): (String, String)| {
-        [(format!("s3:RequestObjectTag/{name}"), value), ("s3:RequestObjectTagKeys".to_owned(), name)]
+        [
+            (format!("s3:RequestObjectTag/{name}"), value),
+            ("s3:RequestObjectTagKeys".to_owned(), name),
+        ]
     };
     tags.flat_map(to_value).collect()
 }
@@ -77,14 +106,19 @@ pub fn from_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionV
 /// Returns the condition keys for the bucket tags in a request.
 pub fn from_resource_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionValue> {
     let to_value = |(name, value): (String, String)| {
-        [(format!("aws:RequestTag/{name}"), value), ("aws:TagKeys".to_owned(), name)]
+        [
+            (format!("aws:RequestTag/{name}"), value),
+            ("aws:TagKeys".to_owned(), name),
+        ]
     };
     tags.flat_map(to_value).collect()
 }
 
 /// Returns `s3:VersionId` if the request names a version.
 pub fn from_version(id: Option<&str>) -> Vec<ConditionValue> {
-    id.map(|id| ("s3:VersionId".to_owned(), id.to_owned())).into_iter().collect()
+    id.map(|id| ("s3:VersionId".to_owned(), id.to_owned()))
+        .into_iter()
+        .collect()
 }
 
 /// Returns the condition keys for a write's precondition, with values as in the HTTP headers.
@@ -102,14 +136,18 @@ pub fn from_precondition(precondition: &Precondition) -> Vec<ConditionValue> {
     vec![(key.to_owned(), value)]
 }
 
-/// Returns `s3:ObjectCreationOperation`, which lets policies that require conditional writes exempt the multipart operations that take no condition.
+/// Returns `s3:ObjectCreationOperation`, which lets policies that require conditional writes exempt
+/// the multipart operations that take no condition.
 pub fn from_operation(operation: &str) -> Vec<ConditionValue> {
     let makes_object = match operation {
         "PutObject" | "PostObject" | "CopyObject" | "CompleteMultipartUpload" => true,
         "CreateMultipartUpload" | "UploadPart" | "UploadPartCopy" => false,
         _ => return Vec::new(),
     };
-    vec![("s3:ObjectCreationOperation".to_owned(), makes_object.to_string())]
+    vec![(
+        "s3:ObjectCreationOperation".to_owned(),
+        makes_object.to_string(),
+    )]
 }
 
 #[cfg(test)]
@@ -130,11 +168,18 @@ mod tests {
 
     #[test]
     fn copy_source_is_canonicalized() {
-        for sent in
-            ["b/secret/a ä", "/b/secret/a+ä", "%2Fb%2F%73ecret/a%20%C3%A4", "b/secret/a+ä?versionId=null"]
-        {
+        for sent in [
+            "b/secret/a ä",
+            "/b/secret/a+ä",
+            "%2Fb%2F%73ecret/a%20%C3%A4",
+            "b/secret/a+ä?versionId=null",
+        ] {
             let values = from_headers(|name| (name == "x-amz-copy-source").then_some(sent));
-            assert_eq!(values, [("s3:x-amz-copy-source".to_owned(), "b/secret/a ä".to_owned())], "{sent}");
+            assert_eq!(
+                values,
+                [("s3:x-amz-copy-source".to_owned(), "b/secret/a ä".to_owned())],
+                "{sent}"
+            );
         }
     }
 

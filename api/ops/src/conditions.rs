@@ -20,9 +20,15 @@ impl ETagMatch {
     }
 }
 
-/// Parses an unquoted ETag in canonical form: 32 hexadecimal digits and, for a multipart object, `-` and the part count.
+/// Parses an unquoted ETag in canonical form: 32 hexadecimal digits and, for a multipart object,
+/// `-` and the part count.
 pub fn parse_etag(text: &str) -> Option<ETag> {
-    let parse_canonical = |parts: &str| parts.parse().ok().filter(|_| !parts.starts_with(['0', '+']));
+    let parse_canonical = |parts: &str| {
+        parts
+            .parse()
+            .ok()
+            .filter(|_| !parts.starts_with(['0', '+']))
+    };
     let (digits, parts) = match text.split_once('-') {
         Some((digits, parts)) => (digits, Some(parse_canonical(parts)?)),
         None => (text, None),
@@ -81,7 +87,10 @@ impl Conditions {
     pub fn evaluate(&self, manifest: &Manifest) -> Verdict {
         let modified = i64::try_from(manifest.modified_ms / 1000).unwrap_or(i64::MAX);
         let matches = self.matches.as_ref().map(|tag| tag.matches(manifest.etag));
-        let none_matches = self.none_matches.as_ref().map(|tag| tag.matches(manifest.etag));
+        let none_matches = self
+            .none_matches
+            .as_ref()
+            .map(|tag| tag.matches(manifest.etag));
         let changed_after = |since: Option<i64>| since.map(|since| modified > since);
         match (matches, changed_after(self.unmodified_since)) {
             (Some(false), _) | (None, Some(true)) => return Verdict::Failed,
@@ -101,9 +110,15 @@ mod tests {
 
     fn manifest() -> Manifest {
         Manifest {
-            version: CommandId { lease: LeaseId(1), sequence: 1 },
+            version: CommandId {
+                lease: LeaseId(1),
+                sequence: 1,
+            },
             size: 10,
-            etag: ETag { md5: [1; 16], parts: None },
+            etag: ETag {
+                md5: [1; 16],
+                parts: None,
+            },
             modified_ms: 1_000_900,
             checksums: Vec::new(),
             headers: Headers::default(),
@@ -117,8 +132,12 @@ mod tests {
         none: Option<bool>,
         modified: Option<i64>,
     ) -> Verdict {
-        let tag =
-            |hit: bool| ETagMatch::OneOf(vec![ETag { md5: [if hit { 1 } else { 2 }; 16], parts: None }]);
+        let tag = |hit: bool| {
+            ETagMatch::OneOf(vec![ETag {
+                md5: [if hit { 1 } else { 2 }; 16],
+                parts: None,
+            }])
+        };
         Conditions {
             matches: matches.map(tag),
             none_matches: none.map(tag),
@@ -147,12 +166,19 @@ mod tests {
         assert_eq!(evaluate(None, None, Some(true), Some(999)), NotModified);
         assert_eq!(evaluate(Some(false), None, Some(true), None), Failed);
         assert_eq!(
-            Conditions { none_matches: Some(ETagMatch::Any), ..Conditions::default() }.evaluate(&manifest()),
+            Conditions {
+                none_matches: Some(ETagMatch::Any),
+                ..Conditions::default()
+            }
+            .evaluate(&manifest()),
             NotModified
         );
         assert_eq!(
-            Conditions { matches: Some(ETagMatch::OneOf(Vec::new())), ..Conditions::default() }
-                .evaluate(&manifest()),
+            Conditions {
+                matches: Some(ETagMatch::OneOf(Vec::new())),
+                ..Conditions::default()
+            }
+            .evaluate(&manifest()),
             Failed
         );
     }
@@ -160,10 +186,25 @@ mod tests {
     #[test]
     fn etags_are_parsed() {
         let text = "ab".repeat(16);
-        assert_eq!(parse_etag(&text), Some(ETag { md5: [0xab; 16], parts: None }));
-        assert_eq!(parse_etag(&format!("{text}-12")), Some(ETag { md5: [0xab; 16], parts: Some(12) }));
+        assert_eq!(
+            parse_etag(&text),
+            Some(ETag {
+                md5: [0xab; 16],
+                parts: None
+            })
+        );
+        assert_eq!(
+            parse_etag(&format!("{text}-12")),
+            Some(ETag {
+                md5: [0xab; 16],
+                parts: Some(12)
+            })
+        );
         let endings = ["-", "-0", "-01", "-+1", "x"].map(|ending| format!("{text}{ending}"));
-        for bad in ["", "ab", "zz"].into_iter().chain(endings.iter().map(String::as_str)) {
+        for bad in ["", "ab", "zz"]
+            .into_iter()
+            .chain(endings.iter().map(String::as_str))
+        {
             assert_eq!(parse_etag(bad), None, "{bad}");
         }
     }

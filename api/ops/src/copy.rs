@@ -1,8 +1,13 @@
-//! Server-side copies: the GET pipeline reads an object or range, and the PUT pipeline writes it, stripe by stripe.
+//! Server-side copies: the GET pipeline reads an object or range, and the PUT pipeline writes it,
+//! stripe by stripe.
 //!
-//! A copy rewrites the data, because the destination may be in another metadata group, and groups do not share stripes. The data is verified on reading and hashed again on writing, so the copy's ETag and checksums are always recomputed.
+//! A copy rewrites the data, because the destination may be in another metadata group, and groups
+//! do not share stripes. The data is verified on reading and hashed again on writing, so the copy's
+//! ETag and checksums are always recomputed.
 //!
-//! A copy is the only request that holds one pipeline's memory while it waits for the other's. To avoid deadlock, concurrency is limited to what the memory can hold, and the first stripe is read and its memory released before the PUT pipeline takes any.
+//! A copy is the only request that holds one pipeline's memory while it waits for the other's. To
+//! avoid deadlock, concurrency is limited to what the memory can hold, and the first stripe is read
+//! and its memory released before the PUT pipeline takes any.
 
 use crate::checksum::Hashers;
 use crate::condition_keys;
@@ -48,16 +53,30 @@ pub struct CopyOrigin {
 }
 
 impl CopyOrigin {
-    /// Returns the source's current tags, or none if it cannot be read. The copy itself then reports the error.
+    /// Returns the source's current tags, or none if it cannot be read. The copy itself then
+    /// reports the error.
     pub async fn tags(&self, backend: &dyn Backend) -> Vec<(String, String)> {
-        let source = decrypt(backend, &self.access, &self.key, self.version, ReadRange::Head).await;
-        source.map(|source| source.attributes.tags).unwrap_or_default()
+        let source = decrypt(
+            backend,
+            &self.access,
+            &self.key,
+            self.version,
+            ReadRange::Head,
+        )
+        .await;
+        source
+            .map(|source| source.attributes.tags)
+            .unwrap_or_default()
     }
 }
 
-/// Returns the access request for a copy that inherits `tags` from its source. Conditions see them instead of the ignored `x-amz-tagging` header.
+/// Returns the access request for a copy that inherits `tags` from its source. Conditions see them
+/// instead of the ignored `x-amz-tagging` header.
 pub fn with_source_tags(access: &AccessRequest, tags: &[(String, String)]) -> AccessRequest {
-    access.replacing_condition_keys(&["s3:requestobjecttag"], condition_keys::from_tags(tags.iter().cloned()))
+    access.replacing_condition_keys(
+        &["s3:requestobjecttag"],
+        condition_keys::from_tags(tags.iter().cloned()),
+    )
 }
 
 /// The destination of a copy, and the checksums to store with it.
@@ -77,15 +96,22 @@ impl CopyLimiter {
     /// Allows as many copies as fit in `memory_bytes` of pipeline memory.
     pub fn new(memory_bytes: usize) -> Self {
         let concurrency = (memory_bytes / COPY_MEMORY_BYTES).clamp(1, COPIES_MAX);
-        Self { free: Semaphore::new(concurrency), queue_timeout: COPY_QUEUE_TIMEOUT.scaled() }
+        Self {
+            free: Semaphore::new(concurrency),
+            queue_timeout: COPY_QUEUE_TIMEOUT.scaled(),
+        }
     }
 
     async fn acquire(&self) -> Result<SemaphorePermit<'_>, OpError> {
         let permit = timeout(self.queue_timeout, self.free.acquire()).await;
-        permit.ok().and_then(Result::ok).ok_or(OpError::Write(WriteError::Overloaded))
+        permit
+            .ok()
+            .and_then(Result::ok)
+            .ok_or(OpError::Write(WriteError::Overloaded))
     }
 
-    /// Runs a copy. `target` derives the destination from the source's manifest and attributes. Also returns the source's version id, if it has one.
+    /// Runs a copy. `target` derives the destination from the source's manifest and attributes.
+    /// Also returns the source's version id, if it has one.
     pub async fn run<F>(
         &self,
         backend: &dyn Backend,
@@ -113,23 +139,39 @@ async fn run<F>(
 where
     F: FnOnce(&Manifest, &Attributes) -> Result<CopyTarget, OpError> + Send,
 {
-    let opened = decrypt(backend, &origin.access, &origin.key, origin.version, origin.range).await;
+    let opened = decrypt(
+        backend,
+        &origin.access,
+        &origin.key,
+        origin.version,
+        origin.range,
+    )
+    .await;
     let mut object = opened.map_err(|error| match error {
         ReadError::Marker { has_version_id: true, .. } => {
             let text =
-                "The source of a copy request may not specifically refer to a delete marker by version id.";
+                "The source of a copy request may not specifically refer to a delete marker by \
+                 version id.";
             OpError::Invalid(text.to_owned())
         }
         error => error.into(),
     })?;
-    unlock(backend, &origin.access, &mut object, origin.customer.as_ref(), ReadScope::Bytes).await?;
+    unlock(
+        backend,
+        &origin.access,
+        &mut object,
+        origin.customer.as_ref(),
+        ReadScope::Bytes,
+    )
+    .await?;
     if origin.conditions.evaluate(&object.manifest) != Verdict::Satisfied {
         return Err(OpError::PreconditionFailed);
     }
     let (first, end) = object.range;
     if end - first > PUT_BYTES_MAX {
         let text = format!(
-            "The specified copy source is larger than the maximum allowable size for a copy source: {PUT_BYTES_MAX}"
+            "The specified copy source is larger than the maximum allowable size for a copy \
+             source: {PUT_BYTES_MAX}"
         );
         return Err(OpError::Invalid(text));
     }
@@ -137,7 +179,10 @@ where
     let mut source = Relay::new(object.body, end - first, target.checksum_kinds);
     source.prefetch(STRIPE_DATA_BYTES_MAX).await?;
     let authoriser = access.with_event_kind(EventKind::Copy);
-    match encryption.store(backend, &authoriser, target.destination, &mut source).await {
+    match encryption
+        .store(backend, &authoriser, target.destination, &mut source)
+        .await
+    {
         Ok(mut stored) => {
             stored.transports.extend(object.transports);
             Ok((stored, object.version_id))
@@ -169,17 +214,22 @@ impl Relay {
         }
     }
 
-    /// Returns the read error that caused a failed write if there was one, and otherwise the write error.
+    /// Returns the read error that caused a failed write if there was one, and otherwise the write
+    /// error.
     pub fn root_cause(self, error: WriteError) -> OpError {
         self.failure.map_or(error.into(), OpError::Read)
     }
 
     /// Copies the first `max_bytes`, or all data if shorter, out of pipeline memory.
     async fn prefetch(&mut self, max_bytes: usize) -> Result<(), ReadError> {
-        let max_bytes = usize::try_from(self.size).unwrap_or(usize::MAX).min(max_bytes);
+        let max_bytes = usize::try_from(self.size)
+            .unwrap_or(usize::MAX)
+            .min(max_bytes);
         let mut first = Vec::with_capacity(max_bytes);
         while first.len() < max_bytes {
-            let Some(bytes) = self.sink.next().await else { break };
+            let Some(bytes) = self.sink.next().await else {
+                break;
+            };
             first.extend_from_slice(&bytes?);
         }
         self.buffered = first.into();
@@ -227,7 +277,10 @@ impl Source for Relay {
             .hashers
             .take()
             .ok_or_else(|| SourceError::Malformed("the source was already finished".into()))?;
-        Ok(Summary { etag: digested.etag, checksums: hashers.finish(&digested) })
+        Ok(Summary {
+            etag: digested.etag,
+            checksums: hashers.finish(&digested),
+        })
     }
 }
 
@@ -240,7 +293,11 @@ mod tests {
     #[async_trait::async_trait]
     impl Sink for MockSink {
         async fn next(&mut self) -> Option<Result<Bytes, ReadError>> {
-            (!self.0.is_empty()).then(|| self.0.remove(0).map(|text| Bytes::from_static(text.as_bytes())))
+            (!self.0.is_empty()).then(|| {
+                self.0
+                    .remove(0)
+                    .map(|text| Bytes::from_static(text.as_bytes()))
+            })
         }
     }
 
@@ -249,7 +306,10 @@ mod tests {
         loop {
             match relay.read(&mut buffer).await? {
                 0 => {
-                    let etag = tenfour_types::ETag { md5: [0; 16], parts: None };
+                    let etag = tenfour_types::ETag {
+                        md5: [0; 16],
+                        parts: None,
+                    };
                     return relay
                         .finish(ComputedDigests {
                             etag,
@@ -266,40 +326,64 @@ mod tests {
 
     #[tokio::test]
     async fn bytes_are_relayed_in_order() {
-        let mut relay =
-            Relay::new(Box::new(MockSink(vec![Ok("hello "), Ok(""), Ok("world")])), 11, Vec::new());
+        let mut relay = Relay::new(
+            Box::new(MockSink(vec![Ok("hello "), Ok(""), Ok("world")])),
+            11,
+            Vec::new(),
+        );
         assert_eq!(drain(&mut relay).await.unwrap(), b"hello world");
     }
 
     #[tokio::test]
     async fn prefetched_bytes_come_first() {
         for max_bytes in [0, 1, 8, 100] {
-            let mut relay =
-                Relay::new(Box::new(MockSink(vec![Ok("hello "), Ok("wo"), Ok("rld")])), 11, Vec::new());
+            let mut relay = Relay::new(
+                Box::new(MockSink(vec![Ok("hello "), Ok("wo"), Ok("rld")])),
+                11,
+                Vec::new(),
+            );
             relay.prefetch(max_bytes).await.unwrap();
             assert!(relay.buffered.len() >= max_bytes.min(11));
             assert_eq!(drain(&mut relay).await.unwrap(), b"hello world");
         }
-        let mut relay = Relay::new(Box::new(MockSink(vec![Err(ReadError::Overloaded)])), 11, Vec::new());
-        assert!(matches!(relay.prefetch(9).await, Err(ReadError::Overloaded)));
+        let mut relay = Relay::new(
+            Box::new(MockSink(vec![Err(ReadError::Overloaded)])),
+            11,
+            Vec::new(),
+        );
+        assert!(matches!(
+            relay.prefetch(9).await,
+            Err(ReadError::Overloaded)
+        ));
     }
 
     #[tokio::test]
     async fn copies_queue_with_a_timeout() {
-        let copies =
-            CopyLimiter { queue_timeout: Duration::from_millis(50), ..CopyLimiter::new(COPY_MEMORY_BYTES) };
+        let copies = CopyLimiter {
+            queue_timeout: Duration::from_millis(50),
+            ..CopyLimiter::new(COPY_MEMORY_BYTES)
+        };
         let permit = copies.acquire().await.unwrap();
-        assert!(matches!(copies.acquire().await, Err(OpError::Write(WriteError::Overloaded))));
+        assert!(matches!(
+            copies.acquire().await,
+            Err(OpError::Write(WriteError::Overloaded))
+        ));
         drop(permit);
         assert!(copies.acquire().await.is_ok());
-        assert_eq!(CopyLimiter::new(usize::MAX).free.available_permits(), COPIES_MAX);
+        assert_eq!(
+            CopyLimiter::new(usize::MAX).free.available_permits(),
+            COPIES_MAX
+        );
         assert_eq!(CopyLimiter::new(0).free.available_permits(), 1);
     }
 
     #[tokio::test]
     async fn failed_or_short_read_fails_copy_with_cause() {
         let mut relay = Relay::new(
-            Box::new(MockSink(vec![Ok("hello"), Err(ReadError::Unavailable("x".into()))])),
+            Box::new(MockSink(vec![
+                Ok("hello"),
+                Err(ReadError::Unavailable("x".into())),
+            ])),
             11,
             Vec::new(),
         );

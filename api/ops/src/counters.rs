@@ -7,8 +7,8 @@ mod slowest;
 
 pub use operation::{Operation, ResourceKind};
 pub use requests::{
-    BucketCounters, BucketMetrics, CompletedRequest, OperationMetrics, RequestCounters, RequestLatency,
-    RequestMetrics, RequestTraffic, RequestTransport,
+    BucketCounters, BucketMetrics, CompletedRequest, OperationMetrics, RequestCounters,
+    RequestLatency, RequestMetrics, RequestTraffic, RequestTransport,
 };
 pub use slowest::SlowRequest;
 
@@ -33,9 +33,11 @@ pub struct Counters {
     pub hash: Stage,
     /// Bytes hashed in that stage.
     pub hash_bytes: AtomicU64,
-    /// Bytes per stream, summed over all steps. `hash_bytes` divided by this is the average number of parallel streams.
+    /// Bytes per stream, summed over all steps. `hash_bytes` divided by this is the average number
+    /// of parallel streams.
     pub hash_step_bytes: AtomicU64,
-    /// From an encoded stripe to 14 durable shards and the MD5 of its data. For a small object: until it is durable, including the wait for the previous stripe.
+    /// From an encoded stripe to 14 durable shards and the MD5 of its data. For a small object:
+    /// until it is durable, including the wait for the previous stripe.
     pub fanout: Stage,
     /// Writing stripes that are shared by small objects.
     pub pack: Stage,
@@ -85,9 +87,11 @@ pub struct Counters {
     pub encrypted_bytes: AtomicU64,
     /// Object bytes decrypted.
     pub decrypted_bytes: AtomicU64,
-    /// Packages that failed to decrypt, because of damage or a wrong key. None of their data was served.
+    /// Packages that failed to decrypt, because of damage or a wrong key. None of their data was
+    /// served.
     pub damaged_packages: AtomicU64,
-    /// Requests that nodes rejected because this gateway's map was stale. Each was retried with a newer map.
+    /// Requests that nodes rejected because this gateway's map was stale. Each was retried with a
+    /// newer map.
     pub stale_views: AtomicU64,
     /// Requests that timed out waiting for memory.
     pub overloads: AtomicU64,
@@ -112,10 +116,12 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// Returns the name and current value of every counter. Names ending in `_nanos` are times, and those in `_bytes` are sizes; the rest are counts.
+    /// Returns the name and current value of every counter. Names ending in `_nanos` are times, and
+    /// those in `_bytes` are sizes; the rest are counts.
     pub fn all(&self) -> Vec<(String, u64)> {
         let mut all = Vec::new();
-        let mut add = |name: String, value: &AtomicU64| all.push((name, value.load(Ordering::Relaxed)));
+        let mut add =
+            |name: String, value: &AtomicU64| all.push((name, value.load(Ordering::Relaxed)));
         for (name, stage) in self.stages() {
             add(format!("{name}_times"), &stage.count);
             add(format!("{name}_wall_nanos"), &stage.wall_nanos);
@@ -164,7 +170,10 @@ impl Counters {
             let traffic = self.traffic.get(provider);
             add(format!("{provider}_stored_shards"), &traffic.stored_shards);
             add(format!("{provider}_stored_bytes"), &traffic.stored_bytes);
-            add(format!("{provider}_fetched_shards"), &traffic.fetched_shards);
+            add(
+                format!("{provider}_fetched_shards"),
+                &traffic.fetched_shards,
+            );
             add(format!("{provider}_fetched_bytes"), &traffic.fetched_bytes);
         }
         all
@@ -222,7 +231,12 @@ impl Stage {
 
     /// Wraps a future so that it is timed.
     pub fn measure<F: Future>(&self, work: F) -> Measured<'_, F> {
-        Measured { stage: self, started: None, busy_nanos: 0, work: Box::pin(work) }
+        Measured {
+            stage: self,
+            started: None,
+            busy_nanos: 0,
+            work: Box::pin(work),
+        }
     }
 
     /// Records one run of the stage.
@@ -250,7 +264,8 @@ impl<F: Future> Future for Measured<'_, F> {
         let polled = self.work.as_mut().poll(context);
         self.busy_nanos += now.elapsed().as_nanos() as u64;
         if polled.is_ready() {
-            self.stage.add(begin.elapsed().as_nanos() as u64, self.busy_nanos);
+            self.stage
+                .add(begin.elapsed().as_nanos() as u64, self.busy_nanos);
         }
         polled
     }

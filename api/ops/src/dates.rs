@@ -5,8 +5,9 @@ use time::format_description::BorrowedFormatItem;
 use time::format_description::well_known::Rfc3339;
 use time::macros::{datetime, format_description};
 
-const HTTP_DATE: &[BorrowedFormatItem<'_>] =
-    format_description!("[weekday repr:short], [day] [month repr:short] [year] [hour]:[minute]:[second] GMT");
+const HTTP_DATE: &[BorrowedFormatItem<'_>] = format_description!(
+    "[weekday repr:short], [day] [month repr:short] [year] [hour]:[minute]:[second] GMT"
+);
 const ISO_DATE: &[BorrowedFormatItem<'_>] =
     format_description!("[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:3]Z");
 /// The latest date with a four-digit year.
@@ -22,7 +23,8 @@ pub fn iso_date(ms: u64) -> String {
     date(ms).format(ISO_DATE).unwrap_or_default()
 }
 
-/// Parses an ISO 8601 date, with optional fractional seconds, into milliseconds since the Unix epoch.
+/// Parses an ISO 8601 date, with optional fractional seconds, into milliseconds since the Unix
+/// epoch.
 pub fn parse_iso_date(text: &str) -> Option<u64> {
     let date = OffsetDateTime::parse(text, &Rfc3339).ok()?;
     u64::try_from(date.unix_timestamp_nanos() / 1_000_000).ok()

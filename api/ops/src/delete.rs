@@ -11,14 +11,16 @@ use tenfour_metadata_client::api::IndexCommand;
 use tenfour_metadata_client::api::index::{Conditions, EventKind, IndexDone, NewVersion};
 use tenfour_types::{Attributes, CommandId, ObjectKey, VersionId, VersionRef};
 
-/// Maximum number of commands in flight per DeleteObjects request. The metadata service batches commands that arrive together.
+/// Maximum number of commands in flight per DeleteObjects request. The metadata service batches
+/// commands that arrive together.
 const CONCURRENT_DELETES_MAX: usize = 64;
 
 /// An object or version to delete.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Deletion {
     pub key: ObjectKey,
-    /// The version to delete permanently. `None` deletes the current object; a versioned bucket keeps its versions.
+    /// The version to delete permanently. `None` deletes the current object; a versioned bucket
+    /// keeps its versions.
     pub version: Option<VersionRef>,
     pub conditions: Conditions,
     /// Whether to bypass governance-mode retention.
@@ -28,15 +30,32 @@ pub struct Deletion {
 impl Deletion {
     /// Deletes the current object without preconditions.
     pub fn unconditional(key: ObjectKey) -> Self {
-        Self { key, version: None, conditions: Conditions::default(), bypass_governance: false }
+        Self {
+            key,
+            version: None,
+            conditions: Conditions::default(),
+            bypass_governance: false,
+        }
     }
 
     fn command(&self, bucket: &OpenBucket, deleted_ms: u64) -> IndexCommand {
-        let Self { key, version, conditions, bypass_governance } = self.clone();
-        let is_plain =
-            conditions == Conditions { object: conditions.object.clone(), ..Conditions::default() };
+        let Self {
+            key,
+            version,
+            conditions,
+            bypass_governance,
+        } = self.clone();
+        let is_plain = conditions
+            == Conditions {
+                object: conditions.object.clone(),
+                ..Conditions::default()
+            };
         let leaves_marker = version.is_none() && bucket.has_versions();
-        let kind = if leaves_marker { EventKind::MarkerCreated } else { EventKind::Deleted };
+        let kind = if leaves_marker {
+            EventKind::MarkerCreated
+        } else {
+            EventKind::Deleted
+        };
         let notice = bucket.notification(kind, &key, deleted_ms);
         // The plain command suffices in unversioned buckets, and every level supports it.
         if notice.is_none()
@@ -44,7 +63,11 @@ impl Deletion {
             && is_plain
             && !matches!(version, Some(VersionRef::Id(_)))
         {
-            return IndexCommand::DeleteObject { bucket: bucket.id, key, precondition: conditions.object };
+            return IndexCommand::DeleteObject {
+                bucket: bucket.id,
+                key,
+                precondition: conditions.object,
+            };
         }
         let marker = NewVersion {
             versioning: bucket.settings.versioning,
@@ -68,7 +91,8 @@ impl Deletion {
 /// The result of a deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Deleted {
-    /// Id of the new delete marker or of the deleted version. `None` if the bucket is unversioned or nothing was deleted.
+    /// Id of the new delete marker or of the deleted version. `None` if the bucket is unversioned
+    /// or nothing was deleted.
     pub version_id: Option<VersionId>,
     /// Whether `version_id` refers to a delete marker.
     pub is_marker: bool,
@@ -81,10 +105,19 @@ pub async fn one(
     deletion: &Deletion,
 ) -> Result<Deleted, OpError> {
     let deleted_ms = now_ms();
-    let access =
-        reading::with_conditional_access(backend, access, &deletion.key, &deletion.conditions.object).await?;
-    let (access, bypass_governance) = with_governance_bypass(backend, &access, deletion.bypass_governance);
-    let deletion = Deletion { bypass_governance, ..deletion.clone() };
+    let access = reading::with_conditional_access(
+        backend,
+        access,
+        &deletion.key,
+        &deletion.conditions.object,
+    )
+    .await?;
+    let (access, bypass_governance) =
+        with_governance_bypass(backend, &access, deletion.bypass_governance);
+    let deletion = Deletion {
+        bypass_governance,
+        ..deletion.clone()
+    };
     // Taken from the bucket state against which the command was last authorized.
     let has_versions = AtomicBool::new(false);
     let command = |bucket: &OpenBucket, _: CommandId| {
@@ -98,9 +131,10 @@ pub async fn one(
         done = backend.commit(&access, &deletion.key, &command).await;
     }
     match done? {
-        IndexDone::VersionDeleted { id, is_marker } => {
-            Ok(Deleted { version_id: id.filter(|_| has_versions.into_inner()), is_marker })
-        }
+        IndexDone::VersionDeleted { id, is_marker } => Ok(Deleted {
+            version_id: id.filter(|_| has_versions.into_inner()),
+            is_marker,
+        }),
         _ => Ok(Deleted::default()),
     }
 }
@@ -112,13 +146,15 @@ pub async fn many(
     deletions: Vec<Deletion>,
 ) -> Vec<Result<Deleted, OpError>> {
     let deletes = deletions.into_iter().map(|deletion| {
-        let actions = actions::for_operation("DeleteObject", deletion.version.is_some()).unwrap_or_default();
+        let actions =
+            actions::for_operation("DeleteObject", deletion.version.is_some()).unwrap_or_default();
         let version = deletion.version.map(|version| match version {
             VersionRef::Null => "null".to_owned(),
             VersionRef::Id(id) => id.to_string(),
         });
-        let access =
-            access.logged_separately(version.as_deref()).for_actions(actions, Some(deletion.key.as_str()));
+        let access = access
+            .logged_separately(version.as_deref())
+            .for_actions(actions, Some(deletion.key.as_str()));
         let condition_values = [
             condition_keys::from_version(version.as_deref()),
             condition_keys::from_precondition(&deletion.conditions.object),
@@ -132,5 +168,8 @@ pub async fn many(
             outcome
         }
     });
-    futures::stream::iter(deletes).buffered(CONCURRENT_DELETES_MAX).collect().await
+    futures::stream::iter(deletes)
+        .buffered(CONCURRENT_DELETES_MAX)
+        .collect()
+        .await
 }

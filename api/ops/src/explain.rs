@@ -1,4 +1,5 @@
-//! Explains whether a user may perform an action, and which statement decides. Uses the same code path as real requests.
+//! Explains whether a user may perform an action, and which statement decides. Uses the same code
+//! path as real requests.
 
 use crate::requester::{RequestContext, Requester, Verdict, directory};
 use crate::transfer::{AccessError, Authorise as _};
@@ -27,7 +28,8 @@ pub struct ExplainQuery {
     pub action: String,
     /// Such as `arn:aws:s3:::bucket/key`; `*` if the action has no specific resource.
     pub resource: String,
-    /// The request's condition keys. The time is always the current one, and the source address defaults to 127.0.0.1.
+    /// The request's condition keys. The time is always the current one, and the source address
+    /// defaults to 127.0.0.1.
     pub context: Vec<(String, String)>,
 }
 
@@ -42,59 +44,86 @@ fn explain_error(text: impl Into<String>) -> ExplainError {
 
 /// Rejects malformed and reserved condition keys.
 pub fn check_key(key: &str) -> Result<(), ExplainError> {
-    if RESERVED_KEYS.iter().any(|reserved| reserved.eq_ignore_ascii_case(key)) {
-        return Err(explain_error("the time cannot be set; the current time is always used"));
+    if RESERVED_KEYS
+        .iter()
+        .any(|reserved| reserved.eq_ignore_ascii_case(key))
+    {
+        return Err(explain_error(
+            "the time cannot be set; the current time is always used",
+        ));
     }
     if key.contains(':') {
         return Ok(());
     }
-    Err(explain_error(format!("expected a condition key and a value, such as {SOURCE_IP}=10.0.0.1")))
+    Err(explain_error(format!(
+        "expected a condition key and a value, such as {SOURCE_IP}=10.0.0.1"
+    )))
 }
 
 /// Evaluates the query against one configuration snapshot.
 pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, ExplainError> {
-    query.context.iter().try_for_each(|(key, _)| check_key(key))?;
+    query
+        .context
+        .iter()
+        .try_for_each(|(key, _)| check_key(key))?;
     let user = credentials(config, &query.user)?;
     let requester = Requester::new(&user.access_key, &user.secret_key);
     if !query.action.to_ascii_lowercase().starts_with("s3:") {
         return explain_without_bucket(config, &requester, query);
     }
-    let (addresses, facts): (Vec<_>, Vec<_>) =
-        query.context.iter().cloned().partition(|(key, _)| key.eq_ignore_ascii_case(SOURCE_IP));
+    let (addresses, facts): (Vec<_>, Vec<_>) = query
+        .context
+        .iter()
+        .cloned()
+        .partition(|(key, _)| key.eq_ignore_ascii_case(SOURCE_IP));
     let address = match addresses.last() {
-        Some((_, address)) => {
-            address.parse().map_err(|_| explain_error(format!("invalid IP address {address}")))?
-        }
+        Some((_, address)) => address
+            .parse()
+            .map_err(|_| explain_error(format!("invalid IP address {address}")))?,
         None => IpAddr::V4(Ipv4Addr::LOCALHOST),
     };
     let request_context = RequestContext::new(Some(address), "explain");
     let requester = requester.with_request_context(Some(&request_context));
-    let result = match query.resource.strip_prefix("arn:aws:s3:::").filter(|path| *path != "*") {
+    let result = match query
+        .resource
+        .strip_prefix("arn:aws:s3:::")
+        .filter(|path| *path != "*")
+    {
         Some(path) => {
-            let (bucket, key) =
-                path.split_once('/').map_or((path, None), |(bucket, key)| (bucket, Some(key)));
+            let (bucket, key) = path
+                .split_once('/')
+                .map_or((path, None), |(bucket, key)| (bucket, Some(key)));
             let bucket = BucketName::new(bucket)
                 .map_err(|error| explain_error(format!("invalid bucket name {bucket}: {error}")))?;
             let action = intern_action(&query.action)
                 .ok_or_else(|| explain_error(format!("invalid action name {}", query.action)))?;
-            let access =
-                requester.access_request(bucket, None).for_actions(&[action], key).with_condition_keys(facts);
-            access.with_object(Some(Attributes::default())).check(config).map(drop)
+            let access = requester
+                .access_request(bucket, None)
+                .for_actions(&[action], key)
+                .with_condition_keys(facts);
+            access
+                .with_object(Some(Attributes::default()))
+                .check(config)
+                .map(drop)
         }
-        None => requester.authorise(config, &query.action, &query.resource).map(drop),
+        None => requester
+            .authorise(config, &query.action, &query.resource)
+            .map(drop),
     };
     match (request_context.verdict(), result) {
         (Some(verdict), _) => Ok(verdict),
         (None, Err(AccessError::NoSuchBucket)) => {
             Err(explain_error(format!("no such bucket: {}", query.resource)))
         }
-        (None, _) => {
-            Err(explain_error(format!("{} is denied everything: its policies cannot be parsed", query.user)))
-        }
+        (None, _) => Err(explain_error(format!(
+            "{} is denied everything: its policies cannot be parsed",
+            query.user
+        ))),
     }
 }
 
-/// Interns an action name, since authorization needs a `&'static str`. Each name is leaked once, and their number and length are bounded.
+/// Interns an action name, since authorization needs a `&'static str`. Each name is leaked once,
+/// and their number and length are bounded.
 fn intern_action(action: &str) -> Option<&'static str> {
     static INTERNED: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
     let mut known = INTERNED.lock();
@@ -109,17 +138,21 @@ fn intern_action(action: &str) -> Option<&'static str> {
     Some(interned)
 }
 
-/// Evaluates an action that involves no bucket, such as an IAM action. Only the identity's policies apply.
+/// Evaluates an action that involves no bucket, such as an IAM action. Only the identity's policies
+/// apply.
 fn explain_without_bucket(
     config: &Config,
     requester: &Requester,
     query: &ExplainQuery,
 ) -> Result<Verdict, ExplainError> {
     let identity = requester.identity(config);
-    let identity =
-        identity.map_err(|_| explain_error(format!("the policies of {} cannot be parsed", query.user)))?;
+    let identity = identity
+        .map_err(|_| explain_error(format!("the policies of {} cannot be parsed", query.user)))?;
     let mut context = Context::default();
-    query.context.iter().for_each(|(key, value)| context.add(key, value.clone()));
+    query
+        .context
+        .iter()
+        .for_each(|(key, value)| context.add(key, value.clone()));
     let rules = ApplicablePolicies {
         identity: &identity.policies,
         boundary: identity.boundary.as_deref(),
@@ -128,9 +161,22 @@ fn explain_without_bucket(
     };
     let (action, resource) = (query.action.as_str(), query.resource.as_str());
     let principal = &identity.principal;
-    let decision = decide(&rules, &Request { principal, action, resource, context: &context });
+    let decision = decide(
+        &rules,
+        &Request {
+            principal,
+            action,
+            resource,
+            context: &context,
+        },
+    );
     let principal = principal.arn.clone();
-    Ok(Verdict { principal, action: action.to_owned(), resource: resource.to_owned(), decision })
+    Ok(Verdict {
+        principal,
+        action: action.to_owned(),
+        resource: resource.to_owned(),
+        decision,
+    })
 }
 
 /// Returns the enabled access key `name`, or an enabled key of the user with that name.
@@ -142,11 +188,18 @@ fn credentials<'a>(config: &'a Config, name: &str) -> Result<&'a User, ExplainEr
     }
     let directory = directory(config);
     let Ok(user) = directory.user(name) else {
-        return Err(explain_error(format!("no user has the name or access key {name}")));
+        return Err(explain_error(format!(
+            "no user has the name or access key {name}"
+        )));
     };
-    let mut keys = directory.keys_of(user).filter_map(|key| config.users.get(key.access_key));
-    keys.find(is_enabled)
-        .ok_or_else(|| explain_error(format!("{name} has no enabled access key, so it cannot make requests")))
+    let mut keys = directory
+        .keys_of(user)
+        .filter_map(|key| config.users.get(key.access_key));
+    keys.find(is_enabled).ok_or_else(|| {
+        explain_error(format!(
+            "{name} has no enabled access key, so it cannot make requests"
+        ))
+    })
 }
 
 #[cfg(test)]
@@ -173,7 +226,10 @@ mod tests {
         let verdict = explain(&config, &query("ROOT", "tenfour:GetCluster")).unwrap();
         assert!(verdict.decision.is_allowed && verdict.action == "tenfour:GetCluster");
         let error = explain(&config, &query("carol", "s3:GetObject")).unwrap_err();
-        assert_eq!(error.to_string(), "no user has the name or access key carol");
+        assert_eq!(
+            error.to_string(),
+            "no user has the name or access key carol"
+        );
         let timed = ExplainQuery {
             context: vec![("aws:CurrentTime".into(), "x".into())],
             ..query("ROOT", "s3:GetObject")
@@ -186,8 +242,10 @@ mod tests {
 
     #[test]
     fn action_names_are_interned_and_bounded() {
-        let (first, second) =
-            (intern_action("s3:GetObject").unwrap(), intern_action("s3:GetObject").unwrap());
+        let (first, second) = (
+            intern_action("s3:GetObject").unwrap(),
+            intern_action("s3:GetObject").unwrap(),
+        );
         assert!(std::ptr::eq(first, second));
         assert_eq!(intern_action(&"x".repeat(ACTION_BYTES_MAX + 1)), None);
     }

@@ -16,7 +16,8 @@ const STANDARD: [&str; 6] = [
 ];
 /// Prefix of user metadata headers.
 pub const USER_PREFIX: &str = "x-amz-meta-";
-/// Maximum total size of user metadata in bytes, counting values and names without the prefix (the S3 limit).
+/// Maximum total size of user metadata in bytes, counting values and names without the prefix (the
+/// S3 limit).
 const USER_BYTES_MAX: usize = 2 << 10;
 
 /// Whether the lower-case header `name` is stored, as a header or as an attribute.
@@ -26,16 +27,21 @@ pub fn is_stored(name: &str) -> bool {
 
 /// Rejects oversized headers and invalid attributes.
 pub fn check_size(headers: &Headers) -> Result<(), Rejection> {
-    let user = headers.0.iter().filter_map(|(name, value)| Some((name.strip_prefix(USER_PREFIX)?, value)));
+    let user = headers
+        .0
+        .iter()
+        .filter_map(|(name, value)| Some((name.strip_prefix(USER_PREFIX)?, value)));
     let user_bytes: usize = user.map(|(name, value)| name.len() + value.len()).sum();
     if user_bytes > USER_BYTES_MAX {
         let text = format!(
-            "Your metadata headers exceed the maximum allowed metadata size of {USER_BYTES_MAX} bytes."
+            "Your metadata headers exceed the maximum allowed metadata size of {USER_BYTES_MAX} \
+             bytes."
         );
         return Err(Rejection::new("MetadataTooLarge", text));
     }
     if headers.bytes() > HEADERS_BYTES_MAX {
-        let text = format!("The headers to be stored with the object exceed {HEADERS_BYTES_MAX} bytes.");
+        let text =
+            format!("The headers to be stored with the object exceed {HEADERS_BYTES_MAX} bytes.");
         return Err(Rejection::new("MetadataTooLarge", text));
     }
     attributes::check(headers).map(drop)

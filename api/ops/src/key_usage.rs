@@ -1,6 +1,8 @@
 //! Records when each access key was last used, and for which service.
 //!
-//! A gateway records a key at most every 15 minutes, which limits the precision. The record is an empty object named after the key, in a bucket that clients cannot address. It lives in an index group like any object, so group 0, whose changes all gateways follow, is not involved.
+//! A gateway records a key at most every 15 minutes, which limits the precision. The record is an
+//! empty object named after the key, in a bucket that clients cannot address. It lives in an index
+//! group like any object, so group 0, whose changes all gateways follow, is not involved.
 
 use crate::requester::Requester;
 use crate::transfer::{AccessError, Authorise, OpenBucket};
@@ -12,7 +14,9 @@ use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::{
     Bucket, BucketState, Config, IndexCommand, IndexQuery, IndexResponse, Precondition,
 };
-use tenfour_types::{Body, BucketId, BucketName, CommandId, ETag, Headers, Manifest, ObjectKey, Scaled as _};
+use tenfour_types::{
+    Body, BucketId, BucketName, CommandId, ETag, Headers, Manifest, ObjectKey, Scaled as _,
+};
 use tokio::sync::Semaphore;
 
 /// The internal bucket for usage records. Ids of client buckets start at 1.
@@ -23,11 +27,15 @@ const RECORD_INTERVAL: Duration = Duration::from_mins(15);
 const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 /// Maximum number of concurrent writes.
 const CONCURRENT_WRITES_MAX: usize = 4;
-/// Maximum number of keys tracked. The map is cleared when it is full, so all keys are recorded again.
+/// Maximum number of keys tracked. The map is cleared when it is full, so all keys are recorded
+/// again.
 const KEYS_MAX: usize = 100_000;
 /// MD5 of nothing.
 const EMPTY_ETAG: ETag = ETag {
-    md5: [0xd4, 0x1d, 0x8c, 0xd9, 0x8f, 0x00, 0xb2, 0x04, 0xe9, 0x80, 0x09, 0x98, 0xec, 0xf8, 0x42, 0x7e],
+    md5: [
+        0xd4, 0x1d, 0x8c, 0xd9, 0x8f, 0x00, 0xb2, 0x04, 0xe9, 0x80, 0x09, 0x98, 0xec, 0xf8, 0x42,
+        0x7e,
+    ],
     parts: None,
 };
 const SERVICE: &str = "service";
@@ -57,7 +65,12 @@ pub struct KeyUsageRecorder {
 impl KeyUsageRecorder {
     pub fn new(backend: Arc<dyn Backend>, region: &str) -> Self {
         let permits = Arc::new(Semaphore::new(CONCURRENT_WRITES_MAX));
-        Self { backend, region: region.into(), next_write: Arc::default(), permits }
+        Self {
+            backend,
+            region: region.into(),
+            next_write: Arc::default(),
+            permits,
+        }
     }
 
     pub fn backend(&self) -> &Arc<dyn Backend> {
@@ -71,7 +84,9 @@ impl KeyUsageRecorder {
         }
         let now = Instant::now();
         let is_recorded = |next_write: &HashMap<String, Instant>| {
-            next_write.get(&requester.access_key).is_some_and(|next_write| *next_write > now)
+            next_write
+                .get(&requester.access_key)
+                .is_some_and(|next_write| *next_write > now)
         };
         if is_recorded(&self.next_write.read()) {
             return;
@@ -92,8 +107,12 @@ impl KeyUsageRecorder {
 
     async fn persist(&self, access_key: String, service: &str) {
         let at_ms = now_ms();
-        let Ok(_permit) = self.permits.acquire().await else { return };
-        let Ok(key) = ObjectKey::new(&access_key) else { return };
+        let Ok(_permit) = self.permits.acquire().await else {
+            return;
+        };
+        let Ok(key) = ObjectKey::new(&access_key) else {
+            return;
+        };
         let command = |bucket: &OpenBucket, version: CommandId| {
             let headers = [(SERVICE, service), (REGION, &*self.region)];
             let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -107,33 +126,67 @@ impl KeyUsageRecorder {
                 body: Body::Extents(Vec::new()),
             };
             let (bucket, key, precondition) = (bucket.id, key.clone(), Precondition::None);
-            IndexCommand::PutObject { bucket, key, precondition, manifest, stripes: Vec::new() }
+            IndexCommand::PutObject {
+                bucket,
+                key,
+                precondition,
+                manifest,
+                stripes: Vec::new(),
+            }
         };
-        if let Err(error) = self.backend.commit(&KeyUsageAuthoriser, &key, &command).await {
+        if let Err(error) = self
+            .backend
+            .commit(&KeyUsageAuthoriser, &key, &command)
+            .await
+        {
             tracing::debug!(%error, "failed to record the last use of an access key; will retry");
-            self.next_write.write().insert(access_key, Instant::now() + RETRY_INTERVAL.scaled());
+            self.next_write
+                .write()
+                .insert(access_key, Instant::now() + RETRY_INTERVAL.scaled());
         }
     }
 }
 
 /// Returns the last recorded use of a key, or `None` if there is none.
 pub async fn last_use(backend: &dyn Backend, access_key: &str) -> Result<Option<LastUse>, OpError> {
-    let Ok(key) = ObjectKey::new(access_key) else { return Ok(None) };
-    let response =
-        backend.query(&KeyUsageAuthoriser, IndexGroup::ForKey(&key), &|_| last_use_query(&key)).await?;
+    let Ok(key) = ObjectKey::new(access_key) else {
+        return Ok(None);
+    };
+    let response = backend
+        .query(&KeyUsageAuthoriser, IndexGroup::ForKey(&key), &|_| {
+            last_use_query(&key)
+        })
+        .await?;
     Ok(parse_last_use(response))
 }
 
 /// Builds the query for a key's record in [`BUCKET`].
 pub fn last_use_query(key: &ObjectKey) -> IndexQuery {
-    IndexQuery::Object { bucket: BUCKET, key: key.clone(), range: None }
+    IndexQuery::Object {
+        bucket: BUCKET,
+        key: key.clone(),
+        range: None,
+    }
 }
 
 /// Parses the response to `last_use_query`.
 pub fn parse_last_use(response: IndexResponse) -> Option<LastUse> {
-    let IndexResponse::Object(Some(known)) = response else { return None };
-    let text = |name| known.manifest.headers.get(name).unwrap_or_default().to_owned();
-    Some(LastUse { at_ms: known.manifest.modified_ms, service: text(SERVICE), region: text(REGION) })
+    let IndexResponse::Object(Some(known)) = response else {
+        return None;
+    };
+    let text = |name| {
+        known
+            .manifest
+            .headers
+            .get(name)
+            .unwrap_or_default()
+            .to_owned()
+    };
+    Some(LastUse {
+        at_ms: known.manifest.modified_ms,
+        service: text(SERVICE),
+        region: text(REGION),
+    })
 }
 
 /// Grants access to the internal usage bucket only.
@@ -142,6 +195,12 @@ struct KeyUsageAuthoriser;
 impl Authorise for KeyUsageAuthoriser {
     fn check(&self, _: &Config) -> Result<Bucket, AccessError> {
         let name = BucketName::new("access-keys").map_err(|_| AccessError::NoSuchBucket)?;
-        Ok(Bucket { id: BUCKET, name, owner: String::new(), created_ms: 0, state: BucketState::Open })
+        Ok(Bucket {
+            id: BUCKET,
+            name,
+            owner: String::new(),
+            created_ms: 0,
+            state: BucketState::Open,
+        })
     }
 }

@@ -1,11 +1,13 @@
-//! S3 operations, independent of the protocol that carries them: authorization, buckets, listings, copies and multipart uploads, and the
-//! [`audit`] log, [`counters`] and [`trace`]s that all front ends share.
+//! S3 operations, independent of the protocol that carries them: authorization, buckets, listings,
+//! copies and multipart uploads, and the [`audit`] log, [`counters`] and [`trace`]s that all front
+//! ends share.
 //!
-//! Start with [`Backend`], the interface between the front ends and the data path, and with [`transfer`], the types that cross it.
-//! [`requester`] authorizes requests.
+//! Start with [`Backend`], the interface between the front ends and the data path, and with
+//! [`transfer`], the types that cross it. [`requester`] authorizes requests.
 //!
-//! Invariant: nothing is answered by a version of buckets and users that is older than the answer's own: every command and
-//! query is authorised again when a newer version turns up ([`Backend`] does so for what goes to the index groups).
+//! Invariant: nothing is answered by a version of buckets and users that is older than the answer's
+//! own: every command and query is authorised again when a newer version turns up ([`Backend`] does
+//! so for what goes to the index groups).
 
 pub mod acls;
 pub mod actions;
@@ -48,8 +50,8 @@ pub use not_ready::NotReady;
 
 use crate::counters::Counters;
 use crate::transfer::{
-    AccessError, Authorise, Destination, OpenBucket, OpenObject, ReadError, ReadRange, Source, Stored,
-    WriteError,
+    AccessError, Authorise, Destination, OpenBucket, OpenObject, ReadError, ReadRange, Source,
+    Stored, WriteError,
 };
 use encryption::EncryptionRules;
 use std::sync::Arc;
@@ -57,16 +59,16 @@ use std::time::Duration;
 use tenfour_kms::{KeyError, KeyManager};
 use tenfour_metadata_client::api::index::{IndexDone, VersionPage, VersionsRequest};
 use tenfour_metadata_client::api::{
-    ClusterCommand, ClusterRejection, Config, IndexCommand, IndexQuery, IndexRejection, IndexResponse,
-    ListPage, ListRequest,
+    ClusterCommand, ClusterRejection, Config, IndexCommand, IndexQuery, IndexRejection,
+    IndexResponse, ListPage, ListRequest,
 };
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_outbound::events::EventTargets;
 use tenfour_types::{CommandId, ConfigVersion, Level, MetaGroupId, ObjectKey, VersionRef};
 use thiserror::Error;
 
-/// What the operations stand on: the pipelines and the metadata service. `tenfour_gateway::Gateway` is one; a reference model in
-/// the tests is another.
+/// What the operations stand on: the pipelines and the metadata service. `tenfour_gateway::Gateway`
+/// is one; a reference model in the tests is another.
 #[async_trait::async_trait]
 pub trait Backend: Send + Sync + 'static {
     /// Free pipeline memory in bytes. It is queried at startup, when all of it is free.
@@ -105,7 +107,8 @@ pub trait Backend: Send + Sync + 'static {
     fn config(&self) -> Arc<Config>;
     /// Fetches the latest configuration with a linearizable read.
     async fn refresh_config(&self) -> Result<Arc<Config>, OpError>;
-    /// Rejects a new object under `key` if it would exceed an object quota. Its bytes were counted as they were uploaded.
+    /// Rejects a new object under `key` if it would exceed an object quota. Its bytes were counted
+    /// as they were uploaded.
     async fn admit_completion(
         &self,
         _authoriser: &dyn Authorise,
@@ -113,8 +116,14 @@ pub trait Backend: Send + Sync + 'static {
     ) -> Result<(), WriteError> {
         Ok(())
     }
-    /// Waits briefly for the cluster time in the metadata group of `key` to reach `at_ms`. Returns whether it did.
-    async fn wait_for_time(&self, _authoriser: &dyn Authorise, _key: &ObjectKey, _at_ms: u64) -> bool {
+    /// Waits briefly for the cluster time in the metadata group of `key` to reach `at_ms`. Returns
+    /// whether it did.
+    async fn wait_for_time(
+        &self,
+        _authoriser: &dyn Authorise,
+        _key: &ObjectKey,
+        _at_ms: u64,
+    ) -> bool {
         false
     }
     /// Stores an object or a part.
@@ -132,24 +141,30 @@ pub trait Backend: Send + Sync + 'static {
         version: Option<VersionRef>,
         requested: ReadRange,
     ) -> Result<OpenObject, ReadError>;
-    /// Commits one command to a key's index group. If the authorization turns out to be stale, `command` is called again with a new id.
+    /// Commits one command to a key's index group. If the authorization turns out to be stale,
+    /// `command` is called again with a new id.
     async fn commit(
         &self,
         authoriser: &dyn Authorise,
         key: &ObjectKey,
         command: &MakeCommand<'_>,
     ) -> Result<IndexDone, OpError>;
-    /// Queries an index group. The request is authorized by a configuration at least as new as the group's.
+    /// Queries an index group. The request is authorized by a configuration at least as new as the
+    /// group's.
     async fn query(
         &self,
         authoriser: &dyn Authorise,
         group: IndexGroup<'_>,
         query: &MakeQuery<'_>,
     ) -> Result<IndexResponse, OpError>;
-    /// Returns one page of a listing across all groups, and the newest configuration version that they had seen.
+    /// Returns one page of a listing across all groups, and the newest configuration version that
+    /// they had seen.
     async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), OpError>;
     /// Like `list`, for object versions.
-    async fn list_versions(&self, request: VersionsRequest) -> Result<(ConfigVersion, VersionPage), OpError>;
+    async fn list_versions(
+        &self,
+        request: VersionsRequest,
+    ) -> Result<(ConfigVersion, VersionPage), OpError>;
     /// Commits a command to group 0, and returns once all groups have committed its fences.
     async fn cluster(
         &self,
@@ -280,7 +295,10 @@ impl OpError {
             Self::Metadata(_) | Self::OutcomeUnknown | Self::BucketClosing => true,
             Self::Key(error) => matches!(error, KeyError::Unavailable(_)),
             Self::Read(error) => {
-                matches!(error, ReadError::Unavailable(_) | ReadError::Overloaded | ReadError::Metadata(_))
+                matches!(
+                    error,
+                    ReadError::Unavailable(_) | ReadError::Overloaded | ReadError::Metadata(_)
+                )
             }
             Self::Write(error) => matches!(
                 error,
@@ -299,8 +317,11 @@ impl OpError {
     }
 }
 
-/// Returns the local wall-clock time in milliseconds since the Unix epoch, as used for listings and `Last-Modified`.
+/// Returns the local wall-clock time in milliseconds since the Unix epoch, as used for listings and
+/// `Last-Modified`.
 pub fn now_ms() -> u64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+    let since = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

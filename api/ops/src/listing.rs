@@ -34,10 +34,23 @@ pub async fn page(
     access: &AccessRequest,
     page: &PageRequest,
 ) -> Result<ListPage, OpError> {
-    let limit = page.limit.min(u32::try_from(LIST_KEYS_MAX).unwrap_or(u32::MAX));
+    let limit = page
+        .limit
+        .min(u32::try_from(LIST_KEYS_MAX).unwrap_or(u32::MAX));
     let list = |bucket| {
-        let PageRequest { prefix, delimiter, after, .. } = page.clone();
-        backend.list(ListRequest { bucket, prefix, delimiter, after, limit })
+        let PageRequest {
+            prefix,
+            delimiter,
+            after,
+            ..
+        } = page.clone();
+        backend.list(ListRequest {
+            bucket,
+            prefix,
+            delimiter,
+            after,
+            limit,
+        })
     };
     list_authorised(backend, access, limit, list).await
 }
@@ -49,11 +62,22 @@ pub async fn versions(
     page: &PageRequest,
     after: Option<(String, Option<VersionRef>)>,
 ) -> Result<VersionPage, OpError> {
-    let limit = page.limit.min(u32::try_from(LIST_KEYS_MAX).unwrap_or(u32::MAX));
+    let limit = page
+        .limit
+        .min(u32::try_from(LIST_KEYS_MAX).unwrap_or(u32::MAX));
     let list = |bucket| {
-        let PageRequest { prefix, delimiter, .. } = page.clone();
+        let PageRequest {
+            prefix, delimiter, ..
+        } = page.clone();
         let after = after.clone();
-        let request = VersionsRequest { bucket, prefix, delimiter, after, limit, with_tags: false };
+        let request = VersionsRequest {
+            bucket,
+            prefix,
+            delimiter,
+            after,
+            limit,
+            with_tags: false,
+        };
         backend.list_versions(request)
     };
     list_authorised(backend, access, limit, list).await

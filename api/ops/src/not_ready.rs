@@ -2,7 +2,8 @@
 
 use tenfour_types::MetaGroupId;
 
-/// Why a gateway cannot serve requests. Anonymous clients see the message, so it names no addresses.
+/// Why a gateway cannot serve requests. Anonymous clients see the message, so it names no
+/// addresses.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotReady {
     /// It is shutting down.

@@ -94,7 +94,8 @@ pub enum RuleError {
     Event,
     /// Two rules can match the same change.
     #[error(
-        "Configuration is ambiguously defined. Cannot have overlapping suffixes in two rules if the prefixes are overlapping for the same event type."
+        "Configuration is ambiguously defined. Cannot have overlapping suffixes in two rules if \
+         the prefixes are overlapping for the same event type."
     )]
     Overlap,
     #[error("Same ID used for multiple configurations. IDs must be unique")]
@@ -107,7 +108,8 @@ pub enum RuleError {
     TooMany,
 }
 
-/// Returns a target's ARN. It has the form of a queue ARN, the kind of target for which S3 accepts any name.
+/// Returns a target's ARN. It has the form of a queue ARN, the kind of target for which S3 accepts
+/// any name.
 pub fn arn(target: &str, kind: &str) -> String {
     format!("arn:tenfour:sqs::{target}:{kind}")
 }
@@ -136,13 +138,21 @@ impl NotificationRules {
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// Returns the rule that matches a change. If no decoded filter matches, filters are compared literally, so that rules such as `c++/` that were written without encoding do not lose their events.
+    /// Returns the rule that matches a change. If no decoded filter matches, filters are compared
+    /// literally, so that rules such as `c++/` that were written without encoding do not lose their
+    /// events.
     pub fn find(&self, kind: EventKind, key: &ObjectKey) -> Option<&Rule> {
-        let matches =
-            |prefix: &str, suffix: &str| key.as_str().starts_with(prefix) && key.as_str().ends_with(suffix);
-        let mut rules =
-            self.0.iter().filter(|rule| rule.events.iter().any(|event| events_overlap(event, name(kind))));
-        let decoded = rules.clone().find(|rule| matches(&decode(rule.prefix()), &decode(rule.suffix())));
+        let matches = |prefix: &str, suffix: &str| {
+            key.as_str().starts_with(prefix) && key.as_str().ends_with(suffix)
+        };
+        let mut rules = self.0.iter().filter(|rule| {
+            rule.events
+                .iter()
+                .any(|event| events_overlap(event, name(kind)))
+        });
+        let decoded = rules
+            .clone()
+            .find(|rule| matches(&decode(rule.prefix()), &decode(rule.suffix())));
         decoded.or_else(|| rules.find(|rule| matches(rule.prefix(), rule.suffix())))
     }
 
@@ -176,7 +186,12 @@ impl Rule {
     }
 
     fn check(&self) -> Result<(), RuleError> {
-        if self.events.is_empty() || !self.events.iter().all(|event| KNOWN_EVENTS.contains(&event.as_str())) {
+        if self.events.is_empty()
+            || !self
+                .events
+                .iter()
+                .all(|event| KNOWN_EVENTS.contains(&event.as_str()))
+        {
             return Err(RuleError::Event);
         }
         if self.id.chars().count() > ID_MAX {
@@ -191,21 +206,31 @@ impl Rule {
     fn overlaps(&self, other: &Self) -> bool {
         let starts = |a: &str, b: &str| a.starts_with(b) || b.starts_with(a);
         let ends = |a: &str, b: &str| a.ends_with(b) || b.ends_with(a);
-        self.events.iter().any(|event| other.events.iter().any(|another| events_overlap(event, another)))
-            && starts(&decode(self.prefix()), &decode(other.prefix()))
+        self.events.iter().any(|event| {
+            other
+                .events
+                .iter()
+                .any(|another| events_overlap(event, another))
+        }) && starts(&decode(self.prefix()), &decode(other.prefix()))
             && ends(&decode(self.suffix()), &decode(other.suffix()))
     }
 }
 
-/// Decodes a filter. S3 expects filters encoded like the keys in events, with `+` for a space. Invalid encodings such as `100%` are taken literally.
+/// Decodes a filter. S3 expects filters encoded like the keys in events, with `+` for a space.
+/// Invalid encodings such as `100%` are taken literally.
 fn decode(filter: &str) -> Cow<'_, str> {
-    let decoded = filter.contains(['%', '+']).then(|| percent_decode(filter, true));
+    let decoded = filter
+        .contains(['%', '+'])
+        .then(|| percent_decode(filter, true));
     decoded.flatten().map_or(Cow::Borrowed(filter), Cow::Owned)
 }
 
 /// Whether some event matches both names.
 fn events_overlap(one: &str, other: &str) -> bool {
-    let covers = |all: &str, name: &str| all.strip_suffix('*').is_some_and(|kind| name.starts_with(kind));
+    let covers = |all: &str, name: &str| {
+        all.strip_suffix('*')
+            .is_some_and(|kind| name.starts_with(kind))
+    };
     one == other || covers(one, other) || covers(other, one)
 }
 
@@ -257,10 +282,19 @@ mod tests {
             check_pair(rule("1", &created, "", ".jpg"), rule("2", &put, "a", "pg")),
             Err(RuleError::Overlap)
         );
-        assert_eq!(check_pair(rule("1", &created, "a/", ""), rule("2", &put, "b/", "")), Ok(()));
-        assert_eq!(check_pair(rule("1", &created, "", ".jpg"), rule("2", &put, "", ".png")), Ok(()));
         assert_eq!(
-            check_pair(rule("1", &put, "", ""), rule("2", &["s3:ObjectCreated:Copy"], "", "")),
+            check_pair(rule("1", &created, "a/", ""), rule("2", &put, "b/", "")),
+            Ok(())
+        );
+        assert_eq!(
+            check_pair(rule("1", &created, "", ".jpg"), rule("2", &put, "", ".png")),
+            Ok(())
+        );
+        assert_eq!(
+            check_pair(
+                rule("1", &put, "", ""),
+                rule("2", &["s3:ObjectCreated:Copy"], "", "")
+            ),
             Ok(())
         );
         assert_eq!(
@@ -271,20 +305,34 @@ mod tests {
             NotificationRules(vec![rule("1", &["s3:ObjectMade:*"], "", "")]).check(),
             Err(RuleError::Event)
         );
-        assert_eq!(NotificationRules(vec![rule("1", &[], "", "")]).check(), Err(RuleError::Event));
+        assert_eq!(
+            NotificationRules(vec![rule("1", &[], "", "")]).check(),
+            Err(RuleError::Event)
+        );
         let long = "a".repeat(1025);
         assert_eq!(
             NotificationRules(vec![rule("1", &created, &long, "")]).check(),
             Err(RuleError::LongFilter)
         );
-        assert_eq!(NotificationRules(vec![rule(&long, &created, "", "")]).check(), Err(RuleError::LongId));
+        assert_eq!(
+            NotificationRules(vec![rule(&long, &created, "", "")]).check(),
+            Err(RuleError::LongId)
+        );
     }
 
     #[test]
     fn targets_use_queue_arns() {
         assert_eq!(parse_arn(&arn("audit", "nats")), Some(("audit", "nats")));
-        assert_eq!(parse_arn("arn:tenfour:sqs:us-east-1:audit:webhook"), Some(("audit", "webhook")));
-        for other in ["arn:aws:sqs:us-east-1:123:queue", "arn:tenfour:sqs::audit", "audit", ""] {
+        assert_eq!(
+            parse_arn("arn:tenfour:sqs:us-east-1:audit:webhook"),
+            Some(("audit", "webhook"))
+        );
+        for other in [
+            "arn:aws:sqs:us-east-1:123:queue",
+            "arn:tenfour:sqs::audit",
+            "audit",
+            "",
+        ] {
             assert_eq!(parse_arn(other), None, "{other}");
         }
     }

@@ -1,4 +1,5 @@
-//! Protection against slow clients: an idle timeout, a minimum transfer rate, and eviction while others wait for resources.
+//! Protection against slow clients: an idle timeout, a minimum transfer rate, and eviction while
+//! others wait for resources.
 //!
 //! Only time spent waiting for the client counts, not time spent waiting for storage.
 
@@ -18,7 +19,8 @@ const RATE_MIN: u64 = 64 << 10;
 /// More lenient limits for object data, which may share a slow link with other transfers.
 const OBJECT_WINDOW: Duration = Duration::from_secs(60);
 const OBJECT_RATE_MIN: u64 = 1 << 10;
-/// During a shortage, this is both the idle timeout and the waiting time after which the minimum rate applies.
+/// During a shortage, this is both the idle timeout and the waiting time after which the minimum
+/// rate applies.
 const SHORTAGE_GRACE: Duration = Duration::from_secs(2);
 /// Interval between eviction checks.
 const SHORTAGE_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -56,12 +58,18 @@ impl SlowClientGuard {
 
     /// Makes the body subject to eviction while others wait for the resource that it holds.
     pub fn with_shortage(self, shortage: Shortage) -> Self {
-        Self { shortage: Some(shortage), ..self }
+        Self {
+            shortage: Some(shortage),
+            ..self
+        }
     }
 
     /// Returns a guard with the limits for object data.
     pub fn for_object() -> Self {
-        Self { rate_min: OBJECT_RATE_MIN, ..Self::new(IDLE_TIMEOUT.scaled(), OBJECT_WINDOW.scaled()) }
+        Self {
+            rate_min: OBJECT_RATE_MIN,
+            ..Self::new(IDLE_TIMEOUT.scaled(), OBJECT_WINDOW.scaled())
+        }
     }
 
     /// Waits for the client's next data. Returns `None` if the client is too slow.
@@ -117,7 +125,10 @@ impl SlowClientGuard {
 }
 
 fn bytes_in(time: Duration, rate: u64) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX).saturating_mul(rate) / 1000
+    u64::try_from(time.as_millis())
+        .unwrap_or(u64::MAX)
+        .saturating_mul(rate)
+        / 1000
 }
 
 /// Signals to holders of memory or connections that other requests are stalled waiting for them.
@@ -188,7 +199,9 @@ mod tests {
             bytes,
             ..SlowClientGuard::default().with_shortage(shortage)
         };
-        let active = Shortage { waiting: Arc::new(AtomicUsize::new(1)) };
+        let active = Shortage {
+            waiting: Arc::new(AtomicUsize::new(1)),
+        };
         let grace = SHORTAGE_GRACE.scaled();
         let typical_link_bytes = bytes_in(grace, 100 << 10);
         assert!(after(grace, 100_000, active.clone()).should_evict(Duration::ZERO));

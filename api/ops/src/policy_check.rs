@@ -1,19 +1,28 @@
-//! Scans all stored policies for statements that can never apply, and for those that a rename would disable.
+//! Scans all stored policies for statements that can never apply, and for those that a rename would
+//! disable.
 
 use crate::requester::{StoredPolicy, directory};
 use tenfour_access::policy::Finding;
 use tenfour_access::{Policy, PolicyError};
 use tenfour_metadata_client::api::Config;
 
-/// The findings in bucket, inline, managed and trust policies, each with a description of its policy.
+/// The findings in bucket, inline, managed and trust policies, each with a description of its
+/// policy.
 pub fn findings(config: &Config) -> Vec<(String, Finding)> {
     let directory = directory(config);
     let mut all = Vec::new();
     for bucket in config.buckets.values() {
         let settings = config.settings_of(bucket.id);
-        let Some(stored) = StoredPolicy::from_settings(&settings) else { continue };
+        let Some(stored) = StoredPolicy::from_settings(&settings) else {
+            continue;
+        };
         let name = format!("policy of bucket {}", bucket.name);
-        all.extend(directory.findings(stored.parse()).into_iter().map(|finding| (name.clone(), finding)));
+        all.extend(
+            directory
+                .findings(stored.parse())
+                .into_iter()
+                .map(|finding| (name.clone(), finding)),
+        );
     }
     all.extend(directory.all_findings());
     all
@@ -21,16 +30,21 @@ pub fn findings(config: &Config) -> Vec<(String, Finding)> {
 
 /// Describes a policy with a `Deny` that names this ARN and is not bound to ids, if there is one.
 pub fn unbound_deny(config: &Config, arn: &str) -> Option<String> {
-    let denies =
-        |policy: Result<Policy, PolicyError>| policy.is_ok_and(|policy| policy.has_unbound_deny(arn));
+    let denies = |policy: Result<Policy, PolicyError>| {
+        policy.is_ok_and(|policy| policy.has_unbound_deny(arn))
+    };
     let bucket = config.buckets.values().find(|bucket| {
         let settings = config.settings_of(bucket.id);
         StoredPolicy::from_settings(&settings)
             .is_some_and(|stored| stored.ids.is_empty() && denies(stored.parse()))
     });
-    bucket.map(|bucket| format!("policy of bucket {}", bucket.name)).or_else(|| {
-        let directory = directory(config);
-        let role = directory.roles().find(|role| role.trust_ids.is_empty() && denies(role.trust_policy()))?;
-        Some(format!("trust policy of role {}", role.entity.name))
-    })
+    bucket
+        .map(|bucket| format!("policy of bucket {}", bucket.name))
+        .or_else(|| {
+            let directory = directory(config);
+            let role = directory
+                .roles()
+                .find(|role| role.trust_ids.is_empty() && denies(role.trust_policy()))?;
+            Some(format!("trust policy of role {}", role.entity.name))
+        })
 }

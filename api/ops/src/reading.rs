@@ -1,6 +1,7 @@
 //! Conditional reads, shared by all front ends.
 //!
-//! Preconditions are evaluated before the range, as RFC 9110 (section 13.2.2) requires, so an unmodified object yields 304 whatever the range.
+//! Preconditions are evaluated before the range, as RFC 9110 (section 13.2.2) requires, so an
+//! unmodified object yields 304 whatever the range.
 
 use crate::actions::{GET_OBJECT, LIST_BUCKET, LIST_VERSIONS};
 use crate::conditions::{Conditions, IfRange, Verdict};
@@ -47,12 +48,26 @@ pub struct ObjectMetadata {
 impl ObjectMetadata {
     /// Removes the attributes that the requester may not see.
     pub fn visible_to(self, access: &AccessRequest, config: &Config) -> Self {
-        Self { attributes: access.visible(config, &self.attributes).into_owned(), ..self }
+        Self {
+            attributes: access.visible(config, &self.attributes).into_owned(),
+            ..self
+        }
     }
 
     /// Extracts the metadata of an open object.
-    pub fn from_open_object(OpenObject { manifest, attributes, version_id, .. }: OpenObject) -> Self {
-        Self { manifest, attributes, version_id }
+    pub fn from_open_object(
+        OpenObject {
+            manifest,
+            attributes,
+            version_id,
+            ..
+        }: OpenObject,
+    ) -> Self {
+        Self {
+            manifest,
+            attributes,
+            version_id,
+        }
     }
 }
 
@@ -64,7 +79,8 @@ impl ReadRequest {
         access: &AccessRequest,
         key: &ObjectKey,
     ) -> Result<ReadOutcome, OpError> {
-        self.decrypt(backend, access, key, (self.range, ReadRange::All)).await
+        self.decrypt(backend, access, key, (self.range, ReadRange::All))
+            .await
     }
 
     /// Opens an object for its metadata. A range is passed to the pipeline only to locate a part.
@@ -74,8 +90,13 @@ impl ReadRequest {
         access: &AccessRequest,
         key: &ObjectKey,
     ) -> Result<ReadOutcome, OpError> {
-        let to_read = if matches!(self.range, ReadRange::Part(_)) { self.range } else { ReadRange::Head };
-        self.decrypt(backend, access, key, (to_read, ReadRange::Head)).await
+        let to_read = if matches!(self.range, ReadRange::Part(_)) {
+            self.range
+        } else {
+            ReadRange::Head
+        };
+        self.decrypt(backend, access, key, (to_read, ReadRange::Head))
+            .await
     }
 
     /// Opens the range `to_read.0`, or `to_read.1` if `If-Range` does not match.
@@ -108,7 +129,8 @@ impl ReadRequest {
                 }
             }
             Err(error @ (ReadError::Range { .. } | ReadError::NoSuchPart)) => {
-                let mut known = decrypt(backend, access, key, self.version, ReadRange::Head).await?;
+                let mut known =
+                    decrypt(backend, access, key, self.version, ReadRange::Head).await?;
                 unlock(backend, access, &mut known, customer, ReadScope::Metadata).await?;
                 if self.is_not_modified(&known.manifest)? {
                     return Ok(not_modified(known));
@@ -129,7 +151,9 @@ impl ReadRequest {
 
     /// Whether `If-Range` is absent or matches the object.
     fn range_applies(&self, manifest: &Manifest) -> bool {
-        self.if_range.as_ref().is_none_or(|known| known.matches(manifest))
+        self.if_range
+            .as_ref()
+            .is_none_or(|known| known.matches(manifest))
     }
 
     fn is_not_modified(&self, manifest: &Manifest) -> Result<bool, OpError> {
@@ -141,7 +165,8 @@ impl ReadRequest {
     }
 }
 
-/// Authorizes a read and opens the object. A requester that may not list the bucket gets access denied for missing keys.
+/// Authorizes a read and opens the object. A requester that may not list the bucket gets access
+/// denied for missing keys.
 pub async fn decrypt(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -153,19 +178,31 @@ pub async fn decrypt(
     let mut opened = backend.get(&*access, key, version, requested).await;
     // A newer policy depends on the object's attributes, so look them up and retry.
     if opened.is_err() && access.depends_on_object(&backend.config()) {
-        access = Cow::Owned(with_object_state(backend, &access, key, version).await?.into_owned());
+        access = Cow::Owned(
+            with_object_state(backend, &access, key, version)
+                .await?
+                .into_owned(),
+        );
         opened = backend.get(&*access, key, version, requested).await;
     }
-    let object = opened
-        .map_err(|error| if must_hide_absence(backend, &access, key, &error) { denied() } else { error })?;
+    let object = opened.map_err(|error| {
+        if must_hide_absence(backend, &access, key, &error) {
+            denied()
+        } else {
+            error
+        }
+    })?;
     // The object may have been replaced since its attributes were looked up.
     if access.is_stale_for(&object.attributes) {
-        access.with_object(Some(object.attributes.clone())).check(&backend.config())?;
+        access
+            .with_object(Some(object.attributes.clone()))
+            .check(&backend.config())?;
     }
     Ok(object)
 }
 
-/// Authorizes a request before its body is read, looking up the object if the decision depends on it. The returned request includes that object state.
+/// Authorizes a request before its body is read, looking up the object if the decision depends on
+/// it. The returned request includes that object state.
 pub async fn authorise_early(
     backend: &dyn Backend,
     access: AccessRequest,
@@ -176,16 +213,21 @@ pub async fn authorise_early(
         access.resolve_bucket(backend).await?;
         return Ok(access);
     };
-    let mut access = with_object_state(backend, &access, key, version).await?.into_owned();
+    let mut access = with_object_state(backend, &access, key, version)
+        .await?
+        .into_owned();
     let mut decided = access.resolve_bucket(backend).await;
     if decided.is_err() && access.depends_on_object(&backend.config()) {
-        access = with_object_state(backend, &access, key, version).await?.into_owned();
+        access = with_object_state(backend, &access, key, version)
+            .await?
+            .into_owned();
         decided = access.resolve_bucket(backend).await;
     }
     decided.map(|_| access)
 }
 
-/// Adds the permission that a conditional write or delete needs: comparing an ETag reveals it, so it requires `s3:GetObject`.
+/// Adds the permission that a conditional write or delete needs: comparing an ETag reveals it, so
+/// it requires `s3:GetObject`.
 pub async fn with_conditional_access(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -197,10 +239,15 @@ pub async fn with_conditional_access(
     }
     // The audit log names a request by the action that is authorized first.
     access.resolve_bucket(backend).await?;
-    let read =
-        authorise_early(backend, access.for_actions(&[GET_OBJECT], Some(key.as_str())), Some(key), None)
-            .await?;
-    // The commit is authorized again, and cannot look the object up if a newer policy depends on its tags.
+    let read = authorise_early(
+        backend,
+        access.for_actions(&[GET_OBJECT], Some(key.as_str())),
+        Some(key),
+        None,
+    )
+    .await?;
+    // The commit is authorized again, and cannot look the object up if a newer policy depends on
+    // its tags.
     Ok(access.requiring(read.with_object(read.object_attributes().cloned())))
 }
 
@@ -218,7 +265,10 @@ pub(super) async fn with_object_state<'a>(
     if !access.depends_on_object(&backend.config()) {
         return Ok(Cow::Borrowed(access));
     }
-    let seen = match backend.get(&LookupAccess(access), key, version, ReadRange::Head).await {
+    let seen = match backend
+        .get(&LookupAccess(access), key, version, ReadRange::Head)
+        .await
+    {
         Ok(object) => Some(object.attributes),
         Err(ReadError::NoSuchKey | ReadError::NoSuchVersion | ReadError::Marker { .. }) => None,
         Err(error) => return Err(error),
@@ -234,15 +284,24 @@ fn must_hide_absence(
     error: &ReadError,
 ) -> bool {
     let action = match error {
-        ReadError::NoSuchKey | ReadError::Marker { has_version_id: false, .. } => LIST_BUCKET,
-        ReadError::NoSuchVersion | ReadError::Marker { has_version_id: true, .. } => LIST_VERSIONS,
+        ReadError::NoSuchKey
+        | ReadError::Marker {
+            has_version_id: false,
+            ..
+        } => LIST_BUCKET,
+        ReadError::NoSuchVersion
+        | ReadError::Marker {
+            has_version_id: true,
+            ..
+        } => LIST_VERSIONS,
         _ => return false,
     };
     // Either listing would reveal it: that of the key as a prefix, or that of the whole bucket.
     let listing = access
         .for_actions(&[action], None)
         .replacing_condition_keys(&["s3:prefix", "s3:delimiter", "s3:max-keys"], Vec::new());
-    let by_prefix = listing.with_condition_keys(vec![("s3:prefix".to_owned(), key.as_str().to_owned())]);
+    let by_prefix =
+        listing.with_condition_keys(vec![("s3:prefix".to_owned(), key.as_str().to_owned())]);
     let config = backend.config();
     !by_prefix.is_allowed(&config) && listing.check(&config).is_err()
 }
@@ -259,10 +318,15 @@ pub(super) fn hide_absence(
         OpError::Read(ReadError::NoSuchVersion) => ReadError::NoSuchVersion,
         _ => return error,
     };
-    if must_hide_absence(backend, access, key, &read_error) { denied().into() } else { error }
+    if must_hide_absence(backend, access, key, &read_error) {
+        denied().into()
+    } else {
+        error
+    }
 }
 
-/// Lists the parts of a previously opened version, starting after part `after`. Fails with `NoSuchKey` if the version is gone.
+/// Lists the parts of a previously opened version, starting after part `after`. Fails with
+/// `NoSuchKey` if the version is gone.
 pub async fn parts(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -273,9 +337,19 @@ pub async fn parts(
 ) -> Result<PartPage, OpError> {
     let query = |bucket: &OpenBucket| {
         let (bucket, key) = (bucket.id, key.clone());
-        IndexQuery::ObjectParts { bucket, key, version, id, after, limit }
+        IndexQuery::ObjectParts {
+            bucket,
+            key,
+            version,
+            id,
+            after,
+            limit,
+        }
     };
-    match backend.query(access, IndexGroup::ForKey(key), &query).await? {
+    match backend
+        .query(access, IndexGroup::ForKey(key), &query)
+        .await?
+    {
         IndexResponse::ObjectParts(page) => page.ok_or(OpError::NoSuchKey),
         _ => Err(OpError::unexpected("ObjectParts")),
     }

@@ -1,6 +1,9 @@
-//! Maps every operation error to an S3 error code and an actionable message. All front ends share this mapping.
+//! Maps every operation error to an S3 error code and an actionable message. All front ends share
+//! this mapping.
 //!
-//! An unknown outcome is `InternalError` (HTTP 500), not `ServiceUnavailable`: S3 clients retry both, but 503 would wrongly claim that nothing was done. Errors with `retry-after` had no effect.
+//! An unknown outcome is `InternalError` (HTTP 500), not `ServiceUnavailable`: S3 clients retry
+//! both, but 503 would wrongly claim that nothing was done. Errors with `retry-after` had no
+//! effect.
 
 use crate::OpError;
 use crate::dates::http_date;
@@ -33,7 +36,13 @@ impl Rejection {
         if message.contains(|character| matches!(character, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}')) {
             message = Cow::Owned(printable(&message).into_owned());
         }
-        Self { code, status: None, message, headers: Vec::new(), retry: Retry::Never }
+        Self {
+            code,
+            status: None,
+            message,
+            headers: Vec::new(),
+            retry: Retry::Never,
+        }
     }
     pub fn code(&self) -> &str {
         &self.code
@@ -60,7 +69,10 @@ impl Rejection {
     }
     /// Overrides the HTTP status.
     pub fn with_status(self, status: u16) -> Self {
-        Self { status: Some(status), ..self }
+        Self {
+            status: Some(status),
+            ..self
+        }
     }
     pub fn with_retry(self, retry: Retry) -> Self {
         Self { retry, ..self }
@@ -70,9 +82,15 @@ impl Rejection {
 impl From<Rejection> for native::Refusal {
     fn from(error: Rejection) -> Self {
         let mut message = error.message.into_owned();
-        let end = (0..=TEXT_BYTES_MAX.min(message.len())).rev().find(|at| message.is_char_boundary(*at));
+        let end = (0..=TEXT_BYTES_MAX.min(message.len()))
+            .rev()
+            .find(|at| message.is_char_boundary(*at));
         message.truncate(end.unwrap_or(0));
-        Self { code: error.code.into_owned(), message, retry: error.retry }
+        Self {
+            code: error.code.into_owned(),
+            message,
+            retry: error.retry,
+        }
     }
 }
 
@@ -86,14 +104,19 @@ fn custom(code: &'static str, status: u16, message: impl Into<Cow<'static, str>>
 
 fn unavailable(reason: &str) -> Rejection {
     let text = format!("{reason}. Nothing was changed; try again shortly.");
-    rejection("ServiceUnavailable", text).header("retry-after", "1").with_retry(Retry::Later)
+    rejection("ServiceUnavailable", text)
+        .header("retry-after", "1")
+        .with_retry(Retry::Later)
 }
 
 /// Returns the `SlowDown` error for an overloaded gateway.
 pub fn slow_down() -> Rejection {
-    rejection("SlowDown", "Too many requests are waiting for memory. Please reduce your request rate.")
-        .header("retry-after", "1")
-        .with_retry(Retry::Later)
+    rejection(
+        "SlowDown",
+        "Too many requests are waiting for memory. Please reduce your request rate.",
+    )
+    .header("retry-after", "1")
+    .with_retry(Retry::Later)
 }
 
 fn no_such_key() -> Rejection {
@@ -101,7 +124,10 @@ fn no_such_key() -> Rejection {
 }
 
 fn locked() -> Rejection {
-    rejection("AccessDenied", "Access Denied because object protected by object lock.")
+    rejection(
+        "AccessDenied",
+        "Access Denied because object protected by object lock.",
+    )
 }
 
 fn no_such_version() -> Rejection {
@@ -110,20 +136,22 @@ fn no_such_version() -> Rejection {
 
 fn marker(id: VersionId, modified_ms: u64, has_version_id: bool) -> Rejection {
     let rejected = if has_version_id {
-        let text =
-            "The specified method is not allowed against this resource: the version is a delete marker.";
+        let text = "The specified method is not allowed against this resource: the version is a delete \
+             marker.";
         rejection("MethodNotAllowed", text)
             .header("allow", "DELETE")
             .header("last-modified", &http_date(modified_ms))
     } else {
         no_such_key()
     };
-    rejected.header("x-amz-delete-marker", "true").header("x-amz-version-id", &id.to_string())
+    rejected
+        .header("x-amz-delete-marker", "true")
+        .header("x-amz-version-id", &id.to_string())
 }
 
 fn no_such_upload() -> Rejection {
-    let text = "The specified upload does not exist. The upload ID may be invalid, or the upload may have been aborted \
-                or completed.";
+    let text = "The specified upload does not exist. The upload ID may be invalid, or the upload may \
+         have been aborted or completed.";
     rejection("NoSuchUpload", text)
 }
 
@@ -133,7 +161,8 @@ fn precondition_failed() -> Rejection {
 }
 
 fn outcome_unknown() -> Rejection {
-    let text = "The metadata service did not respond in time. The change was applied either completely or not at all: read it back to check, or send it again.";
+    let text = "The metadata service did not respond in time. The change was applied either completely \
+         or not at all: read it back to check, or send it again.";
     rejection("InternalError", text).with_retry(Retry::OutcomeUnknown)
 }
 
@@ -144,23 +173,29 @@ impl From<KeyError> for Rejection {
             KeyError::NoMasterKey | KeyError::WrongMasterKey(_) => {
                 rejection("NotImplemented", error.to_string())
             }
-            KeyError::NoSuchKey(id) => {
-                custom("KMS.NotFoundException", 400, format!("Key '{id}' does not exist"))
+            KeyError::NoSuchKey(id) => custom(
+                "KMS.NotFoundException",
+                400,
+                format!("Key '{id}' does not exist"),
+            ),
+            KeyError::Disabled(id) => {
+                custom("KMS.DisabledException", 400, format!("{id} is disabled."))
             }
-            KeyError::Disabled(id) => custom("KMS.DisabledException", 400, format!("{id} is disabled.")),
             KeyError::Denied(_) => rejection("AccessDenied", format!("Access Denied: {error}")),
             KeyError::Unavailable(_) => unavailable(&error.to_string()),
             KeyError::WrongCustomerKey => {
-                let text = "Access Denied: Requests specifying Server Side Encryption with Customer provided keys must provide the \
-                            correct secret key.";
+                let text = "Access Denied: Requests specifying Server Side Encryption with Customer \
+                     provided keys must provide the correct secret key.";
                 rejection("AccessDenied", text)
             }
             KeyError::CustomerKeyNeeded => {
-                let text = "The object was stored using a form of Server Side Encryption. The correct parameters must be provided to \
-                            retrieve the object.";
+                let text = "The object was stored using a form of Server Side Encryption. The correct \
+                     parameters must be provided to retrieve the object.";
                 rejection("InvalidRequest", text)
             }
-            KeyError::Damaged | KeyError::Rejected(_) => rejection("InternalError", error.to_string()),
+            KeyError::Damaged | KeyError::Rejected(_) => {
+                rejection("InternalError", error.to_string())
+            }
         }
     }
 }
@@ -169,7 +204,9 @@ impl From<AccessError> for Rejection {
     fn from(error: AccessError) -> Self {
         match error {
             AccessError::Denied => rejection("AccessDenied", "Access Denied"),
-            AccessError::NoSuchBucket => rejection("NoSuchBucket", "The specified bucket does not exist"),
+            AccessError::NoSuchBucket => {
+                rejection("NoSuchBucket", "The specified bucket does not exist")
+            }
             AccessError::QuotaExceeded(reason) => custom("QuotaExceeded", 403, reason),
         }
     }
@@ -179,13 +216,14 @@ impl From<SourceError> for Rejection {
     fn from(error: SourceError) -> Self {
         match error {
             SourceError::Truncated | SourceError::TooLong => {
-                let text =
-                    "You did not provide the number of bytes specified by the Content-Length HTTP header.";
+                let text = "You did not provide the number of bytes specified by the Content-Length HTTP \
+                     header.";
                 rejection("IncompleteBody", text)
             }
-            SourceError::Md5Mismatch => {
-                rejection("BadDigest", "The Content-MD5 you specified did not match what we received.")
-            }
+            SourceError::Md5Mismatch => rejection(
+                "BadDigest",
+                "The Content-MD5 you specified did not match what we received.",
+            ),
             SourceError::ChecksumMismatch(kind) => {
                 let kind = kind.to_uppercase();
                 rejection(
@@ -194,15 +232,15 @@ impl From<SourceError> for Rejection {
                 )
             }
             SourceError::SignatureMismatch => {
-                let text = "The provided 'x-amz-content-sha256' header, or the signature of a chunk, does not match what \
-                            was computed.";
+                let text = "The provided 'x-amz-content-sha256' header, or the signature of a chunk, \
+                     does not match what was computed.";
                 custom("XAmzContentSHA256Mismatch", 400, text)
             }
             SourceError::Malformed(reason) => rejection("InvalidRequest", reason),
             SourceError::NoMemory => slow_down(),
             SourceError::TimedOut => {
-                let text =
-                    "Your socket connection to the server was not written to within the timeout period.";
+                let text = "Your socket connection to the server was not written to within the timeout \
+                     period.";
                 rejection("RequestTimeout", text).with_retry(Retry::Later)
             }
         }
@@ -220,17 +258,19 @@ impl From<WriteError> for Rejection {
             WriteError::Locked => locked(),
             WriteError::LevelTooLow(reason) => rejection("NotImplemented", reason),
             WriteError::TooLarge => {
-                let text = "Your proposed upload exceeds the maximum allowed size for a single PUT. Use a multipart upload.";
+                let text = "Your proposed upload exceeds the maximum allowed size for a single PUT. Use \
+                     a multipart upload.";
                 rejection("EntityTooLarge", text)
             }
             WriteError::Full(reason) => {
-                let text = format!("Nothing was stored: {reason}. Delete objects, or add nodes or disks.");
+                let text =
+                    format!("Nothing was stored: {reason}. Delete objects, or add nodes or disks.");
                 custom("InsufficientStorage", 507, text)
             }
             WriteError::Overloaded => slow_down(),
-            WriteError::Unavailable(_) | WriteError::Metadata(_) | WriteError::EncryptionChanged => {
-                unavailable(&error.to_string())
-            }
+            WriteError::Unavailable(_)
+            | WriteError::Metadata(_)
+            | WriteError::EncryptionChanged => unavailable(&error.to_string()),
             WriteError::OutcomeUnknown => outcome_unknown(),
         }
     }
@@ -242,12 +282,20 @@ impl From<ReadError> for Rejection {
             ReadError::Access(error) => error.into(),
             ReadError::NoSuchKey => no_such_key(),
             ReadError::NoSuchVersion => no_such_version(),
-            ReadError::Marker { id, modified_ms, has_version_id } => marker(id, modified_ms, has_version_id),
-            ReadError::Range { size } => rejection("InvalidRange", "The requested range is not satisfiable")
-                .header("content-range", &format!("bytes */{size}")),
-            ReadError::NoSuchPart => {
-                custom("InvalidPartNumber", 416, "The requested partnumber is not satisfiable")
+            ReadError::Marker {
+                id,
+                modified_ms,
+                has_version_id,
+            } => marker(id, modified_ms, has_version_id),
+            ReadError::Range { size } => {
+                rejection("InvalidRange", "The requested range is not satisfiable")
+                    .header("content-range", &format!("bytes */{size}"))
             }
+            ReadError::NoSuchPart => custom(
+                "InvalidPartNumber",
+                416,
+                "The requested partnumber is not satisfiable",
+            ),
             ReadError::Overloaded => slow_down(),
             ReadError::Unavailable(_) | ReadError::Metadata(_) => unavailable(&error.to_string()),
             ReadError::Encrypted(_) => rejection("InternalError", error.to_string()),
@@ -259,40 +307,46 @@ impl From<ClusterRejection> for Rejection {
     fn from(error: ClusterRejection) -> Self {
         match error {
             ClusterRejection::BucketExists => {
-                let text = "The requested bucket name is not available: it is owned by another user. Select a different name.";
+                let text = "The requested bucket name is not available: it is owned by another user. \
+                     Select a different name.";
                 rejection("BucketAlreadyExists", text)
             }
             ClusterRejection::BucketOwnedByYou => {
-                let text =
-                    "Your previous request to create the named bucket succeeded and you already own it.";
+                let text = "Your previous request to create the named bucket succeeded and you already \
+                     own it.";
                 rejection("BucketAlreadyOwnedByYou", text)
             }
             ClusterRejection::NoSuchBucket => AccessError::NoSuchBucket.into(),
             ClusterRejection::NotClosing => OpError::BucketClosing.into(),
             ClusterRejection::BucketNotEmpty => bucket_not_empty(),
-            ClusterRejection::TooManyBuckets => {
-                rejection("TooManyBuckets", "You have attempted to create more buckets than allowed")
-            }
+            ClusterRejection::TooManyBuckets => rejection(
+                "TooManyBuckets",
+                "You have attempted to create more buckets than allowed",
+            ),
             ClusterRejection::NoSuchUser => AccessError::Denied.into(),
             ClusterRejection::VersioningNeeded => {
-                let text = "An Object Lock configuration is present on this bucket, so the versioning state cannot be changed.";
+                let text = "An Object Lock configuration is present on this bucket, so the versioning \
+                     state cannot be changed.";
                 custom("InvalidBucketState", 409, text)
             }
             ClusterRejection::VersioningOff => {
-                let text = "Versioning must be 'Enabled' on the bucket to apply a Object Lock configuration";
+                let text = "Versioning must be 'Enabled' on the bucket to apply a Object Lock \
+                     configuration";
                 custom("InvalidBucketState", 409, text)
             }
             ClusterRejection::SettingTooLong
             | ClusterRejection::BucketSettingsTooLarge
-            | ClusterRejection::OwnerSettingsFull { .. } => rejection("EntityTooLarge", error.to_string()),
+            | ClusterRejection::OwnerSettingsFull { .. } => {
+                rejection("EntityTooLarge", error.to_string())
+            }
             other => rejection("InternalError", other.to_string()),
         }
     }
 }
 
 fn bucket_not_empty() -> Rejection {
-    let text =
-        "The bucket you tried to delete is not empty. Delete all objects, versions and delete markers first.";
+    let text = "The bucket you tried to delete is not empty. Delete all objects, versions and delete \
+         markers first.";
     rejection("BucketNotEmpty", text)
 }
 
@@ -313,7 +367,8 @@ impl From<OpError> for Rejection {
             OpError::NoSuchUpload => no_such_upload(),
             OpError::Locked => locked(),
             OpError::IsMarker => {
-                let text = "The specified method is not allowed against this resource: the version is a delete marker.";
+                let text = "The specified method is not allowed against this resource: the version is a \
+                     delete marker.";
                 rejection("MethodNotAllowed", text)
                     .header("allow", "DELETE")
                     .header("x-amz-delete-marker", "true")
@@ -321,24 +376,26 @@ impl From<OpError> for Rejection {
             OpError::PreconditionFailed => precondition_failed(),
             OpError::InvalidPart(number) => {
                 let text = format!(
-                    "Part {number} could not be found. It may not have been uploaded, or its entity tag or checksum \
-                     does not match."
+                    "Part {number} could not be found. It may not have been uploaded, or its \
+                     entity tag or checksum does not match."
                 );
                 rejection("InvalidPart", text)
             }
             OpError::InvalidPartOrder => {
-                let text = "The list of parts was not in ascending order. The parts list must be specified in order by \
-                            part number.";
+                let text = "The list of parts was not in ascending order. The parts list must be \
+                     specified in order by part number.";
                 rejection("InvalidPartOrder", text)
             }
             OpError::PartTooSmall(number) => {
-                let text =
-                    format!("Your proposed upload is smaller than the minimum allowed size: part {number}.");
+                let text = format!(
+                    "Your proposed upload is smaller than the minimum allowed size: part {number}."
+                );
                 rejection("EntityTooSmall", text)
             }
-            OpError::TooLarge => {
-                rejection("EntityTooLarge", "The object would exceed the maximum allowed size.")
-            }
+            OpError::TooLarge => rejection(
+                "EntityTooLarge",
+                "The object would exceed the maximum allowed size.",
+            ),
             OpError::ChecksumMismatch(kind) => SourceError::ChecksumMismatch(kind).into(),
             OpError::Invalid(reason) => rejection("InvalidRequest", reason),
             OpError::LevelTooLow(reason) => rejection("NotImplemented", reason),
@@ -356,6 +413,9 @@ mod tests {
 
     #[test]
     fn kms_denial_maps_to_access_denied() {
-        assert_eq!(Rejection::from(KeyError::Denied("no grant".into())).code(), "AccessDenied");
+        assert_eq!(
+            Rejection::from(KeyError::Denied("no grant".into())).code(),
+            "AccessDenied"
+        );
     }
 }

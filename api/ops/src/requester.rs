@@ -1,6 +1,9 @@
 //! The requester and its authorization. Every request, over any protocol, is decided here.
 //!
-//! `tenfour_access` decides from the requester's policies, the bucket policy and the ACLs. Users own the buckets that they create, and may do anything in them that is not denied; root may do everything. The decision is bound to the secret that signed the request, so a request signed with a replaced secret is denied as soon as the newer configuration is seen.
+//! `tenfour_access` decides from the requester's policies, the bucket policy and the ACLs. Users
+//! own the buckets that they create, and may do anything in them that is not denied; root may do
+//! everything. The decision is bound to the secret that signed the request, so a request signed
+//! with a replaced secret is denied as soon as the newer configuration is seen.
 
 mod access_request;
 mod bucket_policies;
@@ -22,8 +25,8 @@ use crate::transfer::AccessError;
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock, OnceLock};
 use tenfour_access::{
-    ACCOUNT, ApplicablePolicies, Context, Credential, Decision, Directory, Identity, Principal, Request,
-    Session, decide,
+    ACCOUNT, ApplicablePolicies, Context, Credential, Decision, Directory, Identity, Principal,
+    Request, Session, decide,
 };
 use tenfour_metadata_client::api::{Config, User};
 use tenfour_types::BucketName;
@@ -41,7 +44,8 @@ pub struct Requester {
     secret_key: Arc<str>,
     arrival: Option<RequestContext>,
     session: Option<Arc<Session>>,
-    /// Condition keys for all of this requester's decisions. They override those from the request's headers.
+    /// Condition keys for all of this requester's decisions. They override those from the request's
+    /// headers.
     condition_values: Vec<Arc<[ConditionValue]>>,
 }
 
@@ -82,9 +86,14 @@ impl RequestContext {
 
     /// Adds the gateway's region and the connection's TLS version, such as `TLSv1.3`.
     pub fn with_endpoint(self, region: &str, tls_version: Option<&'static str>) -> Self {
-        let tls_version =
-            tls_version.and_then(|version| version.strip_prefix("TLSv")).filter(|_| self.is_tls);
-        Self { region: Some(region.into()), tls_version, ..self }
+        let tls_version = tls_version
+            .and_then(|version| version.strip_prefix("TLSv"))
+            .filter(|_| self.is_tls);
+        Self {
+            region: Some(region.into()),
+            tls_version,
+            ..self
+        }
     }
 
     /// Sets the source of the request's condition keys. Later calls are ignored.
@@ -109,10 +118,14 @@ impl RequestContext {
 
     /// Returns a copy whose decisions do not reach the audit log.
     fn unaudited(&self) -> Self {
-        Self { trail: Arc::default(), ..self.clone() }
+        Self {
+            trail: Arc::default(),
+            ..self.clone()
+        }
     }
 
-    /// Used to skip duplicates: a request is reauthorized for each newer configuration, usually with the same result.
+    /// Used to skip duplicates: a request is reauthorized for each newer configuration, usually
+    /// with the same result.
     fn is_recorded(&self, action: &str, resource: &str, decision: &Decision) -> bool {
         self.trail.contains(action, resource, decision)
     }
@@ -122,11 +135,16 @@ impl RequestContext {
 pub fn directory(config: &Config) -> Arc<Directory> {
     config.derive(|known: &Arc<Directory>, other| {
         let keys = other.users.diff(&config.users);
-        let mut keys =
-            keys.map(|(access_key, _, user)| (access_key.as_str(), user.map(credential))).peekable();
-        let documents = other.identities.documents.diff(&config.identities.documents);
-        let mut documents =
-            documents.map(|(name, _, text)| (name.as_str(), text.map(String::as_str))).peekable();
+        let mut keys = keys
+            .map(|(access_key, _, user)| (access_key.as_str(), user.map(credential)))
+            .peekable();
+        let documents = other
+            .identities
+            .documents
+            .diff(&config.identities.documents);
+        let mut documents = documents
+            .map(|(name, _, text)| (name.as_str(), text.map(String::as_str)))
+            .peekable();
         if keys.peek().is_none() && documents.peek().is_none() {
             return Arc::clone(known);
         }
@@ -145,7 +163,9 @@ fn credential(user: &User) -> Credential<'_> {
 
 /// Returns the root user, which owns all buckets that have no other owner.
 pub fn root(config: &Config) -> Option<&User> {
-    directory(config).root_keys().find_map(|key| config.users.get(key.access_key))
+    directory(config)
+        .root_keys()
+        .find_map(|key| config.users.get(key.access_key))
 }
 
 static ANONYMOUS: LazyLock<Arc<Identity>> = LazyLock::new(|| {
@@ -205,13 +225,18 @@ impl Requester {
 
     /// Attaches the session of a verified token, if it belongs to this access key.
     pub fn with_session(mut self, session: Option<&Arc<Session>>) -> Self {
-        self.session = session.filter(|session| session.access_key == self.access_key).cloned();
+        self.session = session
+            .filter(|session| session.access_key == self.access_key)
+            .cloned();
         self
     }
 
     /// Returns a copy whose decisions do not reach the audit log.
     pub fn unaudited(&self) -> Self {
-        Self { arrival: self.arrival.as_ref().map(RequestContext::unaudited), ..self.clone() }
+        Self {
+            arrival: self.arrival.as_ref().map(RequestContext::unaudited),
+            ..self.clone()
+        }
     }
 
     /// Returns the request's context, if it has one.
@@ -224,13 +249,19 @@ impl Requester {
         &self.secret_key
     }
 
-    /// Returns the user's record in `config`. Fails if the key is unknown or disabled, or its secret has changed.
+    /// Returns the user's record in `config`. Fails if the key is unknown or disabled, or its
+    /// secret has changed.
     pub fn user<'a>(&self, config: &'a Config) -> Result<&'a User, AccessError> {
-        let user = config.users.get(&self.access_key).filter(|user| user.enabled);
-        user.filter(|user| *user.secret_key == *self.secret_key).ok_or(AccessError::Denied)
+        let user = config
+            .users
+            .get(&self.access_key)
+            .filter(|user| user.enabled);
+        user.filter(|user| *user.secret_key == *self.secret_key)
+            .ok_or(AccessError::Denied)
     }
 
-    /// Returns the requester's identity and policies in `config`. Fails if its credentials are no longer valid.
+    /// Returns the requester's identity and policies in `config`. Fails if its credentials are no
+    /// longer valid.
     pub fn identity(&self, config: &Config) -> Result<Arc<Identity>, AccessError> {
         if self.is_anonymous() {
             return Ok(ANONYMOUS.clone());
@@ -250,11 +281,16 @@ impl Requester {
     }
 
     /// Starts an access request for a bucket.
-    pub fn access_request(&self, bucket: BucketName, expected_owner: Option<&str>) -> AccessRequest {
+    pub fn access_request(
+        &self,
+        bucket: BucketName,
+        expected_owner: Option<&str>,
+    ) -> AccessRequest {
         AccessRequest::new(self.clone(), bucket, expected_owner)
     }
 
-    /// Authorizes an action that no bucket policy governs, such as listing buckets, and returns the identity. Users with an owner id are allowed unless a policy denies it.
+    /// Authorizes an action that no bucket policy governs, such as listing buckets, and returns the
+    /// identity. Users with an owner id are allowed unless a policy denies it.
     pub fn authorise(
         &self,
         config: &Config,
@@ -262,23 +298,40 @@ impl Requester {
         resource: &str,
     ) -> Result<Arc<Identity>, AccessError> {
         let identity = self.identity(config)?;
-        let rules = ApplicablePolicies { is_owner: identity.owner.is_some(), ..identity_rules(&identity) };
+        let rules = ApplicablePolicies {
+            is_owner: identity.owner.is_some(),
+            ..identity_rules(&identity)
+        };
         let context = || Arc::new(self.context(config, &identity));
         let is_allowed = self.decide(&rules, &identity, AccessQuery { action, resource }, context);
-        if is_allowed { Ok(identity) } else { Err(AccessError::Denied) }
+        if is_allowed {
+            Ok(identity)
+        } else {
+            Err(AccessError::Denied)
+        }
     }
 
-    /// Authorizes the use of an encryption key by policies alone: owning buckets grants no right to it. Only denials are audited, since the request's own action is the read or write.
-    pub fn authorise_key_use(&self, config: &Config, action: &str, key: &str) -> Result<(), AccessError> {
+    /// Authorizes the use of an encryption key by policies alone: owning buckets grants no right to
+    /// it. Only denials are audited, since the request's own action is the read or write.
+    pub fn authorise_key_use(
+        &self,
+        config: &Config,
+        action: &str,
+        key: &str,
+    ) -> Result<(), AccessError> {
         let identity = self.identity(config)?;
         let unaudited_requester = self.unaudited();
         let context = || Arc::new(self.context(config, &identity));
-        let query = AccessQuery { action, resource: key };
+        let query = AccessQuery {
+            action,
+            resource: key,
+        };
         if unaudited_requester.decide(&identity_rules(&identity), &identity, query, context) {
             return Ok(());
         }
-        let verdict =
-            unaudited_requester.arrival.and_then(|unaudited_requester| unaudited_requester.verdict());
+        let verdict = unaudited_requester
+            .arrival
+            .and_then(|unaudited_requester| unaudited_requester.verdict());
         if let Some((arrival, verdict)) = self.arrival.as_ref().zip(verdict) {
             arrival.record_verdict(verdict);
         }
@@ -298,17 +351,31 @@ impl Requester {
             || !rules.session.is_empty()
             || rules.boundary.is_some()
             || rules.resource.is_some();
-        let context = if has_policies { context() } else { EMPTY_CONTEXT.clone() };
+        let context = if has_policies {
+            context()
+        } else {
+            EMPTY_CONTEXT.clone()
+        };
         let principal = &identity.principal;
-        let decision = decide(rules, &Request { principal, action, resource, context: &context });
+        let decision = decide(
+            rules,
+            &Request {
+                principal,
+                action,
+                resource,
+                context: &context,
+            },
+        );
         self.record(identity, AccessQuery { action, resource }, decision)
     }
 
     fn record(&self, identity: &Identity, query: AccessQuery<'_>, decision: Decision) -> bool {
         let is_allowed = decision.is_allowed;
         let AccessQuery { action, resource } = query;
-        if let Some(arrival) =
-            self.arrival.as_ref().filter(|known| !known.is_recorded(action, resource, &decision))
+        if let Some(arrival) = self
+            .arrival
+            .as_ref()
+            .filter(|known| !known.is_recorded(action, resource, &decision))
         {
             arrival.record_verdict(Verdict {
                 principal: identity.principal.arn.clone(),
@@ -320,13 +387,21 @@ impl Requester {
         is_allowed
     }
 
-    /// Builds the condition keys that do not depend on the action. Those that describe the principal are supplied during evaluation.
+    /// Builds the condition keys that do not depend on the action. Those that describe the
+    /// principal are supplied during evaluation.
     fn context(&self, config: &Config, identity: &Identity) -> Context {
         let mut context = base_context();
         if let Some(session) = &self.session {
-            session.context.iter().for_each(|(key, value)| context.add(key, value.clone()));
+            session
+                .context
+                .iter()
+                .for_each(|(key, value)| context.add(key, value.clone()));
         }
-        for (name, value) in directory(config).tags_of(&identity.principal).into_iter().flatten() {
+        for (name, value) in directory(config)
+            .tags_of(&identity.principal)
+            .into_iter()
+            .flatten()
+        {
             let key = format!("aws:PrincipalTag/{name}");
             // Session tags take precedence over the role's tags.
             if context.get(&key).is_none() {
@@ -347,7 +422,9 @@ impl Requester {
                 condition_source.add_to(&mut context);
             }
         }
-        self.condition_values.iter().for_each(|facts| overwrite(&mut context, facts));
+        self.condition_values
+            .iter()
+            .for_each(|facts| overwrite(&mut context, facts));
         context
     }
 }
@@ -363,7 +440,9 @@ fn base_context() -> Context {
 
 fn overwrite(context: &mut Context, values: &[ConditionValue]) {
     values.iter().for_each(|(key, _)| context.remove(key));
-    values.iter().for_each(|(key, value)| context.add(key, &**value));
+    values
+        .iter()
+        .for_each(|(key, value)| context.add(key, &**value));
 }
 
 /// Returns the identity's own policies.
@@ -408,28 +487,59 @@ mod tests {
     }
 
     fn access_request(key: &str, bucket: &str, owner: Option<&str>) -> AccessRequest {
-        Requester::new(key, &format!("secret-{key}")).access_request(BucketName::new(bucket).unwrap(), owner)
+        Requester::new(key, &format!("secret-{key}"))
+            .access_request(BucketName::new(bucket).unwrap(), owner)
     }
 
     #[test]
     fn only_owner_and_root_are_allowed() {
         let config = config();
-        assert!(access_request("alice", "photos", None).check(&config).is_ok());
-        assert!(access_request("root", "photos", None).check(&config).is_ok());
-        assert_eq!(access_request("bob", "photos", None).check(&config), Err(AccessError::Denied));
-        assert_eq!(access_request("carol", "photos", None).check(&config), Err(AccessError::Denied));
-        assert_eq!(access_request("alice", "none", None).check(&config), Err(AccessError::NoSuchBucket));
-        assert_eq!(access_request("alice", "photos", Some("bob")).check(&config), Err(AccessError::Denied));
-        assert!(access_request("alice", "photos", Some("alice")).check(&config).is_ok());
+        assert!(
+            access_request("alice", "photos", None)
+                .check(&config)
+                .is_ok()
+        );
+        assert!(
+            access_request("root", "photos", None)
+                .check(&config)
+                .is_ok()
+        );
+        assert_eq!(
+            access_request("bob", "photos", None).check(&config),
+            Err(AccessError::Denied)
+        );
+        assert_eq!(
+            access_request("carol", "photos", None).check(&config),
+            Err(AccessError::Denied)
+        );
+        assert_eq!(
+            access_request("alice", "none", None).check(&config),
+            Err(AccessError::NoSuchBucket)
+        );
+        assert_eq!(
+            access_request("alice", "photos", Some("bob")).check(&config),
+            Err(AccessError::Denied)
+        );
+        assert!(
+            access_request("alice", "photos", Some("alice"))
+                .check(&config)
+                .is_ok()
+        );
     }
 
     #[test]
     fn disabled_user_and_replaced_secret_are_denied() {
         let mut config = config();
         config.users.get_mut("alice").unwrap().enabled = false;
-        assert_eq!(access_request("alice", "photos", None).check(&config), Err(AccessError::Denied));
+        assert_eq!(
+            access_request("alice", "photos", None).check(&config),
+            Err(AccessError::Denied)
+        );
         let alice = config.users.get_mut("alice").unwrap();
         (alice.enabled, alice.secret_key) = (true, "another".into());
-        assert_eq!(access_request("alice", "photos", None).check(&config), Err(AccessError::Denied));
+        assert_eq!(
+            access_request("alice", "photos", None).check(&config),
+            Err(AccessError::Denied)
+        );
     }
 }

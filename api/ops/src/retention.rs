@@ -19,22 +19,34 @@ pub async fn admit(
         return Ok(());
     }
     require_object_lock(backend, access).await?;
-    attributes::check(headers)?.retention.map_or(Ok(()), require_future)
+    attributes::check(headers)?
+        .retention
+        .map_or(Ok(()), require_future)
 }
 
 /// Fails if the bucket does not have object lock enabled.
-pub async fn require_object_lock(backend: &dyn Backend, access: &AccessRequest) -> Result<(), OpError> {
+pub async fn require_object_lock(
+    backend: &dyn Backend,
+    access: &AccessRequest,
+) -> Result<(), OpError> {
     let has_lock = |config: &Config| -> Result<bool, AccessError> {
-        Ok(config.settings_of(access.check(config)?.id).object_lock.is_some())
+        Ok(config
+            .settings_of(access.check(config)?.id)
+            .object_lock
+            .is_some())
     };
     // Object lock cannot be disabled, so a cached "enabled" is never stale.
     if has_lock(&backend.config()) == Ok(true) || has_lock(&*backend.refresh_config().await?)? {
         return Ok(());
     }
-    Err(OpError::Invalid("Bucket is missing Object Lock Configuration".to_owned()))
+    Err(OpError::Invalid(
+        "Bucket is missing Object Lock Configuration".to_owned(),
+    ))
 }
 
-/// Returns the request to authorise, and whether it bypasses governance retention. Without the permission, the request proceeds without the bypass. With it, the permission becomes required, so revoking it mid-request fails the request.
+/// Returns the request to authorise, and whether it bypasses governance retention. Without the
+/// permission, the request proceeds without the bypass. With it, the permission becomes required,
+/// so revoking it mid-request fails the request.
 pub fn with_governance_bypass(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -46,7 +58,8 @@ pub fn with_governance_bypass(
     (access.clone(), false)
 }
 
-/// Sets or removes the retention of a version. `bypass` is the request's `x-amz-bypass-governance-retention`.
+/// Sets or removes the retention of a version. `bypass` is the request's
+/// `x-amz-bypass-governance-retention`.
 pub async fn set(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -56,17 +69,22 @@ pub async fn set(
     bypass: bool,
 ) -> Result<(), OpError> {
     let (access, bypass_governance) = with_governance_bypass(backend, access, bypass);
-    // The metadata service accepts any stricter retention. COMPLIANCE takes away the bypass for good, so S3 requires the bypass for it.
+    // The metadata service accepts any stricter retention. COMPLIANCE takes away the bypass for
+    // good, so S3 requires the bypass for it.
     if !bypass_governance && retention.is_some_and(|new| new.mode == RetentionMode::Compliance) {
         let found = reading::decrypt(backend, &access, key, version, ReadRange::Head).await?;
-        let is_governed = |old: Retention| old.mode == RetentionMode::Governance && old.until_ms > now_ms();
+        let is_governed =
+            |old: Retention| old.mode == RetentionMode::Governance && old.until_ms > now_ms();
         if found.attributes.retention.is_some_and(is_governed) {
             return Err(OpError::Locked);
         }
         // Change the version that was checked, even if a PUT replaces it meanwhile.
         version = Some(VersionRef::Id(found.attributes.id));
     }
-    let change = AttributeChange::Retention { retention, bypass_governance };
+    let change = AttributeChange::Retention {
+        retention,
+        bypass_governance,
+    };
     let attempt = || amend::version(backend, &access, key, version, change.clone());
     match attempt().await {
         Err(OpError::Locked) if has_just_ended(backend, &access, key, version).await => {
@@ -76,8 +94,8 @@ pub async fn set(
     }
 }
 
-/// Whether a request that was rejected as locked is worth a retry: the retention has ended by the local clock, and the cluster time, which
-/// lags behind, has now been brought up to its end.
+/// Whether a request that was rejected as locked is worth a retry: the retention has ended by the
+/// local clock, and the cluster time, which lags behind, has now been brought up to its end.
 pub(super) async fn has_just_ended(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -88,15 +106,23 @@ pub(super) async fn has_just_ended(
     let found = backend.get(&lookup, key, version, ReadRange::Head).await;
     let retention = found.ok().and_then(|found| found.attributes.retention);
     match retention.filter(|retention| retention.until_ms <= now_ms()) {
-        Some(retention) => backend.wait_for_time(&lookup, key, retention.until_ms).await,
+        Some(retention) => {
+            backend
+                .wait_for_time(&lookup, key, retention.until_ms)
+                .await
+        }
         None => false,
     }
 }
 
-/// Rejects a retention date in the past. A wrong local clock cannot unlock anything here, since locks are enforced by cluster time.
+/// Rejects a retention date in the past. A wrong local clock cannot unlock anything here, since
+/// locks are enforced by cluster time.
 pub fn require_future(retention: Retention) -> Result<(), Rejection> {
     if retention.until_ms > now_ms() {
         return Ok(());
     }
-    Err(Rejection::new("InvalidArgument", "The retain until date must be in the future!"))
+    Err(Rejection::new(
+        "InvalidArgument",
+        "The retain until date must be in the future!",
+    ))
 }

@@ -1,4 +1,5 @@
-//! Session tokens for temporary credentials. A token is self-contained, and only the cluster's gateways can create or read one.
+//! Session tokens for temporary credentials. A token is self-contained, and only the cluster's
+//! gateways can create or read one.
 //!
 //! ```text
 //!   0  format = 1               u8
@@ -6,7 +7,9 @@
 //!   9  nonce                    [24]    random
 //!  33  XChaCha20-Poly1305 of the session as JSON, its tag (16) at the end; the first 9 bytes are authenticated with it
 //! ```
-//! Its text form is URL-safe base64. The encryption key is derived from a secret in an IAM document, as is each session's secret key, from its access key. Removing or replacing that document revokes all sessions. Changing a user's secret key revokes that user's sessions.
+//! Its text form is URL-safe base64. The encryption key is derived from a secret in an IAM
+//! document, as is each session's secret key, from its access key. Removing or replacing that
+//! document revokes all sessions. Changing a user's secret key revokes that user's sessions.
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use base64::Engine as _;
@@ -23,10 +26,12 @@ use zeroize::Zeroizing;
 pub const KEY_DOCUMENT: &str = "sts/key";
 /// Prefix of session access keys.
 pub const ACCESS_KEY_PREFIX: &str = "ASIA";
-/// Maximum token length, chosen so that request headers pass common proxies, and an RDMA login fits in one message.
+/// Maximum token length, chosen so that request headers pass common proxies, and an RDMA login fits
+/// in one message.
 pub const TOKEN_BYTES_MAX: usize = 7168;
 
-/// A gateway's configuration never lags by this many versions, so a token that is further ahead is invalid.
+/// A gateway's configuration never lags by this many versions, so a token that is further ahead is
+/// invalid.
 const VERSIONS_AHEAD_MAX: u64 = 10_000;
 const FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 9;
@@ -43,7 +48,8 @@ const SECRET_KEY_BYTES: usize = 30;
 /// Reason why a token was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum TokenError {
-    /// The token was not issued by this cluster or for this access key, or all sessions were revoked.
+    /// The token was not issued by this cluster or for this access key, or all sessions were
+    /// revoked.
     #[error("the token was not issued by this cluster, or does not belong to the access key")]
     Invalid,
     #[error("the token has expired")]
@@ -68,7 +74,10 @@ struct KeyDocument {
 
 /// Returns the key document for a new secret.
 pub fn new_key_document(secret: [u8; 32]) -> String {
-    serde_json::to_string(&KeyDocument { secret: hex::encode(secret) }).unwrap_or_default()
+    serde_json::to_string(&KeyDocument {
+        secret: hex::encode(secret),
+    })
+    .unwrap_or_default()
 }
 
 /// Returns the keyring, or `None` if no session has ever been issued.
@@ -88,32 +97,59 @@ pub fn is_session_key(access_key: &str) -> bool {
 }
 
 /// Decrypts a token, and checks its access key and expiry.
-pub fn session(config: &Config, token: &str, access_key: &str, now_s: u64) -> Result<Session, TokenError> {
-    let sealed = (token.len() <= TOKEN_BYTES_MAX).then(|| URL_SAFE_NO_PAD.decode(token).ok()).flatten();
+pub fn session(
+    config: &Config,
+    token: &str,
+    access_key: &str,
+    now_s: u64,
+) -> Result<Session, TokenError> {
+    let sealed = (token.len() <= TOKEN_BYTES_MAX)
+        .then(|| URL_SAFE_NO_PAD.decode(token).ok())
+        .flatten();
     let sealed = sealed.ok_or(TokenError::Invalid)?;
     let Some(session) = keys(config).and_then(|keys| keys.open(&sealed)) else {
-        let issued_by =
-            sealed.get(1..HEADER_BYTES).and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
+        let issued_by = sealed
+            .get(1..HEADER_BYTES)
+            .and_then(|bytes| bytes.try_into().ok())
+            .map(u64::from_le_bytes);
         let ahead = issued_by.and_then(|version| version.checked_sub(config.version.0));
         let is_newer = ahead.is_some_and(|versions| (1..VERSIONS_AHEAD_MAX).contains(&versions));
-        return Err(if is_newer { TokenError::Newer } else { TokenError::Invalid });
+        return Err(if is_newer {
+            TokenError::Newer
+        } else {
+            TokenError::Invalid
+        });
     };
     if session.access_key != access_key {
         return Err(TokenError::Invalid);
     }
-    if session.expires_s <= now_s { Err(TokenError::Expired) } else { Ok(session) }
+    if session.expires_s <= now_s {
+        Err(TokenError::Expired)
+    } else {
+        Ok(session)
+    }
 }
 
-/// Whether a session whose request was signed with `secret_key` is still valid: neither the cluster's session secret nor the issuing user's secret key has changed.
+/// Whether a session whose request was signed with `secret_key` is still valid: neither the
+/// cluster's session secret nor the issuing user's secret key has changed.
 pub fn is_valid(config: &Config, session: &Session, secret_key: &str) -> bool {
-    let Some(keys) = keys(config).filter(|keys| keys.secret_key(&session.access_key) == secret_key) else {
+    let Some(keys) = keys(config).filter(|keys| keys.secret_key(&session.access_key) == secret_key)
+    else {
         return false;
     };
     match &session.of {
-        SessionSubject::User { access_key, secret_digest }
-        | SessionSubject::Federated { access_key, secret_digest, .. } => {
-            config.users.get(access_key).is_some_and(|user| keys.digest(&user.secret_key) == *secret_digest)
+        SessionSubject::User {
+            access_key,
+            secret_digest,
         }
+        | SessionSubject::Federated {
+            access_key,
+            secret_digest,
+            ..
+        } => config
+            .users
+            .get(access_key)
+            .is_some_and(|user| keys.digest(&user.secret_key) == *secret_digest),
         SessionSubject::Role { .. } => true,
     }
 }
@@ -140,14 +176,22 @@ impl SessionKeyring {
         URL_SAFE_NO_PAD.encode(&hash.as_bytes()[..SECRET_KEY_BYTES])
     }
 
-    /// Creates the token for a session issued under `config`. Returns `None` if it would be too long.
-    pub fn token(&self, session: &Session, config: &Config, nonce: [u8; NONCE_BYTES]) -> Option<String> {
+    /// Creates the token for a session issued under `config`. Returns `None` if it would be too
+    /// long.
+    pub fn token(
+        &self,
+        session: &Session,
+        config: &Config,
+        nonce: [u8; NONCE_BYTES],
+    ) -> Option<String> {
         let mut sealed = vec![FORMAT];
         sealed.extend_from_slice(&config.version.0.to_le_bytes());
         let head = sealed.clone();
         let mut content = serde_json::to_vec(session).ok()?;
         let (cipher, short_nonce) = xchacha20_poly1305(&self.tokens, &nonce)?;
-        let tag = cipher.seal_in_place_separate_tag(short_nonce, Aad::from(head), &mut content).ok()?;
+        let tag = cipher
+            .seal_in_place_separate_tag(short_nonce, Aad::from(head), &mut content)
+            .ok()?;
         sealed.extend_from_slice(&nonce);
         sealed.extend_from_slice(&content);
         sealed.extend_from_slice(tag.as_ref());
@@ -160,8 +204,12 @@ impl SessionKeyring {
         let (content, tag) = rest.split_last_chunk::<TAG_BYTES>()?;
         let mut content = content.to_vec();
         let (cipher, short_nonce) = xchacha20_poly1305(&self.tokens, nonce)?;
-        cipher.open_in_place_separate_tag(short_nonce, Aad::from(head), tag, &mut content).ok()?;
-        serde_json::from_slice(&content).ok().filter(|_| head[0] == FORMAT)
+        cipher
+            .open_in_place_separate_tag(short_nonce, Aad::from(head), tag, &mut content)
+            .ok()?;
+        serde_json::from_slice(&content)
+            .ok()
+            .filter(|_| head[0] == FORMAT)
     }
 }
 
@@ -172,16 +220,25 @@ fn xchacha20_poly1305(key: &[u8; 32], nonce: &[u8; NONCE_BYTES]) -> Option<(Less
     let mut short_nonce = [0; 12];
     short_nonce[4..].copy_from_slice(&nonce[16..]);
     let key = UnboundKey::new(&CHACHA20_POLY1305, &*subkey).ok()?;
-    Some((LessSafeKey::new(key), Nonce::assume_unique_for_key(short_nonce)))
+    Some((
+        LessSafeKey::new(key),
+        Nonce::assume_unique_for_key(short_nonce),
+    ))
 }
 
 /// The first and last rows of the ChaCha state after 20 rounds.
 fn hchacha20(key: &[u8; 32], nonce: &[u8; 16]) -> Zeroizing<[u8; 32]> {
     const COLUMNS: [[usize; 4]; 4] = [[0, 4, 8, 12], [1, 5, 9, 13], [2, 6, 10, 14], [3, 7, 11, 15]];
-    const DIAGONALS: [[usize; 4]; 4] = [[0, 5, 10, 15], [1, 6, 11, 12], [2, 7, 8, 13], [3, 4, 9, 14]];
+    const DIAGONALS: [[usize; 4]; 4] =
+        [[0, 5, 10, 15], [1, 6, 11, 12], [2, 7, 8, 13], [3, 4, 9, 14]];
     let mut state = Zeroizing::new([0u32; 16]);
-    let input = [&b"expand 32-byte k"[..], key, nonce].into_iter().flat_map(|part| part.as_chunks().0);
-    state.iter_mut().zip(input).for_each(|(word, bytes)| *word = u32::from_le_bytes(*bytes));
+    let input = [&b"expand 32-byte k"[..], key, nonce]
+        .into_iter()
+        .flat_map(|part| part.as_chunks().0);
+    state
+        .iter_mut()
+        .zip(input)
+        .for_each(|(word, bytes)| *word = u32::from_le_bytes(*bytes));
     for _ in 0..10 {
         for [a, b, c, d] in COLUMNS.into_iter().chain(DIAGONALS) {
             for (x, y, z, bits) in [(a, b, d, 16), (c, d, b, 12), (a, b, d, 8), (c, d, b, 7)] {
@@ -192,7 +249,12 @@ fn hchacha20(key: &[u8; 32], nonce: &[u8; 16]) -> Zeroizing<[u8; 32]> {
     }
     let mut subkey = Zeroizing::new([0; 32]);
     let output = state[..4].iter().chain(&state[12..]);
-    subkey.as_chunks_mut().0.iter_mut().zip(output).for_each(|(bytes, word)| *bytes = word.to_le_bytes());
+    subkey
+        .as_chunks_mut()
+        .0
+        .iter_mut()
+        .zip(output)
+        .for_each(|(bytes, word)| *bytes = word.to_le_bytes());
     subkey
 }
 
@@ -205,14 +267,23 @@ mod tests {
 
     fn config(version: u64, secret: u8) -> Config {
         let mut identities = Identities::default();
-        identities.documents.insert(KEY_DOCUMENT.into(), new_key_document([secret; 32]));
-        Config { version: ConfigVersion(version), identities: Arc::new(identities), ..Config::default() }
+        identities
+            .documents
+            .insert(KEY_DOCUMENT.into(), new_key_document([secret; 32]));
+        Config {
+            version: ConfigVersion(version),
+            identities: Arc::new(identities),
+            ..Config::default()
+        }
     }
 
     fn issued() -> Session {
         Session {
             access_key: "ASIAEXAMPLE".into(),
-            of: SessionSubject::User { access_key: "alice".into(), secret_digest: String::new() },
+            of: SessionSubject::User {
+                access_key: "alice".into(),
+                secret_digest: String::new(),
+            },
             policies: vec!["{\"Version\":\"2012-10-17\"}".into()],
             context: vec![("aws:TokenIssueTime".into(), "2026-11-23T00:00:00Z".into())],
             issued_s: 100,
@@ -223,10 +294,19 @@ mod tests {
     #[test]
     fn token_round_trips_until_it_expires() {
         let config = config(7, 1);
-        let token = keys(&config).unwrap().token(&issued(), &config, [9; 24]).unwrap();
+        let token = keys(&config)
+            .unwrap()
+            .token(&issued(), &config, [9; 24])
+            .unwrap();
         assert_eq!(session(&config, &token, "ASIAEXAMPLE", 999), Ok(issued()));
-        assert_eq!(session(&config, &token, "ASIAEXAMPLE", 1000), Err(TokenError::Expired));
-        assert_eq!(session(&config, &token, "ASIAOTHER", 999), Err(TokenError::Invalid));
+        assert_eq!(
+            session(&config, &token, "ASIAEXAMPLE", 1000),
+            Err(TokenError::Expired)
+        );
+        assert_eq!(
+            session(&config, &token, "ASIAOTHER", 999),
+            Err(TokenError::Invalid)
+        );
     }
 
     /// The vector of draft-irtf-cfrg-xchacha, appendix A.3.1.
@@ -235,35 +315,69 @@ mod tests {
         let key = std::array::from_fn(|at| 0x80 + at as u8);
         let nonce = std::array::from_fn(|at| 0x40 + at as u8);
         let aad = Aad::from(b"PQRS\xc0\xc1\xc2\xc3\xc4\xc5\xc6\xc7");
-        let mut text = *b"Ladies and Gentlemen of the class of '99: If I could offer you only one tip \
+        let mut text =
+            *b"Ladies and Gentlemen of the class of '99: If I could offer you only one tip \
                           for the future, sunscreen would be it.";
         let (cipher, nonce) = xchacha20_poly1305(&key, &nonce).unwrap();
-        let tag = cipher.seal_in_place_separate_tag(nonce, aad, &mut text).unwrap();
+        let tag = cipher
+            .seal_in_place_separate_tag(nonce, aad, &mut text)
+            .unwrap();
         assert_eq!(hex::encode(tag), "c0875924c1c7987947deafd8780acf49");
     }
 
     #[test]
     fn tampered_token_is_rejected() {
         let config = config(7, 1);
-        let token = keys(&config).unwrap().token(&issued(), &config, [9; 24]).unwrap();
+        let token = keys(&config)
+            .unwrap()
+            .token(&issued(), &config, [9; 24])
+            .unwrap();
         let sealed = URL_SAFE_NO_PAD.decode(&token).unwrap();
         for at in 0..sealed.len() {
             let mut changed = sealed.clone();
             changed[at] ^= 1;
-            assert!(session(&config, &URL_SAFE_NO_PAD.encode(changed), "ASIAEXAMPLE", 1).is_err(), "{at}");
+            assert!(
+                session(&config, &URL_SAFE_NO_PAD.encode(changed), "ASIAEXAMPLE", 1).is_err(),
+                "{at}"
+            );
         }
-        for token in ["", "x", "not base64!", &token[1..], &token[..40], &"A".repeat(TOKEN_BYTES_MAX + 1)] {
-            assert_eq!(session(&config, token, "ASIAEXAMPLE", 1), Err(TokenError::Invalid), "{token}");
+        for token in [
+            "",
+            "x",
+            "not base64!",
+            &token[1..],
+            &token[..40],
+            &"A".repeat(TOKEN_BYTES_MAX + 1),
+        ] {
+            assert_eq!(
+                session(&config, token, "ASIAEXAMPLE", 1),
+                Err(TokenError::Invalid),
+                "{token}"
+            );
         }
     }
 
     #[test]
     fn new_secret_revokes_and_newer_token_is_retryable() {
         let (old, new) = (config(7, 1), config(8, 2));
-        let by = |config: &Config| keys(config).unwrap().token(&issued(), config, [9; 24]).unwrap();
-        assert_eq!(session(&new, &by(&old), "ASIAEXAMPLE", 1), Err(TokenError::Invalid));
-        assert_eq!(session(&old, &by(&new), "ASIAEXAMPLE", 1), Err(TokenError::Newer));
-        assert_eq!(session(&Config::default(), &by(&new), "ASIAEXAMPLE", 1), Err(TokenError::Newer));
+        let by = |config: &Config| {
+            keys(config)
+                .unwrap()
+                .token(&issued(), config, [9; 24])
+                .unwrap()
+        };
+        assert_eq!(
+            session(&new, &by(&old), "ASIAEXAMPLE", 1),
+            Err(TokenError::Invalid)
+        );
+        assert_eq!(
+            session(&old, &by(&new), "ASIAEXAMPLE", 1),
+            Err(TokenError::Newer)
+        );
+        assert_eq!(
+            session(&Config::default(), &by(&new), "ASIAEXAMPLE", 1),
+            Err(TokenError::Newer)
+        );
         let secret = |config: &Config, key| keys(config).unwrap().secret_key(key);
         assert_eq!(secret(&old, "ASIAEXAMPLE").len(), 40);
         assert_ne!(secret(&old, "ASIAEXAMPLE"), secret(&new, "ASIAEXAMPLE"));
@@ -274,7 +388,10 @@ mod tests {
     fn rotating_user_secret_ends_session() {
         let mut config = config(7, 1);
         let keys = keys(&config).unwrap();
-        let of = SessionSubject::User { access_key: "alice".into(), secret_digest: keys.digest("leaked") };
+        let of = SessionSubject::User {
+            access_key: "alice".into(),
+            secret_digest: keys.digest("leaked"),
+        };
         let (session, secret) = (Session { of, ..issued() }, keys.secret_key("ASIAEXAMPLE"));
         let mut is_valid = |secret_key: &str| {
             let user = User {
@@ -290,13 +407,19 @@ mod tests {
         assert!(is_valid("leaked"));
         assert!(!is_valid("renewed"));
         config.users.remove("alice");
-        assert!(!super::is_valid(&config, &session, &secret), "the user was removed");
+        assert!(
+            !super::is_valid(&config, &session, &secret),
+            "the user was removed"
+        );
     }
 
     #[test]
     fn oversized_session_gets_no_token() {
         let config = config(7, 1);
-        let long = Session { policies: vec!["x".repeat(TOKEN_BYTES_MAX)], ..issued() };
+        let long = Session {
+            policies: vec!["x".repeat(TOKEN_BYTES_MAX)],
+            ..issued()
+        };
         assert_eq!(keys(&config).unwrap().token(&long, &config, [9; 24]), None);
     }
 }

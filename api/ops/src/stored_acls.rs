@@ -13,7 +13,8 @@ pub const ACL: &str = "acl";
 /// Name of the bucket document that holds its [`Ownership`] setting.
 pub const OWNERSHIP: &str = "ownershipControls";
 
-/// Returns the bucket's object ownership setting. If the controls were deleted it is [`Ownership::ObjectWriter`], as on S3.
+/// Returns the bucket's object ownership setting. If the controls were deleted it is
+/// [`Ownership::ObjectWriter`], as on S3.
 pub fn ownership(settings: &BucketSettings) -> Ownership {
     match settings.documents.get(OWNERSHIP).map(String::as_str) {
         Some("") => Ownership::ObjectWriter,
@@ -30,12 +31,19 @@ pub fn are_enabled(settings: &BucketSettings) -> bool {
 /// Returns the effective ACL of a bucket.
 pub fn bucket_acl(bucket: &Bucket, settings: &BucketSettings) -> Arc<Acl> {
     let read = || {
-        let text = settings.documents.get(ACL).filter(|_| are_enabled(settings));
+        let text = settings
+            .documents
+            .get(ACL)
+            .filter(|_| are_enabled(settings));
         Acl::from_text(&bucket.owner, text.map(String::as_str))
     };
     let cached = settings.memo.get_or_init(read);
     // The cached ACL may name a previous owner: a deleted user's buckets pass to root.
-    if cached.owner == bucket.owner { cached } else { Arc::new(read()) }
+    if cached.owner == bucket.owner {
+        cached
+    } else {
+        Arc::new(read())
+    }
 }
 
 /// Returns the effective ACL of an object.
@@ -43,7 +51,10 @@ pub fn object_acl(bucket: &Bucket, settings: &BucketSettings, attributes: &Attri
     if !are_enabled(settings) {
         return Acl::private(&bucket.owner);
     }
-    Acl::from_text(attributes.owner().unwrap_or(&bucket.owner), attributes.grants())
+    Acl::from_text(
+        attributes.owner().unwrap_or(&bucket.owner),
+        attributes.grants(),
+    )
 }
 
 /// Returns the grant, in the bucket's ACL or the given object's, that allows `action`.
@@ -59,13 +70,20 @@ pub fn find_grant(
     }
     let ignores_public = ignores_public();
     let requester = (&identity.principal, identity.owner.as_deref());
-    let by_bucket = bucket_acl(bucket, settings).allows(AclTarget::Bucket, requester, action, ignores_public);
+    let by_bucket =
+        bucket_acl(bucket, settings).allows(AclTarget::Bucket, requester, action, ignores_public);
     by_bucket.or_else(|| {
-        object_acl(bucket, settings, object?).allows(AclTarget::Object, requester, action, ignores_public)
+        object_acl(bucket, settings, object?).allows(
+            AclTarget::Object,
+            requester,
+            action,
+            ignores_public,
+        )
     })
 }
 
-/// Sets the owner of a new version, using the settings in force when it is committed. The owner is the writer, unless one was already set.
+/// Sets the owner of a new version, using the settings in force when it is committed. The owner is
+/// the writer, unless one was already set.
 pub fn assign_owner(
     attributes: &mut Attributes,
     bucket: &Bucket,
@@ -96,8 +114,14 @@ mod tests {
     }
 
     fn settings_with(ownership: Option<&str>) -> BucketSettings {
-        let documents = ownership.map(|name| (OWNERSHIP.to_owned(), name.to_owned())).into_iter().collect();
-        BucketSettings { documents, ..BucketSettings::default() }
+        let documents = ownership
+            .map(|name| (OWNERSHIP.to_owned(), name.to_owned()))
+            .into_iter()
+            .collect();
+        BucketSettings {
+            documents,
+            ..BucketSettings::default()
+        }
     }
 
     #[test]
@@ -110,7 +134,11 @@ mod tests {
             (Some("ObjectWriter"), true),
             (Some(""), true),
         ] {
-            assert_eq!(are_enabled(&settings_with(ownership)), is_enabled, "{ownership:?}");
+            assert_eq!(
+                are_enabled(&settings_with(ownership)),
+                is_enabled,
+                "{ownership:?}"
+            );
         }
     }
 
@@ -119,14 +147,28 @@ mod tests {
         let owner = |initial_owner: Option<&str>, writer, ownership| {
             let mut attributes = Attributes::default();
             attributes.set_access(initial_owner.map(str::to_owned), Some("[]".into()));
-            assign_owner(&mut attributes, &bucket(), &settings_with(Some(ownership)), writer);
+            assign_owner(
+                &mut attributes,
+                &bucket(),
+                &settings_with(Some(ownership)),
+                writer,
+            );
             assert_eq!(attributes.grants().is_some(), ownership == "ObjectWriter");
             attributes.owner().map(str::to_owned)
         };
-        assert_eq!(owner(None, Some("bob"), "ObjectWriter").as_deref(), Some("bob"));
-        assert_eq!(owner(Some("carol"), Some("bob"), "ObjectWriter").as_deref(), Some("carol"));
+        assert_eq!(
+            owner(None, Some("bob"), "ObjectWriter").as_deref(),
+            Some("bob")
+        );
+        assert_eq!(
+            owner(Some("carol"), Some("bob"), "ObjectWriter").as_deref(),
+            Some("carol")
+        );
         assert_eq!(owner(Some("alice"), Some("bob"), "ObjectWriter"), None);
         assert_eq!(owner(None, None, "ObjectWriter"), None);
-        assert_eq!(owner(Some("carol"), Some("bob"), "BucketOwnerEnforced"), None);
+        assert_eq!(
+            owner(Some("carol"), Some("bob"), "BucketOwnerEnforced"),
+            None
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Protocol-independent types exchanged between the front ends (HTTP and RDMA) and the `put` and `get` pipelines.
+//! Protocol-independent types exchanged between the front ends (HTTP and RDMA) and the `put` and
+//! `get` pipelines.
 
 use crate::notification::{DOCUMENT, NotificationRules, parse_arn};
 use crate::stored_acls;
@@ -11,12 +12,14 @@ use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_metadata_client::api::index::{EventKind, EventNotification, NewVersion};
 use tenfour_metadata_client::api::{Bucket, Config, Precondition};
 use tenfour_types::{
-    Attributes, BucketName, Checksum, CommandId, ETag, Headers, Manifest, ObjectKey, Retention, UploadId,
-    VersionId, Versioning,
+    Attributes, BucketName, Checksum, CommandId, ETag, Headers, Manifest, ObjectKey, Retention,
+    UploadId, VersionId, Versioning,
 };
 use thiserror::Error;
 
-/// Authorises a request against a given configuration (buckets and users). It is called again whenever that configuration turns out to be stale, so a permission is never used after its revocation has been acknowledged.
+/// Authorises a request against a given configuration (buckets and users). It is called again
+/// whenever that configuration turns out to be stale, so a permission is never used after its
+/// revocation has been acknowledged.
 pub trait Authorise: Send + Sync {
     /// Returns the request's bucket, if access is allowed.
     fn check(&self, config: &Config) -> Result<Bucket, AccessError>;
@@ -24,11 +27,13 @@ pub trait Authorise: Send + Sync {
     fn bucket_name(&self) -> Option<&BucketName> {
         None
     }
-    /// Identifies the requester in events. Called only for buckets with a notification configuration.
+    /// Identifies the requester in events. Called only for buckets with a notification
+    /// configuration.
     fn event_origin(&self) -> EventOrigin {
         EventOrigin::default()
     }
-    /// Returns the owner of objects written by this request, if that is not the bucket's owner. Called only for buckets with ACLs enabled.
+    /// Returns the owner of objects written by this request, if that is not the bucket's owner.
+    /// Called only for buckets with ACLs enabled.
     fn writer(&self, _: &Config) -> Option<String> {
         None
     }
@@ -46,7 +51,8 @@ pub struct EventOrigin {
     pub event_kind: EventKind,
 }
 
-/// A bucket that a request has been authorised to use, with its settings from the same configuration version.
+/// A bucket that a request has been authorised to use, with its settings from the same
+/// configuration version.
 #[derive(Clone, Debug)]
 pub struct OpenBucket {
     pub bucket: Bucket,
@@ -69,7 +75,12 @@ impl OpenBucket {
     /// Pairs a bucket with its settings in `config`.
     pub fn new(bucket: Bucket, config: &Config) -> Self {
         let settings = config.settings_of(bucket.id);
-        Self { bucket, settings, event_origin: None, writer: None }
+        Self {
+            bucket,
+            settings,
+            event_origin: None,
+            writer: None,
+        }
     }
 
     /// Adds the request's writer and event origin, if the bucket needs them.
@@ -78,18 +89,30 @@ impl OpenBucket {
             .then(|| authoriser.writer(config))
             .flatten()
             .map(Arc::from);
-        self.event_origin =
-            self.settings.documents.contains_key(DOCUMENT).then(|| Arc::new(authoriser.event_origin()));
+        self.event_origin = self
+            .settings
+            .documents
+            .contains_key(DOCUMENT)
+            .then(|| Arc::new(authoriser.event_origin()));
         self
     }
 
     /// Returns the notification for a change, if one of the bucket's rules matches it.
-    pub fn notification(&self, kind: EventKind, key: &ObjectKey, at_ms: u64) -> Option<EventNotification> {
+    pub fn notification(
+        &self,
+        kind: EventKind,
+        key: &ObjectKey,
+        at_ms: u64,
+    ) -> Option<EventNotification> {
         let rules = NotificationRules::for_bucket(&self.settings)?;
         let rule = rules.find(kind, key)?;
         let (target, _) = parse_arn(&rule.arn)?;
-        let EventOrigin { user, address, request, .. } =
-            self.event_origin.as_deref().cloned().unwrap_or_default();
+        let EventOrigin {
+            user,
+            address,
+            request,
+            ..
+        } = self.event_origin.as_deref().cloned().unwrap_or_default();
         let (bucket, owner) = (self.name.to_string(), self.owner.clone());
         let target = target.to_owned();
         Some(EventNotification {
@@ -110,7 +133,8 @@ impl OpenBucket {
         self.settings.versioning != Versioning::Off
     }
 
-    /// Returns the version parameters of a new object. Returns `None` if the bucket is unversioned and the object has no attributes and raises no event, as in every bucket at level 2.
+    /// Returns the version parameters of a new object. Returns `None` if the bucket is unversioned
+    /// and the object has no attributes and raises no event, as in every bucket at level 2.
     pub fn new_version(
         &self,
         key: &ObjectKey,
@@ -121,13 +145,25 @@ impl OpenBucket {
         let default = default.filter(|_| attributes.retention.is_none());
         if let Some(default) = default {
             let until_ms = now_ms.saturating_add(default.days().saturating_mul(DAY_MS));
-            attributes.retention = Some(Retention { mode: default.mode, until_ms });
+            attributes.retention = Some(Retention {
+                mode: default.mode,
+                until_ms,
+            });
         }
-        stored_acls::assign_owner(&mut attributes, &self.bucket, &self.settings, self.writer.as_deref());
-        let event_kind =
-            self.event_origin.as_ref().map(|event_origin| event_origin.event_kind).unwrap_or_default();
+        stored_acls::assign_owner(
+            &mut attributes,
+            &self.bucket,
+            &self.settings,
+            self.writer.as_deref(),
+        );
+        let event_kind = self
+            .event_origin
+            .as_ref()
+            .map(|event_origin| event_origin.event_kind)
+            .unwrap_or_default();
         let notice = self.notification(event_kind, key, now_ms);
-        let is_plain = !self.has_versions() && attributes == Attributes::default() && notice.is_none();
+        let is_plain =
+            !self.has_versions() && attributes == Attributes::default() && notice.is_none();
         let versioning = self.settings.versioning;
         (!is_plain).then(|| NewVersion {
             versioning,
@@ -154,16 +190,19 @@ pub enum AccessError {
     QuotaExceeded(String),
 }
 
-/// The body of an incoming object. The source computes the client's checksums as it is read, but not the MD5, which is faster to compute for many objects in parallel.
+/// The body of an incoming object. The source computes the client's checksums as it is read, but
+/// not the MD5, which is faster to compute for many objects in parallel.
 #[async_trait::async_trait]
 pub trait Source: Send {
     /// Returns the total size in bytes.
     fn size(&self) -> u64;
-    /// If false, [`Source::size`] is an upper bound. It shrinks to the real size before the last byte is read, or in [`Source::ready`] if there are no bytes.
+    /// If false, [`Source::size`] is an upper bound. It shrinks to the real size before the last
+    /// byte is read, or in [`Source::ready`] if there are no bytes.
     fn is_size_exact(&self) -> bool {
         true
     }
-    /// Waits until the client has sent more data, if that can be detected without a buffer. Cancel-safe.
+    /// Waits until the client has sent more data, if that can be detected without a buffer.
+    /// Cancel-safe.
     async fn ready(&mut self) -> Result<(), SourceError> {
         Ok(())
     }
@@ -181,11 +220,14 @@ pub trait Source: Send {
     fn hides_md5(&self) -> bool {
         false
     }
-    /// Returns the key with which to encrypt the data, if any. Its wrapped form is in the object's attributes.
+    /// Returns the key with which to encrypt the data, if any. Its wrapped form is in the object's
+    /// attributes.
     fn data_key(&self) -> Option<&DataKey> {
         None
     }
-    /// Called once, after exactly [`Source::size`] bytes. Verifies the client's claims (length, Content-MD5, `x-amz-checksum-*`, signed payload hash, trailers). Nothing is committed if it fails.
+    /// Called once, after exactly [`Source::size`] bytes. Verifies the client's claims (length,
+    /// Content-MD5, `x-amz-checksum-*`, signed payload hash, trailers). Nothing is committed if it
+    /// fails.
     async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError>;
 }
 
@@ -288,7 +330,8 @@ pub enum ReadRange {
 }
 
 impl ReadRange {
-    /// Returns the half-open byte range within an object of this size, or `None` if it is unsatisfiable. Part boundaries are not known here, so a part resolves to the whole object.
+    /// Returns the half-open byte range within an object of this size, or `None` if it is
+    /// unsatisfiable. Part boundaries are not known here, so a part resolves to the whole object.
     pub fn resolve(self, size: u64) -> Option<(u64, u64)> {
         match self {
             Self::Head | Self::All | Self::Part(_) => Some((0, size)),
@@ -311,7 +354,8 @@ pub struct OpenObject<B = Box<dyn Sink>> {
     pub parts: Option<u32>,
     /// The half-open byte range that `body` yields.
     pub range: (u64, u64),
-    /// Transports of the shards that will be fetched first, as known when the object was opened. Fetches from other nodes may use others.
+    /// Transports of the shards that will be fetched first, as known when the object was opened.
+    /// Fetches from other nodes may use others.
     pub transports: Transports,
     /// Yields verified bytes in order, or fails; never incorrect data.
     pub body: B,
@@ -320,8 +364,24 @@ pub struct OpenObject<B = Box<dyn Sink>> {
 impl<B: Sink + 'static> OpenObject<B> {
     /// Erases the type of the body.
     pub fn boxed(self) -> OpenObject {
-        let Self { manifest, attributes, version_id, parts, range, transports, body } = self;
-        OpenObject { manifest, attributes, version_id, parts, range, transports, body: Box::new(body) }
+        let Self {
+            manifest,
+            attributes,
+            version_id,
+            parts,
+            range,
+            transports,
+            body,
+        } = self;
+        OpenObject {
+            manifest,
+            attributes,
+            version_id,
+            parts,
+            range,
+            transports,
+            body: Box::new(body),
+        }
     }
 }
 

@@ -1,4 +1,6 @@
-//! Transient checksums: MD5, SHA-512 and three XXHash variants, which newer S3 clients may choose. They are verified against the client's value, but not stored; stored checksums use the algorithms of [`super::checksum`].
+//! Transient checksums: MD5, SHA-512 and three XXHash variants, which newer S3 clients may choose.
+//! They are verified against the client's value, but not stored; stored checksums use the
+//! algorithms of [`super::checksum`].
 
 use crate::transfer::SourceError;
 use aws_lc_rs::digest::{Context, SHA512};
@@ -19,7 +21,13 @@ pub enum TransientKind {
 }
 
 impl TransientKind {
-    pub const ALL: [Self; 5] = [Self::Md5, Self::Sha512, Self::Xxhash64, Self::Xxhash3, Self::Xxhash128];
+    pub const ALL: [Self; 5] = [
+        Self::Md5,
+        Self::Sha512,
+        Self::Xxhash64,
+        Self::Xxhash3,
+        Self::Xxhash128,
+    ];
 
     /// The suffix of the `x-amz-checksum-` header.
     pub const fn name(self) -> &'static str {
@@ -43,7 +51,9 @@ impl TransientKind {
 
     /// Parses an algorithm name, ignoring case.
     pub fn parse(text: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| kind.name().eq_ignore_ascii_case(text))
+        Self::ALL
+            .into_iter()
+            .find(|kind| kind.name().eq_ignore_ascii_case(text))
     }
 }
 
@@ -74,7 +84,9 @@ impl TransientCheck {
             TransientKind::Md5 => State::Md5(Md5::new()),
             TransientKind::Sha512 => State::Sha512(Context::new(&SHA512)),
             TransientKind::Xxhash64 => State::Xxhash64(Xxh64::new(0)),
-            TransientKind::Xxhash3 | TransientKind::Xxhash128 => State::Xxhash3(Box::new(Xxh3::new())),
+            TransientKind::Xxhash3 | TransientKind::Xxhash128 => {
+                State::Xxhash3(Box::new(Xxh3::new()))
+            }
         };
         Self { expected, state }
     }
@@ -88,7 +100,8 @@ impl TransientCheck {
         }
     }
 
-    /// Verifies the checksum after the last byte. `trailing` reads the expected value if it was announced as a trailer.
+    /// Verifies the checksum after the last byte. `trailing` reads the expected value if it was
+    /// announced as a trailer.
     pub fn finish(
         self,
         trailing: impl FnOnce(TransientKind) -> Result<Vec<u8>, SourceError>,
@@ -104,7 +117,11 @@ impl TransientCheck {
             State::Xxhash3(digest) => digest.digest().to_be_bytes().to_vec(),
         };
         let expected = self.expected.value.map_or_else(|| trailing(kind), Ok)?;
-        if expected == value { Ok(()) } else { Err(SourceError::ChecksumMismatch(kind.name())) }
+        if expected == value {
+            Ok(())
+        } else {
+            Err(SourceError::ChecksumMismatch(kind.name()))
+        }
     }
 }
 
@@ -112,7 +129,8 @@ impl TransientCheck {
 mod tests {
     use super::*;
 
-    /// Checksums of `123456789`, computed with `awscrt.checksums` and Python's hashlib, as boto3 does.
+    /// Checksums of `123456789`, computed with `awscrt.checksums` and Python's hashlib, as boto3
+    /// does.
     const TEST_VECTORS: [(TransientKind, &str); 5] = [
         (TransientKind::Md5, "25f9e794323b453885f5181f1b624d0b"),
         (
@@ -124,7 +142,11 @@ mod tests {
         (TransientKind::Xxhash128, "33119477ede5dcd5e9716427681d5860"),
     ];
 
-    fn check(kind: TransientKind, value: Option<Vec<u8>>, trailing: Vec<u8>) -> Result<(), SourceError> {
+    fn check(
+        kind: TransientKind,
+        value: Option<Vec<u8>>,
+        trailing: Vec<u8>,
+    ) -> Result<(), SourceError> {
         let mut check = TransientCheck::new(TransientChecksum { kind, value });
         check.update(b"1234");
         check.update(b"56789");
@@ -136,7 +158,10 @@ mod tests {
         for (kind, value) in TEST_VECTORS {
             let value = hex::decode(value).unwrap();
             assert_eq!(
-                (value.len(), TransientKind::parse(&kind.name().to_uppercase())),
+                (
+                    value.len(),
+                    TransientKind::parse(&kind.name().to_uppercase())
+                ),
                 (kind.bytes(), Some(kind))
             );
             assert_eq!(check(kind, Some(value.clone()), Vec::new()), Ok(()));

@@ -37,7 +37,9 @@ impl Transports {
 impl FromIterator<Provider> for Transports {
     fn from_iter<I: IntoIterator<Item = Provider>>(providers: I) -> Self {
         let mut set = Self::default();
-        providers.into_iter().for_each(|provider| set.insert(provider));
+        providers
+            .into_iter()
+            .for_each(|provider| set.insert(provider));
         set
     }
 }
@@ -45,7 +47,9 @@ impl FromIterator<Provider> for Transports {
 /// Formats as, for example, `shm`, `verbs,tcp` or `cache`.
 impl fmt::Display for Transports {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let present = PROVIDERS.iter().filter(|provider| self.0 & 1 << index_of(**provider) != 0);
+        let present = PROVIDERS
+            .iter()
+            .filter(|provider| self.0 & 1 << index_of(**provider) != 0);
         let cached = (self.0 & CACHED != 0).then(|| "cache".to_owned());
         let names: Vec<String> = present.map(Provider::to_string).chain(cached).collect();
         out.write_str(&names.join(","))
@@ -81,14 +85,18 @@ impl TrafficByTransport {
     pub fn record_store(&self, provider: Provider, bytes: usize) {
         let traffic = self.get(provider);
         traffic.stored_shards.fetch_add(1, Ordering::Relaxed);
-        traffic.stored_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        traffic
+            .stored_bytes
+            .fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     /// Counts a shard read from a node.
     pub fn record_fetch(&self, provider: Provider, bytes: usize) {
         let traffic = self.get(provider);
         traffic.fetched_shards.fetch_add(1, Ordering::Relaxed);
-        traffic.fetched_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        traffic
+            .fetched_bytes
+            .fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }
 
@@ -109,7 +117,9 @@ mod tests {
         let none = Transports::default();
         assert!(none.is_empty());
         assert_eq!(none.to_string(), "");
-        let mut transports: Transports = [Provider::Tcp, Provider::Shm, Provider::Tcp].into_iter().collect();
+        let mut transports: Transports = [Provider::Tcp, Provider::Shm, Provider::Tcp]
+            .into_iter()
+            .collect();
         assert_eq!(transports.to_string(), "shm,tcp");
         transports.extend([Provider::Verbs].into_iter().collect());
         assert_eq!(transports.to_string(), "verbs,shm,tcp");
@@ -117,7 +127,19 @@ mod tests {
         let traffic = TrafficByTransport::default();
         traffic.record_store(Provider::Tcp, 100);
         traffic.record_fetch(Provider::Tcp, 7);
-        assert_eq!(traffic.get(Provider::Tcp).stored_bytes.load(Ordering::Relaxed), 100);
-        assert_eq!(traffic.get(Provider::Shm).stored_shards.load(Ordering::Relaxed), 0);
+        assert_eq!(
+            traffic
+                .get(Provider::Tcp)
+                .stored_bytes
+                .load(Ordering::Relaxed),
+            100
+        );
+        assert_eq!(
+            traffic
+                .get(Provider::Shm)
+                .stored_shards
+                .load(Ordering::Relaxed),
+            0
+        );
     }
 }

@@ -16,8 +16,8 @@ use tenfour_metadata_client::api::{
 use tenfour_types::level::VERSIONS;
 use tenfour_types::limits::{OBJECT_BYTES_MAX, PART_BYTES_MIN, PARTS_MAX};
 use tenfour_types::{
-    Body, Checksum, ChecksumKind, CommandId, ETag, Encryption, Headers, LeaseId, Manifest, ObjectKey,
-    PartRef, UploadId, VersionId,
+    Body, Checksum, ChecksumKind, CommandId, ETag, Encryption, Headers, LeaseId, Manifest,
+    ObjectKey, PartRef, UploadId, VersionId,
 };
 
 /// The checksum of an upload that specifies none: full-object CRC-64/NVME.
@@ -35,26 +35,42 @@ pub async fn create(
     checksum: Option<(ChecksumKind, bool)>,
 ) -> Result<UploadId, OpError> {
     write_encryption.add_to_headers(&mut headers);
-    attributes::admit(&headers, backend.level()).map_err(|error| OpError::LevelTooLow(error.to_string()))?;
+    attributes::admit(&headers, backend.level())
+        .map_err(|error| OpError::LevelTooLow(error.to_string()))?;
     let sent = Mutex::new(None);
     let created_ms = now_ms();
     // Recorded in buckets without ACLs too, where it is dropped on completion.
-    let initiator = access.writer(&backend.config()).filter(|_| backend.level() >= VERSIONS);
+    let initiator = access
+        .writer(&backend.config())
+        .filter(|_| backend.level() >= VERSIONS);
     let command = |bucket: &OpenBucket, id: CommandId| {
         *sent.lock() = Some(id);
         let mut headers = headers.clone();
         // The object is owned by the upload's initiator, regardless of who completes it.
-        let foreign_initiator = initiator.as_deref().filter(|initiator| *initiator != bucket.owner);
+        let foreign_initiator = initiator
+            .as_deref()
+            .filter(|initiator| *initiator != bucket.owner);
         attributes::put_owner(&mut headers, bucket.writer.as_deref().or(foreign_initiator));
-        IndexCommand::CreateUpload { bucket: bucket.id, key: key.clone(), headers, checksum, created_ms }
+        IndexCommand::CreateUpload {
+            bucket: bucket.id,
+            key: key.clone(),
+            headers,
+            checksum,
+            created_ms,
+        }
     };
     let authoriser = write_encryption.guard(access);
     let done = backend.commit(&authoriser, key, &command).await;
-    done.map_err(
-        |error| if authoriser.has_changed() { WriteError::EncryptionChanged.into() } else { error },
-    )?;
+    done.map_err(|error| {
+        if authoriser.has_changed() {
+            WriteError::EncryptionChanged.into()
+        } else {
+            error
+        }
+    })?;
     let id = sent.lock().take();
-    id.map(UploadId).ok_or_else(|| OpError::unexpected("CreateUpload"))
+    id.map(UploadId)
+        .ok_or_else(|| OpError::unexpected("CreateUpload"))
 }
 
 /// Returns one page of an upload's parts.
@@ -66,15 +82,24 @@ pub async fn parts(
     after: u32,
     limit: u32,
 ) -> Result<PartView, OpError> {
-    let query =
-        |bucket: &OpenBucket| IndexQuery::Parts { bucket: bucket.id, key: key.clone(), upload, after, limit };
-    match backend.query(authoriser, IndexGroup::ForKey(key), &query).await? {
+    let query = |bucket: &OpenBucket| IndexQuery::Parts {
+        bucket: bucket.id,
+        key: key.clone(),
+        upload,
+        after,
+        limit,
+    };
+    match backend
+        .query(authoriser, IndexGroup::ForKey(key), &query)
+        .await?
+    {
         IndexResponse::Parts(view) => view.ok_or(OpError::NoSuchUpload),
         _ => Err(OpError::unexpected("Parts")),
     }
 }
 
-/// Adds the upload's initiator and encryption settings to `access`. Encryption is specified only at creation, but policies that require it apply to the parts too.
+/// Adds the upload's initiator and encryption settings to `access`. Encryption is specified only at
+/// creation, but policies that require it apply to the parts too.
 pub async fn with_upload_context(
     backend: &dyn Backend,
     access: AccessRequest,
@@ -84,29 +109,46 @@ pub async fn with_upload_context(
     if access.is_allowed(&backend.config()) {
         return access;
     }
-    let (Ok(key), Ok(upload)) = (ObjectKey::new(key), upload.parse()) else { return access };
+    let (Ok(key), Ok(upload)) = (ObjectKey::new(key), upload.parse()) else {
+        return access;
+    };
     let view = parts(backend, &LookupAccess(&access), &key, upload, 0, 1).await;
     let headers = view.map(|view| view.upload.headers).unwrap_or_default();
-    let encryption_headers = response_headers::for_object(attributes::encryption(&headers).as_ref(), None);
+    let encryption_headers =
+        response_headers::for_object(attributes::encryption(&headers).as_ref(), None);
     let header = |name: &str| match attributes::key_name(&headers) {
         Some(key_name) if name == KEY_ID => Some(key_name),
-        _ => encryption_headers.iter().find(|(known, _)| *known == name).map(|(_, value)| value.as_str()),
+        _ => encryption_headers
+            .iter()
+            .find(|(known, _)| *known == name)
+            .map(|(_, value)| value.as_str()),
     };
-    access.with_condition_keys(condition_keys::from_headers(header)).initiated_by(initiator(&headers))
+    access
+        .with_condition_keys(condition_keys::from_headers(header))
+        .initiated_by(initiator(&headers))
 }
 
-/// Returns the canonical id of the initiator recorded in an upload's headers. `None` means the bucket's owner.
+/// Returns the canonical id of the initiator recorded in an upload's headers. `None` means the
+/// bucket's owner.
 pub fn initiator(headers: &Headers) -> Option<String> {
-    attributes::split(headers.clone()).1.owner().map(str::to_owned)
+    attributes::split(headers.clone())
+        .1
+        .owner()
+        .map(str::to_owned)
 }
 
-/// Returns the checksum algorithm that a part must use, so that the object's checksum can be derived from its parts.
-pub fn part_checksum_kind(view: &UploadView, chosen: Option<ChecksumKind>) -> Result<ChecksumKind, OpError> {
+/// Returns the checksum algorithm that a part must use, so that the object's checksum can be
+/// derived from its parts.
+pub fn part_checksum_kind(
+    view: &UploadView,
+    chosen: Option<ChecksumKind>,
+) -> Result<ChecksumKind, OpError> {
     match (view.checksum, chosen) {
         (Some((kind, _)), Some(chosen)) if chosen != kind => {
             let (kind, chosen) = (name(kind), name(chosen));
             Err(OpError::Invalid(format!(
-                "Checksum Type mismatch occurred, expected checksum Type: {kind}, actual checksum Type: {chosen}"
+                "Checksum Type mismatch occurred, expected checksum Type: {kind}, actual checksum \
+                 Type: {chosen}"
             )))
         }
         (announced, _) => Ok(announced.unwrap_or(DEFAULT_CHECKSUM).0),
@@ -165,7 +207,8 @@ pub struct Completed {
     pub encryption: Option<Box<Encryption>>,
 }
 
-/// Completes an upload. If its encryption key is rejected, the upload is left unchanged. Repeating a completion succeeds.
+/// Completes an upload. If its encryption key is rejected, the upload is left unchanged. Repeating
+/// a completion succeeds.
 pub async fn wait_for_move(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -174,7 +217,8 @@ pub async fn wait_for_move(
     completion: &Completion,
 ) -> Result<Completed, OpError> {
     check_order(&completion.parts)?;
-    let access = reading::with_conditional_access(backend, access, key, &completion.precondition).await?;
+    let access =
+        reading::with_conditional_access(backend, access, key, &completion.precondition).await?;
     let access = &access.with_event_kind(EventKind::Complete);
     let manifest = match all_parts(backend, access, key, upload).await {
         Ok((view, stored)) => {
@@ -195,18 +239,38 @@ pub async fn wait_for_move(
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);
         let new = bucket.new_version(key, attributes.clone(), manifest.modified_ms);
         let (bucket, key, precondition) = (bucket.id, key.clone(), completion.precondition.clone());
-        let manifest = Manifest { version, headers: headers.clone(), ..manifest.clone() };
+        let manifest = Manifest {
+            version,
+            headers: headers.clone(),
+            ..manifest.clone()
+        };
         match new {
-            None => IndexCommand::CompleteUpload { bucket, key, upload, precondition, manifest },
-            Some(new) => IndexCommand::CompleteVersion { bucket, key, upload, precondition, manifest, new },
+            None => IndexCommand::CompleteUpload {
+                bucket,
+                key,
+                upload,
+                precondition,
+                manifest,
+            },
+            Some(new) => IndexCommand::CompleteVersion {
+                bucket,
+                key,
+                upload,
+                precondition,
+                manifest,
+                new,
+            },
         }
     };
     let authoriser = write_encryption.guard(access);
     let done = backend.commit(&authoriser, key, &command).await;
-    let done =
-        done.map_err(
-            |error| if authoriser.has_changed() { WriteError::EncryptionChanged.into() } else { error },
-        )?;
+    let done = done.map_err(|error| {
+        if authoriser.has_changed() {
+            WriteError::EncryptionChanged.into()
+        } else {
+            error
+        }
+    })?;
     let (etag, id) = match done {
         IndexDone::Completed { etag, .. } => (etag, None),
         IndexDone::CompletedVersion { etag, id, .. } => (etag, Some(id)),
@@ -214,15 +278,28 @@ pub async fn wait_for_move(
     };
     let version_id = id.filter(|_| has_versions.into_inner());
     let (checksum, encryption) = (manifest.checksums.into_iter().next(), attributes.encryption);
-    Ok(Completed { etag, checksum, version_id, encryption })
+    Ok(Completed {
+        etag,
+        checksum,
+        version_id,
+        encryption,
+    })
 }
 
 fn check_order(parts: &[ListedPart]) -> Result<(), OpError> {
     if parts.is_empty() || parts.len() > PARTS_MAX as usize {
-        return Err(OpError::Invalid("You must specify at least one part, and at most 10,000.".into()));
+        return Err(OpError::Invalid(
+            "You must specify at least one part, and at most 10,000.".into(),
+        ));
     }
-    let ascending = parts.windows(2).all(|pair| matches!(pair, [a, b] if a.number < b.number));
-    if ascending { Ok(()) } else { Err(OpError::InvalidPartOrder) }
+    let ascending = parts
+        .windows(2)
+        .all(|pair| matches!(pair, [a, b] if a.number < b.number));
+    if ascending {
+        Ok(())
+    } else {
+        Err(OpError::InvalidPartOrder)
+    }
 }
 
 async fn all_parts(
@@ -251,13 +328,22 @@ fn assemble(
 ) -> Result<Manifest, OpError> {
     let mut parts = Vec::with_capacity(completion.parts.len());
     for listed_part in &completion.parts {
-        let part = stored.get(&listed_part.number).filter(|part| part_matches(listed_part, part));
+        let part = stored
+            .get(&listed_part.number)
+            .filter(|part| part_matches(listed_part, part));
         parts.push(part.ok_or(OpError::InvalidPart(listed_part.number))?);
     }
-    if let Some(small) = parts.iter().rev().skip(1).find(|part| part.size < PART_BYTES_MIN) {
+    if let Some(small) = parts
+        .iter()
+        .rev()
+        .skip(1)
+        .find(|part| part.size < PART_BYTES_MIN)
+    {
         return Err(OpError::PartTooSmall(small.number));
     }
-    let size = parts.iter().fold(0_u64, |sum, part| sum.saturating_add(part.size));
+    let size = parts
+        .iter()
+        .fold(0_u64, |sum, part| sum.saturating_add(part.size));
     if size > OBJECT_BYTES_MAX {
         return Err(OpError::TooLarge);
     }
@@ -267,7 +353,11 @@ fn assemble(
         ));
     }
     let checksum = checksum(view, &parts, completion)?;
-    let to_part_ref = |part: &&Part| PartRef { number: part.number, version: part.version, bytes: part.size };
+    let to_part_ref = |part: &&Part| PartRef {
+        number: part.number,
+        version: part.version,
+        bytes: part.size,
+    };
     Ok(Manifest {
         version: NO_COMMAND,
         size,
@@ -275,14 +365,24 @@ fn assemble(
         modified_ms: now_ms(),
         checksums: checksum.into_iter().collect(),
         headers: view.headers.clone(),
-        body: Body::Parts { upload: view.upload, parts: parts.iter().map(to_part_ref).collect() },
+        body: Body::Parts {
+            upload: view.upload,
+            parts: parts.iter().map(to_part_ref).collect(),
+        },
     })
 }
 
-const NO_COMMAND: CommandId = CommandId { lease: LeaseId(0), sequence: 0 };
+const NO_COMMAND: CommandId = CommandId {
+    lease: LeaseId(0),
+    sequence: 0,
+};
 
 fn part_matches(listed: &ListedPart, part: &Part) -> bool {
-    let known = |declared: &Checksum| match part.checksums.iter().find(|known| known.kind == declared.kind) {
+    let known = |declared: &Checksum| match part
+        .checksums
+        .iter()
+        .find(|known| known.kind == declared.kind)
+    {
         Some(known) => known == declared,
         None => false,
     };
@@ -296,25 +396,42 @@ fn checksum(
     completion: &Completion,
 ) -> Result<Option<Checksum>, OpError> {
     let (kind, full_object) = view.checksum.unwrap_or(DEFAULT_CHECKSUM);
-    if completion.full_object.is_some_and(|declared| declared != full_object) {
-        let text = "The x-amz-checksum-type of CompleteMultipartUpload does not match that of CreateMultipartUpload.";
+    if completion
+        .full_object
+        .is_some_and(|declared| declared != full_object)
+    {
+        let text = "The x-amz-checksum-type of CompleteMultipartUpload does not match that of \
+             CreateMultipartUpload.";
         return Err(OpError::Invalid(text.into()));
     }
-    let find_checksum = |part: &&Part| part.checksums.iter().find(|checksum| checksum.kind == kind).cloned();
-    let sums: Vec<(u64, Option<Checksum>)> =
-        parts.iter().map(|part| (part.size, find_checksum(part))).collect();
-    let sums: Vec<(u64, Option<&Checksum>)> = sums.iter().map(|(size, sum)| (*size, sum.as_ref())).collect();
+    let find_checksum = |part: &&Part| {
+        part.checksums
+            .iter()
+            .find(|checksum| checksum.kind == kind)
+            .cloned()
+    };
+    let sums: Vec<(u64, Option<Checksum>)> = parts
+        .iter()
+        .map(|part| (part.size, find_checksum(part)))
+        .collect();
+    let sums: Vec<(u64, Option<&Checksum>)> = sums
+        .iter()
+        .map(|(size, sum)| (*size, sum.as_ref()))
+        .collect();
     let whole = from_parts(kind, full_object, &sums);
     match (&completion.checksum, &whole) {
         (None, _) => Ok(whole),
-        (Some(declared), Some(whole)) if declared.kind == whole.kind && declared.value == whole.value => {
+        (Some(declared), Some(whole))
+            if declared.kind == whole.kind && declared.value == whole.value =>
+        {
             Ok(Some(whole.clone()))
         }
         (Some(declared), _) => Err(OpError::ChecksumMismatch(name(declared.kind))),
     }
 }
 
-/// A manifest for an upload that does not exist, or no longer does. The state machine never stores it.
+/// A manifest for an upload that does not exist, or no longer does. The state machine never stores
+/// it.
 fn placeholder_manifest(upload: UploadId, completion: &Completion) -> Manifest {
     let parts = completion.parts.iter();
     Manifest {
@@ -326,7 +443,13 @@ fn placeholder_manifest(upload: UploadId, completion: &Completion) -> Manifest {
         headers: Headers::default(),
         body: Body::Parts {
             upload,
-            parts: parts.map(|part| PartRef { number: part.number, version: NO_COMMAND, bytes: 0 }).collect(),
+            parts: parts
+                .map(|part| PartRef {
+                    number: part.number,
+                    version: NO_COMMAND,
+                    bytes: 0,
+                })
+                .collect(),
         },
     }
 }
@@ -336,7 +459,10 @@ mod tests {
     use super::*;
     use crate::checksum::Hasher;
 
-    const UPLOAD: UploadId = UploadId(CommandId { lease: LeaseId(1), sequence: 7 });
+    const UPLOAD: UploadId = UploadId(CommandId {
+        lease: LeaseId(1),
+        sequence: 7,
+    });
 
     fn part(number: u32, bytes: &[u8], size: u64) -> Part {
         let checksum = |kind| {
@@ -344,18 +470,44 @@ mod tests {
             hasher.update(bytes);
             hasher.finish()
         };
-        let checksums = [ChecksumKind::Crc64Nvme, ChecksumKind::Sha1].map(checksum).to_vec();
-        let etag = ETag { md5: <md5::Md5 as md5::Digest>::digest(bytes).into(), parts: None };
-        let version = CommandId { lease: LeaseId(1), sequence: u64::from(number) };
-        Part { number, version, size, etag, checksums, modified_ms: 0, extents: Vec::new() }
+        let checksums = [ChecksumKind::Crc64Nvme, ChecksumKind::Sha1]
+            .map(checksum)
+            .to_vec();
+        let etag = ETag {
+            md5: <md5::Md5 as md5::Digest>::digest(bytes).into(),
+            parts: None,
+        };
+        let version = CommandId {
+            lease: LeaseId(1),
+            sequence: u64::from(number),
+        };
+        Part {
+            number,
+            version,
+            size,
+            etag,
+            checksums,
+            modified_ms: 0,
+            extents: Vec::new(),
+        }
     }
 
     fn view(checksum: Option<(ChecksumKind, bool)>) -> UploadView {
-        UploadView { key: "k".into(), upload: UPLOAD, created_ms: 0, checksum, headers: Headers::default() }
+        UploadView {
+            key: "k".into(),
+            upload: UPLOAD,
+            created_ms: 0,
+            checksum,
+            headers: Headers::default(),
+        }
     }
 
     fn listed_part(part: &Part) -> ListedPart {
-        ListedPart { number: part.number, etag: Some(part.etag), checksums: Vec::new() }
+        ListedPart {
+            number: part.number,
+            etag: Some(part.etag),
+            checksums: Vec::new(),
+        }
     }
 
     fn run(
@@ -363,7 +515,10 @@ mod tests {
         completion: &Completion,
         checksum: Option<(ChecksumKind, bool)>,
     ) -> Result<Manifest, String> {
-        let stored = parts.iter().map(|part| (part.number, part.clone())).collect();
+        let stored = parts
+            .iter()
+            .map(|part| (part.number, part.clone()))
+            .collect();
         check_order(&completion.parts)
             .and_then(|()| assemble(&view(checksum), &stored, completion))
             .map_err(|error| error.to_string())
@@ -372,10 +527,15 @@ mod tests {
     #[test]
     fn parts_become_one_manifest() {
         let parts = [part(1, b"a", PART_BYTES_MIN), part(3, b"b", 5)];
-        let completion =
-            Completion { parts: parts.iter().map(listed_part).collect(), ..Completion::default() };
+        let completion = Completion {
+            parts: parts.iter().map(listed_part).collect(),
+            ..Completion::default()
+        };
         let manifest = run(&parts, &completion, None).unwrap();
-        assert_eq!((manifest.size, manifest.etag.parts), (PART_BYTES_MIN + 5, Some(2)));
+        assert_eq!(
+            (manifest.size, manifest.etag.parts),
+            (PART_BYTES_MIN + 5, Some(2))
+        );
         assert_eq!(manifest.checksums.len(), 1);
         assert_eq!(manifest.checksums[0].parts, None);
         let composite = run(&parts, &completion, Some((ChecksumKind::Sha1, false))).unwrap();
@@ -386,8 +546,14 @@ mod tests {
     fn unknown_parts_are_rejected() {
         let parts = [part(1, b"a", PART_BYTES_MIN - 1), part(2, b"b", 5)];
         let all: Vec<ListedPart> = parts.iter().map(listed_part).collect();
-        let with = |parts: Vec<ListedPart>| Completion { parts, ..Completion::default() };
-        assert_eq!(run(&parts, &with(all.clone()), None).unwrap_err(), "part 1 is too small");
+        let with = |parts: Vec<ListedPart>| Completion {
+            parts,
+            ..Completion::default()
+        };
+        assert_eq!(
+            run(&parts, &with(all.clone()), None).unwrap_err(),
+            "part 1 is too small"
+        );
         assert!(run(&parts, &with(vec![all[0].clone()]), None).is_ok());
         assert_eq!(
             run(&parts, &with(vec![all[1].clone(), all[0].clone()]), None).unwrap_err(),
@@ -397,26 +563,83 @@ mod tests {
             run(&parts, &with(vec![all[0].clone(), all[0].clone()]), None).unwrap_err(),
             OpError::InvalidPartOrder.to_string()
         );
-        let other = ListedPart { etag: Some(parts[0].etag), ..all[1].clone() };
-        assert_eq!(run(&parts, &with(vec![other]), None).unwrap_err(), OpError::InvalidPart(2).to_string());
-        let absent = ListedPart { number: 9, ..all[0].clone() };
-        assert_eq!(run(&parts, &with(vec![absent]), None).unwrap_err(), OpError::InvalidPart(9).to_string());
-        let wrong = ListedPart { checksums: parts[1].checksums.clone(), ..all[0].clone() };
-        assert_eq!(run(&parts, &with(vec![wrong]), None).unwrap_err(), OpError::InvalidPart(1).to_string());
+        let other = ListedPart {
+            etag: Some(parts[0].etag),
+            ..all[1].clone()
+        };
+        assert_eq!(
+            run(&parts, &with(vec![other]), None).unwrap_err(),
+            OpError::InvalidPart(2).to_string()
+        );
+        let absent = ListedPart {
+            number: 9,
+            ..all[0].clone()
+        };
+        assert_eq!(
+            run(&parts, &with(vec![absent]), None).unwrap_err(),
+            OpError::InvalidPart(9).to_string()
+        );
+        let wrong = ListedPart {
+            checksums: parts[1].checksums.clone(),
+            ..all[0].clone()
+        };
+        assert_eq!(
+            run(&parts, &with(vec![wrong]), None).unwrap_err(),
+            OpError::InvalidPart(1).to_string()
+        );
         assert!(run(&parts, &with(Vec::new()), None).is_err());
     }
 
     #[test]
     fn declared_size_and_checksum_are_verified() {
         let parts = [part(1, b"a", PART_BYTES_MIN), part(2, b"b", 5)];
-        let base = Completion { parts: parts.iter().map(listed_part).collect(), ..Completion::default() };
+        let base = Completion {
+            parts: parts.iter().map(listed_part).collect(),
+            ..Completion::default()
+        };
         let whole = run(&parts, &base, None).unwrap().checksums.remove(0);
-        let right =
-            Completion { checksum: Some(whole.clone()), size: Some(PART_BYTES_MIN + 5), ..base.clone() };
+        let right = Completion {
+            checksum: Some(whole.clone()),
+            size: Some(PART_BYTES_MIN + 5),
+            ..base.clone()
+        };
         assert!(run(&parts, &right, None).is_ok());
-        let wrong = Checksum { value: vec![0; 8], ..whole };
-        assert!(run(&parts, &Completion { checksum: Some(wrong), ..base.clone() }, None).is_err());
-        assert!(run(&parts, &Completion { size: Some(1), ..base.clone() }, None).is_err());
-        assert!(run(&parts, &Completion { full_object: Some(false), ..base }, None).is_err());
+        let wrong = Checksum {
+            value: vec![0; 8],
+            ..whole
+        };
+        assert!(
+            run(
+                &parts,
+                &Completion {
+                    checksum: Some(wrong),
+                    ..base.clone()
+                },
+                None
+            )
+            .is_err()
+        );
+        assert!(
+            run(
+                &parts,
+                &Completion {
+                    size: Some(1),
+                    ..base.clone()
+                },
+                None
+            )
+            .is_err()
+        );
+        assert!(
+            run(
+                &parts,
+                &Completion {
+                    full_object: Some(false),
+                    ..base
+                },
+                None
+            )
+            .is_err()
+        );
     }
 }

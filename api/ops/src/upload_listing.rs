@@ -14,7 +14,8 @@ use tenfour_types::limits::LIST_KEYS_MAX;
 pub struct UploadsRequest {
     pub prefix: String,
     pub delimiter: Option<String>,
-    /// The key marker and upload id marker. Without an upload id, all uploads of that key are skipped.
+    /// The key marker and upload id marker. Without an upload id, all uploads of that key are
+    /// skipped.
     pub after: Option<(String, Option<UploadId>)>,
     /// Maximum number of entries; capped at 1,000.
     pub limit: u32,
@@ -40,8 +41,14 @@ pub async fn list(
     let limit = page.limit.min(LIST_KEYS_MAX as u32) as usize;
     let mut found = Uploads::default();
     // If the marker is under a common prefix, skip that prefix: an earlier page returned it.
-    let previous_prefix = page.after.as_ref().and_then(|(key, _)| common_prefix(key, page));
-    let mut after = previous_prefix.as_deref().map(skip_prefix).or_else(|| page.after.clone());
+    let previous_prefix = page
+        .after
+        .as_ref()
+        .and_then(|(key, _)| common_prefix(key, page));
+    let mut after = previous_prefix
+        .as_deref()
+        .map(skip_prefix)
+        .or_else(|| page.after.clone());
     let mut last = page.after.clone();
     loop {
         let batch = batch(backend, access, page, after.clone()).await?;
@@ -50,8 +57,9 @@ pub async fn list(
         }
         for upload in batch {
             let prefix = common_prefix(&upload.key, page);
-            let is_listed =
-                |prefix: &String| previous_prefix.as_ref() == Some(prefix) || found.prefixes.contains(prefix);
+            let is_listed = |prefix: &String| {
+                previous_prefix.as_ref() == Some(prefix) || found.prefixes.contains(prefix)
+            };
             if prefix.as_ref().is_some_and(is_listed) {
                 if after.as_ref().is_none_or(|(key, _)| *key < upload.key) {
                     after = Some((upload.key, None));
@@ -84,9 +92,13 @@ fn skip_prefix(prefix: &str) -> (String, Option<UploadId>) {
 }
 
 fn common_prefix(key: &str, page: &UploadsRequest) -> Option<String> {
-    let delimiter = page.delimiter.as_deref().filter(|delimiter| !delimiter.is_empty())?;
+    let delimiter = page
+        .delimiter
+        .as_deref()
+        .filter(|delimiter| !delimiter.is_empty())?;
     let at = key.strip_prefix(&page.prefix)?.find(delimiter)?;
-    key.get(..page.prefix.len() + at + delimiter.len()).map(str::to_owned)
+    key.get(..page.prefix.len() + at + delimiter.len())
+        .map(str::to_owned)
 }
 
 /// Returns up to 1,000 uploads after `after`, merged from all groups in order.

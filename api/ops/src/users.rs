@@ -1,6 +1,7 @@
 //! Refreshes the cached users when a request names an unknown one.
 //!
-//! Anyone can send unknown access keys, so these queries to the metadata service are coalesced and rate-limited.
+//! Anyone can send unknown access keys, so these queries to the metadata service are coalesced and
+//! rate-limited.
 
 use crate::{Backend, OpError};
 use std::sync::Arc;
@@ -26,18 +27,29 @@ struct RefreshAttempt {
 
 impl ConfigRefresher {
     pub fn new(backend: Arc<dyn Backend>) -> Self {
-        Self { backend, last: Mutex::new(None) }
+        Self {
+            backend,
+            last: Mutex::new(None),
+        }
     }
 
-    /// Returns a configuration that was current at some point after this call started. Callers that waited on a failed query share its error instead of retrying, since each query may take long.
+    /// Returns a configuration that was current at some point after this call started. Callers that
+    /// waited on a failed query share its error instead of retrying, since each query may take
+    /// long.
     pub async fn refreshed(&self) -> Result<Arc<Config>, OpError> {
         let called = Instant::now();
         let mut last = self.last.lock().await;
         match &*last {
-            Some(RefreshAttempt { failed: Some((at, error)), .. }) if *at >= called => {
+            Some(RefreshAttempt {
+                failed: Some((at, error)),
+                ..
+            }) if *at >= called => {
                 return Err(error.clone());
             }
-            Some(RefreshAttempt { started, failed: None }) if *started >= called => {
+            Some(RefreshAttempt {
+                started,
+                failed: None,
+            }) if *started >= called => {
                 return Ok(self.backend.config());
             }
             Some(RefreshAttempt { started, .. }) => {
@@ -47,7 +59,10 @@ impl ConfigRefresher {
         }
         let started = Instant::now();
         let response = self.backend.refresh_config().await;
-        let failed = response.as_ref().err().map(|error| (Instant::now(), error.clone()));
+        let failed = response
+            .as_ref()
+            .err()
+            .map(|error| (Instant::now(), error.clone()));
         *last = Some(RefreshAttempt { started, failed });
         response
     }

@@ -1,8 +1,12 @@
-//! Receives the body of a PUT or part: from a slot, from chunks that the client writes (push), or by READs from its memory (pull).
+//! Receives the body of a PUT or part: from a slot, from chunks that the client writes (push), or
+//! by READs from its memory (pull).
 //!
-//! In every mode the data ends up in gateway memory that the client can no longer change: a grant is sealed before its data is used, and a READ makes a copy. From there it is copied once into the pipeline's buffer, and hashed there.
+//! In every mode the data ends up in gateway memory that the client can no longer change: a grant
+//! is sealed before its data is used, and a READ makes a copy. From there it is copied once into
+//! the pipeline's buffer, and hashed there.
 //!
-//! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, their BLAKE3 matches the authenticated message, and every digest and checksum from the client is correct.
+//! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, their BLAKE3
+//! matches the authenticated message, and every digest and checksum from the client is correct.
 
 use crate::context::{RequestState, SessionContext};
 use crate::follow_up::FollowUp;
@@ -16,7 +20,9 @@ use tenfour_ops::rejection::Rejection;
 use tenfour_ops::transfer::{ComputedDigests, Source, SourceError, Summary, WriteError};
 use tenfour_rdma::{Buffer, Completion, Grant, Open, Remote};
 use tenfour_types::limits::PUT_BYTES_MAX;
-use tenfour_types::native::{CHUNK_BYTES, CHUNKS_OPEN_MAX, Content, PULL_RANGES_MAX, ToClient, TransferMode};
+use tenfour_types::native::{
+    CHUNK_BYTES, CHUNKS_OPEN_MAX, Content, PULL_RANGES_MAX, ToClient, TransferMode,
+};
 use tenfour_types::{Checksum, ChecksumKind, Scaled};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -44,11 +50,19 @@ impl Expected {
         if let Some(declared) = &checksum
             && (declared.value.len() != declared.kind.bytes() || declared.parts.is_some())
         {
-            let text = format!("Value for x-amz-checksum-{} header is invalid.", name(declared.kind));
+            let text = format!(
+                "Value for x-amz-checksum-{} header is invalid.",
+                name(declared.kind)
+            );
             return Err(Rejection::new("InvalidRequest", text));
         }
         let kind = checksum.as_ref().map_or(kind, |declared| declared.kind);
-        Ok(Self { digest: content.digest, md5: content.md5, checksum, kind })
+        Ok(Self {
+            digest: content.digest,
+            md5: content.md5,
+            checksum,
+            kind,
+        })
     }
 }
 
@@ -108,7 +122,10 @@ impl<'a> Body<'a> {
         }
         let transfer = match content.mode {
             TransferMode::Inline => {
-                let arrived = state.slot.as_ref().filter(|arrived| arrived.content.len() as u64 == size);
+                let arrived = state
+                    .slot
+                    .as_ref()
+                    .filter(|arrived| arrived.content.len() as u64 == size);
                 let arrived = arrived.ok_or(SourceError::Truncated)?;
                 Transfer::Inline(&arrived.buffer, arrived.content.clone())
             }
@@ -130,7 +147,11 @@ impl<'a> Body<'a> {
                     return Err(SourceError::Truncated.into());
                 }
                 let ranges = ranges.into_iter().filter(|range| range.bytes > 0).collect();
-                Transfer::Pull(Pull { ranges, reads: VecDeque::new(), current: None })
+                Transfer::Pull(Pull {
+                    ranges,
+                    reads: VecDeque::new(),
+                    current: None,
+                })
             }
         };
         Ok(Self {
@@ -145,7 +166,9 @@ impl<'a> Body<'a> {
         })
     }
 
-    /// After a rejection, briefly waits for outstanding WRITEs and READs. Revoking a grant during a WRITE would break the connection and all its other requests, and the client revokes its own grants as soon as it receives the rejection.
+    /// After a rejection, briefly waits for outstanding WRITEs and READs. Revoking a grant during a
+    /// WRITE would break the connection and all its other requests, and the client revokes its own
+    /// grants as soon as it receives the rejection.
     pub(super) async fn drain(&mut self) {
         let draining = async {
             match &mut self.transfer {
@@ -161,25 +184,37 @@ impl<'a> Body<'a> {
 }
 
 impl Push<'_> {
-    /// Grants as many chunks as memory allows. Waits for memory only if the client has no open chunk.
+    /// Grants as many chunks as memory allows. Waits for memory only if the client has no open
+    /// chunk.
     async fn grant(&mut self, context: &SessionContext, size: u64) -> Result<(), SourceError> {
         while self.open.len() < CHUNKS_OPEN_MAX && self.granted < size {
-            let bytes = usize::try_from(size - self.granted).unwrap_or(usize::MAX).min(CHUNK_BYTES);
+            let bytes = usize::try_from(size - self.granted)
+                .unwrap_or(usize::MAX)
+                .min(CHUNK_BYTES);
             let Some((mut buffer, permit)) =
                 lease_chunk(&context.allocator, bytes, self.open.is_empty()).await?
             else {
                 return Ok(());
             };
-            // Zero the buffer, so that a client that skips the write cannot learn its previous contents by guessing digests.
+            // Zero the buffer, so that a client that skips the write cannot learn its previous
+            // contents by guessing digests.
             buffer.fill(0);
             let truncated = |_| SourceError::Truncated;
-            let grant = context.outgoing.connection.grant_write(buffer, 0..bytes, GRANT_TTL.scaled());
+            let grant =
+                context
+                    .outgoing
+                    .connection
+                    .grant_write(buffer, 0..bytes, GRANT_TTL.scaled());
             let grant = grant.map_err(|_| SourceError::Truncated)?;
             let (id, chunk, remote) = (self.id, self.next_chunk, grant.remote());
             self.open.push_back((chunk, grant, permit));
             self.next_chunk += 1;
             self.granted += bytes as u64;
-            context.outgoing.send(&ToClient::WriteHere { id, chunk, remote }).await.map_err(truncated)?;
+            context
+                .outgoing
+                .send(&ToClient::WriteHere { id, chunk, remote })
+                .await
+                .map_err(truncated)?;
         }
         Ok(())
     }
@@ -191,15 +226,29 @@ impl Push<'_> {
         pace: &mut SlowClientGuard,
     ) -> Result<ReceivedChunk, SourceError> {
         self.grant(context, size).await?;
-        let written = pace.wait(self.follow_ups.recv()).await.ok_or(SourceError::TimedOut)?;
-        let Some(FollowUp::Written(chunk)) = written else { return Err(SourceError::Truncated) };
-        let first = self.open.pop_front().filter(|(number, ..)| *number == chunk);
+        let written = pace
+            .wait(self.follow_ups.recv())
+            .await
+            .ok_or(SourceError::TimedOut)?;
+        let Some(FollowUp::Written(chunk)) = written else {
+            return Err(SourceError::Truncated);
+        };
+        let first = self
+            .open
+            .pop_front()
+            .filter(|(number, ..)| *number == chunk);
         let Some((_, grant, permit)) = first else {
-            return Err(SourceError::Malformed("chunks must be written in order".to_owned()));
+            return Err(SourceError::Malformed(
+                "chunks must be written in order".to_owned(),
+            ));
         };
         let sealed = grant.seal().await;
         let remaining = 0..sealed.len();
-        Ok(ReceivedChunk { buffer: sealed.into_buffer(), permit, remaining })
+        Ok(ReceivedChunk {
+            buffer: sealed.into_buffer(),
+            permit,
+            remaining,
+        })
     }
 
     async fn drain(&mut self) {
@@ -227,12 +276,16 @@ impl Pull {
             };
             let length = bytes as u32;
             let from = range.sub(0, length).ok_or(SourceError::Truncated)?;
-            match range.sub(length, range.bytes - length).filter(|remaining| remaining.bytes > 0) {
+            match range
+                .sub(length, range.bytes - length)
+                .filter(|remaining| remaining.bytes > 0)
+            {
                 Some(remaining) => *range = remaining,
                 None => drop(self.ranges.pop_front()),
             }
             let read = context.outgoing.connection.post_read(buffer, from).await;
-            self.reads.push_back((read.map_err(|_| SourceError::Truncated)?, bytes, permit));
+            self.reads
+                .push_back((read.map_err(|_| SourceError::Truncated)?, bytes, permit));
         }
         Ok(())
     }
@@ -248,7 +301,11 @@ impl Pull {
         let read = pace.wait(read).await.ok_or(SourceError::TimedOut)?;
         let (_, bytes, permit) = self.reads.pop_front().ok_or(SourceError::Truncated)?;
         let buffer = read.map_err(|_| SourceError::Truncated)?;
-        Ok(ReceivedChunk { buffer, permit, remaining: 0..bytes })
+        Ok(ReceivedChunk {
+            buffer,
+            permit,
+            remaining: 0..bytes,
+        })
     }
 
     async fn drain(&mut self) {
@@ -264,7 +321,11 @@ async fn lease_chunk(
     wait: bool,
 ) -> Result<Option<(Buffer, Permit)>, SourceError> {
     match allocator.try_lease(bytes) {
-        None if wait => allocator.lease(bytes).await.map(Some).map_err(|_| SourceError::NoMemory),
+        None if wait => allocator
+            .lease(bytes)
+            .await
+            .map(Some)
+            .map_err(|_| SourceError::NoMemory),
         lent => Ok(lent),
     }
 }
@@ -272,7 +333,9 @@ async fn lease_chunk(
 /// Copies as much of `remaining` as fits, and returns the byte count.
 fn copy(from: &[u8], remaining: &mut Range<usize>, into: &mut [u8]) -> usize {
     let bytes = remaining.len().min(into.len());
-    let source = from.get(remaining.start..remaining.start + bytes).unwrap_or_default();
+    let source = from
+        .get(remaining.start..remaining.start + bytes)
+        .unwrap_or_default();
     if let Some(into) = into.get_mut(..source.len()) {
         into.copy_from_slice(source);
     }
@@ -354,7 +417,10 @@ impl Source for Body<'_> {
             Some(declared) if !checksums.contains(declared) => {
                 Err(SourceError::ChecksumMismatch(name(declared.kind)))
             }
-            _ => Ok(Summary { etag: digested.etag, checksums }),
+            _ => Ok(Summary {
+                etag: digested.etag,
+                checksums,
+            }),
         }
     }
 }

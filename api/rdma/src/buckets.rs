@@ -1,4 +1,5 @@
-//! Bucket operations over RDMA: create, list and delete. They reuse the object operations, with a suffix on the bucket name (`tenfour_types::native::buckets`).
+//! Bucket operations over RDMA: create, list and delete. They reuse the object operations, with a
+//! suffix on the bucket name (`tenfour_types::native::buckets`).
 
 use crate::context::{RequestState, SessionContext};
 use crate::listing::{EntryStream, Listing, invalid_token};
@@ -12,7 +13,10 @@ use tenfour_types::native::{Entry, From, Operation, Response, VersionSelector};
 use tenfour_types::{BucketName, ETag, Headers};
 
 /// Placeholder, since buckets have no ETag.
-const NO_ETAG: ETag = ETag { md5: [0; 16], parts: None };
+const NO_ETAG: ETag = ETag {
+    md5: [0; 16],
+    parts: None,
+};
 
 impl SessionContext {
     /// Handles a request for a bucket itself, or for all buckets if the name is empty.
@@ -23,39 +27,77 @@ impl SessionContext {
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
         match operation {
-            Operation::List { prefix, delimiter, from, limit, window } if name.is_empty() => {
-                self.list_buckets(Listing { prefix, delimiter, from, limit, window }, state).await
+            Operation::List {
+                prefix,
+                delimiter,
+                from,
+                limit,
+                window,
+            } if name.is_empty() => {
+                self.list_buckets(
+                    Listing {
+                        prefix,
+                        delimiter,
+                        from,
+                        limit,
+                        window,
+                    },
+                    state,
+                )
+                .await
             }
-            Operation::Put { headers, content, .. } if headers.0.is_empty() && content.size == 0 => {
-                self.create_bucket(name).await
-            }
+            Operation::Put {
+                headers, content, ..
+            } if headers.0.is_empty() && content.size == 0 => self.create_bucket(name).await,
             Operation::Delete { .. } => {
                 let access = access_request(self, name, expected_owner)?;
-                let access =
-                    for_operation(&access, "DeleteBucket", None, VersionSelector::None, &Headers::default());
+                let access = for_operation(
+                    &access,
+                    "DeleteBucket",
+                    None,
+                    VersionSelector::None,
+                    &Headers::default(),
+                );
                 buckets::remove(&*self.shared.backend, &access).await?;
                 Ok(Response::Deleted)
             }
             _ => Err(Rejection::new(
                 "NotImplemented",
-                "Over RDMA, buckets can only be created (without headers), listed and deleted. Use HTTP for other bucket operations.",
+                "Over RDMA, buckets can only be created (without headers), listed and deleted. \
+                 Use HTTP for other bucket operations.",
             )),
         }
     }
 
     async fn create_bucket(&self, name: &str) -> Result<Response, Rejection> {
-        let rejected =
-            |error: tenfour_types::NameError| Rejection::new("InvalidBucketName", error.to_string());
+        let rejected = |error: tenfour_types::NameError| {
+            Rejection::new("InvalidBucketName", error.to_string())
+        };
         let name = BucketName::new(name).map_err(rejected)?;
         let (backend, requester) = (&*self.shared.backend, &self.requester);
         let mut settings = BucketSettings::default();
-        acls::init_bucket(backend, (requester, &name), None, &Acl::default(), &mut settings).await?;
+        acls::init_bucket(
+            backend,
+            (requester, &name),
+            None,
+            &Acl::default(),
+            &mut settings,
+        )
+        .await?;
         buckets::create(backend, requester, name, settings).await?;
-        Ok(Response::Stored { etag: NO_ETAG, checksums: Vec::new() })
+        Ok(Response::Stored {
+            etag: NO_ETAG,
+            checksums: Vec::new(),
+        })
     }
 
-    /// Lists buckets in name order, each as an empty object whose modification time is the bucket's creation time.
-    async fn list_buckets(&self, listing: Listing, state: &mut RequestState) -> Result<Response, Rejection> {
+    /// Lists buckets in name order, each as an empty object whose modification time is the bucket's
+    /// creation time.
+    async fn list_buckets(
+        &self,
+        listing: Listing,
+        state: &mut RequestState,
+    ) -> Result<Response, Rejection> {
         let after = match listing.from {
             From::Start => String::new(),
             From::After(name) | From::Token(name) if BucketName::new(&name).is_ok() => name,
@@ -71,11 +113,20 @@ impl SessionContext {
         let limit = usize::try_from(listing.limit).unwrap_or(usize::MAX);
         let is_truncated = found.len() > limit;
         found.truncate(limit);
-        let next = found.last().filter(|_| is_truncated).map(|(name, _)| name.clone());
+        let next = found
+            .last()
+            .filter(|_| is_truncated)
+            .map(|(name, _)| name.clone());
         let entries = found.len() as u64;
         let mut stream = EntryStream::new(self, listing.window, state)?;
         for (key, modified_ms) in found {
-            let entry = Entry::Object { key, size: 0, etag: NO_ETAG, modified_ms, checksums: Vec::new() };
+            let entry = Entry::Object {
+                key,
+                size: 0,
+                etag: NO_ETAG,
+                modified_ms,
+                checksums: Vec::new(),
+            };
             stream.push(entry).await?;
         }
         stream.flush().await?;

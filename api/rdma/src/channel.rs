@@ -1,6 +1,8 @@
 //! Sends a session's messages, which are numbered, sealed and posted in the same order.
 //!
-//! Invariant: a sequence number is consumed exactly when its message is posted. Posting first waits for queue space and then happens in one step, so a dropped future has either posted its message or consumed no number.
+//! Invariant: a sequence number is consumed exactly when its message is posted. Posting first waits
+//! for queue space and then happens in one step, so a dropped future has either posted its message
+//! or consumed no number.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use tenfour_rdma::{Completion, Connection, Frozen, OperationError, Remote};
@@ -16,10 +18,14 @@ pub(super) struct Outgoing {
 
 impl Outgoing {
     pub(super) fn new(connection: Connection, key: [u8; 32]) -> Self {
-        Self { connection, sealer: Mutex::new(Sealer::new(key)) }
+        Self {
+            connection,
+            sealer: Mutex::new(Sealer::new(key)),
+        }
     }
 
-    /// Posts a message without waiting for its completion; a failure surfaces as a connection error.
+    /// Posts a message without waiting for its completion; a failure surfaces as a connection
+    /// error.
     pub(super) async fn send(&self, message: &ToClient) -> Result<(), OperationError> {
         let mut sealer = self.sealer.lock().await;
         let frame = frame(&sealer, message)?;
@@ -37,7 +43,10 @@ impl Outgoing {
     ) -> Result<Completion<()>, OperationError> {
         let mut sealer = self.sealer.lock().await;
         let frame = frame(&sealer, message)?;
-        let completion = self.connection.post_write_then_send(source, to, frame).await?;
+        let completion = self
+            .connection
+            .post_write_then_send(source, to, frame)
+            .await?;
         sealer.advance();
         Ok(completion)
     }
@@ -48,7 +57,9 @@ fn frame(sealer: &Sealer, message: &ToClient) -> Result<Bytes, OperationError> {
     if message.len() > BODY_BYTES_MAX {
         return Err(OperationError::MessageTooLong);
     }
-    let head = sealer.header(&message).map_err(|_| OperationError::MessageTooLong)?;
+    let head = sealer
+        .header(&message)
+        .map_err(|_| OperationError::MessageTooLong)?;
     let mut frame = BytesMut::with_capacity(HEADER_BYTES + message.len());
     frame.put_slice(&head);
     frame.put_slice(&message);

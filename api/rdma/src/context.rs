@@ -1,6 +1,7 @@
 //! The state that requests use: per server, per session and per request.
 //!
-//! Invariant: each request gets exactly one response, from [`SessionContext::finish`], which frees its id.
+//! Invariant: each request gets exactly one response, from [`SessionContext::finish`], which frees
+//! its id.
 
 use crate::channel::Outgoing;
 use crate::follow_up::{FollowUp, FollowUpSender};
@@ -101,25 +102,44 @@ impl RequestState {
 pub(super) type FinalWrite = Option<(Frozen, Remote, Permit)>;
 
 impl SessionContext {
-    /// Starts a request's metrics and audit record. Rejects the request if the audit log is required but unavailable.
-    pub(super) fn begin_audit(&self, state: &mut RequestState, request: &Request) -> Result<(), Rejection> {
+    /// Starts a request's metrics and audit record. Rejects the request if the audit log is
+    /// required but unavailable.
+    pub(super) fn begin_audit(
+        &self,
+        state: &mut RequestState,
+        request: &Request,
+    ) -> Result<(), Rejection> {
         self.shared.key_usage.record(&self.requester, "s3");
         let config = self.shared.backend.config();
-        state.metrics = Some(RequestMetricsRecorder::new(&self.shared.requests, request, &config));
+        state.metrics = Some(RequestMetricsRecorder::new(
+            &self.shared.requests,
+            request,
+            &config,
+        ));
         if !self.shared.audit.is_enabled() {
             return Ok(());
         }
         let (bucket, _) = VersionSelector::split(&request.bucket);
         let bucket = native::buckets::parse_resource(bucket).unwrap_or(bucket);
-        let key = if request.key.is_empty() { String::new() } else { format!("/{}", request.key) };
+        let key = if request.key.is_empty() {
+            String::new()
+        } else {
+            format!("/{}", request.key)
+        };
         let path = percent_encode(&format!("/{bucket}{key}"));
         let audit_unavailable = !self.shared.audit.accepts_requests();
         // The client's address is not known here.
         let arrival = RequestContext::new(None, &self.request_id(state.id));
-        state.audit =
-            AuditInfo { method: method(&request.operation), path, arrival: Some(arrival), audit_unavailable };
+        state.audit = AuditInfo {
+            method: method(&request.operation),
+            path,
+            arrival: Some(arrival),
+            audit_unavailable,
+        };
         if audit_unavailable {
-            return Err(Rejection::new("ServiceUnavailable", UNAVAILABLE_MESSAGE).with_retry(Retry::Later));
+            return Err(
+                Rejection::new("ServiceUnavailable", UNAVAILABLE_MESSAGE).with_retry(Retry::Later)
+            );
         }
         Ok(())
     }
@@ -139,34 +159,58 @@ impl SessionContext {
             self.log(&state, &result);
         }
         let outcome = Outcome::from_result(&result, state.started);
-        let RequestState { id, slot: arrived, transports, started, metrics, .. } = state;
+        let RequestState {
+            id,
+            slot: arrived,
+            transports,
+            started,
+            metrics,
+            ..
+        } = state;
         let slot = arrived.and_then(|arrived| self.slots.regrant(arrived.index, arrived.buffer));
         let fabric = transports.to_string();
-        let reply = ToClient::Reply { id, slot, fabric, result: result.map_err(native::Refusal::from) };
+        let reply = ToClient::Reply {
+            id,
+            slot,
+            fabric,
+            result: result.map_err(native::Refusal::from),
+        };
         self.running.lock().remove(&id);
         let sent = match last {
-            Some((source, to, permit)) => match self.outgoing.write_then_send(source, to, &reply).await {
-                // Shared memory counts against the user's share until the device has released it; a private pool needs no such accounting.
-                Ok(completion) if permit.is_some() => completion.await,
-                Ok(_) => Ok(()),
-                Err(error) => Err(error),
-            },
+            Some((source, to, permit)) => {
+                match self.outgoing.write_then_send(source, to, &reply).await {
+                    // Shared memory counts against the user's share until the device has released
+                    // it; a private pool needs no such accounting.
+                    Ok(completion) if permit.is_some() => completion.await,
+                    Ok(_) => Ok(()),
+                    Err(error) => Err(error),
+                }
+            }
             None => self.outgoing.send(&reply).await,
         };
         if let Err(error) = sent {
             tracing::debug!(%error, "failed to send a response");
         }
         if let Some(metrics) = metrics {
-            metrics.record(&self.shared.requests, started, &outcome, || self.request_id(id));
+            metrics.record(&self.shared.requests, started, &outcome, || {
+                self.request_id(id)
+            });
         }
     }
 
     /// Writes the audit record. The native protocol has error codes, but no HTTP status.
-    fn log(&self, RequestState { started, audit, .. }: &RequestState, result: &Result<Response, Rejection>) {
+    fn log(
+        &self,
+        RequestState { started, audit, .. }: &RequestState,
+        result: &Result<Response, Rejection>,
+    ) {
         let duration = started.elapsed();
         let duration_ms = u64::try_from(duration.as_millis()).unwrap_or_default();
         let sent = match result {
-            Ok(Response::Read { range: (first, end), .. }) => end - first,
+            Ok(Response::Read {
+                range: (first, end),
+                ..
+            }) => end - first,
             _ => 0,
         };
         let arrival = audit.arrival.as_ref();

@@ -1,4 +1,5 @@
-//! Server-side encryption for requests over RDMA: SSE-S3 and SSE-KMS in headers, as over HTTP, and the SSE-C key alongside the request.
+//! Server-side encryption for requests over RDMA: SSE-S3 and SSE-KMS in headers, as over HTTP, and
+//! the SSE-C key alongside the request.
 //!
 //! Invariant: a customer key is accepted only over an encrypted connection.
 
@@ -23,8 +24,8 @@ impl SessionContext {
     ) -> Result<Option<CustomerKey>, Rejection> {
         let Some(key) = key else { return Ok(None) };
         if !self.outgoing.connection.is_encrypted() {
-            let text =
-                "A request with a customer-provided key (SSE-C) must be made over an encrypted connection.";
+            let text = "A request with a customer-provided key (SSE-C) must be made over an encrypted \
+                 connection.";
             return Err(Rejection::new("InvalidRequest", text));
         }
         if !request.takes_customer_key() {
@@ -55,11 +56,16 @@ pub(super) fn take_requested_encryption(
     headers: &mut Headers,
     key: Option<CustomerKey>,
 ) -> Result<Option<EncryptionRequest>, Rejection> {
-    if [OBJECT_KEY_HEADERS.algorithm, OBJECT_KEY_HEADERS.key, OBJECT_KEY_HEADERS.md5]
-        .into_iter()
-        .any(|name| headers.get(name).is_some())
+    if [
+        OBJECT_KEY_HEADERS.algorithm,
+        OBJECT_KEY_HEADERS.key,
+        OBJECT_KEY_HEADERS.md5,
+    ]
+    .into_iter()
+    .any(|name| headers.get(name).is_some())
     {
-        let text = "Over RDMA, a customer-provided key (SSE-C) cannot be sent in headers. Pass it to the client as its customer key.";
+        let text = "Over RDMA, a customer-provided key (SSE-C) cannot be sent in headers. Pass it to the \
+             client as its customer key.";
         return Err(Rejection::new("InvalidRequest", text));
     }
     let requested = request_headers::parse_for_write(|name| headers.get(name), false)?;

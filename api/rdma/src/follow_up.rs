@@ -1,4 +1,5 @@
-//! Follow-up messages from a client for a request in flight: written chunks, further parts, and credit for more listing entries.
+//! Follow-up messages from a client for a request in flight: written chunks, further parts, and
+//! credit for more listing entries.
 
 use tenfour_types::limits::PARTS_MAX;
 use tenfour_types::native::{

@@ -1,13 +1,15 @@
-//! S3 over RDMA, the native protocol: the server for clients from outside, their sessions, and the operations behind them.
+//! S3 over RDMA, the native protocol: the server for clients from outside, their sessions, and the
+//! operations behind them.
 //!
-//! What is said on the wire is in `tenfour_types::native` and in `docs/PROTOCOL.md`. A connection passes: `server` (limits, memory)
-//! → `login` (who) → `session` (frames, many requests at once) → `objects`, `uploads`, `listing`, `buckets` → [`tenfour_ops`] and the
-//! pipelines, the same that the HTTP front stands on. `body` brings the bytes of a PUT in.
+//! What is said on the wire is in `tenfour_types::native` and in `docs/PROTOCOL.md`. A connection
+//! passes: `server` (limits, memory) → `login` (who) → `session` (frames, many requests at once) →
+//! `objects`, `uploads`, `listing`, `buckets` → [`tenfour_ops`] and the pipelines, the same that
+//! the HTTP front stands on. `body` brings the bytes of a PUT in.
 //!
 //! [`token`] is another way in: HTTP carries the requests, RDMA their bodies.
 //!
-//! Invariant: nothing is served before the login, nothing is acted on that a peer can still change, and no client sees or reaches
-//! another's memory.
+//! Invariant: nothing is served before the login, nothing is acted on that a peer can still change,
+//! and no client sees or reaches another's memory.
 
 mod body;
 mod buckets;
@@ -36,7 +38,8 @@ use tenfour_ops::counters::RequestCounters;
 use tenfour_rdma::{ListenEndpoint, Tunables};
 use tenfour_types::WireEncryption;
 
-/// Default size of the registered memory for external clients, in bytes, in addition to the pipelines' pool.
+/// Default size of the registered memory for external clients, in bytes, in addition to the
+/// pipelines' pool.
 pub const CLIENT_MEMORY_BYTES_DEFAULT: usize = 256 << 20;
 /// Minimum size of that memory, in bytes.
 pub const CLIENT_MEMORY_BYTES_MIN: usize = 16 << 20;
@@ -49,7 +52,8 @@ pub struct RdmaConfig {
     pub region: String,
     /// Total registered memory for clients, in bytes; 256 MiB by default.
     pub memory_bytes: usize,
-    /// Size of each `shm` client's private pool in bytes, taken from `memory_bytes`. Pools are private because an `shm` peer can read the whole pool that it maps. 8 MiB by default.
+    /// Size of each `shm` client's private pool in bytes, taken from `memory_bytes`. Pools are
+    /// private because an `shm` peer can read the whole pool that it maps. 8 MiB by default.
     pub shm_client_bytes: usize,
     /// Maximum number of connections; 512 by default.
     pub connections_max: usize,
@@ -59,7 +63,8 @@ pub struct RdmaConfig {
     pub idle_timeout: Duration,
     /// Time that requests in flight have to finish at shutdown; 20 s by default.
     pub shutdown_timeout: Duration,
-    /// Whether connections are encrypted. By default, `tcp` connections are if the client is on another host and supports it, and others only if the client requests it.
+    /// Whether connections are encrypted. By default, `tcp` connections are if the client is on
+    /// another host and supports it, and others only if the client requests it.
     pub encryption: WireEncryption,
     /// Timeouts and other settings of the fabric.
     pub tunables: Tunables,

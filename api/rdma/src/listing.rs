@@ -47,23 +47,35 @@ impl SessionContext {
         };
         let mut sent = 0;
         loop {
-            let limit = u32::try_from((listing.limit - sent).min(LIST_KEYS_MAX as u64)).unwrap_or(u32::MAX);
+            let limit =
+                u32::try_from((listing.limit - sent).min(LIST_KEYS_MAX as u64)).unwrap_or(u32::MAX);
             let page = PageRequest {
                 prefix: listing.prefix.clone(),
-                delimiter: Some(listing.delimiter.clone()).filter(|delimiter| !delimiter.is_empty()),
+                delimiter: Some(listing.delimiter.clone())
+                    .filter(|delimiter| !delimiter.is_empty()),
                 after: after.take(),
                 limit,
             };
             let found = listing::page(&*self.shared.backend, access, &page).await?;
-            after = found.entries.last().map(|entry| entry.sort_key().to_owned());
+            after = found
+                .entries
+                .last()
+                .map(|entry| entry.sort_key().to_owned());
             sent += found.entries.len() as u64;
             for entry in found.entries {
                 stream.push(to_wire_entry(entry)).await?;
             }
             if !found.has_more || sent >= listing.limit {
                 stream.flush().await?;
-                let next = if found.has_more { after.as_deref().map(listing::token) } else { None };
-                return Ok(Response::Listed { entries: sent, next });
+                let next = if found.has_more {
+                    after.as_deref().map(listing::token)
+                } else {
+                    None
+                };
+                return Ok(Response::Listed {
+                    entries: sent,
+                    next,
+                });
             }
         }
     }
@@ -84,14 +96,17 @@ impl SessionContext {
         };
         let mut sent = 0;
         loop {
-            let limit = u32::try_from((listing.limit - sent).min(LIST_KEYS_MAX as u64)).unwrap_or(u32::MAX);
+            let limit =
+                u32::try_from((listing.limit - sent).min(LIST_KEYS_MAX as u64)).unwrap_or(u32::MAX);
             let page = PageRequest {
                 prefix: listing.prefix.clone(),
-                delimiter: Some(listing.delimiter.clone()).filter(|delimiter| !delimiter.is_empty()),
+                delimiter: Some(listing.delimiter.clone())
+                    .filter(|delimiter| !delimiter.is_empty()),
                 after: None,
                 limit,
             };
-            let found = listing::versions(&*self.shared.backend, access, &page, after.take()).await?;
+            let found =
+                listing::versions(&*self.shared.backend, access, &page, after.take()).await?;
             after = found.entries.last().map(|entry| match entry {
                 VersionListEntry::Version(entry) => {
                     (entry.key.clone(), Some(VersionRef::Id(entry.attributes.id)))
@@ -104,9 +119,13 @@ impl SessionContext {
             }
             if !found.is_truncated || sent >= listing.limit {
                 stream.flush().await?;
-                let next =
-                    after.filter(|_| found.is_truncated).map(|(key, version)| version_token(&key, version));
-                return Ok(Response::Listed { entries: sent, next });
+                let next = after
+                    .filter(|_| found.is_truncated)
+                    .map(|(key, version)| version_token(&key, version));
+                return Ok(Response::Listed {
+                    entries: sent,
+                    next,
+                });
             }
         }
     }
@@ -119,18 +138,31 @@ fn listing_access(access: &AccessRequest, operation: &str, listing: &Listing) ->
         ("s3:max-keys", listing.limit.to_string()),
     ];
     // As over HTTP, an empty prefix is a condition value, but an empty delimiter is absent.
-    let condition_keys =
-        condition_keys.into_iter().filter(|(key, value)| *key != "s3:delimiter" || !value.is_empty());
-    let condition_keys = condition_keys.map(|(key, value)| (key.to_owned(), value)).collect();
-    for_operation(access, operation, None, VersionSelector::None, &Headers::default())
-        .with_condition_keys(condition_keys)
+    let condition_keys = condition_keys
+        .into_iter()
+        .filter(|(key, value)| *key != "s3:delimiter" || !value.is_empty());
+    let condition_keys = condition_keys
+        .map(|(key, value)| (key.to_owned(), value))
+        .collect();
+    for_operation(
+        access,
+        operation,
+        None,
+        VersionSelector::None,
+        &Headers::default(),
+    )
+    .with_condition_keys(condition_keys)
 }
 
 pub(super) fn invalid_token() -> Rejection {
-    Rejection::new("InvalidArgument", "The continuation token provided is incorrect")
+    Rejection::new(
+        "InvalidArgument",
+        "The continuation token provided is incorrect",
+    )
 }
 
-/// Builds the continuation token after a version: its id, if any, a space, and the key. These are S3's version id marker and key marker.
+/// Builds the continuation token after a version: its id, if any, a space, and the key. These are
+/// S3's version id marker and key marker.
 fn version_token(key: &str, version: Option<VersionRef>) -> String {
     match version {
         Some(VersionRef::Id(id)) => format!("{} {key}", id.to_marker()),
@@ -140,16 +172,37 @@ fn version_token(key: &str, version: Option<VersionRef>) -> String {
 
 fn parse_version_token(token: &str) -> Option<(String, Option<VersionRef>)> {
     let (id, key) = token.split_once(' ')?;
-    let version = if id.is_empty() { None } else { Some(id.parse().ok()?) };
+    let version = if id.is_empty() {
+        None
+    } else {
+        Some(id.parse().ok()?)
+    };
     Some((key.to_owned(), version))
 }
 
 fn to_wire_entry(entry: ListEntry) -> Entry {
     match entry {
-        ListEntry::Object { key, size, etag, modified_ms, checksums }
-        | ListEntry::ObjectInClass { key, size, etag, modified_ms, checksums, .. } => {
-            Entry::Object { key, size, etag, modified_ms, checksums }
+        ListEntry::Object {
+            key,
+            size,
+            etag,
+            modified_ms,
+            checksums,
         }
+        | ListEntry::ObjectInClass {
+            key,
+            size,
+            etag,
+            modified_ms,
+            checksums,
+            ..
+        } => Entry::Object {
+            key,
+            size,
+            etag,
+            modified_ms,
+            checksums,
+        },
         ListEntry::CommonPrefix(prefix) => Entry::CommonPrefix(prefix),
     }
 }
@@ -166,7 +219,15 @@ fn to_wire_version(entry: VersionListEntry) -> VersionEntry {
             ..
         }) => {
             let (version, is_marker) = (attributes.id.to_string(), attributes.is_marker);
-            VersionEntry::Version { key, version, is_latest, is_marker, size, etag, modified_ms }
+            VersionEntry::Version {
+                key,
+                version,
+                is_latest,
+                is_marker,
+                size,
+                etag,
+                modified_ms,
+            }
         }
         VersionListEntry::CommonPrefix(prefix) => VersionEntry::CommonPrefix(prefix),
     }
@@ -216,8 +277,17 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
         state: &'a mut RequestState,
     ) -> Result<Self, Rejection> {
         let id = state.id;
-        let Some(follow_ups) = &mut state.follow_ups else { return Err(SourceError::Truncated.into()) };
-        let mut stream = Self { context, id, follow_ups, credit: 0, entries: Vec::new(), bytes: 0 };
+        let Some(follow_ups) = &mut state.follow_ups else {
+            return Err(SourceError::Truncated.into());
+        };
+        let mut stream = Self {
+            context,
+            id,
+            follow_ups,
+            credit: 0,
+            entries: Vec::new(),
+            bytes: 0,
+        };
         stream.add_credit(window);
         Ok(stream)
     }
@@ -229,7 +299,11 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
     pub(super) async fn push(&mut self, entry: E) -> Result<(), Rejection> {
         self.bytes += entry.name().len() + ENTRY_BYTES;
         self.entries.push(entry);
-        if self.bytes > MESSAGE_BYTES { self.flush().await } else { Ok(()) }
+        if self.bytes > MESSAGE_BYTES {
+            self.flush().await
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) async fn flush(&mut self) -> Result<(), Rejection> {
@@ -237,12 +311,18 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
             return Ok(());
         }
         while self.credit == 0 {
-            match timeout(self.context.shared.idle_timeout.scaled(), self.follow_ups.recv()).await {
+            match timeout(
+                self.context.shared.idle_timeout.scaled(),
+                self.follow_ups.recv(),
+            )
+            .await
+            {
                 Ok(Some(FollowUp::Entries(messages))) => self.add_credit(messages),
                 Ok(Some(_)) => {
-                    return Err(
-                        SourceError::Malformed("unexpected follow-up message for a listing".into()).into()
-                    );
+                    return Err(SourceError::Malformed(
+                        "unexpected follow-up message for a listing".into(),
+                    )
+                    .into());
                 }
                 Ok(None) => return Err(SourceError::Truncated.into()),
                 Err(_) => return Err(SourceError::TimedOut.into()),
@@ -251,6 +331,10 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
         self.credit -= 1;
         self.bytes = 0;
         let message = E::message(self.id, std::mem::take(&mut self.entries));
-        self.context.outgoing.send(&message).await.map_err(|_| SourceError::Truncated.into())
+        self.context
+            .outgoing
+            .send(&message)
+            .await
+            .map_err(|_| SourceError::Truncated.into())
     }
 }

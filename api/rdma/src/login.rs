@@ -1,6 +1,8 @@
 //! Authenticates a client before anything else is served. See `tenfour_types::native::login`.
 //!
-//! A failed login reveals nothing but the rejection. An unknown user costs the same work as a wrong proof, including the refresh of the cached users. Only a client that proved knowledge of a temporary secret key learns that its credentials have expired.
+//! A failed login reveals nothing but the rejection. An unknown user costs the same work as a wrong
+//! proof, including the refresh of the cached users. Only a client that proved knowledge of a
+//! temporary secret key learns that its credentials have expired.
 
 use bytes::Bytes;
 use std::sync::Arc;
@@ -81,14 +83,24 @@ impl Authenticator {
         connection: &Connection,
         greetings: (&Greeting, &Greeting),
     ) -> Result<(Client, SessionKeys), LoginError> {
-        let Received::Message(message) = connection.recv().await? else { return Err(LoginError::Unexpected) };
+        let Received::Message(message) = connection.recv().await? else {
+            return Err(LoginError::Unexpected);
+        };
         let login = Login::from_bytes(&message)?;
-        let (name, binding) = (connection.provider().to_string(), connection.channel_binding());
-        let transport = TransportBinding::new(&name, binding, connection.wanted_encryption(), greetings.0);
+        let (name, binding) = (
+            connection.provider().to_string(),
+            connection.channel_binding(),
+        );
+        let transport =
+            TransportBinding::new(&name, binding, connection.wanted_encryption(), greetings.0);
         let transport = transport.ok_or(LoginError::PlainText)?;
         match self.verify(&login, greetings, transport).await {
             Ok((client, secrets)) => {
-                send_response(connection, &LoginResponse::Accepted(secrets.gateway_proof())).await?;
+                send_response(
+                    connection,
+                    &LoginResponse::Accepted(secrets.gateway_proof()),
+                )
+                .await?;
                 Ok((client, secrets.session_keys()))
             }
             Err(error) => {
@@ -105,14 +117,19 @@ impl Authenticator {
         transport: TransportBinding,
     ) -> Result<(Client, Secrets), native::Refusal> {
         let today = i64::try_from(now_ms() / MS_PER_DAY).unwrap_or(i64::MAX);
-        let is_recent = day_number(&login.date).is_some_and(|day| (day - today).abs() <= DATE_SKEW_DAYS_MAX);
+        let is_recent =
+            day_number(&login.date).is_some_and(|day| (day - today).abs() <= DATE_SKEW_DAYS_MAX);
         let is_plausible = login.is_well_formed() && is_recent && login.region == self.region;
         let check_proof =
             |config: &Config| self.check_proof(config, login, greetings, transport, is_plausible);
         if let Ok(verified) = check_proof(&self.backend.config()) {
             return Ok(verified);
         }
-        let newest = self.refresher.refreshed().await.map_err(|error: OpError| Rejection::from(error))?;
+        let newest = self
+            .refresher
+            .refreshed()
+            .await
+            .map_err(|error: OpError| Rejection::from(error))?;
         check_proof(&newest).map_err(native::Refusal::from)
     }
 
@@ -125,12 +142,19 @@ impl Authenticator {
         is_plausible: bool,
     ) -> Result<(Client, Secrets), Rejection> {
         let (access_key, token) = login.credentials();
-        let user = config.users.get(&login.access_key).filter(|user| user.enabled);
+        let user = config
+            .users
+            .get(&login.access_key)
+            .filter(|user| user.enabled);
         let temporary = token.and_then(|_| Some(sessions::keys(config)?.secret_key(access_key)));
         let known = user.map(|user| user.secret_key.clone()).or(temporary);
         let secret = known.as_ref().unwrap_or(&self.dummy_secret);
         let key = SigningKey::derive(secret, &login.date, &login.region);
-        let names = (login.access_key.as_str(), login.date.as_str(), login.region.as_str());
+        let names = (
+            login.access_key.as_str(),
+            login.date.as_str(),
+            login.region.as_str(),
+        );
         let secrets = Secrets::new(key, greetings.0, greetings.1, transport, names);
         let is_proved = secrets.verify_client_proof(login.proof);
         if !(is_proved && is_plausible && known.is_some()) {
@@ -140,18 +164,26 @@ impl Authenticator {
             Some(token) => Some(session(config, token, access_key)?),
             None => None,
         };
-        let access_key = if session.is_some() { access_key } else { &login.access_key };
+        let access_key = if session.is_some() {
+            access_key
+        } else {
+            &login.access_key
+        };
         let region = vec![("aws:RequestedRegion".to_owned(), self.region.clone())];
-        let requester =
-            Requester::new(access_key, secret).with_session(session.as_ref()).with_condition_keys(region);
+        let requester = Requester::new(access_key, secret)
+            .with_session(session.as_ref())
+            .with_condition_keys(region);
         let client = Client { requester, session };
-        client.check_still_valid(config).map_err(|_| invalid_credentials())?;
+        client
+            .check_still_valid(config)
+            .map_err(|_| invalid_credentials())?;
         Ok((client, secrets))
     }
 }
 
 fn invalid_credentials() -> Rejection {
-    let text = "The access key is unknown, or the login proof does not match its secret key, today's date and this gateway's region.";
+    let text = "The access key is unknown, or the login proof does not match its secret key, today's \
+         date and this gateway's region.";
     Rejection::new("AccessDenied", text)
 }
 
@@ -176,7 +208,8 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Fails if the user was disabled or removed or has a new secret key, or if the session was revoked: with its user, with its role, or with all sessions.
+    /// Fails if the user was disabled or removed or has a new secret key, or if the session was
+    /// revoked: with its user, with its role, or with all sessions.
     pub(super) fn check_still_valid(&self, config: &Config) -> Result<(), AccessError> {
         match &self.session {
             Some(_) => self.requester.identity(config).map(drop),
@@ -188,9 +221,10 @@ impl Client {
     pub(super) fn account(&self) -> String {
         match self.session.as_ref().map(|session| &session.of) {
             None => self.requester.access_key.clone(),
-            Some(SessionSubject::User { access_key, .. } | SessionSubject::Federated { access_key, .. }) => {
-                access_key.clone()
-            }
+            Some(
+                SessionSubject::User { access_key, .. }
+                | SessionSubject::Federated { access_key, .. },
+            ) => access_key.clone(),
             Some(SessionSubject::Role { id, .. }) => format!("role/{id}"),
         }
     }

@@ -1,13 +1,19 @@
-//! Registered memory for external clients: one shared pool, except that each `shm` client gets a private pool.
+//! Registered memory for external clients: one shared pool, except that each `shm` client gets a
+//! private pool.
 //!
-//! Over `tcp` and `verbs`, a client can access only what it was granted. Over `shm` it maps the whole pool, which therefore must hold no other client's data. The pools together never exceed the budget; if both kinds are served, half of it is for `shm`.
+//! Over `tcp` and `verbs`, a client can access only what it was granted. Over `shm` it maps the
+//! whole pool, which therefore must hold no other client's data. The pools together never exceed
+//! the budget; if both kinds are served, half of it is for `shm`.
 //!
-//! **No request waits for memory while holding some** that would not be released on its own, so every holder can finish. One user may hold at most half of the shared pool.
+//! **No request waits for memory while holding some** that would not be released on its own, so
+//! every holder can finish. One user may hold at most half of the shared pool.
 
 use crate::RdmaConfig;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_rdma::{Buffer, ClusterKey, Domain, DomainConfig, OpenError, Pool, Provider, providers_of};
+use tenfour_rdma::{
+    Buffer, ClusterKey, Domain, DomainConfig, OpenError, Pool, Provider, providers_of,
+};
 use tenfour_types::Scaled;
 use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -43,14 +49,22 @@ impl Memory {
             (true, _) => config.memory_bytes / 2,
             (false, _) => config.memory_bytes,
         };
-        let private_pools_max =
-            if serves_shm { (config.memory_bytes - shared_bytes) / config.shm_client_bytes } else { 0 };
+        let private_pools_max = if serves_shm {
+            (config.memory_bytes - shared_bytes) / config.shm_client_bytes
+        } else {
+            0
+        };
         let key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
-        let mut shared =
-            DomainConfig::with_providers(providers, "door", key.clone(), shared_bytes.max(UNIT_BYTES));
+        let mut shared = DomainConfig::with_providers(
+            providers,
+            "door",
+            key.clone(),
+            shared_bytes.max(UNIT_BYTES),
+        );
         shared.tunables = config.tunables.clone();
         (shared.encryption, shared.encrypts_payloads) = (config.encryption, true);
-        let mut private_pool = DomainConfig::new(Provider::Shm, "client", key, config.shm_client_bytes);
+        let mut private_pool =
+            DomainConfig::new(Provider::Shm, "client", key, config.shm_client_bytes);
         private_pool.tunables = config.tunables.clone();
         (private_pool.encryption, private_pool.encrypts_payloads) = (config.encryption, true);
         Ok(Self {
@@ -65,14 +79,20 @@ impl Memory {
     /// Returns the memory for a new client, or `None` if the budget is exhausted.
     pub(super) fn for_client(&self, provider: Provider) -> Option<ClientMemory> {
         if provider != Provider::Shm {
-            return Some(ClientMemory { domain: self.shared.clone(), private_pool: None });
+            return Some(ClientMemory {
+                domain: self.shared.clone(),
+                private_pool: None,
+            });
         }
         let permit = self.private_pool.clone().try_acquire_owned().ok()?;
         let domain = Domain::open(self.config.clone());
         let domain = domain
             .inspect_err(|error| tracing::warn!(%error, "failed to allocate memory for a client"))
             .ok()?;
-        Some(ClientMemory { domain, private_pool: Some(permit) })
+        Some(ClientMemory {
+            domain,
+            private_pool: Some(permit),
+        })
     }
 
     /// Returns the bytes held by clients.
@@ -97,9 +117,12 @@ impl ClientMemory {
 }
 
 impl Drop for ClientMemory {
-    /// A private pool counts against the budget until it is entirely free, since a client that vanished may still be reading.
+    /// A private pool counts against the budget until it is entirely free, since a client that
+    /// vanished may still be reading.
     fn drop(&mut self) {
-        let Some(permit) = self.private_pool.take() else { return };
+        let Some(permit) = self.private_pool.take() else {
+            return;
+        };
         let pool = self.domain.pool().clone();
         if pool.free_bytes() == pool.capacity_bytes() {
             return;
@@ -145,13 +168,20 @@ impl ClientAllocator {
     pub(super) async fn lease(&self, bytes: usize) -> Result<(Buffer, Permit), Exhausted> {
         let leasing = async {
             let permit = match self.share.clone() {
-                Some(share) => Some(share.acquire_many_owned(units(bytes)).await.map_err(|_| Exhausted)?),
+                Some(share) => Some(
+                    share
+                        .acquire_many_owned(units(bytes))
+                        .await
+                        .map_err(|_| Exhausted)?,
+                ),
                 None => None,
             };
             let buffer = self.pool.lease(bytes).await.map_err(|_| Exhausted)?;
             Ok((buffer, permit))
         };
-        timeout(ACQUIRE_TIMEOUT.scaled(), leasing).await.map_err(|_| Exhausted)?
+        timeout(ACQUIRE_TIMEOUT.scaled(), leasing)
+            .await
+            .map_err(|_| Exhausted)?
     }
 
     /// Leases a buffer only if it is available now and no other request is waiting.
@@ -163,7 +193,8 @@ impl ClientAllocator {
         Some((self.pool.try_lease(bytes)?, permit))
     }
 
-    /// Leases a slot, which the client keeps while it is connected; therefore only if more than half of the pool is free.
+    /// Leases a slot, which the client keeps while it is connected; therefore only if more than
+    /// half of the pool is free.
     pub(super) fn try_slot(&self, bytes: usize) -> Option<Buffer> {
         let has_headroom = self.pool.free_bytes() > self.pool.capacity_bytes() / 2;
         has_headroom.then(|| self.pool.try_lease(bytes)).flatten()

@@ -1,4 +1,5 @@
-//! Request metrics for RDMA. The native protocol has error codes but no HTTP status, so the status is derived from the code.
+//! Request metrics for RDMA. The native protocol has error codes but no HTTP status, so the status
+//! is derived from the code.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,12 +34,12 @@ impl RequestMetricsRecorder {
         let (name, _) = VersionSelector::split(&request.bucket);
         let bucket_resource = native::buckets::parse_resource(name);
         let name = bucket_resource.unwrap_or(name);
-        let exists = |name: &str| BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name));
+        let exists =
+            |name: &str| BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name));
         let bucket = requests.has_bucket_counters() && exists(name);
         let received = match &request.operation {
-            native::Operation::Put { content, .. } | native::Operation::UploadPart { content, .. } => {
-                content.size
-            }
+            native::Operation::Put { content, .. }
+            | native::Operation::UploadPart { content, .. } => content.size,
             _ => 0,
         };
         Self {
@@ -65,7 +66,11 @@ impl RequestMetricsRecorder {
             error: outcome.error.as_deref(),
             first_byte: Some(outcome.first_byte),
             duration: took,
-            received: if outcome.error.is_none() { self.received } else { 0 },
+            received: if outcome.error.is_none() {
+                self.received
+            } else {
+                0
+            },
             sent: outcome.sent,
             bucket: self.bucket.as_deref(),
         };
@@ -81,11 +86,19 @@ impl RequestMetricsRecorder {
 impl Outcome {
     pub(super) fn from_result(result: &Result<Response, Rejection>, started: Instant) -> Self {
         let (status, error, sent) = match result {
-            Ok(Response::Read { range: (first, end), .. }) => (200, None, end - first),
+            Ok(Response::Read {
+                range: (first, end),
+                ..
+            }) => (200, None, end - first),
             Ok(_) => (200, None, 0),
             Err(rejection) => (http_status(rejection), Some(rejection.code().to_owned()), 0),
         };
-        Self { status, error, sent, first_byte: started.elapsed() }
+        Self {
+            status,
+            error,
+            sent,
+            first_byte: started.elapsed(),
+        }
     }
 }
 
@@ -106,10 +119,17 @@ mod tests {
 
     #[test]
     fn server_errors_are_distinguished_from_client_errors() {
-        let status_class = |error: Rejection| Outcome::from_result(&Err(error), Instant::now()).status / 100;
+        let status_class =
+            |error: Rejection| Outcome::from_result(&Err(error), Instant::now()).status / 100;
         assert_eq!(status_class(slow_down()), 5);
         assert_eq!(status_class(Rejection::new("NoSuchKey", "")), 4);
-        assert_eq!(status_class(Rejection::new("InsufficientStorage", "").with_status(507)), 5);
-        assert_eq!(Outcome::from_result(&Ok(Response::Deleted), Instant::now()).status, 200);
+        assert_eq!(
+            status_class(Rejection::new("InsufficientStorage", "").with_status(507)),
+            5
+        );
+        assert_eq!(
+            Outcome::from_result(&Ok(Response::Deleted), Instant::now()).status,
+            200
+        );
     }
 }

@@ -32,12 +32,13 @@ pub(super) fn access_request(
     bucket: &str,
     expected_owner: Option<&str>,
 ) -> Result<AccessRequest, Rejection> {
-    let name =
-        BucketName::new(bucket).map_err(|error| Rejection::new("InvalidBucketName", error.to_string()))?;
+    let name = BucketName::new(bucket)
+        .map_err(|error| Rejection::new("InvalidBucketName", error.to_string()))?;
     Ok(context.requester.access_request(name, expected_owner))
 }
 
-/// Adds the actions and condition keys of the equivalent HTTP operation, so that both are authorised identically.
+/// Adds the actions and condition keys of the equivalent HTTP operation, so that both are
+/// authorised identically.
 pub(super) fn for_operation(
     access: &AccessRequest,
     operation: &str,
@@ -45,7 +46,11 @@ pub(super) fn for_operation(
     versions: VersionSelector<'_>,
     headers: &Headers,
 ) -> AccessRequest {
-    let version = if let VersionSelector::Id(id) = versions { Some(id) } else { None };
+    let version = if let VersionSelector::Id(id) = versions {
+        Some(id)
+    } else {
+        None
+    };
     let header = |name: &str| headers.get(name);
     let actions = actions::for_operation(operation, version.is_some()).unwrap_or_default();
     let actions = [actions, &actions::for_put_headers(header)].concat();
@@ -61,14 +66,21 @@ pub(super) fn object_key(key: &str) -> Result<ObjectKey, Rejection> {
 
 /// Rejects headers that cannot be stored with an object, rather than dropping them silently.
 pub(super) fn validate_headers(headers: Headers) -> Result<Headers, Rejection> {
-    if let Some((name, _)) = headers.0.iter().find(|(name, _)| !is_stored(name) || !is_header_name(name)) {
+    if let Some((name, _)) = headers
+        .0
+        .iter()
+        .find(|(name, _)| !is_stored(name) || !is_header_name(name))
+    {
         let text = format!(
-            "The header {name:?} cannot be stored with an object. Use lower-case x-amz-meta-* or a standard header."
+            "The header {name:?} cannot be stored with an object. Use lower-case x-amz-meta-* or \
+             a standard header."
         );
         return Err(Rejection::new("InvalidArgument", text));
     }
-    if let Some((name, _)) =
-        headers.0.iter().find(|(_, value)| value.bytes().any(|byte| byte < 32 || byte == 127))
+    if let Some((name, _)) = headers
+        .0
+        .iter()
+        .find(|(_, value)| value.bytes().any(|byte| byte < 32 || byte == 127))
     {
         return Err(Rejection::new(
             "InvalidArgument",
@@ -79,10 +91,12 @@ pub(super) fn validate_headers(headers: Headers) -> Result<Headers, Rejection> {
     Ok(headers)
 }
 
-/// Returns whether `name` is a valid lower-case HTTP field name (RFC 9110, section 5.1), since it may later be returned over HTTP.
+/// Returns whether `name` is a valid lower-case HTTP field name (RFC 9110, section 5.1), since it
+/// may later be returned over HTTP.
 fn is_header_name(name: &str) -> bool {
-    name.bytes()
-        .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"!#$%&'*+-.^_`|~".contains(&byte))
+    name.bytes().all(|byte| {
+        byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"!#$%&'*+-.^_`|~".contains(&byte)
+    })
 }
 
 pub(super) fn precondition(wire: native::Precondition) -> Precondition {
@@ -96,7 +110,9 @@ pub(super) fn precondition(wire: native::Precondition) -> Precondition {
 
 /// Returns the requested version, or `None` for the current one.
 fn parse_version(versions: VersionSelector<'_>) -> Result<Option<VersionRef>, Rejection> {
-    let VersionSelector::Id(text) = versions else { return Ok(None) };
+    let VersionSelector::Id(text) = versions else {
+        return Ok(None);
+    };
     let invalid = |_| Rejection::new("InvalidArgument", "Invalid version id specified");
     text.parse().map(Some).map_err(invalid)
 }
@@ -124,7 +140,10 @@ fn build_read_request(
     let requested_range = match read.range {
         Range::All => ReadRange::All,
         Range::From(first, Some(end)) if end <= first => {
-            return Err(Rejection::new("InvalidArgument", "The range ends before it begins."));
+            return Err(Rejection::new(
+                "InvalidArgument",
+                "The range ends before it begins.",
+            ));
         }
         Range::From(first, end) => ReadRange::From(first, end),
         Range::Last(bytes) => ReadRange::Last(bytes),
@@ -135,18 +154,32 @@ fn build_read_request(
         }
     };
     let version = parse_version(versions)?;
-    Ok(reading::ReadRequest { version, range: requested_range, conditions, if_range, key, checksums: false })
+    Ok(reading::ReadRequest {
+        version,
+        range: requested_range,
+        conditions,
+        if_range,
+        key,
+        checksums: false,
+    })
 }
 
 fn object_info(
-    ObjectMetadata { manifest, attributes, version_id }: &ObjectMetadata,
+    ObjectMetadata {
+        manifest,
+        attributes,
+        version_id,
+    }: &ObjectMetadata,
     parts: Option<u32>,
 ) -> ObjectInfo {
     let mut headers = manifest.headers.clone();
     let encryption = response_headers::for_object(attributes.encryption.as_deref(), None);
-    let attribute_headers =
-        attributes::response_headers(attributes, *version_id).into_iter().chain(encryption);
-    headers.0.extend(attribute_headers.map(|(name, value)| (name.to_owned(), value)));
+    let attribute_headers = attributes::response_headers(attributes, *version_id)
+        .into_iter()
+        .chain(encryption);
+    headers
+        .0
+        .extend(attribute_headers.map(|(name, value)| (name.to_owned(), value)));
     ObjectInfo {
         size: manifest.size,
         etag: manifest.etag,
@@ -165,14 +198,23 @@ impl SessionContext {
         read: Read,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        let access = for_operation(access, "HeadObject", Some(key), versions, &Headers::default());
+        let access = for_operation(
+            access,
+            "HeadObject",
+            Some(key),
+            versions,
+            &Headers::default(),
+        );
         let access = &encryption::with_customer_key_conditions(access, state.customer_key.as_ref());
         let key = object_key(key)?;
         let read_request = build_read_request(read, versions, state.customer_key.take())?;
-        match read_request.head(&*self.shared.backend, access, &key).await? {
-            ReadOutcome::NotModified(known) => {
-                Ok(Response::NotModified { object: self.head_info(access, &known, None) })
-            }
+        match read_request
+            .head(&*self.shared.backend, access, &key)
+            .await?
+        {
+            ReadOutcome::NotModified(known) => Ok(Response::NotModified {
+                object: self.head_info(access, &known, None),
+            }),
             ReadOutcome::Reading(requested_range, reading) => {
                 let (parts, range) = (part_count(requested_range, reading.parts), reading.range);
                 let known = ObjectMetadata::from_open_object(reading)
@@ -180,17 +222,32 @@ impl SessionContext {
                 let size = known.manifest.size;
                 let range = match requested_range {
                     ReadRange::Part(_) => range,
-                    _ => requested_range.resolve(size).ok_or(ReadError::Range { size })?,
+                    _ => requested_range
+                        .resolve(size)
+                        .ok_or(ReadError::Range { size })?,
                 };
-                Ok(Response::Object { object: self.head_info(access, &known, parts), range })
+                Ok(Response::Object {
+                    object: self.head_info(access, &known, parts),
+                    range,
+                })
             }
         }
     }
 
-    /// Returns an object's metadata for a response without data. Omits the checksums if the requester may not use the object's encryption key.
-    fn head_info(&self, access: &AccessRequest, known: &ObjectMetadata, parts: Option<u32>) -> ObjectInfo {
+    /// Returns an object's metadata for a response without data. Omits the checksums if the
+    /// requester may not use the object's encryption key.
+    fn head_info(
+        &self,
+        access: &AccessRequest,
+        known: &ObjectMetadata,
+        parts: Option<u32>,
+    ) -> ObjectInfo {
         let mut object = object_info(known, parts);
-        if !may_reveal_checksums(&*self.shared.backend, access, known.attributes.encryption.as_deref()) {
+        if !may_reveal_checksums(
+            &*self.shared.backend,
+            access,
+            known.attributes.encryption.as_deref(),
+        ) {
             object.checksums.clear();
         }
         object
@@ -203,7 +260,10 @@ impl SessionContext {
         (read, into): (Read, Option<Remote>),
         state: &mut RequestState,
     ) -> (Result<Response, Rejection>, FinalWrite) {
-        match self.read_into(access, (key, versions), (read, into), state).await {
+        match self
+            .read_into(access, (key, versions), (read, into), state)
+            .await
+        {
             Ok((response, last)) => (Ok(response), last),
             Err(error) => (Err(error), None),
         }
@@ -216,23 +276,46 @@ impl SessionContext {
         (read, into): (Read, Option<Remote>),
         state: &mut RequestState,
     ) -> Result<(Response, FinalWrite), Rejection> {
-        let access = for_operation(access, "GetObject", Some(key), versions, &Headers::default());
+        let access = for_operation(
+            access,
+            "GetObject",
+            Some(key),
+            versions,
+            &Headers::default(),
+        );
         let access = &encryption::with_customer_key_conditions(access, state.customer_key.as_ref());
         let key = object_key(key)?;
         let read_request = build_read_request(read, versions, state.customer_key.take())?;
-        let (requested_range, reading) = match read_request.get(&*self.shared.backend, access, &key).await? {
+        let (requested_range, reading) = match read_request
+            .get(&*self.shared.backend, access, &key)
+            .await?
+        {
             ReadOutcome::NotModified(known) => {
-                return Ok((Response::NotModified { object: self.head_info(access, &known, None) }, None));
+                return Ok((
+                    Response::NotModified {
+                        object: self.head_info(access, &known, None),
+                    },
+                    None,
+                ));
             }
             ReadOutcome::Reading(requested_range, reading) => (requested_range, reading),
         };
-        let OpenObject { manifest, attributes, version_id, parts, range, transports, mut body } = reading;
+        let OpenObject {
+            manifest,
+            attributes,
+            version_id,
+            parts,
+            range,
+            transports,
+            mut body,
+        } = reading;
         state.transports = transports;
         let bytes = range.1 - range.0;
         let capacity = into.map_or(0, |into| u64::from(into.bytes));
         if bytes > capacity {
             let text = format!(
-                "The range has {bytes} bytes, but the client's buffer has {capacity}. Provide a larger buffer, or request a smaller range."
+                "The range has {bytes} bytes, but the client's buffer has {capacity}. Provide a \
+                 larger buffer, or request a smaller range."
             );
             return Err(Rejection::new("InvalidRequest", text));
         }
@@ -241,15 +324,25 @@ impl SessionContext {
             match body.next().await {
                 Some(data) => writer.push(&data?).await?,
                 None => {
-                    return Err(ReadError::Unavailable("the object's data ended early".to_owned()).into());
+                    return Err(
+                        ReadError::Unavailable("the object's data ended early".to_owned()).into(),
+                    );
                 }
             }
         }
         let (digest, last) = writer.finish();
-        let known = ObjectMetadata { manifest, attributes, version_id }
-            .visible_to(access, &self.shared.backend.config());
+        let known = ObjectMetadata {
+            manifest,
+            attributes,
+            version_id,
+        }
+        .visible_to(access, &self.shared.backend.config());
         Ok((
-            Response::Read { object: object_info(&known, part_count(requested_range, parts)), range, digest },
+            Response::Read {
+                object: object_info(&known, part_count(requested_range, parts)),
+                range,
+                digest,
+            },
             last,
         ))
     }
@@ -262,7 +355,13 @@ impl SessionContext {
         content: Content,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        let access = for_operation(access, "PutObject", Some(key), VersionSelector::None, &headers);
+        let access = for_operation(
+            access,
+            "PutObject",
+            Some(key),
+            VersionSelector::None,
+            &headers,
+        );
         let access = encryption::with_customer_key_conditions(access, state.customer_key.as_ref());
         let requested_encryption =
             encryption::take_requested_encryption(&mut headers, state.customer_key.take())?;
@@ -275,26 +374,41 @@ impl SessionContext {
         write_encryption.add_to_headers(&mut headers);
         let key = object_key(key)?;
         let access =
-            &reading::with_conditional_access(&*self.shared.backend, access, &key, &precondition).await?;
-        let to = Destination::Object { key, headers, precondition };
+            &reading::with_conditional_access(&*self.shared.backend, access, &key, &precondition)
+                .await?;
+        let to = Destination::Object {
+            key,
+            headers,
+            precondition,
+        };
         if let VersionSelector::Id(_) = versions {
             let text = "A PUT creates a new version and cannot specify a version id.";
             return Err(Rejection::new("InvalidArgument", text));
         }
         let kind = content.checksum_kind.unwrap_or(DEFAULT_CHECKSUM);
-        let Stored { summary, version_id, .. } =
-            self.store(access, (to, &write_encryption), content, kind, state).await?;
+        let Stored {
+            summary,
+            version_id,
+            ..
+        } = self
+            .store(access, (to, &write_encryption), content, kind, state)
+            .await?;
         let Summary { etag, checksums } = summary;
         Ok(match versions {
             VersionSelector::Report => {
                 let version = version_id.map(|id| id.to_string());
-                Response::VersionStored { etag, checksums, version }
+                Response::VersionStored {
+                    etag,
+                    checksums,
+                    version,
+                }
             }
             _ => Response::Stored { etag, checksums },
         })
     }
 
-    /// Receives and stores a body. `kind` is the checksum algorithm to store if the client gives no checksum.
+    /// Receives and stores a body. `kind` is the checksum algorithm to store if the client gives no
+    /// checksum.
     pub(super) async fn store(
         &self,
         access: &AccessRequest,
@@ -305,7 +419,9 @@ impl SessionContext {
     ) -> Result<Stored, Rejection> {
         let expected = Expected::from_content(&content, kind)?;
         let mut body = Body::open(self, content, expected, state)?;
-        let stored = write_encryption.store(&*self.shared.backend, access, to, &mut body).await;
+        let stored = write_encryption
+            .store(&*self.shared.backend, access, to, &mut body)
+            .await;
         if stored.is_err() {
             body.drain().await;
         }
@@ -322,24 +438,49 @@ impl SessionContext {
         wire: native::Precondition,
         versions: VersionSelector<'_>,
     ) -> Result<Response, Rejection> {
-        let conditions = metadata::Conditions { object: precondition(wire), ..Default::default() };
-        let access = for_operation(access, "DeleteObject", Some(key), versions, &Headers::default());
-        let access = &access.with_condition_keys(condition_keys::from_precondition(&conditions.object));
+        let conditions = metadata::Conditions {
+            object: precondition(wire),
+            ..Default::default()
+        };
+        let access = for_operation(
+            access,
+            "DeleteObject",
+            Some(key),
+            versions,
+            &Headers::default(),
+        );
+        let access =
+            &access.with_condition_keys(condition_keys::from_precondition(&conditions.object));
         let version = parse_version(versions)?;
-        let deletion = Deletion { version, conditions, ..Deletion::unconditional(object_key(key)?) };
-        let Deleted { version_id, is_marker } = delete::one(&*self.shared.backend, access, &deletion).await?;
+        let deletion = Deletion {
+            version,
+            conditions,
+            ..Deletion::unconditional(object_key(key)?)
+        };
+        let Deleted {
+            version_id,
+            is_marker,
+        } = delete::one(&*self.shared.backend, access, &deletion).await?;
         Ok(match versions {
             VersionSelector::None => Response::Deleted,
-            _ => Response::VersionDeleted { version: version_id.map(|id| id.to_string()), is_marker },
+            _ => Response::VersionDeleted {
+                version: version_id.map(|id| id.to_string()),
+                is_marker,
+            },
         })
     }
 }
 
 fn part_count(requested_range: ReadRange, parts: Option<u32>) -> Option<u32> {
-    if matches!(requested_range, ReadRange::Part(_)) { parts } else { None }
+    if matches!(requested_range, ReadRange::Part(_)) {
+        parts
+    } else {
+        None
+    }
 }
 
-/// Writes a GET's data into the client's memory. The data is copied once into the server's registered memory, and hashed there.
+/// Writes a GET's data into the client's memory. The data is copied once into the server's
+/// registered memory, and hashed there.
 struct Writer<'a> {
     context: &'a SessionContext,
     destination: Option<Remote>,
@@ -362,7 +503,15 @@ struct Chunk {
 impl<'a> Writer<'a> {
     fn new(context: &'a SessionContext, into: Option<Remote>, bytes: u64) -> Self {
         let hasher = blake3::Hasher::new();
-        Self { context, destination: into, bytes, copied: 0, chunk: None, posted: VecDeque::new(), hasher }
+        Self {
+            context,
+            destination: into,
+            bytes,
+            copied: 0,
+            chunk: None,
+            posted: VecDeque::new(),
+            hasher,
+        }
     }
 
     fn remaining(&self) -> u64 {
@@ -372,9 +521,10 @@ impl<'a> Writer<'a> {
     async fn push(&mut self, mut data: &[u8]) -> Result<(), Rejection> {
         while !data.is_empty() {
             if self.remaining() == 0 {
-                return Err(
-                    ReadError::Unavailable("the object has more bytes than expected".to_owned()).into()
-                );
+                return Err(ReadError::Unavailable(
+                    "the object has more bytes than expected".to_owned(),
+                )
+                .into());
             }
             let mut chunk = match self.chunk.take() {
                 Some(chunk) if chunk.filled < chunk.buffer.len() => chunk,
@@ -399,19 +549,37 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Leases the next chunk. Waits for other clients' memory only if none of this GET's own WRITEs is in flight.
+    /// Leases the next chunk. Waits for other clients' memory only if none of this GET's own WRITEs
+    /// is in flight.
     async fn next_chunk(&mut self) -> Result<Chunk, Rejection> {
-        let bytes = usize::try_from(self.remaining()).unwrap_or(usize::MAX).min(CHUNK_BYTES);
+        let bytes = usize::try_from(self.remaining())
+            .unwrap_or(usize::MAX)
+            .min(CHUNK_BYTES);
         let offset = self.copied;
         loop {
             if self.posted.len() < CHUNKS_OPEN_MAX
                 && let Some((buffer, permit)) = self.context.allocator.try_lease(bytes)
             {
-                return Ok(Chunk { buffer, permit, filled: 0, offset });
+                return Ok(Chunk {
+                    buffer,
+                    permit,
+                    filled: 0,
+                    offset,
+                });
             }
             let Some((completion, permit)) = self.posted.pop_front() else {
-                let (buffer, permit) = self.context.allocator.lease(bytes).await.map_err(|_| slow_down())?;
-                return Ok(Chunk { buffer, permit, filled: 0, offset });
+                let (buffer, permit) = self
+                    .context
+                    .allocator
+                    .lease(bytes)
+                    .await
+                    .map_err(|_| slow_down())?;
+                return Ok(Chunk {
+                    buffer,
+                    permit,
+                    filled: 0,
+                    offset,
+                });
             };
             completion.await.map_err(connection_lost)?;
             drop(permit);
@@ -422,20 +590,31 @@ impl<'a> Writer<'a> {
         let Some(to) = self.remote_range(&chunk) else {
             return Err(connection_lost(OperationError::LocalProtection));
         };
-        let completion = self.context.outgoing.connection.post_write(chunk.buffer.freeze(), to, None).await;
-        self.posted.push_back((completion.map_err(connection_lost)?, chunk.permit));
+        let completion = self
+            .context
+            .outgoing
+            .connection
+            .post_write(chunk.buffer.freeze(), to, None)
+            .await;
+        self.posted
+            .push_back((completion.map_err(connection_lost)?, chunk.permit));
         Ok(())
     }
 
     fn remote_range(&self, chunk: &Chunk) -> Option<Remote> {
-        self.destination?.sub(u32::try_from(chunk.offset).ok()?, u32::try_from(chunk.buffer.len()).ok()?)
+        self.destination?.sub(
+            u32::try_from(chunk.offset).ok()?,
+            u32::try_from(chunk.buffer.len()).ok()?,
+        )
     }
 
     /// Returns the digest of all data, and the last chunk, which is posted with the response.
     fn finish(mut self) -> ([u8; 32], FinalWrite) {
         let last = self.chunk.take();
         let to = last.as_ref().and_then(|chunk| self.remote_range(chunk));
-        let last = last.zip(to).map(|(chunk, to)| (chunk.buffer.freeze(), to, chunk.permit));
+        let last = last
+            .zip(to)
+            .map(|(chunk, to)| (chunk.buffer.freeze(), to, chunk.permit));
         (*self.hasher.finalize().as_bytes(), last)
     }
 }

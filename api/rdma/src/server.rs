@@ -72,16 +72,26 @@ impl RdmaServerStatus {
 
 impl RdmaServer {
     /// Binds the listeners. No client is served before [`RdmaServer::run`].
-    pub async fn bind(backend: Arc<dyn Backend>, config: RdmaConfig) -> Result<Self, RdmaServerError> {
+    pub async fn bind(
+        backend: Arc<dyn Backend>,
+        config: RdmaConfig,
+    ) -> Result<Self, RdmaServerError> {
         if config.memory_bytes < CLIENT_MEMORY_BYTES_MIN {
-            return Err(RdmaServerError::Config("its memory must be at least 16 MiB"));
+            return Err(RdmaServerError::Config(
+                "its memory must be at least 16 MiB",
+            ));
         }
         if !(2 << 20..=config.memory_bytes / 2).contains(&config.shm_client_bytes) {
-            let text = "the memory per shm client must be at least 2 MiB and at most half of the total";
+            let text =
+                "the memory per shm client must be at least 2 MiB and at most half of the total";
             return Err(RdmaServerError::Config(text));
         }
         let memory = Arc::new(Memory::open(&config)?);
-        let listeners = memory.shared.listen_all(&config.listen).await.map_err(|(_, error)| error)?;
+        let listeners = memory
+            .shared
+            .listen_all(&config.listen)
+            .await
+            .map_err(|(_, error)| error)?;
         let authenticator = Arc::new(Authenticator::new(backend.clone(), &config.region));
         let shared = Arc::new(GroupNetwork {
             key_usage: KeyUsageRecorder::new(backend.clone(), &config.region),
@@ -93,12 +103,22 @@ impl RdmaServer {
             requests: config.requests.clone(),
         });
         let connections = Arc::new(Semaphore::new(config.connections_max));
-        Ok(Self { shared, authenticator, memory, listeners, config, connections })
+        Ok(Self {
+            shared,
+            authenticator,
+            memory,
+            listeners,
+            config,
+            connections,
+        })
     }
 
     /// Returns the listen endpoints, with the ports that were actually bound.
     pub fn endpoints(&self) -> Vec<Endpoint> {
-        self.listeners.iter().map(Listener::local_endpoint).collect()
+        self.listeners
+            .iter()
+            .map(Listener::local_endpoint)
+            .collect()
     }
 
     /// Returns a status handle that stays valid while the server runs.
@@ -111,7 +131,10 @@ impl RdmaServer {
     }
 
     /// Serves until `shutdown` resolves, then lets requests in flight finish.
-    pub fn run(self, shutdown: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
+    pub fn run(
+        self,
+        shutdown: impl Future<Output = ()> + Send + 'static,
+    ) -> BoxFuture<'static, ()> {
         self.run_boxed(Box::pin(shutdown))
     }
 
@@ -122,7 +145,14 @@ impl RdmaServer {
     }
 
     async fn run_until(self, mut shutdown: BoxFuture<'static, ()>) {
-        let Self { shared, authenticator, memory, listeners, config, connections } = self;
+        let Self {
+            shared,
+            authenticator,
+            memory,
+            listeners,
+            config,
+            connections,
+        } = self;
         let (stop, stopped) = watch::channel(false);
         let (newest, config_updates) = watch::channel(shared.backend.config());
         let config_watcher = tokio::spawn(watch_config(shared.backend.clone(), newest));
@@ -141,16 +171,26 @@ impl RdmaServer {
             };
             let Some(incoming) = incoming else { break };
             let permit = connections.clone().try_acquire_owned().ok();
-            let Some((permit, client_memory)) = permit.zip(memory.for_client(incoming.provider())) else {
+            let Some((permit, client_memory)) = permit.zip(memory.for_client(incoming.provider()))
+            else {
                 tracing::debug!("rejected a client: too many connections, or out of memory");
                 sessions.spawn(incoming.reject());
                 continue;
             };
-            let (shared, authenticator, peer) =
-                (shared.clone(), authenticator.clone(), unauthenticated.admit());
+            let (shared, authenticator, peer) = (
+                shared.clone(),
+                authenticator.clone(),
+                unauthenticated.admit(),
+            );
             let encryption = config.encryption;
-            let pending_client =
-                PendingClient { shared, authenticator, encryption, client_memory, permit, peer };
+            let pending_client = PendingClient {
+                shared,
+                authenticator,
+                encryption,
+                client_memory,
+                permit,
+                peer,
+            };
             sessions.spawn(pending_client.run(incoming, stopped.clone(), config_updates.clone()));
         }
         accepting.abort_all();
@@ -192,10 +232,15 @@ impl PendingClient {
         };
         let server_greeting =
             Greeting::new(rand::random()).with_encryption(self.encryption != WireEncryption::Never);
-        let accepted = incoming.accept_into(&self.client_memory.domain, server_greeting.encode().to_vec());
+        let accepted = incoming.accept_into(
+            &self.client_memory.domain,
+            server_greeting.encode().to_vec(),
+        );
         let connection = match self.peer.unless_evicted(accepted).await {
             Some(Ok(connection)) => connection,
-            Some(Err(error)) => return tracing::debug!(%error, "failed to accept a client connection"),
+            Some(Err(error)) => {
+                return tracing::debug!(%error, "failed to accept a client connection");
+            }
             None => {
                 return tracing::debug!(
                     "evicted a client before it was connected: too many unauthenticated connections"
@@ -203,12 +248,21 @@ impl PendingClient {
             }
         };
         let is_authenticated = AtomicBool::new(false);
-        let session = self.admit(&connection, (&client_greeting, &server_greeting), &is_authenticated);
+        let session = self.admit(
+            &connection,
+            (&client_greeting, &server_greeting),
+            &is_authenticated,
+        );
         let session = tokio::select! {
             session = self.peer.unless_evicted(session) => session.flatten(),
             () = wait_for_stop(&mut stopped) => None,
         };
-        let Self { client_memory, permit, peer, .. } = self;
+        let Self {
+            client_memory,
+            permit,
+            peer,
+            ..
+        } = self;
         drop(peer);
         if let Some(session) = session {
             session.run(stopped, config).await;
@@ -217,7 +271,10 @@ impl PendingClient {
         drop(connection);
         // Release the memory before the permit, so that the next client can get it.
         drop((client_memory, permit));
-        tracing::debug!(authenticated = is_authenticated.load(Ordering::Relaxed), "client disconnected");
+        tracing::debug!(
+            authenticated = is_authenticated.load(Ordering::Relaxed),
+            "client disconnected"
+        );
     }
 
     async fn admit(
@@ -242,6 +299,13 @@ impl PendingClient {
             }
         };
         is_authenticated.store(true, Ordering::Relaxed);
-        Session::start(self.shared.clone(), connection.clone(), requester, keys, &self.client_memory).await
+        Session::start(
+            self.shared.clone(),
+            connection.clone(),
+            requester,
+            keys,
+            &self.client_memory,
+        )
+        .await
     }
 }

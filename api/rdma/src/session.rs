@@ -1,6 +1,8 @@
 //! One client's session, from the welcome message to its end.
 //!
-//! One task receives the client's frames and spawns a task per request, which sends its own response. A frame that is out of sequence or violates the protocol ends the session without a response, since its sender is either not the authenticated client or is broken.
+//! One task receives the client's frames and spawns a task per request, which sends its own
+//! response. A frame that is out of sequence or violates the protocol ends the session without a
+//! response, since its sender is either not the authenticated client or is broken.
 
 use crate::channel::Outgoing;
 use crate::context::{FinalWrite, GroupNetwork, RequestState, SessionContext, SlotRequest};
@@ -17,9 +19,9 @@ use tenfour_metadata_client::api::Config;
 use tenfour_ops::rejection::{Rejection, Retry, slow_down};
 use tenfour_rdma::{Connection, ConnectionError, OperationError, Provider, Received};
 use tenfour_types::native::{
-    self, CustomerKey, FrameError, Opener, Operation, REQUESTS_MAX, Request, Response, SESSION_MS_MAX,
-    SHUTTING_DOWN_MESSAGE, SessionKeys, ToClient, ToGateway, TransferMode, VersionSelector, Welcome,
-    slot_body_offset,
+    self, CustomerKey, FrameError, Opener, Operation, REQUESTS_MAX, Request, Response,
+    SESSION_MS_MAX, SHUTTING_DOWN_MESSAGE, SessionKeys, ToClient, ToGateway, TransferMode,
+    VersionSelector, Welcome, slot_body_offset,
 };
 use tenfour_types::{DecodeError, Scaled};
 use thiserror::Error;
@@ -27,7 +29,8 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Maximum number of a session's requests that are running or waiting to send their response. At this limit, no more frames are read.
+/// Maximum number of a session's requests that are running or waiting to send their response. At
+/// this limit, no more frames are read.
 const TASKS_MAX: usize = 2 * REQUESTS_MAX;
 /// Time that a client has to read the close notice and disconnect.
 const CLOSE_NOTICE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -63,19 +66,29 @@ fn condition_keys(connection: &Connection) -> Vec<(String, String)> {
     let address = if connection.provider() == Provider::Shm {
         Some(IpAddr::from(Ipv4Addr::LOCALHOST))
     } else {
-        let socket = connection.liveness_fd().try_clone_to_owned().map(TcpStream::from);
-        socket.and_then(|socket| socket.peer_addr()).ok().map(|peer| peer.ip().to_canonical())
+        let socket = connection
+            .liveness_fd()
+            .try_clone_to_owned()
+            .map(TcpStream::from);
+        socket
+            .and_then(|socket| socket.peer_addr())
+            .ok()
+            .map(|peer| peer.ip().to_canonical())
     };
     // An unparsable address fails closed: an `Allow` on it does not apply, and a `Deny` does.
     let address = address.map_or_else(|| "unknown".to_owned(), |address| address.to_string());
     vec![
-        ("aws:SecureTransport".to_owned(), connection.is_encrypted().to_string()),
+        (
+            "aws:SecureTransport".to_owned(),
+            connection.is_encrypted().to_string(),
+        ),
         ("aws:SourceIp".to_owned(), address),
     ]
 }
 
 impl Session {
-    /// Sends the welcome message. Returns `None` if the client has disconnected, or its user has too many connections.
+    /// Sends the welcome message. Returns `None` if the client has disconnected, or its user has
+    /// too many connections.
     pub(super) async fn start(
         shared: Arc<GroupNetwork>,
         connection: Connection,
@@ -100,7 +113,10 @@ impl Session {
         outgoing.send(&ToClient::Welcome(welcome)).await.ok()?;
         let context = SessionContext {
             shared,
-            requester: client.requester.clone().with_condition_keys(condition_keys(&connection)),
+            requester: client
+                .requester
+                .clone()
+                .with_condition_keys(condition_keys(&connection)),
             outgoing,
             allocator,
             part_lists: Semaphore::new(super::uploads::PART_LISTS_MAX),
@@ -110,18 +126,33 @@ impl Session {
         };
         let opener = Opener::new(keys.to_gateway);
         let context = Arc::new(context);
-        Some(Self { context, client, opener, tasks: JoinSet::new(), is_stopping: false })
+        Some(Self {
+            context,
+            client,
+            opener,
+            tasks: JoinSet::new(),
+            is_stopping: false,
+        })
     }
 
-    /// Serves the client until it disconnects, violates the protocol or loses its credentials, or the gateway stops.
-    pub(super) async fn run(mut self, stopped: watch::Receiver<bool>, config: watch::Receiver<Arc<Config>>) {
+    /// Serves the client until it disconnects, violates the protocol or loses its credentials, or
+    /// the gateway stops.
+    pub(super) async fn run(
+        mut self,
+        stopped: watch::Receiver<bool>,
+        config: watch::Receiver<Arc<Config>>,
+    ) {
         let id = self.context.outgoing.connection.id();
         let end = self.serve(stopped, config).await;
         // Abort running requests. A commit that was already sent continues in its own task.
         self.tasks.shutdown().await;
         match end {
             SessionEnd::Terminated(error) => {
-                tracing::info!(connection = id, reason = error.message(), "terminating a client session");
+                tracing::info!(
+                    connection = id,
+                    reason = error.message(),
+                    "terminating a client session"
+                );
                 send_close_notice(&self.context.outgoing, error).await;
             }
             end @ (SessionEnd::Protocol(_) | SessionEnd::Frame(_) | SessionEnd::Decode(_)) => {
@@ -139,7 +170,8 @@ impl Session {
         let connection = self.context.outgoing.connection.clone();
         let mut age = std::pin::pin!(sleep(Duration::from_millis(SESSION_MS_MAX)));
         let mut grace = std::pin::pin!(sleep(Duration::MAX));
-        let mut expiry = std::pin::pin!(sleep(self.client.time_to_expiry().unwrap_or(Duration::MAX)));
+        let mut expiry =
+            std::pin::pin!(sleep(self.client.time_to_expiry().unwrap_or(Duration::MAX)));
         loop {
             let step = tokio::select! {
                 received = connection.recv(), if self.tasks.len() < TASKS_MAX => match received {
@@ -151,7 +183,8 @@ impl Session {
                     Err(error) if error.is_panic() => Err(SessionEnd::Protocol("a request handler panicked")),
                     _ => Ok(()),
                 },
-                // The notification may carry a configuration older than the one that admitted this session, so check the newest.
+                // The notification may carry a configuration older than the one that admitted this
+                // session, so check the newest.
                 Ok(()) = config.changed() => {
                     config.mark_unchanged();
                     self.check_still_authorised(&self.context.shared.backend.config())
@@ -176,7 +209,9 @@ impl Session {
 
     /// Ends the session if its credentials are no longer valid.
     fn check_still_authorised(&self, config: &Config) -> Result<(), SessionEnd> {
-        self.client.check_still_valid(config).map_err(|error| SessionEnd::Terminated(error.into()))
+        self.client
+            .check_still_valid(config)
+            .map_err(|error| SessionEnd::Terminated(error.into()))
     }
 
     fn handle_message(&mut self, frame: &[u8]) -> Result<(), SessionEnd> {
@@ -188,7 +223,9 @@ impl Session {
             ToGateway::Request { request, .. } | ToGateway::RequestWithKey { request, .. }
                 if has_inline_body(&request.operation) =>
             {
-                Err(SessionEnd::Protocol("a PUT declares inline data outside a slot"))
+                Err(SessionEnd::Protocol(
+                    "a PUT declares inline data outside a slot",
+                ))
             }
             ToGateway::Request { id, request } => self.handle_request(id, (request, None), None),
             ToGateway::RequestWithKey { id, request, key } => {
@@ -196,15 +233,18 @@ impl Session {
             }
             ToGateway::Written { id, chunk } => self.handle_follow_up(id, FollowUp::Written(chunk)),
             ToGateway::MoreParts { id, parts } => self.handle_follow_up(id, FollowUp::Parts(parts)),
-            ToGateway::MoreEntries { id, messages } => self.handle_follow_up(id, FollowUp::Entries(messages)),
+            ToGateway::MoreEntries { id, messages } => {
+                self.handle_follow_up(id, FollowUp::Entries(messages))
+            }
         }
     }
 
     async fn handle_slot(&mut self, index: u32, bytes: u32) -> Result<(), SessionEnd> {
         let sealed = self.context.slots.seal(index).await;
         let sealed = sealed.ok_or(SessionEnd::Protocol("write to a slot that was not granted"))?;
-        let written =
-            sealed.get(..bytes as usize).ok_or(SessionEnd::Protocol("write exceeds the slot size"))?;
+        let written = sealed
+            .get(..bytes as usize)
+            .ok_or(SessionEnd::Protocol("write exceeds the slot size"))?;
         let (message, _) = self.opener.open(written)?;
         let body_start = slot_body_offset(message.len());
         let (id, request, key) = match native::request::decode(message)? {
@@ -212,11 +252,19 @@ impl Session {
             ToGateway::RequestWithKey { id, request, key } => (id, request, Some(key)),
             _ => return Err(SessionEnd::Protocol("the slot does not contain a request")),
         };
-        let content = if has_inline_body(&request.operation) { body_start..written.len() } else { 0..0 };
+        let content = if has_inline_body(&request.operation) {
+            body_start..written.len()
+        } else {
+            0..0
+        };
         if content.start > content.end {
             return Err(SessionEnd::Protocol("the slot's content is truncated"));
         }
-        let slot_request = SlotRequest { index: index as u16, buffer: sealed.into_buffer(), content };
+        let slot_request = SlotRequest {
+            index: index as u16,
+            buffer: sealed.into_buffer(),
+            content,
+        };
         self.handle_request(id, (request, key), Some(slot_request))
     }
 
@@ -248,8 +296,10 @@ impl Session {
         let context = self.context.clone();
         let is_stopping = self.is_stopping;
         let task = async move {
-            let mut state =
-                RequestState { follow_ups: follow_up, ..RequestState::rejected(id, slot_request) };
+            let mut state = RequestState {
+                follow_ups: follow_up,
+                ..RequestState::rejected(id, slot_request)
+            };
             if let Err(error) = context.begin_audit(&mut state, &request) {
                 return context.finish(state, Err(error), None).await;
             }
@@ -273,17 +323,19 @@ impl Session {
 
     fn handle_follow_up(&self, id: u32, follow_up: FollowUp) -> Result<(), SessionEnd> {
         match self.context.running.lock().get(&id) {
-            Some(Some((kind, _))) if !kind.accepts(&follow_up) => {
-                Err(SessionEnd::Protocol("wrong kind of follow-up message for this request"))
-            }
+            Some(Some((kind, _))) if !kind.accepts(&follow_up) => Err(SessionEnd::Protocol(
+                "wrong kind of follow-up message for this request",
+            )),
             Some(Some((_, sender))) => match sender.try_send(follow_up) {
                 // A closed queue means that the request has all its input, and is about to respond.
                 Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => Ok(()),
-                Err(mpsc::error::TrySendError::Full(_)) => {
-                    Err(SessionEnd::Protocol("too many follow-up messages for a request"))
-                }
+                Err(mpsc::error::TrySendError::Full(_)) => Err(SessionEnd::Protocol(
+                    "too many follow-up messages for a request",
+                )),
             },
-            Some(None) => Err(SessionEnd::Protocol("this request accepts no follow-up messages")),
+            Some(None) => Err(SessionEnd::Protocol(
+                "this request accepts no follow-up messages",
+            )),
             // The request was rejected while this message was in flight.
             None => Ok(()),
         }
@@ -296,30 +348,64 @@ impl SessionContext {
         request: Request,
         state: &mut RequestState,
     ) -> (Result<Response, Rejection>, FinalWrite) {
-        let Request { bucket, key, expected_owner, operation } = request;
+        let Request {
+            bucket,
+            key,
+            expected_owner,
+            operation,
+        } = request;
         if let Some(name) = native::buckets::parse_resource(&bucket) {
             let bucket_ref = (name, expected_owner.as_deref());
-            return (Box::pin(self.bucket(bucket_ref, operation, state)).await, None);
+            return (
+                Box::pin(self.bucket(bucket_ref, operation, state)).await,
+                None,
+            );
         }
         let (bucket, versions) = VersionSelector::split(&bucket);
         let access = match super::objects::access_request(self, bucket, expected_owner.as_deref()) {
             Ok(access) => access.with_arrival(state.audit.arrival.as_ref()),
             Err(error) => return (Err(error), None),
         };
-        // Box each operation's future, so that a small request's task is not as large as the largest operation's.
+        // Box each operation's future, so that a small request's task is not as large as the
+        // largest operation's.
         let result = match operation {
             Operation::Get { read, into } => {
                 return Box::pin(self.get(&access, (&key, versions), (read, into), state)).await;
             }
-            Operation::Head(read) => Box::pin(self.head(&access, (&key, versions), read, state)).await,
-            Operation::Put { headers, precondition, content } => {
-                Box::pin(self.put(&access, (&key, versions), (headers, precondition), content, state)).await
+            Operation::Head(read) => {
+                Box::pin(self.head(&access, (&key, versions), read, state)).await
+            }
+            Operation::Put {
+                headers,
+                precondition,
+                content,
+            } => {
+                Box::pin(self.put(
+                    &access,
+                    (&key, versions),
+                    (headers, precondition),
+                    content,
+                    state,
+                ))
+                .await
             }
             Operation::Delete { precondition } => {
                 Box::pin(self.delete(&access, &key, precondition, versions)).await
             }
-            Operation::List { prefix, delimiter, from, limit, window } => {
-                let listing = super::listing::Listing { prefix, delimiter, from, limit, window };
+            Operation::List {
+                prefix,
+                delimiter,
+                from,
+                limit,
+                window,
+            } => {
+                let listing = super::listing::Listing {
+                    prefix,
+                    delimiter,
+                    from,
+                    limit,
+                    window,
+                };
                 match versions {
                     VersionSelector::None => Box::pin(self.list(&access, listing, state)).await,
                     _ => Box::pin(self.list_versions(&access, listing, state)).await,
@@ -328,15 +414,40 @@ impl SessionContext {
             Operation::CreateUpload { headers, checksum } => {
                 Box::pin(self.create_upload(&access, &key, headers, checksum, state)).await
             }
-            Operation::UploadPart { upload, number, content } => {
-                Box::pin(self.upload_part(&access, &key, (&upload, number), content, state)).await
+            Operation::UploadPart {
+                upload,
+                number,
+                content,
+            } => Box::pin(self.upload_part(&access, &key, (&upload, number), content, state)).await,
+            Operation::CompleteUpload {
+                upload,
+                count,
+                parts,
+                precondition,
+                checksum,
+                full_object,
+                size,
+            } => {
+                let params = super::uploads::CompletionParams {
+                    count,
+                    precondition,
+                    checksum,
+                    full_object,
+                    size,
+                };
+                Box::pin(self.complete_upload(
+                    &access,
+                    (&key, versions),
+                    &upload,
+                    params,
+                    parts,
+                    state,
+                ))
+                .await
             }
-            Operation::CompleteUpload { upload, count, parts, precondition, checksum, full_object, size } => {
-                let params =
-                    super::uploads::CompletionParams { count, precondition, checksum, full_object, size };
-                Box::pin(self.complete_upload(&access, (&key, versions), &upload, params, parts, state)).await
+            Operation::AbortUpload { upload } => {
+                Box::pin(self.abort_upload(&access, &key, &upload)).await
             }
-            Operation::AbortUpload { upload } => Box::pin(self.abort_upload(&access, &key, &upload)).await,
         };
         (result, None)
     }

@@ -1,6 +1,7 @@
 //! A session's slots: buffers into which the client may write one small request per grant.
 //!
-//! A slot's cycle: granted → written by the client → sealed → read by the request → granted again, under a new key, with the response.
+//! A slot's cycle: granted → written by the client → sealed → read by the request → granted again,
+//! under a new key, with the response.
 
 use crate::memory::ClientAllocator;
 use parking_lot::Mutex;
@@ -19,10 +20,15 @@ pub(super) struct Slots {
 impl Slots {
     /// Grants as many slots as spare memory allows, possibly none.
     pub(super) fn grant(connection: Connection, allocator: &ClientAllocator) -> (Self, Vec<Slot>) {
-        let this = Self { connection, grants: Mutex::default() };
+        let this = Self {
+            connection,
+            grants: Mutex::default(),
+        };
         let mut granted = Vec::new();
         for index in 0..SLOTS_MAX {
-            let Some(mut buffer) = allocator.try_slot(SLOT_BYTES) else { break };
+            let Some(mut buffer) = allocator.try_slot(SLOT_BYTES) else {
+                break;
+            };
             // Erase other clients' data. After that, the slot holds only what this client wrote.
             buffer.fill(0);
             this.grants.lock().push(None);
@@ -33,14 +39,24 @@ impl Slots {
 
     /// Revokes a slot's grant and returns its contents; `None` if it was not granted.
     pub(super) async fn seal(&self, index: u32) -> Option<Sealed> {
-        let grant = self.grants.lock().get_mut(usize::try_from(index).ok()?)?.take()?;
+        let grant = self
+            .grants
+            .lock()
+            .get_mut(usize::try_from(index).ok()?)?
+            .take()?;
         Some(grant.seal().await)
     }
 
     /// Grants a slot again; `None` when the connection is broken.
     pub(super) fn regrant(&self, index: u16, buffer: Buffer) -> Option<Slot> {
-        let grant = self.connection.grant_write(buffer, 0..SLOT_BYTES, GRANT_TTL).ok()?;
-        let slot = Slot { index, remote: grant.remote() };
+        let grant = self
+            .connection
+            .grant_write(buffer, 0..SLOT_BYTES, GRANT_TTL)
+            .ok()?;
+        let slot = Slot {
+            index,
+            remote: grant.remote(),
+        };
         *self.grants.lock().get_mut(usize::from(index))? = Some(grant);
         Some(slot)
     }

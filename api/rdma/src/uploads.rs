@@ -12,7 +12,9 @@ use tenfour_ops::transfer::{Destination, SourceError, Summary};
 use tenfour_ops::upload::{self, Completion, ListedPart};
 use tenfour_ops::{OpError, condition_keys, retention};
 use tenfour_types::limits::PARTS_MAX;
-use tenfour_types::native::{self, Content, NamedPart, PARTS_PER_MESSAGE_MAX, Response, VersionSelector};
+use tenfour_types::native::{
+    self, Content, NamedPart, PARTS_PER_MESSAGE_MAX, Response, VersionSelector,
+};
 use tenfour_types::{Checksum, ChecksumKind, Headers, Scaled, UploadId};
 use tokio::time::timeout;
 
@@ -53,8 +55,13 @@ impl SessionContext {
             }
             _ => {}
         }
-        let access =
-            for_operation(access, "CreateMultipartUpload", Some(key), VersionSelector::None, &headers);
+        let access = for_operation(
+            access,
+            "CreateMultipartUpload",
+            Some(key),
+            VersionSelector::None,
+            &headers,
+        );
         let access = &encryption::with_customer_key_conditions(access, state.customer_key.as_ref());
         let requested_encryption =
             encryption::take_requested_encryption(&mut headers, state.customer_key.take())?;
@@ -63,9 +70,18 @@ impl SessionContext {
         retention::admit(&*self.shared.backend, access, &headers).await?;
         let write_encryption =
             WriteEncryption::new(&*self.shared.backend, access, requested_encryption).await?;
-        let id =
-            upload::create(&*self.shared.backend, access, &key, headers, &write_encryption, checksum).await?;
-        Ok(Response::UploadCreated { upload: id.to_string() })
+        let id = upload::create(
+            &*self.shared.backend,
+            access,
+            &key,
+            headers,
+            &write_encryption,
+            checksum,
+        )
+        .await?;
+        Ok(Response::UploadCreated {
+            upload: id.to_string(),
+        })
     }
 
     pub(super) async fn upload_part(
@@ -76,8 +92,13 @@ impl SessionContext {
         content: Content,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        let access =
-            for_operation(access, "UploadPart", Some(key), VersionSelector::None, &Headers::default());
+        let access = for_operation(
+            access,
+            "UploadPart",
+            Some(key),
+            VersionSelector::None,
+            &Headers::default(),
+        );
         let access = encryption::with_customer_key_conditions(access, state.customer_key.as_ref());
         let access = &upload::with_upload_context(&*self.shared.backend, access, key, upload).await;
         let (key, upload) = (object_key(key)?, upload_id(upload)?);
@@ -85,8 +106,14 @@ impl SessionContext {
             let text = "Part number must be an integer between 1 and 10000, inclusive";
             return Err(Rejection::new("InvalidArgument", text));
         }
-        let view = upload::parts(&*self.shared.backend, access, &key, upload, 0, 1).await?.upload;
-        let chosen = content.checksum.as_ref().map(|declared| declared.kind).or(content.checksum_kind);
+        let view = upload::parts(&*self.shared.backend, access, &key, upload, 0, 1)
+            .await?
+            .upload;
+        let chosen = content
+            .checksum
+            .as_ref()
+            .map(|declared| declared.kind)
+            .or(content.checksum_kind);
         let kind = upload::part_checksum_kind(&view, chosen)?;
         let write_encryption = WriteEncryption::for_part(
             &*self.shared.backend,
@@ -95,8 +122,14 @@ impl SessionContext {
             state.customer_key.take(),
         )
         .await?;
-        let to = Destination::Part { key, upload, number };
-        let stored = self.store(access, (to, &write_encryption), content, kind, state).await?;
+        let to = Destination::Part {
+            key,
+            upload,
+            number,
+        };
+        let stored = self
+            .store(access, (to, &write_encryption), content, kind, state)
+            .await?;
         let Summary { etag, checksums } = stored.summary;
         Ok(Response::Stored { etag, checksums })
     }
@@ -133,13 +166,23 @@ impl SessionContext {
             full_object: params.full_object,
             size: params.size,
         };
-        let done = upload::wait_for_move(&*self.shared.backend, access, &key, upload, &completion).await?;
-        let upload::Completed { etag, checksum, version_id, .. } = done;
+        let done =
+            upload::wait_for_move(&*self.shared.backend, access, &key, upload, &completion).await?;
+        let upload::Completed {
+            etag,
+            checksum,
+            version_id,
+            ..
+        } = done;
         Ok(match versions {
             VersionSelector::None => Response::Completed { etag, checksum },
             _ => {
                 let version = version_id.map(|id| id.to_string());
-                Response::VersionCompleted { etag, checksum, version }
+                Response::VersionCompleted {
+                    etag,
+                    checksum,
+                    version,
+                }
             }
         })
     }
@@ -153,7 +196,9 @@ impl SessionContext {
         if parts.len() == count {
             return Ok(parts);
         }
-        let Some(follow_ups) = &mut state.follow_ups else { return Err(SourceError::Truncated.into()) };
+        let Some(follow_ups) = &mut state.follow_ups else {
+            return Err(SourceError::Truncated.into());
+        };
         let _permit = self.part_lists.try_acquire().map_err(|_| slow_down())?;
         while parts.len() < count {
             match timeout(self.shared.idle_timeout.scaled(), follow_ups.recv()).await {
@@ -162,7 +207,9 @@ impl SessionContext {
                 {
                     parts.extend(more);
                 }
-                Ok(Some(_)) => return Err(SourceError::Malformed("expected a list of parts".into()).into()),
+                Ok(Some(_)) => {
+                    return Err(SourceError::Malformed("expected a list of parts".into()).into());
+                }
                 Ok(None) => return Err(SourceError::Truncated.into()),
                 Err(_) => return Err(SourceError::TimedOut.into()),
             }
@@ -187,11 +234,21 @@ impl SessionContext {
             &Headers::default(),
         );
         let access = &upload::with_upload_context(&*self.shared.backend, access, key, upload).await;
-        upload::abort(&*self.shared.backend, access, &object_key(key)?, upload_id(upload)?).await?;
+        upload::abort(
+            &*self.shared.backend,
+            access,
+            &object_key(key)?,
+            upload_id(upload)?,
+        )
+        .await?;
         Ok(Response::Aborted)
     }
 }
 
 fn to_listed_part(part: NamedPart) -> ListedPart {
-    ListedPart { number: part.number, etag: Some(part.etag), checksums: part.checksum.into_iter().collect() }
+    ListedPart {
+        number: part.number,
+        etag: Some(part.etag),
+        checksums: part.checksum.into_iter().collect(),
+    }
 }

@@ -1,4 +1,5 @@
-//! Per-user limits for connected clients, and the configuration watch that ends sessions whose credentials were revoked.
+//! Per-user limits for connected clients, and the configuration watch that ends sessions whose
+//! credentials were revoked.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -14,7 +15,8 @@ use tokio::time::{Instant, sleep, timeout};
 const CONNECTIONS_MAX: usize = 256;
 /// Maximum number of requests in flight per user, across all connections.
 const REQUESTS_MAX: usize = 1024;
-/// Intervals for polling and for refreshing the cached users. Together they are well below the one second that a revocation may take.
+/// Intervals for polling and for refreshing the cached users. Together they are well below the one
+/// second that a revocation may take.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REFRESH_INTERVAL: Duration = Duration::from_millis(400);
 
@@ -51,7 +53,10 @@ impl Drop for UserConnection {
 
 impl ConnectedUsers {
     pub(super) fn new(memory_units: usize) -> Self {
-        Self { shares: Mutex::default(), memory_units }
+        Self {
+            shares: Mutex::default(),
+            memory_units,
+        }
     }
 
     /// Registers a connection of a user; `None` if the user has too many.
@@ -78,7 +83,9 @@ impl ConnectedUsers {
     }
 }
 
-/// Notifies sessions of each new configuration version. The gateway's cache normally follows the metadata service within milliseconds. While clients are connected it is also refreshed explicitly, since a partitioned replica sends no updates.
+/// Notifies sessions of each new configuration version. The gateway's cache normally follows the
+/// metadata service within milliseconds. While clients are connected it is also refreshed
+/// explicitly, since a partitioned replica sends no updates.
 pub(super) async fn watch_config(backend: Arc<dyn Backend>, newest: watch::Sender<Arc<Config>>) {
     let mut last_refresh = Instant::now();
     while !newest.is_closed() {
@@ -86,7 +93,8 @@ pub(super) async fn watch_config(backend: Arc<dyn Backend>, newest: watch::Sende
         // The server itself holds one receiver.
         if newest.receiver_count() > 1 && last_refresh.elapsed() >= REFRESH_INTERVAL {
             last_refresh = Instant::now();
-            // Bound the wait, so that updates that the cache receives on its own are still forwarded.
+            // Bound the wait, so that updates that the cache receives on its own are still
+            // forwarded.
             match timeout(REFRESH_INTERVAL, backend.refresh_config()).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => {

@@ -1,12 +1,14 @@
 //! Encodes non-ASCII metadata in headers as S3 does (RFC 2047): `=?UTF-8?B?w6Q=?=` is `ä`.
 //!
-//! Objects store the decoded text, whether it arrived as raw UTF-8 or as encoded words. Responses use encoded words, because many SDKs read headers as ASCII or Latin-1.
+//! Objects store the decoded text, whether it arrived as raw UTF-8 or as encoded words. Responses
+//! use encoded words, because many SDKs read headers as ASCII or Latin-1.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use std::borrow::Cow;
 
-/// Encodes text for a header. ASCII is unchanged; anything else becomes a single encoded word, which S3 does not split either.
+/// Encodes text for a header. ASCII is unchanged; anything else becomes a single encoded word,
+/// which S3 does not split either.
 pub fn encode(text: &str) -> Cow<'_, str> {
     if text.bytes().all(|byte| matches!(byte, b'\t' | b' '..=b'~')) {
         return Cow::Borrowed(text);
@@ -43,7 +45,8 @@ fn split_at_first(text: &str, predicate: impl Fn(char) -> bool) -> (&str, &str) 
     text.split_at(text.find(predicate).unwrap_or(text.len()))
 }
 
-/// Decodes `=?charset?encoding?text?=`. Words with control characters are rejected, since they could not be returned in a header.
+/// Decodes `=?charset?encoding?text?=`. Words with control characters are rejected, since they
+/// could not be returned in a header.
 fn decode_word(token: &str) -> Option<String> {
     let mut fields = token.strip_prefix("=?")?.strip_suffix("?=")?.splitn(3, '?');
     let (charset, encoding, encoded) = (fields.next()?, fields.next()?, fields.next()?);
@@ -53,7 +56,11 @@ fn decode_word(token: &str) -> Option<String> {
         _ => return None,
     };
     // The charset may have a language suffix (RFC 2231, section 5).
-    let charset = charset.split('*').next().unwrap_or_default().to_ascii_lowercase();
+    let charset = charset
+        .split('*')
+        .next()
+        .unwrap_or_default()
+        .to_ascii_lowercase();
     let text = match charset.as_str() {
         "utf-8" | "utf8" | "us-ascii" => String::from_utf8(bytes).ok()?,
         "iso-8859-1" => bytes.into_iter().map(char::from).collect(),

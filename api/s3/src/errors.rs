@@ -1,4 +1,5 @@
-//! Converts operation errors ([`crate::ops::rejection`]) and HTTP-level errors to the S3 library's error type.
+//! Converts operation errors ([`crate::ops::rejection`]) and HTTP-level errors to the S3 library's
+//! error type.
 
 use hyper::StatusCode;
 use hyper::header::{HeaderName, HeaderValue};
@@ -25,23 +26,31 @@ pub fn not_implemented(what: &str) -> Rejection {
 /// Converts an error to the S3 library's type.
 pub fn s3(error: impl Into<Rejection>) -> S3Error {
     let rejection: Rejection = error.into();
-    // Over HTTP this is 400 InvalidPart, as Ceph's s3-tests expect; the native protocol keeps its own code.
+    // Over HTTP this is 400 InvalidPart, as Ceph's s3-tests expect; the native protocol keeps its
+    // own code.
     if rejection.code() == "InvalidPartNumber" {
         return S3Error::with_message(S3ErrorCode::InvalidPart, rejection.message().to_owned());
     }
-    let code = S3ErrorCode::from_bytes(rejection.code().as_bytes()).unwrap_or(S3ErrorCode::InternalError);
+    let code =
+        S3ErrorCode::from_bytes(rejection.code().as_bytes()).unwrap_or(S3ErrorCode::InternalError);
     let mut error = S3Error::with_message(code, rejection.message().to_owned());
-    if let Some(status) = rejection.status().and_then(|status| StatusCode::from_u16(status).ok()) {
+    if let Some(status) = rejection
+        .status()
+        .and_then(|status| StatusCode::from_u16(status).ok())
+    {
         error.set_status_code(status);
     }
     if !rejection.headers().is_empty() {
         // The library replaces its own headers with these. Invalid header values are skipped.
         let base_headers = [("content-type", HeaderValue::from_static("application/xml"))];
         let extra_headers = rejection.headers().iter();
-        let extra_headers =
-            extra_headers.filter_map(|(name, value)| Some((*name, HeaderValue::from_str(value).ok()?)));
+        let extra_headers = extra_headers
+            .filter_map(|(name, value)| Some((*name, HeaderValue::from_str(value).ok()?)));
         let all = base_headers.into_iter().chain(extra_headers);
-        error.set_headers(all.map(|(name, value)| (HeaderName::from_static(name), value)).collect());
+        error.set_headers(
+            all.map(|(name, value)| (HeaderName::from_static(name), value))
+                .collect(),
+        );
     }
     error
 }
@@ -59,7 +68,10 @@ mod tests {
 
     fn status(error: impl Into<Rejection>) -> (String, u16) {
         let error = s3(error);
-        (error.code().as_str().to_owned(), error.status_code().map_or(0, |status| status.as_u16()))
+        (
+            error.code().as_str().to_owned(),
+            error.status_code().map_or(0, |status| status.as_u16()),
+        )
     }
 
     #[test]
@@ -69,29 +81,62 @@ mod tests {
         };
         check(status(AccessError::Denied), ("AccessDenied", 403));
         check(status(AccessError::NoSuchBucket), ("NoSuchBucket", 404));
-        check(status(AccessError::QuotaExceeded(String::new())), ("QuotaExceeded", 403));
+        check(
+            status(AccessError::QuotaExceeded(String::new())),
+            ("QuotaExceeded", 403),
+        );
         check(status(SourceError::Truncated), ("IncompleteBody", 400));
         check(status(SourceError::Md5Mismatch), ("BadDigest", 400));
-        check(status(SourceError::ChecksumMismatch("crc32")), ("BadDigest", 400));
-        check(status(SourceError::SignatureMismatch), ("XAmzContentSHA256Mismatch", 400));
+        check(
+            status(SourceError::ChecksumMismatch("crc32")),
+            ("BadDigest", 400),
+        );
+        check(
+            status(SourceError::SignatureMismatch),
+            ("XAmzContentSHA256Mismatch", 400),
+        );
         check(status(SourceError::TimedOut), ("RequestTimeout", 400));
-        check(status(WriteError::PreconditionFailed), ("PreconditionFailed", 412));
-        check(status(WriteError::Full(String::new())), ("InsufficientStorage", 507));
+        check(
+            status(WriteError::PreconditionFailed),
+            ("PreconditionFailed", 412),
+        );
+        check(
+            status(WriteError::Full(String::new())),
+            ("InsufficientStorage", 507),
+        );
         check(status(WriteError::OutcomeUnknown), ("InternalError", 500));
         check(status(WriteError::Overloaded), ("SlowDown", 503));
-        check(status(WriteError::Unavailable(String::new())), ("ServiceUnavailable", 503));
+        check(
+            status(WriteError::Unavailable(String::new())),
+            ("ServiceUnavailable", 503),
+        );
         check(status(ReadError::NoSuchKey), ("NoSuchKey", 404));
         check(status(ReadError::Range { size: 1 }), ("InvalidRange", 416));
         check(status(ReadError::NoSuchPart), ("InvalidPart", 400));
-        check(status(ClusterRejection::BucketExists), ("BucketAlreadyExists", 409));
-        check(status(ClusterRejection::BucketOwnedByYou), ("BucketAlreadyOwnedByYou", 409));
+        check(
+            status(ClusterRejection::BucketExists),
+            ("BucketAlreadyExists", 409),
+        );
+        check(
+            status(ClusterRejection::BucketOwnedByYou),
+            ("BucketAlreadyOwnedByYou", 409),
+        );
         check(status(OpError::BucketNotEmpty), ("BucketNotEmpty", 409));
         check(status(OpError::InvalidPartOrder), ("InvalidPartOrder", 400));
         check(status(OpError::PartTooSmall(1)), ("EntityTooSmall", 400));
         check(status(not_implemented("x")), ("NotImplemented", 501));
-        check(status(KeyError::NoSuchKey("k".into())), ("KMS.NotFoundException", 400));
-        check(status(KeyError::Disabled("k".into())), ("KMS.DisabledException", 400));
-        check(status(KeyError::Unavailable("x".into())), ("ServiceUnavailable", 503));
+        check(
+            status(KeyError::NoSuchKey("k".into())),
+            ("KMS.NotFoundException", 400),
+        );
+        check(
+            status(KeyError::Disabled("k".into())),
+            ("KMS.DisabledException", 400),
+        );
+        check(
+            status(KeyError::Unavailable("x".into())),
+            ("ServiceUnavailable", 503),
+        );
         check(status(KeyError::WrongCustomerKey), ("AccessDenied", 403));
         check(status(KeyError::CustomerKeyNeeded), ("InvalidRequest", 400));
         check(status(KeyError::NoMasterKey), ("NotImplemented", 501));
@@ -99,7 +144,10 @@ mod tests {
 
     #[test]
     fn messages_escape_characters_that_xml_forbids() {
-        let error = s3(rejection(S3ErrorCode::MalformedPolicy, "Invalid principal: a\u{1}b"));
+        let error = s3(rejection(
+            S3ErrorCode::MalformedPolicy,
+            "Invalid principal: a\u{1}b",
+        ));
         assert_eq!(error.message(), Some(r"Invalid principal: a\u{1}b"));
     }
 
@@ -110,6 +158,9 @@ mod tests {
             assert_eq!(error.headers().unwrap().get("retry-after").unwrap(), "1");
         }
         let range = s3(ReadError::Range { size: 7 });
-        assert_eq!(range.headers().unwrap().get("content-range").unwrap(), "bytes */7");
+        assert_eq!(
+            range.headers().unwrap().get("content-range").unwrap(),
+            "bytes */7"
+        );
     }
 }

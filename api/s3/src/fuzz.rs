@@ -1,6 +1,8 @@
-//! This crate's fuzz targets: invariants that must hold for any input from an S3 client. Ordinary tests replay them over `fuzz/corpus`.
+//! This crate's fuzz targets: invariants that must hold for any input from an S3 client. Ordinary
+//! tests replay them over `fuzz/corpus`.
 //!
-//! Each function accepts arbitrary bytes, panics if an invariant is violated, and returns whether the input parsed. What the S3 library parses itself (policies, signatures) is not fuzzed here.
+//! Each function accepts arbitrary bytes, panics if an invariant is violated, and returns whether
+//! the input parsed. What the S3 library parses itself (policies, signatures) is not fuzzed here.
 
 use crate::body::chunk_signer::ChunkSigner;
 use crate::body::chunked::{Decoder, FramingError, Step};
@@ -35,7 +37,9 @@ type Decoded = Result<(Vec<u8>, Vec<(String, String)>), FramingError>;
 
 /// Checks that an `aws-chunked` body decodes identically however it is split into frames.
 pub fn chunked(bytes: &[u8]) -> bool {
-    let Some((cuts, body)) = bytes.split_first_chunk::<CUTS>() else { return false };
+    let Some((cuts, body)) = bytes.split_first_chunk::<CUTS>() else {
+        return false;
+    };
     let decoders: [fn() -> Decoder; 3] = [
         || Decoder::new(None, false),
         || Decoder::new(Some(ChunkSigner::new(SECRET, DATE, SCOPE, SEED)), false),
@@ -49,22 +53,41 @@ pub fn chunked(bytes: &[u8]) -> bool {
     }
     if let Ok((data, trailers)) = decode(Decoder::new(None, false), body, &[]) {
         assert!(data.len() <= body.len());
-        let trailing: Vec<String> = trailers.iter().map(|(name, value)| format!("{name}:{value}")).collect();
-        let mut again =
-            if data.is_empty() { Vec::new() } else { format!("{:x}\r\n", data.len()).into_bytes() };
+        let trailing: Vec<String> = trailers
+            .iter()
+            .map(|(name, value)| format!("{name}:{value}"))
+            .collect();
+        let mut again = if data.is_empty() {
+            Vec::new()
+        } else {
+            format!("{:x}\r\n", data.len()).into_bytes()
+        };
         again.extend_from_slice(&data);
-        again.extend_from_slice(if data.is_empty() { b"0\r\n" } else { b"\r\n0\r\n" });
+        again.extend_from_slice(if data.is_empty() {
+            b"0\r\n"
+        } else {
+            b"\r\n0\r\n"
+        });
         again.extend_from_slice(trailing.join("\n").as_bytes());
-        assert_eq!(decode(Decoder::new(None, false), &again, cuts), Ok((data, trailers.clone())));
+        assert_eq!(
+            decode(Decoder::new(None, false), &again, cuts),
+            Ok((data, trailers.clone()))
+        );
         for kind in KINDS {
-            assert!(trailer_checksum(kind, &trailers).map_or(true, |sum| sum.value.len() == kind.bytes()));
+            assert!(
+                trailer_checksum(kind, &trailers)
+                    .map_or(true, |sum| sum.value.len() == kind.bytes())
+            );
         }
     }
     any
 }
 
 fn decode(mut decoder: Decoder, body: &[u8], cuts: &[u8]) -> Decoded {
-    let mut ends: Vec<usize> = cuts.iter().map(|cut| usize::from(*cut) % (body.len() + 1)).collect();
+    let mut ends: Vec<usize> = cuts
+        .iter()
+        .map(|cut| usize::from(*cut) % (body.len() + 1))
+        .collect();
     ends.push(body.len());
     ends.sort_unstable();
     let (mut data, mut start) = (Vec::new(), 0);
@@ -81,21 +104,36 @@ fn decode(mut decoder: Decoder, body: &[u8], cuts: &[u8]) -> Decoded {
     Ok((data, decoder.trailers().to_vec()))
 }
 
-/// Parses a request head (method and URI, then one header per line), and checks that no request is admitted with unsigned control headers.
+/// Parses a request head (method and URI, then one header per line), and checks that no request is
+/// admitted with unsigned control headers.
 pub fn request(bytes: &[u8]) -> bool {
-    let Some(parts) = head(bytes) else { return false };
+    let Some(parts) = head(bytes) else {
+        return false;
+    };
     let domain = || Some("s3.example".to_owned());
-    let rules = |sigv2| RequestRules { region: "us-east-1".into(), sigv2, domain: domain(), is_tls: false };
-    let [off, presigned, on] =
-        [SigV2::Off, SigV2::Presigned, SigV2::On].map(|sigv2| admit(&mut parts.clone(), &rules(sigv2)).ok());
+    let rules = |sigv2| RequestRules {
+        region: "us-east-1".into(),
+        sigv2,
+        domain: domain(),
+        is_tls: false,
+    };
+    let [off, presigned, on] = [SigV2::Off, SigV2::Presigned, SigV2::On]
+        .map(|sigv2| admit(&mut parts.clone(), &rules(sigv2)).ok());
     for admitted in [&off, &presigned, &on].into_iter().flatten() {
         check_admitted(&parts, admitted);
     }
     let is_v2 = |admitted: &Admitted| {
-        matches!(admitted.signature, SignatureKind::PresignedV2 | SignatureKind::HeaderV2)
+        matches!(
+            admitted.signature,
+            SignatureKind::PresignedV2 | SignatureKind::HeaderV2
+        )
     };
     assert!(!off.as_ref().is_some_and(is_v2));
-    assert!(!presigned.as_ref().is_some_and(|admitted| admitted.signature == SignatureKind::HeaderV2));
+    assert!(
+        !presigned
+            .as_ref()
+            .is_some_and(|admitted| admitted.signature == SignatureKind::HeaderV2)
+    );
     assert!(
         off.is_none() || (off == presigned && off == on),
         "the SigV2 setting changed the result for another signature type"
@@ -114,9 +152,10 @@ fn head(bytes: &[u8]) -> Option<Parts> {
         let colon = line.iter().position(|byte| *byte == b':')?;
         let (name, value) = line.split_at(colon);
         let value = value.get(1..)?.trim_ascii();
-        request
-            .headers_mut()
-            .append(HeaderName::from_bytes(name).ok()?, HeaderValue::from_bytes(value).ok()?);
+        request.headers_mut().append(
+            HeaderName::from_bytes(name).ok()?,
+            HeaderValue::from_bytes(value).ok()?,
+        );
     }
     Some(request.into_parts().0)
 }
@@ -124,25 +163,39 @@ fn head(bytes: &[u8]) -> Option<Parts> {
 fn check_admitted(parts: &Parts, admitted: &Admitted) {
     let query = Query::parse(parts.uri.query());
     let has = |name: &str| query.as_ref().is_some_and(|query| query.has(name));
-    let signature_locations =
-        [parts.headers.contains_key(AUTHORIZATION), has("X-Amz-Signature"), has("Signature")];
-    let count = signature_locations.into_iter().filter(|present| *present).count();
+    let signature_locations = [
+        parts.headers.contains_key(AUTHORIZATION),
+        has("X-Amz-Signature"),
+        has("Signature"),
+    ];
+    let count = signature_locations
+        .into_iter()
+        .filter(|present| *present)
+        .count();
     // A form has its signature in the body.
-    let is_in_head = !matches!(admitted.signature, SignatureKind::Form | SignatureKind::Anonymous);
+    let is_in_head = !matches!(
+        admitted.signature,
+        SignatureKind::Form | SignatureKind::Anonymous
+    );
     assert!(
         count <= usize::from(is_in_head),
         "{:?} was admitted together with another signature",
         admitted.signature
     );
     if admitted.signature == SignatureKind::Anonymous {
-        let deletes = parts.method == Method::DELETE || parts.method == Method::POST && has("delete");
+        let deletes =
+            parts.method == Method::DELETE || parts.method == Method::POST && has("delete");
         assert!(
-            matches!(parts.method, Method::GET | Method::HEAD) || admitted.payload.is_some() || deletes,
+            matches!(parts.method, Method::GET | Method::HEAD)
+                || admitted.payload.is_some()
+                || deletes,
             "unsigned requests may only read, upload and delete"
         );
     }
-    let signed_by_form_or_v2 =
-        !matches!(admitted.signature, SignatureKind::Header(_) | SignatureKind::PresignedV4);
+    let signed_by_form_or_v2 = !matches!(
+        admitted.signature,
+        SignatureKind::Header(_) | SignatureKind::PresignedV4
+    );
     if let Some(payload) = &admitted.payload {
         assert!(
             payload.size <= PUT_BYTES_MAX
@@ -156,14 +209,20 @@ fn check_admitted(parts: &Parts, admitted: &Admitted) {
     let signed = match &admitted.signature {
         SignatureKind::Header(header) => header.signed_headers.clone(),
         _ => {
-            let names = query.as_ref().and_then(|query| query.get("X-Amz-SignedHeaders")).unwrap_or_default();
+            let names = query
+                .as_ref()
+                .and_then(|query| query.get("X-Amz-SignedHeaders"))
+                .unwrap_or_default();
             names.split(';').map(str::to_ascii_lowercase).collect()
         }
     };
     assert!(signed.iter().any(|name| name == "host"));
     for name in parts.headers.keys().map(HeaderName::as_str) {
         let may_be_unsigned = !name.starts_with("x-amz-") || name == "x-amz-content-sha256";
-        assert!(may_be_unsigned || signed.iter().any(|signed| signed == name), "{name} is not signed");
+        assert!(
+            may_be_unsigned || signed.iter().any(|signed| signed == name),
+            "{name} is not signed"
+        );
     }
 }
 
@@ -181,26 +240,45 @@ fn read_headers(parts: &Parts) {
     if let Some(uri) = normalize::strip_signature(&parts.uri) {
         let left = Query::parse(uri.query());
         let signature = ["X-Amz-Signature", "Signature", "AWSAccessKeyId", "Expires"];
-        assert!(left.is_none_or(|query| !query.has_any(&signature)), "a signature remains in {uri}");
+        assert!(
+            left.is_none_or(|query| !query.has_any(&signature)),
+            "a signature remains in {uri}"
+        );
     }
     if let Ok(expected) = ExpectedDigests::from_headers(&parts.headers) {
         assert!(expected.checksum.is_none() || expected.trailer.is_none());
     }
-    if let Some(text) = parts.headers.get("x-amz-copy-source-range").and_then(|value| value.to_str().ok())
+    if let Some(text) = parts
+        .headers
+        .get("x-amz-copy-source-range")
+        .and_then(|value| value.to_str().ok())
         && let Ok((first, end)) = translate::copy_range(text)
     {
         assert!(first < end);
     }
-    if let Some(text) = parts.headers.get("if-range").and_then(|value| value.to_str().ok()) {
+    if let Some(text) = parts
+        .headers
+        .get("if-range")
+        .and_then(|value| value.to_str().ok())
+    {
         let _ = translate::if_range(text);
     }
 }
 
 /// Checks that a browser form's file is the same whether the body arrives at once or byte by byte.
 pub fn form(bytes: &[u8]) -> bool {
-    let Some(form) = Form::parse(bytes) else { return false };
-    let (mut unsplit, mut bytewise) = (FileScanner::new(form.boundary), FileScanner::new(form.boundary));
-    let file: Vec<u8> = form.file.chunks(1).flat_map(|byte| bytewise.push(byte)).collect();
+    let Some(form) = Form::parse(bytes) else {
+        return false;
+    };
+    let (mut unsplit, mut bytewise) = (
+        FileScanner::new(form.boundary),
+        FileScanner::new(form.boundary),
+    );
+    let file: Vec<u8> = form
+        .file
+        .chunks(1)
+        .flat_map(|byte| bytewise.push(byte))
+        .collect();
     assert_eq!(unsplit.push(form.file), file);
     assert_eq!(unsplit.size(), bytewise.size());
     true
@@ -208,28 +286,48 @@ pub fn form(bytes: &[u8]) -> bool {
 
 /// Checks that XML normalisation is idempotent.
 pub fn xml(bytes: &[u8]) -> bool {
-    let Ok(written) = normalize(bytes) else { return false };
+    let Ok(written) = normalize(bytes) else {
+        return false;
+    };
     let written = escape_references(written);
-    assert_eq!(normalize(&written).map(escape_references).ok(), Some(written));
+    assert_eq!(
+        normalize(&written).map(escape_references).ok(),
+        Some(written)
+    );
     true
 }
 
 /// Checks that the values we parse from queries and headers have one canonical encoding.
 pub fn text(bytes: &[u8]) -> bool {
-    let Ok(text) = std::str::from_utf8(bytes) else { return false };
-    assert_eq!(percent_decode(&percent_encode(text), false).as_deref(), Some(text));
+    let Ok(text) = std::str::from_utf8(bytes) else {
+        return false;
+    };
+    assert_eq!(
+        percent_decode(&percent_encode(text), false).as_deref(),
+        Some(text)
+    );
     let query = Query::parse(Some(text)).is_some();
     let token = parse_token(text).is_some_and(|after| {
         assert_eq!(token(&after), text, "token encoding is not canonical");
         true
     });
     let etag = parse_etag(text).is_some_and(|etag| {
-        assert_eq!(etag.to_string(), text.to_ascii_lowercase(), "ETag encoding is not canonical");
+        assert_eq!(
+            etag.to_string(),
+            text.to_ascii_lowercase(),
+            "ETag encoding is not canonical"
+        );
         true
     });
-    let mut sums = KINDS.into_iter().filter_map(|kind| expected::parse(kind, bytes));
+    let mut sums = KINDS
+        .into_iter()
+        .filter_map(|kind| expected::parse(kind, bytes));
     let sum = sums.any(|sum| {
-        assert_eq!(expected::to_header_value(&sum), text, "checksum encoding is not canonical");
+        assert_eq!(
+            expected::to_header_value(&sum),
+            text,
+            "checksum encoding is not canonical"
+        );
         true
     });
     query | token | etag | sum | translate::copy_range(text).is_ok()
@@ -253,16 +351,18 @@ mod tests {
         let (mut body, mut previous) = (vec![9, 90, 40, 200], SEED.to_owned());
         for chunk in chunks {
             let data = sha256_hex(chunk);
-            previous =
-                sign(format!("AWS4-HMAC-SHA256-PAYLOAD\n{DATE}\n{SCOPE}\n{previous}\n{empty}\n{data}"));
+            previous = sign(format!(
+                "AWS4-HMAC-SHA256-PAYLOAD\n{DATE}\n{SCOPE}\n{previous}\n{empty}\n{data}"
+            ));
             body.extend(format!("{:x};chunk-signature={previous}\r\n", chunk.len()).bytes());
             body.extend_from_slice(chunk);
             body.extend_from_slice(if chunk.is_empty() { b"" } else { b"\r\n" });
         }
         if !trailers.is_empty() {
             let canonical = sha256_hex(trailers.as_bytes());
-            let signature =
-                sign(format!("AWS4-HMAC-SHA256-TRAILER\n{DATE}\n{SCOPE}\n{previous}\n{canonical}"));
+            let signature = sign(format!(
+                "AWS4-HMAC-SHA256-TRAILER\n{DATE}\n{SCOPE}\n{previous}\n{canonical}"
+            ));
             body.extend(format!("{trailers}x-amz-trailer-signature:{signature}\r\n").bytes());
         }
         body.extend_from_slice(b"\r\n");
@@ -277,11 +377,16 @@ mod tests {
             ("plain", plain("b\r\nhello world\r\n0\r\n\r\n")),
             (
                 "trailers",
-                plain("3\r\nabc\r\nA;x=y\r\n0123456789\r\n0\r\nx-amz-checksum-crc32:NSRBwg==\r\n\r\n"),
+                plain(
+                    "3\r\nabc\r\nA;x=y\r\n0123456789\r\n0\r\nx-amz-checksum-crc32:NSRBwg==\r\n\r\n",
+                ),
             ),
             ("signed", signed(&[b"abc", b""], "")),
             ("signed-twice", signed(&[b"abc", b"0123456789", b""], "")),
-            ("signed-trailers", signed(&[b"abc", b""], "x-amz-checksum-crc32:NSRBwg==\n")),
+            (
+                "signed-trailers",
+                signed(&[b"abc", b""], "x-amz-checksum-crc32:NSRBwg==\n"),
+            ),
         ];
         replay("gateway_chunked", chunked, &seeds);
     }
@@ -290,22 +395,28 @@ mod tests {
     fn control_headers_must_be_signed() {
         const V4: &str = "Credential=AK/20261123/us-east-1/s3/aws4_request";
         let put = format!(
-            "PUT /b/k\nhost: a\nauthorization: AWS4-HMAC-SHA256 {V4}, SignedHeaders=host;x-amz-date;x-amz-meta-a, Signature=ab\n\
-             x-amz-date: d\nx-amz-meta-a: 1\nx-amz-content-sha256: UNSIGNED-PAYLOAD\ncontent-length: 5\ncontent-type: text/plain\n"
+            "PUT /b/k\nhost: a\nauthorization: AWS4-HMAC-SHA256 {V4}, \
+             SignedHeaders=host;x-amz-date;x-amz-meta-a, Signature=ab\nx-amz-date: \
+             d\nx-amz-meta-a: 1\nx-amz-content-sha256: UNSIGNED-PAYLOAD\ncontent-length: \
+             5\ncontent-type: text/plain\n"
         );
         let chunks = format!(
-            "PUT /k?partNumber=1\nhost: b.s3.example\nauthorization: AWS4-HMAC-SHA256 {V4},SignedHeaders=host;x-amz-trailer;\
-             x-amz-decoded-content-length,Signature=ab\nx-amz-trailer: x-amz-checksum-crc32\nx-amz-decoded-content-length: 3\n\
-             x-amz-content-sha256: STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER\ncontent-length: 200\ncontent-encoding: aws-chunked,gzip\n"
+            "PUT /k?partNumber=1\nhost: b.s3.example\nauthorization: AWS4-HMAC-SHA256 \
+             {V4},SignedHeaders=host;x-amz-trailer;x-amz-decoded-content-length,Signature=ab\nx-amz-trailer: \
+             x-amz-checksum-crc32\nx-amz-decoded-content-length: 3\nx-amz-content-sha256: \
+             STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER\ncontent-length: 200\ncontent-encoding: \
+             aws-chunked,gzip\n"
         );
         let presigned = "GET /b/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=AK%2F20261123%2Fus-east-1%2Fs3%2Faws4_request\
                          &X-Amz-SignedHeaders=host&X-Amz-Signature=ab&response-content-type=a%2Fb\nhost: a\nrange: bytes=-\n\
                          if-range: \"abababababababababababababababab-3\"\n";
         let v2 = "GET /b/k?AWSAccessKeyId=AK&Signature=ab&Expires=1\nhost: a\nrange: bytes=0-1\n";
-        let form = "POST /b\nhost: a\ncontent-type: multipart/form-data; boundary=x\ncontent-length: 900\n";
+        let form = "POST /b\nhost: a\ncontent-type: multipart/form-data; boundary=x\ncontent-length: \
+             900\n";
         let copy = format!(
-            "PUT /b/k\nhost: a\nauthorization: AWS4-HMAC-SHA256 {V4}, SignedHeaders=host;x-amz-copy-source;\
-             x-amz-copy-source-range, Signature=ab\nx-amz-copy-source: /b/o\nx-amz-copy-source-range: bytes=0-9\n"
+            "PUT /b/k\nhost: a\nauthorization: AWS4-HMAC-SHA256 {V4}, \
+             SignedHeaders=host;x-amz-copy-source;x-amz-copy-source-range, \
+             Signature=ab\nx-amz-copy-source: /b/o\nx-amz-copy-source-range: bytes=0-9\n"
         );
         let seeds = [
             ("put", put.into_bytes()),
@@ -316,10 +427,15 @@ mod tests {
             ("copy", copy.into_bytes()),
         ];
         replay("gateway_request", request, &seeds);
-        assert!(request(b"GET /data/k\nhost: a\n"), "anonymous reads are admitted, and authorised later");
-        for unsigned in
-            ["DELETE /data\nhost: a\n", "PUT /data/k?acl\nhost: a\n", "POST /data/k?uploads\nhost: a\n"]
-        {
+        assert!(
+            request(b"GET /data/k\nhost: a\n"),
+            "anonymous reads are admitted, and authorised later"
+        );
+        for unsigned in [
+            "DELETE /data\nhost: a\n",
+            "PUT /data/k?acl\nhost: a\n",
+            "POST /data/k?uploads\nhost: a\n",
+        ] {
             assert!(!request(unsigned.as_bytes()), "{unsigned}");
         }
     }
@@ -328,12 +444,16 @@ mod tests {
     fn files_of_forms_do_not_depend_on_framing() {
         let part = "--x\r\nContent-Disposition: form-data; name=";
         let end = "\r\nContent-Type: a/b\r\n\r\n\r\n--\r\n--x--\r\n";
-        let of =
-            |file: &str| format!("{part}\"key\"\r\n\r\na/${{filename}}\r\n{part}{file}{end}").into_bytes();
+        let of = |file: &str| {
+            format!("{part}\"key\"\r\n\r\na/${{filename}}\r\n{part}{file}{end}").into_bytes()
+        };
         let seeds = [
             ("browser", of("\"file\"; filename=\"C:\\a\\b.png\"")),
             ("go", of("\"file\"; filename=\"a\\\\\\\"b\\\"\"")),
-            ("dotnet", of("file; filename=x.png; filename*=utf-8''x%20y.png")),
+            (
+                "dotnet",
+                of("file; filename=x.png; filename*=utf-8''x%20y.png"),
+            ),
         ];
         replay("gateway_form", form, &seeds);
     }
@@ -346,7 +466,11 @@ mod tests {
                      </s3:Part></s3:CompletedMultipartUpload>";
         let bucket = "<CreateBucketConfiguration><LocationConstraint/></CreateBucketConfiguration>";
         let seeds = [("delete", delete), ("parts", parts), ("bucket", bucket)];
-        replay("gateway_xml", xml, &seeds.map(|(name, text)| (name, text.into())));
+        replay(
+            "gateway_xml",
+            xml,
+            &seeds.map(|(name, text)| (name, text.into())),
+        );
     }
 
     #[test]

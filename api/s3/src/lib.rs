@@ -1,8 +1,11 @@
-//! S3 over HTTP: the server, our guards, the S3 library behind them, and the mapping of its types to ours and back.
+//! S3 over HTTP: the server, our guards, the S3 library behind them, and the mapping of its types
+//! to ours and back.
 //!
-//! The library's types stay in this crate and `tenfour-admin`. A request passes: `server` (socket, limits) → [`request`] (what the library would let through is refused,
-//! what it reads otherwise than S3 is written as it wants it) → the library (signature, routing) → `service` (the operations) → [`tenfour_ops`] and
-//! the pipelines. The bytes of objects go round the library: [`body`] reads them off the socket straight into the pipeline's buffers.
+//! The library's types stay in this crate and `tenfour-admin`. A request passes: `server` (socket,
+//! limits) → [`request`] (what the library would let through is refused, what it reads otherwise
+//! than S3 is written as it wants it) → the library (signature, routing) → `service` (the
+//! operations) → [`tenfour_ops`] and the pipelines. The bytes of objects go round the library:
+//! [`body`] reads them off the socket straight into the pipeline's buffers.
 
 pub mod body;
 mod cors;
@@ -44,13 +47,16 @@ pub struct HttpConfig {
     pub listen: SocketAddr,
     /// The region that signatures must name; `us-east-1` by default.
     pub region: String,
-    /// Base domain for virtual-hosted requests. Without it, and for all other host names, only path-style requests work, and a host that begins with a bucket's name is rejected.
+    /// Base domain for virtual-hosted requests. Without it, and for all other host names, only
+    /// path-style requests work, and a host that begins with a bucket's name is rejected.
     pub domain: Option<String>,
     /// Where SigV2 is accepted; by default, only in presigned URLs and forms.
     pub sigv2: SigV2,
-    /// Maximum number of concurrent connections; 1,024 by default. At the limit, idle connections are closed to admit new ones.
+    /// Maximum number of concurrent connections; 1,024 by default. At the limit, idle connections
+    /// are closed to admit new ones.
     pub connections_max: usize,
-    /// Time allowed for in-flight requests to finish at shutdown; 20 s by default. New requests are still served for most of that time.
+    /// Time allowed for in-flight requests to finish at shutdown; 20 s by default. New requests are
+    /// still served for most of that time.
     pub shutdown_timeout: Duration,
     /// TLS certificate and key. Without them, plain HTTP is served.
     pub tls: Option<TlsFiles>,

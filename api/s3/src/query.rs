@@ -9,7 +9,10 @@ pub struct Query(Vec<(String, String)>);
 impl Query {
     /// Parses a query string, or returns `None` if it is malformed.
     pub fn parse(query: Option<&str>) -> Option<Self> {
-        let pairs = query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
+        let pairs = query
+            .unwrap_or_default()
+            .split('&')
+            .filter(|pair| !pair.is_empty());
         let decode = |text: &str| percent_decode(text, true);
         let pair = |pair: &str| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -20,7 +23,10 @@ impl Query {
 
     /// Returns the first value of a parameter.
     pub fn get(&self, name: &str) -> Option<&str> {
-        self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
+        self.0
+            .iter()
+            .find(|(known, _)| known == name)
+            .map(|(_, value)| value.as_str())
     }
 
     pub fn has(&self, name: &str) -> bool {
@@ -29,7 +35,9 @@ impl Query {
 
     /// Returns the names and values in their original order.
     pub fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
+        self.0
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
     /// Returns the number of parameters.
@@ -41,7 +49,9 @@ impl Query {
     pub fn has_duplicates(&self) -> bool {
         let mut names: Vec<&str> = self.0.iter().map(|(name, _)| name.as_str()).collect();
         names.sort_unstable();
-        names.windows(2).any(|pair| matches!(pair, [a, b] if a == b))
+        names
+            .windows(2)
+            .any(|pair| matches!(pair, [a, b] if a == b))
     }
 
     pub fn has_any(&self, names: &[&str]) -> bool {
@@ -60,7 +70,11 @@ mod tests {
         assert_eq!(query.get("acl"), Some(""));
         assert_eq!(query.get("x"), Some("1=2"));
         assert!(!query.has("delimiter") && !query.has_duplicates());
-        assert!(Query::parse(Some("a=1&b=2&%61=3")).unwrap().has_duplicates());
+        assert!(
+            Query::parse(Some("a=1&b=2&%61=3"))
+                .unwrap()
+                .has_duplicates()
+        );
         assert!(Query::parse(Some("a=%")).is_none());
     }
 }

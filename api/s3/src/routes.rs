@@ -11,7 +11,8 @@ use tenfour_ops::key_usage::KeyUsageRecorder;
 
 /// Creates the routes of a listener.
 pub trait RouteProvider: Sync {
-    /// The API routes. They share `uses` with S3, so that the use of an access key is recorded once.
+    /// The API routes. They share `uses` with S3, so that the use of an access key is recorded
+    /// once.
     fn api(&self, uses: KeyUsageRecorder, http: &HttpConfig) -> Box<dyn ApiRoutes>;
     /// The console's routes, if this is its listener.
     fn console(&self, http: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>>;
@@ -29,8 +30,10 @@ pub trait ApiRoutes: Send + Sync {
 /// Pages that are served without authentication or auditing.
 #[async_trait::async_trait]
 pub trait ConsoleRoutes: Send + Sync {
-    /// Returns `None` to pass the request on to the APIs and S3. `is_tls` says whether the client used TLS, possibly to a proxy.
+    /// Returns `None` to pass the request on to the APIs and S3. `is_tls` says whether the client
+    /// used TLS, possibly to a proxy.
     async fn handle(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse>;
-    /// Adds headers to the response to a request that was passed on, so that stored files cannot run in the console's origin.
+    /// Adds headers to the response to a request that was passed on, so that stored files cannot
+    /// run in the console's origin.
     fn sandbox(&self, headers: &mut HeaderMap);
 }

@@ -1,4 +1,5 @@
-//! Single-core AES-256-GCM throughput, for the packages of a stripe and according to `openssl speed`.
+//! Single-core AES-256-GCM throughput, for the packages of a stripe and according to
+//! `openssl speed`.
 
 use anyhow::{Context, Result};
 use std::hint::black_box;
@@ -10,7 +11,11 @@ use tenfour_types::{Extent, LeaseId, MetaGroupId, StripeId};
 
 /// Plaintext bytes in a full stripe.
 const STRIPE_BYTES: usize = plain_bytes(STRIPE_DATA_BYTES_MAX);
-const STRIPE: StripeId = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 1 };
+const STRIPE: StripeId = StripeId {
+    meta_group: MetaGroupId(1),
+    lease: LeaseId(1),
+    counter: 1,
+};
 const SLICE: Duration = Duration::from_millis(250);
 
 /// Throughput in bytes per second.
@@ -25,11 +30,16 @@ pub(super) struct Rates {
 impl Rates {
     /// Takes about 1.5 s on one core.
     pub(super) fn measure() -> Result<Self> {
-        Ok(Self { encrypt: encrypt()?, decrypt: decrypt()?, openssl: openssl() })
+        Ok(Self {
+            encrypt: encrypt()?,
+            decrypt: decrypt()?,
+            openssl: openssl(),
+        })
     }
 }
 
-/// Calls `stripe`, which processes one full stripe, repeatedly for `SLICE`, and returns bytes per second.
+/// Calls `stripe`, which processes one full stripe, repeatedly for `SLICE`, and returns bytes per
+/// second.
 fn rate(mut stripe: impl FnMut() -> Result<()>) -> Result<f64> {
     let (started, mut bytes) = (Instant::now(), 0);
     while started.elapsed() < SLICE {
@@ -58,7 +68,11 @@ fn encrypt() -> Result<f64> {
 fn decrypt() -> Result<f64> {
     let key = DataKey::random();
     let stripe = key.sealer(STRIPE, 0).seal_all(&vec![7; STRIPE_BYTES]);
-    let extent = Extent { stripe: STRIPE, offset: 0, bytes: STRIPE_BYTES as u32 };
+    let extent = Extent {
+        stripe: STRIPE,
+        offset: 0,
+        bytes: STRIPE_BYTES as u32,
+    };
     let mut plain = vec![0; PLAIN_BYTES];
     rate(|| {
         let opener = key.opener(&extent);
@@ -74,14 +88,28 @@ fn decrypt() -> Result<f64> {
 
 /// Returns OpenSSL's bytes per CPU second, at its largest block size.
 fn openssl() -> Option<f64> {
-    let arguments = ["speed", "-mr", "-seconds", "1", "-bytes", "16384", "-evp", "aes-256-gcm"];
+    let arguments = [
+        "speed",
+        "-mr",
+        "-seconds",
+        "1",
+        "-bytes",
+        "16384",
+        "-evp",
+        "aes-256-gcm",
+    ];
     let output = Command::new("openssl").args(arguments).output().ok()?;
     parse_rate(&String::from_utf8_lossy(&output.stdout))
 }
 
 fn parse_rate(output: &str) -> Option<f64> {
     let line = output.lines().find(|line| line.starts_with("+F:"))?;
-    line.rsplit(':').next()?.trim().parse().ok().filter(|rate| *rate > 0.0)
+    line.rsplit(':')
+        .next()?
+        .trim()
+        .parse()
+        .ok()
+        .filter(|rate| *rate > 0.0)
 }
 
 #[cfg(test)]
@@ -90,7 +118,10 @@ mod tests {
 
     #[test]
     fn rate_is_parsed_from_openssl_output() {
-        assert_eq!(parse_rate("+H:16384\n+F:25:AES-256-GCM:3612344320.00\n"), Some(3_612_344_320.0));
+        assert_eq!(
+            parse_rate("+H:16384\n+F:25:AES-256-GCM:3612344320.00\n"),
+            Some(3_612_344_320.0)
+        );
         assert_eq!(parse_rate("+F:25:AES-256-GCM:0.00\n"), None);
         assert_eq!(parse_rate("speed: Unknown option: -bytes\n"), None);
     }

@@ -1,6 +1,9 @@
-//! `tenfour bench encryption`: measures the CPU time that SSE-S3 adds to a PUT and a GET, and compares it with `openssl speed` for the same number of bytes.
+//! `tenfour bench encryption`: measures the CPU time that SSE-S3 adds to a PUT and a GET, and
+//! compares it with `openssl speed` for the same number of bytes.
 //!
-//! It uses two buckets that differ only in their default encryption. Each round measures both and OpenSSL in turn, so that background load affects all three alike. Results are medians over the rounds; differences and ratios are computed within a round.
+//! It uses two buckets that differ only in their default encryption. Each round measures both and
+//! OpenSSL in turn, so that background load affects all three alike. Results are medians over the
+//! rounds; differences and ratios are computed within a round.
 
 mod cipher;
 mod report;
@@ -32,13 +35,15 @@ const DEFAULT_ENCRYPTION_XML: &str = "<ServerSideEncryptionConfiguration><Rule><
 pub struct EncryptionArguments {
     #[command(flatten)]
     gateway: GatewayArguments,
-    /// Object size. Objects are stored in --bucket, and in a second bucket with the suffix `-sse`, whose default encryption is set to SSE-S3.
+    /// Object size. Objects are stored in --bucket, and in a second bucket with the suffix `-sse`,
+    /// whose default encryption is set to SSE-S3.
     #[arg(long, value_name = "SIZE", default_value = "64MiB")]
     size: ByteSize,
     /// Requests in flight.
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     concurrency: u16,
-    /// Number of rounds. Each runs one second of PUTs and one of GETs on both buckets, over each transport.
+    /// Number of rounds. Each runs one second of PUTs and one of GETs on both buckets, over each
+    /// transport.
     #[arg(long, value_name = "COUNT", default_value_t = 11, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
     /// Also write the results to this file, as JSON.
@@ -62,12 +67,16 @@ struct Row {
 pub async fn run(arguments: EncryptionArguments) -> Result<()> {
     let (min, max) = (ByteSize(1), ByteSize::mib(1024));
     if !(min..=max).contains(&arguments.size) {
-        bail!("invalid --size {}: must be between {min} and {max}", arguments.size);
+        bail!(
+            "invalid --size {}: must be between {min} and {max}",
+            arguments.size
+        );
     }
     let plain = TargetGateway::find(&arguments.gateway)?;
     if plain.processes.is_empty() {
         bail!(
-            "no processes to measure: pass --data DIR for a cluster on this machine, or the gateway's process id with --pids"
+            "no processes to measure: pass --data DIR for a cluster on this machine, or the \
+             gateway's process id with --pids"
         );
     }
     ensure_unencrypted(&plain.bucket().await?).await?;
@@ -75,16 +84,27 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
     encrypt_by_default(&encrypted.bucket().await?).await?;
     let (mut rows, mut loads) = (Vec::new(), Vec::new());
     let to_plain = transports(&plain, &arguments).await?;
-    for pair in to_plain.into_iter().zip(transports(&encrypted, &arguments).await?) {
-        let row = |operation| Row { operation, over: pair.0.name.clone(), rounds: Vec::new() };
+    for pair in to_plain
+        .into_iter()
+        .zip(transports(&encrypted, &arguments).await?)
+    {
+        let row = |operation| Row {
+            operation,
+            over: pair.0.name.clone(),
+            rounds: Vec::new(),
+        };
         rows.push([Operation::Put, Operation::Get].map(row));
-        loads.push([Load::warm(&pair.0, &arguments).await?, Load::warm(&pair.1, &arguments).await?]);
+        loads.push([
+            Load::warm(&pair.0, &arguments).await?,
+            Load::warm(&pair.1, &arguments).await?,
+        ]);
     }
     let (bar, mut rates) = (ProgressBar::new(arguments.rounds.into()), Vec::new());
     for round in bar.wrap_iter(0..arguments.rounds) {
         for (rows, loads) in rows.iter_mut().zip(&mut loads) {
             for row in rows {
-                row.rounds.push(run_alternating(loads, row.operation, round, &plain.processes).await?);
+                row.rounds
+                    .push(run_alternating(loads, row.operation, round, &plain.processes).await?);
             }
         }
         rates.push(tokio::task::spawn_blocking(Rates::measure).await??);
@@ -101,16 +121,31 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
 
 async fn encrypt_by_default(bucket: &S3) -> Result<()> {
     let default = Bytes::from_static(DEFAULT_ENCRYPTION_XML.as_bytes());
-    let set = bucket.ask("PUT", None, &[("encryption", "")], &[], default).await;
-    set.map(drop)
-        .with_context(|| format!("failed to enable default encryption on bucket {}", bucket.bucket()))
+    let set = bucket
+        .ask("PUT", None, &[("encryption", "")], &[], default)
+        .await;
+    set.map(drop).with_context(|| {
+        format!(
+            "failed to enable default encryption on bucket {}",
+            bucket.bucket()
+        )
+    })
 }
 
 async fn ensure_unencrypted(plain: &S3) -> Result<()> {
-    let stored = plain.ask("PUT", Some("bench/encryption/probe"), &[], &[], Bytes::new()).await?;
+    let stored = plain
+        .ask(
+            "PUT",
+            Some("bench/encryption/probe"),
+            &[],
+            &[],
+            Bytes::new(),
+        )
+        .await?;
     if stored.header(SSE).is_some() {
         bail!(
-            "bucket {} is encrypted too, by its default or by the gateway's `encrypt` option: an unencrypted bucket is needed as the baseline",
+            "bucket {} is encrypted too, by its default or by the gateway's `encrypt` option: an \
+             unencrypted bucket is needed as the baseline",
             plain.bucket()
         );
     }
@@ -118,10 +153,17 @@ async fn ensure_unencrypted(plain: &S3) -> Result<()> {
 }
 
 /// Returns HTTP and the requested RDMA transports.
-async fn transports(gateway: &TargetGateway, arguments: &EncryptionArguments) -> Result<Vec<Transport>> {
+async fn transports(
+    gateway: &TargetGateway,
+    arguments: &EncryptionArguments,
+) -> Result<Vec<Transport>> {
     let mut transports = vec![Transport::http(gateway.bucket().await?)];
     let memory = (arguments.concurrency.into(), arguments.size.as_usize());
-    for endpoint in gateway.rdma.iter().filter(|_| arguments.gateway.requests_rdma()) {
+    for endpoint in gateway
+        .rdma
+        .iter()
+        .filter(|_| arguments.gateway.requests_rdma())
+    {
         let transport = Transport::native(gateway, endpoint, memory, WireEncryption::Auto).await;
         transports.push(transport.with_context(|| format!("failed to connect to {endpoint}"))?);
     }
@@ -136,7 +178,10 @@ async fn run_alternating(
     processes: &Processes,
 ) -> Result<[Measurement; 2]> {
     if round.is_multiple_of(2) {
-        return Ok([plain.run(operation, processes).await?, encrypted.run(operation, processes).await?]);
+        return Ok([
+            plain.run(operation, processes).await?,
+            encrypted.run(operation, processes).await?,
+        ]);
     }
     let first = encrypted.run(operation, processes).await?;
     Ok([plain.run(operation, processes).await?, first])
@@ -145,19 +190,29 @@ async fn run_alternating(
 impl Load {
     /// Creates a load, and runs PUTs once to set up connections, memory and objects.
     async fn warm(transport: &Transport, arguments: &EncryptionArguments) -> Result<Self> {
-        let objects = ObjectSet::new(format!("bench/encryption/{}", arguments.size), arguments.size);
+        let objects = ObjectSet::new(
+            format!("bench/encryption/{}", arguments.size),
+            arguments.size,
+        );
         let objects = objects.limited_to(STORED_BYTES_MAX);
-        let mut load = Self { objects, workers: transport.workers(arguments.concurrency.into()) };
+        let mut load = Self {
+            objects,
+            workers: transport.workers(arguments.concurrency.into()),
+        };
         load.run(Operation::Put, &Processes::default()).await?;
         Ok(load)
     }
 
     async fn run(&mut self, operation: Operation, processes: &Processes) -> Result<Measurement> {
         let workers = std::mem::take(&mut self.workers);
-        let (measured, workers) = load::run(operation, &self.objects, workers, SLICE, processes).await?;
+        let (measured, workers) =
+            load::run(operation, &self.objects, workers, SLICE, processes).await?;
         self.workers = workers;
         match &measured.first_failure {
-            Some(failure) => bail!("{} requests failed; first error: {failure}", measured.failures),
+            Some(failure) => bail!(
+                "{} requests failed; first error: {failure}",
+                measured.failures
+            ),
             None => Ok(measured),
         }
     }

@@ -45,7 +45,10 @@ impl Report {
             encrypt_gb_per_s: median(rates.iter().map(|rates| rates.encrypt / 1e9)),
             decrypt_gb_per_s: median(rates.iter().map(|rates| rates.decrypt / 1e9)),
             openssl_gb_per_s: openssl.map(|rates| median(rates.iter().map(|rate| rate / 1e9))),
-            rows: rows.iter().map(|row| Line::new(row, openssl, size.0 as f64)).collect(),
+            rows: rows
+                .iter()
+                .map(|row| Line::new(row, openssl, size.0 as f64))
+                .collect(),
         }
     }
 
@@ -62,16 +65,26 @@ impl Report {
             "openssl ms",
             "added / openssl",
         ];
-        table::print(&header, &self.rows.iter().map(Line::cells).collect::<Vec<_>>());
-        let Self { encrypt_gb_per_s: encrypt, decrypt_gb_per_s: decrypt, .. } = self;
+        table::print(
+            &header,
+            &self.rows.iter().map(Line::cells).collect::<Vec<_>>(),
+        );
+        let Self {
+            encrypt_gb_per_s: encrypt,
+            decrypt_gb_per_s: decrypt,
+            ..
+        } = self;
         println!(
             "\n  CPU: time of the gateway, or of all --pids, per object of {}.",
             ByteSize(self.object_bytes)
         );
-        println!("  One core encrypts packages at {encrypt:.2} GB/s, and decrypts them at {decrypt:.2}.");
+        println!(
+            "  One core encrypts packages at {encrypt:.2} GB/s, and decrypts them at {decrypt:.2}."
+        );
         match self.openssl_gb_per_s {
             Some(openssl) => println!(
-                "  That is {:.0} % and {:.0} % of `openssl speed -evp aes-256-gcm`: {openssl:.2} GB/s.",
+                "  That is {:.0} % and {:.0} % of `openssl speed -evp aes-256-gcm`: {openssl:.2} \
+                 GB/s.",
                 100.0 * encrypt / openssl,
                 100.0 * decrypt / openssl
             ),
@@ -86,7 +99,11 @@ impl Line {
             median(row.rounds.iter().map(|pair| metric(&pair[side])))
         };
         let rate = |measured: &Measurement| measured.operations_per_second() * bytes / 1e6;
-        let added = || row.rounds.iter().map(|[plain, encrypted]| cpu_ms(encrypted) - cpu_ms(plain));
+        let added = || {
+            row.rounds
+                .iter()
+                .map(|[plain, encrypted]| cpu_ms(encrypted) - cpu_ms(plain))
+        };
         let openssl_ms = || Some(openssl?.iter().map(|rate| bytes / rate * 1e3));
         Self {
             operation: row.operation.name(),
@@ -98,7 +115,8 @@ impl Line {
             added_ms: median(added()),
             added_ms_quartiles: [0.25, 0.75].map(|share| quantile(added(), share)),
             openssl_ms: openssl_ms().map(median),
-            added_by_openssl: openssl_ms().map(|ms| median(added().zip(ms).map(|(added, ms)| added / ms))),
+            added_by_openssl: openssl_ms()
+                .map(|ms| median(added().zip(ms).map(|(added, ms)| added / ms))),
         }
     }
 
@@ -115,14 +133,20 @@ impl Line {
             ms(self.added_ms),
             self.added_ms_quartiles.map(ms).join(" to "),
             self.openssl_ms.map_or("-".to_owned(), ms),
-            self.added_by_openssl.map_or("-".to_owned(), |ratio| format!("{ratio:.2}")),
+            self.added_by_openssl
+                .map_or("-".to_owned(), |ratio| format!("{ratio:.2}")),
         ]
     }
 }
 
-/// Returns the gateway's CPU time per operation. Nodes and metadata replicas do the same work for both buckets, and would only add noise.
+/// Returns the gateway's CPU time per operation. Nodes and metadata replicas do the same work for
+/// both buckets, and would only add noise.
 fn cpu_ms(measured: &Measurement) -> f64 {
-    let seconds = measured.cpu.get(GATEWAY_ROLE).copied().unwrap_or_else(|| measured.cpu_seconds());
+    let seconds = measured
+        .cpu
+        .get(GATEWAY_ROLE)
+        .copied()
+        .unwrap_or_else(|| measured.cpu_seconds());
     seconds * 1e3 / measured.operations().max(1) as f64
 }
 
@@ -145,25 +169,44 @@ mod tests {
     use super::*;
     use crate::load::Operation;
 
-    /// Builds a measurement of four operations in one second, each costing `gateway_ms` of gateway CPU time.
+    /// Builds a measurement of four operations in one second, each costing `gateway_ms` of gateway
+    /// CPU time.
     fn measured(gateway_ms: f64) -> Measurement {
         let mut measured = Measurement::empty().unwrap();
         measured.seconds = 1.0;
         measured.latency_ns.record_n(1, 4).unwrap();
-        measured.cpu = [(GATEWAY_ROLE.to_owned(), gateway_ms / 250.0), ("node".to_owned(), 9.0)].into();
+        measured.cpu = [
+            (GATEWAY_ROLE.to_owned(), gateway_ms / 250.0),
+            ("node".to_owned(), 9.0),
+        ]
+        .into();
         measured
     }
 
     #[test]
     fn differences_and_ratios_are_taken_within_a_round() {
-        // The machine is twice as slow in the second round, and the plaintext load is disturbed in the third.
+        // The machine is twice as slow in the second round, and the plaintext load is disturbed in
+        // the third.
         let rounds = [(125.0, 250.0), (250.0, 500.0), (500.0, 250.0)];
         let rounds = rounds.map(|(plain, encrypted)| [measured(plain), measured(encrypted)]);
-        let row = Row { operation: Operation::Put, over: "http".into(), rounds: rounds.into() };
+        let row = Row {
+            operation: Operation::Put,
+            over: "http".into(),
+            rounds: rounds.into(),
+        };
         let line = Line::new(&row, Some(&[4e6, 2e6, 4e6]), 1e6);
-        assert_eq!((line.plain_ms, line.encrypted_ms, line.plain_mb_per_s), (250.0, 250.0, 4.0));
-        assert_eq!((line.added_ms, line.added_ms_quartiles), (125.0, [-62.5, 187.5]));
-        assert_eq!((line.openssl_ms, line.added_by_openssl), (Some(250.0), Some(0.5)));
+        assert_eq!(
+            (line.plain_ms, line.encrypted_ms, line.plain_mb_per_s),
+            (250.0, 250.0, 4.0)
+        );
+        assert_eq!(
+            (line.added_ms, line.added_ms_quartiles),
+            (125.0, [-62.5, 187.5])
+        );
+        assert_eq!(
+            (line.openssl_ms, line.added_by_openssl),
+            (Some(250.0), Some(0.5))
+        );
         assert_eq!(Line::new(&row, None, 1e6).cells()[8..], ["-", "-"]);
     }
 }

@@ -1,4 +1,5 @@
-//! Pins each end of the benchmark to its own core. If two polling processes share a core, even briefly, each waits for the other's entire spin time.
+//! Pins each end of the benchmark to its own core. If two polling processes share a core, even
+//! briefly, each waits for the other's entire spin time.
 
 use anyhow::Result;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -10,13 +11,19 @@ pub(super) struct Pinned {
 }
 
 impl Pinned {
-    /// Pins this thread to its first allowed core. Returns `None` if there is no second core for the peer.
+    /// Pins this thread to its first allowed core. Returns `None` if there is no second core for
+    /// the peer.
     pub(super) fn pin() -> Result<Option<Self>> {
         let previous = sched_getaffinity(None)?;
         let mut usable = (0..CpuSet::MAX_CPU).filter(|cpu| previous.is_set(*cpu));
-        let (Some(own), Some(peer_core)) = (usable.next(), usable.next()) else { return Ok(None) };
+        let (Some(own), Some(peer_core)) = (usable.next(), usable.next()) else {
+            return Ok(None);
+        };
         bind(own)?;
-        Ok(Some(Self { previous, peer_core }))
+        Ok(Some(Self {
+            previous,
+            peer_core,
+        }))
     }
 }
 

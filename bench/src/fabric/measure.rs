@@ -52,8 +52,16 @@ pub(super) async fn run(config: RunConfig) -> Result<Vec<Measurement>> {
     let mut bench = Bench::start(config).await?;
     let mut rows = Vec::new();
     for size in &bench.config.sizes {
-        for kind in OperationKind::ALL.into_iter().filter(|kind| kind.fits(*size)) {
-            rows.push(bench.measure(kind, *size).await.with_context(|| format!("{} {size}", kind.name()))?);
+        for kind in OperationKind::ALL
+            .into_iter()
+            .filter(|kind| kind.fits(*size))
+        {
+            rows.push(
+                bench
+                    .measure(kind, *size)
+                    .await
+                    .with_context(|| format!("{} {size}", kind.name()))?,
+            );
         }
     }
     bench.connection.close().await;
@@ -80,12 +88,25 @@ struct Bench {
 impl Bench {
     async fn start(config: RunConfig) -> Result<Self> {
         let dir = tempfile::tempdir()?;
-        let pinned = if config.mode == Mode::Event { None } else { Pinned::pin()? };
+        let pinned = if config.mode == Mode::Event {
+            None
+        } else {
+            Pinned::pin()?
+        };
         let key: [u8; 32] = rand::random();
-        let domain =
-            open(config.provider, config.mode.spin(), ClusterKey::from_bytes(key), config.encryption)?;
+        let domain = open(
+            config.provider,
+            config.mode.spin(),
+            ClusterKey::from_bytes(key),
+            config.encryption,
+        )?;
         let mut listener = domain.listen(&endpoint(&config, dir.path())).await?;
-        let child = spawn_peer(&listener.local_endpoint(), config.mode, pinned.as_ref(), &hex::encode(key))?;
+        let child = spawn_peer(
+            &listener.local_endpoint(),
+            config.mode,
+            pinned.as_ref(),
+            &hex::encode(key),
+        )?;
         let incoming = timeout(PEER_TIMEOUT.scaled(), listener.accept()).await;
         let connection = incoming
             .context("timed out waiting for the peer process to connect")??
@@ -94,7 +115,9 @@ impl Bench {
         let local_region = region(&domain).await?;
         let length = local_region.len();
         let local_region = connection.grant_write(local_region, 0..length, GRANT_TTL)?;
-        connection.send(encode(local_region.remote()).into()).await?;
+        connection
+            .send(encode(local_region.remote()).into())
+            .await?;
         let Received::Message(setup) = connection.recv().await? else {
             bail!("expected a setup message from the peer")
         };
@@ -116,10 +139,23 @@ impl Bench {
     }
 
     async fn measure(&self, kind: OperationKind, size: ByteSize) -> Result<Measurement> {
-        let RunConfig { provider, encryption, mode, duration, .. } = self.config;
-        let mut driver =
-            Driver::new(kind, size, &self.config, &self.domain, &self.connection, &self.source, self.regions)
-                .await?;
+        let RunConfig {
+            provider,
+            encryption,
+            mode,
+            duration,
+            ..
+        } = self.config;
+        let mut driver = Driver::new(
+            kind,
+            size,
+            &self.config,
+            &self.domain,
+            &self.connection,
+            &self.source,
+            self.regions,
+        )
+        .await?;
         for _ in 0..WARM_UP_ROUNDS {
             driver.run_one().await?;
         }
@@ -132,9 +168,22 @@ impl Bench {
             latency_ns.record(started.elapsed().as_nanos() as u64 / kind.per_sample())?;
         }
         let cpu_seconds = self.cpu_seconds()? - cpu_before;
-        let rate = if kind.has_rate() { Some(rate(duration, &mut driver).await?) } else { None };
+        let rate = if kind.has_rate() {
+            Some(rate(duration, &mut driver).await?)
+        } else {
+            None
+        };
         driver.drain().await?;
-        Ok(Measurement { provider, encryption, mode, kind, size, latency_ns, cpu_seconds, rate })
+        Ok(Measurement {
+            provider,
+            encryption,
+            mode,
+            kind,
+            size,
+            latency_ns,
+            cpu_seconds,
+            rate,
+        })
     }
 
     /// Returns the combined CPU time of both processes.
@@ -157,11 +206,23 @@ async fn rate(duration: Duration, driver: &mut Driver) -> Result<f64> {
     Ok(operations as f64 / started.elapsed().as_secs_f64())
 }
 
-fn spawn_peer(endpoint: &Endpoint, mode: Mode, pinned: Option<&Pinned>, key: &str) -> Result<Child> {
+fn spawn_peer(
+    endpoint: &Endpoint,
+    mode: Mode,
+    pinned: Option<&Pinned>,
+    key: &str,
+) -> Result<Child> {
     let spin_us = mode.spin().as_micros().to_string();
     let cpu = pinned.map(|pinned| format!("--cpu={}", pinned.peer_core));
     Command::new(std::env::current_exe()?)
-        .args(["bench", "fabric-peer", "--at", &endpoint.to_string(), "--spin-us", &spin_us])
+        .args([
+            "bench",
+            "fabric-peer",
+            "--at",
+            &endpoint.to_string(),
+            "--spin-us",
+            &spin_us,
+        ])
         .args(cpu)
         .env(KEY_VARIABLE, key)
         .stdin(Stdio::null())

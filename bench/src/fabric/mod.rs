@@ -1,6 +1,10 @@
 //! `tenfour bench fabric`: measures the fabric alone, between two processes on this machine.
 //!
-//! The second process is this same binary ([`peer`]). Each operation is run one at a time to measure latency, and with many outstanding to measure throughput, at each size and over each transport (`tcp` both plaintext and encrypted). Runs are event-driven, as in the servers, and also busy-polling where the transport supports it, with each end pinned to its own core. All latencies come from this process's clock; for ping-pongs they are half the round trip.
+//! The second process is this same binary ([`peer`]). Each operation is run one at a time to
+//! measure latency, and with many outstanding to measure throughput, at each size and over each
+//! transport (`tcp` both plaintext and encrypted). Runs are event-driven, as in the servers, and
+//! also busy-polling where the transport supports it, with each end pinned to its own core. All
+//! latencies come from this process's clock; for ping-pongs they are half the round trip.
 
 mod cores;
 mod measure;
@@ -21,7 +25,8 @@ use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Endpoint, Provider};
 use tenfour_report::units::ByteSize;
 use tenfour_types::WireEncryption;
 
-/// Size of each end's registered memory pool, which holds the regions, READ buffers and granted buffers.
+/// Size of each end's registered memory pool, which holds the regions, READ buffers and granted
+/// buffers.
 const POOL_BYTES: usize = 64 << 20;
 /// Maximum operation size in bytes, which is also the size of each region.
 const SIZE_MAX: u64 = 1 << 20;
@@ -33,7 +38,12 @@ pub struct FabricBenchArguments {
     #[arg(long, value_name = "FABRICS", value_delimiter = ',')]
     fabric: Vec<Provider>,
     /// Operation sizes, at most 1MiB.
-    #[arg(long, value_name = "SIZES", value_delimiter = ',', default_value = "64B,4KiB,64KiB,1MiB")]
+    #[arg(
+        long,
+        value_name = "SIZES",
+        value_delimiter = ',',
+        default_value = "64B,4KiB,64KiB,1MiB"
+    )]
     sizes: Vec<ByteSize>,
     /// Duration of each measurement, in milliseconds.
     #[arg(long, value_name = "MILLISECONDS", default_value_t = 400)]
@@ -91,8 +101,15 @@ struct RunConfig {
 
 pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
     let providers = providers(&arguments)?;
-    if let Some(size) = arguments.sizes.iter().find(|size| !(1..=SIZE_MAX).contains(&size.0)) {
-        bail!("invalid --sizes {size}: must be between 1 byte and {}", ByteSize(SIZE_MAX));
+    if let Some(size) = arguments
+        .sizes
+        .iter()
+        .find(|size| !(1..=SIZE_MAX).contains(&size.0))
+    {
+        bail!(
+            "invalid --sizes {size}: must be between 1 byte and {}",
+            ByteSize(SIZE_MAX)
+        );
     }
     let mut rows = Vec::new();
     for provider in providers {
@@ -126,13 +143,16 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
 fn providers(arguments: &FabricBenchArguments) -> Result<Vec<Provider>> {
     if !arguments.fabric.is_empty() {
         for provider in &arguments.fabric {
-            provider.available().with_context(|| format!("--fabric {provider}"))?;
+            provider
+                .available()
+                .with_context(|| format!("--fabric {provider}"))?;
         }
         return Ok(arguments.fabric.clone());
     }
     let mut available = vec![Provider::Shm, Provider::Tcp];
     match Provider::Verbs.available() {
-        // An RDMA device has its own addresses, so it cannot listen on the default loopback address.
+        // An RDMA device has its own addresses, so it cannot listen on the default loopback
+        // address.
         Ok(()) if arguments.address.is_loopback() => {
             eprintln!("skipping verbs: pass an address of the RDMA device with --address");
         }
@@ -157,10 +177,14 @@ fn variants(provider: Provider, spin_us: u64) -> Vec<(WireEncryption, Mode)> {
         Provider::Shm | Provider::Verbs => &[WireEncryption::Never],
     };
     let modes = modes(provider, spin_us);
-    encryptions.iter().flat_map(|encryption| modes.iter().map(|mode| (*encryption, *mode))).collect()
+    encryptions
+        .iter()
+        .flat_map(|encryption| modes.iter().map(|mode| (*encryption, *mode)))
+        .collect()
 }
 
-/// Returns the modes to measure. TCP always blocks in the kernel, and busy-polling needs a core for each end.
+/// Returns the modes to measure. TCP always blocks in the kernel, and busy-polling needs a core for
+/// each end.
 fn modes(provider: Provider, spin_us: u64) -> Vec<Mode> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let busy = Mode::Busy(Duration::from_micros(spin_us));
@@ -171,7 +195,12 @@ fn modes(provider: Provider, spin_us: u64) -> Vec<Mode> {
     }
 }
 
-fn open(provider: Provider, spin: Duration, key: ClusterKey, encryption: WireEncryption) -> Result<Domain> {
+fn open(
+    provider: Provider,
+    spin: Duration,
+    key: ClusterKey,
+    encryption: WireEncryption,
+) -> Result<Domain> {
     let mut config = DomainConfig::new(provider, "bench", key, POOL_BYTES);
     (config.tunables.spin, config.encryption) = (spin, encryption);
     Ok(Domain::open(config)?)
@@ -197,15 +226,30 @@ fn print(rows: &[Measurement]) {
             format!("{:.2}", row.quantile_us(0.99)),
             format!("{:.2}", row.quantile_us(0.999)),
             format!("{:.2}", row.cpu_us_per_operation()),
-            row.rate.map_or("-".to_owned(), |rate| format!("{:.0}", rate * row.size.0 as f64 / 1e6)),
+            row.rate.map_or("-".to_owned(), |rate| {
+                format!("{:.0}", rate * row.size.0 as f64 / 1e6)
+            }),
             row.rate.map_or("-".to_owned(), |rate| format!("{rate:.0}")),
         ]
     };
-    let header =
-        ["fabric", "mode", "operation", "size", "p50 µs", "p99 µs", "p99.9 µs", "CPU µs", "MB/s", "ops/s"];
+    let header = [
+        "fabric",
+        "mode",
+        "operation",
+        "size",
+        "p50 µs",
+        "p99 µs",
+        "p99.9 µs",
+        "CPU µs",
+        "MB/s",
+        "ops/s",
+    ];
     table::print(&header, &rows.iter().map(row).collect::<Vec<_>>());
     println!(
-        "\n  WRITE, READ: from post to completion. WRITE+imm, SEND: one way, half of a ping-pong. grant: request a grant, receive it,\n  fill it with a WRITE with immediate, and wait for the peer to seal and acknowledge it. CPU: both ends together, per operation,\n  with one outstanding. MB/s and ops/s: with many outstanding."
+        "\n  WRITE, READ: from post to completion. WRITE+imm, SEND: one way, half of a ping-pong. \
+         grant: request a grant, receive it,\n  fill it with a WRITE with immediate, and wait for \
+         the peer to seal and acknowledge it. CPU: both ends together, per operation,\n  with one \
+         outstanding. MB/s and ops/s: with many outstanding."
     );
 }
 

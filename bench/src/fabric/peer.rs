@@ -1,4 +1,5 @@
-//! The peer process of `tenfour bench fabric`: echoes immediates and messages, and grants memory on request.
+//! The peer process of `tenfour bench fabric`: echoes immediates and messages, and grants memory on
+//! request.
 //!
 //! ```text
 //! both, once     address (8), bytes (4), key (8) of what the other may WRITE to; the peer adds what it may READ
@@ -50,7 +51,10 @@ async fn serve(arguments: PeerArguments) -> Result<()> {
     let at: Endpoint = arguments.at.parse()?;
     let key = std::env::var(KEY_VARIABLE).with_context(|| format!("{KEY_VARIABLE} is not set"))?;
     // The measuring end decides whether the connection is encrypted.
-    let (spin, encryption) = (Duration::from_micros(arguments.spin_us), WireEncryption::Auto);
+    let (spin, encryption) = (
+        Duration::from_micros(arguments.spin_us),
+        WireEncryption::Auto,
+    );
     let domain = open(at.provider(), spin, ClusterKey::from_hex(&key)?, encryption)?;
     let connection = domain.connect(&at, ConnectOptions::default()).await?;
     let written = region(&domain).await?;
@@ -58,12 +62,24 @@ async fn serve(arguments: PeerArguments) -> Result<()> {
     let written = connection.grant_write(written, 0..length, GRANT_TTL)?;
     let source = region(&domain).await?.freeze();
     let read = connection.grant_read(source.clone(), 0..source.len(), GRANT_TTL)?;
-    connection.send([encode(written.remote()), encode(read.remote())].concat().into()).await?;
+    connection
+        .send(
+            [encode(written.remote()), encode(read.remote())]
+                .concat()
+                .into(),
+        )
+        .await?;
     let Received::Message(setup) = connection.recv().await? else {
         bail!("received immediate data before the setup message")
     };
     let to = decode(&setup).context("malformed setup message")?;
-    let mut peer = Peer { domain, connection, source, to, granted: None };
+    let mut peer = Peer {
+        domain,
+        connection,
+        source,
+        to,
+        granted: None,
+    };
     while let Ok(received) = peer.connection.recv().await {
         peer.respond(received).await?;
     }
@@ -86,11 +102,22 @@ impl Peer {
             Received::Immediate { value, bytes } => match self.granted.take() {
                 Some(grant) => {
                     drop(grant.seal().await);
-                    drop(self.connection.post_send(Bytes::from_static(b"done")).await?);
+                    drop(
+                        self.connection
+                            .post_send(Bytes::from_static(b"done"))
+                            .await?,
+                    );
                 }
                 None => {
-                    let page = self.source.slice(0..bytes as usize).context("immediate data out of range")?;
-                    drop(self.connection.post_write(page, self.to, Some(value)).await?);
+                    let page = self
+                        .source
+                        .slice(0..bytes as usize)
+                        .context("immediate data out of range")?;
+                    drop(
+                        self.connection
+                            .post_write(page, self.to, Some(value))
+                            .await?,
+                    );
                 }
             },
             Received::Message(message) => match message.split_first() {
@@ -98,7 +125,8 @@ impl Peer {
                 Some((&NO_REPLY, _)) => {}
                 Some((&GRANT_REQUEST, bytes)) => {
                     let bytes =
-                        u32::from_le_bytes(bytes.try_into().context("malformed grant request")?) as usize;
+                        u32::from_le_bytes(bytes.try_into().context("malformed grant request")?)
+                            as usize;
                     let buffer = self.domain.pool().lease(bytes).await?;
                     let grant = self.connection.grant_write(buffer, 0..bytes, GRANT_TTL)?;
                     let remote = encode(grant.remote());
@@ -120,7 +148,12 @@ pub(super) async fn region(domain: &Domain) -> Result<tenfour_rdma::Buffer> {
 }
 
 pub(super) fn encode(remote: Remote) -> Vec<u8> {
-    [&remote.address.to_le_bytes()[..], &remote.bytes.to_le_bytes(), &remote.key.to_le_bytes()].concat()
+    [
+        &remote.address.to_le_bytes()[..],
+        &remote.bytes.to_le_bytes(),
+        &remote.key.to_le_bytes(),
+    ]
+    .concat()
 }
 
 pub(super) fn decode(bytes: &[u8]) -> Option<Remote> {

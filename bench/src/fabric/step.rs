@@ -1,11 +1,14 @@
-//! Drives one kind of operation for `tenfour bench fabric`, either one at a time or with many outstanding.
+//! Drives one kind of operation for `tenfour bench fabric`, either one at a time or with many
+//! outstanding.
 
 use super::peer::{GRANT_REQUEST, NO_REPLY, PING, decode};
 use super::{ByteSize, RunConfig};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use std::collections::VecDeque;
-use tenfour_rdma::{Buffer, Completion, Connection, Domain, Frozen, MESSAGE_BYTES_MAX, Received, Remote};
+use tenfour_rdma::{
+    Buffer, Completion, Connection, Domain, Frozen, MESSAGE_BYTES_MAX, Received, Remote,
+};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum OperationKind {
@@ -22,8 +25,13 @@ pub(super) enum OperationKind {
 }
 
 impl OperationKind {
-    pub(super) const ALL: [Self; 5] =
-        [Self::Write, Self::WriteWithImmediate, Self::Read, Self::Send, Self::Grant];
+    pub(super) const ALL: [Self; 5] = [
+        Self::Write,
+        Self::WriteWithImmediate,
+        Self::Read,
+        Self::Send,
+        Self::Grant,
+    ];
 
     pub(super) fn name(self) -> &'static str {
         match self {
@@ -91,12 +99,16 @@ impl Driver {
             kind,
             depth: config.depth,
             connection: connection.clone(),
-            source: source.slice(0..size.as_usize()).context("size out of range")?,
+            source: source
+                .slice(0..size.as_usize())
+                .context("size out of range")?,
             to,
             from: from.sub(0, size.0 as u32).context("size out of range")?,
             ping: message(PING),
             no_reply: message(NO_REPLY),
-            grant_request: [&[GRANT_REQUEST][..], &(size.0 as u32).to_le_bytes()].concat().into(),
+            grant_request: [&[GRANT_REQUEST][..], &(size.0 as u32).to_le_bytes()]
+                .concat()
+                .into(),
             buffers,
             posted: VecDeque::new(),
             reading: VecDeque::new(),
@@ -109,7 +121,9 @@ impl Driver {
         match self.kind {
             OperationKind::Write => connection.write(self.source.clone(), self.to, None).await?,
             OperationKind::WriteWithImmediate => {
-                let posted = connection.post_write(self.source.clone(), self.to, Some(7)).await?;
+                let posted = connection
+                    .post_write(self.source.clone(), self.to, Some(7))
+                    .await?;
                 connection.recv().await?;
                 drop(posted);
             }
@@ -128,12 +142,18 @@ impl Driver {
     }
 
     async fn grant(&self) -> Result<()> {
-        let request_sent = self.connection.post_send(self.grant_request.clone()).await?;
+        let request_sent = self
+            .connection
+            .post_send(self.grant_request.clone())
+            .await?;
         let Received::Message(grant) = self.connection.recv().await? else {
             bail!("expected a grant from the peer")
         };
         let to = decode(&grant).context("malformed grant")?;
-        let written = self.connection.post_write(self.source.clone(), to, Some(9)).await?;
+        let written = self
+            .connection
+            .post_write(self.source.clone(), to, Some(9))
+            .await?;
         let done = self.connection.recv().await?;
         drop((request_sent, written));
         match done {
@@ -147,9 +167,15 @@ impl Driver {
         if self.kind == OperationKind::Read {
             let buffer = match self.buffers.pop() {
                 Some(buffer) => buffer,
-                None => self.reading.pop_front().context("no buffer available")?.await?,
+                None => {
+                    self.reading
+                        .pop_front()
+                        .context("no buffer available")?
+                        .await?
+                }
             };
-            self.reading.push_back(self.connection.post_read(buffer, self.from).await?);
+            self.reading
+                .push_back(self.connection.post_read(buffer, self.from).await?);
             return Ok(());
         }
         if self.posted.len() >= self.depth
@@ -159,7 +185,11 @@ impl Driver {
         }
         let posted = match self.kind {
             OperationKind::Send => self.connection.post_send(self.no_reply.clone()).await?,
-            _ => self.connection.post_write(self.source.clone(), self.to, None).await?,
+            _ => {
+                self.connection
+                    .post_write(self.source.clone(), self.to, None)
+                    .await?
+            }
         };
         self.posted.push_back(posted);
         Ok(())

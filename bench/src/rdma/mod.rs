@@ -1,6 +1,11 @@
-//! `tenfour bench rdma`: compares GET and PUT over the native protocol, on every transport that a gateway serves, with HTTP.
+//! `tenfour bench rdma`: compares GET and PUT over the native protocol, on every transport that a
+//! gateway serves, with HTTP.
 //!
-//! All transports store and read the same objects in alternating time slices, so that background load affects them equally; the ratios within one run are the meaningful result. All do the same work: an object's data is in memory before a PUT is timed, and a GET ends when the data is in memory and fully verified. Each transport therefore also reads what the others stored. Servers and clients are event-driven; nothing busy-polls.
+//! All transports store and read the same objects in alternating time slices, so that background
+//! load affects them equally; the ratios within one run are the meaningful result. All do the same
+//! work: an object's data is in memory before a PUT is timed, and a GET ends when the data is in
+//! memory and fully verified. Each transport therefore also reads what the others stored. Servers
+//! and clients are event-driven; nothing busy-polls.
 
 mod report;
 
@@ -27,15 +32,27 @@ pub struct RdmaArguments {
     #[command(flatten)]
     gateway: GatewayArguments,
     /// Object sizes, at most 64MiB.
-    #[arg(long, value_name = "SIZES", value_delimiter = ',', default_value = "4KiB,1MiB")]
+    #[arg(
+        long,
+        value_name = "SIZES",
+        value_delimiter = ',',
+        default_value = "4KiB,1MiB"
+    )]
     sizes: Vec<ByteSize>,
-    /// Concurrent requests. HTTP uses one connection for each; the native protocol uses one for all.
-    #[arg(long, value_name = "COUNTS", value_delimiter = ',', default_value = "1,16")]
+    /// Concurrent requests. HTTP uses one connection for each; the native protocol uses one for
+    /// all.
+    #[arg(
+        long,
+        value_name = "COUNTS",
+        value_delimiter = ',',
+        default_value = "1,16"
+    )]
     concurrency: Vec<usize>,
     /// Duration of the PUT and of the GET measurement for each transport, in seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 6)]
     seconds: u64,
-    /// Number of slices that the duration is split into, each at least half a second. Transports alternate between slices.
+    /// Number of slices that the duration is split into, each at least half a second. Transports
+    /// alternate between slices.
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
     /// Also write the results to this file as JSON.
@@ -62,7 +79,9 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
     let slice = Duration::from_secs(arguments.seconds) / arguments.rounds;
     if slice < SLICE_MIN {
         bail!(
-            "--seconds {} with --rounds {} gives slices of {} ms, too short for CPU time measured in 10 ms ticks; use more seconds or fewer rounds, so that each slice is at least {} ms",
+            "--seconds {} with --rounds {} gives slices of {} ms, too short for CPU time measured \
+             in 10 ms ticks; use more seconds or fewer rounds, so that each slice is at least {} \
+             ms",
             arguments.seconds,
             arguments.rounds,
             slice.as_millis(),
@@ -72,14 +91,22 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
     let gateway = TargetGateway::find(&arguments.gateway)?;
     gateway.check_rdma()?;
     let transports = transports(&arguments, &gateway).await?;
-    let bench = Bench { arguments: &arguments, gateway: &gateway, transports: &transports };
+    let bench = Bench {
+        arguments: &arguments,
+        gateway: &gateway,
+        transports: &transports,
+    };
     let mut rows = Vec::new();
     for size in &arguments.sizes {
         for concurrency in &arguments.concurrency {
             let concurrency = (*concurrency).max(1);
             let objects = ObjectSet::new(format!("bench/rdma/{size}x{concurrency}"), *size);
             for operation in [Operation::Put, Operation::Get] {
-                rows.extend(bench.measure(operation, *size, concurrency, &objects).await?);
+                rows.extend(
+                    bench
+                        .measure(operation, *size, concurrency, &objects)
+                        .await?,
+                );
                 eprintln!("{} {size} ×{concurrency}: done", operation.name());
             }
         }
@@ -90,30 +117,51 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
     let failures: u64 = rows.iter().map(|row| row.measured.failures).sum();
-    match rows.iter().find_map(|row| Some((&row.over, row.measured.first_failure.as_deref()?))) {
-        Some((over, failure)) => bail!("{failures} requests failed; the first, over {over}: {failure}"),
+    match rows
+        .iter()
+        .find_map(|row| Some((&row.over, row.measured.first_failure.as_deref()?)))
+    {
+        Some((over, failure)) => {
+            bail!("{failures} requests failed; the first, over {over}: {failure}")
+        }
         None => Ok(()),
     }
 }
 
-/// Returns HTTP plus the transports given by `--fabric`, which must be reachable, or else all reachable ones.
+/// Returns HTTP plus the transports given by `--fabric`, which must be reachable, or else all
+/// reachable ones.
 async fn transports(arguments: &RdmaArguments, gateway: &TargetGateway) -> Result<Vec<Transport>> {
     let mut transports = vec![Transport::http(gateway.bucket().await?)];
-    let max_concurrency = arguments.concurrency.iter().copied().max().unwrap_or(1).max(1);
+    let max_concurrency = arguments
+        .concurrency
+        .iter()
+        .copied()
+        .max()
+        .unwrap_or(1)
+        .max(1);
     let size = arguments.sizes.iter().max().copied().unwrap_or_default();
     for endpoint in &gateway.rdma {
         let before = transports.len();
-        // A gateway may support only one of the two: older versions do not encrypt, and others reject plaintext.
+        // A gateway may support only one of the two: older versions do not encrypt, and others
+        // reject plaintext.
         let encryptions = match endpoint.provider() {
             Provider::Tcp => &[WireEncryption::Never, WireEncryption::Always][..],
             Provider::Shm | Provider::Verbs => &[WireEncryption::Auto],
         };
         for (remaining, encryption) in (0..encryptions.len()).rev().zip(encryptions) {
-            match Transport::native(gateway, endpoint, (max_concurrency, size.as_usize()), *encryption).await
+            match Transport::native(
+                gateway,
+                endpoint,
+                (max_concurrency, size.as_usize()),
+                *encryption,
+            )
+            .await
             {
                 Ok(transport) => transports.push(transport),
                 Err(error)
-                    if arguments.gateway.fabric.is_empty() || remaining > 0 || transports.len() > before =>
+                    if arguments.gateway.fabric.is_empty()
+                        || remaining > 0
+                        || transports.len() > before =>
                 {
                     eprintln!("skipping {endpoint} with encryption {encryption}: {error:#}");
                 }
@@ -146,16 +194,34 @@ impl Bench<'_> {
         let mut rows = Vec::new();
         let mut workers = Vec::new();
         for transport in self.transports {
-            let (_, warm) =
-                load::run(operation, objects, transport.workers(concurrency), WARM_UP, &Processes::default())
-                    .await?;
+            let (_, warm) = load::run(
+                operation,
+                objects,
+                transport.workers(concurrency),
+                WARM_UP,
+                &Processes::default(),
+            )
+            .await?;
             workers.push(warm);
-            let (over, measured, counters) = (transport.name.clone(), Measurement::empty()?, Counters::new());
-            rows.push(Row { over, operation, size, concurrency, measured, counters });
+            let (over, measured, counters) = (
+                transport.name.clone(),
+                Measurement::empty()?,
+                Counters::new(),
+            );
+            rows.push(Row {
+                over,
+                operation,
+                size,
+                concurrency,
+                measured,
+                counters,
+            });
         }
         for round in 0..rounds as usize {
             for at in round_order(round, self.transports.len()) {
-                let (Some(row), Some(workers)) = (rows.get_mut(at), workers.get_mut(at)) else { continue };
+                let (Some(row), Some(workers)) = (rows.get_mut(at), workers.get_mut(at)) else {
+                    continue;
+                };
                 let before = self.gateway.counters().await?;
                 let taken = std::mem::take(workers);
                 let (measured, returned) =
@@ -169,10 +235,15 @@ impl Bench<'_> {
     }
 }
 
-/// Returns the order of the transports in a round. Each order is followed by its reverse, so that no transport always runs first, or always after the same other one.
+/// Returns the order of the transports in a round. Each order is followed by its reverse, so that
+/// no transport always runs first, or always after the same other one.
 fn round_order(round: usize, count: usize) -> Vec<usize> {
     let order = (0..count).map(|turn| (round / 2 + turn) % count);
-    if round.is_multiple_of(2) { order.collect() } else { order.rev().collect() }
+    if round.is_multiple_of(2) {
+        order.collect()
+    } else {
+        order.rev().collect()
+    }
 }
 
 impl Row {
@@ -182,7 +253,8 @@ impl Row {
 
     /// Whether `other` measures the same workload, possibly over another transport.
     fn is_same_case(&self, other: &Self) -> bool {
-        (self.operation, self.size, self.concurrency) == (other.operation, other.size, other.concurrency)
+        (self.operation, self.size, self.concurrency)
+            == (other.operation, other.size, other.concurrency)
     }
 
     /// Converts a total in seconds to microseconds per operation.
@@ -201,13 +273,20 @@ impl Row {
 
     /// Percentage of GETs served from the gateways' cache.
     fn cached_percent(&self) -> Option<f64> {
-        let hits = *self.counters.get("cache_hits").filter(|_| self.operation == Operation::Get)?;
+        let hits = *self
+            .counters
+            .get("cache_hits")
+            .filter(|_| self.operation == Operation::Get)?;
         Some(hits as f64 * 100.0 / self.measured.operations().max(1) as f64)
     }
 
-    /// Gateway CPU microseconds per operation, if gateways are measured separately from other servers.
+    /// Gateway CPU microseconds per operation, if gateways are measured separately from other
+    /// servers.
     fn gateway_us(&self) -> Option<f64> {
-        self.measured.cpu.contains_key(GATEWAY_ROLE).then(|| self.role_us(GATEWAY_ROLE))
+        self.measured
+            .cpu
+            .contains_key(GATEWAY_ROLE)
+            .then(|| self.role_us(GATEWAY_ROLE))
     }
 
     fn client_and_gateway_us(&self) -> Option<f64> {
@@ -226,9 +305,15 @@ mod tests {
     #[test]
     fn round_order_is_balanced() {
         for count in 1..5 {
-            let rounds: Vec<_> = (0..2 * count).map(|round| round_order(round, count)).collect();
+            let rounds: Vec<_> = (0..2 * count)
+                .map(|round| round_order(round, count))
+                .collect();
             for one in 0..count {
-                assert_eq!(rounds.iter().filter(|round| round[0] == one).count(), 2, "{rounds:?}");
+                assert_eq!(
+                    rounds.iter().filter(|round| round[0] == one).count(),
+                    2,
+                    "{rounds:?}"
+                );
                 for other in (0..count).filter(|other| *other != one) {
                     let follows = |first: usize, then: usize| {
                         rounds
@@ -237,7 +322,11 @@ mod tests {
                             .filter(|pair| **pair == [first, then])
                             .count()
                     };
-                    assert_eq!(follows(one, other), follows(other, one), "{one} and {other}: {rounds:?}");
+                    assert_eq!(
+                        follows(one, other),
+                        follows(other, one),
+                        "{one} and {other}: {rounds:?}"
+                    );
                 }
             }
         }

@@ -18,12 +18,28 @@ pub(super) fn print(rows: &[Row], processes: &Processes) {
 }
 
 fn label_cells(row: &Row) -> Vec<String> {
-    vec![row.operation.name().to_owned(), row.size.to_string(), row.concurrency.to_string(), row.over.clone()]
+    vec![
+        row.operation.name().to_owned(),
+        row.size.to_string(),
+        row.concurrency.to_string(),
+        row.over.clone(),
+    ]
 }
 
 fn print_measured(rows: &[Row], processes: &Processes) {
-    let mut header =
-        [&LABEL_COLUMNS[..], &["ops/s", "MB/s", "p50 µs", "p99 µs", "p99.9 µs", "failed", "client"]].concat();
+    let mut header = [
+        &LABEL_COLUMNS[..],
+        &[
+            "ops/s",
+            "MB/s",
+            "p50 µs",
+            "p99 µs",
+            "p99.9 µs",
+            "failed",
+            "client",
+        ],
+    ]
+    .concat();
     let roles = processes.roles();
     header.extend(roles.iter().map(String::as_str));
     header.push("all");
@@ -32,7 +48,10 @@ fn print_measured(rows: &[Row], processes: &Processes) {
         let mut cells = label_cells(row);
         cells.extend([
             format!("{:.0}", measured.operations_per_second()),
-            format!("{:.1}", measured.operations_per_second() * row.size.0 as f64 / 1e6),
+            format!(
+                "{:.1}",
+                measured.operations_per_second() * row.size.0 as f64 / 1e6
+            ),
             format!("{:.0}", measured.quantile_us(0.5)),
             format!("{:.0}", measured.quantile_us(0.99)),
             format!("{:.0}", measured.quantile_us(0.999)),
@@ -45,11 +64,14 @@ fn print_measured(rows: &[Row], processes: &Processes) {
     };
     table::print(&header, &rows.iter().map(row).collect::<Vec<_>>());
     println!(
-        "\n  client … all: CPU µs per operation, of this process and of all server processes of each role. The client's CPU and ops/s include\n  preparing a PUT's data in memory and verifying a GET's data; the latencies include only the latter."
+        "\n  client … all: CPU µs per operation, of this process and of all server processes of \
+         each role. The client's CPU and ops/s include\n  preparing a PUT's data in memory and \
+         verifying a GET's data; the latencies include only the latter."
     );
     if roles.iter().any(|role| role == SERVER_ROLE) {
         println!(
-            "  {SERVER_ROLE}: the total of all --pids processes; only --data reports gateways, nodes and metadata separately."
+            "  {SERVER_ROLE}: the total of all --pids processes; only --data reports gateways, \
+             nodes and metadata separately."
         );
     }
 }
@@ -64,8 +86,13 @@ fn print_ratios(rows: &[Row], processes: &Processes) {
         header.push("CPU all");
     }
     let natives = rows.iter().filter(|row| !row.is_http());
-    let pairs = natives
-        .filter_map(|row| Some((row, rows.iter().find(|http| http.is_http() && http.is_same_case(row))?)));
+    let pairs = natives.filter_map(|row| {
+        Some((
+            row,
+            rows.iter()
+                .find(|http| http.is_http() && http.is_same_case(row))?,
+        ))
+    });
     let line = |(row, http): (&Row, &Row)| {
         let ratio = |of: &dyn Fn(&Row) -> f64| format!("{:.2}", of(row) / of(http));
         let mut cells = label_cells(row);
@@ -76,7 +103,9 @@ fn print_ratios(rows: &[Row], processes: &Processes) {
             ratio(&Row::client_us),
         ]);
         if has_gateway {
-            cells.push(ratio(&|row| row.client_and_gateway_us().unwrap_or(f64::NAN)));
+            cells.push(ratio(&|row| {
+                row.client_and_gateway_us().unwrap_or(f64::NAN)
+            }));
         }
         if !processes.is_empty() {
             cells.push(ratio(&Row::total_us));
@@ -87,15 +116,18 @@ fn print_ratios(rows: &[Row], processes: &Processes) {
     table::print(&header, &pairs.map(line).collect::<Vec<_>>());
 }
 
-/// Breakdown of an operation's latency, from the gateway's stage counters. Available only for single-stripe objects, since the stages of multiple stripes overlap.
+/// Breakdown of an operation's latency, from the gateway's stage counters. Available only for
+/// single-stripe objects, since the stages of multiple stripes overlap.
 struct Breakdown {
     /// Mean latency seen by the client.
     mean_us: f64,
     /// Time to read or commit the manifest.
     metadata_us: f64,
-    /// Time from the gateway's request to the nodes until the data is verified or the shards are durable.
+    /// Time from the gateway's request to the nodes until the data is verified or the shards are
+    /// durable.
     nodes_us: f64,
-    /// Time to copy into the stripe and compute checksums and parity. The gateway does not measure the copy for a GET.
+    /// Time to copy into the stripe and compute checksums and parity. The gateway does not measure
+    /// the copy for a GET.
     copy_us: Option<f64>,
     /// The remainder of `mean_us`.
     rest_us: f64,
@@ -110,7 +142,11 @@ impl Breakdown {
         let sum = |names: &[&str], of: fn(&StageUsage) -> f64| {
             // Avoid `sum()`, which returns -0.0 for an empty iterator.
             row.us_per_op(
-                stages.iter().filter(|stage| names.contains(&stage.name)).map(of).fold(0.0, f64::add),
+                stages
+                    .iter()
+                    .filter(|stage| names.contains(&stage.name))
+                    .map(of)
+                    .fold(0.0, f64::add),
             )
         };
         let wall = |name: &str| sum(&[name], |stage| stage.wall_seconds);
@@ -124,17 +160,44 @@ impl Breakdown {
             Operation::Get => (wall("lookup"), wall("gather"), None),
         };
         let rest_us = mean_us - metadata_us - nodes_us - copy_us.unwrap_or(0.0);
-        Some(Self { mean_us, metadata_us, nodes_us, copy_us, rest_us })
+        Some(Self {
+            mean_us,
+            metadata_us,
+            nodes_us,
+            copy_us,
+            rest_us,
+        })
     }
 }
 
 fn print_breakdown(rows: &[Row]) {
     let cells = rows.iter().filter_map(|row| {
-        let Breakdown { mean_us, metadata_us, nodes_us, copy_us, rest_us } = Breakdown::from_row(row)?;
-        let times = [Some(mean_us), Some(metadata_us), Some(nodes_us), copy_us, Some(rest_us)];
-        let others = [Some(row.client_us()), row.gateway_us(), row.cached_percent()];
+        let Breakdown {
+            mean_us,
+            metadata_us,
+            nodes_us,
+            copy_us,
+            rest_us,
+        } = Breakdown::from_row(row)?;
+        let times = [
+            Some(mean_us),
+            Some(metadata_us),
+            Some(nodes_us),
+            copy_us,
+            Some(rest_us),
+        ];
+        let others = [
+            Some(row.client_us()),
+            row.gateway_us(),
+            row.cached_percent(),
+        ];
         let cell = |us: Option<f64>| us.map_or("–".to_owned(), |us| format!("{us:.0}"));
-        Some(label_cells(row).into_iter().chain(times.into_iter().chain(others).map(cell)).collect())
+        Some(
+            label_cells(row)
+                .into_iter()
+                .chain(times.into_iter().chain(others).map(cell))
+                .collect(),
+        )
     });
     let cells: Vec<Vec<String>> = cells.collect();
     if cells.is_empty() {
@@ -143,12 +206,31 @@ fn print_breakdown(rows: &[Row]) {
     println!("\n  where the time goes, mean µs per operation:");
     let header = [
         &LABEL_COLUMNS[..],
-        &["mean", "metadata", "nodes", "copy", "rest", "CPU client", "CPU gateway", "cached %"],
+        &[
+            "mean",
+            "metadata",
+            "nodes",
+            "copy",
+            "rest",
+            "CPU client",
+            "CPU gateway",
+            "cached %",
+        ],
     ]
     .concat();
     table::print(&header, &cells);
     println!(
-        "\n  metadata: reading (GET) or committing (PUT) the manifest. nodes: from the request to the nodes until the data is verified or 14 shards are durable.\n  copy: copying a PUT into the stripe, hashing and encoding; not measured for a GET (–). rest = mean − metadata − nodes − copy: the client's\n  call, the gateway's front end (HTTP, or frames and grants), the network between them, and waiting for the client's data and for a core. For a GET it\n  includes the copy to the client and its digest; for a PUT, the ETag's MD5, which starts when the stripe is sent and is awaited\n  once it is durable. rest is not broken down further. CPU client and CPU gateway are not parts of it: the gateway's CPU also covers metadata,\n  nodes and copy, and the client's also covers preparing a PUT's data, which is not timed.\n  cached: GETs served from the gateway's cache, without reading from a node; use `tenfour up --cache 0` to measure the nodes."
+        "\n  metadata: reading (GET) or committing (PUT) the manifest. nodes: from the request to \
+         the nodes until the data is verified or 14 shards are durable.\n  copy: copying a PUT \
+         into the stripe, hashing and encoding; not measured for a GET (–). rest = mean − \
+         metadata − nodes − copy: the client's\n  call, the gateway's front end (HTTP, or frames \
+         and grants), the network between them, and waiting for the client's data and for a core. \
+         For a GET it\n  includes the copy to the client and its digest; for a PUT, the ETag's \
+         MD5, which starts when the stripe is sent and is awaited\n  once it is durable. rest is \
+         not broken down further. CPU client and CPU gateway are not parts of it: the gateway's \
+         CPU also covers metadata,\n  nodes and copy, and the client's also covers preparing a \
+         PUT's data, which is not timed.\n  cached: GETs served from the gateway's cache, without \
+         reading from a node; use `tenfour up --cache 0` to measure the nodes."
     );
 }
 

@@ -1,6 +1,9 @@
-//! Estimates the time to rebuild a lost disk in clusters too large to test. The real placement code decides where shards move and which disks are read; per-byte costs are measured or given as options.
+//! Estimates the time to rebuild a lost disk in clusters too large to test. The real placement code
+//! decides where shards move and which disks are read; per-byte costs are measured or given as
+//! options.
 //!
-//! The model assumes that disks, links and cores are otherwise idle, and that the slowest of them determines the time.
+//! The model assumes that disks, links and cores are otherwise idle, and that the slowest of them
+//! determines the time.
 
 use anyhow::Result;
 use clap::{Args as _, Command, FromArgMatches as _};
@@ -19,7 +22,8 @@ const SAMPLE_STRIPES: usize = 26;
 /// Cluster sizes and hardware for the model.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct ModelArguments {
-    /// Only estimate the time to rebuild a lost disk in clusters of these sizes; do not start a cluster.
+    /// Only estimate the time to rebuild a lost disk in clusters of these sizes; do not start a
+    /// cluster.
     #[arg(long)]
     pub(super) model: bool,
     /// Node counts of the clusters to model.
@@ -37,7 +41,8 @@ pub(crate) struct ModelArguments {
     /// Read throughput of a disk for scattered shards, in bytes per second.
     #[arg(long, value_name = "SIZE", default_value = "80MiB")]
     disk_reads: ByteSize,
-    /// Store throughput of a disk, in bytes per second: half its write throughput, since space is zeroed before use.
+    /// Store throughput of a disk, in bytes per second: half its write throughput, since space is
+    /// zeroed before use.
     #[arg(long, value_name = "SIZE", default_value = "90MiB")]
     disk_stores: ByteSize,
     /// Bandwidth of a node's link in each direction, in bytes per second.
@@ -73,7 +78,10 @@ struct Hours {
 impl Hours {
     /// The resources work in parallel, so the slowest determines the total.
     fn total(&self) -> f64 {
-        self.reading.max(self.storing).max(self.links).max(self.cores)
+        self.reading
+            .max(self.storing)
+            .max(self.links)
+            .max(self.cores)
     }
 }
 
@@ -81,9 +89,20 @@ fn cluster(nodes: u32, disks: u32) -> ClusterMap {
     let mut map = ClusterMap::default();
     for node in 0..nodes {
         let (endpoints, rack) = (Vec::new(), "rack".to_owned());
-        map.nodes.insert(NodeId(node), Node { endpoints, rack, state: NodeState::Up });
+        map.nodes.insert(
+            NodeId(node),
+            Node {
+                endpoints,
+                rack,
+                state: NodeState::Up,
+            },
+        );
         for disk in 0..disks {
-            let target = Target { node: NodeId(node), weight: 1, state: TargetState::Up };
+            let target = Target {
+                node: NodeId(node),
+                weight: 1,
+                state: TargetState::Up,
+            };
             map.targets.insert(TargetId(node * disks + disk), target);
         }
     }
@@ -93,27 +112,38 @@ fn cluster(nodes: u32, disks: u32) -> ClusterMap {
 /// Simulates the loss of the first disk in a cluster of this size.
 fn simulate_disk_loss(nodes: u32, disks: u32, groups: Option<usize>) -> PeakLoad {
     let mut map = cluster(nodes, disks);
-    map.groups =
-        plan(&map, groups.unwrap_or_else(|| recommended_group_count(map.targets.len(), Level::NEWEST)));
+    map.groups = plan(
+        &map,
+        groups.unwrap_or_else(|| recommended_group_count(map.targets.len(), Level::NEWEST)),
+    );
     let lost = TargetId(0);
     if let Some(target) = map.targets.get_mut(&lost) {
         target.state = TargetState::Poisoned;
     }
     let moves = diff(&map.groups, &refill(&map.groups, &map));
-    let (mut read, mut stored) = (BTreeMap::<TargetId, f64>::new(), BTreeMap::<TargetId, f64>::new());
-    let (mut into, mut out_of) = (BTreeMap::<NodeId, f64>::new(), BTreeMap::<NodeId, f64>::new());
+    let (mut read, mut stored) = (
+        BTreeMap::<TargetId, f64>::new(),
+        BTreeMap::<TargetId, f64>::new(),
+    );
+    let (mut into, mut out_of) = (
+        BTreeMap::<NodeId, f64>::new(),
+        BTreeMap::<NodeId, f64>::new(),
+    );
     let mut helpers = BTreeSet::new();
     let slot = 1.0 / moves.len().max(1) as f64;
     let others = |group| {
         let row = map.row(group).into_iter().flat_map(|row| &row.slots);
-        row.map(|slot| slot.target).filter(|target| *target != lost).collect::<Vec<_>>()
+        row.map(|slot| slot.target)
+            .filter(|target| *target != lost)
+            .collect::<Vec<_>>()
     };
     for moved in &moves {
         *stored.entry(moved.to).or_default() += slot;
         if let Some(home) = map.node_of(moved.to) {
             *into.entry(home).or_default() += slot;
         }
-        // Each node with a surviving shard reconstructs an equal share; one of its ten inputs is local.
+        // Each node with a surviving shard reconstructs an equal share; one of its ten inputs is
+        // local.
         let sources = others(moved.group);
         let part = slot / sources.len().max(1) as f64;
         for node in sources.iter().filter_map(|source| map.node_of(*source)) {
@@ -143,7 +173,9 @@ fn simulate_disk_loss(nodes: u32, disks: u32, groups: Option<usize>) -> PeakLoad
 impl ModelArguments {
     pub(crate) fn with_defaults() -> Result<Self> {
         let options = Self::augment_args(Command::new("model").no_binary_name(true));
-        Ok(Self::from_arg_matches(&options.try_get_matches_from::<_, &str>([])?)?)
+        Ok(Self::from_arg_matches(
+            &options.try_get_matches_from::<_, &str>([])?,
+        )?)
     }
 
     /// Returns the hours to rebuild a lost disk in a cluster of `nodes` nodes.
@@ -168,15 +200,39 @@ impl ModelArguments {
     pub(super) fn print(&self) {
         let row = |&nodes: &u32| {
             let hours = self.hours(nodes);
-            let columns = [hours.reading, hours.storing, hours.links, hours.cores, hours.total()];
+            let columns = [
+                hours.reading,
+                hours.storing,
+                hours.links,
+                hours.cores,
+                hours.total(),
+            ];
             let counts = [nodes, self.disks].map(|count| count.to_string());
-            counts.into_iter().chain(columns.map(|hours| format!("{hours:.2}"))).collect::<Vec<_>>()
+            counts
+                .into_iter()
+                .chain(columns.map(|hours| format!("{hours:.2}")))
+                .collect::<Vec<_>>()
         };
-        let rows: Vec<_> =
-            self.nodes.iter().filter(|nodes| **nodes >= TOTAL_SHARDS as u32).map(row).collect();
-        println!("estimated hours to rebuild a lost disk of {}:", self.disk_size);
+        let rows: Vec<_> = self
+            .nodes
+            .iter()
+            .filter(|nodes| **nodes >= TOTAL_SHARDS as u32)
+            .map(row)
+            .collect();
+        println!(
+            "estimated hours to rebuild a lost disk of {}:",
+            self.disk_size
+        );
         table::print(
-            &["nodes", "disks each", "reading", "storing", "links", "cores", "rebuilt after"],
+            &[
+                "nodes",
+                "disks each",
+                "reading",
+                "storing",
+                "links",
+                "cores",
+                "rebuilt after",
+            ],
             &rows,
         );
     }
@@ -200,13 +256,29 @@ mod tests {
     #[test]
     fn fourteen_nodes_rebuild_onto_sibling_disks_in_half_a_day() {
         let busiest = simulate_disk_loss(14, 12, None);
-        // All data moves to the node's eleven other disks, and is reconstructed by the thirteen other nodes.
-        assert!((1.0 / 11.0..1.2 / 11.0).contains(&busiest.stored), "{busiest:?}");
-        assert!((10.0 / 156.0..11.0 / 156.0).contains(&busiest.read), "{busiest:?}");
-        assert!((0.99..1.01).contains(&busiest.transferred) && busiest.nodes == 13, "{busiest:?}");
+        // All data moves to the node's eleven other disks, and is reconstructed by the thirteen
+        // other nodes.
+        assert!(
+            (1.0 / 11.0..1.2 / 11.0).contains(&busiest.stored),
+            "{busiest:?}"
+        );
+        assert!(
+            (10.0 / 156.0..11.0 / 156.0).contains(&busiest.read),
+            "{busiest:?}"
+        );
+        assert!(
+            (0.99..1.01).contains(&busiest.transferred) && busiest.nodes == 13,
+            "{busiest:?}"
+        );
         let hours = size(&[]).hours(14);
-        assert!(hours.total() < 12.0 && hours.total() == hours.storing, "{hours:?}");
-        assert!(size(&["--link", "1.1GiB"]).hours(14).total() < 12.0, "also with 10 Gbit/s links");
+        assert!(
+            hours.total() < 12.0 && hours.total() == hours.storing,
+            "{hours:?}"
+        );
+        assert!(
+            size(&["--link", "1.1GiB"]).hours(14).total() < 12.0,
+            "also with 10 Gbit/s links"
+        );
     }
 
     #[test]

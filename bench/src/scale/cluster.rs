@@ -1,6 +1,9 @@
-//! Measures group 0, the cluster map and the leader's heartbeat handling as the number of disks grows.
+//! Measures group 0, the cluster map and the leader's heartbeat handling as the number of disks
+//! grows.
 //!
-//! Nodes are simulated: they register, send heartbeats and lose disks through the same commands and messages as real ones. Each has a single disk, which is the worst case for the map and the leader at a given disk count.
+//! Nodes are simulated: they register, send heartbeats and lose disks through the same commands and
+//! messages as real ones. Each has a single disk, which is the worst case for the map and the
+//! leader at a given disk count.
 
 use super::growth::{Growth, Measurement};
 use super::{ScaleRun, median};
@@ -25,9 +28,11 @@ const NOISE_FLOOR_MS: f64 = 0.01;
 const REPEATS: usize = 9;
 /// Number of timed failure detector passes.
 const DETECTOR_RUNS: usize = 21;
-/// Number of nodes that stop sending heartbeats. Every placement group tolerates this many, so the leader has to check all groups.
+/// Number of nodes that stop sending heartbeats. Every placement group tolerates this many, so the
+/// leader has to check all groups.
 const SILENT_NODES: u32 = (TOTAL_SHARDS - DATA_SHARDS) as u32;
-/// Times since the leader started at which all nodes have reported, the silent ones are marked down, and they are marked out.
+/// Times since the leader started at which all nodes have reported, the silent ones are marked
+/// down, and they are marked out.
 const ALL_HEARD_AT: Duration = Duration::from_secs(1);
 const MARKED_DOWN_AT: Duration = Duration::from_secs(60);
 const MARKED_OUT_AT: Duration = Duration::from_secs(1200);
@@ -37,8 +42,14 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, disks: u32) -> Result<Vec<
     let mut group = ClusterGroup::open(dir)?;
     let cluster = ClusterId([7; 16]);
     group.apply(&[
-        ClusterCommand::RaiseLevel { level: Level::NEWEST },
-        ClusterCommand::Bootstrap { cluster, index_groups: INDEX_GROUPS, root: None },
+        ClusterCommand::RaiseLevel {
+            level: Level::NEWEST,
+        },
+        ClusterCommand::Bootstrap {
+            cluster,
+            index_groups: INDEX_GROUPS,
+            root: None,
+        },
     ])?;
     group.apply(&(0..disks).map(registration).collect::<Vec<_>>())?;
     run.check()?;
@@ -46,7 +57,11 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, disks: u32) -> Result<Vec<
     let mut metrics = vec![milliseconds("placement groups are laid", build_time)];
 
     let (map, bytes) = map_since(&group, Epoch(0))?;
-    metrics.push(Measurement::new("the map: kB", Growth::Counted, bytes as f64 / 1e3));
+    metrics.push(Measurement::new(
+        "the map: kB",
+        Growth::Counted,
+        bytes as f64 / 1e3,
+    ));
     let restart_time = median_time(REPEATS, || Ok(group.apply(&[registration(0)])?))?;
     metrics.push(milliseconds("a node starts again", restart_time));
 
@@ -61,8 +76,12 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, disks: u32) -> Result<Vec<
 }
 
 fn milliseconds(label: &str, elapsed: Duration) -> Measurement {
-    Measurement::new(format!("{label}: ms"), Growth::Proportional, elapsed.as_secs_f64() * 1e3)
-        .with_floor(NOISE_FLOOR_MS)
+    Measurement::new(
+        format!("{label}: ms"),
+        Growth::Proportional,
+        elapsed.as_secs_f64() * 1e3,
+    )
+    .with_floor(NOISE_FLOOR_MS)
 }
 
 /// Runs `work` `times` times and returns the median duration.
@@ -81,10 +100,13 @@ fn registration(node: u32) -> ClusterCommand {
     }
 }
 
-/// Returns the map sent to a node or gateway that has epoch `known`, and the size of the response in bytes.
+/// Returns the map sent to a node or gateway that has epoch `known`, and the size of the response
+/// in bytes.
 fn map_since(group: &ClusterGroup, known: Epoch) -> Result<(Arc<ClusterMap>, u64)> {
     let reply = group.query(ClusterQuery::Map { known })?;
-    let ClusterResponse::Map(map) = reply.response else { bail!("unexpected response to a map query") };
+    let ClusterResponse::Map(map) = reply.response else {
+        bail!("unexpected response to a map query")
+    };
     Ok((map.context("there is no newer map")?, reply.bytes))
 }
 
@@ -100,10 +122,17 @@ fn send_heartbeat(group: &ClusterGroup, node: u32, after: Duration) -> Result<u6
         flushes: 1 << 20,
     };
     // Histogram values typical of a disk that has run for weeks.
-    let times =
-        || HistogramSnapshot { counts: HistogramSnapshot::default().counts.map(|_| 1 << 20), nanos: 1 << 50 };
-    let metrics =
-        DiskMetrics { target, writes: times(), flushes: times(), reads: times(), ..DiskMetrics::default() };
+    let times = || HistogramSnapshot {
+        counts: HistogramSnapshot::default().counts.map(|_| 1 << 20),
+        nanos: 1 << 50,
+    };
+    let metrics = DiskMetrics {
+        target,
+        writes: times(),
+        flushes: times(),
+        reads: times(),
+        ..DiskMetrics::default()
+    };
     let heartbeat = Heartbeat {
         node: NodeId(node),
         epoch: Epoch(1 << 20),
@@ -117,40 +146,79 @@ fn send_heartbeat(group: &ClusterGroup, node: u32, after: Duration) -> Result<u6
 
 /// Measures heartbeats and their processing by the leader in a healthy cluster.
 fn heartbeats(group: &ClusterGroup, disks: u32) -> Result<Vec<Measurement>> {
-    let bytes = (0..disks).map(|node| send_heartbeat(group, node, ALL_HEARD_AT)).sum::<Result<u64>>()? as f64;
+    let bytes = (0..disks)
+        .map(|node| send_heartbeat(group, node, ALL_HEARD_AT))
+        .sum::<Result<u64>>()? as f64;
     let detector_time = median_time(DETECTOR_RUNS, || {
         let (decided, elapsed) = group.detect(ALL_HEARD_AT)?;
-        ensure!(decided.is_empty(), "the failure detector flagged nodes that sent heartbeats: {decided:?}");
+        ensure!(
+            decided.is_empty(),
+            "the failure detector flagged nodes that sent heartbeats: {decided:?}"
+        );
         Ok(elapsed)
     })?;
     let status = group.query(ClusterQuery::Status)?;
     let bytes_per_second = bytes * 1000.0 / NODE_HEARTBEAT_MS as f64;
     Ok(vec![
-        Measurement::new("a heartbeat: bytes", Growth::Fixed, bytes / f64::from(disks)),
-        Measurement::new("all heartbeats: kB/s", Growth::Counted, bytes_per_second / 1e3),
+        Measurement::new(
+            "a heartbeat: bytes",
+            Growth::Fixed,
+            bytes / f64::from(disks),
+        ),
+        Measurement::new(
+            "all heartbeats: kB/s",
+            Growth::Counted,
+            bytes_per_second / 1e3,
+        ),
         milliseconds("a look of the failure detector", detector_time),
-        Measurement::new("what `status` asks for: kB", Growth::Counted, status.bytes as f64 / 1e3),
+        Measurement::new(
+            "what `status` asks for: kB",
+            Growth::Counted,
+            status.bytes as f64 / 1e3,
+        ),
     ])
 }
 
-/// Measures a disk loss: moving its slots, distributing the map changes, and recording the completed repairs.
-fn lost_disk(group: &mut ClusterGroup, before: &ClusterMap, disks: u32) -> Result<Vec<Measurement>> {
-    let move_time = group.apply(&[ClusterCommand::PoisonTarget { target: TargetId(0) }])?;
+/// Measures a disk loss: moving its slots, distributing the map changes, and recording the
+/// completed repairs.
+fn lost_disk(
+    group: &mut ClusterGroup,
+    before: &ClusterMap,
+    disks: u32,
+) -> Result<Vec<Measurement>> {
+    let move_time = group.apply(&[ClusterCommand::PoisonTarget {
+        target: TargetId(0),
+    }])?;
     let refresh_time = group.refresh_view()?;
-    let changes = group.query(ClusterQuery::MapSince { known: before.epoch })?;
-    ensure!(matches!(changes.response, ClusterResponse::MapChanges(_)), "expected incremental map changes");
+    let changes = group.query(ClusterQuery::MapSince {
+        known: before.epoch,
+    })?;
+    ensure!(
+        matches!(changes.response, ClusterResponse::MapChanges(_)),
+        "expected incremental map changes"
+    );
     let (map, _) = map_since(group, before.epoch)?;
     let mut homes: BTreeMap<TargetId, Vec<(GroupId, ShardIndex)>> = BTreeMap::new();
     for (number, row) in (0..).zip(&map.groups) {
         for index in ShardIndex::all().filter(|index| !row.slot(*index).sources.is_empty()) {
-            homes.entry(row.slot(index).target).or_default().push((GroupId(number), index));
+            homes
+                .entry(row.slot(index).target)
+                .or_default()
+                .push((GroupId(number), index));
         }
     }
     ensure!(!homes.is_empty(), "no slots moved off the lost disk");
     let epoch = map.epoch;
-    let repaired =
-        homes.into_iter().map(|(target, slots)| ClusterCommand::SlotsRepaired { target, epoch, slots });
-    let mut elapsed = repaired.map(|command| Ok(group.apply(&[command])?)).collect::<Result<Vec<_>>>()?;
+    let repaired = homes
+        .into_iter()
+        .map(|(target, slots)| ClusterCommand::SlotsRepaired {
+            target,
+            epoch,
+            slots,
+        });
+    let mut elapsed = repaired
+        .map(|command| Ok(group.apply(&[command])?))
+        .collect::<Result<Vec<_>>>()?;
     Ok(vec![
         milliseconds("a disk is lost: its slots move", move_time),
         milliseconds("a disk is lost: each replica follows", refresh_time),
@@ -159,40 +227,67 @@ fn lost_disk(group: &mut ClusterGroup, before: &ClusterMap, disks: u32) -> Resul
             Growth::Counted,
             changes.bytes as f64 * f64::from(disks) / 1e6,
         ),
-        milliseconds("a disk has rebuilt its part", Duration::from_secs_f64(median(&mut elapsed))),
+        milliseconds(
+            "a disk has rebuilt its part",
+            Duration::from_secs_f64(median(&mut elapsed)),
+        ),
     ])
 }
 
 /// Measures the balancer's computation for one step after a node is added.
 fn growth(group: &mut ClusterGroup, disks: u32) -> Result<Measurement> {
-    group.apply(&[registration(disks), ClusterCommand::AdmitNodes { nodes: vec![NodeId(disks)] }])?;
+    group.apply(&[
+        registration(disks),
+        ClusterCommand::AdmitNodes {
+            nodes: vec![NodeId(disks)],
+        },
+    ])?;
     let (map, _) = map_since(group, Epoch(0))?;
     let started = Instant::now();
     let moves = next_moves(&map, map.max_concurrent_moves());
     let elapsed = started.elapsed();
     ensure!(!moves.next.is_empty(), "no slots move to the new node");
-    Ok(milliseconds("a node comes: the balancer's next step", elapsed))
+    Ok(milliseconds(
+        "a node comes: the balancer's next step",
+        elapsed,
+    ))
 }
 
-/// Measures the failure detector when silent nodes are due to be marked out, so that each pass checks whether enough shards would remain.
+/// Measures the failure detector when silent nodes are due to be marked out, so that each pass
+/// checks whether enough shards would remain.
 fn silent_nodes(group: &mut ClusterGroup, disks: u32) -> Result<Measurement> {
     for node in SILENT_NODES..=disks {
         send_heartbeat(group, node, MARKED_DOWN_AT)?;
     }
     let (decided, _) = group.detect(MARKED_DOWN_AT)?;
     let down = |command: &&ClusterCommand| {
-        matches!(command, ClusterCommand::SetNodeState { state: NodeState::Down, .. })
+        matches!(
+            command,
+            ClusterCommand::SetNodeState {
+                state: NodeState::Down,
+                ..
+            }
+        )
     };
     let found = decided.iter().filter(down).count();
-    ensure!(found == SILENT_NODES as usize, "only {found} of {SILENT_NODES} silent nodes were marked down");
+    ensure!(
+        found == SILENT_NODES as usize,
+        "only {found} of {SILENT_NODES} silent nodes were marked down"
+    );
     group.apply(&decided)?;
     for node in SILENT_NODES..=disks {
         send_heartbeat(group, node, MARKED_OUT_AT)?;
     }
     let elapsed = median_time(REPEATS, || {
         let (decided, elapsed) = group.detect(MARKED_OUT_AT)?;
-        ensure!(decided.len() == SILENT_NODES as usize, "not all silent nodes were marked out: {decided:?}");
+        ensure!(
+            decided.len() == SILENT_NODES as usize,
+            "not all silent nodes were marked out: {decided:?}"
+        );
         Ok(elapsed)
     })?;
-    Ok(milliseconds(&format!("failure detector pass with {SILENT_NODES} silent nodes"), elapsed))
+    Ok(milliseconds(
+        &format!("failure detector pass with {SILENT_NODES} silent nodes"),
+        elapsed,
+    ))
 }

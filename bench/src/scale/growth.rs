@@ -12,11 +12,13 @@ pub(super) const SIZES: usize = 3;
 pub(super) enum Growth {
     /// A count that must stay constant, apart from encoded numbers that take an extra byte.
     Fixed,
-    /// Time or memory of an operation whose work is constant. Small data sets fit in caches and have fewer levels, so growth below the square root of ten counts as constant.
+    /// Time or memory of an operation whose work is constant. Small data sets fit in caches and
+    /// have fewer levels, so growth below the square root of ten counts as constant.
     Constant,
     /// A count that may grow linearly.
     Counted,
-    /// Time of an operation whose work is linear: a factor of ten, times the same cache allowance as `Constant`. Quadratic work would take a hundred times as long.
+    /// Time of an operation whose work is linear: a factor of ten, times the same cache allowance
+    /// as `Constant`. Quadratic work would take a hundred times as long.
     Proportional,
     /// CPU time that may grow by 50% from the smallest size to the largest.
     Flat,
@@ -54,12 +56,21 @@ pub(super) struct Measurement {
 
 impl Measurement {
     pub(super) fn new(what: impl Into<String>, growth: Growth, value: f64) -> Self {
-        Self { what: what.into(), growth, value, least: 0.0 }
+        Self {
+            what: what.into(),
+            growth,
+            value,
+            least: 0.0,
+        }
     }
 
-    /// Treats smaller values as `floor` when checking growth. Times of a few microseconds reflect CPU cache locality in a small cluster, and not the amount of work.
+    /// Treats smaller values as `floor` when checking growth. Times of a few microseconds reflect
+    /// CPU cache locality in a small cluster, and not the amount of work.
     pub(super) fn with_floor(self, floor: f64) -> Self {
-        Self { least: floor, ..self }
+        Self {
+            least: floor,
+            ..self
+        }
     }
 }
 
@@ -79,14 +90,18 @@ impl Row {
         if first <= 0.0 || last <= 0.0 {
             return 0.0;
         }
-        // Slope of the best-fit line on a log-log scale. The sizes are evenly spaced, so the middle one has no effect.
+        // Slope of the best-fit line on a log-log scale. The sizes are evenly spaced, so the middle
+        // one has no effect.
         (last / first).log10() / (SIZES - 1) as f64
     }
 
     /// Whether growth stays within the limit at every step.
     fn is_within_limit(&self) -> bool {
         if self.growth == Growth::Flat {
-            return self.values.iter().all(|value| *value <= self.values[0] * self.growth.limit());
+            return self
+                .values
+                .iter()
+                .all(|value| *value <= self.values[0] * self.growth.limit());
         }
         self.values.windows(2).all(|pair| match pair {
             [before, after] => *after <= before.max(self.floor) * self.growth.limit(),
@@ -112,12 +127,22 @@ impl ScalingTable {
     ) -> Self {
         let [first, others @ ..] = metrics;
         let row = |(at, measurement): (usize, Measurement)| {
-            let [second, third] =
-                others.each_ref().map(|metrics| metrics.get(at).map_or(f64::NAN, |other| other.value));
+            let [second, third] = others
+                .each_ref()
+                .map(|metrics| metrics.get(at).map_or(f64::NAN, |other| other.value));
             let values = [measurement.value, second, third];
-            Row { what: measurement.what, growth: measurement.growth, values, floor: measurement.least }
+            Row {
+                what: measurement.what,
+                growth: measurement.growth,
+                values,
+                floor: measurement.least,
+            }
         };
-        Self { dimension, sizes, rows: first.into_iter().enumerate().map(row).collect() }
+        Self {
+            dimension,
+            sizes,
+            rows: first.into_iter().enumerate().map(row).collect(),
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -126,18 +151,35 @@ impl ScalingTable {
 
     /// Returns the labels of the rows that exceed their growth limit.
     pub(super) fn violations(&self) -> impl Iterator<Item = &str> {
-        self.rows.iter().filter(|row| !row.is_within_limit()).map(|row| row.what.as_str())
+        self.rows
+            .iter()
+            .filter(|row| !row.is_within_limit())
+            .map(|row| row.what.as_str())
     }
 
     pub(super) fn print(&self) {
         let sizes = self.sizes.map(with_separators);
-        let header = [self.dimension, &sizes[0], &sizes[1], &sizes[2], "exponent", "allowed"];
+        let header = [
+            self.dimension,
+            &sizes[0],
+            &sizes[1],
+            &sizes[2],
+            "exponent",
+            "allowed",
+        ];
         let row = |row: &Row| {
-            let mark = if row.is_within_limit() { "" } else { ", EXCEEDED" };
+            let mark = if row.is_within_limit() {
+                ""
+            } else {
+                ", EXCEEDED"
+            };
             let values = row.values.map(format_value).into_iter();
             std::iter::once(row.what.clone())
                 .chain(values)
-                .chain([format!("{:.2}", row.exponent()), format!("{}{mark}", row.growth.name())])
+                .chain([
+                    format!("{:.2}", row.exponent()),
+                    format!("{}{mark}", row.growth.name()),
+                ])
                 .collect::<Vec<_>>()
         };
         table::print(&header, &self.rows.iter().map(row).collect::<Vec<_>>());
@@ -182,7 +224,12 @@ mod tests {
     use super::*;
 
     fn row(growth: Growth, values: [f64; SIZES]) -> Row {
-        Row { what: "x".to_owned(), growth, values, floor: 0.0 }
+        Row {
+            what: "x".to_owned(),
+            growth,
+            values,
+            floor: 0.0,
+        }
     }
 
     #[test]
@@ -190,10 +237,19 @@ mod tests {
         assert!(!row(Growth::Constant, [1.0, 10.0, 100.0]).is_within_limit());
         assert!(row(Growth::Counted, [1.0, 10.0, 100.0]).is_within_limit());
         assert!(!row(Growth::Counted, [1.0, 10.0, 130.0]).is_within_limit());
-        assert!(row(Growth::Proportional, [1.0, 25.0, 300.0]).is_within_limit(), "caches");
-        assert!(row(Growth::Constant, [1.0, 2.5, 3.0]).is_within_limit(), "caches");
+        assert!(
+            row(Growth::Proportional, [1.0, 25.0, 300.0]).is_within_limit(),
+            "caches"
+        );
+        assert!(
+            row(Growth::Constant, [1.0, 2.5, 3.0]).is_within_limit(),
+            "caches"
+        );
         assert!(!row(Growth::Fixed, [1000.0, 1001.0, 2000.0]).is_within_limit());
-        assert!(!row(Growth::Proportional, [1.0, 2.0, 100.0]).is_within_limit(), "each step is checked");
+        assert!(
+            !row(Growth::Proportional, [1.0, 2.0, 100.0]).is_within_limit(),
+            "each step is checked"
+        );
         assert!(
             !row(Growth::Fixed, [1.0, f64::NAN, 1.0]).is_within_limit(),
             "a missing value is a violation"
@@ -202,13 +258,19 @@ mod tests {
 
     #[test]
     fn values_below_the_floor_are_ignored() {
-        let noisy_row = |values| Row { floor: 0.01, ..row(Growth::Proportional, values) };
+        let noisy_row = |values| Row {
+            floor: 0.01,
+            ..row(Growth::Proportional, values)
+        };
         assert!(noisy_row([0.0001, 0.005, 0.2]).is_within_limit());
         assert!(
             !noisy_row([0.0001, 0.01, 0.4]).is_within_limit()
                 && !noisy_row([0.0001, 0.4, 0.4]).is_within_limit()
         );
-        assert!(!noisy_row([0.0001, f64::NAN, 0.1]).is_within_limit(), "a missing value is a violation");
+        assert!(
+            !noisy_row([0.0001, f64::NAN, 0.1]).is_within_limit(),
+            "a missing value is a violation"
+        );
     }
 
     #[test]
@@ -221,7 +283,10 @@ mod tests {
 
     #[test]
     fn numbers_are_formatted_readably() {
-        assert_eq!([0, 999, 1000, 12_345_678].map(with_separators), ["0", "999", "1,000", "12,345,678"]);
+        assert_eq!(
+            [0, 999, 1000, 12_345_678].map(with_separators),
+            ["0", "999", "1,000", "12,345,678"]
+        );
         assert_eq!(
             [0.0123, 1.234, 12.34, 99.97, 123_456.0].map(format_value),
             ["0.012", "1.23", "12.3", "100", "123456"]

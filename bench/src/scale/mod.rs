@@ -1,6 +1,10 @@
 //! `tenfour bench scale`: measures on one machine how costs grow with the size of a cluster.
 //!
-//! Everything is measured at three sizes, each ten times the previous one: an index group by number of objects, group 0 by number of disks or of users and buckets, and the rebuild model by number of nodes. Tables, state machines, placement and the failure detector are the real ones, and use the disk as in a cluster; objects and nodes are synthetic. A measurement that grows faster than allowed is flagged in the table, and the command fails.
+//! Everything is measured at three sizes, each ten times the previous one: an index group by number
+//! of objects, group 0 by number of disks or of users and buckets, and the rebuild model by number
+//! of nodes. Tables, state machines, placement and the failure detector are the real ones, and use
+//! the disk as in a cluster; objects and nodes are synthetic. A measurement that grows faster than
+//! allowed is flagged in the table, and the command fails.
 
 mod cluster;
 mod growth;
@@ -59,7 +63,10 @@ struct ScaleRun<'a> {
 impl ScaleRun<'_> {
     /// Fails if the run was interrupted, so that it unwinds and removes its temporary data.
     fn check(&self) -> Result<()> {
-        ensure!(!self.stop.load(Ordering::Relaxed), "interrupted; temporary data has been removed");
+        ensure!(
+            !self.stop.load(Ordering::Relaxed),
+            "interrupted; temporary data has been removed"
+        );
         Ok(())
     }
 }
@@ -67,7 +74,10 @@ impl ScaleRun<'_> {
 /// Runs the benchmark, and fails if a measurement grows faster than allowed.
 pub async fn run(arguments: ScaleArguments) -> Result<()> {
     let stop = Arc::new(AtomicBool::new(false));
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let (mut interrupt, mut terminate) = (
+        signal(SignalKind::interrupt())?,
+        signal(SignalKind::terminate())?,
+    );
     let (json, stopped) = (arguments.json.clone(), Arc::clone(&stop));
     let mut work = tokio::task::spawn_blocking(move || measure(&arguments, &stopped));
     let tables = tokio::select! {
@@ -77,7 +87,8 @@ pub async fn run(arguments: ScaleArguments) -> Result<()> {
     };
     tables.iter().for_each(ScalingTable::print);
     if let Some(path) = json {
-        let document = json!({ "tables": tables.iter().map(ScalingTable::to_json).collect::<Vec<_>>() });
+        let document =
+            json!({ "tables": tables.iter().map(ScalingTable::to_json).collect::<Vec<_>>() });
         std::fs::write(&path, serde_json::to_vec_pretty(&document)?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
@@ -110,29 +121,51 @@ fn measure(arguments: &ScaleArguments, stop: &AtomicBool) -> Result<Vec<ScalingT
     let dir = tempfile::Builder::new()
         .prefix("tenfour-bench-")
         .tempdir_in(&parent)
-        .with_context(|| format!("failed to create a temporary directory in {}", parent.display()))?;
-    let style =
-        ProgressStyle::with_template("{spinner} {msg} {wide_bar} {human_pos} of {human_len}, {eta} left")?;
-    let run = ScaleRun { stop, bar: ProgressBar::new(arguments.objects).with_style(style) };
+        .with_context(|| {
+            format!(
+                "failed to create a temporary directory in {}",
+                parent.display()
+            )
+        })?;
+    let style = ProgressStyle::with_template(
+        "{spinner} {msg} {wide_bar} {human_pos} of {human_len}, {eta} left",
+    )?;
+    let run = ScaleRun {
+        stop,
+        bar: ProgressBar::new(arguments.objects).with_style(style),
+    };
     run.bar.enable_steady_tick(TICK);
 
-    let mut tables =
-        if arguments.only_users { Vec::new() } else { measure_storage(arguments, &run, dir.path())? };
+    let mut tables = if arguments.only_users {
+        Vec::new()
+    } else {
+        measure_storage(arguments, &run, dir.path())?
+    };
 
     run.bar.set_style(ProgressStyle::with_template(SPINNER)?);
     let users = three_sizes(arguments.users);
     let in_settings = measure_each_size(users, |size| {
-        run.bar.set_message(format!("{} users", with_separators(size)));
+        run.bar
+            .set_message(format!("{} users", with_separators(size)));
         settings::measure(&run, &dir.path().join(format!("users-{size}")), size)
     })?;
-    tables.push(ScalingTable::new("users with two buckets each, CPU time", users, in_settings));
+    tables.push(ScalingTable::new(
+        "users with two buckets each, CPU time",
+        users,
+        in_settings,
+    ));
     run.bar.finish_and_clear();
-    dir.close().context("failed to remove the temporary directory")?;
+    dir.close()
+        .context("failed to remove the temporary directory")?;
     Ok(tables)
 }
 
 /// Measures growth with the number of objects, disks and nodes.
-fn measure_storage(arguments: &ScaleArguments, run: &ScaleRun<'_>, dir: &Path) -> Result<Vec<ScalingTable>> {
+fn measure_storage(
+    arguments: &ScaleArguments,
+    run: &ScaleRun<'_>,
+    dir: &Path,
+) -> Result<Vec<ScalingTable>> {
     run.bar.set_message("objects");
     let (index, mut stored) = (dir.join("index"), 0);
     let objects = three_sizes(arguments.objects);
@@ -146,16 +179,24 @@ fn measure_storage(arguments: &ScaleArguments, run: &ScaleRun<'_>, dir: &Path) -
     run.bar.set_style(ProgressStyle::with_template(SPINNER)?);
     let disks = three_sizes(arguments.disks.into());
     let in_cluster = measure_each_size(disks, |size| {
-        run.bar.set_message(format!("a cluster of {} disks", with_separators(size)));
+        run.bar
+            .set_message(format!("a cluster of {} disks", with_separators(size)));
         cluster::measure(run, &dir.join(format!("cluster-{size}")), size as u32)
     })?;
 
     let default_model = model::ModelArguments::with_defaults()?;
     let in_model = measure_each_size(MODEL_NODES, |size| {
         run.check()?;
-        run.bar.set_message(format!("modelling a disk rebuild with {} nodes", with_separators(size)));
+        run.bar.set_message(format!(
+            "modelling a disk rebuild with {} nodes",
+            with_separators(size)
+        ));
         let hours = default_model.rebuild_hours(size as u32);
-        Ok(vec![Measurement::new("a lost disk is rebuilt after: h", Growth::Constant, hours)])
+        Ok(vec![Measurement::new(
+            "a lost disk is rebuilt after: h",
+            Growth::Constant,
+            hours,
+        )])
     })?;
     Ok(vec![
         ScalingTable::new("objects in an index group", objects, in_index),
@@ -178,7 +219,9 @@ fn measure_each_size(
 /// Returns the median of `times` in seconds.
 fn median(times: &mut [Duration]) -> f64 {
     times.sort_unstable();
-    times.get(times.len() / 2).map_or(0.0, Duration::as_secs_f64)
+    times
+        .get(times.len() / 2)
+        .map_or(0.0, Duration::as_secs_f64)
 }
 
 #[cfg(test)]
@@ -188,7 +231,10 @@ mod tests {
     #[test]
     fn small_cluster_benchmark_runs() {
         let (dir, stop) = (tempfile::tempdir().unwrap(), AtomicBool::new(false));
-        let run = ScaleRun { stop: &stop, bar: ProgressBar::hidden() };
+        let run = ScaleRun {
+            stop: &stop,
+            bar: ProgressBar::hidden(),
+        };
         let metrics = cluster::measure(&run, &dir.path().join("cluster"), 24).unwrap();
         assert!(metrics.len() > 10, "{metrics:?}");
         stop.store(true, Ordering::Relaxed);

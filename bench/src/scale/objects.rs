@@ -1,6 +1,7 @@
 //! Fills an index group with synthetic objects, using the same commands as gateways.
 //!
-//! At every size, keys are spread evenly over all prefixes, as if many clients wrote to one bucket. Ten objects share a stripe.
+//! At every size, keys are spread evenly over all prefixes, as if many clients wrote to one bucket.
+//! Ten objects share a stripe.
 
 use super::ScaleRun;
 use super::growth::{Growth, Measurement, with_separators};
@@ -15,8 +16,8 @@ use tenfour_metadata_client::api::{Envelope, Fence, IndexCommand, Precondition, 
 use tenfour_report::units::ByteSize;
 use tenfour_types::limits::{KEY_SLOTS, TOTAL_SHARDS};
 use tenfour_types::{
-    Body, BucketId, CommandId, ConfigVersion, Digest, ETag, Epoch, Extent, GroupId, Headers, LeaseId,
-    Manifest, ObjectKey, StripeId, StripeRow,
+    Body, BucketId, CommandId, ConfigVersion, Digest, ETag, Epoch, Extent, GroupId, Headers,
+    LeaseId, Manifest, ObjectKey, StripeId, StripeRow,
 };
 
 pub(super) const BUCKET: BucketId = BucketId(1);
@@ -25,7 +26,8 @@ pub(super) const PLACEMENT_GROUPS: u64 = 64;
 pub(super) const PER_STRIPE: u64 = 10;
 const LEASE: LeaseId = LeaseId(1);
 const OBJECT_BYTES: u32 = 100 << 10;
-/// Step between consecutive keys on a ring of 2³² positions. The golden ratio keeps keys distinct and evenly spread at any count.
+/// Step between consecutive keys on a ring of 2³² positions. The golden ratio keeps keys distinct
+/// and evenly spread at any count.
 const GOLDEN: u32 = 0x9e37_79b1;
 /// Number of commands applied together. The group's cached replies are dropped after each batch.
 const BATCH_SIZE: u64 = 4096;
@@ -54,10 +56,14 @@ pub(super) fn key(number: u64) -> Result<ObjectKey> {
 
 /// Fails before anything is written if the objects would not fit on the disk.
 pub(super) fn check_free_space(dir: &Path, objects: u64) -> Result<()> {
-    let (free, needed) = (free_bytes(dir)?, objects * DISK_BYTES_PER_OBJECT + FREE_BYTES_MIN);
+    let (free, needed) = (
+        free_bytes(dir)?,
+        objects * DISK_BYTES_PER_OBJECT + FREE_BYTES_MIN,
+    );
     if free < needed {
         bail!(
-            "{} has {} free, but {} objects need about {}; lower --objects, or use --data for a directory on another disk",
+            "{} has {} free, but {} objects need about {}; lower --objects, or use --data for a \
+             directory on another disk",
             dir.display(),
             ByteSize(free),
             with_separators(objects),
@@ -74,7 +80,12 @@ fn free_bytes(dir: &Path) -> Result<u64> {
 }
 
 /// Stores objects `from..to` and measures their cost, then measures reads over all stored objects.
-pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, from: u64, to: u64) -> Result<Vec<Measurement>> {
+pub(super) fn measure(
+    run: &ScaleRun<'_>,
+    dir: &Path,
+    from: u64,
+    to: u64,
+) -> Result<Vec<Measurement>> {
     let pid = std::process::id();
     let (started_cpu, mut elapsed) = (cpu_seconds(pid)?, Duration::ZERO);
     let mut group = IndexGroup::open(dir)?;
@@ -83,7 +94,11 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, from: u64, to: u64) -> Res
     }
     for first in (from..to).step_by(BATCH_SIZE as usize) {
         run.check()?;
-        ensure!(free_bytes(dir)? > FREE_BYTES_MIN, "the disk of {} is nearly full", dir.display());
+        ensure!(
+            free_bytes(dir)? > FREE_BYTES_MIN,
+            "the disk of {} is nearly full",
+            dir.display()
+        );
         let next = to.min(first + BATCH_SIZE);
         elapsed += store(&mut group, first, next)?;
         run.bar.inc(next - first);
@@ -92,9 +107,21 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, from: u64, to: u64) -> Res
     drop(group);
     let (stored, cpu) = ((to - from) as f64, cpu_seconds(pid)? - started_cpu);
     let mut metrics = vec![
-        Measurement::new("PUT: µs", Growth::Constant, elapsed.as_secs_f64() * 1e6 / stored),
-        Measurement::new("PUT: CPU µs, with all that follows", Growth::Constant, cpu * 1e6 / stored),
-        Measurement::new("disk: bytes an object", Growth::Constant, disk_bytes(dir)? as f64 / to as f64),
+        Measurement::new(
+            "PUT: µs",
+            Growth::Constant,
+            elapsed.as_secs_f64() * 1e6 / stored,
+        ),
+        Measurement::new(
+            "PUT: CPU µs, with all that follows",
+            Growth::Constant,
+            cpu * 1e6 / stored,
+        ),
+        Measurement::new(
+            "disk: bytes an object",
+            Growth::Constant,
+            disk_bytes(dir)? as f64 / to as f64,
+        ),
     ];
     metrics.extend(measure_reads_in_child(run, dir, to)?);
     Ok(metrics)
@@ -105,8 +132,14 @@ fn initial_commands() -> Vec<Envelope<IndexCommand>> {
     let slots = Fence::Slots(vec![INDEX_GROUP; usize::from(KEY_SLOTS)]);
     let limit = u32::MAX;
     let commands = [
-        IndexCommand::Fence { number: 1, fence: slots },
-        IndexCommand::Fence { number: 2, fence: Fence::LeaseGranted(LEASE) },
+        IndexCommand::Fence {
+            number: 1,
+            fence: slots,
+        },
+        IndexCommand::Fence {
+            number: 2,
+            fence: Fence::LeaseGranted(LEASE),
+        },
         // Count versions, then uploads.
         IndexCommand::CountUsage { limit },
         IndexCommand::CountUsage { limit },
@@ -116,23 +149,45 @@ fn initial_commands() -> Vec<Envelope<IndexCommand>> {
 }
 
 fn internal(command: IndexCommand) -> Envelope<IndexCommand> {
-    Envelope { id: CommandId { lease: LeaseId(0), sequence: 0 }, config: ConfigVersion(0), command }
+    Envelope {
+        id: CommandId {
+            lease: LeaseId(0),
+            sequence: 0,
+        },
+        config: ConfigVersion(0),
+        command,
+    }
 }
 
-/// Stores objects `from..to`, then advances the watermark as a gateway does, so that the group drops its cached replies.
+/// Stores objects `from..to`, then advances the watermark as a gateway does, so that the group
+/// drops its cached replies.
 pub(super) fn store(group: &mut IndexGroup, from: u64, to: u64) -> Result<Duration> {
     let commands = (from..to).map(put).collect::<Result<Vec<_>>>()?;
-    let watermark =
-        Watermark { commands_below: to + 1, stripes_below: to / PER_STRIPE, reads_below: u64::MAX };
+    let watermark = Watermark {
+        commands_below: to + 1,
+        stripes_below: to / PER_STRIPE,
+        reads_below: u64::MAX,
+    };
     let elapsed = group.apply(&commands)?;
-    Ok(elapsed + group.apply(&[internal(IndexCommand::Watermark { lease: LEASE, watermark })])?)
+    Ok(elapsed
+        + group.apply(&[internal(IndexCommand::Watermark {
+            lease: LEASE,
+            watermark,
+        })])?)
 }
 
 /// Builds the PUT command for a small object that shares a stripe with its neighbours.
 fn put(number: u64) -> Result<Envelope<IndexCommand>> {
-    let id = CommandId { lease: LEASE, sequence: number + 1 };
+    let id = CommandId {
+        lease: LEASE,
+        sequence: number + 1,
+    };
     let counter = number / PER_STRIPE;
-    let stripe = StripeId { meta_group: INDEX_GROUP, lease: LEASE, counter };
+    let stripe = StripeId {
+        meta_group: INDEX_GROUP,
+        lease: LEASE,
+        counter,
+    };
     let offset = (number % PER_STRIPE) as u32 * OBJECT_BYTES;
     let row = StripeRow {
         id: stripe,
@@ -140,21 +195,40 @@ fn put(number: u64) -> Result<Envelope<IndexCommand>> {
         epoch: Epoch(0),
         data_bytes: PER_STRIPE as u32 * OBJECT_BYTES,
         live_bytes: 0,
-        digests: std::array::from_fn(|shard| Digest(noise(counter * TOTAL_SHARDS as u64 + shard as u64))),
+        digests: std::array::from_fn(|shard| {
+            Digest(noise(counter * TOTAL_SHARDS as u64 + shard as u64))
+        }),
         overrides: Vec::new(),
     };
     let manifest = Manifest {
         version: id,
         size: OBJECT_BYTES.into(),
-        etag: ETag { md5: noise(!number), parts: None },
+        etag: ETag {
+            md5: noise(!number),
+            parts: None,
+        },
         modified_ms: 1_800_000_000_000 + number,
         checksums: Vec::new(),
         headers: Headers(vec![("content-type".to_owned(), "image/jpeg".to_owned())]),
-        body: Body::Extents(vec![Extent { stripe, offset, bytes: OBJECT_BYTES }]),
+        body: Body::Extents(vec![Extent {
+            stripe,
+            offset,
+            bytes: OBJECT_BYTES,
+        }]),
     };
     let (key, precondition) = (key(number)?, Precondition::None);
-    let command = IndexCommand::PutObject { bucket: BUCKET, key, precondition, manifest, stripes: vec![row] };
-    Ok(Envelope { id, config: ConfigVersion(0), command })
+    let command = IndexCommand::PutObject {
+        bucket: BUCKET,
+        key,
+        precondition,
+        manifest,
+        stripes: vec![row],
+    };
+    Ok(Envelope {
+        id,
+        config: ConfigVersion(0),
+        command,
+    })
 }
 
 /// Returns deterministic, incompressible bytes that stand in for a digest.
@@ -190,22 +264,41 @@ fn disk_bytes(dir: &Path) -> Result<u64> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let metadata = entry.metadata()?;
-        bytes += if metadata.is_dir() { disk_bytes(&entry.path())? } else { metadata.blocks() * 512 };
+        bytes += if metadata.is_dir() {
+            disk_bytes(&entry.path())?
+        } else {
+            metadata.blocks() * 512
+        };
     }
     Ok(bytes)
 }
 
-/// Measures reads in a child process, so that caches start cold and memory use is that of a replica with this many objects.
-fn measure_reads_in_child(run: &ScaleRun<'_>, dir: &Path, objects: u64) -> Result<Vec<Measurement>> {
+/// Measures reads in a child process, so that caches start cold and memory use is that of a replica
+/// with this many objects.
+fn measure_reads_in_child(
+    run: &ScaleRun<'_>,
+    dir: &Path,
+    objects: u64,
+) -> Result<Vec<Measurement>> {
     let output = Command::new(std::env::current_exe()?)
-        .args(["bench", "scale-reader", "--objects", &objects.to_string(), "--folder"])
+        .args([
+            "bench",
+            "scale-reader",
+            "--objects",
+            &objects.to_string(),
+            "--folder",
+        ])
         .arg(dir)
         .stdin(Stdio::null())
         .stderr(Stdio::inherit())
         .output()
         .context("failed to start the reader process")?;
     run.check()?;
-    ensure!(output.status.success(), "the reader process failed: {}", output.status);
+    ensure!(
+        output.status.success(),
+        "the reader process failed: {}",
+        output.status
+    );
     serde_json::from_slice(&output.stdout).context("failed to parse the reader process's output")
 }
 
@@ -217,7 +310,9 @@ mod tests {
 
     #[test]
     fn keys_are_unique_and_evenly_spread() {
-        let keys: BTreeSet<String> = (0..20_000).map(|number| key_at(key_position(number))).collect();
+        let keys: BTreeSet<String> = (0..20_000)
+            .map(|number| key_at(key_position(number)))
+            .collect();
         assert_eq!(keys.len(), 20_000);
         let first_half = keys.range(..key_at(1 << 31)).count();
         assert!((9_990..10_010).contains(&first_half), "{first_half}");
@@ -239,7 +334,12 @@ mod tests {
 
     #[test]
     fn insufficient_free_space_is_rejected() {
-        let error = check_free_space(Path::new("/"), 1 << 50).unwrap_err().to_string();
-        assert!(error.contains("--objects") && error.contains("--data"), "{error}");
+        let error = check_free_space(Path::new("/"), 1 << 50)
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("--objects") && error.contains("--data"),
+            "{error}"
+        );
     }
 }

@@ -1,6 +1,7 @@
 //! Measures the reads that clients, repair, lifecycle scans and backups make in an index group.
 //!
-//! The queries are the same that gateways and nodes send. The rows that the state machine visits are counted, which distinguishes a seek from a scan regardless of the machine's speed.
+//! The queries are the same that gateways and nodes send. The rows that the state machine visits
+//! are counted, which distinguishes a seek from a scan regardless of the machine's speed.
 
 use super::growth::{Growth, Measurement, with_separators};
 use super::objects::{BUCKET, PER_STRIPE, PLACEMENT_GROUPS, key, key_at};
@@ -16,18 +17,21 @@ use tenfour_types::limits::LIST_KEYS_MAX;
 
 /// Number of times that opening the tables is timed.
 const OPEN_REPEATS: usize = 3;
-/// Number of objects looked up, each once. Small enough that few are adjacent, even at the smallest size.
+/// Number of objects looked up, each once. Small enough that few are adjacent, even at the smallest
+/// size.
 const LOOKUPS: u64 = 500;
 /// Number of pages read per kind of listing.
 const PAGES: u32 = 25;
-/// Expected number of keys after the start of the last page, with a margin so that the page is always full.
+/// Expected number of keys after the start of the last page, with a margin so that the page is
+/// always full.
 const LAST_KEYS: u64 = LIST_KEYS_MAX as u64 + 50;
 
 /// Rows read per stripe of a placement group: its index entry and the stripe row.
 const ROWS_PER_STRIPE: u64 = 2;
 /// Extra rows read per page: the index's completeness state, and the row that ends the scan.
 const ROWS_PER_PAGE: u64 = 4;
-/// Minimum time to read a row from a table on disk. A small group's stripes may still be in memory, where a lookup takes a tenth of this.
+/// Minimum time to read a row from a table on disk. A small group's stripes may still be in memory,
+/// where a lookup takes a tenth of this.
 const ROW_MICROS: f64 = 20.0;
 
 /// Options of the reader process.
@@ -43,7 +47,10 @@ pub struct ReaderArguments {
 
 /// Runs the measurements, and prints them as JSON for the parent process.
 pub fn run_reader(arguments: &ReaderArguments) -> Result<()> {
-    println!("{}", serde_json::to_string(&measure(&arguments.folder, arguments.objects)?)?);
+    println!(
+        "{}",
+        serde_json::to_string(&measure(&arguments.folder, arguments.objects)?)?
+    );
     Ok(())
 }
 
@@ -67,15 +74,31 @@ impl QueryTotals {
     /// Returns the time, rows and bytes, each divided by `parts`.
     fn metrics(&self, what: &str, parts: f64, [time, counts]: [Growth; 2]) -> [Measurement; 3] {
         [
-            Measurement::new(format!("{what}: µs"), time, self.elapsed.as_secs_f64() * 1e6 / parts),
-            Measurement::new(format!("{what}: rows read"), counts, self.rows as f64 / parts),
-            Measurement::new(format!("{what}: bytes sent"), counts, self.bytes as f64 / parts),
+            Measurement::new(
+                format!("{what}: µs"),
+                time,
+                self.elapsed.as_secs_f64() * 1e6 / parts,
+            ),
+            Measurement::new(
+                format!("{what}: rows read"),
+                counts,
+                self.rows as f64 / parts,
+            ),
+            Measurement::new(
+                format!("{what}: bytes sent"),
+                counts,
+                self.bytes as f64 / parts,
+            ),
         ]
     }
 
     /// Returns the cost per query, which must stay constant.
     fn constant(&self, what: &str) -> [Measurement; 3] {
-        self.metrics(what, f64::from(self.queries), [Growth::Constant, Growth::Fixed])
+        self.metrics(
+            what,
+            f64::from(self.queries),
+            [Growth::Constant, Growth::Fixed],
+        )
     }
 }
 
@@ -88,28 +111,52 @@ pub(super) fn measure(dir: &Path, objects: u64) -> Result<Vec<Measurement>> {
         opened = Some(IndexGroup::open(dir)?);
         open_times.push(started.elapsed());
     }
-    let Some(group) = opened else { bail!("the tables were not opened") };
+    let Some(group) = opened else {
+        bail!("the tables were not opened")
+    };
     let open_time = super::median(&mut open_times);
-    let mut metrics = vec![Measurement::new("opening the tables: ms", Growth::Proportional, open_time * 1e3)];
+    let mut metrics = vec![Measurement::new(
+        "opening the tables: ms",
+        Growth::Proportional,
+        open_time * 1e3,
+    )];
 
     metrics.extend(lookups(&group, objects)?.constant("GET"));
     let last = (u128::from(LAST_KEYS) << 32) / u128::from(objects);
-    let pages = [("first", None), ("middle", Some(1 << 31)), ("last", Some(u32::MAX - last as u32))];
+    let pages = [
+        ("first", None),
+        ("middle", Some(1 << 31)),
+        ("last", Some(u32::MAX - last as u32)),
+    ];
     for (position, after) in pages {
-        metrics.extend(pages_of_keys(&group, after, None)?.constant(&format!("LIST, {position} page")));
+        metrics.extend(
+            pages_of_keys(&group, after, None)?.constant(&format!("LIST, {position} page")),
+        );
     }
     metrics.extend(pages_of_keys(&group, None, Some("/"))?.constant("LIST, a page of folders"));
     metrics.extend(lifecycle(&group)?);
     metrics.extend(stripes(&group, objects)?);
 
     let backup = group.back_up()?;
-    ensure!(backup.rows > objects, "the snapshot has only {} rows", with_separators(backup.rows));
+    ensure!(
+        backup.rows > objects,
+        "the snapshot has only {} rows",
+        with_separators(backup.rows)
+    );
     metrics.extend([
-        Measurement::new("a backup: s", Growth::Proportional, backup.elapsed.as_secs_f64()),
+        Measurement::new(
+            "a backup: s",
+            Growth::Proportional,
+            backup.elapsed.as_secs_f64(),
+        ),
         Measurement::new("a backup: MB", Growth::Counted, backup.bytes as f64 / 1e6),
     ]);
     let peak = peak_kib(std::process::id()).unwrap_or(0) as f64 / 1024.0;
-    metrics.push(Measurement::new("memory of the process: MiB", Growth::Constant, peak));
+    metrics.push(Measurement::new(
+        "memory of the process: MiB",
+        Growth::Constant,
+        peak,
+    ));
     Ok(metrics)
 }
 
@@ -118,7 +165,11 @@ fn lookups(group: &IndexGroup, objects: u64) -> Result<QueryTotals> {
     let mut sum = QueryTotals::default();
     for at in 0..LOOKUPS {
         let (key, range) = (key(at * objects / LOOKUPS)?, Some((0, u64::MAX)));
-        let reply = group.query(&IndexQuery::Object { bucket: BUCKET, key, range })?;
+        let reply = group.query(&IndexQuery::Object {
+            bucket: BUCKET,
+            key,
+            range,
+        })?;
         let exists = matches!(&reply.response, IndexResponse::Object(Some(view)) if view.segments.len() == 1);
         ensure!(exists, "a stored object was not found");
         sum.add(&reply);
@@ -126,7 +177,11 @@ fn lookups(group: &IndexGroup, objects: u64) -> Result<QueryTotals> {
     Ok(sum)
 }
 
-fn pages_of_keys(group: &IndexGroup, after: Option<u32>, delimiter: Option<&str>) -> Result<QueryTotals> {
+fn pages_of_keys(
+    group: &IndexGroup,
+    after: Option<u32>,
+    delimiter: Option<&str>,
+) -> Result<QueryTotals> {
     let mut sum = QueryTotals::default();
     for _ in 0..PAGES {
         let request = ListRequest {
@@ -137,14 +192,21 @@ fn pages_of_keys(group: &IndexGroup, after: Option<u32>, delimiter: Option<&str>
             limit: LIST_KEYS_MAX as u32,
         };
         let reply = group.query(&IndexQuery::List(request))?;
-        let IndexResponse::List(page) = &reply.response else { bail!("unexpected response to a list query") };
-        ensure!(page.entries.len() == LIST_KEYS_MAX, "unexpected page size: {} keys", page.entries.len());
+        let IndexResponse::List(page) = &reply.response else {
+            bail!("unexpected response to a list query")
+        };
+        ensure!(
+            page.entries.len() == LIST_KEYS_MAX,
+            "unexpected page size: {} keys",
+            page.entries.len()
+        );
         sum.add(&reply);
     }
     Ok(sum)
 }
 
-/// Reads pages as a lifecycle scan does, starting across the whole key range. A scan visits each version once, so the cost per version is reported.
+/// Reads pages as a lifecycle scan does, starting across the whole key range. A scan visits each
+/// version once, so the cost per version is reported.
 fn lifecycle(group: &IndexGroup) -> Result<[Measurement; 3]> {
     let (mut sum, mut versions) = (QueryTotals::default(), 0);
     for at in 0..PAGES {
@@ -164,15 +226,24 @@ fn lifecycle(group: &IndexGroup) -> Result<[Measurement; 3]> {
         sum.add(&reply);
     }
     ensure!(versions > 0, "no versions were listed");
-    Ok(sum.metrics("lifecycle, a version", versions as f64, [Growth::Constant, Growth::Fixed]))
+    Ok(sum.metrics(
+        "lifecycle, a version",
+        versions as f64,
+        [Growth::Constant, Growth::Fixed],
+    ))
 }
 
-/// Reads the stripes of one placement group, as repair does. Their number grows tenfold with each size, so the cost per stripe is reported.
+/// Reads the stripes of one placement group, as repair does. Their number grows tenfold with each
+/// size, so the cost per stripe is reported.
 fn stripes(group: &IndexGroup, objects: u64) -> Result<[Measurement; 3]> {
     let (mut sum, mut after, mut stripes) = (QueryTotals::default(), None, 0);
     loop {
         let selectors = vec![StripeSelector::Group(GroupId(0))];
-        let reply = group.query(&IndexQuery::StripesAt { selectors, after, limit: STRIPES_MAX as u32 })?;
+        let reply = group.query(&IndexQuery::StripesAt {
+            selectors,
+            after,
+            limit: STRIPES_MAX as u32,
+        })?;
         let IndexResponse::StripesAt(Some(page)) = &reply.response else {
             bail!("the stripe index is not complete")
         };
@@ -184,8 +255,12 @@ fn stripes(group: &IndexGroup, objects: u64) -> Result<[Measurement; 3]> {
         }
     }
     let expected = objects.div_ceil(PER_STRIPE).div_ceil(PLACEMENT_GROUPS);
-    ensure!(stripes == expected, "found {stripes} stripes in a placement group; expected {expected}");
-    // A full scan also reads a constant number of rows per stripe found, so the growth check alone would miss it.
+    ensure!(
+        stripes == expected,
+        "found {stripes} stripes in a placement group; expected {expected}"
+    );
+    // A full scan also reads a constant number of rows per stripe found, so the growth check alone
+    // would miss it.
     let max_rows = stripes * ROWS_PER_STRIPE + u64::from(sum.queries) * ROWS_PER_PAGE;
     ensure!(
         sum.rows <= max_rows,
@@ -193,6 +268,10 @@ fn stripes(group: &IndexGroup, objects: u64) -> Result<[Measurement; 3]> {
         sum.rows
     );
     let growths = [Growth::Constant, Growth::Fixed];
-    let [time, rows, bytes] = sum.metrics("repair, a stripe of a placement group", stripes as f64, growths);
+    let [time, rows, bytes] = sum.metrics(
+        "repair, a stripe of a placement group",
+        stripes as f64,
+        growths,
+    );
     Ok([time.with_floor(ROW_MICROS), rows, bytes])
 }

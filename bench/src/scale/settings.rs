@@ -1,6 +1,8 @@
-//! Measures the cost of a change, a request, a gateway start and a backup as the number of users and buckets grows.
+//! Measures the cost of a change, a request, a gateway start and a backup as the number of users
+//! and buckets grows.
 //!
-//! A real replica runs in this process, together with a gateway's metadata client and caches. Times are the CPU time of both together.
+//! A real replica runs in this process, together with a gateway's metadata client and caches. Times
+//! are the CPU time of both together.
 
 use super::ScaleRun;
 use super::growth::{Growth, Measurement};
@@ -37,41 +39,64 @@ const ACTIVE_USERS: u64 = 20;
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 const START_POLL: Duration = Duration::from_millis(50);
 
-/// Measures a cluster with `users` users. Blocks, so it must run on a blocking thread of a Tokio runtime.
+/// Measures a cluster with `users` users. Blocks, so it must run on a blocking thread of a Tokio
+/// runtime.
 pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, users: u64) -> Result<Vec<Measurement>> {
     let runtime = tokio::runtime::Handle::current();
     let listen: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
     let (key, peers) = (ClusterKey::generate(), BTreeMap::from([(1, listen)]));
     let client = MetadataConfig::new(CLUSTER, key.clone(), vec![listen]);
-    let mut replica = MetadataServerConfig::new(1, CLUSTER, key, peers, listen, dir.join("replica"));
+    let mut replica =
+        MetadataServerConfig::new(1, CLUSTER, key, peers, listen, dir.join("replica"));
     replica.index_groups = 1;
-    let root_user = Some(User { root: true, ..credential(users) });
-    let first = MetadataServerConfig { bootstrap: true, root_user, ..replica.clone() };
+    let root_user = Some(User {
+        root: true,
+        ..credential(users)
+    });
+    let first = MetadataServerConfig {
+        bootstrap: true,
+        root_user,
+        ..replica.clone()
+    };
     std::fs::create_dir_all(dir)?;
     runtime.block_on(with_replica(first, &client, async |_| Ok(())))?;
     fill(run, &replica.dir, users)?;
 
-    let (mut metrics, backup) = runtime.block_on(with_replica(replica.clone(), &client, async |_| {
-        let started = cpu_time();
-        let metadata = Metadata::connect(client.clone()).await?;
-        ensure!(may_read(&metadata.config(), 0)?, "a user cannot read its own bucket");
-        let start = proportional("a gateway starts", started);
-        let mut metrics = vec![
-            per_change("a user's policy changes", &metadata, users, change_user).await?,
-            per_change("a bucket's policy changes", &metadata, users, change_bucket).await?,
-            requests(&metadata.config(), users)?,
-            start,
-        ];
-        run.check()?;
-        let started = cpu_time();
-        let backup = back_up(&metadata).await?;
-        metrics.push(proportional("a backup is read", started));
-        let bytes: u64 = backup.0.parts.iter().map(|part| part.bytes).sum();
-        metrics.push(Measurement::new("the backup: MB", Growth::Counted, bytes as f64 / 1e6));
-        Ok((metrics, backup))
-    }))?;
+    let (mut metrics, backup) =
+        runtime.block_on(with_replica(replica.clone(), &client, async |_| {
+            let started = cpu_time();
+            let metadata = Metadata::connect(client.clone()).await?;
+            ensure!(
+                may_read(&metadata.config(), 0)?,
+                "a user cannot read its own bucket"
+            );
+            let start = proportional("a gateway starts", started);
+            let mut metrics = vec![
+                per_change("a user's policy changes", &metadata, users, change_user).await?,
+                per_change("a bucket's policy changes", &metadata, users, change_bucket).await?,
+                requests(&metadata.config(), users)?,
+                start,
+            ];
+            run.check()?;
+            let started = cpu_time();
+            let backup = back_up(&metadata).await?;
+            metrics.push(proportional("a backup is read", started));
+            let bytes: u64 = backup.0.parts.iter().map(|part| part.bytes).sum();
+            metrics.push(Measurement::new(
+                "the backup: MB",
+                Growth::Counted,
+                bytes as f64 / 1e6,
+            ));
+            Ok((metrics, backup))
+        }))?;
 
-    let (started, restored) = (cpu_time(), MetadataServerConfig { dir: dir.join("restored"), ..replica });
+    let (started, restored) = (
+        cpu_time(),
+        MetadataServerConfig {
+            dir: dir.join("restored"),
+            ..replica
+        },
+    );
     restore_to(&restored, backup)?;
     runtime.block_on(with_replica(restored, &client, async |metadata| {
         let config = metadata.config();
@@ -96,7 +121,11 @@ fn read_clock(clock: ClockId) -> Duration {
 }
 
 fn proportional(label: &str, started: Duration) -> Measurement {
-    Measurement::new(format!("{label}: ms"), Growth::Proportional, (cpu_time() - started).as_secs_f64() * 1e3)
+    Measurement::new(
+        format!("{label}: ms"),
+        Growth::Proportional,
+        (cpu_time() - started).as_secs_f64() * 1e3,
+    )
 }
 
 /// Runs a replica while `work` runs.
@@ -122,49 +151,89 @@ async fn with_replica<T>(
 
 fn credential(user: u64) -> User {
     let (access_key, display_name) = (format!("AKIA{user:016}"), format!("user-{user}"));
-    User { access_key, secret_key: SECRET.to_owned(), display_name, enabled: true, root: false }
+    User {
+        access_key,
+        secret_key: SECRET.to_owned(),
+        display_name,
+        enabled: true,
+        root: false,
+    }
 }
 
 fn bucket_name(user: u64, number: u64) -> Result<BucketName> {
     Ok(BucketName::new(&format!("bucket-{number}-of-user-{user}"))?)
 }
 
-/// Returns a policy for a user's first bucket. `principal` is either empty, or the `Principal` element followed by a comma.
+/// Returns a policy for a user's first bucket. `principal` is either empty, or the `Principal`
+/// element followed by a comma.
 fn policy(user: u64, is_denied: bool, principal: &str) -> Result<String> {
-    let (action, bucket) =
-        (if is_denied { "s3:GetObject" } else { "s3:DeleteObject" }, bucket_name(user, 0)?);
-    let statement =
-        format!(r#"{principal}"Effect":"Deny","Action":"{action}","Resource":"arn:aws:s3:::{bucket}/*""#);
-    Ok(format!(r#"{{"Version":"2012-10-17","Statement":[{{{statement}}}]}}"#))
+    let (action, bucket) = (
+        if is_denied {
+            "s3:GetObject"
+        } else {
+            "s3:DeleteObject"
+        },
+        bucket_name(user, 0)?,
+    );
+    let statement = format!(
+        r#"{principal}"Effect":"Deny","Action":"{action}","Resource":"arn:aws:s3:::{bucket}/*""#
+    );
+    Ok(format!(
+        r#"{{"Version":"2012-10-17","Statement":[{{{statement}}}]}}"#
+    ))
 }
 
 fn bucket_policy(user: u64, is_denied: bool) -> Result<String> {
     policy(user, is_denied, r#""Principal":"*","#)
 }
 
-/// Creates the users and buckets, each with a policy, directly in the tables of a stopped replica. Through Raft, every bucket would wait for a flush.
+/// Creates the users and buckets, each with a policy, directly in the tables of a stopped replica.
+/// Through Raft, every bucket would wait for a flush.
 fn fill(run: &ScaleRun<'_>, replica: &Path, users: u64) -> Result<()> {
     let (mut cluster, mut index) = (ClusterGroup::open(replica)?, IndexGroup::open(replica)?);
     for (revision, first) in (0..).zip((0..users).step_by(USERS_PER_BATCH as usize)) {
         run.check()?;
-        let (mut change, mut buckets) =
-            (IdentityChange { revision, ..IdentityChange::default() }, Vec::new());
+        let (mut change, mut buckets) = (
+            IdentityChange {
+                revision,
+                ..IdentityChange::default()
+            },
+            Vec::new(),
+        );
         for number in first..users.min(first + USERS_PER_BATCH) {
             let key = credential(number);
-            let entity =
-                Entity { name: key.display_name.clone(), id: key.access_key.clone(), ..Entity::default() };
-            let (keys, owner) = ([(key.access_key.clone(), 1)].into(), Some(key.access_key.clone()));
-            let mut user = directory::User { entity, keys, owner, ..directory::User::default() };
-            user.rights.inline.insert(POLICY.to_owned(), policy(number, false, "")?);
+            let entity = Entity {
+                name: key.display_name.clone(),
+                id: key.access_key.clone(),
+                ..Entity::default()
+            };
+            let (keys, owner) = (
+                [(key.access_key.clone(), 1)].into(),
+                Some(key.access_key.clone()),
+            );
+            let mut user = directory::User {
+                entity,
+                keys,
+                owner,
+                ..directory::User::default()
+            };
+            user.rights
+                .inline
+                .insert(POLICY.to_owned(), policy(number, false, "")?);
             let name = directory::key::<directory::User>(&key.display_name);
-            change.documents.push((name, Some(serde_json::to_string(&user)?)));
+            change
+                .documents
+                .push((name, Some(serde_json::to_string(&user)?)));
             for bucket in 0..BUCKETS_PER_USER {
                 let documents = [(POLICY.to_owned(), bucket_policy(number, false)?)].into();
                 buckets.push(ClusterCommand::CreateBucketWithSettings {
                     name: bucket_name(number, bucket)?,
                     owner: key.access_key.clone(),
                     created_ms: 1_800_000_000_000,
-                    settings: BucketSettings { documents, ..BucketSettings::default() },
+                    settings: BucketSettings {
+                        documents,
+                        ..BucketSettings::default()
+                    },
                 });
             }
             change.put_users.push(key);
@@ -179,27 +248,42 @@ fn fill(run: &ScaleRun<'_>, replica: &Path, users: u64) -> Result<()> {
 
 /// Authorizes a GET as a gateway does.
 fn may_read(config: &Config, user: u64) -> Result<bool> {
-    let access =
-        Requester::new(&credential(user).access_key, SECRET).access_request(bucket_name(user, 0)?, None);
-    Ok(access.for_actions(&["s3:GetObject"], Some("key")).check(config).is_ok())
+    let access = Requester::new(&credential(user).access_key, SECRET)
+        .access_request(bucket_name(user, 0)?, None);
+    Ok(access
+        .for_actions(&["s3:GetObject"], Some("key"))
+        .check(config)
+        .is_ok())
 }
 
 fn change_user(config: &Config, user: u64, is_denied: bool) -> Result<ClusterCommand> {
     let (name, text) = (credential(user).display_name, policy(user, is_denied, "")?);
-    let documents = directory(config).put_inline(PolicyHolder::User(&name), POLICY, &text)?.documents;
-    let change =
-        IdentityChange { revision: config.identities.revision, documents, ..IdentityChange::default() };
+    let documents = directory(config)
+        .put_inline(PolicyHolder::User(&name), POLICY, &text)?
+        .documents;
+    let change = IdentityChange {
+        revision: config.identities.revision,
+        documents,
+        ..IdentityChange::default()
+    };
     Ok(ClusterCommand::ChangeIdentities { change })
 }
 
 fn change_bucket(config: &Config, user: u64, is_denied: bool) -> Result<ClusterCommand> {
-    let bucket = config.buckets.get(&bucket_name(user, 0)?).context("a bucket is missing")?.id;
-    let change =
-        BucketChange::Document { name: POLICY.to_owned(), text: Some(bucket_policy(user, is_denied)?) };
+    let bucket = config
+        .buckets
+        .get(&bucket_name(user, 0)?)
+        .context("a bucket is missing")?
+        .id;
+    let change = BucketChange::Document {
+        name: POLICY.to_owned(),
+        text: Some(bucket_policy(user, is_denied)?),
+    };
     Ok(ClusterCommand::ChangeBucket { bucket, change })
 }
 
-/// Alternately denies and allows users' GETs. Each change is timed from building the command to the first request that it affects.
+/// Alternately denies and allows users' GETs. Each change is timed from building the command to the
+/// first request that it affects.
 async fn per_change(
     label: &str,
     metadata: &Metadata,
@@ -214,20 +298,35 @@ async fn per_change(
         let (user, is_denied) = (number / 2 * users / CHANGES, number % 2 == 0);
         let change = command(&metadata.config(), user, is_denied)?;
         metadata.cluster(change).await??;
-        ensure!(may_read(&*metadata.refresh_config().await?, user)? != is_denied, "a change had no effect");
+        ensure!(
+            may_read(&*metadata.refresh_config().await?, user)? != is_denied,
+            "a change had no effect"
+        );
     }
     let milliseconds = (cpu_time() - started).as_secs_f64() * 1e3 / CHANGES as f64;
-    Ok(Measurement::new(format!("{label}: ms"), Growth::Flat, milliseconds))
+    Ok(Measurement::new(
+        format!("{label}: ms"),
+        Growth::Flat,
+        milliseconds,
+    ))
 }
 
 /// Measures authorization, the only part of a GET that reads users and buckets.
 fn requests(config: &Config, users: u64) -> Result<Measurement> {
     let started = read_clock(ClockId::ThreadCPUTime);
     for number in 0..REQUESTS {
-        ensure!(may_read(config, number % ACTIVE_USERS * users / ACTIVE_USERS)?, "a GET was denied");
+        ensure!(
+            may_read(config, number % ACTIVE_USERS * users / ACTIVE_USERS)?,
+            "a GET was denied"
+        );
     }
-    let microseconds = (read_clock(ClockId::ThreadCPUTime) - started).as_secs_f64() * 1e6 / REQUESTS as f64;
-    Ok(Measurement::new("a GET is authorized: µs", Growth::Constant, microseconds))
+    let microseconds =
+        (read_clock(ClockId::ThreadCPUTime) - started).as_secs_f64() * 1e6 / REQUESTS as f64;
+    Ok(Measurement::new(
+        "a GET is authorized: µs",
+        Growth::Constant,
+        microseconds,
+    ))
 }
 
 /// Returns a backup's catalogue and the snapshot of each group.
@@ -248,20 +347,37 @@ async fn back_up(metadata: &Metadata) -> Result<(Catalogue, Vec<Vec<u8>>)> {
         });
         snapshots.push(snapshot);
     }
-    Ok((Catalogue { cluster: CLUSTER, number: 1, taken_ms: 1, parts }, snapshots))
+    Ok((
+        Catalogue {
+            cluster: CLUSTER,
+            number: 1,
+            taken_ms: 1,
+            parts,
+        },
+        snapshots,
+    ))
 }
 
 fn restore_to(
     replica: &MetadataServerConfig,
     (catalogue, snapshots): (Catalogue, Vec<Vec<u8>>),
 ) -> Result<()> {
-    let place = ReplicaLocation { address: replica.listen.into(), dir: replica.dir.clone() };
+    let place = ReplicaLocation {
+        address: replica.listen.into(),
+        dir: replica.dir.clone(),
+    };
     let mut open = |_: u64, part: &GroupSnapshot| {
-        let snapshot = snapshots.get(usize::from(part.group.0)).cloned().unwrap_or_default();
+        let snapshot = snapshots
+            .get(usize::from(part.group.0))
+            .cloned()
+            .unwrap_or_default();
         Ok(Box::new(Cursor::new(snapshot)) as Box<dyn Read + Send>)
     };
     let source = RestoreInput {
-        state: RestoreFrom::Backup { chain: &Chain::from(Backup::from(catalogue)), open: &mut open },
+        state: RestoreFrom::Backup {
+            chain: &Chain::from(Backup::from(catalogue)),
+            open: &mut open,
+        },
         others: &BTreeMap::new(),
         in_use: &UsedIds::default(),
         shards: None,

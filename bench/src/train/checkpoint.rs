@@ -1,4 +1,5 @@
-//! The checkpoint workload: all ranks concurrently save their state as multipart uploads, and read it back with range requests.
+//! The checkpoint workload: all ranks concurrently save their state as multipart uploads, and read
+//! it back with range requests.
 
 use super::tally::RequestStats;
 use crate::load::LoadClient;
@@ -34,7 +35,13 @@ impl Checkpoint {
         let (bytes, part_bytes) = (self.bytes, self.part_bytes.max(1));
         (0..bytes.div_ceil(part_bytes)).map(move |number| {
             let first = number * part_bytes;
-            (first, Pattern::new((u64::from(rank) << 32) | number, part_bytes.min(bytes - first)))
+            (
+                first,
+                Pattern::new(
+                    (u64::from(rank) << 32) | number,
+                    part_bytes.min(bytes - first),
+                ),
+            )
         })
     }
 
@@ -89,7 +96,11 @@ impl Checkpoint {
     }
 
     /// Runs all ranks concurrently, one per worker.
-    pub(super) async fn all_ranks(&self, direction: Direction, workers: Vec<Worker>) -> Result<RequestStats> {
+    pub(super) async fn all_ranks(
+        &self,
+        direction: Direction,
+        workers: Vec<Worker>,
+    ) -> Result<RequestStats> {
         let mut ranks = JoinSet::new();
         for (rank, mut worker) in (0..).zip(workers) {
             let checkpoint = self.clone();
@@ -100,7 +111,9 @@ impl Checkpoint {
                         checkpoint.save(rank, None, &mut worker, &mut tally).await?;
                     }
                     Direction::Resume => {
-                        checkpoint.resume(rank, usize::MAX, None, &mut worker, &mut tally).await?;
+                        checkpoint
+                            .resume(rank, usize::MAX, None, &mut worker, &mut tally)
+                            .await?;
                     }
                 }
                 anyhow::Ok(tally)

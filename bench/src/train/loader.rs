@@ -1,6 +1,8 @@
 //! The data loader: workers that prefetch whole batches for a GPU, like PyTorch's `DataLoader`.
 //!
-//! The GPU takes batches from the workers round-robin, so a slow worker delays the others. It is simulated by a timer: it holds the next batch while it computes the current one, and each batch takes the configured step time.
+//! The GPU takes batches from the workers round-robin, so a slow worker delays the others. It is
+//! simulated by a timer: it holds the next batch while it computes the current one, and each batch
+//! takes the configured step time.
 
 use super::read::ObjectCursor;
 use super::set::{DataSet, Object};
@@ -39,12 +41,22 @@ impl TrainingPlan {
             images.shuffle(&mut random);
             images
         };
-        distribute(&(0..self.epochs).flat_map(epoch).collect::<Vec<_>>(), self.batch, workers)
+        distribute(
+            &(0..self.epochs).flat_map(epoch).collect::<Vec<_>>(),
+            self.batch,
+            workers,
+        )
     }
 
     /// Assigns shards to workers, in order.
     pub(super) fn in_order(&self, set: &DataSet, workers: usize) -> Vec<Vec<Object>> {
-        distribute(&(0..self.epochs).flat_map(|_| set.shards()).collect::<Vec<_>>(), 1, workers)
+        distribute(
+            &(0..self.epochs)
+                .flat_map(|_| set.shards())
+                .collect::<Vec<_>>(),
+            1,
+            workers,
+        )
     }
 }
 
@@ -80,13 +92,23 @@ pub(super) async fn train(
             set.clone(),
             worker,
             objects,
-            BatchBuilder { out: batches, size: plan.batch as u64, ready: 0 },
+            BatchBuilder {
+                out: batches,
+                size: plan.batch as u64,
+                ready: 0,
+            },
         ));
     }
-    let mut gpu = Gpu { step: plan.step, free_at: Instant::now(), idle: Duration::ZERO };
+    let mut gpu = Gpu {
+        step: plan.step,
+        free_at: Instant::now(),
+        idle: Duration::ZERO,
+    };
     let mut images = 0;
     while let Some(mut queue) = queues.pop_front() {
-        let Some(batch) = queue.recv().await else { continue };
+        let Some(batch) = queue.recv().await else {
+            continue;
+        };
         let batch = batch?;
         images += batch;
         queues.push_back(queue);
@@ -97,7 +119,11 @@ pub(super) async fn train(
     while let Some(done) = loading.join_next().await {
         tally.merge(&done??)?;
     }
-    Ok(TrainingResult { images, gpu_idle: gpu.idle, tally })
+    Ok(TrainingResult {
+        images,
+        gpu_idle: gpu.idle,
+        tally,
+    })
 }
 
 /// Runs one worker.
@@ -149,7 +175,8 @@ impl BatchBuilder {
     }
 
     async fn send(&self, batch: Result<u64>) {
-        // The receiver is gone if another worker has failed, in which case this task is aborted too.
+        // The receiver is gone if another worker has failed, in which case this task is aborted
+        // too.
         let _ = self.out.send(batch).await;
     }
 }
@@ -163,7 +190,8 @@ struct Gpu {
 }
 
 impl Gpu {
-    /// Accepts a batch, or a `fraction` of one, that arrives at `now`. Returns when its computation starts, which is when the next batch can be accepted.
+    /// Accepts a batch, or a `fraction` of one, that arrives at `now`. Returns when its computation
+    /// starts, which is when the next batch can be accepted.
     fn take(&mut self, now: Instant, fraction: f64) -> Instant {
         self.idle += now.saturating_duration_since(self.free_at);
         let starts_at = now.max(self.free_at);
@@ -181,20 +209,41 @@ mod tests {
     fn gpu_is_idle_only_without_input() {
         let started = Instant::now();
         let at = |ms| started + Duration::from_millis(ms);
-        let mut gpu = Gpu { step: Duration::from_millis(10), free_at: started, idle: Duration::ZERO };
-        // The first batch arrives at 3 ms, the second while the first is computed, and a half batch 5 ms after both have finished.
-        assert_eq!((gpu.take(at(3), 1.0), gpu.idle), (at(3), Duration::from_millis(3)));
-        assert_eq!((gpu.take(at(4), 1.0), gpu.idle), (at(13), Duration::from_millis(3)));
-        assert_eq!((gpu.take(at(28), 0.5), gpu.idle), (at(28), Duration::from_millis(8)));
+        let mut gpu = Gpu {
+            step: Duration::from_millis(10),
+            free_at: started,
+            idle: Duration::ZERO,
+        };
+        // The first batch arrives at 3 ms, the second while the first is computed, and a half batch
+        // 5 ms after both have finished.
+        assert_eq!(
+            (gpu.take(at(3), 1.0), gpu.idle),
+            (at(3), Duration::from_millis(3))
+        );
+        assert_eq!(
+            (gpu.take(at(4), 1.0), gpu.idle),
+            (at(13), Duration::from_millis(3))
+        );
+        assert_eq!(
+            (gpu.take(at(28), 0.5), gpu.idle),
+            (at(28), Duration::from_millis(8))
+        );
         assert_eq!(gpu.free_at, at(33));
     }
 
     #[test]
     fn workers_get_whole_batches_and_every_image_once_an_epoch() {
         let set = DataSet::new(1, 25, ByteSize(1000), ByteSize(5000));
-        let plan = TrainingPlan { epochs: 2, batch: 4, step: Duration::ZERO };
+        let plan = TrainingPlan {
+            epochs: 2,
+            batch: 4,
+            step: Duration::ZERO,
+        };
         let assignments = plan.shuffled(&set, 3);
-        assert_eq!(assignments.iter().map(Vec::len).collect::<Vec<_>>(), [18, 16, 16]);
+        assert_eq!(
+            assignments.iter().map(Vec::len).collect::<Vec<_>>(),
+            [18, 16, 16]
+        );
         let mut all = assignments.concat();
         all.sort_by_key(|object| set.key(*object));
         let two_epochs: Vec<Object> = set.images().flat_map(|image| [image, image]).collect();

@@ -1,6 +1,9 @@
 //! `tenfour bench train`: simulates ML training workloads against any S3 endpoint, and over RDMA.
 //!
-//! The workloads are: an epoch over images stored as small objects, in shuffled order; an epoch over the same images in tar shards; a multi-rank checkpoint, saved and read back; and several tenants that do all of these concurrently. Every byte read is verified. Requests are not retried: a failure ends the run, as it would end a training job.
+//! The workloads are: an epoch over images stored as small objects, in shuffled order; an epoch
+//! over the same images in tar shards; a multi-rank checkpoint, saved and read back; and several
+//! tenants that do all of these concurrently. Every byte read is verified. Requests are not
+//! retried: a failure ends the run, as it would end a training job.
 
 mod checkpoint;
 mod loader;
@@ -73,7 +76,8 @@ pub struct TrainArguments {
     /// Checkpoint part size, at least 5MiB. The checkpoint is read back in ranges of the same size.
     #[arg(long, value_name = "SIZE", default_value = "16MiB")]
     part: ByteSize,
-    /// Number of concurrent tenants; 0 skips this workload. Each has two workers that read images, one that reads shards, and one that saves and reads back checkpoints.
+    /// Number of concurrent tenants; 0 skips this workload. Each has two workers that read images,
+    /// one that reads shards, and one that saves and reads back checkpoints.
     #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = value_parser!(u16).range(..=1024))]
     tenants: u16,
     /// Duration of the tenant workload, in seconds.
@@ -94,7 +98,13 @@ enum Workload {
 }
 
 impl Workload {
-    const ALL: [Self; 5] = [Self::Images, Self::Shards, Self::Save, Self::Resume, Self::Tenants];
+    const ALL: [Self; 5] = [
+        Self::Images,
+        Self::Shards,
+        Self::Save,
+        Self::Resume,
+        Self::Tenants,
+    ];
 
     fn name(self) -> &'static str {
         match self {
@@ -117,7 +127,10 @@ impl TrainArguments {
             "invalid --image-size {}: must be between 1B and {IMAGE_MAX}",
             self.image_size
         );
-        ensure!(self.checkpoint.0 > 0, "--checkpoint must not be 0; use --ranks 0 to skip the checkpoint");
+        ensure!(
+            self.checkpoint.0 > 0,
+            "--checkpoint must not be 0; use --ranks 0 to skip the checkpoint"
+        );
         ensure!(
             self.part >= PART_MIN || self.part >= self.checkpoint,
             "invalid --part {}: S3 requires parts of at least {PART_MIN}",
@@ -136,7 +149,10 @@ impl TrainArguments {
 
     /// Maximum buffer size of a worker.
     fn buffer(&self) -> ByteSize {
-        self.part.min(self.checkpoint).max(ByteSize(read::RANGE_BYTES)).max(ByteSize(self.image_size.0 * 2))
+        self.part
+            .min(self.checkpoint)
+            .max(ByteSize(read::RANGE_BYTES))
+            .max(ByteSize(self.image_size.0 * 2))
     }
 }
 
@@ -144,18 +160,39 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
     arguments.check()?;
     let gateway = TargetGateway::find(&arguments.gateway)?;
     let images = arguments.images as usize;
-    let set = DataSet::new(arguments.seed, images, arguments.image_size, arguments.shard_size);
-    let bench = Bench { arguments: &arguments, gateway: &gateway, set: Arc::new(set) };
+    let set = DataSet::new(
+        arguments.seed,
+        images,
+        arguments.image_size,
+        arguments.shard_size,
+    );
+    let bench = Bench {
+        arguments: &arguments,
+        gateway: &gateway,
+        set: Arc::new(set),
+    };
     let routes = bench.routes().await?;
     let stored = store::store(&bench.set, &gateway.bucket().await?).await;
-    let stored = stored.with_context(|| format!("failed to store the data set at {}", gateway.http))?;
+    let stored =
+        stored.with_context(|| format!("failed to store the data set at {}", gateway.http))?;
     let mut rows = Vec::new();
-    for load in Workload::ALL.into_iter().filter(|load| arguments.is_enabled(*load)) {
+    for load in Workload::ALL
+        .into_iter()
+        .filter(|load| arguments.is_enabled(*load))
+    {
         for (route, transport) in &routes {
             let row = bench.measure(load, route, transport).await;
-            let address = route.as_ref().map_or_else(|| gateway.http.clone(), Endpoint::to_string);
+            let address = route
+                .as_ref()
+                .map_or_else(|| gateway.http.clone(), Endpoint::to_string);
             let row = row.with_context(|| format!("{} at {address}", load.name()))?;
-            eprintln!("{} over {}: {} in {:.1} s", load.name(), row.over, row.operations, row.cost.seconds);
+            eprintln!(
+                "{} over {}: {} in {:.1} s",
+                load.name(),
+                row.over,
+                row.operations,
+                row.cost.seconds
+            );
             rows.push(row);
         }
     }
@@ -176,7 +213,8 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    /// Returns HTTP plus every transport given by `--fabric`, or else the first reachable one, as a client would choose.
+    /// Returns HTTP plus every transport given by `--fabric`, or else the first reachable one, as a
+    /// client would choose.
     async fn routes(&self) -> Result<Vec<(Route, Transport)>> {
         let workers = usize::from(self.arguments.workers.max(self.arguments.ranks));
         let mut routes = vec![(None, self.connect(&None, workers).await?)];
@@ -199,7 +237,9 @@ impl Bench<'_> {
     }
 
     async fn connect(&self, route: &Route, workers: usize) -> Result<Transport> {
-        let Some(endpoint) = route else { return Ok(Transport::http(self.gateway.bucket().await?)) };
+        let Some(endpoint) = route else {
+            return Ok(Transport::http(self.gateway.bucket().await?));
+        };
         let memory = (workers, self.arguments.buffer().as_usize());
         Transport::native(self.gateway, endpoint, memory, WireEncryption::Auto)
             .await
@@ -217,20 +257,33 @@ impl Bench<'_> {
 
     async fn epochs(&self, load: Workload, transport: &Transport) -> Result<Row> {
         let arguments = self.arguments;
-        let (epochs, batch, step) =
-            (usize::from(arguments.epochs), arguments.batch as usize, arguments.step.0);
-        let plan = TrainingPlan { epochs, batch, step };
+        let (epochs, batch, step) = (
+            usize::from(arguments.epochs),
+            arguments.batch as usize,
+            arguments.step.0,
+        );
+        let plan = TrainingPlan {
+            epochs,
+            batch,
+            step,
+        };
         let workers = usize::from(arguments.workers);
         let objects = match load {
             Workload::Images => plan.shuffled(&self.set, workers),
             _ => plan.in_order(&self.set, workers),
         };
-        let workers = transport.workers(workers).into_iter().zip(objects).collect();
+        let workers = transport
+            .workers(workers)
+            .into_iter()
+            .zip(objects)
+            .collect();
         let before = self.cache_hits().await?;
         let training = loader::train(&self.set, plan, workers);
         let (trained, cost) = Cost::measure(&self.gateway.processes, training).await?;
         let after = self.cache_hits().await?;
-        let hits = before.zip(after).map(|(before, after)| after.saturating_sub(before));
+        let hits = before
+            .zip(after)
+            .map(|(before, after)| after.saturating_sub(before));
         Ok(Row {
             load,
             over: transport.name.clone(),
@@ -244,7 +297,12 @@ impl Bench<'_> {
         })
     }
 
-    async fn checkpoint(&self, load: Workload, direction: Direction, transport: &Transport) -> Result<Row> {
+    async fn checkpoint(
+        &self,
+        load: Workload,
+        direction: Direction,
+        transport: &Transport,
+    ) -> Result<Row> {
         let workers = transport.workers(usize::from(self.arguments.ranks));
         let checkpoint = self.checkpoint_at("checkpoint");
         let working = checkpoint.all_ranks(direction, workers);
@@ -277,7 +335,8 @@ impl Bench<'_> {
             all.merge(&tenant.others)?;
         }
         let slowest = tenants.iter().map(|tenant| &tenant.images);
-        let slowest = slowest.max_by(|one, other| one.quantile_ms(0.99).total_cmp(&other.quantile_ms(0.99)));
+        let slowest =
+            slowest.max_by(|one, other| one.quantile_ms(0.99).total_cmp(&other.quantile_ms(0.99)));
         Ok(Row {
             load: Workload::Tenants,
             over: transport.name.clone(),
@@ -293,7 +352,11 @@ impl Bench<'_> {
 
     fn checkpoint_at(&self, name: &str) -> Checkpoint {
         let (bytes, part_bytes) = (self.arguments.checkpoint.0, self.arguments.part.0);
-        Checkpoint { prefix: format!("train/{name}/"), bytes, part_bytes }
+        Checkpoint {
+            prefix: format!("train/{name}/"),
+            bytes,
+            part_bytes,
+        }
     }
 
     /// Returns the gateways' cache hit counter, if available.

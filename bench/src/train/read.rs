@@ -1,4 +1,5 @@
-//! Reads and verifies objects of the data set: an image with one GET, a shard with sequential range requests, as libraries read large objects.
+//! Reads and verifies objects of the data set: an image with one GET, a shard with sequential range
+//! requests, as libraries read large objects.
 
 use super::set::{DataSet, Object};
 use super::shard::ShardVerifier;
@@ -27,10 +28,17 @@ impl<'a> ObjectCursor<'a> {
             Object::Image(_) => Vec::new(),
             Object::Shard(number) => set.members(number),
         };
-        Self { set, object, key: set.key(object), position: 0, verifier: ShardVerifier::new(members) }
+        Self {
+            set,
+            object,
+            key: set.key(object),
+            position: 0,
+            verifier: ShardVerifier::new(members),
+        }
     }
 
-    /// Sends the next GET. Returns the number of images that it completed, or `None` at the end of the object.
+    /// Sends the next GET. Returns the number of images that it completed, or `None` at the end of
+    /// the object.
     pub(super) async fn next(
         &mut self,
         worker: &mut Worker,
@@ -45,13 +53,19 @@ impl<'a> ObjectCursor<'a> {
         let (bytes, images) = match self.object {
             Object::Image(number) => {
                 let read = worker.read(key, None, left).await?;
-                ensure!(self.set.image(number).matches(0, read), "{key} does not match the stored data");
+                ensure!(
+                    self.set.image(number).matches(0, read),
+                    "{key} does not match the stored data"
+                );
                 (left, 1)
             }
             Object::Shard(_) => {
                 let bytes = left.min(RANGE_BYTES);
                 let read = worker.read(key, Some(self.position), bytes).await?;
-                (bytes, self.verifier.verify(read).with_context(|| key.clone())?)
+                (
+                    bytes,
+                    self.verifier.verify(read).with_context(|| key.clone())?,
+                )
             }
         };
         tally.record(started.elapsed(), bytes)?;

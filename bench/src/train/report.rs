@@ -67,7 +67,8 @@ pub(super) fn print(rows: &[Row], processes: &Processes) {
     if !processes.is_empty() {
         header.extend(["servers", "by role"]);
     }
-    let optional = |percent: Option<f64>| percent.map_or("-".to_owned(), |percent| format!("{percent:.0}"));
+    let optional =
+        |percent: Option<f64>| percent.map_or("-".to_owned(), |percent| format!("{percent:.0}"));
     let line = |row: &Row| {
         let mut cells = vec![
             row.load.name().to_owned(),
@@ -84,7 +85,8 @@ pub(super) fn print(rows: &[Row], processes: &Processes) {
         ];
         if !processes.is_empty() {
             let by_role = row.cost.servers.iter();
-            let by_role = by_role.map(|(role, seconds)| format!("{role} {:.3}", row.ms_per_op(*seconds)));
+            let by_role =
+                by_role.map(|(role, seconds)| format!("{role} {:.3}", row.ms_per_op(*seconds)));
             cells.push(format!("{:.3}", row.ms_per_op(row.cost.servers_seconds())));
             cells.push(by_role.collect::<Vec<_>>().join(", "));
         }
@@ -92,7 +94,9 @@ pub(super) fn print(rows: &[Row], processes: &Processes) {
     };
     table::print(&header, &rows.iter().map(line).collect::<Vec<_>>());
     println!(
-        "\n  operations: images for an epoch; parts saved or ranges read back for a checkpoint; all requests for tenants.\n  p50, p99: per request; for tenants, image GETs of the tenant with the highest p99. CPU: per operation."
+        "\n  operations: images for an epoch; parts saved or ranges read back for a checkpoint; \
+         all requests for tenants.\n  p50, p99: per request; for tenants, image GETs of the \
+         tenant with the highest p99. CPU: per operation."
     );
 }
 

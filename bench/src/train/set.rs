@@ -1,4 +1,5 @@
-//! The training data set: images whose sizes and contents are derived from a seed, stored both as individual objects and in tar shards.
+//! The training data set: images whose sizes and contents are derived from a seed, stored both as
+//! individual objects and in tar shards.
 
 use super::shard::{Member, member_bytes, shard_bytes};
 use rand::rngs::StdRng;
@@ -14,7 +15,8 @@ pub(super) enum Object {
     Shard(usize),
 }
 
-/// The data set. Keys encode every parameter that the content depends on, so existing objects can be reused.
+/// The data set. Keys encode every parameter that the content depends on, so existing objects can
+/// be reused.
 pub(super) struct DataSet {
     seed: u64,
     prefix: String,
@@ -24,13 +26,21 @@ pub(super) struct DataSet {
 }
 
 impl DataSet {
-    /// Creates `images` images of 50% to 150% of the size `image`, grouped into shards of about the size `shard`.
+    /// Creates `images` images of 50% to 150% of the size `image`, grouped into shards of about the
+    /// size `shard`.
     pub(super) fn new(seed: u64, images: usize, image: ByteSize, shard: ByteSize) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let (min_bytes, max_bytes) = ((image.0 / 2).max(1), image.0 + image.0 / 2);
-        let image_bytes: Vec<u64> = (0..images).map(|_| random.random_range(min_bytes..=max_bytes)).collect();
+        let image_bytes: Vec<u64> = (0..images)
+            .map(|_| random.random_range(min_bytes..=max_bytes))
+            .collect();
         let shards = split(&image_bytes, shard.0);
-        Self { seed, prefix: format!("train/{seed}-{}/", image.0), image_bytes, shards }
+        Self {
+            seed,
+            prefix: format!("train/{seed}-{}/", image.0),
+            image_bytes,
+            shards,
+        }
     }
 
     /// Prefix of all keys.
@@ -62,7 +72,11 @@ impl DataSet {
             Object::Image(number) => self.image(number).len(),
             Object::Shard(number) => {
                 let members = self.shards.get(number).cloned().unwrap_or_default();
-                shard_bytes(members.map(|number| member_bytes(self.image(number).len())).sum())
+                shard_bytes(
+                    members
+                        .map(|number| member_bytes(self.image(number).len()))
+                        .sum(),
+                )
             }
         }
     }
@@ -76,7 +90,12 @@ impl DataSet {
     /// The content of a shard.
     pub(super) fn members(&self, shard: usize) -> Vec<Member> {
         let images = self.shards.get(shard).cloned().unwrap_or_default();
-        images.map(|number| Member { name: format!("{number:08}"), content: self.image(number) }).collect()
+        images
+            .map(|number| Member {
+                name: format!("{number:08}"),
+                content: self.image(number),
+            })
+            .collect()
     }
 }
 
@@ -107,7 +126,12 @@ mod tests {
         let set = |seed, images| DataSet::new(seed, images, ByteSize(1000), ByteSize(10_000));
         assert_eq!(set(1, 50).image_bytes, set(1, 100).image_bytes[..50]);
         assert_ne!(set(1, 50).image_bytes, set(2, 50).image_bytes);
-        assert!(set(1, 100).image_bytes.iter().all(|bytes| (500..=1500).contains(bytes)));
+        assert!(
+            set(1, 100)
+                .image_bytes
+                .iter()
+                .all(|bytes| (500..=1500).contains(bytes))
+        );
     }
 
     #[test]

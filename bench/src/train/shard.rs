@@ -28,7 +28,10 @@ pub(super) fn shard_bytes(members_bytes: u64) -> u64 {
 
 /// Builds a shard in memory.
 pub(super) fn shard(members: &[Member]) -> Result<Vec<u8>> {
-    let members_bytes = members.iter().map(|member| member_bytes(member.content.len())).sum();
+    let members_bytes = members
+        .iter()
+        .map(|member| member_bytes(member.content.len()))
+        .sum();
     let mut shard = vec![0; usize::try_from(shard_bytes(members_bytes))?];
     let mut rest = shard.as_mut_slice();
     for Member { name, content } in members {
@@ -51,7 +54,10 @@ pub(super) struct ShardVerifier {
 
 impl ShardVerifier {
     pub(super) fn new(members: Vec<Member>) -> Self {
-        Self { members: members.into(), position: 0 }
+        Self {
+            members: members.into(),
+            position: 0,
+        }
     }
 
     /// Verifies the next chunk, and returns the number of images that it completed.
@@ -59,7 +65,10 @@ impl ShardVerifier {
         let mut complete = 0;
         while !chunk.is_empty() {
             let Some(Member { name, content }) = self.members.front() else {
-                ensure!(is_zero(chunk), "unexpected data after the last image of a tar shard");
+                ensure!(
+                    is_zero(chunk),
+                    "unexpected data after the last image of a tar shard"
+                );
                 return Ok(complete);
             };
             let member_size = member_bytes(content.len());
@@ -68,7 +77,8 @@ impl ShardVerifier {
                 position if position < BLOCK + content.len() => BLOCK + content.len(),
                 _ => member_size,
             };
-            let (current, remainder) = chunk.split_at(usize::try_from(end - self.position)?.min(chunk.len()));
+            let (current, remainder) =
+                chunk.split_at(usize::try_from(end - self.position)?.min(chunk.len()));
             let matches = match self.position {
                 ..BLOCK => {
                     let header = header(name, usize::try_from(content.len())?, 0)?;
@@ -76,7 +86,9 @@ impl ShardVerifier {
                         .get(usize::try_from(self.position)?..)
                         .is_some_and(|rest| rest.starts_with(current))
                 }
-                position if position < BLOCK + content.len() => content.matches(position - BLOCK, current),
+                position if position < BLOCK + content.len() => {
+                    content.matches(position - BLOCK, current)
+                }
                 _ => is_zero(current),
             };
             ensure!(matches, "{name} does not match the stored data");
@@ -101,8 +113,10 @@ mod tests {
 
     fn members() -> Vec<Member> {
         let sizes = [1, 512, 513, 70_000];
-        let member =
-            |(number, bytes)| Member { name: format!("{number}"), content: Pattern::new(number, bytes) };
+        let member = |(number, bytes)| Member {
+            name: format!("{number}"),
+            content: Pattern::new(number, bytes),
+        };
         (7..).zip(sizes).map(member).collect()
     }
 
@@ -111,8 +125,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("shard.tar");
         std::fs::write(&path, shard(&members()).unwrap()).unwrap();
-        let status =
-            std::process::Command::new("tar").arg("-xf").arg(&path).arg("-C").arg(dir.path()).status();
+        let status = std::process::Command::new("tar")
+            .arg("-xf")
+            .arg(&path)
+            .arg("-C")
+            .arg(dir.path())
+            .status();
         assert!(status.unwrap().success());
         for Member { name, content } in members() {
             assert!(std::fs::read(dir.path().join(name)).unwrap() == content.to_bytes());
@@ -124,7 +142,9 @@ mod tests {
         let shard = shard(&members()).unwrap();
         for length in [1, 511, 512, 4096, shard.len()] {
             let mut verifier = ShardVerifier::new(members());
-            let complete = shard.chunks(length).map(|chunk| verifier.verify(chunk).unwrap());
+            let complete = shard
+                .chunks(length)
+                .map(|chunk| verifier.verify(chunk).unwrap());
             assert_eq!(complete.sum::<u64>(), 4, "{length}");
         }
     }
@@ -136,7 +156,10 @@ mod tests {
         for at in [0, 512, 600, shard.len() - 1] {
             let mut damaged = shard.clone();
             damaged[at] ^= 1;
-            assert!(ShardVerifier::new(members()).verify(&damaged).is_err(), "{at}");
+            assert!(
+                ShardVerifier::new(members()).verify(&damaged).is_err(),
+                "{at}"
+            );
         }
     }
 }

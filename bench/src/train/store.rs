@@ -23,7 +23,11 @@ pub(super) async fn store(set: &DataSet, bucket: &S3) -> Result<usize> {
     if missing == 0 {
         return Ok(0);
     }
-    eprintln!("storing {} images and {} shards …", images.len(), shards.len());
+    eprintln!(
+        "storing {} images and {} shards …",
+        images.len(),
+        shards.len()
+    );
     let bar = ProgressBar::new(missing as u64);
     for (objects, concurrency) in [(images, IMAGE_CONCURRENCY), (shards, SHARD_CONCURRENCY)] {
         let put = |object: Object| async move {

@@ -14,7 +14,10 @@ pub(super) struct RequestStats {
 
 impl RequestStats {
     pub(super) fn new() -> Result<Self> {
-        Ok(Self { bytes: 0, latency_ns: Histogram::new(3)? })
+        Ok(Self {
+            bytes: 0,
+            latency_ns: Histogram::new(3)?,
+        })
     }
 
     pub(super) fn record(&mut self, elapsed: Duration, bytes: u64) -> Result<()> {

@@ -1,4 +1,5 @@
-//! The multi-tenant workload. Each tenant has its own connections and checkpoints, and all run the same mix, so that their latencies can be compared.
+//! The multi-tenant workload. Each tenant has its own connections and checkpoints, and all run the
+//! same mix, so that their latencies can be compared.
 
 use super::checkpoint::Checkpoint;
 use super::read::ObjectCursor;
@@ -43,14 +44,19 @@ pub(super) async fn run(
     let mut working = JoinSet::new();
     let mut tenants = Vec::new();
     for (number, transport) in (0..).zip(transports) {
-        tenants.push(TenantStats { images: RequestStats::new()?, others: RequestStats::new()? });
+        tenants.push(TenantStats {
+            images: RequestStats::new()?,
+            others: RequestStats::new()?,
+        });
         for (job, worker) in JOBS.into_iter().zip(transport.workers(WORKERS)) {
             let (set, checkpoint) = (set.clone(), checkpoint.clone());
             working.spawn(async move {
                 let tally = match job {
                     Job::Images => read(&set, set.images(), worker, deadline).await,
                     Job::Shards => read(&set, set.shards(), worker, deadline).await,
-                    Job::Checkpoints => save_and_resume(&checkpoint, number, worker, deadline).await,
+                    Job::Checkpoints => {
+                        save_and_resume(&checkpoint, number, worker, deadline).await
+                    }
                 };
                 anyhow::Ok((number, job, tally?))
             });
@@ -58,8 +64,14 @@ pub(super) async fn run(
     }
     while let Some(done) = working.join_next().await {
         let (number, job, tally) = done??;
-        let Some(tenant) = tenants.get_mut(usize::from(number)) else { continue };
-        let sum = if job == Job::Images { &mut tenant.images } else { &mut tenant.others };
+        let Some(tenant) = tenants.get_mut(usize::from(number)) else {
+            continue;
+        };
+        let sum = if job == Job::Images {
+            &mut tenant.images
+        } else {
+            &mut tenant.others
+        };
         sum.merge(&tally)?;
     }
     Ok(tenants)
@@ -91,8 +103,12 @@ async fn save_and_resume(
 ) -> Result<RequestStats> {
     let mut tally = RequestStats::new()?;
     while Instant::now() < deadline {
-        let saved = checkpoint.save(tenant, Some(deadline), &mut worker, &mut tally).await?;
-        checkpoint.resume(tenant, saved, Some(deadline), &mut worker, &mut tally).await?;
+        let saved = checkpoint
+            .save(tenant, Some(deadline), &mut worker, &mut tally)
+            .await?;
+        checkpoint
+            .resume(tenant, saved, Some(deadline), &mut worker, &mut tally)
+            .await?;
     }
     Ok(tally)
 }

@@ -1,4 +1,6 @@
-//! `tenfour-sim bugs`: checks that the simulation detects the planted bugs (`types/src/bugs.rs`). Each bug is run with successive seeds until the expected invariant is violated. A failing seed must pass without the bug.
+//! `tenfour-sim bugs`: checks that the simulation detects the planted bugs (`types/src/bugs.rs`).
+//! Each bug is run with successive seeds until the expected invariant is violated. A failing seed
+//! must pass without the bug.
 
 use crate::Arguments;
 use crate::kernel::host::{Processors, disable_aslr};
@@ -11,14 +13,20 @@ use std::time::Instant;
 use tempfile::NamedTempFile;
 use tenfour_types::bugs::{Bug, COMPILED_IN};
 
-/// A bug, the options that trigger it, and the invariants that it may violate (or [`CORRUPTION_LOG`]).
+/// A bug, the options that trigger it, and the invariants that it may violate (or
+/// [`CORRUPTION_LOG`]).
 type BugScenario = (Bug, &'static str, &'static [&'static str]);
 
-/// What a gateway logs when data was corrupted after it was read. Digests hide such corruption from clients, and the simulated memory and links never cause it.
+/// What a gateway logs when data was corrupted after it was read. Digests hide such corruption from
+/// clients, and the simulated memory and links never cause it.
 const CORRUPTION_LOG: &str = "check memory and the network";
 
 const SCENARIOS: [BugScenario; 16] = [
-    (Bug::AckBeforeFsync, "--plain --load-s 1 --faults blackout", &["I2", "I7"]),
+    (
+        Bug::AckBeforeFsync,
+        "--plain --load-s 1 --faults blackout",
+        &["I2", "I7"],
+    ),
     // Nodes roll over to new segments before the power fails.
     (
         Bug::DirectoryNotFsynced,
@@ -31,8 +39,13 @@ const SCENARIOS: [BugScenario; 16] = [
         &["I3", "I7"],
     ),
     // A replica is partitioned from the others, and restarted gateways query it first.
-    (Bug::FollowerRead, "--plain --load-s 1.5 --bytes-max 10KiB --faults no-metadata@1:300+1100", &["I2"]),
-    // Responses arrive seconds late, and other clients write the same keys before the command is retried.
+    (
+        Bug::FollowerRead,
+        "--plain --load-s 1.5 --bytes-max 10KiB --faults no-metadata@1:300+1100",
+        &["I2"],
+    ),
+    // Responses arrive seconds late, and other clients write the same keys before the command is
+    // retried.
     (
         Bug::NoReplyCache,
         "--plain --load-s 2 --bytes-max 10KiB --clients 8 --timeout-scale 0.2 --faults \
@@ -42,42 +55,68 @@ const SCENARIOS: [BugScenario; 16] = [
     // Requested shards arrive after the reader has stopped waiting for them.
     (
         Bug::BufferReuse,
-        "--plain --load-s 1.5 --bytes-max 2MiB --clients 8 --faults slow@8:300+1200,slow@9:300+1200,slow@10:300+1200",
+        "--plain --load-s 1.5 --bytes-max 2MiB --clients 8 --faults \
+         slow@8:300+1200,slow@9:300+1200,slow@10:300+1200",
         &["I3", CORRUPTION_LOG],
     ),
     // A gateway stores shards, but cannot commit until seconds later.
     (
         Bug::CollectByClock,
-        "--plain --load-s 3 --bytes-max 100KiB --clients 8 --timeout-scale 0.2 --faults no-metadata@18:500+2300",
+        "--plain --load-s 3 --bytes-max 100KiB --clients 8 --timeout-scale 0.2 --faults \
+         no-metadata@18:500+2300",
         &["I5", "I7"],
     ),
     // The same delayed commit, while most of a placement group's shards move.
     (
         Bug::NoEpochCheck,
-        "--plain --load-s 3 --bytes-max 100KiB --clients 6 --timeout-scale 0.2 --nodes 24 --faults \
-         no-metadata@28:500+2300,drain@4:520+3000,drain@5:520+3000,drain@6:520+3000,drain@7:520+3000,drain@8:520+3000,\
-         drain@9:520+3000,drain@10:520+3000,drain@11:520+3000,drain@12:520+3000,drain@13:520+3000",
+        "--plain --load-s 3 --bytes-max 100KiB --clients 6 --timeout-scale 0.2 --nodes 24 \
+         --faults \
+         no-metadata@28:500+2300,drain@4:520+3000,drain@5:520+3000,drain@6:520+3000,drain@7:520+3000,drain@8:520+3000,drain@9:520+3000,drain@10:520+3000,drain@11:520+3000,drain@12:520+3000,drain@13:520+3000",
         &["I5", "I7"],
     ),
-    // Shards written to substitutes move back to their home targets slowly, overlapping a garbage collection scan.
+    // Shards written to substitutes move back to their home targets slowly, overlapping a garbage
+    // collection scan.
     (
         Bug::NoPin,
         "--plain --load-s 3 --bytes-max 100KiB --clients 6 --timeout-scale 0.2 --faults \
-         kill@4:400+900,kill@5:400+900,kill@6:400+900,kill@7:400+900,\
-         slow@4:1300+3500,slow@5:1300+3500,slow@6:1300+3500,slow@7:1300+3500,pause@8:1350+1500,pause@9:1350+1500",
+         kill@4:400+900,kill@5:400+900,kill@6:400+900,kill@7:400+900,slow@4:1300+3500,slow@5:1300+3500,slow@6:1300+3500,slow@7:1300+3500,pause@8:1350+1500,pause@9:1350+1500",
         &["I5"],
     ),
     // Small objects share stripes, and some are replaced.
-    (Bug::CreditTwice, "--plain --load-s 1 --bytes-max 10KiB --clients 8 --faults none", &["I7"]),
+    (
+        Bug::CreditTwice,
+        "--plain --load-s 1 --bytes-max 10KiB --clients 8 --faults none",
+        &["I7"],
+    ),
     // Clients try to delete locked versions, and request delete markers by version id.
-    (Bug::NoObjectLock, "--load-s 1 --bytes-max 10KiB --clients 4 --faults none", &["I11"]),
-    (Bug::MarkerLost, "--load-s 1 --bytes-max 10KiB --clients 4 --faults none", &["I2"]),
+    (
+        Bug::NoObjectLock,
+        "--load-s 1 --bytes-max 10KiB --clients 4 --faults none",
+        &["I11"],
+    ),
+    (
+        Bug::MarkerLost,
+        "--load-s 1 --bytes-max 10KiB --clients 4 --faults none",
+        &["I2"],
+    ),
     // A new object is stored between the lifecycle scan of an expired object and its removal.
-    (Bug::ExpireByName, "--load-s 5 --bytes-max 10KiB --clients 4 --faults slow@18:1000+4000", &["I2"]),
+    (
+        Bug::ExpireByName,
+        "--load-s 5 --bytes-max 10KiB --clients 4 --faults slow@18:1000+4000",
+        &["I2"],
+    ),
     // A user's access is revoked.
-    (Bug::StalePermissions, "--load-s 1.5 --bytes-max 10KiB --clients 1 --faults none", &["I12"]),
+    (
+        Bug::StalePermissions,
+        "--load-s 1.5 --bytes-max 10KiB --clients 1 --faults none",
+        &["I12"],
+    ),
     // A bucket policy stops allowing a request that it allowed before.
-    (Bug::StalePolicy, "--load-s 1.5 --bytes-max 10KiB --clients 1 --faults none", &["I12"]),
+    (
+        Bug::StalePolicy,
+        "--load-s 1.5 --bytes-max 10KiB --clients 1 --faults none",
+        &["I12"],
+    ),
     // A replica's Raft cores panic, while its heartbeats keep the others from electing a leader.
     (
         Bug::DeadCoreIgnored,
@@ -106,7 +145,12 @@ pub fn hunt(arguments: &BugsArguments) -> Result<bool> {
     let processors = Processors::for_process();
     let is_selected = |hunt: &&BugScenario| arguments.only.is_none_or(|only| only == hunt.0);
     let scenarios = Mutex::new(SCENARIOS.iter().filter(is_selected));
-    let next = || scenarios.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let next = || {
+        scenarios
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .next()
+    };
     let work = |slot| {
         processors.pin(slot);
         let mut all_found = true;
@@ -114,18 +158,26 @@ pub fn hunt(arguments: &BugsArguments) -> Result<bool> {
             let started = Instant::now();
             let found = find(hunt, arguments.seeds)?;
             all_found &= found.is_some();
-            let text =
-                found.unwrap_or_else(|| format!("NOT FOUND with {} seeds: {}", arguments.seeds, hunt.1));
-            println!("{:<18} {:>3} s  {text}", hunt.0.name(), started.elapsed().as_secs());
+            let text = found
+                .unwrap_or_else(|| format!("NOT FOUND with {} seeds: {}", arguments.seeds, hunt.1));
+            println!(
+                "{:<18} {:>3} s  {text}",
+                hunt.0.name(),
+                started.elapsed().as_secs()
+            );
         }
         Ok(all_found)
     };
     std::thread::scope(|scope| {
         let work = &work;
-        let workers: Vec<_> = (0..processors.count()).map(|slot| scope.spawn(move || work(slot))).collect();
-        let results = workers
-            .into_iter()
-            .map(|worker| worker.join().unwrap_or_else(|_| bail!("a worker thread panicked")));
+        let workers: Vec<_> = (0..processors.count())
+            .map(|slot| scope.spawn(move || work(slot)))
+            .collect();
+        let results = workers.into_iter().map(|worker| {
+            worker
+                .join()
+                .unwrap_or_else(|_| bail!("a worker thread panicked"))
+        });
         let all: Vec<bool> = results.collect::<Result<_>>()?;
         Ok(all.into_iter().all(|found| found))
     })
@@ -133,10 +185,18 @@ pub fn hunt(arguments: &BugsArguments) -> Result<bool> {
 
 /// Returns the first seed that exposes the bug, with the violation, as a line for the report.
 fn find((bug, options, invariants): &BugScenario, seeds: u64) -> Result<Option<String>> {
-    let arguments = Arguments::try_parse_from(std::iter::once("tenfour-sim").chain(options.split(' ')))?;
+    let arguments =
+        Arguments::try_parse_from(std::iter::once("tenfour-sim").chain(options.split(' ')))?;
     for seed in 1..=seeds {
         let run = |bug| {
-            run_seed(&Arguments { bug, ..arguments.clone() }, seed, invariants.contains(&CORRUPTION_LOG))
+            run_seed(
+                &Arguments {
+                    bug,
+                    ..arguments.clone()
+                },
+                seed,
+                invariants.contains(&CORRUPTION_LOG),
+            )
         };
         let planted = run(Some(*bug))?;
         if planted.passed {
@@ -144,9 +204,16 @@ fn find((bug, options, invariants): &BugScenario, seeds: u64) -> Result<Option<S
         }
         let baseline = run(None)?;
         if !baseline.passed {
-            bail!("{options}: seed {seed} violates an invariant without any planted bug:\n{}", baseline.text);
+            bail!(
+                "{options}: seed {seed} violates an invariant without any planted bug:\n{}",
+                baseline.text
+            );
         }
-        let is_expected = |line: &&str| invariants.iter().any(|invariant| line.starts_with(invariant));
+        let is_expected = |line: &&str| {
+            invariants
+                .iter()
+                .any(|invariant| line.starts_with(invariant))
+        };
         if let Some(broken) = planted.text.lines().map(str::trim_start).find(is_expected) {
             return Ok(Some(format!("seed {seed}: {broken}")));
         }
@@ -154,7 +221,8 @@ fn find((bug, options, invariants): &BugScenario, seeds: u64) -> Result<Option<S
     Ok(None)
 }
 
-/// Runs one seed. With `count_corruption_logs`, a gateway's corruption message counts as a violation.
+/// Runs one seed. With `count_corruption_logs`, a gateway's corruption message counts as a
+/// violation.
 fn run_seed(arguments: &Arguments, seed: u64, count_corruption_logs: bool) -> Result<Outcome> {
     if !count_corruption_logs {
         return SeedProcess::start(arguments, seed, None)?.wait();

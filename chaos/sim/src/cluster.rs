@@ -1,4 +1,6 @@
-//! A cluster of the real servers on simulated machines. Each server starts from its configuration file, like `tenfour meta`, `node` and `gateway`, and is restarted when it exits, as under a supervisor.
+//! A cluster of the real servers on simulated machines. Each server starts from its configuration
+//! file, like `tenfour meta`, `node` and `gateway`, and is restarted when it exits, as under a
+//! supervisor.
 
 use crate::kernel::{self, Machine};
 use anyhow::{Result, bail};
@@ -38,7 +40,8 @@ pub enum Role {
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterSize {
     pub metas: usize,
-    /// Adds a spare metadata replica to which groups can move. It is the last machine, so that the others keep their numbers.
+    /// Adds a spare metadata replica to which groups can move. It is the last machine, so that the
+    /// others keep their numbers.
     pub has_spare_meta: bool,
     pub nodes: usize,
     pub gateways: usize,
@@ -58,52 +61,78 @@ impl Cluster {
     pub async fn start(size: ClusterSize, time_scale: TimeScale) -> Result<(Self, Metadata)> {
         std::fs::create_dir("/common")?;
         write_private_text(Path::new("/common/cluster.key"), &"5a".repeat(32))?;
-        let keys = Credentials { access_key: KEYS.0.to_owned(), secret_key: KEYS.1.to_owned() };
+        let keys = Credentials {
+            access_key: KEYS.0.to_owned(),
+            secret_key: KEYS.1.to_owned(),
+        };
         write_private(Path::new("/common/credentials"), &keys)?;
         write_private_text(Path::new("/common/master.key"), &"a5".repeat(32))?;
-        let metadata: Vec<String> =
-            (1..=size.metas).map(|machine| format!("\"{}\"", address(machine, PORT))).collect();
+        let metadata: Vec<String> = (1..=size.metas)
+            .map(|machine| format!("\"{}\"", address(machine, PORT)))
+            .collect();
         let section = format!(
-            "[cluster]\nid = \"{}\"\nkey_file = \"/common/cluster.key\"\nmetadata = [{}]\ntimeout_scale = {:?}\n",
+            "[cluster]\nid = \"{}\"\nkey_file = \"/common/cluster.key\"\nmetadata = \
+             [{}]\ntimeout_scale = {:?}\n",
             "51".repeat(16),
             metadata.join(", "),
             f64::from(time_scale)
         );
         write_private_text(Path::new(SECTION_FILE), &section)?;
-        let cluster = Self { size, section, down: RefCell::default() };
+        let cluster = Self {
+            size,
+            section,
+            down: RefCell::default(),
+        };
         for machine in cluster.machines() {
             std::fs::create_dir(cluster.dir(machine))?;
             cluster.configure(machine)?;
         }
         (1..=size.metas).for_each(|machine| cluster.boot(machine));
         let metadata = connect_within(&Self::section()?, START_TIMEOUT).await?;
-        cluster.machines_of(Role::Node).for_each(|machine| cluster.boot(machine));
+        cluster
+            .machines_of(Role::Node)
+            .for_each(|machine| cluster.boot(machine));
         let deadline = Instant::now() + START_TIMEOUT;
         while metadata.refresh_map().await?.nodes.len() < size.nodes {
             if Instant::now() > deadline {
-                bail!("timed out after {} s waiting for all nodes to register", START_TIMEOUT.as_secs());
+                bail!(
+                    "timed out after {} s waiting for all nodes to register",
+                    START_TIMEOUT.as_secs()
+                );
             }
             sleep(POLL_INTERVAL).await;
         }
-        match metadata.cluster(ClusterCommand::BuildGroups { count: Some(64) }).await? {
+        match metadata
+            .cluster(ClusterCommand::BuildGroups { count: Some(64) })
+            .await?
+        {
             Ok(_) | Err(ClusterRejection::GroupsExist) => {}
             Err(error) => bail!("failed to create the placement groups: {error}"),
         }
         if size.has_spare_meta {
             cluster.add_spare_meta(&metadata).await?;
         }
-        cluster.machines_of(Role::Gateway).for_each(|machine| cluster.boot(machine));
+        cluster
+            .machines_of(Role::Gateway)
+            .for_each(|machine| cluster.boot(machine));
         Ok((cluster, metadata))
     }
 
-    /// Adds the spare replica. Disables automatic spreading, so that groups move to it only on command.
+    /// Adds the spare replica. Disables automatic spreading, so that groups move to it only on
+    /// command.
     async fn add_spare_meta(&self, metadata: &Metadata) -> Result<()> {
         let (machine, deadline) = (*self.machines().end(), Instant::now() + START_TIMEOUT);
         self.boot(machine);
-        if let Err(rejection) = metadata.cluster(ClusterCommand::SpreadGroups { is_enabled: false }).await? {
+        if let Err(rejection) = metadata
+            .cluster(ClusterCommand::SpreadGroups { is_enabled: false })
+            .await?
+        {
             bail!("failed to turn off the spreading of groups: {rejection}");
         }
-        while let Err(error) = metadata.add_host(self.number(machine) as u64, address(machine, PORT)).await {
+        while let Err(error) = metadata
+            .add_host(self.number(machine) as u64, address(machine, PORT))
+            .await
+        {
             if Instant::now() > deadline {
                 bail!("failed to add the spare metadata replica: {error}");
             }
@@ -118,7 +147,10 @@ impl Cluster {
     }
 
     pub fn machines(&self) -> std::ops::RangeInclusive<Machine> {
-        1..=self.size.metas + self.size.nodes + self.size.gateways + usize::from(self.size.has_spare_meta)
+        1..=self.size.metas
+            + self.size.nodes
+            + self.size.gateways
+            + usize::from(self.size.has_spare_meta)
     }
 
     pub fn role(&self, machine: Machine) -> Role {
@@ -131,20 +163,26 @@ impl Cluster {
     }
 
     pub fn machines_of(&self, role: Role) -> impl Iterator<Item = Machine> + use<'_> {
-        self.machines().filter(move |machine| self.role(*machine) == role)
+        self.machines()
+            .filter(move |machine| self.role(*machine) == role)
     }
 
     /// Returns the machine's 1-based index within its role, which is also its node or replica id.
     pub fn number(&self, machine: Machine) -> usize {
-        self.machines_of(self.role(machine)).take_while(|other| *other <= machine).count()
+        self.machines_of(self.role(machine))
+            .take_while(|other| *other <= machine)
+            .count()
     }
 
     /// Returns the gateways' S3 endpoints.
     pub fn endpoints(&self) -> Vec<String> {
-        self.machines_of(Role::Gateway).map(|machine| format!("http://{}", address(machine, PORT))).collect()
+        self.machines_of(Role::Gateway)
+            .map(|machine| format!("http://{}", address(machine, PORT)))
+            .collect()
     }
 
-    /// Returns the machine's directory. The disk audit relies on the names of the nodes' directories.
+    /// Returns the machine's directory. The disk audit relies on the names of the nodes'
+    /// directories.
     pub fn dir(&self, machine: Machine) -> String {
         let role = match self.role(machine) {
             Role::Meta => "meta",
@@ -163,7 +201,8 @@ impl Cluster {
         Ok(config::read::<AnyFile>(Path::new(SECTION_FILE))?.cluster)
     }
 
-    /// Marks a machine as deliberately stopped, so that it is not restarted until [`Cluster::boot`].
+    /// Marks a machine as deliberately stopped, so that it is not restarted until
+    /// [`Cluster::boot`].
     pub fn stop(&self, machine: Machine) {
         self.down.borrow_mut().insert(machine);
     }
@@ -205,7 +244,11 @@ impl Cluster {
         self.down.borrow_mut().remove(&machine);
         let (role, config) = (self.role(machine), self.config_file(machine));
         kernel::start(machine, move || {
-            let arguments = ProcessArguments { config: Some(config), host: None, end_with_stdin: false };
+            let arguments = ProcessArguments {
+                config: Some(config),
+                host: None,
+                end_with_stdin: false,
+            };
             let result = match role {
                 Role::Meta => process::run(1, process::meta::run(arguments)),
                 Role::Node => process::run(1, process::node::run(arguments)),
@@ -221,33 +264,44 @@ impl Cluster {
         });
     }
 
-    /// Writes a machine's configuration file as an operator would, leaving other options at their defaults.
+    /// Writes a machine's configuration file as an operator would, leaving other options at their
+    /// defaults.
     fn configure(&self, machine: Machine) -> Result<()> {
         let number = self.number(machine);
         let (listen, dir) = (address(machine, PORT), self.dir(machine));
-        let peers = self.machines_of(Role::Meta).filter(|peer| *peer <= self.size.metas || *peer == machine);
-        let peers = peers.map(|peer| format!("{} = \"{}\"\n", self.number(peer), address(peer, PORT)));
+        let peers = self
+            .machines_of(Role::Meta)
+            .filter(|peer| *peer <= self.size.metas || *peer == machine);
+        let peers =
+            peers.map(|peer| format!("{} = \"{}\"\n", self.number(peer), address(peer, PORT)));
         let role_section = match self.role(machine) {
             Role::Meta => format!(
-                "id = {number}\nlisten = \"{listen}\"\nfolder = \"{dir}/data\"\nbootstrap = {}\nnode_out_after_ms = 0\n\
-                 credentials_file = \"/common/credentials\"\n[peers]\n{}",
+                "id = {number}\nlisten = \"{listen}\"\nfolder = \"{dir}/data\"\nbootstrap = \
+                 {}\nnode_out_after_ms = 0\ncredentials_file = \
+                 \"/common/credentials\"\n[peers]\n{}",
                 number == 1,
                 peers.collect::<String>()
             ),
             Role::Node => format!(
-                "id = {number}\nlisten = [\"{listen}\"]\nfabric = \"tcp\"\nstaging = \"64MiB\"\nsegment = \"8MiB\"\n\
-                 [[target]]\nid = {number}\nfolder = \"{dir}/target\"\ncapacity = \"1GiB\"\nreplace_lost = true\n"
+                "id = {number}\nlisten = [\"{listen}\"]\nfabric = \"tcp\"\nstaging = \
+                 \"64MiB\"\nsegment = \"8MiB\"\n[[target]]\nid = {number}\nfolder = \
+                 \"{dir}/target\"\ncapacity = \"1GiB\"\nreplace_lost = true\n"
             ),
-            // Only odd-numbered gateways encrypt, so that each kind reads objects written by the other.
+            // Only odd-numbered gateways encrypt, so that each kind reads objects written by the
+            // other.
             Role::Gateway => format!(
-                "name = \"gateway-{number}\"\nlisten = \"{listen}\"\nfabric = \"tcp\"\npool = \"128MiB\"\ncache = \"16MiB\"\n\
-                 codec = \"cpu\"\nmetadata_backup_every = \"0s\"\nlifecycle_day = \"{}s\"\n\
-                 master_key_file = \"/common/master.key\"\nencrypt = {}\n",
+                "name = \"gateway-{number}\"\nlisten = \"{listen}\"\nfabric = \"tcp\"\npool = \
+                 \"128MiB\"\ncache = \"16MiB\"\ncodec = \"cpu\"\nmetadata_backup_every = \
+                 \"0s\"\nlifecycle_day = \"{}s\"\nmaster_key_file = \
+                 \"/common/master.key\"\nencrypt = {}\n",
                 expiry::DAY.as_secs(),
                 number % 2 == 1
             ),
         };
-        write_private_text(&self.config_file(machine), &format!("{role_section}{}", self.section))
+        write_private_text(
+            &self.config_file(machine),
+            &format!("{role_section}{}", self.section),
+        )
     }
 }
 

@@ -19,7 +19,8 @@ use tenfour_types::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Injects all faults, and waits until the last is healed. Returns the errors of those that could not be completed.
+/// Injects all faults, and waits until the last is healed. Returns the errors of those that could
+/// not be completed.
 pub async fn inject(
     cluster: &Rc<Cluster>,
     metadata: &Metadata,
@@ -30,10 +31,18 @@ pub async fn inject(
     for fault in planned {
         sleep_until(start + fault.at).await;
         kernel::trace_note(&fault.to_string());
-        let (task, fault) = (apply_fault(Rc::clone(cluster), metadata.clone(), *fault), *fault);
+        let (task, fault) = (
+            apply_fault(Rc::clone(cluster), metadata.clone(), *fault),
+            *fault,
+        );
         running.spawn_local(async move { task.await.context(fault) });
     }
-    running.join_all().await.into_iter().filter_map(Result::err).collect()
+    running
+        .join_all()
+        .await
+        .into_iter()
+        .filter_map(Result::err)
+        .collect()
 }
 
 async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> Result<()> {
@@ -71,7 +80,10 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
         }
         Kind::NoMetadata => {
             let cut = |is_cut| {
-                for replica in cluster.machines_of(Role::Meta).filter(|replica| *replica != machine) {
+                for replica in cluster
+                    .machines_of(Role::Meta)
+                    .filter(|replica| *replica != machine)
+                {
                     faults::cut_link(machine, replica, is_cut);
                     faults::cut_link(replica, machine, is_cut);
                 }
@@ -106,22 +118,29 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             faults::delay_segments(machine, false);
         }
         Kind::Reset => {
-            let (end, pause) =
-                (Instant::now() + fault.duration, Duration::from_millis(3 + fault.detail % 60));
+            let (end, pause) = (
+                Instant::now() + fault.duration,
+                Duration::from_millis(3 + fault.detail % 60),
+            );
             while Instant::now() < end {
                 faults::reset_connections(machine);
                 sleep(pause).await;
             }
         }
         Kind::FullDisk | Kind::FailingDisk => {
-            let disk_fault = if fault.kind == Kind::FullDisk { DiskFault::Full } else { DiskFault::Failing };
+            let disk_fault = if fault.kind == Kind::FullDisk {
+                DiskFault::Full
+            } else {
+                DiskFault::Failing
+            };
             faults::set_disk_fault(machine, Some(disk_fault));
             sleep(fault.duration).await;
             faults::set_disk_fault(machine, None);
         }
         Kind::FlipBits | Kind::LostWrite | Kind::StrayWrite => {
-            let description =
-                corrupt_disk(&cluster, &fault).await.unwrap_or_else(|error| format!("{error:#}"));
+            let description = corrupt_disk(&cluster, &fault)
+                .await
+                .unwrap_or_else(|error| format!("{error:#}"));
             kernel::trace_note(&format!("machine {machine}: {description}"));
         }
         Kind::Clock => {
@@ -157,19 +176,27 @@ async fn run_admin_command(metadata: &Metadata, command: ClusterCommand) {
     }
 }
 
-/// Splits a metadata group and waits for completion, which may require all other faults to be healed.
+/// Splits a metadata group and waits for completion, which may require all other faults to be
+/// healed.
 async fn split(metadata: &Metadata, detail: u64) {
     let groups = metadata.index_groups();
-    let Some(group) = groups.get(detail as usize % groups.len().max(1)).copied() else { return };
+    let Some(group) = groups.get(detail as usize % groups.len().max(1)).copied() else {
+        return;
+    };
     run_admin_command(metadata, ClusterCommand::SplitGroup { group }).await;
-    let is_complete =
-        |response| matches!(response, Ok(ClusterResponse::Splits(Splits { current: None, .. })));
+    let is_complete = |response| {
+        matches!(
+            response,
+            Ok(ClusterResponse::Splits(Splits { current: None, .. }))
+        )
+    };
     while !is_complete(metadata.cluster_query(ClusterQuery::Splits).await) {
         sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Partitions a machine from all others, or reconnects it. `directions % 3` is 0 for both directions, 1 for inbound only and 2 for outbound only.
+/// Partitions a machine from all others, or reconnects it. `directions % 3` is 0 for both
+/// directions, 1 for inbound only and 2 for outbound only.
 fn set_reachable(cluster: &Cluster, machine: Machine, directions: u64, is_reachable: bool) {
     for other in (0..=*cluster.machines().end()).filter(|other| *other != machine) {
         if directions % 3 != 1 {

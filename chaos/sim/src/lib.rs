@@ -1,8 +1,10 @@
 //! `tenfour-sim`: simulates a whole cluster in one process, from one seed.
 //!
-//! The parent process starts a fresh child for each seed and reports the results. That way no state of an earlier run, not even its memory layout, can affect the next.
+//! The parent process starts a fresh child for each seed and reports the results. That way no state
+//! of an earlier run, not even its memory layout, can affect the next.
 //!
-//! On architectures other than x86-64 the crate is empty, because the simulated kernel does not support them.
+//! On architectures other than x86-64 the crate is empty, because the simulated kernel does not
+//! support them.
 #![cfg(target_arch = "x86_64")]
 
 mod bugs;
@@ -28,7 +30,8 @@ use tenfour_types::TimeScale;
 use tenfour_types::bugs::{Bug, COMPILED_IN};
 use world::{Outcome, SeedProcess};
 
-/// Deterministic simulation of a whole cluster in one process: the real servers on simulated machines, disks, clocks and links.
+/// Deterministic simulation of a whole cluster in one process: the real servers on simulated
+/// machines, disks, clocks and links.
 #[derive(Parser, Clone, Debug)]
 #[command(name = "tenfour-sim", version)]
 struct Arguments {
@@ -59,10 +62,13 @@ struct Arguments {
     /// Do not use the versioned bucket.
     #[arg(long)]
     plain: bool,
-    /// Fault kinds to inject, or `none` [default: all except `split`, `move`, `rollback`, `throttle` and `raft-panic`]. `kill@18:500+200` injects one fixed fault with every seed: machine, start and duration in milliseconds.
+    /// Fault kinds to inject, or `none` [default: all except `split`, `move`, `rollback`,
+    /// `throttle` and `raft-panic`]. `kill@18:500+200` injects one fixed fault with every seed:
+    /// machine, start and duration in milliseconds.
     #[arg(long, value_name = "LIST", value_parser = faults)]
     faults: Option<(String, FaultSpec)>,
-    /// Factor for the servers' timeouts and delays. Simulated machines compute instantly, so they can use shorter timeouts.
+    /// Factor for the servers' timeouts and delays. Simulated machines compute instantly, so they
+    /// can use shorter timeouts.
     #[arg(long, value_name = "FACTOR", default_value_t = TimeScale::default())]
     timeout_scale: TimeScale,
     /// Enable a planted bug (requires a build with planted bugs).
@@ -90,7 +96,10 @@ enum SimCommand {
 
 impl Arguments {
     fn fault_spec(&self) -> FaultSpec {
-        let all = || FaultSpec { kinds: Kind::defaults(), faults: Vec::new() };
+        let all = || FaultSpec {
+            kinds: Kind::defaults(),
+            faults: Vec::new(),
+        };
         self.faults.clone().map_or_else(all, |faults| faults.1)
     }
 }
@@ -121,16 +130,22 @@ pub fn main() -> ExitCode {
 /// Runs all seeds. Returns whether all of them finished without violating an invariant.
 fn run_seeds(arguments: &Arguments) -> Result<bool> {
     if !(0.1..=3600.0).contains(&arguments.load_s) {
-        bail!("invalid --load-s {}: must be between 0.1 and 3600", arguments.load_s);
+        bail!(
+            "invalid --load-s {}: must be between 0.1 and 3600",
+            arguments.load_s
+        );
     }
     if arguments.fault_spec().has(Kind::RaftPanic) && !COMPILED_IN {
         bail!("the fault raft-panic needs a build with --features planted-bugs");
     }
-    let first = arguments.seed.unwrap_or_else(|| rand::random_range(0..1_000_000));
+    let first = arguments
+        .seed
+        .unwrap_or_else(|| rand::random_range(0..1_000_000));
     println!("seed {first}");
     if !kernel::host::disable_aslr() {
         eprintln!(
-            "tenfour-sim: failed to disable address space randomization; runs of the same seed may differ"
+            "tenfour-sim: failed to disable address space randomization; runs of the same seed \
+             may differ"
         );
     }
     let (started, processors) = (Instant::now(), Processors::for_process());
@@ -139,12 +154,16 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
         SeedProcess::start(arguments, seed, trace)
     };
     // Check determinism first, by running the first seed twice.
-    let twice = [start(first, 0, arguments.trace.as_deref())?, start(first, 1, None)?];
+    let twice = [
+        start(first, 0, arguments.trace.as_deref())?,
+        start(first, 1, None)?,
+    ];
     let [one, other] = twice.map(SeedProcess::wait);
     let (one, other) = (one?, other?);
     if one.digest != other.digest {
         bail!(
-            "two runs of seed {first} differ ({} and {}): the simulation is not deterministic, so its results cannot be reproduced",
+            "two runs of seed {first} differ ({} and {}): the simulation is not deterministic, so \
+             its results cannot be reproduced",
             one.digest,
             other.digest
         );
@@ -179,6 +198,8 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
         outcomes.into_iter().for_each(&mut report);
     });
     let (seeds, seconds) = (arguments.seeds, started.elapsed().as_secs());
-    println!("{seeds} seeds in {seconds} s: {broken} violated an invariant, {incomplete} did not finish");
+    println!(
+        "{seeds} seeds in {seconds} s: {broken} violated an invariant, {incomplete} did not finish"
+    );
     Ok(broken + incomplete == 0)
 }

@@ -1,6 +1,9 @@
-//! The fault schedule of a run, generated from the seed within the fault budget that the store must survive.
+//! The fault schedule of a run, generated from the seed within the fault budget that the store must
+//! survive.
 //!
-//! At any time, faults affect at most [`FAULTY_NODES_MAX`] nodes, a minority of the metadata replicas, and all gateways but one. All faults end when the load does; after that, all data must be served again.
+//! At any time, faults affect at most [`FAULTY_NODES_MAX`] nodes, a minority of the metadata
+//! replicas, and all gateways but one. All faults end when the load does; after that, all data must
+//! be served again.
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::{Machine, Random};
@@ -13,12 +16,14 @@ use std::time::Duration;
 
 /// Up to 4 of a stripe's 14 shards may be unavailable.
 pub const FAULTY_NODES_MAX: usize = 4;
-/// Maximum number of nodes that lose data. While other nodes are down, one node may receive two shards of a stripe.
+/// Maximum number of nodes that lose data. While other nodes are down, one node may receive two
+/// shards of a stripe.
 const DATA_LOSS_NODES_MAX: usize = 2;
 /// Duration of the load before the first fault.
 const WARM_UP: Duration = Duration::from_millis(300);
 
-/// The `detail` of faults given on the command line. Yields a 50 ms delay for `slow`, and both directions for `partition`.
+/// The `detail` of faults given on the command line. Yields a 50 ms delay for `slow`, and both
+/// directions for `partition`.
 const EXPLICIT_FAULT_DETAIL: u64 = 48_999_999;
 
 /// A kind of fault.
@@ -36,7 +41,8 @@ pub enum Kind {
     Slow,
     /// Delay some of the machine's traffic by seconds, so that it arrives after its retry.
     Late,
-    /// Reset the machine's connections repeatedly: requests are executed, their responses are lost, and they are retried.
+    /// Reset the machine's connections repeatedly: requests are executed, their responses are lost,
+    /// and they are retried.
     Reset,
     /// Make the machine's wall clock jump, and its clocks run too fast or too slow.
     Clock,
@@ -50,7 +56,8 @@ pub enum Kind {
     LostWrite,
     /// Misdirect some of a node's writes to another place on its disk.
     StrayWrite,
-    /// Partition the machine from the metadata replicas only. If it is a replica, partition it from the other replicas.
+    /// Partition the machine from the metadata replicas only. If it is a replica, partition it from
+    /// the other replicas.
     NoMetadata,
     /// Cut the power of all machines at once.
     Blackout,
@@ -58,7 +65,8 @@ pub enum Kind {
     Drain,
     /// Split a metadata group. Only on request, so that known seeds keep their faults.
     Split,
-    /// Move a metadata group to a spare replica, which is added as the last machine. Only on request, like the kinds below.
+    /// Move a metadata group to a spare replica, which is added as the last machine. Only on
+    /// request, like the kinds below.
     Move,
     /// Restart a metadata replica from a volume snapshot that is as old as the fault's duration.
     Rollback,
@@ -80,7 +88,10 @@ impl Kind {
 
     /// Returns whether this kind applies only to metadata replicas.
     fn targets_replicas(self) -> bool {
-        matches!(self, Self::Move | Self::Rollback | Self::Throttle | Self::RaftPanic)
+        matches!(
+            self,
+            Self::Move | Self::Rollback | Self::Throttle | Self::RaftPanic
+        )
     }
 
     /// Returns how long a machine still counts as faulty after the fault has ended.
@@ -100,7 +111,10 @@ impl Kind {
 
     /// Returns whether this kind can make a node lose stored data.
     pub fn loses_data(self) -> bool {
-        matches!(self, Self::FailingDisk | Self::FlipBits | Self::LostWrite | Self::StrayWrite)
+        matches!(
+            self,
+            Self::FailingDisk | Self::FlipBits | Self::LostWrite | Self::StrayWrite
+        )
     }
 }
 
@@ -121,7 +135,11 @@ impl fmt::Display for Fault {
         let kind = self.kind.to_possible_value();
         let kind = kind.as_ref().map_or("", |kind| kind.get_name());
         let (at, duration) = (self.at.as_secs_f64(), self.duration.as_secs_f64());
-        write!(f, "{kind} of machine {} at {at:.3} s for {duration:.3} s", self.machine)
+        write!(
+            f,
+            "{kind} of machine {} at {at:.3} s for {duration:.3} s",
+            self.machine
+        )
     }
 }
 
@@ -153,7 +171,8 @@ impl FromStr for FaultSpec {
                     let fault = parse_fault(parse_kind(kind)?, when);
                     spec.faults.push(fault.ok_or_else(|| {
                         format!(
-                            "invalid fault {word:?}: expected KIND@MACHINE:AT+FOR in milliseconds, such as kill@18:500+200"
+                            "invalid fault {word:?}: expected KIND@MACHINE:AT+FOR in \
+                             milliseconds, such as kill@18:500+200"
                         )
                     })?);
                 }
@@ -165,9 +184,14 @@ impl FromStr for FaultSpec {
 
 fn parse_kind(name: &str) -> Result<Kind, String> {
     Kind::from_str(name, false).map_err(|_| {
-        let known = Kind::value_variants().iter().filter_map(ValueEnum::to_possible_value);
+        let known = Kind::value_variants()
+            .iter()
+            .filter_map(ValueEnum::to_possible_value);
         let known: Vec<String> = known.map(|kind| kind.get_name().to_owned()).collect();
-        format!("unknown fault {name:?}: expected {}, or none", known.join(", "))
+        format!(
+            "unknown fault {name:?}: expected {}, or none",
+            known.join(", ")
+        )
     })
 }
 
@@ -176,13 +200,23 @@ fn parse_fault(kind: Kind, when: &str) -> Option<Fault> {
     let (at, duration) = times.split_once('+')?;
     let milliseconds = |text: &str| text.parse().ok().map(Duration::from_millis);
     let (at, duration) = (milliseconds(at)?, milliseconds(duration)?);
-    Some(Fault { at, duration, machine: machine.parse().ok()?, kind, detail: EXPLICIT_FAULT_DETAIL })
+    Some(Fault {
+        at,
+        duration,
+        machine: machine.parse().ok()?,
+        kind,
+        detail: EXPLICIT_FAULT_DETAIL,
+    })
 }
 
 /// Returns a seed's faults, sorted by start time.
 pub fn plan(seed: u64, load: Duration, spec: &FaultSpec, cluster: &Cluster) -> Vec<Fault> {
     let mut faults = random_faults(seed, load, &spec.kinds, cluster);
-    faults.extend(spec.faults.iter().filter(|fault| cluster.machines().contains(&fault.machine)));
+    faults.extend(
+        spec.faults
+            .iter()
+            .filter(|fault| cluster.machines().contains(&fault.machine)),
+    );
     faults.sort_by_key(|fault| fault.at);
     faults
 }
@@ -191,21 +225,43 @@ fn random_faults(seed: u64, load: Duration, kinds: &[Kind], cluster: &Cluster) -
     let mut random = Random::new(seed ^ 0x666c_7475);
     let mut faults: Vec<Fault> = Vec::new();
     let mut at = WARM_UP;
-    let milliseconds = |random: &mut Random, first, end| Duration::from_millis(random.between(first, end));
+    let milliseconds =
+        |random: &mut Random, first, end| Duration::from_millis(random.between(first, end));
     while let Some(kind) = pick(&mut random, kinds) {
         at += milliseconds(&mut random, 20, 700);
         if at >= load {
             break;
         }
         let machines: Vec<Machine> = cluster.machines().collect();
-        // Pick the role first, so that all roles are hit equally often although there are more nodes.
+        // Pick the role first, so that all roles are hit equally often although there are more
+        // nodes.
         let role = [Role::Meta, Role::Node, Role::Gateway][random.below(3) as usize];
-        let role = if kind.targets_nodes() { Role::Node } else { role };
-        let role = if kind.targets_replicas() { Role::Meta } else { role };
-        let of_role: Vec<Machine> = machines.iter().copied().filter(|of| cluster.role(*of) == role).collect();
-        let Some(machine) = pick(&mut random, &of_role) else { continue };
+        let role = if kind.targets_nodes() {
+            Role::Node
+        } else {
+            role
+        };
+        let role = if kind.targets_replicas() {
+            Role::Meta
+        } else {
+            role
+        };
+        let of_role: Vec<Machine> = machines
+            .iter()
+            .copied()
+            .filter(|of| cluster.role(*of) == role)
+            .collect();
+        let Some(machine) = pick(&mut random, &of_role) else {
+            continue;
+        };
         let duration = milliseconds(&mut random, 20, 1_500).min(load.saturating_sub(at));
-        let fault = Fault { at, duration, machine, kind, detail: random.next_u64() };
+        let fault = Fault {
+            at,
+            duration,
+            machine,
+            kind,
+            detail: random.next_u64(),
+        };
         if is_within_budget(&faults, &fault, role, of_role.len(), cluster) {
             faults.push(fault);
         }
@@ -216,7 +272,13 @@ fn random_faults(seed: u64, load: Duration, kinds: &[Kind], cluster: &Cluster) -
 /// Time for a machine to recover from a fault, during which it still counts against the budget.
 const RECOVERY_TIME: Duration = Duration::from_millis(700);
 
-fn is_within_budget(faults: &[Fault], new: &Fault, role: Role, role_size: usize, cluster: &Cluster) -> bool {
+fn is_within_budget(
+    faults: &[Fault],
+    new: &Fault,
+    role: Role,
+    role_size: usize,
+    cluster: &Cluster,
+) -> bool {
     // A move does not reduce availability, and is meant to overlap with faults that do.
     if new.kind == Kind::Move {
         return true;
@@ -246,7 +308,9 @@ fn is_within_budget(faults: &[Fault], new: &Fault, role: Role, role_size: usize,
         Role::Meta => (cluster.voters() - 1) / 2,
         Role::Gateway => role_size - 1,
     };
-    !affected.contains(&new.machine) && affected.len() < limit.max(1) && losing.len() <= DATA_LOSS_NODES_MAX
+    !affected.contains(&new.machine)
+        && affected.len() < limit.max(1)
+        && losing.len() <= DATA_LOSS_NODES_MAX
 }
 
 fn pick<T: Copy>(random: &mut Random, from: &[T]) -> Option<T> {

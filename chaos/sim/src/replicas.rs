@@ -1,4 +1,5 @@
-//! Faults of metadata replicas that take several steps: rollbacks, moves of groups, and panics of Raft cores.
+//! Faults of metadata replicas that take several steps: rollbacks, moves of groups, and panics of
+//! Raft cores.
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::{self, Machine, faults};
@@ -23,7 +24,8 @@ fn data_directory(cluster: &Cluster, machine: Machine) -> PathBuf {
     Path::new(&cluster.dir(machine)).join("data")
 }
 
-/// Takes a volume snapshot of a running replica, lets the replica run for `after`, and restarts it from the snapshot.
+/// Takes a volume snapshot of a running replica, lets the replica run for `after`, and restarts it
+/// from the snapshot.
 pub async fn roll_back(cluster: &Cluster, machine: Machine, after: Duration) -> Result<()> {
     let data = data_directory(cluster, machine);
     let snapshot = data.with_extension("snapshot");
@@ -41,7 +43,8 @@ pub async fn roll_back(cluster: &Cluster, machine: Machine, after: Duration) -> 
     Ok(())
 }
 
-/// Copies and flushes a file or directory tree. Preserves holes, because the stores preallocate large files.
+/// Copies and flushes a file or directory tree. Preserves holes, because the stores preallocate
+/// large files.
 fn copy_durably(from: &Path, to: &Path) -> io::Result<()> {
     let metadata = fs::metadata(from)?;
     if metadata.is_dir() {
@@ -65,17 +68,21 @@ fn copy_durably(from: &Path, to: &Path) -> io::Result<()> {
     copy.sync_all()
 }
 
-/// Makes the Raft cores of a replica panic. The replica is expected to exit, and its supervisor to restart it.
+/// Makes the Raft cores of a replica panic. The replica is expected to exit, and its supervisor to
+/// restart it.
 pub async fn panic_raft_cores(cluster: &Cluster, machine: Machine) -> Result<()> {
     File::create(data_directory(cluster, machine).join(RAFT_PANIC_FILE))?;
     sleep(PANIC_RESTART).await;
     Ok(())
 }
 
-/// Moves a group to the replica that does not have it, and waits for the end of the move. Does nothing if another move is under way.
+/// Moves a group to the replica that does not have it, and waits for the end of the move. Does
+/// nothing if another move is under way.
 pub async fn move_group(cluster: &Cluster, metadata: &Metadata, detail: u64) -> Result<()> {
     let (groups, deadline) = (metadata.index_groups(), Instant::now() + MOVE_TIMEOUT);
-    let group = *groups.get(detail as usize % groups.len().max(1)).context("there are no groups")?;
+    let group = *groups
+        .get(detail as usize % groups.len().max(1))
+        .context("there are no groups")?;
     let mut is_requested = false;
     while Instant::now() < deadline {
         if let Ok(Some(locations)) = metadata.locations().await {
@@ -83,13 +90,19 @@ pub async fn move_group(cluster: &Cluster, metadata: &Metadata, detail: u64) -> 
                 return Ok(());
             }
             if !is_requested && let Some(location) = locations.groups.get(&group) {
-                let replicas = cluster.machines_of(Role::Meta).map(|machine| cluster.number(machine) as u64);
+                let replicas = cluster
+                    .machines_of(Role::Meta)
+                    .map(|machine| cluster.number(machine) as u64);
                 let (voters, others): (Vec<u64>, Vec<u64>) =
                     replicas.partition(|id| location.replicas.contains(id));
                 let from = voters[(detail >> 8) as usize % voters.len()];
                 let to = *others.first().context("every replica has the group")?;
-                let outcome = metadata.cluster(ClusterCommand::MoveGroup { group, from, to }).await;
-                kernel::trace_note(&format!("move of {group} from replica {from} to {to}: {outcome:?}"));
+                let outcome = metadata
+                    .cluster(ClusterCommand::MoveGroup { group, from, to })
+                    .await;
+                kernel::trace_note(&format!(
+                    "move of {group} from replica {from} to {to}: {outcome:?}"
+                ));
                 if matches!(outcome, Ok(Err(_))) {
                     return Ok(());
                 }
@@ -98,5 +111,8 @@ pub async fn move_group(cluster: &Cluster, metadata: &Metadata, detail: u64) -> 
         }
         sleep(POLL_INTERVAL).await;
     }
-    anyhow::bail!("timed out moving {group} after {} s", MOVE_TIMEOUT.as_secs())
+    anyhow::bail!(
+        "timed out moving {group} after {} s",
+        MOVE_TIMEOUT.as_secs()
+    )
 }

@@ -1,4 +1,5 @@
-//! Runs one seed in this process: starts a cluster, runs clients while faults are injected, heals the faults, and verifies all data.
+//! Runs one seed in this process: starts a cluster, runs clients while faults are injected, heals
+//! the faults, and verifies all data.
 
 use crate::cluster::{Cluster, ClusterSize};
 use crate::inject::inject;
@@ -62,9 +63,14 @@ pub fn run_seed(seed: u64, options: &RunOptions) -> Result<RunResult> {
     std::panic::set_hook(Box::new(|panic| {
         let text = panic.to_string();
         kernel::trace_note(&text);
-        PANICS.lock().unwrap_or_else(PoisonError::into_inner).push(text);
+        PANICS
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(text);
     }));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let local = LocalSet::new();
     let result = runtime.block_on(local.run_until(run_workload(seed, options)));
     // Skip orderly shutdown: the process is about to exit.
@@ -82,11 +88,12 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     kernel::trace_note("the cluster is up; starting the load");
     let (journal, load_start) = (Journal::default(), Instant::now());
     let mut workers = JoinSet::new();
-    let client_endpoints =
-        endpoints.iter().flat_map(|endpoint| std::iter::repeat_n(endpoint, options.clients));
+    let client_endpoints = endpoints
+        .iter()
+        .flat_map(|endpoint| std::iter::repeat_n(endpoint, options.clients));
     for (client, endpoint) in (0..).zip(client_endpoints) {
-        let worker =
-            Worker::new(client, endpoint.clone(), journal.clone(), seed).with_bytes_max(options.bytes_max);
+        let worker = Worker::new(client, endpoint.clone(), journal.clone(), seed)
+            .with_bytes_max(options.bytes_max);
         workers.spawn_local(worker.run(load_start + options.load));
     }
     let end = load_start + options.load;
@@ -94,22 +101,39 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let expires = options.versions && options.load >= 2 * expiry::DAY;
     let mut days = JoinSet::new();
     if expires {
-        let address = cluster.endpoints().into_iter().next().context("no gateway")?;
+        let address = cluster
+            .endpoints()
+            .into_iter()
+            .next()
+            .context("no gateway")?;
         expiry::put_lifecycle_rule(&address).await?;
         days.spawn_local(expiry::advance_days(metadata.clone()));
     }
     let mut guests = JoinSet::new();
     if options.versions {
         let gateways = || cluster.endpoints();
-        guests.spawn_local(permissions::run(metadata.clone(), gateways(), journal.clone(), seed, end));
-        guests.spawn_local(sharing::run(metadata.clone(), gateways(), journal.clone(), seed, end));
+        guests.spawn_local(permissions::run(
+            metadata.clone(),
+            gateways(),
+            journal.clone(),
+            seed,
+            end,
+        ));
+        guests.spawn_local(sharing::run(
+            metadata.clone(),
+            gateways(),
+            journal.clone(),
+            seed,
+            end,
+        ));
     }
     let watched = Elections::watch(metadata.clone(), options.size.metas, journal.clone(), end);
     let elections = tokio::task::spawn_local(watched);
     let faults = plan(seed, options.load, &options.faults, &cluster);
     let incomplete = inject(&cluster, &metadata, &faults, load_start).await;
     workers.join_all().await;
-    // Wait for permission changes in flight: gateways may already apply them, but they are not in the history yet.
+    // Wait for permission changes in flight: gateways may already apply them, but they are not in
+    // the history yet.
     guests.join_all().await;
     kernel::trace_note("all faults have ended; reading everything back");
     // An object's age depends on the clock of the gateway that stored it.
@@ -124,15 +148,25 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     violations.extend(read_all(&endpoints, &journal, seed).await.1);
     violations.extend(check_history());
     violations.extend(elections.await?.violations);
-    violations.extend(incomplete.iter().map(|error| Violation::new("I7", format!("{error:#}"))));
+    violations.extend(
+        incomplete
+            .iter()
+            .map(|error| Violation::new("I7", format!("{error:#}"))),
+    );
     // Skip this after a violation: lost data does not come back, so the wait would only time out.
     if violations.is_empty() {
         kernel::trace_note("everything was read back; waiting for all stripes to be intact");
         days.abort_all();
         let may_have_lost_data = faults.iter().any(|fault| fault.kind.loses_data());
-        // An object whose stripes were collected by mistake has no stripe rows to check, so only a read detects the loss.
-        let read = async || read_all(endpoints.get(..1).unwrap_or_default(), &journal, seed).await.1;
-        let final_checks = verify_quiescent(&cluster, options.size.metas, may_have_lost_data, read).await;
+        // An object whose stripes were collected by mistake has no stripe rows to check, so only a
+        // read detects the loss.
+        let read = async || {
+            read_all(endpoints.get(..1).unwrap_or_default(), &journal, seed)
+                .await
+                .1
+        };
+        let final_checks =
+            verify_quiescent(&cluster, options.size.metas, may_have_lost_data, read).await;
         violations.extend(final_checks.unwrap_or_else(|error| vec![convergence_violation(&error)]));
         violations.extend(check_history());
     }
@@ -146,16 +180,30 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
             ended.remove(at);
         }
     }
-    let ended = ended
-        .into_iter()
-        .map(|(machine, status)| format!("{:?} {machine} ended with status {status}", cluster.role(machine)));
-    violations.extend(panics.into_iter().chain(ended).map(|text| Violation::new("I9", text)));
-    Ok(RunResult { history, faults, violations })
+    let ended = ended.into_iter().map(|(machine, status)| {
+        format!(
+            "{:?} {machine} ended with status {status}",
+            cluster.role(machine)
+        )
+    });
+    violations.extend(
+        panics
+            .into_iter()
+            .chain(ended)
+            .map(|text| Violation::new("I9", text)),
+    );
+    Ok(RunResult {
+        history,
+        faults,
+        violations,
+    })
 }
 
-/// Waits for the cluster to converge, calls `read` once more, stops the cluster, and compares its disks with the metadata.
+/// Waits for the cluster to converge, calls `read` once more, stops the cluster, and compares its
+/// disks with the metadata.
 ///
-/// A disk that corrupted its log may have lost tombstones. The shards that they covered are in no index, but reappear when the node rebuilds its index, and must then be garbage-collected again.
+/// A disk that corrupted its log may have lost tombstones. The shards that they covered are in no
+/// index, but reappear when the node rebuilds its index, and must then be garbage-collected again.
 async fn verify_quiescent(
     cluster: &Cluster,
     metas: usize,
@@ -170,7 +218,9 @@ async fn verify_quiescent(
         violations.extend(read().await);
         kernel::trace_note("the cluster is quiescent; checking its disks");
         cluster.shutdown();
-        let Ok(table) = convergence.table else { return Ok(violations) };
+        let Ok(table) = convergence.table else {
+            return Ok(violations);
+        };
         let (report, on_disks) = disks::check(Path::new("/"), &table, true);
         violations.extend(on_disks);
         if !may_reappear || !is_only_garbage(&violations) {
@@ -183,7 +233,8 @@ async fn verify_quiescent(
     }
 }
 
-/// Returns whether there are violations and all of them are uncollected garbage (I6). A retry would hide any other kind.
+/// Returns whether there are violations and all of them are uncollected garbage (I6). A retry would
+/// hide any other kind.
 fn is_only_garbage(found: &[Violation]) -> bool {
     !found.is_empty() && found.iter().all(|violation| violation.invariant == "I6")
 }
@@ -198,10 +249,13 @@ async fn endpoints(cluster: &Cluster, with_versions: bool) -> Result<Vec<Endpoin
             let gateway = S3::new(&address, "us-east-1", BUCKET, access_key, secret_key)?;
             match gateway.create_bucket().await {
                 Err(_) if Instant::now() < end => sleep(Duration::from_millis(50)).await,
-                created => break created.with_context(|| format!("gateway {number} is not serving"))?,
+                created => {
+                    break created.with_context(|| format!("gateway {number} is not serving"))?;
+                }
             }
         }
-        let endpoint = Endpoint::open(format!("gateway-{number}"), &address, versions.clone()).await?;
+        let endpoint =
+            Endpoint::open(format!("gateway-{number}"), &address, versions.clone()).await?;
         if !with_versions {
             endpoints.push(endpoint);
             continue;

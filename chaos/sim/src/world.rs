@@ -1,4 +1,5 @@
-//! The child process that runs one seed: how the parent spawns it and reads its result, and the child's entry point.
+//! The child process that runs one seed: how the parent spawns it and reads its result, and the
+//! child's entry point.
 
 use crate::Arguments;
 use crate::cluster::ClusterSize;
@@ -17,7 +18,8 @@ use tenfour_types::bugs::ENV_VAR;
 
 /// Prefix of the output line that carries the digest.
 const DIGEST_PREFIX: &str = "digest ";
-/// CPU time limit of a run, as a fixed part and a multiple of the load duration. A run that exceeds it is considered stuck.
+/// CPU time limit of a run, as a fixed part and a multiple of the load duration. A run that exceeds
+/// it is considered stuck.
 const CPU_TIME_MAX: (Duration, u32) = (Duration::from_secs(60), 60);
 /// Maximum number of history records printed per key.
 const SHOWN_MAX: usize = 40;
@@ -42,9 +44,17 @@ impl SeedProcess {
     /// Spawns the process for a seed. If `trace` is given, its steps are logged to that file.
     pub fn start(arguments: &Arguments, seed: u64, trace: Option<&Path>) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
-        // Use fixed-length arguments and an empty environment, because stack and heap addresses depend on them.
-        command.env_clear().args(["--world", "--seed", &format!("{seed:020}")]);
-        command.args(["--load-s", &arguments.load_s.to_string(), "--metas", &arguments.metas.to_string()]);
+        // Use fixed-length arguments and an empty environment, because stack and heap addresses
+        // depend on them.
+        command
+            .env_clear()
+            .args(["--world", "--seed", &format!("{seed:020}")]);
+        command.args([
+            "--load-s",
+            &arguments.load_s.to_string(),
+            "--metas",
+            &arguments.metas.to_string(),
+        ]);
         command.args([
             "--nodes",
             &arguments.nodes.to_string(),
@@ -68,27 +78,46 @@ impl SeedProcess {
             command.env(ENV_VAR, bug.name());
         }
         let trace = match trace {
-            Some(path) => {
-                File::create(path).with_context(|| format!("failed to create {}", path.display()))?
-            }
+            Some(path) => File::create(path)
+                .with_context(|| format!("failed to create {}", path.display()))?,
             None => File::options().write(true).open("/dev/null")?,
         };
-        let child = command.stdin(trace).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let child = child.spawn().context("failed to spawn the process for a seed")?;
+        let child = command
+            .stdin(trace)
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        let child = child
+            .spawn()
+            .context("failed to spawn the process for a seed")?;
         Ok(Self { seed, child })
     }
 
     pub fn wait(self) -> Result<Outcome> {
         let output = self.child.wait_with_output()?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-        let digest = stdout.lines().find_map(|line| line.strip_prefix(DIGEST_PREFIX));
+        let digest = stdout
+            .lines()
+            .find_map(|line| line.strip_prefix(DIGEST_PREFIX));
         let (Some(digest), Some(status @ 0..=1)) = (digest, output.status.code()) else {
             let stderr = String::from_utf8_lossy(&output.stderr);
-            bail!("seed {} failed to run ({}): {}{}", self.seed, output.status, stdout, stderr.trim());
+            bail!(
+                "seed {} failed to run ({}): {}{}",
+                self.seed,
+                output.status,
+                stdout,
+                stderr.trim()
+            );
         };
-        let text =
-            stdout.lines().filter(|line| !line.starts_with(DIGEST_PREFIX)).collect::<Vec<_>>().join("\n");
-        Ok(Outcome { text, digest: digest.to_owned(), passed: status == 0 })
+        let text = stdout
+            .lines()
+            .filter(|line| !line.starts_with(DIGEST_PREFIX))
+            .collect::<Vec<_>>()
+            .join("\n");
+        Ok(Outcome {
+            text,
+            digest: digest.to_owned(),
+            passed: status == 0,
+        })
     }
 }
 
@@ -111,8 +140,9 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
     };
     kernel::host::set_limits(CPU_TIME_MAX.0 + options.load * CPU_TIME_MAX.1);
     tenfour_daemon::log::init("info")?;
-    // AWS-LC seeds itself from CPU jitter on first use, under a process-wide lock that a killed machine
-    // would never release. Its output differs between runs, but only in key shares of a fixed length.
+    // AWS-LC seeds itself from CPU jitter on first use, under a process-wide lock that a killed
+    // machine would never release. Its output differs between runs, but only in key shares of a
+    // fixed length.
     aws_lc_rs::rand::fill(&mut [0]).context("failed to seed AWS-LC")?;
     kernel::init(seed).map_err(anyhow::Error::msg)?;
     let result = run_seed(seed, &options);
@@ -123,21 +153,34 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
     Ok(result.violations.is_empty())
 }
 
-/// Formats a one-line summary. After a violation, adds the affected keys' histories and the command to reproduce it.
+/// Formats a one-line summary. After a violation, adds the affected keys' histories and the command
+/// to reproduce it.
 fn summary(seed: u64, result: &RunResult, now: Duration, arguments: &Arguments) -> String {
-    let unknown = result.history.iter().filter(|record| matches!(record.outcome, Saw::Unknown(_))).count();
+    let unknown = result
+        .history
+        .iter()
+        .filter(|record| matches!(record.outcome, Saw::Unknown(_)))
+        .count();
     let mut text = format!(
         "seed {seed}: {} operations, {unknown} unknown, {} faults, {:.1} s, {}\n",
         result.history.len(),
         result.faults.len(),
         now.as_secs_f64(),
-        if result.violations.is_empty() { "all invariants held" } else { "INVARIANTS VIOLATED" }
+        if result.violations.is_empty() {
+            "all invariants held"
+        } else {
+            "INVARIANTS VIOLATED"
+        }
     );
     if result.violations.is_empty() {
         return text;
     }
     for violation in &result.violations {
-        let _ = writeln!(text, "  {} at {} µs: {}", violation.invariant, violation.at, violation.text);
+        let _ = writeln!(
+            text,
+            "  {} at {} µs: {}",
+            violation.invariant, violation.at, violation.text
+        );
     }
     for fault in &result.faults {
         let _ = writeln!(text, "  fault: {fault}");
@@ -147,12 +190,22 @@ fn summary(seed: u64, result: &RunResult, now: Duration, arguments: &Arguments) 
         keys.entry(&record.key).or_default().push(record);
     }
     for (key, records) in keys {
-        let is_about = |text: &str| text.strip_prefix(key).is_some_and(|rest| rest.starts_with(':'));
-        let Some(violation) = result.violations.iter().find(|violation| is_about(&violation.text)) else {
+        let is_about = |text: &str| {
+            text.strip_prefix(key)
+                .is_some_and(|rest| rest.starts_with(':'))
+        };
+        let Some(violation) = result
+            .violations
+            .iter()
+            .find(|violation| is_about(&violation.text))
+        else {
             continue;
         };
         let _ = writeln!(text, "  history of {key} up to that point:");
-        let mut until: Vec<_> = records.into_iter().filter(|record| record.began <= violation.at).collect();
+        let mut until: Vec<_> = records
+            .into_iter()
+            .filter(|record| record.began <= violation.at)
+            .collect();
         until.sort_by_key(|record| record.began);
         for record in &until[until.len().saturating_sub(SHOWN_MAX)..] {
             let (started, ended, client, endpoint) =
@@ -165,13 +218,24 @@ fn summary(seed: u64, result: &RunResult, now: Duration, arguments: &Arguments) 
         }
     }
     let mut options = format!("--seed {seed} --load-s {}", arguments.load_s);
-    let _ = write!(options, " --metas {} --nodes {}", arguments.metas, arguments.nodes);
-    let _ = write!(options, " --gateways {} --clients {}", arguments.gateways, arguments.clients);
+    let _ = write!(
+        options,
+        " --metas {} --nodes {}",
+        arguments.metas, arguments.nodes
+    );
+    let _ = write!(
+        options,
+        " --gateways {} --clients {}",
+        arguments.gateways, arguments.clients
+    );
     let _ = write!(options, " --bytes-max {}", arguments.bytes_max);
     let _ = write!(options, "{}", if arguments.plain { " --plain" } else { "" });
     if let Some((faults, _)) = &arguments.faults {
         let _ = write!(options, " --faults {faults}");
     }
-    let _ = writeln!(text, "  to reproduce with a trace: tenfour-sim {options} --trace steps.txt");
+    let _ = writeln!(
+        text,
+        "  to reproduce with a trace: tenfour-sim {options} --trace steps.txt"
+    );
     text
 }

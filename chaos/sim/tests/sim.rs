@@ -4,9 +4,12 @@
 use std::process::Command;
 
 fn run(arguments: &[&str]) -> (bool, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_tenfour-sim")).args(arguments).output().expect("it starts");
-    let text =
-        String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
+    let output = Command::new(env!("CARGO_BIN_EXE_tenfour-sim"))
+        .args(arguments)
+        .output()
+        .expect("it starts");
+    let text = String::from_utf8_lossy(&output.stdout).into_owned()
+        + &String::from_utf8_lossy(&output.stderr);
     (output.status.success(), text)
 }
 
@@ -16,24 +19,40 @@ fn same_seed_gives_identical_trace() {
     let dir = tempfile::tempdir().expect("a folder");
     let traces = ["one", "other"].map(|name| dir.path().join(name));
     for path in &traces {
-        let (passed, text) =
-            run(&["--seed", "7", "--load-s", "0.5", "--trace", path.to_str().expect("a name")]);
+        let (passed, text) = run(&[
+            "--seed",
+            "7",
+            "--load-s",
+            "0.5",
+            "--trace",
+            path.to_str().expect("a name"),
+        ]);
         assert!(passed, "{text}");
     }
     let [one, other] = traces.map(|path| std::fs::read(path).expect("the steps"));
-    assert!(one.len() > 100_000, "the trace is too short: {} bytes", one.len());
+    assert!(
+        one.len() > 100_000,
+        "the trace is too short: {} bytes",
+        one.len()
+    );
     assert!(one == other, "the traces differ");
 }
 
-/// Cuts power to all machines at once, which exposes any write acknowledged before it was durable on 14 nodes and a majority of the metadata replicas.
+/// Cuts power to all machines at once, which exposes any write acknowledged before it was durable
+/// on 14 nodes and a majority of the metadata replicas.
 #[test]
 fn blackout_loses_no_data() {
-    let (passed, text) = run(&["--seed", "1", "--seeds", "4", "--load-s", "1", "--faults", "blackout"]);
+    let (passed, text) = run(&[
+        "--seed", "1", "--seeds", "4", "--load-s", "1", "--faults", "blackout",
+    ]);
     assert!(passed, "{text}");
 }
 
 #[test]
 fn invalid_options_are_reported() {
     let (passed, text) = run(&["--faults", "rain"]);
-    assert!(!passed && text.contains("rain") && text.contains("power-cut"), "{text}");
+    assert!(
+        !passed && text.contains("rain") && text.contains("power-cut"),
+        "{text}"
+    );
 }

@@ -1,6 +1,9 @@
-//! Checks availability (I7). While faults stay within the tolerated budget, requests through a healthy gateway must succeed. After all faults are healed, all data must be readable, and every endpoint must accept a write.
+//! Checks availability (I7). While faults stay within the tolerated budget, requests through a
+//! healthy gateway must succeed. After all faults are healed, all data must be readable, and every
+//! endpoint must accept a write.
 //!
-//! Failures through a faulted gateway are excused until it has had time to recover. All failures are excused while the faults exceed the budget.
+//! Failures through a faulted gateway are excused until it has had time to recover. All failures
+//! are excused while the faults exceed the budget.
 
 use crate::checks::Violation;
 use crate::faults::InjectedFault;
@@ -18,7 +21,8 @@ use tokio::time::{Instant, sleep};
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Minimum retry time for each request, which applies once the whole pass has used up its deadline.
 const REQUEST_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time after a fault during which its victim may still fail. A process that exited twice is restarted only after several seconds.
+/// Time after a fault during which its victim may still fail. A process that exited twice is
+/// restarted only after several seconds.
 const RESTART_GRACE_US: u64 = 25_000_000;
 /// Grace period for a gateway that exits once more after its restart.
 const DOUBLE_RESTART_GRACE_US: u64 = 60_000_000;
@@ -39,8 +43,11 @@ pub fn check(history: &[Record], faults: &[InjectedFault]) -> Option<Violation> 
             && !matches!(record.action, Action::Expire(_))
             && matches!(record.outcome, Outcome::Failed(_) | Outcome::Unknown(_))
     };
-    let failed: Vec<&Record> =
-        history.iter().filter(is_failure).filter(|record| !is_excused(record, faults)).collect();
+    let failed: Vec<&Record> = history
+        .iter()
+        .filter(is_failure)
+        .filter(|record| !is_excused(record, faults))
+        .collect();
     let first = failed.iter().min_by_key(|record| record.began)?;
     let text = format!(
         "{} requests failed through healthy gateways; the first: {} {} through {}, {:?}",
@@ -50,18 +57,28 @@ pub fn check(history: &[Record], faults: &[InjectedFault]) -> Option<Violation> 
         first.endpoint,
         first.outcome
     );
-    Some(Violation { invariant: "I7", text, at: first.began })
+    Some(Violation {
+        invariant: "I7",
+        text,
+        at: first.began,
+    })
 }
 
 fn is_excused(record: &Record, faults: &[InjectedFault]) -> bool {
     is_gateway_faulted(record, faults)
-        || overlaps(record, faults.iter().filter(|fault| fault.kind.causes_outage()))
+        || overlaps(
+            record,
+            faults.iter().filter(|fault| fault.kind.causes_outage()),
+        )
 }
 
 /// Whether the request's gateway was the victim of a fault, and may not have recovered yet.
 pub fn is_gateway_faulted(record: &Record, faults: &[InjectedFault]) -> bool {
     let gateway = record.endpoint.split(' ').next().unwrap_or_default();
-    overlaps(record, faults.iter().filter(|fault| fault.victim == gateway))
+    overlaps(
+        record,
+        faults.iter().filter(|fault| fault.victim == gateway),
+    )
 }
 
 /// Whether the request overlaps one of these faults or the recovery from it.
@@ -76,17 +93,30 @@ fn overlaps<'a>(record: &Record, faults: impl Iterator<Item = &'a InjectedFault>
     })
 }
 
-/// Reads and lists every key and version through every endpoint. Returns the number of successful reads, and a violation for each read that did not succeed in time.
-pub async fn read_all(endpoints: &[Endpoint], journal: &Journal, seed: u64) -> (usize, Vec<Violation>) {
+/// Reads and lists every key and version through every endpoint. Returns the number of successful
+/// reads, and a violation for each read that did not succeed in time.
+pub async fn read_all(
+    endpoints: &[Endpoint],
+    journal: &Journal,
+    seed: u64,
+) -> (usize, Vec<Violation>) {
     let (mut verified, mut unread) = (0, Vec::new());
     let end = Instant::now() + RECOVERY_TIMEOUT;
     for (number, endpoint) in (0..).zip(endpoints) {
-        let mut reader = Worker::new(FIRST_READER + number, endpoint.clone(), journal.clone(), seed);
+        let mut reader = Worker::new(
+            FIRST_READER + number,
+            endpoint.clone(),
+            journal.clone(),
+            seed,
+        );
         let gets = keys().into_iter().map(|key| (key, Action::Get));
-        let mut pending: VecDeque<(String, Action)> = gets.chain([(String::new(), Action::List)]).collect();
+        let mut pending: VecDeque<(String, Action)> =
+            gets.chain([(String::new(), Action::List)]).collect();
         if endpoint.versioned.is_some() {
             pending.extend(versioned::keys().into_iter().map(|key| (key, Action::Get)));
-            pending.extend([Action::ListLatest, Action::ListVersions].map(|action| (String::new(), action)));
+            pending.extend(
+                [Action::ListLatest, Action::ListVersions].map(|action| (String::new(), action)),
+            );
         }
         while let Some((key, action)) = pending.pop_front() {
             let until = end.max(Instant::now() + REQUEST_RETRY_TIMEOUT);
@@ -104,20 +134,39 @@ pub async fn read_all(endpoints: &[Endpoint], journal: &Journal, seed: u64) -> (
 
 /// Returns a read action for each listed version.
 fn versions_of(outcome: Outcome) -> Vec<(String, Action)> {
-    let Outcome::ListedVersions(listed) = outcome else { return Vec::new() };
-    let known = listed.into_iter().filter(|entry| entry.version != Value::default());
-    known.map(|entry| (entry.key, Action::GetVersion(entry.version))).collect()
+    let Outcome::ListedVersions(listed) = outcome else {
+        return Vec::new();
+    };
+    let known = listed
+        .into_iter()
+        .filter(|entry| entry.version != Value::default());
+    known
+        .map(|entry| (entry.key, Action::GetVersion(entry.version)))
+        .collect()
 }
 
-/// Stores an object through every endpoint, since a read-only cluster has not recovered. Returns a violation for each write that did not succeed in time.
+/// Stores an object through every endpoint, since a read-only cluster has not recovered. Returns a
+/// violation for each write that did not succeed in time.
 pub async fn write_all(endpoints: &[Endpoint], journal: &Journal, seed: u64) -> Vec<Violation> {
     let mut rejected = Vec::new();
     let end = Instant::now() + RECOVERY_TIMEOUT;
     for ((number, endpoint), key) in (0..).zip(endpoints).zip(keys().iter().cycle()) {
-        let mut writer = Worker::new(FIRST_WRITER + number, endpoint.clone(), journal.clone(), seed);
+        let mut writer = Worker::new(
+            FIRST_WRITER + number,
+            endpoint.clone(),
+            journal.clone(),
+            seed,
+        );
         let put = |writer: &mut Worker| writer.put_small(Condition::None);
         rejected.extend(
-            retry_until(&mut writer, key, put, end.max(Instant::now() + REQUEST_RETRY_TIMEOUT)).await.err(),
+            retry_until(
+                &mut writer,
+                key,
+                put,
+                end.max(Instant::now() + REQUEST_RETRY_TIMEOUT),
+            )
+            .await
+            .err(),
         );
     }
     rejected
@@ -133,9 +182,15 @@ async fn retry_until(
     loop {
         let action = make_action(worker);
         match worker.perform(key, action.clone()).await {
-            Outcome::Failed(_) | Outcome::Unknown(_) if Instant::now() < deadline => sleep(RETRY_DELAY).await,
+            Outcome::Failed(_) | Outcome::Unknown(_) if Instant::now() < deadline => {
+                sleep(RETRY_DELAY).await
+            }
             Outcome::Failed(reason) | Outcome::Unknown(reason) => {
-                let text = format!("{} {key} through {}: {reason}", action.kind(), worker.endpoint.name);
+                let text = format!(
+                    "{} {key} through {}: {reason}",
+                    action.kind(),
+                    worker.endpoint.name
+                );
                 return Err(Violation::new("I7", text));
             }
             outcome => return Ok(outcome),
@@ -167,26 +222,56 @@ mod tests {
             note: String::new(),
             happened: true,
         };
-        let is_found = |endpoint, started, fault| check(&[record(endpoint, started)], &[fault]).is_some();
-        assert!(!is_found("gateway-1 http", 2_000_000, done(Kind::KillGateway, "gateway-1")));
-        assert!(is_found("gateway-2 http", 2_000_000, done(Kind::KillGateway, "gateway-1")));
-        assert!(is_found("gateway-1 http", 40_000_000, done(Kind::KillGateway, "gateway-1")));
-        assert!(is_found("gateway-1 http", 2_000_000, done(Kind::KillNode, "node-01")));
-        assert!(!is_found("gateway-1 http", 2_000_000, done(Kind::KillMany, "node-01")));
-        let intruder = Record { client: 2000, ..record("gateway-1 http", 1) };
+        let is_found =
+            |endpoint, started, fault| check(&[record(endpoint, started)], &[fault]).is_some();
+        assert!(!is_found(
+            "gateway-1 http",
+            2_000_000,
+            done(Kind::KillGateway, "gateway-1")
+        ));
+        assert!(is_found(
+            "gateway-2 http",
+            2_000_000,
+            done(Kind::KillGateway, "gateway-1")
+        ));
+        assert!(is_found(
+            "gateway-1 http",
+            40_000_000,
+            done(Kind::KillGateway, "gateway-1")
+        ));
+        assert!(is_found(
+            "gateway-1 http",
+            2_000_000,
+            done(Kind::KillNode, "node-01")
+        ));
+        assert!(!is_found(
+            "gateway-1 http",
+            2_000_000,
+            done(Kind::KillMany, "node-01")
+        ));
+        let intruder = Record {
+            client: 2000,
+            ..record("gateway-1 http", 1)
+        };
         assert!(check(&[intruder], &[]).is_none());
     }
 
     #[tokio::test]
     async fn write_that_never_succeeds_is_a_violation() {
         // The listener is dropped at once, so the port is closed.
-        let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let closed = std::net::TcpListener::bind("127.0.0.1:0")
+            .unwrap()
+            .local_addr()
+            .unwrap();
         let address = format!("http://{closed}");
-        let endpoint =
-            Endpoint::open("gateway-1".to_owned(), &address, VersionRegistry::default()).await.unwrap();
+        let endpoint = Endpoint::open("gateway-1".to_owned(), &address, VersionRegistry::default())
+            .await
+            .unwrap();
         let mut writer = Worker::new(FIRST_WRITER, endpoint, Journal::default(), 1);
         let put = |writer: &mut Worker| writer.put_small(Condition::None);
-        let found = retry_until(&mut writer, "hot/0", put, Instant::now()).await.unwrap_err();
+        let found = retry_until(&mut writer, "hot/0", put, Instant::now())
+            .await
+            .unwrap_err();
         assert!(
             found.invariant == "I7" && found.text.starts_with("PUT hot/0 through gateway-1: "),
             "{found:?}"

@@ -1,6 +1,8 @@
-//! Checks on a running cluster that every live stripe returns to full width without intervention (I5), and that garbage is collected (I6).
+//! Checks on a running cluster that every live stripe returns to full width without intervention
+//! (I5), and that garbage is collected (I6).
 //!
-//! The metadata is checked first, because that is cheap. Once it shows full width, the nodes read and verify every shard, and repair any damage that they find.
+//! The metadata is checked first, because that is cheap. Once it shows full width, the nodes read
+//! and verify every shard, and repair any damage that they find.
 
 use crate::checks::Violation;
 use crate::checks::replicas;
@@ -22,7 +24,8 @@ use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{NodeId, StripeRow};
 use tokio::time::{Instant, sleep};
 
-/// Number of GC rounds after which a node has certainly scanned all its shards: one may have been in progress, and one not yet reported.
+/// Number of GC rounds after which a node has certainly scanned all its shards: one may have been
+/// in progress, and one not yet reported.
 const ROUNDS: u64 = 3;
 /// Time after the last fault within which every stripe must be back to full width.
 pub const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
@@ -40,7 +43,10 @@ impl StripeTable {
     /// Reads the map and all rows, sorted by id.
     pub async fn read(metadata: &Metadata) -> Result<Self> {
         let map = metadata.refresh_map().await?;
-        Ok(Self { map: ClusterMap::clone(&map), rows: all_stripes(metadata).await? })
+        Ok(Self {
+            map: ClusterMap::clone(&map),
+            rows: all_stripes(metadata).await?,
+        })
     }
 }
 
@@ -59,15 +65,24 @@ pub struct Convergence {
 impl Convergence {
     pub fn violations(&self) -> Vec<Violation> {
         let degraded = self.repaired.as_ref().err();
-        let degraded = degraded
-            .map(|reason| Violation::new("I5", format!("some stripes are still degraded {reason:#}")));
+        let degraded = degraded.map(|reason| {
+            Violation::new("I5", format!("some stripes are still degraded {reason:#}"))
+        });
         let garbage = self.collected.as_ref().err();
-        let garbage =
-            garbage.map(|reason| Violation::new("I6", format!("garbage is still not collected {reason:#}")));
+        let garbage = garbage.map(|reason| {
+            Violation::new("I6", format!("garbage is still not collected {reason:#}"))
+        });
         let unreadable = self.table.as_ref().err();
-        let unreadable = unreadable
-            .map(|reason| Violation::new("I7", format!("failed to read the stripe table: {reason:#}")));
-        self.replica_mismatches.iter().cloned().chain(degraded).chain(garbage).chain(unreadable).collect()
+        let unreadable = unreadable.map(|reason| {
+            Violation::new("I7", format!("failed to read the stripe table: {reason:#}"))
+        });
+        self.replica_mismatches
+            .iter()
+            .cloned()
+            .chain(degraded)
+            .chain(garbage)
+            .chain(unreadable)
+            .collect()
     }
 }
 
@@ -76,7 +91,8 @@ pub fn convergence_violation(error: &anyhow::Error) -> Violation {
     Violation::new("I7", format!("the cluster did not converge: {error:#}"))
 }
 
-/// Polls `pending` until it returns `None`, and returns the elapsed time. On timeout, fails with the last reason.
+/// Polls `pending` until it returns `None`, and returns the elapsed time. On timeout, fails with
+/// the last reason.
 async fn wait_while(
     timeout: Duration,
     mut pending: impl AsyncFnMut() -> Result<Option<String>>,
@@ -95,7 +111,8 @@ async fn wait_while(
     }
 }
 
-/// Waits until garbage is collected: no replaced data is still held for readers, and every node has scanned all its shards since.
+/// Waits until garbage is collected: no replaced data is still held for readers, and every node has
+/// scanned all its shards since.
 async fn wait_for_collectors(metadata: &Metadata) -> Result<Duration> {
     let mut first = BTreeMap::new();
     wait_while(GC_TIMEOUT, async || {
@@ -109,13 +126,15 @@ async fn wait_for_collectors(metadata: &Metadata) -> Result<Duration> {
     .await
 }
 
-/// Describes a node that has not completed a full scan since its round count in `first`, if there is one.
+/// Describes a node that has not completed a full scan since its round count in `first`, if there
+/// is one.
 fn lagging_node(first: &mut BTreeMap<NodeId, u64>, now: &BTreeMap<NodeId, u64>) -> Option<String> {
     let is_behind = |(node, gc_rounds): (&NodeId, &u64)| {
         let first = first.entry(*node).or_insert(*gc_rounds);
         // A restarted node counts from zero again.
         *first = *gc_rounds.min(first);
-        (*gc_rounds < *first + ROUNDS).then(|| format!("{node} has not finished scanning its shards"))
+        (*gc_rounds < *first + ROUNDS)
+            .then(|| format!("{node} has not finished scanning its shards"))
     };
     if now.is_empty() {
         Some("no node has reported".to_owned())
@@ -128,13 +147,16 @@ fn lagging_node(first: &mut BTreeMap<NodeId, u64>, now: &BTreeMap<NodeId, u64>) 
 async fn pending_release(metadata: &Metadata) -> Result<Option<String>> {
     for group in metadata.index_groups() {
         let response = metadata.query(group, IndexQuery::PendingRelease).await?;
-        if let IndexResponse::PendingRelease(Some(PendingRelease { since, is_releasable: releasable })) =
-            response.response
+        if let IndexResponse::PendingRelease(Some(PendingRelease {
+            since,
+            is_releasable: releasable,
+        })) = response.response
         {
             let blocker = if releasable { "watermarks" } else { "readers" };
             let now = response.applied;
             return Ok(Some(format!(
-                "{group} is holding data replaced at entry {since} for {blocker}, and is at entry {now}"
+                "{group} is holding data replaced at entry {since} for {blocker}, and is at entry \
+                 {now}"
             )));
         }
     }
@@ -144,9 +166,11 @@ async fn pending_release(metadata: &Metadata) -> Result<Option<String>> {
 /// Returns the number of GC rounds that each node has completed.
 async fn gc_rounds(metadata: &Metadata) -> Result<BTreeMap<NodeId, u64>> {
     match metadata.cluster_query(ClusterQuery::Status).await? {
-        ClusterResponse::Status(status) => {
-            Ok(status.collect.iter().map(|(node, progress)| (*node, progress.rounds)).collect())
-        }
+        ClusterResponse::Status(status) => Ok(status
+            .collect
+            .iter()
+            .map(|(node, progress)| (*node, progress.rounds))
+            .collect()),
         _ => bail!("unexpected response type from the metadata service"),
     }
 }
@@ -167,7 +191,8 @@ pub async fn wait_until_intact(cluster: &Cluster, timeout: Duration) -> Result<D
     elapsed
 }
 
-/// Waits until the metadata lists every stripe and the nodes that respond verify ten shards of each. No cache is involved.
+/// Waits until the metadata lists every stripe and the nodes that respond verify ten shards of
+/// each. No cache is involved.
 pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result<Duration> {
     let section = cluster_section_of(&cluster.dir)?;
     wait_while(timeout, async || {
@@ -182,10 +207,21 @@ pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result
     .await
 }
 
-/// Waits up to `timeout` until every stripe has 14 intact shards on their home targets, and optionally until garbage is collected. Then compares the `replicas` metadata replicas. `gateway` is an internal gateway that serves no clients.
-pub async fn converge(gateway: &Gateway, replicas: usize, timeout: Duration, collected: bool) -> Convergence {
+/// Waits up to `timeout` until every stripe has 14 intact shards on their home targets, and
+/// optionally until garbage is collected. Then compares the `replicas` metadata replicas. `gateway`
+/// is an internal gateway that serves no clients.
+pub async fn converge(
+    gateway: &Gateway,
+    replicas: usize,
+    timeout: Duration,
+    collected: bool,
+) -> Convergence {
     let repaired = wait_while(timeout, async || repair_pending(gateway).await).await;
-    let collected = if collected { wait_for_collectors(gateway.metadata()).await.map(drop) } else { Ok(()) };
+    let collected = if collected {
+        wait_for_collectors(gateway.metadata()).await.map(drop)
+    } else {
+        Ok(())
+    };
     let replica_mismatches = replicas::compare(gateway.metadata(), replicas).await;
     Convergence {
         table: StripeTable::read(gateway.metadata()).await,
@@ -200,7 +236,9 @@ async fn repair_pending(gateway: &Gateway) -> Result<Option<String>> {
     let StripeTable { map, rows } = StripeTable::read(gateway.metadata()).await?;
     let (full, groups) = (map.groups_at_full_width(), map.groups.len());
     if full < groups {
-        return Ok(Some(format!("{full} of {groups} placement groups are at full width")));
+        return Ok(Some(format!(
+            "{full} of {groups} placement groups are at full width"
+        )));
     }
     let misplaced = rows.iter().filter(|row| !row.overrides.is_empty()).count();
     if misplaced > 0 {
@@ -214,5 +252,7 @@ async fn repair_pending(gateway: &Gateway) -> Result<Option<String>> {
         bail!("no node responded");
     }
     let (full, all, min_shards) = (widths.full, widths.stripes, widths.min_intact);
-    Ok(Some(format!("{full} of {all} stripes have 14 intact shards; the worst has {min_shards}")))
+    Ok(Some(format!(
+        "{full} of {all} stripes have 14 intact shards; the worst has {min_shards}"
+    )))
 }

@@ -1,6 +1,8 @@
-//! Compares the disks with the metadata after all processes have stopped: every live stripe must have its 14 shards (I5), and no other shard may take up space (I6).
+//! Compares the disks with the metadata after all processes have stopped: every live stripe must
+//! have its 14 shards (I5), and no other shard may take up space (I6).
 //!
-//! Segment files are scanned in full, following `docs/ON_DISK.md`. Indexes are ignored, so state that exists only in an index does not count.
+//! Segment files are scanned in full, following `docs/ON_DISK.md`. Indexes are ignored, so state
+//! that exists only in an index does not count.
 
 use crate::checks::Violation;
 use crate::checks::convergence::StripeTable;
@@ -45,7 +47,8 @@ pub struct DiskReport {
     pub missing: Vec<String>,
 }
 
-/// Compares the disks of the cluster in `dir` with `table`, and returns the report and its violations. An unreadable disk is a violation too.
+/// Compares the disks of the cluster in `dir` with `table`, and returns the report and its
+/// violations. An unreadable disk is a violation too.
 pub fn check(dir: &Path, table: &StripeTable, no_orphans: bool) -> (DiskReport, Vec<Violation>) {
     match compare(dir, table) {
         Ok(report) => {
@@ -66,10 +69,18 @@ pub fn compare(dir: &Path, table: &StripeTable) -> Result<DiskReport> {
         let readers: Vec<_> = dirs(dir)?
             .into_iter()
             .filter_map(|dir| Some((superblock_of(&dir).ok()??, dir)))
-            .map(|(superblock, dir)| (superblock.target, scope.spawn(move || read_target(&dir, &superblock))))
+            .map(|(superblock, dir)| {
+                (
+                    superblock.target,
+                    scope.spawn(move || read_target(&dir, &superblock)),
+                )
+            })
             .collect();
         for (target, reader) in readers {
-            let copies = reader.join().ok().context("a disk reader thread panicked")??;
+            let copies = reader
+                .join()
+                .ok()
+                .context("a disk reader thread panicked")??;
             targets.insert(target, copies);
         }
         anyhow::Ok(())
@@ -82,9 +93,15 @@ fn dirs(cluster: &Path) -> Result<Vec<PathBuf>> {
     let mut target_dirs = Vec::new();
     for node in std::fs::read_dir(cluster)? {
         let node = node?.path();
-        if node.file_name().is_some_and(|name| name.to_string_lossy().starts_with("node-")) {
+        if node
+            .file_name()
+            .is_some_and(|name| name.to_string_lossy().starts_with("node-"))
+        {
             target_dirs.extend(
-                std::fs::read_dir(&node)?.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()),
+                std::fs::read_dir(&node)?
+                    .flatten()
+                    .map(|entry| entry.path())
+                    .filter(|path| path.is_dir()),
             );
         }
     }
@@ -95,13 +112,27 @@ fn evaluate(
     mut targets: BTreeMap<TargetId, HashMap<ShardKey, ShardCopy>>,
     table: &StripeTable,
 ) -> DiskReport {
-    let mut report = DiskReport { stripes: table.rows.len(), ..DiskReport::default() };
-    report.bytes = targets.values().flat_map(HashMap::values).map(|copy| copy.record_bytes as u64).sum();
+    let mut report = DiskReport {
+        stripes: table.rows.len(),
+        ..DiskReport::default()
+    };
+    report.bytes = targets
+        .values()
+        .flat_map(HashMap::values)
+        .map(|copy| copy.record_bytes as u64)
+        .sum();
     for row in &table.rows {
         let mut intact = 0;
         for (index, digest) in ShardIndex::all().zip(row.digests) {
-            let key = ShardKey { stripe: row.id, index, digest };
-            let Some(target) = row.override_for(index).or_else(|| table.map.home(row, index)) else {
+            let key = ShardKey {
+                stripe: row.id,
+                index,
+                digest,
+            };
+            let Some(target) = row
+                .override_for(index)
+                .or_else(|| table.map.home(row, index))
+            else {
                 continue;
             };
             let problem = match targets.get_mut(&target).map(|copies| copies.remove(&key)) {
@@ -123,12 +154,18 @@ fn evaluate(
         }
         report.intact += usize::from(intact == row.digests.len());
     }
-    // A lost target gets no more writes, not even tombstones, so its leftover shards are not orphans.
+    // A lost target gets no more writes, not even tombstones, so its leftover shards are not
+    // orphans.
     targets.retain(|target, _| !table.map.is_lost(*target));
     // Metadata backups have no stripe rows, and are not orphans.
-    let left = targets.values().flatten().filter(|(key, _)| !key.stripe.is_backup()).map(|(_, copy)| copy);
-    (report.orphans, report.orphan_bytes) =
-        left.fold((0, 0), |(count, bytes), copy| (count + 1, bytes + copy.record_bytes as u64));
+    let left = targets
+        .values()
+        .flatten()
+        .filter(|(key, _)| !key.stripe.is_backup())
+        .map(|(_, copy)| copy);
+    (report.orphans, report.orphan_bytes) = left.fold((0, 0), |(count, bytes), copy| {
+        (count + 1, bytes + copy.record_bytes as u64)
+    });
     report
 }
 
@@ -139,7 +176,8 @@ impl fmt::Display for DiskReport {
         let (total, orphaned) = (mib(self.bytes), mib(self.orphan_bytes));
         write!(
             out,
-            "on disk: {intact} of {stripes} stripes intact; {orphans} orphaned shards, {orphaned} of {total} MiB"
+            "on disk: {intact} of {stripes} stripes intact; {orphans} orphaned shards, {orphaned} \
+             of {total} MiB"
         )
     }
 }
@@ -149,8 +187,10 @@ impl DiskReport {
         let mut violations = Vec::new();
         if self.intact < self.stripes {
             let (intact, stripes) = (self.intact, self.stripes);
-            let text =
-                format!("only {intact} of {stripes} stripes are intact on disk; {}", self.missing.join("; "));
+            let text = format!(
+                "only {intact} of {stripes} stripes are intact on disk; {}",
+                self.missing.join("; ")
+            );
             violations.push(Violation::new("I5", text));
         }
         if no_orphans && self.orphans > 0 {
@@ -167,14 +207,18 @@ enum SegmentEvent {
     Tombstoned(Vec<Tombstone>),
 }
 
-/// Returns a target's shard copies that are not tombstoned, as a node would find them when rebuilding its index.
+/// Returns a target's shard copies that are not tombstoned, as a node would find them when
+/// rebuilding its index.
 fn read_target(dir: &Path, superblock: &Superblock) -> Result<HashMap<ShardKey, ShardCopy>> {
     let mut events = BTreeMap::new();
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
-        if path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("segment-")) {
-            let segment =
-                std::fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
+        if path
+            .file_name()
+            .is_some_and(|name| name.to_string_lossy().starts_with("segment-"))
+        {
+            let segment = std::fs::read(&path)
+                .with_context(|| format!("failed to read {}", path.display()))?;
             read_segment(&segment, superblock, &mut events);
         }
     }
@@ -183,9 +227,15 @@ fn read_target(dir: &Path, superblock: &Superblock) -> Result<HashMap<ShardKey, 
         match event {
             SegmentEvent::Stored(key, copy) => drop(copies.insert(key, copy)),
             SegmentEvent::Tombstoned(entries) => {
-                for Tombstone { key, generation, sequence } in entries {
-                    let is_match =
-                        |copy: &ShardCopy| (copy.generation, copy.sequence) == (generation, sequence);
+                for Tombstone {
+                    key,
+                    generation,
+                    sequence,
+                } in entries
+                {
+                    let is_match = |copy: &ShardCopy| {
+                        (copy.generation, copy.sequence) == (generation, sequence)
+                    };
                     if copies.get(&key).is_some_and(is_match) {
                         copies.remove(&key);
                     }
@@ -196,16 +246,23 @@ fn read_target(dir: &Path, superblock: &Superblock) -> Result<HashMap<ShardKey, 
     Ok(copies)
 }
 
-/// Collects a segment's events by sequence number. Skips records with a damaged header, as nodes do: they cannot be found, and their space is freed with the segment.
+/// Collects a segment's events by sequence number. Skips records with a damaged header, as nodes
+/// do: they cannot be found, and their space is freed with the segment.
 fn read_segment(segment: &[u8], superblock: &Superblock, events: &mut BTreeMap<u64, SegmentEvent>) {
-    let headers = [0, BLOCK_BYTES].into_iter().filter_map(|at| SegmentHeader::from_bytes(segment.get(at..)?));
+    let headers = [0, BLOCK_BYTES]
+        .into_iter()
+        .filter_map(|at| SegmentHeader::from_bytes(segment.get(at..)?));
     let ours = headers.filter(|header| header.target_generation == superblock.generation);
-    let Some(header) = ours.max_by_key(|header| header.order) else { return };
+    let Some(header) = ours.max_by_key(|header| header.order) else {
+        return;
+    };
     let (mut next, mut last) = (FIRST_RECORD as usize, header.min_sequence.checked_sub(1));
     while let Some(record) = segment.get(next..).filter(|rest| rest.len() >= BLOCK_BYTES) {
         let at = next;
         next += BLOCK_BYTES;
-        let Ok(stamp) = Stamp::read(record, crc64) else { continue };
+        let Ok(stamp) = Stamp::read(record, crc64) else {
+            continue;
+        };
         let is_in_place = stamp.segment == header.generation && stamp.belongs_at(at as u32);
         if !is_in_place || last.is_some_and(|last| stamp.sequence <= last) {
             continue;

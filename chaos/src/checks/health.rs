@@ -1,8 +1,11 @@
-//! Checks the health model (I13): it never overstates how many losses the cluster survives, and is never `ok` while all writes fail.
+//! Checks the health model (I13): it never overstates how many losses the cluster survives, and is
+//! never `ok` while all writes fail.
 //!
-//! [`watch`] samples the model during the faults, together with an upper bound of the truth that is computed without it: from the stripe
-//! table and from which processes `/proc` shows as dead or stopped. [`check`] compares the two. Slowness can only make the model more
-//! pessimistic and the bound more generous, so a loaded machine raises no false alarm. [`drill`] then stops as many processes as the model allows.
+//! [`watch`] samples the model during the faults, together with an upper bound of the truth that is
+//! computed without it: from the stripe table and from which processes `/proc` shows as dead or
+//! stopped. [`check`] compares the two. Slowness can only make the model more pessimistic and the
+//! bound more generous, so a loaded machine raises no false alarm. [`drill`] then stops as many
+//! processes as the model allows.
 
 use crate::checks::Violation;
 use crate::checks::availability::{FIRST_PROXIED_CLIENT, RECOVERY_TIMEOUT, is_gateway_faulted};
@@ -27,12 +30,15 @@ use tenfour_types::{NodeId, ShardIndex, StripeRow, TargetId};
 use tokio::time::{Instant, sleep};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
-/// Consecutive samples that must overstate. A heartbeat that was in flight when its node died can mislead one.
+/// Consecutive samples that must overstate. A heartbeat that was in flight when its node died can
+/// mislead one.
 const SAMPLES_IN_A_ROW: usize = 3;
-/// Writes must fail without exception for this long, in µs. Gateways need a moment to reconnect after an outage.
+/// Writes must fail without exception for this long, in µs. Gateways need a moment to reconnect
+/// after an outage.
 const OUTAGE_MIN: u64 = 10_000_000;
 
-/// Number of further failures of each kind that the cluster survives; `None` if too many have already occurred.
+/// Number of further failures of each kind that the cluster survives; `None` if too many have
+/// already occurred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Losses {
     pub nodes: Option<usize>,
@@ -42,16 +48,27 @@ pub struct Losses {
 
 impl Losses {
     /// The claim of a model that guarantees nothing.
-    pub const NONE: Self = Self { nodes: None, disks: None, replicas: None };
+    pub const NONE: Self = Self {
+        nodes: None,
+        disks: None,
+        replicas: None,
+    };
 
     fn claimed_by(health: &Health) -> Self {
         // After an incomplete scan the model itself says that its numbers may be too high.
         let tolerance = health.tolerance.filter(|_| health.stripes.complete);
-        let (nodes, disks) = tolerance.map(|tolerance| (tolerance.nodes, tolerance.disks)).unzip();
-        Self { nodes, disks, replicas: health.tolerated_replica_failures() }
+        let (nodes, disks) = tolerance
+            .map(|tolerance| (tolerance.nodes, tolerance.disks))
+            .unzip();
+        Self {
+            nodes,
+            disks,
+            replicas: health.tolerated_replica_failures(),
+        }
     }
 
-    /// An upper bound for these stripes while the named processes are down. It shares no code with the model.
+    /// An upper bound for these stripes while the named processes are down. It shares no code with
+    /// the model.
     pub fn upper_bound<'a>(
         map: &ClusterMap,
         rows: impl Iterator<Item = &'a StripeRow>,
@@ -62,14 +79,25 @@ impl Losses {
         let node_down = |name: &String| Some(NodeId(name.strip_prefix("node-")?.parse().ok()?));
         let nodes_down: BTreeSet<NodeId> = down.iter().filter_map(node_down).collect();
         let is_alive = |target: &TargetId| {
-            !map.is_lost(*target) && map.node_of(*target).is_some_and(|node| !nodes_down.contains(&node))
+            !map.is_lost(*target)
+                && map
+                    .node_of(*target)
+                    .is_some_and(|node| !nodes_down.contains(&node))
         };
-        let mut bound = Self { nodes: Some(PARITY_SHARDS), disks: Some(PARITY_SHARDS), replicas };
+        let mut bound = Self {
+            nodes: Some(PARITY_SHARDS),
+            disks: Some(PARITY_SHARDS),
+            replicas,
+        };
         for row in rows {
-            let copies = ShardIndex::all().map(|index| map.holders(row, index).filter(is_alive).collect());
-            let shards: Vec<Vec<TargetId>> =
-                copies.filter(|copies: &Vec<TargetId>| !copies.is_empty()).collect();
-            bound.nodes = bound.nodes.min(survived(&shards, |target| map.node_of(target)));
+            let copies =
+                ShardIndex::all().map(|index| map.holders(row, index).filter(is_alive).collect());
+            let shards: Vec<Vec<TargetId>> = copies
+                .filter(|copies: &Vec<TargetId>| !copies.is_empty())
+                .collect();
+            bound.nodes = bound
+                .nodes
+                .min(survived(&shards, |target| map.node_of(target)));
             bound.disks = bound.disks.min(survived(&shards, |target| target));
         }
         bound
@@ -80,7 +108,8 @@ impl Losses {
     }
 }
 
-/// Removes the failure domain with the most shards until fewer than ten are left. A shard that may have several copies is never lost.
+/// Removes the failure domain with the most shards until fewer than ten are left. A shard that may
+/// have several copies is never lost.
 fn survived<D: Ord>(shards: &[Vec<TargetId>], domain_of: impl Fn(TargetId) -> D) -> Option<usize> {
     let mut held: BTreeMap<D, usize> = BTreeMap::new();
     for copies in shards {
@@ -91,7 +120,9 @@ fn survived<D: Ord>(shards: &[Vec<TargetId>], domain_of: impl Fn(TargetId) -> D)
     let mut held: Vec<usize> = held.into_values().collect();
     held.sort_unstable();
     let left_after = |losses| shards.len() - held.iter().rev().take(losses).sum::<usize>();
-    (0..=PARITY_SHARDS).take_while(|losses| left_after(*losses) >= DATA_SHARDS).last()
+    (0..=PARITY_SHARDS)
+        .take_while(|losses| left_after(*losses) >= DATA_SHARDS)
+        .last()
 }
 
 /// One query of the health model.
@@ -110,7 +141,12 @@ pub struct Sample {
 }
 
 /// Samples the model until `end`.
-pub async fn watch(cluster: &Cluster, metadata: &Metadata, journal: &Journal, end: Instant) -> Vec<Sample> {
+pub async fn watch(
+    cluster: &Cluster,
+    metadata: &Metadata,
+    journal: &Journal,
+    end: Instant,
+) -> Vec<Sample> {
     let mut samples = Vec::new();
     let mut earlier = StripeTable::read(metadata).await.ok();
     while Instant::now() < end {
@@ -118,16 +154,27 @@ pub async fn watch(cluster: &Cluster, metadata: &Metadata, journal: &Journal, en
         let health = Health::collect(metadata, Budget::check()).await.ok();
         let (ended, down_after) = (journal.now(), down(cluster));
         let later = StripeTable::read(metadata).await.ok();
-        let down_throughout = down_before.intersection(&down_after).map(|(name, _)| name.clone()).collect();
+        let down_throughout = down_before
+            .intersection(&down_after)
+            .map(|(name, _)| name.clone())
+            .collect();
         let bound = match (&earlier, &later) {
             (Some(earlier), Some(later)) => {
                 Losses::upper_bound(&earlier.map, unchanged(earlier, later), &down_throughout)
             }
             _ => Losses::upper_bound(&ClusterMap::default(), std::iter::empty(), &down_throughout),
         };
-        let is_ok = health.as_ref().is_some_and(|health| Verdict::new(health).state == State::Ok);
+        let is_ok = health
+            .as_ref()
+            .is_some_and(|health| Verdict::new(health).state == State::Ok);
         let claimed = health.as_ref().map_or(Losses::NONE, Losses::claimed_by);
-        samples.push(Sample { started, ended, is_ok, claimed, bound });
+        samples.push(Sample {
+            started,
+            ended,
+            is_ok,
+            claimed,
+            bound,
+        });
         earlier = later;
         sleep(SAMPLE_INTERVAL).await;
     }
@@ -135,78 +182,127 @@ pub async fn watch(cluster: &Cluster, metadata: &Metadata, journal: &Journal, en
 }
 
 /// The live stripes whose shards are in the same places in both tables.
-fn unchanged<'a>(earlier: &'a StripeTable, later: &'a StripeTable) -> impl Iterator<Item = &'a StripeRow> {
+fn unchanged<'a>(
+    earlier: &'a StripeTable,
+    later: &'a StripeTable,
+) -> impl Iterator<Item = &'a StripeRow> {
     earlier.rows.iter().filter(move |row| {
-        let found = later.rows.binary_search_by_key(&row.id, |other| other.id).ok().map(|at| &later.rows[at]);
+        let found = later
+            .rows
+            .binary_search_by_key(&row.id, |other| other.id)
+            .ok()
+            .map(|at| &later.rows[at]);
         found.is_some_and(|other| {
             other.live_bytes > 0 && (other.group, &other.overrides) == (row.group, &row.overrides)
         }) && earlier.map.row(row.group) == later.map.row(row.group)
     })
 }
 
-/// The processes that are dead or stopped. A stopped one comes with its context switch counts, which change if it runs in between.
+/// The processes that are dead or stopped. A stopped one comes with its context switch counts,
+/// which change if it runs in between.
 fn down(cluster: &Cluster) -> BTreeSet<(String, String)> {
     let pids = cluster.pids();
     let down = |name: &String| {
-        let Some(pid) = pids.get(name) else { return Some((name.clone(), String::new())) };
+        let Some(pid) = pids.get(name) else {
+            return Some((name.clone(), String::new()));
+        };
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        let switches = status.lines().filter(|line| line.contains("ctxt_switches")).collect();
-        status.contains("State:\tT").then(|| (name.clone(), switches))
+        let switches = status
+            .lines()
+            .filter(|line| line.contains("ctxt_switches"))
+            .collect();
+        status
+            .contains("State:\tT")
+            .then(|| (name.clone(), switches))
     };
     cluster.names.iter().filter_map(down).collect()
 }
 
 /// Reports the first overstatement, and the first outage during which the model was `ok`.
 pub fn check(samples: &[Sample], history: &[Record], faults: &[InjectedFault]) -> Vec<Violation> {
-    let overstates = |run: &&[Sample]| run.iter().all(|sample| sample.claimed.exceeds(sample.bound));
-    let overstated = samples.windows(SAMPLES_IN_A_ROW).find(overstates).map(|run| {
-        let Sample { started, claimed, bound, .. } = &run[0];
-        let text = format!("the health model claimed {claimed:?}, but at most {bound:?} could be lost");
-        Violation { invariant: "I13", text, at: *started }
-    });
+    let overstates = |run: &&[Sample]| {
+        run.iter()
+            .all(|sample| sample.claimed.exceeds(sample.bound))
+    };
+    let overstated = samples
+        .windows(SAMPLES_IN_A_ROW)
+        .find(overstates)
+        .map(|run| {
+            let Sample {
+                started,
+                claimed,
+                bound,
+                ..
+            } = &run[0];
+            let text = format!(
+                "the health model claimed {claimed:?}, but at most {bound:?} could be lost"
+            );
+            Violation {
+                invariant: "I13",
+                text,
+                at: *started,
+            }
+        });
     let mut healthy = samples.split(|sample| !sample.is_ok);
-    let outage = healthy.find_map(|run| outage(run.first()?.ended, run.last()?.started, history, faults));
+    let outage =
+        healthy.find_map(|run| outage(run.first()?.ended, run.last()?.started, history, faults));
     overstated.into_iter().chain(outage).collect()
 }
 
-/// Finds a period between `from` and `to` in which writes through healthy gateways kept failing, and none succeeded.
+/// Finds a period between `from` and `to` in which writes through healthy gateways kept failing,
+/// and none succeeded.
 fn outage(from: u64, to: u64, history: &[Record], faults: &[InjectedFault]) -> Option<Violation> {
     let is_put = |record: &&Record| {
         matches!(record.action, Action::Put { .. }) && record.client < FIRST_PROXIED_CLIENT
     };
-    let mut puts: Vec<&Record> = history.iter().filter(is_put).filter(|put| put.ended <= to).collect();
+    let mut puts: Vec<&Record> = history
+        .iter()
+        .filter(is_put)
+        .filter(|put| put.ended <= to)
+        .collect();
     puts.sort_by_key(|put| put.ended);
     let has_failed = |put: &Record| {
         matches!(put.outcome, Outcome::Failed(_) | Outcome::Unknown(_))
             && put.began >= from
             && !is_gateway_faulted(put, faults)
     };
-    puts.split(|put| put.outcome == Outcome::Done).find_map(|stretch| {
-        let failed: Vec<&&Record> = stretch.iter().filter(|put| has_failed(put)).collect();
-        let (first, last) = (failed.first()?, failed.last()?);
-        let duration = last.began.saturating_sub(first.ended);
-        let text = format!(
-            "the health model was ok while all {} PUTs in {} s failed; the first: {:?}",
-            failed.len(),
-            duration / 1_000_000,
-            first.outcome
-        );
-        (duration >= OUTAGE_MIN).then_some(Violation { invariant: "I13", text, at: first.ended })
-    })
+    puts.split(|put| put.outcome == Outcome::Done)
+        .find_map(|stretch| {
+            let failed: Vec<&&Record> = stretch.iter().filter(|put| has_failed(put)).collect();
+            let (first, last) = (failed.first()?, failed.last()?);
+            let duration = last.began.saturating_sub(first.ended);
+            let text = format!(
+                "the health model was ok while all {} PUTs in {} s failed; the first: {:?}",
+                failed.len(),
+                duration / 1_000_000,
+                first.outcome
+            );
+            (duration >= OUTAGE_MIN).then_some(Violation {
+                invariant: "I13",
+                text,
+                at: first.ended,
+            })
+        })
 }
 
-/// Stops as many nodes and metadata replicas as the model allows, and verifies that every stripe still has ten intact shards. All shards must
-/// be intact beforehand, since the model cannot know of damage that nobody has found. Returns the names of the stopped processes.
+/// Stops as many nodes and metadata replicas as the model allows, and verifies that every stripe
+/// still has ten intact shards. All shards must be intact beforehand, since the model cannot know
+/// of damage that nobody has found. Returns the names of the stopped processes.
 pub async fn drill(cluster: &Cluster, metadata: &Metadata, seed: u64) -> Result<Vec<String>> {
     let (nodes, replicas) = claim(metadata).await?;
     let (pids, mut random) = (cluster.pids(), StdRng::seed_from_u64(seed ^ 0xd211));
     let mut victims = Vec::new();
     for (role, count) in [("node-", nodes), ("meta-", replicas)] {
-        victims.extend(pids.iter().filter(|(name, _)| name.starts_with(role)).sample(&mut random, count));
+        victims.extend(
+            pids.iter()
+                .filter(|(name, _)| name.starts_with(role))
+                .sample(&mut random, count),
+        );
     }
     let signal_all = |signal| {
         let pids = victims.iter().filter_map(|(_, pid)| Pid::from_raw(**pid));
-        pids.filter(|pid| kill_process(*pid, signal).is_ok()).count()
+        pids.filter(|pid| kill_process(*pid, signal).is_ok())
+            .count()
     };
     let stopped = signal_all(Signal::STOP);
     let readable = convergence::wait_until_readable(cluster, RECOVERY_TIMEOUT).await;
@@ -225,10 +321,15 @@ pub async fn drill(cluster: &Cluster, metadata: &Metadata, seed: u64) -> Result<
 async fn claim(metadata: &Metadata) -> Result<(usize, usize)> {
     let end = Instant::now() + RECOVERY_TIMEOUT;
     loop {
-        let claimed =
-            Health::collect(metadata, Budget::check()).await.map(|health| Losses::claimed_by(&health));
+        let claimed = Health::collect(metadata, Budget::check())
+            .await
+            .map(|health| Losses::claimed_by(&health));
         match claimed {
-            Ok(Losses { nodes: Some(nodes), replicas: Some(replicas), .. }) => return Ok((nodes, replicas)),
+            Ok(Losses {
+                nodes: Some(nodes),
+                replicas: Some(replicas),
+                ..
+            }) => return Ok((nodes, replicas)),
             other if Instant::now() > end => {
                 bail!("all stripes are intact, but the health model reports {other:?}")
             }

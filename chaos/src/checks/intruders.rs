@@ -1,6 +1,9 @@
-//! Misbehaving clients. Requests with a wrong secret or an expired URL must be rejected by every gateway (I10). Uploads that are aborted mid-body, or trickled a byte at a time and never finished, must never become visible (I4).
+//! Misbehaving clients. Requests with a wrong secret or an expired URL must be rejected by every
+//! gateway (I10). Uploads that are aborted mid-body, or trickled a byte at a time and never
+//! finished, must never become visible (I4).
 //!
-//! Each client talks to one gateway over plain HTTP, alongside the load and under the same faults. An unreachable gateway is not a violation.
+//! Each client talks to one gateway over plain HTTP, alongside the load and under the same faults.
+//! An unreachable gateway is not a violation.
 
 use crate::checks::Violation;
 use crate::cluster::KEYS;
@@ -73,7 +76,15 @@ impl Intruder {
         let bucket = Bucket::new(address.parse()?, UrlStyle::Path, BUCKET, "us-east-1")?;
         let number = FIRST_CLIENT + number;
         let random = StdRng::seed_from_u64(seed ^ u64::from(number) << 40);
-        Ok(Self { number, bucket, journal, versions, random, sequence: 0, report: IntruderReport::default() })
+        Ok(Self {
+            number,
+            bucket,
+            journal,
+            versions,
+            random,
+            sequence: 0,
+            report: IntruderReport::default(),
+        })
     }
 
     /// Sends requests until `end`.
@@ -81,8 +92,14 @@ impl Intruder {
         while Instant::now() < end {
             match self.random.random_range(0..3) {
                 0 => self.abort_upload().await,
-                1 => self.send_unauthorized("with a wrong secret", "a-wrong-secret", Duration::ZERO).await,
-                _ => self.send_unauthorized("with an expired URL", KEYS.1, STALE_AFTER).await,
+                1 => {
+                    self.send_unauthorized("with a wrong secret", "a-wrong-secret", Duration::ZERO)
+                        .await
+                }
+                _ => {
+                    self.send_unauthorized("with an expired URL", KEYS.1, STALE_AFTER)
+                        .await
+                }
             }
             sleep(Duration::from_millis(self.random.random_range(PAUSE_MS))).await;
         }
@@ -97,11 +114,22 @@ impl Intruder {
     async fn send_unauthorized(&mut self, description: &str, secret: &str, wait: Duration) {
         let (key, credentials) = (self.key(), Credentials::new(KEYS.0, secret));
         let validity = Duration::from_secs(if wait.is_zero() { 60 } else { 1 });
-        let method = *["GET", "PUT", "DELETE"].choose(&mut self.random).unwrap_or(&"GET");
+        let method = *["GET", "PUT", "DELETE"]
+            .choose(&mut self.random)
+            .unwrap_or(&"GET");
         let url = match method {
-            "GET" => self.bucket.get_object(Some(&credentials), &key).sign(validity),
-            "PUT" => self.bucket.put_object(Some(&credentials), &key).sign(validity),
-            _ => self.bucket.delete_object(Some(&credentials), &key).sign(validity),
+            "GET" => self
+                .bucket
+                .get_object(Some(&credentials), &key)
+                .sign(validity),
+            "PUT" => self
+                .bucket
+                .put_object(Some(&credentials), &key)
+                .sign(validity),
+            _ => self
+                .bucket
+                .delete_object(Some(&credentials), &key)
+                .sign(validity),
         };
         sleep(wait).await;
         let body: &[u8] = if method == "PUT" { b"intruded" } else { b"" };
@@ -111,11 +139,16 @@ impl Intruder {
             read_status(&mut stream).await
         };
         match timeout(TIMEOUT, request).await {
-            // A 404 is a violation too: an unauthorised client must not learn whether the object exists.
+            // A 404 is a violation too: an unauthorised client must not learn whether the object
+            // exists.
             Ok(Ok(status)) if status < 400 || status == 404 => {
                 let text = format!("{method} {key} {description} returned status {status}");
                 let at = self.journal.now();
-                self.report.violations.push(Violation { invariant: "I10", text, at });
+                self.report.violations.push(Violation {
+                    invariant: "I10",
+                    text,
+                    at,
+                });
             }
             Ok(Ok(403)) => self.report.rejected += 1,
             _ => {}
@@ -128,16 +161,30 @@ impl Intruder {
         let (key, bytes) = (self.key(), self.random.random_range(1000..BYTES_MAX));
         let value = Value::new(self.number, self.sequence, bytes);
         self.versions.add(&key, value, value.etag());
-        let url = self.bucket.put_object(Some(&Credentials::new(KEYS.0, KEYS.1)), &key).sign(TIMEOUT);
+        let url = self
+            .bucket
+            .put_object(Some(&Credentials::new(KEYS.0, KEYS.1)), &key)
+            .sign(TIMEOUT);
         let content = value.pattern().to_bytes();
         let sent = self.random.random_range(0..content.len());
-        let drips = if self.random.random_ratio(1, 4) { DRIPS.0 } else { 0 };
+        let drips = if self.random.random_ratio(1, 4) {
+            DRIPS.0
+        } else {
+            0
+        };
         let started = self.journal.now();
         let request = async {
             let mut stream = send_head("PUT", url.as_str(), bytes).await?;
-            stream.write_all(content.get(..sent).unwrap_or_default()).await?;
+            stream
+                .write_all(content.get(..sent).unwrap_or_default())
+                .await?;
             // The last byte is never sent.
-            for byte in content.iter().take(content.len() - 1).skip(sent).take(drips as usize) {
+            for byte in content
+                .iter()
+                .take(content.len() - 1)
+                .skip(sent)
+                .take(drips as usize)
+            {
                 stream.write_all(&[*byte]).await?;
                 sleep(DRIPS.1).await;
             }
@@ -148,7 +195,11 @@ impl Intruder {
             client: self.number,
             endpoint: "a broken connection".to_owned(),
             key,
-            action: Action::Put { value, condition: Condition::None, parts: false },
+            action: Action::Put {
+                value,
+                condition: Condition::None,
+                parts: false,
+            },
             began: started,
             ended: self.journal.now(),
             outcome: Outcome::Failed("aborted".to_owned()),
@@ -158,12 +209,15 @@ impl Intruder {
 
 /// Connects, and sends the request line and headers.
 async fn send_head(method: &str, url: &str, bytes: u64) -> Result<TcpStream> {
-    let (host, path) =
-        url.strip_prefix("http://").and_then(|rest| rest.split_once('/')).context("not an HTTP URL")?;
+    let (host, path) = url
+        .strip_prefix("http://")
+        .and_then(|rest| rest.split_once('/'))
+        .context("not an HTTP URL")?;
     let mut stream = TcpStream::connect(host).await?;
     stream.set_nodelay(true)?;
     let head = format!(
-        "{method} /{path} HTTP/1.1\r\nhost: {host}\r\ncontent-length: {bytes}\r\nconnection: close\r\n\r\n"
+        "{method} /{path} HTTP/1.1\r\nhost: {host}\r\ncontent-length: {bytes}\r\nconnection: \
+         close\r\n\r\n"
     );
     stream.write_all(head.as_bytes()).await?;
     Ok(stream)
@@ -173,6 +227,9 @@ async fn send_head(method: &str, url: &str, bytes: u64) -> Result<TcpStream> {
 async fn read_status(stream: &mut TcpStream) -> Result<u16> {
     let mut line = [0; 12];
     stream.read_exact(&mut line).await?;
-    let text = line.get(9..).and_then(|digits| std::str::from_utf8(digits).ok());
-    text.and_then(|digits| digits.parse().ok()).context("malformed HTTP response")
+    let text = line
+        .get(9..)
+        .and_then(|digits| std::str::from_utf8(digits).ok());
+    text.and_then(|digits| digits.parse().ok())
+        .context("malformed HTTP response")
 }

@@ -1,6 +1,10 @@
 //! Checks listings key by key against the history of writes.
 //!
-//! Only definite errors are reported. A key must be listed if its PUT was acknowledged before the listing started and no DELETE can have followed it. It must not be listed if its DELETE was acknowledged and no PUT can have followed it. A listed version must have been stored under that key, and not definitely replaced before the listing started. Concurrent operations, and those with an unknown outcome, allow either result.
+//! Only definite errors are reported. A key must be listed if its PUT was acknowledged before the
+//! listing started and no DELETE can have followed it. It must not be listed if its DELETE was
+//! acknowledged and no PUT can have followed it. A listed version must have been stored under that
+//! key, and not definitely replaced before the listing started. Concurrent operations, and those
+//! with an unknown outcome, allow either result.
 
 use crate::checks::versions::{is_impossible, is_removed, latest_effect_time, may_be_removed};
 use crate::load::history::{Action, Outcome, Record};
@@ -8,7 +12,8 @@ use crate::load::value::Value;
 use crate::load::versioned::is_versioned;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Checks every listing in a history. Returns a description of each error, with the listing's record.
+/// Checks every listing in a history. Returns a description of each error, with the listing's
+/// record.
 pub fn check(history: &[Record]) -> Vec<(String, Record)> {
     let mut writes: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
     for record in history.iter().filter(|record| may_have_happened(record)) {
@@ -16,7 +21,9 @@ pub fn check(history: &[Record]) -> Vec<(String, Record)> {
     }
     let mut problems = Vec::new();
     for listing in history {
-        let Outcome::Listed(entries) = &listing.outcome else { continue };
+        let Outcome::Listed(entries) = &listing.outcome else {
+            continue;
+        };
         let mut listed: BTreeMap<&str, Value> = BTreeMap::new();
         for (key, value) in entries {
             if listed.insert(key, *value).is_some() {
@@ -66,8 +73,13 @@ fn check_missing(writes: &[&Record], listing: &Record) -> Option<String> {
 
 /// Returns an error description if a listed version should not have been listed.
 fn check_listed(writes: &[&Record], listing: &Record, listed: Value) -> Option<String> {
-    let is_match = |write: &&&Record| matches!(write.action, Action::Put { value, .. } if value == listed);
-    let Some(put) = writes.iter().find(is_match).filter(|put| put.began <= listing.ended) else {
+    let is_match =
+        |write: &&&Record| matches!(write.action, Action::Put { value, .. } if value == listed);
+    let Some(put) = writes
+        .iter()
+        .find(is_match)
+        .filter(|put| put.began <= listing.ended)
+    else {
         return Some("is listed with a version that was never stored under this key".to_owned());
     };
     if is_removed(writes, listed, listing) {
@@ -77,9 +89,16 @@ fn check_listed(writes: &[&Record], listing: &Record, listed: Value) -> Option<S
         Some(version) => !may_be_removed(writes, version, listing),
         None => write.action == Action::Delete,
     };
-    let is_after =
-        |write: &Record| write.began > latest_effect_time(put) && latest_effect_time(write) < listing.began;
-    let after = writes.iter().find(|write| is_after(write) && covers(write))?;
-    let change = if matches!(after.action, Action::Put { .. }) { "replaced" } else { "deleted" };
+    let is_after = |write: &Record| {
+        write.began > latest_effect_time(put) && latest_effect_time(write) < listing.began
+    };
+    let after = writes
+        .iter()
+        .find(|write| is_after(write) && covers(write))?;
+    let change = if matches!(after.action, Action::Put { .. }) {
+        "replaced"
+    } else {
+        "deleted"
+    };
     Some(format!("is listed with a version that had been {change}"))
 }

@@ -29,7 +29,11 @@ pub struct Violation {
 impl Violation {
     /// Creates a violation without a timestamp.
     pub fn new(invariant: &'static str, text: String) -> Self {
-        Self { invariant, text, at: 0 }
+        Self {
+            invariant,
+            text,
+            at: 0,
+        }
     }
 }
 
@@ -38,9 +42,17 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
     let mut violations = Vec::new();
     for record in history {
         if let Outcome::Wrong(problem) = &record.outcome {
-            let text =
-                format!("{} {} through {}: {problem}", record.action.kind(), record.key, record.endpoint);
-            violations.push(Violation { invariant: "I3", text, at: record.ended });
+            let text = format!(
+                "{} {} through {}: {problem}",
+                record.action.kind(),
+                record.key,
+                record.endpoint
+            );
+            violations.push(Violation {
+                invariant: "I3",
+                text,
+                at: record.ended,
+            });
         }
     }
     let mut keys: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
@@ -53,7 +65,10 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
     }
     for (key, version, records) in versions::version_histories(history) {
         let records: Vec<&Record> = records.iter().collect();
-        violations.extend(to_violation(&format!("{key}: {version:?}"), register::check(&records)));
+        violations.extend(to_violation(
+            &format!("{key}: {version:?}"),
+            register::check(&records),
+        ));
     }
     violations.extend(versions::check(history));
     violations.extend(permissions::check(history));
@@ -66,7 +81,8 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
     violations
 }
 
-/// Converts the linearizability verdict for an object or version into a violation, unless it passed.
+/// Converts the linearizability verdict for an object or version into a violation, unless it
+/// passed.
 fn to_violation(subject: &str, verdict: Verdict) -> Option<Violation> {
     let (reason, record) = match verdict {
         Verdict::Linearizable => return None,
@@ -80,5 +96,9 @@ fn to_violation(subject: &str, verdict: Verdict) -> Option<Violation> {
         record.endpoint,
         record.outcome
     );
-    Some(Violation { invariant: "I2", text, at: record.ended })
+    Some(Violation {
+        invariant: "I2",
+        text,
+        at: record.ended,
+    })
 }

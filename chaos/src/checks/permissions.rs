@@ -1,6 +1,8 @@
-//! Checks that granting or revoking a permission takes effect on all gateways as soon as it is acknowledged (I12).
+//! Checks that granting or revoking a permission takes effect on all gateways as soon as it is
+//! acknowledged (I12).
 //!
-//! A request is checked against every permission state that it may have seen: the last one acknowledged before it started, and any requested before it ended.
+//! A request is checked against every permission state that it may have seen: the last one
+//! acknowledged before it started, and any requested before it ended.
 
 use crate::checks::Violation;
 use crate::load::history::{Action, Outcome, Record};
@@ -14,22 +16,36 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
             Action::Allow | Action::Forbid | Action::Share(_) => {
                 buckets.entry(&record.key).or_default().0.push(record);
             }
-            Action::Use | Action::Visit(_) => buckets.entry(&record.key).or_default().1.push(record),
+            Action::Use | Action::Visit(_) => {
+                buckets.entry(&record.key).or_default().1.push(record)
+            }
             _ => {}
         }
     }
-    buckets.into_values().flat_map(|(changes, uses)| check_requests(changes, &uses)).collect()
+    buckets
+        .into_values()
+        .flat_map(|(changes, uses)| check_requests(changes, &uses))
+        .collect()
 }
 
 fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violation> {
     changes.sort_by_key(|change| change.began);
     let is_certain = |change: &&Record| change.outcome == Outcome::Done;
-    // A change with an unknown outcome may take effect at any later time, or never, so the changes after it prove nothing.
-    let certain = changes.iter().take_while(|change| is_certain(change)).count();
+    // A change with an unknown outcome may take effect at any later time, or never, so the changes
+    // after it prove nothing.
+    let certain = changes
+        .iter()
+        .take_while(|change| is_certain(change))
+        .count();
     let known = changes.get(..=certain).unwrap_or(&changes);
     let wrong = |request: &&Record| {
-        let first = known.iter().rposition(|change| is_certain(change) && change.ended < request.began)?;
-        let mut possible = known.iter().skip(first).take_while(|change| change.began <= request.ended);
+        let first = known
+            .iter()
+            .rposition(|change| is_certain(change) && change.ended < request.began)?;
+        let mut possible = known
+            .iter()
+            .skip(first)
+            .take_while(|change| change.began <= request.ended);
         let problem = match request.outcome {
             Outcome::Done if !possible.any(|change| allows(&change.action, &request.action)) => {
                 "succeeded, although it had been forbidden"
@@ -45,7 +61,11 @@ fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violat
             request.action.kind(),
             request.endpoint
         );
-        Some(Violation { invariant: "I12", text, at: request.ended })
+        Some(Violation {
+            invariant: "I12",
+            text,
+            at: request.ended,
+        })
     };
     requests.iter().filter_map(wrong).collect()
 }

@@ -1,14 +1,24 @@
-//! Checks that the operations on one key are linearizable as a register with read, write, conditional write and delete.
+//! Checks that the operations on one key are linearizable as a register with read, write,
+//! conditional write and delete.
 //!
-//! The search walks the history in time order, and tracks every possible register value together with the open operations that produced it (just-in-time linearization, Lowe 2017; based on Wing and Gong 1993). An operation with an unknown outcome stays open forever. A search state is dropped if another has the same value and has applied only a subset of its unknown operations, since those need never take effect. Unknown writes that no client could tell apart are applied in the order in which they started.
+//! The search walks the history in time order, and tracks every possible register value together
+//! with the open operations that produced it (just-in-time linearization, Lowe 2017; based on Wing
+//! and Gong 1993). An operation with an unknown outcome stays open forever. A search state is
+//! dropped if another has the same value and has applied only a subset of its unknown operations,
+//! since those need never take effect. Unknown writes that no client could tell apart are applied
+//! in the order in which they started.
 //!
-//! With versioning, a write hides the previous version. Permanently removing the newest version exposes an earlier one: any that no other write definitely superseded. A delete marker is a version that reads as absent. Contents are checked elsewhere: a version that was never stored is never recorded as observed.
+//! With versioning, a write hides the previous version. Permanently removing the newest version
+//! exposes an earlier one: any that no other write definitely superseded. A delete marker is a
+//! version that reads as absent. Contents are checked elsewhere: a version that was never stored is
+//! never recorded as observed.
 
 use crate::load::history::{Action, Condition, Outcome, Record};
 use crate::load::value::Value;
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
-/// Maximum number of search states at one point. Beyond it the key is reported as undecided, which counts as a failure.
+/// Maximum number of search states at one point. Beyond it the key is reported as undecided, which
+/// counts as a failure.
 const STATES_MAX: usize = 200_000;
 
 /// The result of the linearizability search.
@@ -25,8 +35,13 @@ pub enum Verdict {
 /// An operation's precondition and effect on the register.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Effect {
-    Write { new: Option<Value>, condition: Condition },
-    Rejected { condition: Condition },
+    Write {
+        new: Option<Value>,
+        condition: Condition,
+    },
+    Rejected {
+        condition: Condition,
+    },
     Read(Option<Value>),
     Remove(Value),
 }
@@ -59,15 +74,24 @@ pub fn check(records: &[&Record]) -> Verdict {
     // At equal timestamps, requests sort before responses, so such operations count as concurrent.
     events.sort_unstable();
     let (mut open, mut completed) = (BTreeSet::new(), BTreeSet::new());
-    let mut states = HashSet::from([SearchState { state: None, applied: BTreeSet::new() }]);
+    let mut states = HashSet::from([SearchState {
+        state: None,
+        applied: BTreeSet::new(),
+    }]);
     for (_, is_response, number) in events {
         if !is_response {
             open.insert(number);
             continue;
         }
-        let record =
-            || Box::new(operations.get(number).map_or_else(placeholder_record, |it| it.record.clone()));
-        let Some(reached) = reachable_states(&operations, (&open, &completed), states, number) else {
+        let record = || {
+            Box::new(
+                operations
+                    .get(number)
+                    .map_or_else(placeholder_record, |it| it.record.clone()),
+            )
+        };
+        let Some(reached) = reachable_states(&operations, (&open, &completed), states, number)
+        else {
             return Verdict::Undecided(record());
         };
         if reached.is_empty() {
@@ -81,23 +105,34 @@ pub fn check(records: &[&Record]) -> Verdict {
 }
 
 fn operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
-    let mut observed: HashSet<Value> = records.iter().filter_map(|record| observed_value(record)).collect();
-    // Treat acknowledged versions that may expire as observed, so that a read can detect a removal before expiry.
-    let done = records.iter().filter(|record| record.outcome == Outcome::Done);
+    let mut observed: HashSet<Value> = records
+        .iter()
+        .filter_map(|record| observed_value(record))
+        .collect();
+    // Treat acknowledged versions that may expire as observed, so that a read can detect a removal
+    // before expiry.
+    let done = records
+        .iter()
+        .filter(|record| record.outcome == Outcome::Done);
     let done: HashSet<Value> = done.filter_map(|record| record.action.adds()).collect();
     let expiring = records.iter().filter_map(|record| match record.action {
         Action::Expire(value) => done.contains(&value).then_some(value),
         _ => None,
     });
     observed.extend(expiring);
-    let has_removals = records.iter().any(|record| record.action.removes().is_some());
+    let has_removals = records
+        .iter()
+        .any(|record| record.action.removes().is_some());
     let mut sorted: Vec<&Record> = records.to_vec();
     sorted.sort_by_key(|record| record.began);
     let mut last_of_kind: HashMap<Effect, usize> = HashMap::new();
     let mut operations = Vec::new();
     for record in sorted {
-        let Some((mut effect, completes)) = effect(record) else { continue };
-        // With removals, an unknown write may first be observed when a newer version is removed, and its precondition may no longer hold by then.
+        let Some((mut effect, completes)) = effect(record) else {
+            continue;
+        };
+        // With removals, an unknown write may first be observed when a newer version is removed,
+        // and its precondition may no longer hold by then.
         if let Effect::Write { condition, .. } = &mut effect
             && has_removals
             && !completes
@@ -105,8 +140,15 @@ fn operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
             *condition = Condition::None;
         }
         let effect = anonymize(effect, &observed);
-        let after = (!completes).then(|| last_of_kind.insert(effect, operations.len())).flatten();
-        operations.push(Operation { effect, record, completes, after });
+        let after = (!completes)
+            .then(|| last_of_kind.insert(effect, operations.len()))
+            .flatten();
+        operations.push(Operation {
+            effect,
+            record,
+            completes,
+            after,
+        });
     }
     operations
 }
@@ -115,46 +157,80 @@ fn operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
 fn observed_value(record: &Record) -> Option<Value> {
     match (&record.action, &record.outcome) {
         (_, Outcome::Saw(observed)) => *observed,
-        (Action::Put { condition: Condition::Is(value), .. }, _) => Some(*value),
+        (
+            Action::Put {
+                condition: Condition::Is(value),
+                ..
+            },
+            _,
+        ) => Some(*value),
         (action, _) => action.removes(),
     }
 }
 
-/// Maps all unobserved versions to one value, and all unobserved markers to another, since no client can tell them apart.
+/// Maps all unobserved versions to one value, and all unobserved markers to another, since no
+/// client can tell them apart.
 fn anonymize(effect: Effect, observed: &HashSet<Value>) -> Effect {
     match effect {
-        Effect::Write { new: Some(value), condition } if !observed.contains(&value) => {
-            Effect::Write { new: Some(Value(value.bytes().min(1))), condition }
-        }
-        Effect::Write { new: None, condition: Condition::Is(value) } if !observed.contains(&value) => {
-            Effect::Write { new: None, condition: Condition::Is(Value(value.bytes().min(1))) }
-        }
+        Effect::Write {
+            new: Some(value),
+            condition,
+        } if !observed.contains(&value) => Effect::Write {
+            new: Some(Value(value.bytes().min(1))),
+            condition,
+        },
+        Effect::Write {
+            new: None,
+            condition: Condition::Is(value),
+        } if !observed.contains(&value) => Effect::Write {
+            new: None,
+            condition: Condition::Is(Value(value.bytes().min(1))),
+        },
         effect => effect,
     }
 }
 
-/// Returns a record's effect on the register, and whether the operation completed. Returns `None` if it definitely had no effect, or is checked elsewhere.
+/// Returns a record's effect on the register, and whether the operation completed. Returns `None`
+/// if it definitely had no effect, or is checked elsewhere.
 fn effect(record: &Record) -> Option<(Effect, bool)> {
     let write = match record.action {
         Action::GetVersion(_) | Action::HeadVersion(_) => return None,
-        Action::Put { value, condition, .. } => Effect::Write { new: Some(value), condition },
-        Action::Mark(marker) => Effect::Write { new: Some(marker), condition: Condition::None },
+        Action::Put {
+            value, condition, ..
+        } => Effect::Write {
+            new: Some(value),
+            condition,
+        },
+        Action::Mark(marker) => Effect::Write {
+            new: Some(marker),
+            condition: Condition::None,
+        },
         Action::RemoveVersion { version, .. } => Effect::Remove(version),
-        Action::Expire(value) => Effect::Write { new: None, condition: Condition::Is(value) },
-        _ => Effect::Write { new: None, condition: Condition::None },
+        Action::Expire(value) => Effect::Write {
+            new: None,
+            condition: Condition::Is(value),
+        },
+        _ => Effect::Write {
+            new: None,
+            condition: Condition::None,
+        },
     };
     match (&record.outcome, &record.action) {
         (Outcome::Saw(observed_value), _) => Some((Effect::Read(*observed_value), true)),
         (Outcome::Done, action) if action.is_write() => Some((write, true)),
         (Outcome::Unknown(_), action) if action.is_write() => Some((write, false)),
-        (Outcome::Refused, Action::Put { condition, .. }) => {
-            Some((Effect::Rejected { condition: *condition }, true))
-        }
+        (Outcome::Refused, Action::Put { condition, .. }) => Some((
+            Effect::Rejected {
+                condition: *condition,
+            },
+            true,
+        )),
         _ => None,
     }
 }
 
-/// Returns the possible register values after `effect`; empty if the effect is impossible in `state`.
+/// Returns the possible register values after `effect`; empty if the effect is impossible in
+/// `state`.
 fn apply(
     effect: Effect,
     state: Option<Value>,
@@ -176,34 +252,53 @@ fn apply(
     if is_possible { vec![after] } else { Vec::new() }
 }
 
-/// Returns the versions that can be the newest after `top` is removed: each remaining one, unless another write started after it completed.
+/// Returns the versions that can be the newest after `top` is removed: each remaining one, unless
+/// another write started after it completed.
 fn underlying_versions(
     operations: &[Operation<'_>],
     completed: &BTreeSet<usize>,
     applied: &BTreeSet<usize>,
     top: Value,
 ) -> Vec<Option<Value>> {
-    let done = || completed.iter().chain(applied).filter_map(|number| operations.get(*number));
+    let done = || {
+        completed
+            .iter()
+            .chain(applied)
+            .filter_map(|number| operations.get(*number))
+    };
     let removed = done().filter_map(|operation| match operation.effect {
         Effect::Remove(value) => Some(value),
         _ => None,
     });
     let removed: HashSet<Value> = removed.chain([top]).collect();
     let added = done().filter_map(|operation| match operation.effect {
-        Effect::Write { new: Some(value), .. } if !removed.contains(&value) => Some((value, operation)),
+        Effect::Write {
+            new: Some(value), ..
+        } if !removed.contains(&value) => Some((value, operation)),
         _ => None,
     });
     let left: Vec<(Value, &Operation<'_>)> = added.collect();
-    let last = left.iter().map(|(_, operation)| operation.record.began).max().unwrap_or(0);
-    let is_uncovered = |operation: &Operation<'_>| !operation.completes || operation.record.ended >= last;
+    let last = left
+        .iter()
+        .map(|(_, operation)| operation.record.began)
+        .max()
+        .unwrap_or(0);
+    let is_uncovered =
+        |operation: &Operation<'_>| !operation.completes || operation.record.ended >= last;
     let newest = left.iter().filter(|(_, operation)| is_uncovered(operation));
     let newest: HashSet<Option<Value>> = newest.map(|(value, _)| Some(*value)).collect();
-    if newest.is_empty() { vec![None] } else { newest.into_iter().collect() }
+    if newest.is_empty() {
+        vec![None]
+    } else {
+        newest.into_iter().collect()
+    }
 }
 
-/// Returns every state reachable from `states` through open operations in which operation `number` has been applied, or `None` if there are too many.
+/// Returns every state reachable from `states` through open operations in which operation `number`
+/// has been applied, or `None` if there are too many.
 ///
-/// Dominated states (see [`VisitedStates`]) are not expanded, since the dominating state leads to the same outcomes.
+/// Dominated states (see [`VisitedStates`]) are not expanded, since the dominating state leads to
+/// the same outcomes.
 fn reachable_states(
     operations: &[Operation<'_>],
     (open, completed): (&BTreeSet<usize>, &BTreeSet<usize>),
@@ -212,11 +307,16 @@ fn reachable_states(
 ) -> Option<Vec<SearchState>> {
     let mut reached = Vec::new();
     let mut known = VisitedStates::default();
-    // Start with the states that have applied the fewest operations, so that dominating states are visited first.
+    // Start with the states that have applied the fewest operations, so that dominating states are
+    // visited first.
     let mut next: VecDeque<SearchState> = VecDeque::new();
     let mut states: Vec<SearchState> = states.into_iter().collect();
     states.sort_by_key(|config| config.applied.len());
-    next.extend(states.into_iter().filter(|config| known.add(config, operations)));
+    next.extend(
+        states
+            .into_iter()
+            .filter(|config| known.add(config, operations)),
+    );
     while let Some(config) = next.pop_front() {
         if config.applied.contains(&number) {
             let mut config = config;
@@ -225,8 +325,12 @@ fn reachable_states(
             continue;
         }
         for &candidate in open {
-            let Some(operation) = operations.get(candidate) else { continue };
-            let is_enabled = operation.after.is_none_or(|before| config.applied.contains(&before));
+            let Some(operation) = operations.get(candidate) else {
+                continue;
+            };
+            let is_enabled = operation
+                .after
+                .is_none_or(|before| config.applied.contains(&before));
             if !is_enabled || config.applied.contains(&candidate) {
                 continue;
             }
@@ -247,7 +351,8 @@ fn reachable_states(
     Some(reached)
 }
 
-/// The visited search states. A state is dominated by another that has the same value, the same completing operations, and a subset of its unknown operations.
+/// The visited search states. A state is dominated by another that has the same value, the same
+/// completing operations, and a subset of its unknown operations.
 #[derive(Default)]
 struct VisitedStates {
     groups: HashMap<SearchState, Vec<BTreeSet<usize>>>,
@@ -257,10 +362,20 @@ struct VisitedStates {
 impl VisitedStates {
     /// Records a state. Returns false if it is dominated.
     fn add(&mut self, config: &SearchState, operations: &[Operation<'_>]) -> bool {
-        let completes = |number: &usize| operations.get(*number).is_some_and(|operation| operation.completes);
+        let completes = |number: &usize| {
+            operations
+                .get(*number)
+                .is_some_and(|operation| operation.completes)
+        };
         let (completed, unknown): (BTreeSet<usize>, BTreeSet<usize>) =
             config.applied.iter().copied().partition(completes);
-        let group = self.groups.entry(SearchState { state: config.state, applied: completed }).or_default();
+        let group = self
+            .groups
+            .entry(SearchState {
+                state: config.state,
+                applied: completed,
+            })
+            .or_default();
         if group.iter().any(|fewer| fewer.is_subset(&unknown)) {
             return false;
         }
@@ -271,15 +386,35 @@ impl VisitedStates {
 }
 
 /// Removes dominated states (see `VisitedStates`).
-fn without_dominated(configs: Vec<SearchState>, operations: &[Operation<'_>]) -> HashSet<SearchState> {
-    let completes = |number: &usize| operations.get(*number).is_some_and(|operation| operation.completes);
+fn without_dominated(
+    configs: Vec<SearchState>,
+    operations: &[Operation<'_>],
+) -> HashSet<SearchState> {
+    let completes = |number: &usize| {
+        operations
+            .get(*number)
+            .is_some_and(|operation| operation.completes)
+    };
     let mut groups: HashMap<SearchState, Vec<BTreeSet<usize>>> = HashMap::new();
     for SearchState { state, applied } in configs {
         let (completed, unknown) = applied.into_iter().partition(completes);
-        groups.entry(SearchState { state, applied: completed }).or_default().push(unknown);
+        groups
+            .entry(SearchState {
+                state,
+                applied: completed,
+            })
+            .or_default()
+            .push(unknown);
     }
     let mut kept = HashSet::new();
-    for (SearchState { state, applied: completed }, mut unknown) in groups {
+    for (
+        SearchState {
+            state,
+            applied: completed,
+        },
+        mut unknown,
+    ) in groups
+    {
         unknown.sort_by_key(BTreeSet::len);
         let mut least: Vec<BTreeSet<usize>> = Vec::new();
         for used in unknown {
@@ -287,12 +422,23 @@ fn without_dominated(configs: Vec<SearchState>, operations: &[Operation<'_>]) ->
                 least.push(used);
             }
         }
-        kept.extend(least.into_iter().map(|used| SearchState { state, applied: &completed | &used }));
+        kept.extend(least.into_iter().map(|used| SearchState {
+            state,
+            applied: &completed | &used,
+        }));
     }
     kept
 }
 
 fn placeholder_record() -> Record {
     let (endpoint, key, outcome) = (String::new(), String::new(), Outcome::Refused);
-    Record { client: 0, endpoint, key, action: Action::Head, began: 0, ended: 0, outcome }
+    Record {
+        client: 0,
+        endpoint,
+        key,
+        action: Action::Head,
+        began: 0,
+        ended: 0,
+        outcome,
+    }
 }

@@ -1,6 +1,8 @@
-//! Checks the metadata replicas (I8): no term has two leaders, a faulted replica soon votes again, and all replicas have the same state at the same log entry.
+//! Checks the metadata replicas (I8): no term has two leaders, a faulted replica soon votes again,
+//! and all replicas have the same state at the same log entry.
 //!
-//! The first two are checked by polling every replica during the run, and the last once the cluster is quiescent.
+//! The first two are checked by polling every replica during the run, and the last once the cluster
+//! is quiescent.
 
 use crate::checks::Violation;
 use crate::load::workload::Journal;
@@ -12,9 +14,11 @@ use tokio::time::{Instant, sleep};
 
 /// Interval between polls of the replicas.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum time without a moment at which all replicas vote in every group. No fault affects a replica for longer.
+/// Maximum time without a moment at which all replicas vote in every group. No fault affects a
+/// replica for longer.
 const VOTING_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout and minimum number of attempts for idle replicas to reach the same log entry. Both must be exceeded, because digests of large tables are slow.
+/// Timeout and minimum number of attempts for idle replicas to reach the same log entry. Both must
+/// be exceeded, because digests of large tables are slow.
 const CATCH_UP_LIMIT: (Duration, u32) = (Duration::from_secs(20), 4);
 
 /// The observed leader of each group and term.
@@ -33,8 +37,16 @@ impl Elections {
     }
 
     /// Polls a metadata service with `replicas` replicas until `end`.
-    pub async fn watch(metadata: Metadata, replicas: usize, journal: Journal, end: Instant) -> Self {
-        let mut seen = Self { last_all_voting: journal.now(), ..Self::default() };
+    pub async fn watch(
+        metadata: Metadata,
+        replicas: usize,
+        journal: Journal,
+        end: Instant,
+    ) -> Self {
+        let mut seen = Self {
+            last_all_voting: journal.now(),
+            ..Self::default()
+        };
         while Instant::now() < end {
             let status = metadata.status().await;
             if let Ok(status) = &status {
@@ -56,7 +68,11 @@ impl Elections {
                 "for {} s, there was no moment at which all metadata replicas voted in every group",
                 missing.as_secs()
             );
-            self.violations.push(Violation { invariant: "I8", text, at });
+            self.violations.push(Violation {
+                invariant: "I8",
+                text,
+                at,
+            });
             self.last_all_voting = at;
         }
     }
@@ -65,19 +81,28 @@ impl Elections {
         for (_, replica) in &status.replicas {
             for view in &replica.groups {
                 let Some(leader) = view.leader else { continue };
-                let first = *self.leaders.entry((view.group, view.term)).or_insert(leader);
+                let first = *self
+                    .leaders
+                    .entry((view.group, view.term))
+                    .or_insert(leader);
                 if first != leader {
                     let (group, term) = (view.group, view.term);
-                    let text =
-                        format!("{group} had two leaders in term {term}: replicas {first} and {leader}");
-                    self.violations.push(Violation { invariant: "I8", text, at });
+                    let text = format!(
+                        "{group} had two leaders in term {term}: replicas {first} and {leader}"
+                    );
+                    self.violations.push(Violation {
+                        invariant: "I8",
+                        text,
+                        at,
+                    });
                 }
             }
         }
     }
 }
 
-/// Compares the tables of all replicas, group by group, at the same log entry. There must be no concurrent writes.
+/// Compares the tables of all replicas, group by group, at the same log entry. There must be no
+/// concurrent writes.
 pub async fn compare(metadata: &Metadata, replicas: usize) -> Vec<Violation> {
     let mut violations = Vec::new();
     for group in std::iter::once(MetaGroupId(0)).chain(metadata.index_groups()) {
@@ -91,7 +116,8 @@ pub async fn compare(metadata: &Metadata, replicas: usize) -> Vec<Violation> {
                 None if started.elapsed() > CATCH_UP_LIMIT.0 && attempts >= CATCH_UP_LIMIT.1 => {
                     let indexes: Vec<u64> = digests.iter().map(|(_, index, _)| *index).collect();
                     break Some(format!(
-                        "{group}: the {replicas} replicas did not reach the same log entry: {indexes:?}"
+                        "{group}: the {replicas} replicas did not reach the same log entry: \
+                         {indexes:?}"
                     ));
                 }
                 None => sleep(POLL_INTERVAL).await,
@@ -102,15 +128,28 @@ pub async fn compare(metadata: &Metadata, replicas: usize) -> Vec<Violation> {
     violations
 }
 
-/// Checks that all digests are equal. Returns `None` if a replica is missing, or if they are at different log entries.
-fn compare_digests(digests: &[(HostPort, u64, [u8; 16])], replicas: usize) -> Option<Result<(), String>> {
+/// Checks that all digests are equal. Returns `None` if a replica is missing, or if they are at
+/// different log entries.
+fn compare_digests(
+    digests: &[(HostPort, u64, [u8; 16])],
+    replicas: usize,
+) -> Option<Result<(), String>> {
     let indexes: BTreeSet<u64> = digests.iter().map(|(_, index, _)| *index).collect();
     if digests.len() < replicas || indexes.len() != 1 {
         return None;
     }
     let states: BTreeSet<[u8; 16]> = digests.iter().map(|(_, _, digest)| *digest).collect();
-    let text = || format!("the replicas have {} different states at entry {indexes:?}", states.len());
-    Some(if states.len() == 1 { Ok(()) } else { Err(text()) })
+    let text = || {
+        format!(
+            "the replicas have {} different states at entry {indexes:?}",
+            states.len()
+        )
+    };
+    Some(if states.len() == 1 {
+        Ok(())
+    } else {
+        Err(text())
+    })
 }
 
 #[cfg(test)]
@@ -130,9 +169,18 @@ mod tests {
                 applied_index: 1,
                 purged_index: 0,
             };
-            (HostPort::from(([127, 0, 0, 1], 1)), ReplicaStatus { replica, groups: vec![group] })
+            (
+                HostPort::from(([127, 0, 0, 1], 1)),
+                ReplicaStatus {
+                    replica,
+                    groups: vec![group],
+                },
+            )
         };
-        MetadataStatus { replicas: views.iter().map(replica).collect(), unreachable: Vec::new() }
+        MetadataStatus {
+            replicas: views.iter().map(replica).collect(),
+            unreachable: Vec::new(),
+        }
     }
 
     #[test]
@@ -148,7 +196,14 @@ mod tests {
     #[test]
     fn detects_replica_that_never_votes_again() {
         let mut seen = Elections::default();
-        let votes = [(1, true), (30, false), (60, false), (61, true), (100, false), (121, false)];
+        let votes = [
+            (1, true),
+            (30, false),
+            (60, false),
+            (61, true),
+            (100, false),
+            (121, false),
+        ];
         for (second, all_vote) in votes {
             seen.record_voting(all_vote, second * 1_000_000);
             assert_eq!(seen.violations.len(), 0, "after {second} s");
@@ -160,7 +215,11 @@ mod tests {
     #[test]
     fn states_are_compared_at_the_same_entry_only() {
         let at = |port| HostPort::from(([127, 0, 0, 1], port));
-        let same = [(at(1), 9, [1; 16]), (at(2), 9, [1; 16]), (at(3), 9, [1; 16])];
+        let same = [
+            (at(1), 9, [1; 16]),
+            (at(2), 9, [1; 16]),
+            (at(3), 9, [1; 16]),
+        ];
         assert_eq!(compare_digests(&same, 3), Some(Ok(())));
         assert_eq!(compare_digests(&same[..2], 3), None);
         let [first, second, _] = same;

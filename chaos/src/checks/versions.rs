@@ -1,6 +1,9 @@
-//! Checks that object versions never change, and exist for as long as they must, regardless of other writes to their key.
+//! Checks that object versions never change, and exist for as long as they must, regardless of
+//! other writes to their key.
 //!
-//! Each version is modelled as a register that is written once and deleted at most once ([`version_histories`]). Locked versions are never removed (I11). Version listings, like key listings, are checked only against what is certain.
+//! Each version is modelled as a register that is written once and deleted at most once
+//! ([`version_histories`]). Locked versions are never removed (I11). Version listings, like key
+//! listings, are checked only against what is certain.
 
 use crate::checks::Violation;
 use crate::checks::availability::FIRST_PROXIED_CLIENT;
@@ -11,41 +14,57 @@ use std::collections::BTreeMap;
 
 /// Returns the latest time at which a write can have taken effect.
 pub fn latest_effect_time(write: &Record) -> u64 {
-    if write.outcome == Outcome::Done { write.ended } else { u64::MAX }
+    if write.outcome == Outcome::Done {
+        write.ended
+    } else {
+        u64::MAX
+    }
 }
 
 /// Whether the version was certainly removed before the listing started.
 pub fn is_removed(writes: &[&Record], version: Value, listing: &Record) -> bool {
-    writes
-        .iter()
-        .any(|write| write.action.removes() == Some(version) && latest_effect_time(write) < listing.began)
+    writes.iter().any(|write| {
+        write.action.removes() == Some(version) && latest_effect_time(write) < listing.began
+    })
 }
 
 /// Whether the version may have been removed before the listing ended.
 pub fn may_be_removed(writes: &[&Record], version: Value, listing: &Record) -> bool {
-    writes.iter().any(|write| write.action.removes() == Some(version) && write.began <= listing.ended)
+    writes
+        .iter()
+        .any(|write| write.action.removes() == Some(version) && write.began <= listing.ended)
 }
 
-/// Whether the record is a removal that must be rejected, because the version is locked and the request cannot bypass the lock.
+/// Whether the record is a removal that must be rejected, because the version is locked and the
+/// request cannot bypass the lock.
 fn is_forbidden(record: &Record) -> bool {
-    let Action::RemoveVersion { version, bypass } = record.action else { return false };
+    let Action::RemoveVersion { version, bypass } = record.action else {
+        return false;
+    };
     let holds = |lock| !(bypass && lock == Lock::Governance);
     !version.is_marker() && lock_of(&record.key).is_some_and(holds)
 }
 
-/// Whether the record is a forbidden removal with an unknown outcome, which therefore cannot have taken effect.
+/// Whether the record is a forbidden removal with an unknown outcome, which therefore cannot have
+/// taken effect.
 pub fn is_impossible(record: &Record) -> bool {
     is_forbidden(record) && matches!(record.outcome, Outcome::Unknown(_))
 }
 
-/// Value of a version's register while the version (an object or a delete marker) exists. Readers verify the content themselves.
+/// Value of a version's register while the version (an object or a delete marker) exists. Readers
+/// verify the content themselves.
 const PRESENT: Value = Value(1);
 
-/// Returns the history of each version that was requested by id, expressed as operations on an unversioned key.
+/// Returns the history of each version that was requested by id, expressed as operations on an
+/// unversioned key.
 pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> {
     let mut histories: BTreeMap<(&str, Value), Vec<Record>> = BTreeMap::new();
     for record in history.iter().filter(|record| !is_impossible(record)) {
-        let added = Action::Put { value: PRESENT, condition: Condition::None, parts: false };
+        let added = Action::Put {
+            value: PRESENT,
+            condition: Condition::None,
+            parts: false,
+        };
         let (version, action) = match record.action {
             Action::Put { value, .. } | Action::Mark(value) => (value, added),
             Action::GetVersion(version) => (version, Action::Get),
@@ -58,23 +77,33 @@ pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> 
             Outcome::Saw(Some(_)) => Outcome::Saw(Some(PRESENT)),
             outcome => outcome.clone(),
         };
-        histories.entry((&record.key, version)).or_default().push(Record {
-            action,
-            outcome,
-            ..record.clone()
-        });
+        histories
+            .entry((&record.key, version))
+            .or_default()
+            .push(Record {
+                action,
+                outcome,
+                ..record.clone()
+            });
     }
     // Skip versions that were only written: the check of their key already covers them.
     let is_seen = |record: &Record| !matches!(record.action, Action::Put { .. });
-    let seen = histories.into_iter().filter(|(_, records)| records.iter().any(is_seen));
-    seen.map(|((key, version), records)| (key, version, records)).collect()
+    let seen = histories
+        .into_iter()
+        .filter(|(_, records)| records.iter().any(is_seen));
+    seen.map(|((key, version), records)| (key, version, records))
+        .collect()
 }
 
 /// Reports removals that were wrongly accepted or wrongly rejected, and errors in version listings.
 pub fn check(history: &[Record]) -> Vec<Violation> {
     let mut keys: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
-    let is_possible = |record: &&Record| matches!(record.outcome, Outcome::Done | Outcome::Unknown(_));
-    let writes = history.iter().filter(|record| record.action.is_write()).filter(is_possible);
+    let is_possible =
+        |record: &&Record| matches!(record.outcome, Outcome::Done | Outcome::Unknown(_));
+    let writes = history
+        .iter()
+        .filter(|record| record.action.is_write())
+        .filter(is_possible);
     for record in writes.filter(|record| !is_impossible(record)) {
         keys.entry(&record.key).or_default().push(record);
     }
@@ -82,26 +111,49 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
     for record in history {
         let writes = keys.get(&*record.key).map_or(&[][..], Vec::as_slice);
         if let Some(problem) = check_removal(record, writes) {
-            let text =
-                format!("{}: {} through {} {problem}", record.key, record.action.kind(), record.endpoint);
-            violations.push(Violation { invariant: "I11", text, at: record.ended });
+            let text = format!(
+                "{}: {} through {} {problem}",
+                record.key,
+                record.action.kind(),
+                record.endpoint
+            );
+            violations.push(Violation {
+                invariant: "I11",
+                text,
+                at: record.ended,
+            });
         }
-        let Outcome::ListedVersions(listed) = &record.outcome else { continue };
+        let Outcome::ListedVersions(listed) = &record.outcome else {
+            continue;
+        };
         let mut listed_by_key: BTreeMap<&str, Vec<&ListedVersion>> = BTreeMap::new();
         for entry in listed {
             listed_by_key.entry(&entry.key).or_default().push(entry);
         }
-        let versioned = keys.iter().filter(|(key, _)| crate::load::versioned::is_versioned(key));
+        let versioned = keys
+            .iter()
+            .filter(|(key, _)| crate::load::versioned::is_versioned(key));
         for (key, writes) in versioned {
             let listed = listed_by_key.remove(key).unwrap_or_default();
             if let Some(problem) = check_listed(&listed, writes, record) {
-                let text = format!("{key}: LIST versions through {}: {problem}", record.endpoint);
-                violations.push(Violation { invariant: "I2", text, at: record.ended });
+                let text = format!(
+                    "{key}: LIST versions through {}: {problem}",
+                    record.endpoint
+                );
+                violations.push(Violation {
+                    invariant: "I2",
+                    text,
+                    at: record.ended,
+                });
             }
         }
         if let Some(key) = listed_by_key.keys().next() {
             let text = format!("{key}: appears in LIST versions, but was never stored");
-            violations.push(Violation { invariant: "I2", text, at: record.ended });
+            violations.push(Violation {
+                invariant: "I2",
+                text,
+                at: record.ended,
+            });
         }
     }
     violations
@@ -111,13 +163,16 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
 fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
     let version = record.action.removes()?;
     let is_other = |write: &&&Record| {
-        write.action.removes() == Some(version) && !is_forbidden(write) && write.began <= record.ended
+        write.action.removes() == Some(version)
+            && !is_forbidden(write)
+            && write.began <= record.ended
     };
     match record.outcome {
         Outcome::Done if is_forbidden(record) && !writes.iter().any(|write| is_other(&write)) => {
             Some("removed a locked version")
         }
-        // The faulty proxy may corrupt a request's credentials, so its clients can be rejected legitimately.
+        // The faulty proxy may corrupt a request's credentials, so its clients can be rejected
+        // legitimately.
         Outcome::Refused if !is_forbidden(record) && record.client < FIRST_PROXIED_CLIENT => {
             Some("was rejected, although the version is not locked")
         }
@@ -127,17 +182,30 @@ fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
 
 /// Checks the versions of one key in a listing, and returns the first problem found.
 fn check_listed(listed: &[&ListedVersion], writes: &[&Record], listing: &Record) -> Option<String> {
-    let adds = |version: Value| writes.iter().find(|write| write.action.adds() == Some(version));
-    for write in writes.iter().filter(|write| latest_effect_time(write) < listing.began) {
-        let Some(version) = write.action.adds() else { continue };
+    let adds = |version: Value| {
+        writes
+            .iter()
+            .find(|write| write.action.adds() == Some(version))
+    };
+    for write in writes
+        .iter()
+        .filter(|write| latest_effect_time(write) < listing.began)
+    {
+        let Some(version) = write.action.adds() else {
+            continue;
+        };
         let is_listed = listed.iter().any(|entry| entry.version == version);
         if !is_listed && !may_be_removed(writes, version, listing) {
-            return Some(format!("{version:?} is missing, although it was added earlier and not removed"));
+            return Some(format!(
+                "{version:?} is missing, although it was added earlier and not removed"
+            ));
         }
     }
     // Skip delete markers that cannot be attributed to a request.
-    let known: Vec<&&ListedVersion> =
-        listed.iter().filter(|entry| entry.version != Value::default()).collect();
+    let known: Vec<&&ListedVersion> = listed
+        .iter()
+        .filter(|entry| entry.version != Value::default())
+        .collect();
     for (at, entry) in known.iter().enumerate() {
         let version = entry.version;
         let Some(added) = adds(version).filter(|added| added.began <= listing.ended) else {
@@ -155,7 +223,10 @@ fn check_listed(listed: &[&ListedVersion], writes: &[&Record], listing: &Record)
                 && adds(other.version).is_some_and(|other| other.began > latest_effect_time(added))
         };
         if let Some(newer) = after.iter().find(is_newer) {
-            return Some(format!("{version:?} is listed before {:?}, which is newer", newer.version));
+            return Some(format!(
+                "{version:?} is listed before {:?}, which is newer",
+                newer.version
+            ));
         }
         let supersedes = |write: &&&Record| {
             let persists = |version| !may_be_removed(writes, version, listing);
@@ -164,7 +235,9 @@ fn check_listed(listed: &[&ListedVersion], writes: &[&Record], listing: &Record)
                 && latest_effect_time(write) < listing.began
         };
         if entry.is_latest && writes.iter().any(|write| supersedes(&write)) {
-            return Some(format!("{version:?} is listed as the latest, but had been superseded"));
+            return Some(format!(
+                "{version:?} is listed as the latest, but had been superseded"
+            ));
         }
     }
     None

@@ -1,6 +1,7 @@
 //! Silent disk corruption: bit flips, lost writes and misdirected writes.
 //!
-//! Only segment files are corrupted, because they hold the data that a target cannot rebuild by itself.
+//! Only segment files are corrupted, because they hold the data that a target cannot rebuild by
+//! itself.
 
 use anyhow::{Context, Result, bail};
 use rand::RngExt;
@@ -11,7 +12,8 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Bits flipped per fault. Most data on a busy disk belongs to replaced objects, so few flips hit data that is read.
+/// Bits flipped per fault. Most data on a busy disk belongs to replaced objects, so few flips hit
+/// data that is read.
 const FLIPS: usize = 1000;
 /// Maximum number of random offsets probed in search of data.
 const PROBES_MAX: usize = 10_000;
@@ -22,11 +24,17 @@ const LOST_MAX: usize = 8;
 
 /// Returns a target's segment files, sorted.
 fn segments(target: &Path) -> Result<Vec<PathBuf>> {
-    let is_segment =
-        |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("segment-"));
-    let entries =
-        std::fs::read_dir(target).with_context(|| format!("failed to read {}", target.display()))?;
-    let mut segments: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_segment).collect();
+    let is_segment = |path: &PathBuf| {
+        path.file_name()
+            .is_some_and(|name| name.to_string_lossy().starts_with("segment-"))
+    };
+    let entries = std::fs::read_dir(target)
+        .with_context(|| format!("failed to read {}", target.display()))?;
+    let mut segments: Vec<PathBuf> = entries
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(is_segment)
+        .collect();
     segments.sort();
     Ok(segments)
 }
@@ -43,10 +51,15 @@ pub fn flip_bits(target: &Path, random: &mut StdRng) -> Result<String> {
         let bytes = file.metadata()?.len();
         anyhow::Ok((file, bytes))
     };
-    let segments = segments(target)?.into_iter().map(open).collect::<Result<Vec<_>>>()?;
+    let segments = segments(target)?
+        .into_iter()
+        .map(open)
+        .collect::<Result<Vec<_>>>()?;
     let mut flipped = 0;
     for _ in 0..PROBES_MAX {
-        let (file, bytes) = segments.choose(random).context("the disk has no segments")?;
+        let (file, bytes) = segments
+            .choose(random)
+            .context("the disk has no segments")?;
         let offset = random.random_range(0..(*bytes).max(1));
         let mut byte = [0];
         if file.read_at(&mut byte, offset)? == 1 && byte != [0] {
@@ -70,15 +83,24 @@ pub struct DiskSnapshot(BTreeMap<PathBuf, Vec<u8>>);
 impl DiskSnapshot {
     pub fn take(target: &Path) -> Result<Self> {
         let read = |path: PathBuf| Ok((path.clone(), std::fs::read(path)?));
-        Ok(Self(segments(target)?.into_iter().map(read).collect::<Result<_>>()?))
+        Ok(Self(
+            segments(target)?
+                .into_iter()
+                .map(read)
+                .collect::<Result<_>>()?,
+        ))
     }
 
-    /// Reverts some blocks that were written since the snapshot. With `misdirect`, their new content is written to another block of the same segment. Returns a summary.
+    /// Reverts some blocks that were written since the snapshot. With `misdirect`, their new
+    /// content is written to another block of the same segment. Returns a summary.
     pub fn lose_writes(&self, misdirect: bool, random: &mut StdRng) -> Result<String> {
         let mut written = Vec::new();
         for (path, then) in &self.0 {
             let now = std::fs::read(path).unwrap_or_default();
-            let blocks = then.chunks_exact(BLOCK_BYTES).zip(now.chunks_exact(BLOCK_BYTES)).enumerate();
+            let blocks = then
+                .chunks_exact(BLOCK_BYTES)
+                .zip(now.chunks_exact(BLOCK_BYTES))
+                .enumerate();
             let changed = blocks.filter(|(_, (then, now))| then != now);
             written.extend(changed.map(|(at, (then, now))| (path, at, then, now.to_vec())));
         }
@@ -86,7 +108,11 @@ impl DiskSnapshot {
         for (path, at, then, now) in &lost {
             let file = open(path)?;
             if misdirect {
-                let last = written.iter().filter(|(other, ..)| other == path).map(|(_, at, ..)| *at).max();
+                let last = written
+                    .iter()
+                    .filter(|(other, ..)| other == path)
+                    .map(|(_, at, ..)| *at)
+                    .max();
                 let other_block = random.random_range(0..=last.unwrap_or(0));
                 file.write_all_at(now, (other_block * BLOCK_BYTES) as u64)?;
             }
@@ -108,16 +134,34 @@ mod tests {
     fn lost_writes_revert_and_misdirected_writes_move() {
         let dir = tempfile::tempdir().unwrap();
         let segment = dir.path().join("segment-0");
-        let count_of =
-            |byte: u8| std::fs::read(&segment).unwrap().iter().filter(|found| **found == byte).count();
+        let count_of = |byte: u8| {
+            std::fs::read(&segment)
+                .unwrap()
+                .iter()
+                .filter(|found| **found == byte)
+                .count()
+        };
         for misdirect in [false, true] {
             std::fs::write(&segment, vec![1; 64 * BLOCK_BYTES]).unwrap();
             let before = DiskSnapshot::take(dir.path()).unwrap();
-            assert!(before.lose_writes(misdirect, &mut StdRng::seed_from_u64(1)).is_err());
-            std::fs::write(&segment, [vec![1; 32 * BLOCK_BYTES], vec![2; 32 * BLOCK_BYTES]].concat())
+            assert!(
+                before
+                    .lose_writes(misdirect, &mut StdRng::seed_from_u64(1))
+                    .is_err()
+            );
+            std::fs::write(
+                &segment,
+                [vec![1; 32 * BLOCK_BYTES], vec![2; 32 * BLOCK_BYTES]].concat(),
+            )
+            .unwrap();
+            before
+                .lose_writes(misdirect, &mut StdRng::seed_from_u64(1))
                 .unwrap();
-            before.lose_writes(misdirect, &mut StdRng::seed_from_u64(1)).unwrap();
-            assert!((24 * BLOCK_BYTES..32 * BLOCK_BYTES).contains(&count_of(2)), "{}", count_of(2));
+            assert!(
+                (24 * BLOCK_BYTES..32 * BLOCK_BYTES).contains(&count_of(2)),
+                "{}",
+                count_of(2)
+            );
             let is_misdirected = std::fs::read(&segment).unwrap()[..32 * BLOCK_BYTES].contains(&2);
             assert_eq!(is_misdirected, misdirect);
         }

@@ -1,4 +1,5 @@
-//! Injects planned faults into a cluster's processes, files and network, and records what was done and when.
+//! Injects planned faults into a cluster's processes, files and network, and records what was done
+//! and when.
 
 pub mod corruption;
 pub mod proxy;
@@ -30,7 +31,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 const SLOW: (Duration, Duration) = (Duration::from_millis(80), Duration::from_millis(20));
 /// Attempts to remove a directory that a process is still writing to.
 const REMOVE_ATTEMPTS: usize = 50;
-/// Maximum number of hits of a crash point before the gateway crashes there. Large enough for the 14 shards, which are sent one by one.
+/// Maximum number of hits of a crash point before the gateway crashes there. Large enough for the
+/// 14 shards, which are sent one by one.
 const CRASH_POINT_HITS_MAX: u32 = 15;
 
 /// Record of a fault injection.
@@ -41,7 +43,8 @@ pub struct InjectedFault {
     pub victim: String,
     /// Start time in µs.
     pub at: u64,
-    /// End time in µs, for faults that last, such as pauses and partitions; otherwise the start time.
+    /// End time in µs, for faults that last, such as pauses and partitions; otherwise the start
+    /// time.
     pub until: u64,
     /// Details of the fault, or the reason why it was not injected.
     pub note: String,
@@ -59,7 +62,9 @@ enum Undo {
     Heal(Partition),
 }
 
-/// Injects the planned faults, timed from now, and returns when the last one has ended. A fault planned for a metadata replica is often redirected to a current leader, which is safe because no other replica has a fault at that time.
+/// Injects the planned faults, timed from now, and returns when the last one has ended. A fault
+/// planned for a metadata replica is often redirected to a current leader, which is safe because no
+/// other replica has a fault at that time.
 pub async fn inject(
     cluster: &Cluster,
     metadata: &Metadata,
@@ -73,16 +78,23 @@ pub async fn inject(
         let mut random = StdRng::seed_from_u64(random.random());
         async move {
             sleep_until(start + fault.at).await;
-            if fault.victim.starts_with("meta") && !fault.kind.causes_outage() && random.random_ratio(2, 3) {
-                fault.victim = leader(cluster, metadata, &mut random).await.unwrap_or(fault.victim);
+            if fault.victim.starts_with("meta")
+                && !fault.kind.causes_outage()
+                && random.random_ratio(2, 3)
+            {
+                fault.victim = leader(cluster, metadata, &mut random)
+                    .await
+                    .unwrap_or(fault.victim);
             }
             let at = journal.now();
             let injected = match fault.kind {
                 Kind::WipeMeta if !can_lose_a_store(metadata).await => Err(anyhow!(
-                    "skipped: losing this store would cost some group its majority, because another replica is not a voter yet"
+                    "skipped: losing this store would cost some group its majority, because \
+                     another replica is not a voter yet"
                 )),
                 Kind::WipeNode if !can_lose_shards(metadata).await => Err(anyhow!(
-                    "skipped: a stripe was written while many nodes were down, and would not survive the loss of two of its nodes"
+                    "skipped: a stripe was written while many nodes were down, and would not \
+                     survive the loss of two of its nodes"
                 )),
                 _ => start_fault(cluster, &fault, number as u16, &mut random),
             };
@@ -101,7 +113,14 @@ pub async fn inject(
                     note = format!("{note}; failed to undo it: {error:#}");
                 }
             }
-            InjectedFault { kind: fault.kind, victim: fault.victim, at, until: journal.now(), note, happened }
+            InjectedFault {
+                kind: fault.kind,
+                victim: fault.victim,
+                at,
+                until: journal.now(),
+                note,
+                happened,
+            }
         }
     });
     let mut all = futures::future::join_all(all).await;
@@ -111,7 +130,10 @@ pub async fn inject(
 
 /// Whether every group keeps its majority if one replica loses its store.
 async fn can_lose_a_store(metadata: &Metadata) -> bool {
-    metadata.status().await.is_ok_and(|status| status.tolerated_failures() >= Some(1))
+    metadata
+        .status()
+        .await
+        .is_ok_and(|status| status.tolerated_failures() >= Some(1))
 }
 
 /// Whether every stripe can survive as many node losses as a plan may cause.
@@ -127,14 +149,21 @@ fn is_spread(map: &ClusterMap, row: &StripeRow) -> bool {
     node_tolerance(nodes) >= Some(NODES_DAMAGED_MAX)
 }
 
-/// Returns the process name of the leader of a random group. It is matched by address, because a wiped replica gets a new id.
+/// Returns the process name of the leader of a random group. It is matched by address, because a
+/// wiped replica gets a new id.
 async fn leader(cluster: &Cluster, metadata: &Metadata, random: &mut StdRng) -> Option<String> {
     let status = metadata.status().await.ok()?;
     let group = *metadata.index_groups().choose(random)?;
     let leader = status.group(group)?.leader?;
-    let (address, _) = status.replicas.iter().find(|(_, replica)| replica.replica == leader)?;
+    let (address, _) = status
+        .replicas
+        .iter()
+        .find(|(_, replica)| replica.replica == leader)?;
     let listed = cluster_section_of(&cluster.dir).ok()?.metadata;
-    Some(format!("meta-{}", 1 + listed.iter().position(|known| known == address)?))
+    Some(format!(
+        "meta-{}",
+        1 + listed.iter().position(|known| known == address)?
+    ))
 }
 
 fn undo(cluster: &Cluster, action: Undo) -> Result<()> {
@@ -142,7 +171,11 @@ fn undo(cluster: &Cluster, action: Undo) -> Result<()> {
         Undo::None => Ok(()),
         Undo::RestoreSpace(disk) => resize(&disk, SMALL_DISK_BYTES),
         Undo::Resume(pid) | Undo::StopThrottling(pid) => Ok(kill_process(pid, Signal::CONT)?),
-        Undo::Heal(cut) => cluster.network.as_ref().context("network isolation is not enabled")?.heal(cut),
+        Undo::Heal(cut) => cluster
+            .network
+            .as_ref()
+            .context("network isolation is not enabled")?
+            .heal(cut),
     }
 }
 
@@ -153,7 +186,9 @@ fn start_fault(
     random: &mut StdRng,
 ) -> Result<(Undo, String)> {
     let pid = cluster.pids().get(&fault.victim).copied();
-    let pid = pid.and_then(Pid::from_raw).context("the process was not running")?;
+    let pid = pid
+        .and_then(Pid::from_raw)
+        .context("the process was not running")?;
     let process = format!("process {}", pid.as_raw_nonzero());
     match fault.kind {
         Kind::KillNode | Kind::KillMeta | Kind::KillGateway | Kind::KillMany | Kind::KillAll => {
@@ -162,29 +197,50 @@ fn start_fault(
         }
         Kind::PauseNode | Kind::PauseMeta | Kind::PauseGateway => {
             kill_process(pid, Signal::STOP)?;
-            Ok((Undo::Resume(pid), format!("{process} for {} ms", fault.duration.as_millis())))
+            Ok((
+                Undo::Resume(pid),
+                format!("{process} for {} ms", fault.duration.as_millis()),
+            ))
         }
         Kind::CutNode | Kind::CutMeta | Kind::CutGateway => cut(cluster, fault, number, random),
-        Kind::FlipBits => {
-            Ok((Undo::None, flip_bits(&cluster.dir.join(&fault.victim).join("target"), random)?))
-        }
+        Kind::FlipBits => Ok((
+            Undo::None,
+            flip_bits(&cluster.dir.join(&fault.victim).join("target"), random)?,
+        )),
         Kind::SlowNode => Ok((
             Undo::StopThrottling(pid),
-            format!("{process} runs a fifth of the time for {} ms", fault.duration.as_millis()),
+            format!(
+                "{process} runs a fifth of the time for {} ms",
+                fault.duration.as_millis()
+            ),
         )),
         Kind::FillDisk => {
             let disk = cluster.dir.join(&fault.victim).join("target");
             resize(&disk, 0)?;
-            Ok((Undo::RestoreSpace(disk), format!("disk full for {} ms", fault.duration.as_millis())))
+            Ok((
+                Undo::RestoreSpace(disk),
+                format!("disk full for {} ms", fault.duration.as_millis()),
+            ))
         }
-        Kind::WipeNode => Ok((Undo::None, wipe(&cluster.dir.join(&fault.victim).join("target"))?)),
-        Kind::WipeMeta => Ok((Undo::None, wipe(&cluster.dir.join(&fault.victim).join("data"))?)),
+        Kind::WipeNode => Ok((
+            Undo::None,
+            wipe(&cluster.dir.join(&fault.victim).join("target"))?,
+        )),
+        Kind::WipeMeta => Ok((
+            Undo::None,
+            wipe(&cluster.dir.join(&fault.victim).join("data"))?,
+        )),
         Kind::StopGateway => {
-            let point = NAMES.choose(random).context("no crash points are defined")?;
+            let point = NAMES
+                .choose(random)
+                .context("no crash points are defined")?;
             let point = format!("{point}:{}", random.random_range(1..=CRASH_POINT_HITS_MAX));
             cluster.set_next_env(&fault.victim, "TENFOUR_STOP_AT", &point)?;
             kill_process(pid, Signal::KILL)?;
-            Ok((Undo::None, format!("{process}; after its restart it will crash at {point}")))
+            Ok((
+                Undo::None,
+                format!("{process}; after its restart it will crash at {point}"),
+            ))
         }
     }
 }
@@ -203,11 +259,15 @@ async fn slow_down(pid: Pid, duration: Duration) {
 
 /// Resizes a small disk, but not below its used size: zero makes the disk full.
 fn resize(disk: &Path, bytes: u64) -> Result<()> {
-    let status = rustix::fs::statvfs(disk).with_context(|| format!("failed to stat {}", disk.display()))?;
+    let status =
+        rustix::fs::statvfs(disk).with_context(|| format!("failed to stat {}", disk.display()))?;
     let used = (status.f_blocks - status.f_bfree) * status.f_frsize;
     let size = format!("remount,size={}", bytes.max(used));
-    let output =
-        Command::new("mount").args(["-o", &size]).arg(disk).output().context("failed to run mount")?;
+    let output = Command::new("mount")
+        .args(["-o", &size])
+        .arg(disk)
+        .output()
+        .context("failed to run mount")?;
     if !output.status.success() {
         bail!("mount: {}", String::from_utf8_lossy(&output.stderr).trim());
     }
@@ -215,15 +275,32 @@ fn resize(disk: &Path, bytes: u64) -> Result<()> {
 }
 
 /// Partitions a process from some or all of the others, in one or both directions.
-fn cut(cluster: &Cluster, fault: &PlannedFault, number: u16, random: &mut StdRng) -> Result<(Undo, String)> {
-    let network = cluster.network.as_ref().context("network isolation is not enabled")?;
+fn cut(
+    cluster: &Cluster,
+    fault: &PlannedFault,
+    number: u16,
+    random: &mut StdRng,
+) -> Result<(Undo, String)> {
+    let network = cluster
+        .network
+        .as_ref()
+        .context("network isolation is not enabled")?;
     let victim = fault.victim.as_str();
-    let mut peers: Vec<&str> =
-        cluster.names.iter().map(String::as_str).filter(|name| *name != victim).collect();
+    let mut peers: Vec<&str> = cluster
+        .names
+        .iter()
+        .map(String::as_str)
+        .filter(|name| *name != victim)
+        .collect();
     match random.random_range(0..6) {
-        // Cut off one role only. A leader that its clients can reach but its followers cannot has stale state; one that cannot respond has still executed the request.
+        // Cut off one role only. A leader that its clients can reach but its followers cannot has
+        // stale state; one that cannot respond has still executed the request.
         0..3 => {
-            let roles = if victim.starts_with("gateway") { ["meta", "node"] } else { ["meta", "gateway"] };
+            let roles = if victim.starts_with("gateway") {
+                ["meta", "node"]
+            } else {
+                ["meta", "gateway"]
+            };
             let role = *roles.choose(random).unwrap_or(&"meta");
             peers.retain(|peer| peer.starts_with(role));
         }
@@ -241,28 +318,41 @@ fn cut(cluster: &Cluster, fault: &PlannedFault, number: u16, random: &mut StdRng
         1 => ("traffic from", inbound.collect()),
         _ => ("traffic to and from", outbound.chain(inbound).collect()),
     };
-    let peer_names = if peers.len() + 1 == cluster.names.len() { "all".to_owned() } else { peers.join(" ") };
+    let peer_names = if peers.len() + 1 == cluster.names.len() {
+        "all".to_owned()
+    } else {
+        peers.join(" ")
+    };
     let cut = network.cut(number, &pairs)?;
     Ok((
         Undo::Heal(cut),
-        format!("{direction} {peer_names} is dropped for {} ms", fault.duration.as_millis()),
+        format!(
+            "{direction} {peer_names} is dropped for {} ms",
+            fault.duration.as_millis()
+        ),
     ))
 }
 
 /// Removes a directory while its process is running.
 pub fn wipe(target: &Path) -> Result<String> {
     if is_mounted(target) {
-        let output =
-            Command::new("umount").arg("--lazy").arg(target).output().context("failed to run umount")?;
+        let output = Command::new("umount")
+            .arg("--lazy")
+            .arg(target)
+            .output()
+            .context("failed to run umount")?;
         if !output.status.success() {
             bail!("umount: {}", String::from_utf8_lossy(&output.stderr).trim());
         }
         return Ok("unmounted its disk while it was running".to_owned());
     }
     let moved = target.with_file_name(format!("wiped-{}", rand::random::<u32>()));
-    std::fs::rename(target, &moved).with_context(|| format!("failed to move {}", target.display()))?;
+    std::fs::rename(target, &moved)
+        .with_context(|| format!("failed to move {}", target.display()))?;
     // Retry, because the process may still be creating files in the directory.
-    let removed = (0..REMOVE_ATTEMPTS).map(|_| std::fs::remove_dir_all(&moved)).find(Result::is_ok);
+    let removed = (0..REMOVE_ATTEMPTS)
+        .map(|_| std::fs::remove_dir_all(&moved))
+        .find(Result::is_ok);
     removed.with_context(|| format!("failed to remove {}", moved.display()))??;
     Ok("removed its directory while it was running".to_owned())
 }
@@ -271,11 +361,16 @@ pub fn wipe(target: &Path) -> Result<String> {
 pub fn is_mounted(dir: &Path) -> bool {
     let device = |path: &Path| std::fs::metadata(path).ok().map(|found| found.dev());
     let parent_device = dir.parent().and_then(device);
-    device(dir).is_some_and(|device| parent_device.is_some_and(|parent_device| parent_device != device))
+    device(dir)
+        .is_some_and(|device| parent_device.is_some_and(|parent_device| parent_device != device))
 }
 
 /// Waits until `processes` processes are running, and returns the time taken.
-pub async fn wait_for_processes(cluster: &Cluster, processes: usize, timeout: Duration) -> Result<Duration> {
+pub async fn wait_for_processes(
+    cluster: &Cluster,
+    processes: usize,
+    timeout: Duration,
+) -> Result<Duration> {
     let started = Instant::now();
     while cluster.pids().len() < processes {
         if started.elapsed() > timeout {
@@ -294,25 +389,51 @@ pub async fn wait_for_processes(cluster: &Cluster, processes: usize, timeout: Du
 mod tests {
     use super::*;
     use tenfour_placement::{Node, NodeState, Target, TargetState, plan};
-    use tenfour_types::{Digest, Epoch, GroupId, LeaseId, MetaGroupId, NodeId, Override, StripeId, TargetId};
+    use tenfour_types::{
+        Digest, Epoch, GroupId, LeaseId, MetaGroupId, NodeId, Override, StripeId, TargetId,
+    };
 
     #[test]
     fn stripe_on_few_nodes_is_not_spread() {
         let mut map = ClusterMap::default();
         for number in 1..=14 {
-            let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
+            let node = Node {
+                endpoints: Vec::new(),
+                rack: "r".to_owned(),
+                state: NodeState::Up,
+            };
             map.nodes.insert(NodeId(number), node);
-            let target = Target { node: NodeId(number), weight: 1, state: TargetState::Up };
+            let target = Target {
+                node: NodeId(number),
+                weight: 1,
+                state: TargetState::Up,
+            };
             map.targets.insert(TargetId(number), target);
         }
         map.groups = plan(&map, 1);
         let written_to = |nodes: u32| {
             let placements = ShardIndex::all().zip((1..=nodes).cycle());
-            let overrides =
-                placements.map(|(index, node)| Override { index, target: TargetId(node) }).collect();
-            let id = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 1 };
+            let overrides = placements
+                .map(|(index, node)| Override {
+                    index,
+                    target: TargetId(node),
+                })
+                .collect();
+            let id = StripeId {
+                meta_group: MetaGroupId(1),
+                lease: LeaseId(1),
+                counter: 1,
+            };
             let (digests, group, epoch) = ([Digest([0; 16]); 14], GroupId(0), Epoch(1));
-            let row = StripeRow { id, group, epoch, data_bytes: 1, live_bytes: 1, digests, overrides };
+            let row = StripeRow {
+                id,
+                group,
+                epoch,
+                data_bytes: 1,
+                live_bytes: 1,
+                digests,
+                overrides,
+            };
             is_spread(&map, &row)
         };
         assert!(written_to(14) && written_to(10) && written_to(7));

@@ -1,6 +1,8 @@
-//! A faulty proxy between clients and a gateway: it delays data, drops connections, and flips bits in requests.
+//! A faulty proxy between clients and a gateway: it delays data, drops connections, and flips bits
+//! in requests.
 //!
-//! Responses are delayed and truncated but never corrupted, because only TCP protects a range of an object that is read over HTTP.
+//! Responses are delayed and truncated but never corrupted, because only TCP protects a range of an
+//! object that is read over HTTP.
 
 use anyhow::{Context, Result};
 use rand::rngs::StdRng;
@@ -13,7 +15,8 @@ use tokio::time::sleep;
 
 /// Maximum size of a forwarded chunk.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Odds per chunk (one in N) of a delay, of dropping the connection, and of a bit flip (requests only).
+/// Odds per chunk (one in N) of a delay, of dropping the connection, and of a bit flip (requests
+/// only).
 const FAULT_ONE_IN: (u32, u32, u32) = (40, 400, 200);
 /// Delay applied to a delayed chunk.
 const DELAY_MS: std::ops::Range<u64> = 5..400;
@@ -28,27 +31,36 @@ pub struct Proxy {
 impl Proxy {
     /// Starts a proxy in front of the gateway with the given URL.
     pub async fn start(gateway: &str, seed: u64) -> Result<Self> {
-        let to =
-            gateway.strip_prefix("http://").context("the gateway URL must start with http://")?.to_owned();
+        let to = gateway
+            .strip_prefix("http://")
+            .context("the gateway URL must start with http://")?
+            .to_owned();
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = format!("http://{}", listener.local_addr()?);
         let mut listening = JoinSet::new();
         listening.spawn(async move {
             let mut connections = JoinSet::new();
             for number in 0.. {
-                let Ok((client, _)) = listener.accept().await else { return };
+                let Ok((client, _)) = listener.accept().await else {
+                    return;
+                };
                 let random = StdRng::seed_from_u64(seed ^ number << 20);
                 connections.spawn(proxy_connection(client, to.clone(), random));
                 while connections.try_join_next().is_some() {}
             }
         });
-        Ok(Self { address, _task: listening })
+        Ok(Self {
+            address,
+            _task: listening,
+        })
     }
 }
 
 /// Forwards both directions, and closes the connection when either ends.
 async fn proxy_connection(mut client: TcpStream, to: String, mut random: StdRng) {
-    let Ok(mut gateway) = TcpStream::connect(&to).await else { return };
+    let Ok(mut gateway) = TcpStream::connect(&to).await else {
+        return;
+    };
     let return_random = StdRng::seed_from_u64(random.random());
     let ((from_client, to_client), (from_gateway, to_gateway)) = (client.split(), gateway.split());
     tokio::select! {
@@ -65,7 +77,9 @@ async fn forward(
 ) {
     let mut chunk = vec![0; CHUNK_BYTES];
     while let Ok(bytes) = from.read(&mut chunk).await {
-        let Some(chunk) = chunk.get_mut(..bytes).filter(|chunk| !chunk.is_empty()) else { return };
+        let Some(chunk) = chunk.get_mut(..bytes).filter(|chunk| !chunk.is_empty()) else {
+            return;
+        };
         if random.random_ratio(1, FAULT_ONE_IN.0) {
             sleep(Duration::from_millis(random.random_range(DELAY_MS))).await;
         }

@@ -1,6 +1,8 @@
 //! Runs operations against one gateway, over HTTP or RDMA, and classifies their outcomes.
 //!
-//! Requests are never retried, so each outcome belongs to exactly one request. Every version that is read is identified by its ETag, and its bytes are compared with those derived from its number.
+//! Requests are never retried, so each outcome belongs to exactly one request. Every version that
+//! is read is identified by its ETag, and its bytes are compared with those derived from its
+//! number.
 
 use crate::cluster::KEYS;
 use crate::load::history::{Condition, Outcome};
@@ -10,8 +12,8 @@ use crate::load::versioned::VersionedBucket;
 use anyhow::Result;
 use std::time::Duration;
 use tenfour_client::native::{
-    Client, ClientConfig, CompleteOptions, ETag, Entry, Error, GetOptions, Headers, ListOptions, NamedPart,
-    ObjectInfo, Precondition, PutOptions, Range, Retry,
+    Client, ClientConfig, CompleteOptions, ETag, Entry, Error, GetOptions, Headers, ListOptions,
+    NamedPart, ObjectInfo, Precondition, PutOptions, Range, Retry,
 };
 
 /// The bucket that all operations use.
@@ -46,7 +48,12 @@ impl Endpoint {
             config.endpoints = vec![address.parse()?];
         }
         let client = Client::connect(config).await?;
-        Ok(Self { name, versions, versioned: None, client })
+        Ok(Self {
+            name,
+            versions,
+            versioned: None,
+            client,
+        })
     }
 
     /// Adds access to the versioned bucket, if `address` is an HTTP address.
@@ -57,7 +64,11 @@ impl Endpoint {
 
     pub async fn put(&self, key: &str, value: Value, condition: Condition) -> Outcome {
         self.versions.add(key, value, value.etag());
-        let mut buffer = match self.client.buffer(usize::try_from(value.bytes()).unwrap_or(0)).await {
+        let mut buffer = match self
+            .client
+            .buffer(usize::try_from(value.bytes()).unwrap_or(0))
+            .await
+        {
             Ok(buffer) => buffer,
             Err(error) => return Outcome::Failed(error.to_string()),
         };
@@ -68,33 +79,61 @@ impl Endpoint {
             Condition::Is(expected) => match self.versions.etag(expected) {
                 Some(etag) => Precondition::Match(vec![etag]),
                 None => {
-                    return Outcome::Failed("the condition names a version that was never stored".to_owned());
+                    return Outcome::Failed(
+                        "the condition names a version that was never stored".to_owned(),
+                    );
                 }
             },
         };
-        let options = PutOptions { precondition, ..PutOptions::default() };
-        match self.client.put_object(BUCKET, key, &buffer.freeze(), &options).await {
-            Ok(stored) if stored.etag.to_string() != value.etag() => {
-                Outcome::Wrong(format!("acknowledged with ETag {}, expected {}", stored.etag, value.etag()))
-            }
+        let options = PutOptions {
+            precondition,
+            ..PutOptions::default()
+        };
+        match self
+            .client
+            .put_object(BUCKET, key, &buffer.freeze(), &options)
+            .await
+        {
+            Ok(stored) if stored.etag.to_string() != value.etag() => Outcome::Wrong(format!(
+                "acknowledged with ETag {}, expected {}",
+                stored.etag,
+                value.etag()
+            )),
             Ok(_) => Outcome::Done,
             Err(error) => write_failed(&error, condition != Condition::None),
         }
     }
 
-    /// Uploads a value in two parts. Calls `on_complete` just before sending CompleteMultipartUpload.
+    /// Uploads a value in two parts. Calls `on_complete` just before sending
+    /// CompleteMultipartUpload.
     pub async fn put_parts(&self, key: &str, value: Value, on_complete: impl FnOnce()) -> Outcome {
         let content = value.pattern().to_bytes();
         let ends = [PART_BYTES.min(content.len()), content.len()];
         self.versions.add(key, value, value.etag_of_parts(&ends));
-        let upload = match self.client.create_upload(BUCKET, key, &Headers::default(), None).await {
+        let upload = match self
+            .client
+            .create_upload(BUCKET, key, &Headers::default(), None)
+            .await
+        {
             Ok(upload) => upload,
             Err(error) => return Outcome::Failed(format!("failed to create the upload: {error}")),
         };
         let mut parts = Vec::new();
         for (number, (start, end)) in (1..).zip([(0, ends[0]), (ends[0], ends[1])]) {
-            match self.put_part(key, &upload, number, content.get(start..end).unwrap_or_default()).await {
-                Ok(etag) => parts.push(NamedPart { number, etag, checksum: None }),
+            match self
+                .put_part(
+                    key,
+                    &upload,
+                    number,
+                    content.get(start..end).unwrap_or_default(),
+                )
+                .await
+            {
+                Ok(etag) => parts.push(NamedPart {
+                    number,
+                    etag,
+                    checksum: None,
+                }),
                 Err(error) => {
                     let _ = self.client.abort_upload(BUCKET, key, &upload).await;
                     return Outcome::Failed(format!("part {number}: {error}"));
@@ -103,27 +142,42 @@ impl Endpoint {
         }
         on_complete();
         let options = CompleteOptions::default();
-        let completed = self.client.complete_upload(BUCKET, key, &upload, &parts, &options);
+        let completed = self
+            .client
+            .complete_upload(BUCKET, key, &upload, &parts, &options);
         match completed.await {
             Ok(_) => Outcome::Done,
-            Err(error) if error.code() == Some("NoSuchUpload") => {
-                Outcome::Wrong("the upload disappeared before it was completed or aborted".to_owned())
-            }
+            Err(error) if error.code() == Some("NoSuchUpload") => Outcome::Wrong(
+                "the upload disappeared before it was completed or aborted".to_owned(),
+            ),
             Err(error) => write_failed(&error, false),
         }
     }
 
-    async fn put_part(&self, key: &str, upload: &str, number: u32, content: &[u8]) -> Result<ETag, Error> {
+    async fn put_part(
+        &self,
+        key: &str,
+        upload: &str,
+        number: u32,
+        content: &[u8],
+    ) -> Result<ETag, Error> {
         let mut buffer = self.client.buffer(content.len()).await?;
         buffer.copy_from_slice(content);
         let body = buffer.freeze();
         let options = PutOptions::default();
-        let stored = self.client.upload_part(BUCKET, key, upload, number, &body, &options).await?;
+        let stored = self
+            .client
+            .upload_part(BUCKET, key, upload, number, &body, &options)
+            .await?;
         Ok(stored.etag)
     }
 
     pub async fn delete(&self, key: &str) -> Outcome {
-        match self.client.delete_object(BUCKET, key, &Precondition::None).await {
+        match self
+            .client
+            .delete_object(BUCKET, key, &Precondition::None)
+            .await
+        {
             Ok(()) => Outcome::Done,
             Err(error) => write_failed(&error, false),
         }
@@ -135,29 +189,45 @@ impl Endpoint {
             Ok(buffer) => buffer,
             Err(error) => return Outcome::Failed(error.to_string()),
         };
-        let options = GetOptions { range, ..GetOptions::default() };
+        let options = GetOptions {
+            range,
+            ..GetOptions::default()
+        };
         let (buffer, got) = self.client.get_object(BUCKET, key, buffer, &options).await;
         let got = match got {
             Ok(got) => got,
             Err(error) => return read_failed(&error),
         };
-        let data = buffer.as_deref().and_then(|buffer| buffer.get(..got.bytes)).unwrap_or_default();
+        let data = buffer
+            .as_deref()
+            .and_then(|buffer| buffer.get(..got.bytes))
+            .unwrap_or_default();
         let expected = |value: Value| match range {
             Range::From(first, end) => (first, end.unwrap_or(u64::MAX).min(value.bytes())),
             _ => (0, value.bytes()),
         };
         self.observe(key, &got.object, |value| {
             if got.range != expected(value) || data.len() as u64 != got.range.1 - got.range.0 {
-                return Err(format!("got {} bytes of {:?}, requested {range:?}", data.len(), got.range));
+                return Err(format!(
+                    "got {} bytes of {:?}, requested {range:?}",
+                    data.len(),
+                    got.range
+                ));
             }
             let matches = value.pattern().matches(got.range.0, data);
-            matches.then_some(()).ok_or_else(|| format!("data does not match {value:?} in {:?}", got.range))
+            matches
+                .then_some(())
+                .ok_or_else(|| format!("data does not match {value:?} in {:?}", got.range))
         })
     }
 
     /// Reads the object's ETag and size.
     pub async fn head(&self, key: &str) -> Outcome {
-        match self.client.head_object(BUCKET, key, &GetOptions::default()).await {
+        match self
+            .client
+            .head_object(BUCKET, key, &GetOptions::default())
+            .await
+        {
             Ok(head) => self.observe(key, &head.object, |_| Ok(())),
             Err(error) => read_failed(&error),
         }
@@ -178,15 +248,21 @@ impl Endpoint {
 
     /// Lists every key.
     pub async fn list(&self) -> Outcome {
-        let options = ListOptions { most: u64::MAX, ..ListOptions::default() };
+        let options = ListOptions {
+            most: u64::MAX,
+            ..ListOptions::default()
+        };
         let listed = match self.client.list(BUCKET, &options).await {
             Ok(listed) => listed,
             Err(error) => return Outcome::Failed(error.to_string()),
         };
         let version = |entry: Entry| match entry {
-            Entry::Object { key, size, etag, .. } => {
-                self.versions.find(&key, etag, size).map(|value| (key, value))
-            }
+            Entry::Object {
+                key, size, etag, ..
+            } => self
+                .versions
+                .find(&key, etag, size)
+                .map(|value| (key, value)),
             Entry::CommonPrefix(prefix) => Err(format!("unexpected common prefix {prefix}")),
         };
         match listed.entries.into_iter().map(version).collect() {
@@ -196,7 +272,8 @@ impl Endpoint {
     }
 }
 
-/// Classifies a write error. The outcome is `Failed` only if the write certainly did not take effect.
+/// Classifies a write error. The outcome is `Failed` only if the write certainly did not take
+/// effect.
 fn write_failed(error: &Error, has_condition: bool) -> Outcome {
     match error {
         Error::Refused(rejection) if has_condition && is_precondition_failure(&rejection.code) => {
@@ -212,7 +289,8 @@ fn write_failed(error: &Error, has_condition: bool) -> Outcome {
     }
 }
 
-/// Whether the error code means that a precondition failed. S3 returns 404 for `If-Match` on a missing key.
+/// Whether the error code means that a precondition failed. S3 returns 404 for `If-Match` on a
+/// missing key.
 fn is_precondition_failure(code: &str) -> bool {
     matches!(code, "PreconditionFailed" | "NoSuchKey")
 }

@@ -24,18 +24,22 @@ pub fn keys() -> impl Iterator<Item = String> {
     (0..KEYS).map(|number| format!("{PREFIX}{number}"))
 }
 
-/// Returns the keys to write today: every other one. Each key thus has a day without writes, after which its expiration races with new writes at midnight.
+/// Returns the keys to write today: every other one. Each key thus has a day without writes, after
+/// which its expiration races with new writes at midnight.
 pub fn todays_keys() -> Vec<String> {
     let day = now_ms() / DAY.as_millis() as u64;
     keys().skip((day % 2) as usize).step_by(2).collect()
 }
 
 fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let now = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Advances the cluster's time at each midnight. The leader does so only twice a minute, which is too rare for such short days.
+/// Advances the cluster's time at each midnight. The leader does so only twice a minute, which is
+/// too rare for such short days.
 pub async fn advance_days(metadata: Metadata) {
     let day_ms = DAY.as_millis() as u64;
     loop {
@@ -53,33 +57,56 @@ pub async fn put_lifecycle_rule(address: &str) -> Result<()> {
     );
     let (access_key, secret_key) = cluster::KEYS;
     let s3 = S3::new(address, "us-east-1", BUCKET, access_key, secret_key)?;
-    s3.ask("PUT", None, &[("lifecycle", "")], &[], rules).await?;
+    s3.ask("PUT", None, &[("lifecycle", "")], &[], rules)
+        .await?;
     Ok(())
 }
 
-/// Returns the expirations that may have happened, as records with an unknown outcome. An object may expire no earlier than one day after it was stored, or immediately if gateway clocks were wrong.
+/// Returns the expirations that may have happened, as records with an unknown outcome. An object
+/// may expire no earlier than one day after it was stored, or immediately if gateway clocks were
+/// wrong.
 pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec<Record> {
-    let day = if are_clocks_correct { DAY } else { Duration::ZERO };
+    let day = if are_clocks_correct {
+        DAY
+    } else {
+        Duration::ZERO
+    };
     // The store's timestamps have millisecond resolution.
-    let after = u64::try_from(day.saturating_sub(Duration::from_millis(1)).as_micros()).unwrap_or(u64::MAX);
-    let stored = history.iter().filter(|record| record.key.starts_with(PREFIX));
+    let after =
+        u64::try_from(day.saturating_sub(Duration::from_millis(1)).as_micros()).unwrap_or(u64::MAX);
+    let stored = history
+        .iter()
+        .filter(|record| record.key.starts_with(PREFIX));
     let mut writes: HashMap<&str, Vec<&Record>> = HashMap::new();
-    for record in stored.clone().filter(|record| record.action.is_write() && record.outcome == Outcome::Done)
+    for record in stored
+        .clone()
+        .filter(|record| record.action.is_write() && record.outcome == Outcome::Done)
     {
         writes.entry(&record.key).or_default().push(record);
     }
-    // Most objects are replaced within their day, and cannot expire. Omitting them spares the checkers thousands of cases.
+    // Most objects are replaced within their day, and cannot expire. Omitting them spares the
+    // checkers thousands of cases.
     let is_replaced = |record: &Record, by: u64| {
         let mut later = writes.get(record.key.as_str()).into_iter().flatten();
-        record.outcome == Outcome::Done && later.any(|write| write.began >= record.ended && write.ended <= by)
+        record.outcome == Outcome::Done
+            && later.any(|write| write.began >= record.ended && write.ended <= by)
     };
     let expires = stored.filter_map(|record| {
         let started = record.began.saturating_add(after);
         if is_replaced(record, started) {
             return None;
         }
-        let (action, outcome) = (Action::Expire(record.action.adds()?), Outcome::Unknown(String::new()));
-        Some(Record { action, began: started, ended: started, outcome, ..record.clone() })
+        let (action, outcome) = (
+            Action::Expire(record.action.adds()?),
+            Outcome::Unknown(String::new()),
+        );
+        Some(Record {
+            action,
+            began: started,
+            ended: started,
+            outcome,
+            ..record.clone()
+        })
     });
     expires.collect()
 }

@@ -1,6 +1,8 @@
 //! The history of client operations: one record per operation, stored as JSON lines.
 //!
-//! Times are microseconds on a single clock, taken before the request was sent and after the response arrived. An indeterminate outcome is recorded as unknown, never as failed: the operation may take effect at any time after it started, or never.
+//! Times are microseconds on a single clock, taken before the request was sent and after the
+//! response arrived. An indeterminate outcome is recorded as unknown, never as failed: the
+//! operation may take effect at any time after it started, or never.
 
 use crate::load::value::Value;
 use serde::{Deserialize, Serialize};
@@ -47,7 +49,8 @@ pub enum Action {
     Put {
         value: Value,
         condition: Condition,
-        /// Whether this is a multipart upload, in which case the record's interval covers only the completion request.
+        /// Whether this is a multipart upload, in which case the record's interval covers only the
+        /// completion request.
         parts: bool,
     },
     Delete,
@@ -68,7 +71,8 @@ pub enum Action {
         /// Whether to bypass governance-mode retention.
         bypass: bool,
     },
-    /// Not a client request: a lifecycle rule may expire this value, if it is still the current object.
+    /// Not a client request: a lifecycle rule may expire this value, if it is still the current
+    /// object.
     Expire(Value),
     /// Grant the guest access to its bucket.
     Allow,
@@ -91,9 +95,18 @@ impl Action {
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Put { parts: true, .. } => "multipart",
-            Self::Put { condition: Condition::None, .. } => "PUT",
-            Self::Put { condition: Condition::Absent, .. } => "PUT if-none-match",
-            Self::Put { condition: Condition::Is(_), .. } => "PUT if-match",
+            Self::Put {
+                condition: Condition::None,
+                ..
+            } => "PUT",
+            Self::Put {
+                condition: Condition::Absent,
+                ..
+            } => "PUT if-none-match",
+            Self::Put {
+                condition: Condition::Is(_),
+                ..
+            } => "PUT if-match",
             Self::Delete => "DELETE",
             Self::Get => "GET",
             Self::GetRange => "GET range",
@@ -116,7 +129,11 @@ impl Action {
     }
 
     pub fn is_write(&self) -> bool {
-        self.adds().is_some() || matches!(self, Self::Delete | Self::RemoveVersion { .. } | Self::Expire(_))
+        self.adds().is_some()
+            || matches!(
+                self,
+                Self::Delete | Self::RemoveVersion { .. } | Self::Expire(_)
+            )
     }
 
     /// Whether the action is a listing rather than an operation on one key.
@@ -216,5 +233,7 @@ pub fn save(path: &Path, history: &[Record]) -> std::io::Result<()> {
 /// Reads what [`save`] wrote.
 pub fn load(path: &Path) -> std::io::Result<Vec<Record>> {
     let text = std::fs::read_to_string(path)?;
-    text.lines().map(|line| serde_json::from_str(line).map_err(std::io::Error::from)).collect()
+    text.lines()
+        .map(|line| serde_json::from_str(line).map_err(std::io::Error::from))
+        .collect()
 }

@@ -1,6 +1,8 @@
-//! Repeatedly revokes and restores a guest user's access to its bucket, while the guest reads through every gateway.
+//! Repeatedly revokes and restores a guest user's access to its bucket, while the guest reads
+//! through every gateway.
 //!
-//! A change with an unknown outcome may take effect much later, so after one the workload switches to a new guest.
+//! A change with an unknown outcome may take effect much later, so after one the workload switches
+//! to a new guest.
 
 use crate::load::endpoint::BUCKET;
 use crate::load::history::{Action, Outcome, Record};
@@ -26,16 +28,32 @@ const FIRST_CLIENT: u16 = 3000;
 const SECRET: &str = "a-guest-and-no-more";
 
 /// Runs the workload until `end`, with one guest client per gateway.
-pub async fn run(metadata: Metadata, gateways: Vec<String>, journal: Journal, seed: u64, end: Instant) {
+pub async fn run(
+    metadata: Metadata,
+    gateways: Vec<String>,
+    journal: Journal,
+    seed: u64,
+    end: Instant,
+) {
     // Number of the current guest; 0 until the first exists.
     let guest = AtomicU32::new(0);
     let guest_clients = (1..).zip(&gateways).map(|(number, address)| {
         let random = StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT + number) << 40);
-        let user = Guest { number, address, journal: &journal, random };
+        let user = Guest {
+            number,
+            address,
+            journal: &journal,
+            random,
+        };
         user.run(&guest, end)
     });
     let random = StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT) << 40);
-    let admin = Admin { metadata, gateways: &gateways, journal: &journal, random };
+    let admin = Admin {
+        metadata,
+        gateways: &gateways,
+        journal: &journal,
+        random,
+    };
     tokio::join!(admin.run(&guest, end), join_all(guest_clients));
 }
 
@@ -54,7 +72,8 @@ struct Admin<'a> {
 impl Admin<'_> {
     async fn run(mut self, guest: &AtomicU32, end: Instant) {
         for next in 1.. {
-            let mut is_certain = self.set_allowed(next, true).await && self.create_guest(next).await;
+            let mut is_certain =
+                self.set_allowed(next, true).await && self.create_guest(next).await;
             if is_certain {
                 guest.store(next, Ordering::Relaxed);
             }
@@ -77,9 +96,17 @@ impl Admin<'_> {
 
     /// Creates the guest's bucket, owned by the guest.
     async fn create_guest(&mut self, guest: u32) -> bool {
-        let Some(address) = self.gateways.iter().cycle().nth(guest as usize) else { return false };
+        let Some(address) = self.gateways.iter().cycle().nth(guest as usize) else {
+            return false;
+        };
         let name = name(guest);
-        let Ok(s3) = S3::new(address, "us-east-1", &format!("{BUCKET}-{name}"), &name, SECRET) else {
+        let Ok(s3) = S3::new(
+            address,
+            "us-east-1",
+            &format!("{BUCKET}-{name}"),
+            &name,
+            SECRET,
+        ) else {
             return false;
         };
         matches!(timeout(DEADLINE, s3.create_bucket()).await, Ok(Ok(_)))
@@ -95,7 +122,11 @@ impl Admin<'_> {
             enabled: is_allowed,
             root: false,
         };
-        let outcome = match self.metadata.cluster(ClusterCommand::PutUser { user }).await {
+        let outcome = match self
+            .metadata
+            .cluster(ClusterCommand::PutUser { user })
+            .await
+        {
             Ok(Ok(_)) => Outcome::Done,
             Ok(Err(rejection)) => Outcome::Unknown(rejection.to_string()),
             Err(error) => Outcome::Unknown(error.to_string()),
@@ -105,7 +136,11 @@ impl Admin<'_> {
             client: FIRST_CLIENT,
             endpoint: "metadata".to_owned(),
             key: access_key,
-            action: if is_allowed { Action::Allow } else { Action::Forbid },
+            action: if is_allowed {
+                Action::Allow
+            } else {
+                Action::Forbid
+            },
             began: started,
             ended: self.journal.now(),
             outcome,
@@ -134,11 +169,22 @@ impl Guest<'_> {
     }
 
     async fn try_read(&self, name: String) {
-        let Ok(s3) = S3::new(self.address, "us-east-1", &format!("{BUCKET}-{name}"), &name, SECRET) else {
+        let Ok(s3) = S3::new(
+            self.address,
+            "us-east-1",
+            &format!("{BUCKET}-{name}"),
+            &name,
+            SECRET,
+        ) else {
             return;
         };
         let started = self.journal.now();
-        let outcome = match timeout(DEADLINE, s3.ask("GET", Some("nothing"), &[], &[], String::new())).await {
+        let outcome = match timeout(
+            DEADLINE,
+            s3.ask("GET", Some("nothing"), &[], &[], String::new()),
+        )
+        .await
+        {
             Ok(Ok(_)) => Outcome::Done,
             Ok(Err(error)) => classify_error(&error),
             Err(_) => Outcome::Failed("timed out".to_owned()),

@@ -1,4 +1,5 @@
-//! Clients that retry failed requests, as real S3 clients do. They measure whether each request eventually succeeded, and how long it took.
+//! Clients that retry failed requests, as real S3 clients do. They measure whether each request
+//! eventually succeeded, and how long it took.
 
 use crate::load::history::Outcome;
 use crate::load::workload::Worker;
@@ -43,7 +44,9 @@ pub async fn run(mut worker: Worker, stop: watch::Receiver<bool>) -> ClientStats
         {
             if started.elapsed() >= RETRY_TIMEOUT {
                 let (kind, endpoint) = (action.kind(), &worker.endpoint.name);
-                stats.failed.push(format!("{kind} {key} through {endpoint}: {reason}"));
+                stats
+                    .failed
+                    .push(format!("{kind} {key} through {endpoint}: {reason}"));
                 break;
             }
             stats.retries += 1;
@@ -69,9 +72,20 @@ mod tests {
             max_latency: Duration::from_secs(2),
             failed: vec!["a".to_owned()],
         };
-        let other =
-            ClientStats { requests: 4, max_latency: Duration::from_secs(1), ..ClientStats::default() };
+        let other = ClientStats {
+            requests: 4,
+            max_latency: Duration::from_secs(1),
+            ..ClientStats::default()
+        };
         let all = one.merge(other);
-        assert_eq!((all.requests, all.retries, all.max_latency.as_secs(), all.failed.len()), (7, 1, 2, 1));
+        assert_eq!(
+            (
+                all.requests,
+                all.retries,
+                all.max_latency.as_secs(),
+                all.failed.len()
+            ),
+            (7, 1, 2, 1)
+        );
     }
 }

@@ -25,15 +25,19 @@ impl VersionRegistry {
         state.etags.insert(value, etag);
     }
 
-    /// Records the id that the store reported for a version of `key`. Fails if ids and versions do not map one to one.
+    /// Records the id that the store reported for a version of `key`. Fails if ids and versions do
+    /// not map one to one.
     pub fn record_id(&self, key: &str, value: Value, id: &str) -> Result<(), String> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let ids = state.ids.entry(key.to_owned()).or_default();
-        match ids.iter().find(|(owner, other_id)| *owner == value || other_id == id) {
+        match ids
+            .iter()
+            .find(|(owner, other_id)| *owner == value || other_id == id)
+        {
             Some((owner, other_id)) if *owner == value && other_id == id => Ok(()),
-            Some((owner, other_id)) => {
-                Err(format!("{value:?} has version id {id}, but {owner:?} had version id {other_id}"))
-            }
+            Some((owner, other_id)) => Err(format!(
+                "{value:?} has version id {id}, but {owner:?} had version id {other_id}"
+            )),
             None => {
                 ids.push((value, id.to_owned()));
                 Ok(())
@@ -62,7 +66,9 @@ impl VersionRegistry {
                 "got {etag} with {size} bytes on {key}, but it was stored on {owner} with {} bytes",
                 value.bytes()
             )),
-            None => Err(format!("got {etag} with {size} bytes, which was never stored")),
+            None => Err(format!(
+                "got {etag} with {size} bytes, which was never stored"
+            )),
         }
     }
 }

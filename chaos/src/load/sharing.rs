@@ -1,6 +1,8 @@
-//! Repeatedly changes which operations a bucket policy allows a visitor, while the visitor attempts all of them through every gateway.
+//! Repeatedly changes which operations a bucket policy allows a visitor, while the visitor attempts
+//! all of them through every gateway.
 //!
-//! A policy change with an unknown outcome may take effect much later, so after one the workload switches to a new bucket.
+//! A policy change with an unknown outcome may take effect much later, so after one the workload
+//! switches to a new bucket.
 
 use crate::cluster::KEYS;
 use crate::load::endpoint::BUCKET;
@@ -28,15 +30,31 @@ const FIRST_CLIENT: u16 = 3100;
 const VISITOR: (&str, &str) = ("visitor", "a-visitor-and-no-more");
 
 /// Runs the workload until `end`, with one visitor client per gateway.
-pub async fn run(metadata: Metadata, gateways: Vec<String>, journal: Journal, seed: u64, end: Instant) {
+pub async fn run(
+    metadata: Metadata,
+    gateways: Vec<String>,
+    journal: Journal,
+    seed: u64,
+    end: Instant,
+) {
     // Number of the current bucket; 0 until the first exists.
     let bucket = AtomicU32::new(0);
     let random = |number: u16| StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT + number) << 40);
     let visits = (1..).zip(&gateways).map(|(number, address)| {
-        let visitor = Visitor { number, address, journal: &journal, random: random(number) };
+        let visitor = Visitor {
+            number,
+            address,
+            journal: &journal,
+            random: random(number),
+        };
         visitor.run(&bucket, end)
     });
-    let admin = Admin { metadata, gateways: &gateways, journal: &journal, random: random(0) };
+    let admin = Admin {
+        metadata,
+        gateways: &gateways,
+        journal: &journal,
+        random: random(0),
+    };
     tokio::join!(admin.run(&bucket, end), join_all(visits));
 }
 
@@ -52,7 +70,9 @@ fn open(address: &str, bucket: u32, (access_key, secret_key): (&str, &str)) -> O
     S3::new(address, "us-east-1", &name(bucket), access_key, secret_key).ok()
 }
 
-/// Builds a policy that allows the visitor exactly `allowed`: by allowing each operation or, with `denies`, by allowing all and denying the others. Returns `None` if there would be no statements.
+/// Builds a policy that allows the visitor exactly `allowed`: by allowing each operation or, with
+/// `denies`, by allowing all and denying the others. Returns `None` if there would be no
+/// statements.
 pub fn policy(bucket: &str, allowed: &[VisitorOperation], denies: bool) -> Option<String> {
     let statement = |effect: &str, (action, resource): (&str, &str)| {
         format!(
@@ -70,7 +90,9 @@ pub fn policy(bucket: &str, allowed: &[VisitorOperation], denies: bool) -> Optio
             .filter(|operation| !allowed.contains(operation))
             .map(action_and_resource);
         let others = others.map(|(action, resource)| statement("Deny", (action, &resource)));
-        others.chain([statement("Allow", ("s3:*Object", ""))]).collect()
+        others
+            .chain([statement("Allow", ("s3:*Object", ""))])
+            .collect()
     } else {
         allowed
             .iter()
@@ -78,7 +100,12 @@ pub fn policy(bucket: &str, allowed: &[VisitorOperation], denies: bool) -> Optio
             .map(|(action, resource)| statement("Allow", (action, &resource)))
             .collect()
     };
-    (!all.is_empty()).then(|| format!(r#"{{"Version":"2012-10-17","Statement":[{}]}}"#, all.join(",")))
+    (!all.is_empty()).then(|| {
+        format!(
+            r#"{{"Version":"2012-10-17","Statement":[{}]}}"#,
+            all.join(",")
+        )
+    })
 }
 
 /// The client that changes the bucket policy.
@@ -131,12 +158,20 @@ impl Admin<'_> {
             enabled: true,
             root: false,
         };
-        matches!(self.metadata.cluster(ClusterCommand::PutUser { user }).await, Ok(Ok(_)))
+        matches!(
+            self.metadata
+                .cluster(ClusterCommand::PutUser { user })
+                .await,
+            Ok(Ok(_))
+        )
     }
 
-    /// Creates a bucket owned by root, with an object under each prefix: without list permission, reading a missing key would be denied.
+    /// Creates a bucket owned by root, with an object under each prefix: without list permission,
+    /// reading a missing key would be denied.
     async fn create_bucket(&mut self, bucket: u32) -> bool {
-        let Some(s3) = open(self.gateway(), bucket, KEYS) else { return false };
+        let Some(s3) = open(self.gateway(), bucket, KEYS) else {
+            return false;
+        };
         let fill = async {
             s3.create_bucket().await?;
             for prefix in PREFIXES {
@@ -149,13 +184,23 @@ impl Admin<'_> {
 
     /// Replaces or deletes the bucket's policy. Returns whether the change was acknowledged.
     async fn change_policy(&mut self, bucket: u32) -> bool {
-        let allowed: Vec<VisitorOperation> =
-            VisitorOperation::ALL.into_iter().filter(|_| self.random.random_bool(0.5)).collect();
+        let allowed: Vec<VisitorOperation> = VisitorOperation::ALL
+            .into_iter()
+            .filter(|_| self.random.random_bool(0.5))
+            .collect();
         let text = policy(&name(bucket), &allowed, self.random.random_bool(0.3));
-        let Some(s3) = open(self.gateway(), bucket, KEYS) else { return false };
+        let Some(s3) = open(self.gateway(), bucket, KEYS) else {
+            return false;
+        };
         let method = if text.is_some() { "PUT" } else { "DELETE" };
         let started = self.journal.now();
-        let request = s3.ask(method, None, &[("policy", "")], &[], text.unwrap_or_default());
+        let request = s3.ask(
+            method,
+            None,
+            &[("policy", "")],
+            &[],
+            text.unwrap_or_default(),
+        );
         let outcome = match timeout(DEADLINE, request).await {
             Ok(Ok(_)) => Outcome::Done,
             Ok(Err(error)) => Outcome::Unknown(error.to_string()),
@@ -187,7 +232,8 @@ impl Visitor<'_> {
     async fn run(mut self, bucket: &AtomicU32, end: Instant) {
         while Instant::now() < end {
             sleep(Duration::from_millis(self.random.random_range(PAUSE_MS))).await;
-            let operation = VisitorOperation::ALL[self.random.random_range(0..VisitorOperation::ALL.len())];
+            let operation =
+                VisitorOperation::ALL[self.random.random_range(0..VisitorOperation::ALL.len())];
             let bucket = bucket.load(Ordering::Relaxed);
             if let Some(s3) = open(self.address, bucket, VISITOR).filter(|_| bucket > 0) {
                 self.visit(&s3, operation).await;
@@ -201,7 +247,12 @@ impl Visitor<'_> {
             VisitorOperation::Write(prefix) => ("PUT", object(prefix)),
         };
         let started = self.journal.now();
-        let outcome = match timeout(DEADLINE, s3.ask(method, Some(&key), &[], &[], String::new())).await {
+        let outcome = match timeout(
+            DEADLINE,
+            s3.ask(method, Some(&key), &[], &[], String::new()),
+        )
+        .await
+        {
             Ok(Ok(_)) => Outcome::Done,
             Ok(Err(error)) => classify_error(&error),
             Err(_) => Outcome::Failed("timed out".to_owned()),
@@ -262,7 +313,10 @@ mod tests {
                     resource: &resource,
                     context: &Context::default(),
                 };
-                let rules = ApplicablePolicies { resource: policy.as_ref(), ..ApplicablePolicies::default() };
+                let rules = ApplicablePolicies {
+                    resource: policy.as_ref(),
+                    ..ApplicablePolicies::default()
+                };
                 assert_eq!(
                     decide(&rules, &request).is_allowed,
                     allowed.contains(&operation),

@@ -1,6 +1,8 @@
-//! Workload values. A single number encodes the client, a sequence number and the length, and determines all bytes of the body.
+//! Workload values. A single number encodes the client, a sequence number and the length, and
+//! determines all bytes of the body.
 //!
-//! The first eight bytes of a body are the number itself, so a body can be verified on its own. Its ETag is known before it is sent.
+//! The first eight bytes of a body are the number itself, so a body can be verified on its own. Its
+//! ETag is known before it is sent.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use md5::{Digest, Md5};
@@ -16,7 +18,9 @@ const LENGTH_BITS: u32 = 24;
 const SEQUENCE_BITS: u32 = 28;
 
 /// One version of one object, written once.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
+)]
 pub struct Value(pub u64);
 
 impl Value {
@@ -61,7 +65,9 @@ impl Value {
     pub fn etag_of_parts(self, ends: &[usize]) -> String {
         let content = self.pattern().to_bytes();
         let starts = std::iter::once(0).chain(ends.iter().copied());
-        let parts = starts.zip(ends).map(|(start, end)| content.get(start..*end).unwrap_or_default());
+        let parts = starts
+            .zip(ends)
+            .map(|(start, end)| content.get(start..*end).unwrap_or_default());
         let digests: Vec<u8> = parts.flat_map(Md5::digest).collect();
         format!("{}-{}", hex(&Md5::digest(&digests)), ends.len())
     }
@@ -86,7 +92,10 @@ mod tests {
         assert_ne!(value, Value::new(3, 10, 8));
         assert_ne!(value, Value::new(4, 9, 8));
         let content = Value::new(1, 1, 5000);
-        assert_eq!(content.etag(), hex(&Md5::digest(content.pattern().to_bytes())));
+        assert_eq!(
+            content.etag(),
+            hex(&Md5::digest(content.pattern().to_bytes()))
+        );
         assert!(content.etag_of_parts(&[2500, 5000]).ends_with("-2"));
         let marker = Value::marker(3, 9);
         assert!(marker.is_marker() && !value.is_marker() && marker != Value::marker(3, 10));

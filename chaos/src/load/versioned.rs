@@ -1,6 +1,7 @@
 //! HTTP client for the versioned bucket, and the list of its locked keys.
 //!
-//! Requests are never retried, and all bytes read are verified. A version's id is recorded when first seen, and must never change.
+//! Requests are never retried, and all bytes read are verified. A version's id is recorded when
+//! first seen, and must never change.
 
 use crate::cluster::KEYS;
 use crate::load::history::{Condition, ListedVersion, Outcome};
@@ -14,8 +15,11 @@ const BUCKET: &str = "chaos-versions";
 /// Number of keys whose versions can be deleted.
 pub const UNLOCKED_KEYS: u32 = 4;
 /// Keys whose versions are locked, one for each kind of lock.
-pub const LOCKED_KEYS: [(&str, Lock); 3] =
-    [("held/0", Lock::Hold), ("governed/0", Lock::Governance), ("compliant/0", Lock::Compliance)];
+pub const LOCKED_KEYS: [(&str, Lock); 3] = [
+    ("held/0", Lock::Hold),
+    ("governed/0", Lock::Governance),
+    ("compliant/0", Lock::Compliance),
+];
 /// A retention date that no run will reach.
 const RETAINED_UNTIL: &str = "2099-01-01T00:00:00Z";
 
@@ -31,13 +35,19 @@ pub enum Lock {
 
 /// Returns the lock applied to all versions of `key`, if any.
 pub fn lock_of(key: &str) -> Option<Lock> {
-    LOCKED_KEYS.iter().find(|(locked, _)| *locked == key).map(|(_, lock)| *lock)
+    LOCKED_KEYS
+        .iter()
+        .find(|(locked, _)| *locked == key)
+        .map(|(_, lock)| *lock)
 }
 
 /// Returns all keys of the versioned bucket.
 pub fn keys() -> Vec<String> {
     let locked = LOCKED_KEYS.iter().map(|(key, _)| (*key).to_owned());
-    (0..UNLOCKED_KEYS).map(|number| format!("version/{number}")).chain(locked).collect()
+    (0..UNLOCKED_KEYS)
+        .map(|number| format!("version/{number}"))
+        .chain(locked)
+        .collect()
 }
 
 /// Whether a key in the history belongs to the versioned bucket.
@@ -55,19 +65,32 @@ pub struct VersionedBucket {
 impl VersionedBucket {
     /// Returns `None` if `address` is not an HTTP address.
     pub fn new(address: &str, versions: VersionRegistry) -> Option<Self> {
-        Some(Self { s3: client(address).ok()?, versions })
+        Some(Self {
+            s3: client(address).ok()?,
+            versions,
+        })
     }
 
     /// Creates the bucket through the gateway at `address`.
     pub async fn create(address: &str) -> Result<()> {
         let s3 = client(address)?;
-        match s3.ask("PUT", None, &[], &[("x-amz-bucket-object-lock-enabled", "true")], no_body()).await {
+        match s3
+            .ask(
+                "PUT",
+                None,
+                &[],
+                &[("x-amz-bucket-object-lock-enabled", "true")],
+                no_body(),
+            )
+            .await
+        {
             Ok(_) => {}
             Err(error) if code(&error) == "BucketAlreadyOwnedByYou" => {}
             Err(error) => bail!("failed to create the versioned bucket: {error}"),
         }
         let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
-        s3.ask("PUT", None, &[("versioning", "")], &[], enabled.to_owned()).await?;
+        s3.ask("PUT", None, &[("versioning", "")], &[], enabled.to_owned())
+            .await?;
         Ok(())
     }
 
@@ -88,7 +111,10 @@ impl VersionedBucket {
             ],
         };
         let expected = match condition {
-            Condition::Is(expected) => self.versions.etag(expected).map(|etag| format!("\"{etag}\"")),
+            Condition::Is(expected) => self
+                .versions
+                .etag(expected)
+                .map(|etag| format!("\"{etag}\"")),
             _ => None,
         };
         let md5 = value.content_md5();
@@ -99,8 +125,14 @@ impl VersionedBucket {
             (_, Some(expected)) => headers.push(("if-match", expected)),
             _ => {}
         }
-        match self.s3.ask("PUT", Some(key), &[], &headers, value.pattern()).await {
-            Ok(response) if response.header("etag").map(|etag| etag.trim_matches('"')) != Some(&*etag) => {
+        match self
+            .s3
+            .ask("PUT", Some(key), &[], &headers, value.pattern())
+            .await
+        {
+            Ok(response)
+                if response.header("etag").map(|etag| etag.trim_matches('"')) != Some(&*etag) =>
+            {
                 Outcome::Wrong(format!(
                     "acknowledged with ETag {:?}, expected {etag}",
                     response.header("etag")
@@ -124,14 +156,18 @@ impl VersionedBucket {
 
     /// Records the new version's id.
     fn record_version(&self, key: &str, version: Value, response: &Answer) -> Outcome {
-        match response.header(VERSION_ID).map(|id| self.versions.record_id(key, version, id)) {
+        match response
+            .header(VERSION_ID)
+            .map(|id| self.versions.record_id(key, version, id))
+        {
             Some(Ok(())) => Outcome::Done,
             Some(Err(problem)) => Outcome::Wrong(problem),
             None => Outcome::Wrong("missing version id".to_owned()),
         }
     }
 
-    /// Reads the current object or the given version. A delete marker counts as seen if the response identifies its id as a marker.
+    /// Reads the current object or the given version. A delete marker counts as seen if the
+    /// response identifies its id as a marker.
     pub async fn get(&self, key: &str, version: Option<Value>) -> Outcome {
         self.read("GET", key, version).await
     }
@@ -151,7 +187,10 @@ impl VersionedBucket {
             Ok(response) => response,
             Err(error) => return read_failed(&error, version),
         };
-        let (tag, size) = (response.header("etag").and_then(parse_etag), response.header("content-length"));
+        let (tag, size) = (
+            response.header("etag").and_then(parse_etag),
+            response.header("content-length"),
+        );
         let (Some(tag), Some(size)) = (tag, size.and_then(|size| size.parse().ok())) else {
             return Outcome::Wrong("missing ETag or size".to_owned());
         };
@@ -160,13 +199,18 @@ impl VersionedBucket {
         };
         let seen = self.versions.find(key, tag, size).and_then(|seen| {
             self.versions.record_id(key, seen, version_id)?;
-            let is_intact =
-                seen.bytes() == response.body.len() as u64 && seen.pattern().matches(0, &response.body);
+            let is_intact = seen.bytes() == response.body.len() as u64
+                && seen.pattern().matches(0, &response.body);
             if method == "GET" && !is_intact {
-                return Err(format!("received {} bytes that do not match {seen:?}", response.body.len()));
+                return Err(format!(
+                    "received {} bytes that do not match {seen:?}",
+                    response.body.len()
+                ));
             }
             match version {
-                Some(requested) if requested != seen => Err(format!("got {seen:?}, requested {requested:?}")),
+                Some(requested) if requested != seen => {
+                    Err(format!("got {seen:?}, requested {requested:?}"))
+                }
                 _ => Ok(seen),
             }
         });
@@ -186,9 +230,22 @@ impl VersionedBucket {
         let Some(id) = self.id_of(key, version) else {
             return Outcome::Failed("the version's id is not known".to_owned());
         };
-        let headers: &[(&str, &str)] =
-            if bypass { &[("x-amz-bypass-governance-retention", "true")] } else { &[] };
-        match self.s3.ask("DELETE", Some(key), &[("versionId", &id)], headers, no_body()).await {
+        let headers: &[(&str, &str)] = if bypass {
+            &[("x-amz-bypass-governance-retention", "true")]
+        } else {
+            &[]
+        };
+        match self
+            .s3
+            .ask(
+                "DELETE",
+                Some(key),
+                &[("versionId", &id)],
+                headers,
+                no_body(),
+            )
+            .await
+        {
             Ok(_) => Outcome::Done,
             Err(error) if code(&error) == "AccessDenied" => Outcome::Refused,
             Err(error) => write_failed(&error, false),
@@ -197,32 +254,53 @@ impl VersionedBucket {
 
     /// Lists the current objects.
     pub async fn list(&self) -> Outcome {
-        let listed = self.pages(&[("list-type", "2")], &[("NextContinuationToken", "continuation-token")]);
+        let listed = self.pages(
+            &[("list-type", "2")],
+            &[("NextContinuationToken", "continuation-token")],
+        );
         let entries = match listed.await {
             Ok(pages) => pages,
             Err(error) => return Outcome::Failed(error.to_string()),
         };
         let entries = entries.iter().flat_map(|page| elements(page, "Contents"));
-        let entry = |entry: &str| self.entry(entry).map(|(key, value)| (key.to_owned(), value));
-        entries.map(entry).collect::<Result<_, _>>().map_or_else(Outcome::Wrong, Outcome::Listed)
+        let entry = |entry: &str| {
+            self.entry(entry)
+                .map(|(key, value)| (key.to_owned(), value))
+        };
+        entries
+            .map(entry)
+            .collect::<Result<_, _>>()
+            .map_or_else(Outcome::Wrong, Outcome::Listed)
     }
 
     pub async fn list_versions(&self) -> Outcome {
-        let next = [("NextKeyMarker", "key-marker"), ("NextVersionIdMarker", "version-id-marker")];
+        let next = [
+            ("NextKeyMarker", "key-marker"),
+            ("NextVersionIdMarker", "version-id-marker"),
+        ];
         let pages = match self.pages(&[("versions", "")], &next).await {
             Ok(pages) => pages,
             Err(error) => return Outcome::Failed(error.to_string()),
         };
         let listed = pages.iter().flat_map(|page| {
-            let versions = elements(page, "Version").into_iter().map(|entry| (entry, false));
-            versions.chain(elements(page, "DeleteMarker").into_iter().map(|entry| (entry, true)))
+            let versions = elements(page, "Version")
+                .into_iter()
+                .map(|entry| (entry, false));
+            versions.chain(
+                elements(page, "DeleteMarker")
+                    .into_iter()
+                    .map(|entry| (entry, true)),
+            )
         });
         let entry = |(entry, is_marker)| {
             let id = text(entry, "VersionId").ok_or("missing version id")?;
             let (key, version) = if is_marker {
                 let key = text(entry, "Key").ok_or("delete marker without a key")?;
-                let candidate =
-                    self.versions.version_ids(key).into_iter().find(|(_, candidate)| candidate == id);
+                let candidate = self
+                    .versions
+                    .version_ids(key)
+                    .into_iter()
+                    .find(|(_, candidate)| candidate == id);
                 (key, candidate.map(|(marker, _)| marker).unwrap_or_default())
             } else {
                 let (key, version) = self.entry(entry)?;
@@ -230,9 +308,16 @@ impl VersionedBucket {
                 (key, version)
             };
             let is_latest = text(entry, "IsLatest") == Some("true");
-            Ok::<_, String>(ListedVersion { key: key.to_owned(), version, is_latest })
+            Ok::<_, String>(ListedVersion {
+                key: key.to_owned(),
+                version,
+                is_latest,
+            })
         };
-        listed.map(entry).collect::<Result<_, _>>().map_or_else(Outcome::Wrong, Outcome::ListedVersions)
+        listed
+            .map(entry)
+            .collect::<Result<_, _>>()
+            .map_or_else(Outcome::Wrong, Outcome::ListedVersions)
     }
 
     /// Parses the key and version from a listing element.
@@ -246,13 +331,21 @@ impl VersionedBucket {
         Ok((key, self.versions.find(key, tag, size)?))
     }
 
-    /// Fetches all pages of a listing. `next` maps the elements of a response to the query parameters that request the next page.
-    async fn pages(&self, query: &[(&str, &str)], next: &[(&str, &str)]) -> Result<Vec<String>, ClientError> {
+    /// Fetches all pages of a listing. `next` maps the elements of a response to the query
+    /// parameters that request the next page.
+    async fn pages(
+        &self,
+        query: &[(&str, &str)],
+        next: &[(&str, &str)],
+    ) -> Result<Vec<String>, ClientError> {
         let mut pages: Vec<String> = Vec::new();
         loop {
             let mut query = query.to_vec();
             let last = pages.last().map(String::as_str).unwrap_or_default();
-            query.extend(next.iter().filter_map(|(name, option)| Some((*option, text(last, name)?))));
+            query.extend(
+                next.iter()
+                    .filter_map(|(name, option)| Some((*option, text(last, name)?))),
+            );
             let response = self.s3.ask("GET", None, &query, &[], no_body()).await?;
             let page = String::from_utf8_lossy(&response.body).into_owned();
             let is_last = text(&page, "IsTruncated") != Some("true");
@@ -274,7 +367,8 @@ fn no_body() -> String {
     String::new()
 }
 
-/// Returns the text of the first element with this name. No unescaping is needed for what the workload stores.
+/// Returns the text of the first element with this name. No unescaping is needed for what the
+/// workload stores.
 fn text<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     let (_, rest) = xml.split_once(&format!("<{name}>"))?;
     rest.split_once(&format!("</{name}>")).map(|(text, _)| text)
@@ -283,7 +377,10 @@ fn text<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
 /// Returns all elements with this name.
 fn elements<'a>(xml: &'a str, name: &str) -> Vec<&'a str> {
     let (start, end) = (format!("<{name}>"), format!("</{name}>"));
-    xml.split(&start).skip(1).filter_map(|rest| rest.split_once(&end).map(|(element, _)| element)).collect()
+    xml.split(&start)
+        .skip(1)
+        .filter_map(|rest| rest.split_once(&end).map(|(element, _)| element))
+        .collect()
 }
 
 /// Returns the S3 error code, or an empty string if there is none.
@@ -294,7 +391,8 @@ pub(super) fn code(error: &ClientError) -> &str {
     }
 }
 
-/// Classifies a write error. The outcome is `Failed` only if the write certainly did not take effect.
+/// Classifies a write error. The outcome is `Failed` only if the write certainly did not take
+/// effect.
 fn write_failed(error: &ClientError, has_condition: bool) -> Outcome {
     let is_certain = match error {
         ClientError::Status { status, .. } => {
@@ -320,7 +418,9 @@ fn read_failed(error: &ClientError, version: Option<Value>) -> Outcome {
         (404, None) if matches!(code(error), "" | "NoSuchKey") => Outcome::Saw(None),
         (404, Some(_)) if matches!(code(error), "" | "NoSuchVersion") => Outcome::Saw(None),
         (405, Some(version)) if version.is_marker() => Outcome::Saw(Some(version)),
-        (405, _) => Outcome::Wrong("a version that is not a delete marker was reported as one".to_owned()),
+        (405, _) => {
+            Outcome::Wrong("a version that is not a delete marker was reported as one".to_owned())
+        }
         _ => Outcome::Failed(error.to_string()),
     }
 }

@@ -1,4 +1,5 @@
-//! The workload: clients on every endpoint contend for a few keys, each running random operations from its own seed.
+//! The workload: clients on every endpoint contend for a few keys, each running random operations
+//! from its own seed.
 
 use crate::load::endpoint::{BYTES_MAX, Endpoint, PART_BYTES};
 use crate::load::expiry;
@@ -17,13 +18,15 @@ use tokio::time::{Instant, sleep, timeout};
 const HOT_KEYS: u32 = 8;
 /// Number of rarely accessed keys.
 const COLD_KEYS: u32 = 60;
-/// Number of keys that are written once, early, and then only read, while the objects that share their stripes are replaced.
+/// Number of keys that are written once, early, and then only read, while the objects that share
+/// their stripes are replaced.
 const WRITE_ONCE_KEYS: u32 = 8;
 /// Size of a body that is small enough to share a stripe with others.
 const SMALL_BYTES: u64 = 4 << 10;
 /// Maximum body size in the versioned bucket, where replaced versions keep using space.
 const VERSION_BYTES_MAX: u64 = 64 << 10;
-/// Operations pick among this many most recently identified versions. Older ones are read only at the end of the run.
+/// Operations pick among this many most recently identified versions. Older ones are read only at
+/// the end of the run.
 const RECENT_VERSIONS: usize = 12;
 /// Timeout of an operation. The outcome of a write that times out is unknown.
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -39,7 +42,10 @@ pub struct Journal {
 
 impl Default for Journal {
     fn default() -> Self {
-        Self { start: Instant::now(), records: Arc::default() }
+        Self {
+            start: Instant::now(),
+            records: Arc::default(),
+        }
     }
 }
 
@@ -51,19 +57,26 @@ impl Journal {
 
     /// Returns a copy of all records so far.
     pub fn records(&self) -> Vec<Record> {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.records
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     pub fn add(&self, record: Record) {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner).push(record);
+        self.records
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(record);
     }
 }
 
 /// Returns all keys of the unversioned bucket.
 pub fn keys() -> Vec<String> {
     let numbered = |kind, count| (0..count).map(move |number| format!("{kind}/{number}"));
-    let permanent =
-        numbered("hot", HOT_KEYS).chain(numbered("cold", COLD_KEYS)).chain(numbered("kept", WRITE_ONCE_KEYS));
+    let permanent = numbered("hot", HOT_KEYS)
+        .chain(numbered("cold", COLD_KEYS))
+        .chain(numbered("kept", WRITE_ONCE_KEYS));
     permanent.chain(expiry::keys()).collect()
 }
 
@@ -82,7 +95,15 @@ pub struct Worker {
 impl Worker {
     pub fn new(client: u16, endpoint: Endpoint, journal: Journal, seed: u64) -> Self {
         let random = StdRng::seed_from_u64(seed ^ (u64::from(client) + 1) << 40);
-        Self { client, endpoint, journal, random, sequence: 0, seen: HashMap::new(), bytes_max: BYTES_MAX }
+        Self {
+            client,
+            endpoint,
+            journal,
+            random,
+            sequence: 0,
+            seen: HashMap::new(),
+            bytes_max: BYTES_MAX,
+        }
     }
 
     /// Limits the size of bodies, including multipart uploads.
@@ -102,16 +123,28 @@ impl Worker {
 
     /// Chooses the next key and action.
     pub(super) fn next_request(&mut self) -> (String, Action) {
-        let is_versioned_request = self.endpoint.versioned.is_some() && self.random.random_ratio(1, 3);
-        if is_versioned_request { self.choose_versioned() } else { self.choose() }
+        let is_versioned_request =
+            self.endpoint.versioned.is_some() && self.random.random_ratio(1, 3);
+        if is_versioned_request {
+            self.choose_versioned()
+        } else {
+            self.choose()
+        }
     }
 
-    /// Returns the action to use for a retry. It gets a fresh value or marker, so that the history shows which attempt took effect.
+    /// Returns the action to use for a retry. It gets a fresh value or marker, so that the history
+    /// shows which attempt took effect.
     pub(super) fn retry_action(&mut self, action: Action) -> Action {
         match action {
-            Action::Put { value, condition, parts } => {
-                Action::Put { value: self.next_value(value.bytes()), condition, parts }
-            }
+            Action::Put {
+                value,
+                condition,
+                parts,
+            } => Action::Put {
+                value: self.next_value(value.bytes()),
+                condition,
+                parts,
+            },
             Action::Mark(_) => Action::Mark(self.marker()),
             action => action,
         }
@@ -131,7 +164,11 @@ impl Worker {
             2..15 => format!("hot/{}", self.random.random_range(0..HOT_KEYS)),
             _ => format!("cold/{}", self.random.random_range(0..COLD_KEYS)),
         };
-        let put = |value, condition| Action::Put { value, condition, parts: false };
+        let put = |value, condition| Action::Put {
+            value,
+            condition,
+            parts: false,
+        };
         let action = match self.random.random_range(0..100) {
             0..24 => Action::Get,
             24..34 => Action::GetRange,
@@ -146,8 +183,14 @@ impl Worker {
             94..98 => Action::List,
             _ if self.bytes_max <= PART_BYTES as u64 + 1 => put(self.value(), Condition::None),
             _ => {
-                let bytes = self.random.random_range(PART_BYTES as u64 + 1..self.bytes_max);
-                Action::Put { value: self.next_value(bytes), condition: Condition::None, parts: true }
+                let bytes = self
+                    .random
+                    .random_range(PART_BYTES as u64 + 1..self.bytes_max);
+                Action::Put {
+                    value: self.next_value(bytes),
+                    condition: Condition::None,
+                    parts: true,
+                }
             }
         };
         (key, action)
@@ -155,15 +198,33 @@ impl Worker {
 
     fn choose_expiring(&mut self) -> (String, Action) {
         let is_put = self.random.random_ratio(1, 3);
-        let keys = if is_put { expiry::todays_keys() } else { expiry::keys().collect() };
+        let keys = if is_put {
+            expiry::todays_keys()
+        } else {
+            expiry::keys().collect()
+        };
         let key = keys[self.random.random_range(0..keys.len())].clone();
-        (key, if is_put { self.put_small(Condition::None) } else { Action::Get })
+        (
+            key,
+            if is_put {
+                self.put_small(Condition::None)
+            } else {
+                Action::Get
+            },
+        )
     }
 
     fn choose_write_once(&mut self) -> (String, Action) {
         let key = format!("kept/{}", self.random.random_range(0..WRITE_ONCE_KEYS));
         let is_put = self.random.random_ratio(1, 3);
-        (key, if is_put { self.put_small(Condition::Absent) } else { Action::Get })
+        (
+            key,
+            if is_put {
+                self.put_small(Condition::Absent)
+            } else {
+                Action::Get
+            },
+        )
     }
 
     fn choose_versioned(&mut self) -> (String, Action) {
@@ -182,8 +243,12 @@ impl Worker {
             56..62 => Action::Head,
             62..66 => Action::ListLatest,
             66..70 => Action::ListVersions,
-            70..80 => self.pick_version(&key).map_or(Action::Get, Action::GetVersion),
-            80..85 => self.pick_version(&key).map_or(Action::Head, Action::HeadVersion),
+            70..80 => self
+                .pick_version(&key)
+                .map_or(Action::Get, Action::GetVersion),
+            80..85 => self
+                .pick_version(&key)
+                .map_or(Action::Head, Action::HeadVersion),
             _ => self.remove_version(&key, false),
         };
         (key, action)
@@ -195,20 +260,31 @@ impl Worker {
             0..12 => self.put_version(Condition::None),
             12..15 => Action::Mark(self.marker()),
             15..30 => Action::Get,
-            30..50 => self.pick_version(key).map_or(Action::Get, Action::GetVersion),
+            30..50 => self
+                .pick_version(key)
+                .map_or(Action::Get, Action::GetVersion),
             50..90 => self.remove_version(key, false),
             _ => self.remove_version(key, true),
         }
     }
 
     fn put_version(&mut self, condition: Condition) -> Action {
-        let bytes = self.random.random_range(BYTES_MIN..VERSION_BYTES_MAX.min(self.bytes_max));
-        Action::Put { value: self.next_value(bytes), condition, parts: false }
+        let bytes = self
+            .random
+            .random_range(BYTES_MIN..VERSION_BYTES_MAX.min(self.bytes_max));
+        Action::Put {
+            value: self.next_value(bytes),
+            condition,
+            parts: false,
+        }
     }
 
     fn remove_version(&mut self, key: &str, bypass: bool) -> Action {
         let version = self.pick_version(key);
-        version.map_or(Action::Get, |version| Action::RemoveVersion { version, bypass })
+        version.map_or(Action::Get, |version| Action::RemoveVersion {
+            version,
+            bypass,
+        })
     }
 
     fn marker(&mut self) -> Value {
@@ -219,13 +295,24 @@ impl Worker {
     /// Picks a version whose id is known, with a bias towards the newest.
     fn pick_version(&mut self, key: &str) -> Option<Value> {
         let ids = self.endpoint.versions.version_ids(key);
-        let age = if self.random.random() { 0 } else { self.random.random_range(0..RECENT_VERSIONS) };
-        ids.iter().rev().nth(age.min(ids.len().saturating_sub(1))).map(|(version, _)| *version)
+        let age = if self.random.random() {
+            0
+        } else {
+            self.random.random_range(0..RECENT_VERSIONS)
+        };
+        ids.iter()
+            .rev()
+            .nth(age.min(ids.len().saturating_sub(1)))
+            .map(|(version, _)| *version)
     }
 
     /// Returns a PUT of a new value that is small enough to share a stripe.
     pub fn put_small(&mut self, condition: Condition) -> Action {
-        Action::Put { value: self.next_value(SMALL_BYTES), condition, parts: false }
+        Action::Put {
+            value: self.next_value(SMALL_BYTES),
+            condition,
+            parts: false,
+        }
     }
 
     /// Returns a new value of random size, usually small.
@@ -236,7 +323,9 @@ impl Worker {
             85..98 => 2 << 20,
             _ => BYTES_MAX,
         };
-        let bytes = self.random.random_range(BYTES_MIN..max_bytes.min(self.bytes_max));
+        let bytes = self
+            .random
+            .random_range(BYTES_MIN..max_bytes.min(self.bytes_max));
         self.next_value(bytes)
     }
 
@@ -252,7 +341,10 @@ impl Worker {
         let ranged = match self.seen.get(key) {
             Some(seen) => {
                 let first = self.random.random_range(0..seen.bytes());
-                Range::From(first, Some(self.random.random_range(first..seen.bytes()) + 1))
+                Range::From(
+                    first,
+                    Some(self.random.random_range(first..seen.bytes()) + 1),
+                )
             }
             None => range,
         };
@@ -266,10 +358,16 @@ impl Worker {
                 };
             }
             match &action {
-                Action::Put { value, parts: true, .. } => {
-                    endpoint.put_parts(key, *value, || started = journal.now()).await
+                Action::Put {
+                    value, parts: true, ..
+                } => {
+                    endpoint
+                        .put_parts(key, *value, || started = journal.now())
+                        .await
                 }
-                Action::Put { value, condition, .. } => endpoint.put(key, *value, *condition).await,
+                Action::Put {
+                    value, condition, ..
+                } => endpoint.put(key, *value, *condition).await,
                 Action::Delete => endpoint.delete(key).await,
                 Action::Get => endpoint.get(key, Range::All).await,
                 Action::GetRange => endpoint.get(key, ranged).await,
@@ -280,7 +378,11 @@ impl Worker {
         };
         let outcome = timeout(DEADLINE, operation).await.unwrap_or_else(|_| {
             let reason = format!("timed out after {} s", DEADLINE.as_secs());
-            if action.is_write() { Outcome::Unknown(reason) } else { Outcome::Failed(reason) }
+            if action.is_write() {
+                Outcome::Unknown(reason)
+            } else {
+                Outcome::Failed(reason)
+            }
         });
         match (&outcome, &action) {
             (Outcome::Saw(Some(value)), _) | (Outcome::Done, Action::Put { value, .. })
@@ -306,7 +408,9 @@ impl Worker {
 
 async fn perform_versioned(versioned: &VersionedBucket, key: &str, action: &Action) -> Outcome {
     match *action {
-        Action::Put { value, condition, .. } => versioned.put(key, value, condition).await,
+        Action::Put {
+            value, condition, ..
+        } => versioned.put(key, value, condition).await,
         Action::Mark(marker) => versioned.put_delete_marker(key, marker).await,
         Action::Get | Action::GetRange => versioned.get(key, None).await,
         Action::Head => versioned.head(key, None).await,

@@ -1,6 +1,9 @@
 //! `tenfour-chaos split`: splits a large metadata group in two under client load.
 //!
-//! Synthetic objects ([`objects`]) are stored while the replicas are stopped ([`tables`]). The cluster is then restarted under a load whose clients retry failed requests. The split is requested with the operator's command; [`progress`] monitors it, and [`verify`] checks that every object is in one of the two groups.
+//! Synthetic objects ([`objects`]) are stored while the replicas are stopped ([`tables`]). The
+//! cluster is then restarted under a load whose clients retry failed requests. The split is
+//! requested with the operator's command; [`progress`] monitors it, and [`verify`] checks that
+//! every object is in one of the two groups.
 
 mod objects;
 mod progress;
@@ -90,33 +93,59 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
     };
     let parent_dir = arguments.data.clone().unwrap_or_else(std::env::temp_dir);
     tables::check_space(&parent_dir, arguments.objects)?;
-    let temporary = tempfile::Builder::new().prefix("tenfour-split-").tempdir_in(&parent_dir)?;
+    let temporary = tempfile::Builder::new()
+        .prefix("tenfour-split-")
+        .tempdir_in(&parent_dir)?;
     let dir = temporary.path().to_path_buf();
 
     let started = Instant::now();
     let group = INDEX_GROUP.0;
-    println!("storing {} objects in metadata group {group}, under {}", arguments.objects, dir.display());
+    println!(
+        "storing {} objects in metadata group {group}, under {}",
+        arguments.objects,
+        dir.display()
+    );
     let objects = fill(&dir, &options, arguments.objects).await?;
     let fill_time = started.elapsed();
-    println!("stored in {:.0} s; splitting the group under load", fill_time.as_secs_f64());
+    println!(
+        "stored in {:.0} s; splitting the group under load",
+        fill_time.as_secs_f64()
+    );
 
-    let (journal, start_time) =
-        (Journal::default(), SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?);
+    let (journal, start_time) = (
+        Journal::default(),
+        SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?,
+    );
     let mut cluster = Cluster::start(&dir, &options).await?;
     let result = LocalSet::new()
-        .run_until(run_split(&cluster, &options.program, &arguments, &objects, &journal))
+        .run_until(run_split(
+            &cluster,
+            &options.program,
+            &arguments,
+            &objects,
+            &journal,
+        ))
         .await;
     save(&dir.join("history.jsonl"), &journal.records())?;
     let stopped = cluster.stop().await;
     let checked = result.map(|mut report| {
         if let Err(error) = stopped {
-            report.violations.push(Violation::new("I9", format!("{error:#}")));
+            report
+                .violations
+                .push(Violation::new("I9", format!("{error:#}")));
         }
         let start_time = u64::try_from(start_time.as_micros()).unwrap_or(0);
-        report.violations.extend(resources::check_exits(&cluster, &report.progress.killed, start_time));
+        report.violations.extend(resources::check_exits(
+            &cluster,
+            &report.progress.killed,
+            start_time,
+        ));
         report
     });
-    if !checked.as_ref().is_ok_and(|report| report.violations.is_empty()) {
+    if !checked
+        .as_ref()
+        .is_ok_and(|report| report.violations.is_empty())
+    {
         // Keep the logs and history for diagnosis, but not the bulky data.
         remove_data(&cluster.dir)?;
         keep(Some(temporary));
@@ -132,7 +161,8 @@ async fn fill(dir: &Path, options: &ClusterOptions, count: u64) -> Result<Object
     let objects = Objects::create(&cluster, count).await;
     cluster.stop().await?;
     let (objects, data) = (objects?, cluster.dir.clone());
-    let filling = tokio::task::spawn_blocking(move || tables::fill(&data, &objects).map(|()| objects));
+    let filling =
+        tokio::task::spawn_blocking(move || tables::fill(&data, &objects).map(|()| objects));
     filling.await?
 }
 
@@ -145,18 +175,27 @@ async fn run_split(
     journal: &Journal,
 ) -> Result<SplitReport> {
     let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
-    if let Err(error) = metadata.cluster(ClusterCommand::EndLease { lease: objects.lease }).await? {
+    if let Err(error) = metadata
+        .cluster(ClusterCommand::EndLease {
+            lease: objects.lease,
+        })
+        .await?
+    {
         bail!("failed to end the lease that stored the objects: {error}");
     }
     let http = cluster.http.first().context("no gateway serves HTTP")?;
-    S3::new(http, "us-east-1", BUCKET, KEYS.0, KEYS.1)?.create_bucket().await?;
+    S3::new(http, "us-east-1", BUCKET, KEYS.0, KEYS.1)?
+        .create_bucket()
+        .await?;
     VersionedBucket::create(http).await?;
     let endpoints = endpoints(cluster, &VersionRegistry::default()).await?;
     let before = resources::usage(cluster);
 
     let (stop, stopped) = watch::channel(false);
     let mut clients = JoinSet::new();
-    let per_client = endpoints.iter().flat_map(|each| std::iter::repeat_n(each, arguments.clients.into()));
+    let per_client = endpoints
+        .iter()
+        .flat_map(|each| std::iter::repeat_n(each, arguments.clients.into()));
     for (client, endpoint) in (0..).zip(per_client) {
         let worker = Worker::new(client, endpoint.clone(), journal.clone(), arguments.seed);
         clients.spawn_local(retrying::run(worker, stopped.clone()));
@@ -164,17 +203,28 @@ async fn run_split(
     sleep(WARM_UP).await;
     request_split(cluster, tenfour).await?;
     let timeout = TIMEOUT.0 + TIMEOUT.1 * u32::try_from(arguments.objects).unwrap_or(u32::MAX);
-    let progress = SplitProgress::watch(cluster, &metadata, journal, arguments.kill_leader, timeout).await;
+    let progress =
+        SplitProgress::watch(cluster, &metadata, journal, arguments.kill_leader, timeout).await;
     sleep(WARM_UP).await;
     stop.send_replace(true);
-    let stats = clients.join_all().await.into_iter().fold(ClientStats::default(), ClientStats::merge);
+    let stats = clients
+        .join_all()
+        .await
+        .into_iter()
+        .fold(ClientStats::default(), ClientStats::merge);
     let progress = progress?;
     println!("  the split is complete; verifying");
 
-    let failed =
-        stats.failed.iter().map(|text| Violation::new("I7", format!("request never succeeded: {text}")));
+    let failed = stats
+        .failed
+        .iter()
+        .map(|text| Violation::new("I7", format!("request never succeeded: {text}")));
     let mut violations: Vec<Violation> = failed.collect();
-    violations.extend(availability::read_all(&endpoints, journal, arguments.seed).await.1);
+    violations.extend(
+        availability::read_all(&endpoints, journal, arguments.seed)
+            .await
+            .1,
+    );
     let (groups, wrong) = verify::check(cluster, &metadata, objects).await?;
     violations.extend(wrong);
     violations.extend(replicas::compare(&metadata, METAS as usize).await);
@@ -194,23 +244,37 @@ async fn run_split(
 async fn request_split(cluster: &Cluster, tenfour: &Path) -> Result<()> {
     let group = INDEX_GROUP.0.to_string();
     let mut command = Command::new(tenfour);
-    command.args(["admin", "split-group", &group, "--yes", "--data"]).arg(&cluster.dir);
+    command
+        .args(["admin", "split-group", &group, "--yes", "--data"])
+        .arg(&cluster.dir);
     let output = command.output().await?;
     if !output.status.success() {
-        bail!("failed to split the group: {}", String::from_utf8_lossy(&output.stderr).trim());
+        bail!(
+            "failed to split the group: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
     }
     Ok(())
 }
 
 fn print(arguments: &SplitArguments, fill_time: Duration, report: &SplitReport) {
-    let SplitReport { progress, stats, groups, disk_bytes, violations } = report;
+    let SplitReport {
+        progress,
+        stats,
+        groups,
+        disk_bytes,
+        violations,
+    } = report;
     let line = |label: &str, value: String| println!("{label:<44}{value:>16}");
     let seconds = |time: Duration| format!("{:.1} s", time.as_secs_f64());
     println!();
     line("objects", arguments.objects.to_string());
-    groups
-        .iter()
-        .for_each(|(group, count)| line(&format!("  in metadata group {}", group.0), count.to_string()));
+    groups.iter().for_each(|(group, count)| {
+        line(
+            &format!("  in metadata group {}", group.0),
+            count.to_string(),
+        )
+    });
     line("stored the objects", seconds(fill_time));
     progress
         .phases
@@ -221,11 +285,20 @@ fn print(arguments: &SplitArguments, fill_time: Duration, report: &SplitReport) 
     line("  retries", stats.retries.to_string());
     line("  failed", stats.failed.len().to_string());
     line("maximum latency, with retries", seconds(stats.max_latency));
-    line("peak memory of a metadata replica", format!("{} MiB", progress.memory_kib >> 10));
-    line("peak disk usage of a replica", format!("{} MiB", progress.disk_bytes >> 20));
+    line(
+        "peak memory of a metadata replica",
+        format!("{} MiB", progress.memory_kib >> 10),
+    );
+    line(
+        "peak disk usage of a replica",
+        format!("{} MiB", progress.disk_bytes >> 20),
+    );
     line("final disk usage", format!("{} MiB", disk_bytes >> 20));
     println!("\n{} violations", violations.len());
-    for Violation { invariant, text, .. } in violations {
+    for Violation {
+        invariant, text, ..
+    } in violations
+    {
         println!("{invariant}: {text}");
     }
 }

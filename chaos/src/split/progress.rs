@@ -1,4 +1,5 @@
-//! Monitors a split in progress: the duration of each phase, the replicas' resource usage, and the leaders killed.
+//! Monitors a split in progress: the duration of each phase, the replicas' resource usage, and the
+//! leaders killed.
 
 use super::tables::replicas;
 use crate::cluster::{Cluster, METAS};
@@ -18,7 +19,8 @@ use tenfour_types::MetaGroupId;
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// During the copy phase, the leader is killed when the first replica has finished copying, or after this time.
+/// During the copy phase, the leader is killed when the first replica has finished copying, or
+/// after this time.
 const KILL_AFTER: Duration = Duration::from_secs(30);
 
 /// Observations made during a split.
@@ -43,7 +45,8 @@ pub(super) fn phase_name(phase: SplitPhase) -> &'static str {
 }
 
 impl SplitProgress {
-    /// Polls until the split is complete. With `kill_leaders`, kills the group's leader once during copying and once during trimming.
+    /// Polls until the split is complete. With `kill_leaders`, kills the group's leader once during
+    /// copying and once during trimming.
     pub(super) async fn watch(
         cluster: &Cluster,
         metadata: &Metadata,
@@ -64,7 +67,9 @@ impl SplitProgress {
                     progress.record_phase(split.phase, elapsed);
                     if kill_leaders && progress.may_kill(&split) {
                         // Errors are ignored: the group may have no leader at the moment.
-                        progress.killed.extend(kill_leader(cluster, metadata, split.parent, journal).await);
+                        progress
+                            .killed
+                            .extend(kill_leader(cluster, metadata, split.parent, journal).await);
                     }
                     format!("{split:?}")
                 }
@@ -72,7 +77,10 @@ impl SplitProgress {
                 Err(error) => error.to_string(),
             };
             if started.elapsed() > timeout {
-                bail!("the split did not complete within {} s: {reason}", timeout.as_secs());
+                bail!(
+                    "the split did not complete within {} s: {reason}",
+                    timeout.as_secs()
+                );
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -91,7 +99,10 @@ impl SplitProgress {
     }
 
     fn may_kill(&self, split: &Split) -> bool {
-        let duration = self.phases.last().map_or(Duration::ZERO, |(_, duration)| *duration);
+        let duration = self
+            .phases
+            .last()
+            .map_or(Duration::ZERO, |(_, duration)| *duration);
         match split.phase {
             SplitPhase::Copying => {
                 self.killed.is_empty() && (!split.copied.is_empty() || duration > KILL_AFTER)
@@ -102,7 +113,10 @@ impl SplitProgress {
     }
 
     fn measure(&mut self, cluster: &Cluster) {
-        let metas = cluster.pids().into_iter().filter(|(name, _)| name.starts_with("meta"));
+        let metas = cluster
+            .pids()
+            .into_iter()
+            .filter(|(name, _)| name.starts_with("meta"));
         let memory = metas.filter_map(|(_, pid)| peak_kib(pid)).max();
         self.memory_kib = self.memory_kib.max(memory.unwrap_or(0));
         self.disk_bytes = self.disk_bytes.max(largest_replica_bytes(cluster));
@@ -111,7 +125,11 @@ impl SplitProgress {
 
 /// Returns the current disk usage of the largest replica directory.
 pub(super) fn largest_replica_bytes(cluster: &Cluster) -> u64 {
-    replicas(&cluster.dir).iter().map(|dir| disk_usage(dir)).max().unwrap_or(0)
+    replicas(&cluster.dir)
+        .iter()
+        .map(|dir| disk_usage(dir))
+        .max()
+        .unwrap_or(0)
 }
 
 /// Ignores errors, since files may be deleted concurrently.
@@ -131,14 +149,27 @@ async fn kill_leader(
     group: MetaGroupId,
     journal: &Journal,
 ) -> Result<InjectedFault> {
-    let leader = metadata.status().await?.leader(group).context("the group has no leader")?;
+    let leader = metadata
+        .status()
+        .await?
+        .leader(group)
+        .context("the group has no leader")?;
     let victim = format!("meta-{leader}");
     let pid = cluster.pids().get(&victim).copied();
-    let pid = pid.and_then(Pid::from_raw).with_context(|| format!("{victim} of {METAS} is not running"))?;
+    let pid = pid
+        .and_then(Pid::from_raw)
+        .with_context(|| format!("{victim} of {METAS} is not running"))?;
     kill_process(pid, Signal::KILL)?;
     println!("  killed {victim}, the group's leader");
     let at = journal.now();
-    Ok(InjectedFault { kind: Kind::KillMeta, victim, at, until: at, note: String::new(), happened: true })
+    Ok(InjectedFault {
+        kind: Kind::KillMeta,
+        victim,
+        at,
+        until: at,
+        note: String::new(),
+        happened: true,
+    })
 }
 
 #[cfg(test)]
@@ -160,10 +191,20 @@ mod tests {
         progress.record_phase(SplitPhase::Copying, KILL_AFTER);
         assert!(progress.may_kill(&split(SplitPhase::Copying, &[])));
         let (kind, victim, note) = (Kind::KillMeta, "meta-1".to_owned(), String::new());
-        progress.killed.push(InjectedFault { kind, victim, at: 0, until: 0, note, happened: true });
+        progress.killed.push(InjectedFault {
+            kind,
+            victim,
+            at: 0,
+            until: 0,
+            note,
+            happened: true,
+        });
         assert!(!progress.may_kill(&split(SplitPhase::Copying, &[2])));
         assert!(!progress.may_kill(&split(SplitPhase::Bootstrapping, &[1, 2, 3])));
         assert!(progress.may_kill(&split(SplitPhase::Trimming, &[1, 2, 3])));
-        assert_eq!(progress.phases, [(SplitPhase::Copying, Duration::from_secs(1) + KILL_AFTER)]);
+        assert_eq!(
+            progress.phases,
+            [(SplitPhase::Copying, Duration::from_secs(1) + KILL_AFTER)]
+        );
     }
 }

@@ -1,6 +1,9 @@
-//! Fills the tables of stopped metadata replicas directly, which is many times faster than going through the Raft log.
+//! Fills the tables of stopped metadata replicas directly, which is many times faster than going
+//! through the Raft log.
 //!
-//! The state machine applies the commands to one replica's tables, as if the last leader had committed them. The tables are then copied to the other replicas. At startup each log resumes after them, as it does after a snapshot.
+//! The state machine applies the commands to one replica's tables, as if the last leader had
+//! committed them. The tables are then copied to the other replicas. At startup each log resumes
+//! after them, as it does after a snapshot.
 
 use super::objects::Objects;
 use crate::cluster::METAS;
@@ -18,23 +21,30 @@ const BYTES_PER_OBJECT: u64 = 1400;
 const BASE_BYTES: u64 = 4 << 30;
 /// Number of progress reports.
 const PROGRESS_STEPS: u64 = 10;
-/// Directory of the change log, which records the rows changed by each entry. It is removed, so the next backup is a full one.
+/// Directory of the change log, which records the rows changed by each entry. It is removed, so the
+/// next backup is a full one.
 const CHANGE_LOG_DIR: &str = "changed";
 
 /// Returns the data directory of each replica.
 pub(super) fn replicas(cluster: &Path) -> Vec<PathBuf> {
-    (1..=METAS).map(|number| cluster.join(format!("meta-{number}")).join("data")).collect()
+    (1..=METAS)
+        .map(|number| cluster.join(format!("meta-{number}")).join("data"))
+        .collect()
 }
 
 /// Fails early if the disk has too little free space for the objects.
 pub(super) fn check_space(dir: &Path, objects: u64) -> Result<()> {
-    let disk = rustix::fs::statvfs(dir).with_context(|| format!("failed to stat {}", dir.display()))?;
-    let (free, needed) =
-        (disk.f_bavail.saturating_mul(disk.f_frsize), objects * BYTES_PER_OBJECT + BASE_BYTES);
+    let disk =
+        rustix::fs::statvfs(dir).with_context(|| format!("failed to stat {}", dir.display()))?;
+    let (free, needed) = (
+        disk.f_bavail.saturating_mul(disk.f_frsize),
+        objects * BYTES_PER_OBJECT + BASE_BYTES,
+    );
     if free < needed {
         let path = dir.display();
         bail!(
-            "{path} has {} GiB free, but {objects} objects may need {}: lower --objects, or pass a directory on another disk with --data",
+            "{path} has {} GiB free, but {objects} objects may need {}: lower --objects, or pass \
+             a directory on another disk with --data",
             free >> 30,
             (needed >> 30) + 1
         );
@@ -50,12 +60,16 @@ pub(super) fn fill(cluster: &Path, objects: &Objects) -> Result<()> {
         applied.push(IndexGroup::open(replica)?.applied());
     }
     // The most advanced replica has every acknowledged command, since the leader applied it.
-    let furthest =
-        (0..replicas.len()).max_by_key(|at| applied.get(*at).copied()).context("there are no replicas")?;
+    let furthest = (0..replicas.len())
+        .max_by_key(|at| applied.get(*at).copied())
+        .context("there are no replicas")?;
     let first = replicas.swap_remove(furthest);
 
     let (mut group, started, mut stored) = (IndexGroup::open(&first)?, Instant::now(), 0);
-    let (mut numbers, mut batch) = (objects.numbers().peekable(), Vec::with_capacity(BATCH_SIZE + 1));
+    let (mut numbers, mut batch) = (
+        objects.numbers().peekable(),
+        Vec::with_capacity(BATCH_SIZE + 1),
+    );
     while let Some(number) = numbers.next() {
         batch.push(objects.put(number)?);
         stored += 1;
@@ -64,9 +78,16 @@ pub(super) fn fill(cluster: &Path, objects: &Objects) -> Result<()> {
         }
         batch.push(objects.forget_replies(number));
         group.apply(&batch)?;
-        let (before, steps) = (stored + 1 - batch.len() as u64, objects.count / PROGRESS_STEPS);
+        let (before, steps) = (
+            stored + 1 - batch.len() as u64,
+            objects.count / PROGRESS_STEPS,
+        );
         if steps > 0 && before / steps < stored / steps {
-            println!("  {stored} of {} objects after {} s", objects.count, started.elapsed().as_secs());
+            println!(
+                "  {stored} of {} objects after {} s",
+                objects.count,
+                started.elapsed().as_secs()
+            );
         }
         batch.clear();
     }
@@ -112,7 +133,12 @@ mod tests {
 
     #[test]
     fn insufficient_space_is_rejected() {
-        let error = check_space(Path::new("/"), 1 << 50).unwrap_err().to_string();
-        assert!(error.contains("--objects") && error.contains("--data"), "{error}");
+        let error = check_space(Path::new("/"), 1 << 50)
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("--objects") && error.contains("--data"),
+            "{error}"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Verifies the objects after a split: each must be in one of the two groups, and be counted, listed and readable there.
+//! Verifies the objects after a split: each must be in one of the two groups, and be counted,
+//! listed and readable there.
 
 use super::objects::{BUCKET, Objects, etag, key};
 use crate::checks::Violation;
@@ -26,34 +27,47 @@ pub(super) async fn check(
 ) -> Result<(BTreeMap<MetaGroupId, u64>, Vec<Violation>)> {
     metadata.refresh_config().await?;
     let groups = metadata.index_groups();
-    let listed = futures::future::try_join_all(groups.iter().map(|group| list(metadata, *group, objects)));
+    let listed =
+        futures::future::try_join_all(groups.iter().map(|group| list(metadata, *group, objects)));
     let (mut found, mut counts, mut violations) = (0, BTreeMap::new(), Vec::new());
     for (group, (count, misplaced)) in groups.iter().zip(listed.await?) {
         let counted = usage_count(metadata, *group, objects).await?;
         if counted != count {
-            let text = format!("{group} lists {count} of the objects, but its usage counter says {counted}");
+            let text = format!(
+                "{group} lists {count} of the objects, but its usage counter says {counted}"
+            );
             violations.push(Violation::new("I2", text));
         }
-        violations.extend(
-            misplaced.map(|key| {
-                Violation::new("I2", format!("{group} lists {key}, which belongs to another group"))
-            }),
-        );
+        violations.extend(misplaced.map(|key| {
+            Violation::new(
+                "I2",
+                format!("{group} lists {key}, which belongs to another group"),
+            )
+        }));
         found += count;
         if count > 0 {
             counts.insert(*group, count);
         }
     }
     if found != objects.count {
-        let text = format!("{} objects were stored, but the groups contain {found}", objects.count);
+        let text = format!(
+            "{} objects were stored, but the groups contain {found}",
+            objects.count
+        );
         violations.push(Violation::new("I1", text));
     }
     violations.extend(sample_requests(cluster, objects).await?);
     Ok((counts, violations))
 }
 
-/// Returns the number of objects that a group lists, and the first key that belongs to another group. Without such a key there are no duplicates, since each key has one slot and each slot one group.
-async fn list(metadata: &Metadata, group: MetaGroupId, objects: &Objects) -> Result<(u64, Option<String>)> {
+/// Returns the number of objects that a group lists, and the first key that belongs to another
+/// group. Without such a key there are no duplicates, since each key has one slot and each slot one
+/// group.
+async fn list(
+    metadata: &Metadata,
+    group: MetaGroupId,
+    objects: &Objects,
+) -> Result<(u64, Option<String>)> {
     let (slots, mut after) = (metadata.config().slots.clone(), None);
     let (mut count, mut misplaced) = (0, None);
     loop {
@@ -64,12 +78,21 @@ async fn list(metadata: &Metadata, group: MetaGroupId, objects: &Objects) -> Res
             after,
             limit: LIST_KEYS_MAX as u32,
         };
-        let IndexResponse::List(page) = metadata.query(group, IndexQuery::List(request)).await?.response
+        let IndexResponse::List(page) = metadata
+            .query(group, IndexQuery::List(request))
+            .await?
+            .response
         else {
             bail!("unexpected response type from {group} to a listing")
         };
-        let is_misplaced = |key: &&str| slots.get(usize::from(key_slot(objects.bucket, key))) != Some(&group);
-        let first = page.entries.iter().map(ListEntry::sort_key).find(is_misplaced).map(str::to_owned);
+        let is_misplaced =
+            |key: &&str| slots.get(usize::from(key_slot(objects.bucket, key))) != Some(&group);
+        let first = page
+            .entries
+            .iter()
+            .map(ListEntry::sort_key)
+            .find(is_misplaced)
+            .map(str::to_owned);
         misplaced = misplaced.or(first);
         count += page.entries.len() as u64;
         after = page.entries.last().map(|last| last.sort_key().to_owned());
@@ -80,7 +103,9 @@ async fn list(metadata: &Metadata, group: MetaGroupId, objects: &Objects) -> Res
 }
 
 async fn usage_count(metadata: &Metadata, group: MetaGroupId, objects: &Objects) -> Result<u64> {
-    let query = IndexQuery::Usage { buckets: vec![objects.bucket] };
+    let query = IndexQuery::Usage {
+        buckets: vec![objects.bucket],
+    };
     let IndexResponse::Usage(Some(usage)) = metadata.query(group, query).await?.response else {
         bail!("{group} reported no usage")
     };
@@ -98,9 +123,14 @@ async fn sample_requests(cluster: &Cluster, objects: &Objects) -> Result<Vec<Vio
     let mut client = || clients.next().context("no gateway serves HTTP");
     let mut violations = Vec::new();
     for number in evenly_spaced(objects, HEAD_SAMPLES) {
-        let Some(number) = (number..objects.end).find(|number| objects.contains(*number)) else { continue };
+        let Some(number) = (number..objects.end).find(|number| objects.contains(*number)) else {
+            continue;
+        };
         let key = key(number);
-        match client()?.ask("HEAD", Some(key.as_str()), &[], &[], String::new()).await {
+        match client()?
+            .ask("HEAD", Some(key.as_str()), &[], &[], String::new())
+            .await
+        {
             Ok(response) if response.header("etag").and_then(parse_etag) == Some(etag()) => {}
             Ok(response) => {
                 let text = format!("HEAD {key}: unexpected ETag {:?}", response.header("etag"));
@@ -117,7 +147,11 @@ async fn sample_requests(cluster: &Cluster, objects: &Objects) -> Result<Vec<Vio
         let listed = client()?.list(&prefix, None, None).await?;
         let listed: Vec<String> = listed.objects.into_iter().map(|(key, _)| key).collect();
         if listed != expected {
-            let text = format!("LIST {prefix}: got {} keys, expected {}", listed.len(), expected.len());
+            let text = format!(
+                "LIST {prefix}: got {} keys, expected {}",
+                listed.len(),
+                expected.len()
+            );
             violations.push(Violation::new("I2", text));
         }
     }

@@ -1,4 +1,5 @@
-//! Tests that the checkers detect violations and accept legal behaviour, using fixed histories and a simulated register.
+//! Tests that the checkers detect violations and accept legal behaviour, using fixed histories and
+//! a simulated register.
 
 use proptest::prelude::*;
 use tenfour_chaos::checks::check;
@@ -12,7 +13,8 @@ use tenfour_chaos::load::value::Value;
 use tenfour_chaos::schedule::Kind;
 use tenfour_placement::{ClusterMap, Node, NodeState, Target, TargetState, plan};
 use tenfour_types::{
-    Digest, Epoch, GroupId, LeaseId, MetaGroupId, NodeId, Override, ShardIndex, StripeId, StripeRow, TargetId,
+    Digest, Epoch, GroupId, LeaseId, MetaGroupId, NodeId, Override, ShardIndex, StripeId,
+    StripeRow, TargetId,
 };
 
 fn record(key: &str, (started, ended): (u64, u64), action: Action, outcome: Outcome) -> Record {
@@ -32,7 +34,16 @@ fn value(number: u32) -> Value {
 }
 
 fn put_if(number: u32, condition: Condition, when: (u64, u64), outcome: Outcome) -> Record {
-    record("k", when, Action::Put { value: value(number), condition, parts: false }, outcome)
+    record(
+        "k",
+        when,
+        Action::Put {
+            value: value(number),
+            condition,
+            parts: false,
+        },
+        outcome,
+    )
 }
 
 fn put(number: u32, when: (u64, u64)) -> Record {
@@ -56,12 +67,18 @@ fn get(seen: Option<u32>, when: (u64, u64)) -> Record {
 }
 
 fn list(seen: &[(&str, u32)], when: (u64, u64)) -> Record {
-    let seen = seen.iter().map(|(key, number)| ((*key).to_owned(), value(*number))).collect();
+    let seen = seen
+        .iter()
+        .map(|(key, number)| ((*key).to_owned(), value(*number)))
+        .collect();
     record("", when, Action::List, Outcome::Listed(seen))
 }
 
 fn violations(history: &[Record]) -> Vec<String> {
-    check(history).into_iter().map(|found| format!("{} {}", found.invariant, found.text)).collect()
+    check(history)
+        .into_iter()
+        .map(|found| format!("{} {}", found.invariant, found.text))
+        .collect()
 }
 
 #[track_caller]
@@ -72,36 +89,70 @@ fn assert_accepted(history: &[Record]) {
 #[track_caller]
 fn assert_caught(history: &[Record], message: &str) {
     let found = violations(history);
-    assert!(found.len() == 1 && found[0].contains(message), "got {found:?}, expected {message:?}");
+    assert!(
+        found.len() == 1 && found[0].contains(message),
+        "got {found:?}, expected {message:?}"
+    );
 }
 
 #[test]
 fn a_stale_read_is_caught() {
-    assert_caught(&[put(1, (0, 10)), put(2, (20, 30)), get(Some(1), (40, 50))], "explains GET");
+    assert_caught(
+        &[put(1, (0, 10)), put(2, (20, 30)), get(Some(1), (40, 50))],
+        "explains GET",
+    );
     assert_accepted(&[put(1, (0, 10)), put(2, (20, 45)), get(Some(1), (40, 50))]);
 }
 
 #[test]
 fn non_monotonic_read_is_caught() {
-    let both = [put(1, (0, 10)), put(2, (20, 100)), get(Some(2), (30, 40)), get(Some(1), (50, 60))];
+    let both = [
+        put(1, (0, 10)),
+        put(2, (20, 100)),
+        get(Some(2), (30, 40)),
+        get(Some(1), (50, 60)),
+    ];
     assert_caught(&both, "explains GET");
-    assert_accepted(&[put(1, (0, 10)), put(2, (20, 100)), get(Some(1), (30, 40)), get(Some(2), (50, 60))]);
+    assert_accepted(&[
+        put(1, (0, 10)),
+        put(2, (20, 100)),
+        get(Some(1), (30, 40)),
+        get(Some(2), (50, 60)),
+    ]);
 }
 
 #[test]
 fn a_lost_acknowledged_write_is_caught() {
     assert_caught(&[put(1, (0, 10)), get(None, (20, 30))], "explains GET");
-    assert_caught(&[put(1, (0, 10)), put_unknown(2, (20, 30)), get(None, (40, 50))], "explains GET");
+    assert_caught(
+        &[
+            put(1, (0, 10)),
+            put_unknown(2, (20, 30)),
+            get(None, (40, 50)),
+        ],
+        "explains GET",
+    );
 }
 
 #[test]
 fn a_lost_update_is_caught() {
     let on = |number, when, outcome| put_if(number, Condition::Is(value(1)), when, outcome);
-    let both = [put(1, (0, 10)), on(2, (20, 40), Outcome::Done), on(3, (25, 45), Outcome::Done)];
+    let both = [
+        put(1, (0, 10)),
+        on(2, (20, 40), Outcome::Done),
+        on(3, (25, 45), Outcome::Done),
+    ];
     assert_caught(&both, "explains PUT if-match");
-    assert_accepted(&[put(1, (0, 10)), on(2, (20, 40), Outcome::Done), on(3, (25, 45), Outcome::Refused)]);
+    assert_accepted(&[
+        put(1, (0, 10)),
+        on(2, (20, 40), Outcome::Done),
+        on(3, (25, 45), Outcome::Refused),
+    ]);
     let created = |number, when| put_if(number, Condition::Absent, when, Outcome::Done);
-    assert_caught(&[created(1, (0, 10)), created(2, (5, 15))], "explains PUT if-none-match");
+    assert_caught(
+        &[created(1, (0, 10)), created(2, (5, 15))],
+        "explains PUT if-none-match",
+    );
     assert_caught(&[on(2, (0, 10), Outcome::Done)], "explains PUT if-match");
 }
 
@@ -110,13 +161,24 @@ fn spurious_precondition_failure_is_caught() {
     let rejected = |when| put_if(2, Condition::Absent, when, Outcome::Refused);
     assert_caught(&[rejected((0, 10))], "explains PUT if-none-match");
     assert_accepted(&[put_unknown(1, (0, 5)), rejected((10, 20))]);
-    assert_caught(&[put(1, (0, 10)), delete((20, 30), Outcome::Done), rejected((40, 50))], "explains PUT");
+    assert_caught(
+        &[
+            put(1, (0, 10)),
+            delete((20, 30), Outcome::Done),
+            rejected((40, 50)),
+        ],
+        "explains PUT",
+    );
 }
 
 #[test]
 fn a_resurrected_object_is_caught() {
     assert_caught(
-        &[put(1, (0, 10)), delete((20, 30), Outcome::Done), get(Some(1), (40, 50))],
+        &[
+            put(1, (0, 10)),
+            delete((20, 30), Outcome::Done),
+            get(Some(1), (40, 50)),
+        ],
         "explains GET",
     );
     assert_accepted(&[
@@ -125,21 +187,38 @@ fn a_resurrected_object_is_caught() {
         get(Some(1), (40, 50)),
         get(None, (60, 70)),
     ]);
-    let resurrected =
-        [put(1, (0, 9)), delete((20, 30), unknown()), get(None, (40, 50)), get(Some(1), (60, 70))];
+    let resurrected = [
+        put(1, (0, 9)),
+        delete((20, 30), unknown()),
+        get(None, (40, 50)),
+        get(Some(1), (60, 70)),
+    ];
     assert_caught(&resurrected, "explains GET");
 }
 
 #[test]
 fn unknown_write_applies_at_most_once() {
-    assert_accepted(&[put_unknown(1, (0, 10)), get(None, (20, 30)), get(Some(1), (40, 50))]);
+    assert_accepted(&[
+        put_unknown(1, (0, 10)),
+        get(None, (20, 30)),
+        get(Some(1), (40, 50)),
+    ]);
     assert_accepted(&[put_unknown(1, (0, 10)), get(None, (20, 30))]);
-    let twice = [put_unknown(1, (0, 10)), get(Some(1), (20, 30)), put(2, (40, 50)), get(Some(1), (60, 70))];
+    let twice = [
+        put_unknown(1, (0, 10)),
+        get(Some(1), (20, 30)),
+        put(2, (40, 50)),
+        get(Some(1), (60, 70)),
+    ];
     assert_caught(&twice, "explains GET");
-    assert_caught(&[get(Some(1), (0, 10)), put_unknown(1, (20, 30))], "explains GET");
+    assert_caught(
+        &[get(Some(1), (0, 10)), put_unknown(1, (20, 30))],
+        "explains GET",
+    );
 }
 
-/// Resembles minutes of faults: writes of every kind with unknown outcomes, and others that overlap.
+/// Resembles minutes of faults: writes of every kind with unknown outcomes, and others that
+/// overlap.
 #[test]
 fn many_unknown_outcomes_hide_no_violation() {
     let mut history = Vec::new();
@@ -152,29 +231,50 @@ fn many_unknown_outcomes_hide_no_violation() {
             put_if(number(1), Condition::Absent, (at, at + 10), unknown()),
             put(number(2), (at + 20, at + 60)),
             put(number(3), (at + 20, at + 60)),
-            put_if(number(4), Condition::Absent, (at + 20, at + 60), Outcome::Refused),
+            put_if(
+                number(4),
+                Condition::Absent,
+                (at + 20, at + 60),
+                Outcome::Refused,
+            ),
             get(Some(number(2)), (at + 70, at + 80)),
         ]);
     }
     assert_accepted(&history);
     let end = 20_000;
-    let stale =
-        [put(9001, (end, end + 1)), put(9002, (end + 2, end + 3)), get(Some(9001), (end + 4, end + 5))];
+    let stale = [
+        put(9001, (end, end + 1)),
+        put(9002, (end + 2, end + 3)),
+        get(Some(9001), (end + 4, end + 5)),
+    ];
     history.extend(stale);
     assert_caught(&history, "explains GET");
 }
 
 #[test]
 fn a_write_that_certainly_failed_must_not_be_seen() {
-    let failed = put_if(1, Condition::None, (0, 10), Outcome::Failed("refused".to_owned()));
+    let failed = put_if(
+        1,
+        Condition::None,
+        (0, 10),
+        Outcome::Failed("refused".to_owned()),
+    );
     assert_accepted(&[failed.clone(), get(None, (20, 30))]);
     assert_caught(&[failed, get(Some(1), (20, 30))], "explains GET");
 }
 
 #[test]
 fn wrong_bytes_are_caught() {
-    let wrong = record("k", (20, 30), Action::Get, Outcome::Wrong("byte 7 differs".to_owned()));
-    assert_caught(&[put(1, (0, 10)), wrong], "I3 GET k through test: byte 7 differs");
+    let wrong = record(
+        "k",
+        (20, 30),
+        Action::Get,
+        Outcome::Wrong("byte 7 differs".to_owned()),
+    );
+    assert_caught(
+        &[put(1, (0, 10)), wrong],
+        "I3 GET k through test: byte 7 differs",
+    );
 }
 
 #[test]
@@ -184,119 +284,251 @@ fn listing_must_include_stored_keys() {
     assert_accepted(&with(&[list(&[("k", 1)], (20, 30))]));
     assert_caught(&with(&[list(&[], (20, 30))]), "k: is missing");
     assert_accepted(&with(&[list(&[], (5, 30))]));
-    assert_accepted(&with(&[delete((15, 25), Outcome::Done), list(&[], (20, 30))]));
+    assert_accepted(&with(&[
+        delete((15, 25), Outcome::Done),
+        list(&[], (20, 30)),
+    ]));
     assert_accepted(&with(&[delete((11, 12), unknown()), list(&[], (20, 30))]));
-    assert_caught(&with(&[delete((31, 40), Outcome::Done), list(&[], (20, 30))]), "k: is missing");
+    assert_caught(
+        &with(&[delete((31, 40), Outcome::Done), list(&[], (20, 30))]),
+        "k: is missing",
+    );
 }
 
 #[test]
 fn listing_must_not_include_stale_entries() {
     let deleted = [put(1, (0, 10)), delete((12, 15), Outcome::Done)];
-    assert_caught(&[&deleted[..], &[list(&[("k", 1)], (20, 30))]].concat(), "had been deleted");
+    assert_caught(
+        &[&deleted[..], &[list(&[("k", 1)], (20, 30))]].concat(),
+        "had been deleted",
+    );
     assert_accepted(&[&deleted[..], &[list(&[("k", 1)], (14, 30))]].concat());
     let replaced = [put(1, (0, 10)), put(2, (12, 15))];
-    assert_caught(&[&replaced[..], &[list(&[("k", 1)], (20, 30))]].concat(), "had been replaced");
+    assert_caught(
+        &[&replaced[..], &[list(&[("k", 1)], (20, 30))]].concat(),
+        "had been replaced",
+    );
     assert_accepted(&[&replaced[..], &[list(&[("k", 2)], (20, 30))]].concat());
     assert_caught(&[list(&[("ghost", 1)], (20, 30))], "was never stored");
-    assert_caught(&[put(1, (0, 10)), list(&[("k", 1), ("k", 1)], (20, 30))], "listed twice");
-    assert_accepted(&[put_unknown(1, (0, 10)), list(&[], (20, 30)), list(&[("k", 1)], (40, 50))]);
+    assert_caught(
+        &[put(1, (0, 10)), list(&[("k", 1), ("k", 1)], (20, 30))],
+        "listed twice",
+    );
+    assert_accepted(&[
+        put_unknown(1, (0, 10)),
+        list(&[], (20, 30)),
+        list(&[("k", 1)], (40, 50)),
+    ]);
 }
 
 fn add(number: u32, when: (u64, u64)) -> Record {
-    let action = Action::Put { value: value(number), condition: Condition::None, parts: false };
+    let action = Action::Put {
+        value: value(number),
+        condition: Condition::None,
+        parts: false,
+    };
     record("version/0", when, action, Outcome::Done)
 }
 
 fn mark(number: u32, when: (u64, u64)) -> Record {
-    record("version/0", when, Action::Mark(Value::marker(1, number)), Outcome::Done)
+    record(
+        "version/0",
+        when,
+        Action::Mark(Value::marker(1, number)),
+        Outcome::Done,
+    )
 }
 
 fn remove(version: Value, when: (u64, u64), outcome: Outcome) -> Record {
-    record("version/0", when, Action::RemoveVersion { version, bypass: false }, outcome)
+    record(
+        "version/0",
+        when,
+        Action::RemoveVersion {
+            version,
+            bypass: false,
+        },
+        outcome,
+    )
 }
 
 fn read(seen: Option<u32>, when: (u64, u64)) -> Record {
-    record("version/0", when, Action::Get, Outcome::Saw(seen.map(value)))
+    record(
+        "version/0",
+        when,
+        Action::Get,
+        Outcome::Saw(seen.map(value)),
+    )
 }
 
 #[test]
 fn removing_latest_version_exposes_previous() {
-    let both = [add(1, (0, 10)), add(2, (20, 30)), remove(value(2), (40, 50), Outcome::Done)];
+    let both = [
+        add(1, (0, 10)),
+        add(2, (20, 30)),
+        remove(value(2), (40, 50), Outcome::Done),
+    ];
     let then = |seen, when| [&both[..], &[read(seen, when)]].concat();
     assert_accepted(&then(Some(1), (60, 70)));
     assert_accepted(&then(Some(2), (45, 70)));
     assert_caught(&then(Some(2), (60, 70)), "explains GET");
     assert_caught(&then(None, (60, 70)), "explains GET");
     // The order of two concurrent writes is unknown.
-    let three =
-        [add(1, (0, 10)), add(2, (0, 10)), add(3, (20, 30)), remove(value(3), (40, 50), Outcome::Done)];
+    let three = [
+        add(1, (0, 10)),
+        add(2, (0, 10)),
+        add(3, (20, 30)),
+        remove(value(3), (40, 50), Outcome::Done),
+    ];
     for seen in [1, 2] {
         assert_accepted(&[&three[..], &[read(Some(seen), (60, 70))]].concat());
     }
     assert_caught(
-        &[&three[..], &[read(Some(1), (60, 70)), read(Some(2), (80, 90))]].concat(),
+        &[
+            &three[..],
+            &[read(Some(1), (60, 70)), read(Some(2), (80, 90))],
+        ]
+        .concat(),
         "explains GET",
     );
 }
 
 #[test]
 fn a_lost_marker_is_caught() {
-    let hidden =
-        [add(1, (0, 10)), mark(2, (20, 30)), add(3, (40, 50)), remove(value(3), (60, 70), Outcome::Done)];
+    let hidden = [
+        add(1, (0, 10)),
+        mark(2, (20, 30)),
+        add(3, (40, 50)),
+        remove(value(3), (60, 70), Outcome::Done),
+    ];
     assert_accepted(&[&hidden[..], &[read(None, (80, 90))]].concat());
-    assert_caught(&[&hidden[..], &[read(Some(1), (80, 90))]].concat(), "explains GET");
+    assert_caught(
+        &[&hidden[..], &[read(Some(1), (80, 90))]].concat(),
+        "explains GET",
+    );
     let marker = Value::marker(1, 2);
-    let head_version =
-        |seen, when| record("version/0", when, Action::HeadVersion(marker), Outcome::Saw(seen));
+    let head_version = |seen, when| {
+        record(
+            "version/0",
+            when,
+            Action::HeadVersion(marker),
+            Outcome::Saw(seen),
+        )
+    };
     assert_accepted(&[&hidden[..], &[head_version(Some(marker), (80, 90))]].concat());
-    assert_caught(&[&hidden[..], &[head_version(None, (80, 90))]].concat(), "explains HEAD");
-    let uncovered = [&hidden[..], &[remove(marker, (80, 90), Outcome::Done), read(Some(1), (100, 110))]];
+    assert_caught(
+        &[&hidden[..], &[head_version(None, (80, 90))]].concat(),
+        "explains HEAD",
+    );
+    let uncovered = [
+        &hidden[..],
+        &[
+            remove(marker, (80, 90), Outcome::Done),
+            read(Some(1), (100, 110)),
+        ],
+    ];
     assert_accepted(&uncovered.concat());
 }
 
 #[test]
 fn version_persists_until_removed() {
     let get_version = |seen: Option<u32>, when| {
-        record("version/0", when, Action::GetVersion(value(1)), Outcome::Saw(seen.map(value)))
+        record(
+            "version/0",
+            when,
+            Action::GetVersion(value(1)),
+            Outcome::Saw(seen.map(value)),
+        )
     };
     let covered = [add(1, (0, 10)), add(2, (20, 30)), mark(3, (40, 50))];
     assert_accepted(&[&covered[..], &[get_version(Some(1), (60, 70))]].concat());
-    assert_caught(&[&covered[..], &[get_version(None, (60, 70))]].concat(), "explains GET");
+    assert_caught(
+        &[&covered[..], &[get_version(None, (60, 70))]].concat(),
+        "explains GET",
+    );
     let removed = [&covered[..], &[remove(value(1), (60, 70), Outcome::Done)]].concat();
     assert_accepted(&[&removed[..], &[get_version(None, (80, 90))]].concat());
-    assert_caught(&[&removed[..], &[get_version(Some(1), (80, 90))]].concat(), "explains GET");
+    assert_caught(
+        &[&removed[..], &[get_version(Some(1), (80, 90))]].concat(),
+        "explains GET",
+    );
     let perhaps = [&covered[..], &[remove(value(1), (60, 70), unknown())]].concat();
     assert_accepted(
-        &[&perhaps[..], &[get_version(Some(1), (80, 90)), get_version(None, (100, 110))]].concat(),
+        &[
+            &perhaps[..],
+            &[
+                get_version(Some(1), (80, 90)),
+                get_version(None, (100, 110)),
+            ],
+        ]
+        .concat(),
     );
 }
 
 #[test]
 fn removal_of_locked_version_is_caught() {
     let stored = |key| {
-        let action = Action::Put { value: value(1), condition: Condition::None, parts: false };
+        let action = Action::Put {
+            value: value(1),
+            condition: Condition::None,
+            parts: false,
+        };
         record(key, (0, 10), action, Outcome::Done)
     };
     let removal = |key, bypass, outcome| {
-        [stored(key), record(key, (20, 30), Action::RemoveVersion { version: value(1), bypass }, outcome)]
+        [
+            stored(key),
+            record(
+                key,
+                (20, 30),
+                Action::RemoveVersion {
+                    version: value(1),
+                    bypass,
+                },
+                outcome,
+            ),
+        ]
     };
     for key in ["held/0", "governed/0", "compliant/0"] {
-        assert_caught(&removal(key, false, Outcome::Done), "removed a locked version");
+        assert_caught(
+            &removal(key, false, Outcome::Done),
+            "removed a locked version",
+        );
         assert_accepted(&removal(key, false, Outcome::Refused));
-        let deleted = record(key, (40, 50), Action::GetVersion(value(1)), Outcome::Saw(None));
+        let deleted = record(
+            key,
+            (40, 50),
+            Action::GetVersion(value(1)),
+            Outcome::Saw(None),
+        );
         // A forbidden removal with an unknown outcome cannot have taken effect either.
-        assert_caught(&[&removal(key, false, unknown())[..], &[deleted]].concat(), "explains GET");
+        assert_caught(
+            &[&removal(key, false, unknown())[..], &[deleted]].concat(),
+            "explains GET",
+        );
     }
-    assert_caught(&removal("held/0", true, Outcome::Done), "removed a locked version");
-    assert_caught(&removal("compliant/0", true, Outcome::Done), "removed a locked version");
+    assert_caught(
+        &removal("held/0", true, Outcome::Done),
+        "removed a locked version",
+    );
+    assert_caught(
+        &removal("compliant/0", true, Outcome::Done),
+        "removed a locked version",
+    );
     assert_accepted(&removal("governed/0", true, Outcome::Done));
-    assert_caught(&removal("version/0", false, Outcome::Refused), "the version is not locked");
+    assert_caught(
+        &removal("version/0", false, Outcome::Refused),
+        "the version is not locked",
+    );
 }
 
 #[test]
 fn version_listing_must_be_complete() {
-    let stored =
-        [add(1, (0, 10)), mark(2, (20, 30)), add(3, (40, 50)), remove(value(1), (60, 70), Outcome::Done)];
+    let stored = [
+        add(1, (0, 10)),
+        mark(2, (20, 30)),
+        add(3, (40, 50)),
+        remove(value(1), (60, 70), Outcome::Done),
+    ];
     let (marker, newest) = (Value::marker(1, 2), value(3));
     let with = |listed: &[(Value, bool)], when| {
         let listed = listed.iter().map(|(version, is_latest)| ListedVersion {
@@ -304,19 +536,51 @@ fn version_listing_must_be_complete() {
             version: *version,
             is_latest: *is_latest,
         });
-        let listing = record("", when, Action::ListVersions, Outcome::ListedVersions(listed.collect()));
+        let listing = record(
+            "",
+            when,
+            Action::ListVersions,
+            Outcome::ListedVersions(listed.collect()),
+        );
         [&stored[..], &[listing]].concat()
     };
     assert_accepted(&with(&[(newest, true), (marker, false)], (80, 90)));
-    assert_accepted(&with(&[(newest, true), (value(1), false), (marker, false)], (65, 90)));
+    assert_accepted(&with(
+        &[(newest, true), (value(1), false), (marker, false)],
+        (65, 90),
+    ));
     assert_caught(&with(&[(newest, true)], (80, 90)), "is missing");
-    assert_caught(&with(&[(newest, true), (value(1), false), (marker, false)], (80, 90)), "had been removed");
-    assert_caught(&with(&[(newest, false), (marker, true)], (80, 90)), "had been superseded");
-    assert_caught(&with(&[(value(1), false), (newest, true), (marker, false)], (55, 90)), "which is newer");
-    assert_caught(&with(&[(newest, true), (marker, false), (value(9), false)], (80, 90)), "was never added");
+    assert_caught(
+        &with(
+            &[(newest, true), (value(1), false), (marker, false)],
+            (80, 90),
+        ),
+        "had been removed",
+    );
+    assert_caught(
+        &with(&[(newest, false), (marker, true)], (80, 90)),
+        "had been superseded",
+    );
+    assert_caught(
+        &with(
+            &[(value(1), false), (newest, true), (marker, false)],
+            (55, 90),
+        ),
+        "which is newer",
+    );
+    assert_caught(
+        &with(
+            &[(newest, true), (marker, false), (value(9), false)],
+            (80, 90),
+        ),
+        "was never added",
+    );
     // Current objects are listed as in any other bucket.
     let latest = |seen: &[(&str, u32)]| {
-        let listing = Record { action: Action::ListLatest, ..list(seen, (80, 90)) };
+        let listing = Record {
+            action: Action::ListLatest,
+            ..list(seen, (80, 90))
+        };
         [&stored[..], &[listing]].concat()
     };
     assert_accepted(&latest(&[("version/0", 3)]));
@@ -326,13 +590,22 @@ fn version_listing_must_be_complete() {
 
 #[test]
 fn only_eligible_objects_may_expire() {
-    let expires = |number, from| record("k", (from, from), Action::Expire(value(number)), unknown());
-    let replaced = [put(1, (0, 10)), put(2, (90, 95)), expires(1, 100), expires(2, 190)];
+    let expires =
+        |number, from| record("k", (from, from), Action::Expire(value(number)), unknown());
+    let replaced = [
+        put(1, (0, 10)),
+        put(2, (90, 95)),
+        expires(1, 100),
+        expires(2, 190),
+    ];
     let then = |seen, when| [&replaced[..], &[get(seen, when)]].concat();
     assert_accepted(&then(Some(2), (110, 120)));
     assert_caught(&then(None, (110, 120)), "explains GET");
     assert_accepted(&then(None, (200, 210)));
-    assert_caught(&[&replaced[..], &[list(&[], (110, 120))]].concat(), "k: is missing");
+    assert_caught(
+        &[&replaced[..], &[list(&[], (110, 120))]].concat(),
+        "k: is missing",
+    );
     assert_accepted(&[&replaced[..], &[list(&[], (200, 210))]].concat());
 }
 
@@ -344,12 +617,25 @@ fn guest_is_served_only_while_allowed() {
         change(Action::Forbid, (100, 110), Outcome::Done),
         change(Action::Allow, (200, 210), unknown()),
     ];
-    let then = |when, outcome| [&history[..], &[record("guest-1", when, Action::Use, outcome)]].concat();
+    let then = |when, outcome| {
+        [
+            &history[..],
+            &[record("guest-1", when, Action::Use, outcome)],
+        ]
+        .concat()
+    };
     assert_accepted(&then((20, 30), Outcome::Done));
-    assert_caught(&then((20, 30), Outcome::Refused), "I12 guest-1: GET of a guest through test was denied");
+    assert_caught(
+        &then((20, 30), Outcome::Refused),
+        "I12 guest-1: GET of a guest through test was denied",
+    );
     assert_accepted(&then((120, 130), Outcome::Refused));
-    assert_caught(&then((120, 130), Outcome::Done), "succeeded, although it had been forbidden");
-    // Either outcome is legal for a request that overlaps a permission change, or follows a change with an unknown outcome.
+    assert_caught(
+        &then((120, 130), Outcome::Done),
+        "succeeded, although it had been forbidden",
+    );
+    // Either outcome is legal for a request that overlaps a permission change, or follows a change
+    // with an unknown outcome.
     for when in [(95, 120), (105, 130), (190, 205), (300, 310)] {
         assert_accepted(&then(when, Outcome::Done));
         assert_accepted(&then(when, Outcome::Refused));
@@ -369,18 +655,31 @@ fn visitor_access_follows_bucket_policy() {
         share(&[], (200, 210), unknown()),
     ];
     let then = |operation, when, outcome| {
-        [&history[..], &[record("shared-1", when, Action::Visit(operation), outcome)]].concat()
+        [
+            &history[..],
+            &[record("shared-1", when, Action::Visit(operation), outcome)],
+        ]
+        .concat()
     };
     assert_accepted(&then(read, (20, 30), Outcome::Done));
     assert_accepted(&then(write, (20, 30), Outcome::Refused));
-    assert_caught(&then(write, (20, 30), Outcome::Done), "PUT of a visitor through test succeeded");
+    assert_caught(
+        &then(write, (20, 30), Outcome::Done),
+        "PUT of a visitor through test succeeded",
+    );
     assert_caught(
         &then(VisitorOperation::Read(1), (20, 30), Outcome::Done),
         "GET of a visitor through test succeeded",
     );
-    assert_caught(&then(read, (20, 30), Outcome::Refused), "was denied, although it had been allowed");
+    assert_caught(
+        &then(read, (20, 30), Outcome::Refused),
+        "was denied, although it had been allowed",
+    );
     // A request that overlaps a change is still checked if the old and new policies agree on it.
-    assert_caught(&then(read, (95, 105), Outcome::Refused), "was denied, although it had been allowed");
+    assert_caught(
+        &then(read, (95, 105), Outcome::Refused),
+        "was denied, although it had been allowed",
+    );
     assert_caught(
         &then(VisitorOperation::Write(0), (95, 205), Outcome::Done),
         "succeeded, although it had been forbidden",
@@ -400,15 +699,22 @@ fn visitor_access_follows_bucket_policy() {
 fn history_file_round_trips() {
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("history.jsonl");
-    let history = [put(1, (0, 10)), put_unknown(2, (3, 4)), list(&[("k", 1)], (5, 6)), get(None, (7, 8))];
+    let history = [
+        put(1, (0, 10)),
+        put_unknown(2, (3, 4)),
+        list(&[("k", 1)], (5, 6)),
+        get(None, (7, 8)),
+    ];
     save(&path, &history).expect("saved");
     assert_eq!(load(&path).expect("loaded"), history);
 }
 
-/// One step of a simulated client: the operation type, the pause before it, the delays before and after it takes effect, and whether the response is lost.
+/// One step of a simulated client: the operation type, the pause before it, the delays before and
+/// after it takes effect, and whether the response is lost.
 type Step = (u8, u64, u64, u64, u8);
 
-/// Generates the history of a correct register. Each operation takes effect at one instant within its interval, unless its response is lost, in which case it may do so late or never.
+/// Generates the history of a correct register. Each operation takes effect at one instant within
+/// its interval, unless its response is lost, in which case it may do so late or never.
 fn simulated(clients: &[Vec<Step>]) -> Vec<Record> {
     let mut pending = Vec::new();
     let mut number = 0;
@@ -481,7 +787,11 @@ fn simulated_versions(clients: &[Vec<Step>]) -> Vec<Record> {
                 number,
                 kind,
                 (started, ended),
-                if disposition < 3 && kind < 6 { unknown() } else { Outcome::Done },
+                if disposition < 3 && kind < 6 {
+                    unknown()
+                } else {
+                    Outcome::Done
+                },
             ));
         }
     }
@@ -489,25 +799,44 @@ fn simulated_versions(clients: &[Vec<Step>]) -> Vec<Record> {
     let (mut versions, mut named): (Vec<Value>, Vec<(u64, Value)>) = Default::default();
     let mut history = Vec::new();
     for (moment, number, kind, when, outcome) in pending {
-        let known: Vec<Value> =
-            named.iter().filter(|(at, _)| *at < when.0).map(|(_, version)| *version).collect();
+        let known: Vec<Value> = named
+            .iter()
+            .filter(|(at, _)| *at < when.0)
+            .map(|(_, version)| *version)
+            .collect();
         let (added, action) = match kind {
             0..=1 => (
                 Some(value(number)),
-                Action::Put { value: value(number), condition: Condition::None, parts: false },
+                Action::Put {
+                    value: value(number),
+                    condition: Condition::None,
+                    parts: false,
+                },
             ),
-            2 => (Some(Value::marker(1, number)), Action::Mark(Value::marker(1, number))),
+            2 => (
+                Some(Value::marker(1, number)),
+                Action::Mark(Value::marker(1, number)),
+            ),
             3..=5 if !known.is_empty() => {
                 let version = known[known.len() - 1 - number as usize % 3 % known.len()];
                 if moment.is_some() {
                     versions.retain(|existing| *existing != version);
                 }
-                (None, Action::RemoveVersion { version, bypass: false })
+                (
+                    None,
+                    Action::RemoveVersion {
+                        version,
+                        bypass: false,
+                    },
+                )
             }
             // No version id is known yet, so the removal was never requested.
             3..=5 if outcome != Outcome::Done => continue,
             _ => {
-                let seen = versions.last().copied().filter(|version| !version.is_marker());
+                let seen = versions
+                    .last()
+                    .copied()
+                    .filter(|version| !version.is_marker());
                 history.push(record("version/0", when, Action::Get, Outcome::Saw(seen)));
                 continue;
             }
@@ -568,14 +897,24 @@ proptest! {
 const SECOND: u64 = 1_000_000;
 
 fn losses(nodes: usize, disks: usize, replicas: usize) -> Losses {
-    Losses { nodes: Some(nodes), disks: Some(disks), replicas: Some(replicas) }
+    Losses {
+        nodes: Some(nodes),
+        disks: Some(disks),
+        replicas: Some(replicas),
+    }
 }
 
 /// Builds one healthy sample per second, for a cluster that tolerates three node losses.
 fn samples(claims: &[Losses]) -> Vec<Sample> {
     let sample = |(second, claimed): (u64, &Losses)| {
         let started = second * SECOND;
-        Sample { started, ended: started + 1, is_ok: true, claimed: *claimed, bound: losses(3, 3, 0) }
+        Sample {
+            started,
+            ended: started + 1,
+            is_ok: true,
+            claimed: *claimed,
+            bound: losses(3, 3, 0),
+        }
     };
     (0..).zip(claims).map(sample).collect()
 }
@@ -585,21 +924,69 @@ fn health_bound_follows_shard_locations_and_dead_processes() {
     let mut map = ClusterMap::default();
     for id in 1..=14_u32 {
         let node = NodeId(id.div_ceil(2));
-        map.nodes.insert(node, Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up });
-        map.targets.insert(TargetId(id), Target { node, weight: 1, state: TargetState::Up });
+        map.nodes.insert(
+            node,
+            Node {
+                endpoints: Vec::new(),
+                rack: "r".to_owned(),
+                state: NodeState::Up,
+            },
+        );
+        map.targets.insert(
+            TargetId(id),
+            Target {
+                node,
+                weight: 1,
+                state: TargetState::Up,
+            },
+        );
     }
     map.groups = plan(&map, 1);
-    let id = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 1 };
+    let id = StripeId {
+        meta_group: MetaGroupId(1),
+        lease: LeaseId(1),
+        counter: 1,
+    };
     let (digests, group, epoch) = ([Digest([0; 16]); 14], GroupId(0), Epoch(1));
-    let row = StripeRow { id, group, epoch, data_bytes: 1, live_bytes: 1, digests, overrides: Vec::new() };
+    let row = StripeRow {
+        id,
+        group,
+        epoch,
+        data_bytes: 1,
+        live_bytes: 1,
+        digests,
+        overrides: Vec::new(),
+    };
     let bound = |row: &StripeRow, down: &[&str]| {
-        Losses::upper_bound(&map, std::iter::once(row), &down.iter().map(|name| (*name).to_owned()).collect())
+        Losses::upper_bound(
+            &map,
+            std::iter::once(row),
+            &down.iter().map(|name| (*name).to_owned()).collect(),
+        )
     };
     assert_eq!(bound(&row, &["gateway-1"]), losses(2, 4, 1));
     assert_eq!(bound(&row, &["node-03", "meta-2"]), losses(1, 2, 0));
-    assert_eq!(bound(&row, &["node-01", "node-02", "node-07", "meta-1", "meta-2"]), Losses::NONE);
-    let overrides = ShardIndex::all().take(5).map(|index| Override { index, target: TargetId(1) }).collect();
-    assert_eq!(bound(&StripeRow { overrides, ..row.clone() }, &[]), losses(0, 0, 1));
+    assert_eq!(
+        bound(&row, &["node-01", "node-02", "node-07", "meta-1", "meta-2"]),
+        Losses::NONE
+    );
+    let overrides = ShardIndex::all()
+        .take(5)
+        .map(|index| Override {
+            index,
+            target: TargetId(1),
+        })
+        .collect();
+    assert_eq!(
+        bound(
+            &StripeRow {
+                overrides,
+                ..row.clone()
+            },
+            &[]
+        ),
+        losses(0, 0, 1)
+    );
 }
 
 #[test]
@@ -620,15 +1007,22 @@ fn health_claim_above_the_bound_is_a_violation_only_if_it_persists() {
 #[test]
 fn health_that_is_ok_while_all_writes_fail_is_a_violation() {
     let when = |second: u64| (second * SECOND, second * SECOND + 10);
-    let failures =
-        |seconds: u64| (1..=seconds).map(|second| put_unknown(1, when(second))).collect::<Vec<_>>();
+    let failures = |seconds: u64| {
+        (1..=seconds)
+            .map(|second| put_unknown(1, when(second)))
+            .collect::<Vec<_>>()
+    };
     let ok = samples(&[losses(3, 3, 0); 20]);
     let count = |samples: &[Sample], history: &[Record], faults: &[InjectedFault]| {
         health::check(samples, history, faults).len()
     };
     assert_eq!(count(&ok, &failures(15), &[]), 1);
     assert_eq!(count(&ok, &failures(5), &[]), 0, "a short outage");
-    assert_eq!(count(&ok, &[failures(15), vec![put(2, when(8))]].concat(), &[]), 0, "some writes succeed");
+    assert_eq!(
+        count(&ok, &[failures(15), vec![put(2, when(8))]].concat(), &[]),
+        0,
+        "some writes succeed"
+    );
     let mut noticed = ok.clone();
     noticed[8].is_ok = false;
     assert_eq!(count(&noticed, &failures(15), &[]), 0);
@@ -640,7 +1034,11 @@ fn health_that_is_ok_while_all_writes_fail_is_a_violation() {
         note: String::new(),
         happened: true,
     };
-    assert_eq!(count(&ok, &failures(15), &[fault(Kind::KillGateway, "test")]), 0, "the gateway was dead");
+    assert_eq!(
+        count(&ok, &failures(15), &[fault(Kind::KillGateway, "test")]),
+        0,
+        "the gateway was dead"
+    );
     assert_eq!(
         count(&ok, &failures(15), &[fault(Kind::KillMany, "node-01")]),
         1,

@@ -12,15 +12,19 @@ use tenfour_node::store::{Target, TargetSettings, Verified};
 use tenfour_placement::{ClusterMap, Node, NodeState, TargetState, plan};
 use tenfour_types::record::{ShardHeader, TABLE_OFFSET, header_bytes, record_bytes, shard_digest};
 use tenfour_types::{
-    ClusterId, Digest, Epoch, GroupId, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId, StripeRow,
-    TargetId,
+    ClusterId, Digest, Epoch, GroupId, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId,
+    StripeRow, TargetId,
 };
 
 const PAYLOAD: usize = 40_000;
 const SEGMENT: u32 = 1 << 20;
 
 fn stripe(counter: u64) -> StripeId {
-    StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter }
+    StripeId {
+        meta_group: MetaGroupId(1),
+        lease: LeaseId(1),
+        counter,
+    }
 }
 
 fn payload(index: ShardIndex) -> Vec<u8> {
@@ -34,9 +38,17 @@ fn digest(stripe: StripeId, index: ShardIndex) -> Digest {
 fn map() -> ClusterMap {
     let mut map = ClusterMap::default();
     for number in 1..=14 {
-        let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
+        let node = Node {
+            endpoints: Vec::new(),
+            rack: "r".to_owned(),
+            state: NodeState::Up,
+        };
         map.nodes.insert(NodeId(number), node);
-        let target = tenfour_placement::Target { node: NodeId(number), weight: 1, state: TargetState::Up };
+        let target = tenfour_placement::Target {
+            node: NodeId(number),
+            weight: 1,
+            state: TargetState::Up,
+        };
         map.targets.insert(TargetId(number), target);
     }
     map.groups = plan(&map, 1);
@@ -44,7 +56,9 @@ fn map() -> ClusterMap {
 }
 
 fn row(map: &ClusterMap, counter: u64) -> StripeRow {
-    let digests: Vec<Digest> = ShardIndex::all().map(|index| digest(stripe(counter), index)).collect();
+    let digests: Vec<Digest> = ShardIndex::all()
+        .map(|index| digest(stripe(counter), index))
+        .collect();
     StripeRow {
         id: stripe(counter),
         group: GroupId(0),
@@ -56,7 +70,8 @@ fn row(map: &ClusterMap, counter: u64) -> StripeRow {
     }
 }
 
-/// Stores the stripes' shards on the targets of the only placement group, each in its node's directory.
+/// Stores the stripes' shards on the targets of the only placement group, each in its node's
+/// directory.
 fn store(cluster: &Path, map: &ClusterMap, stripes: &[StripeId]) {
     for index in ShardIndex::all() {
         let id = map.groups[0].slot(index).target;
@@ -86,8 +101,14 @@ fn store(cluster: &Path, map: &ClusterMap, stripes: &[StripeId]) {
             memory[start..start + PAYLOAD].copy_from_slice(&payload);
             let record = Verified::verify(memory, start + PAYLOAD).ok().unwrap();
             let (response, responded) = channel();
-            target.store(record, Box::new(move |outcome| response.send(outcome.result.map(drop)).unwrap()));
-            assert_eq!(responded.recv_timeout(Duration::from_secs(15)).unwrap(), Ok(()));
+            target.store(
+                record,
+                Box::new(move |outcome| response.send(outcome.result.map(drop)).unwrap()),
+            );
+            assert_eq!(
+                responded.recv_timeout(Duration::from_secs(15)).unwrap(),
+                Ok(())
+            );
         }
     }
 }
@@ -96,17 +117,28 @@ fn store(cluster: &Path, map: &ClusterMap, stripes: &[StripeId]) {
 fn reports_intact_damaged_missing_and_orphaned_shards() {
     let (dir, map) = (tempfile::tempdir().unwrap(), map());
     store(dir.path(), &map, &[stripe(1), stripe(2)]);
-    let table = |rows| StripeTable { map: map.clone(), rows };
+    let table = |rows| StripeTable {
+        map: map.clone(),
+        rows,
+    };
     let both = table(vec![row(&map, 1), row(&map, 2)]);
     let found = compare(dir.path(), &both).unwrap();
-    assert_eq!((found.stripes, found.intact, found.orphans), (2, 2, 0), "{found:?}");
+    assert_eq!(
+        (found.stripes, found.intact, found.orphans),
+        (2, 2, 0),
+        "{found:?}"
+    );
     assert!(found.violations(true).is_empty());
 
     let found = compare(dir.path(), &table(vec![row(&map, 1)])).unwrap();
     assert_eq!((found.intact, found.orphans), (1, 14));
     assert!(found.violations(false).is_empty() && found.violations(true).len() == 1);
 
-    let found = compare(dir.path(), &table(vec![row(&map, 1), row(&map, 2), row(&map, 3)])).unwrap();
+    let found = compare(
+        dir.path(),
+        &table(vec![row(&map, 1), row(&map, 2), row(&map, 3)]),
+    )
+    .unwrap();
     assert_eq!((found.stripes, found.intact), (3, 2));
     assert_eq!(found.violations(true).len(), 1);
 
@@ -116,8 +148,16 @@ fn reports_intact_damaged_missing_and_orphaned_shards() {
     bytes[8192 + header_bytes(PAYLOAD) + PAYLOAD - 1] ^= 1;
     std::fs::write(&segment, bytes).unwrap();
     let found = compare(dir.path(), &both).unwrap();
-    assert_eq!((found.stripes, found.intact, found.missing.len()), (2, 1, 1), "{found:?}");
-    assert!(found.missing[0].contains("is damaged"), "{:?}", found.missing);
+    assert_eq!(
+        (found.stripes, found.intact, found.missing.len()),
+        (2, 1, 1),
+        "{found:?}"
+    );
+    assert!(
+        found.missing[0].contains("is damaged"),
+        "{:?}",
+        found.missing
+    );
 }
 
 #[test]
@@ -126,7 +166,10 @@ fn damage_is_local_and_lost_disks_have_no_orphans() {
     store(dir.path(), &map, &[stripe(1), stripe(2)]);
     // Copy the second record's header into the first record's payload.
     let segment = dir.path().join("node-05/target/segment-00000000");
-    let (mut bytes, second) = (std::fs::read(&segment).unwrap(), 8192 + record_bytes(PAYLOAD));
+    let (mut bytes, second) = (
+        std::fs::read(&segment).unwrap(),
+        8192 + record_bytes(PAYLOAD),
+    );
     bytes.copy_within(second..second + 4096, 8192 + 4096);
     std::fs::write(&segment, bytes).unwrap();
     // Flip a bit in a block table, after which no node could find the record.
@@ -135,10 +178,24 @@ fn damage_is_local_and_lost_disks_have_no_orphans() {
     bytes[8192 + TABLE_OFFSET] ^= 1;
     std::fs::write(&segment, bytes).unwrap();
     let rows = vec![row(&map, 1), row(&map, 2)];
-    let found = compare(dir.path(), &StripeTable { map: map.clone(), rows }).unwrap();
+    let found = compare(
+        dir.path(),
+        &StripeTable {
+            map: map.clone(),
+            rows,
+        },
+    )
+    .unwrap();
     assert_eq!((found.intact, found.missing.len()), (1, 2), "{found:?}");
 
     map.targets.get_mut(&TargetId(5)).unwrap().state = TargetState::Poisoned;
-    let found = compare(dir.path(), &StripeTable { map, rows: Vec::new() }).unwrap();
+    let found = compare(
+        dir.path(),
+        &StripeTable {
+            map,
+            rows: Vec::new(),
+        },
+    )
+    .unwrap();
     assert_eq!(found.orphans, 25);
 }

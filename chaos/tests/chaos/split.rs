@@ -1,4 +1,5 @@
-//! Runs `tenfour-chaos split` with few objects. `docs/TESTING.md` describes the same command with 20 million.
+//! Runs `tenfour-chaos split` with few objects. `docs/TESTING.md` describes the same command with
+//! 20 million.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,7 +8,14 @@ use std::process::Command;
 fn group_splits_under_load_and_leader_kills() {
     let program = Path::new(env!("CARGO_BIN_EXE_tenfour-chaos"));
     let mut command = Command::new(program);
-    command.args(["split", "--objects", "20000", "--clients", "1", "--kill-leader"]);
+    command.args([
+        "split",
+        "--objects",
+        "20000",
+        "--clients",
+        "1",
+        "--kill-leader",
+    ]);
     // Without `--tenfour`, the harness would invoke cargo to build the binary.
     let tenfour = program.with_file_name("tenfour");
     if tenfour.is_file() {
@@ -20,7 +28,9 @@ fn group_splits_under_load_and_leader_kills() {
     assert!(stdout.contains("\n0 violations"), "{stdout}");
     // The new group takes half of the key slots.
     let halves = ["metadata group 1", "metadata group 3"].map(|group| {
-        let line = stdout.lines().find_map(|line| line.trim().strip_prefix("in ")?.strip_prefix(group));
+        let line = stdout
+            .lines()
+            .find_map(|line| line.trim().strip_prefix("in ")?.strip_prefix(group));
         line.and_then(|count| count.trim().parse::<u64>().ok())
     });
     assert!(

@@ -1,4 +1,5 @@
-//! `tenfour status --check N` and `--check-disks N`: the health model as one line and an exit status, for monitoring systems.
+//! `tenfour status --check N` and `--check-disks N`: the health model as one line and an exit
+//! status, for monitoring systems.
 
 use anyhow::{Result, anyhow, bail};
 use std::time::Duration;
@@ -24,9 +25,13 @@ pub struct Required {
     pub disks: Option<usize>,
 }
 
-/// Fails unless the cluster accepts writes, and tolerates the required failures and the loss of a metadata replica.
+/// Fails unless the cluster accepts writes, and tolerates the required failures and the loss of a
+/// metadata replica.
 pub async fn run(cluster: &ClusterArguments, required: Required) -> Result<()> {
-    match collect(cluster).await.and_then(|health| evaluate(&health, required)) {
+    match collect(cluster)
+        .await
+        .and_then(|health| evaluate(&health, required))
+    {
         Ok(summary) => {
             println!("OK: {summary}");
             Ok(())
@@ -41,11 +46,15 @@ pub async fn run(cluster: &ClusterArguments, required: Required) -> Result<()> {
 async fn collect(cluster: &ClusterArguments) -> Result<Health> {
     let section = cluster.section()?;
     let deadline = DEADLINE.scaled();
-    let health = async { anyhow::Ok(Health::collect(&connect(&section).await?, Budget::check()).await?) };
+    let health =
+        async { anyhow::Ok(Health::collect(&connect(&section).await?, Budget::check()).await?) };
     tokio::time::timeout(deadline, health).await.map_err(|_| {
         let peers: Vec<String> = section.metadata.iter().map(ToString::to_string).collect();
         let seconds = deadline.as_secs_f32();
-        anyhow!("no majority of the metadata replicas responded within {seconds:.0} s ({})", peers.join(", "))
+        anyhow!(
+            "no majority of the metadata replicas responded within {seconds:.0} s ({})",
+            peers.join(", ")
+        )
     })?
 }
 
@@ -57,16 +66,25 @@ fn evaluate(health: &Health, required: Required) -> Result<String> {
         _ if health.effective_map.groups.is_empty() => {
             problems.push("no placement groups exist yet (`tenfour admin lay-groups`)".to_owned());
         }
-        None if health.effective_map.nodes.values().all(|node| node.state == NodeState::Up) => {
+        None if health
+            .effective_map
+            .nodes
+            .values()
+            .all(|node| node.state == NodeState::Up) =>
+        {
             problems.push("some objects cannot be read until disks return".to_owned());
         }
         None => problems.push("some objects cannot be read until nodes return".to_owned()),
         Some(Tolerance { nodes, .. }) if nodes < required.nodes => {
-            problems
-                .push(format!("only {nodes} more nodes may be lost, but {} are required", required.nodes));
+            problems.push(format!(
+                "only {nodes} more nodes may be lost, but {} are required",
+                required.nodes
+            ));
         }
         Some(Tolerance { disks, .. }) if disks < required_disks => {
-            problems.push(format!("only {disks} more disks may be lost, but {required_disks} are required"));
+            problems.push(format!(
+                "only {disks} more disks may be lost, but {required_disks} are required"
+            ));
         }
         Some(_) if !health.stripes.complete && health.unavailable_groups.is_empty() => {
             problems.push("too many misplaced shards to check in time".to_owned());
@@ -106,9 +124,14 @@ fn evaluate(health: &Health, required: Required) -> Result<String> {
 /// Describes the current failures, whether or not the check passes.
 fn describe_damage(health: &Health) -> String {
     let status = &health.status;
-    let down = health.effective_map.nodes.iter().filter(|(_, node)| node.state == NodeState::Down);
-    let (silent, down): (Vec<NodeId>, Vec<NodeId>) =
-        down.map(|(id, _)| *id).partition(|id| health.silent_nodes.contains(id));
+    let down = health
+        .effective_map
+        .nodes
+        .iter()
+        .filter(|(_, node)| node.state == NodeState::Down);
+    let (silent, down): (Vec<NodeId>, Vec<NodeId>) = down
+        .map(|(id, _)| *id)
+        .partition(|id| health.silent_nodes.contains(id));
     let names = |nodes: Vec<NodeId>| nodes.iter().map(ToString::to_string).collect::<Vec<_>>();
     let lists = [
         ("down", names(down)),
@@ -143,12 +166,33 @@ mod tests {
         let mut map = ClusterMap::default();
         for id in 1..=disks {
             let node = NodeId((id - 1) % nodes + 1);
-            let state = if node.0 <= down { NodeState::Down } else { NodeState::Up };
-            map.nodes.insert(node, Node { endpoints: Vec::new(), rack: "r".to_owned(), state });
-            map.targets.insert(TargetId(id), Target { node, weight: 1, state: TargetState::Up });
+            let state = if node.0 <= down {
+                NodeState::Down
+            } else {
+                NodeState::Up
+            };
+            map.nodes.insert(
+                node,
+                Node {
+                    endpoints: Vec::new(),
+                    rack: "r".to_owned(),
+                    state,
+                },
+            );
+            map.targets.insert(
+                TargetId(id),
+                Target {
+                    node,
+                    weight: 1,
+                    state: TargetState::Up,
+                },
+            );
         }
         map.groups = plan(&map, 4);
-        ClusterStatus { map: Arc::new(map), ..ClusterStatus::default() }
+        ClusterStatus {
+            map: Arc::new(map),
+            ..ClusterStatus::default()
+        }
     }
 
     fn replicas(present: u64, voters: u64) -> MetadataStatus {
@@ -162,9 +206,19 @@ mod tests {
             applied_index: 9,
             purged_index: 0,
         };
-        let replica =
-            |replica| (([127, 0, 0, 1], 1).into(), ReplicaStatus { replica, groups: vec![group.clone()] });
-        MetadataStatus { replicas: (1..=present).map(replica).collect(), unreachable: Vec::new() }
+        let replica = |replica| {
+            (
+                ([127, 0, 0, 1], 1).into(),
+                ReplicaStatus {
+                    replica,
+                    groups: vec![group.clone()],
+                },
+            )
+        };
+        MetadataStatus {
+            replicas: (1..=present).map(replica).collect(),
+            unreachable: Vec::new(),
+        }
     }
 
     fn health(status: ClusterStatus) -> Health {
@@ -182,30 +236,54 @@ mod tests {
     #[test]
     fn tolerance_is_compared_with_the_requirement() {
         let down = |down| health(status(14, 14, down));
-        assert_eq!(line(&down(0), 4, None).unwrap(), "4 more nodes and 1 metadata replicas may be lost");
-        assert!(line(&down(2), 2, None).unwrap().ends_with("may be lost; down: n1, n2"));
+        assert_eq!(
+            line(&down(0), 4, None).unwrap(),
+            "4 more nodes and 1 metadata replicas may be lost"
+        );
+        assert!(
+            line(&down(2), 2, None)
+                .unwrap()
+                .ends_with("may be lost; down: n1, n2")
+        );
         assert_eq!(
             failure_line(&down(2), 3),
             "only 2 more nodes may be lost, but 3 are required; down: n1, n2"
         );
         assert!(failure_line(&down(5), 0).starts_with("some objects cannot be read"));
         let mut damaged = down(0);
-        damaged
-            .status
-            .repair
-            .insert(NodeId(1), RepairProgress { shards_left: 3, ..RepairProgress::default() });
-        assert!(line(&damaged, 4, None).unwrap().ends_with("; 3 shards still need to be rebuilt"));
+        damaged.status.repair.insert(
+            NodeId(1),
+            RepairProgress {
+                shards_left: 3,
+                ..RepairProgress::default()
+            },
+        );
+        assert!(
+            line(&damaged, 4, None)
+                .unwrap()
+                .ends_with("; 3 shards still need to be rebuilt")
+        );
         assert!(failure_line(&health(ClusterStatus::default()), 0).contains("lay-groups"));
     }
 
     #[test]
     fn single_host_is_checked_by_its_disks() {
         let host = Health::new(status(1, 4, 0), BTreeSet::new(), replicas(1, 1));
-        assert!(line(&host, 0, Some(1)).unwrap().ends_with("; 1 more disks may be lost"));
-        assert_eq!(line(&host, 0, Some(2)).unwrap_err(), "only 1 more disks may be lost, but 2 are required");
+        assert!(
+            line(&host, 0, Some(1))
+                .unwrap()
+                .ends_with("; 1 more disks may be lost")
+        );
+        assert_eq!(
+            line(&host, 0, Some(2)).unwrap_err(),
+            "only 1 more disks may be lost, but 2 are required"
+        );
         assert!(line(&host, 0, None).is_ok() && line(&host, 1, None).is_err());
         let one_replica = Health::new(status(4, 4, 0), BTreeSet::new(), replicas(1, 1));
-        assert_eq!(failure_line(&one_replica, 1), "no other metadata replica may be lost");
+        assert_eq!(
+            failure_line(&one_replica, 1),
+            "no other metadata replica may be lost"
+        );
     }
 
     #[test]
@@ -218,14 +296,21 @@ mod tests {
             capacity_bytes: 1,
             flushes: 0,
         };
-        let unserved =
-            health(ClusterStatus { targets: [(NodeId(3), vec![disk])].into(), ..status(14, 14, 0) });
+        let unserved = health(ClusterStatus {
+            targets: [(NodeId(3), vec![disk])].into(),
+            ..status(14, 14, 0)
+        });
         assert_eq!(
             failure_line(&unserved, 4),
             "only 3 more nodes may be lost, but 4 are required; disks out of service: t3 of n3"
         );
-        let silent = Health::new(status(14, 14, 1), [NodeId(2), NodeId(3)].into(), replicas(3, 3));
-        let expected = "only 1 more nodes may be lost, but 2 are required; down: n1; no heartbeat since the check started: n2, n3";
+        let silent = Health::new(
+            status(14, 14, 1),
+            [NodeId(2), NodeId(3)].into(),
+            replicas(3, 3),
+        );
+        let expected = "only 1 more nodes may be lost, but 2 are required; down: n1; no heartbeat since the \
+             check started: n2, n3";
         assert_eq!(failure_line(&silent, 2), expected);
     }
 
@@ -240,11 +325,23 @@ mod tests {
             flushes: 0,
         };
         let targets = [(NodeId(1), (1..=4).map(disk).collect())].into();
-        let full = health(ClusterStatus { targets, ..status(1, 4, 0) });
-        assert_eq!(failure_line(&full, 0), "disks are full, and PUTs are rejected");
+        let full = health(ClusterStatus {
+            targets,
+            ..status(1, 4, 0)
+        });
+        assert_eq!(
+            failure_line(&full, 0),
+            "disks are full, and PUTs are rejected"
+        );
         let mut unserved = health(status(14, 14, 0));
-        unserved.status.leases.push((LeaseId(1), "gateway".to_owned()));
-        unserved.status.holders_silent_ms.insert(LeaseId(1), 3_600_000);
+        unserved
+            .status
+            .leases
+            .push((LeaseId(1), "gateway".to_owned()));
+        unserved
+            .status
+            .holders_silent_ms
+            .insert(LeaseId(1), 3_600_000);
         assert_eq!(failure_line(&unserved, 0), "no gateway is responding");
     }
 
@@ -252,7 +349,10 @@ mod tests {
     fn misplaced_stripes_and_metadata_replicas_count() {
         let healthy = || health(status(14, 14, 0));
         let with = |nodes, unreadable, complete| {
-            let worst = Some(Tolerance { nodes, disks: nodes });
+            let worst = Some(Tolerance {
+                nodes,
+                disks: nodes,
+            });
             healthy().with_stripes(StripeRedundancy {
                 worst,
                 unreadable,
@@ -260,13 +360,33 @@ mod tests {
                 ..StripeRedundancy::default()
             })
         };
-        assert_eq!(failure_line(&with(1, 0, true), 2), "only 1 more nodes may be lost, but 2 are required");
-        assert_eq!(failure_line(&with(1, 1, true), 0), "some objects cannot be read until disks return");
+        assert_eq!(
+            failure_line(&with(1, 0, true), 2),
+            "only 1 more nodes may be lost, but 2 are required"
+        );
+        assert_eq!(
+            failure_line(&with(1, 1, true), 0),
+            "some objects cannot be read until disks return"
+        );
         assert!(failure_line(&with(3, 0, false), 2).contains("too many misplaced shards"));
-        let present = |present| failure_line(&Health { metadata: replicas(present, 3), ..healthy() }, 0);
+        let present = |present| {
+            failure_line(
+                &Health {
+                    metadata: replicas(present, 3),
+                    ..healthy()
+                },
+                0,
+            )
+        };
         assert_eq!(present(2), "no other metadata replica may be lost");
         assert_eq!(present(1), "a metadata group has no majority");
-        let stalled = Health { unavailable_groups: vec![MetaGroupId(1)], ..healthy() };
-        assert_eq!(failure_line(&stalled, 0), "a metadata group is not responding");
+        let stalled = Health {
+            unavailable_groups: vec![MetaGroupId(1)],
+            ..healthy()
+        };
+        assert_eq!(
+            failure_line(&stalled, 0),
+            "a metadata group is not responding"
+        );
     }
 }

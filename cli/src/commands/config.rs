@@ -1,11 +1,14 @@
-//! `tenfour config`: creates, validates and shows the configuration file shared by all hosts of a cluster.
+//! `tenfour config`: creates, validates and shows the configuration file shared by all hosts of a
+//! cluster.
 
 use anyhow::{Context, Result, bail};
 use rand::RngExt;
 use serde::Serialize;
 use std::fs;
 use std::path::{Path, PathBuf};
-use tenfour_daemon::config::{self, Credentials, GatewayFile, MetaFile, NodeFile, ProcessFile, SharedConfig};
+use tenfour_daemon::config::{
+    self, Credentials, GatewayFile, MetaFile, NodeFile, ProcessFile, SharedConfig,
+};
 use tenfour_daemon::files::{PathContext, write_private_text};
 use tenfour_daemon::local::keys::{access_key, create_master_key, secret_key};
 use tenfour_daemon::log::notice;
@@ -18,7 +21,8 @@ use toml::Table;
 /// Subcommands of `tenfour config`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum ConfigCommand {
-    /// Create the files for a new cluster: cluster.toml for all hosts, the cluster key, the master key for encrypted objects, and the root user's keys.
+    /// Create the files for a new cluster: cluster.toml for all hosts, the cluster key, the master
+    /// key for encrypted objects, and the root user's keys.
     New(NewArguments),
     /// Validate a configuration file for any hosts and processes, and show what runs where.
     Check(CheckArguments),
@@ -83,12 +87,25 @@ pub fn run(command: ConfigCommand) -> Result<()> {
 }
 
 fn create(arguments: &NewArguments) -> Result<()> {
-    let NewArguments { folder: dir, hosts, disks, capacity, replicas, gateways } = arguments;
+    let NewArguments {
+        folder: dir,
+        hosts,
+        disks,
+        capacity,
+        replicas,
+        gateways,
+    } = arguments;
     fs::create_dir_all(dir).with_path(dir)?;
     let [file, key, master, credentials] =
         ["cluster.toml", "cluster.key", "master.key", "credentials"].map(|name| dir.join(name));
-    if let Some(existing) = [&file, &key, &master, &credentials].into_iter().find(|path| path.exists()) {
-        bail!("{} already exists: choose another directory", existing.display());
+    if let Some(existing) = [&file, &key, &master, &credentials]
+        .into_iter()
+        .find(|path| path.exists())
+    {
+        bail!(
+            "{} already exists: choose another directory",
+            existing.display()
+        );
     }
     let names = config::expand(hosts)?;
     let (replicas, nodes) = (*replicas as usize, names.len());
@@ -99,28 +116,51 @@ fn create(arguments: &NewArguments) -> Result<()> {
     let mut random = rand::rng();
     let quoted = |text: &str| toml::Value::String(text.to_owned()).to_string();
     let mut text = format!(
-        "# The same file on every host: each process finds its part by the name of its host.\n\
-         # `tenfour config check` says what runs where.\n\n\
-         [cluster]\nid = \"{}\"\nkey_file = \"/etc/tenfour/cluster.key\"\n\n\
-         [meta]\nfolder = \"/var/lib/tenfour/meta\"\ncredentials_file = \"/etc/tenfour/credentials\"\n\n\
-         [node]\ndisks = [{}]\ncapacity = \"{capacity}\"\n\n\
-         [gateway]\nmaster_key_file = \"/etc/tenfour/master.key\"\n",
+        "# The same file on every host: each process finds its part by the name of its host.\n# \
+         `tenfour config check` says what runs where.\n\n[cluster]\nid = \"{}\"\nkey_file = \
+         \"/etc/tenfour/cluster.key\"\n\n[meta]\nfolder = \
+         \"/var/lib/tenfour/meta\"\ncredentials_file = \
+         \"/etc/tenfour/credentials\"\n\n[node]\ndisks = [{}]\ncapacity = \
+         \"{capacity}\"\n\n[gateway]\nmaster_key_file = \"/etc/tenfour/master.key\"\n",
         hex::encode(random.random::<[u8; 16]>()),
         quoted(disks)
     );
     for (name, position) in names.iter().zip(0..) {
-        text += &format!("\n[[host]]\nname = {}\nid = {}\nnode = true\n", quoted(name), position + 1);
-        text += if position < replicas { "meta = true\n" } else { "" };
-        text += if position >= first_gateway { "gateway = true\n" } else { "" };
+        text += &format!(
+            "\n[[host]]\nname = {}\nid = {}\nnode = true\n",
+            quoted(name),
+            position + 1
+        );
+        text += if position < replicas {
+            "meta = true\n"
+        } else {
+            ""
+        };
+        text += if position >= first_gateway {
+            "gateway = true\n"
+        } else {
+            ""
+        };
     }
     SharedConfig::read(text.parse()?)?;
     let disks_per_node = vec![config::expand(disks)?.len(); nodes];
     create_master_key(&master)?;
-    write_private_text(&key, &format!("{}\n", hex::encode(random.random::<[u8; 32]>())))?;
-    config::write_private(&credentials, &Credentials { access_key: access_key(), secret_key: secret_key() })?;
+    write_private_text(
+        &key,
+        &format!("{}\n", hex::encode(random.random::<[u8; 32]>())),
+    )?;
+    config::write_private(
+        &credentials,
+        &Credentials {
+            access_key: access_key(),
+            secret_key: secret_key(),
+        },
+    )?;
     write_private_text(&file, &text)?;
     notice(&format!(
-        "Created the files in {}: copy them to /etc/tenfour on every host.\nBack up cluster.key and master.key elsewhere. Without cluster.key the backups of the metadata cannot be read; without master.key encrypted objects cannot be read.",
+        "Created the files in {}: copy them to /etc/tenfour on every host.\nBack up cluster.key \
+         and master.key elsewhere. Without cluster.key the backups of the metadata cannot be \
+         read; without master.key encrypted objects cannot be read.",
         dir.display()
     ));
     warn_if_small(&disks_per_node, replicas);
@@ -129,9 +169,14 @@ fn create(arguments: &NewArguments) -> Result<()> {
 
 fn warn_if_small(disks_per_node: &[usize], replicas: usize) {
     // A file may describe no nodes at all.
-    let tolerance =
-        if disks_per_node.is_empty() { Tolerance::MAX } else { Tolerance::for_layout(disks_per_node) };
-    sizing::warnings(tolerance, Some(replicas)).iter().for_each(|warning| notice(warning));
+    let tolerance = if disks_per_node.is_empty() {
+        Tolerance::MAX
+    } else {
+        Tolerance::for_layout(disks_per_node)
+    };
+    sizing::warnings(tolerance, Some(replicas))
+        .iter()
+        .for_each(|warning| notice(warning));
 }
 
 fn check(file: &Path) -> Result<()> {
@@ -143,7 +188,10 @@ fn check(file: &Path) -> Result<()> {
             () => "gateway",
         };
         effective_options(kind, file, None)?;
-        notice(&format!("{} is a valid configuration for `tenfour {kind}`", file.display()));
+        notice(&format!(
+            "{} is a valid configuration for `tenfour {kind}`",
+            file.display()
+        ));
         return Ok(());
     }
     let shared = SharedConfig::read(table).with_context(|| file.display().to_string())?;
@@ -152,16 +200,25 @@ fn check(file: &Path) -> Result<()> {
         for role in host.roles() {
             let options = effective_options(role, file, Some(&host.name))?;
             let listen = match options.get("listen") {
-                Some(toml::Value::Array(endpoints)) => {
-                    endpoints.iter().filter_map(toml::Value::as_str).collect::<Vec<_>>().join("  ")
-                }
+                Some(toml::Value::Array(endpoints)) => endpoints
+                    .iter()
+                    .filter_map(toml::Value::as_str)
+                    .collect::<Vec<_>>()
+                    .join("  "),
                 Some(address) => address.as_str().unwrap_or_default().to_owned(),
                 None => String::new(),
             };
-            let disks = options.get("target").and_then(toml::Value::as_array).map_or(0, Vec::len);
+            let disks = options
+                .get("target")
+                .and_then(toml::Value::as_array)
+                .map_or(0, Vec::len);
             disks_per_node.extend((role == "node").then_some(disks));
             replicas += usize::from(role == "meta");
-            let disks = if role == "node" { disks.to_string() } else { String::new() };
+            let disks = if role == "node" {
+                disks.to_string()
+            } else {
+                String::new()
+            };
             rows.push(vec![host.name.clone(), role.to_owned(), listen, disks]);
         }
     }
@@ -174,7 +231,12 @@ fn show(arguments: &ShowArguments) -> Result<()> {
     let text = if arguments.defaults {
         defaults(&arguments.process)?.to_string()
     } else {
-        effective_options(&arguments.process, &arguments.config, arguments.host.as_deref())?.to_string()
+        effective_options(
+            &arguments.process,
+            &arguments.config,
+            arguments.host.as_deref(),
+        )?
+        .to_string()
     };
     notice(text.trim_end());
     Ok(())
@@ -183,7 +245,9 @@ fn show(arguments: &ShowArguments) -> Result<()> {
 /// Returns a process's options as it would load them, including defaults.
 fn effective_options(role: &str, file: &Path, host: Option<&str>) -> Result<Table> {
     fn load<T: ProcessFile + Serialize>(file: &Path, host: Option<&str>) -> Result<Table> {
-        Ok(Table::try_from(config::read_process_config::<T>(file, host)?)?)
+        Ok(Table::try_from(config::read_process_config::<T>(
+            file, host,
+        )?)?)
     }
     match role {
         "meta" => load::<MetaFile>(file, host),
@@ -199,7 +263,8 @@ fn defaults(role: &str) -> Result<Table> {
         "node" => "id = 1\nlisten = []\ntarget = []",
         _ => "listen = '127.0.0.1:1'",
     };
-    let minimal: Table = format!("{needed}\n[cluster]\nid = ''\nkey_file = ''\nmetadata = []\n").parse()?;
+    let minimal: Table =
+        format!("{needed}\n[cluster]\nid = ''\nkey_file = ''\nmetadata = []\n").parse()?;
     let mut all = match role {
         "meta" => Table::try_from(minimal.clone().try_into::<MetaFile>()?)?,
         "node" => Table::try_from(minimal.clone().try_into::<NodeFile>()?)?,
@@ -228,17 +293,38 @@ mod tests {
         let file = dir.path().join("cluster.toml");
         check(&file).unwrap();
         let shared = SharedConfig::read(config::read_table(&file).unwrap()).unwrap();
-        let count = |role| shared.hosts.iter().filter(|host| host.roles().any(|known| known == role)).count();
+        let count = |role| {
+            shared
+                .hosts
+                .iter()
+                .filter(|host| host.roles().any(|known| known == role))
+                .count()
+        };
         assert_eq!((count("meta"), count("node"), count("gateway")), (3, 5, 2));
         let node: NodeFile = config::read_process_config(&file, Some("storage-5")).unwrap();
-        assert_eq!((node.targets[1].id, node.targets[1].capacity), (5002, ByteSize(18 << 40)));
-        assert!(create(&arguments).unwrap_err().to_string().contains("already exists"));
+        assert_eq!(
+            (node.targets[1].id, node.targets[1].capacity),
+            (5002, ByteSize(18 << 40))
+        );
+        assert!(
+            create(&arguments)
+                .unwrap_err()
+                .to_string()
+                .contains("already exists")
+        );
     }
 
     #[test]
     fn defaults_are_shown() {
         let text = |role| defaults(role).unwrap().to_string();
-        assert!(text("gateway").contains("pool = \"256MiB\""), "{}", text("gateway"));
-        assert!(text("node").contains("segment = \"64MiB\"") && text("meta").contains("index_groups = 2"));
+        assert!(
+            text("gateway").contains("pool = \"256MiB\""),
+            "{}",
+            text("gateway")
+        );
+        assert!(
+            text("node").contains("segment = \"64MiB\"")
+                && text("meta").contains("index_groups = 2")
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! `tenfour status`: nodes, targets, placement groups and stripes at full width, repair, epoch, leaders.
+//! `tenfour status`: nodes, targets, placement groups and stripes at full width, repair, epoch,
+//! leaders.
 
 mod numbers;
 
@@ -24,7 +25,9 @@ use tenfour_report::model::Health;
 use tenfour_report::overview::{Overview, ScanDepth};
 use tenfour_report::space::SpaceUsage;
 use tenfour_report::verdict::Verdict;
-use tenfour_report::{backups, garbage, level, locations, repair, scrub, space, splitting, stripes};
+use tenfour_report::{
+    backups, garbage, level, locations, repair, scrub, space, splitting, stripes,
+};
 use tenfour_types::{NodeId, TargetId};
 
 /// Options of `tenfour status`.
@@ -35,10 +38,12 @@ pub struct StatusArguments {
     /// Print JSON.
     #[arg(long)]
     json: bool,
-    /// For monitoring: print one line saying whether N more nodes and one metadata replica may be lost. Exits with status 1 if not.
+    /// For monitoring: print one line saying whether N more nodes and one metadata replica may be
+    /// lost. Exits with status 1 if not.
     #[arg(long, value_name = "N", conflicts_with = "json")]
     check: Option<usize>,
-    /// Like --check, for N more disks. On its own or with `--check 0`, it accepts a cluster with fewer than three metadata replicas.
+    /// Like --check, for N more disks. On its own or with `--check 0`, it accepts a cluster with
+    /// fewer than three metadata replicas.
     #[arg(long, value_name = "N", conflicts_with = "json")]
     check_disks: Option<usize>,
 }
@@ -46,7 +51,10 @@ pub struct StatusArguments {
 /// Prints the cluster's status.
 pub async fn run(arguments: StatusArguments) -> Result<()> {
     if arguments.check.is_some() || arguments.check_disks.is_some() {
-        let required = check::Required { nodes: arguments.check.unwrap_or(0), disks: arguments.check_disks };
+        let required = check::Required {
+            nodes: arguments.check.unwrap_or(0),
+            disks: arguments.check_disks,
+        };
         return check::run(&arguments.which, required).await;
     }
     let metadata = connect(&arguments.which.section()?).await?;
@@ -58,7 +66,10 @@ pub async fn run(arguments: StatusArguments) -> Result<()> {
         println!("{}", serde_json::to_string_pretty(&json)?);
     } else {
         report.print();
-        used_ids.to_text().iter().for_each(|free| println!("\n{free}"));
+        used_ids
+            .to_text()
+            .iter()
+            .for_each(|free| println!("\n{free}"));
     }
     Ok(())
 }
@@ -85,9 +96,18 @@ impl Report {
 
     fn print(&self) {
         let overview = &self.overview;
-        let Health { status, effective_map, .. } = &overview.health;
+        let Health {
+            status,
+            effective_map,
+            ..
+        } = &overview.health;
         let map = &status.map;
-        println!("cluster {}   epoch {}   {}", status.cluster, map.epoch.0, level::to_text(&overview.level));
+        println!(
+            "cluster {}   epoch {}   {}",
+            status.cluster,
+            map.epoch.0,
+            level::to_text(&overview.level)
+        );
         println!(
             "placement groups at full width: {} of {}",
             effective_map.groups_at_full_width(),
@@ -103,9 +123,15 @@ impl Report {
         if let Some(lifecycle) = overview.lifecycle.to_text(iso_date) {
             println!("{lifecycle}");
         }
-        splitting::to_text(&overview.splits).iter().for_each(|split| println!("{split}"));
-        locations::to_text(overview.locations.as_ref()).iter().for_each(|moves| println!("{moves}"));
-        keys::to_text(&self.config, self.counters.as_ref()).iter().for_each(|line| println!("{line}"));
+        splitting::to_text(&overview.splits)
+            .iter()
+            .for_each(|split| println!("{split}"));
+        locations::to_text(overview.locations.as_ref())
+            .iter()
+            .for_each(|moves| println!("{moves}"));
+        keys::to_text(&self.config, self.counters.as_ref())
+            .iter()
+            .for_each(|line| println!("{line}"));
         print_health(&overview.health);
         self.print_nodes();
         println!();
@@ -120,20 +146,39 @@ impl Report {
 
     fn print_nodes(&self) {
         let health = &self.overview.health;
-        let Health { status, effective_map, .. } = health;
+        let Health {
+            status,
+            effective_map,
+            ..
+        } = health;
         let map = &status.map;
         let row = |(id, node): (&NodeId, &Node)| {
-            let reported = status.targets.get(id).map(Vec::as_slice).unwrap_or_default();
-            let is_replaced =
-                |target: TargetId| map.is_lost(target) && !reported.iter().any(|disk| disk.target == target);
-            let targets =
-                map.targets.iter().filter(|(disk, target)| target.node == *id && !is_replaced(**disk));
+            let reported = status
+                .targets
+                .get(id)
+                .map(Vec::as_slice)
+                .unwrap_or_default();
+            let is_replaced = |target: TargetId| {
+                map.is_lost(target) && !reported.iter().any(|disk| disk.target == target)
+            };
+            let targets = map
+                .targets
+                .iter()
+                .filter(|(disk, target)| target.node == *id && !is_replaced(**disk));
             let (usable, out): (Vec<_>, Vec<_>) =
                 targets.partition(|(target, _)| effective_map.is_usable(**target));
-            let silent = status.silent_ms.get(id).map_or("-".to_owned(), |silent| format!("{silent} ms"));
+            let silent = status
+                .silent_ms
+                .get(id)
+                .map_or("-".to_owned(), |silent| format!("{silent} ms"));
             vec![
                 id.to_string(),
-                if health.is_suspected(*id) { "suspect" } else { state_of(map, *id) }.to_owned(),
+                if health.is_suspected(*id) {
+                    "suspect"
+                } else {
+                    state_of(map, *id)
+                }
+                .to_owned(),
                 format!("{} of {}", usable.len(), usable.len() + out.len()),
                 SpaceUsage::for_node(status, *id)
                     .used_percent()
@@ -144,7 +189,15 @@ impl Report {
             ]
         };
         table::print(
-            &["node", "state", "targets", "used %", "last heard", "rack", "endpoints"],
+            &[
+                "node",
+                "state",
+                "targets",
+                "used %",
+                "last heard",
+                "rack",
+                "endpoints",
+            ],
             &map.nodes.iter().map(row).collect::<Vec<_>>(),
         );
     }
@@ -161,8 +214,17 @@ impl Report {
             ]
         };
         table::print(
-            &["metadata group", "leader", "term", "applied", "voters", "may lose"],
-            &groups(&self.overview.health.metadata).map(row).collect::<Vec<_>>(),
+            &[
+                "metadata group",
+                "leader",
+                "term",
+                "applied",
+                "voters",
+                "may lose",
+            ],
+            &groups(&self.overview.health.metadata)
+                .map(row)
+                .collect::<Vec<_>>(),
         );
         for address in &self.overview.health.metadata.unreachable {
             println!("  no response from the metadata replica at {address}");
@@ -178,7 +240,12 @@ impl Report {
 }
 
 fn print_health(health: &Health) {
-    let Verdict { state, sentence, findings, details } = Verdict::new(health);
+    let Verdict {
+        state,
+        sentence,
+        findings,
+        details,
+    } = Verdict::new(health);
     details.iter().for_each(|line| println!("{line}"));
     let may_be_lost = |unit: &str, count: Option<usize>| match count {
         _ if health.effective_map.groups.is_empty() => "no placement groups exist yet".to_owned(),
@@ -186,10 +253,22 @@ fn print_health(health: &Health) {
         Some(0) => format!("NO further {unit} may be lost"),
         Some(more) => format!("any {more} more may be lost"),
     };
-    let down = health.effective_map.nodes.values().filter(|node| node.state != NodeState::Up).count();
-    let (nodes, disks) = health.tolerance.map(|tolerance| (tolerance.nodes, tolerance.disks)).unzip();
+    let down = health
+        .effective_map
+        .nodes
+        .values()
+        .filter(|node| node.state != NodeState::Up)
+        .count();
+    let (nodes, disks) = health
+        .tolerance
+        .map(|tolerance| (tolerance.nodes, tolerance.disks))
+        .unzip();
     println!("nodes down: {down}; {}", may_be_lost("node", nodes));
-    println!("disks out: {}; {}", offline_disks(&health.status).len(), may_be_lost("disk", disks));
+    println!(
+        "disks out: {}; {}",
+        offline_disks(&health.status).len(),
+        may_be_lost("disk", disks)
+    );
     println!("health: {}: {sentence}", state.name());
     findings.iter().for_each(|finding| println!("  {finding}"));
     println!();
@@ -210,20 +289,29 @@ fn print_counters(counters: &Counters) {
             mib("fetched_bytes"),
         ]
     });
-    table::print(&["transport", "shards stored", "MiB", "shards fetched", "MiB"], &transports);
+    table::print(
+        &["transport", "shards stored", "MiB", "shards fetched", "MiB"],
+        &transports,
+    );
     println!();
-    let stages = counters::stages(&Counters::new(), counters).into_iter().map(|stage| {
-        let each = |seconds: f64| format!("{:.3}", seconds * 1e3 / stage.times as f64);
-        vec![
-            stage.name.to_owned(),
-            stage.times.to_string(),
-            each(stage.busy_seconds),
-            each(stage.wall_seconds),
-        ]
-    });
-    table::print(&["stage", "times", "CPU ms each", "ms each"], &stages.collect::<Vec<_>>());
+    let stages = counters::stages(&Counters::new(), counters)
+        .into_iter()
+        .map(|stage| {
+            let each = |seconds: f64| format!("{:.3}", seconds * 1e3 / stage.times as f64);
+            vec![
+                stage.name.to_owned(),
+                stage.times.to_string(),
+                each(stage.busy_seconds),
+                each(stage.wall_seconds),
+            ]
+        });
+    table::print(
+        &["stage", "times", "CPU ms each", "ms each"],
+        &stages.collect::<Vec<_>>(),
+    );
     println!(
-        "\nputs {}   gets {}   hedges {} + {}   substitutes {}   reconstructions {}   bad shards {}   overloads {}",
+        "\nputs {}   gets {}   hedges {} + {}   substitutes {}   reconstructions {}   bad shards \
+         {}   overloads {}",
         counter("puts"),
         counter("gets"),
         counter("write_hedges"),
@@ -235,7 +323,8 @@ fn print_counters(counters: &Counters) {
     );
     if counter("lifecycle_rows") > 0 {
         println!(
-            "expired: objects {}   noncurrent versions {}   delete markers {}   incomplete uploads {}",
+            "expired: objects {}   noncurrent versions {}   delete markers {}   incomplete \
+             uploads {}",
             counter("lifecycle_objects"),
             counter("lifecycle_versions"),
             counter("lifecycle_markers"),
@@ -244,7 +333,8 @@ fn print_counters(counters: &Counters) {
     }
     if counters.contains_key("gpu_stripes") {
         println!(
-            "gpu: stripes {}   batches {}   no capacity {}   CPU fallbacks {}   not chosen {}   abandoned {}",
+            "gpu: stripes {}   batches {}   no capacity {}   CPU fallbacks {}   not chosen {}   \
+             abandoned {}",
             counter("gpu_stripes"),
             counter("gpu_batches"),
             counter("gpu_declined"),

@@ -27,10 +27,12 @@ pub struct UpArguments {
     /// Address to serve S3 on. Additional gateways use the following ports.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:9000", value_parser = parse_listen_address)]
     pub s3: SocketAddr,
-    /// Address to serve the web console on, or `none` to disable it [default: 127.0.0.1:9001, or the next free port].
+    /// Address to serve the web console on, or `none` to disable it [default: 127.0.0.1:9001, or
+    /// the next free port].
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub console_listen: Option<ConsoleListen>,
-    /// Also serve S3 over RDMA, on this address and on a local socket. Additional gateways use the following ports.
+    /// Also serve S3 over RDMA, on this address and on a local socket. Additional gateways use the
+    /// following ports.
     #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, default_missing_value = "127.0.0.1:9100", value_parser = parse_listen_address)]
     pub rdma: Option<SocketAddr>,
     /// Serve S3 over TLS with this PEM certificate, followed by its intermediate certificates.
@@ -48,7 +50,8 @@ pub struct UpArguments {
     /// Region of a new cluster [default: us-east-1].
     #[arg(long, value_name = "REGION")]
     pub region: Option<String>,
-    /// Base domain for virtual-hosted-style buckets, as in photos.localhost, or "" for none. Path-style requests always work.
+    /// Base domain for virtual-hosted-style buckets, as in photos.localhost, or "" for none.
+    /// Path-style requests always work.
     #[arg(long, value_name = "DOMAIN", default_value = "localhost", value_parser = domain_or_none)]
     pub domain: String,
     /// Transport for shards.
@@ -64,12 +67,24 @@ pub struct UpArguments {
     #[arg(long, value_name = "SIZE", default_value_t = defaults::cache())]
     pub cache: ByteSize,
     /// Access key of a new cluster's root user; generated if omitted.
-    #[arg(long, value_name = "KEY", env = "TENFOUR_ACCESS_KEY", hide_env_values = true)]
+    #[arg(
+        long,
+        value_name = "KEY",
+        env = "TENFOUR_ACCESS_KEY",
+        hide_env_values = true
+    )]
     pub access_key: Option<String>,
-    /// Secret key of a new cluster's root user; generated if omitted. Prefer the environment variable, since `ps` shows options to all users.
-    #[arg(long, value_name = "SECRET", env = "TENFOUR_SECRET_KEY", hide_env_values = true)]
+    /// Secret key of a new cluster's root user; generated if omitted. Prefer the environment
+    /// variable, since `ps` shows options to all users.
+    #[arg(
+        long,
+        value_name = "SECRET",
+        env = "TENFOUR_SECRET_KEY",
+        hide_env_values = true
+    )]
     pub secret_key: Option<String>,
-    /// Keep the cluster at this level, so that a downgrade remains possible; see docs/operations/upgrading.md.
+    /// Keep the cluster at this level, so that a downgrade remains possible; see
+    /// docs/operations/upgrading.md.
     #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(u16).range(1..=i64::from(Level::NEWEST.0)))]
     pub level: Option<u16>,
     /// Interval between metadata backups, such as 10min; 0 disables them.
@@ -81,22 +96,28 @@ pub struct UpArguments {
     /// Encrypt objects with SSE-S3 unless the request or the bucket specifies its own encryption.
     #[arg(long)]
     pub encrypt: bool,
-    /// Accept customer-provided keys (SSE-C) over plain HTTP too, where anyone on the network path can read them.
+    /// Accept customer-provided keys (SSE-C) over plain HTTP too, where anyone on the network path
+    /// can read them.
     #[arg(long)]
     pub sse_c_without_tls: bool,
-    /// Where the legacy Signature Version 2 is accepted: off, presigned (URLs and forms), or on (headers too, as git-annex and libs3 send it).
+    /// Where the legacy Signature Version 2 is accepted: off, presigned (URLs and forms), or on
+    /// (headers too, as git-annex and libs3 send it).
     #[arg(long, value_name = "WHERE", default_value_t = defaults::sigv2(), value_parser = ["off", "presigned", "on"])]
     pub sigv2: String,
-    /// File with [[events]] sections that define targets for bucket notifications; see docs/operations/events.md.
+    /// File with [[events]] sections that define targets for bucket notifications; see
+    /// docs/operations/events.md.
     #[arg(long, value_name = "FILE")]
     pub events: Option<PathBuf>,
-    /// File with [[kms]] sections that define key services for SSE-KMS; see docs/operations/encryption.md.
+    /// File with [[kms]] sections that define key services for SSE-KMS; see
+    /// docs/operations/encryption.md.
     #[arg(long, value_name = "FILE")]
     pub kms: Option<PathBuf>,
-    /// Write an audit log to this file: one JSON line per request, with requester, source address, action and outcome. Additional gateways write files next to it.
+    /// Write an audit log to this file: one JSON line per request, with requester, source address,
+    /// action and outcome. Additional gateways write files next to it.
     #[arg(long, value_name = "FILE")]
     pub audit_log: Option<PathBuf>,
-    /// File with the master key, which wraps the objects' encryption keys. If omitted, one is generated and stored in the cluster's directory.
+    /// File with the master key, which wraps the objects' encryption keys. If omitted, one is
+    /// generated and stored in the cluster's directory.
     #[arg(long, value_name = "FILE")]
     pub master_key_file: Option<PathBuf>,
     /// Size of the nodes' segment files.
@@ -130,28 +151,53 @@ impl UpArguments {
             sse_c_without_tls: self.sse_c_without_tls,
             sigv2: self.sigv2.clone(),
             events: self.event_targets()?,
-            kms: self.kms.as_deref().map(read_services).transpose()?.unwrap_or_default(),
-            audit_log: self.audit_log.as_deref().map(std::path::absolute).transpose()?,
-            master_key_file: self.master_key_file.as_deref().map(std::path::absolute).transpose()?,
+            kms: self
+                .kms
+                .as_deref()
+                .map(read_services)
+                .transpose()?
+                .unwrap_or_default(),
+            audit_log: self
+                .audit_log
+                .as_deref()
+                .map(std::path::absolute)
+                .transpose()?,
+            master_key_file: self
+                .master_key_file
+                .as_deref()
+                .map(std::path::absolute)
+                .transpose()?,
         })
     }
 
     /// Reads and validates the event targets. Paths are made absolute for the gateway processes.
     fn event_targets(&self) -> Result<Vec<EventsSection>> {
-        let Some(file) = &self.events else { return Ok(Vec::new()) };
+        let Some(file) = &self.events else {
+            return Ok(Vec::new());
+        };
         let mut targets = config::read::<EventsFile>(file)?.events;
         for target in &mut targets {
-            target.token_file = target.token_file.as_deref().map(std::path::absolute).transpose()?;
+            target.token_file = target
+                .token_file
+                .as_deref()
+                .map(std::path::absolute)
+                .transpose()?;
             target.target()?;
         }
         Ok(targets)
     }
 
-    /// Validates the TLS files and makes their paths absolute. Symlinks are not resolved, because certificate renewal may repoint them.
+    /// Validates the TLS files and makes their paths absolute. Symlinks are not resolved, because
+    /// certificate renewal may repoint them.
     fn tls_files(&self) -> Result<Option<TlsFiles>> {
-        let (Some(certificate), Some(key)) = (&self.tls_certificate, &self.tls_key) else { return Ok(None) };
+        let (Some(certificate), Some(key)) = (&self.tls_certificate, &self.tls_key) else {
+            return Ok(None);
+        };
         let [certificate, key] = [certificate, key].map(std::path::absolute);
-        let files = TlsFiles { certificate: certificate?, key: key? };
+        let files = TlsFiles {
+            certificate: certificate?,
+            key: key?,
+        };
         files.check()?;
         Ok(Some(files))
     }
@@ -159,7 +205,11 @@ impl UpArguments {
 
 /// Validates a domain. An empty string means none.
 fn domain_or_none(text: &str) -> Result<String, tenfour_s3::DomainError> {
-    if text.trim().is_empty() { Ok(String::new()) } else { tenfour_s3::domain(text) }
+    if text.trim().is_empty() {
+        Ok(String::new())
+    } else {
+        tenfour_s3::domain(text)
+    }
 }
 
 /// Starts the cluster and supervises it until shutdown.
@@ -169,7 +219,10 @@ pub async fn run(arguments: UpArguments) -> Result<()> {
         Level(level).set_process_max();
     }
     codec::check(&arguments.codec)?;
-    notice(&format!("starting a cluster in {} …", arguments.data.display()));
+    notice(&format!(
+        "starting a cluster in {} …",
+        arguments.data.display()
+    ));
     let mut cluster = LocalCluster::start(&arguments.data, arguments.options()?, true).await?;
     print_welcome(&cluster);
     tokio::select! {
@@ -188,14 +241,26 @@ fn print_welcome(cluster: &LocalCluster) {
     let endpoints = cluster.endpoints();
     let first = endpoints.first().map_or("", String::as_str);
     let rdma = cluster.rdma_endpoints().join("  ");
-    let rdma = if rdma.is_empty() { rdma } else { format!("  over RDMA   {rdma}\n") };
+    let rdma = if rdma.is_empty() {
+        rdma
+    } else {
+        format!("  over RDMA   {rdma}\n")
+    };
     let console = cluster.layout.console().map_or_else(String::new, |at| {
-        format!("  console     {}\n", console::url(at, first.starts_with("https:")))
+        format!(
+            "  console     {}\n",
+            console::url(at, first.starts_with("https:"))
+        )
     });
     // Ignore write errors: a closed stdout must not stop the cluster.
     let _ = writeln!(
         std::io::stdout(),
-        "\ntenfour is up: {} metadata replicas, {} nodes, {} gateway{}\n\n  S3          {}\n{rdma}{console}  region      {region}\n  access key  {}\n  secret key  {}\n  data        {}\n\nTry it:\n\n  export AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={} AWS_DEFAULT_REGION={region} AWS_ENDPOINT_URL={first}\n  aws s3 mb s3://photos\n  aws s3 cp README.md s3://photos/\n  aws s3 ls --recursive s3://photos\n\n`tenfour status --data {}` shows its health; Ctrl-C stops it.",
+        "\ntenfour is up: {} metadata replicas, {} nodes, {} gateway{}\n\n  S3          \
+         {}\n{rdma}{console}  region      {region}\n  access key  {}\n  secret key  {}\n  \
+         data        {}\n\nTry it:\n\n  export AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={} \
+         AWS_DEFAULT_REGION={region} AWS_ENDPOINT_URL={first}\n  aws s3 mb s3://photos\n  aws s3 \
+         cp README.md s3://photos/\n  aws s3 ls --recursive s3://photos\n\n`tenfour status --data \
+         {}` shows its health; Ctrl-C stops it.",
         cluster.metas.len(),
         cluster.nodes.len(),
         cluster.gateways.len(),
@@ -224,12 +289,19 @@ mod tests {
     #[test]
     fn empty_domain_disables_virtual_hosts() {
         let domain = |arguments: &[&str]| {
-            let up = Up::try_parse_from(["up"].iter().chain(arguments)).map_err(|error| error.to_string())?;
-            up.arguments.options().map(|options| options.domain).map_err(|error| error.to_string())
+            let up = Up::try_parse_from(["up"].iter().chain(arguments))
+                .map_err(|error| error.to_string())?;
+            up.arguments
+                .options()
+                .map(|options| options.domain)
+                .map_err(|error| error.to_string())
         };
         assert_eq!(domain(&[]), Ok(Some("localhost".to_owned())));
         assert_eq!(domain(&["--domain", ""]), Ok(None));
-        assert_eq!(domain(&["--domain", "s3.store.lan"]), Ok(Some("s3.store.lan".to_owned())));
+        assert_eq!(
+            domain(&["--domain", "s3.store.lan"]),
+            Ok(Some("s3.store.lan".to_owned()))
+        );
         assert!(domain(&["--domain", "a b"]).is_err());
     }
 }

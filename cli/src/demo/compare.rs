@@ -1,4 +1,5 @@
-//! The demo's independent verifier: a separate process that reads objects over S3 and compares every byte with the original.
+//! The demo's independent verifier: a separate process that reads objects over S3 and compares
+//! every byte with the original.
 //!
 //! It shares only a list with the writing process: each key, and the file or seed of its content.
 
@@ -67,7 +68,13 @@ impl Content {
 
 impl ObjectList {
     pub fn client(&self) -> Result<S3> {
-        Ok(S3::new(&self.endpoint, &self.region, &self.bucket, &self.access_key, &self.secret_key)?)
+        Ok(S3::new(
+            &self.endpoint,
+            &self.region,
+            &self.bucket,
+            &self.access_key,
+            &self.secret_key,
+        )?)
     }
 }
 
@@ -82,8 +89,12 @@ pub async fn run(arguments: CompareArguments) -> Result<()> {
     let worker = async || -> Result<()> {
         loop {
             let position = next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-            let Some(object) = list.objects.get(position) else { return Ok(()) };
-            compare(&client, object).await.with_context(|| format!("object {:?}", object.key))?;
+            let Some(object) = list.objects.get(position) else {
+                return Ok(());
+            };
+            compare(&client, object)
+                .await
+                .with_context(|| format!("object {:?}", object.key))?;
         }
     };
     futures::future::try_join_all((0..CONCURRENCY).map(|_| worker())).await?;
@@ -94,7 +105,9 @@ pub async fn run(arguments: CompareArguments) -> Result<()> {
 async fn compare(client: &S3, object: &StoredObject) -> Result<()> {
     match &object.content {
         Content::Pattern { seed, len } => {
-            client.get_compare(&object.key, &Pattern::new(*seed, *len)).await?;
+            client
+                .get_compare(&object.key, &Pattern::new(*seed, *len))
+                .await?;
         }
         Content::File(path) => compare_file(client, &object.key, path).await?,
     }
@@ -107,16 +120,26 @@ async fn compare_file(client: &S3, key: &str, path: &std::path::Path) -> Result<
     let mut expected = Vec::new();
     let mut position = 0u64;
     while let Some(frame) = tenfour_client::next_frame(&mut body).await? {
-        let Ok(data) = frame.into_data() else { continue };
+        let Ok(data) = frame.into_data() else {
+            continue;
+        };
         expected.resize(data.len(), 0);
-        file.read_exact(&mut expected).with_context(|| format!("longer than {}", path.display()))?;
+        file.read_exact(&mut expected)
+            .with_context(|| format!("longer than {}", path.display()))?;
         if expected != data {
-            bail!("differs from {} in the {} bytes at offset {position}", path.display(), data.len());
+            bail!(
+                "differs from {} in the {} bytes at offset {position}",
+                path.display(),
+                data.len()
+            );
         }
         position += data.len() as u64;
     }
     if file.read(&mut [0])? != 0 {
-        bail!("ends after {position} bytes, but {} is longer", path.display());
+        bail!(
+            "ends after {position} bytes, but {} is longer",
+            path.display()
+        );
     }
     Ok(())
 }

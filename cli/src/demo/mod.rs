@@ -20,7 +20,8 @@ pub struct DemoArguments {
     /// Transport for shards.
     #[command(flatten)]
     pub fabric: FabricArguments,
-    /// Seed that selects the nodes to kill and the generated contents. If omitted, a random seed is used and printed.
+    /// Seed that selects the nodes to kill and the generated contents. If omitted, a random seed is
+    /// used and printed.
     #[arg(long, value_name = "NUMBER")]
     pub seed: Option<u64>,
     /// Keep the cluster's directory afterwards.
@@ -66,9 +67,15 @@ struct DataSize {
 impl DataSize {
     fn from_arguments(arguments: &DemoArguments) -> Self {
         if arguments.small {
-            Self { large: ByteSize::mib(8), small_objects: 50 }
+            Self {
+                large: ByteSize::mib(8),
+                small_objects: 50,
+            }
         } else {
-            Self { large: ByteSize::mib(256), small_objects: 1000 }
+            Self {
+                large: ByteSize::mib(256),
+                small_objects: 1000,
+            }
         }
     }
 }

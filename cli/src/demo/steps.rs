@@ -44,12 +44,22 @@ pub(super) async fn run(arguments: &DemoArguments, seed: u64, dir: &Path) -> Res
     if let Err(error) = &outcome {
         demo.record("the demo runs to completion", false, format!("{error:#}"));
     }
-    let Demo { cluster, gateway, results: lines, .. } = demo;
+    let Demo {
+        cluster,
+        gateway,
+        results: lines,
+        ..
+    } = demo;
     gateway.shutdown().await;
     cluster.stop().await;
     println!();
     for line in &lines {
-        println!("  {} {:<58} {}", if line.passed { '✔' } else { '✘' }, line.what, line.detail);
+        println!(
+            "  {} {:<58} {}",
+            if line.passed { '✔' } else { '✘' },
+            line.what,
+            line.detail
+        );
     }
     let failed = lines.iter().filter(|line| !line.passed).count();
     println!(
@@ -108,7 +118,8 @@ impl<'a> Demo<'a> {
         let address: SocketAddr = options.s3;
         println!("starting 3 metadata, 14 node and 1 gateway processes …");
         let cluster = LocalCluster::start(&dir.join("cluster"), options, false).await?;
-        let gateway = internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric).await?;
+        let gateway =
+            internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric).await?;
         let keys = cluster.credentials().clone();
         let list = ObjectList {
             endpoint: format!("http://{address}"),
@@ -118,19 +129,30 @@ impl<'a> Demo<'a> {
             secret_key: keys.secret_key,
             objects: Vec::new(),
         };
-        let mut demo =
-            Self { cluster, gateway, list, dir, random: StdRng::seed_from_u64(seed), results: Vec::new() };
+        let mut demo = Self {
+            cluster,
+            gateway,
+            list,
+            dir,
+            random: StdRng::seed_from_u64(seed),
+            results: Vec::new(),
+        };
         let processes = demo.cluster.pids().len();
         demo.record(
             "the cluster is running",
             processes == 18,
-            format!("{processes} processes, {:.1} s", started.elapsed().as_secs_f64()),
+            format!(
+                "{processes} processes, {:.1} s",
+                started.elapsed().as_secs_f64()
+            ),
         );
         Ok(demo)
     }
 
     async fn run_steps(&mut self, arguments: &DemoArguments) -> Result<()> {
-        self.cluster.wait_for_full_width(STEP_TIMEOUT.scaled()).await?;
+        self.cluster
+            .wait_for_full_width(STEP_TIMEOUT.scaled())
+            .await?;
         self.list.client()?.create_bucket().await?;
         let amount = DataSize::from_arguments(arguments);
         let objects = if arguments.files.is_empty() {
@@ -140,14 +162,19 @@ impl<'a> Demo<'a> {
         };
         self.store("objects stored", objects.clone()).await?;
         self.wait_for_placement().await?;
-        let before = self.check_widths("every stripe has 14 durable shards", &BTreeSet::new()).await?;
+        let before = self
+            .check_widths("every stripe has 14 durable shards", &BTreeSet::new())
+            .await?;
 
         let victims = self.kill_nodes().await?;
-        self.read_back("every byte read back with 4 nodes dead", &objects).await?;
+        self.read_back("every byte read back with 4 nodes dead", &objects)
+            .await?;
 
         let during = self.generate_objects("during", amount.large.0 / 4, amount.small_objects / 10);
-        self.store("new objects stored with 4 nodes dead", during.clone()).await?;
-        self.check_widths("each new stripe has 14 durable shards", &before).await?;
+        self.store("new objects stored with 4 nodes dead", during.clone())
+            .await?;
+        self.check_widths("each new stripe has 14 durable shards", &before)
+            .await?;
         self.read_back("the new objects read back", &during).await?;
 
         for victim in victims {
@@ -157,33 +184,50 @@ impl<'a> Demo<'a> {
             }
         }
         let started = Instant::now();
-        let full_width = self.cluster.wait_for_full_width(STEP_TIMEOUT.scaled()).await;
+        let full_width = self
+            .cluster
+            .wait_for_full_width(STEP_TIMEOUT.scaled())
+            .await;
         self.record(
             "the nodes restart, all placement groups at full width",
             full_width.is_ok(),
             format!("{:.1} s", started.elapsed().as_secs_f64()),
         );
         self.wait_for_nodes().await;
-        self.check_widths("every stripe has 14 durable shards again", &BTreeSet::new()).await?;
-        self.read_back("everything read back again", &[objects, during].concat()).await
+        self.check_widths("every stripe has 14 durable shards again", &BTreeSet::new())
+            .await?;
+        self.read_back("everything read back again", &[objects, during].concat())
+            .await
     }
 
     /// Generates one large object, and small ones of 1 byte to 64 KiB.
-    fn generate_objects(&mut self, prefix: &str, large_bytes: u64, small_objects: u64) -> Vec<StoredObject> {
-        let sizes =
-            (0..small_objects).map(|_| self.random.random_range(1..=SMALL_BYTES_MAX)).collect::<Vec<_>>();
+    fn generate_objects(
+        &mut self,
+        prefix: &str,
+        large_bytes: u64,
+        small_objects: u64,
+    ) -> Vec<StoredObject> {
+        let sizes = (0..small_objects)
+            .map(|_| self.random.random_range(1..=SMALL_BYTES_MAX))
+            .collect::<Vec<_>>();
         let names = (0..small_objects).map(|number| format!("{prefix}/small/{number:04}"));
         let all = std::iter::once((format!("{prefix}/large"), large_bytes)).chain(names.zip(sizes));
         all.map(|(key, len)| StoredObject {
             key,
-            content: Content::Pattern { seed: self.random.random(), len },
+            content: Content::Pattern {
+                seed: self.random.random(),
+                len,
+            },
         })
         .collect()
     }
 
     async fn store(&mut self, what: &str, objects: Vec<StoredObject>) -> Result<()> {
         let started = Instant::now();
-        let total = objects.iter().map(|object| object.content.bytes()).sum::<Result<u64>>()?;
+        let total = objects
+            .iter()
+            .map(|object| object.content.bytes())
+            .sum::<Result<u64>>()?;
         let bar = progress("storing", objects.len() as u64);
         let client = self.list.client()?;
         let mut waiting = tokio::task::JoinSet::new();
@@ -194,7 +238,9 @@ impl<'a> Demo<'a> {
             }
             let client = client.clone();
             waiting.spawn(async move {
-                put(&client, &object).await.with_context(|| format!("object {:?}", object.key))
+                put(&client, &object)
+                    .await
+                    .with_context(|| format!("object {:?}", object.key))
             });
         }
         while let Some(done) = waiting.join_next().await {
@@ -214,17 +260,31 @@ impl<'a> Demo<'a> {
         Ok(())
     }
 
-    /// Has the nodes read every shard of the stripes that are not in `known`, and returns the ids of those stripes.
-    async fn check_widths(&mut self, what: &str, known: &BTreeSet<StripeId>) -> Result<BTreeSet<StripeId>> {
+    /// Has the nodes read every shard of the stripes that are not in `known`, and returns the ids
+    /// of those stripes.
+    async fn check_widths(
+        &mut self,
+        what: &str,
+        known: &BTreeSet<StripeId>,
+    ) -> Result<BTreeSet<StripeId>> {
         let mut rows = all_stripes(self.cluster.metadata()).await?;
         rows.retain(|row| !known.contains(&row.id));
-        let WidthSummary { stripes, full, min_intact: narrowest } = widths(&self.gateway, &rows).await?;
+        let WidthSummary {
+            stripes,
+            full,
+            min_intact: narrowest,
+        } = widths(&self.gateway, &rows).await?;
         let passed = stripes > 0 && full == stripes;
-        self.record(what, passed, format!("{full} of {stripes} stripes; the worst has {narrowest} shards"));
+        self.record(
+            what,
+            passed,
+            format!("{full} of {stripes} stripes; the worst has {narrowest} shards"),
+        );
         Ok(rows.iter().map(|row| row.id).collect())
     }
 
-    /// Waits until every shard is on its own node. A shard that a slow node missed stays on a substitute until repair moves it, and killing that substitute would lose two shards.
+    /// Waits until every shard is on its own node. A shard that a slow node missed stays on a
+    /// substitute until repair moves it, and killing that substitute would lose two shards.
     async fn wait_for_placement(&self) -> Result<()> {
         let end = Instant::now() + STEP_TIMEOUT.scaled();
         loop {
@@ -234,7 +294,10 @@ impl<'a> Demo<'a> {
                 return Ok(());
             }
             if Instant::now() > end {
-                bail!("{misplaced} of {} stripes still have two shards on one node", rows.len());
+                bail!(
+                    "{misplaced} of {} stripes still have two shards on one node",
+                    rows.len()
+                );
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -254,28 +317,42 @@ impl<'a> Demo<'a> {
         all.truncate(VICTIMS);
         let mut dead = Vec::new();
         for victim in &all {
-            let Some(node) = self.cluster.nodes.get(*victim) else { continue };
-            let pid = node.pid().with_context(|| format!("{} is not running", node.name))?;
+            let Some(node) = self.cluster.nodes.get(*victim) else {
+                continue;
+            };
+            let pid = node
+                .pid()
+                .with_context(|| format!("{} is not running", node.name))?;
             node.kill().await;
             if Path::new(&format!("/proc/{pid}")).exists() {
-                bail!("{} (process {pid}) is still running after SIGKILL", node.name);
+                bail!(
+                    "{} (process {pid}) is still running after SIGKILL",
+                    node.name
+                );
             }
             dead.push(format!("{} ({pid})", node.name));
         }
         let detail = format!("dead: {}", dead.join(", "));
-        self.record("4 of 14 nodes killed by SIGKILL", dead.len() == VICTIMS, detail);
+        self.record(
+            "4 of 14 nodes killed by SIGKILL",
+            dead.len() == VICTIMS,
+            detail,
+        );
         Ok(all)
     }
 
     /// Drops the page cache, and verifies the objects in a separate process.
     async fn read_back(&mut self, what: &str, objects: &[StoredObject]) -> Result<()> {
-        let list = ObjectList { objects: objects.to_vec(), ..self.list.clone() };
+        let list = ObjectList {
+            objects: objects.to_vec(),
+            ..self.list.clone()
+        };
         let path = self.dir.join("list.json");
         write_private_text(&path, &serde_json::to_string(&list)?)?;
         let dropped = drop_caches();
         let started = Instant::now();
-        let bar =
-            ProgressBar::new_spinner().with_message("reading back and comparing in a separate process …");
+        let bar = ProgressBar::new_spinner()
+            .with_message("reading back and comparing in a separate process …");
         bar.enable_steady_tick(Duration::from_millis(100));
         let output = Command::new(std::env::current_exe()?)
             .arg("demo-compare")
@@ -285,9 +362,16 @@ impl<'a> Demo<'a> {
             .output()
             .await?;
         bar.finish_and_clear();
-        let total = objects.iter().map(|object| object.content.bytes()).sum::<Result<u64>>()?;
+        let total = objects
+            .iter()
+            .map(|object| object.content.bytes())
+            .sum::<Result<u64>>()?;
         let seconds = started.elapsed().as_secs_f64();
-        let output_text = if output.status.success() { &output.stdout } else { &output.stderr };
+        let output_text = if output.status.success() {
+            &output.stdout
+        } else {
+            &output.stderr
+        };
         let output_text = String::from_utf8_lossy(output_text);
         let detail = format!(
             "{}, {}, {:.0} MB/s, {dropped}",
@@ -301,13 +385,20 @@ impl<'a> Demo<'a> {
 
     fn record(&mut self, what: &str, passed: bool, detail: String) {
         println!("{} {what}: {detail}", if passed { '✔' } else { '✘' });
-        self.results.push(CheckResult { what: what.to_owned(), detail, passed });
+        self.results.push(CheckResult {
+            what: what.to_owned(),
+            detail,
+            passed,
+        });
     }
 }
 
 fn from_files(files: &[std::path::PathBuf]) -> Result<Vec<StoredObject>> {
     let stored = |(number, path): (usize, &std::path::PathBuf)| {
-        let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+        let name = path
+            .file_name()
+            .map(|name| name.to_string_lossy().into_owned())
+            .unwrap_or_default();
         Ok(StoredObject {
             key: format!("files/{number}/{name}"),
             content: Content::File(path.canonicalize().with_path(path)?),

@@ -1,4 +1,5 @@
-//! End-to-end tests of whole clusters: S3 clients, two gateways, restarts, the demo and failed starts.
+//! End-to-end tests of whole clusters: S3 clients, two gateways, restarts, the demo and failed
+//! starts.
 
 use crate::common::{TestCluster, TestDirectory, block_on, http_get, program, python_tool, signal};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -19,32 +20,60 @@ use tenfour_report::stripes::all_stripes;
 #[test]
 fn small_demo_passes() {
     let _place = TestDirectory::new();
-    let output =
-        Command::new(program()).args(["demo", "--small", "--seed", "104"]).output().expect("the demo");
+    let output = Command::new(program())
+        .args(["demo", "--small", "--seed", "104"])
+        .output()
+        .expect("the demo");
     let output_text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{output_text}\n{}", String::from_utf8_lossy(&output.stderr));
-    assert!(output_text.contains("4 of 14 nodes killed") && !output_text.contains('✘'), "{output_text}");
+    assert!(
+        output.status.success(),
+        "{output_text}\n{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    assert!(
+        output_text.contains("4 of 14 nodes killed") && !output_text.contains('✘'),
+        "{output_text}"
+    );
 }
 
 /// Lists the files under `dir` that have any group or other permissions.
 fn open_to_others(dir: &Path) -> String {
-    let found = Command::new("find").arg(dir).args(["-perm", "/077"]).output().expect("find");
+    let found = Command::new("find")
+        .arg(dir)
+        .args(["-perm", "/077"])
+        .output()
+        .expect("find");
     String::from_utf8_lossy(&found.stdout).into_owned()
 }
 
 #[test]
 fn exit_status_reports_error_when_log_is_unwritable() {
-    let full = std::fs::File::options().write(true).open("/dev/full").expect("open /dev/full");
-    let ended = Command::new(program()).args(["meta", "--config", "/nowhere"]).stderr(full).status();
+    let full = std::fs::File::options()
+        .write(true)
+        .open("/dev/full")
+        .expect("open /dev/full");
+    let ended = Command::new(program())
+        .args(["meta", "--config", "/nowhere"])
+        .stderr(full)
+        .status();
     assert_eq!(ended.expect("it runs").code(), Some(1));
 }
 
 #[test]
 fn data_survives_restart() {
     let temp_dir = TestDirectory::new();
-    let objects: Vec<(String, Pattern)> = [0, 1, 3904, 3905, 100_000, 10 << 20, (10 << 20) + 1, 25 << 20]
-        .map(|len| (format!("object-{len}"), Pattern::new(len, len)))
-        .to_vec();
+    let objects: Vec<(String, Pattern)> = [
+        0,
+        1,
+        3904,
+        3905,
+        100_000,
+        10 << 20,
+        (10 << 20) + 1,
+        25 << 20,
+    ]
+    .map(|len| (format!("object-{len}"), Pattern::new(len, len)))
+    .to_vec();
     let up = TestCluster::start(&temp_dir, 1, &[]);
     block_on(async {
         let client = up.client(0, "kept");
@@ -52,22 +81,41 @@ fn data_survives_restart() {
         for (key, pattern) in &objects {
             client.put(key, *pattern).await.expect(key);
         }
-        client.put("replaced", Pattern::new(1, 1000)).await.expect("put");
-        client.put("replaced", Pattern::new(2, 2000)).await.expect("put");
-        client.put("deleted", Pattern::new(3, 3000)).await.expect("put");
+        client
+            .put("replaced", Pattern::new(1, 1000))
+            .await
+            .expect("put");
+        client
+            .put("replaced", Pattern::new(2, 2000))
+            .await
+            .expect("put");
+        client
+            .put("deleted", Pattern::new(3, 3000))
+            .await
+            .expect("put");
         client.delete("deleted").await.expect("delete");
     });
     let keys = up.credentials.clone();
-    assert_eq!(open_to_others(&up.dir), "", "the metadata holds all users' secret keys");
+    assert_eq!(
+        open_to_others(&up.dir),
+        "",
+        "the metadata holds all users' secret keys"
+    );
     let replica = up.dir.join("meta-1");
     up.stop();
     // Earlier versions created the directory with these permissions.
     std::fs::set_permissions(&replica, Permissions::from_mode(0o755)).expect("set permissions");
     // Start with a stale secret key in the environment, as after a rotation.
-    let older = [("TENFOUR_ACCESS_KEY", &*keys.access_key), ("TENFOUR_SECRET_KEY", "an-older-secret")];
+    let older = [
+        ("TENFOUR_ACCESS_KEY", &*keys.access_key),
+        ("TENFOUR_SECRET_KEY", "an-older-secret"),
+    ];
     let up = TestCluster::try_start(&temp_dir, 1, &[], &older).expect("it starts");
     let output_text = std::fs::read_to_string(temp_dir.path().join("up.log")).expect("its log");
-    assert!(output_text.contains("TENFOUR_SECRET_KEY is out of date"), "{output_text}");
+    assert!(
+        output_text.contains("TENFOUR_SECRET_KEY is out of date"),
+        "{output_text}"
+    );
     assert_eq!(open_to_others(&up.dir), "");
     assert_eq!(up.credentials.secret_key, keys.secret_key);
     block_on(async {
@@ -75,11 +123,22 @@ fn data_survives_restart() {
         for (key, pattern) in &objects {
             client.get_compare(key, pattern).await.expect(key);
         }
-        client.get_compare("replaced", &Pattern::new(2, 2000)).await.expect("the second version");
+        client
+            .get_compare("replaced", &Pattern::new(2, 2000))
+            .await
+            .expect("the second version");
         assert!(
             matches!(client.get_bytes("deleted", None).await, Err(ClientError::Status { status, .. }) if status == 404)
         );
-        assert_eq!(client.list("", None, None).await.expect("list").objects.len(), objects.len() + 1);
+        assert_eq!(
+            client
+                .list("", None, None)
+                .await
+                .expect("list")
+                .objects
+                .len(),
+            objects.len() + 1
+        );
     });
 }
 
@@ -91,15 +150,24 @@ fn two_gateways_read_each_others_writes_at_once() {
         let clients = [up.client(0, "shared"), up.client(1, "shared")];
         clients[0].create_bucket().await.expect("bucket");
         for round in 0..100u64 {
-            let (writer, reader) = (&clients[(round % 2) as usize], &clients[(1 - round % 2) as usize]);
+            let (writer, reader) = (
+                &clients[(round % 2) as usize],
+                &clients[(1 - round % 2) as usize],
+            );
             let pattern = Pattern::new(round, 1 + round * 37 % 9000);
             writer.put("hot", pattern).await.expect("put");
-            reader.get_compare("hot", &pattern).await.expect("the other gateway sees what was acknowledged");
+            reader
+                .get_compare("hot", &pattern)
+                .await
+                .expect("the other gateway sees what was acknowledged");
             let listed = reader.list("hot", None, None).await.expect("list");
             assert_eq!(listed.objects, [("hot".to_owned(), pattern.len())]);
             if round % 10 == 9 {
                 reader.delete("hot").await.expect("delete");
-                assert!(writer.get_bytes("hot", None).await.is_err(), "the other gateway sees the deletion");
+                assert!(
+                    writer.get_bytes("hot", None).await.is_err(),
+                    "the other gateway sees the deletion"
+                );
             }
         }
     });
@@ -107,7 +175,9 @@ fn two_gateways_read_each_others_writes_at_once() {
 
 #[test]
 fn unmodified_s3_clients() {
-    let (Some(python), Some(aws)) = (python_tool("python"), python_tool("aws")) else { return };
+    let (Some(python), Some(aws)) = (python_tool("python"), python_tool("aws")) else {
+        return;
+    };
     let temp_dir = TestDirectory::new();
     let up = TestCluster::start(&temp_dir, 1, &[]);
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway/tests/s3_clients.py");
@@ -115,7 +185,13 @@ fn unmodified_s3_clients() {
     let endpoint = &up.endpoints[0];
     let checked = Command::new(&python)
         .arg(script)
-        .args([endpoint, &keys.access_key, &keys.secret_key, "--domain", "localhost"])
+        .args([
+            endpoint,
+            &keys.access_key,
+            &keys.secret_key,
+            "--domain",
+            "localhost",
+        ])
         .output()
         .expect("boto3");
     succeeded(&checked);
@@ -123,13 +199,33 @@ fn unmodified_s3_clients() {
     let files = temp_dir.path().join("files");
     std::fs::create_dir_all(files.join("deep")).expect("folder");
     for number in 0..60u64 {
-        let name = if number % 2 == 0 { format!("{number}.bin") } else { format!("deep/{number}.bin") };
-        std::fs::write(files.join(name), Pattern::new(number, number * 997).to_bytes()).expect("file");
+        let name = if number % 2 == 0 {
+            format!("{number}.bin")
+        } else {
+            format!("deep/{number}.bin")
+        };
+        std::fs::write(
+            files.join(name),
+            Pattern::new(number, number * 997).to_bytes(),
+        )
+        .expect("file");
     }
-    std::fs::write(temp_dir.path().join("large"), Pattern::new(9, 30 << 20).to_bytes()).expect("file");
+    std::fs::write(
+        temp_dir.path().join("large"),
+        Pattern::new(9, 30 << 20).to_bytes(),
+    )
+    .expect("file");
     let s3 = |arguments: &[&str]| {
         let output = Command::new(&aws)
-            .args(["--endpoint-url", endpoint, "--region", "us-east-1", "--cli-read-timeout", "20", "s3"])
+            .args([
+                "--endpoint-url",
+                endpoint,
+                "--region",
+                "us-east-1",
+                "--cli-read-timeout",
+                "20",
+                "s3",
+            ])
             .args(arguments)
             .current_dir(temp_dir.path())
             .env("AWS_ACCESS_KEY_ID", &keys.access_key)
@@ -152,10 +248,16 @@ fn unmodified_s3_clients() {
     s3(&["cp", "large", "s3://work/large"]);
     s3(&["cp", "s3://work/large", "back"]);
     assert!(
-        std::fs::read(temp_dir.path().join("back")).expect("back") == Pattern::new(9, 30 << 20).to_bytes()
+        std::fs::read(temp_dir.path().join("back")).expect("back")
+            == Pattern::new(9, 30 << 20).to_bytes()
     );
     s3(&["sync", "files", "s3://work/files"]);
-    assert_eq!(s3(&["ls", "--recursive", "s3://work/files/"]).lines().count(), 60);
+    assert_eq!(
+        s3(&["ls", "--recursive", "s3://work/files/"])
+            .lines()
+            .count(),
+        60
+    );
     s3(&["sync", "s3://work/files", "again"]);
     succeeded(
         &Command::new("diff")
@@ -171,28 +273,58 @@ fn unmodified_s3_clients() {
 
 #[test]
 fn client_trusting_the_certificate_is_served_over_tls() {
-    let (Some(python), Some(aws)) = (python_tool("python"), python_tool("aws")) else { return };
+    let (Some(python), Some(aws)) = (python_tool("python"), python_tool("aws")) else {
+        return;
+    };
     let temp_dir = TestDirectory::new();
     let manual = include_str!("../../../docs/operations/deploying.md");
-    let command = manual.split("```sh\n").find_map(|text| text.strip_prefix("openssl req -x509"));
-    let command = command.and_then(|text| text.split_once("\ntenfour up")).expect("the manual's command").0;
+    let command = manual
+        .split("```sh\n")
+        .find_map(|text| text.strip_prefix("openssl req -x509"));
+    let command = command
+        .and_then(|text| text.split_once("\ntenfour up"))
+        .expect("the manual's command")
+        .0;
     let mut shell = Command::new("sh");
-    shell.args(["-c", &format!("openssl req -x509{command}")]).current_dir(temp_dir.path());
+    shell
+        .args(["-c", &format!("openssl req -x509{command}")])
+        .current_dir(temp_dir.path());
     succeeded(&shell.output().expect("openssl"));
     let [certificate, key] =
         ["cert.pem", "key.pem"].map(|name| temp_dir.path().join(name).display().to_string());
     let up = TestCluster::start(
         &temp_dir,
         1,
-        &["--nodes", "3", "--tls-certificate", &certificate, "--tls-key", &key],
+        &[
+            "--nodes",
+            "3",
+            "--tls-certificate",
+            &certificate,
+            "--tls-key",
+            &key,
+        ],
     );
     let endpoint = up.endpoints[0].replace("http://", "https://");
-    std::fs::write(temp_dir.path().join("sent"), Pattern::new(1, 20 << 20).to_bytes()).expect("file");
-    for arguments in
-        [["mb", "s3://work", ""], ["cp", "sent", "s3://work/key"], ["cp", "s3://work/key", "back"]]
-    {
+    std::fs::write(
+        temp_dir.path().join("sent"),
+        Pattern::new(1, 20 << 20).to_bytes(),
+    )
+    .expect("file");
+    for arguments in [
+        ["mb", "s3://work", ""],
+        ["cp", "sent", "s3://work/key"],
+        ["cp", "s3://work/key", "back"],
+    ] {
         let output = Command::new(&aws)
-            .args(["--endpoint-url", &endpoint, "--region", "us-east-1", "--ca-bundle", &certificate, "s3"])
+            .args([
+                "--endpoint-url",
+                &endpoint,
+                "--region",
+                "us-east-1",
+                "--ca-bundle",
+                &certificate,
+                "s3",
+            ])
             .args(arguments.iter().filter(|argument| !argument.is_empty()))
             .current_dir(temp_dir.path())
             .env("AWS_ACCESS_KEY_ID", &up.credentials.access_key)
@@ -202,20 +334,30 @@ fn client_trusting_the_certificate_is_served_over_tls() {
         succeeded(&output);
     }
     assert!(
-        std::fs::read(temp_dir.path().join("back")).expect("back") == Pattern::new(1, 20 << 20).to_bytes()
+        std::fs::read(temp_dir.path().join("back")).expect("back")
+            == Pattern::new(1, 20 << 20).to_bytes()
     );
     // obstore uses rustls, which rejects a CA certificate as a server certificate.
     let read = "import obstore, sys; from obstore.store import S3Store; from pathlib import Path; \
-                options = {'root_certificate': Path('cert.pem').read_bytes()}; \
-                store = S3Store('work', endpoint=sys.argv[1], region='us-east-1', client_options=options); \
-                assert bytes(obstore.get(store, 'key').bytes()) == Path('sent').read_bytes()";
+         options = {'root_certificate': Path('cert.pem').read_bytes()}; store = S3Store('work', \
+         endpoint=sys.argv[1], region='us-east-1', client_options=options); assert \
+         bytes(obstore.get(store, 'key').bytes()) == Path('sent').read_bytes()";
     let mut reading = Command::new(python);
-    reading.args(["-c", read, &endpoint]).current_dir(temp_dir.path());
+    reading
+        .args(["-c", read, &endpoint])
+        .current_dir(temp_dir.path());
     reading.env("AWS_ACCESS_KEY_ID", &up.credentials.access_key);
     reading.env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key);
     succeeded(&reading.output().expect("obstore"));
     let measured = Command::new(program())
-        .args(["bench", "s3", "--endpoint", &endpoint, "--ca-bundle", &certificate])
+        .args([
+            "bench",
+            "s3",
+            "--endpoint",
+            &endpoint,
+            "--ca-bundle",
+            &certificate,
+        ])
         .args(["--sizes", "4KiB", "--concurrency", "1", "--seconds", "1"])
         .env("AWS_ACCESS_KEY_ID", &up.credentials.access_key)
         .env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key)
@@ -234,10 +376,16 @@ fn a_second_cluster_in_the_same_dir_or_on_the_same_port_is_rejected() {
     assert!(rejected.contains("is already running in"), "{rejected}");
     let port = up.endpoints[0].trim_start_matches("http://");
     let other = temp_dir.path().join("other");
-    let output =
-        Command::new(program()).args(["up", "--s3", port, "--data"]).arg(&other).output().expect("up");
+    let output = Command::new(program())
+        .args(["up", "--s3", port, "--data"])
+        .arg(&other)
+        .output()
+        .expect("up");
     let output_text = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && output_text.contains("--s3"), "{output_text}");
+    assert!(
+        !output.status.success() && output_text.contains("--s3"),
+        "{output_text}"
+    );
     let port = "127.0.0.1:1";
     let output = Command::new(program())
         .args(["up", "--s3", port, "--rdma", port, "--data"])
@@ -245,7 +393,10 @@ fn a_second_cluster_in_the_same_dir_or_on_the_same_port_is_rejected() {
         .output()
         .expect("up");
     let output_text = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && output_text.contains("--s3 and --rdma both use"), "{output_text}");
+    assert!(
+        !output.status.success() && output_text.contains("--s3 and --rdma both use"),
+        "{output_text}"
+    );
     up.stop();
     let output = Command::new(program())
         .args(["up", "--nodes", "5", "--data"])
@@ -253,8 +404,14 @@ fn a_second_cluster_in_the_same_dir_or_on_the_same_port_is_rejected() {
         .output()
         .expect("up");
     let output_text = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && output_text.contains("3 nodes"), "{output_text}");
-    let others = [("TENFOUR_ACCESS_KEY", "another"), ("TENFOUR_SECRET_KEY", "another-secret")];
+    assert!(
+        !output.status.success() && output_text.contains("3 nodes"),
+        "{output_text}"
+    );
+    let others = [
+        ("TENFOUR_ACCESS_KEY", "another"),
+        ("TENFOUR_SECRET_KEY", "another-secret"),
+    ];
     let Err(rejected) = TestCluster::try_start(&temp_dir, 1, &[], &others) else {
         panic!("the cluster started with another root user")
     };
@@ -265,13 +422,28 @@ fn a_second_cluster_in_the_same_dir_or_on_the_same_port_is_rejected() {
 fn processes_raise_open_file_limit_to_hard_limit() {
     let temp_dir = TestDirectory::new();
     let original_limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: Some(1000), ..original_limit }).expect("a lower limit");
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: Some(1000),
+            ..original_limit
+        },
+    )
+    .expect("a lower limit");
     let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
     setrlimit(Resource::Nofile, original_limit).expect("the usual limit");
-    for pid in ["meta", "node", "gateway"].into_iter().flat_map(|role| up.pids(role)) {
+    for pid in ["meta", "node", "gateway"]
+        .into_iter()
+        .flat_map(|role| up.pids(role))
+    {
         let limits = std::fs::read_to_string(format!("/proc/{pid}/limits")).expect("its limits");
-        let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).expect("a limit");
-        let [soft, hard, _] = files.split_whitespace().collect::<Vec<_>>()[..] else { panic!("{files}") };
+        let files = limits
+            .lines()
+            .find_map(|line| line.strip_prefix("Max open files"))
+            .expect("a limit");
+        let [soft, hard, _] = files.split_whitespace().collect::<Vec<_>>()[..] else {
+            panic!("{files}")
+        };
         assert_eq!(soft, hard);
     }
 }
@@ -280,7 +452,11 @@ fn processes_raise_open_file_limit_to_hard_limit() {
 fn objects_deleted_during_verify_are_not_reported_as_damage() {
     let temp_dir = TestDirectory::new();
     // A backup would pin the deleted data.
-    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3", "--metadata-backup-every", "0"]);
+    let up = TestCluster::start(
+        &temp_dir,
+        1,
+        &["--nodes", "3", "--metadata-backup-every", "0"],
+    );
     let section = cluster_section_of(&up.dir).expect("its plan");
     let client = up.client(0, "verified");
     let check = with_internal_gateway(&section, Fabric::Auto, async |gateway| {
@@ -288,7 +464,14 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
         client.put("kept", Pattern::new(1, 1 << 20)).await?;
         client.put("deleted", Pattern::new(2, 1 << 20)).await?;
         let rows = all_stripes(gateway.metadata()).await?;
-        assert_eq!(widths(gateway, &rows).await?, WidthSummary { stripes: 2, full: 2, min_intact: 14 });
+        assert_eq!(
+            widths(gateway, &rows).await?,
+            WidthSummary {
+                stripes: 2,
+                full: 2,
+                min_intact: 14
+            }
+        );
         client.delete("deleted").await?;
         let started = Instant::now();
         while gateway.verify(&rows).await.iter().all(|whole| *whole == 14) {
@@ -298,7 +481,14 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        assert_eq!(widths(gateway, &rows).await?, WidthSummary { stripes: 1, full: 1, min_intact: 14 });
+        assert_eq!(
+            widths(gateway, &rows).await?,
+            WidthSummary {
+                stripes: 1,
+                full: 1,
+                min_intact: 14
+            }
+        );
         Ok(())
     });
     block_on(check).expect("no failure");
@@ -313,12 +503,23 @@ fn interrupted_command_releases_its_lease() {
         signal(&[std::process::id()], "-INT");
         std::future::pending::<anyhow::Result<()>>().await
     });
-    assert_eq!(block_on(interrupted).expect_err("the work never completes").to_string(), "interrupted");
-    let status = Command::new(program()).args(["status", "--json", "--data"]).arg(&up.dir).output();
+    assert_eq!(
+        block_on(interrupted)
+            .expect_err("the work never completes")
+            .to_string(),
+        "interrupted"
+    );
+    let status = Command::new(program())
+        .args(["status", "--json", "--data"])
+        .arg(&up.dir)
+        .output();
     let status: serde_json::Value =
         serde_json::from_slice(&status.expect("the status").stdout).expect("JSON");
     let leases = status["leases"].as_array().expect("leases");
-    let holders: Vec<_> = leases.iter().map(|lease| lease["gateway"].as_str()).collect();
+    let holders: Vec<_> = leases
+        .iter()
+        .map(|lease| lease["gateway"].as_str())
+        .collect();
     assert_eq!(holders, [Some("gateway-1")]);
 }
 
@@ -328,7 +529,11 @@ fn status_exits_silently_on_broken_pipe() {
     let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
-    let output_text = Command::new(program()).args(["status", "--data"]).arg(&up.dir).stdout(writer).output();
+    let output_text = Command::new(program())
+        .args(["status", "--data"])
+        .arg(&up.dir)
+        .stdout(writer)
+        .output();
     let output_text = output_text.expect("status");
     let stderr = String::from_utf8_lossy(&output_text.stderr);
     assert_eq!((output_text.status.code(), &*stderr), (Some(141), ""));
@@ -341,30 +546,62 @@ fn exporter_reports_cluster_state() {
     let client = up.client(0, "measured");
     block_on(async {
         client.create_bucket().await.expect("bucket");
-        client.put("object", Pattern::new(1, 11 << 20)).await.expect("put");
+        client
+            .put("object", Pattern::new(1, 11 << 20))
+            .await
+            .expect("put");
     });
     let mut exporter = Command::new(program());
-    exporter.args(["exporter", "--listen", "127.0.0.1:0", "--data"]).arg(&up.dir).stdout(Stdio::piped());
+    exporter
+        .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
+        .arg(&up.dir)
+        .stdout(Stdio::piped());
     let mut exporter = exporter.spawn().expect("it starts");
     let mut output_text = BufReader::new(exporter.stdout.take().expect("piped")).lines();
     let output_text = output_text.next().expect("a line").expect("text");
-    let address = output_text.split('/').nth(2).expect("an address").to_owned();
+    let address = output_text
+        .split('/')
+        .nth(2)
+        .expect("an address")
+        .to_owned();
     let value = |name: &str| {
         let page = http_get(&address, "/metrics");
-        assert!(page.starts_with("HTTP/1.1 200") && page.ends_with("# EOF\n"), "{page}");
-        let line = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        assert!(
+            page.starts_with("HTTP/1.1 200") && page.ends_with("# EOF\n"),
+            "{page}"
+        );
+        let line = page
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.map(|value| value.parse::<f64>().expect("a number"))
     };
     assert_eq!(value("tenfour_metadata_answers"), Some(1.0));
     assert_eq!(value("tenfour_nodes_that_may_be_lost"), Some(0.0));
-    assert_eq!(value("tenfour_metadata_replicas_that_may_be_lost"), Some(1.0));
-    assert_eq!(value("tenfour_metadata_flush_wait_seconds{replica=\"3\",group=\"1\"}"), Some(0.0));
-    assert_eq!(value("tenfour_node_up{node=\"3\",rack=\"rack-1\"}"), Some(1.0));
-    assert_eq!(value("tenfour_gateway_puts_total{gateway=\"gateway-1\"}"), Some(1.0));
-    // This node holds four or five of the fourteen 1.1 MiB shards, and reports them with its next heartbeat.
+    assert_eq!(
+        value("tenfour_metadata_replicas_that_may_be_lost"),
+        Some(1.0)
+    );
+    assert_eq!(
+        value("tenfour_metadata_flush_wait_seconds{replica=\"3\",group=\"1\"}"),
+        Some(0.0)
+    );
+    assert_eq!(
+        value("tenfour_node_up{node=\"3\",rack=\"rack-1\"}"),
+        Some(1.0)
+    );
+    assert_eq!(
+        value("tenfour_gateway_puts_total{gateway=\"gateway-1\"}"),
+        Some(1.0)
+    );
+    // This node holds four or five of the fourteen 1.1 MiB shards, and reports them with its next
+    // heartbeat.
     let started = Instant::now();
     while value("tenfour_target_used_bytes{node=\"1\",target=\"1\"}") < Some(f64::from(4 << 20)) {
-        assert!(started.elapsed() < Duration::from_secs(60), "{}", http_get(&address, "/metrics"));
+        assert!(
+            started.elapsed() < Duration::from_secs(60),
+            "{}",
+            http_get(&address, "/metrics")
+        );
     }
     assert!(http_get(&address, "/").starts_with("HTTP/1.1 404"));
     up.stop();
@@ -377,12 +614,19 @@ fn exporter_reports_cluster_state() {
     assert!(exporter.wait().expect("it ends").success());
 }
 
-/// Returns the exit status and standard output of `status --check`, and asserts that standard error is empty.
+/// Returns the exit status and standard output of `status --check`, and asserts that standard error
+/// is empty.
 fn check(nodes: &str, cluster_args: &[&str]) -> (Option<i32>, String) {
-    let output = Command::new(program()).args(["status", "--check", nodes]).args(cluster_args).output();
+    let output = Command::new(program())
+        .args(["status", "--check", nodes])
+        .args(cluster_args)
+        .output();
     let output = output.expect("the check");
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
-    (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
+    (
+        output.status.code(),
+        String::from_utf8_lossy(&output.stdout).into_owned(),
+    )
 }
 
 #[test]
@@ -394,20 +638,41 @@ fn check_exit_status_reflects_tolerance() {
     let wait_for = |nodes, code, text: &str| {
         // Retry, since a busy machine may delay a heartbeat.
         while check(nodes, &["--data", &dir]) != (Some(code), format!("{text}\n")) {
-            assert!(started.elapsed() < Duration::from_secs(120), "{:?}", check(nodes, &["--data", &dir]));
+            assert!(
+                started.elapsed() < Duration::from_secs(120),
+                "{:?}",
+                check(nodes, &["--data", &dir])
+            );
         }
     };
-    wait_for("2", 0, "OK: 2 more nodes and 1 metadata replicas may be lost");
-    wait_for("3", 1, "FAILED: only 2 more nodes may be lost, but 3 are required");
+    wait_for(
+        "2",
+        0,
+        "OK: 2 more nodes and 1 metadata replicas may be lost",
+    );
+    wait_for(
+        "3",
+        1,
+        "FAILED: only 2 more nodes may be lost, but 3 are required",
+    );
     up.stop();
-    let (config, fast_config) =
-        (Path::new(&dir).join("meta-1/config.toml"), temp_dir.path().join("hurried.toml"));
+    let (config, fast_config) = (
+        Path::new(&dir).join("meta-1/config.toml"),
+        temp_dir.path().join("hurried.toml"),
+    );
     let text = std::fs::read_to_string(config).expect("its configuration");
-    std::fs::write(&fast_config, text.replace("timeout_scale = 1.0", "timeout_scale = 0.1"))
-        .expect("written");
-    let (code, output_text) = check("0", &["--config", fast_config.to_str().expect("a UTF-8 path")]);
+    std::fs::write(
+        &fast_config,
+        text.replace("timeout_scale = 1.0", "timeout_scale = 0.1"),
+    )
+    .expect("written");
+    let (code, output_text) = check(
+        "0",
+        &["--config", fast_config.to_str().expect("a UTF-8 path")],
+    );
     assert_eq!(code, Some(1));
-    // The message may name either no majority or no replica at all, depending on which timeout expires on a busy machine.
+    // The message may name either no majority or no replica at all, depending on which timeout
+    // expires on a busy machine.
     assert!(output_text.starts_with("FAILED: no "), "{output_text}");
 }
 
@@ -427,7 +692,15 @@ fn users_own_their_buckets() {
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
     for name in ["alice", "bobby"] {
-        admin(&["user", "add", name, "--access-key", name, "--secret-key", "a-secret-of-sixteen"]);
+        admin(&[
+            "user",
+            "add",
+            name,
+            "--access-key",
+            name,
+            "--secret-key",
+            "a-secret-of-sixteen",
+        ]);
     }
     block_on(async {
         let client = |gateway: usize, user: &str, secret: &str| {
@@ -437,24 +710,46 @@ fn users_own_their_buckets() {
         let denied = |result: Result<_, ClientError>| matches!(result, Err(ClientError::Status { status, .. }) if status == 403);
         let alice = client(0, "alice", "a-secret-of-sixteen");
         alice.create_bucket().await.expect("her bucket");
-        alice.put("key", Pattern::new(1, 10)).await.expect("her object");
+        alice
+            .put("key", Pattern::new(1, 10))
+            .await
+            .expect("her object");
         assert!(
-            denied(client(1, "bobby", "a-secret-of-sixteen").get_bytes("key", None).await),
+            denied(
+                client(1, "bobby", "a-secret-of-sixteen")
+                    .get_bytes("key", None)
+                    .await
+            ),
             "another user"
         );
         assert!(
-            denied(client(1, "alice", "a-secret-of-sixteeN").get_bytes("key", None).await),
+            denied(
+                client(1, "alice", "a-secret-of-sixteeN")
+                    .get_bytes("key", None)
+                    .await
+            ),
             "a wrong secret"
         );
         assert!(
-            denied(client(1, "nobody", "a-secret-of-sixteen").get_bytes("key", None).await),
+            denied(
+                client(1, "nobody", "a-secret-of-sixteen")
+                    .get_bytes("key", None)
+                    .await
+            ),
             "an unknown user"
         );
-        up.client(1, "alices").get_compare("key", &Pattern::new(1, 10)).await.expect("root");
+        up.client(1, "alices")
+            .get_compare("key", &Pattern::new(1, 10))
+            .await
+            .expect("root");
         admin(&["user", "disable", "alice"]);
         for gateway in 0..2 {
             assert!(
-                denied(client(gateway, "alice", "a-secret-of-sixteen").get_bytes("key", None).await),
+                denied(
+                    client(gateway, "alice", "a-secret-of-sixteen")
+                        .get_bytes("key", None)
+                        .await
+                ),
                 "disabled"
             );
         }
@@ -475,31 +770,50 @@ fn users_own_their_buckets() {
         };
         let secret = rotated("alice");
         for gateway in 0..2 {
-            let rejected = client(gateway, "alice", "a-secret-of-sixteen").get_bytes("key", None).await;
+            let rejected = client(gateway, "alice", "a-secret-of-sixteen")
+                .get_bytes("key", None)
+                .await;
             assert!(denied(rejected), "a secret that was replaced");
             let alice = client(gateway, "alice", &secret);
-            alice.get_compare("key", &Pattern::new(1, 10)).await.expect("still her bucket");
+            alice
+                .get_compare("key", &Pattern::new(1, 10))
+                .await
+                .expect("still her bucket");
         }
         // Root's new secret is saved even if standard output is closed.
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
         let unread = Command::new(program())
-            .args(["admin", "user", "rotate-secret", &up.credentials.access_key, "--data"])
+            .args([
+                "admin",
+                "user",
+                "rotate-secret",
+                &up.credentials.access_key,
+                "--data",
+            ])
             .arg(&up.dir)
             .env("TENFOUR_USER_SECRET_KEY", "another-secret-of-root")
             .stdout(writer)
             .status();
         assert_eq!(unread.expect("admin").code(), Some(141));
-        assert!(denied(old.get_bytes("key", None).await), "a leaked secret of root");
+        assert!(
+            denied(old.get_bytes("key", None).await),
+            "a leaked secret of root"
+        );
         let saved: Credentials = config::read(&up.dir.join("credentials")).expect("root's keys");
         assert_eq!(saved.access_key, up.credentials.access_key);
         assert_eq!(saved.secret_key, "another-secret-of-root");
         let root = client(0, &saved.access_key, &saved.secret_key);
-        root.get_compare("key", &Pattern::new(1, 10)).await.expect("root");
+        root.get_compare("key", &Pattern::new(1, 10))
+            .await
+            .expect("root");
     });
 }
 
 fn succeeded(output: &Output) {
-    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let (out, err) = (
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr),
+    );
     assert!(output.status.success(), "{}\n{out}\n{err}", output.status);
 }

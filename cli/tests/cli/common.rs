@@ -1,4 +1,5 @@
-//! Test helpers that run real clusters from the built binary in a temporary directory, and stop them even if the test fails.
+//! Test helpers that run real clusters from the built binary in a temporary directory, and stop
+//! them even if the test fails.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -40,7 +41,10 @@ pub struct TestDirectory {
 impl TestDirectory {
     pub fn new() -> Self {
         let guard = CLUSTER_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-        Self { _guard: guard, dir: tempfile::tempdir().expect("a temporary directory") }
+        Self {
+            _guard: guard,
+            dir: tempfile::tempdir().expect("a temporary directory"),
+        }
     }
     pub fn path(&self) -> &Path {
         self.dir.path()
@@ -66,31 +70,57 @@ impl TestCluster {
         let mut child = Command::new(program())
             .args(["up", "--end-with-stdin", "--segment", "8MiB", "--data"])
             .arg(&dir)
-            .args(["--s3", &format!("127.0.0.1:{ports}"), "--gateways", &gateways.to_string()])
+            .args([
+                "--s3",
+                &format!("127.0.0.1:{ports}"),
+                "--gateways",
+                &gateways.to_string(),
+            ])
             .args(extra_args)
             .envs(variables.iter().copied())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(std::fs::File::create(test_dir.path().join("up.log")).map_err(|error| error.to_string())?)
+            .stderr(
+                std::fs::File::create(test_dir.path().join("up.log"))
+                    .map_err(|error| error.to_string())?,
+            )
             .spawn()
             .map_err(|error| error.to_string())?;
         let mut stdout = BufReader::new(child.stdout.take().expect("piped"));
-        let is_up =
-            stdout.by_ref().lines().map_while(Result::ok).any(|line| line.starts_with("tenfour is up"));
+        let is_up = stdout
+            .by_ref()
+            .lines()
+            .map_while(Result::ok)
+            .any(|line| line.starts_with("tenfour is up"));
         if !is_up {
             child.wait().map_err(|error| error.to_string())?;
             return std::fs::read_to_string(test_dir.path().join("up.log"))
                 .map_or_else(|error| Err(error.to_string()), Err);
         }
-        let credentials = config::read(&dir.join("credentials")).map_err(|error| error.to_string())?;
-        let endpoints = (0..gateways).map(|offset| format!("http://127.0.0.1:{}", ports + offset)).collect();
-        Ok(Self { dir, credentials, endpoints, child, _stdout: stdout })
+        let credentials =
+            config::read(&dir.join("credentials")).map_err(|error| error.to_string())?;
+        let endpoints = (0..gateways)
+            .map(|offset| format!("http://127.0.0.1:{}", ports + offset))
+            .collect();
+        Ok(Self {
+            dir,
+            credentials,
+            endpoints,
+            child,
+            _stdout: stdout,
+        })
     }
 
     pub fn client(&self, gateway: usize, bucket: &str) -> S3 {
         let keys = &self.credentials;
-        S3::new(&self.endpoints[gateway], "us-east-1", bucket, &keys.access_key, &keys.secret_key)
-            .expect("a client")
+        S3::new(
+            &self.endpoints[gateway],
+            "us-east-1",
+            bucket,
+            &keys.access_key,
+            &keys.secret_key,
+        )
+        .expect("a client")
     }
 
     /// Shuts the cluster down gracefully.
@@ -100,12 +130,18 @@ impl TestCluster {
 
     /// Process ids of this cluster by role, from /proc.
     pub fn pids(&self, role: &str) -> Vec<u32> {
-        self.processes(role).into_iter().map(|(pid, _)| pid).collect()
+        self.processes(role)
+            .into_iter()
+            .map(|(pid, _)| pid)
+            .collect()
     }
 
     /// The process ids of these nodes, by number.
     pub fn node_pids(&self, numbers: &[u32]) -> Vec<u32> {
-        numbers.iter().flat_map(|number| self.pids_of(&format!("node-{number:02}"))).collect()
+        numbers
+            .iter()
+            .flat_map(|number| self.pids_of(&format!("node-{number:02}")))
+            .collect()
     }
 
     /// Returns the pid of the process with this directory name; empty if it is not running.
@@ -113,14 +149,21 @@ impl TestCluster {
         let dir = self.dir.join(name);
         let role = name.split('-').next().unwrap_or_default();
         let processes = self.processes(role).into_iter();
-        processes.filter(|(_, config)| config.starts_with(&dir)).map(|(pid, _)| pid).collect()
+        processes
+            .filter(|(_, config)| config.starts_with(&dir))
+            .map(|(pid, _)| pid)
+            .collect()
     }
 
     /// Returns the pid and configuration file of each process with this role.
     fn processes(&self, role: &str) -> Vec<(u32, PathBuf)> {
         let mut found = Vec::new();
         for entry in std::fs::read_dir("/proc").expect("/proc").flatten() {
-            let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<u32>().ok()) else {
+            let Some(pid) = entry
+                .file_name()
+                .to_str()
+                .and_then(|name| name.parse::<u32>().ok())
+            else {
                 continue;
             };
             let command = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -136,7 +179,8 @@ impl TestCluster {
 
     /// Returns a process's log.
     pub fn log(&self, process: &str) -> String {
-        std::fs::read_to_string(self.dir.join("logs").join(format!("{process}.log"))).unwrap_or_default()
+        std::fs::read_to_string(self.dir.join("logs").join(format!("{process}.log")))
+            .unwrap_or_default()
     }
 
     fn shut_down(&mut self) {
@@ -155,7 +199,11 @@ impl Drop for TestCluster {
     fn drop(&mut self) {
         self.shut_down();
         if std::thread::panicking() {
-            for log in std::fs::read_dir(self.dir.join("logs")).into_iter().flatten().flatten() {
+            for log in std::fs::read_dir(self.dir.join("logs"))
+                .into_iter()
+                .flatten()
+                .flatten()
+            {
                 let text = std::fs::read_to_string(log.path()).unwrap_or_default();
                 let tail: Vec<&str> = text.lines().rev().take(8).collect();
                 eprintln!(
@@ -181,7 +229,11 @@ impl Drop for Process {
 /// Sends a signal, given as an argument of `kill` such as `-TERM`.
 pub fn signal(pids: &[u32], name: &str) {
     let pids = pids.iter().map(u32::to_string);
-    let status = Command::new("kill").arg(name).args(pids).status().expect("kill");
+    let status = Command::new("kill")
+        .arg(name)
+        .args(pids)
+        .status()
+        .expect("kill");
     assert!(status.success());
 }
 
@@ -191,7 +243,11 @@ pub fn wipe(dir: &Path) {
     std::fs::rename(dir, &renamed).expect("moved away");
     let started = Instant::now();
     while let Err(error) = std::fs::remove_dir_all(&renamed) {
-        assert!(started.elapsed() < TIMEOUT, "{}: {error}", renamed.display());
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "{}: {error}",
+            renamed.display()
+        );
     }
 }
 
@@ -209,7 +265,11 @@ pub async fn eventually<T>(attempt: impl AsyncFn() -> Result<T, ClientError>) ->
 /// Sends an HTTP GET, and returns the raw response including the status line.
 pub fn http_get(address: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(address).expect("it listens");
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n").expect("asked");
+    write!(
+        stream,
+        "GET {path} HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n"
+    )
+    .expect("asked");
     let mut response = String::new();
     stream.read_to_string(&mut response).expect("an answer");
     response
@@ -219,7 +279,9 @@ pub fn http_get(address: &str, path: &str) -> String {
 pub fn free_ports(count: u16) -> u16 {
     (0..1000)
         .map(|_| rand::random_range(10_000..19_000u16))
-        .find(|first| (0..count).all(|offset| TcpListener::bind(("127.0.0.1", first + offset)).is_ok()))
+        .find(|first| {
+            (0..count).all(|offset| TcpListener::bind(("127.0.0.1", first + offset)).is_ok())
+        })
         .expect("free ports")
 }
 
@@ -238,9 +300,12 @@ pub fn python_tool(name: &str) -> Option<PathBuf> {
     installed_tool(&format!("venv/bin/{name}"))
 }
 
-/// A program that `./check` installs under `target`. If it is missing, the test is skipped with a message, or fails in CI.
+/// A program that `./check` installs under `target`. If it is missing, the test is skipped with a
+/// message, or fails in CI.
 pub fn installed_tool(path: &str) -> Option<PathBuf> {
-    let tool = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target").join(path);
+    let tool = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../target")
+        .join(path);
     if tool.exists() {
         return Some(tool);
     }
@@ -249,6 +314,9 @@ pub fn installed_tool(path: &str) -> Option<PathBuf> {
         "{} is missing: run ./check, which installs it",
         tool.display()
     );
-    eprintln!("SKIPPED: {} is missing: run ./check, which installs it", tool.display());
+    eprintln!(
+        "SKIPPED: {} is missing: run ./check, which installs it",
+        tool.display()
+    );
     None
 }

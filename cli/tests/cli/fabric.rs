@@ -7,7 +7,10 @@ use tenfour_client::Pattern;
 fn transport_of(up: &TestCluster, key: &str) -> String {
     let client = up.client(0, "moved");
     let response = block_on(async move { client.get(key, None).await.expect("get") });
-    response.headers()["x-tenfour-transport"].to_str().expect("text").to_owned()
+    response.headers()["x-tenfour-transport"]
+        .to_str()
+        .expect("text")
+        .to_owned()
 }
 
 fn store(up: &TestCluster, key: &str) {
@@ -15,13 +18,22 @@ fn store(up: &TestCluster, key: &str) {
     block_on(async {
         // The bucket already exists after a restart.
         let _ = client.create_bucket().await;
-        client.put(key, Pattern::new(4, 200_000)).await.expect("put");
-        client.get_compare(key, &Pattern::new(4, 200_000)).await.expect("the same");
+        client
+            .put(key, Pattern::new(4, 200_000))
+            .await
+            .expect("put");
+        client
+            .get_compare(key, &Pattern::new(4, 200_000))
+            .await
+            .expect("the same");
     });
 }
 
 fn status(up: &TestCluster) -> serde_json::Value {
-    let output = Command::new(program()).args(["status", "--json", "--data"]).arg(&up.dir).output();
+    let output = Command::new(program())
+        .args(["status", "--json", "--data"])
+        .arg(&up.dir)
+        .output();
     serde_json::from_slice(&output.expect("status").stdout).expect("JSON")
 }
 
@@ -31,13 +43,22 @@ fn transport_used_is_reported() {
     let temp_dir = TestDirectory::new();
     for (fabric, unused_transport) in [("auto", "tcp"), ("tcp", "shm")] {
         let carried = if fabric == "auto" { "shm" } else { fabric };
-        let up =
-            TestCluster::start(&temp_dir, 1, &["--nodes", "3", "--fabric", fabric, "--timeout-scale", "2"]);
+        let up = TestCluster::start(
+            &temp_dir,
+            1,
+            &["--nodes", "3", "--fabric", fabric, "--timeout-scale", "2"],
+        );
         store(&up, "object");
-        assert_eq!(transport_of(&up, "object"), format!("http; fabric={carried}"));
+        assert_eq!(
+            transport_of(&up, "object"),
+            format!("http; fabric={carried}")
+        );
         let counters = &status(&up)["gateways"];
         let count = |name: String| counters[name].as_u64().expect("a counter");
-        assert!(count(format!("{carried}_stored_shards")) >= 14, "{counters}");
+        assert!(
+            count(format!("{carried}_stored_shards")) >= 14,
+            "{counters}"
+        );
         assert!(
             count(format!("{carried}_fetched_bytes")) > 0 && count("encode_times".to_owned()) > 0,
             "{counters}"
@@ -52,8 +73,12 @@ fn unavailable_fabric_is_reported_before_startup() {
     let temp_dir = TestDirectory::new();
     let up = |arguments: &[&str]| {
         let data = temp_dir.path().join("never");
-        let output =
-            Command::new(program()).args(["up", "--data"]).arg(&data).args(arguments).output().expect("up");
+        let output = Command::new(program())
+            .args(["up", "--data"])
+            .arg(&data)
+            .args(arguments)
+            .output()
+            .expect("up");
         assert!(!output.status.success() && !data.exists(), "{arguments:?}");
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
@@ -69,13 +94,25 @@ fn unavailable_fabric_is_reported_before_startup() {
 /// Captures traffic in a separate network namespace, which requires root.
 #[test]
 fn plaintext_is_absent_from_network_disks_logs_and_memory() {
-    let Some(python) = python_tool("python") else { return };
+    let Some(python) = python_tool("python") else {
+        return;
+    };
     // One cluster at a time.
     let _temp_dir = TestDirectory::new();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/plain_text.py");
     let mut command = Command::new("unshare");
-    command.args(["--net", "sh", "-c", "ip link set lo up && exec \"$0\" \"$@\""]).arg(python);
-    let output = command.args([script, program()]).output().expect("unshare (util-linux)");
+    command
+        .args([
+            "--net",
+            "sh",
+            "-c",
+            "ip link set lo up && exec \"$0\" \"$@\"",
+        ])
+        .arg(python);
+    let output = command
+        .args([script, program()])
+        .output()
+        .expect("unshare (util-linux)");
     let stderr = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.status.success(), "{stderr}");
 }

@@ -1,4 +1,5 @@
-//! Tests what a PUT leaves behind when its gateway crashes, and that shards are flushed before it is acknowledged.
+//! Tests what a PUT leaves behind when its gateway crashes, and that shards are flushed before it
+//! is acknowledged.
 
 use crate::common::{TestCluster, TestDirectory, block_on, program};
 use std::io::{BufRead, BufReader};
@@ -44,9 +45,15 @@ impl CrashingGateway {
             .spawn()
             .expect("a gateway");
         let mut ready = String::new();
-        BufReader::new(child.stdout.take().expect("piped")).read_line(&mut ready).expect("a line");
+        BufReader::new(child.stdout.take().expect("piped"))
+            .read_line(&mut ready)
+            .expect("a line");
         assert_eq!(ready.trim(), "tenfour: ready");
-        Self { child, endpoint: format!("http://{}", config.listen), file }
+        Self {
+            child,
+            endpoint: format!("http://{}", config.listen),
+            file,
+        }
     }
 
     /// Waits for the gateway to exit. Returns `false` if it had to be killed.
@@ -79,26 +86,49 @@ fn duplicate_gateway_name_is_reported() {
     let client = up.client(0, "shared");
     let other = CrashingGateway::start_as("gateway-1", &up, &test_dir, "nowhere");
     let keys = &up.credentials;
-    let others = S3::new(&other.endpoint, "us-east-1", "shared", &keys.access_key, &keys.secret_key);
+    let others = S3::new(
+        &other.endpoint,
+        "us-east-1",
+        "shared",
+        &keys.access_key,
+        &keys.secret_key,
+    );
     let others = others.expect("client");
     block_on(async {
         let started = Instant::now();
-        while !up.log("gateway-1").contains("another gateway runs under the same name") {
-            assert!(started.elapsed() < Duration::from_secs(120), "{}", up.log("gateway-1"));
+        while !up
+            .log("gateway-1")
+            .contains("another gateway runs under the same name")
+        {
+            assert!(
+                started.elapsed() < Duration::from_secs(120),
+                "{}",
+                up.log("gateway-1")
+            );
             // Either request may fail, because the two gateways conflict.
             let _ = client.create_bucket().await;
-            let _ =
-                (client.put("key", Pattern::new(1, 10)).await, others.put("key", Pattern::new(2, 10)).await);
+            let _ = (
+                client.put("key", Pattern::new(1, 10)).await,
+                others.put("key", Pattern::new(2, 10)).await,
+            );
         }
     });
 }
 
 /// Returns each failpoint, with the object version expected after a crash there.
 fn crash_points() -> Vec<(String, ExpectedVersion)> {
-    let before = failpoints::NAMES.iter().take_while(|name| **name != failpoints::COMMITTING);
-    let mut crashes: Vec<(String, ExpectedVersion)> =
-        before.map(|name| ((*name).to_owned(), ExpectedVersion::Old)).collect();
-    crashes.extend((1..=15).map(|time| (format!("{}:{time}", failpoints::SENDING), ExpectedVersion::Old)));
+    let before = failpoints::NAMES
+        .iter()
+        .take_while(|name| **name != failpoints::COMMITTING);
+    let mut crashes: Vec<(String, ExpectedVersion)> = before
+        .map(|name| ((*name).to_owned(), ExpectedVersion::Old))
+        .collect();
+    crashes.extend((1..=15).map(|time| {
+        (
+            format!("{}:{time}", failpoints::SENDING),
+            ExpectedVersion::Old,
+        )
+    }));
     crashes.push((format!("{}:2", failpoints::DURABLE), ExpectedVersion::Old));
     crashes.push((failpoints::COMMITTING.to_owned(), ExpectedVersion::Either));
     crashes.push((failpoints::COMMITTED.to_owned(), ExpectedVersion::New));
@@ -127,15 +157,24 @@ fn put_is_atomic_at_every_gateway_crash_point() {
             for (key, old) in [(&replaced, Some(&old)), (&created, None)] {
                 let armed = CrashingGateway::start(&up, &test_dir, &stop_at);
                 let keys = &up.credentials;
-                let crashing =
-                    S3::new(&armed.endpoint, "us-east-1", "crash", &keys.access_key, &keys.secret_key)
-                        .expect("client");
+                let crashing = S3::new(
+                    &armed.endpoint,
+                    "us-east-1",
+                    "crash",
+                    &keys.access_key,
+                    &keys.secret_key,
+                )
+                .expect("client");
                 let response = crashing.put(key, new).await;
                 assert!(
                     response.is_err(),
-                    "{stop_at}: the PUT was acknowledged although the gateway should have crashed first"
+                    "{stop_at}: the PUT was acknowledged although the gateway should have crashed \
+                     first"
                 );
-                assert!(armed.died(), "{stop_at}: the gateway did not reach the failpoint");
+                assert!(
+                    armed.died(),
+                    "{stop_at}: the gateway did not reach the failpoint"
+                );
                 let is_new = read(&client, key, old, &new)
                     .await
                     .unwrap_or_else(|what| panic!("{stop_at}: {key}: {what}"));
@@ -148,7 +187,8 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                     size.map(|size| (key.clone(), size)).into_iter().collect()
                 };
                 let (replaced, kept) = (entries(Some(new.len())), entries(old.map(Pattern::len)));
-                // The crashed gateway's commit may still take effect between the read and the listing.
+                // The crashed gateway's commit may still take effect between the read and the
+                // listing.
                 let may_still_commit = found == ExpectedVersion::Either && !is_new;
                 assert!(
                     listed == if is_new { replaced.clone() } else { kept }
@@ -158,18 +198,33 @@ fn put_is_atomic_at_every_gateway_crash_point() {
             }
         }
     });
-    let verify =
-        Command::new(program()).args(["admin", "verify", "--data"]).arg(&up.dir).output().expect("verify");
-    assert!(verify.status.success(), "{}", String::from_utf8_lossy(&verify.stderr));
+    let verify = Command::new(program())
+        .args(["admin", "verify", "--data"])
+        .arg(&up.dir)
+        .output()
+        .expect("verify");
+    assert!(
+        verify.status.success(),
+        "{}",
+        String::from_utf8_lossy(&verify.stderr)
+    );
 }
 
 /// Reads the key once, and returns whether it has the new version. Fails if it has neither version.
-async fn read(client: &S3, key: &str, old: Option<&Pattern>, new: &Pattern) -> Result<bool, String> {
+async fn read(
+    client: &S3,
+    key: &str,
+    old: Option<&Pattern>,
+    new: &Pattern,
+) -> Result<bool, String> {
     let bytes = match client.get_bytes(key, None).await {
-        Err(ClientError::Status { status, .. }) if old.is_none() && status == 404 => return Ok(false),
+        Err(ClientError::Status { status, .. }) if old.is_none() && status == 404 => {
+            return Ok(false);
+        }
         found => found.map_err(|error| error.to_string())?,
     };
-    let holds = |pattern: &Pattern| pattern.len() == bytes.len() as u64 && pattern.matches(0, &bytes);
+    let holds =
+        |pattern: &Pattern| pattern.len() == bytes.len() as u64 && pattern.matches(0, &bytes);
     match (holds(new), old.is_some_and(holds)) {
         (true, _) => Ok(true),
         (false, true) => Ok(false),
@@ -181,7 +236,10 @@ async fn read(client: &S3, key: &str, old: Option<&Pattern>, new: &Pattern) -> R
 #[test]
 fn fourteen_flushes_precede_the_response() {
     if Command::new("strace").arg("-V").output().is_err() {
-        assert!(std::env::var_os("CI").is_none(), "strace is missing: run ./check, which installs it");
+        assert!(
+            std::env::var_os("CI").is_none(),
+            "strace is missing: run ./check, which installs it"
+        );
         eprintln!("SKIPPED: strace is missing");
         return;
     }
@@ -196,7 +254,9 @@ fn fourteen_flushes_precede_the_response() {
     for bytes in [1, 5000, 3 << 20] {
         let log = test_dir.path().join("strace.log");
         let mut strace = Command::new("strace");
-        strace.args(["-f", "-ttt", "-q", "-e", "trace=fdatasync", "-o"]).arg(&log);
+        strace
+            .args(["-f", "-ttt", "-q", "-e", "trace=fdatasync", "-o"])
+            .arg(&log);
         for pid in &nodes {
             strace.args(["-p", &pid.to_string()]);
         }
@@ -205,7 +265,10 @@ fn fourteen_flushes_precede_the_response() {
         let started = now();
         block_on(client.put("traced", Pattern::new(2, bytes))).expect("put");
         let responded = now();
-        Command::new("kill").args(["-INT", &strace.id().to_string()]).status().expect("kill");
+        Command::new("kill")
+            .args(["-INT", &strace.id().to_string()])
+            .status()
+            .expect("kill");
         strace.wait().expect("strace");
         let trace = std::fs::read_to_string(&log).expect("its log");
         let flushed = flushed_nodes(&trace, &nodes, started, responded);
@@ -217,23 +280,32 @@ fn fourteen_flushes_precede_the_response() {
 }
 
 fn now() -> f64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs_f64()
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .expect("after 1970")
+        .as_secs_f64()
 }
 
 fn wait_until_traced(pids: &[u32]) {
     let traced = |pid: &u32| {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-        status.lines().any(|line| line.starts_with("TracerPid:") && !line.ends_with("\t0"))
+        status
+            .lines()
+            .any(|line| line.starts_with("TracerPid:") && !line.ends_with("\t0"))
     };
     let started = Instant::now();
     while !pids.iter().all(traced) {
-        assert!(started.elapsed() < Duration::from_secs(10), "strace does not attach");
+        assert!(
+            started.elapsed() < Duration::from_secs(10),
+            "strace does not attach"
+        );
         std::thread::sleep(Duration::from_millis(20));
     }
     std::thread::sleep(Duration::from_millis(300));
 }
 
-/// Counts the processes with a successful fdatasync in the interval. Each log line is `thread time fdatasync(fd) = 0`.
+/// Counts the processes with a successful fdatasync in the interval. Each log line is
+/// `thread time fdatasync(fd) = 0`.
 fn flushed_nodes(log: &str, pids: &[u32], started: f64, responded: f64) -> usize {
     let flushing: Vec<u32> = log
         .lines()
@@ -245,7 +317,10 @@ fn flushed_nodes(log: &str, pids: &[u32], started: f64, responded: f64) -> usize
             (started..=responded).contains(&time).then_some(thread)
         })
         .collect();
-    let belongs =
-        |thread: u32, pid: u32| std::path::Path::new(&format!("/proc/{pid}/task/{thread}")).exists();
-    pids.iter().filter(|pid| flushing.iter().any(|thread| belongs(*thread, **pid))).count()
+    let belongs = |thread: u32, pid: u32| {
+        std::path::Path::new(&format!("/proc/{pid}/task/{thread}")).exists()
+    };
+    pids.iter()
+        .filter(|pid| flushing.iter().any(|thread| belongs(*thread, **pid)))
+        .count()
 }

@@ -1,4 +1,5 @@
-//! Fills disks of unequal size completely. Acknowledged objects must survive the loss of two nodes, and all status outputs must agree.
+//! Fills disks of unequal size completely. Acknowledged objects must survive the loss of two nodes,
+//! and all status outputs must agree.
 
 use crate::common::{Process, TestCluster, TestDirectory, block_on, http_get, program, signal};
 use std::fs::Permissions;
@@ -20,7 +21,8 @@ const REJECTIONS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_secs(6);
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Launcher script that gives nodes 1 to 5 small disks, 12 to 14 large ones, and the others medium ones.
+/// Launcher script that gives nodes 1 to 5 small disks, 12 to 14 large ones, and the others medium
+/// ones.
 const LAUNCHER: &str = r#"#!/bin/sh
 name=$1; shift
 case $name in
@@ -34,7 +36,10 @@ exec "$@"
 "#;
 
 fn object(number: u64) -> (String, Pattern) {
-    (format!("object-{number}"), Pattern::new(number, OBJECT_BYTES[(number / CLIENTS % 3) as usize]))
+    (
+        format!("object-{number}"),
+        Pattern::new(number, OBJECT_BYTES[(number / CLIENTS % 3) as usize]),
+    )
 }
 
 /// Stores objects until the cluster is full, and returns the numbers of the acknowledged ones.
@@ -56,7 +61,9 @@ async fn fill(client: S3, first: u64) -> Vec<u64> {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             // Not acknowledged: the request may time out on a busy machine.
-            Err(ClientError::Status { status, text }) if status.as_u16() == 503 => println!("{key}: {text}"),
+            Err(ClientError::Status { status, text }) if status.as_u16() == 503 => {
+                println!("{key}: {text}")
+            }
             Err(error) => panic!("{key}: {error}"),
         }
     }
@@ -64,7 +71,12 @@ async fn fill(client: S3, first: u64) -> Vec<u64> {
 }
 
 fn run_command(up: &TestCluster, arguments: &[&str]) -> String {
-    let output = Command::new(program()).arg("status").args(arguments).arg("--data").arg(&up.dir).output();
+    let output = Command::new(program())
+        .arg("status")
+        .args(arguments)
+        .arg("--data")
+        .arg(&up.dir)
+        .output();
     String::from_utf8_lossy(&output.expect("the status").stdout).into_owned()
 }
 
@@ -75,14 +87,20 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
     std::fs::write(&launcher, LAUNCHER).expect("a script");
     std::fs::set_permissions(&launcher, Permissions::from_mode(0o700)).expect("set permissions");
     let launcher = launcher.to_str().expect("a UTF-8 path");
-    let up = TestCluster::try_start(&temp_dir, 1, &["--cache", "0"], &[("TENFOUR_LAUNCHER", launcher)])
-        .expect("it starts");
+    let up = TestCluster::try_start(
+        &temp_dir,
+        1,
+        &["--cache", "0"],
+        &[("TENFOUR_LAUNCHER", launcher)],
+    )
+    .expect("it starts");
     let client = up.client(0, "brim");
     let started = Instant::now();
     let stored: Vec<u64> = block_on(async {
         client.create_bucket().await.expect("bucket");
-        let filling: Vec<_> =
-            (0..CLIENTS).map(|first| tokio::spawn(fill(up.client(0, "brim"), first))).collect();
+        let filling: Vec<_> = (0..CLIENTS)
+            .map(|first| tokio::spawn(fill(up.client(0, "brim"), first)))
+            .collect();
         let mut stored = Vec::new();
         for filling in filling {
             stored.extend(filling.await.expect("it ends"));
@@ -90,19 +108,40 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
         stored
     });
     let bytes: u64 = stored.iter().map(|number| object(*number).1.len()).sum();
-    println!("{} objects of {} MiB in {:?}", stored.len(), bytes >> 20, started.elapsed());
+    println!(
+        "{} objects of {} MiB in {:?}",
+        stored.len(),
+        bytes >> 20,
+        started.elapsed()
+    );
     // The small disks are full after 280 MiB, and the others accept some more.
     assert!(bytes > 290 << 20, "{bytes}");
 
-    let status: serde_json::Value = serde_json::from_str(&run_command(&up, &["--json"])).expect("JSON");
-    assert!(status["nodes_that_may_be_lost"].as_u64() >= Some(2), "{status:#}");
-    assert!(status["worst_stripe_survives"].as_u64() >= Some(2), "{status:#}");
+    let status: serde_json::Value =
+        serde_json::from_str(&run_command(&up, &["--json"])).expect("JSON");
+    assert!(
+        status["nodes_that_may_be_lost"].as_u64() >= Some(2),
+        "{status:#}"
+    );
+    assert!(
+        status["worst_stripe_survives"].as_u64() >= Some(2),
+        "{status:#}"
+    );
     let check = run_command(&up, &["--check", "2"]);
     // Garbage collection may have freed a little space since the last rejection.
-    assert!(check.starts_with("FAILED: disks are full") || check.starts_with("OK: "), "{check}");
-    let free = status["space"]["capacity_bytes"].as_u64().zip(status["space"]["used_bytes"].as_u64());
-    let free = free.map(|(capacity, used)| capacity - used).expect("numbers");
-    let left = status["space"]["object_bytes_left"].as_u64().expect("a number");
+    assert!(
+        check.starts_with("FAILED: disks are full") || check.starts_with("OK: "),
+        "{check}"
+    );
+    let free = status["space"]["capacity_bytes"]
+        .as_u64()
+        .zip(status["space"]["used_bytes"].as_u64());
+    let free = free
+        .map(|(capacity, used)| capacity - used)
+        .expect("numbers");
+    let left = status["space"]["object_bytes_left"]
+        .as_u64()
+        .expect("a number");
     assert!(
         free > 100 << 20 && left < free / 3,
         "free space on only three large disks is not usable capacity: {status:#}"
@@ -126,10 +165,14 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
     assert_all_outputs_report_unreadable(&up, &[12, 13, 14]);
 }
 
-/// Stops nodes that together hold more shards of some objects than can be lost, and checks that all outputs report it.
+/// Stops nodes that together hold more shards of some objects than can be lost, and checks that all
+/// outputs report it.
 fn assert_all_outputs_report_unreadable(up: &TestCluster, silent: &[u32]) {
     let mut exporter = Command::new(program());
-    exporter.args(["exporter", "--listen", "127.0.0.1:0", "--data"]).arg(&up.dir).stdout(Stdio::piped());
+    exporter
+        .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
+        .arg(&up.dir)
+        .stdout(Stdio::piped());
     let mut exporter = Process(exporter.spawn().expect("it starts"));
     let mut lines = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
     let address = lines.next().expect("a line").expect("text");
@@ -139,15 +182,22 @@ fn assert_all_outputs_report_unreadable(up: &TestCluster, silent: &[u32]) {
     let started = Instant::now();
     loop {
         let page = http_get(address, "/metrics");
-        if page.lines().any(|line| line == "tenfour_nodes_that_may_be_lost -1.0") {
+        if page
+            .lines()
+            .any(|line| line == "tenfour_nodes_that_may_be_lost -1.0")
+        {
             break;
         }
         assert!(started.elapsed() < TIMEOUT, "{page}");
         std::thread::sleep(Duration::from_millis(200));
     }
     let check = run_command(up, &["--check", "0"]);
-    assert!(check.starts_with("FAILED: some objects cannot be read until nodes return"), "{check}");
-    let status: serde_json::Value = serde_json::from_str(&run_command(up, &["--json"])).expect("JSON");
+    assert!(
+        check.starts_with("FAILED: some objects cannot be read until nodes return"),
+        "{check}"
+    );
+    let status: serde_json::Value =
+        serde_json::from_str(&run_command(up, &["--json"])).expect("JSON");
     assert!(status["nodes_that_may_be_lost"].is_null(), "{status:#}");
     signal(&pids, "-CONT");
 }

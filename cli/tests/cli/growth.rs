@@ -1,6 +1,9 @@
-//! Grows a cluster from 3 to 15 nodes, drains one and replaces one, under client load. All objects must stay intact, and little more than the minimum may move. Also moves a metadata replica.
+//! Grows a cluster from 3 to 15 nodes, drains one and replaces one, under client load. All objects
+//! must stay intact, and little more than the minimum may move. Also moves a metadata replica.
 
-use crate::common::{Process, TestCluster, TestDirectory, block_on, eventually, free_ports, program, signal};
+use crate::common::{
+    Process, TestCluster, TestDirectory, block_on, eventually, free_ports, program, signal,
+};
 use std::fs::File;
 use std::net::SocketAddr;
 use std::process::Command;
@@ -22,10 +25,18 @@ fn objects() -> impl Iterator<Item = (String, Pattern)> {
 }
 
 fn tenfour(up: &TestCluster, arguments: &[&str]) -> Result<String, String> {
-    let output =
-        Command::new(program()).args(arguments).arg("--data").arg(&up.dir).output().expect("tenfour");
+    let output = Command::new(program())
+        .args(arguments)
+        .arg("--data")
+        .arg(&up.dir)
+        .output()
+        .expect("tenfour");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    if output.status.success() {
+        Ok(text(&output.stdout))
+    } else {
+        Err(text(&output.stderr))
+    }
 }
 
 fn admin(up: &TestCluster, arguments: &[&str]) -> String {
@@ -45,7 +56,8 @@ fn wait_until_settled(up: &TestCluster) -> serde_json::Value {
         let left = &status["rebalancing"];
         let is_settled = left["slots_moving"] == 0 && left["slots_waiting"] == 0;
         if is_settled && status["stripes_below_full_width"] == 0 {
-            // A heartbeat's counters are read before it arrives, so only each node's second heartbeat from now is sure to be complete.
+            // A heartbeat's counters are read before it arrives, so only each node's second
+            // heartbeat from now is sure to be complete.
             fresh_status(up);
             return fresh_status(up);
         }
@@ -61,7 +73,11 @@ fn fresh_status(up: &TestCluster) -> serde_json::Value {
         let before = started.elapsed().as_millis() as u64;
         let status = status(up);
         let nodes = status["nodes"].as_array().expect("nodes");
-        if nodes.iter().all(|node| node["silent_ms"].as_u64().is_some_and(|silent| silent < before)) {
+        if nodes.iter().all(|node| {
+            node["silent_ms"]
+                .as_u64()
+                .is_some_and(|silent| silent < before)
+        }) {
             return status;
         }
         assert!(started.elapsed() < TIMEOUT, "a node is silent: {status:#}");
@@ -71,7 +87,9 @@ fn fresh_status(up: &TestCluster) -> serde_json::Value {
 
 /// Returns the bytes that nodes have written to move shards to their homes.
 fn moved_bytes(status: &serde_json::Value) -> f64 {
-    status["repair"]["bytes_rebuilt"].as_f64().expect("a number")
+    status["repair"]["bytes_rebuilt"]
+        .as_f64()
+        .expect("a number")
 }
 
 /// Overwrites and reads a few keys until `stop` is set, counting the rounds in `done`.
@@ -80,8 +98,14 @@ async fn load(client: &S3, stop: &AtomicBool, done: &AtomicU64) {
     while !stop.load(Ordering::Relaxed) {
         let key = format!("load-{}", round % 8);
         let pattern = Pattern::new(10_000 + round, 1000 + round);
-        client.put(&key, pattern).await.expect("a PUT during rebalancing");
-        client.get_compare(&key, &pattern).await.expect("a GET during rebalancing");
+        client
+            .put(&key, pattern)
+            .await
+            .expect("a PUT during rebalancing");
+        client
+            .get_compare(&key, &pattern)
+            .await
+            .expect("a GET during rebalancing");
         (round, _) = (round + 1, done.fetch_add(1, Ordering::Relaxed));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -97,7 +121,11 @@ async fn compare(client: &S3) {
 fn three_nodes_become_fifteen_one_is_drained_and_one_replaced_under_load() {
     let temp_dir = TestDirectory::new();
     // A backup would pin overwritten data, which would then be moved too.
-    let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3", "--metadata-backup-every", "0"]);
+    let up = TestCluster::start(
+        &temp_dir,
+        1,
+        &["--nodes", "3", "--metadata-backup-every", "0"],
+    );
     let client = up.client(0, "growth");
     block_on(async {
         client.create_bucket().await.expect("bucket");
@@ -105,7 +133,9 @@ fn three_nodes_become_fifteen_one_is_drained_and_one_replaced_under_load() {
             client.put(&key, pattern).await.expect(&key);
         }
     });
-    let stored: f64 = objects().map(|(_, pattern)| shards_bytes(pattern.len())).sum();
+    let stored: f64 = objects()
+        .map(|(_, pattern)| shards_bytes(pattern.len()))
+        .sum();
     let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         scope.spawn(|| block_on(load(&client, &stop, &done)));
@@ -113,23 +143,42 @@ fn three_nodes_become_fifteen_one_is_drained_and_one_replaced_under_load() {
 
         let started = Instant::now();
         let text = admin(&up, &["add", "--count", "12"]);
-        assert!(text.contains("4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15 added"), "{text}");
+        assert!(
+            text.contains("4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15 added"),
+            "{text}"
+        );
         let grown = wait_until_settled(&up);
-        assert_eq!(grown["nodes_that_may_be_lost"], 4, "fourteen shards on fourteen nodes: {grown:#}");
+        assert_eq!(
+            grown["nodes_that_may_be_lost"], 4,
+            "fourteen shards on fourteen nodes: {grown:#}"
+        );
         let ratio = moved_bytes(&grown) / (stored * 12.0 / 15.0);
-        eprintln!("3 to 15 nodes in {:.1?}: moved {ratio:.2} of the minimum", started.elapsed());
+        eprintln!(
+            "3 to 15 nodes in {:.1?}: moved {ratio:.2} of the minimum",
+            started.elapsed()
+        );
         assert!(ratio <= MOVED_RATIO_MAX, "{ratio}");
 
         for wait in [None, Some("--wait")] {
-            let remove = ["admin", "node", "remove", "2"].into_iter().chain(wait).collect::<Vec<_>>();
-            let rejected = tenfour(&up, &remove).expect_err("the node holds shards and is not draining");
-            assert!(rejected.contains("tenfour admin node drain 2"), "{rejected}");
+            let remove = ["admin", "node", "remove", "2"]
+                .into_iter()
+                .chain(wait)
+                .collect::<Vec<_>>();
+            let rejected =
+                tenfour(&up, &remove).expect_err("the node holds shards and is not draining");
+            assert!(
+                rejected.contains("tenfour admin node drain 2"),
+                "{rejected}"
+            );
         }
         let started = Instant::now();
         admin(&up, &["drain", "2", "--wait"]);
         let drained = wait_until_settled(&up);
         let ratio = (moved_bytes(&drained) - moved_bytes(&grown)) / (stored / 15.0);
-        eprintln!("one drained in {:.1?}: moved {ratio:.2} of the minimum", started.elapsed());
+        eprintln!(
+            "one drained in {:.1?}: moved {ratio:.2} of the minimum",
+            started.elapsed()
+        );
         assert!(ratio <= MOVED_RATIO_MAX, "{ratio}");
         assert_eq!(drained["nodes_that_may_be_lost"], 4);
         admin(&up, &["remove", "2"]);
@@ -142,14 +191,20 @@ fn three_nodes_become_fifteen_one_is_drained_and_one_replaced_under_load() {
         admin(&up, &["replace", "3", "--wait"]);
         let replaced = wait_until_settled(&up);
         let ratio = (moved_bytes(&replaced) - before) / (stored / 14.0);
-        eprintln!("one replaced in {:.1?}: moved {ratio:.2} of the minimum", started.elapsed());
+        eprintln!(
+            "one replaced in {:.1?}: moved {ratio:.2} of the minimum",
+            started.elapsed()
+        );
         assert!(ratio <= MOVED_RATIO_MAX, "{ratio}");
         admin(&up, &["remove", "3"]);
         let nodes = status(&up)["nodes"].as_array().expect("nodes").len();
         assert_eq!(nodes, 14);
         drop(stops);
     });
-    eprintln!("{} PUTs and GETs meanwhile, none failed", done.load(Ordering::Relaxed));
+    eprintln!(
+        "{} PUTs and GETs meanwhile, none failed",
+        done.load(Ordering::Relaxed)
+    );
     assert!(done.load(Ordering::Relaxed) > 20);
     block_on(compare(&client));
     let verified = tenfour(&up, &["admin", "verify"]).expect("every shard is intact");
@@ -162,14 +217,22 @@ fn remotely_removed_node_is_not_restarted() {
     let up = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
     admin(&up, &["add", "--hold"]);
     let mut remove = Command::new(program());
-    remove.args(["admin", "node", "remove", "4", "--config"]).arg(up.dir.join("gateway-1/config.toml"));
+    remove
+        .args(["admin", "node", "remove", "4", "--config"])
+        .arg(up.dir.join("gateway-1/config.toml"));
     assert!(remove.status().expect("it runs").success());
     // Service managers do not restart a process with this exit status.
     let mut node = Command::new(program());
-    let node = node.args(["node", "--config"]).arg(up.dir.join("node-04/config.toml")).output();
+    let node = node
+        .args(["node", "--config"])
+        .arg(up.dir.join("node-04/config.toml"))
+        .output();
     let node = node.expect("it runs");
     let reason = String::from_utf8_lossy(&node.stderr);
-    assert!(node.status.code() == Some(77) && reason.contains("was removed from the cluster"), "{reason}");
+    assert!(
+        node.status.code() == Some(77) && reason.contains("was removed from the cluster"),
+        "{reason}"
+    );
     up.stop();
     let up = TestCluster::start(&temp_dir, 1, &[]);
     let plan: Plan = config::read(&up.dir.join("cluster.toml")).expect("its plan");
@@ -194,7 +257,8 @@ fn a_metadata_replica_moves_to_another_machine() {
     let rejected = replica(&["replace", "1", &address]).expect_err("no replica is running there");
     assert!(rejected.contains("start it there first"), "{rejected}");
 
-    let mut file: MetaFile = config::read(&up.dir.join("meta-2/config.toml")).expect("a replica's file");
+    let mut file: MetaFile =
+        config::read(&up.dir.join("meta-2/config.toml")).expect("a replica's file");
     (file.id, file.listen, file.folder) = (9, listen.into(), temp_dir.path().join("meta-9"));
     file.peers.insert("9".to_owned(), listen.into());
     let config_file = temp_dir.path().join("meta-9.toml");
@@ -202,7 +266,11 @@ fn a_metadata_replica_moves_to_another_machine() {
     let mut new = Command::new(program());
     // Its log goes to a full disk.
     let [stdout, stderr] = [(); 2].map(|()| File::create("/dev/full").expect("open /dev/full"));
-    new.arg("meta").arg("--config").arg(&config_file).stdout(stdout).stderr(stderr);
+    new.arg("meta")
+        .arg("--config")
+        .arg(&config_file)
+        .stdout(stdout)
+        .stderr(stderr);
     let _new = Process(new.spawn().expect("it starts"));
     let started = Instant::now();
     let moved_bytes = loop {
@@ -211,7 +279,10 @@ fn a_metadata_replica_moves_to_another_machine() {
             Err(error) => assert!(started.elapsed() < TIMEOUT, "{error}"),
         }
     };
-    assert!(moved_bytes.contains("has replaced 1 as a voter"), "{moved_bytes}");
+    assert!(
+        moved_bytes.contains("has replaced 1 as a voter"),
+        "{moved_bytes}"
+    );
 
     // The old replica has left, so the cluster survives losing it and one more.
     signal(&up.pids_of("meta-1"), "-STOP");
@@ -224,13 +295,19 @@ fn a_metadata_replica_moves_to_another_machine() {
         assert!(started.elapsed() < TIMEOUT, "{rejected}");
     }
     let rejected = replica(&["replace", "2", &address]).expect_err("it is already a voter");
-    assert!(rejected.contains("give the address of a new replica"), "{rejected}");
+    assert!(
+        rejected.contains("give the address of a new replica"),
+        "{rejected}"
+    );
     signal(&up.pids_of("meta-2"), "-STOP");
     block_on(async {
         eventually(async || client.get_compare(&key, &pattern).await).await;
         eventually(async || client.put("after", pattern).await).await;
     });
-    signal(&[up.pids_of("meta-1"), up.pids_of("meta-2")].concat(), "-CONT");
+    signal(
+        &[up.pids_of("meta-1"), up.pids_of("meta-2")].concat(),
+        "-CONT",
+    );
 }
 
 /// Stops the load on drop, even if the test fails.
@@ -246,5 +323,7 @@ impl Drop for StopOnDrop<'_> {
 fn shards_bytes(object: u64) -> f64 {
     let stripe = |bytes: u64| tenfour_types::shard_bytes(bytes as usize) * 14;
     let full: u64 = 10 << 20;
-    (0..object.div_ceil(full)).map(|at| stripe((object - at * full).min(full)) as f64).sum()
+    (0..object.div_ceil(full))
+        .map(|at| stripe((object - at * full).min(full)) as f64)
+        .sum()
 }

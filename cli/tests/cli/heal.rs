@@ -1,4 +1,5 @@
-//! Tests that shards are rebuilt automatically and correctly after a node's directory is lost or its data is corrupted.
+//! Tests that shards are rebuilt automatically and correctly after a node's directory is lost or
+//! its data is corrupted.
 
 mod health;
 
@@ -28,7 +29,8 @@ const OBJECTS: u64 = 24;
 fn objects() -> Vec<(String, Pattern)> {
     (0..OBJECTS)
         .map(|number| {
-            let bytes = [0, 1, 5_000, 70_000, 600_000, 3 << 20, 11 << 20][(number % 7) as usize] + number;
+            let bytes =
+                [0, 1, 5_000, 70_000, 600_000, 3 << 20, 11 << 20][(number % 7) as usize] + number;
             (format!("object-{number}"), Pattern::new(number, bytes))
         })
         .collect()
@@ -40,7 +42,11 @@ fn status(up: &TestCluster) -> serde_json::Value {
         .arg(&up.dir)
         .output()
         .expect("the status");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     serde_json::from_slice(&output.stdout).expect("JSON")
 }
 
@@ -59,7 +65,10 @@ fn wait_until(
         if condition(&status) {
             return status;
         }
-        assert!(started.elapsed() < REPAIR_TIMEOUT, "{what}: not after {REPAIR_TIMEOUT:?}: {status:#}");
+        assert!(
+            started.elapsed() < REPAIR_TIMEOUT,
+            "{what}: not after {REPAIR_TIMEOUT:?}: {status:#}"
+        );
         std::thread::sleep(Duration::from_millis(300));
     }
 }
@@ -78,7 +87,8 @@ fn wiped_node_is_repaired_and_four_more_can_fail() {
     let before = wait_until(&up, "at first", is_full);
     wipe(&up.dir.join("node-05"));
     wait_until(&up, "the loss is noticed", |status| {
-        status["stripes_below_full_width"].as_u64() > Some(0) && status["worst_stripe_survives"] == 3
+        status["stripes_below_full_width"].as_u64() > Some(0)
+            && status["worst_stripe_survives"] == 3
             || status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
     // Rebuilt shards are reported with the next heartbeat.
@@ -86,9 +96,16 @@ fn wiped_node_is_repaired_and_four_more_can_fail() {
         is_full(status) && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
     assert!(after["epoch"].as_u64() > before["epoch"].as_u64());
-    let verify = Command::new(program()).args(["admin", "verify", "--data"]).arg(&up.dir).output();
+    let verify = Command::new(program())
+        .args(["admin", "verify", "--data"])
+        .arg(&up.dir)
+        .output();
     let verify = verify.expect("verify");
-    assert!(verify.status.success(), "{}", String::from_utf8_lossy(&verify.stderr));
+    assert!(
+        verify.status.success(),
+        "{}",
+        String::from_utf8_lossy(&verify.stderr)
+    );
 
     // With four more nodes stopped, reads need the rebuilt shards to reach ten.
     let stopped: Vec<u32> = up.node_pids(&[1, 2, 3, 4]);
@@ -119,17 +136,29 @@ fn cluster_starts_despite_damaged_target_and_failing_node() {
     std::fs::write(&launcher, script).expect("a script");
     std::fs::set_permissions(&launcher, Permissions::from_mode(0o700)).expect("set permissions");
     let launcher = launcher.to_str().expect("a UTF-8 path");
-    let up = TestCluster::try_start(&temp_dir, 1, &[], &[("TENFOUR_LAUNCHER", launcher)]).expect("it starts");
+    let up = TestCluster::try_start(&temp_dir, 1, &[], &[("TENFOUR_LAUNCHER", launcher)])
+        .expect("it starts");
     let log_text = std::fs::read_to_string(temp_dir.path().join("up.log")).expect("its log");
-    assert!(log_text.contains("without one of its nodes: node-06"), "{log_text}");
+    assert!(
+        log_text.contains("without one of its nodes: node-06"),
+        "{log_text}"
+    );
     wait_until(&up, "node-05 serves, and what was left is kept", |status| {
         status["nodes"][4]["state"] == "up" && node.join("target.lost/superblock").exists()
     });
     block_on(async {
-        up.client(0, "damaged").get_compare("before", &body).await.expect("get");
-        up.client(0, "damaged").put("after", body).await.expect("put");
+        up.client(0, "damaged")
+            .get_compare("before", &body)
+            .await
+            .expect("get");
+        up.client(0, "damaged")
+            .put("after", body)
+            .await
+            .expect("put");
     });
-    wait_until(&up, "rebuilt", |status| status["repair"]["shards_rebuilt"].as_u64() > Some(0));
+    wait_until(&up, "rebuilt", |status| {
+        status["repair"]["shards_rebuilt"].as_u64() > Some(0)
+    });
 }
 
 #[test]
@@ -141,25 +170,42 @@ fn out_node_idles_until_returned_to_service() {
     let log_contains = |what| {
         let started = Instant::now();
         while !up.log("node-07").contains(what) {
-            assert!(started.elapsed() < REPAIR_TIMEOUT, "{what}: {}", up.log("node-07"));
+            assert!(
+                started.elapsed() < REPAIR_TIMEOUT,
+                "{what}: {}",
+                up.log("node-07")
+            );
             std::thread::sleep(Duration::from_millis(50));
         }
     };
     block_on(async {
         client.create_bucket().await.expect("bucket");
         client.put("before", body).await.expect("put");
-        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
-        let command = ClusterCommand::SetNodeState { node: NodeId(7), state: NodeState::Out };
-        metadata.cluster(command).await.expect("metadata").expect("taken out");
+        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan"))
+            .await
+            .expect("metadata");
+        let command = ClusterCommand::SetNodeState {
+            node: NodeId(7),
+            state: NodeState::Out,
+        };
+        metadata
+            .cluster(command)
+            .await
+            .expect("metadata")
+            .expect("taken out");
         log_contains("was taken out of the cluster");
         client.put("meanwhile", body).await.expect("put");
         client.get_compare("before", &body).await.expect("get");
     });
     let mut readmit = Command::new(program());
-    readmit.args(["admin", "node", "return", "7", "--data"]).arg(&up.dir);
+    readmit
+        .args(["admin", "node", "return", "7", "--data"])
+        .arg(&up.dir);
     assert!(readmit.status().expect("the command").success());
     log_contains("was returned to service");
-    wait_until(&up, "whole again", |status| is_full(status) && status["nodes"][6]["state"] == "up");
+    wait_until(&up, "whole again", |status| {
+        is_full(status) && status["nodes"][6]["state"] == "up"
+    });
     assert_eq!(up.node_pids(&[7]), pid, "the process was not restarted");
     block_on(async {
         client.get_compare("meanwhile", &body).await.expect("get");
@@ -171,10 +217,15 @@ fn node_handles_missing_unmounted_and_renumbered_disks() {
     let temp_dir = TestDirectory::new();
     let up = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
     let [config_file, log, mounted, elsewhere, unmounted] =
-        ["node.toml", "node.log", "disk-21", "elsewhere", "disk-22"].map(|name| temp_dir.path().join(name));
-    let mut file: NodeFile = config::read(&up.dir.join("node-01/config.toml")).expect("a node's file");
+        ["node.toml", "node.log", "disk-21", "elsewhere", "disk-22"]
+            .map(|name| temp_dir.path().join(name));
+    let mut file: NodeFile =
+        config::read(&up.dir.join("node-01/config.toml")).expect("a node's file");
     (file.id, file.listen) = (2, vec![format!("127.0.0.1:{}", free_ports(1))]);
-    file.targets = vec![target(21, &mounted, 128 << 20), target(22, &unmounted, 1 << 60)];
+    file.targets = vec![
+        target(21, &mounted, 128 << 20),
+        target(22, &unmounted, 1 << 60),
+    ];
     let start = |file: &NodeFile, log_contains: &str| {
         config::write_private(&config_file, file).expect("its file");
         let log_text = std::fs::File::create(&log).expect("its log");
@@ -192,7 +243,10 @@ fn node_handles_missing_unmounted_and_renumbered_disks() {
         assert!(node.0.wait().expect("it ends").success());
     };
     let (node, log_text) = start(&file, READY_LINE);
-    assert!(log_text.contains("mount its disk") && !unmounted.exists(), "{log_text}");
+    assert!(
+        log_text.contains("mount its disk") && !unmounted.exists(),
+        "{log_text}"
+    );
     end(node);
 
     std::fs::rename(&mounted, &elsewhere).expect("not mounted");
@@ -219,13 +273,21 @@ fn node_handles_missing_unmounted_and_renumbered_disks() {
 
 fn target(id: u32, dir: &Path, capacity: u64) -> TargetSection {
     let (dir, capacity) = (dir.join("tenfour"), ByteSize(capacity));
-    TargetSection { id, folder: dir, capacity, replace_lost: false }
+    TargetSection {
+        id,
+        folder: dir,
+        capacity,
+        replace_lost: false,
+    }
 }
 
 #[test]
 fn node_is_up_while_slow_disk_is_still_opening() {
     if Command::new("strace").arg("-V").output().is_err() {
-        assert!(std::env::var_os("CI").is_none(), "strace is missing: run ./check, which installs it");
+        assert!(
+            std::env::var_os("CI").is_none(),
+            "strace is missing: run ./check, which installs it"
+        );
         eprintln!("SKIPPED: strace is missing");
         return;
     }
@@ -233,33 +295,52 @@ fn node_is_up_while_slow_disk_is_still_opening() {
     let up = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
     let [config_file, log, open, slow] =
         ["node.toml", "node.log", "disk-21", "disk-22"].map(|name| temp_dir.path().join(name));
-    let mut file: NodeFile = config::read(&up.dir.join("node-01/config.toml")).expect("a node's file");
+    let mut file: NodeFile =
+        config::read(&up.dir.join("node-01/config.toml")).expect("a node's file");
     (file.id, file.listen) = (2, vec![format!("127.0.0.1:{}", free_ports(1))]);
     file.targets = vec![target(21, &open, 128 << 20), target(22, &slow, 128 << 20)];
     config::write_private(&config_file, &file).expect("its file");
     let start = |mut command: Command| {
         let log_text = std::fs::File::create(&log).expect("its log");
         command.arg("node").arg("--config").arg(&config_file);
-        command.stdout(log_text.try_clone().expect("a file")).stderr(log_text);
+        command
+            .stdout(log_text.try_clone().expect("a file"))
+            .stderr(log_text);
         let node = Process(command.spawn().expect("it starts"));
         wait_for(&log, READY_LINE);
         node
     };
     let mut node = start(Command::new(program()));
-    let add = Command::new(program()).args(["admin", "node", "add", "2", "--data"]).arg(&up.dir).output();
+    let add = Command::new(program())
+        .args(["admin", "node", "add", "2", "--data"])
+        .arg(&up.dir)
+        .output();
     let add = add.expect("the command");
-    assert!(add.status.success(), "{}", String::from_utf8_lossy(&add.stderr));
+    assert!(
+        add.status.success(),
+        "{}",
+        String::from_utf8_lossy(&add.stderr)
+    );
     signal(&[node.0.id()], "-TERM");
     assert!(node.0.wait().expect("it ends").success());
 
     // Delay any open of the second disk's segment by half an hour.
     let mut held = Command::new("strace");
-    held.args(["-f", "-q", "-o", "/dev/null", "-P"]).arg(slow.join("tenfour/segment-00000000"));
-    held.args(["-e", "trace=open,openat", "-e", "inject=open,openat:delay_enter=1800000000", program()]);
+    held.args(["-f", "-q", "-o", "/dev/null", "-P"])
+        .arg(slow.join("tenfour/segment-00000000"));
+    held.args([
+        "-e",
+        "trace=open,openat",
+        "-e",
+        "inject=open,openat:delay_enter=1800000000",
+        program(),
+    ]);
     let strace = start(held);
     let status = wait_until(&up, "one disk is late", |status| {
         status["nodes"][1]["state"] == "up"
-            && status["disks_out"].as_array().is_some_and(|out| !out.is_empty())
+            && status["disks_out"]
+                .as_array()
+                .is_some_and(|out| !out.is_empty())
     });
     let log_text = status["disks_out"][0].as_str().expect("a text");
     assert!(
@@ -268,7 +349,10 @@ fn node_is_up_while_slow_disk_is_still_opening() {
     );
     let children = format!("/proc/{0}/task/{0}/children", strace.0.id());
     let children = std::fs::read_to_string(children).expect("the node");
-    let traced: Vec<u32> = children.split_whitespace().map(|pid| pid.parse().expect("a number")).collect();
+    let traced: Vec<u32> = children
+        .split_whitespace()
+        .map(|pid| pid.parse().expect("a number"))
+        .collect();
     signal(&traced, "-KILL");
 }
 
@@ -297,7 +381,10 @@ fn wiped_replica_rejoins_and_another_can_fail() {
     });
     wipe(&up.dir.join("meta-2"));
     let started = Instant::now();
-    while !up.log("meta-2").contains("this replica has rejoined all groups id=4") {
+    while !up
+        .log("meta-2")
+        .contains("this replica has rejoined all groups id=4")
+    {
         assert!(started.elapsed() < REPAIR_TIMEOUT, "{}", up.log("meta-2"));
         std::thread::sleep(Duration::from_millis(100));
     }
@@ -318,7 +405,8 @@ fn wiped_replica_rejoins_and_another_can_fail() {
     signal(&hung, "-CONT");
 }
 
-/// Simulates bit rot by flipping a bit in every third block of a target's records. Returns the number of flips.
+/// Simulates bit rot by flipping a bit in every third block of a target's records. Returns the
+/// number of flips.
 fn corrupt(dir: &Path) -> usize {
     let mut flipped = 0;
     for entry in std::fs::read_dir(dir).expect("the target").flatten() {
@@ -326,11 +414,15 @@ fn corrupt(dir: &Path) -> usize {
             continue;
         }
         let segment = std::fs::read(entry.path()).expect("a segment");
-        let file = std::fs::File::options().write(true).open(entry.path()).expect("a segment");
+        let file = std::fs::File::options()
+            .write(true)
+            .open(entry.path())
+            .expect("a segment");
         let blocks = segment.chunks(4096).enumerate().skip(2).step_by(3);
         for (number, block) in blocks.filter(|(_, block)| block.iter().any(|byte| *byte != 0)) {
             let (at, bit) = (number % 4096, number % 8);
-            file.write_all_at(&[block[at] ^ (1 << bit)], (number * 4096 + at) as u64).expect("changed");
+            file.write_all_at(&[block[at] ^ (1 << bit)], (number * 4096 + at) as u64)
+                .expect("changed");
             flipped += 1;
         }
     }
@@ -353,9 +445,13 @@ fn bit_rot_is_repaired_on_read_at_old_and_new_levels() {
         }
         block_on(async { client.get_compare("object", &body).await.expect("get") });
         wait_until(&up, "mended", |status| {
-            let is_noticed =
-                (2..=5).any(|node| up.log(&format!("node-{node:02}")).contains("found a bad shard"));
-            is_noticed && status["level"] == level && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
+            let is_noticed = (2..=5).any(|node| {
+                up.log(&format!("node-{node:02}"))
+                    .contains("found a bad shard")
+            });
+            is_noticed
+                && status["level"] == level
+                && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
         });
     }
 }
@@ -371,28 +467,51 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
             client.put(&key, pattern).await.expect(&key);
         }
     });
-    let rebuilt = |status: &serde_json::Value| status["repair"]["shards_rebuilt"].as_u64().expect("a number");
+    let rebuilt = |status: &serde_json::Value| {
+        status["repair"]["shards_rebuilt"]
+            .as_u64()
+            .expect("a number")
+    };
     let before = rebuilt(&wait_until(&up, "at first", is_full));
-    let flipped: Vec<usize> =
-        (2..=5).map(|node| corrupt(&up.dir.join(format!("node-{node:02}/target")))).collect();
+    let flipped: Vec<usize> = (2..=5)
+        .map(|node| corrupt(&up.dir.join(format!("node-{node:02}/target"))))
+        .collect();
     assert!(flipped.iter().all(|count| *count > 20), "{flipped:?}");
     let admin = |command: &str| {
-        let output = Command::new(program()).args(["admin", command, "--data"]).arg(&up.dir).output();
+        let output = Command::new(program())
+            .args(["admin", command, "--data"])
+            .arg(&up.dir)
+            .output();
         let output = output.expect(command);
         let log_text = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(output.status.success(), "{command}: {log_text}{}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "{command}: {log_text}{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         log_text
     };
     println!("{}", admin("scrub"));
     let status = status(&up);
     let scrub = &status["scrub"];
-    assert!(is_full(&status) && scrub["shards_damaged"].as_u64() > Some(20), "{status:#}");
-    assert_eq!((&scrub["shards_left"], &scrub["shards_missing"]), (&0.into(), &0.into()), "{status:#}");
+    assert!(
+        is_full(&status) && scrub["shards_damaged"].as_u64() > Some(20),
+        "{status:#}"
+    );
+    assert_eq!(
+        (&scrub["shards_left"], &scrub["shards_missing"]),
+        (&0.into(), &0.into()),
+        "{status:#}"
+    );
     assert!(scrub["ended_seconds_ago"].is_u64(), "{status:#}");
     let verified = admin("verify");
-    let stripes: u64 =
-        verified.split_whitespace().next().and_then(|word| word.parse().ok()).expect("a number");
-    // More shards may be repaired than the scrub found, because repair reads from other nodes and detects damage there too.
+    let stripes: u64 = verified
+        .split_whitespace()
+        .next()
+        .and_then(|word| word.parse().ok())
+        .expect("a number");
+    // More shards may be repaired than the scrub found, because repair reads from other nodes and
+    // detects damage there too.
     let repaired = rebuilt(&status) - before;
     assert!(
         (21..=4 * stripes).contains(&repaired),

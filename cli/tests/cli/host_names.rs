@@ -1,6 +1,7 @@
 //! Tests host names: processes that start before the names resolve, and hosts that change address.
 //!
-//! Each process gets the test's own file mounted over `/etc/hosts`, and uses no other resolver. This requires root.
+//! Each process gets the test's own file mounted over `/etc/hosts`, and uses no other resolver.
+//! This requires root.
 
 use crate::common::{Process, TestDirectory, block_on, eventually, free_ports, program, signal};
 use std::fs::File;
@@ -14,8 +15,8 @@ use tenfour_client::{Pattern, S3};
 /// Long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Shell script that bind-mounts the two files, and then executes the program.
-const NAMESPACE_SCRIPT: &str =
-    "mount --bind \"$0\" /etc/hosts && mount --bind \"$1\" /etc/nsswitch.conf && shift && exec \"$@\"";
+const NAMESPACE_SCRIPT: &str = "mount --bind \"$0\" /etc/hosts && mount --bind \"$1\" /etc/nsswitch.conf && shift && exec \
+     \"$@\"";
 
 /// The cluster's files, and the ports of its processes.
 struct HostFiles {
@@ -40,8 +41,18 @@ impl HostFiles {
 
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("unshare");
-        command.args(["--mount", "--propagation", "private", "sh", "-c", NAMESPACE_SCRIPT]);
-        command.args([self.path("hosts"), self.path("nsswitch")]).arg(program()).args(arguments);
+        command.args([
+            "--mount",
+            "--propagation",
+            "private",
+            "sh",
+            "-c",
+            NAMESPACE_SCRIPT,
+        ]);
+        command
+            .args([self.path("hosts"), self.path("nsswitch")])
+            .arg(program())
+            .args(arguments);
         command.stdin(Stdio::null());
         command
     }
@@ -51,7 +62,9 @@ impl HostFiles {
         let log = File::create(self.path(&format!("{role}.log"))).expect("its log");
         let config = self.path(role).display().to_string();
         let mut command = self.command(&[role, "--config", &config]);
-        command.stdout(log.try_clone().expect("its log")).stderr(log);
+        command
+            .stdout(log.try_clone().expect("its log"))
+            .stderr(log);
         Process(command.spawn().expect("it starts"))
     }
 
@@ -66,8 +79,8 @@ impl HostFiles {
     fn wait_for(&self, what: &str, condition: impl Fn() -> bool) {
         let started = Instant::now();
         while !condition() {
-            let logs =
-                ["meta.log", "node.log", "gateway.log"].map(|log| std::fs::read_to_string(self.path(log)));
+            let logs = ["meta.log", "node.log", "gateway.log"]
+                .map(|log| std::fs::read_to_string(self.path(log)));
             assert!(started.elapsed() < TIMEOUT, "{what}: {logs:?}");
             std::thread::sleep(Duration::from_millis(100));
         }
@@ -92,58 +105,93 @@ fn stop(mut process: Process) {
 }
 
 fn cluster() -> HostFiles {
-    let files = HostFiles { dir: TestDirectory::new(), ports: free_ports(3) };
-    let (root, meta, node, gateway) =
-        (files.dir.path().display(), files.ports, files.ports + 1, files.ports + 2);
+    let files = HostFiles {
+        dir: TestDirectory::new(),
+        ports: free_ports(3),
+    };
+    let (root, meta, node, gateway) = (
+        files.dir.path().display(),
+        files.ports,
+        files.ports + 1,
+        files.ports + 2,
+    );
     files.write("nsswitch", "hosts: files\n");
     files.write("key", &"5e".repeat(32));
-    files.write("credentials", "access_key = 'names-root'\nsecret_key = 'names-secret-key'\n");
+    files.write(
+        "credentials",
+        "access_key = 'names-root'\nsecret_key = 'names-secret-key'\n",
+    );
     let common = format!(
-        "[cluster]\nid = '000000000000000000000000000000f1'\nkey_file = '{root}/key'\nmetadata = ['Meta-1.localhost:{meta}']\n"
+        "[cluster]\nid = '000000000000000000000000000000f1'\nkey_file = '{root}/key'\nmetadata = \
+         ['Meta-1.localhost:{meta}']\n"
     );
     let replica = format!(
-        "id = 1\nlisten = 'meta-1.localhost:{meta}'\nfolder = '{root}/replica'\nbootstrap = true\nindex_groups = 1\n\
-         credentials_file = '{root}/credentials'\npeers = {{ 1 = 'meta-1.localhost:{meta}' }}\n{common}"
+        "id = 1\nlisten = 'meta-1.localhost:{meta}'\nfolder = '{root}/replica'\nbootstrap = \
+         true\nindex_groups = 1\ncredentials_file = '{root}/credentials'\npeers = {{ 1 = \
+         'meta-1.localhost:{meta}' }}\n{common}"
     );
     let storage = format!(
-        "id = 1\nlisten = ['node-1.localhost:{node}']\n[[target]]\nid = 1\nfolder = '{root}/target'\ncapacity = '512MiB'\n{common}"
+        "id = 1\nlisten = ['node-1.localhost:{node}']\n[[target]]\nid = 1\nfolder = \
+         '{root}/target'\ncapacity = '512MiB'\n{common}"
     );
     files.write("meta", &replica);
     files.write("node", &storage);
-    files.write("gateway", &format!("listen = 'localhost:{gateway}'\ncache = 0\ndrain = 0\n{common}"));
+    files.write(
+        "gateway",
+        &format!("listen = 'localhost:{gateway}'\ncache = 0\ndrain = 0\n{common}"),
+    );
     files
 }
 
 #[test]
 fn host_names_are_awaited_and_resolved_again_after_move() {
     if !rustix::process::geteuid().is_root() {
-        assert!(std::env::var_os("TENFOUR_MUST_RUN").is_none(), "only root can mount a file");
+        assert!(
+            std::env::var_os("TENFOUR_MUST_RUN").is_none(),
+            "only root can mount a file"
+        );
         eprintln!("SKIPPED: only root can mount a file");
         return;
     }
     let files = cluster();
     files.write_hosts("");
     let config = files.path("meta").display().to_string();
-    let early = files.command(&["meta", "--config", &config]).output().expect("it runs");
+    let early = files
+        .command(&["meta", "--config", &config])
+        .output()
+        .expect("it runs");
     let stderr = String::from_utf8_lossy(&early.stderr);
-    assert!(stderr.contains("listen: failed to resolve the host name \"meta-1.localhost\""), "{stderr}");
+    assert!(
+        stderr.contains("listen: failed to resolve the host name \"meta-1.localhost\""),
+        "{stderr}"
+    );
     let (node, gateway) = (files.start("node"), files.start("gateway"));
     for role in ["node", "gateway"] {
         files.wait_for("why it waits", || {
-            files.log(role).contains("failed to resolve the host name \"meta-1.localhost\"")
+            files
+                .log(role)
+                .contains("failed to resolve the host name \"meta-1.localhost\"")
         });
     }
-    assert!(files.readiness().starts_with("HTTP/1.1 503"), "{}", files.readiness());
+    assert!(
+        files.readiness().starts_with("HTTP/1.1 503"),
+        "{}",
+        files.readiness()
+    );
 
     files.write_hosts("127.0.0.1 meta-1.localhost node-1.localhost\n");
     let meta = files.start("meta");
     files.wait_until_ready("meta");
     files.wait_until_ready("node");
     let config = files.path("node").display().to_string();
-    let groups_created =
-        files.command(&["admin", "lay-groups", "--config", &config]).output().expect("it runs");
+    let groups_created = files
+        .command(&["admin", "lay-groups", "--config", &config])
+        .output()
+        .expect("it runs");
     assert!(groups_created.status.success(), "{groups_created:?}");
-    files.wait_for("it is ready", || files.readiness().starts_with("HTTP/1.1 200"));
+    files.wait_for("it is ready", || {
+        files.readiness().starts_with("HTTP/1.1 200")
+    });
     let client = S3::new(
         &format!("http://127.0.0.1:{}", files.ports + 2),
         "us-east-1",
@@ -161,7 +209,9 @@ fn host_names_are_awaited_and_resolved_again_after_move() {
     files.write_hosts("127.0.0.1 meta-1.localhost\n127.0.0.2 node-1.localhost\n");
     let node = files.start("node");
     files.wait_until_ready("node");
-    block_on(eventually(async || client.get_compare("object", &object).await));
+    block_on(eventually(async || {
+        client.get_compare("object", &object).await
+    }));
 
     stop(meta);
     files.write_hosts("127.0.0.3 meta-1.localhost\n127.0.0.2 node-1.localhost\n");

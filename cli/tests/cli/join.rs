@@ -1,4 +1,6 @@
-//! Permanently loses all metadata replicas, one after another, in a cluster whose hosts each have their own files. Each is replaced by a machine with a new address using one command, and no file is edited.
+//! Permanently loses all metadata replicas, one after another, in a cluster whose hosts each have
+//! their own files. Each is replaced by a machine with a new address using one command, and no file
+//! is edited.
 
 use crate::common::{Process, TestDirectory, block_on, eventually, program, signal};
 use std::collections::BTreeSet;
@@ -52,9 +54,15 @@ impl Hosts {
             let etc = hosts.etc(host);
             fs::create_dir(&etc).expect("its folder");
             let write = |name: &str, text: &str| fs::write(etc.join(name), text).expect("a file");
-            write("cluster.toml", &FILE.replace("ETC", &etc.display().to_string()));
+            write(
+                "cluster.toml",
+                &FILE.replace("ETC", &etc.display().to_string()),
+            );
             write("cluster.key", &"5e".repeat(32));
-            write("credentials", "access_key = 'join-root'\nsecret_key = 'join-secret-key'\n");
+            write(
+                "credentials",
+                "access_key = 'join-root'\nsecret_key = 'join-secret-key'\n",
+            );
         }
         hosts
     }
@@ -70,25 +78,50 @@ impl Hosts {
     fn start(&self, host: &str, role: &str) -> Process {
         let log = File::create(self.etc(host).join(format!("{role}.log"))).expect("its log");
         let mut command = Command::new(program());
-        command.args([role, "--host", host, "--config", &self.file(host)]).stdin(Stdio::null());
-        command.stdout(log.try_clone().expect("its log")).stderr(log);
+        command
+            .args([role, "--host", host, "--config", &self.file(host)])
+            .stdin(Stdio::null());
+        command
+            .stdout(log.try_clone().expect("its log"))
+            .stderr(log);
         Process(command.spawn().expect("it starts"))
     }
 
     fn wait_until_ready(&self, host: &str, role: &str) {
         let log = self.etc(host).join(format!("{role}.log"));
-        wait_until(|| fs::read_to_string(&log).is_ok_and(|text| text.contains("tenfour: ready")), &log);
+        wait_until(
+            || fs::read_to_string(&log).is_ok_and(|text| text.contains("tenfour: ready")),
+            &log,
+        );
     }
 
     /// Runs `tenfour join` for a new host at address `127.78.0.{number}`.
     fn join(&self, host: &str, number: u32, via: &str, token: &str, extra_args: &[&str]) -> Output {
-        let (into, address) = (self.etc(host).display().to_string(), format!("127.78.0.{number}"));
+        let (into, address) = (
+            self.etc(host).display().to_string(),
+            format!("127.78.0.{number}"),
+        );
         let mut command = Command::new(program());
-        command.args(["join", via, "--host", host, "--into", &into, "--address", &address]).args(extra_args);
-        command.env("TENFOUR_TOKEN", token).output().expect("it runs")
+        command
+            .args([
+                "join",
+                via,
+                "--host",
+                host,
+                "--into",
+                &into,
+                "--address",
+                &address,
+            ])
+            .args(extra_args);
+        command
+            .env("TENFOUR_TOKEN", token)
+            .output()
+            .expect("it runs")
     }
 
-    /// Waits until exactly these replicas are voters, as seen with the original configuration of the host `store`.
+    /// Waits until exactly these replicas are voters, as seen with the original configuration of
+    /// the host `store`.
     fn wait_for_voters(&self, voters: &[u64]) {
         let file = self.etc("store").join("cluster.toml");
         let condition = || {
@@ -96,21 +129,37 @@ impl Hosts {
                 let mut section = read_cluster_section(&file).expect("its file");
                 section.add_known_replicas(&file);
                 let status = connect(&section).await.ok()?.status().await.ok()?;
-                let votes =
-                    |group| status.group(MetaGroupId(group)).is_some_and(|view| view.voters == voters);
+                let votes = |group| {
+                    status
+                        .group(MetaGroupId(group))
+                        .is_some_and(|view| view.voters == voters)
+                };
                 Some(votes(0) && votes(1) && status.tolerated_failures() == Some(1))
             })
         };
-        wait_until(|| condition() == Some(true), &self.etc("store").join("node.log"));
+        wait_until(
+            || condition() == Some(true),
+            &self.etc("store").join("node.log"),
+        );
     }
 
     /// Waits until the host `store` has saved exactly these replica addresses.
     fn wait_for_cached_replicas(&self, last: &[u32]) {
         let cache_file = self.etc("store").join("metadata-replicas");
-        let expected: BTreeSet<String> = last.iter().map(|last| format!("127.78.0.{last}:9101")).collect();
+        let expected: BTreeSet<String> = last
+            .iter()
+            .map(|last| format!("127.78.0.{last}:9101"))
+            .collect();
         let cached = || fs::read_to_string(&cache_file).unwrap_or_default();
         wait_until(
-            || cached().lines().skip(1).map(str::to_owned).collect::<BTreeSet<_>>() == expected,
+            || {
+                cached()
+                    .lines()
+                    .skip(1)
+                    .map(str::to_owned)
+                    .collect::<BTreeSet<_>>()
+                    == expected
+            },
             &cache_file,
         );
     }
@@ -119,16 +168,27 @@ impl Hosts {
 fn wait_until(condition: impl Fn() -> bool, shown: &Path) {
     let started = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < TIMEOUT, "{}", fs::read_to_string(shown).unwrap_or_default());
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "{}",
+            fs::read_to_string(shown).unwrap_or_default()
+        );
         std::thread::sleep(Duration::from_millis(200));
     }
 }
 
 fn admin(arguments: &[&str], file: &str) -> String {
-    let output = Command::new(program()).arg("admin").args(arguments).args(["--config", file]).output();
+    let output = Command::new(program())
+        .arg("admin")
+        .args(arguments)
+        .args(["--config", file])
+        .output();
     let output = output.expect("it runs");
     assert!(output.status.success(), "{arguments:?}: {output:?}");
-    String::from_utf8(output.stdout).expect("text").trim().to_owned()
+    String::from_utf8(output.stdout)
+        .expect("text")
+        .trim()
+        .to_owned()
 }
 
 fn output_text(output: &Output) -> String {
@@ -140,13 +200,21 @@ fn all_replicas_are_replaced_without_editing_files() {
     let hosts = Hosts::new();
     let names = ["meta-1", "meta-2", "meta-3"];
     let [first, second, third] = names.map(|host| hosts.start(host, "meta"));
-    names.iter().for_each(|host| hosts.wait_until_ready(host, "meta"));
+    names
+        .iter()
+        .for_each(|host| hosts.wait_until_ready(host, "meta"));
     let mut node = hosts.start("store", "node");
     hosts.wait_until_ready("store", "node");
     admin(&["lay-groups"], &hosts.file("store"));
     let mut gateway = hosts.start("store", "gateway");
     hosts.wait_until_ready("store", "gateway");
-    let client = S3::new("http://127.78.0.4:9000", "us-east-1", "joined", "join-root", "join-secret-key");
+    let client = S3::new(
+        "http://127.78.0.4:9000",
+        "us-east-1",
+        "joined",
+        "join-root",
+        "join-secret-key",
+    );
     let (client, object) = (client.expect("a client"), Pattern::new(3, 300_000));
     block_on(async {
         eventually(async || client.create_bucket().await).await;
@@ -157,22 +225,50 @@ fn all_replicas_are_replaced_without_editing_files() {
     let revoked = admin(&["token", "create"], &hosts.file("meta-1"));
     admin(&["token", "revoke", &revoked], &hosts.file("meta-2"));
     let rejected = hosts.join("new-node", 5, "127.78.0.3", &revoked, &[]);
-    assert!(!rejected.status.success() && output_text(&rejected).contains("revoked"), "{rejected:?}");
+    assert!(
+        !rejected.status.success() && output_text(&rejected).contains("revoked"),
+        "{rejected:?}"
+    );
     let foreign = hosts.join("new-node", 5, "127.78.0.3", &"ab".repeat(24), &[]);
     assert!(
-        !foreign.status.success() && output_text(&foreign).contains("does not recognise this token"),
+        !foreign.status.success()
+            && output_text(&foreign).contains("does not recognise this token"),
         "{foreign:?}"
     );
     assert!(!hosts.etc("new-node").exists());
 
-    let token = admin(&["token", "create", "--for", "30min", "--roles", "meta,node"], &hosts.file("meta-1"));
+    let token = admin(
+        &["token", "create", "--for", "30min", "--roles", "meta,node"],
+        &hosts.file("meta-1"),
+    );
     let listed = admin(&["token", "list"], &hosts.file("meta-1"));
-    assert!(listed.contains(&token[..16]) && !listed.contains(&token[16..]), "{listed}");
-    let gateway_too = hosts.join("new-node", 5, "127.78.0.1", &token, &["--roles", "node,gateway"]);
-    assert!(output_text(&gateway_too).contains("not for gateway"), "{gateway_too:?}");
+    assert!(
+        listed.contains(&token[..16]) && !listed.contains(&token[16..]),
+        "{listed}"
+    );
+    let gateway_too = hosts.join(
+        "new-node",
+        5,
+        "127.78.0.1",
+        &token,
+        &["--roles", "node,gateway"],
+    );
+    assert!(
+        output_text(&gateway_too).contains("not for gateway"),
+        "{gateway_too:?}"
+    );
     let disk = hosts.etc("new-node").join("disk-7").display().to_string();
-    let joined = hosts.join("new-node", 5, "127.78.0.1", &token, &["--disks", &disk, "--capacity", "256MiB"]);
-    assert!(joined.status.success() && output_text(&joined).contains("host 5"), "{joined:?}");
+    let joined = hosts.join(
+        "new-node",
+        5,
+        "127.78.0.1",
+        &token,
+        &["--disks", &disk, "--capacity", "256MiB"],
+    );
+    assert!(
+        joined.status.success() && output_text(&joined).contains("host 5"),
+        "{joined:?}"
+    );
     let new_node = hosts.start("new-node", "node");
     hosts.wait_until_ready("new-node", "node");
     admin(&["node", "add", "5"], &hosts.file("new-node"));
@@ -194,7 +290,11 @@ fn all_replicas_are_replaced_without_editing_files() {
         hosts.wait_for_cached_replicas(&voters.map(|id| id as u32));
     }
     let table = read_table(Path::new(&hosts.file("store"))).expect("its file");
-    assert_eq!(table["host"].as_array().map(Vec::len), Some(2), "the file is unchanged");
+    assert_eq!(
+        table["host"].as_array().map(Vec::len),
+        Some(2),
+        "the file is unchanged"
+    );
 
     // No replica is left at the addresses in that file.
     for (process, role) in [(&mut gateway, "gateway"), (&mut node, "node")] {

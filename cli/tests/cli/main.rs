@@ -1,4 +1,5 @@
-//! Tests of the `tenfour` binary. Most run a real cluster; `common::TestDirectory` lets only one run at a time.
+//! Tests of the `tenfour` binary. Most run a real cluster; `common::TestDirectory` lets only one
+//! run at a time.
 
 mod bench;
 mod cluster;

@@ -7,11 +7,16 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-const CLUSTER: &str = "[cluster]\nid = '00000000000000000000000000000001'\nmetadata = ['127.0.0.1:1']\n";
+const CLUSTER: &str =
+    "[cluster]\nid = '00000000000000000000000000000001'\nmetadata = ['127.0.0.1:1']\n";
 
 /// Runs a command that must fail, and returns its standard error.
 fn run_expecting_failure(arguments: &[&str]) -> String {
-    let output = Command::new(program()).args(arguments).stdin(Stdio::null()).output().expect("it runs");
+    let output = Command::new(program())
+        .args(arguments)
+        .stdin(Stdio::null())
+        .output()
+        .expect("it runs");
     assert!(!output.status.success(), "{arguments:?}");
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
@@ -32,17 +37,28 @@ fn io_errors_name_the_path() {
         config
     };
     let target = "[[target]]\nid = 1\nfolder = '/tmp'\ncapacity = '1GiB'";
-    let node = configured("node", &format!("id = 1\nlisten = ['127.0.0.1:0']\n{target}"), &below);
+    let node = configured(
+        "node",
+        &format!("id = 1\nlisten = ['127.0.0.1:0']\n{target}"),
+        &below,
+    );
     let meta = |dir: &str| {
         format!("id = 1\nlisten = '127.0.0.1:0'\nfolder = '{dir}'\npeers = {{ 1 = '127.0.0.1:1' }}")
     };
     let replica = configured("meta", &meta(&below), &key);
-    let bootstrap = format!("bootstrap = true\ncredentials_file = '{below}'\n{}", meta(&path("replica")));
+    let bootstrap = format!(
+        "bootstrap = true\ncredentials_file = '{below}'\n{}",
+        meta(&path("replica"))
+    );
     let bootstrap = configured("founder", &bootstrap, &key);
     let gateway = "listen = '127.0.0.1:0'";
     let tls = format!("{gateway}\ntls = {{ certificate = '{below}', key = '{key}' }}");
     let tls = configured("tls", &tls, &key);
-    let counters = configured("counters", &format!("{gateway}\ncounters = '{below}'"), &key);
+    let counters = configured(
+        "counters",
+        &format!("{gateway}\ncounters = '{below}'"),
+        &key,
+    );
     for arguments in [
         &["status", "--data", &below][..],
         &["status", "--config", &below],
@@ -63,14 +79,21 @@ fn io_errors_name_the_path() {
 #[test]
 fn invalid_address_error_names_its_option() {
     let stderr = run_expecting_failure(&["up", "--s3", "10.0.0:9000"]);
-    assert!(stderr.contains("--s3") && stderr.contains("expected a host and port"), "{stderr}");
+    assert!(
+        stderr.contains("--s3") && stderr.contains("expected a host and port"),
+        "{stderr}"
+    );
 }
 
-/// Runs a failing command with standard error redirected to `log` and `JOURNAL_STREAM` set to `journal`. Returns the log.
+/// Runs a failing command with standard error redirected to `log` and `JOURNAL_STREAM` set to
+/// `journal`. Returns the log.
 fn stderr_with_journal(log: &Path, journal: &str) -> String {
     let stderr = File::create(log).expect("the log");
     let mut command = Command::new(program());
-    command.args(["node", "--config", "/no/such/file"]).env("JOURNAL_STREAM", journal).stderr(stderr);
+    command
+        .args(["node", "--config", "/no/such/file"])
+        .env("JOURNAL_STREAM", journal)
+        .stderr(stderr);
     assert!(!command.status().expect("it runs").success());
     std::fs::read_to_string(log).expect("the log")
 }
@@ -79,21 +102,42 @@ fn stderr_with_journal(log: &Path, journal: &str) -> String {
 fn only_journal_output_has_priority_prefix() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
     let log = temp_dir.path().join("log");
-    let stat = File::create(&log).and_then(|log| log.metadata()).expect("the log");
+    let stat = File::create(&log)
+        .and_then(|log| log.metadata())
+        .expect("the log");
     let stderr = stderr_with_journal(&log, &format!("{}:{}", stat.dev(), stat.ino()));
-    assert!(stderr.starts_with("<3>tenfour: failed to read /no/such/file"), "{stderr}");
+    assert!(
+        stderr.starts_with("<3>tenfour: failed to read /no/such/file"),
+        "{stderr}"
+    );
     // As for a child process that inherits the variable but has another standard error.
     let stderr = stderr_with_journal(&log, &format!("{}:{}", stat.dev(), stat.ino() + 1));
-    assert!(stderr.starts_with("tenfour: failed to read /no/such/file"), "{stderr}");
+    assert!(
+        stderr.starts_with("tenfour: failed to read /no/such/file"),
+        "{stderr}"
+    );
 }
 
 #[test]
 fn broken_pipe_gives_conventional_exit_status() {
     let (reader, writer) = std::io::pipe().expect("a pipe");
-    let arguments = ["bench", "encode", "--shards", "4KiB", "--rounds", "1", "--milliseconds", "1"];
+    let arguments = [
+        "bench",
+        "encode",
+        "--shards",
+        "4KiB",
+        "--rounds",
+        "1",
+        "--milliseconds",
+        "1",
+    ];
     let (mut stderr, errors) = std::io::pipe().expect("a pipe");
     let mut command = Command::new(program());
-    command.args(arguments).stdin(Stdio::null()).stdout(writer).stderr(errors);
+    command
+        .args(arguments)
+        .stdin(Stdio::null())
+        .stdout(writer)
+        .stderr(errors);
     drop(reader);
     let status = command.status().expect("it runs");
     drop(command);
@@ -101,33 +145,60 @@ fn broken_pipe_gives_conventional_exit_status() {
     stderr.read_to_string(&mut text).expect("its errors");
     // Standard error may still contain progress output.
     let is_quiet = !text.contains("panicked") && !text.contains("Broken pipe");
-    assert!(status.code() == Some(128 + libc::SIGPIPE) && is_quiet, "{status}: {text}");
+    assert!(
+        status.code() == Some(128 + libc::SIGPIPE) && is_quiet,
+        "{status}: {text}"
+    );
 }
 
 #[test]
 fn doctor_fails_on_fatal_findings() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
-    let (host, config) = (temp_dir.path().join("host"), temp_dir.path().join("node.toml"));
+    let (host, config) = (
+        temp_dir.path().join("host"),
+        temp_dir.path().join("node.toml"),
+    );
     std::fs::create_dir_all(host.join("etc")).expect("the mock host's root directory");
     let mounts = host.join("proc/self/mountinfo");
     std::fs::create_dir_all(mounts.parent().expect("its folder")).expect("a folder");
     std::fs::write(mounts, "28 1 254:0 / / rw - ext4 /dev/vda rw\n").expect("mounts");
     let target = "[[target]]\nid = 1\nfolder = '/mnt/disk-1/tenfour'\ncapacity = '1MiB'";
-    let text = format!("id = 1\nlisten = ['127.0.0.1:9201']\n{target}\n{CLUSTER}key_file = 'none'\n");
+    let text =
+        format!("id = 1\nlisten = ['127.0.0.1:9201']\n{target}\n{CLUSTER}key_file = 'none'\n");
     std::fs::write(&config, text).expect("a configuration");
     let doctor = |more: &[&str]| {
         let mut command = Command::new(program());
-        command.arg("doctor").arg("--root").arg(&host).arg("--config").arg(&config).args(more);
+        command
+            .arg("doctor")
+            .arg("--root")
+            .arg(&host)
+            .arg("--config")
+            .arg(&config)
+            .args(more);
         let output = command.stdin(Stdio::null()).output().expect("it runs");
-        (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
+        (
+            output.status.code(),
+            String::from_utf8_lossy(&output.stdout).into_owned(),
+        )
     };
     let (status, stderr) = doctor(&[]);
     assert_eq!(status, Some(0), "{stderr}");
-    assert_eq!(doctor(&["--strict"]).0, Some(1), "there are warnings: {stderr}");
-    std::fs::write(host.join("etc/fstab"), "LABEL=disk-1 /mnt/disk-1 ext4 noatime 0 2\n").expect("a table");
+    assert_eq!(
+        doctor(&["--strict"]).0,
+        Some(1),
+        "there are warnings: {stderr}"
+    );
+    std::fs::write(
+        host.join("etc/fstab"),
+        "LABEL=disk-1 /mnt/disk-1 ext4 noatime 0 2\n",
+    )
+    .expect("a table");
     let (status, stderr) = doctor(&["--fix"]);
     assert_eq!(status, Some(1), "{stderr}");
-    assert!(stderr.lines().any(|line| line == "mount /mnt/disk-1"), "{stderr}");
+    assert!(
+        stderr.lines().any(|line| line == "mount /mnt/disk-1"),
+        "{stderr}"
+    );
     let (_, reported) = doctor(&["--json"]);
     let reported: serde_json::Value = serde_json::from_str(&reported).expect("JSON");
     assert_eq!(reported["findings"][0]["about"], "disks", "{reported}");

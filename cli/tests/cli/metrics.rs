@@ -1,6 +1,9 @@
-//! Tests observability of a running cluster: slow disk detection, metrics, traces, logs and the support bundle.
+//! Tests observability of a running cluster: slow disk detection, metrics, traces, logs and the
+//! support bundle.
 
-use crate::common::{Process, TestCluster, TestDirectory, block_on, free_ports, http_get, program, signal};
+use crate::common::{
+    Process, TestCluster, TestDirectory, block_on, free_ports, http_get, program, signal,
+};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -26,9 +29,18 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 
 fn tenfour(up: &TestCluster, arguments: &[&str]) -> Output {
     let mut command = Command::new(program());
-    let output = command.args(arguments).arg("--data").arg(&up.dir).stdin(Stdio::null()).output();
+    let output = command
+        .args(arguments)
+        .arg("--data")
+        .arg(&up.dir)
+        .stdin(Stdio::null())
+        .output();
     let output = output.expect("it runs");
-    assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{arguments:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     output
 }
 
@@ -36,7 +48,10 @@ fn tenfour(up: &TestCluster, arguments: &[&str]) -> Output {
 #[test]
 fn slow_disk_is_reported_within_a_minute() {
     if Command::new("strace").arg("-V").output().is_err() {
-        assert!(std::env::var_os("CI").is_none(), "strace is missing: run ./check, which installs it");
+        assert!(
+            std::env::var_os("CI").is_none(),
+            "strace is missing: run ./check, which installs it"
+        );
         eprintln!("SKIPPED: strace is missing");
         return;
     }
@@ -47,7 +62,9 @@ fn slow_disk_is_reported_within_a_minute() {
     let mut strace = Command::new("strace");
     strace.args(["-f", "-q", "-o", "/dev/null", "-e", "trace=fdatasync"]);
     strace.args(["-e", "inject=fdatasync:delay_exit=300000"]);
-    strace.args(["-p", &up.node_pids(&[7])[0].to_string()]).stderr(Stdio::null());
+    strace
+        .args(["-p", &up.node_pids(&[7])[0].to_string()])
+        .stderr(Stdio::null());
     let strace = Process(strace.spawn().expect("strace"));
     let started = Instant::now();
     let (stop, stopped) = mpsc::channel::<()>();
@@ -56,7 +73,8 @@ fn slow_disk_is_reported_within_a_minute() {
             if stopped.try_recv().is_ok() {
                 return;
             }
-            block_on(client.put(&format!("object {number}"), Pattern::new(number, 100_000))).expect("put");
+            block_on(client.put(&format!("object {number}"), Pattern::new(number, 100_000)))
+                .expect("put");
         }
     });
     loop {
@@ -118,8 +136,10 @@ fn collector() -> (String, mpsc::Receiver<String>) {
 /// Returns the metrics that the dashboards and alerts query.
 fn referenced_metrics() -> BTreeSet<String> {
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
-    let dashboards =
-        std::fs::read_dir(deploy.join("grafana")).expect("dashboards").flatten().map(|entry| entry.path());
+    let dashboards = std::fs::read_dir(deploy.join("grafana"))
+        .expect("dashboards")
+        .flatten()
+        .map(|entry| entry.path());
     let mut all = BTreeSet::new();
     for path in dashboards.chain([deploy.join("prometheus/tenfour.rules.yml")]) {
         let text = std::fs::read_to_string(&path).expect("a file");
@@ -127,13 +147,20 @@ fn referenced_metrics() -> BTreeSet<String> {
             true => {
                 let dashboard: Value = serde_json::from_str(&text).expect("a dashboard");
                 let panels = dashboard["panels"].as_array().expect("panels").iter();
-                let targets = panels.flat_map(|panel| panel["targets"].as_array().expect("queries"));
-                targets.map(|target| format!("{}\n", target["expr"].as_str().expect("a query"))).collect()
+                let targets =
+                    panels.flat_map(|panel| panel["targets"].as_array().expect("queries"));
+                targets
+                    .map(|target| format!("{}\n", target["expr"].as_str().expect("a query")))
+                    .collect()
             }
             false => text,
         };
         let words = expressions.split(|next: char| !next.is_ascii_alphanumeric() && next != '_');
-        all.extend(words.filter(|word| word.starts_with("tenfour_")).map(str::to_owned));
+        all.extend(
+            words
+                .filter(|word| word.starts_with("tenfour_"))
+                .map(str::to_owned),
+        );
     }
     assert!(all.len() > 40, "{all:?}");
     all
@@ -149,24 +176,44 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     let ports = free_ports(2);
     let (listen, metrics) = (([127, 0, 0, 1], ports), ([127, 0, 0, 1], ports + 1));
     (file.name, file.counters, file.listen) = (Some("another".to_owned()), None, listen.into());
-    (file.metrics, file.metrics_buckets, file.log_format) = (Some(metrics.into()), 10, Some(LogFormat::Json));
-    file.tracing = Some(TracingSection { endpoint, sample: 1.0 });
+    (file.metrics, file.metrics_buckets, file.log_format) =
+        (Some(metrics.into()), 10, Some(LogFormat::Json));
+    file.tracing = Some(TracingSection {
+        endpoint,
+        sample: 1.0,
+    });
     let [path, log] = ["another.toml", "another.log"].map(|name| temp_dir.path().join(name));
     config::write_private(&path, &file).expect("its file");
     let mut command = Command::new(program());
-    command.arg("gateway").arg("--config").arg(&path).stdin(Stdio::null()).stdout(Stdio::null());
+    command
+        .arg("gateway")
+        .arg("--config")
+        .arg(&path)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null());
     command.stderr(std::fs::File::create(&log).expect("its log"));
     let another = Process(command.spawn().expect("it starts"));
     let at = format!("127.0.0.1:{}", ports + 1);
-    wait_until("it shows metrics", || std::net::TcpStream::connect(&at).is_ok());
+    wait_until("it shows metrics", || {
+        std::net::TcpStream::connect(&at).is_ok()
+    });
 
     let keys = &up.credentials;
     let address = format!("http://127.0.0.1:{ports}");
-    let client = tenfour_client::S3::new(&address, "us-east-1", "traced", &keys.access_key, &keys.secret_key);
+    let client = tenfour_client::S3::new(
+        &address,
+        "us-east-1",
+        "traced",
+        &keys.access_key,
+        &keys.secret_key,
+    );
     let client = client.expect("a client");
     wait_until("it serves", || block_on(client.create_bucket()).is_ok());
     block_on(async {
-        client.put("large", Pattern::new(1, 3 << 20)).await.expect("put");
+        client
+            .put("large", Pattern::new(1, 3 << 20))
+            .await
+            .expect("put");
         client.get_bytes("large", None).await.expect("get");
         assert!(client.get_bytes("none", None).await.is_err());
     });
@@ -176,17 +223,30 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     while disks.len() < 14 {
         let output: Value =
             serde_json::from_str(&traces.recv_timeout(TIMEOUT).expect("traces")).expect("JSON");
-        let spans = output["resourceSpans"][0]["scopeSpans"][0]["spans"].as_array().expect("spans").clone();
+        let spans = output["resourceSpans"][0]["scopeSpans"][0]["spans"]
+            .as_array()
+            .expect("spans")
+            .clone();
         for span in spans.iter().filter(|span| span["name"] == "store shard") {
             let attributes = span["attributes"].as_array().expect("attributes");
-            let disk =
-                attributes.iter().find(|attribute| attribute["key"] == "tenfour.disk").expect("its disk");
-            disks.insert(disk["value"]["intValue"].as_str().expect("a number").to_owned());
+            let disk = attributes
+                .iter()
+                .find(|attribute| attribute["key"] == "tenfour.disk")
+                .expect("its disk");
+            disks.insert(
+                disk["value"]["intValue"]
+                    .as_str()
+                    .expect("a number")
+                    .to_owned(),
+            );
         }
     }
 
     let mut exporter = Command::new(program());
-    exporter.args(["exporter", "--listen", "127.0.0.1:0", "--data"]).arg(&up.dir).stdout(Stdio::piped());
+    exporter
+        .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
+        .arg(&up.dir)
+        .stdout(Stdio::piped());
     let mut exporter = Process(exporter.spawn().expect("it starts"));
     let mut output = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
     let output = output.next().expect("a line").expect("text");
@@ -195,25 +255,44 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     let mut missing = referenced_metrics();
     assert!(missing.remove("tenfour_event_target_failing"));
     wait_until("all metrics are there", || {
-        let pages = [http_get(&exporter_at, "/metrics"), http_get(&at, "/metrics")].concat();
-        let exported: BTreeSet<_> = pages.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
+        let pages = [
+            http_get(&exporter_at, "/metrics"),
+            http_get(&at, "/metrics"),
+        ]
+        .concat();
+        let exported: BTreeSet<_> = pages
+            .lines()
+            .filter_map(|line| line.split(['{', ' ']).next())
+            .collect();
         missing.retain(|metric| !exported.contains(metric.as_str()));
         eprintln!("missing: {missing:?}");
         missing.is_empty()
     });
     let page = http_get(&at, "/metrics");
     let put = "{gateway=\"another\",operation=\"PutObject\",status=\"2xx\",transport=\"http\"} 1";
-    assert!(page.contains(&format!("tenfour_gateway_request_duration_seconds_count{put}")), "{page}");
     assert!(
-        page.contains("tenfour_gateway_request_errors_total{gateway=\"another\",code=\"NoSuchKey\"} 1"),
+        page.contains(&format!(
+            "tenfour_gateway_request_duration_seconds_count{put}"
+        )),
         "{page}"
     );
-    assert!(page.contains("bucket=\"traced\"") && page.ends_with("# EOF\n"), "{page}");
+    assert!(
+        page.contains(
+            "tenfour_gateway_request_errors_total{gateway=\"another\",code=\"NoSuchKey\"} 1"
+        ),
+        "{page}"
+    );
+    assert!(
+        page.contains("bucket=\"traced\"") && page.ends_with("# EOF\n"),
+        "{page}"
+    );
 
     // The log is JSON, and the log level is reloaded on SIGHUP.
     let lines = || {
         let text = std::fs::read_to_string(&log).expect("its log");
-        text.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON")).collect::<Vec<_>>()
+        text.lines()
+            .map(|line| serde_json::from_str::<Value>(line).expect("JSON"))
+            .collect::<Vec<_>>()
     };
     let debugs = || lines().iter().any(|line| line["level"] == "DEBUG");
     assert!(!lines().is_empty() && !debugs());
@@ -227,14 +306,25 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
 
     // The support bundle.
     let archive = temp_dir.path().join("support.tar.gz");
-    let output = tenfour(&up, &["support", "--output", archive.to_str().expect("text")]);
+    let output = tenfour(
+        &up,
+        &["support", "--output", archive.to_str().expect("text")],
+    );
     let contents = String::from_utf8(output.stderr).expect("text");
-    for member in
-        ["status.json", "metrics.txt", "threads.txt", "configuration/gateway-1.toml", "logs/node-07.log"]
-    {
+    for member in [
+        "status.json",
+        "metrics.txt",
+        "threads.txt",
+        "configuration/gateway-1.toml",
+        "logs/node-07.log",
+    ] {
         assert!(contents.contains(member), "{contents}");
     }
-    let all = Command::new("tar").arg("-xzOf").arg(&archive).output().expect("tar");
+    let all = Command::new("tar")
+        .arg("-xzOf")
+        .arg(&archive)
+        .output()
+        .expect("tar");
     let all = String::from_utf8_lossy(&all.stdout);
     assert!(all.contains("nodes_that_may_be_lost") && !all.contains(&keys.secret_key));
 }

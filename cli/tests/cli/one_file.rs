@@ -1,4 +1,5 @@
-//! Sets up a three-host cluster from one configuration file, using the manual's commands. Each host has its own address and the default ports.
+//! Sets up a three-host cluster from one configuration file, using the manual's commands. Each host
+//! has its own address and the default ports.
 
 use crate::common::{Process, TestDirectory, block_on, eventually, program, signal};
 use std::fs::File;
@@ -13,22 +14,41 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const NO_HOST: &str = "does not survive the loss of a host";
 
 fn run(arguments: &[&str]) -> Output {
-    Command::new(program()).args(arguments).stdin(Stdio::null()).output().expect("it runs")
+    Command::new(program())
+        .args(arguments)
+        .stdin(Stdio::null())
+        .output()
+        .expect("it runs")
 }
 
 fn start(dir: &Path, host: &str, role: &str) -> Process {
     let log = File::create(dir.join(format!("{host}-{role}.log"))).expect("its log");
     let mut command = Command::new(program());
-    command.arg(role).arg("--config").arg(dir.join("cluster.toml")).env("TENFOUR_HOST", host);
-    command.env("TENFOUR__GATEWAY__DRAIN", "0").stdin(Stdio::null());
-    command.stdout(log.try_clone().expect("its log")).stderr(log);
+    command
+        .arg(role)
+        .arg("--config")
+        .arg(dir.join("cluster.toml"))
+        .env("TENFOUR_HOST", host);
+    command
+        .env("TENFOUR__GATEWAY__DRAIN", "0")
+        .stdin(Stdio::null());
+    command
+        .stdout(log.try_clone().expect("its log"))
+        .stderr(log);
     Process(command.spawn().expect("it starts"))
 }
 
 fn wait_until_ready(dir: &Path, host: &str, role: &str) {
     let (log, started) = (dir.join(format!("{host}-{role}.log")), Instant::now());
-    while !std::fs::read_to_string(&log).unwrap_or_default().contains("tenfour: ready") {
-        assert!(started.elapsed() < TIMEOUT, "{}", std::fs::read_to_string(&log).unwrap_or_default());
+    while !std::fs::read_to_string(&log)
+        .unwrap_or_default()
+        .contains("tenfour: ready")
+    {
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "{}",
+            std::fs::read_to_string(&log).unwrap_or_default()
+        );
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -39,7 +59,16 @@ fn three_hosts_run_from_one_config_file() {
     let dir = temp_dir.path().join("etc");
     let shown = dir.display().to_string();
     let disks = format!("{}/disk-{{1...2}}", temp_dir.path().display());
-    let hosts = ["--hosts", "storage-{1...3}", "--disks", &disks, "--capacity", "256MiB", "--gateways", "1"];
+    let hosts = [
+        "--hosts",
+        "storage-{1...3}",
+        "--disks",
+        &disks,
+        "--capacity",
+        "256MiB",
+        "--gateways",
+        "1",
+    ];
     let made = run(&[&["config", "new", &shown][..], &hosts].concat());
     assert!(made.status.success(), "{made:?}");
 
@@ -54,18 +83,28 @@ fn three_hosts_run_from_one_config_file() {
         assert!(text.contains(&host));
         text = text.replace(&host, &address);
         let (before, after) = text.split_once(&address).expect("its section");
-        let after = after.replacen("meta = true", &format!("meta = {{ folder = \"{host_dir}/meta\" }}"), 1);
-        let node = format!(
-            "node = {{ disks = [\"{host_dir}/disk-{{1...2}}\"], listen = [\"127.77.0.{number}:9201\"] }}"
+        let after = after.replacen(
+            "meta = true",
+            &format!("meta = {{ folder = \"{host_dir}/meta\" }}"),
+            1,
         );
-        text = format!("{before}{address}{}", after.replacen("node = true", &node, 1));
+        let node = format!(
+            "node = {{ disks = [\"{host_dir}/disk-{{1...2}}\"], listen = \
+             [\"127.77.0.{number}:9201\"] }}"
+        );
+        text = format!(
+            "{before}{address}{}",
+            after.replacen("node = true", &node, 1)
+        );
     }
     std::fs::write(&file, text).expect("the file");
     let config = file.display().to_string();
     let checked = run(&["config", "check", &config]);
     let stdout = String::from_utf8_lossy(&checked.stdout);
     assert!(
-        checked.status.success() && stdout.contains("storage-3") && stdout.contains("127.77.0.3:9000"),
+        checked.status.success()
+            && stdout.contains("storage-3")
+            && stdout.contains("127.77.0.3:9000"),
         "{checked:?}"
     );
 
@@ -73,13 +112,18 @@ fn three_hosts_run_from_one_config_file() {
     let mut processes: Vec<Process> = Vec::new();
     for role in ["meta", "node"] {
         processes.extend(names.map(|host| start(&dir, host, role)));
-        names.iter().for_each(|host| wait_until_ready(&dir, host, role));
+        names
+            .iter()
+            .for_each(|host| wait_until_ready(&dir, host, role));
     }
     let groups_created = run(&["admin", "lay-groups", "--config", &config]);
     assert!(groups_created.status.success(), "{groups_created:?}");
     for output in [&made, &checked, &groups_created] {
         let warning = String::from_utf8_lossy(&output.stderr);
-        assert!(warning.contains(NO_HOST) && warning.contains("any 1 disk"), "{output:?}");
+        assert!(
+            warning.contains(NO_HOST) && warning.contains("any 1 disk"),
+            "{output:?}"
+        );
     }
     let elsewhere = run(&["gateway", "--config", &config, "--host", "storage-1"]);
     assert_eq!(elsewhere.status.code(), Some(77), "{elsewhere:?}");
@@ -88,8 +132,14 @@ fn three_hosts_run_from_one_config_file() {
 
     let keys: Credentials = config::read(&dir.join("credentials")).expect("root's keys");
     let endpoint = "http://127.77.0.3:9000";
-    let client =
-        S3::new(endpoint, "us-east-1", "one-file", &keys.access_key, &keys.secret_key).expect("a client");
+    let client = S3::new(
+        endpoint,
+        "us-east-1",
+        "one-file",
+        &keys.access_key,
+        &keys.secret_key,
+    )
+    .expect("a client");
     let object = Pattern::new(7, 300_000);
     block_on(async {
         eventually(async || client.create_bucket().await).await;
@@ -105,18 +155,35 @@ fn three_hosts_run_from_one_config_file() {
 #[test]
 fn config_new_warns_only_of_losses_that_are_not_survived() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
-    for (hosts, replicas, expected) in
-        [(4, "3", [false, false]), (4, "1", [false, true]), (2, "2", [true, true])]
-    {
-        let dir = temp_dir.path().join(format!("{hosts}-{replicas}")).display().to_string();
+    for (hosts, replicas, expected) in [
+        (4, "3", [false, false]),
+        (4, "1", [false, true]),
+        (2, "2", [true, true]),
+    ] {
+        let dir = temp_dir
+            .path()
+            .join(format!("{hosts}-{replicas}"))
+            .display()
+            .to_string();
         let hosts = format!("storage-{{1...{hosts}}}");
-        let options =
-            ["--hosts", &hosts, "--replicas", replicas, "--disks", "/mnt/disk-1", "--capacity", "1GiB"];
+        let options = [
+            "--hosts",
+            &hosts,
+            "--replicas",
+            replicas,
+            "--disks",
+            "/mnt/disk-1",
+            "--capacity",
+            "1GiB",
+        ];
         let made = run(&[&["config", "new", &dir][..], &options].concat());
         assert!(made.status.success(), "{made:?}");
         let text = String::from_utf8_lossy(&made.stderr);
         assert_eq!(
-            [text.contains(NO_HOST), text.contains("the metadata does not survive")],
+            [
+                text.contains(NO_HOST),
+                text.contains("the metadata does not survive")
+            ],
             expected,
             "{text}"
         );

@@ -1,4 +1,5 @@
-//! Tests a running cluster as operators and load balancers see it: gateway startup, shutdown and startup failures, and admin commands.
+//! Tests a running cluster as operators and load balancers see it: gateway startup, shutdown and
+//! startup failures, and admin commands.
 
 use crate::common::{Process, TestCluster, TestDirectory, block_on, free_ports, program, signal};
 use std::collections::BTreeMap;
@@ -26,22 +27,35 @@ const SSE_KEY: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 /// Runs a command with `--data`, and returns its output.
 fn tenfour(up: &TestCluster, arguments: &[&str]) -> Output {
     let mut command = Command::new(program());
-    command.args(arguments).arg("--data").arg(&up.dir).stdin(Stdio::null());
+    command
+        .args(arguments)
+        .arg("--data")
+        .arg(&up.dir)
+        .stdin(Stdio::null());
     command.output().expect("it runs")
 }
 
 fn output_text(output: &Output) -> String {
-    [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text)).concat()
+    [&output.stdout, &output.stderr]
+        .map(|text| String::from_utf8_lossy(text))
+        .concat()
 }
 
 /// Returns the leases that hold back garbage collection, with their gateways' names.
 fn leases(up: &TestCluster) -> BTreeMap<LeaseId, String> {
     block_on(async {
-        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
-        match metadata.cluster_query(ClusterQuery::Status).await.expect("an answer") {
-            ClusterResponse::Status(status) => {
-                status.gateways().map(|(lease, name)| (lease, name.to_owned())).collect()
-            }
+        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan"))
+            .await
+            .expect("metadata");
+        match metadata
+            .cluster_query(ClusterQuery::Status)
+            .await
+            .expect("an answer")
+        {
+            ClusterResponse::Status(status) => status
+                .gateways()
+                .map(|(lease, name)| (lease, name.to_owned()))
+                .collect(),
             other => panic!("{other:?}"),
         }
     })
@@ -49,7 +63,9 @@ fn leases(up: &TestCluster) -> BTreeMap<LeaseId, String> {
 
 fn http_get(port: u16, path: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").as_bytes())?;
+    stream.write_all(
+        format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").as_bytes(),
+    )?;
     let mut response = String::new();
     stream.read_to_string(&mut response).map(|_| response)
 }
@@ -74,10 +90,16 @@ impl ExtraGateway<'_> {
             config::read(&self.up.dir.join("gateway-1/config.toml")).expect("a gateway's file");
         (file.name, file.counters) = (Some("another".to_owned()), None);
         change(&mut file);
-        let [path, log] = ["another.toml", "another.log"].map(|name| self.test_dir.path().join(name));
+        let [path, log] =
+            ["another.toml", "another.log"].map(|name| self.test_dir.path().join(name));
         config::write_private(&path, &file).expect("its file");
         let mut command = Command::new(program());
-        command.arg("gateway").arg("--config").arg(path).stdin(Stdio::null()).stdout(Stdio::null());
+        command
+            .arg("gateway")
+            .arg("--config")
+            .arg(path)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null());
         let stderr = std::fs::File::create(&log).expect("its log");
         (command.stderr(stderr).spawn().expect("it starts"), log)
     }
@@ -97,25 +119,40 @@ fn console_listens_as_configured_and_s3_is_independent() {
     let up = TestCluster::start(
         &test_dir,
         1,
-        &["--nodes", "1", "--console-listen", &format!("127.0.0.1:{ports}")],
+        &[
+            "--nodes",
+            "1",
+            "--console-listen",
+            &format!("127.0.0.1:{ports}"),
+        ],
     );
-    let serves =
-        |port, path: &str| http_get(port, path).is_ok_and(|response| response.starts_with("HTTP/1.1 200"));
+    let serves = |port, path: &str| {
+        http_get(port, path).is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
+    };
     wait_until("the console is served", || serves(ports, "/-/console/"));
     let status = tenfour(&up, &["status", "--json"]).stdout;
     let status: serde_json::Value = serde_json::from_slice(&status).expect("JSON");
     assert!(
-        status["health"]["sentence"].as_str().is_some_and(|reported| reported.ends_with('.')),
+        status["health"]["sentence"]
+            .as_str()
+            .is_some_and(|reported| reported.ends_with('.')),
         "{status:#}"
     );
 
     // The extra gateway is configured with the same console port, which is in use.
-    let another = ExtraGateway { up: &up, test_dir: &test_dir };
+    let another = ExtraGateway {
+        up: &up,
+        test_dir: &test_dir,
+    };
     let (child, log) = another.start(|file| file.listen = ([127, 0, 0, 1], ports + 1).into());
     let child = Process(child);
-    wait_until("it serves without a console", || serves(ports + 1, "/-/ready"));
+    wait_until("it serves without a console", || {
+        serves(ports + 1, "/-/ready")
+    });
     let log = || std::fs::read_to_string(&log).expect("its log");
-    wait_until("it says so", || log().contains("failed to serve the console"));
+    wait_until("it says so", || {
+        log().contains("failed to serve the console")
+    });
     drop(child);
     up.stop();
 }
@@ -125,7 +162,13 @@ fn gateways_drain_gracefully_and_release_leases() {
     let test_dir = TestDirectory::new();
     let up = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
     let names = || leases(&up).into_values().collect::<Vec<_>>();
-    let (before, another) = (leases(&up), ExtraGateway { up: &up, test_dir: &test_dir });
+    let (before, another) = (
+        leases(&up),
+        ExtraGateway {
+            up: &up,
+            test_dir: &test_dir,
+        },
+    );
 
     // A gateway with the same name and port fails to bind, without disturbing the running one.
     let log = another.fail(|file| file.name = Some("gateway-1".to_owned()));
@@ -136,7 +179,10 @@ fn gateways_drain_gracefully_and_release_leases() {
     let port = free_ports(1);
     let log = another.fail(|file| {
         file.listen = ([127, 0, 0, 1], port).into();
-        file.rdma_listen = vec![format!("tcp:{}", occupied.local_addr().expect("its address"))];
+        file.rdma_listen = vec![format!(
+            "tcp:{}",
+            occupied.local_addr().expect("its address")
+        )];
     });
     assert!(log.contains("is in use"), "{log}");
     assert_eq!(names(), ["gateway-1"]);
@@ -146,8 +192,9 @@ fn gateways_drain_gracefully_and_release_leases() {
         file.drain = Period(Duration::from_secs(3600));
     });
     let mut child = Process(child);
-    let has_status =
-        |status: &str, path: &str| http_get(port, path).is_ok_and(|response| response.starts_with(status));
+    let has_status = |status: &str, path: &str| {
+        http_get(port, path).is_ok_and(|response| response.starts_with(status))
+    };
     wait_until("it is ready", || has_status("HTTP/1.1 200", "/-/ready"));
     assert_eq!(names(), ["gateway-1", "another"]);
     signal(&[child.0.id()], "-TERM");
@@ -164,35 +211,77 @@ fn gateways_drain_gracefully_and_release_leases() {
 #[test]
 fn short_lifecycle_day_expires_objects_in_seconds() {
     let test_dir = TestDirectory::new();
-    let rejected = TestCluster::try_start(&test_dir, 1, &["--nodes", "1", "--lifecycle-day", "0"], &[]).err();
-    assert!(rejected.is_some_and(|text| text.contains("lifecycle_day = 0: must be between 1s and 24h")));
+    let rejected =
+        TestCluster::try_start(&test_dir, 1, &["--nodes", "1", "--lifecycle-day", "0"], &[]).err();
+    assert!(
+        rejected.is_some_and(|text| text.contains("lifecycle_day = 0: must be between 1s and 24h"))
+    );
     let up = TestCluster::start(&test_dir, 2, &["--nodes", "1", "--lifecycle-day", "2s"]);
     block_on(async {
-        let (client, keys) = (up.client(0, "logs"), ["1", "2", "3", "4", "5", "6", "7", "8"]);
+        let (client, keys) = (
+            up.client(0, "logs"),
+            ["1", "2", "3", "4", "5", "6", "7", "8"],
+        );
         client.create_bucket().await.expect("a bucket");
         for key in keys {
             client.put(key, Pattern::new(1, 1)).await.expect("put");
         }
-        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
+        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan"))
+            .await
+            .expect("metadata");
         let command = async |command| {
-            metadata.cluster(command).await.expect("an answer").expect("the command succeeds");
+            metadata
+                .cluster(command)
+                .await
+                .expect("an answer")
+                .expect("the command succeeds");
         };
         let config = metadata.refresh_config().await.expect("buckets");
         let bucket = config.buckets.values().next().expect("the one");
-        let expiration = Some(Expiration { days: Some(1), ..Expiration::default() });
-        let rules = vec![Rule { id: "all".into(), is_enabled: true, expiration, ..Rule::default() }];
-        let text = Some(Lifecycle { rules, transition_minimum: None }.to_text());
-        let change = BucketChange::Document { name: DOCUMENT.to_owned(), text };
-        command(ClusterCommand::ChangeBucket { bucket: bucket.id, change }).await;
+        let expiration = Some(Expiration {
+            days: Some(1),
+            ..Expiration::default()
+        });
+        let rules = vec![Rule {
+            id: "all".into(),
+            is_enabled: true,
+            expiration,
+            ..Rule::default()
+        }];
+        let text = Some(
+            Lifecycle {
+                rules,
+                transition_minimum: None,
+            }
+            .to_text(),
+        );
+        let change = BucketChange::Document {
+            name: DOCUMENT.to_owned(),
+            text,
+        };
+        command(ClusterCommand::ChangeBucket {
+            bucket: bucket.id,
+            change,
+        })
+        .await;
         let started = Instant::now();
-        while !client.list("", None, None).await.expect("list").objects.is_empty() {
+        while !client
+            .list("", None, None)
+            .await
+            .expect("list")
+            .objects
+            .is_empty()
+        {
             assert!(started.elapsed() < TIMEOUT, "they expire");
             command(ClusterCommand::SetTime { now_ms: now_ms() }).await;
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     });
     let status = output_text(&tenfour(&up, &["status"]));
-    assert!(status.contains("lifecycle: round of 2") && status.contains("expired: objects 8 "), "{status}");
+    assert!(
+        status.contains("lifecycle: round of 2") && status.contains("expired: objects 8 "),
+        "{status}"
+    );
 }
 
 #[test]
@@ -218,7 +307,10 @@ fn command_errors_suggest_a_fix() {
     };
     assert!(bucket(&["create", "photos"]).0 && bucket(&["create", "hers", "--owner", "ALICE-2"]).0);
     let (made, text) = bucket(&["create", "photos"]);
-    assert!(!made && text.contains("bucket photos already exists; it is owned by root"), "{text}");
+    assert!(
+        !made && text.contains("bucket photos already exists; it is owned by root"),
+        "{text}"
+    );
     let (made, text) = bucket(&["create", "other", "--owner", "nobody"]);
     assert!(!made && text.contains("admin user list"), "{text}");
     block_on(up.client(0, "photos").put("k", Pattern::new(1, 1))).expect("a client finds it");
@@ -226,26 +318,45 @@ fn command_errors_suggest_a_fix() {
     assert!(!removed && text.contains("BucketNotEmpty"), "{text}");
     block_on(up.client(0, "photos").delete("k")).expect("deleted");
     let (_, listed) = bucket(&["list"]);
-    let owners: Vec<_> = listed.lines().filter_map(|line| line.split_whitespace().nth(1)).collect();
+    let owners: Vec<_> = listed
+        .lines()
+        .filter_map(|line| line.split_whitespace().nth(1))
+        .collect();
     assert_eq!(owners, ["owner", "alice", "root"], "{listed}");
     assert!(bucket(&["remove", "photos"]).0 && !bucket(&["list"]).1.contains("photos"));
 
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
     let mut status = Command::new(program());
-    status.arg("status").arg("--data").arg(&up.dir).stdin(Stdio::null()).stdout(writer);
+    status
+        .arg("status")
+        .arg("--data")
+        .arg(&up.dir)
+        .stdin(Stdio::null())
+        .stdout(writer);
     let status = status.output().expect("it runs");
-    assert_eq!((status.status.code(), output_text(&status).as_str()), (Some(128 + libc::SIGPIPE), ""));
+    assert_eq!(
+        (status.status.code(), output_text(&status).as_str()),
+        (Some(128 + libc::SIGPIPE), "")
+    );
 
     let [config, target] = ["meta-1/config.toml", "node-01/target"].map(|path| up.dir.join(path));
     up.stop();
     let restore = |more: &[&str]| {
         let mut restore = Command::new(program());
-        restore.args(["admin", "restore-metadata", "--config"]).arg(&config).arg("--targets").arg(&target);
+        restore
+            .args(["admin", "restore-metadata", "--config"])
+            .arg(&config)
+            .arg("--targets")
+            .arg(&target);
         restore.args(more).output().expect("it runs")
     };
     let listed = restore(&["--list"]);
-    assert!(listed.status.success() && output_text(&listed).contains("backup"), "{}", output_text(&listed));
+    assert!(
+        listed.status.success() && output_text(&listed).contains("backup"),
+        "{}",
+        output_text(&listed)
+    );
     let rejected = restore(&[]);
     assert!(
         !rejected.status.success() && output_text(&rejected).contains("--into DIR"),
@@ -260,9 +371,13 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     let up = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
     let master = up.dir.join("master.key");
     let secret = std::fs::read_to_string(&master).expect("the master key");
-    assert_eq!(master.metadata().expect("a file").permissions().mode() & 0o777, 0o600);
+    assert_eq!(
+        master.metadata().expect("a file").permissions().mode() & 0o777,
+        0o600
+    );
     let gateway = up.pids("gateway")[0];
-    let dumped = std::fs::read_to_string(format!("/proc/{gateway}/coredump_filter")).expect("its filter");
+    let dumped =
+        std::fs::read_to_string(format!("/proc/{gateway}/coredump_filter")).expect("its filter");
     assert_eq!(dumped.trim(), "00000010", "no memory is dumped");
 
     let kms = |words: &[&str]| {
@@ -284,18 +399,29 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     rejected(&["create", "a/b"], "invalid key id");
     rejected(&["rotate", "none"], "the key none does not exist");
     let shop = up.client(0, "shop");
-    let by_key = [(SSE, "aws:kms"), (SSE_KEY, "arn:aws:kms:us-east-1:000000000000:key/orders")];
+    let by_key = [
+        (SSE, "aws:kms"),
+        (SSE_KEY, "arn:aws:kms:us-east-1:000000000000:key/orders"),
+    ];
     block_on(async {
         shop.create_bucket().await.expect("a bucket");
         shop.put("plain", Pattern::new(1, 9)).await.expect("stored");
-        shop.ask("PUT", Some("june"), &[], &by_key, "secret".to_owned()).await.expect("stored");
-        let rule =
-            format!("<SSEAlgorithm>aws:kms</SSEAlgorithm><KMSMasterKeyID>{}</KMSMasterKeyID>", by_key[1].1);
+        shop.ask("PUT", Some("june"), &[], &by_key, "secret".to_owned())
+            .await
+            .expect("stored");
+        let rule = format!(
+            "<SSEAlgorithm>aws:kms</SSEAlgorithm><KMSMasterKeyID>{}</KMSMasterKeyID>",
+            by_key[1].1
+        );
         let rule = format!(
             "<Rule><ApplyServerSideEncryptionByDefault>{rule}</ApplyServerSideEncryptionByDefault></Rule>"
         );
-        let text = format!("<ServerSideEncryptionConfiguration>{rule}</ServerSideEncryptionConfiguration>");
-        shop.ask("PUT", None, &[("encryption", "")], &[], text).await.expect("a default");
+        let text = format!(
+            "<ServerSideEncryptionConfiguration>{rule}</ServerSideEncryptionConfiguration>"
+        );
+        shop.ask("PUT", None, &[("encryption", "")], &[], text)
+            .await
+            .expect("a default");
     });
     // Reads the encrypted object through a gateway, returning its content or the error.
     let read = |client: &S3| match block_on(client.get_bytes("june", None)) {
@@ -313,90 +439,173 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     };
     assert_eq!(
         usage(&[]),
-        serde_json::json!([row("SSE-KMS", Some("orders"), 0, 6), row("none", None, 0, 9)])
+        serde_json::json!([
+            row("SSE-KMS", Some("orders"), 0, 6),
+            row("none", None, 0, 9)
+        ])
     );
     block_on(async {
         shop.enable_versioning().await.expect("versions");
         // Store more than one listing page. A delete marker does not count as an object.
         let store = |_| shop.put("july", "x".to_owned());
         for _ in 0..20 {
-            futures::future::try_join_all((0..51).map(store)).await.expect("stored");
+            futures::future::try_join_all((0..51).map(store))
+                .await
+                .expect("stored");
         }
         shop.delete("july").await.expect("a marker");
     });
     let by_orders = serde_json::json!([row("SSE-KMS", Some("orders"), 1020, 1026)]);
     assert_eq!(usage(&[by_key[1].1, "--bucket", "shop"]), by_orders);
-    let words = |line: &str| line.split_whitespace().take(5).eq(["shop", "SSE-KMS", "orders", "1", "1020"]);
+    let words = |line: &str| {
+        line.split_whitespace()
+            .take(5)
+            .eq(["shop", "SSE-KMS", "orders", "1", "1020"])
+    };
     assert!(done(&["usage"]).lines().any(words), "{}", done(&["usage"]));
     assert!(done(&["usage", "other"]).contains("no object is encrypted with the key other"));
     rejected(&["usage", "--bucket", "none"], "no such bucket: none");
     done(&["rotate", "orders"]);
-    assert_eq!(read(&shop), "secret", "data wrapped by older key material is still readable");
+    assert_eq!(
+        read(&shop),
+        "secret",
+        "data wrapped by older key material is still readable"
+    );
     done(&["disable", "orders"]);
     rejected(&["rotate", "orders"], "disabled");
-    assert!(read(&shop).contains("KMS.DisabledException"), "{}", read(&shop));
+    assert!(
+        read(&shop).contains("KMS.DisabledException"),
+        "{}",
+        read(&shop)
+    );
     done(&["enable", "orders"]);
     done(&["restrict", "orders"]);
-    assert!(done(&["list"]).contains("enabled, restricted"), "{}", done(&["list"]));
+    assert!(
+        done(&["list"]).contains("enabled, restricted"),
+        "{}",
+        done(&["list"])
+    );
     assert_eq!(read(&shop), "secret", "root may do everything");
     done(&["unrestrict", "orders"]);
     let listed = done(&["list"]);
-    assert!(listed.lines().any(|line| line.contains("orders") && line.contains("shop  ")), "{listed}");
-    rejected(&["delete", "orders", "--confirm", "order"], "nothing was changed");
+    assert!(
+        listed
+            .lines()
+            .any(|line| line.contains("orders") && line.contains("shop  ")),
+        "{listed}"
+    );
+    rejected(
+        &["delete", "orders", "--confirm", "order"],
+        "nothing was changed",
+    );
     rejected(&["delete", "orders"], "permanently unreadable");
     done(&["delete", "orders", "--confirm", "orders", "--wait", "1h"]);
     rejected(&["enable", "orders"], "cancel-deletion");
-    assert!(done(&["list"]).contains("deleted in "), "{}", done(&["list"]));
+    assert!(
+        done(&["list"]).contains("deleted in "),
+        "{}",
+        done(&["list"])
+    );
     done(&["cancel-deletion", "orders"]);
     rejected(&["cancel-deletion", "orders"], "not pending deletion");
-    assert!(read(&shop).contains("KMS.DisabledException"), "{}", read(&shop));
+    assert!(
+        read(&shop).contains("KMS.DisabledException"),
+        "{}",
+        read(&shop)
+    );
     done(&["enable", "orders"]);
     assert!(done(&["status"]).contains("key orders: can be unsealed"));
 
     let status = || output_text(&tenfour(&up, &["status"]));
-    assert!(status().contains("encryption keys: 1, wrapped by the master key"), "{}", status());
+    assert!(
+        status().contains("encryption keys: 1, wrapped by the master key"),
+        "{}",
+        status()
+    );
     assert!(!status().contains("wrong master key"), "{}", status());
     let other = test_dir.path().join("other.key");
     std::fs::write(&other, "5e".repeat(32)).expect("written");
-    let first: GatewayFile = config::read(&up.dir.join("gateway-1/config.toml")).expect("a gateway's file");
-    let counters = first.counters.expect("its socket").with_file_name("another.counters");
+    let first: GatewayFile =
+        config::read(&up.dir.join("gateway-1/config.toml")).expect("a gateway's file");
+    let counters = first
+        .counters
+        .expect("its socket")
+        .with_file_name("another.counters");
     let port = free_ports(1);
-    let (child, log) = ExtraGateway { up: &up, test_dir: &test_dir }.start(|file| {
+    let (child, log) = ExtraGateway {
+        up: &up,
+        test_dir: &test_dir,
+    }
+    .start(|file| {
         file.listen = ([127, 0, 0, 1], port).into();
         (file.master_key_file, file.counters) = (Some(other.clone()), Some(counters));
     });
     let _child = Process(child);
-    wait_until("it is told of", || status().contains("gateways with the wrong master key: 1"));
+    wait_until("it is told of", || {
+        status().contains("gateways with the wrong master key: 1")
+    });
     let log = std::fs::read_to_string(log).expect("its log");
     assert!(log.contains("WRONG MASTER KEY"), "{log}");
-    let Credentials { access_key, secret_key } = &up.credentials;
+    let Credentials {
+        access_key,
+        secret_key,
+    } = &up.credentials;
     let endpoint = format!("http://127.0.0.1:{port}");
     let others = S3::new(&endpoint, "us-east-1", "shop", access_key, secret_key).expect("a client");
-    assert!(read(&others).contains("does not have the master key"), "{}", read(&others));
-    assert_eq!(block_on(others.get_bytes("plain", None)).expect("it needs no key").len(), 9);
+    assert!(
+        read(&others).contains("does not have the master key"),
+        "{}",
+        read(&others)
+    );
+    assert_eq!(
+        block_on(others.get_bytes("plain", None))
+            .expect("it needs no key")
+            .len(),
+        9
+    );
 
     // Change the master key: first both keys are available, then only the new one.
     let both = format!("{secret}\n{}\n", "5e".repeat(32));
     std::fs::write(&other, both).expect("written");
     let other = other.to_str().expect("a path");
-    rejected(&["status", "--master-key-file", "/nowhere/key"], "/nowhere/key");
+    rejected(
+        &["status", "--master-key-file", "/nowhere/key"],
+        "/nowhere/key",
+    );
     done(&["reseal", "--master-key-file", other]);
     rejected(&["status"], "does not have the master key");
     assert_eq!(read(&others), "secret");
-    assert!(read(&shop).contains("does not have the master key"), "{}", read(&shop));
+    assert!(
+        read(&shop).contains("does not have the master key"),
+        "{}",
+        read(&shop)
+    );
     assert!(!status().contains(secret.trim()) && !up.log("gateway-1").contains(secret.trim()));
     up.stop();
 }
 
 #[test]
 fn retentions_and_lifecycle_days_end_on_time() {
-    let Some(python) = crate::common::python_tool("python") else { return };
+    let Some(python) = crate::common::python_tool("python") else {
+        return;
+    };
     let test_dir = TestDirectory::new();
     let up = TestCluster::start(&test_dir, 1, &["--nodes", "1", "--lifecycle-day", "1s"]);
     let mut script = Command::new(python);
-    script.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster_time.py"));
-    script.args([&up.endpoints[0], &up.credentials.access_key, &up.credentials.secret_key]);
+    script.arg(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/cluster_time.py"
+    ));
+    script.args([
+        &up.endpoints[0],
+        &up.credentials.access_key,
+        &up.credentials.secret_key,
+    ]);
     let output = script.output().expect("python runs");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     up.stop();
 }

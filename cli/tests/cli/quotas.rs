@@ -1,4 +1,5 @@
-//! Tests bucket and user quotas: under concurrent writes, a bucket fills up to its quota and never exceeds it.
+//! Tests bucket and user quotas: under concurrent writes, a bucket fills up to its quota and never
+//! exceeds it.
 
 use crate::common::{TestCluster, TestDirectory, block_on, eventually, program, python_tool};
 use futures::future::join_all;
@@ -15,10 +16,18 @@ const MIB: u64 = 1 << 20;
 
 /// Runs an admin command with `--data`. Returns whether it succeeded, and its output.
 fn admin(up: &TestCluster, arguments: &[&str]) -> (bool, String) {
-    let output = Command::new(program()).arg("admin").args(arguments).arg("--data").arg(&up.dir).output();
+    let output = Command::new(program())
+        .arg("admin")
+        .args(arguments)
+        .arg("--data")
+        .arg(&up.dir)
+        .output();
     let output = output.expect("it runs");
     let text = [output.stdout, output.stderr].concat();
-    (output.status.success(), String::from_utf8_lossy(&text).into_owned())
+    (
+        output.status.success(),
+        String::from_utf8_lossy(&text).into_owned(),
+    )
 }
 
 fn admin_ok(up: &TestCluster, arguments: &[&str]) -> String {
@@ -29,9 +38,18 @@ fn admin_ok(up: &TestCluster, arguments: &[&str]) -> String {
 
 fn used(up: &TestCluster, bucket: &str) -> Usage {
     let text = admin_ok(up, &["usage", "--exact", "--bucket", bucket]);
-    let line = text.lines().find(|line| line.trim_start().starts_with(bucket)).expect("its line");
-    let numbers: Vec<u64> = line.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-    Usage { objects: numbers[0], bytes: numbers[1] }
+    let line = text
+        .lines()
+        .find(|line| line.trim_start().starts_with(bucket))
+        .expect("its line");
+    let numbers: Vec<u64> = line
+        .split_whitespace()
+        .filter_map(|word| word.parse().ok())
+        .collect();
+    Usage {
+        objects: numbers[0],
+        bytes: numbers[1],
+    }
 }
 
 /// Returns whether the object was stored. Retries all errors except an exceeded quota.
@@ -42,7 +60,10 @@ async fn put(client: &S3, key: &str, bytes: u64) -> bool {
             Ok(_) => return true,
             Err(ClientError::Status { status, text }) if text.contains("QuotaExceeded") => {
                 assert_eq!(status.as_u16(), 403);
-                assert!(text.contains("The quota of ") && text.contains(" are in use"), "{text}");
+                assert!(
+                    text.contains("The quota of ") && text.contains(" are in use"),
+                    "{text}"
+                );
                 return false;
             }
             Err(error) => assert!(started.elapsed() < TIMEOUT, "{error}"),
@@ -57,52 +78,123 @@ fn many_clients_fill_a_bucket_to_its_quota_and_no_further() {
     let up = TestCluster::start(&temp_dir, 2, &["--nodes", "1"]);
     let clients = [0, 1].map(|gateway| up.client(gateway, "full"));
     let user = admin_ok(&up, &["user", "add", "ann", "--access-key", "ann-key-1234"]);
-    let secret = user.lines().find_map(|line| line.trim().strip_prefix("secret key")).expect("a key").trim();
+    let secret = user
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("secret key"))
+        .expect("a key")
+        .trim();
     let user_client = |bucket: &str| {
-        S3::new(&up.endpoints[0], "us-east-1", bucket, "ann-key-1234", secret).expect("a client")
+        S3::new(
+            &up.endpoints[0],
+            "us-east-1",
+            bucket,
+            "ann-key-1234",
+            secret,
+        )
+        .expect("a client")
     };
     block_on(async {
         clients[0].create_bucket().await.expect("bucket");
-        let (succeeded, reason) = admin(&up, &["quota", "set", "--bucket", "none", "--bytes", "1MiB"]);
-        assert!(!succeeded && reason.contains("no such bucket: none"), "{reason}");
-        let set = admin_ok(&up, &["quota", "set", "--bucket", "full", "--bytes", "4MiB"]);
+        let (succeeded, reason) = admin(
+            &up,
+            &["quota", "set", "--bucket", "none", "--bytes", "1MiB"],
+        );
+        assert!(
+            !succeeded && reason.contains("no such bucket: none"),
+            "{reason}"
+        );
+        let set = admin_ok(
+            &up,
+            &["quota", "set", "--bucket", "full", "--bytes", "4MiB"],
+        );
         assert!(set.contains("0B of 4MiB"), "{set}");
 
         // Twice as many objects as fit.
         let bytes = 100_000;
         let capacity = 4 * MIB / bytes;
-        let names: Vec<String> = (0..2 * capacity).map(|number| format!("object-{number:03}")).collect();
-        let puts = names.iter().zip(clients.iter().cycle()).map(|(name, client)| put(client, name, bytes));
+        let names: Vec<String> = (0..2 * capacity)
+            .map(|number| format!("object-{number:03}"))
+            .collect();
+        let puts = names
+            .iter()
+            .zip(clients.iter().cycle())
+            .map(|(name, client)| put(client, name, bytes));
         let stored: Vec<bool> = join_all(puts).await;
         let count = stored.iter().filter(|stored| **stored).count() as u64;
-        assert_eq!(count, capacity, "every object that fits is accepted, whatever its metadata group");
-        assert_eq!(used(&up, "full"), Usage { objects: capacity, bytes: capacity * bytes });
+        assert_eq!(
+            count, capacity,
+            "every object that fits is accepted, whatever its metadata group"
+        );
+        assert_eq!(
+            used(&up, "full"),
+            Usage {
+                objects: capacity,
+                bytes: capacity * bytes
+            }
+        );
         let rest = 4 * MIB - capacity * bytes;
         assert!(!put(&clients[1], "more", rest + 1).await);
         assert!(put(&clients[1], "rest", rest).await, "to the last byte");
         assert!(!put(&clients[0], "more", 1).await);
-        assert!(put(&clients[0], "rest", rest).await, "an overwrite frees the old version's quota");
+        assert!(
+            put(&clients[0], "rest", rest).await,
+            "an overwrite frees the old version's quota"
+        );
 
-        // Deletes free quota immediately, even for an object that needs all of it in one metadata group.
-        for name in names.iter().zip(&stored).filter(|(_, stored)| **stored).map(|(name, _)| name) {
+        // Deletes free quota immediately, even for an object that needs all of it in one metadata
+        // group.
+        for name in names
+            .iter()
+            .zip(&stored)
+            .filter(|(_, stored)| **stored)
+            .map(|(name, _)| name)
+        {
             eventually(async || clients[0].delete(name).await).await;
         }
         assert!(put(&clients[1], "large", 4 * MIB - rest).await);
         assert!(!put(&clients[0], "more", 1).await);
-        let set = admin_ok(&up, &["quota", "set", "--bucket", "full", "--bytes", "none", "--objects", "3"]);
-        assert!(set.contains("4MiB of any") && set.contains("2 of 3"), "{set}");
+        let set = admin_ok(
+            &up,
+            &[
+                "quota",
+                "set",
+                "--bucket",
+                "full",
+                "--bytes",
+                "none",
+                "--objects",
+                "3",
+            ],
+        );
+        assert!(
+            set.contains("4MiB of any") && set.contains("2 of 3"),
+            "{set}"
+        );
         assert!(put(&clients[0], "more", 1).await);
         assert!(!put(&clients[0], "too many", 0).await);
         admin_ok(&up, &["quota", "remove", "--bucket", "full"]);
         assert!(put(&clients[0], "too many", 0).await);
 
         // A user's quota covers all of its buckets.
-        let limits = ["quota", "set", "--user", "ann-key-1234", "--buckets", "2", "--bytes", "1MiB"];
+        let limits = [
+            "quota",
+            "set",
+            "--user",
+            "ann-key-1234",
+            "--buckets",
+            "2",
+            "--bytes",
+            "1MiB",
+        ];
         admin_ok(&up, &limits);
         let [first, second, third] = ["ann-1", "ann-2", "ann-3"].map(user_client);
         first.create_bucket().await.expect("a bucket");
         second.create_bucket().await.expect("another");
-        let rejected = third.create_bucket().await.expect_err("too many").to_string();
+        let rejected = third
+            .create_bucket()
+            .await
+            .expect_err("too many")
+            .to_string();
         assert!(rejected.contains("TooManyBuckets"), "{rejected}");
         assert!(put(&first, "half", MIB / 2).await);
         assert!(!put(&second, "more", MIB / 2 + 1).await);
@@ -111,31 +203,58 @@ fn many_clients_fill_a_bucket_to_its_quota_and_no_further() {
         eventually(async || second.delete("half").await).await;
         assert!(put(&first, "more", 1).await);
         let shown = admin_ok(&up, &["quota", "show"]);
-        assert!(shown.contains("user ann-key-1234") && shown.contains("2 of 2"), "{shown}");
+        assert!(
+            shown.contains("user ann-key-1234") && shown.contains("2 of 2"),
+            "{shown}"
+        );
     });
 }
 
-/// Returns the usage of the objects that `released/store.py` expects in the store of release d270f17.
+/// Returns the usage of the objects that `released/store.py` expects in the store of release
+/// d270f17.
 fn released() -> Usage {
-    let sizes = [0, 1, 4096, 65536, 65537, MIB, 11 * MIB, 0, 333, 17, 3, 10 * MIB + 777];
+    let sizes = [
+        0,
+        1,
+        4096,
+        65536,
+        65537,
+        MIB,
+        11 * MIB,
+        0,
+        333,
+        17,
+        3,
+        10 * MIB + 777,
+    ];
     let many = (0..150).map(|number| 97 * number % 5000);
-    let objects =
-        sizes.into_iter().chain(many).fold(Usage::default(), |sum, size| sum.plus(Usage::object(size)));
+    let objects = sizes
+        .into_iter()
+        .chain(many)
+        .fold(Usage::default(), |sum, size| sum.plus(Usage::object(size)));
     objects.plus(Usage::parts(6 * MIB))
 }
 
 #[test]
 fn first_release_data_is_counted() {
-    let Some(python) = python_tool("python") else { return };
+    let Some(python) = python_tool("python") else {
+        return;
+    };
     let temp_dir = TestDirectory::new();
     let store = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/store.tar.xz");
     let mut unpack = Command::new(python);
-    unpack.args(["-m", "tarfile", "--extract"]).arg(store).arg(temp_dir.path().join("data"));
+    unpack
+        .args(["-m", "tarfile", "--extract"])
+        .arg(store)
+        .arg(temp_dir.path().join("data"));
     assert!(unpack.status().expect("python").success());
     let up = TestCluster::start(&temp_dir, 1, &[]);
     // After a slow start, the level may have been raised already.
     let (succeeded, reason) = admin(&up, &["usage"]);
-    assert!(succeeded || reason.contains("this requires level 3"), "{reason}");
+    assert!(
+        succeeded || reason.contains("this requires level 3"),
+        "{reason}"
+    );
     let started = Instant::now();
     while !admin(&up, &["level", "--raise"]).0 {
         assert!(started.elapsed() < TIMEOUT, "{}", admin(&up, &["level"]).1);
@@ -143,17 +262,34 @@ fn first_release_data_is_counted() {
     }
     assert_eq!(used(&up, "released"), released());
     block_on(async {
-        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
-        let bucket = metadata.config().buckets.values().next().expect("its bucket").id;
-        up.client(0, "released").delete("11M").await.expect("deleted");
-        let used = metadata.usage(&[bucket]).await.expect("an answer").expect("counted");
+        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan"))
+            .await
+            .expect("metadata");
+        let bucket = metadata
+            .config()
+            .buckets
+            .values()
+            .next()
+            .expect("its bucket")
+            .id;
+        up.client(0, "released")
+            .delete("11M")
+            .await
+            .expect("deleted");
+        let used = metadata
+            .usage(&[bucket])
+            .await
+            .expect("an answer")
+            .expect("counted");
         assert_eq!(used[0].bytes, released().bytes - 11 * MIB);
     });
 }
 
 #[test]
 fn any_access_key_names_its_user_and_names_are_printable() {
-    let Some(aws) = python_tool("aws") else { return };
+    let Some(aws) = python_tool("aws") else {
+        return;
+    };
     let temp_dir = TestDirectory::new();
     let up = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
     for name in ["ann\x1b[31m", "ann\nbob", " "] {
@@ -162,15 +298,29 @@ fn any_access_key_names_its_user_and_names_are_printable() {
     }
     let iam = |arguments: &[&str]| {
         let mut command = Command::new(&aws);
-        command.arg("iam").args(arguments).args(["--user-name", "ann", "--output", "text"]);
+        command
+            .arg("iam")
+            .args(arguments)
+            .args(["--user-name", "ann", "--output", "text"]);
         command.args(["--region", "us-east-1", "--endpoint-url", &up.endpoints[0]]);
-        command.env("AWS_ACCESS_KEY_ID", &up.credentials.access_key).env("AWS_EC2_METADATA_DISABLED", "true");
-        let output =
-            command.env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key).output().expect("aws runs");
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        command
+            .env("AWS_ACCESS_KEY_ID", &up.credentials.access_key)
+            .env("AWS_EC2_METADATA_DISABLED", "true");
+        let output = command
+            .env("AWS_SECRET_ACCESS_KEY", &up.credentials.secret_key)
+            .output()
+            .expect("aws runs");
+        assert!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     };
-    admin_ok(&up, &["user", "add", "ann", "--access-key", "FIRSTKEYOFUSERANN"]);
+    admin_ok(
+        &up,
+        &["user", "add", "ann", "--access-key", "FIRSTKEYOFUSERANN"],
+    );
     let second = iam(&["create-access-key", "--query", "AccessKey.AccessKeyId"]);
     iam(&["delete-access-key", "--access-key-id", "FIRSTKEYOFUSERANN"]);
     assert!(
@@ -178,9 +328,15 @@ fn any_access_key_names_its_user_and_names_are_printable() {
             .contains("user FIRSTKEYOFUSERANN")
     );
     admin_ok(&up, &["bucket", "create", "one", "--owner", &second]);
-    assert!(!admin(&up, &["bucket", "create", "two", "--owner", "ann"]).0, "the quota applies");
+    assert!(
+        !admin(&up, &["bucket", "create", "two", "--owner", "ann"]).0,
+        "the quota applies"
+    );
     for command in ["enable", "rotate-secret"] {
-        assert!(!admin(&up, &["user", command, "FIRSTKEYOFUSERANN"]).0, "a deleted key stays deleted");
+        assert!(
+            !admin(&up, &["user", command, "FIRSTKEYOFUSERANN"]).0,
+            "a deleted key stays deleted"
+        );
     }
     admin_ok(&up, &["user", "remove", "FIRSTKEYOFUSERANN"]);
     assert!(!admin_ok(&up, &["user", "list"]).contains("ann"));

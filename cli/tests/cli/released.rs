@@ -1,7 +1,9 @@
-//! Scripts and configuration files written against a release keep working, and the data that it stored opens.
+//! Scripts and configuration files written against a release keep working, and the data that it
+//! stored opens.
 //!
-//! `released/` has the files of release d270f17, and `released/be64bb09/` those of be64bb09. They are frozen: never adapt them to a change.
-//! Programs that use the SDKs are in `client/tests/released`.
+//! `released/` has the files of release d270f17, and `released/be64bb09/` those of be64bb09. They
+//! are frozen: never adapt them to a change. Programs that use the SDKs are in
+//! `client/tests/released`.
 
 use crate::common::{TestCluster, TestDirectory, program, python_tool};
 use std::path::Path;
@@ -22,12 +24,18 @@ fn succeeds(command: &mut Command) -> String {
 }
 
 fn released(name: &str) -> String {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(name).display().to_string()
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/released")
+        .join(name)
+        .display()
+        .to_string()
 }
 
 #[test]
 fn released_store_opens_intact() {
-    let Some(python) = python_tool("python") else { return };
+    let Some(python) = python_tool("python") else {
+        return;
+    };
     let mut command = Command::new(python);
     command.args([&released("store.py"), program()]);
     passes(command);
@@ -47,14 +55,23 @@ fn released_scripts_keep_working() {
     passes(command);
 }
 
-/// The directory was created elsewhere, so this also shows that a directory of `tenfour up` can be moved.
+/// The directory was created elsewhere, so this also shows that a directory of `tenfour up` can be
+/// moved.
 #[test]
 fn store_of_be64bb09_opens_intact() {
-    let Some(python) = python_tool("python") else { return };
+    let Some(python) = python_tool("python") else {
+        return;
+    };
     let temp_dir = TestDirectory::new();
     let data = temp_dir.path().join("data");
     std::fs::create_dir(&data).expect("the data directory");
-    succeeds(Command::new("tar").arg("-xf").arg(released("be64bb09/store.tar.xz")).arg("-C").arg(&data));
+    succeeds(
+        Command::new("tar")
+            .arg("-xf")
+            .arg(released("be64bb09/store.tar.xz"))
+            .arg("-C")
+            .arg(&data),
+    );
     let up = TestCluster::start(&temp_dir, 1, &["--sse-c-without-tls"]);
     succeeds(
         Command::new(python)
@@ -86,19 +103,23 @@ fn assert_options_kept(path: &str, released: &toml::Value, current: Option<&toml
     }
 }
 
-/// `resolved.toml` holds the output of be64bb09's `tenfour config show` for the processes of each file. Ids, addresses and disks must not change.
+/// `resolved.toml` holds the output of be64bb09's `tenfour config show` for the processes of each
+/// file. Ids, addresses and disks must not change.
 #[test]
 fn cluster_files_of_be64bb09_configure_the_same_processes() {
-    let resolved = std::fs::read_to_string(released("be64bb09/resolved.toml")).expect("the expected options");
+    let resolved =
+        std::fs::read_to_string(released("be64bb09/resolved.toml")).expect("the expected options");
     let resolved: toml::Table = resolved.parse().expect("TOML");
     let processes = resolved["process"].as_array().expect("a list of processes");
     assert!(!processes.is_empty());
     for process in processes {
-        let [file, host, role] = ["file", "host", "role"].map(|key| process[key].as_str().expect("a string"));
+        let [file, host, role] =
+            ["file", "host", "role"].map(|key| process[key].as_str().expect("a string"));
         let file = released(&format!("be64bb09/{file}"));
         succeeds(Command::new(program()).args(["config", "check", &file]));
         let shown = succeeds(
-            Command::new(program()).args(["config", "show", role, "--config", &file, "--host", host]),
+            Command::new(program())
+                .args(["config", "show", role, "--config", &file, "--host", host]),
         );
         let expected = process["options"].as_str().expect("a string");
         let [expected, shown] =

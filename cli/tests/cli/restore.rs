@@ -1,4 +1,5 @@
-//! Tests restoring a cluster's lost metadata, from a backup on the nodes' disks or from the last surviving replica.
+//! Tests restoring a cluster's lost metadata, from a backup on the nodes' disks or from the last
+//! surviving replica.
 
 mod recovery;
 
@@ -15,26 +16,48 @@ use tenfour_client::S3;
 
 /// Returns a body derived from `key`.
 fn body(key: usize) -> Bytes {
-    (0..key * 50_021 + 1).map(|at| (at * 31 + key * 7) as u8).collect()
+    (0..key * 50_021 + 1)
+        .map(|at| (at * 31 + key * 7) as u8)
+        .collect()
 }
 
 fn admin(dir: &Path, arguments: &[&str]) -> Output {
-    Command::new(program()).arg("admin").args(arguments).arg("--data").arg(dir).output().expect("it runs")
+    Command::new(program())
+        .arg("admin")
+        .args(arguments)
+        .arg("--data")
+        .arg(dir)
+        .output()
+        .expect("it runs")
 }
 
 fn output_text(output: &Output) -> String {
-    [&output.stdout[..], &output.stderr[..]].map(String::from_utf8_lossy).concat()
+    [&output.stdout[..], &output.stderr[..]]
+        .map(String::from_utf8_lossy)
+        .concat()
 }
 
 /// Creates a versioned bucket with two versions of `k` and a delete marker, and returns their ids.
 async fn versions_of_a_deleted_object(bucket: &S3) -> Vec<String> {
-    let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>".to_owned();
+    let enabled =
+        "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>".to_owned();
     bucket.create_bucket().await.expect("a bucket");
-    bucket.ask("PUT", None, &[("versioning", "")], &[], enabled).await.expect("enable versioning");
+    bucket
+        .ask("PUT", None, &[("versioning", "")], &[], enabled)
+        .await
+        .expect("enable versioning");
     let mut ids = Vec::new();
     for (method, body) in [("PUT", body(0)), ("PUT", body(1)), ("DELETE", Bytes::new())] {
-        let response = bucket.ask(method, Some("k"), &[], &[], body).await.expect("done");
-        ids.push(response.header("x-amz-version-id").expect("an id").to_owned());
+        let response = bucket
+            .ask(method, Some("k"), &[], &[], body)
+            .await
+            .expect("done");
+        ids.push(
+            response
+                .header("x-amz-version-id")
+                .expect("an id")
+                .to_owned(),
+        );
     }
     ids
 }
@@ -48,7 +71,10 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         let client = up.client(0, "kept");
         client.create_bucket().await.expect("a bucket");
         for key in 0..12 {
-            client.put(&format!("old/{key}"), body(key)).await.expect("stored");
+            client
+                .put(&format!("old/{key}"), body(key))
+                .await
+                .expect("stored");
         }
     });
     let versions = block_on(versions_of_a_deleted_object(&up.client(0, "history")));
@@ -58,18 +84,36 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         ("x-amz-server-side-encryption", "aws:kms"),
         ("x-amz-server-side-encryption-aws-kms-key-id", "orders"),
     ];
-    let stored = async { up.client(0, "kept").ask("PUT", Some("secret"), &[], &by_key, body(2)).await };
+    let stored = async {
+        up.client(0, "kept")
+            .ask("PUT", Some("secret"), &[], &by_key, body(2))
+            .await
+    };
     block_on(stored).expect("stored");
     let backup = admin(&dir, &["backup-metadata"]);
     assert!(backup.status.success(), "{}", output_text(&backup));
-    block_on(async { up.client(0, "kept").put("new", body(3)).await.expect("stored") });
-    // Add a node that the backup does not know but that has contacted the current metadata, and wait for the bootstrap markers.
+    block_on(async {
+        up.client(0, "kept")
+            .put("new", body(3))
+            .await
+            .expect("stored")
+    });
+    // Add a node that the backup does not know but that has contacted the current metadata, and
+    // wait for the bootstrap markers.
     let added = admin(&dir, &["node", "add", "--count", "1", "--hold"]);
     assert!(added.status.success(), "{}", output_text(&added));
     let started = Instant::now();
-    let markers = ["node-15/target/metadata", "meta-1/config.toml.founded", "meta-1/data.founded"];
+    let markers = [
+        "node-15/target/metadata",
+        "meta-1/config.toml.founded",
+        "meta-1/data.founded",
+    ];
     while !markers.iter().all(|file| dir.join(file).exists()) {
-        assert!(started.elapsed() < Duration::from_secs(60), "{}", up.log("node-15"));
+        assert!(
+            started.elapsed() < Duration::from_secs(60),
+            "{}",
+            up.log("node-15")
+        );
         sleep(Duration::from_millis(100));
     }
 
@@ -89,14 +133,24 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     // A newly bootstrapped, empty cluster would soon respond with NoSuchBucket.
     let read = async { up.client(0, "kept").get_bytes("old/1", None).await };
     let response = block_on(async { tokio::time::timeout(Duration::from_secs(15), read).await });
-    assert!(!matches!(response, Ok(Ok(_))) && !format!("{response:?}").contains("NoSuch"), "{response:?}");
+    assert!(
+        !matches!(response, Ok(Ok(_))) && !format!("{response:?}").contains("NoSuch"),
+        "{response:?}"
+    );
     up.stop();
-    // A restart must not bootstrap either: the new service would reuse the lost one's backup numbers.
+    // A restart must not bootstrap either: the new service would reuse the lost one's backup
+    // numbers.
     let Err(rejected) = TestCluster::try_start(&test_dir, 1, &[], &[]) else {
         panic!("an empty cluster was bootstrapped over nodes with data")
     };
-    assert!(rejected.contains("metadata of this cluster is missing"), "{rejected}");
-    assert!(rejected.contains("restore-metadata --replace"), "{rejected}");
+    assert!(
+        rejected.contains("metadata of this cluster is missing"),
+        "{rejected}"
+    );
+    assert!(
+        rejected.contains("restore-metadata --replace"),
+        "{rejected}"
+    );
     let first = fs::read_to_string(dir.join("meta-1/config.toml")).expect("its configuration");
     assert!(first.contains("bootstrap = false"), "{first}");
     let rejected = admin(&dir, &["restore-metadata"]);
@@ -142,14 +196,25 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         "{}",
         output_text(&restored)
     );
-    let differences = fs::read_to_string(dir.join("restored-metadata.txt")).expect("the list of stripes");
-    assert_eq!(differences.lines().filter(|line| line.starts_with("newer ")).count(), 1, "{differences}");
+    let differences =
+        fs::read_to_string(dir.join("restored-metadata.txt")).expect("the list of stripes");
+    assert_eq!(
+        differences
+            .lines()
+            .filter(|line| line.starts_with("newer "))
+            .count(),
+        1,
+        "{differences}"
+    );
     for node in ["node-03", "node-14"] {
         fs::rename(dir.join(node).join("away"), dir.join(node).join("target")).expect("moved");
     }
     let metas = [1, 2, 3].map(|replica| dir.join(format!("meta-{replica}")));
     for meta in &metas {
-        let copied = Command::new("cp").arg("-a").args([meta.join("data"), meta.join("built")]).status();
+        let copied = Command::new("cp")
+            .arg("-a")
+            .args([meta.join("data"), meta.join("built")])
+            .status();
         assert!(copied.expect("it runs").success());
     }
 
@@ -158,25 +223,50 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         let client = up.client(0, "kept");
         for key in 0..12 {
             assert_eq!(
-                client.get_bytes(&format!("old/{key}"), None).await.expect("there"),
+                client
+                    .get_bytes(&format!("old/{key}"), None)
+                    .await
+                    .expect("there"),
                 body(key),
                 "old/{key}"
             );
         }
-        assert!(client.get_bytes("new", None).await.is_err(), "it was stored after the backup");
-        assert_eq!(client.get_bytes("secret", None).await.expect("its key was restored"), body(2));
+        assert!(
+            client.get_bytes("new", None).await.is_err(),
+            "it was stored after the backup"
+        );
+        assert_eq!(
+            client
+                .get_bytes("secret", None)
+                .await
+                .expect("its key was restored"),
+            body(2)
+        );
         let history = up.client(0, "history");
-        assert!(history.get_bytes("k", None).await.is_err(), "a delete marker hides it");
+        assert!(
+            history.get_bytes("k", None).await.is_err(),
+            "a delete marker hides it"
+        );
         for (key, id) in versions.iter().enumerate().take(2) {
-            let version = history.ask("GET", Some("k"), &[("versionId", id)], &[], Bytes::new()).await;
+            let version = history
+                .ask("GET", Some("k"), &[("versionId", id)], &[], Bytes::new())
+                .await;
             assert_eq!(version.expect("there").body, body(key), "version {key}");
         }
         let marker = [("versionId", versions[2].as_str())];
-        let removed = history.ask("DELETE", Some("k"), &marker, &[], Bytes::new()).await;
+        let removed = history
+            .ask("DELETE", Some("k"), &marker, &[], Bytes::new())
+            .await;
         removed.expect("the marker is removed");
-        assert_eq!(history.get_bytes("k", None).await.expect("there again"), body(1));
+        assert_eq!(
+            history.get_bytes("k", None).await.expect("there again"),
+            body(1)
+        );
         client.put("after", body(5)).await.expect("stored");
-        assert_eq!(client.get_bytes("after", None).await.expect("there"), body(5));
+        assert_eq!(
+            client.get_bytes("after", None).await.expect("there"),
+            body(5)
+        );
     });
     let keys = admin(&dir, &["kms", "status"]);
     assert!(
@@ -184,14 +274,22 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         "{}",
         output_text(&keys)
     );
-    let status =
-        Command::new(program()).args(["status", "--json", "--data"]).arg(&dir).output().expect("it runs");
+    let status = Command::new(program())
+        .args(["status", "--json", "--data"])
+        .arg(&dir)
+        .output()
+        .expect("it runs");
     let status: serde_json::Value = serde_json::from_slice(&status.stdout).expect("JSON");
-    assert_eq!(status["nodes"].as_array().map(Vec::len), Some(15), "{status:#}");
+    assert_eq!(
+        status["nodes"].as_array().map(Vec::len),
+        Some(15),
+        "{status:#}"
+    );
     let again = admin(&dir, &["backup-metadata"]);
     assert!(again.status.success(), "{}", output_text(&again));
     up.stop();
-    // Simulate an earlier restore that left its staged replicas behind while the cluster kept running.
+    // Simulate an earlier restore that left its staged replicas behind while the cluster kept
+    // running.
     for meta in &metas {
         fs::remove_dir_all(meta.join("data")).expect("removed");
         fs::rename(meta.join("built"), meta.join("data.restoring")).expect("moved");
@@ -213,14 +311,20 @@ fn used_nodes_reject_reinitialised_metadata_and_emptied_ones_bootstrap() {
     let wait_until = |what: &str, condition: &dyn Fn() -> bool| {
         let started = Instant::now();
         while !condition() {
-            assert!(started.elapsed() < Duration::from_secs(60), "{what}: {}", up.log("node-01"));
+            assert!(
+                started.elapsed() < Duration::from_secs(60),
+                "{what}: {}",
+                up.log("node-01")
+            );
             sleep(Duration::from_millis(100));
         }
     };
     let markers = ["config.toml.founded", "data.founded"].map(|name| dir.join("meta-1").join(name));
     let has_markers = || markers.iter().all(|marker| marker.exists());
     let node_knows_metadata = || dir.join("node-01/target/metadata").exists();
-    wait_until("a cluster, and a node that knows it", &|| has_markers() && node_knows_metadata());
+    wait_until("a cluster, and a node that knows it", &|| {
+        has_markers() && node_knows_metadata()
+    });
     let remove_metadata = || {
         for replica in 1..=3 {
             fs::remove_dir_all(dir.join(format!("meta-{replica}/data"))).expect("removed");
@@ -231,12 +335,20 @@ fn used_nodes_reject_reinitialised_metadata_and_emptied_ones_bootstrap() {
     let replicas = up.pids("meta");
     signal(&replicas, "-STOP");
     remove_metadata();
-    markers.iter().for_each(|marker| fs::remove_file(marker).expect("removed"));
+    markers
+        .iter()
+        .for_each(|marker| fs::remove_file(marker).expect("removed"));
     let config = dir.join("meta-1/config.toml");
     let text = fs::read_to_string(&config).expect("its configuration");
-    fs::write(&config, text.replace("bootstrap = false", "bootstrap = true")).expect("written");
+    fs::write(
+        &config,
+        text.replace("bootstrap = false", "bootstrap = true"),
+    )
+    .expect("written");
     signal(&replicas, "-KILL");
-    wait_until("the node leaves", &|| up.log("node-01").contains("the metadata was reinitialised"));
+    wait_until("the node leaves", &|| {
+        up.log("node-01").contains("the metadata was reinitialised")
+    });
     wait_until("it is noted again", &has_markers);
     up.stop();
 
@@ -246,11 +358,17 @@ fn used_nodes_reject_reinitialised_metadata_and_emptied_ones_bootstrap() {
         fs::remove_dir_all(dir.join(format!("node-{node:02}"))).expect("removed");
     }
     let up = TestCluster::start(&test_dir, 1, &[]);
-    block_on(async { up.client(0, "first").create_bucket().await.expect("a bucket") });
+    block_on(async {
+        up.client(0, "first")
+            .create_bucket()
+            .await
+            .expect("a bucket")
+    });
     up.stop();
 }
 
-/// Three hosts with their own addresses, each with a replica and a node, and a gateway on the third.
+/// Three hosts with their own addresses, each with a replica and a node, and a gateway on the
+/// third.
 struct Hosts {
     test_dir: TestDirectory,
 }
@@ -261,15 +379,18 @@ impl Hosts {
         let dir = test_dir.path().display();
         let host = |number: u32| {
             format!(
-                "[[host]]\nname = \"host-{number}\"\nid = {number}\naddress = \"127.79.0.{number}\"\ngateway = {}\n\
-                 meta = {{ folder = \"{dir}/meta-{number}\" }}\n\
-                 node = {{ disks = [\"{dir}/{number}/disk-{{1...2}}\"], listen = [\"127.79.0.{number}:9201\"] }}\n",
+                "[[host]]\nname = \"host-{number}\"\nid = {number}\naddress = \
+                 \"127.79.0.{number}\"\ngateway = {}\nmeta = {{ folder = \"{dir}/meta-{number}\" \
+                 }}\nnode = {{ disks = [\"{dir}/{number}/disk-{{1...2}}\"], listen = \
+                 [\"127.79.0.{number}:9201\"] }}\n",
                 number == 3
             )
         };
         let text = format!(
-            "[cluster]\nid = \"{}\"\nkey_file = \"{dir}/cluster.key\"\n[meta]\nfolder = \"{dir}/meta\"\ncredentials_file = \"{dir}/credentials\"\n\
-             [node]\ncapacity = \"256MiB\"\nsegment = \"8MiB\"\n[gateway]\ndrain = \"0\"\nmetadata_backup_every = \"0\"\n{}{}{}",
+            "[cluster]\nid = \"{}\"\nkey_file = \"{dir}/cluster.key\"\n[meta]\nfolder = \
+             \"{dir}/meta\"\ncredentials_file = \"{dir}/credentials\"\n[node]\ncapacity = \
+             \"256MiB\"\nsegment = \"8MiB\"\n[gateway]\ndrain = \"0\"\nmetadata_backup_every = \
+             \"0\"\n{}{}{}",
             "7d".repeat(16),
             host(1),
             host(2),
@@ -293,7 +414,8 @@ impl Hosts {
     }
 
     fn log(&self, role: &str, host: u32) -> String {
-        fs::read_to_string(self.test_dir.path().join(format!("{role}-{host}.log"))).unwrap_or_default()
+        fs::read_to_string(self.test_dir.path().join(format!("{role}-{host}.log")))
+            .unwrap_or_default()
     }
 
     /// Starts a process without waiting for it to be ready.
@@ -302,18 +424,25 @@ impl Hosts {
     }
 
     fn spawn(&self, mut command: Command, role: &str, host: u32, timeout_scale: &str) -> Process {
-        let log = fs::File::create(self.test_dir.path().join(format!("{role}-{host}.log"))).expect("its log");
+        let log = fs::File::create(self.test_dir.path().join(format!("{role}-{host}.log")))
+            .expect("its log");
         command
             .env("TENFOUR_HOST", format!("host-{host}"))
             .env("TENFOUR__CLUSTER__TIMEOUT_SCALE", timeout_scale);
-        command.stdout(log.try_clone().expect("its log")).stderr(log);
+        command
+            .stdout(log.try_clone().expect("its log"))
+            .stderr(log);
         Process(command.spawn().expect("it starts"))
     }
 
     fn wait_for(&self, role: &str, host: u32, what: &str) {
         let started = Instant::now();
         while !self.log(role, host).contains(what) {
-            assert!(started.elapsed() < Duration::from_secs(120), "{}", self.log(role, host));
+            assert!(
+                started.elapsed() < Duration::from_secs(120),
+                "{}",
+                self.log(role, host)
+            );
             sleep(Duration::from_millis(100));
         }
     }
@@ -326,7 +455,10 @@ impl Hosts {
 
     /// Runs an admin command. Returns whether it succeeded, and its output.
     fn admin(&self, arguments: &[&str]) -> (bool, String) {
-        let output = self.command(&[&["admin"], arguments].concat()).output().expect("it runs");
+        let output = self
+            .command(&[&["admin"], arguments].concat())
+            .output()
+            .expect("it runs");
         (output.status.success(), output_text(&output))
     }
 }
@@ -340,13 +472,23 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     assert!(groups_created, "{text}");
     let _gateway = hosts.start("gateway", 3, "1.0");
     hosts.wait_for("gateway", 3, "tenfour: ready");
-    let client = S3::new("http://127.79.0.3:9000", "us-east-1", "kept", "root", "a-secret-of-root");
+    let client = S3::new(
+        "http://127.79.0.3:9000",
+        "us-east-1",
+        "kept",
+        "root",
+        "a-secret-of-root",
+    );
     let client = client.expect("a client");
     let stored = async |key: &str, number| {
         eventually(async || client.put(key, body(number)).await).await;
     };
     let is_readable = async |key: &str, number| {
-        assert_eq!(eventually(async || client.get_bytes(key, None).await).await, body(number), "{key}");
+        assert_eq!(
+            eventually(async || client.get_bytes(key, None).await).await,
+            body(number),
+            "{key}"
+        );
     };
     block_on(async {
         eventually(async || client.create_bucket().await).await;
@@ -358,9 +500,18 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     drop(metas.remove(0));
     block_on(stored("newer", 4));
     let last = hosts.test_dir.path().join("meta-3").display().to_string();
-    let take = ["restore-metadata", "--host", "host-3", "--from-replica", last.as_str()];
+    let take = [
+        "restore-metadata",
+        "--host",
+        "host-3",
+        "--from-replica",
+        last.as_str(),
+    ];
     let (done, text) = hosts.admin(&take);
-    assert!(!done && text.contains("is running; stop it first"), "{text}");
+    assert!(
+        !done && text.contains("is running; stop it first"),
+        "{text}"
+    );
     drop(metas.pop());
     let (done, text) = hosts.admin(&take);
     assert!(!done && text.contains("a majority"), "{text}");
@@ -385,14 +536,23 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     nodes.push(hosts.start("node", 3, "0.3"));
     hosts.wait_for("node", 3, "serves only its metadata backups");
     let (done, text) = hosts.admin(&["restore-metadata", "--host", "host-1", "--list"]);
-    assert!(done && text.contains("whole") && !text.contains("skipped:"), "{text}");
+    assert!(
+        done && text.contains("whole") && !text.contains("skipped:"),
+        "{text}"
+    );
     let (done, text) = hosts.admin(&["restore-metadata", "--host", "host-1"]);
-    assert!(done && text.contains("restored the metadata from backup 1,"), "{text}");
+    assert!(
+        done && text.contains("restored the metadata from backup 1,"),
+        "{text}"
+    );
     metas.push(hosts.start("meta", 1, "1.0"));
     hosts.wait_for("node", 3, "tenfour: ready");
     block_on(async {
         is_readable("old", 3).await;
-        assert!(client.get_bytes("newer", None).await.is_err(), "it was stored after the backup");
+        assert!(
+            client.get_bytes("newer", None).await.is_err(),
+            "it was stored after the backup"
+        );
         stored("after", 6).await;
         is_readable("after", 6).await;
     });

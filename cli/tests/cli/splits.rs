@@ -15,10 +15,17 @@ const TIMEOUT: Duration = Duration::from_secs(180);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn tenfour(up: &TestCluster, arguments: &[&str]) -> (bool, String) {
-    let output = Command::new(program()).args(arguments).arg("--data").arg(&up.dir).output();
+    let output = Command::new(program())
+        .args(arguments)
+        .arg("--data")
+        .arg(&up.dir)
+        .output();
     let output = output.expect("the command");
     let text = [output.stdout, output.stderr].concat();
-    (output.status.success(), String::from_utf8_lossy(&text).into_owned())
+    (
+        output.status.success(),
+        String::from_utf8_lossy(&text).into_owned(),
+    )
 }
 
 fn status(up: &TestCluster) -> serde_json::Value {
@@ -58,7 +65,10 @@ async fn load(clients: Vec<S3>, stop: Arc<AtomicBool>) -> u64 {
                 client.get_compare(&key, &pattern(number)).await
             };
             let Err(error) = done.await else { break };
-            assert!(started.elapsed() < RETRY_TIMEOUT, "{key}, after {round} retries: {error}");
+            assert!(
+                started.elapsed() < RETRY_TIMEOUT,
+                "{key}, after {round} retries: {error}"
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         number += 1;
@@ -70,8 +80,13 @@ async fn load(clients: Vec<S3>, stop: Arc<AtomicBool>) -> u64 {
 fn kill_leader(up: &TestCluster, group: u64) -> bool {
     let status = status(up);
     let groups = status["metadata_groups"].as_array().expect("groups");
-    let leader = groups.iter().find(|known| known["group_id"] == group).map(|known| &known["leader_id"]);
-    let Some(leader) = leader.and_then(serde_json::Value::as_u64) else { return false };
+    let leader = groups
+        .iter()
+        .find(|known| known["group_id"] == group)
+        .map(|known| &known["leader_id"]);
+    let Some(leader) = leader.and_then(serde_json::Value::as_u64) else {
+        return false;
+    };
     let pids = up.pids_of(&format!("meta-{leader}"));
     if !pids.is_empty() {
         signal(&pids, "-KILL");
@@ -84,17 +99,25 @@ fn check(client: &S3, objects: u64) {
     block_on(async {
         let (mut listed, mut after) = (Vec::new(), None);
         loop {
-            let page = client.list("", None, after.as_deref()).await.expect("a page");
+            let page = client
+                .list("", None, after.as_deref())
+                .await
+                .expect("a page");
             listed.extend(page.objects.into_iter().map(|(key, _)| key));
             match page.next {
                 Some(next) => after = Some(next),
                 None => break,
             }
         }
-        let expected: Vec<String> = (0..objects).map(|number| format!("object-{number:05}")).collect();
+        let expected: Vec<String> = (0..objects)
+            .map(|number| format!("object-{number:05}"))
+            .collect();
         assert_eq!(listed, expected);
         for number in 0..objects {
-            client.get_compare(&expected[number as usize], &pattern(number)).await.expect("its object");
+            client
+                .get_compare(&expected[number as usize], &pattern(number))
+                .await
+                .expect("its object");
         }
     });
 }
@@ -102,7 +125,8 @@ fn check(client: &S3, objects: u64) {
 /// Starts a non-voting replica that hosts only the groups moved to it.
 fn start_host(test_dir: &TestDirectory, up: &TestCluster) -> Process {
     let listen = SocketAddr::from(([127, 0, 0, 1], free_ports(1)));
-    let mut file: MetaFile = config::read(&up.dir.join("meta-2/config.toml")).expect("a replica's file");
+    let mut file: MetaFile =
+        config::read(&up.dir.join("meta-2/config.toml")).expect("a replica's file");
     (file.id, file.listen, file.folder) = (9, listen.into(), test_dir.path().join("meta-9"));
     file.peers.insert("9".to_owned(), listen.into());
     // The empty directory belongs to a new replica, not to a lost one.
@@ -111,10 +135,17 @@ fn start_host(test_dir: &TestDirectory, up: &TestCluster) -> Process {
     config::write_private(&config_file, &file).expect("the new replica's file");
     let log = File::create(test_dir.path().join("meta-9.log")).expect("its log");
     let mut new = Command::new(program());
-    new.arg("meta").arg("--config").arg(&config_file).stdout(log.try_clone().expect("its log")).stderr(log);
+    new.arg("meta")
+        .arg("--config")
+        .arg(&config_file)
+        .stdout(log.try_clone().expect("its log"))
+        .stderr(log);
     let new = Process(new.spawn().expect("it starts"));
     let started = Instant::now();
-    while let (false, reason) = tenfour(up, &["admin", "replica", "add", "--learner", &listen.to_string()]) {
+    while let (false, reason) = tenfour(
+        up,
+        &["admin", "replica", "add", "--learner", &listen.to_string()],
+    ) {
         assert!(started.elapsed() < TIMEOUT, "{reason}");
     }
     new
@@ -127,9 +158,15 @@ fn a_metadata_group_moves_to_another_replica_while_its_leaders_are_killed() {
     let _host = start_host(&test_dir, &up);
     let moves = |arguments: &[&str]| tenfour(&up, &[&["admin", "move-group"], arguments].concat());
     let (_, shown) = moves(&["--spread", "off"]);
-    assert!(shown.contains("1, 2, 3") && shown.contains("groups do not move automatically"), "{shown}");
+    assert!(
+        shown.contains("1, 2, 3") && shown.contains("groups do not move automatically"),
+        "{shown}"
+    );
     let (is_started, rejected) = moves(&["1", "--from", "1", "--to", "7"]);
-    assert!(!is_started && rejected.contains("there is no replica 7"), "{rejected}");
+    assert!(
+        !is_started && rejected.contains("there is no replica 7"),
+        "{rejected}"
+    );
 
     let stop = Arc::new(AtomicBool::new(false));
     let clients = vec![up.client(0, "moved"), up.client(1, "moved")];
@@ -154,7 +191,9 @@ fn a_metadata_group_moves_to_another_replica_while_its_leaders_are_killed() {
             }
             let (_, shown) = moves(&[]);
             let expected = if to == "9" { "2, 3, 9" } else { "1, 2, 3" };
-            let row = shown.lines().find(|line| line.trim_start().starts_with("1 "));
+            let row = shown
+                .lines()
+                .find(|line| line.trim_start().starts_with("1 "));
             assert!(row.is_some_and(|row| row.contains(expected)), "{shown}");
         }
         std::thread::sleep(Duration::from_secs(1));
@@ -174,13 +213,17 @@ fn a_metadata_group_splits_while_its_leaders_are_killed() {
     let up = TestCluster::start(&test_dir, 2, &[]);
     let (_, shown) = tenfour(&up, &["admin", "split-group"]);
     assert!(
-        shown.contains("key slots") && shown.contains("more than 20000000 objects are split automatically"),
+        shown.contains("key slots")
+            && shown.contains("more than 20000000 objects are split automatically"),
         "{shown}"
     );
     let (_, plan) = tenfour(&up, &["admin", "split-group", "1"]);
     assert!(plan.contains("To start, add --yes"), "{plan}");
     let (is_done, rejected) = tenfour(&up, &["admin", "split-group", "9", "--yes"]);
-    assert!(!is_done && rejected.contains("metadata group 9 does not exist"), "{rejected}");
+    assert!(
+        !is_done && rejected.contains("metadata group 9 does not exist"),
+        "{rejected}"
+    );
 
     let stop = Arc::new(AtomicBool::new(false));
     let clients = vec![up.client(0, "split"), up.client(1, "split")];
@@ -190,7 +233,8 @@ fn a_metadata_group_splits_while_its_leaders_are_killed() {
         let writing = scope.spawn(move || block_on(load(clients, load_stop)));
         std::thread::sleep(Duration::from_secs(2));
         for (group, kills) in [(1, 3), (2, 0)] {
-            let (is_started, text) = tenfour(&up, &["admin", "split-group", &group.to_string(), "--yes"]);
+            let (is_started, text) =
+                tenfour(&up, &["admin", "split-group", &group.to_string(), "--yes"]);
             assert!(is_started, "{text}");
             let (started, mut killed) = (Instant::now(), 0);
             loop {
@@ -207,7 +251,13 @@ fn a_metadata_group_splits_while_its_leaders_are_killed() {
         drop(stop_guard);
         writing.join().expect("no failure after retries")
     });
-    assert_eq!(status(&up)["metadata_groups"].as_array().expect("groups").len(), 5);
+    assert_eq!(
+        status(&up)["metadata_groups"]
+            .as_array()
+            .expect("groups")
+            .len(),
+        5
+    );
     assert!(objects > 20, "{objects}");
 
     check(&up.client(1, "split"), objects);

@@ -1,8 +1,12 @@
 //! Rolling upgrades and partial rollbacks while clients write and read.
 //!
-//! The upgrade from be64bb09 runs that release's own binary, built by `tools/build-release`. For older levels, this build is pinned to the level: it advertises that level, and neither sends nor stores anything newer.
+//! The upgrade from be64bb09 runs that release's own binary, built by `tools/build-release`. For
+//! older levels, this build is pinned to the level: it advertises that level, and neither sends nor
+//! stores anything newer.
 
-use crate::common::{TestCluster, TestDirectory, block_on, eventually, installed_tool, program, signal};
+use crate::common::{
+    TestCluster, TestDirectory, block_on, eventually, installed_tool, program, signal,
+};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::sync::Arc;
@@ -33,36 +37,58 @@ struct Load {
 
 impl Load {
     fn start(clients: Vec<S3>) -> Self {
-        let (stop, retries) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let (stop, retries) = (
+            Arc::new(AtomicBool::new(false)),
+            Arc::new(AtomicU64::new(0)),
+        );
         let (stop_flag, retry_count) = (Arc::clone(&stop), Arc::clone(&retries));
         let task = tokio::spawn(async move {
             let mut number = 0;
             while !stop_flag.load(Ordering::Relaxed) {
                 number += 1;
-                let (key, body) =
-                    (format!("object-{number}"), Pattern::new(number, 1 + number * 7_001 % 400_000));
+                let (key, body) = (
+                    format!("object-{number}"),
+                    Pattern::new(number, 1 + number * 7_001 % 400_000),
+                );
                 let started = Instant::now();
                 for round in 0.. {
                     let client = &clients[(number as usize + round) % clients.len()];
                     let done = async {
-                        client.put(&key, body).await.map_err(|error| format!("{error:#}"))?;
-                        client.get_compare(&key, &body).await.map(drop).map_err(|error| format!("{error:#}"))
+                        client
+                            .put(&key, body)
+                            .await
+                            .map_err(|error| format!("{error:#}"))?;
+                        client
+                            .get_compare(&key, &body)
+                            .await
+                            .map(drop)
+                            .map_err(|error| format!("{error:#}"))
                     };
                     let Err(error) = done.await else { break };
-                    assert!(started.elapsed() < RETRY_TIMEOUT, "{key}, after {round} retries: {error}");
+                    assert!(
+                        started.elapsed() < RETRY_TIMEOUT,
+                        "{key}, after {round} retries: {error}"
+                    );
                     retry_count.fetch_add(1, Ordering::Relaxed);
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }
             number
         });
-        Self { stop, task, retries }
+        Self {
+            stop,
+            task,
+            retries,
+        }
     }
 
     /// Stops the load. Returns the number of objects written and read, and the number of retries.
     async fn finish(self) -> (u64, u64) {
         self.stop.store(true, Ordering::Relaxed);
-        (self.task.await.expect("no failure after retries"), self.retries.load(Ordering::Relaxed))
+        (
+            self.task.await.expect("no failure after retries"),
+            self.retries.load(Ordering::Relaxed),
+        )
     }
 }
 
@@ -71,10 +97,16 @@ async fn restart(up: &TestCluster, metadata: &Metadata, names: &[String], level:
     for name in names {
         let file = up.dir.join(name).join("config.toml");
         let text = std::fs::read_to_string(&file).expect("its configuration");
-        let plain: Vec<&str> = text.lines().filter(|line| !line.starts_with("level = ")).collect();
+        let plain: Vec<&str> = text
+            .lines()
+            .filter(|line| !line.starts_with("level = "))
+            .collect();
         let pinned = level.map_or(String::new(), |level| format!("[cluster]\nlevel = {level}"));
-        let text =
-            if pinned.is_empty() { plain.join("\n") } else { plain.join("\n").replace("[cluster]", &pinned) };
+        let text = if pinned.is_empty() {
+            plain.join("\n")
+        } else {
+            plain.join("\n").replace("[cluster]", &pinned)
+        };
         std::fs::write(&file, text).expect("its configuration");
     }
     restart_unchanged(up, metadata, names).await;
@@ -87,16 +119,24 @@ async fn restart_unchanged(up: &TestCluster, metadata: &Metadata, names: &[Strin
     signal(&before, "-TERM");
     let started = Instant::now();
     for name in names {
-        while up.pids_of(name).first().is_none_or(|pid| before.contains(pid))
+        while up
+            .pids_of(name)
+            .first()
+            .is_none_or(|pid| before.contains(pid))
             || !is_serving(metadata, name, started).await
         {
-            assert!(started.elapsed() < RESTART_TIMEOUT, "{name} did not restart: {}", up.log(name));
+            assert!(
+                started.elapsed() < RESTART_TIMEOUT,
+                "{name} did not restart: {}",
+                up.log(name)
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 }
 
-/// Returns whether a restarted process serves again. Gateways are not awaited, since clients fail over to another one.
+/// Returns whether a restarted process serves again. Gateways are not awaited, since clients fail
+/// over to another one.
 async fn is_serving(metadata: &Metadata, name: &str, since: Instant) -> bool {
     match name.split_once('-') {
         Some(("node", number)) => match metadata.cluster_query(ClusterQuery::Status).await {
@@ -109,19 +149,26 @@ async fn is_serving(metadata: &Metadata, name: &str, since: Instant) -> bool {
             }
             _ => false,
         },
-        Some(("meta", _)) => {
-            metadata.status().await.is_ok_and(|status| status.tolerated_failures() == Some(1))
-        }
+        Some(("meta", _)) => metadata
+            .status()
+            .await
+            .is_ok_and(|status| status.tolerated_failures() == Some(1)),
         _ => true,
     }
 }
 
 fn admin_level(up: &TestCluster, extra_args: &[&str]) -> (bool, String) {
-    let output =
-        Command::new(program()).args(["admin", "level", "--data"]).arg(&up.dir).args(extra_args).output();
+    let output = Command::new(program())
+        .args(["admin", "level", "--data"])
+        .arg(&up.dir)
+        .args(extra_args)
+        .output();
     let output = output.expect("the command");
     let text = [output.stdout, output.stderr].concat();
-    (output.status.success(), String::from_utf8_lossy(&text).into_owned())
+    (
+        output.status.success(),
+        String::from_utf8_lossy(&text).into_owned(),
+    )
 }
 
 /// Raises the cluster to the newest level as soon as all processes report that they support it.
@@ -134,22 +181,42 @@ async fn raise(up: &TestCluster, metadata: &Metadata) {
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    assert_eq!(metadata.refresh_level().await.expect("the level").level, Level::NEWEST);
+    assert_eq!(
+        metadata.refresh_level().await.expect("the level").level,
+        Level::NEWEST
+    );
 }
 
 /// Waits until stripes written at level 1 can be listed by placement group after the upgrade.
 async fn assert_stripe_index_is_built(metadata: &Metadata) {
-    let groups: Vec<GroupId> =
-        (0..).map(GroupId).zip(&metadata.map().groups).map(|(group, _)| group).collect();
+    let groups: Vec<GroupId> = (0..)
+        .map(GroupId)
+        .zip(&metadata.map().groups)
+        .map(|(group, _)| group)
+        .collect();
     let (started, limit) = (Instant::now(), 4096);
     for group in metadata.index_groups() {
-        let run_query = async |query| metadata.query(group, query).await.expect("an answer").response;
+        let run_query = async |query| {
+            metadata
+                .query(group, query)
+                .await
+                .expect("an answer")
+                .response
+        };
         loop {
-            let listed = IndexQuery::StripeIds { groups: groups.clone(), after: None, up_to: None, limit };
-            let (listed, rows) =
-                (run_query(listed).await, run_query(IndexQuery::Stripes { after: None, limit }).await);
+            let listed = IndexQuery::StripeIds {
+                groups: groups.clone(),
+                after: None,
+                up_to: None,
+                limit,
+            };
+            let (listed, rows) = (
+                run_query(listed).await,
+                run_query(IndexQuery::Stripes { after: None, limit }).await,
+            );
             // A stripe that is released between the two queries may appear in only one of them.
-            if let (IndexResponse::StripeIds(Some(listed)), IndexResponse::Stripes(rows)) = (listed, rows)
+            if let (IndexResponse::StripeIds(Some(listed)), IndexResponse::Stripes(rows)) =
+                (listed, rows)
                 && !listed.items.is_empty()
                 && (listed.up_to.is_some() || listed.items.len() == rows.len())
                 && rows
@@ -159,7 +226,10 @@ async fn assert_stripe_index_is_built(metadata: &Metadata) {
             {
                 break;
             }
-            assert!(started.elapsed() < RESTART_TIMEOUT, "the stripes of {group} are not listed");
+            assert!(
+                started.elapsed() < RESTART_TIMEOUT,
+                "the stripes of {group} are not listed"
+            );
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
@@ -173,13 +243,27 @@ fn status_works_at_first_level_while_shards_move() {
     // Stop the nodes, so that the moves do not complete.
     signal(&up.pids("node"), "-STOP");
     block_on(async {
-        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
-        let out = ClusterCommand::SetNodeState { node: NodeId(5), state: NodeState::Out };
-        metadata.cluster(out).await.expect("an answer").expect("the node is marked out");
+        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan"))
+            .await
+            .expect("metadata");
+        let out = ClusterCommand::SetNodeState {
+            node: NodeId(5),
+            state: NodeState::Out,
+        };
+        metadata
+            .cluster(out)
+            .await
+            .expect("an answer")
+            .expect("the node is marked out");
     });
-    let stop_flag = Command::new(program()).args(["status", "--data"]).arg(&up.dir).output().expect("status");
+    let stop_flag = Command::new(program())
+        .args(["status", "--data"])
+        .arg(&up.dir)
+        .output()
+        .expect("status");
     signal(&up.pids("node"), "-CONT");
-    let stop_flag = String::from_utf8_lossy(&[stop_flag.stdout, stop_flag.stderr].concat()).into_owned();
+    let stop_flag =
+        String::from_utf8_lossy(&[stop_flag.stdout, stop_flag.stderr].concat()).into_owned();
     assert!(stop_flag.contains("time left unknown"), "{stop_flag}");
 }
 
@@ -192,9 +276,14 @@ fn cluster_is_raised_from_first_to_newest_level() {
         let client = up.client(0, "old");
         client.create_bucket().await.expect("bucket");
         for number in 1..=5 {
-            client.put(&format!("object-{number}"), Pattern::new(number, 100_000)).await.expect("a PUT");
+            client
+                .put(&format!("object-{number}"), Pattern::new(number, 100_000))
+                .await
+                .expect("a PUT");
         }
-        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
+        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan"))
+            .await
+            .expect("metadata");
         for name in ["meta-1", "meta-2", "meta-3", "node-01", "gateway-1"] {
             restart(&up, &metadata, &[name.to_owned()], None).await;
         }
@@ -207,13 +296,19 @@ fn cluster_is_raised_from_first_to_newest_level() {
 fn rolling_upgrade_and_rollback_fail_no_requests() {
     let test_dir = TestDirectory::new();
     let up = TestCluster::start(&test_dir, 2, &["--level", &RELEASE_LEVEL.to_string()]);
-    let nodes =
-        |numbers: std::ops::RangeInclusive<u32>| numbers.map(|number| format!("node-{number:02}")).collect();
+    let nodes = |numbers: std::ops::RangeInclusive<u32>| {
+        numbers.map(|number| format!("node-{number:02}")).collect()
+    };
     block_on(async {
         let client = up.client(0, "upgraded");
         client.create_bucket().await.expect("bucket");
-        client.put("before", Pattern::new(1, 100_000)).await.expect("a PUT");
-        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
+        client
+            .put("before", Pattern::new(1, 100_000))
+            .await
+            .expect("a PUT");
+        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan"))
+            .await
+            .expect("metadata");
         assert_eq!(metadata.level(), RELEASE_LEVEL);
         let load = Load::start(vec![up.client(0, "upgraded"), up.client(1, "upgraded")]);
         let started = Instant::now();
@@ -224,40 +319,76 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
         to(vec!["meta-1".to_owned()], None).await;
         to(nodes(1..=3), None).await;
         let (raised, reason) = admin_level(&up, &["--raise"]);
-        assert!(!raised && reason.contains("the cluster stays at level 2"), "{reason}");
+        assert!(
+            !raised && reason.contains("the cluster stays at level 2"),
+            "{reason}"
+        );
         // Roll back, as if the new version were faulty.
         to(vec!["meta-1".to_owned()], Some(RELEASE_LEVEL)).await;
         to(nodes(1..=1), Some(RELEASE_LEVEL)).await;
         for meta in 1..=3 {
             to(vec![format!("meta-{meta}")], None).await;
         }
-        for names in [nodes(1..=1), nodes(4..=6), nodes(7..=9), nodes(10..=12), nodes(13..=14)] {
+        for names in [
+            nodes(1..=1),
+            nodes(4..=6),
+            nodes(7..=9),
+            nodes(10..=12),
+            nodes(13..=14),
+        ] {
             to(names, None).await;
         }
         for gateway in 1..=2 {
             to(vec![format!("gateway-{gateway}")], None).await;
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        let early = client.enable_versioning().await.expect_err("versioning requires level 3");
-        assert!(early.to_string().contains("this requires level 3"), "{early}");
+        let early = client
+            .enable_versioning()
+            .await
+            .expect_err("versioning requires level 3");
+        assert!(
+            early.to_string().contains("this requires level 3"),
+            "{early}"
+        );
         raise(&up, &metadata).await;
         let (objects, retries) = load.finish().await;
-        println!("{objects} objects written and read meanwhile, {retries} retries, {:?}", started.elapsed());
+        println!(
+            "{objects} objects written and read meanwhile, {retries} retries, {:?}",
+            started.elapsed()
+        );
         assert!(objects > 10);
 
-        // An object from before versioning becomes its key's null version, and is kept alongside new versions.
+        // An object from before versioning becomes its key's null version, and is kept alongside
+        // new versions.
         client.enable_versioning().await.expect("versioning");
-        client.put("before", Pattern::new(7, 100)).await.expect("a PUT");
+        client
+            .put("before", Pattern::new(7, 100))
+            .await
+            .expect("a PUT");
         assert_eq!(client.list_versions("before").await.expect("versions"), 2);
-        client.get_compare("before", &Pattern::new(7, 100)).await.expect("the new version");
+        client
+            .get_compare("before", &Pattern::new(7, 100))
+            .await
+            .expect("the new version");
 
         // Groups created by the older release can now be split.
         for group in ["1", "2"] {
             let split = ["admin", "split-group", group, "--yes", "--wait", "--data"];
-            let split = Command::new(program()).args(split).arg(&up.dir).output().expect("the command");
-            assert!(split.status.success(), "{}", String::from_utf8_lossy(&split.stderr));
+            let split = Command::new(program())
+                .args(split)
+                .arg(&up.dir)
+                .output()
+                .expect("the command");
+            assert!(
+                split.status.success(),
+                "{}",
+                String::from_utf8_lossy(&split.stderr)
+            );
         }
-        client.get_compare("before", &Pattern::new(7, 100)).await.expect("the new version");
+        client
+            .get_compare("before", &Pattern::new(7, 100))
+            .await
+            .expect("the new version");
         for number in 1..objects {
             let body = Pattern::new(number, 1 + number * 7_001 % 400_000);
             client
@@ -269,53 +400,79 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
     // A process that restarts with an old version is rejected, with an explanation.
     let old = up.dir.join("node-05/config.toml");
     let text = std::fs::read_to_string(&old).expect("its configuration");
-    std::fs::write(&old, text.replace("[cluster]", "[cluster]\nlevel = 2")).expect("its configuration");
+    std::fs::write(&old, text.replace("[cluster]", "[cluster]\nlevel = 2"))
+        .expect("its configuration");
     signal(&up.pids_of("node-05"), "-TERM");
     let started = Instant::now();
-    let rejection = format!("the cluster is at level {}: run a newer version of tenfour", Level::NEWEST);
+    let rejection = format!(
+        "the cluster is at level {}: run a newer version of tenfour",
+        Level::NEWEST
+    );
     while !up.log("node-05").contains(&rejection) {
         assert!(started.elapsed() < RESTART_TIMEOUT, "{}", up.log("node-05"));
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
-/// Every process goes to this build and back to the release, then all are upgraded. Objects and settings written in each phase stay usable.
+/// Every process goes to this build and back to the release, then all are upgraded. Objects and
+/// settings written in each phase stay usable.
 #[test]
 fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
-    let Some(release) = installed_tool("released/be64bb09/tenfour") else { return };
+    let Some(release) = installed_tool("released/be64bb09/tenfour") else {
+        return;
+    };
     let test_dir = TestDirectory::new();
-    // The launcher runs this build for the processes that have a marker file, and the release for the others.
-    let (launcher, markers) = (test_dir.path().join("launcher"), test_dir.path().join("upgraded"));
+    // The launcher runs this build for the processes that have a marker file, and the release for
+    // the others.
+    let (launcher, markers) = (
+        test_dir.path().join("launcher"),
+        test_dir.path().join("upgraded"),
+    );
     std::fs::create_dir(&markers).expect("a directory");
     let script = format!(
-        "#!/bin/sh\nprogram='{}'\n[ -e '{}'/\"$1\" ] && program=$2\nshift 2\nexec \"$program\" \"$@\"\n",
+        "#!/bin/sh\nprogram='{}'\n[ -e '{}'/\"$1\" ] && program=$2\nshift 2\nexec \"$program\" \
+         \"$@\"\n",
         release.display(),
         markers.display()
     );
     std::fs::write(&launcher, script).expect("the launcher");
-    std::fs::set_permissions(&launcher, std::fs::Permissions::from_mode(0o755)).expect("the launcher");
+    std::fs::set_permissions(&launcher, std::fs::Permissions::from_mode(0o755))
+        .expect("the launcher");
     let variables = [("TENFOUR_LAUNCHER", launcher.to_str().expect("UTF-8"))];
     let up = TestCluster::try_start(&test_dir, 2, &["--nodes", "5"], &variables)
         .expect("a cluster of the release");
     let names = |role: &str, count: u32, width: usize| -> Vec<String> {
-        (1..=count).map(|number| format!("{role}-{number:0width$}")).collect()
+        (1..=count)
+            .map(|number| format!("{role}-{number:0width$}"))
+            .collect()
     };
-    let processes = [names("meta", 3, 1), names("node", 5, 2), names("gateway", 2, 1)].concat();
+    let processes = [
+        names("meta", 3, 1),
+        names("node", 5, 2),
+        names("gateway", 2, 1),
+    ]
+    .concat();
     // One process stays on the release, which keeps the level down and rollback possible.
     let all_but_last = &processes[..processes.len() - 1];
     block_on(async {
         let client = up.client(0, "upgraded");
         client.create_bucket().await.expect("bucket");
-        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
+        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan"))
+            .await
+            .expect("metadata");
         assert_eq!(metadata.level(), Level(3));
         let load = Load::start(vec![up.client(0, "upgraded"), up.client(1, "upgraded")]);
         let switch = async |name: &String, upgrade: bool| {
             let marker = markers.join(name);
-            if upgrade { std::fs::write(marker, "") } else { std::fs::remove_file(marker) }
-                .expect("the marker");
+            if upgrade {
+                std::fs::write(marker, "")
+            } else {
+                std::fs::remove_file(marker)
+            }
+            .expect("the marker");
             restart_unchanged(&up, &metadata, std::slice::from_ref(name)).await;
-            let running =
-                std::fs::read_link(format!("/proc/{}/exe", up.pids_of(name)[0])).expect("its binary");
+            let running = std::fs::read_link(format!("/proc/{}/exe", up.pids_of(name)[0]))
+                .expect("its binary");
             assert_eq!(running.ends_with("be64bb09/tenfour"), !upgrade, "{name}");
         };
         // Settings are written through the first gateway, and read through both.
@@ -326,7 +483,12 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
             );
             eventually(async || client.create_bucket().await).await;
             let body = bytes::Bytes::from(tags);
-            eventually(async || client.ask("PUT", None, &[("tagging", "")], &[], body.clone()).await).await;
+            eventually(async || {
+                client
+                    .ask("PUT", None, &[("tagging", "")], &[], body.clone())
+                    .await
+            })
+            .await;
         };
         let assert_tagged = async |phases: &[&str]| {
             for (gateway, phase) in
@@ -334,10 +496,15 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
             {
                 let client = up.client(gateway, phase);
                 let tags = eventually(async || {
-                    client.ask("GET", None, &[("tagging", "")], &[], bytes::Bytes::new()).await
+                    client
+                        .ask("GET", None, &[("tagging", "")], &[], bytes::Bytes::new())
+                        .await
                 })
                 .await;
-                assert!(String::from_utf8_lossy(&tags.body).contains(&format!("<Value>{phase}</Value>")));
+                assert!(
+                    String::from_utf8_lossy(&tags.body)
+                        .contains(&format!("<Value>{phase}</Value>"))
+                );
             }
         };
 
@@ -348,7 +515,10 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
         tag_bucket("mixed").await;
         assert_tagged(&["before", "mixed"]).await;
         let (raised, reason) = admin_level(&up, &["--raise"]);
-        assert!(!raised && reason.contains("the cluster stays at level 3"), "{reason}");
+        assert!(
+            !raised && reason.contains("the cluster stays at level 3"),
+            "{reason}"
+        );
 
         for name in all_but_last.iter().rev() {
             switch(name, false).await;
@@ -366,7 +536,10 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
         assert!(objects > 10);
         for number in 1..objects {
             let body = Pattern::new(number, 1 + number * 7_001 % 400_000);
-            client.get_compare(&format!("object-{number}"), &body).await.expect("an acknowledged object");
+            client
+                .get_compare(&format!("object-{number}"), &body)
+                .await
+                .expect("an acknowledged object");
         }
     });
 }

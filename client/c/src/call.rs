@@ -1,6 +1,8 @@
-//! Runs calls: synchronously on the caller's thread, or asynchronously with a completion callback or queue. Also implements cancellation.
+//! Runs calls: synchronously on the caller's thread, or asynchronously with a completion callback
+//! or queue. Also implements cancellation.
 //!
-//! Invariant: a call is complete only when its future is dropped and the caller owns its memory again, whether it succeeded, failed, panicked or was cancelled.
+//! Invariant: a call is complete only when its future is dropped and the caller owns its memory
+//! again, whether it succeeded, failed, panicked or was cancelled.
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
 use crate::client::{Client, tell};
@@ -53,11 +55,16 @@ pub struct Work<C> {
 impl<C> Work<C> {
     /// Creates work that uses none of the caller's memory.
     pub fn without_memory(call: C, is_mutating: bool) -> Self {
-        Self { call, borrowed: None, changes: is_mutating }
+        Self {
+            call,
+            borrowed: None,
+            changes: is_mutating,
+        }
     }
 }
 
-/// Runs a call. Argument errors from `prepare` are returned directly, and never reach the callback or queue.
+/// Runs a call. Argument errors from `prepare` are returned directly, and never reach the callback
+/// or queue.
 pub fn make<C: Future<Output = Outcome> + Send + 'static>(
     client: Result<Arc<Client>, CallError>,
     call_handle: &Handle<Call>,
@@ -69,7 +76,9 @@ pub fn make<C: Future<Output = Outcome> + Send + 'static>(
         let work = prepare(&client)?;
         let call_handle = call_handle.share();
         let threads = client.threads.clone();
-        let Some(completion) = call_handle.as_ref().and_then(|call_handle| call_handle.completion.clone())
+        let Some(completion) = call_handle
+            .as_ref()
+            .and_then(|call_handle| call_handle.completion.clone())
         else {
             return threads.block_on(run_to_completion(&client, call_handle.as_deref(), work));
         };
@@ -87,7 +96,11 @@ async fn run_to_completion<C: Future<Output = Outcome>>(
     call_handle: Option<&Call>,
     work: Work<C>,
 ) -> Outcome {
-    let Work { call, borrowed, changes: is_mutating } = work;
+    let Work {
+        call,
+        borrowed,
+        changes: is_mutating,
+    } = work;
     let cancelled = async {
         match call_handle.map(|call_handle| call_handle.is_cancelled.subscribe()) {
             // Cannot fail: the borrowed `Call` holds the sender.
@@ -124,13 +137,21 @@ impl Completion {
     async fn notify(self, client: Arc<Client>, outcome: Outcome) {
         match self {
             Self::Callback(done, context) => {
-                let completion =
-                    move || done(context, outcome.map_or_else(|err| error(&err), |()| ViewPtr::NULL));
+                let completion = move || {
+                    done(
+                        context,
+                        outcome.map_or_else(|err| error(&err), |()| ViewPtr::NULL),
+                    )
+                };
                 // The callback may block, and may make further calls.
                 drop(tokio::task::spawn_blocking(move || tell(&client, completion)).await);
             }
             Self::Queue(queue, context) => {
-                queue.completed.lock().unwrap_or_else(PoisonError::into_inner).push_back((context, outcome));
+                queue
+                    .completed
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .push_back((context, outcome));
                 queue.arrived.notify_one();
             }
         }
@@ -140,21 +161,32 @@ impl Completion {
 impl Queue {
     /// Returns the next completed call, or `None` on timeout.
     fn next(&self, timeout: Option<Duration>) -> Option<(UserData, Outcome)> {
-        let completed = self.completed.lock().unwrap_or_else(PoisonError::into_inner);
+        let completed = self
+            .completed
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let is_empty = |completed: &mut VecDeque<_>| completed.is_empty();
         let mut completed = match timeout {
             Some(timeout) => {
-                let waited = self.arrived.wait_timeout_while(completed, timeout, is_empty);
+                let waited = self
+                    .arrived
+                    .wait_timeout_while(completed, timeout, is_empty);
                 waited.unwrap_or_else(PoisonError::into_inner).0
             }
-            None => self.arrived.wait_while(completed, is_empty).unwrap_or_else(PoisonError::into_inner),
+            None => self
+                .arrived
+                .wait_while(completed, is_empty)
+                .unwrap_or_else(PoisonError::into_inner),
         };
         completed.pop_front()
     }
 }
 
 fn call(completion: Option<Completion>) -> Handle<Call> {
-    Handle::new(Call { is_cancelled: watch::Sender::new(false), completion })
+    Handle::new(Call {
+        is_cancelled: watch::Sender::new(false),
+        completion,
+    })
 }
 
 #[unsafe(no_mangle)]
@@ -194,10 +226,12 @@ extern "C" fn tenfour_queue_next(
     err: OutPtr<ViewPtr<ErrorView>>,
 ) -> bool {
     catch_or(false, || {
-        let next = queue
-            .share()
-            .and_then(|queue| queue.next(u64::try_from(timeout_ms).ok().map(Duration::from_millis)));
-        let Some((completion, outcome)) = next else { return false };
+        let next = queue.share().and_then(|queue| {
+            queue.next(u64::try_from(timeout_ms).ok().map(Duration::from_millis))
+        });
+        let Some((completion, outcome)) = next else {
+            return false;
+        };
         context.set(|| completion);
         err.set(|| outcome.map_or_else(|err| error(&err), |()| ViewPtr::NULL));
         true

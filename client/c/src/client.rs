@@ -1,6 +1,8 @@
 //! A client's lifecycle, and its buffers.
 //!
-//! Invariant: a client shuts down only after its last call has completed and that call's callback has returned. When `tenfour_client_free` returns, all calls have completed, except the one from whose callback it was called.
+//! Invariant: a client shuts down only after its last call has completed and that call's callback
+//! has returned. When `tenfour_client_free` returns, all calls have completed, except the one from
+//! whose callback it was called.
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
 use crate::error::CallError;
@@ -58,7 +60,9 @@ impl Client {
             .thread_name("tenfour")
             .enable_all()
             .build()
-            .map_err(|error| CallError::argument(format!("failed to start the client's threads: {error}")))?;
+            .map_err(|error| {
+                CallError::argument(format!("failed to start the client's threads: {error}"))
+            })?;
         let sdk = runtime.block_on(tenfour_client::native::Client::connect(config))?;
         Ok(Self {
             memory: Arc::new(Memory::new(sdk.clone())),
@@ -73,31 +77,53 @@ impl Client {
     /// Registers a call. Fails if the client is shutting down, or was inherited across a fork.
     pub fn enter(self: &Arc<Self>) -> Result<CallGuard, CallError> {
         if self.memory.is_inherited() {
-            let text = "this client was created before a fork: create a new one in the child process";
+            let text =
+                "this client was created before a fork: create a new one in the child process";
             return Err(CallError::argument(text.to_owned()));
         }
         self.running.send_modify(|count| *count += 1);
         let running = CallGuard(self.clone());
-        if *self.is_closed.borrow() { Err(CallError::cancelled(false)) } else { Ok(running) }
+        if *self.is_closed.borrow() {
+            Err(CallError::cancelled(false))
+        } else {
+            Ok(running)
+        }
     }
 
     /// Resolves when the client is freed.
     pub async fn wait_closed(&self) {
         // Cannot fail: `self` holds the sender.
-        drop(self.is_closed.subscribe().wait_for(|is_closed| *is_closed).await);
+        drop(
+            self.is_closed
+                .subscribe()
+                .wait_for(|is_closed| *is_closed)
+                .await,
+        );
     }
 
     /// Cancels the calls in flight, and waits until at most `left` remain.
     fn cancel_all_but(&self, remaining: usize) {
         self.is_closed.send_replace(true);
-        drop(self.threads.block_on(self.running.subscribe().wait_for(|count| *count <= remaining)));
+        drop(
+            self.threads.block_on(
+                self.running
+                    .subscribe()
+                    .wait_for(|count| *count <= remaining),
+            ),
+        );
     }
 
     fn close(&self) {
-        let runtime = self.runtime.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let runtime = self
+            .runtime
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
         let Some(runtime) = runtime else { return };
         self.cancel_all_but(0);
-        runtime.block_on(async { drop(timeout(SHUTDOWN_TIMEOUT.scaled(), self.sdk.disconnect()).await) });
+        runtime.block_on(async {
+            drop(timeout(SHUTDOWN_TIMEOUT.scaled(), self.sdk.disconnect()).await)
+        });
         runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     }
 }
@@ -128,12 +154,18 @@ extern "C" fn tenfour_client_free(client: Handle<Client>) {
         let Some(client) = client.take() else { return };
         if client.memory.is_inherited() {
             client.memory.close_inherited();
-            // The threads and device registrations belong to the parent, so the child cannot shut them down.
+            // The threads and device registrations belong to the parent, so the child cannot shut
+            // them down.
             std::mem::forget(client);
         } else if std::ptr::eq(TELLS.get(), &*client) {
             client.cancel_all_but(1);
-            // The last call completes only when this callback returns, so shut down on another thread.
-            drop(std::thread::Builder::new().name("tenfour-end".to_owned()).spawn(move || client.close()));
+            // The last call completes only when this callback returns, so shut down on another
+            // thread.
+            drop(
+                std::thread::Builder::new()
+                    .name("tenfour-end".to_owned())
+                    .spawn(move || client.close()),
+            );
         } else {
             client.close();
         }
@@ -197,7 +229,9 @@ extern "C" fn tenfour_buffer_of_device(
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_buffer_data(buffer: Handle<RegisteredBuffer>) -> Data {
-    buffer.share().map_or(Data::NULL, |buffer| Data::of(buffer.place()))
+    buffer
+        .share()
+        .map_or(Data::NULL, |buffer| Data::of(buffer.place()))
 }
 
 #[unsafe(no_mangle)]

@@ -37,7 +37,14 @@ pub struct CallError {
 
 impl CallError {
     fn new(kind: ErrorKind, text: String) -> Self {
-        Self { kind, text, code: None, is_retryable: false, outcome_unknown: false, needed: 0 }
+        Self {
+            kind,
+            text,
+            code: None,
+            is_retryable: false,
+            outcome_unknown: false,
+            needed: 0,
+        }
     }
 
     /// An invalid argument.
@@ -53,25 +60,35 @@ impl CallError {
     /// The buffer is too small for the requested range.
     pub fn too_small(needed: u64, capacity: usize) -> Self {
         let text = format!(
-            "the read needs {needed} bytes, but the buffer has {capacity}: pass a larger buffer, or request a range"
+            "the read needs {needed} bytes, but the buffer has {capacity}: pass a larger buffer, \
+             or request a range"
         );
-        Self { needed, ..Self::new(ErrorKind::BufferTooSmall, text) }
+        Self {
+            needed,
+            ..Self::new(ErrorKind::BufferTooSmall, text)
+        }
     }
 
-    /// The call was cancelled. `outcome_unknown` means that it was in flight and may have taken effect.
+    /// The call was cancelled. `outcome_unknown` means that it was in flight and may have taken
+    /// effect.
     pub fn cancelled(outcome_unknown: bool) -> Self {
         let text = match outcome_unknown {
             true => {
-                "the call was cancelled in flight: the change was applied either completely or not at all"
+                "the call was cancelled in flight: the change was applied either completely or \
+                 not at all"
             }
             false => "the call was cancelled",
         };
-        Self { outcome_unknown, ..Self::new(ErrorKind::Cancelled, text.to_owned()) }
+        Self {
+            outcome_unknown,
+            ..Self::new(ErrorKind::Cancelled, text.to_owned())
+        }
     }
 
     /// The call panicked.
     pub fn bug() -> Self {
-        let text = "internal error in the client library: this is a bug; see standard error for details";
+        let text =
+            "internal error in the client library: this is a bug; see standard error for details";
         Self::new(ErrorKind::Bug, text.to_owned())
     }
 }
@@ -92,9 +109,9 @@ fn kind_of(error: &Error) -> ErrorKind {
         Error::Refused(rejection) => kind_of_code(&rejection.code),
         Error::Connect(_)
         | Error::Broken
-        | Error::Http(ClientError::Unreachable(_) | ClientError::Connection(_) | ClientError::TimedOut) => {
-            ErrorKind::Unreachable
-        }
+        | Error::Http(
+            ClientError::Unreachable(_) | ClientError::Connection(_) | ClientError::TimedOut,
+        ) => ErrorKind::Unreachable,
         Error::OutcomeUnknown => ErrorKind::OutcomeUnknown,
         Error::Corrupt => ErrorKind::Corrupt,
         Error::Memory(LeaseError::Overloaded) | Error::Grant(_) => ErrorKind::Busy,
@@ -110,7 +127,9 @@ fn kind_of(error: &Error) -> ErrorKind {
 /// Maps an S3 error code to a kind.
 fn kind_of_code(code: &str) -> ErrorKind {
     match code {
-        "NoSuchKey" | "NoSuchVersion" | "NoSuchBucket" | "NoSuchUpload" | "NotFound" => ErrorKind::NotFound,
+        "NoSuchKey" | "NoSuchVersion" | "NoSuchBucket" | "NoSuchUpload" | "NotFound" => {
+            ErrorKind::NotFound
+        }
         "AccessDenied"
         | "InvalidAccessKeyId"
         | "SignatureDoesNotMatch"
@@ -118,7 +137,9 @@ fn kind_of_code(code: &str) -> ErrorKind {
         | "AccountProblem"
         | "ExpiredToken" => ErrorKind::AccessDenied,
         "PreconditionFailed" => ErrorKind::PreconditionFailed,
-        "SlowDown" | "ServiceUnavailable" | "OperationAborted" | "RequestTimeout" => ErrorKind::Busy,
+        "SlowDown" | "ServiceUnavailable" | "OperationAborted" | "RequestTimeout" => {
+            ErrorKind::Busy
+        }
         "XAmzContentSHA256Mismatch" => ErrorKind::Corrupt,
         "InternalError" | "InsufficientStorage" => ErrorKind::Server,
         _ => ErrorKind::InvalidRequest,
@@ -134,13 +155,20 @@ mod tests {
     fn kind_values_match_the_c_header() {
         let header = include_str!("../include/tenfour.h");
         let mut count = 0;
-        for line in header.lines().filter(|line| line.starts_with("    TENFOUR_")) {
+        for line in header
+            .lines()
+            .filter(|line| line.starts_with("    TENFOUR_"))
+        {
             let (name, rest) = line.trim().split_once(" = ").unwrap();
             let number: i32 = rest.split([',', ' ']).next().unwrap().parse().unwrap();
             let words = name.strip_prefix("TENFOUR_").unwrap().split('_');
-            let camel: String =
-                words.map(|word| format!("{}{}", &word[..1], word[1..].to_lowercase())).collect();
-            let kind = ALL.iter().find(|kind| format!("{kind:?}") == camel).expect(&camel);
+            let camel: String = words
+                .map(|word| format!("{}{}", &word[..1], word[1..].to_lowercase()))
+                .collect();
+            let kind = ALL
+                .iter()
+                .find(|kind| format!("{kind:?}") == camel)
+                .expect(&camel);
             assert_eq!(*kind as i32, number, "{name}");
             count += 1;
         }

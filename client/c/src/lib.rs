@@ -1,8 +1,11 @@
-//! libtenfour: the SDK for C, and for languages that call C. `include/tenfour.h` documents the API and its requirements on pointers.
+//! libtenfour: the SDK for C, and for languages that call C. `include/tenfour.h` documents the API
+//! and its requirements on pointers.
 //!
-//! Each function validates its arguments and copies its strings (`raw`), then runs the Rust SDK's call (`call`). Results are C structures that own everything they point to (`views`).
+//! Each function validates its arguments and copies its strings (`raw`), then runs the Rust SDK's
+//! call (`call`). Results are C structures that own everything they point to (`views`).
 //!
-//! Invariants: a call returns or reports completion only when nothing can access the caller's memory any more (`memory`). Panics never unwind into C; they become errors.
+//! Invariants: a call returns or reports completion only when nothing can access the caller's
+//! memory any more (`memory`). Panics never unwind into C; they become errors.
 
 mod call;
 mod client;

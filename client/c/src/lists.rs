@@ -59,7 +59,10 @@ extern "C" fn tenfour_create_bucket(
 ) -> ViewPtr<ErrorView> {
     make(client.required("client"), &call, |client| {
         let (bucket, sdk) = (bucket.required("bucket")?, client.sdk.clone());
-        Ok(Work::without_memory(async move { Ok(sdk.create_bucket(&bucket).await?) }, true))
+        Ok(Work::without_memory(
+            async move { Ok(sdk.create_bucket(&bucket).await?) },
+            true,
+        ))
     })
 }
 
@@ -71,6 +74,9 @@ extern "C" fn tenfour_delete_bucket(
 ) -> ViewPtr<ErrorView> {
     make(client.required("client"), &call, |client| {
         let (bucket, sdk) = (bucket.required("bucket")?, client.sdk.clone());
-        Ok(Work::without_memory(async move { Ok(sdk.delete_bucket(&bucket).await?) }, true))
+        Ok(Work::without_memory(
+            async move { Ok(sdk.delete_bucket(&bucket).await?) },
+            true,
+        ))
     })
 }

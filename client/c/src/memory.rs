@@ -1,8 +1,13 @@
 //! Lends the caller's memory to calls, and detects when the caller owns it again.
 //!
-//! Everything that the fabric derives from the memory (grants, operations, registrations) holds a [`Described`], and waiters are woken when the last holder is dropped. Reusable memory (`tenfour_buffer`) is described once for all calls, so that a device registers it once; each call then waits only for the holders of its own range, regardless of other calls on the same buffer.
+//! Everything that the fabric derives from the memory (grants, operations, registrations) holds a
+//! [`Described`], and waiters are woken when the last holder is dropped. Reusable memory
+//! (`tenfour_buffer`) is described once for all calls, so that a device registers it once; each
+//! call then waits only for the holders of its own range, regardless of other calls on the same
+//! buffer.
 //!
-//! Invariant: a described address range is live memory: either the C caller's, until the call completes or the buffer is freed, or pages that the description owns.
+//! Invariant: a described address range is live memory: either the C caller's, until the call
+//! completes or the buffer is freed, or pages that the description owns.
 #![allow(unsafe_code)] // Memory is passed as a pointer and a length.
 
 use crate::error::CallError;
@@ -15,7 +20,9 @@ use std::ptr::NonNull;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tenfour_client::native::{Buffer, Client, CudaMemory, DeviceRegion, Frozen, HostMemory, HostRegion};
+use tenfour_client::native::{
+    Buffer, Client, CudaMemory, DeviceRegion, Frozen, HostMemory, HostRegion,
+};
 use tenfour_types::Scaled as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -46,7 +53,8 @@ unsafe impl Sync for Pages {}
 impl Pages {
     fn new(bytes: usize) -> Result<Self, CallError> {
         let allocation_error = || CallError::argument(format!("failed to allocate {bytes} bytes"));
-        let layout = Layout::from_size_align(bytes.max(1), PAGE_BYTES).map_err(|_| allocation_error())?;
+        let layout =
+            Layout::from_size_align(bytes.max(1), PAGE_BYTES).map_err(|_| allocation_error())?;
         // SAFETY: the layout's size is not zero.
         let start = NonNull::new(unsafe { alloc_zeroed(layout) }).ok_or_else(allocation_error)?;
         Ok(Self { start, layout })
@@ -68,7 +76,8 @@ struct CallerMemory {
     _freed_sender: watch::Sender<()>,
 }
 
-// SAFETY: `tenfour.h` requires the memory to stay valid until the call completes or the buffer is freed, and both wait until this value is dropped.
+// SAFETY: `tenfour.h` requires the memory to stay valid until the call completes or the buffer is
+// freed, and both wait until this value is dropped.
 unsafe impl HostMemory for CallerMemory {
     fn start(&self) -> NonNull<u8> {
         self.slice.start
@@ -141,7 +150,8 @@ pub struct Borrowed {
     released: ReleaseFlag,
 }
 
-/// Set by a call once nothing can access its range of a buffer any more. The device may confirm that slightly later.
+/// Set by a call once nothing can access its range of a buffer any more. The device may confirm
+/// that slightly later.
 #[derive(Clone, Default)]
 pub struct ReleaseFlag(Arc<AtomicBool>);
 
@@ -158,7 +168,8 @@ impl Borrowed {
         self.released.clone()
     }
 
-    /// Returns whether the memory is in a reusable buffer, and so may already be registered with a device.
+    /// Returns whether the memory is in a reusable buffer, and so may already be registered with a
+    /// device.
     pub fn is_registered(&self) -> bool {
         self.is_registered
     }
@@ -172,39 +183,65 @@ fn address_range(slice: RawSlice) -> AddressRange {
 impl Memory {
     /// Creates the tracker for a client.
     pub fn new(sdk: Client) -> Self {
-        Self { sdk, registered: Mutex::default(), process: std::process::id() }
+        Self {
+            sdk,
+            registered: Mutex::default(),
+            process: std::process::id(),
+        }
     }
 
-    /// Returns whether this process is a forked child of the one that connected. A child has the memory, but neither the threads nor the devices.
+    /// Returns whether this process is a forked child of the one that connected. A child has the
+    /// memory, but neither the threads nor the devices.
     pub fn is_inherited(&self) -> bool {
         self.process != std::process::id()
     }
 
-    /// Closes the inherited descriptors that would keep gateways from noticing the parent's exit. Call once, in a forked child.
+    /// Closes the inherited descriptors that would keep gateways from noticing the parent's exit.
+    /// Call once, in a forked child.
     pub fn close_inherited(&self) {
         for descriptor in self.sdk.lifelines() {
-            // SAFETY: nothing else in this process uses or closes the descriptor, since the child never drops the client.
+            // SAFETY: nothing else in this process uses or closes the descriptor, since the child
+            // never drops the client.
             drop(unsafe { OwnedFd::from_raw_fd(descriptor) });
         }
     }
 
     fn registered(&self) -> MutexGuard<'_, BTreeMap<AddressRange, RegisteredRegion>> {
-        self.registered.lock().unwrap_or_else(PoisonError::into_inner)
+        self.registered
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn describe(&self, slice: RawSlice, is_writable: bool, pages: Option<Pages>) -> (Region, Freed) {
+    fn describe(
+        &self,
+        slice: RawSlice,
+        is_writable: bool,
+        pages: Option<Pages>,
+    ) -> (Region, Freed) {
         let (end, freed) = watch::channel(());
-        let described = CallerMemory { slice, is_writable, _pages: pages, _freed_sender: end };
+        let described = CallerMemory {
+            slice,
+            is_writable,
+            _pages: pages,
+            _freed_sender: end,
+        };
         (Region::Host(self.sdk.adopt(described)), freed)
     }
 
     fn lend(&self, slice: RawSlice, is_writable: bool) -> (Region, Range<usize>, Borrowed) {
         let (first, end) = address_range(slice);
         let known = self.registered();
-        let buffer = known.range(..=(first, usize::MAX)).next_back().filter(|(ends, _)| end <= ends.1);
+        let buffer = known
+            .range(..=(first, usize::MAX))
+            .next_back()
+            .filter(|(ends, _)| end <= ends.1);
         if let Some((ends, RegisteredRegion { region, .. })) = buffer {
             let (offset, (end, freed)) = (first - ends.0, watch::channel(()));
-            let borrowed = Borrowed { freed, is_registered: true, released: ReleaseFlag::default() };
+            let borrowed = Borrowed {
+                freed,
+                is_registered: true,
+                released: ReleaseFlag::default(),
+            };
             let region = match region {
                 Region::Host(region) => Region::Host(region.holding(end)),
                 Region::Device(region) => Region::Device(region.holding(end)),
@@ -213,14 +250,23 @@ impl Memory {
         }
         drop(known);
         let (region, freed) = self.describe(slice, is_writable, None);
-        (region, 0..slice.bytes, Borrowed { freed, is_registered: false, released: ReleaseFlag::default() })
+        (
+            region,
+            0..slice.bytes,
+            Borrowed {
+                freed,
+                is_registered: false,
+                released: ReleaseFlag::default(),
+            },
+        )
     }
 
     /// Lends memory as the destination of a read.
     pub fn borrow_for_read(&self, slice: RawSlice) -> Result<(ReadTarget, Borrowed), CallError> {
         let (region, range, borrowed) = self.lend(slice, true);
         let memory = match region {
-            // SAFETY: the header forbids accessing the memory during the call. A caller that does gets arbitrary bytes, but memory safety does not depend on them.
+            // SAFETY: the header forbids accessing the memory during the call. A caller that does
+            // gets arbitrary bytes, but memory safety does not depend on them.
             Region::Host(region) => unsafe { region.buffer(range) }.map(ReadTarget::Host),
             Region::Device(region) => region.slice(range).map(ReadTarget::Device),
         };
@@ -238,13 +284,21 @@ impl Memory {
         Ok((memory.ok_or_else(CallError::bug)?, borrowed))
     }
 
-    /// Waits until nothing accesses the memory any more. Disconnects if the gateway does not release it in time.
+    /// Waits until nothing accesses the memory any more. Disconnects if the gateway does not
+    /// release it in time.
     pub async fn wait_for_release(&self, borrowed: Borrowed) {
-        let Borrowed { mut freed, is_registered, released } = borrowed;
+        let Borrowed {
+            mut freed,
+            is_registered,
+            released,
+        } = borrowed;
         if is_registered && released.0.load(Ordering::Relaxed) {
             return;
         }
-        if timeout(RELEASE_TIMEOUT.scaled(), wait_until_freed(&mut freed)).await.is_err() {
+        if timeout(RELEASE_TIMEOUT.scaled(), wait_until_freed(&mut freed))
+            .await
+            .is_err()
+        {
             self.sdk.disconnect().await;
             wait_until_freed(&mut freed).await;
         }
@@ -253,7 +307,10 @@ impl Memory {
     /// Allocates a zeroed, reusable buffer.
     pub fn allocate(self: &Arc<Self>, bytes: usize) -> Result<RegisteredBuffer, CallError> {
         let pages = Pages::new(bytes)?;
-        let slice = RawSlice { start: pages.start, bytes };
+        let slice = RawSlice {
+            start: pages.start,
+            bytes,
+        };
         self.register(slice, true, self.describe(slice, true, Some(pages)))
     }
 
@@ -265,7 +322,12 @@ impl Memory {
     /// Makes the caller's GPU memory a reusable buffer.
     pub fn adopt_device(self: &Arc<Self>, slice: RawSlice) -> Result<RegisteredBuffer, CallError> {
         let (end, freed) = watch::channel(());
-        let described = CallerMemory { slice, is_writable: true, _pages: None, _freed_sender: end };
+        let described = CallerMemory {
+            slice,
+            is_writable: true,
+            _pages: None,
+            _freed_sender: end,
+        };
         let region = self.sdk.adopt_device(described);
         let region = region.map_err(|error| CallError::argument(error.to_string()))?;
         self.register(slice, false, (Region::Device(region), freed))
@@ -284,7 +346,11 @@ impl Memory {
             ));
         }
         known.insert(address_range(slice), RegisteredRegion { region, freed });
-        Ok(RegisteredBuffer { memory: self.clone(), slice, is_owned })
+        Ok(RegisteredBuffer {
+            memory: self.clone(),
+            slice,
+            is_owned,
+        })
     }
 }
 

@@ -27,17 +27,32 @@ async fn read(
 ) -> Result<Got, CallError> {
     let ObjectName { bucket, key } = object_name;
     let (capacity, got) = match into {
-        ReadTarget::Host(into) => {
-            (into.len(), read_to_host(client, object_name, into, options, (is_registered, released)).await)
-        }
-        ReadTarget::Device(into) => (into.len(), client.sdk.get_to_device(bucket, key, &into, options).await),
+        ReadTarget::Host(into) => (
+            into.len(),
+            read_to_host(
+                client,
+                object_name,
+                into,
+                options,
+                (is_registered, released),
+            )
+            .await,
+        ),
+        ReadTarget::Device(into) => (
+            into.len(),
+            client.sdk.get_to_device(bucket, key, &into, options).await,
+        ),
     };
     match got {
         // One cause of `InvalidRequest` is a range that does not fit in the buffer.
         Err(error) if error.code() == Some("InvalidRequest") => {
             let (first, end) = client.sdk.head_object(bucket, key, options).await?.range;
             let needed = end.saturating_sub(first);
-            Err(if needed > capacity as u64 { CallError::too_small(needed, capacity) } else { error.into() })
+            Err(if needed > capacity as u64 {
+                CallError::too_small(needed, capacity)
+            } else {
+                error.into()
+            })
         }
         got => Ok(got?),
     }
@@ -56,7 +71,8 @@ async fn read_to_host(
         let buffer = client.sdk.buffer(capacity).await?;
         let (buffer, got) = client.sdk.get_object(bucket, key, buffer, options).await;
         if let (Ok(got), Some(buffer)) = (&got, buffer)
-            && let (Some(destination), Some(bytes)) = (into.get_mut(..got.bytes), buffer.get(..got.bytes))
+            && let (Some(destination), Some(bytes)) =
+                (into.get_mut(..got.bytes), buffer.get(..got.bytes))
         {
             destination.copy_from_slice(bytes);
         }
@@ -82,7 +98,9 @@ extern "C" fn tenfour_client_transport(
         let call = async move {
             let transport = sdk.transport().await?;
             let all = [c"verbs", c"shm", c"tcp"];
-            let known = all.into_iter().find(|name| name.to_bytes() == transport.as_bytes());
+            let known = all
+                .into_iter()
+                .find(|name| name.to_bytes() == transport.as_bytes());
             name.set(|| known.unwrap_or(c"http").as_ptr());
             Ok(())
         };
@@ -105,14 +123,29 @@ extern "C" fn tenfour_get_object(
         let options = options.read()?;
         let (object_name, options) = (options.named(bucket, key)?, options.options()?);
         let (into, borrowed) = client.memory.borrow_for_read(data.place(size)?)?;
-        let (client, is_registered, released) =
-            (Arc::clone(client), borrowed.is_registered(), borrowed.back());
+        let (client, is_registered, released) = (
+            Arc::clone(client),
+            borrowed.is_registered(),
+            borrowed.back(),
+        );
         let call = async move {
-            let got = read(&client, &object_name, into, &options, is_registered, &released).await?;
+            let got = read(
+                &client,
+                &object_name,
+                into,
+                &options,
+                is_registered,
+                &released,
+            )
+            .await?;
             object.set(|| shown(&got.object, got.range, &got.served.carrier));
             Ok(())
         };
-        Ok(Work { call, borrowed: Some(borrowed), changes: false })
+        Ok(Work {
+            call,
+            borrowed: Some(borrowed),
+            changes: false,
+        })
     })
 }
 
@@ -135,13 +168,19 @@ extern "C" fn tenfour_put_object(
         let call = async move {
             let (info, version) = match &body {
                 WriteSource::Host(bytes) => sdk.put_version(&bucket, &key, bytes, &options).await?,
-                WriteSource::Device(region) => sdk.put_from_device(&bucket, &key, region, &options).await?,
+                WriteSource::Device(region) => {
+                    sdk.put_from_device(&bucket, &key, region, &options).await?
+                }
             };
             let etag = info.etag.to_string();
             object.set(|| stored(size as u64, &etag, version.as_deref(), &info.served.carrier));
             Ok(())
         };
-        Ok(Work { call, borrowed: Some(borrowed), changes: true })
+        Ok(Work {
+            call,
+            borrowed: Some(borrowed),
+            changes: true,
+        })
     })
 }
 
@@ -156,7 +195,8 @@ extern "C" fn tenfour_head_object(
 ) -> ViewPtr<ErrorView> {
     make(client.required("client"), &call, |client| {
         let options = options.read()?;
-        let (ObjectName { bucket, key }, options) = (options.named(bucket, key)?, options.options()?);
+        let (ObjectName { bucket, key }, options) =
+            (options.named(bucket, key)?, options.options()?);
         let sdk = client.sdk.clone();
         let call = async move {
             let head = sdk.head_object(&bucket, &key, &options).await?;
@@ -180,7 +220,8 @@ extern "C" fn tenfour_delete_object(
         let (version, precondition) = options.read()?.options()?;
         let sdk = client.sdk.clone();
         let call = async move {
-            sdk.delete_version(&bucket, &key, version.as_deref(), &precondition).await?;
+            sdk.delete_version(&bucket, &key, version.as_deref(), &precondition)
+                .await?;
             Ok(())
         };
         Ok(Work::without_memory(call, true))

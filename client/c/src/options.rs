@@ -1,6 +1,7 @@
 //! The C option structures, and their conversion to the SDK's options.
 //!
-//! Invariant: a new field must start beyond the structure's previous size, never in its trailing padding, where programs compiled against an older header may have garbage.
+//! Invariant: a new field must start beyond the structure's previous size, never in its trailing
+//! padding, where programs compiled against an older header may have garbage.
 #![allow(unsafe_code)] // Options are read from C memory.
 
 use crate::error::CallError;
@@ -110,27 +111,43 @@ fn env_var(name: &str) -> Option<String> {
 }
 
 fn key(explicit: Option<String>, name: &str, env_name: &str) -> Result<String, CallError> {
-    explicit
-        .or_else(|| env_var(env_name))
-        .ok_or_else(|| CallError::argument(format!("{name} is required: pass it, or set {env_name}")))
+    explicit.or_else(|| env_var(env_name)).ok_or_else(|| {
+        CallError::argument(format!("{name} is required: pass it, or set {env_name}"))
+    })
 }
 
 impl CClientOptions {
-    /// Builds the SDK's configuration. Credentials and region default to the AWS environment variables.
+    /// Builds the SDK's configuration. Credentials and region default to the AWS environment
+    /// variables.
     pub fn config(self) -> Result<ClientConfig, CallError> {
         let explicit = self.access_key.optional("access_key")?;
         let token = self.session_token.optional("session_token")?;
         let token = token.or_else(|| env_var("AWS_SESSION_TOKEN").filter(|_| explicit.is_none()));
         let access_key = key(explicit, "access_key", "AWS_ACCESS_KEY_ID")?;
-        let secret_key = key(self.secret_key.optional("secret_key")?, "secret_key", "AWS_SECRET_ACCESS_KEY")?;
-        let mut config = ClientConfig { session_token: token, ..ClientConfig::new(&access_key, &secret_key) };
-        let endpoint =
-            |text: &String| text.parse::<Endpoint>().map_err(|error| CallError::argument(error.to_string()));
-        config.endpoints =
-            self.endpoints.to_strings("endpoints")?.iter().map(endpoint).collect::<Result<_, _>>()?;
+        let secret_key = key(
+            self.secret_key.optional("secret_key")?,
+            "secret_key",
+            "AWS_SECRET_ACCESS_KEY",
+        )?;
+        let mut config = ClientConfig {
+            session_token: token,
+            ..ClientConfig::new(&access_key, &secret_key)
+        };
+        let endpoint = |text: &String| {
+            text.parse::<Endpoint>()
+                .map_err(|error| CallError::argument(error.to_string()))
+        };
+        config.endpoints = self
+            .endpoints
+            .to_strings("endpoints")?
+            .iter()
+            .map(endpoint)
+            .collect::<Result<_, _>>()?;
         config.fallback_http = self.http.optional("http")?;
         let region = self.region.optional("region")?;
-        let region = region.or_else(|| env_var("AWS_REGION")).or_else(|| env_var("AWS_DEFAULT_REGION"));
+        let region = region
+            .or_else(|| env_var("AWS_REGION"))
+            .or_else(|| env_var("AWS_DEFAULT_REGION"));
         config.region = region.unwrap_or(config.region);
         match self.pool_bytes {
             0 => {}
@@ -153,7 +170,9 @@ impl CClientOptions {
             config.retry.attempts_max = self.attempts;
         }
         if let Some(text) = self.wire_encryption.optional("wire_encryption")? {
-            config.encryption = text.parse().map_err(|error| CallError::argument(format!("wire_{error}")))?;
+            config.encryption = text
+                .parse()
+                .map_err(|error| CallError::argument(format!("wire_{error}")))?;
         }
         config.customer_key = self.customer_key.first().map(CustomerKey);
         Ok(config)
@@ -170,9 +189,9 @@ fn precondition(if_match: CStrPtr, only_if_absent: bool) -> Result<Precondition,
         (None, true) => Ok(Precondition::Absent),
         (Some("*"), false) => Ok(Precondition::Present),
         (Some(text), false) => Ok(Precondition::Match(vec![etag(text)?])),
-        (Some(_), true) => {
-            Err(CallError::argument("if_match and only_if_absent are mutually exclusive".to_owned()))
-        }
+        (Some(_), true) => Err(CallError::argument(
+            "if_match and only_if_absent are mutually exclusive".to_owned(),
+        )),
     }
 }
 
@@ -193,7 +212,11 @@ impl CPutOptions {
             headers.push((name.to_lowercase(), value.required("header value")?));
         }
         let precondition = precondition(self.if_match, self.only_if_absent != 0)?;
-        Ok(PutOptions { headers: Headers(headers), precondition, ..PutOptions::default() })
+        Ok(PutOptions {
+            headers: Headers(headers),
+            precondition,
+            ..PutOptions::default()
+        })
     }
 }
 
@@ -209,8 +232,13 @@ impl ObjectName {
     /// Copies the C strings.
     pub fn new(bucket: CStrPtr, key: CStrPtr, version: CStrPtr) -> Result<Self, CallError> {
         let (bucket, version) = (bucket.required("bucket")?, version.optional("version_id")?);
-        let versions = version.as_deref().map_or(VersionSelector::None, VersionSelector::Id);
-        Ok(Self { bucket: versions.append_to(&bucket), key: key.required("key")? })
+        let versions = version
+            .as_deref()
+            .map_or(VersionSelector::None, VersionSelector::Id);
+        Ok(Self {
+            bucket: versions.append_to(&bucket),
+            key: key.required("key")?,
+        })
     }
 }
 
@@ -232,28 +260,49 @@ impl CGetOptions {
                         "invalid range: start {start} plus length {length} overflows"
                     ))
                 };
-                Range::From(start, end.map(|end| end.ok_or_else(invalid_range)).transpose()?)
+                Range::From(
+                    start,
+                    end.map(|end| end.ok_or_else(invalid_range)).transpose()?,
+                )
             }
-            _ => return Err(CallError::argument("last cannot be combined with start or length".to_owned())),
+            _ => {
+                return Err(CallError::argument(
+                    "last cannot be combined with start or length".to_owned(),
+                ));
+            }
         };
         let matches = tag(self.if_match, "if_match")?;
         let none_matches = tag(self.if_none_match, "if_none_match")?;
-        let conditions = Conditions { matches, none_matches, ..Conditions::default() };
-        Ok(GetOptions { range, conditions, if_range: None })
+        let conditions = Conditions {
+            matches,
+            none_matches,
+            ..Conditions::default()
+        };
+        Ok(GetOptions {
+            range,
+            conditions,
+            if_range: None,
+        })
     }
 }
 
 impl CDeleteOptions {
     /// Returns the version to delete permanently, if any, and the precondition.
     pub fn options(self) -> Result<(Option<String>, Precondition), CallError> {
-        Ok((self.version_id.optional("version_id")?, precondition(self.if_match, false)?))
+        Ok((
+            self.version_id.optional("version_id")?,
+            precondition(self.if_match, false)?,
+        ))
     }
 }
 
 impl CListOptions {
     /// Converts to the SDK's options; also returns whether to list versions.
     pub fn options(self) -> Result<(ListOptions, bool), CallError> {
-        let (token, after) = (self.token.optional("token")?, self.start_after.optional("start_after")?);
+        let (token, after) = (
+            self.token.optional("token")?,
+            self.start_after.optional("start_after")?,
+        );
         let env_name = match (token, after) {
             (Some(token), _) => From::Token(token),
             (None, Some(key)) => From::After(key),
@@ -261,7 +310,19 @@ impl CListOptions {
         };
         let prefix = self.prefix.optional("prefix")?.unwrap_or_default();
         let delimiter = self.delimiter.optional("delimiter")?.unwrap_or_default();
-        let limit = if self.limit == 0 { ListOptions::default().most } else { self.limit };
-        Ok((ListOptions { prefix, delimiter, from: env_name, most: limit }, self.versions != 0))
+        let limit = if self.limit == 0 {
+            ListOptions::default().most
+        } else {
+            self.limit
+        };
+        Ok((
+            ListOptions {
+                prefix,
+                delimiter,
+                from: env_name,
+                most: limit,
+            },
+            self.versions != 0,
+        ))
     }
 }

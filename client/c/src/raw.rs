@@ -1,6 +1,7 @@
 //! Wrappers for pointers that cross the C boundary. Only this module and `memory` dereference them.
 //!
-//! Invariant: every pointer is checked for NULL here. As in any C library, the caller must ensure that other pointers meet the requirements of `tenfour.h`.
+//! Invariant: every pointer is checked for NULL here. As in any C library, the caller must ensure
+//! that other pointers meet the requirements of `tenfour.h`.
 #![allow(unsafe_code)] // Dereferences C pointers.
 
 use crate::error::CallError;
@@ -22,7 +23,9 @@ impl CStrPtr {
         }
         // SAFETY: the header requires a NUL-terminated string that is not modified during the call.
         let text = unsafe { CStr::from_ptr(self.0) };
-        let text = text.to_str().map_err(|_| CallError::argument(format!("{name} is not valid UTF-8")))?;
+        let text = text
+            .to_str()
+            .map_err(|_| CallError::argument(format!("{name} is not valid UTF-8")))?;
         Ok(Some(text.to_owned()))
     }
 
@@ -53,7 +56,9 @@ impl<T: Copy> Array<T> {
             return Err(CallError::null(name));
         }
         // SAFETY: the header requires `count` elements.
-        Ok((0..count).map(|index| unsafe { *self.0.add(index) }).collect())
+        Ok((0..count)
+            .map(|index| unsafe { *self.0.add(index) })
+            .collect())
     }
 }
 
@@ -79,7 +84,8 @@ impl Array<CStrPtr> {
 ///
 /// # Safety
 ///
-/// The type must be a C structure that starts with a `size_t`, and for which all-zero bytes are a valid value.
+/// The type must be a C structure that starts with a `size_t`, and for which all-zero bytes are a
+/// valid value.
 pub unsafe trait Options: Copy {}
 
 /// A pointer to options, or NULL for the defaults.
@@ -101,7 +107,8 @@ impl<T: Options> In<T> {
             }
             let known = bytes.min(size_of::<T>());
             let from = self.0.cast::<u8>();
-            // SAFETY: the caller's structure has `bytes` bytes, ours has at least as many as are copied.
+            // SAFETY: the caller's structure has `bytes` bytes, ours has at least as many as are
+            // copied.
             unsafe { from.copy_to_nonoverlapping(options.as_mut_ptr().cast(), known) };
             // SAFETY: as above.
             if (known..bytes).any(|index| unsafe { *from.add(index) } != 0) {
@@ -119,13 +126,18 @@ impl<T: Options> In<T> {
 #[repr(transparent)]
 pub struct OutPtr<T>(*mut T);
 
-// SAFETY: the header requires the target to stay valid, and not to be accessed, until the call completes.
+// SAFETY: the header requires the target to stay valid, and not to be accessed, until the call
+// completes.
 unsafe impl<T> Send for OutPtr<T> {}
 
 impl<T> OutPtr<T> {
     /// Fails if the pointer is NULL.
     pub fn required(self, name: &str) -> Result<Self, CallError> {
-        if self.0.is_null() { Err(CallError::null(name)) } else { Ok(self) }
+        if self.0.is_null() {
+            Err(CallError::null(name))
+        } else {
+            Ok(self)
+        }
     }
 
     /// Computes and writes the result, unless the pointer is NULL.
@@ -137,7 +149,8 @@ impl<T> OutPtr<T> {
     }
 }
 
-/// An opaque handle held by C. It is reference-counted, so that the value outlives the calls that use it.
+/// An opaque handle held by C. It is reference-counted, so that the value outlives the calls that
+/// use it.
 #[repr(transparent)]
 pub struct Handle<T>(*const T);
 
@@ -192,7 +205,11 @@ impl<V: View> ViewPtr<V> {
 
     /// Transfers ownership of the view and its data to C.
     pub fn new(view: V, owner: V::Owner) -> Self {
-        Self(Box::into_raw(Box::new(OwnedView { view, owner })).cast_const().cast())
+        Self(
+            Box::into_raw(Box::new(OwnedView { view, owner }))
+                .cast_const()
+                .cast(),
+        )
     }
 
     /// Frees the view and its data.
@@ -245,8 +262,13 @@ impl Data {
             _ if !is_valid => Err(CallError::argument(format!(
                 "invalid buffer: {bytes} bytes at this address exceed the address space"
             ))),
-            None if bytes > 0 => Err(CallError::argument(format!("data is NULL, but size is {bytes}"))),
-            start => Ok(RawSlice { start: start.unwrap_or(NonNull::dangling()), bytes }),
+            None if bytes > 0 => Err(CallError::argument(format!(
+                "data is NULL, but size is {bytes}"
+            ))),
+            start => Ok(RawSlice {
+                start: start.unwrap_or(NonNull::dangling()),
+                bytes,
+            }),
         }
     }
 
@@ -272,28 +294,54 @@ mod tests {
     unsafe impl Options for SampleOptions {}
 
     fn read(struct_size: usize, second: usize) -> Result<(usize, usize), CallError> {
-        let options = SampleOptions { struct_size, first: 1, second };
-        In(&raw const options).read().map(|options| (options.first, options.second))
+        let options = SampleOptions {
+            struct_size,
+            first: 1,
+            second,
+        };
+        In(&raw const options)
+            .read()
+            .map(|options| (options.first, options.second))
     }
 
     #[test]
     fn options_may_be_shorter_but_not_set_unknown_fields() {
-        assert_eq!(In::<SampleOptions>(std::ptr::null()).read().unwrap().first, 0);
+        assert_eq!(
+            In::<SampleOptions>(std::ptr::null()).read().unwrap().first,
+            0
+        );
         assert_eq!(read(24, 2).unwrap(), (1, 2));
-        assert_eq!(read(16, 2).unwrap(), (1, 0), "`second` is beyond the caller's struct_size");
+        assert_eq!(
+            read(16, 2).unwrap(),
+            (1, 0),
+            "`second` is beyond the caller's struct_size"
+        );
         for wrong in [0, 7, 5000] {
             assert!(read(wrong, 2).unwrap_err().text.contains("struct_size"));
         }
         let newer = [24 + 8, 1, 2, 3_usize];
-        assert!(In(newer.as_ptr().cast::<SampleOptions>()).read().unwrap_err().text.contains("older"));
+        assert!(
+            In(newer.as_ptr().cast::<SampleOptions>())
+                .read()
+                .unwrap_err()
+                .text
+                .contains("older")
+        );
         let newer = [24 + 8, 1, 2, 0_usize];
-        assert_eq!(In(newer.as_ptr().cast::<SampleOptions>()).read().unwrap().second, 2);
+        assert_eq!(
+            In(newer.as_ptr().cast::<SampleOptions>())
+                .read()
+                .unwrap()
+                .second,
+            2
+        );
     }
 
     #[test]
     fn impossible_lengths_are_rejected() {
         let byte = 0_u8;
-        let data = |pointer: *const u8, bytes| Data(pointer.cast()).place(bytes).map(|slice| slice.bytes);
+        let data =
+            |pointer: *const u8, bytes| Data(pointer.cast()).place(bytes).map(|slice| slice.bytes);
         assert_eq!(data(&raw const byte, 1).unwrap(), 1);
         assert_eq!(data(std::ptr::null(), 0).unwrap(), 0);
         assert!(data(std::ptr::null(), 1).unwrap_err().text.contains("NULL"));
@@ -304,9 +352,28 @@ mod tests {
 
     #[test]
     fn invalid_strings_are_reported() {
-        assert!(CStrPtr(std::ptr::null()).required("bucket").unwrap_err().text.contains("bucket"));
-        assert!(CStrPtr(c"\xff".as_ptr()).optional("key").unwrap_err().text.contains("UTF-8"));
-        let texts = [CStrPtr(c"a".as_ptr()), CStrPtr(c"b".as_ptr()), CStrPtr(std::ptr::null())];
-        assert_eq!(Array(texts.as_ptr()).to_strings("endpoints").unwrap(), ["a", "b"]);
+        assert!(
+            CStrPtr(std::ptr::null())
+                .required("bucket")
+                .unwrap_err()
+                .text
+                .contains("bucket")
+        );
+        assert!(
+            CStrPtr(c"\xff".as_ptr())
+                .optional("key")
+                .unwrap_err()
+                .text
+                .contains("UTF-8")
+        );
+        let texts = [
+            CStrPtr(c"a".as_ptr()),
+            CStrPtr(c"b".as_ptr()),
+            CStrPtr(std::ptr::null()),
+        ];
+        assert_eq!(
+            Array(texts.as_ptr()).to_strings("endpoints").unwrap(),
+            ["a", "b"]
+        );
     }
 }

@@ -45,13 +45,30 @@ extern "C" fn tenfour_upload_new(
     make(client.required("client"), &call, |client| {
         let (bucket, key) = (bucket.required("bucket")?, key.required("key")?);
         let upload = upload.required("upload")?;
-        let PutOptions { headers, precondition, .. } = options.read()?.options()?;
+        let PutOptions {
+            headers,
+            precondition,
+            ..
+        } = options.read()?.options()?;
         let client = client.clone();
         let call = async move {
-            let id = client.sdk.create_upload(&bucket, &key, &headers, None).await?;
+            let id = client
+                .sdk
+                .create_upload(&bucket, &key, &headers, None)
+                .await?;
             let c_id = CString::new(id.as_str()).unwrap_or_default();
             let parts = Mutex::default();
-            upload.set(|| Handle::new(Upload { client, bucket, key, id, c_id, precondition, parts }));
+            upload.set(|| {
+                Handle::new(Upload {
+                    client,
+                    bucket,
+                    key,
+                    id,
+                    c_id,
+                    precondition,
+                    parts,
+                })
+            });
             Ok(())
         };
         Ok(Work::without_memory(call, true))
@@ -67,24 +84,49 @@ extern "C" fn tenfour_upload_part(
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
     let upload = upload.required("upload");
-    make(upload.as_ref().map(|upload| upload.client.clone()).map_err(Clone::clone), &call, |client| {
-        let upload = upload?;
-        let (body, loan) = client.memory.borrow_for_write(data.place(size)?)?;
-        let call = async move {
-            let Upload { client, bucket, key, id, .. } = &*upload;
-            let (sdk, options) = (&client.sdk, PutOptions::default());
-            let sent = match &body {
-                WriteSource::Host(bytes) => sdk.upload_part(bucket, key, id, number, bytes, &options).await?,
-                WriteSource::Device(region) => {
-                    sdk.upload_part_from_device(bucket, key, id, number, region, &options).await?
-                }
+    make(
+        upload
+            .as_ref()
+            .map(|upload| upload.client.clone())
+            .map_err(Clone::clone),
+        &call,
+        |client| {
+            let upload = upload?;
+            let (body, loan) = client.memory.borrow_for_write(data.place(size)?)?;
+            let call = async move {
+                let Upload {
+                    client,
+                    bucket,
+                    key,
+                    id,
+                    ..
+                } = &*upload;
+                let (sdk, options) = (&client.sdk, PutOptions::default());
+                let sent = match &body {
+                    WriteSource::Host(bytes) => {
+                        sdk.upload_part(bucket, key, id, number, bytes, &options)
+                            .await?
+                    }
+                    WriteSource::Device(region) => {
+                        sdk.upload_part_from_device(bucket, key, id, number, region, &options)
+                            .await?
+                    }
+                };
+                let part = NamedPart {
+                    number,
+                    etag: sent.etag,
+                    checksum: None,
+                };
+                upload.parts().insert(number, (part, size as u64));
+                Ok(())
             };
-            let part = NamedPart { number, etag: sent.etag, checksum: None };
-            upload.parts().insert(number, (part, size as u64));
-            Ok(())
-        };
-        Ok(Work { call, borrowed: Some(loan), changes: true })
-    })
+            Ok(Work {
+                call,
+                borrowed: Some(loan),
+                changes: true,
+            })
+        },
+    )
 }
 
 #[unsafe(no_mangle)]
@@ -94,46 +136,90 @@ extern "C" fn tenfour_upload_complete(
     call: Handle<Call>,
 ) -> ViewPtr<ErrorView> {
     let upload = upload.required("upload");
-    make(upload.as_ref().map(|upload| upload.client.clone()).map_err(Clone::clone), &call, |_| {
-        let upload = upload?;
-        let (parts, sizes): (Vec<NamedPart>, Vec<u64>) = upload.parts().values().cloned().unzip();
-        if parts.is_empty() {
-            return Err(CallError::argument(
-                "no parts were uploaded: upload at least one, or abort the upload".to_owned(),
-            ));
-        }
-        let call = async move {
-            let Upload { client, bucket, key, id, .. } = &*upload;
-            let size = sizes.iter().sum();
-            let precondition = upload.precondition.clone();
-            let options = CompleteOptions { precondition, size: Some(size), ..CompleteOptions::default() };
-            let (completed, version) = client.sdk.complete_version(bucket, key, id, &parts, &options).await?;
-            object.set(|| {
-                stored(size, &completed.etag.to_string(), version.as_deref(), &completed.served.carrier)
-            });
-            Ok(())
-        };
-        Ok(Work::without_memory(call, true))
-    })
+    make(
+        upload
+            .as_ref()
+            .map(|upload| upload.client.clone())
+            .map_err(Clone::clone),
+        &call,
+        |_| {
+            let upload = upload?;
+            let (parts, sizes): (Vec<NamedPart>, Vec<u64>) =
+                upload.parts().values().cloned().unzip();
+            if parts.is_empty() {
+                return Err(CallError::argument(
+                    "no parts were uploaded: upload at least one, or abort the upload".to_owned(),
+                ));
+            }
+            let call = async move {
+                let Upload {
+                    client,
+                    bucket,
+                    key,
+                    id,
+                    ..
+                } = &*upload;
+                let size = sizes.iter().sum();
+                let precondition = upload.precondition.clone();
+                let options = CompleteOptions {
+                    precondition,
+                    size: Some(size),
+                    ..CompleteOptions::default()
+                };
+                let (completed, version) = client
+                    .sdk
+                    .complete_version(bucket, key, id, &parts, &options)
+                    .await?;
+                object.set(|| {
+                    stored(
+                        size,
+                        &completed.etag.to_string(),
+                        version.as_deref(),
+                        &completed.served.carrier,
+                    )
+                });
+                Ok(())
+            };
+            Ok(Work::without_memory(call, true))
+        },
+    )
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn tenfour_upload_abort(upload: Handle<Upload>, call: Handle<Call>) -> ViewPtr<ErrorView> {
+extern "C" fn tenfour_upload_abort(
+    upload: Handle<Upload>,
+    call: Handle<Call>,
+) -> ViewPtr<ErrorView> {
     let upload = upload.required("upload");
-    make(upload.as_ref().map(|upload| upload.client.clone()).map_err(Clone::clone), &call, |_| {
-        let upload = upload?;
-        let call = async move {
-            let Upload { client, bucket, key, id, .. } = &*upload;
-            Ok(client.sdk.abort_upload(bucket, key, id).await?)
-        };
-        Ok(Work::without_memory(call, true))
-    })
+    make(
+        upload
+            .as_ref()
+            .map(|upload| upload.client.clone())
+            .map_err(Clone::clone),
+        &call,
+        |_| {
+            let upload = upload?;
+            let call = async move {
+                let Upload {
+                    client,
+                    bucket,
+                    key,
+                    id,
+                    ..
+                } = &*upload;
+                Ok(client.sdk.abort_upload(bucket, key, id).await?)
+            };
+            Ok(Work::without_memory(call, true))
+        },
+    )
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_upload_id(upload: Handle<Upload>) -> *const c_char {
     // The string lives as long as C holds the upload.
-    upload.share().map_or(std::ptr::null(), |upload| upload.c_id.as_ptr())
+    upload
+        .share()
+        .map_or(std::ptr::null(), |upload| upload.c_id.as_ptr())
 }
 
 #[unsafe(no_mangle)]

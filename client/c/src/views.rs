@@ -1,6 +1,7 @@
 //! The structures returned to C: errors, object information and listings.
 //!
-//! Invariant: everything that a structure points to is owned by the same allocation (`raw::ViewPtr`), in vectors that are never modified again.
+//! Invariant: everything that a structure points to is owned by the same allocation
+//! (`raw::ViewPtr`), in vectors that are never modified again.
 
 use crate::error::CallError;
 use crate::raw::{View, ViewPtr};
@@ -58,7 +59,8 @@ pub fn error(problem: &CallError) -> ViewPtr<ErrorView> {
     ViewPtr::new(view, strings)
 }
 
-/// Runs the body of a C function. Returns NULL on success, and converts errors and panics to a `tenfour_error`.
+/// Runs the body of a C function. Returns NULL on success, and converts errors and panics to a
+/// `tenfour_error`.
 pub fn returned(call: impl FnOnce() -> Result<(), CallError>) -> ViewPtr<ErrorView> {
     match catch_unwind(AssertUnwindSafe(call)) {
         Ok(Ok(())) => ViewPtr::NULL,
@@ -100,10 +102,16 @@ impl View for ObjectView {
 /// Builds the result of a GET or HEAD.
 pub fn object(object: &ObjectInfo, range: (u64, u64), transport: &str) -> ViewPtr<ObjectView> {
     let mut strings = Texts::default();
-    let header =
-        |(name, value): &(String, String)| HeaderView { name: strings.add(name), value: strings.add(value) };
+    let header = |(name, value): &(String, String)| HeaderView {
+        name: strings.add(name),
+        value: strings.add(value),
+    };
     // The version has a field of its own.
-    let stored_headers = object.headers.0.iter().filter(|(name, _)| name != "x-amz-version-id");
+    let stored_headers = object
+        .headers
+        .0
+        .iter()
+        .filter(|(name, _)| name != "x-amz-version-id");
     let headers: Vec<HeaderView> = stored_headers.map(header).collect();
     let view = ObjectView {
         size: object.size,
@@ -120,7 +128,12 @@ pub fn object(object: &ObjectInfo, range: (u64, u64), transport: &str) -> ViewPt
 }
 
 /// Builds the result of a PUT or a completed upload.
-pub fn stored(size: u64, etag: &str, version: Option<&str>, transport: &str) -> ViewPtr<ObjectView> {
+pub fn stored(
+    size: u64,
+    etag: &str,
+    version: Option<&str>,
+    transport: &str,
+) -> ViewPtr<ObjectView> {
     let mut strings = Texts::default();
     let view = ObjectView {
         size,
@@ -185,14 +198,23 @@ fn entry_for_key(key: &str, strings: &mut Texts) -> EntryView {
 impl ToEntry for Entry {
     fn entry(&self, strings: &mut Texts) -> EntryView {
         match self {
-            Self::Object { key, size, etag, modified_ms, .. } => EntryView {
+            Self::Object {
+                key,
+                size,
+                etag,
+                modified_ms,
+                ..
+            } => EntryView {
                 size: *size,
                 is_latest: true,
                 modified_ms: milliseconds(*modified_ms),
                 etag: strings.add(&etag.to_string()),
                 ..entry_for_key(key, strings)
             },
-            Self::CommonPrefix(prefix) => EntryView { is_prefix: true, ..entry_for_key(prefix, strings) },
+            Self::CommonPrefix(prefix) => EntryView {
+                is_prefix: true,
+                ..entry_for_key(prefix, strings)
+            },
         }
     }
 }
@@ -200,7 +222,15 @@ impl ToEntry for Entry {
 impl ToEntry for VersionEntry {
     fn entry(&self, strings: &mut Texts) -> EntryView {
         match self {
-            Self::Version { key, version, is_latest, is_marker, size, etag, modified_ms } => EntryView {
+            Self::Version {
+                key,
+                version,
+                is_latest,
+                is_marker,
+                size,
+                etag,
+                modified_ms,
+            } => EntryView {
                 size: *size,
                 is_latest: *is_latest,
                 is_marker: *is_marker,
@@ -209,26 +239,40 @@ impl ToEntry for VersionEntry {
                 version_id: strings.add(version),
                 ..entry_for_key(key, strings)
             },
-            Self::CommonPrefix(prefix) => EntryView { is_prefix: true, ..entry_for_key(prefix, strings) },
+            Self::CommonPrefix(prefix) => EntryView {
+                is_prefix: true,
+                ..entry_for_key(prefix, strings)
+            },
         }
     }
 }
 
 impl ToEntry for Bucket {
     fn entry(&self, strings: &mut Texts) -> EntryView {
-        EntryView { modified_ms: milliseconds(self.created_ms), ..entry_for_key(&self.name, strings) }
+        EntryView {
+            modified_ms: milliseconds(self.created_ms),
+            ..entry_for_key(&self.name, strings)
+        }
     }
 }
 
-/// Returns NULL for an empty slice, since some languages assume that every non-NULL pointer is valid.
+/// Returns NULL for an empty slice, since some languages assume that every non-NULL pointer is
+/// valid.
 fn first_or_null<T>(all: &[T]) -> *const T {
-    if all.is_empty() { std::ptr::null() } else { all.as_ptr() }
+    if all.is_empty() {
+        std::ptr::null()
+    } else {
+        all.as_ptr()
+    }
 }
 
 /// Builds a listing. `next` is the continuation token.
 pub fn listing(items: &[impl ToEntry], next: Option<&str>) -> ViewPtr<ListingView> {
     let mut strings = Texts::default();
-    let entries: Vec<EntryView> = items.iter().map(|entry| entry.entry(&mut strings)).collect();
+    let entries: Vec<EntryView> = items
+        .iter()
+        .map(|entry| entry.entry(&mut strings))
+        .collect();
     let pointers: Vec<*const EntryView> = entries.iter().map(std::ptr::from_ref).collect();
     let view = ListingView {
         entries: first_or_null(&pointers),

@@ -1,6 +1,9 @@
-//! Tests the freshly built libtenfour against a cluster: the C, C++ and Go examples, and their handling of invalid arguments.
+//! Tests the freshly built libtenfour against a cluster: the C, C++ and Go examples, and their
+//! handling of invalid arguments.
 //!
-//! The checks are in Python (`client/tests/check_sdks.py`). Cargo builds the library next to this test; the `tenfour` binary is built for the tests of `cli`, and so by any `cargo test --workspace`.
+//! The checks are in Python (`client/tests/check_sdks.py`). Cargo builds the library next to this
+//! test; the `tenfour` binary is built for the tests of `cli`, and so by any
+//! `cargo test --workspace`.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use std::path::Path;
@@ -8,12 +11,25 @@ use std::process::Command;
 
 #[test]
 fn every_transport_of_a_cluster() {
-    let built = std::env::current_exe().unwrap().parent().unwrap().to_path_buf();
+    let built = std::env::current_exe()
+        .unwrap()
+        .parent()
+        .unwrap()
+        .to_path_buf();
     let program = built.parent().unwrap().join("tenfour");
-    assert!(program.is_file(), "{} is missing: cargo test --workspace builds it", program.display());
+    assert!(
+        program.is_file(),
+        "{} is missing: cargo test --workspace builds it",
+        program.display()
+    );
     let client = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut checks = Command::new("python3");
-    checks.arg(client.join("tests/check_sdks.py")).arg("--tenfour").arg(program).arg("--build").arg(&built);
+    checks
+        .arg(client.join("tests/check_sdks.py"))
+        .arg("--tenfour")
+        .arg(program)
+        .arg("--build")
+        .arg(&built);
     let output = checks.output().unwrap();
     print!("{}", String::from_utf8_lossy(&output.stdout));
     eprint!("{}", String::from_utf8_lossy(&output.stderr));

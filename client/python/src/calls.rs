@@ -1,4 +1,5 @@
-//! A client's calls, and the transfer of object data to and from Python memory. See `waiting` for how calls block.
+//! A client's calls, and the transfer of object data to and from Python memory. See `waiting` for
+//! how calls block.
 
 use crate::errors;
 use crate::memory::{Memory, PythonMemory, readable_slice, writable_slice};
@@ -11,12 +12,13 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tenfour_client::native::{
-    Buffer, Client, ClientConfig, Conditions, DeviceRegion, ETag, Error, Frozen, GetOptions, Got, HostMemory,
-    HostRegion, ObjectInfo, PutOptions, Range, Refusal, Retry, Stored, Tag,
+    Buffer, Client, ClientConfig, Conditions, DeviceRegion, ETag, Error, Frozen, GetOptions, Got,
+    HostMemory, HostRegion, ObjectInfo, PutOptions, Range, Refusal, Retry, Stored, Tag,
 };
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// Size of the first read of an object of unknown size. Most objects are smaller, and so take one round trip.
+/// Size of the first read of an object of unknown size. Most objects are smaller, and so take one
+/// round trip.
 pub const INITIAL_READ_BYTES: usize = 64 << 10;
 /// Maximum number of retries when an object is replaced while it is being read.
 const REPLACED_RETRIES_MAX: u32 = 5;
@@ -64,12 +66,22 @@ impl ReadRequest<'_> {
             (start, stop) => Range::From(start, stop),
         };
         let matches = self.etag.map(|etag| Tag::OneOf(vec![etag]));
-        GetOptions { range, conditions: Conditions { matches, ..Conditions::default() }, if_range: None }
+        GetOptions {
+            range,
+            conditions: Conditions {
+                matches,
+                ..Conditions::default()
+            },
+            if_range: None,
+        }
     }
 
-    /// Returns whether a chunk failed because the object was replaced since the first chunk, and the read should restart.
+    /// Returns whether a chunk failed because the object was replaced since the first chunk, and
+    /// the read should restart.
     pub fn is_replaced(&self, error: &Error, attempt: u32) -> bool {
-        error.code() == Some("PreconditionFailed") && self.etag.is_none() && attempt < REPLACED_RETRIES_MAX
+        error.code() == Some("PreconditionFailed")
+            && self.etag.is_none()
+            && attempt < REPLACED_RETRIES_MAX
     }
 }
 
@@ -101,7 +113,15 @@ impl ClientCore {
         });
         let (runtime_handle, copied_bytes) = (runtime.handle().clone(), AtomicU64::new(0));
         let runtime = Some(runtime);
-        Ok(Self { client, registrations, zero_copy_from, part_bytes, copied_bytes, runtime_handle, runtime })
+        Ok(Self {
+            client,
+            registrations,
+            zero_copy_from,
+            part_bytes,
+            copied_bytes,
+            runtime_handle,
+            runtime,
+        })
     }
 
     /// Blocks on a call, and raises its error as a Python exception.
@@ -110,7 +130,8 @@ impl ClientCore {
         py: Python<'_>,
         call: impl FnOnce() -> C + Send,
     ) -> PyResult<T> {
-        self.wait_for_result(py, call)?.map_err(|error| errors::raise(py, &error))
+        self.wait_for_result(py, call)?
+            .map_err(|error| errors::raise(py, &error))
     }
 
     /// Like `wait`, but returns the call's error to the caller. Only an interruption is raised.
@@ -122,7 +143,9 @@ impl ClientCore {
         wait_on(py, &self.runtime_handle, call)
     }
 
-    /// Like `wait_for_result`, for a call that writes into the caller's memory. An interruption closes the connection, so that nothing writes to the memory after the caller resumes. Other calls in flight reconnect.
+    /// Like `wait_for_result`, for a call that writes into the caller's memory. An interruption
+    /// closes the connection, so that nothing writes to the memory after the caller resumes. Other
+    /// calls in flight reconnect.
     pub fn wait_or_disconnect<T: Send, C: Future<Output = Result<T, Error>>>(
         &self,
         py: Python<'_>,
@@ -133,13 +156,16 @@ impl ClientCore {
         })
     }
 
-    /// Validates device memory with the GPU driver, and waits until it is ready. Host memory is returned unchanged.
+    /// Validates device memory with the GPU driver, and waits until it is ready. Host memory is
+    /// returned unchanged.
     pub fn resolve_memory(&self, py: Python<'_>, memory: Memory) -> PyResult<Destination> {
         match memory {
             Memory::Host(memory) => Ok(Destination::Host(memory)),
             Memory::Device(array) => {
                 let region = py.detach(|| self.client.adopt_device(array));
-                region.map(Destination::Device).map_err(|error| PyBufferError::new_err(error.to_string()))
+                region
+                    .map(Destination::Device)
+                    .map_err(|error| PyBufferError::new_err(error.to_string()))
             }
         }
     }
@@ -166,7 +192,8 @@ impl ClientCore {
             body.store(&self.client, (bucket, key), options).await
         });
         if stored.is_err() {
-            // Ignore an error from the abort: the original error is more useful. The abort can be interrupted too.
+            // Ignore an error from the abort: the original error is more useful. The abort can be
+            // interrupted too.
             drop(self.wait_for_result(py, || upload.abort())?);
         }
         stored
@@ -187,14 +214,33 @@ impl ClientCore {
         readable_slice(&region, offset..offset + bytes)
     }
 
-    /// Reads up to `INITIAL_READ_BYTES` of the requested range into a new buffer, and returns it with the object's metadata.
-    pub async fn read_first(&self, request: &ReadRequest<'_>) -> Result<(Buffer, ObjectRead), Error> {
-        let ReadRequest { bucket, key, start, stop, etag } = *request;
+    /// Reads up to `INITIAL_READ_BYTES` of the requested range into a new buffer, and returns it
+    /// with the object's metadata.
+    pub async fn read_first(
+        &self,
+        request: &ReadRequest<'_>,
+    ) -> Result<(Buffer, ObjectRead), Error> {
+        let ReadRequest {
+            bucket,
+            key,
+            start,
+            stop,
+            etag,
+        } = *request;
         let end = start.saturating_add(INITIAL_READ_BYTES as u64);
         let stop = Some(stop.map_or(end, |stop| stop.min(end)));
         let buffer = self.client.buffer(INITIAL_READ_BYTES).await?;
-        let first = ReadRequest { bucket, key, start, stop, etag };
-        let (buffer, got) = self.client.get_object(bucket, key, buffer, &first.options()).await;
+        let first = ReadRequest {
+            bucket,
+            key,
+            start,
+            stop,
+            etag,
+        };
+        let (buffer, got) = self
+            .client
+            .get_object(bucket, key, buffer, &first.options())
+            .await;
         match (got, buffer) {
             (Ok(got), Some(buffer)) => {
                 self.record_copy(got.bytes);
@@ -204,10 +250,23 @@ impl ClientCore {
             (Err(Error::Refused(rejection)), Some(buffer))
                 if rejection.code == "InvalidRange" && start == 0 =>
             {
-                let head = ReadRequest { stop: None, ..first };
-                let head = self.client.head_object(bucket, key, &head.options()).await?;
+                let head = ReadRequest {
+                    stop: None,
+                    ..first
+                };
+                let head = self
+                    .client
+                    .head_object(bucket, key, &head.options())
+                    .await?;
                 match head.object.size {
-                    0 => Ok((buffer, ObjectRead { object: head.object, range: (0, 0), served: head.served })),
+                    0 => Ok((
+                        buffer,
+                        ObjectRead {
+                            object: head.object,
+                            range: (0, 0),
+                            served: head.served,
+                        },
+                    )),
                     _ => Err(Error::Refused(rejection)),
                 }
             }
@@ -223,14 +282,26 @@ impl ClientCore {
         region: &HostRegion,
         part: std::ops::Range<usize>,
     ) -> Result<Option<Got>, Error> {
-        let ReadRequest { bucket, key, etag, .. } = *request;
+        let ReadRequest {
+            bucket, key, etag, ..
+        } = *request;
         let (mut start, mut last) = (request.start, None);
         for begin in part.clone().step_by(GET_BYTES_MAX) {
             let end = part.end.min(begin + GET_BYTES_MAX);
             let stop = start + (end - begin) as u64;
-            let chunk = ReadRequest { bucket, key, start, stop: Some(stop), etag };
+            let chunk = ReadRequest {
+                bucket,
+                key,
+                start,
+                stop: Some(stop),
+                etag,
+            };
             let into = writable_slice(region, begin..end)?;
-            let got = self.client.get_object(bucket, key, into, &chunk.options()).await.1?;
+            let got = self
+                .client
+                .get_object(bucket, key, into, &chunk.options())
+                .await
+                .1?;
             if got.bytes != end - begin {
                 return Err(Error::Broken);
             }
@@ -246,19 +317,31 @@ impl ClientCore {
         destination: Destination,
     ) -> Result<(usize, ObjectRead), Error> {
         let (capacity, read) = match destination {
-            Destination::Host(memory) => (memory.bytes(), self.read_into_host(request, memory).await),
+            Destination::Host(memory) => {
+                (memory.bytes(), self.read_into_host(request, memory).await)
+            }
             Destination::Device(region) => {
                 let ReadRequest { bucket, key, .. } = *request;
-                let got = self.client.get_to_device(bucket, key, &region, &request.options()).await;
+                let got = self
+                    .client
+                    .get_to_device(bucket, key, &region, &request.options())
+                    .await;
                 (region.len(), got.map(|got| (got.bytes, got.into())))
             }
         };
         match read {
             // One cause of `InvalidRequest` is a range that does not fit in the buffer.
             Err(Error::Refused(error)) if error.code == "InvalidRequest" => {
-                let head = self.client.head_object(request.bucket, request.key, &request.options()).await?;
+                let head = self
+                    .client
+                    .head_object(request.bucket, request.key, &request.options())
+                    .await?;
                 let bytes = head.range.1.saturating_sub(head.range.0);
-                Err(Error::Refused(if bytes > capacity as u64 { too_small(bytes, capacity) } else { error }))
+                Err(Error::Refused(if bytes > capacity as u64 {
+                    too_small(bytes, capacity)
+                } else {
+                    error
+                }))
             }
             read => read,
         }
@@ -271,19 +354,27 @@ impl ClientCore {
     ) -> Result<(usize, ObjectRead), Error> {
         let capacity = memory.bytes();
         let uses_rdma_device = self.uses_rdma_device().await?;
-        let RegionSlice { region, offset } = match uses_rdma_device && capacity >= self.zero_copy_from {
-            true => self.registrations.get(&self.client, memory),
-            false => RegionSlice { region: self.client.adopt(memory), offset: 0 },
-        };
+        let RegionSlice { region, offset } =
+            match uses_rdma_device && capacity >= self.zero_copy_from {
+                true => self.registrations.get(&self.client, memory),
+                false => RegionSlice {
+                    region: self.client.adopt(memory),
+                    offset: 0,
+                },
+            };
         if capacity > GET_BYTES_MAX {
-            return self.read_large(request, &region, offset..offset + capacity).await;
+            return self
+                .read_large(request, &region, offset..offset + capacity)
+                .await;
         }
         let into = writable_slice(&region, offset..offset + capacity)?;
         if uses_rdma_device && capacity < self.zero_copy_from {
             let (buffer, got) = self.get(request, self.client.buffer(capacity).await?).await;
             let (got, buffer) = (got?, buffer.ok_or(Error::Broken)?);
             let mut into = into;
-            if let (Some(destination), Some(bytes)) = (into.get_mut(..got.bytes), buffer.get(..got.bytes)) {
+            if let (Some(destination), Some(bytes)) =
+                (into.get_mut(..got.bytes), buffer.get(..got.bytes))
+            {
                 destination.copy_from_slice(bytes);
             }
             self.record_copy(got.bytes);
@@ -293,8 +384,14 @@ impl ClientCore {
         Ok((got.bytes, got.into()))
     }
 
-    async fn get(&self, request: &ReadRequest<'_>, into: Buffer) -> (Option<Buffer>, Result<Got, Error>) {
-        self.client.get_object(request.bucket, request.key, into, &request.options()).await
+    async fn get(
+        &self,
+        request: &ReadRequest<'_>,
+        into: Buffer,
+    ) -> (Option<Buffer>, Result<Got, Error>) {
+        self.client
+            .get_object(request.bucket, request.key, into, &request.options())
+            .await
     }
 
     /// Reads into memory larger than `GET_BYTES_MAX`, restarting if the object is replaced.
@@ -321,13 +418,32 @@ impl ClientCore {
         part: std::ops::Range<usize>,
     ) -> Result<(usize, ObjectRead), Error> {
         let ReadRequest { bucket, key, .. } = *request;
-        let head = self.client.head_object(bucket, key, &request.options()).await?;
+        let head = self
+            .client
+            .head_object(bucket, key, &request.options())
+            .await?;
         let bytes = head.range.1.saturating_sub(head.range.0);
-        let count = usize::try_from(bytes).ok().filter(|count| *count <= part.len());
+        let count = usize::try_from(bytes)
+            .ok()
+            .filter(|count| *count <= part.len());
         let count = count.ok_or_else(|| Error::Refused(too_small(bytes, part.len())))?;
-        let all = ReadRequest { bucket, key, start: head.range.0, stop: None, etag: Some(head.object.etag) };
-        self.fill(&all, region, part.start..part.start + count).await?;
-        Ok((count, ObjectRead { object: head.object, range: head.range, served: head.served }))
+        let all = ReadRequest {
+            bucket,
+            key,
+            start: head.range.0,
+            stop: None,
+            etag: Some(head.object.etag),
+        };
+        self.fill(&all, region, part.start..part.start + count)
+            .await?;
+        Ok((
+            count,
+            ObjectRead {
+                object: head.object,
+                range: head.range,
+                served: head.served,
+            },
+        ))
     }
 
     /// Returns whether the current transport is an RDMA device.
@@ -345,7 +461,10 @@ impl ClientCore {
         [
             ("zero_copy_transfers", counters.zero_copy_transfers),
             ("zero_copy_bytes", counters.zero_copy_bytes),
-            ("copied_bytes", counters.copied_bytes + self.copied_bytes.load(Ordering::Relaxed)),
+            (
+                "copied_bytes",
+                counters.copied_bytes + self.copied_bytes.load(Ordering::Relaxed),
+            ),
             ("registrations", counters.registrations),
             ("held_bytes", counters.held_bytes),
         ]
@@ -367,16 +486,27 @@ impl ClientCore {
 
     fn shutdown(&mut self) -> Option<Shutdown> {
         let runtime = self.runtime.take()?;
-        Some(Shutdown { client: self.client.clone(), registrations: self.registrations.clone(), runtime })
+        Some(Shutdown {
+            client: self.client.clone(),
+            registrations: self.registrations.clone(),
+            runtime,
+        })
     }
 }
 
 impl Drop for ClientCore {
-    /// Shuts down on a separate thread, since the dropping thread may hold the GIL and must not block.
+    /// Shuts down on a separate thread, since the dropping thread may hold the GIL and must not
+    /// block.
     fn drop(&mut self) {
-        let Some(shutdown) = self.shutdown() else { return };
+        let Some(shutdown) = self.shutdown() else {
+            return;
+        };
         // If spawning fails, the client is simply dropped, and the gateway sees the socket close.
-        drop(std::thread::Builder::new().name("tenfour-end".to_owned()).spawn(|| shutdown.run()));
+        drop(
+            std::thread::Builder::new()
+                .name("tenfour-end".to_owned())
+                .spawn(|| shutdown.run()),
+        );
     }
 }
 
@@ -396,13 +526,22 @@ impl ObjectRead {
 
 impl From<Got> for ObjectRead {
     fn from(got: Got) -> Self {
-        Self { object: got.object, range: got.range, served: got.served }
+        Self {
+            object: got.object,
+            range: got.range,
+            served: got.served,
+        }
     }
 }
 
 fn too_small(bytes: u64, capacity: usize) -> Refusal {
     let message = format!(
-        "the buffer is too small: {bytes} bytes are to be read, but it holds {capacity}; pass a larger buffer or request a range"
+        "the buffer is too small: {bytes} bytes are to be read, but it holds {capacity}; pass a \
+         larger buffer or request a range"
     );
-    Refusal { code: TOO_SMALL.to_owned(), message, retry: Retry::Never }
+    Refusal {
+        code: TOO_SMALL.to_owned(),
+        message,
+        retry: Retry::Never,
+    }
 }

@@ -1,6 +1,9 @@
-//! `tenfour._native.NativeClient`: takes plain arguments and returns tuples, which `python/tenfour` wraps in named types.
+//! `tenfour._native.NativeClient`: takes plain arguments and returns tuples, which `python/tenfour`
+//! wraps in named types.
 
-use crate::calls::{ClientCore, INITIAL_READ_BYTES, ObjectRead, READ_ATTEMPTS, ReadRequest, TOO_SMALL};
+use crate::calls::{
+    ClientCore, INITIAL_READ_BYTES, ObjectRead, READ_ATTEMPTS, ReadRequest, TOO_SMALL,
+};
 use crate::errors;
 use crate::memory::{Memory, PythonMemory, writable_slice};
 use parking_lot::Mutex;
@@ -17,11 +20,22 @@ use tenfour_client::native::{
 use tenfour_types::limits::{PART_BYTES_MIN, PUT_BYTES_MAX};
 use tenfour_types::native::VersionSelector;
 
-/// Size, ETag, modification time (Unix ms), headers, the range that was read, the transport to the gateway, and the transport to the nodes.
-type ObjectInfoTuple = (u64, String, u64, Vec<(String, String)>, (u64, u64), String, String);
-/// Objects (key, size, ETag, modification time in Unix ms), common prefixes, and the continuation token.
+/// Size, ETag, modification time (Unix ms), headers, the range that was read, the transport to the
+/// gateway, and the transport to the nodes.
+type ObjectInfoTuple = (
+    u64,
+    String,
+    u64,
+    Vec<(String, String)>,
+    (u64, u64),
+    String,
+    String,
+);
+/// Objects (key, size, ETag, modification time in Unix ms), common prefixes, and the continuation
+/// token.
 type Page = (Vec<(String, u64, String, u64)>, Vec<String>, Option<String>);
-/// Version id, whether it is the latest, whether it is a delete marker, size, ETag, and modification time (Unix ms).
+/// Version id, whether it is the latest, whether it is a delete marker, size, ETag, and
+/// modification time (Unix ms).
 type Version = (String, bool, bool, u64, String, u64);
 /// Entries (a key with a version, or a common prefix without one), and the continuation token.
 type VersionPage = (Vec<(String, Option<Version>)>, Option<String>);
@@ -30,7 +44,8 @@ type VersionPage = (Vec<(String, Option<Version>)>, Option<String>);
 #[pyclass(frozen, module = "tenfour._native")]
 pub struct NativeClient {
     calls: Mutex<Option<Arc<ClientCore>>>,
-    /// Id of the creating process, to detect forks: a child inherits the memory, but none of the threads.
+    /// Id of the creating process, to detect forks: a child inherits the memory, but none of the
+    /// threads.
     process: u32,
 }
 
@@ -60,30 +75,40 @@ impl NativeClient {
         customer_key: Option<&[u8]>,
     ) -> PyResult<Self> {
         if pool_bytes < INITIAL_READ_BYTES {
-            let message = format!("pool_bytes must be at least {INITIAL_READ_BYTES}, got {pool_bytes}");
+            let message =
+                format!("pool_bytes must be at least {INITIAL_READ_BYTES}, got {pool_bytes}");
             return Err(PyValueError::new_err(message));
         }
         if !(PART_BYTES_MIN..=PUT_BYTES_MAX).contains(&(part_bytes as u64)) {
-            let message =
-                format!("part_bytes must be between {PART_BYTES_MIN} and {PUT_BYTES_MAX}, got {part_bytes}");
+            let message = format!(
+                "part_bytes must be between {PART_BYTES_MIN} and {PUT_BYTES_MAX}, got {part_bytes}"
+            );
             return Err(PyValueError::new_err(message));
         }
-        let mut config = ClientConfig { session_token, ..ClientConfig::new(access_key, secret_key) };
+        let mut config = ClientConfig {
+            session_token,
+            ..ClientConfig::new(access_key, secret_key)
+        };
         let parse = |text: &String| text.parse::<Endpoint>();
         let endpoints: Result<Vec<Endpoint>, _> = endpoints.iter().map(parse).collect();
         config.endpoints = endpoints.map_err(|error| PyValueError::new_err(error.to_string()))?;
         (config.fallback_http, config.region, config.pool_bytes) = (http, region, pool_bytes);
         config.tunables.traffic_class = traffic_class;
-        config.encryption =
-            wire_encryption.parse().map_err(|error| PyValueError::new_err(format!("wire_{error}")))?;
+        config.encryption = wire_encryption
+            .parse()
+            .map_err(|error| PyValueError::new_err(format!("wire_{error}")))?;
         config.customer_key = customer_key.map(parse_customer_key).transpose()?;
         config.connect_deadline = seconds(connect_timeout_s)?;
         config.answer_deadline = seconds(answer_timeout_s)?;
         (config.retry.attempts_max, config.retry.overwrite) = (attempts, overwrite);
-        config.retry.patience = Duration::try_from_secs_f64(patience_s)
-            .map_err(|_| PyValueError::new_err(format!("invalid patience: {patience_s} seconds")))?;
+        config.retry.patience = Duration::try_from_secs_f64(patience_s).map_err(|_| {
+            PyValueError::new_err(format!("invalid patience: {patience_s} seconds"))
+        })?;
         let calls = ClientCore::connect(py, config, zero_copy_from, kept_bytes, part_bytes)?;
-        Ok(Self { calls: Mutex::new(Some(Arc::new(calls))), process: std::process::id() })
+        Ok(Self {
+            calls: Mutex::new(Some(Arc::new(calls))),
+            process: std::process::id(),
+        })
     }
 
     /// Stores a buffer as an object. Returns the ETag, the two transports used, and the version id.
@@ -106,7 +131,9 @@ impl NativeClient {
             (Some("*"), false) => Precondition::Present,
             (Some(text), false) => Precondition::Match(vec![etag(text)?]),
             (Some(_), true) => {
-                return Err(PyValueError::new_err("if_match and only_if_absent are mutually exclusive"));
+                return Err(PyValueError::new_err(
+                    "if_match and only_if_absent are mutually exclusive",
+                ));
             }
         };
         let mode = match mode {
@@ -120,9 +147,19 @@ impl NativeClient {
             }
         };
         let memory = Memory::from_object(data)?;
-        let options = PutOptions { headers: Headers(headers), precondition, mode, ..PutOptions::default() };
+        let options = PutOptions {
+            headers: Headers(headers),
+            precondition,
+            mode,
+            ..PutOptions::default()
+        };
         let (stored, version) = calls.put(py, bucket, key, memory, &options)?;
-        Ok((stored.etag.to_string(), stored.served.carrier, stored.served.fabric, version))
+        Ok((
+            stored.etag.to_string(),
+            stored.served.carrier,
+            stored.served.fabric,
+            version,
+        ))
     }
 
     /// Reads an object, or a range of it, into new `bytes`.
@@ -140,7 +177,13 @@ impl NativeClient {
         let calls = self.calls(py)?;
         let bucket = &versioned_bucket(bucket, version);
         let etag = if_match.map(etag).transpose()?;
-        let request = ReadRequest { bucket, key, start, stop, etag };
+        let request = ReadRequest {
+            bucket,
+            key,
+            start,
+            stop,
+            etag,
+        };
         for attempt in READ_ATTEMPTS {
             let (buffer, read) = calls.wait(py, || calls.read_first(&request))?;
             let first = buffer.get(..read.bytes()).unwrap_or_default();
@@ -152,14 +195,30 @@ impl NativeClient {
             let (bytes, memory) = PythonMemory::new_bytes(py, count)?;
             let region = calls.client.adopt(memory);
             let to_exception = |error: Error| errors::raise(py, &error);
-            writable_slice(&region, 0..first.len()).map_err(to_exception)?.copy_from_slice(first);
+            writable_slice(&region, 0..first.len())
+                .map_err(to_exception)?
+                .copy_from_slice(first);
             let rest_from = start + first.len() as u64;
-            let rest = ReadRequest { start: rest_from, stop: None, etag: Some(read.object.etag), ..request };
-            let filled = calls.wait_for_result(py, || calls.fill(&rest, &region, first.len()..count));
+            let rest = ReadRequest {
+                start: rest_from,
+                stop: None,
+                etag: Some(read.object.etag),
+                ..request
+            };
+            let filled =
+                calls.wait_for_result(py, || calls.fill(&rest, &region, first.len()..count));
             // Deregistering memory from a device is slow, so release the GIL.
             py.detach(move || drop(region));
             match filled? {
-                Ok(_) => return Ok((bytes, info(ObjectRead { range: (start, end), ..read }))),
+                Ok(_) => {
+                    return Ok((
+                        bytes,
+                        info(ObjectRead {
+                            range: (start, end),
+                            ..read
+                        }),
+                    ));
+                }
                 Err(error) if request.is_replaced(&error, attempt) => {}
                 Err(error) => return Err(to_exception(error)),
             }
@@ -177,13 +236,20 @@ impl NativeClient {
     ) -> PyResult<(Py<PyBytes>, ObjectInfoTuple)> {
         let calls = self.calls(py)?;
         let bucket = &versioned_bucket(bucket, version);
-        let request = ReadRequest { bucket, key, start: 0, stop: None, etag: None };
+        let request = ReadRequest {
+            bucket,
+            key,
+            start: 0,
+            stop: None,
+            etag: None,
+        };
         let (buffer, read) = calls.wait(py, || calls.read_first(&request))?;
         let first = buffer.get(..read.bytes()).unwrap_or_default();
         Ok((PyBytes::new(py, first).unbind(), info(read)))
     }
 
-    /// Reads an object, or a range of it, into the start of `buffer`. Returns the byte count and the metadata.
+    /// Reads an object, or a range of it, into the start of `buffer`. Returns the byte count and
+    /// the metadata.
     #[allow(clippy::too_many_arguments)] // As above.
     fn get_into(
         &self,
@@ -198,13 +264,19 @@ impl NativeClient {
     ) -> PyResult<(usize, ObjectInfoTuple)> {
         let calls = self.calls(py)?;
         let bucket = &versioned_bucket(bucket, version);
-        let request = ReadRequest { bucket, key, start, stop, etag: if_match.map(etag).transpose()? };
+        let request = ReadRequest {
+            bucket,
+            key,
+            start,
+            stop,
+            etag: if_match.map(etag).transpose()?,
+        };
         let destination = calls.resolve_memory(py, Memory::writable(buffer)?)?;
         match calls.wait_or_disconnect(py, || calls.read_into(&request, destination))? {
             Ok((count, read)) => Ok((count, info(read))),
-            Err(Error::Refused(rejection)) if rejection.code == TOO_SMALL => {
-                Err(errors::exception(py, TOO_SMALL, &rejection.message, None, false))
-            }
+            Err(Error::Refused(rejection)) if rejection.code == TOO_SMALL => Err(
+                errors::exception(py, TOO_SMALL, &rejection.message, None, false),
+            ),
             Err(error) => Err(errors::raise(py, &error)),
         }
     }
@@ -221,10 +293,15 @@ impl NativeClient {
         let bucket = &versioned_bucket(bucket, version);
         let options = GetOptions::default();
         let head = calls.wait(py, || calls.client.head_object(bucket, key, &options))?;
-        Ok(info(ObjectRead { object: head.object, range: head.range, served: head.served }))
+        Ok(info(ObjectRead {
+            object: head.object,
+            range: head.range,
+            served: head.served,
+        }))
     }
 
-    /// Deletes an object, or permanently deletes one version. Returns the id of the new delete marker or the deleted version, and whether it is a delete marker.
+    /// Deletes an object, or permanently deletes one version. Returns the id of the new delete
+    /// marker or the deleted version, and whether it is a delete marker.
     fn delete(
         &self,
         py: Python<'_>,
@@ -239,7 +316,11 @@ impl NativeClient {
             Some("*") => Precondition::Present,
             Some(text) => Precondition::Match(vec![etag(text)?]),
         };
-        let deleted = calls.wait(py, || calls.client.delete_version(bucket, key, version, &precondition))?;
+        let deleted = calls.wait(py, || {
+            calls
+                .client
+                .delete_version(bucket, key, version, &precondition)
+        })?;
         Ok((deleted.version_id, deleted.is_marker))
     }
 
@@ -256,12 +337,23 @@ impl NativeClient {
         most: u64,
     ) -> PyResult<Page> {
         let calls = self.calls(py)?;
-        let options = ListOptions { prefix, delimiter, from: list_start(token, after), most };
+        let options = ListOptions {
+            prefix,
+            delimiter,
+            from: list_start(token, after),
+            most,
+        };
         let listed = calls.wait(py, || calls.client.list(bucket, &options))?;
         let (mut objects, mut prefixes) = (Vec::new(), Vec::new());
         for entry in listed.entries {
             match entry {
-                Entry::Object { key, size, etag, modified_ms, .. } => {
+                Entry::Object {
+                    key,
+                    size,
+                    etag,
+                    modified_ms,
+                    ..
+                } => {
                     objects.push((key, size, etag.to_string(), modified_ms));
                 }
                 Entry::CommonPrefix(prefix) => prefixes.push(prefix),
@@ -283,15 +375,39 @@ impl NativeClient {
         most: u64,
     ) -> PyResult<VersionPage> {
         let calls = self.calls(py)?;
-        let options = ListOptions { prefix, delimiter, from: list_start(token, after), most };
+        let options = ListOptions {
+            prefix,
+            delimiter,
+            from: list_start(token, after),
+            most,
+        };
         let listed = calls.wait(py, || calls.client.list_versions(bucket, &options))?;
         let to_tuple = |entry| match entry {
-            VersionEntry::Version { key, version, is_latest, is_marker, size, etag, modified_ms } => {
-                (key, Some((version, is_latest, is_marker, size, etag.to_string(), modified_ms)))
-            }
+            VersionEntry::Version {
+                key,
+                version,
+                is_latest,
+                is_marker,
+                size,
+                etag,
+                modified_ms,
+            } => (
+                key,
+                Some((
+                    version,
+                    is_latest,
+                    is_marker,
+                    size,
+                    etag.to_string(),
+                    modified_ms,
+                )),
+            ),
             VersionEntry::CommonPrefix(prefix) => (prefix, None),
         };
-        Ok((listed.entries.into_iter().map(to_tuple).collect(), listed.next))
+        Ok((
+            listed.entries.into_iter().map(to_tuple).collect(),
+            listed.next,
+        ))
     }
 
     /// Creates a bucket; succeeds if the user already owns it.
@@ -310,7 +426,10 @@ impl NativeClient {
     fn list_buckets(&self, py: Python<'_>) -> PyResult<Vec<(String, u64)>> {
         let calls = self.calls(py)?;
         let buckets = calls.wait(py, || calls.client.list_buckets())?;
-        Ok(buckets.into_iter().map(|bucket| (bucket.name, bucket.created_ms)).collect())
+        Ok(buckets
+            .into_iter()
+            .map(|bucket| (bucket.name, bucket.created_ms))
+            .collect())
     }
 
     /// Returns the name of the current transport.
@@ -331,10 +450,13 @@ impl NativeClient {
         Ok(())
     }
 
-    /// In a forked child, abandons the client and returns the descriptors that the child must close. Later calls return none.
+    /// In a forked child, abandons the client and returns the descriptors that the child must
+    /// close. Later calls return none.
     fn left_to_parent(&self) -> Vec<RawFd> {
         let calls = self.calls.try_lock().and_then(|mut calls| calls.take());
-        let lifelines = calls.as_ref().map_or_else(Vec::new, |calls| calls.client.lifelines());
+        let lifelines = calls
+            .as_ref()
+            .map_or_else(Vec::new, |calls| calls.client.lifelines());
         // The threads belong to the parent, so the child cannot shut the client down.
         std::mem::forget(calls);
         lifelines
@@ -346,7 +468,11 @@ impl NativeClient {
             return;
         }
         let calls = self.calls.lock().take();
-        py.detach(|| calls.and_then(Arc::into_inner).map_or((), ClientCore::close));
+        py.detach(|| {
+            calls
+                .and_then(Arc::into_inner)
+                .map_or((), ClientCore::close)
+        });
     }
 }
 
@@ -355,10 +481,14 @@ impl NativeClient {
         let reject = |text| errors::exception(py, "InvalidRequest", text, None, false);
         if self.is_forked() {
             return Err(reject(
-                "this client was created before a fork: create a new one in the child, or call client.in_this_process()",
+                "this client was created before a fork: create a new one in the child, or call \
+                 client.in_this_process()",
             ));
         }
-        self.calls.lock().clone().ok_or_else(|| reject("this client is closed"))
+        self.calls
+            .lock()
+            .clone()
+            .ok_or_else(|| reject("this client is closed"))
     }
 
     fn is_forked(&self) -> bool {
@@ -377,7 +507,9 @@ impl Drop for NativeClient {
 
 /// Appends the version selector, if any, to the bucket name.
 fn versioned_bucket(bucket: &str, version: Option<&str>) -> String {
-    version.map_or(VersionSelector::None, VersionSelector::Id).append_to(bucket)
+    version
+        .map_or(VersionSelector::None, VersionSelector::Id)
+        .append_to(bucket)
 }
 
 fn list_start(token: Option<String>, after: Option<String>) -> ListFrom {
@@ -389,9 +521,21 @@ fn list_start(token: Option<String>, after: Option<String>) -> ListFrom {
 }
 
 fn info(read: ObjectRead) -> ObjectInfoTuple {
-    let ObjectRead { object, range, served } = read;
+    let ObjectRead {
+        object,
+        range,
+        served,
+    } = read;
     let etag = object.etag.to_string();
-    (object.size, etag, object.modified_ms, object.headers.0, range, served.carrier, served.fabric)
+    (
+        object.size,
+        etag,
+        object.modified_ms,
+        object.headers.0,
+        range,
+        served.carrier,
+        served.fabric,
+    )
 }
 
 fn etag(text: &str) -> PyResult<ETag> {
@@ -399,9 +543,16 @@ fn etag(text: &str) -> PyResult<ETag> {
 }
 
 fn parse_customer_key(bytes: &[u8]) -> PyResult<CustomerKey> {
-    let message =
-        |_| format!("customer_key must be 32 raw bytes (not hex or base64), got {} bytes", bytes.len());
-    bytes.try_into().map(CustomerKey).map_err(|error| PyValueError::new_err(message(error)))
+    let message = |_| {
+        format!(
+            "customer_key must be 32 raw bytes (not hex or base64), got {} bytes",
+            bytes.len()
+        )
+    };
+    bytes
+        .try_into()
+        .map(CustomerKey)
+        .map_err(|error| PyValueError::new_err(message(error)))
 }
 
 fn seconds(number: f64) -> Result<Duration, PyErr> {

@@ -7,14 +7,30 @@ use tenfour_rdma::LeaseError;
 
 /// Converts an SDK error to an exception.
 pub fn raise(py: Python<'_>, error: &Error) -> PyErr {
-    exception(py, class_of(error), &error.to_string(), error.code(), error.is_retryable())
+    exception(
+        py,
+        class_of(error),
+        &error.to_string(),
+        error.code(),
+        error.is_retryable(),
+    )
 }
 
 /// Creates an exception of the named class in `tenfour.errors`.
-pub fn exception(py: Python<'_>, class: &str, text: &str, code: Option<&str>, is_retryable: bool) -> PyErr {
+pub fn exception(
+    py: Python<'_>,
+    class: &str,
+    text: &str,
+    code: Option<&str>,
+    is_retryable: bool,
+) -> PyErr {
     let make = || -> PyResult<PyErr> {
         let class = py.import("tenfour.errors")?.getattr(class)?;
-        Ok(PyErr::from_value(class.call1((text, code, is_retryable))?))
+        Ok(PyErr::from_value(class.call1((
+            text,
+            code,
+            is_retryable,
+        ))?))
     };
     make().unwrap_or_else(|error| error)
 }
@@ -24,9 +40,9 @@ fn class_of(error: &Error) -> &'static str {
         Error::Refused(rejection) => class_of_code(&rejection.code),
         Error::Connect(_)
         | Error::Broken
-        | Error::Http(ClientError::Unreachable(_) | ClientError::Connection(_) | ClientError::TimedOut) => {
-            "Unreachable"
-        }
+        | Error::Http(
+            ClientError::Unreachable(_) | ClientError::Connection(_) | ClientError::TimedOut,
+        ) => "Unreachable",
         Error::OutcomeUnknown => "OutcomeUnknown",
         Error::Corrupt => "Corrupt",
         Error::Memory(LeaseError::Overloaded) | Error::Grant(_) => "Busy",

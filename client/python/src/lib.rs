@@ -1,8 +1,12 @@
-//! The compiled part of the Python package: adapts the SDK's client to Python's buffers, exceptions and threads.
+//! The compiled part of the Python package: adapts the SDK's client to Python's buffers, exceptions
+//! and threads.
 //!
-//! `python/tenfour` is the public API: names, types, defaults and NumPy support. This crate does not know NumPy; an array is just an object with the buffer protocol. The semantics of calls and retries are the SDK's (`tenfour_client::native`).
+//! `python/tenfour` is the public API: names, types, defaults and NumPy support. This crate does
+//! not know NumPy; an array is just an object with the buffer protocol. The semantics of calls and
+//! retries are the SDK's (`tenfour_client::native`).
 //!
-//! Invariants: no thread blocks while holding the GIL. A Python object's memory is pinned, by a buffer export, until no transfer can access it any more (`memory`).
+//! Invariants: no thread blocks while holding the GIL. A Python object's memory is pinned, by a
+//! buffer export, until no transfer can access it any more (`memory`).
 
 mod calls;
 mod client;
@@ -20,7 +24,8 @@ use tenfour_types::TimeScale;
 /// Multiplies every timeout in this process by `factor`, for slow machines.
 #[pyfunction]
 fn set_timeout_scale(factor: f64) -> PyResult<()> {
-    let scale = TimeScale::try_from(factor).map_err(|error| PyValueError::new_err(error.to_string()))?;
+    let scale =
+        TimeScale::try_from(factor).map_err(|error| PyValueError::new_err(error.to_string()))?;
     scale.set_for_process();
     Ok(())
 }
@@ -29,9 +34,14 @@ fn set_timeout_scale(factor: f64) -> PyResult<()> {
 #[pyfunction]
 fn transports() -> Vec<(String, Option<String>)> {
     let describe = |provider: Provider| {
-        (provider.to_string(), provider.available().err().map(|reason| reason.to_string()))
+        (
+            provider.to_string(),
+            provider.available().err().map(|reason| reason.to_string()),
+        )
     };
-    [Provider::Verbs, Provider::Shm, Provider::Tcp].map(describe).into()
+    [Provider::Verbs, Provider::Shm, Provider::Tcp]
+        .map(describe)
+        .into()
 }
 
 /// `tenfour._native`

@@ -1,8 +1,13 @@
 //! Exposes the memory of Python objects to the SDK.
 //!
-//! Each object is pinned by a private `memoryview`: while that lives, the exporter cannot free, move or resize the memory. Dropping the view never blocks, on any thread. On a Python thread, it is released when that thread next holds the GIL; other threads hand it to a runtime thread that acquires the GIL.
+//! Each object is pinned by a private `memoryview`: while that lives, the exporter cannot free,
+//! move or resize the memory. Dropping the view never blocks, on any thread. On a Python thread, it
+//! is released when that thread next holds the GIL; other threads hand it to a runtime thread that
+//! acquires the GIL.
 //!
-//! This does not stop other Python threads from accessing the memory during a call. As with `socket.recv_into`, the bytes are then unspecified: a PUT fails its digest check, and a GET raises.
+//! This does not stop other Python threads from accessing the memory during a call. As with
+//! `socket.recv_into`, the bytes are then unspecified: a PUT fails its digest check, and a GET
+//! raises.
 //!
 //! Invariant: the described memory is the view's, and the view lives as long as the description.
 #![allow(unsafe_code)] // Python passes memory as a pointer and a length.
@@ -32,7 +37,11 @@ impl Memory {
     pub fn from_object(object: &Bound<'_, PyAny>) -> PyResult<Self> {
         // SAFETY: only inspects the type of a live object.
         let has_buffer = unsafe { ffi::PyObject_CheckBuffer(object.as_ptr()) } != 0;
-        let array = if has_buffer { None } else { CudaArray::from_object(object)? };
+        let array = if has_buffer {
+            None
+        } else {
+            CudaArray::from_object(object)?
+        };
         match array {
             // An empty array has no device memory.
             Some(array) if array.bytes() == 0 => Ok(Self::Host(PythonMemory::empty())),
@@ -49,7 +58,9 @@ impl Memory {
             Self::Device(array) => array.is_writable(),
         };
         if !is_writable {
-            return Err(PyBufferError::new_err("cannot read into a read-only buffer"));
+            return Err(PyBufferError::new_err(
+                "cannot read into a read-only buffer",
+            ));
         }
         Ok(memory)
     }
@@ -66,12 +77,14 @@ pub struct PythonMemory {
     _owner: Owner,
 }
 
-// SAFETY: plain memory, valid on every thread; the owner's reference count changes only under the GIL, wherever it is dropped.
+// SAFETY: plain memory, valid on every thread; the owner's reference count changes only under the
+// GIL, wherever it is dropped.
 unsafe impl Send for PythonMemory {}
 // SAFETY: as above; only the address is exposed.
 unsafe impl Sync for PythonMemory {}
 
-// SAFETY: a buffer's exporter keeps the memory in place while a view of it lives; `_owner` is such a view, or the `bytes` object itself.
+// SAFETY: a buffer's exporter keeps the memory in place while a view of it lives; `_owner` is such
+// a view, or the `bytes` object itself.
 unsafe impl HostMemory for PythonMemory {
     fn start(&self) -> NonNull<u8> {
         self.start
@@ -88,7 +101,12 @@ unsafe impl HostMemory for PythonMemory {
 
 impl PythonMemory {
     fn empty() -> Self {
-        Self { start: NonNull::dangling(), bytes: 0, is_writable: true, _owner: Owner(None) }
+        Self {
+            start: NonNull::dangling(),
+            bytes: 0,
+            is_writable: true,
+            _owner: Owner(None),
+        }
     }
 
     /// Accepts any contiguous object with the buffer protocol. The bytes are used in memory order.
@@ -111,7 +129,8 @@ impl PythonMemory {
         buffer.release(py);
         if !is_contiguous {
             return Err(PyBufferError::new_err(
-                "the buffer is not contiguous: make a contiguous copy (bytes(view), numpy.ascontiguousarray(array))",
+                "the buffer is not contiguous: make a contiguous copy (bytes(view), \
+                 numpy.ascontiguousarray(array))",
             ));
         }
         Ok(described)
@@ -123,9 +142,13 @@ impl PythonMemory {
             .map_err(|_| PyMemoryError::new_err(format!("failed to allocate {bytes} bytes")))?;
         // SAFETY: returns a new `bytes` object, or NULL with an exception set.
         let object = unsafe {
-            Bound::from_owned_ptr_or_err(py, ffi::PyBytes_FromStringAndSize(std::ptr::null(), count))?
+            Bound::from_owned_ptr_or_err(
+                py,
+                ffi::PyBytes_FromStringAndSize(std::ptr::null(), count),
+            )?
         };
-        // SAFETY: a live `bytes` object. Python allows writing to it until it is shared (PyBytes_FromStringAndSize).
+        // SAFETY: a live `bytes` object. Python allows writing to it until it is shared
+        // (PyBytes_FromStringAndSize).
         let start = unsafe { ffi::PyBytes_AsString(object.as_ptr()) };
         let memory = Self {
             start: NonNull::new(start.cast()).unwrap_or(NonNull::dangling()),
@@ -159,15 +182,21 @@ fn not_a_buffer(object: &Bound<'_, PyAny>, error: PyErr) -> PyErr {
     if !error.is_instance_of::<PyTypeError>(object.py()) {
         return error;
     }
-    let name = object.get_type().name().map_or_else(|_| "this object".to_owned(), |name| name.to_string());
+    let name = object
+        .get_type()
+        .name()
+        .map_or_else(|_| "this object".to_owned(), |name| name.to_string());
     PyTypeError::new_err(format!(
-        "expected an object that supports the buffer protocol (bytes, bytearray, an array) or a GPU array, not {name}"
+        "expected an object that supports the buffer protocol (bytes, bytearray, an array) or a \
+         GPU array, not {name}"
     ))
 }
 
 /// Returns a range of adopted memory as the destination of a read.
 pub fn writable_slice(region: &HostRegion, range: Range<usize>) -> Result<Buffer, Error> {
-    // SAFETY: Python cannot guarantee that no other thread accesses the object. The contract allows that, and leaves the bytes unspecified: they are only hashed, copied and compared, and memory safety does not depend on them.
+    // SAFETY: Python cannot guarantee that no other thread accesses the object. The contract allows
+    // that, and leaves the bytes unspecified: they are only hashed, copied and compared, and memory
+    // safety does not depend on them.
     unsafe { region.buffer(range) }.ok_or(Error::Buffer("the range is outside the buffer"))
 }
 

@@ -1,6 +1,10 @@
-//! Multipart uploads, for objects too large for one PUT, or to resend less after a broken connection.
+//! Multipart uploads, for objects too large for one PUT, or to resend less after a broken
+//! connection.
 //!
-//! Invariant: a failed upload is aborted before the call returns, since the caller may be about to exit. If no gateway responds within [`ABORT_TIMEOUT`], or the process is killed, the upload remains, and any S3 client can abort it. A gateway restart does not fail an upload: each of its calls is retried until the client's retry timeout.
+//! Invariant: a failed upload is aborted before the call returns, since the caller may be about to
+//! exit. If no gateway responds within [`ABORT_TIMEOUT`], or the process is killed, the upload
+//! remains, and any S3 client can abort it. A gateway restart does not fail an upload: each of its
+//! calls is retried until the client's retry timeout.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -55,7 +59,12 @@ pub struct Upload<'a> {
 
 impl<'a> Upload<'a> {
     pub fn new(client: &'a Client, bucket: &'a str, key: &'a str) -> Self {
-        Self { client, bucket, key, id: OnceLock::new() }
+        Self {
+            client,
+            bucket,
+            key,
+            id: OnceLock::new(),
+        }
     }
 
     /// Stores an object in parts of at least `part_bytes`.
@@ -65,8 +74,17 @@ impl<'a> Upload<'a> {
         options: &PutOptions,
         part_bytes: usize,
     ) -> Result<(Stored, Option<String>), Error> {
-        let Self { client, bucket, key, .. } = *self;
-        let parts = self.store_parts(body, options, part_bytes.max(body.len().div_ceil(PARTS_MAX as usize)));
+        let Self {
+            client,
+            bucket,
+            key,
+            ..
+        } = *self;
+        let parts = self.store_parts(
+            body,
+            options,
+            part_bytes.max(body.len().div_ceil(PARTS_MAX as usize)),
+        );
         let parts = parts.await.map_err(|error| match error {
             // Only a part or the upload is in doubt; the object itself is unchanged.
             Error::OutcomeUnknown => Error::Broken,
@@ -78,10 +96,18 @@ impl<'a> Upload<'a> {
             ..CompleteOptions::default()
         };
         let id = self.id.get().ok_or(Error::Broken)?;
-        let (completed, version) =
-            client.complete_version(bucket, key, id, &parts, &complete_options).await?;
+        let (completed, version) = client
+            .complete_version(bucket, key, id, &parts, &complete_options)
+            .await?;
         let checksums = completed.checksum.into_iter().collect();
-        Ok((Stored { etag: completed.etag, checksums, served: completed.served }, version))
+        Ok((
+            Stored {
+                etag: completed.etag,
+                checksums,
+                served: completed.served,
+            },
+            version,
+        ))
     }
 
     async fn store_parts(
@@ -90,31 +116,51 @@ impl<'a> Upload<'a> {
         options: &PutOptions,
         part_bytes: usize,
     ) -> Result<Vec<NamedPart>, Error> {
-        let Self { client, bucket, key, .. } = *self;
-        let id = client.create_upload(bucket, key, &options.headers, None).await?;
+        let Self {
+            client,
+            bucket,
+            key,
+            ..
+        } = *self;
+        let id = client
+            .create_upload(bucket, key, &options.headers, None)
+            .await?;
         let id = self.id.get_or_init(|| id);
-        let part_options = PutOptions { mode: options.mode, ..PutOptions::default() };
+        let part_options = PutOptions {
+            mode: options.mode,
+            ..PutOptions::default()
+        };
         let mut parts = Vec::new();
         for (number, start) in (1..).zip((0..body.len()).step_by(part_bytes)) {
             let range = start..body.len().min(start + part_bytes);
             let stored = match body {
                 Body::Host(bytes) => {
                     let part = bytes.slice(range).ok_or(Error::Broken)?;
-                    client.upload_part(bucket, key, id, number, &part, &part_options).await?
+                    client
+                        .upload_part(bucket, key, id, number, &part, &part_options)
+                        .await?
                 }
                 Body::Device(region) => {
                     let part = region.slice(range).ok_or(Error::Broken)?;
-                    client.upload_part_from_device(bucket, key, id, number, &part, &part_options).await?
+                    client
+                        .upload_part_from_device(bucket, key, id, number, &part, &part_options)
+                        .await?
                 }
             };
-            parts.push(NamedPart { number, etag: stored.etag, checksum: None });
+            parts.push(NamedPart {
+                number,
+                etag: stored.etag,
+                checksum: None,
+            });
         }
         Ok(parts)
     }
 
     /// Aborts the upload, if it was created, to free its parts.
     pub async fn abort(&self) -> Result<(), Error> {
-        let Some(id) = self.id.get() else { return Ok(()) };
+        let Some(id) = self.id.get() else {
+            return Ok(());
+        };
         let aborting = async {
             while let Err(error) = self.client.abort_upload(self.bucket, self.key, id).await {
                 if !error.is_retryable() {
@@ -124,6 +170,8 @@ impl<'a> Upload<'a> {
             }
             Ok(())
         };
-        timeout(ABORT_TIMEOUT.scaled(), aborting).await.unwrap_or(Err(Error::Broken))
+        timeout(ABORT_TIMEOUT.scaled(), aborting)
+            .await
+            .unwrap_or(Err(Error::Broken))
     }
 }

@@ -1,8 +1,12 @@
 //! Caches RDMA memory registrations for later calls with the same memory.
 //!
-//! Each entry holds a buffer export of its object, so that the address cannot be reused for other memory. The cache is therefore bounded in bytes and entries (evicting the least recently used), and in time, so that objects that the program has dropped are freed soon. A cached object cannot be resized (`bytearray.extend` raises); [`RegistrationCache::clear`] releases all entries.
+//! Each entry holds a buffer export of its object, so that the address cannot be reused for other
+//! memory. The cache is therefore bounded in bytes and entries (evicting the least recently used),
+//! and in time, so that objects that the program has dropped are freed soon. A cached object cannot
+//! be resized (`bytearray.extend` raises); [`RegistrationCache::clear`] releases all entries.
 //!
-//! Invariant: eviction does not end a registration that a transfer is using, since the transfer holds its own reference.
+//! Invariant: eviction does not end a registration that a transfer is using, since the transfer
+//! holds its own reference.
 
 use crate::memory::PythonMemory;
 use parking_lot::Mutex;
@@ -36,25 +40,38 @@ pub struct RegionSlice {
 
 impl RegistrationCache {
     pub fn new(bytes_max: usize) -> Arc<Self> {
-        Arc::new(Self { bytes_max, entries: Mutex::default() })
+        Arc::new(Self {
+            bytes_max,
+            entries: Mutex::default(),
+        })
     }
 
-    /// Returns a cached region that contains `memory`, or else a new one, which is cached if it fits.
+    /// Returns a cached region that contains `memory`, or else a new one, which is cached if it
+    /// fits.
     pub fn get(&self, client: &Client, memory: PythonMemory) -> RegionSlice {
         let evicted;
         let found = {
             let mut entries = self.entries.lock();
-            match entries.iter().position(|entry| offset_in(&entry.region, &memory).is_some()) {
+            match entries
+                .iter()
+                .position(|entry| offset_in(&entry.region, &memory).is_some())
+            {
                 Some(at) => {
                     evicted = Vec::new();
                     let entry = entries.remove(at);
                     let found = entry.and_then(|entry| {
                         let offset = offset_in(&entry.region, &memory)?;
                         let region = entry.region.clone();
-                        entries.push_back(Entry { last_used: Instant::now(), ..entry });
+                        entries.push_back(Entry {
+                            last_used: Instant::now(),
+                            ..entry
+                        });
                         Some(RegionSlice { region, offset })
                     });
-                    found.unwrap_or_else(|| RegionSlice { region: client.adopt(memory), offset: 0 })
+                    found.unwrap_or_else(|| RegionSlice {
+                        region: client.adopt(memory),
+                        offset: 0,
+                    })
                 }
                 None => {
                     let region = client.adopt(memory);
@@ -73,11 +90,16 @@ impl RegistrationCache {
         if region.bytes() > self.bytes_max {
             return Vec::new();
         }
-        entries.push_back(Entry { region: region.clone(), last_used: Instant::now() });
+        entries.push_back(Entry {
+            region: region.clone(),
+            last_used: Instant::now(),
+        });
         let mut bytes: usize = entries.iter().map(|entry| entry.region.bytes()).sum();
         let mut evicted = Vec::new();
         while bytes > self.bytes_max || entries.len() > ENTRIES_MAX {
-            let Some(oldest) = entries.pop_front() else { break };
+            let Some(oldest) = entries.pop_front() else {
+                break;
+            };
             bytes -= oldest.region.bytes();
             evicted.push(oldest);
         }
@@ -104,9 +126,14 @@ impl RegistrationCache {
     }
 }
 
-/// Returns the offset of `memory` in `region`, if the region contains it and allows the same access.
+/// Returns the offset of `memory` in `region`, if the region contains it and allows the same
+/// access.
 fn offset_in(region: &HostRegion, memory: &PythonMemory) -> Option<usize> {
-    let offset = memory.start().as_ptr().addr().checked_sub(region.start().as_ptr().addr())?;
+    let offset = memory
+        .start()
+        .as_ptr()
+        .addr()
+        .checked_sub(region.start().as_ptr().addr())?;
     let is_inside = offset.checked_add(memory.bytes())? <= region.bytes();
     (is_inside && (region.is_writable() || !memory.is_writable())).then_some(offset)
 }

@@ -1,8 +1,11 @@
 //! Blocks a Python thread on a call, or on a client's shutdown.
 //!
-//! Each call runs on its calling thread; the runtime's threads serve the connection. The wait polls for signals, so Ctrl-C interrupts it, as does a [`Cancellation`] from another thread. Both end only the wait: the call's memory stays pinned until its transfer has ended.
+//! Each call runs on its calling thread; the runtime's threads serve the connection. The wait polls
+//! for signals, so Ctrl-C interrupts it, as does a [`Cancellation`] from another thread. Both end
+//! only the wait: the call's memory stays pinned until its transfer has ended.
 //!
-//! Invariant: a waiting thread does not hold the GIL, and Python code never runs inside the runtime.
+//! Invariant: a waiting thread does not hold the GIL, and Python code never runs inside the
+//! runtime.
 
 use crate::registrations::RegistrationCache;
 use pyo3::exceptions::PyInterruptedError;
@@ -53,8 +56,12 @@ impl Cancellation {
     }
 }
 
-/// Runs `call` on this thread with the GIL released, until it completes or a signal handler raises. Handlers run outside the runtime, so they may make calls of their own.
-#[allow(clippy::redundant_closure_for_method_calls, reason = "the method is not general over lifetimes")]
+/// Runs `call` on this thread with the GIL released, until it completes or a signal handler raises.
+/// Handlers run outside the runtime, so they may make calls of their own.
+#[allow(
+    clippy::redundant_closure_for_method_calls,
+    reason = "the method is not general over lifetimes"
+)]
 pub fn wait_on<T: Send, C: Future<Output = Result<T, Error>>>(
     py: Python<'_>,
     runtime_handle: &Handle,
@@ -98,14 +105,16 @@ impl Shutdown {
         disconnect(self.runtime.handle(), &self.client);
         drop(self.client);
         self.runtime.shutdown_timeout(RELEASE_TIMEOUT);
-        // Attach once, so that the objects dropped here are released now, not on the next call into this package.
+        // Attach once, so that the objects dropped here are released now, not on the next call into
+        // this package.
         let _ = Python::try_attach(|_| ());
     }
 }
 
 /// Closes the connection, and waits up to `RELEASE_TIMEOUT` for it to release its memory.
 pub fn disconnect(runtime_handle: &Handle, client: &Client) {
-    let disconnected = runtime_handle.block_on(async { timeout(RELEASE_TIMEOUT, client.disconnect()).await });
+    let disconnected =
+        runtime_handle.block_on(async { timeout(RELEASE_TIMEOUT, client.disconnect()).await });
     // On a timeout, the memory stays pinned until the connection releases it.
     drop(disconnected);
 }

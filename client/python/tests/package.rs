@@ -1,6 +1,8 @@
 //! Tests the freshly built Python package, both without a cluster and against one.
 //!
-//! The checks are in Python (`check_arrays.py`, `check_client.py`, `check_gpu.py`). Cargo builds the library next to this test; the `tenfour` binary is built for the tests of `cli`, and so by any `cargo test --workspace`.
+//! The checks are in Python (`check_arrays.py`, `check_client.py`, `check_gpu.py`). Cargo builds
+//! the library next to this test; the `tenfour` binary is built for the tests of `cli`, and so by
+//! any `cargo test --workspace`.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 use std::path::{Path, PathBuf};
@@ -8,14 +10,22 @@ use std::process::Command;
 
 /// Returns the directory of this test binary.
 fn build_dir() -> PathBuf {
-    std::env::current_exe().unwrap().parent().unwrap().to_path_buf()
+    std::env::current_exe()
+        .unwrap()
+        .parent()
+        .unwrap()
+        .to_path_buf()
 }
 
-/// Returns the Python of the virtual environment that `./check` installs. If it is missing, prints a skip notice and returns `None`, or fails in CI.
+/// Returns the Python of the virtual environment that `./check` installs. If it is missing, prints
+/// a skip notice and returns `None`, or fails in CI.
 fn python() -> Option<PathBuf> {
     let python = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/venv/bin/python");
-    let try_import =
-        |modules: &str| Command::new(&python).args(["-c", &format!("import {modules}")]).output();
+    let try_import = |modules: &str| {
+        Command::new(&python)
+            .args(["-c", &format!("import {modules}")])
+            .output()
+    };
     if try_import("numpy, boto3").is_ok_and(|output| output.status.success()) {
         return Some(python);
     }
@@ -29,9 +39,16 @@ fn assert_passes(script: &str, arguments: &[&Path]) {
     let Some(python) = python() else { return };
     let library = build_dir().join("lib_native.so");
     assert!(library.is_file(), "{} is missing", library.display());
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(script);
-    let output =
-        Command::new(python).arg(script).arg("--native").arg(library).args(arguments).output().unwrap();
+    let script = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests")
+        .join(script);
+    let output = Command::new(python)
+        .arg(script)
+        .arg("--native")
+        .arg(library)
+        .args(arguments)
+        .output()
+        .unwrap();
     print!("{}", String::from_utf8_lossy(&output.stdout));
     eprint!("{}", String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{}", output.status);
@@ -47,9 +64,13 @@ fn type_hints() {
     let Some(python) = python() else { return };
     let dir = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut mypy = Command::new(python);
-    mypy.args(["-m", "mypy", "--strict"]).arg(dir.join("tests/check_types.py"));
-    let output =
-        mypy.env("MYPYPATH", dir.join("python")).current_dir(env!("CARGO_TARGET_TMPDIR")).output().unwrap();
+    mypy.args(["-m", "mypy", "--strict"])
+        .arg(dir.join("tests/check_types.py"));
+    let output = mypy
+        .env("MYPYPATH", dir.join("python"))
+        .current_dir(env!("CARGO_TARGET_TMPDIR"))
+        .output()
+        .unwrap();
     assert!(
         output.status.success(),
         "{}{}",
@@ -60,7 +81,11 @@ fn type_hints() {
 
 fn assert_passes_with_cluster(script: &str) {
     let program = build_dir().parent().unwrap().join("tenfour");
-    assert!(program.is_file(), "{} is missing: cargo test --workspace builds it", program.display());
+    assert!(
+        program.is_file(),
+        "{} is missing: cargo test --workspace builds it",
+        program.display()
+    );
     assert_passes(script, &[Path::new("--tenfour"), &program]);
 }
 

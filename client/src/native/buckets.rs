@@ -13,16 +13,23 @@ use tenfour_types::native::{
     Content, Entry, Operation, Precondition, Refusal, Response, Retry, TransferMode, buckets,
 };
 
-/// Returns whether an older gateway mistook a bucket operation for a request with an invalid bucket name.
+/// Returns whether an older gateway mistook a bucket operation for a request with an invalid bucket
+/// name.
 fn is_unsupported_by_gateway(bucket: &str, failure: &Failure) -> bool {
     failure.error.code() == Some("InvalidBucketName")
         && (bucket.is_empty() || BucketName::new(bucket).is_ok())
 }
 
 fn gateway_too_old() -> Failure {
-    let message = "The gateway runs an older release that does not support bucket operations over RDMA. Upgrade it, or give the client its HTTP address.";
+    let message = "The gateway runs an older release that does not support bucket operations over RDMA. \
+         Upgrade it, or give the client its HTTP address.";
     let (code, message) = ("NotImplemented".to_owned(), message.to_owned());
-    Refusal { code, message, retry: Retry::Never }.into()
+    Refusal {
+        code,
+        message,
+        retry: Retry::Never,
+    }
+    .into()
 }
 
 impl Client {
@@ -35,8 +42,14 @@ impl Client {
                 Route::Rdma(link) => {
                     let mode = TransferMode::Pull(Vec::new());
                     let digest = *blake3::hash(&[]).as_bytes();
-                    let content =
-                        Content { size: 0, digest, md5: None, checksum: None, checksum_kind: None, mode };
+                    let content = Content {
+                        size: 0,
+                        digest,
+                        md5: None,
+                        checksum: None,
+                        checksum_kind: None,
+                        mode,
+                    };
                     let operation = Operation::Put {
                         headers: Default::default(),
                         precondition: Precondition::None,
@@ -45,11 +58,12 @@ impl Client {
                     match self.bucket_request(&link, bucket, operation).await {
                         Ok(Response::Stored { .. }) => Ok(()),
                         Ok(_) => Err(unexpected()),
-                        Err(failure) if is_unsupported_by_gateway(bucket, &failure) => match &self.inner.http
-                        {
-                            Some(http) => http.create_bucket(bucket).await,
-                            None => Err(gateway_too_old()),
-                        },
+                        Err(failure) if is_unsupported_by_gateway(bucket, &failure) => {
+                            match &self.inner.http {
+                                Some(http) => http.create_bucket(bucket).await,
+                                None => Err(gateway_too_old()),
+                            }
+                        }
                         Err(failure) => Err(failure),
                     }
                 }
@@ -57,7 +71,9 @@ impl Client {
         };
         match self.with_retries(&mut attempts, call).await {
             Err(Error::Refused(error)) if error.code == "BucketAlreadyOwnedByYou" => Ok(()),
-            Err(Error::OutcomeUnknown) if attempts.retry_failed_with("BucketAlreadyOwnedByYou") => Ok(()),
+            Err(Error::OutcomeUnknown) if attempts.retry_failed_with("BucketAlreadyOwnedByYou") => {
+                Ok(())
+            }
             created => created,
         }
     }
@@ -65,20 +81,30 @@ impl Client {
     /// Deletes an empty bucket, along with its incomplete multipart uploads.
     pub async fn delete_bucket(&self, bucket: &str) -> Result<(), Error> {
         let is_safe = self.config().retry.overwrite;
-        let mut attempts = Attempts::new(self, if is_safe { RetrySafety::Safe } else { RetrySafety::Unsafe });
+        let mut attempts = Attempts::new(
+            self,
+            if is_safe {
+                RetrySafety::Safe
+            } else {
+                RetrySafety::Unsafe
+            },
+        );
         let call = |route| async move {
             match route {
                 Route::Http(http) => http.delete_bucket(bucket).await,
                 Route::Rdma(link) => {
-                    let operation = Operation::Delete { precondition: Precondition::None };
+                    let operation = Operation::Delete {
+                        precondition: Precondition::None,
+                    };
                     match self.bucket_request(&link, bucket, operation).await {
                         Ok(Response::Deleted) => Ok(()),
                         Ok(_) => Err(unexpected()),
-                        Err(failure) if is_unsupported_by_gateway(bucket, &failure) => match &self.inner.http
-                        {
-                            Some(http) => http.delete_bucket(bucket).await,
-                            None => Err(gateway_too_old()),
-                        },
+                        Err(failure) if is_unsupported_by_gateway(bucket, &failure) => {
+                            match &self.inner.http {
+                                Some(http) => http.delete_bucket(bucket).await,
+                                None => Err(gateway_too_old()),
+                            }
+                        }
                         Err(failure) => Err(failure),
                     }
                 }
@@ -96,13 +122,17 @@ impl Client {
         let call = |route| async move {
             match route {
                 Route::Http(http) => http.list_buckets().await,
-                Route::Rdma(link) => match (self.list_buckets_over(&link).await, &self.inner.http) {
-                    (Err(failure), Some(http)) if is_unsupported_by_gateway("", &failure) => {
-                        http.list_buckets().await
+                Route::Rdma(link) => {
+                    match (self.list_buckets_over(&link).await, &self.inner.http) {
+                        (Err(failure), Some(http)) if is_unsupported_by_gateway("", &failure) => {
+                            http.list_buckets().await
+                        }
+                        (Err(failure), None) if is_unsupported_by_gateway("", &failure) => {
+                            Err(gateway_too_old())
+                        }
+                        (listed, _) => listed,
                     }
-                    (Err(failure), None) if is_unsupported_by_gateway("", &failure) => Err(gateway_too_old()),
-                    (listed, _) => listed,
-                },
+                }
             }
         };
         self.with_retries(&mut attempts, call).await
@@ -115,24 +145,39 @@ impl Client {
         operation: Operation,
     ) -> Result<Response, Failure> {
         Ok(self
-            .simple_request(link, object_request(&buckets::resource(bucket), "", operation), true)
+            .simple_request(
+                link,
+                object_request(&buckets::resource(bucket), "", operation),
+                true,
+            )
             .await?
             .0)
     }
 
     async fn list_buckets_over(&self, link: &Arc<Link>) -> Result<Vec<Bucket>, Failure> {
         let mut found = Vec::new();
-        let all = ListOptions { most: u64::MAX, ..ListOptions::default() };
+        let all = ListOptions {
+            most: u64::MAX,
+            ..ListOptions::default()
+        };
         let on_event = &mut |event| {
-            let Event::Entries(entries) = event else { return None };
+            let Event::Entries(entries) = event else {
+                return None;
+            };
             let count = entries.len();
             found.extend(entries.into_iter().filter_map(|entry| match entry {
-                Entry::Object { key, modified_ms, .. } => Some(Bucket { name: key, created_ms: modified_ms }),
+                Entry::Object {
+                    key, modified_ms, ..
+                } => Some(Bucket {
+                    name: key,
+                    created_ms: modified_ms,
+                }),
                 Entry::CommonPrefix(_) => None,
             }));
             Some(count)
         };
-        self.stream_over(link, &buckets::resource(""), &all, on_event).await?;
+        self.stream_over(link, &buckets::resource(""), &all, on_event)
+            .await?;
         Ok(found)
     }
 }
@@ -145,11 +190,27 @@ mod tests {
     fn old_gateway_is_distinguished_from_invalid_name() {
         let rejected = |code: &str| {
             let (code, message) = (code.to_owned(), String::new());
-            Failure::from(Refusal { code, message, retry: Retry::Never })
+            Failure::from(Refusal {
+                code,
+                message,
+                retry: Retry::Never,
+            })
         };
-        assert!(is_unsupported_by_gateway("photos", &rejected("InvalidBucketName")));
-        assert!(is_unsupported_by_gateway("", &rejected("InvalidBucketName")));
-        assert!(!is_unsupported_by_gateway("No_Bucket", &rejected("InvalidBucketName")));
-        assert!(!is_unsupported_by_gateway("photos", &rejected("NoSuchBucket")));
+        assert!(is_unsupported_by_gateway(
+            "photos",
+            &rejected("InvalidBucketName")
+        ));
+        assert!(is_unsupported_by_gateway(
+            "",
+            &rejected("InvalidBucketName")
+        ));
+        assert!(!is_unsupported_by_gateway(
+            "No_Bucket",
+            &rejected("InvalidBucketName")
+        ));
+        assert!(!is_unsupported_by_gateway(
+            "photos",
+            &rejected("NoSuchBucket")
+        ));
     }
 }

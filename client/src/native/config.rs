@@ -9,29 +9,43 @@ use tenfour_types::{Checksum, ChecksumKind, Headers, WireEncryption};
 /// The configuration of a client.
 #[derive(Clone)]
 pub struct ClientConfig {
-    /// Gateways, in the order in which they are tried. Among adjacent `verbs` addresses, those reached through RDMA devices close to this process's CPUs are tried first.
+    /// Gateways, in the order in which they are tried. Among adjacent `verbs` addresses, those
+    /// reached through RDMA devices close to this process's CPUs are tried first.
     pub endpoints: Vec<Endpoint>,
     /// The user's access key.
     pub access_key: String,
     /// The user's secret key. It is never sent.
     pub secret_key: String,
-    /// The session token of temporary STS credentials; none by default. Once they expire, calls fail with `ExpiredToken`, so create a new client with fresh credentials before then.
+    /// The session token of temporary STS credentials; none by default. Once they expire, calls
+    /// fail with `ExpiredToken`, so create a new client with fresh credentials before then.
     pub session_token: Option<String>,
     /// The region of the cluster; `us-east-1` by default.
     pub region: String,
-    /// HTTP endpoint, such as `http://127.0.0.1:9000`, to use when no gateway can be reached over RDMA within a second. None by default, so that a client never falls back silently. Over HTTP the server is not authenticated, nothing is encrypted, and only whole objects are verified against their checksums; an attacker who can block RDMA can force this fallback.
+    /// HTTP endpoint, such as `http://127.0.0.1:9000`, to use when no gateway can be reached over
+    /// RDMA within a second. None by default, so that a client never falls back silently. Over HTTP
+    /// the server is not authenticated, nothing is encrypted, and only whole objects are verified
+    /// against their checksums; an attacker who can block RDMA can force this fallback.
     pub fallback_http: Option<String>,
     /// Total size of the registered buffer pool, in bytes. 64 MiB by default.
     pub pool_bytes: usize,
-    /// Timeout for connecting, including login. 10 s by default. Until a gateway has responded for the first time, this also limits client creation and calls, since the addresses may be wrong.
+    /// Timeout for connecting, including login. 10 s by default. Until a gateway has responded for
+    /// the first time, this also limits client creation and calls, since the addresses may be
+    /// wrong.
     pub connect_deadline: Duration,
-    /// A call that gets no response for this long closes its connection; every message for the call resets the timer. Calls that transfer data before the response get one more second per 256 KiB. 120 s by default.
+    /// A call that gets no response for this long closes its connection; every message for the call
+    /// resets the timer. Calls that transfer data before the response get one more second per 256
+    /// KiB. 120 s by default.
     pub answer_deadline: Duration,
     /// Which calls are retried, and for how long.
     pub retry: RetryPolicy,
-    /// Whether connections are encrypted. By default, `tcp` connections are if the gateway is on another host and supports it, and others only if the gateway requires it: over `verbs` and `shm`, encryption costs a pass over all data, and a copy of uploaded data. [`WireEncryption::Always`] cannot be combined with `fallback_http`.
+    /// Whether connections are encrypted. By default, `tcp` connections are if the gateway is on
+    /// another host and supports it, and others only if the gateway requires it: over `verbs` and
+    /// `shm`, encryption costs a pass over all data, and a copy of uploaded data.
+    /// [`WireEncryption::Always`] cannot be combined with `fallback_http`.
     pub encryption: WireEncryption,
-    /// A customer-provided key (SSE-C) with which all objects are stored and read; none by default. The cluster does not keep it, so losing it loses the objects. As on S3, objects stored without it cannot be read with it. It implies [`WireEncryption::Always`].
+    /// A customer-provided key (SSE-C) with which all objects are stored and read; none by default.
+    /// The cluster does not keep it, so losing it loses the objects. As on S3, objects stored
+    /// without it cannot be read with it. It implies [`WireEncryption::Always`].
     pub customer_key: Option<CustomerKey>,
     /// Timeouts and other settings of the fabric.
     pub tunables: Tunables,
@@ -40,7 +54,9 @@ pub struct ClientConfig {
 impl std::fmt::Debug for ClientConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut out = f.debug_struct("ClientConfig");
-        out.field("endpoints", &self.endpoints).field("access_key", &self.access_key).finish_non_exhaustive()
+        out.field("endpoints", &self.endpoints)
+            .field("access_key", &self.access_key)
+            .finish_non_exhaustive()
     }
 }
 
@@ -64,11 +80,13 @@ impl ClientConfig {
         }
     }
 
-    /// Forces encryption if there is a customer key, and rejects settings that could send plaintext although encryption is required.
+    /// Forces encryption if there is a customer key, and rejects settings that could send plaintext
+    /// although encryption is required.
     pub(super) fn resolve_encryption(&mut self) -> Result<(), Error> {
         let reason = match (&self.customer_key, self.encryption) {
             (Some(_), WireEncryption::Never) => {
-                let message = "a customer key requires an encrypted connection, but encryption is `never`";
+                let message =
+                    "a customer key requires an encrypted connection, but encryption is `never`";
                 return Err(Error::Config(message.to_owned()));
             }
             (Some(_), _) => "a customer key requires an encrypted connection",
@@ -77,9 +95,9 @@ impl ClientConfig {
         };
         self.encryption = WireEncryption::Always;
         match &self.fallback_http {
-            Some(url) => {
-                Err(Error::Config(format!("{reason}, but {url} is unencrypted: remove the HTTP address")))
-            }
+            Some(url) => Err(Error::Config(format!(
+                "{reason}, but {url} is unencrypted: remove the HTTP address"
+            ))),
             None => Ok(()),
         }
     }
@@ -88,20 +106,28 @@ impl ClientConfig {
 /// Controls retries; see [`super::retry`] for the rationale.
 #[derive(Clone, Debug)]
 pub struct RetryPolicy {
-    /// Maximum number of attempts per call, including the first. Attempts within `patience` of a failure do not count. 5 by default; 1 disables retries.
+    /// Maximum number of attempts per call, including the first. Attempts within `patience` of a
+    /// failure do not count. 5 by default; 1 disables retries.
     pub attempts_max: u32,
-    /// How long to keep retrying while a gateway is unreachable or unavailable, as during a restart. One minute by default.
+    /// How long to keep retrying while a gateway is unreachable or unavailable, as during a
+    /// restart. One minute by default.
     pub patience: Duration,
     /// Delay before the first retry; it doubles each time, up to one second. 50 ms by default.
     pub pause: Duration,
-    /// Retry unconditional PUTs and DELETEs even if the outcome of the first attempt is unknown. Off by default, since the retry could undo another client's write in between.
+    /// Retry unconditional PUTs and DELETEs even if the outcome of the first attempt is unknown.
+    /// Off by default, since the retry could undo another client's write in between.
     pub overwrite: bool,
 }
 
 impl Default for RetryPolicy {
     fn default() -> Self {
         let (timeout, pause) = (Duration::from_secs(60), Duration::from_millis(50));
-        Self { attempts_max: 5, patience: timeout, pause, overwrite: false }
+        Self {
+            attempts_max: 5,
+            patience: timeout,
+            pause,
+            overwrite: false,
+        }
     }
 }
 
@@ -111,7 +137,8 @@ pub enum PutMode {
     /// Small objects are pushed into a slot, in one round trip; others are pulled.
     #[default]
     Auto,
-    /// The client writes into memory that the gateway grants: small objects in a slot, others chunk by chunk.
+    /// The client writes into memory that the gateway grants: small objects in a slot, others chunk
+    /// by chunk.
     Push,
     /// The gateway reads the client's memory. Caller memory that it cannot read is pushed instead.
     Pull,
@@ -126,7 +153,8 @@ pub struct PutOptions {
     pub precondition: Precondition,
     /// A checksum of the data, which the gateway verifies and stores.
     pub checksum: Option<Checksum>,
-    /// The checksum algorithm to compute and store if `checksum` is not given; CRC-64/NVME by default.
+    /// The checksum algorithm to compute and store if `checksum` is not given; CRC-64/NVME by
+    /// default.
     pub keep: Option<ChecksumKind>,
     /// MD5 of the bytes, verified by the gateway.
     pub md5: Option<[u8; 16]>,
@@ -161,7 +189,8 @@ pub struct GetOptions {
     pub range: Range,
     /// Conditions on the object.
     pub conditions: Conditions,
-    /// As HTTP's `If-Range`: if the object does not match, `range` is ignored and the whole object is read.
+    /// As HTTP's `If-Range`: if the object does not match, `range` is ignored and the whole object
+    /// is read.
     pub if_range: Option<IfRange>,
 }
 
@@ -180,6 +209,11 @@ pub struct ListOptions {
 
 impl Default for ListOptions {
     fn default() -> Self {
-        Self { prefix: String::new(), delimiter: String::new(), from: From::Start, most: 1000 }
+        Self {
+            prefix: String::new(),
+            delimiter: String::new(),
+            from: From::Start,
+            most: 1000,
+        }
     }
 }

@@ -1,8 +1,13 @@
 //! Transfers to and from CUDA device memory, such as a training job's tensors.
 //!
-//! Over an RDMA device, the gateway reads and writes GPU memory in place, and the GPU computes the digests, so no data passes through the host. This requires a GPU driver that exports its memory (DMA-BUF) and a NIC that can register it, which is detected by trying. Otherwise, and for small transfers, data is copied through host memory. The fallback is logged once with its reason, and [`super::HostMemoryCounters`] counts both paths.
+//! Over an RDMA device, the gateway reads and writes GPU memory in place, and the GPU computes the
+//! digests, so no data passes through the host. This requires a GPU driver that exports its memory
+//! (DMA-BUF) and a NIC that can register it, which is detected by trying. Otherwise, and for small
+//! transfers, data is copied through host memory. The fallback is logged once with its reason, and
+//! [`super::HostMemoryCounters`] counts both paths.
 //!
-//! Invariant: as with host memory (`host`), nothing accesses the memory any more when its owner is dropped.
+//! Invariant: as with host memory (`host`), nothing accesses the memory any more when its owner is
+//! dropped.
 
 use super::config::{GetOptions, PutMode, PutOptions, PutTarget};
 use super::error::{Error, Failure, unexpected};
@@ -18,7 +23,9 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::{Arc, Once, OnceLock};
 use tenfour_gpu::{CudaMemory, CudaRegion, PointerError};
-use tenfour_rdma::{DeviceGrant, DeviceMemory, DeviceRegion as Grantable, Frozen, GrantError, Pool};
+use tenfour_rdma::{
+    DeviceGrant, DeviceMemory, DeviceRegion as Grantable, Frozen, GrantError, Pool,
+};
 use tenfour_types::Scaled as _;
 use tenfour_types::native::{Operation, TransferMode, VersionSelector};
 use tokio::time::timeout;
@@ -40,7 +47,8 @@ pub struct DeviceRegion {
 
 struct Shared {
     memory: Arc<CudaRegion>,
-    /// The memory in a form that can be granted to gateways, set on first use; `None` if it must be copied instead.
+    /// The memory in a form that can be granted to gateways, set on first use; `None` if it must be
+    /// copied instead.
     grantable: OnceLock<Option<Grantable>>,
 }
 
@@ -48,7 +56,10 @@ impl Shared {
     fn grantable(&self, pool: &Pool) -> Option<Grantable> {
         let export = || {
             let memory = &self.memory;
-            let dma_buf = memory.share().inspect_err(|error| log_copy_fallback(&error.to_string())).ok()?;
+            let dma_buf = memory
+                .share()
+                .inspect_err(|error| log_copy_fallback(&error.to_string()))
+                .ok()?;
             Some(pool.adopt_device(DeviceMemory {
                 address: memory.address(),
                 bytes: memory.bytes(),
@@ -77,12 +88,19 @@ impl DeviceRegion {
     pub fn slice(&self, range: Range<usize>) -> Option<Self> {
         let start = self.range.start.checked_add(range.start)?;
         let end = self.range.start.checked_add(range.end)?;
-        (start <= end && end <= self.range.end).then(|| Self { range: start..end, ..self.clone() })
+        (start <= end && end <= self.range.end).then(|| Self {
+            range: start..end,
+            ..self.clone()
+        })
     }
 
-    /// Returns the same memory with a guard attached. The guard is dropped once nothing uses the returned region or its slices, regardless of other regions of the same memory.
+    /// Returns the same memory with a guard attached. The guard is dropped once nothing uses the
+    /// returned region or its slices, regardless of other regions of the same memory.
     pub fn holding(&self, guard: impl Send + Sync + 'static) -> Self {
-        Self { keepalive: Some(Arc::new(guard)), ..self.clone() }
+        Self {
+            keepalive: Some(Arc::new(guard)),
+            ..self.clone()
+        }
     }
 }
 
@@ -102,15 +120,24 @@ fn gpu_failure(error: &PointerError) -> Failure {
 }
 
 impl Client {
-    /// Makes CUDA device memory usable in this client's calls. Waits for the stream that fills it, if one is named; any other work on the memory must finish before a call is made.
+    /// Makes CUDA device memory usable in this client's calls. Waits for the stream that fills it,
+    /// if one is named; any other work on the memory must finish before a call is made.
     pub fn adopt_device(&self, memory: impl CudaMemory) -> Result<DeviceRegion, PointerError> {
         let memory = Arc::new(self.inner.cuda.region(memory)?);
         let range = 0..memory.bytes();
-        let shared = Arc::new(Shared { memory, grantable: OnceLock::new() });
-        Ok(DeviceRegion { shared, range, keepalive: None })
+        let shared = Arc::new(Shared {
+            memory,
+            grantable: OnceLock::new(),
+        });
+        Ok(DeviceRegion {
+            shared,
+            range,
+            keepalive: None,
+        })
     }
 
-    /// Reads an object, or a range of it, into the start of device memory, like [`Client::get_object`].
+    /// Reads an object, or a range of it, into the start of device memory, like
+    /// [`Client::get_object`].
     pub async fn get_to_device(
         &self,
         bucket: &str,
@@ -129,9 +156,10 @@ impl Client {
             };
             match got.and_then(|got| got.check_range(options)) {
                 Ok(got) => return Ok(got),
-                Err(failure) => {
-                    attempts.wait_for_retry(failure).await.map_err(|error| explain_error(bucket, error))?
-                }
+                Err(failure) => attempts
+                    .wait_for_retry(failure)
+                    .await
+                    .map_err(|error| explain_error(bucket, error))?,
             }
         }
     }
@@ -145,10 +173,19 @@ impl Client {
         options: &PutOptions,
     ) -> Result<(Stored, Option<String>), Error> {
         let resource = VersionSelector::Report.append_to(bucket);
-        let call = PutCall { target: PutTarget::Object, bucket: &resource, key, options };
-        match self.put_device(self.put_attempts(options), call, from).await {
+        let call = PutCall {
+            target: PutTarget::Object,
+            bucket: &resource,
+            key,
+            options,
+        };
+        match self
+            .put_device(self.put_attempts(options), call, from)
+            .await
+        {
             Err(error) if is_unsupported_by_gateway(&resource, &error) => {
-                self.put_device(self.put_attempts(options), PutCall { bucket, ..call }, from).await
+                self.put_device(self.put_attempts(options), PutCall { bucket, ..call }, from)
+                    .await
             }
             stored => stored,
         }
@@ -164,8 +201,16 @@ impl Client {
         from: &DeviceRegion,
         options: &PutOptions,
     ) -> Result<Stored, Error> {
-        let call = PutCall { target: PutTarget::Part(upload, number), bucket, key, options };
-        Ok(self.put_device(Attempts::new(self, RetrySafety::Safe), call, from).await?.0)
+        let call = PutCall {
+            target: PutTarget::Part(upload, number),
+            bucket,
+            key,
+            options,
+        };
+        Ok(self
+            .put_device(Attempts::new(self, RetrySafety::Safe), call, from)
+            .await?
+            .0)
     }
 
     async fn put_device(
@@ -178,7 +223,9 @@ impl Client {
         let mut digest = None;
         loop {
             let stored = match self.route().await {
-                Ok(Route::Rdma(link)) => self.pull_from_device(&link, call, from, &mut digest).await,
+                Ok(Route::Rdma(link)) => {
+                    self.pull_from_device(&link, call, from, &mut digest).await
+                }
                 Ok(Route::Http(_)) => Ok(None),
                 Err(failure) => Err(failure),
             };
@@ -203,7 +250,9 @@ impl Client {
         if put.options.mode == PutMode::Push {
             return Ok(None);
         }
-        let Some(grantable) = self.grantable(link, from).await? else { return Ok(None) };
+        let Some(grantable) = self.grantable(link, from).await? else {
+            return Ok(None);
+        };
         let digest = match *digest {
             Some(digest) => digest,
             None => *digest.insert(self.digest(from, from.len()).await?),
@@ -211,14 +260,22 @@ impl Client {
         let mut grants = RequestGrants::default();
         for begin in from.range.clone().step_by(RANGE_BYTES_MAX) {
             let range = begin..from.range.end.min(begin + RANGE_BYTES_MAX);
-            let granted = link.core.connection.grant_device_read(&grantable, range, GRANT_EXPIRES);
-            let Some(granted) = optional_grant(granted)? else { return Ok(None) };
+            let granted = link
+                .core
+                .connection
+                .grant_device_read(&grantable, range, GRANT_EXPIRES);
+            let Some(granted) = optional_grant(granted)? else {
+                return Ok(None);
+            };
             grants.on_device.push(granted);
         }
         let ranges = grants.on_device.iter().map(DeviceGrant::remote).collect();
         let mut call = link.register_call(grants).await?;
-        call.send(put.request(from.len(), digest, TransferMode::Pull(ranges))).await?;
-        await_stored(self, link, &mut call, from.len()).await.map(Some)
+        call.send(put.request(from.len(), digest, TransferMode::Pull(ranges)))
+            .await?;
+        await_stored(self, link, &mut call, from.len())
+            .await
+            .map(Some)
     }
 
     async fn get_once(
@@ -230,7 +287,9 @@ impl Client {
     ) -> Result<Got, Failure> {
         if let Route::Rdma(link) = route
             && let Some(grantable) = self.grantable(link, into).await?
-            && let Some(got) = self.get_in_place(link, names, (&grantable, into), options).await?
+            && let Some(got) = self
+                .get_in_place(link, names, (&grantable, into), options)
+                .await?
         {
             return Ok(got);
         }
@@ -245,13 +304,16 @@ impl Client {
         let version = PinnedVersion::from_head(head, into.len())?;
         for chunk in version.chunks(chunk_bytes) {
             let destination = into.slice(chunk.clone()).ok_or_else(unexpected)?;
-            let got = self.get_copied(route, names, &destination, &version.options(&chunk)).await;
+            let got = self
+                .get_copied(route, names, &destination, &version.options(&chunk))
+                .await;
             version.check(&chunk, got)?;
         }
         Ok(version.into_result())
     }
 
-    /// Lets the gateway write directly into the memory. Returns `None` if the NIC cannot register it.
+    /// Lets the gateway write directly into the memory. Returns `None` if the NIC cannot register
+    /// it.
     async fn get_in_place(
         &self,
         link: &Arc<Link>,
@@ -260,14 +322,24 @@ impl Client {
         options: &GetOptions,
     ) -> Result<Option<Got>, Failure> {
         if into.len() <= RANGE_BYTES_MAX {
-            return self.get_granted(link, names, (grantable, into), options).await;
+            return self
+                .get_granted(link, names, (grantable, into), options)
+                .await;
         }
         let version = PinnedVersion::find(self, link, names, options, into.len()).await?;
         for chunk in version.chunks(RANGE_BYTES_MAX) {
             let destination = into.slice(chunk.clone()).ok_or_else(unexpected)?;
-            let got =
-                self.get_granted(link, names, (grantable, &destination), &version.options(&chunk)).await;
-            let Some(got) = got.transpose() else { return Ok(None) };
+            let got = self
+                .get_granted(
+                    link,
+                    names,
+                    (grantable, &destination),
+                    &version.options(&chunk),
+                )
+                .await;
+            let Some(got) = got.transpose() else {
+                return Ok(None);
+            };
             version.check(&chunk, got)?;
         }
         Ok(Some(version.into_result()))
@@ -280,10 +352,21 @@ impl Client {
         (grantable, into): (&Grantable, &DeviceRegion),
         options: &GetOptions,
     ) -> Result<Option<Got>, Failure> {
-        let granted = link.core.connection.grant_device_write(grantable, into.range.clone(), GRANT_EXPIRES);
-        let Some(granted) = optional_grant(granted)? else { return Ok(None) };
-        let operation = Operation::Get { read: options.into(), into: Some(granted.remote()) };
-        let grants = RequestGrants { on_device: vec![granted], ..RequestGrants::default() };
+        let granted =
+            link.core
+                .connection
+                .grant_device_write(grantable, into.range.clone(), GRANT_EXPIRES);
+        let Some(granted) = optional_grant(granted)? else {
+            return Ok(None);
+        };
+        let operation = Operation::Get {
+            read: options.into(),
+            into: Some(granted.remote()),
+        };
+        let grants = RequestGrants {
+            on_device: vec![granted],
+            ..RequestGrants::default()
+        };
         let mut call = link.register_call(grants).await?;
         call.send(object_request(bucket, key, operation)).await?;
         let reply = call.reply(self.response_timeout(into.len())).await;
@@ -291,10 +374,14 @@ impl Client {
         for granted in reply.grants.on_device {
             granted.end().await;
         }
-        let served = Served { carrier: link.carrier().to_owned(), fabric: reply.fabric };
+        let served = Served {
+            carrier: link.carrier().to_owned(),
+            fabric: reply.fabric,
+        };
         let (got, digest) = parse_read_response(reply.result?, into.len(), served)?;
         // The grants have ended, so the data can no longer change.
-        self.call_gpu(into, 0, |shared, _| Ok(shared.memory.order_writes()?)).await?;
+        self.call_gpu(into, 0, |shared, _| Ok(shared.memory.order_writes()?))
+            .await?;
         if self.digest(into, got.bytes).await? == digest {
             Ok(Some(got))
         } else {
@@ -317,7 +404,10 @@ impl Client {
         };
         let (got, mut buffer) = (got?, buffer.ok_or_else(unexpected)?);
         buffer.truncate(got.bytes);
-        self.call_gpu(into, got.bytes, move |shared, begin| shared.memory.write(begin, &buffer)).await?;
+        self.call_gpu(into, got.bytes, move |shared, begin| {
+            shared.memory.write(begin, &buffer)
+        })
+        .await?;
         self.inner.record_copy(got.bytes);
         Ok(got)
     }
@@ -334,13 +424,20 @@ impl Client {
             shared.memory.read(begin, &mut copy).map(|()| Some(copy))
         };
         let copy = self.call_gpu(from, bytes, copy).await?;
-        let copy = copy.ok_or(Error::Buffer("not enough host memory for a copy: upload smaller parts"))?;
+        let copy = copy.ok_or(Error::Buffer(
+            "not enough host memory for a copy: upload smaller parts",
+        ))?;
         self.inner.record_copy(bytes);
         Ok(self.adopt_bytes(copy.into_boxed_slice()).freeze())
     }
 
-    /// Returns the region in a form that can be granted over this connection. Returns `None` if it must be copied; unless it is merely small, the reason is logged.
-    async fn grantable(&self, link: &Link, region: &DeviceRegion) -> Result<Option<Grantable>, Failure> {
+    /// Returns the region in a form that can be granted over this connection. Returns `None` if it
+    /// must be copied; unless it is merely small, the reason is logged.
+    async fn grantable(
+        &self,
+        link: &Link,
+        region: &DeviceRegion,
+    ) -> Result<Option<Grantable>, Failure> {
         if region.len() < DIRECT_BYTES_MIN {
             return Ok(None);
         }
@@ -356,7 +453,8 @@ impl Client {
             Some(known) => known.clone(),
             None => {
                 let pool = self.inner.domain.pool().clone();
-                self.call_gpu(region, 0, move |shared, _| Ok(shared.grantable(&pool))).await?
+                self.call_gpu(region, 0, move |shared, _| Ok(shared.grantable(&pool)))
+                    .await?
             }
         };
         let holding = |grantable: Grantable| match &region.keepalive {
@@ -368,11 +466,13 @@ impl Client {
 
     /// Computes the BLAKE3 digest of the first `bytes` bytes on the GPU.
     async fn digest(&self, region: &DeviceRegion, bytes: usize) -> Result<[u8; 32], Failure> {
-        let digest = move |shared: &Shared, begin: usize| shared.memory.blake3(begin..begin + bytes);
+        let digest =
+            move |shared: &Shared, begin: usize| shared.memory.blake3(begin..begin + bytes);
         self.call_gpu(region, bytes, digest).await
     }
 
-    /// Calls the GPU driver on a blocking thread, with the timeout of a gateway transfer of `bytes`. `call` receives the region's start offset.
+    /// Calls the GPU driver on a blocking thread, with the timeout of a gateway transfer of
+    /// `bytes`. `call` receives the region's start offset.
     async fn call_gpu<T: Send + 'static>(
         &self,
         region: &DeviceRegion,
@@ -383,15 +483,17 @@ impl Client {
         let task = tokio::task::spawn_blocking(move || call(&region.shared, region.range.start));
         match timeout(self.response_timeout(bytes).scaled(), task).await {
             Ok(Ok(response)) => response.map_err(|error| gpu_failure(&error)),
-            Ok(Err(_)) | Err(_) => {
-                Err(Failure::not_applied(Error::Config("the GPU driver did not respond".to_owned())))
-            }
+            Ok(Err(_)) | Err(_) => Err(Failure::not_applied(Error::Config(
+                "the GPU driver did not respond".to_owned(),
+            ))),
         }
     }
 }
 
 /// Maps errors that call for the copy fallback to `None`.
-fn optional_grant(granted: Result<DeviceGrant, GrantError>) -> Result<Option<DeviceGrant>, Failure> {
+fn optional_grant(
+    granted: Result<DeviceGrant, GrantError>,
+) -> Result<Option<DeviceGrant>, Failure> {
     match granted {
         Ok(granted) => Ok(Some(granted)),
         Err(error @ (GrantError::NotShared | GrantError::NoResources)) => {

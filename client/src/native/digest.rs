@@ -33,7 +33,8 @@ pub(super) async fn sha256_of(bytes: &[u8]) -> [u8; 32] {
     sha256
 }
 
-/// Verifies an object received over HTTP against its full-object checksum. Supports every algorithm except SHA-1.
+/// Verifies an object received over HTTP against its full-object checksum. Supports every algorithm
+/// except SHA-1.
 pub(super) struct ChecksumVerifier {
     expected: Vec<u8>,
     hasher: Hasher,
@@ -47,17 +48,23 @@ enum Hasher {
 impl ChecksumVerifier {
     /// Uses the first supported full-object checksum; `None` if there is none.
     pub(super) fn for_checksums(checksums: &[Checksum]) -> Option<Self> {
-        checksums.iter().filter(|checksum| checksum.parts.is_none()).find_map(|checksum| {
-            let crc = |algorithm| Some(Hasher::Crc(crc_fast::Digest::new(algorithm)));
-            let hasher = match checksum.kind {
-                ChecksumKind::Crc32 => crc(CrcAlgorithm::Crc32IsoHdlc),
-                ChecksumKind::Crc32c => crc(CrcAlgorithm::Crc32Iscsi),
-                ChecksumKind::Crc64Nvme => crc(CrcAlgorithm::Crc64Nvme),
-                ChecksumKind::Sha256 => Some(Hasher::Sha256(Context::new(&SHA256))),
-                ChecksumKind::Sha1 => None,
-            };
-            Some(Self { expected: checksum.value.clone(), hasher: hasher? })
-        })
+        checksums
+            .iter()
+            .filter(|checksum| checksum.parts.is_none())
+            .find_map(|checksum| {
+                let crc = |algorithm| Some(Hasher::Crc(crc_fast::Digest::new(algorithm)));
+                let hasher = match checksum.kind {
+                    ChecksumKind::Crc32 => crc(CrcAlgorithm::Crc32IsoHdlc),
+                    ChecksumKind::Crc32c => crc(CrcAlgorithm::Crc32Iscsi),
+                    ChecksumKind::Crc64Nvme => crc(CrcAlgorithm::Crc64Nvme),
+                    ChecksumKind::Sha256 => Some(Hasher::Sha256(Context::new(&SHA256))),
+                    ChecksumKind::Sha1 => None,
+                };
+                Some(Self {
+                    expected: checksum.value.clone(),
+                    hasher: hasher?,
+                })
+            })
     }
 
     pub(super) fn update(&mut self, bytes: &[u8]) {
@@ -82,8 +89,11 @@ mod tests {
     use super::*;
 
     fn matches(kind: ChecksumKind, value: &[u8], bytes: &[u8]) -> Option<bool> {
-        let mut verifier =
-            ChecksumVerifier::for_checksums(&[Checksum { kind, value: value.to_vec(), parts: None }])?;
+        let mut verifier = ChecksumVerifier::for_checksums(&[Checksum {
+            kind,
+            value: value.to_vec(),
+            parts: None,
+        }])?;
         bytes.chunks(3).for_each(|chunk| verifier.update(chunk));
         Some(verifier.matches())
     }
@@ -96,14 +106,21 @@ mod tests {
         for (kind, value) in [
             (ChecksumKind::Crc32, &[0xcb, 0xf4, 0x39, 0x26][..]),
             (ChecksumKind::Crc32c, &[0xe3, 0x06, 0x92, 0x83]),
-            (ChecksumKind::Crc64Nvme, &[0xae, 0x8b, 0x14, 0x86, 0x0a, 0x79, 0x98, 0x88]),
+            (
+                ChecksumKind::Crc64Nvme,
+                &[0xae, 0x8b, 0x14, 0x86, 0x0a, 0x79, 0x98, 0x88],
+            ),
             (ChecksumKind::Sha256, &sha256),
         ] {
             assert_eq!(matches(kind, value, digits), Some(true), "{kind:?}");
             assert_eq!(matches(kind, value, b"123456780"), Some(false), "{kind:?}");
         }
         assert_eq!(matches(ChecksumKind::Sha1, &[0; 20], digits), None);
-        let composite = Checksum { kind: ChecksumKind::Crc32, value: vec![0; 4], parts: Some(2) };
+        let composite = Checksum {
+            kind: ChecksumKind::Crc32,
+            value: vec![0; 4],
+            parts: Some(2),
+        };
         assert!(ChecksumVerifier::for_checksums(&[composite]).is_none());
     }
 
@@ -111,6 +128,9 @@ mod tests {
     async fn chunked_digest_matches_one_shot() {
         let bytes = vec![7; 2 * CHUNK_BYTES + 1];
         assert_eq!(blake3_of(&bytes).await, *blake3::hash(&bytes).as_bytes());
-        assert_eq!(sha256_of(&bytes).await[..], *aws_lc_rs::digest::digest(&SHA256, &bytes).as_ref());
+        assert_eq!(
+            sha256_of(&bytes).await[..],
+            *aws_lc_rs::digest::digest(&SHA256, &bytes).as_ref()
+        );
     }
 }

@@ -17,18 +17,21 @@ pub enum Error {
     /// No gateway could be reached.
     #[error("failed to connect: {0}")]
     Connect(#[source] NotConnected),
-    /// The peer did not prove that it is a gateway that knows this user's secret key, or it violated the protocol.
+    /// The peer did not prove that it is a gateway that knows this user's secret key, or it
+    /// violated the protocol.
     #[error("the gateway cannot be trusted: {0}")]
     Untrusted(&'static str),
     /// The gateway rejected the request.
     #[error("{0}")]
     Refused(Refusal),
-    /// The connection broke, an HTTP connection could not be established, or the response timed out. The request definitely had no effect.
+    /// The connection broke, an HTTP connection could not be established, or the response timed
+    /// out. The request definitely had no effect.
     #[error("the connection failed or could not be established; nothing was changed")]
     Broken,
     /// Like `Broken`, but the request may have taken effect: either completely or not at all.
     #[error(
-        "the connection failed and the outcome is unknown: the change was applied completely or not at all; read it back or resend it"
+        "the connection failed and the outcome is unknown: the change was applied completely or \
+         not at all; read it back or resend it"
     )]
     OutcomeUnknown,
     /// A conditional read found that the object has not changed.
@@ -43,7 +46,8 @@ pub enum Error {
     /// Memory cannot be granted to the gateway now.
     #[error("failed to grant memory to the gateway: {0}")]
     Grant(GrantError),
-    /// The buffer is unusable: for example, it belongs to another client, or the object is too large for one call.
+    /// The buffer is unusable: for example, it belongs to another client, or the object is too
+    /// large for one call.
     #[error("{0}")]
     Buffer(&'static str),
     /// Another error of the HTTP transport.
@@ -52,7 +56,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns whether retrying the call may succeed. After [`Error::OutcomeUnknown`], it may also have succeeded already.
+    /// Returns whether retrying the call may succeed. After [`Error::OutcomeUnknown`], it may also
+    /// have succeeded already.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Connect(error) => error.is_retryable(),
@@ -71,9 +76,10 @@ impl Error {
     /// Adds the gateway's endpoint to a connection error.
     pub(super) fn with_endpoint(self, endpoint: &Endpoint) -> Self {
         match self {
-            Self::Connect(NotConnected { error, .. }) => {
-                Self::Connect(NotConnected { endpoint: Some(endpoint.clone()), error })
-            }
+            Self::Connect(NotConnected { error, .. }) => Self::Connect(NotConnected {
+                endpoint: Some(endpoint.clone()),
+                error,
+            }),
             error => error,
         }
     }
@@ -87,7 +93,8 @@ impl Error {
     }
 }
 
-/// Dereferences to a [`ConnectError`]. Its message also names the gateway that could not be reached.
+/// Dereferences to a [`ConnectError`]. Its message also names the gateway that could not be
+/// reached.
 #[derive(Debug, Clone)]
 pub struct NotConnected {
     endpoint: Option<Endpoint>,
@@ -134,20 +141,33 @@ pub(crate) struct Failure {
 impl Failure {
     /// A failure that definitely had no effect.
     pub(crate) fn not_applied(error: Error) -> Self {
-        Self { error, may_have_happened: false }
+        Self {
+            error,
+            may_have_happened: false,
+        }
     }
 
     /// The connection failed during the request.
     pub(crate) fn broken(may_have_happened: bool) -> Self {
-        let error = if may_have_happened { Error::OutcomeUnknown } else { Error::Broken };
-        Self { error, may_have_happened }
+        let error = if may_have_happened {
+            Error::OutcomeUnknown
+        } else {
+            Error::Broken
+        };
+        Self {
+            error,
+            may_have_happened,
+        }
     }
 }
 
 impl From<Refusal> for Failure {
     fn from(error: Refusal) -> Self {
         let may_have_happened = error.retry == Retry::OutcomeUnknown;
-        Self { error: Error::Refused(error), may_have_happened }
+        Self {
+            error: Error::Refused(error),
+            may_have_happened,
+        }
     }
 }
 
@@ -165,7 +185,10 @@ impl From<GrantError> for Failure {
 
 impl From<ConnectError> for Error {
     fn from(error: ConnectError) -> Self {
-        Self::Connect(NotConnected { endpoint: None, error: Arc::new(error) })
+        Self::Connect(NotConnected {
+            endpoint: None,
+            error: Arc::new(error),
+        })
     }
 }
 
@@ -189,9 +212,15 @@ pub(super) fn unexpected() -> Failure {
 /// The same error that a gateway returns for a range that does not fit in the buffer.
 pub(super) fn buffer_too_small(bytes: u64, capacity: usize) -> Failure {
     let message = format!(
-        "The range has {bytes} bytes, but the client's buffer holds only {capacity}. Pass a larger buffer or request a smaller range."
+        "The range has {bytes} bytes, but the client's buffer holds only {capacity}. Pass a \
+         larger buffer or request a smaller range."
     );
-    Refusal { code: "InvalidRequest".to_owned(), message, retry: Retry::Never }.into()
+    Refusal {
+        code: "InvalidRequest".to_owned(),
+        message,
+        retry: Retry::Never,
+    }
+    .into()
 }
 
 #[cfg(test)]
@@ -200,9 +229,15 @@ mod tests {
 
     #[test]
     fn connect_error_is_matchable_and_names_endpoint() {
-        let error = Error::from(ConnectError::Timeout).with_endpoint(&"tcp:127.0.0.1:9".parse().unwrap());
-        assert!(matches!(&error, Error::Connect(reason) if matches!(**reason, ConnectError::Timeout)));
+        let error =
+            Error::from(ConnectError::Timeout).with_endpoint(&"tcp:127.0.0.1:9".parse().unwrap());
+        assert!(
+            matches!(&error, Error::Connect(reason) if matches!(**reason, ConnectError::Timeout))
+        );
         let text = "failed to connect: tcp:127.0.0.1:9: connection timed out";
-        assert_eq!((error.to_string().as_str(), error.is_retryable()), (text, true));
+        assert_eq!(
+            (error.to_string().as_str(), error.is_retryable()),
+            (text, true)
+        );
     }
 }

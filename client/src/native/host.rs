@@ -1,8 +1,15 @@
 //! Transfers with caller-owned memory, such as a training job's, instead of the client's buffers.
 //!
-//! Over `verbs`, the gateway's device reads and writes the memory in place, with no CPU copy. Over `tcp`, and for GETs over `shm` and HTTP, data is copied once, directly between the memory and the transport. Over `shm` the gateway cannot read the memory, so a PUT is staged through a client buffer in chunks; so are PUTs and GETs when a device cannot register it. Objects that fit in a slot are sent in one.
+//! Over `verbs`, the gateway's device reads and writes the memory in place, with no CPU copy. Over
+//! `tcp`, and for GETs over `shm` and HTTP, data is copied once, directly between the memory and
+//! the transport. Over `shm` the gateway cannot read the memory, so a PUT is staged through a
+//! client buffer in chunks; so are PUTs and GETs when a device cannot register it. Objects that fit
+//! in a slot are sent in one.
 //!
-//! Invariant: whatever happens to a call, the memory is held until nothing can access it: by a grant until the gateway has responded or the connection is dead (`link`), and by the fabric until its device has released it (`tenfour_rdma::HostRegion`). Dropping a future or interrupting a thread abandons only the response.
+//! Invariant: whatever happens to a call, the memory is held until nothing can access it: by a
+//! grant until the gateway has responded or the connection is dead (`link`), and by the fabric
+//! until its device has released it (`tenfour_rdma::HostRegion`). Dropping a future or interrupting
+//! a thread abandons only the response.
 
 use super::config::GetOptions;
 use super::error::{Failure, unexpected};
@@ -17,7 +24,8 @@ use std::sync::atomic::Ordering;
 use tenfour_rdma::{Buffer, Frozen, HostMemory, HostRegion};
 
 /// A boxed GET future.
-type GetFuture<'a> = Pin<Box<dyn Future<Output = (Option<Buffer>, Result<Got, Failure>)> + Send + 'a>>;
+type GetFuture<'a> =
+    Pin<Box<dyn Future<Output = (Option<Buffer>, Result<Got, Failure>)> + Send + 'a>>;
 
 /// Chunk size in bytes for reads into memory that the device could not register.
 const CHUNK_BYTES: usize = 512 << 10;
@@ -40,7 +48,9 @@ pub struct HostMemoryCounters {
 }
 
 impl Client {
-    /// Makes caller-owned memory usable in this client's calls, through buffers created from the returned region. The memory is registered with a device on first use, and stays registered while the region lives, so keep the region for memory that is reused.
+    /// Makes caller-owned memory usable in this client's calls, through buffers created from the
+    /// returned region. The memory is registered with a device on first use, and stays registered
+    /// while the region lives, so keep the region for memory that is reused.
     pub fn adopt(&self, memory: impl HostMemory) -> HostRegion {
         self.inner.domain.pool().adopt(memory)
     }
@@ -82,7 +92,8 @@ impl Client {
         Ok(buffer.freeze())
     }
 
-    /// Fallback for memory that the device could not register: reads chunks into a client buffer, and copies them. Boxed, because it is recursive.
+    /// Fallback for memory that the device could not register: reads chunks into a client buffer,
+    /// and copies them. Boxed, because it is recursive.
     pub(super) fn get_by_copy<'a>(
         &'a self,
         link: &'a Arc<Link>,
@@ -91,7 +102,14 @@ impl Client {
         options: &'a GetOptions,
     ) -> GetFuture<'a> {
         Box::pin(async move {
-            let got = self.copy_chunks(link, names, into.get_mut(range).unwrap_or_default(), options).await;
+            let got = self
+                .copy_chunks(
+                    link,
+                    names,
+                    into.get_mut(range).unwrap_or_default(),
+                    options,
+                )
+                .await;
             (Some(into), got)
         })
     }
@@ -126,7 +144,8 @@ impl Inner {
 }
 
 impl Link {
-    /// Returns whether the connection uses an RDMA device. For other transports, [`Client::record_transfer`] counts the copies.
+    /// Returns whether the connection uses an RDMA device. For other transports,
+    /// [`Client::record_transfer`] counts the copies.
     pub(super) fn is_device(&self) -> bool {
         self.carrier() == DEVICE_TRANSPORT
     }

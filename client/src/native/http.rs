@@ -1,6 +1,9 @@
-//! The SDK's calls over HTTP, for when RDMA is unavailable. Bodies are copied once, to or from the caller's buffers.
+//! The SDK's calls over HTTP, for when RDMA is unavailable. Bodies are copied once, to or from the
+//! caller's buffers.
 //!
-//! The signature covers all headers and the SHA-256 of uploaded data, so the gateway stores exactly what was sent. A read is verified only if it covers the whole object and the object has a full-object checksum; for ranges, only the length is checked.
+//! The signature covers all headers and the SHA-256 of uploaded data, so the gateway stores exactly
+//! what was sent. A read is verified only if it covers the whole object and the object has a
+//! full-object checksum; for ranges, only the length is checked.
 
 mod error;
 pub(super) mod headers;
@@ -8,11 +11,13 @@ mod xml;
 
 use self::error::{rejection, to_failure};
 use self::headers::{
-    CHECKSUM_MODE, HeaderList, KINDS, base64, checksum_header, checksum_name, checksums, conditions, etag,
-    invalid_name, iso_ms, parse_checksum, parse_etag, parse_object_info, precondition, stored_headers,
-    type_name,
+    CHECKSUM_MODE, HeaderList, KINDS, base64, checksum_header, checksum_name, checksums,
+    conditions, etag, invalid_name, iso_ms, parse_checksum, parse_etag, parse_object_info,
+    precondition, stored_headers, type_name,
 };
-use super::config::{ClientConfig, CompleteOptions, GetOptions, ListOptions, PutOptions, PutTarget};
+use super::config::{
+    ClientConfig, CompleteOptions, GetOptions, ListOptions, PutOptions, PutTarget,
+};
 use super::digest::{ChecksumVerifier, sha256_of};
 use super::error::{Error, Failure, buffer_too_small, unexpected};
 use super::put::StoredVersion;
@@ -25,7 +30,9 @@ use http::{HeaderMap, Method, Response};
 use hyper::body::Incoming;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_rdma::{Buffer, Frozen};
-use tenfour_types::native::{Entry, From, NamedPart, Precondition, Range, VersionEntry, VersionSelector};
+use tenfour_types::native::{
+    Entry, From, NamedPart, Precondition, Range, VersionEntry, VersionSelector,
+};
 use tenfour_types::{ChecksumKind, Headers};
 
 /// Maximum number of keys per page.
@@ -49,7 +56,10 @@ fn call(method: Method, bucket: &str, key: &str) -> Result<Call<'static>, Failur
 
 /// Returns the id of the version that a request created or deleted.
 fn version_id(headers: &HeaderMap) -> Option<String> {
-    headers.get("x-amz-version-id").and_then(|id| id.to_str().ok()).map(str::to_owned)
+    headers
+        .get("x-amz-version-id")
+        .and_then(|id| id.to_str().ok())
+        .map(str::to_owned)
 }
 
 /// Builds a GET or HEAD request with its range and conditions.
@@ -69,12 +79,26 @@ fn read_call(
 
 impl HttpClient {
     pub(super) fn new(url: &str, config: &ClientConfig) -> Result<Self, Error> {
-        let ClientConfig { region, access_key, secret_key, .. } = config;
+        let ClientConfig {
+            region,
+            access_key,
+            secret_key,
+            ..
+        } = config;
         let session_token = config.session_token.as_deref();
-        let access = ServiceConfig { endpoint: url, region, access_key, secret_key, session_token };
+        let access = ServiceConfig {
+            endpoint: url,
+            region,
+            access_key,
+            secret_key,
+            session_token,
+        };
         let service = Service::new(&access, config.connect_deadline, config.answer_deadline);
         let service = service.map_err(|error| Error::Config(error.to_string()))?;
-        Ok(Self { service, has_responded: AtomicBool::new(false) })
+        Ok(Self {
+            service,
+            has_responded: AtomicBool::new(false),
+        })
     }
 
     /// Returns whether a server has ever responded at this address.
@@ -82,7 +106,8 @@ impl HttpClient {
         self.has_responded.load(Ordering::Relaxed)
     }
 
-    /// Sends a request. `is_mutation` determines whether a broken connection leaves the outcome unknown.
+    /// Sends a request. `is_mutation` determines whether a broken connection leaves the outcome
+    /// unknown.
     async fn send(&self, call: Call<'_>, is_mutation: bool) -> Result<Response<Incoming>, Failure> {
         let response = self.service.send(call).await;
         if matches!(response, Ok(_) | Err(ClientError::Status { .. })) {
@@ -115,17 +140,29 @@ impl HttpClient {
         into: &mut [u8],
         options: &GetOptions,
     ) -> Result<Got, Failure> {
-        let response = self.send(read_call(Method::GET, bucket, key, options)?, false).await?;
+        let response = self
+            .send(read_call(Method::GET, bucket, key, options)?, false)
+            .await?;
         let (object, range) = parse_object_info(response.headers())?;
         let bytes = usize::try_from(range.1 - range.0).map_err(|_| unexpected())?;
         let capacity = into.len();
-        let mut rest = into.get_mut(..bytes).ok_or_else(|| buffer_too_small(range.1 - range.0, capacity))?;
+        let mut rest = into
+            .get_mut(..bytes)
+            .ok_or_else(|| buffer_too_small(range.1 - range.0, capacity))?;
         let is_whole_object = range == (0, object.size);
-        let mut verifier = ChecksumVerifier::for_checksums(&object.checksums).filter(|_| is_whole_object);
+        let mut verifier =
+            ChecksumVerifier::for_checksums(&object.checksums).filter(|_| is_whole_object);
         let mut body = response.into_body();
-        while let Some(frame) = next_frame(&mut body).await.map_err(|error| to_failure(error, false))? {
-            let Ok(data) = frame.into_data() else { continue };
-            let (head, tail) = rest.split_at_mut_checked(data.len()).ok_or_else(unexpected)?;
+        while let Some(frame) = next_frame(&mut body)
+            .await
+            .map_err(|error| to_failure(error, false))?
+        {
+            let Ok(data) = frame.into_data() else {
+                continue;
+            };
+            let (head, tail) = rest
+                .split_at_mut_checked(data.len())
+                .ok_or_else(unexpected)?;
             head.copy_from_slice(&data);
             if let Some(verifier) = &mut verifier {
                 verifier.update(head);
@@ -138,22 +175,43 @@ impl HttpClient {
         if !verifier.is_none_or(ChecksumVerifier::matches) {
             return Err(Failure::not_applied(Error::Corrupt));
         }
-        Ok(Got { object, range, bytes, served: served() })
+        Ok(Got {
+            object,
+            range,
+            bytes,
+            served: served(),
+        })
     }
 
-    /// As in the native protocol, a user who may not use the object's encryption key gets its metadata without the checksums.
-    pub(super) async fn head(&self, bucket: &str, key: &str, options: &GetOptions) -> Result<Head, Failure> {
-        let mut response = self.send(read_call(Method::HEAD, bucket, key, options)?, false).await;
+    /// As in the native protocol, a user who may not use the object's encryption key gets its
+    /// metadata without the checksums.
+    pub(super) async fn head(
+        &self,
+        bucket: &str,
+        key: &str,
+        options: &GetOptions,
+    ) -> Result<Head, Failure> {
+        let mut response = self
+            .send(read_call(Method::HEAD, bucket, key, options)?, false)
+            .await;
         // A HEAD response has no body to explain the error, so retry without requesting checksums.
-        let is_rejected =
-            |failure: &Failure| matches!(failure.error.code(), Some("AccessDenied" | "InvalidRequest"));
+        let is_rejected = |failure: &Failure| {
+            matches!(
+                failure.error.code(),
+                Some("AccessDenied" | "InvalidRequest")
+            )
+        };
         if response.as_ref().is_err_and(is_rejected) {
             let mut call = read_call(Method::HEAD, bucket, key, options)?;
             call.headers.retain(|(name, _)| name != CHECKSUM_MODE);
             response = self.send(call, false).await;
         }
         let (object, range) = parse_object_info(response?.headers())?;
-        Ok(Head { object, range, served: served() })
+        Ok(Head {
+            object,
+            range,
+            served: served(),
+        })
     }
 
     pub(super) async fn put(
@@ -166,19 +224,29 @@ impl HttpClient {
     ) -> Result<StoredVersion, Failure> {
         let mut call = call(Method::PUT, bucket, key)?;
         if let Some(checksum) = &options.checksum {
-            call.headers.push((checksum_header(checksum.kind), base64(&checksum.value)));
-        } else if let Some(kind) = options.keep {
             call.headers
-                .push(("x-amz-sdk-checksum-algorithm".to_owned(), checksum_name(kind).to_uppercase()));
+                .push((checksum_header(checksum.kind), base64(&checksum.value)));
+        } else if let Some(kind) = options.keep {
+            call.headers.push((
+                "x-amz-sdk-checksum-algorithm".to_owned(),
+                checksum_name(kind).to_uppercase(),
+            ));
         }
-        call.headers.extend(options.md5.map(|md5| ("content-md5".to_owned(), base64(&md5))));
+        call.headers.extend(
+            options
+                .md5
+                .map(|md5| ("content-md5".to_owned(), base64(&md5))),
+        );
         match target {
             PutTarget::Object => {
                 call.headers.extend(stored_headers(&options.headers)?);
                 call.headers.extend(precondition(&options.precondition));
             }
             PutTarget::Part(upload, number) => {
-                call.query = vec![("partNumber", number.to_string()), ("uploadId", upload.to_owned())];
+                call.query = vec![
+                    ("partNumber", number.to_string()),
+                    ("uploadId", upload.to_owned()),
+                ];
             }
         }
         call.sha256 = Some(sha256_of(body).await);
@@ -187,7 +255,14 @@ impl HttpClient {
         // A response without an ETag is not from S3, so the outcome is unknown.
         let headers = response.headers();
         let etag = etag(headers).ok_or_else(|| Failure::broken(true))?;
-        Ok((Stored { etag, checksums: checksums(headers), served: served() }, version_id(headers)))
+        Ok((
+            Stored {
+                etag,
+                checksums: checksums(headers),
+                served: served(),
+            },
+            version_id(headers),
+        ))
     }
 
     pub(super) async fn delete(
@@ -199,8 +274,14 @@ impl HttpClient {
         let mut call = call(Method::DELETE, bucket, key)?;
         call.headers.extend(precondition(condition));
         let response = self.send(call, true).await?;
-        let is_marker = response.headers().get("x-amz-delete-marker").is_some_and(|value| value == "true");
-        Ok(Deleted { version_id: version_id(response.headers()), is_marker })
+        let is_marker = response
+            .headers()
+            .get("x-amz-delete-marker")
+            .is_some_and(|value| value == "true");
+        Ok(Deleted {
+            version_id: version_id(response.headers()),
+            is_marker,
+        })
     }
 
     pub(super) async fn create_bucket(&self, bucket: &str) -> Result<(), Failure> {
@@ -226,8 +307,12 @@ impl HttpClient {
         options: &ListOptions,
     ) -> Result<(Vec<VersionEntry>, Option<String>), Failure> {
         let mut call = Call::new(Method::GET, bucket_path(bucket).map_err(invalid_name)?);
-        call.query = vec![("versions", String::new()), ("encoding-type", "url".to_owned())];
-        call.query.push(("max-keys", options.most.min(PAGE_KEYS).to_string()));
+        call.query = vec![
+            ("versions", String::new()),
+            ("encoding-type", "url".to_owned()),
+        ];
+        call.query
+            .push(("max-keys", options.most.min(PAGE_KEYS).to_string()));
         call.query.push(("prefix", options.prefix.clone()));
         if !options.delimiter.is_empty() {
             call.query.push(("delimiter", options.delimiter.clone()));
@@ -257,8 +342,12 @@ impl HttpClient {
         let (mut from, mut left) = (options.from.clone(), options.most);
         loop {
             let mut call = Call::new(Method::GET, path.clone());
-            call.query = vec![("list-type", "2".to_owned()), ("encoding-type", "url".to_owned())];
-            call.query.push(("max-keys", left.min(PAGE_KEYS).to_string()));
+            call.query = vec![
+                ("list-type", "2".to_owned()),
+                ("encoding-type", "url".to_owned()),
+            ];
+            call.query
+                .push(("max-keys", left.min(PAGE_KEYS).to_string()));
             call.query.push(("prefix", options.prefix.clone()));
             if !options.delimiter.is_empty() {
                 call.query.push(("delimiter", options.delimiter.clone()));
@@ -275,8 +364,16 @@ impl HttpClient {
                 entries.push(Entry::Object {
                     key: object.key,
                     size: object.size,
-                    etag: object.etag.as_deref().and_then(parse_etag).ok_or_else(unexpected)?,
-                    modified_ms: object.last_modified.as_deref().and_then(iso_ms).unwrap_or(0),
+                    etag: object
+                        .etag
+                        .as_deref()
+                        .and_then(parse_etag)
+                        .ok_or_else(unexpected)?,
+                    modified_ms: object
+                        .last_modified
+                        .as_deref()
+                        .and_then(iso_ms)
+                        .unwrap_or(0),
                     checksums: Vec::new(),
                 });
             }
@@ -302,8 +399,14 @@ impl HttpClient {
         call.query.push(("uploads", String::new()));
         call.headers = stored_headers(headers)?;
         if let Some((kind, full_object)) = checksum {
-            call.headers.push(("x-amz-checksum-algorithm".to_owned(), checksum_name(kind).to_uppercase()));
-            call.headers.push(("x-amz-checksum-type".to_owned(), type_name(full_object).to_owned()));
+            call.headers.push((
+                "x-amz-checksum-algorithm".to_owned(),
+                checksum_name(kind).to_uppercase(),
+            ));
+            call.headers.push((
+                "x-amz-checksum-type".to_owned(),
+                type_name(full_object).to_owned(),
+            ));
         }
         let text = response_text(self.send(call, true).await?, true).await?;
         upload_id(&text).map_err(|_| unexpected())
@@ -324,9 +427,15 @@ impl HttpClient {
             headers.push((checksum_header(checksum.kind), base64(&checksum.value)));
         }
         headers.extend(
-            options.full_object.map(|full| ("x-amz-checksum-type".to_owned(), type_name(full).to_owned())),
+            options
+                .full_object
+                .map(|full| ("x-amz-checksum-type".to_owned(), type_name(full).to_owned())),
         );
-        headers.extend(options.size.map(|size| ("x-amz-mp-object-size".to_owned(), size.to_string())));
+        headers.extend(
+            options
+                .size
+                .map(|size| ("x-amz-mp-object-size".to_owned(), size.to_string())),
+        );
         call.headers = headers;
         let body = xml::complete_upload_body(parts);
         call.sha256 = Some(sha256_of(body.as_bytes()).await);
@@ -338,17 +447,31 @@ impl HttpClient {
         if let Some(code) = text_of(&text, "Code") {
             return Err(rejection(code, text_of(&text, "Message").unwrap_or_default()).into());
         }
-        let etag =
-            text_of(&text, "ETag").as_deref().and_then(parse_etag).ok_or_else(|| Failure::broken(true))?;
+        let etag = text_of(&text, "ETag")
+            .as_deref()
+            .and_then(parse_etag)
+            .ok_or_else(|| Failure::broken(true))?;
         let of_kind = |kind: ChecksumKind| {
-            let text = text_of(&text, &format!("Checksum{}", checksum_name(kind).to_uppercase()))?;
+            let text = text_of(
+                &text,
+                &format!("Checksum{}", checksum_name(kind).to_uppercase()),
+            )?;
             parse_checksum(kind, &text)
         };
-        let completed = Completed { etag, checksum: KINDS.into_iter().find_map(of_kind), served: served() };
+        let completed = Completed {
+            etag,
+            checksum: KINDS.into_iter().find_map(of_kind),
+            served: served(),
+        };
         Ok((completed, version))
     }
 
-    pub(super) async fn abort_upload(&self, bucket: &str, key: &str, upload: &str) -> Result<(), Failure> {
+    pub(super) async fn abort_upload(
+        &self,
+        bucket: &str,
+        key: &str,
+        upload: &str,
+    ) -> Result<(), Failure> {
         let mut call = call(Method::DELETE, bucket, key)?;
         call.query.push(("uploadId", upload.to_owned()));
         self.send(call, true).await.map(drop)
@@ -356,7 +479,10 @@ impl HttpClient {
 }
 
 fn served() -> Served {
-    Served { carrier: "http".to_owned(), fabric: String::new() }
+    Served {
+        carrier: "http".to_owned(),
+        fabric: String::new(),
+    }
 }
 
 fn sort_key(entry: &Entry) -> &str {
@@ -367,7 +493,9 @@ fn sort_key(entry: &Entry) -> &str {
 
 /// Reads a response body as text.
 async fn response_text(response: Response<Incoming>, is_mutation: bool) -> Result<String, Failure> {
-    let bytes = read_body(response.into_body()).await.map_err(|error| to_failure(error, is_mutation))?;
+    let bytes = read_body(response.into_body())
+        .await
+        .map_err(|error| to_failure(error, is_mutation))?;
     String::from_utf8(bytes).map_err(|_| unexpected())
 }
 

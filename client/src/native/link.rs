@@ -1,6 +1,9 @@
-//! One connection to a gateway, from login to close. Tracks each outstanding request by id until its response arrives.
+//! One connection to a gateway, from login to close. Tracks each outstanding request by id until
+//! its response arrives.
 //!
-//! Invariant: a request's grants stay valid until the gateway has responded or the connection is dead. Revoking one while the gateway still uses it would fail every other request on the connection.
+//! Invariant: a request's grants stay valid until the gateway has responded or the connection is
+//! dead. Revoking one while the gateway still uses it would fail every other request on the
+//! connection.
 
 mod call;
 mod encryption;
@@ -18,13 +21,13 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tenfour_rdma::{
-    Buffer, ConnectError, ConnectOptions, Connection, DeviceGrant, Domain, Endpoint, Frozen, Grant, Open,
-    OperationError, ReadGrant, Received, Remote,
+    Buffer, ConnectError, ConnectOptions, Connection, DeviceGrant, Domain, Endpoint, Frozen, Grant,
+    Open, OperationError, ReadGrant, Received, Remote,
 };
 use tenfour_types::native::login::{Secrets, SigningKey, format_date, with_token};
 use tenfour_types::native::{
-    CustomerKey, Entry, Greeting, HEADER_BYTES, Login, LoginResponse, Opener, Refusal, Response, Sealer,
-    Slot, ToClient, ToGateway, VersionEntry, Welcome, response, slot_body_offset,
+    CustomerKey, Entry, Greeting, HEADER_BYTES, Login, LoginResponse, Opener, Refusal, Response,
+    Sealer, Slot, ToClient, ToGateway, VersionEntry, Welcome, response, slot_body_offset,
 };
 use tenfour_types::{Scaled, Wire as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -138,7 +141,8 @@ impl Drop for Link {
             state.dead = true;
             std::mem::take(&mut state.pending)
         };
-        // Drop the grants only after closing the connection, so that the gateway does not hit revoked memory.
+        // Drop the grants only after closing the connection, so that the gateway does not hit
+        // revoked memory.
         let core = self.core.clone();
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
@@ -156,11 +160,20 @@ impl Link {
         endpoint: &Endpoint,
         config: &ClientConfig,
     ) -> Result<Arc<Self>, Error> {
-        let connecting = timeout(config.connect_deadline.scaled(), Self::log_in(domain, endpoint, config));
-        connecting.await.unwrap_or(Err(ConnectError::Timeout.into()))
+        let connecting = timeout(
+            config.connect_deadline.scaled(),
+            Self::log_in(domain, endpoint, config),
+        );
+        connecting
+            .await
+            .unwrap_or(Err(ConnectError::Timeout.into()))
     }
 
-    async fn log_in(domain: &Domain, endpoint: &Endpoint, config: &ClientConfig) -> Result<Arc<Self>, Error> {
+    async fn log_in(
+        domain: &Domain,
+        endpoint: &Endpoint,
+        config: &ClientConfig,
+    ) -> Result<Arc<Self>, Error> {
         let our_greeting = encryption::greeting(nonce(), config);
         let options = ConnectOptions {
             private_data: our_greeting.encode().to_vec(),
@@ -168,10 +181,14 @@ impl Link {
         };
         let connection = domain.connect(endpoint, options).await?;
         let peer_greeting = Greeting::decode(connection.peer_private_data());
-        let peer_greeting = peer_greeting
-            .map_err(|_| Error::Untrusted("it is not a gateway, or uses another protocol version"))?;
-        let days =
-            SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / SECONDS_PER_DAY;
+        let peer_greeting = peer_greeting.map_err(|_| {
+            Error::Untrusted("it is not a gateway, or uses another protocol version")
+        })?;
+        let days = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_secs()
+            / SECONDS_PER_DAY;
         let date = format_date(i64::try_from(days).unwrap_or(0));
         let key = SigningKey::derive(&config.secret_key, &date, &config.region);
         let access_key = with_token(&config.access_key, config.session_token.as_deref());
@@ -185,12 +202,19 @@ impl Link {
             proof: secrets.client_proof(),
         };
         let broken = |_| Error::Broken;
-        drop(connection.post_send(Bytes::from(login.to_bytes())).await.map_err(broken)?);
+        drop(
+            connection
+                .post_send(Bytes::from(login.to_bytes()))
+                .await
+                .map_err(broken)?,
+        );
         let message = message(&connection).await?;
         match LoginResponse::from_bytes(&message) {
             Ok(LoginResponse::Accepted(proof)) if secrets.verify_gateway_proof(proof) => {}
             Ok(LoginResponse::Accepted(_)) => {
-                return Err(Error::Untrusted("it failed to prove that it knows this user's secret key"));
+                return Err(Error::Untrusted(
+                    "it failed to prove that it knows this user's secret key",
+                ));
             }
             Ok(LoginResponse::Rejected(error)) => return Err(Error::Refused(error)),
             Err(_) => return Err(Error::Untrusted("its login response is malformed")),
@@ -204,7 +228,12 @@ impl Link {
             _ => return Err(Error::Untrusted("it did not send a welcome message")),
         };
         let customer_key = encryption::customer_key(&connection, config)?;
-        Ok(Self::start(connection, (Sealer::new(keys.to_gateway), opener), welcome, customer_key))
+        Ok(Self::start(
+            connection,
+            (Sealer::new(keys.to_gateway), opener),
+            welcome,
+            customer_key,
+        ))
     }
 
     fn start(
@@ -213,11 +242,24 @@ impl Link {
         welcome: Welcome,
         customer_key: Option<CustomerKey>,
     ) -> Arc<Self> {
-        let state = State { slots: welcome.slots, ..State::default() };
-        let core = Arc::new(Core { connection, state: Mutex::new(state), carrier: welcome.carrier });
+        let state = State {
+            slots: welcome.slots,
+            ..State::default()
+        };
+        let core = Arc::new(Core {
+            connection,
+            state: Mutex::new(state),
+            carrier: welcome.carrier,
+        });
         let receive_task = tokio::spawn(receive::run(core.clone(), opener));
         let permits = Arc::new(Semaphore::new(welcome.requests_max as usize));
-        Arc::new(Self { core, sealer: tokio::sync::Mutex::new(sealer), permits, customer_key, receive_task })
+        Arc::new(Self {
+            core,
+            sealer: tokio::sync::Mutex::new(sealer),
+            permits,
+            customer_key,
+            receive_task,
+        })
     }
 
     /// Whether new calls may be made on it.
@@ -231,13 +273,21 @@ impl Link {
     }
 
     /// Adds a request to the table of pending requests, without sending it.
-    pub(super) async fn register_call(self: &Arc<Self>, grants: RequestGrants) -> Result<Call, NotStarted> {
+    pub(super) async fn register_call(
+        self: &Arc<Self>,
+        grants: RequestGrants,
+    ) -> Result<Call, NotStarted> {
         let permit = self.permits.clone().acquire_owned().await;
         let (events, received) = mpsc::unbounded_channel();
         let mut state = self.core.state();
         let permit = match permit {
             Ok(permit) if !state.dead => permit,
-            _ => return Err(NotStarted { failure: Failure::broken(false), grants }),
+            _ => {
+                return Err(NotStarted {
+                    failure: Failure::broken(false),
+                    grants,
+                });
+            }
         };
         let id = loop {
             state.last_id = state.last_id.wrapping_add(1);
@@ -245,15 +295,31 @@ impl Link {
                 break state.last_id;
             }
         };
-        state.pending.insert(id, Pending { events, grants, _permit: permit });
+        state.pending.insert(
+            id,
+            Pending {
+                events,
+                grants,
+                _permit: permit,
+            },
+        );
         drop(state);
-        Ok(Call { link: self.clone(), id, events: received, sent: false })
+        Ok(Call {
+            link: self.clone(),
+            id,
+            events: received,
+            sent: false,
+        })
     }
 
     /// Takes a slot for a small PUT, if one is free.
     pub(super) fn take_slot(&self) -> Option<SlotGuard<'_>> {
         let slot = self.core.state().slots.pop()?;
-        Some(SlotGuard { core: &self.core, slot, is_written: false })
+        Some(SlotGuard {
+            core: &self.core,
+            slot,
+            is_written: false,
+        })
     }
 
     async fn send(&self, message: &ToGateway) -> Result<(), OperationError> {
@@ -274,12 +340,16 @@ impl Link {
         let message = message.to_bytes();
         let mut sealer = self.sealer.lock().await;
         let frame = frame(&sealer, &message)?;
-        self.core.connection.post_write_then_send(source, to, frame).await?;
+        self.core
+            .connection
+            .post_write_then_send(source, to, frame)
+            .await?;
         sealer.advance();
         Ok(())
     }
 
-    /// Writes a message followed by the object's data to a slot. `into` must be exactly as long as both.
+    /// Writes a message followed by the object's data to a slot. `into` must be exactly as long as
+    /// both.
     async fn write_slot(
         &self,
         mut into: Buffer,
@@ -289,29 +359,45 @@ impl Link {
     ) -> Result<(), OperationError> {
         let begin = slot_body_offset(message.len());
         let (bytes, slot) = (into.len(), guard.slot);
-        let to = u32::try_from(bytes).ok().and_then(|bytes| slot.remote.sub(0, bytes));
-        let to = to.filter(|_| bytes == begin + content.len()).ok_or(OperationError::LocalProtection)?;
+        let to = u32::try_from(bytes)
+            .ok()
+            .and_then(|bytes| slot.remote.sub(0, bytes));
+        let to = to
+            .filter(|_| bytes == begin + content.len())
+            .ok_or(OperationError::LocalProtection)?;
         let mut target = |range: std::ops::Range<usize>, from: &[u8]| {
-            if let Some(target) = into.get_mut(range).filter(|target| target.len() == from.len()) {
+            if let Some(target) = into
+                .get_mut(range)
+                .filter(|target| target.len() == from.len())
+            {
                 target.copy_from_slice(from);
             }
         };
         target(HEADER_BYTES..HEADER_BYTES + message.len(), message);
-        target(HEADER_BYTES + message.len()..begin, &[0; 64][..begin - HEADER_BYTES - message.len()]);
+        target(
+            HEADER_BYTES + message.len()..begin,
+            &[0; 64][..begin - HEADER_BYTES - message.len()],
+        );
         target(begin..bytes, content);
         let mut sealer = self.sealer.lock().await;
-        let head = sealer.header(message).map_err(|_| OperationError::MessageTooLong)?;
+        let head = sealer
+            .header(message)
+            .map_err(|_| OperationError::MessageTooLong)?;
         if let Some(target) = into.get_mut(..HEADER_BYTES) {
             target.copy_from_slice(&head);
         }
-        self.core.connection.post_write(into.freeze(), to, Some(u32::from(slot.index))).await?;
+        self.core
+            .connection
+            .post_write(into.freeze(), to, Some(u32::from(slot.index)))
+            .await?;
         sealer.advance();
         guard.is_written = true;
         Ok(())
     }
 }
 
-/// Reserves a slot for one request. If it is dropped unwritten, the slot returns to the free list, since the gateway grants a slot again only after it was written.
+/// Reserves a slot for one request. If it is dropped unwritten, the slot returns to the free list,
+/// since the gateway grants a slot again only after it was written.
 pub(super) struct SlotGuard<'a> {
     core: &'a Core,
     slot: Slot,
@@ -340,12 +426,16 @@ pub(super) fn open(opener: &mut Opener, frame: &[u8]) -> Result<ToClient, Error>
         Ok((message, [])) => {
             response::decode(message).map_err(|_| Error::Untrusted("it sent a malformed message"))
         }
-        _ => Err(Error::Untrusted("it sent a message that is out of sequence or fails authentication")),
+        _ => Err(Error::Untrusted(
+            "it sent a message that is out of sequence or fails authentication",
+        )),
     }
 }
 
 fn frame(sealer: &Sealer, message: &[u8]) -> Result<Bytes, OperationError> {
-    let head = sealer.header(message).map_err(|_| OperationError::MessageTooLong)?;
+    let head = sealer
+        .header(message)
+        .map_err(|_| OperationError::MessageTooLong)?;
     let mut frame = BytesMut::with_capacity(HEADER_BYTES + message.len());
     frame.put_slice(&head);
     frame.put_slice(message);

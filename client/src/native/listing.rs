@@ -21,12 +21,17 @@ impl Client {
                 Route::Http(http) => http.list(bucket, options, on_entries).await?,
                 Route::Rdma(link) => self.list_over(&link, bucket, options, on_entries).await?,
             };
-            Ok(Listed { entries, next, served })
+            Ok(Listed {
+                entries,
+                next,
+                served,
+            })
         };
         self.with_retries(&mut attempts, call).await
     }
 
-    /// Lists keys, passing each batch to `on_entries`, which applies backpressure to the gateway. Not retried after the first batch. Returns the continuation token, if there are more keys.
+    /// Lists keys, passing each batch to `on_entries`, which applies backpressure to the gateway.
+    /// Not retried after the first batch. Returns the continuation token, if there are more keys.
     pub async fn list_each(
         &self,
         bucket: &str,
@@ -71,7 +76,8 @@ impl Client {
         self.stream_over(link, bucket, options, on_entries).await
     }
 
-    /// Streams a listing of objects or versions. `on_entries` returns the number of entries in an event, or `None` if it is of the wrong kind.
+    /// Streams a listing of objects or versions. `on_entries` returns the number of entries in an
+    /// event, or `None` if it is of the wrong kind.
     pub(super) async fn stream_over(
         &self,
         link: &Arc<Link>,
@@ -95,15 +101,25 @@ impl Client {
                     count += on_entries(event).ok_or_else(unexpected)? as u64;
                     consumed += 1;
                     if consumed == LIST_WINDOW_MAX / 2 {
-                        let more = ToGateway::MoreEntries { id: call.id, messages: consumed };
-                        call.send_followup(&more).await.map_err(|_| Failure::broken(false))?;
+                        let more = ToGateway::MoreEntries {
+                            id: call.id,
+                            messages: consumed,
+                        };
+                        call.send_followup(&more)
+                            .await
+                            .map_err(|_| Failure::broken(false))?;
                         consumed = 0;
                     }
                 }
                 Event::Reply(reply) => {
-                    let served = Served { carrier: link.carrier().to_owned(), fabric: reply.fabric };
+                    let served = Served {
+                        carrier: link.carrier().to_owned(),
+                        fabric: reply.fabric,
+                    };
                     return match reply.result? {
-                        Response::Listed { entries, next } if entries == count => Ok((next, served)),
+                        Response::Listed { entries, next } if entries == count => {
+                            Ok((next, served))
+                        }
                         _ => Err(unexpected()),
                     };
                 }

@@ -1,6 +1,12 @@
-//! The SDK: S3 over RDMA with the native protocol, and the same calls over HTTP where RDMA is unavailable.
+//! The SDK: S3 over RDMA with the native protocol, and the same calls over HTTP where RDMA is
+//! unavailable.
 //!
-//! A [`Client`] owns a pool of registered memory of a configurable size, and one connection to one gateway, which carries any number of concurrent calls. It reconnects when the connection breaks or is about to expire, or when its gateway shuts down. Object data moves by one-sided operations between the gateway's memory and pool buffers, the caller's own memory ([`Client::adopt`]), or GPU memory ([`Client::adopt_device`]). [`retry`] explains which calls are retried, and why that is safe.
+//! A [`Client`] owns a pool of registered memory of a configurable size, and one connection to one
+//! gateway, which carries any number of concurrent calls. It reconnects when the connection breaks
+//! or is about to expire, or when its gateway shuts down. Object data moves by one-sided operations
+//! between the gateway's memory and pool buffers, the caller's own memory ([`Client::adopt`]), or
+//! GPU memory ([`Client::adopt_device`]). [`retry`] explains which calls are retried, and why that
+//! is safe.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -41,7 +47,9 @@ mod shared_link;
 mod uploads;
 mod versions;
 
-pub use config::{ClientConfig, CompleteOptions, GetOptions, ListOptions, PutMode, PutOptions, RetryPolicy};
+pub use config::{
+    ClientConfig, CompleteOptions, GetOptions, ListOptions, PutMode, PutOptions, RetryPolicy,
+};
 pub use device::DeviceRegion;
 pub use error::{Error, NotConnected};
 pub use host::HostMemoryCounters;
@@ -50,8 +58,8 @@ pub use results::{Bucket, Completed, Deleted, Got, Head, Listed, ListedVersions,
 pub use tenfour_gpu::{CudaMemory, PointerError};
 pub use tenfour_rdma::{Buffer, Endpoint, Frozen, HostMemory, HostRegion};
 pub use tenfour_types::native::{
-    Conditions, CustomerKey, Entry, From, IfRange, NamedPart, ObjectInfo, Precondition, Range, Read, Refusal,
-    Retry, Tag, VersionEntry,
+    Conditions, CustomerKey, Entry, From, IfRange, NamedPart, ObjectInfo, Precondition, Range,
+    Read, Refusal, Retry, Tag, VersionEntry,
 };
 pub use tenfour_types::{Checksum, ChecksumKind, ETag, Headers, WireEncryption};
 
@@ -83,7 +91,9 @@ struct Inner {
 }
 
 impl Client {
-    /// Registers memory and connects to the first reachable gateway. If there is none, falls back to HTTP if configured, or else retries like a call for up to [`ClientConfig::connect_deadline`].
+    /// Registers memory and connects to the first reachable gateway. If there is none, falls back
+    /// to HTTP if configured, or else retries like a call for up to
+    /// [`ClientConfig::connect_deadline`].
     pub async fn connect(mut config: ClientConfig) -> Result<Self, Error> {
         config.resolve_encryption()?;
         config.endpoints = nearest_first(config.endpoints);
@@ -100,7 +110,9 @@ impl Client {
             let unusable = |reason| Error::Config(format!("cannot use {endpoint}: {reason}"));
             endpoint.provider().available().map_err(unusable)?;
         }
-        if providers.is_empty() || (config.fallback_http.is_some() && !providers.contains(&Provider::Tcp)) {
+        if providers.is_empty()
+            || (config.fallback_http.is_some() && !providers.contains(&Provider::Tcp))
+        {
             // The domain needs a provider even if it only supplies the memory pool.
             providers.push(Provider::Tcp);
         }
@@ -111,14 +123,29 @@ impl Client {
         // Treat a device that cannot register the memory as absent.
         let domain = Domain::open_with_fallback(domain, &[Provider::Verbs]);
         let domain = domain.map_err(|error| Error::Config(error.to_string()))?;
-        let http = config.fallback_http.as_ref().map(|url| HttpClient::new(url, &config)).transpose()?;
+        let http = config
+            .fallback_http
+            .as_ref()
+            .map(|url| HttpClient::new(url, &config))
+            .transpose()?;
         if config.endpoints.is_empty() && http.is_none() {
-            return Err(Error::Config("specify at least one endpoint or an HTTP address".to_owned()));
+            return Err(Error::Config(
+                "specify at least one endpoint or an HTTP address".to_owned(),
+            ));
         }
         let (shared_link, copied_bytes) = (Mutex::default(), AtomicU64::new(0));
         let cuda = CudaDevices::default();
-        let inner = Inner { config, domain, http, shared_link, copied_bytes, cuda };
-        let client = Self { inner: Arc::new(inner) };
+        let inner = Inner {
+            config,
+            domain,
+            http,
+            shared_link,
+            copied_bytes,
+            cuda,
+        };
+        let client = Self {
+            inner: Arc::new(inner),
+        };
         let mut attempts = Attempts::new(&client, RetrySafety::ReadOnly);
         while let Err(failure) = client.route_with_timeout(Duration::MAX).await {
             attempts.wait_for_retry(failure).await?;

@@ -13,19 +13,31 @@ use tenfour_rdma::{Buffer, GrantError};
 use tenfour_types::native::{Operation, Precondition, Read, Request, Response};
 
 pub(super) fn object_request(bucket: &str, key: &str, operation: Operation) -> Request {
-    Request { bucket: bucket.to_owned(), key: key.to_owned(), expected_owner: None, operation }
+    Request {
+        bucket: bucket.to_owned(),
+        key: key.to_owned(),
+        expected_owner: None,
+        operation,
+    }
 }
 
 impl From<&GetOptions> for Read {
     fn from(options: &GetOptions) -> Self {
-        Read { range: options.range, conditions: options.conditions.clone(), if_range: options.if_range }
+        Read {
+            range: options.range,
+            conditions: options.conditions.clone(),
+            if_range: options.if_range,
+        }
     }
 }
 
 impl Client {
     /// Reads an object, or a range of it, into the start of a buffer.
     ///
-    /// The buffer is returned on both success and failure; after a failure its content is unspecified. If this future is dropped, the buffer goes back to the client's pool once the gateway has finished with it. A range longer than the buffer is rejected with `InvalidRequest`, and an empty one with `InvalidArgument`.
+    /// The buffer is returned on both success and failure; after a failure its content is
+    /// unspecified. If this future is dropped, the buffer goes back to the client's pool once the
+    /// gateway has finished with it. A range longer than the buffer is rejected with
+    /// `InvalidRequest`, and an empty one with `InvalidArgument`.
     pub async fn get_object(
         &self,
         bucket: &str,
@@ -37,7 +49,9 @@ impl Client {
         let is_host = into.is_host();
         let mut buffer = Some(into);
         loop {
-            let Some(into) = buffer.take() else { return (None, Err(Error::Broken)) };
+            let Some(into) = buffer.take() else {
+                return (None, Err(Error::Broken));
+            };
             let (returned, verify_read) = match self.route().await {
                 Ok(Route::Rdma(link)) => self.get_over(&link, bucket, key, into, options).await,
                 Ok(Route::Http(http)) => http.get(bucket, key, into, options).await,
@@ -67,10 +81,13 @@ impl Client {
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, Failure>) {
         if into.len() > RANGE_BYTES_MAX {
-            return self.get_by_ranges(link, (bucket, key), into, options, RANGE_BYTES_MAX).await;
+            return self
+                .get_by_ranges(link, (bucket, key), into, options, RANGE_BYTES_MAX)
+                .await;
         }
         let all = 0..into.len();
-        self.get_range(link, (bucket, key), (into, all), options).await
+        self.get_range(link, (bucket, key), (into, all), options)
+            .await
     }
 
     /// Reads into the given range of the buffer.
@@ -82,28 +99,56 @@ impl Client {
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, Failure>) {
         let bytes = range.len();
-        let grant = match link.core.connection.grant_write(into, range.clone(), GRANT_EXPIRES) {
+        let grant = match link
+            .core
+            .connection
+            .grant_write(into, range.clone(), GRANT_EXPIRES)
+        {
             Ok(grant) => grant,
-            Err(rejected) if rejected.error == GrantError::NoResources && rejected.buffer.is_host() => {
-                return self.get_by_copy(link, (bucket, key), (rejected.buffer, range), options).await;
+            Err(rejected)
+                if rejected.error == GrantError::NoResources && rejected.buffer.is_host() =>
+            {
+                return self
+                    .get_by_copy(link, (bucket, key), (rejected.buffer, range), options)
+                    .await;
             }
             Err(rejected) => return (Some(rejected.buffer), Err(rejected.error.into())),
         };
-        let operation = Operation::Get { read: options.into(), into: (bytes > 0).then(|| grant.remote()) };
-        let grants = RequestGrants { into: Some(grant), ..RequestGrants::default() };
+        let operation = Operation::Get {
+            read: options.into(),
+            into: (bytes > 0).then(|| grant.remote()),
+        };
+        let grants = RequestGrants {
+            into: Some(grant),
+            ..RequestGrants::default()
+        };
         let mut call = match link.register_call(grants).await {
             Ok(call) => call,
-            Err(NotStarted { failure, grants }) => return (grants.into_buffer().await, Err(failure)),
+            Err(NotStarted { failure, grants }) => {
+                return (grants.into_buffer().await, Err(failure));
+            }
         };
         if let Err(failure) = call.send(object_request(bucket, key, operation)).await {
-            return (call.reclaim_grants().await.into_buffer().await, Err(failure));
+            return (
+                call.reclaim_grants().await.into_buffer().await,
+                Err(failure),
+            );
         }
         match call.reply(self.response_timeout(bytes)).await {
-            Ok(Reply { fabric, result, grants }) => {
-                let Some(grant) = grants.into else { return (None, Err(Failure::broken(false))) };
+            Ok(Reply {
+                fabric,
+                result,
+                grants,
+            }) => {
+                let Some(grant) = grants.into else {
+                    return (None, Err(Failure::broken(false)));
+                };
                 // Sealing revokes the grant, so the gateway can no longer modify the bytes.
                 let buffer = grant.seal().await.into_buffer();
-                let served = Served { carrier: link.carrier().to_owned(), fabric };
+                let served = Served {
+                    carrier: link.carrier().to_owned(),
+                    fabric,
+                };
                 let got = match result {
                     Ok(response) => {
                         verify_read(response, buffer.get(range).unwrap_or_default(), served).await
@@ -117,7 +162,12 @@ impl Client {
     }
 
     /// Returns an object's metadata.
-    pub async fn head_object(&self, bucket: &str, key: &str, options: &GetOptions) -> Result<Head, Error> {
+    pub async fn head_object(
+        &self,
+        bucket: &str,
+        key: &str,
+        options: &GetOptions,
+    ) -> Result<Head, Error> {
         let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
         let call = |route| async move {
             match route {
@@ -125,7 +175,9 @@ impl Client {
                 Route::Rdma(link) => self.head_over(&link, bucket, key, options).await,
             }
         };
-        self.with_retries(&mut attempts, call).await.map_err(|error| explain_error(bucket, error))
+        self.with_retries(&mut attempts, call)
+            .await
+            .map_err(|error| explain_error(bucket, error))
     }
 
     pub(super) async fn head_over(
@@ -136,26 +188,35 @@ impl Client {
         options: &GetOptions,
     ) -> Result<Head, Failure> {
         let operation = Operation::Head(options.into());
-        let (response, served) =
-            self.simple_request(link, object_request(bucket, key, operation), false).await?;
+        let (response, served) = self
+            .simple_request(link, object_request(bucket, key, operation), false)
+            .await?;
         match response {
-            Response::Object { object, range } => Ok(Head { object, range, served }),
+            Response::Object { object, range } => Ok(Head {
+                object,
+                range,
+                served,
+            }),
             Response::NotModified { .. } => Err(Failure::not_applied(Error::NotModified)),
             _ => Err(unexpected()),
         }
     }
 
-    /// Deletes an object. Succeeds if the object does not exist, unless the precondition requires it to.
+    /// Deletes an object. Succeeds if the object does not exist, unless the precondition requires
+    /// it to.
     pub async fn delete_object(
         &self,
         bucket: &str,
         key: &str,
         precondition: &Precondition,
     ) -> Result<(), Error> {
-        self.delete_resource(bucket, key, precondition, false).await.map(drop)
+        self.delete_resource(bucket, key, precondition, false)
+            .await
+            .map(drop)
     }
 
-    /// Like `delete_object`, but `bucket` may carry a version selector. `is_version` means that the request deletes a version whose id is never reused, so it is safe to retry.
+    /// Like `delete_object`, but `bucket` may carry a version selector. `is_version` means that the
+    /// request deletes a version whose id is never reused, so it is safe to retry.
     pub(super) async fn delete_resource(
         &self,
         bucket: &str,
@@ -165,24 +226,40 @@ impl Client {
     ) -> Result<Deleted, Error> {
         let is_conditional = is_version || matches!(precondition, Precondition::Match(_));
         let is_safe = is_conditional || self.config().retry.overwrite;
-        let mut attempts = Attempts::new(self, if is_safe { RetrySafety::Safe } else { RetrySafety::Unsafe });
+        let mut attempts = Attempts::new(
+            self,
+            if is_safe {
+                RetrySafety::Safe
+            } else {
+                RetrySafety::Unsafe
+            },
+        );
         let call = |route| async move {
             match route {
                 Route::Http(http) => http.delete(bucket, key, precondition).await,
                 Route::Rdma(link) => {
-                    let operation = Operation::Delete { precondition: precondition.clone() };
-                    match self.simple_request(&link, object_request(bucket, key, operation), true).await?.0 {
+                    let operation = Operation::Delete {
+                        precondition: precondition.clone(),
+                    };
+                    match self
+                        .simple_request(&link, object_request(bucket, key, operation), true)
+                        .await?
+                        .0
+                    {
                         Response::Deleted => Ok(Deleted::default()),
-                        Response::VersionDeleted { version, is_marker } => {
-                            Ok(Deleted { version_id: version, is_marker })
-                        }
+                        Response::VersionDeleted { version, is_marker } => Ok(Deleted {
+                            version_id: version,
+                            is_marker,
+                        }),
                         _ => Err(unexpected()),
                     }
                 }
             }
         };
         match self.with_retries(&mut attempts, call).await {
-            Err(Error::OutcomeUnknown) if attempts.retry_failed_with("NoSuchKey") => Ok(Deleted::default()),
+            Err(Error::OutcomeUnknown) if attempts.retry_failed_with("NoSuchKey") => {
+                Ok(Deleted::default())
+            }
             result => result,
         }
     }
@@ -196,31 +273,58 @@ impl Client {
     ) -> Result<(Response, Served), Failure> {
         let mut call = link.register_call(RequestGrants::default()).await?;
         call.send(request).await?;
-        let reply =
-            call.reply(self.config().answer_deadline).await.map_err(|_| Failure::broken(is_mutation))?;
-        let served = Served { carrier: link.carrier().to_owned(), fabric: reply.fabric };
+        let reply = call
+            .reply(self.config().answer_deadline)
+            .await
+            .map_err(|_| Failure::broken(is_mutation))?;
+        let served = Served {
+            carrier: link.carrier().to_owned(),
+            fabric: reply.fabric,
+        };
         Ok((reply.result?, served))
     }
 }
 
-/// Parses the response to a read into a buffer of `capacity` bytes. Returns the result and the expected digest of the data.
+/// Parses the response to a read into a buffer of `capacity` bytes. Returns the result and the
+/// expected digest of the data.
 pub(super) fn parse_read_response(
     response: Response,
     capacity: usize,
     served: Served,
 ) -> Result<(Got, [u8; 32]), Failure> {
     let (object, range, digest) = match response {
-        Response::Read { object, range, digest } => (object, range, digest),
+        Response::Read {
+            object,
+            range,
+            digest,
+        } => (object, range, digest),
         Response::NotModified { .. } => return Err(Failure::not_applied(Error::NotModified)),
         _ => return Err(unexpected()),
     };
-    let bytes = range.1.checked_sub(range.0).and_then(|bytes| usize::try_from(bytes).ok());
-    let bytes = bytes.filter(|bytes| *bytes <= capacity).ok_or_else(unexpected)?;
-    Ok((Got { object, range, bytes, served }, digest))
+    let bytes = range
+        .1
+        .checked_sub(range.0)
+        .and_then(|bytes| usize::try_from(bytes).ok());
+    let bytes = bytes
+        .filter(|bytes| *bytes <= capacity)
+        .ok_or_else(unexpected)?;
+    Ok((
+        Got {
+            object,
+            range,
+            bytes,
+            served,
+        },
+        digest,
+    ))
 }
 
 async fn verify_read(response: Response, buffer: &[u8], served: Served) -> Result<Got, Failure> {
     let (got, digest) = parse_read_response(response, buffer.len(), served)?;
     let read = buffer.get(..got.bytes).ok_or_else(unexpected)?;
-    if blake3_of(read).await == digest { Ok(got) } else { Err(Failure::not_applied(Error::Corrupt)) }
+    if blake3_of(read).await == digest {
+        Ok(got)
+    } else {
+        Err(Failure::not_applied(Error::Corrupt))
+    }
 }

@@ -22,7 +22,8 @@ use tokio::time::timeout;
 pub(super) type StoredVersion = (Stored, Option<String>);
 
 impl Client {
-    /// Stores `body` as an object. On success, the object is durable and visible. Dropping the future does not undo the PUT: the object is stored either completely or not at all.
+    /// Stores `body` as an object. On success, the object is durable and visible. Dropping the
+    /// future does not undo the PUT: the object is stored either completely or not at all.
     pub async fn put_object(
         &self,
         bucket: &str,
@@ -42,14 +43,34 @@ impl Client {
         options: &PutOptions,
     ) -> Result<StoredVersion, Error> {
         let mut attempts = self.put_attempts(options);
-        self.put(&mut attempts, PutCall { target: PutTarget::Object, bucket, key, options }, body).await
+        self.put(
+            &mut attempts,
+            PutCall {
+                target: PutTarget::Object,
+                bucket,
+                key,
+                options,
+            },
+            body,
+        )
+        .await
     }
 
     /// Returns the retry state for a PUT with these options.
     pub(super) fn put_attempts(&self, options: &PutOptions) -> Attempts {
-        let is_conditional = matches!(options.precondition, Precondition::Absent | Precondition::Match(_));
+        let is_conditional = matches!(
+            options.precondition,
+            Precondition::Absent | Precondition::Match(_)
+        );
         let is_safe = is_conditional || self.config().retry.overwrite;
-        Attempts::new(self, if is_safe { RetrySafety::Safe } else { RetrySafety::Unsafe })
+        Attempts::new(
+            self,
+            if is_safe {
+                RetrySafety::Safe
+            } else {
+                RetrySafety::Unsafe
+            },
+        )
     }
 
     pub(super) async fn put(
@@ -59,7 +80,12 @@ impl Client {
         body: &Frozen,
     ) -> Result<StoredVersion, Error> {
         put_call.check_size(body.len())?;
-        let PutCall { target, bucket, key, options } = put_call;
+        let PutCall {
+            target,
+            bucket,
+            key,
+            options,
+        } = put_call;
         let mut cached_digest = None;
         loop {
             let stored = match self.route().await {
@@ -69,7 +95,15 @@ impl Client {
                         Some(digest) => digest,
                         None => *cached_digest.insert(blake3_of(body).await),
                     };
-                    PutAttempt { client: self, link, put_call, body, digest }.run().await
+                    PutAttempt {
+                        client: self,
+                        link,
+                        put_call,
+                        body,
+                        digest,
+                    }
+                    .run()
+                    .await
                 }
                 Err(failure) => Err(failure),
             };
@@ -96,7 +130,9 @@ pub(super) struct PutCall<'a> {
 impl PutCall<'_> {
     pub(super) fn check_size(&self, bytes: usize) -> Result<(), Error> {
         if bytes as u64 > PUT_BYTES_MAX {
-            return Err(Error::Buffer("a single PUT is limited to 5 GiB: use a multipart upload"));
+            return Err(Error::Buffer(
+                "a single PUT is limited to 5 GiB: use a multipart upload",
+            ));
         }
         Ok(())
     }
@@ -118,9 +154,11 @@ impl PutCall<'_> {
                 precondition: options.precondition.clone(),
                 content,
             },
-            PutTarget::Part(upload, number) => {
-                Operation::UploadPart { upload: upload.to_owned(), number, content }
-            }
+            PutTarget::Part(upload, number) => Operation::UploadPart {
+                upload: upload.to_owned(),
+                number,
+                content,
+            },
         };
         object_request(self.bucket, self.key, operation)
     }
@@ -153,7 +191,8 @@ impl PutAttempt<'_> {
         self.put_call.request(self.body.len(), self.digest, mode)
     }
 
-    /// Sends the request and body in a single WRITE. Returns `None` if the object is too large, or if no slot or copy buffer is free.
+    /// Sends the request and body in a single WRITE. Returns `None` if the object is too large, or
+    /// if no slot or copy buffer is free.
     async fn in_slot(&self) -> Result<Option<StoredVersion>, Failure> {
         if self.body.len() >= SLOT_BYTES {
             return Ok(None);
@@ -164,8 +203,12 @@ impl PutAttempt<'_> {
         if bytes > SLOT_BYTES {
             return Ok(None);
         }
-        let Some(buffer) = self.client.inner.domain.pool().try_lease(bytes) else { return Ok(None) };
-        let Some(slot) = self.link.take_slot() else { return Ok(None) };
+        let Some(buffer) = self.client.inner.domain.pool().try_lease(bytes) else {
+            return Ok(None);
+        };
+        let Some(slot) = self.link.take_slot() else {
+            return Ok(None);
+        };
         call.send_in_slot(buffer, slot, &message, self.body).await?;
         if self.body.is_host() && self.link.is_device() {
             self.client.inner.record_copy(self.body.len());
@@ -178,10 +221,15 @@ impl PutAttempt<'_> {
         let mut ranges = Vec::new();
         for begin in (0..self.body.len()).step_by(RANGE_BYTES_MAX) {
             let range = begin..self.body.len().min(begin + RANGE_BYTES_MAX);
-            let grant = self.link.core.connection.grant_read(self.body.clone(), range, GRANT_EXPIRES);
+            let grant =
+                self.link
+                    .core
+                    .connection
+                    .grant_read(self.body.clone(), range, GRANT_EXPIRES);
             let grant = match grant {
                 Ok(grant) => grant,
-                // Fall back to push: the gateway cannot READ over an encrypted connection, or from some kinds of caller memory.
+                // Fall back to push: the gateway cannot READ over an encrypted connection, or from
+                // some kinds of caller memory.
                 Err(GrantError::NotShared) => return self.push().await,
                 Err(GrantError::NoResources) if self.body.is_host() => return self.push().await,
                 Err(error) => return Err(error.into()),
@@ -205,9 +253,12 @@ impl PutAttempt<'_> {
                     let bytes = (remote.bytes as usize).min(self.body.len() - written);
                     let source = self.body.slice(written..written + bytes);
                     let to = remote.sub(0, bytes as u32);
-                    let (Some(source), Some(to)) = (source, to) else { return Err(unexpected()) };
+                    let (Some(source), Some(to)) = (source, to) else {
+                        return Err(unexpected());
+                    };
                     let deadline = self.client.config().answer_deadline.scaled();
-                    let sendable = timeout(deadline, self.client.sendable(&self.link, source)).await;
+                    let sendable =
+                        timeout(deadline, self.client.sendable(&self.link, source)).await;
                     let source = sendable.map_err(|_| Error::Memory(LeaseError::Overloaded))??;
                     written += bytes;
                     // The gateway commits nothing until it has the last byte.
@@ -238,12 +289,31 @@ pub(super) async fn await_stored(
 }
 
 fn parse_stored(link: &Link, reply: Reply) -> Result<StoredVersion, Failure> {
-    let served = Served { carrier: link.carrier().to_owned(), fabric: reply.fabric };
+    let served = Served {
+        carrier: link.carrier().to_owned(),
+        fabric: reply.fabric,
+    };
     match reply.result? {
-        Response::Stored { etag, checksums } => Ok((Stored { etag, checksums, served }, None)),
-        Response::VersionStored { etag, checksums, version } => {
-            Ok((Stored { etag, checksums, served }, version))
-        }
+        Response::Stored { etag, checksums } => Ok((
+            Stored {
+                etag,
+                checksums,
+                served,
+            },
+            None,
+        )),
+        Response::VersionStored {
+            etag,
+            checksums,
+            version,
+        } => Ok((
+            Stored {
+                etag,
+                checksums,
+                served,
+            },
+            version,
+        )),
         _ => Err(unexpected()),
     }
 }

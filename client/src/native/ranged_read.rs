@@ -1,4 +1,5 @@
-//! Reads an object with several GETs that are pinned to one version. If the object changes, the whole read is retried.
+//! Reads an object with several GETs that are pinned to one version. If the object changes, the
+//! whole read is retried.
 
 use super::config::GetOptions;
 use super::error::{Error, Failure, buffer_too_small, unexpected};
@@ -24,20 +25,30 @@ impl PinnedVersion {
         options: &GetOptions,
         capacity: usize,
     ) -> Result<Self, Failure> {
-        Self::from_head(client.head_over(link, bucket, key, options).await?, capacity)
+        Self::from_head(
+            client.head_over(link, bucket, key, options).await?,
+            capacity,
+        )
     }
 
     /// Pins the version that `head` describes.
     pub(super) fn from_head(head: Head, capacity: usize) -> Result<Self, Failure> {
         let count = head.range.1.saturating_sub(head.range.0);
-        let bytes = usize::try_from(count).ok().filter(|bytes| *bytes <= capacity);
-        Ok(Self { head, bytes: bytes.ok_or_else(|| buffer_too_small(count, capacity))? })
+        let bytes = usize::try_from(count)
+            .ok()
+            .filter(|bytes| *bytes <= capacity);
+        Ok(Self {
+            head,
+            bytes: bytes.ok_or_else(|| buffer_too_small(count, capacity))?,
+        })
     }
 
     /// Splits the range into chunks, given as offsets in the caller's buffer.
     pub(super) fn chunks(&self, max_len: usize) -> impl Iterator<Item = ops::Range<usize>> + use<> {
         let bytes = self.bytes;
-        (0..bytes).step_by(max_len).map(move |begin| begin..bytes.min(begin + max_len))
+        (0..bytes)
+            .step_by(max_len)
+            .map(move |begin| begin..bytes.min(begin + max_len))
     }
 
     fn range(&self, chunk: &ops::Range<usize>) -> (u64, u64) {
@@ -49,32 +60,54 @@ impl PinnedVersion {
     pub(super) fn options(&self, chunk: &ops::Range<usize>) -> GetOptions {
         let (first, end) = self.range(chunk);
         let matches = Some(Tag::OneOf(vec![self.head.object.etag]));
-        let conditions = Conditions { matches, ..Conditions::default() };
-        GetOptions { range: Range::From(first, Some(end)), conditions, ..GetOptions::default() }
+        let conditions = Conditions {
+            matches,
+            ..Conditions::default()
+        };
+        GetOptions {
+            range: Range::From(first, Some(end)),
+            conditions,
+            ..GetOptions::default()
+        }
     }
 
     /// Checks the result of reading a chunk.
-    pub(super) fn check(&self, chunk: &ops::Range<usize>, got: Result<Got, Failure>) -> Result<(), Failure> {
+    pub(super) fn check(
+        &self,
+        chunk: &ops::Range<usize>,
+        got: Result<Got, Failure>,
+    ) -> Result<(), Failure> {
         match got {
             Ok(got) if got.range == self.range(chunk) => Ok(()),
             Ok(_) => Err(unexpected()),
             // The object was replaced in the meantime, so restart the whole read.
-            Err(Failure { error: Error::Refused(error), .. }) if error.code == "PreconditionFailed" => {
-                Err(Failure::broken(false))
-            }
+            Err(Failure {
+                error: Error::Refused(error),
+                ..
+            }) if error.code == "PreconditionFailed" => Err(Failure::broken(false)),
             Err(failure) => Err(failure),
         }
     }
 
     /// Returns the result of the whole read, once all chunks have arrived.
     pub(super) fn into_result(self) -> Got {
-        let Head { object, range, served } = self.head;
-        Got { object, range, bytes: self.bytes, served }
+        let Head {
+            object,
+            range,
+            served,
+        } = self.head;
+        Got {
+            object,
+            range,
+            bytes: self.bytes,
+            served,
+        }
     }
 }
 
 impl Client {
-    /// Reads an object that is too large for one GET directly into the buffer, in ranges of at most `max_len` bytes.
+    /// Reads an object that is too large for one GET directly into the buffer, in ranges of at most
+    /// `max_len` bytes.
     pub(super) async fn get_by_ranges(
         &self,
         link: &Arc<Link>,
@@ -89,9 +122,13 @@ impl Client {
         };
         let mut buffer = Some(into);
         for chunk in version.chunks(max_len) {
-            let Some(into) = buffer.take() else { return (None, Err(unexpected())) };
+            let Some(into) = buffer.take() else {
+                return (None, Err(unexpected()));
+            };
             let options = version.options(&chunk);
-            let (returned, got) = self.get_range(link, names, (into, chunk.clone()), &options).await;
+            let (returned, got) = self
+                .get_range(link, names, (into, chunk.clone()), &options)
+                .await;
             buffer = returned;
             if let Err(failure) = version.check(&chunk, got) {
                 return (buffer, Err(failure));

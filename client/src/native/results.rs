@@ -63,7 +63,8 @@ pub struct Completed {
 /// Result of deleting an object or a version.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Deleted {
-    /// Id of the delete marker that was created, or of the version that was deleted; `None` in an unversioned bucket.
+    /// Id of the delete marker that was created, or of the version that was deleted; `None` in an
+    /// unversioned bucket.
     pub version_id: Option<String>,
     /// Whether `version_id` refers to a delete marker.
     pub is_marker: bool,
@@ -110,7 +111,12 @@ impl Got {
             Range::Part(_) => self.range,
         };
         // If `If-Range` does not match, the whole object is returned.
-        let is_expected = self.range == requested || (options.if_range.is_some() && self.range == all);
-        if is_expected { Ok(self) } else { Err(unexpected()) }
+        let is_expected =
+            self.range == requested || (options.if_range.is_some() && self.range == all);
+        if is_expected {
+            Ok(self)
+        } else {
+            Err(unexpected())
+        }
     }
 }

@@ -1,6 +1,9 @@
 //! Retry policy: which failed calls are retried, and why that is safe.
 //!
-//! An attempt that failed *before* its request was sent, or that the gateway rejected with a retryable error, had no effect, so any call can be retried. If the connection broke *after* the request was sent, or the gateway reports an unknown outcome, the change was applied completely or not at all, or may still be applied. In that case:
+//! An attempt that failed *before* its request was sent, or that the gateway rejected with a
+//! retryable error, had no effect, so any call can be retried. If the connection broke *after* the
+//! request was sent, or the gateway reports an unknown outcome, the change was applied completely
+//! or not at all, or may still be applied. In that case:
 //!
 //! | call | retried? | reason |
 //! |---|---|---|
@@ -14,9 +17,16 @@
 //! | abort an upload | yes | `NoSuchUpload` on a retry means that the abort succeeded |
 //! | create an upload | yes | the first attempt may leave an orphaned upload, which holds no data, and is removed with the bucket or by listing and aborting it |
 //!
-//! Once an attempt has had an unknown outcome, the rejection of a later attempt does not resolve it: a precondition may fail because of the first attempt or because of another client, and the user may have been disabled in between. The caller gets [`super::Error::OutcomeUnknown`]. The only exception is a removal whose target no longer exists, which counts as success.
+//! Once an attempt has had an unknown outcome, the rejection of a later attempt does not resolve
+//! it: a precondition may fail because of the first attempt or because of another client, and the
+//! user may have been disabled in between. The caller gets [`super::Error::OutcomeUnknown`]. The
+//! only exception is a removal whose target no longer exists, which counts as success.
 //!
-//! A gateway restart takes seconds, so retries continue for `RetryPolicy::patience` after the first failure, and only then count against the attempt limit. Until the client has had a first response its addresses may be wrong, so that time is capped at `ClientConfig::connect_deadline`. The backoff doubles up to one second, with jitter, so that clients that lost the same gateway do not all reconnect at once.
+//! A gateway restart takes seconds, so retries continue for `RetryPolicy::patience` after the first
+//! failure, and only then count against the attempt limit. Until the client has had a first
+//! response its addresses may be wrong, so that time is capped at `ClientConfig::connect_deadline`.
+//! The backoff doubles up to one second, with jitter, so that clients that lost the same gateway do
+//! not all reconnect at once.
 
 use super::error::{Error, Failure};
 use super::{Client, ClientConfig, Route};
@@ -54,8 +64,16 @@ pub(super) struct Attempts {
 
 impl Attempts {
     pub(super) fn new(client: &Client, safety: RetrySafety) -> Self {
-        let ClientConfig { retry: policy, connect_deadline, .. } = client.config();
-        let timeout_max = if client.has_reached_server() { Duration::MAX } else { *connect_deadline };
+        let ClientConfig {
+            retry: policy,
+            connect_deadline,
+            ..
+        } = client.config();
+        let timeout_max = if client.has_reached_server() {
+            Duration::MAX
+        } else {
+            *connect_deadline
+        };
         Self {
             safety,
             remaining: policy.attempts_max.max(1),
@@ -67,9 +85,12 @@ impl Attempts {
         }
     }
 
-    /// Backs off before the next attempt, or returns the final error if the call must not be retried.
+    /// Backs off before the next attempt, or returns the final error if the call must not be
+    /// retried.
     pub(super) async fn wait_for_retry(&mut self, failure: Failure) -> Result<(), Error> {
-        let is_within_timeout = self.failing_since.is_some_and(|since| since.elapsed() < self.timeout);
+        let is_within_timeout = self
+            .failing_since
+            .is_some_and(|since| since.elapsed() < self.timeout);
         self.failing_since.get_or_insert_with(Instant::now);
         // Corrupt data does not indicate a restarting gateway, so it always counts as an attempt.
         self.remaining -= u32::from(!is_within_timeout || matches!(failure.error, Error::Corrupt));
@@ -78,7 +99,11 @@ impl Attempts {
         let is_unsafe_to_retry = may_have_happened && self.safety == RetrySafety::Unsafe;
         if self.remaining == 0 || is_unsafe_to_retry || !failure.error.is_retryable() {
             self.last_error_code = failure.error.code().map(str::to_owned);
-            return Err(if self.may_have_happened { Error::OutcomeUnknown } else { failure.error });
+            return Err(if self.may_have_happened {
+                Error::OutcomeUnknown
+            } else {
+                failure.error
+            });
         }
         let fraction = 0.5 + rand::random::<f64>() / 2.0;
         tokio::time::sleep(self.backoff.mul_f64(fraction)).await;
@@ -93,7 +118,9 @@ impl Attempts {
 }
 
 impl Client {
-    /// Repeats a call until it succeeds, fails permanently, or runs out of attempts. Avoids `AsyncFnMut`, because the compiler cannot prove that a future holding a borrowing one is `Send`, so the call could not be spawned.
+    /// Repeats a call until it succeeds, fails permanently, or runs out of attempts. Avoids
+    /// `AsyncFnMut`, because the compiler cannot prove that a future holding a borrowing one is
+    /// `Send`, so the call could not be spawned.
     pub(super) async fn with_retries<'a, T, C: Future<Output = Result<T, Failure>>>(
         &'a self,
         attempts: &mut Attempts,

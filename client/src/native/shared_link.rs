@@ -1,6 +1,8 @@
 //! The connection shared by all calls of a client: how it is established and replaced.
 //!
-//! A single task connects on behalf of all waiting calls. A call that has a fallback (HTTP, or the connection being replaced) waits only briefly. Calls in flight on a replaced connection run to completion on it.
+//! A single task connects on behalf of all waiting calls. A call that has a fallback (HTTP, or the
+//! connection being replaced) waits only briefly. Calls in flight on a replaced connection run to
+//! completion on it.
 
 use super::config::ClientConfig;
 use super::error::{Error, Failure};
@@ -21,7 +23,8 @@ use tokio::time::{Instant, timeout};
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 /// Calls that have a fallback wait for a connect until this long after it started.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Replace a connection one hour before the gateway ends its session, which would abort calls in flight.
+/// Replace a connection one hour before the gateway ends its session, which would abort calls in
+/// flight.
 const REPLACE_AFTER: Duration = Duration::from_millis(SESSION_MS_MAX - 3_600_000);
 
 /// The transport chosen for a call.
@@ -58,26 +61,47 @@ struct Connecting {
 
 impl Connecting {
     async fn wait(mut self) -> Result<Arc<Link>, Error> {
-        // If the connecting task was dropped with its runtime, the channel's initial error is the result.
+        // If the connecting task was dropped with its runtime, the channel's initial error is the
+        // result.
         let _ = self.result.changed().await;
         self.result.borrow().clone()
     }
 }
 
 impl SharedLink {
-    /// Returns the endpoints to try, starting with the last one that accepted a connection. A working connection is replaced only at the same endpoint: that its gateway has no capacity for a second one is no reason to switch. The client retries there until it succeeds or the session ends.
+    /// Returns the endpoints to try, starting with the last one that accepted a connection. A
+    /// working connection is replaced only at the same endpoint: that its gateway has no capacity
+    /// for a second one is no reason to switch. The client retries there until it succeeds or the
+    /// session ends.
     fn order(&self, endpoints: &[Endpoint]) -> Vec<(usize, Endpoint)> {
-        let count = if self.link.is_some() { 1 } else { endpoints.len() };
-        endpoints.iter().cloned().enumerate().cycle().skip(self.endpoint).take(count).collect()
+        let count = if self.link.is_some() {
+            1
+        } else {
+            endpoints.len()
+        };
+        endpoints
+            .iter()
+            .cloned()
+            .enumerate()
+            .cycle()
+            .skip(self.endpoint)
+            .take(count)
+            .collect()
     }
 
-    /// Switches to the next gateway if the current one has been failing for a while. Rate-limited, because the failure may affect all gateways.
+    /// Switches to the next gateway if the current one has been failing for a while. Rate-limited,
+    /// because the failure may affect all gateways.
     fn fail_over_if_unhealthy(&mut self, endpoints: usize) {
-        let since = self.link.as_ref().and_then(|link| link.core.state().failing_since);
+        let since = self
+            .link
+            .as_ref()
+            .and_then(|link| link.core.state().failing_since);
         let is_unhealthy = since.is_some_and(|since| since.elapsed() >= FALLBACK_TIMEOUT.scaled());
         if is_unhealthy
             && endpoints > 1
-            && self.last_failover.is_none_or(|at| at.elapsed() >= RECONNECT_INTERVAL)
+            && self
+                .last_failover
+                .is_none_or(|at| at.elapsed() >= RECONNECT_INTERVAL)
         {
             (self.link, self.last_failover) = (None, Some(Instant::now()));
             self.endpoint = (self.endpoint + 1) % endpoints;
@@ -90,8 +114,10 @@ impl SharedLink {
             Ok((link, endpoint)) => {
                 self.connections.retain(|core| core.strong_count() > 0);
                 self.connections.push(Arc::downgrade(&link.core));
-                (self.link, self.endpoint, self.last_connect_failure) = (Some(link.clone()), *endpoint, None);
-                (self.replace_at, self.has_connected) = (Some(Instant::now() + REPLACE_AFTER), true);
+                (self.link, self.endpoint, self.last_connect_failure) =
+                    (Some(link.clone()), *endpoint, None);
+                (self.replace_at, self.has_connected) =
+                    (Some(Instant::now() + REPLACE_AFTER), true);
             }
             Err(error) if is_final(error) => {}
             Err(_) => self.last_connect_failure = Some(Instant::now()),
@@ -101,16 +127,25 @@ impl SharedLink {
 
 impl Inner {
     pub(super) fn shared_link(&self) -> MutexGuard<'_, SharedLink> {
-        self.shared_link.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared_link
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Spawns a task that connects, and that gives up once no caller is interested in the result.
     fn connect(self: &Arc<Self>, shared: &mut SharedLink) -> Connecting {
         let (sender, result) = watch::channel(Err(Error::Broken));
-        let connecting = Connecting { since: Instant::now(), result };
+        let connecting = Connecting {
+            since: Instant::now(),
+            result,
+        };
         shared.connecting = Some(connecting.clone());
         let order = shared.order(&self.config.endpoints);
-        let (domain, config, inner) = (self.domain.clone(), self.config.clone(), Arc::downgrade(self));
+        let (domain, config, inner) = (
+            self.domain.clone(),
+            self.config.clone(),
+            Arc::downgrade(self),
+        );
         tokio::spawn(async move {
             let result = tokio::select! {
                 result = connect_first(&domain, &config, order) => result,
@@ -127,29 +162,40 @@ impl Inner {
 }
 
 impl Client {
-    /// Closes the connection, and any replaced connections that are still in use. Calls in flight fail; later calls reconnect.
+    /// Closes the connection, and any replaced connections that are still in use. Calls in flight
+    /// fail; later calls reconnect.
     pub async fn disconnect(&self) {
         let (link, connections) = {
             let mut shared = self.inner.shared_link();
             (shared.link.take(), std::mem::take(&mut shared.connections))
         };
         let open = connections.iter().filter_map(Weak::upgrade);
-        let closing: JoinSet<()> = open.map(|core| async move { core.connection.close().await }).collect();
+        let closing: JoinSet<()> = open
+            .map(|core| async move { core.connection.close().await })
+            .collect();
         closing.join_all().await;
         drop(link);
     }
 
-    /// Returns the file descriptors by which gateways detect that this process has exited. A forked child must close them, and must not otherwise use this client: if the parent were killed, gateways would consider it alive for as long as the child lives.
+    /// Returns the file descriptors by which gateways detect that this process has exited. A forked
+    /// child must close them, and must not otherwise use this client: if the parent were killed,
+    /// gateways would consider it alive for as long as the child lives.
     pub fn lifelines(&self) -> Vec<RawFd> {
         // After a fork, the lock may be held by a thread that does not exist in the child.
-        let Ok(shared) = self.inner.shared_link.try_lock() else { return Vec::new() };
+        let Ok(shared) = self.inner.shared_link.try_lock() else {
+            return Vec::new();
+        };
         let open = shared.connections.iter().filter_map(Weak::upgrade);
-        open.map(|core| core.connection.liveness_fd().as_raw_fd()).collect()
+        open.map(|core| core.connection.liveness_fd().as_raw_fd())
+            .collect()
     }
 
     /// Whether any server has responded yet, over RDMA or HTTP.
     pub(super) fn has_reached_server(&self) -> bool {
-        self.inner.http.as_ref().is_some_and(HttpClient::has_responded)
+        self.inner
+            .http
+            .as_ref()
+            .is_some_and(HttpClient::has_responded)
             || self.inner.shared_link().has_connected
     }
 
@@ -159,7 +205,10 @@ impl Client {
     }
 
     /// Like `route`. If there is a fallback, waits at most `max_wait` for a connect in progress.
-    pub(super) async fn route_with_timeout(&self, max_wait: Duration) -> Result<Route<'_>, Failure> {
+    pub(super) async fn route_with_timeout(
+        &self,
+        max_wait: Duration,
+    ) -> Result<Route<'_>, Failure> {
         let Inner { config, http, .. } = &*self.inner;
         let (connecting, fallback, max_wait) = {
             let mut shared = self.inner.shared_link();
@@ -171,22 +220,39 @@ impl Client {
                 Some(link) => Some(Route::Rdma(link)),
                 None => http.as_ref().map(Route::Http),
             };
-            let is_too_soon = shared.last_connect_failure.is_some_and(|at| at.elapsed() < RECONNECT_INTERVAL);
+            let is_too_soon = shared
+                .last_connect_failure
+                .is_some_and(|at| at.elapsed() < RECONNECT_INTERVAL);
             // Ignore a connect whose runtime has shut down; it will never finish.
-            let started =
-                shared.connecting.clone().filter(|connecting| connecting.result.has_changed().is_ok());
+            let started = shared
+                .connecting
+                .clone()
+                .filter(|connecting| connecting.result.has_changed().is_ok());
             match (started, fallback) {
-                (None, Some(fallback)) if is_too_soon || config.endpoints.is_empty() => return Ok(fallback),
+                (None, Some(fallback)) if is_too_soon || config.endpoints.is_empty() => {
+                    return Ok(fallback);
+                }
                 (started, fallback) => {
-                    let max_wait =
-                        if shared.last_connect_failure.is_some() { Duration::ZERO } else { max_wait };
-                    (started.unwrap_or_else(|| self.inner.connect(&mut shared)), fallback, max_wait)
+                    let max_wait = if shared.last_connect_failure.is_some() {
+                        Duration::ZERO
+                    } else {
+                        max_wait
+                    };
+                    (
+                        started.unwrap_or_else(|| self.inner.connect(&mut shared)),
+                        fallback,
+                        max_wait,
+                    )
                 }
             }
         };
         let max_wait = max_wait.saturating_sub(connecting.since.elapsed());
         let Some(fallback) = fallback else {
-            return connecting.wait().await.map(Route::Rdma).map_err(Failure::not_applied);
+            return connecting
+                .wait()
+                .await
+                .map(Route::Rdma)
+                .map_err(Failure::not_applied);
         };
         match timeout(max_wait, connecting.wait()).await {
             Ok(Ok(link)) => Ok(Route::Rdma(link)),
@@ -204,10 +270,14 @@ async fn connect_first(
 ) -> Result<(Arc<Link>, usize), Error> {
     let mut last_error = Error::Config("specify at least one endpoint".to_owned());
     for (number, endpoint) in order {
-        match Link::connect(domain, &endpoint, config).await.map_err(|error| error.with_endpoint(&endpoint)) {
+        match Link::connect(domain, &endpoint, config)
+            .await
+            .map_err(|error| error.with_endpoint(&endpoint))
+        {
             Ok(link) => return Ok((link, number)),
             Err(error) if is_final(&error) => return Err(error),
-            // Prefer a retryable error: an unreachable gateway may come back, but a missing local device will not.
+            // Prefer a retryable error: an unreachable gateway may come back, but a missing local
+            // device will not.
             Err(error) if error.is_retryable() || !last_error.is_retryable() => last_error = error,
             Err(_) => {}
         }
@@ -215,7 +285,9 @@ async fn connect_first(
     Err(last_error)
 }
 
-/// Whether a connect error rules out other endpoints and the HTTP fallback. Rejected credentials would be rejected there too, and an untrusted peer must not be able to force a silent downgrade to HTTP.
+/// Whether a connect error rules out other endpoints and the HTTP fallback. Rejected credentials
+/// would be rejected there too, and an untrusted peer must not be able to force a silent downgrade
+/// to HTTP.
 fn is_final(error: &Error) -> bool {
     matches!(error, Error::Refused(_) | Error::Untrusted(_)) && !error.is_retryable()
 }

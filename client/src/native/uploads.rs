@@ -13,7 +13,8 @@ use tenfour_types::native::{NamedPart, Operation, PARTS_PER_MESSAGE_MAX, Respons
 use tenfour_types::{ChecksumKind, Headers};
 
 impl Client {
-    /// Starts a multipart upload and returns its id. `checksum` gives the object's checksum algorithm, and whether it is a full-object checksum.
+    /// Starts a multipart upload and returns its id. `checksum` gives the object's checksum
+    /// algorithm, and whether it is a full-object checksum.
     pub async fn create_upload(
         &self,
         bucket: &str,
@@ -26,8 +27,15 @@ impl Client {
             match route {
                 Route::Http(http) => http.create_upload(bucket, key, headers, checksum).await,
                 Route::Rdma(link) => {
-                    let operation = Operation::CreateUpload { headers: headers.clone(), checksum };
-                    match self.simple_request(&link, object_request(bucket, key, operation), true).await?.0 {
+                    let operation = Operation::CreateUpload {
+                        headers: headers.clone(),
+                        checksum,
+                    };
+                    match self
+                        .simple_request(&link, object_request(bucket, key, operation), true)
+                        .await?
+                        .0
+                    {
                         Response::UploadCreated { upload } => Ok(upload),
                         _ => Err(unexpected()),
                     }
@@ -48,7 +56,12 @@ impl Client {
         options: &PutOptions,
     ) -> Result<Stored, Error> {
         let mut attempts = Attempts::new(self, RetrySafety::Safe);
-        let put_call = PutCall { target: PutTarget::Part(upload, number), bucket, key, options };
+        let put_call = PutCall {
+            target: PutTarget::Part(upload, number),
+            bucket,
+            key,
+            options,
+        };
         Ok(self.put(&mut attempts, put_call, body).await?.0)
     }
 
@@ -61,7 +74,10 @@ impl Client {
         parts: &[NamedPart],
         options: &CompleteOptions,
     ) -> Result<Completed, Error> {
-        Ok(self.complete_resource(bucket, key, upload, parts, options).await?.0)
+        Ok(self
+            .complete_resource(bucket, key, upload, parts, options)
+            .await?
+            .0)
     }
 
     /// Like `complete_upload`, but `bucket` may carry a version selector.
@@ -76,7 +92,10 @@ impl Client {
         let mut attempts = Attempts::new(self, RetrySafety::Safe);
         let call = |route| async move {
             match route {
-                Route::Http(http) => http.complete_upload(bucket, key, upload, parts, options).await,
+                Route::Http(http) => {
+                    http.complete_upload(bucket, key, upload, parts, options)
+                        .await
+                }
                 Route::Rdma(link) => {
                     let mut lists = parts.chunks(PARTS_PER_MESSAGE_MAX);
                     let operation = Operation::CompleteUpload {
@@ -91,19 +110,41 @@ impl Client {
                     let mut call = link.register_call(RequestGrants::default()).await?;
                     call.send(object_request(bucket, key, operation)).await?;
                     for parts in lists {
-                        let more = ToGateway::MoreParts { id: call.id, parts: parts.to_vec() };
-                        call.send_followup(&more).await.map_err(|_| Failure::broken(false))?;
+                        let more = ToGateway::MoreParts {
+                            id: call.id,
+                            parts: parts.to_vec(),
+                        };
+                        call.send_followup(&more)
+                            .await
+                            .map_err(|_| Failure::broken(false))?;
                     }
                     let reply = call.reply(self.config().answer_deadline).await;
                     let reply = reply.map_err(|_| Failure::broken(true))?;
-                    let served = Served { carrier: link.carrier().to_owned(), fabric: reply.fabric };
+                    let served = Served {
+                        carrier: link.carrier().to_owned(),
+                        fabric: reply.fabric,
+                    };
                     match reply.result? {
-                        Response::Completed { etag, checksum } => {
-                            Ok((Completed { etag, checksum, served }, None))
-                        }
-                        Response::VersionCompleted { etag, checksum, version } => {
-                            Ok((Completed { etag, checksum, served }, version))
-                        }
+                        Response::Completed { etag, checksum } => Ok((
+                            Completed {
+                                etag,
+                                checksum,
+                                served,
+                            },
+                            None,
+                        )),
+                        Response::VersionCompleted {
+                            etag,
+                            checksum,
+                            version,
+                        } => Ok((
+                            Completed {
+                                etag,
+                                checksum,
+                                served,
+                            },
+                            version,
+                        )),
                         _ => Err(unexpected()),
                     }
                 }
@@ -119,14 +160,20 @@ impl Client {
             let aborted = match self.route().await {
                 Ok(Route::Http(http)) => http.abort_upload(bucket, key, upload).await,
                 Ok(Route::Rdma(link)) => {
-                    let operation = Operation::AbortUpload { upload: upload.to_owned() };
-                    self.simple_request(&link, object_request(bucket, key, operation), true).await.map(drop)
+                    let operation = Operation::AbortUpload {
+                        upload: upload.to_owned(),
+                    };
+                    self.simple_request(&link, object_request(bucket, key, operation), true)
+                        .await
+                        .map(drop)
                 }
                 Err(failure) => Err(failure),
             };
             let Err(failure) = aborted else { return Ok(()) };
             match attempts.wait_for_retry(failure).await {
-                Err(Error::OutcomeUnknown) if attempts.retry_failed_with("NoSuchUpload") => return Ok(()),
+                Err(Error::OutcomeUnknown) if attempts.retry_failed_with("NoSuchUpload") => {
+                    return Ok(());
+                }
                 result => result?,
             }
         }

@@ -1,6 +1,8 @@
-//! Object versioning: variants of the object calls that address one version, or return the version that they created.
+//! Object versioning: variants of the object calls that address one version, or return the version
+//! that they created.
 //!
-//! A gateway without versioning support rejects reads and deletes of a version. It stores objects as usual, but returns no version id.
+//! A gateway without versioning support rejects reads and deletes of a version. It stores objects
+//! as usual, but returns no version id.
 
 use super::config::{CompleteOptions, GetOptions, ListOptions, PutOptions};
 use super::error::Error;
@@ -25,8 +27,8 @@ pub(super) fn explain_error(resource: &str, error: Error) -> Error {
     if !is_unsupported_by_gateway(resource, &error) {
         return error;
     }
-    let message =
-        "The gateway runs an older release that does not support versions. Upgrade it, or omit the version.";
+    let message = "The gateway runs an older release that does not support versions. Upgrade it, or omit \
+         the version.";
     Error::Refused(Refusal {
         code: "NotImplemented".to_owned(),
         message: message.to_owned(),
@@ -35,7 +37,8 @@ pub(super) fn explain_error(resource: &str, error: Error) -> Error {
 }
 
 impl Client {
-    /// Like [`Client::put_object`], but also returns the new version's id, or `None` in an unversioned bucket.
+    /// Like [`Client::put_object`], but also returns the new version's id, or `None` in an
+    /// unversioned bucket.
     pub async fn put_version(
         &self,
         bucket: &str,
@@ -52,7 +55,8 @@ impl Client {
         }
     }
 
-    /// Like [`Client::complete_upload`], but also returns the new version's id, or `None` in an unversioned bucket.
+    /// Like [`Client::complete_upload`], but also returns the new version's id, or `None` in an
+    /// unversioned bucket.
     pub async fn complete_version(
         &self,
         bucket: &str,
@@ -62,9 +66,13 @@ impl Client {
         options: &CompleteOptions,
     ) -> Result<(Completed, Option<String>), Error> {
         let resource = VersionSelector::Report.append_to(bucket);
-        match self.complete_resource(&resource, key, upload, parts, options).await {
+        match self
+            .complete_resource(&resource, key, upload, parts, options)
+            .await
+        {
             Err(error) if is_unsupported_by_gateway(&resource, &error) => {
-                self.complete_resource(bucket, key, upload, parts, options).await
+                self.complete_resource(bucket, key, upload, parts, options)
+                    .await
             }
             completed => completed,
         }
@@ -79,7 +87,13 @@ impl Client {
         into: Buffer,
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, Error>) {
-        self.get_object(&VersionSelector::Id(version).append_to(bucket), key, into, options).await
+        self.get_object(
+            &VersionSelector::Id(version).append_to(bucket),
+            key,
+            into,
+            options,
+        )
+        .await
     }
 
     /// Like [`Client::head_object`], for a specific version.
@@ -90,10 +104,16 @@ impl Client {
         version: &str,
         options: &GetOptions,
     ) -> Result<Head, Error> {
-        self.head_object(&VersionSelector::Id(version).append_to(bucket), key, options).await
+        self.head_object(
+            &VersionSelector::Id(version).append_to(bucket),
+            key,
+            options,
+        )
+        .await
     }
 
-    /// Permanently deletes `version` or, if it is `None`, deletes the object as [`Client::delete_object`] does. Returns the deleted version or the new delete marker.
+    /// Permanently deletes `version` or, if it is `None`, deletes the object as
+    /// [`Client::delete_object`] does. Returns the deleted version or the new delete marker.
     pub async fn delete_version(
         &self,
         bucket: &str,
@@ -101,10 +121,15 @@ impl Client {
         version: Option<&str>,
         precondition: &Precondition,
     ) -> Result<Deleted, Error> {
-        let resource = version.map_or(VersionSelector::Report, VersionSelector::Id).append_to(bucket);
+        let resource = version
+            .map_or(VersionSelector::Report, VersionSelector::Id)
+            .append_to(bucket);
         // The null version can be written again.
         let is_permanent = version.is_some_and(|version| version != "null");
-        match self.delete_resource(&resource, key, precondition, is_permanent).await {
+        match self
+            .delete_resource(&resource, key, precondition, is_permanent)
+            .await
+        {
             Err(error) if version.is_none() && is_unsupported_by_gateway(&resource, &error) => {
                 self.delete_resource(bucket, key, precondition, false).await
             }
@@ -112,8 +137,13 @@ impl Client {
         }
     }
 
-    /// Lists versions and delete markers. The result is held in memory, so limit it with `most`. Over HTTP, a page has at most 1,000 entries.
-    pub async fn list_versions(&self, bucket: &str, options: &ListOptions) -> Result<ListedVersions, Error> {
+    /// Lists versions and delete markers. The result is held in memory, so limit it with `most`.
+    /// Over HTTP, a page has at most 1,000 entries.
+    pub async fn list_versions(
+        &self,
+        bucket: &str,
+        options: &ListOptions,
+    ) -> Result<ListedVersions, Error> {
         let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
         let resource = VersionSelector::Report.append_to(bucket);
         let resource = &*resource;
@@ -151,18 +181,33 @@ mod tests {
     fn old_gateway_is_distinguished_from_invalid_name() {
         let rejected = |code: &str| {
             let (code, message) = (code.to_owned(), String::new());
-            Error::Refused(Refusal { code, message, retry: Retry::Never })
+            Error::Refused(Refusal {
+                code,
+                message,
+                retry: Retry::Never,
+            })
         };
-        let code =
-            |resource: &str, error: &str| explain_error(resource, rejected(error)).code().map(str::to_owned);
+        let code = |resource: &str, error: &str| {
+            explain_error(resource, rejected(error))
+                .code()
+                .map(str::to_owned)
+        };
         for (resource, error, expected) in [
-            ("photos?versionId=null", "InvalidBucketName", "NotImplemented"),
+            (
+                "photos?versionId=null",
+                "InvalidBucketName",
+                "NotImplemented",
+            ),
             ("photos?versions", "InvalidBucketName", "NotImplemented"),
             ("photos?versions", "NoSuchBucket", "NoSuchBucket"),
             ("P?versions", "InvalidBucketName", "InvalidBucketName"),
             ("photos", "InvalidBucketName", "InvalidBucketName"),
         ] {
-            assert_eq!(code(resource, error).as_deref(), Some(expected), "{resource} {error}");
+            assert_eq!(
+                code(resource, error).as_deref(),
+                Some(expected),
+                "{resource} {error}"
+            );
         }
     }
 }

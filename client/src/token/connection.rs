@@ -1,8 +1,9 @@
-//! A connection that serves many requests: the gateway reads or writes the memory that each request names.
+//! A connection that serves many requests: the gateway reads or writes the memory that each request
+//! names.
 
 use super::{
-    ResponseHeaders, TokenCallError, TokenClient, TokenRead, TokenStored, bytes_transferred, pair_address,
-    pair_token, unquoted,
+    ResponseHeaders, TokenCallError, TokenClient, TokenRead, TokenStored, bytes_transferred,
+    pair_address, pair_token, unquoted,
 };
 use crate::signed::object_path;
 use http::{HeaderMap, Method};
@@ -24,11 +25,19 @@ impl TokenClient {
     pub async fn connect(&self) -> Result<TokenConnection<'_>, TokenCallError> {
         let pair = self.domain.queue_pair(Admits::ReadWrite, None)?;
         let local = pair.local();
-        let request = Connect { queue_pair: pair_token(&local), psn: Psn::new(local.psn) };
+        let request = Connect {
+            queue_pair: pair_token(&local),
+            psn: Psn::new(local.psn),
+        };
         let response = self.control(CONNECT_PATH, &request.to_headers()).await?;
         let connected = Connected::from_headers(&ResponseHeaders(&response))?;
-        pair.connect(pair_address(&connected.queue_pair, connected.psn)).await?;
-        Ok(TokenConnection { client: self, pair, session: connected.session })
+        pair.connect(pair_address(&connected.queue_pair, connected.psn))
+            .await?;
+        Ok(TokenConnection {
+            client: self,
+            pair,
+            session: connected.session,
+        })
     }
 }
 
@@ -40,7 +49,12 @@ impl TokenConnection<'_> {
 
     /// Builds the token that describes memory exposed to the gateway over this connection.
     pub fn token(&self, remote: RemoteAddress, bytes: u64) -> RcToken {
-        RcToken { session: self.session, address: remote.address, bytes, key: remote.key }
+        RcToken {
+            session: self.session,
+            address: remote.address,
+            bytes,
+            key: remote.key,
+        }
     }
 
     /// Stores `body` as an object. `headers` are additional request headers, with lower-case names.
@@ -51,7 +65,8 @@ impl TokenConnection<'_> {
         body: &Frozen,
         headers: &[(&str, &str)],
     ) -> Result<TokenStored, TokenCallError> {
-        self.put(object_path(bucket, key)?, Vec::new(), body, headers).await
+        self.put(object_path(bucket, key)?, Vec::new(), body, headers)
+            .await
     }
 
     /// Stores `body` as a part of a multipart upload.
@@ -61,7 +76,10 @@ impl TokenConnection<'_> {
         (upload, number): (&str, u32),
         body: &Frozen,
     ) -> Result<TokenStored, TokenCallError> {
-        let query = vec![("partNumber", number.to_string()), ("uploadId", upload.to_owned())];
+        let query = vec![
+            ("partNumber", number.to_string()),
+            ("uploadId", upload.to_owned()),
+        ];
         self.put(object_path(bucket, key)?, query, body, &[]).await
     }
 
@@ -74,20 +92,32 @@ impl TokenConnection<'_> {
     ) -> Result<TokenStored, TokenCallError> {
         let exposed = self.pair.expose_to_read(body.clone())?;
         let requested = body.len() as u64;
-        let mut request_headers: Vec<(&str, String)> =
-            headers.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
+        let mut request_headers: Vec<(&str, String)> = headers
+            .iter()
+            .map(|(name, value)| (*name, (*value).to_owned()))
+            .collect();
         request_headers.push((TOKEN, self.token(exposed.place(), requested).to_string()));
-        let response = self.client.call(Method::PUT, path, query, &request_headers).await;
+        let response = self
+            .client
+            .call(Method::PUT, path, query, &request_headers)
+            .await;
         exposed.end();
         let headers = check_rdma_reply(response?)?;
         let moved = bytes_transferred(&headers)?;
         if moved != requested {
-            return Err(TokenCallError::Length { moved, wanted: requested });
+            return Err(TokenCallError::Length {
+                moved,
+                wanted: requested,
+            });
         }
-        Ok(TokenStored { etag: unquoted(&headers, "etag")?, headers })
+        Ok(TokenStored {
+            etag: unquoted(&headers, "etag")?,
+            headers,
+        })
     }
 
-    /// Reads an object, or a range of it, into a buffer. On error the buffer is returned too, unless the device failed to release it.
+    /// Reads an object, or a range of it, into a buffer. On error the buffer is returned too,
+    /// unless the device failed to release it.
     pub async fn get_object(
         &self,
         bucket: &str,
@@ -105,10 +135,16 @@ impl TokenConnection<'_> {
             Err(error) => return Err((None, error.into())),
         };
         let mut request_headers = vec![(TOKEN, self.token(exposed.place(), capacity).to_string())];
-        request_headers.extend(
-            range.map(|range| ("range", format!("bytes={}-{}", range.start, range.end.saturating_sub(1)))),
-        );
-        let response = self.client.call(Method::GET, path, Vec::new(), &request_headers).await;
+        request_headers.extend(range.map(|range| {
+            (
+                "range",
+                format!("bytes={}-{}", range.start, range.end.saturating_sub(1)),
+            )
+        }));
+        let response = self
+            .client
+            .call(Method::GET, path, Vec::new(), &request_headers)
+            .await;
         // Later writes are rejected, so only now is the data stable.
         let buffer = exposed.end();
         let read = response
@@ -117,9 +153,19 @@ impl TokenConnection<'_> {
         match (read, buffer) {
             (Ok((moved, headers)), Some(buffer)) if moved <= capacity => {
                 let bytes = usize::try_from(moved).unwrap_or(usize::MAX);
-                Ok(TokenRead { buffer, bytes, headers })
+                Ok(TokenRead {
+                    buffer,
+                    bytes,
+                    headers,
+                })
             }
-            (Ok((moved, _)), buffer) => Err((buffer, TokenCallError::Length { moved, wanted: capacity })),
+            (Ok((moved, _)), buffer) => Err((
+                buffer,
+                TokenCallError::Length {
+                    moved,
+                    wanted: capacity,
+                },
+            )),
             (Err(error), buffer) => Err((buffer, error)),
         }
     }
@@ -127,7 +173,10 @@ impl TokenConnection<'_> {
     /// Closes the connection.
     pub async fn disconnect(self) -> Result<(), TokenCallError> {
         let request_headers = vec![(SESSION, self.session.to_string())];
-        self.client.control(DISCONNECT_PATH, &request_headers).await.map(drop)
+        self.client
+            .control(DISCONNECT_PATH, &request_headers)
+            .await
+            .map(drop)
     }
 }
 
@@ -136,8 +185,12 @@ fn check_rdma_reply(headers: HeaderMap) -> Result<HeaderMap, TokenCallError> {
     match headers.get(REPLY).and_then(|reply| reply.to_str().ok()) {
         Some("200" | "206") => Ok(headers),
         Some("501") => {
-            let reason = headers.get("x-tenfour-rdma-reason").and_then(|reason| reason.to_str().ok());
-            Err(TokenCallError::Declined(reason.unwrap_or("the gateway gave no reason").to_owned()))
+            let reason = headers
+                .get("x-tenfour-rdma-reason")
+                .and_then(|reason| reason.to_str().ok());
+            Err(TokenCallError::Declined(
+                reason.unwrap_or("the gateway gave no reason").to_owned(),
+            ))
         }
         _ => Err(TokenCallError::Malformed(format!(
             "missing header {REPLY}: the endpoint may not support S3 over RDMA"

@@ -1,10 +1,13 @@
-//! Individually negotiated transfers (`hipobj-rc-v2`): prepare, connect, then transfer the data during the ready request.
+//! Individually negotiated transfers (`hipobj-rc-v2`): prepare, connect, then transfer the data
+//! during the ready request.
 //!
-//! A PUT writes into memory that the gateway has exposed, and signals completion with the WRITE's immediate data. For a GET, the gateway writes into memory that the client has exposed, with immediate data on the last WRITE.
+//! A PUT writes into memory that the gateway has exposed, and signals completion with the WRITE's
+//! immediate data. For a GET, the gateway writes into memory that the client has exposed, with
+//! immediate data on the last WRITE.
 
 use super::{
-    ResponseHeaders, TokenCallError, TokenClient, TokenRead, TokenStored, bytes_transferred, pair_address,
-    pair_token, unquoted,
+    ResponseHeaders, TokenCallError, TokenClient, TokenRead, TokenStored, bytes_transferred,
+    pair_address, pair_token, unquoted,
 };
 use crate::signed::object_path;
 use http::HeaderMap;
@@ -16,9 +19,11 @@ use tenfour_types::rdma_token::control::{Connected, Op, Prepare, Ready};
 use tenfour_types::rdma_token::headers::{ETAG, PREPARE_PATH, READY_PATH};
 use tokio::time::{sleep, timeout};
 
-/// Time for the gateway to connect its queue pair after the ready request. Packets that arrive earlier are lost and retransmitted.
+/// Time for the gateway to connect its queue pair after the ready request. Packets that arrive
+/// earlier are lost and retransmitted.
 const GRACE: Duration = Duration::from_millis(100);
-/// Maximum wait for the device's completion after the gateway reports that it has written everything.
+/// Maximum wait for the device's completion after the gateway reports that it has written
+/// everything.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl TokenClient {
@@ -33,10 +38,18 @@ impl TokenClient {
         if let Some((upload, number)) = part {
             target.push_str(&format!("?partNumber={number}&uploadId={upload}"));
         }
-        let (pair, cookie) = (self.domain.queue_pair(Admits::ReadWrite, None)?, rand::random());
+        let (pair, cookie) = (
+            self.domain.queue_pair(Admits::ReadWrite, None)?,
+            rand::random(),
+        );
         let requested = body.len() as u64;
-        let connected = self.prepare(&pair, (Op::Put, target, requested, 0), cookie).await?;
-        let to = RemoteAddress { address: connected.queue_pair.address, key: connected.queue_pair.key };
+        let connected = self
+            .prepare(&pair, (Op::Put, target, requested, 0), cookie)
+            .await?;
+        let to = RemoteAddress {
+            address: connected.queue_pair.address,
+            key: connected.queue_pair.key,
+        };
         let ready = Ready {
             session: connected.session,
             cookie,
@@ -55,9 +68,15 @@ impl TokenClient {
         written?;
         let moved = bytes_transferred(&headers)?;
         if moved != requested {
-            return Err(TokenCallError::Length { moved, wanted: requested });
+            return Err(TokenCallError::Length {
+                moved,
+                wanted: requested,
+            });
         }
-        Ok(TokenStored { etag: unquoted(&headers, ETAG)?, headers })
+        Ok(TokenStored {
+            etag: unquoted(&headers, ETAG)?,
+            headers,
+        })
     }
 
     /// Reads `into.len()` bytes of an object, starting at `offset`.
@@ -80,15 +99,24 @@ impl TokenClient {
             Ok(exposed) => exposed,
             Err(error) => return Err((None, error.into())),
         };
-        let read = self.receive(&pair, exposed.place(), (target, requested, offset)).await;
+        let read = self
+            .receive(&pair, exposed.place(), (target, requested, offset))
+            .await;
         // The data is stable only once the gateway's access has been revoked.
         let buffer = exposed.end();
         match (read, buffer) {
             (Ok(headers), Some(buffer)) => {
                 let bytes = buffer.len();
-                Ok(TokenRead { buffer, bytes, headers })
+                Ok(TokenRead {
+                    buffer,
+                    bytes,
+                    headers,
+                })
             }
-            (Ok(_), None) => Err((None, TokenCallError::Transfer(tenfour_rdma::OperationError::Flushed))),
+            (Ok(_), None) => Err((
+                None,
+                TokenCallError::Transfer(tenfour_rdma::OperationError::Flushed),
+            )),
             (Err(error), buffer) => Err((buffer, error)),
         }
     }
@@ -101,16 +129,26 @@ impl TokenClient {
     ) -> Result<HeaderMap, TokenCallError> {
         let cookie = rand::random();
         pair.post_receive()?;
-        let connected = self.prepare(pair, (Op::Get, target, requested, offset), cookie).await?;
+        let connected = self
+            .prepare(pair, (Op::Get, target, requested, offset), cookie)
+            .await?;
         let RemoteAddress { address, key } = remote;
-        let ready =
-            Ready { session: connected.session, cookie, queue_pair: Some(pair.local().number), address, key };
+        let ready = Ready {
+            session: connected.session,
+            cookie,
+            queue_pair: Some(pair.local().number),
+            address,
+            key,
+        };
         let headers = self.control(READY_PATH, &ready.to_headers()).await?;
         let moved = bytes_transferred(&headers)?;
         let arrival = timeout(COMPLETION_TIMEOUT.scaled(), pair.arrival()).await;
         let arrival = arrival.map_err(|_| tenfour_rdma::OperationError::RetryExceeded)??;
         if moved != requested || arrival.value != cookie {
-            return Err(TokenCallError::Length { moved, wanted: requested });
+            return Err(TokenCallError::Length {
+                moved,
+                wanted: requested,
+            });
         }
         Ok(headers)
     }
@@ -124,10 +162,19 @@ impl TokenClient {
     ) -> Result<Connected, TokenCallError> {
         let local = pair.local();
         let (token, psn) = (pair_token(&local), Psn::new(local.psn));
-        let prepare = Prepare { queue_pair: token, psn, cookie, op, target, bytes, offset };
+        let prepare = Prepare {
+            queue_pair: token,
+            psn,
+            cookie,
+            op,
+            target,
+            bytes,
+            offset,
+        };
         let response = self.control(PREPARE_PATH, &prepare.to_headers()).await?;
         let connected = Connected::from_headers(&ResponseHeaders(&response))?;
-        pair.connect(pair_address(&connected.queue_pair, connected.psn)).await?;
+        pair.connect(pair_address(&connected.queue_pair, connected.psn))
+            .await?;
         Ok(connected)
     }
 }

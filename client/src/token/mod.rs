@@ -1,8 +1,14 @@
-//! A client for S3 over RDMA with tokens in HTTP headers. Requests are sent over HTTP, and the gateway reads or writes bodies in the client's registered memory over a reliable connection.
+//! A client for S3 over RDMA with tokens in HTTP headers. Requests are sent over HTTP, and the
+//! gateway reads or writes bodies in the client's registered memory over a reliable connection.
 //!
-//! There are two protocols: a [`TokenConnection`] for many requests (`/.s3rdma-rc/connect`), and individually negotiated transfers (`hipobj-rc-v2`, [`TokenClient::put_agreed`], [`TokenClient::get_agreed`]). Other vendors' clients use them, and this module exists for trying and testing them. Applications should prefer [`crate::native`], which needs no HTTP, authenticates every message, and also runs over `shm` and `tcp`.
+//! There are two protocols: a [`TokenConnection`] for many requests (`/.s3rdma-rc/connect`), and
+//! individually negotiated transfers (`hipobj-rc-v2`, [`TokenClient::put_agreed`],
+//! [`TokenClient::get_agreed`]). Other vendors' clients use them, and this module exists for trying
+//! and testing them. Applications should prefer [`crate::native`], which needs no HTTP,
+//! authenticates every message, and also runs over `shm` and `tcp`.
 //!
-//! This client never retries, and never falls back to HTTP bodies: if RDMA is unavailable, calls fail. [`TokenClient::open`] fails if `tenfour-rdma` was built without the `verbs` feature.
+//! This client never retries, and never falls back to HTTP bodies: if RDMA is unavailable, calls
+//! fail. [`TokenClient::open`] fails if `tenfour-rdma` was built without the `verbs` feature.
 
 mod connection;
 mod hipobj;
@@ -14,8 +20,8 @@ use crate::{CONNECT_DEADLINE, ClientError, RESPONSE_DEADLINE};
 use http::{HeaderMap, Method, StatusCode};
 use std::net::IpAddr;
 use tenfour_rdma::{
-    Buffer, ForeignConfig, ForeignDomain, ForeignError, LeaseError, OpenError, OperationError, PairAddress,
-    Tunables,
+    Buffer, ForeignConfig, ForeignDomain, ForeignError, LeaseError, OpenError, OperationError,
+    PairAddress, Tunables,
 };
 use tenfour_types::NameError;
 use tenfour_types::rdma_token::control::{ControlError, HeaderList, HeaderLookup};
@@ -62,7 +68,9 @@ impl TokenClientConfig {
 impl std::fmt::Debug for TokenClientConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut out = f.debug_struct("TokenClientConfig");
-        out.field("endpoint", &self.endpoint).field("access_key", &self.access_key).finish_non_exhaustive()
+        out.field("endpoint", &self.endpoint)
+            .field("access_key", &self.access_key)
+            .finish_non_exhaustive()
     }
 }
 
@@ -111,7 +119,9 @@ impl TokenCallError {
                 matches!(error, ClientError::Status { status, .. } if busy(status))
                     || matches!(
                         error,
-                        ClientError::Unreachable(_) | ClientError::Connection(_) | ClientError::TimedOut
+                        ClientError::Unreachable(_)
+                            | ClientError::Connection(_)
+                            | ClientError::TimedOut
                     )
             }
             Self::Transfer(_) => true,
@@ -161,9 +171,21 @@ pub struct TokenClient {
 impl TokenClient {
     /// Opens the RDMA device. Nothing is sent yet.
     pub fn open(config: TokenClientConfig) -> Result<Self, TokenCallError> {
-        let TokenClientConfig { endpoint, access_key, secret_key, region, .. } = &config;
+        let TokenClientConfig {
+            endpoint,
+            access_key,
+            secret_key,
+            region,
+            ..
+        } = &config;
         let session_token = config.session_token.as_deref();
-        let service_config = ServiceConfig { endpoint, region, access_key, secret_key, session_token };
+        let service_config = ServiceConfig {
+            endpoint,
+            region,
+            access_key,
+            secret_key,
+            session_token,
+        };
         let http = Service::new(&service_config, CONNECT_DEADLINE, RESPONSE_DEADLINE)?;
         let domain = ForeignDomain::open(ForeignConfig {
             name: "client-tokens".to_owned(),
@@ -192,18 +214,35 @@ impl TokenClient {
         query: Vec<(&str, String)>,
         extra_headers: &[(&str, String)],
     ) -> Result<HeaderMap, TokenCallError> {
-        let headers = extra_headers.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
-        match self.http.send(Call { query, headers, ..Call::new(method, path) }).await {
+        let headers = extra_headers
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), value.clone()))
+            .collect();
+        match self
+            .http
+            .send(Call {
+                query,
+                headers,
+                ..Call::new(method, path)
+            })
+            .await
+        {
             Ok(response) => Ok(response.headers().clone()),
-            Err(ClientError::Status { status: StatusCode::NOT_IMPLEMENTED, text }) => {
-                Err(TokenCallError::Declined(text))
-            }
+            Err(ClientError::Status {
+                status: StatusCode::NOT_IMPLEMENTED,
+                text,
+            }) => Err(TokenCallError::Declined(text)),
             Err(error) => Err(error.into()),
         }
     }
 
-    async fn control(&self, path: &str, extra_headers: &HeaderList) -> Result<HeaderMap, TokenCallError> {
-        self.call(Method::POST, path.to_owned(), Vec::new(), extra_headers).await
+    async fn control(
+        &self,
+        path: &str,
+        extra_headers: &HeaderList,
+    ) -> Result<HeaderMap, TokenCallError> {
+        self.call(Method::POST, path.to_owned(), Vec::new(), extra_headers)
+            .await
     }
 }
 
@@ -220,17 +259,27 @@ fn pair_token(local: &PairAddress) -> QueuePairToken {
 }
 
 fn pair_address(token: &QueuePairToken, psn: Psn) -> PairAddress {
-    PairAddress { number: token.number, gid: token.gid, psn: psn.get(), port: token.port, lid: token.lid }
+    PairAddress {
+        number: token.number,
+        gid: token.gid,
+        psn: psn.get(),
+        port: token.port,
+        lid: token.lid,
+    }
 }
 
 /// Returns the number of bytes transferred, as reported by the gateway.
 fn bytes_transferred(headers: &HeaderMap) -> Result<u64, TokenCallError> {
     let name = tenfour_types::rdma_token::headers::BYTES_TRANSFERRED;
-    let number = ResponseHeaders(headers).header(name).and_then(|text| text.parse().ok());
+    let number = ResponseHeaders(headers)
+        .header(name)
+        .and_then(|text| text.parse().ok());
     number.ok_or_else(|| TokenCallError::Malformed(format!("missing header {name}")))
 }
 
 fn unquoted(headers: &HeaderMap, name: &str) -> Result<String, TokenCallError> {
-    let etag = ResponseHeaders(headers).header(name).map(|etag| etag.trim_matches('"').to_owned());
+    let etag = ResponseHeaders(headers)
+        .header(name)
+        .map(|etag| etag.trim_matches('"').to_owned());
     etag.ok_or_else(|| TokenCallError::Malformed(format!("missing header {name}")))
 }

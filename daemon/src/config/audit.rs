@@ -54,18 +54,29 @@ impl AuditSection {
         let target = match (&self.file, &self.syslog, &self.webhook) {
             (Some(path), None, None) => {
                 let (path, rotate_bytes) = (path.clone(), self.rotate_size.0);
-                AuditTarget::File(FileTarget { path, rotate_bytes, keep: self.keep })
+                AuditTarget::File(FileTarget {
+                    path,
+                    rotate_bytes,
+                    keep: self.keep,
+                })
             }
-            (None, Some(address), None) => AuditTarget::Syslog(address.parse().context("audit.syslog")?),
+            (None, Some(address), None) => {
+                AuditTarget::Syslog(address.parse().context("audit.syslog")?)
+            }
             (None, None, Some(url)) => {
                 let read = |file: &PathBuf| {
                     let text = std::fs::read_to_string(file);
-                    text.with_context(|| format!("audit: failed to read the token file {}", file.display()))
+                    text.with_context(|| {
+                        format!("audit: failed to read the token file {}", file.display())
+                    })
                 };
                 let token = self.token_file.as_ref().map(read).transpose()?;
                 let token = token.map(|token| Token(token.trim().to_owned()));
                 return Ok(AuditConfig {
-                    target: AuditTarget::Webhook { url: url.clone(), token },
+                    target: AuditTarget::Webhook {
+                        url: url.clone(),
+                        token,
+                    },
                     on_failure: self.on_failure()?,
                 });
             }
@@ -74,7 +85,10 @@ impl AuditSection {
         if self.token_file.is_some() {
             bail!("audit: `token_file` requires `webhook`");
         }
-        Ok(AuditConfig { target, on_failure: self.on_failure()? })
+        Ok(AuditConfig {
+            target,
+            on_failure: self.on_failure()?,
+        })
     }
 
     fn on_failure(&self) -> Result<OnFailure> {
@@ -96,11 +110,23 @@ mod tests {
 
     #[test]
     fn audit_log_needs_exactly_one_target() {
-        let file = config("file = \"/var/log/audit.log\"\nkeep = 3\non_failure = \"refuse\"").unwrap();
-        let AuditTarget::File(target) = file.target else { panic!("{file:?}") };
-        assert_eq!((target.keep, target.rotate_bytes, file.on_failure), (3, 100 << 20, OnFailure::Refuse));
-        assert!(matches!(config("syslog = \"/dev/log\"").unwrap().target, AuditTarget::Syslog(_)));
-        assert!(matches!(config("webhook = \"http://h/\"").unwrap().target, AuditTarget::Webhook { .. }));
+        let file =
+            config("file = \"/var/log/audit.log\"\nkeep = 3\non_failure = \"refuse\"").unwrap();
+        let AuditTarget::File(target) = file.target else {
+            panic!("{file:?}")
+        };
+        assert_eq!(
+            (target.keep, target.rotate_bytes, file.on_failure),
+            (3, 100 << 20, OnFailure::Refuse)
+        );
+        assert!(matches!(
+            config("syslog = \"/dev/log\"").unwrap().target,
+            AuditTarget::Syslog(_)
+        ));
+        assert!(matches!(
+            config("webhook = \"http://h/\"").unwrap().target,
+            AuditTarget::Webhook { .. }
+        ));
         for wrong in [
             "",
             "file = \"a\"\nsyslog = \"/dev/log\"",
@@ -108,7 +134,10 @@ mod tests {
             "file = \"a\"\ntoken_file = \"b\"",
             "file = \"a\"\non_failure = \"ignore\"",
         ] {
-            assert!(config(wrong).unwrap_err().to_string().starts_with("audit"), "{wrong}");
+            assert!(
+                config(wrong).unwrap_err().to_string().starts_with("audit"),
+                "{wrong}"
+            );
         }
     }
 }

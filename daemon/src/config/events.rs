@@ -1,4 +1,5 @@
-//! The `[[events]]` sections of a gateway's configuration file, which define targets for bucket notifications.
+//! The `[[events]]` sections of a gateway's configuration file, which define targets for bucket
+//! notifications.
 
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
@@ -40,15 +41,25 @@ impl EventsSection {
     /// Returns the name and the target. Fails unless exactly one kind of target is configured.
     pub fn target(&self) -> Result<(String, EventTarget)> {
         let target = match self.clone() {
-            Self { webhook: Some(url), nats: None, subject: None, topic: None, jetstream: false, .. }
-                if self.kafka.is_empty() =>
-            {
+            Self {
+                webhook: Some(url),
+                nats: None,
+                subject: None,
+                topic: None,
+                jetstream: false,
+                ..
+            } if self.kafka.is_empty() => {
                 let read = |file: &PathBuf| {
                     let text = std::fs::read_to_string(file);
-                    text.with_context(|| format!("events: failed to read the token file {}", file.display()))
+                    text.with_context(|| {
+                        format!("events: failed to read the token file {}", file.display())
+                    })
                 };
                 let token = self.token_file.as_ref().map(read).transpose()?;
-                EventTarget::Webhook { url, token: token.map(|token| Token(token.trim().to_owned())) }
+                EventTarget::Webhook {
+                    url,
+                    token: token.map(|token| Token(token.trim().to_owned())),
+                }
             }
             Self {
                 nats: Some(address),
@@ -58,7 +69,11 @@ impl EventsSection {
                 token_file: None,
                 topic: None,
                 ..
-            } if self.kafka.is_empty() => EventTarget::Nats { address, subject, jetstream },
+            } if self.kafka.is_empty() => EventTarget::Nats {
+                address,
+                subject,
+                jetstream,
+            },
             Self {
                 kafka: brokers,
                 topic: Some(topic),
@@ -70,7 +85,8 @@ impl EventsSection {
                 ..
             } if !brokers.is_empty() => EventTarget::Kafka { brokers, topic },
             _ => bail!(
-                "events: target {:?} must set either `webhook` (optionally `token_file`), or `nats` and `subject` (optionally `jetstream`), or `kafka` and `topic`",
+                "events: target {:?} must set either `webhook` (optionally `token_file`), or \
+                 `nats` and `subject` (optionally `jetstream`), or `kafka` and `topic`",
                 self.name
             ),
         };
@@ -84,15 +100,34 @@ mod tests {
 
     fn target(text: &str) -> Result<EventTarget> {
         let file: EventsFile = toml::from_str(&format!("[[events]]\nname = \"a\"\n{text}"))?;
-        Ok(file.events.into_iter().next().context("there is one")?.target()?.1)
+        Ok(file
+            .events
+            .into_iter()
+            .next()
+            .context("there is one")?
+            .target()?
+            .1)
     }
 
     #[test]
     fn target_must_be_exactly_one_kind() {
-        let webhook = EventTarget::Webhook { url: "http://h/".into(), token: None };
+        let webhook = EventTarget::Webhook {
+            url: "http://h/".into(),
+            token: None,
+        };
         assert_eq!(target("webhook = \"http://h/\"").unwrap(), webhook);
-        assert_eq!(target("nats = \"nats://h\"\nsubject = \"s3\"").unwrap().kind(), "nats");
-        assert_eq!(target("kafka = [\"h:9092\"]\ntopic = \"s3\"").unwrap().kind(), "kafka");
+        assert_eq!(
+            target("nats = \"nats://h\"\nsubject = \"s3\"")
+                .unwrap()
+                .kind(),
+            "nats"
+        );
+        assert_eq!(
+            target("kafka = [\"h:9092\"]\ntopic = \"s3\"")
+                .unwrap()
+                .kind(),
+            "kafka"
+        );
         for wrong in [
             "",
             "subject = \"s3\"",
@@ -102,7 +137,13 @@ mod tests {
             "kafka = [\"h:9092\"]",
             "webhook = \"http://h/\"\ntoken_file = \"/nowhere/token\"",
         ] {
-            assert!(target(wrong).unwrap_err().to_string().starts_with("events: "), "{wrong}");
+            assert!(
+                target(wrong)
+                    .unwrap_err()
+                    .to_string()
+                    .starts_with("events: "),
+                "{wrong}"
+            );
         }
     }
 }

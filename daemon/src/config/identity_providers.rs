@@ -23,13 +23,31 @@ pub struct IdentityProviderSection {
 }
 
 /// Validates the sections and the files that they name.
-pub fn identity_providers(sections: &[IdentityProviderSection]) -> Result<Vec<IdentityProviderConfig>> {
+pub fn identity_providers(
+    sections: &[IdentityProviderSection],
+) -> Result<Vec<IdentityProviderConfig>> {
     let mut configs: Vec<IdentityProviderConfig> = Vec::new();
-    for IdentityProviderSection { url, ca_file, token_file, jwks_url } in sections.iter().cloned() {
+    for IdentityProviderSection {
+        url,
+        ca_file,
+        token_file,
+        jwks_url,
+    } in sections.iter().cloned()
+    {
         let section = format!("[[identity_providers]] {url:?}");
-        ensure!(!configs.iter().any(|known| known.is_for(&url)), "{section}: the issuer is configured twice");
-        let config = IdentityProviderConfig { url, ca_file, token_file, jwks_url };
-        config.validate().map_err(|error| anyhow!("{section}: {error}"))?;
+        ensure!(
+            !configs.iter().any(|known| known.is_for(&url)),
+            "{section}: the issuer is configured twice"
+        );
+        let config = IdentityProviderConfig {
+            url,
+            ca_file,
+            token_file,
+            jwks_url,
+        };
+        config
+            .validate()
+            .map_err(|error| anyhow!("{section}: {error}"))?;
         configs.push(config);
     }
     Ok(configs)
@@ -42,17 +60,34 @@ mod tests {
     #[test]
     fn mistakes_are_reported_at_startup() {
         let check = |texts: &[&str]| {
-            let sections: Vec<_> = texts.iter().map(|text| toml::from_str(text).unwrap()).collect();
+            let sections: Vec<_> = texts
+                .iter()
+                .map(|text| toml::from_str(text).unwrap())
+                .collect();
             identity_providers(&sections).map_err(|error| error.to_string())
         };
-        assert_eq!(check(&["url = 'https://a'", "url = 'https://b'"]).unwrap().len(), 2);
+        assert_eq!(
+            check(&["url = 'https://a'", "url = 'https://b'"])
+                .unwrap()
+                .len(),
+            2
+        );
         for (texts, expected) in [
             (&["url = 'https://a'", "url = 'https://a/'"][..], "twice"),
             (&["url = 'a'"], "not a URL"),
             (&["url = 'https://a'\njwks_url = '/keys'"], "not a URL"),
-            (&["url = 'https://a'\nca_file = '/nowhere/ca'"], "/nowhere/ca"),
-            (&["url = 'http://localhost'\nca_file = '/nowhere/ca'"], "https://"),
-            (&["url = 'https://a'\ntoken_file = '/nowhere/token'"], "/nowhere/token"),
+            (
+                &["url = 'https://a'\nca_file = '/nowhere/ca'"],
+                "/nowhere/ca",
+            ),
+            (
+                &["url = 'http://localhost'\nca_file = '/nowhere/ca'"],
+                "https://",
+            ),
+            (
+                &["url = 'https://a'\ntoken_file = '/nowhere/token'"],
+                "/nowhere/token",
+            ),
         ] {
             let error = check(texts).unwrap_err();
             assert!(error.contains(expected), "{error}");

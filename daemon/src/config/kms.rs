@@ -74,7 +74,14 @@ impl KmsSection {
                 ..
             } => {
                 let mount = mount.unwrap_or_else(|| "transit".to_owned());
-                (url, EngineConfig::Vault { mount, namespace, token_file })
+                (
+                    url,
+                    EngineConfig::Vault {
+                        mount,
+                        namespace,
+                        token_file,
+                    },
+                )
             }
             Self {
                 aws: Some(url),
@@ -86,9 +93,18 @@ impl KmsSection {
                 namespace: None,
                 token_file: None,
                 ..
-            } => (url, EngineConfig::Aws { region, credentials_file, profile }),
+            } => (
+                url,
+                EngineConfig::Aws {
+                    region,
+                    credentials_file,
+                    profile,
+                },
+            ),
             _ => bail!(
-                "kms: the service for keys {:?} must set either `vault` and `token_file` (optionally `mount`, `namespace`), or `aws`, `region` and `credentials_file` (optionally `profile`)",
+                "kms: the service for keys {:?} must set either `vault` and `token_file` \
+                 (optionally `mount`, `namespace`), or `aws`, `region` and `credentials_file` \
+                 (optionally `profile`)",
                 self.keys
             ),
         };
@@ -104,7 +120,13 @@ impl KmsSection {
     }
 
     fn files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
-        [&mut self.token_file, &mut self.credentials_file, &mut self.ca_file].into_iter().flatten()
+        [
+            &mut self.token_file,
+            &mut self.credentials_file,
+            &mut self.ca_file,
+        ]
+        .into_iter()
+        .flatten()
     }
 }
 
@@ -120,7 +142,10 @@ pub fn read_services(file: &Path) -> Result<Vec<KmsSection>> {
 
 /// Builds all service configurations, and checks that they are consistent with each other.
 pub fn services(sections: &[KmsSection]) -> Result<Vec<ServiceConfig>> {
-    let services: Vec<_> = sections.iter().map(KmsSection::service).collect::<Result<_>>()?;
+    let services: Vec<_> = sections
+        .iter()
+        .map(KmsSection::service)
+        .collect::<Result<_>>()?;
     Services::new(&services)?;
     Ok(services)
 }
@@ -135,10 +160,15 @@ mod tests {
 
     #[test]
     fn service_must_be_one_kind_with_distinct_keys() {
-        let vault = "[[kms]]\nvault = \"http://127.0.0.1:8200\"\ntoken_file = \"t\"\nkeys = [\"a\", \"b\"]\n";
-        let aws = "[[kms]]\naws = \"http://127.0.0.1:1\"\nregion = \"r\"\ncredentials_file = \"c\"\nkeys = [\"*\"]\n";
+        let vault = "[[kms]]\nvault = \"http://127.0.0.1:8200\"\ntoken_file = \"t\"\nkeys = [\"a\", \
+             \"b\"]\n";
+        let aws = "[[kms]]\naws = \"http://127.0.0.1:1\"\nregion = \"r\"\ncredentials_file = \
+             \"c\"\nkeys = [\"*\"]\n";
         let both = parse_services(&format!("{vault}default_key = \"a\"\n{aws}")).unwrap();
-        assert_eq!((both[0].timeout.as_secs(), both[0].cache_ttl.as_secs()), (5, 300));
+        assert_eq!(
+            (both[0].timeout.as_secs(), both[0].cache_ttl.as_secs()),
+            (5, 300)
+        );
         assert!(matches!(&both[0].engine, EngineConfig::Vault { mount, .. } if mount == "transit"));
         for (wrong, reason) in [
             ("[[kms]]\nkeys = [\"a\"]\n".to_owned(), "either `vault`"),
@@ -146,14 +176,29 @@ mod tests {
             (format!("{aws}mount = \"m\"\n"), "either `vault`"),
             (vault.replace("http:", "ftp:"), "invalid URL"),
             (vault.replace("[\"a\", \"b\"]", "[]"), "list the `keys`"),
-            (format!("{vault}{vault}"), "the key \"a\" is listed by two services"),
-            (format!("{vault}default_key = \"c\"\n"), "not among the `keys`"),
-            (format!("{vault}default_key = \"a\"\n{aws}default_key = \"d\"\n"), "only one service"),
+            (
+                format!("{vault}{vault}"),
+                "the key \"a\" is listed by two services",
+            ),
+            (
+                format!("{vault}default_key = \"c\"\n"),
+                "not among the `keys`",
+            ),
+            (
+                format!("{vault}default_key = \"a\"\n{aws}default_key = \"d\"\n"),
+                "only one service",
+            ),
             (format!("{vault}mount = \"a b\"\n"), "`mount`"),
-            (format!("{vault}ca_file = \"/nowhere/ca.pem\"\n"), "/nowhere/ca.pem"),
+            (
+                format!("{vault}ca_file = \"/nowhere/ca.pem\"\n"),
+                "/nowhere/ca.pem",
+            ),
         ] {
             let error = parse_services(&wrong).unwrap_err().to_string();
-            assert!(error.starts_with("kms: ") && error.contains(reason), "{wrong}: {error}");
+            assert!(
+                error.starts_with("kms: ") && error.contains(reason),
+                "{wrong}: {error}"
+            );
         }
     }
 }

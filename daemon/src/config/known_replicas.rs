@@ -1,6 +1,9 @@
-//! Caches the last known addresses of the metadata replicas in a file next to the configuration file.
+//! Caches the last known addresses of the metadata replicas in a file next to the configuration
+//! file.
 //!
-//! The configured addresses are only seeds. Replacement replicas have addresses that no configuration names, so a process that starts after all configured replicas have been replaced needs this cache to find them. All processes and commands on a host share it.
+//! The configured addresses are only seeds. Replacement replicas have addresses that no
+//! configuration names, so a process that starts after all configured replicas have been replaced
+//! needs this cache to find them. All processes and commands on a host share it.
 
 use super::ClusterSection;
 use crate::files::replace_private_text;
@@ -16,11 +19,14 @@ fn cache_path(config: &Path) -> PathBuf {
 
 /// Formats the cache file: the cluster id, then one address per line.
 fn text(cluster: &str, replicas: &[HostPort]) -> String {
-    let lines = [cluster.to_owned()].into_iter().chain(replicas.iter().map(ToString::to_string));
+    let lines = [cluster.to_owned()]
+        .into_iter()
+        .chain(replicas.iter().map(ToString::to_string));
     lines.map(|line| line + "\n").collect()
 }
 
-/// Writes the cache if it has changed. If the directory is read-only, as in a container, this fails and only the configured addresses are used.
+/// Writes the cache if it has changed. If the directory is read-only, as in a container, this fails
+/// and only the configured addresses are used.
 pub fn save_replicas(config: &Path, cluster: &str, replicas: &[HostPort]) -> Result<()> {
     let (path, text) = (cache_path(config), text(cluster, replicas));
     if std::fs::read_to_string(&path).is_ok_and(|known| known == text) {
@@ -34,14 +40,20 @@ pub fn known_replicas(config: &Path, cluster: &str) -> Vec<HostPort> {
     let text = std::fs::read_to_string(cache_path(config)).unwrap_or_default();
     let mut lines = text.lines();
     let is_same_cluster = lines.next() == Some(cluster);
-    lines.filter(|_| is_same_cluster).filter_map(|line| line.parse().ok()).collect()
+    lines
+        .filter(|_| is_same_cluster)
+        .filter_map(|line| line.parse().ok())
+        .collect()
 }
 
 impl ClusterSection {
     /// Prepends the addresses cached next to `config` to the configured ones.
     pub fn add_known_replicas(&mut self, config: &Path) {
         let mut replicas = known_replicas(config, &self.id);
-        let configured = self.metadata.iter().filter(|address| !replicas.contains(address));
+        let configured = self
+            .metadata
+            .iter()
+            .filter(|address| !replicas.contains(address));
         let configured: Vec<HostPort> = configured.cloned().collect();
         replicas.extend(configured);
         self.metadata = replicas;
@@ -57,19 +69,31 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let config = dir.path().join("node.toml");
         let section = |id: &str| -> ClusterSection {
-            let text = format!("id = '{id}'\nkey_file = 'k'\nmetadata = ['10.0.0.1:9101', 'meta-2:9101']");
+            let text =
+                format!("id = '{id}'\nkey_file = 'k'\nmetadata = ['10.0.0.1:9101', 'meta-2:9101']");
             toml::from_str(&text).unwrap()
         };
         let known = |id| {
             let mut section = section(id);
             section.add_known_replicas(&config);
-            section.metadata.iter().map(ToString::to_string).collect::<Vec<_>>()
+            section
+                .metadata
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
         };
         assert_eq!(known("5f"), ["10.0.0.1:9101", "meta-2:9101"]);
         let seen = ["meta-2:9101", "10.0.0.9:9101"].map(|text| text.parse().unwrap());
         save_replicas(&config, "5f", &seen).unwrap();
-        assert_eq!(known("5f"), ["meta-2:9101", "10.0.0.9:9101", "10.0.0.1:9101"]);
-        assert_eq!(known("60"), ["10.0.0.1:9101", "meta-2:9101"], "another cluster's cache must be ignored");
+        assert_eq!(
+            known("5f"),
+            ["meta-2:9101", "10.0.0.9:9101", "10.0.0.1:9101"]
+        );
+        assert_eq!(
+            known("60"),
+            ["10.0.0.1:9101", "meta-2:9101"],
+            "another cluster's cache must be ignored"
+        );
         save_replicas(&config, "5f", &seen[..1]).unwrap();
         assert_eq!(known("5f"), ["meta-2:9101", "10.0.0.1:9101"]);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);

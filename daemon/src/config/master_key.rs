@@ -1,4 +1,5 @@
-//! Loads the master keys from a file, a systemd credential or the environment, in that order of precedence.
+//! Loads the master keys from a file, a systemd credential or the environment, in that order of
+//! precedence.
 
 use super::{KmsSection, ProcessFile, SharedConfig, read_process_config, read_table, services};
 use crate::files::PathContext;
@@ -19,7 +20,8 @@ const VARIABLE: &str = "TENFOUR_MASTER_KEY";
 /// Maximum number of bytes read from a key file.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// Loads the master keys from `file` if given, otherwise from the systemd credential or the environment variable. Returns an empty set if there is no source.
+/// Loads the master keys from `file` if given, otherwise from the systemd credential or the
+/// environment variable. Returns an empty set if there is no source.
 pub fn master_keys(file: Option<&Path>) -> Result<MasterKeys> {
     if let Some(path) = file {
         return read(path);
@@ -45,7 +47,8 @@ impl ProcessFile for GatewayKeys {
     const ROLE: &'static str = "gateway";
 }
 
-/// Reads the key settings from any process's file, or from this host's gateway section in a shared file.
+/// Reads the key settings from any process's file, or from this host's gateway section in a shared
+/// file.
 pub fn gateway_keys(file: &Path) -> Result<GatewayKeys> {
     match read_process_config(file, None) {
         // This host has no gateway, but the environment may still supply master keys.
@@ -76,7 +79,9 @@ pub fn are_in_environment() -> Result<bool> {
 }
 
 fn credential() -> Result<Option<PathBuf>> {
-    let Some(dir) = env::var_os("CREDENTIALS_DIRECTORY") else { return Ok(None) };
+    let Some(dir) = env::var_os("CREDENTIALS_DIRECTORY") else {
+        return Ok(None);
+    };
     let path = Path::new(&dir).join(CREDENTIAL);
     match fs::metadata(&path) {
         Ok(_) => Ok(Some(path)),
@@ -93,7 +98,10 @@ fn read(path: &Path) -> Result<MasterKeys> {
     }
     // Preallocate the full size, because reallocating would leave copies of the keys in memory.
     let mut text = Zeroizing::new(String::with_capacity(FILE_BYTES_MAX as usize));
-    file.by_ref().take(FILE_BYTES_MAX).read_to_string(&mut text).with_context(context)?;
+    file.by_ref()
+        .take(FILE_BYTES_MAX)
+        .read_to_string(&mut text)
+        .with_context(context)?;
     MasterKeys::parse(&text).with_context(|| format!("invalid master key {}", path.display()))
 }
 
@@ -106,7 +114,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("master.key");
         let reason = || format!("{:#}", master_keys(Some(&path)).unwrap_err());
-        assert!(reason().contains("master.key") && reason().contains("No such file"), "{}", reason());
+        assert!(
+            reason().contains("master.key") && reason().contains("No such file"),
+            "{}",
+            reason()
+        );
         fs::write(&path, "not one").unwrap();
         assert!(
             reason().contains("master.key") && reason().contains("64 hexadecimal digits"),

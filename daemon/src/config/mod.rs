@@ -1,6 +1,8 @@
-//! TOML configuration files: those of individual processes, and the plan of a single-machine cluster.
+//! TOML configuration files: those of individual processes, and the plan of a single-machine
+//! cluster.
 //!
-//! Every process option is documented in docs/operations/configuration.md. Unknown options are errors.
+//! Every process option is documented in docs/operations/configuration.md. Unknown options are
+//! errors.
 
 mod audit;
 pub mod defaults;
@@ -26,8 +28,8 @@ pub use plan::Plan;
 pub use process::{GatewayFile, LogOptions, MetaFile, NodeFile, TargetSection};
 pub use proxies::ProxiesSection;
 pub use shared::{
-    Host, NoConfigFile, ProcessFile, RoleNotOnHost, SHARED_FILE, SharedConfig, default_config_path, expand,
-    hostname, read_cluster_section, read_process_config, read_table,
+    Host, NoConfigFile, ProcessFile, RoleNotOnHost, SHARED_FILE, SharedConfig, default_config_path,
+    expand, hostname, read_cluster_section, read_process_config, read_table,
 };
 pub use sign_in::SignInSection;
 pub use traces::TracingSection;
@@ -50,10 +52,12 @@ pub struct ClusterSection {
     pub key_file: PathBuf,
     /// Addresses of the metadata replicas.
     pub metadata: Vec<HostPort>,
-    /// Multiplier for all deadlines, timeouts, hedge delays and heartbeat intervals. Set it above 1 on slow machines; it must be the same across the cluster.
+    /// Multiplier for all deadlines, timeouts, hedge delays and heartbeat intervals. Set it above 1
+    /// on slow machines; it must be the same across the cluster.
     #[serde(default)]
     pub timeout_scale: TimeScale,
-    /// Highest level that the process supports, which pins the cluster to that level during an upgrade. Defaults to the newest.
+    /// Highest level that the process supports, which pins the cluster to that level during an
+    /// upgrade. Defaults to the newest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub level: Option<Level>,
     /// `auto`, `always` or `never`: whether to encrypt TCP connections within the cluster.
@@ -63,23 +67,36 @@ pub struct ClusterSection {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rdma_traffic_class: Option<u8>,
     /// InfiniBand service level, 0 to 15.
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "service_level")]
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "service_level"
+    )]
     pub rdma_service_level: Option<u8>,
 }
 
-/// Used to omit options with default values when serializing, since older versions may not know them.
+/// Used to omit options with default values when serializing, since older versions may not know
+/// them.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
 fn service_level<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u8>, D::Error> {
     let level = u8::deserialize(from)?;
-    let text = format!("invalid rdma_service_level = {level}: must be between 0 and {}", SERVICE_LEVELS - 1);
-    if level < SERVICE_LEVELS { Ok(Some(level)) } else { Err(D::Error::custom(text)) }
+    let text = format!(
+        "invalid rdma_service_level = {level}: must be between 0 and {}",
+        SERVICE_LEVELS - 1
+    );
+    if level < SERVICE_LEVELS {
+        Ok(Some(level))
+    } else {
+        Err(D::Error::custom(text))
+    }
 }
 
 impl ClusterSection {
-    /// Applies `timeout_scale`, `level`, `wire_encryption` and the RDMA traffic settings to this process.
+    /// Applies `timeout_scale`, `level`, `wire_encryption` and the RDMA traffic settings to this
+    /// process.
     pub fn apply_to_process(&self) {
         self.timeout_scale.set_for_process();
         self.wire_encryption.set_for_process();
@@ -92,10 +109,15 @@ impl ClusterSection {
 
     /// Parses the cluster id.
     pub fn cluster_id(&self) -> Result<ClusterId> {
-        let bytes = hex::decode(&self.id).ok().and_then(|bytes| bytes.try_into().ok());
-        bytes
-            .map(ClusterId)
-            .with_context(|| format!("invalid cluster.id {:?}: must be 32 hexadecimal digits", self.id))
+        let bytes = hex::decode(&self.id)
+            .ok()
+            .and_then(|bytes| bytes.try_into().ok());
+        bytes.map(ClusterId).with_context(|| {
+            format!(
+                "invalid cluster.id {:?}: must be 32 hexadecimal digits",
+                self.id
+            )
+        })
     }
 
     /// Reads the cluster key from `key_file`.
@@ -105,7 +127,9 @@ impl ClusterSection {
             .with_context(|| format!("failed to read the cluster key {shown}"))?;
         ClusterKey::from_hex(strip_bom(&text).trim())
             .ok()
-            .with_context(|| format!("invalid cluster key in {shown}: must be 64 hexadecimal digits"))
+            .with_context(|| {
+                format!("invalid cluster key in {shown}: must be 64 hexadecimal digits")
+            })
     }
 }
 
@@ -125,13 +149,16 @@ pub struct Credentials {
 
 impl std::fmt::Debug for Credentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Credentials").field("access_key", &self.access_key).finish_non_exhaustive()
+        f.debug_struct("Credentials")
+            .field("access_key", &self.access_key)
+            .finish_non_exhaustive()
     }
 }
 
 /// Reads a TOML file; errors name its path and line.
 pub fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
+    let text = std::fs::read_to_string(path)
+        .with_context(|| format!("failed to read {}", path.display()))?;
     toml::from_str(strip_bom(&text))
         .with_context(|| format!("{} is not a valid configuration", path.display()))
 }

@@ -28,6 +28,8 @@ pub struct Plan {
 impl Plan {
     /// Returns the ids of the current nodes, in ascending order.
     pub fn node_numbers(&self) -> Vec<u32> {
-        (1..=self.nodes).filter(|number| !self.removed.contains(number)).collect()
+        (1..=self.nodes)
+            .filter(|number| !self.removed.contains(number))
+            .collect()
     }
 }

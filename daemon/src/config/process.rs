@@ -1,8 +1,8 @@
 //! Configuration files of the node, metadata and gateway processes.
 
 use super::{
-    AuditSection, ClusterSection, EventsSection, IdentityProviderSection, KmsSection, ProxiesSection,
-    SignInSection, TracingSection, defaults, is_default,
+    AuditSection, ClusterSection, EventsSection, IdentityProviderSection, KmsSection,
+    ProxiesSection, SignInSection, TracingSection, defaults, is_default,
 };
 use crate::log::LogFormat;
 use serde::{Deserialize, Serialize};
@@ -25,7 +25,8 @@ pub struct NodeFile {
     /// `auto`, `verbs`, `shm` or `tcp`: selects which entries of `listen` are used.
     #[serde(default = "defaults::fabric")]
     pub fabric: String,
-    /// Addresses with a port (for verbs and tcp), absolute socket paths (for shm), or endpoints with a provider prefix. `auto:PORT` expands to the addresses of all active RDMA ports.
+    /// Addresses with a port (for verbs and tcp), absolute socket paths (for shm), or endpoints
+    /// with a provider prefix. `auto:PORT` expands to the addresses of all active RDMA ports.
     pub listen: Vec<String>,
     /// The node's disks.
     #[serde(rename = "target")]
@@ -48,13 +49,15 @@ pub struct NodeFile {
     /// Limit on compaction per target, in bytes per second; 0 for unlimited.
     #[serde(default = "defaults::compact_bandwidth")]
     pub compact_bandwidth: ByteSize,
-    /// Period in hours within which every shard is scrubbed. With 0, only `tenfour admin scrub` starts a scrub.
+    /// Period in hours within which every shard is scrubbed. With 0, only `tenfour admin scrub`
+    /// starts a scrub.
     #[serde(default = "defaults::scrub_cycle")]
     pub scrub_cycle_hours: u64,
     /// Limit on scrub reads per disk, in bytes per second; 0 for unlimited.
     #[serde(default = "defaults::scrub_bandwidth")]
     pub scrub_bandwidth: ByteSize,
-    /// Limit on this node's reads for rebalancing when the cluster grows or shrinks, in bytes per second; 0 for unlimited.
+    /// Limit on this node's reads for rebalancing when the cluster grows or shrinks, in bytes per
+    /// second; 0 for unlimited.
     #[serde(default = "defaults::rebalance_bandwidth")]
     pub rebalance_bandwidth: ByteSize,
     /// HTTP address for `/-/ready`; disabled by default.
@@ -78,7 +81,9 @@ pub struct TargetSection {
     pub folder: PathBuf,
     /// Maximum space to use.
     pub capacity: ByteSize,
-    /// Treat an empty directory as a lost disk, and immediately reinitialize it as a new target with an id assigned by the metadata service. Unsafe if the directory could be an unmounted mount point.
+    /// Treat an empty directory as a lost disk, and immediately reinitialize it as a new target
+    /// with an id assigned by the metadata service. Unsafe if the directory could be an unmounted
+    /// mount point.
     #[serde(default)]
     pub replace_lost: bool,
 }
@@ -100,7 +105,8 @@ pub struct MetaFile {
     /// Number of index groups, in addition to group 0.
     #[serde(default = "defaults::index_groups")]
     pub index_groups: u16,
-    /// Whether this replica may bootstrap the cluster. Set it on exactly one replica; bootstrapping is rejected once a cluster exists.
+    /// Whether this replica may bootstrap the cluster. Set it on exactly one replica; bootstrapping
+    /// is rejected once a cluster exists.
     #[serde(default)]
     pub bootstrap: bool,
     /// If the replica's store is lost or damaged, rejoin automatically under a new id.
@@ -109,18 +115,22 @@ pub struct MetaFile {
     /// Id of a permanently lost replica whose place as a voter this one takes on startup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<u64>,
-    /// Milliseconds of silence after which a node is suspected; half of `node_down_after_ms` by default.
+    /// Milliseconds of silence after which a node is suspected; half of `node_down_after_ms` by
+    /// default.
     pub node_suspect_after_ms: Option<u64>,
     /// Milliseconds of silence after which a node is marked down.
     #[serde(default = "defaults::down_after")]
     pub node_down_after_ms: u64,
-    /// Milliseconds of silence after which a node is marked out and its shards are rebuilt elsewhere; 0 for never.
+    /// Milliseconds of silence after which a node is marked out and its shards are rebuilt
+    /// elsewhere; 0 for never.
     #[serde(default = "defaults::out_after")]
     pub node_out_after_ms: u64,
-    /// Milliseconds of silence after which a gateway stops holding back garbage collection; 0 for never.
+    /// Milliseconds of silence after which a gateway stops holding back garbage collection; 0 for
+    /// never.
     #[serde(default = "defaults::gateway_out_after")]
     pub gateway_out_after_ms: u64,
-    /// Size of the log archive from which lagging replicas catch up, if disk space permits; 0 disables it.
+    /// Size of the log archive from which lagging replicas catch up, if disk space permits; 0
+    /// disables it.
     #[serde(default = "defaults::log_archive")]
     pub log_archive: ByteSize,
     /// File with the root user's keys (`access_key`, `secret_key`), used at bootstrap.
@@ -141,26 +151,31 @@ pub struct MetaFile {
 #[serde(deny_unknown_fields)]
 pub struct GatewayFile {
     pub cluster: ClusterSection,
-    /// The gateway's name, which must be unique in the cluster and stable across restarts. Defaults to the host name and `listen`.
+    /// The gateway's name, which must be unique in the cluster and stable across restarts. Defaults
+    /// to the host name and `listen`.
     pub name: Option<String>,
     /// Listen address for S3.
     pub listen: HostPort,
     /// Listen address for the console; disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub console: Option<HostPort>,
-    /// How long after SIGTERM the gateway keeps serving while `/-/ready` reports not ready, so that load balancers can take it out of rotation.
+    /// How long after SIGTERM the gateway keeps serving while `/-/ready` reports not ready, so that
+    /// load balancers can take it out of rotation.
     #[serde(default = "defaults::drain")]
     pub drain: Period,
-    /// Listeners for S3 over RDMA: addresses with a port (9100 by convention), absolute socket paths for local clients, or endpoints such as `verbs:10.0.0.4:9100`. Disabled by default.
+    /// Listeners for S3 over RDMA: addresses with a port (9100 by convention), absolute socket
+    /// paths for local clients, or endpoints such as `verbs:10.0.0.4:9100`. Disabled by default.
     #[serde(default)]
     pub rdma_listen: Vec<String>,
     /// Registered memory for RDMA clients, in addition to `pool`.
     #[serde(default = "defaults::rdma_memory")]
     pub rdma_memory: ByteSize,
-    /// The part of `rdma_memory` for HTTP requests whose bodies are transferred by RDMA (`x-amz-rdma-token`); 0 disables such requests.
+    /// The part of `rdma_memory` for HTTP requests whose bodies are transferred by RDMA
+    /// (`x-amz-rdma-token`); 0 disables such requests.
     #[serde(default = "defaults::token_memory")]
     pub rdma_token_memory: ByteSize,
-    /// Address of the RDMA device for token transfers. Defaults to the first device address in `rdma_listen`, or else the first device.
+    /// Address of the RDMA device for token transfers. Defaults to the first device address in
+    /// `rdma_listen`, or else the first device.
     pub rdma_address: Option<String>,
     /// DC key of cuObject clients. It must match their own `rdma_dc_key`, and has the same default.
     pub rdma_dc_key: Option<u64>,
@@ -184,7 +199,8 @@ pub struct GatewayFile {
     /// Size of the cache for frequently read object data; 0 disables it.
     #[serde(default = "defaults::cache")]
     pub cache: ByteSize,
-    /// The erasure encoder: `auto`, `cpu`, `gpu`, or the name of a CPU encoder (`tenfour bench encode` lists them).
+    /// The erasure encoder: `auto`, `cpu`, `gpu`, or the name of a CPU encoder
+    /// (`tenfour bench encode` lists them).
     #[serde(default = "defaults::codec")]
     pub codec: String,
     /// `md5`, or `fast` for an ETag that costs no CPU time but is not an MD5.
@@ -216,13 +232,16 @@ pub struct GatewayFile {
     /// Retention period of metadata backups. Must be the same on all gateways.
     #[serde(default = "defaults::backups_kept")]
     pub metadata_backups_kept: Period,
-    /// Length of a day in lifecycle rules; shorten it only for testing. Must be the same on all gateways.
+    /// Length of a day in lifecycle rules; shorten it only for testing. Must be the same on all
+    /// gateways.
     #[serde(default = "defaults::lifecycle_day")]
     pub lifecycle_day: Period,
-    /// Encrypt objects with SSE-S3 unless the request or bucket specifies encryption. Must be the same on all gateways.
+    /// Encrypt objects with SSE-S3 unless the request or bucket specifies encryption. Must be the
+    /// same on all gateways.
     #[serde(default)]
     pub encrypt: bool,
-    /// Accept SSE-C keys over plain HTTP, where anyone on the network path can read them. For tests, or behind a TLS-terminating proxy.
+    /// Accept SSE-C keys over plain HTTP, where anyone on the network path can read them. For
+    /// tests, or behind a TLS-terminating proxy.
     #[serde(default)]
     pub sse_c_without_tls: bool,
     /// `off`, `presigned` or `on`: where Signature Version 2 is accepted.
@@ -242,7 +261,9 @@ pub struct GatewayFile {
     /// Trusted load balancers in front of the gateway; none by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxies: Option<ProxiesSection>,
-    /// File with the master keys that wrap the cluster's encryption keys, one per line as 64 hexadecimal digits. If unset, they come from the systemd credential `tenfour-master-key` or from `TENFOUR_MASTER_KEY`.
+    /// File with the master keys that wrap the cluster's encryption keys, one per line as 64
+    /// hexadecimal digits. If unset, they come from the systemd credential `tenfour-master-key` or
+    /// from `TENFOUR_MASTER_KEY`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub master_key_file: Option<PathBuf>,
     /// Interval at which buffered server access logs are delivered.
@@ -287,49 +308,85 @@ mod tests {
 
     #[test]
     fn unknown_option_is_named_in_error() {
-        let text = "id = 1\nlisten = []\ntarget = []\nstagging = \"1MiB\"\n[cluster]\nid = \"\"\nkey_file = \"k\"\nmetadata = []\n";
-        let error = toml::from_str::<NodeFile>(text).expect_err("`stagging` is not an option").to_string();
+        let text = "id = 1\nlisten = []\ntarget = []\nstagging = \"1MiB\"\n[cluster]\nid = \
+             \"\"\nkey_file = \"k\"\nmetadata = []\n";
+        let error = toml::from_str::<NodeFile>(text)
+            .expect_err("`stagging` is not an option")
+            .to_string();
         assert!(error.contains("stagging"), "{error}");
     }
 
     #[test]
     fn omitted_options_get_defaults() {
-        let text = "listen = \"127.0.0.1:9000\"\n[cluster]\nid = \"00\"\nkey_file = \"k\"\nmetadata = []\n";
+        let text = "listen = \"127.0.0.1:9000\"\n[cluster]\nid = \"00\"\nkey_file = \"k\"\nmetadata = \
+             []\n";
         let file: GatewayFile = toml::from_str(text).expect("valid");
-        assert_eq!((file.pool, file.codec.as_str()), (ByteSize::mib(256), "auto"));
+        assert_eq!(
+            (file.pool, file.codec.as_str()),
+            (ByteSize::mib(256), "auto")
+        );
         assert_eq!(file.connections_max, 1024);
         assert!(file.cluster.cluster_id().is_err(), "an id has 16 bytes");
-        assert_eq!((file.fabric.as_str(), file.cluster.timeout_scale), ("auto", TimeScale::default()));
+        assert_eq!(
+            (file.fabric.as_str(), file.cluster.timeout_scale),
+            ("auto", TimeScale::default())
+        );
         let slow = text.replace("[cluster]\n", "[cluster]\ntimeout_scale = 20.0\n");
         assert_eq!(
-            toml::from_str::<GatewayFile>(&slow).expect("valid").cluster.timeout_scale.to_string(),
+            toml::from_str::<GatewayFile>(&slow)
+                .expect("valid")
+                .cluster
+                .timeout_scale
+                .to_string(),
             "20"
         );
         let error = toml::from_str::<GatewayFile>(&slow.replace("20.0", "0.0"))
             .expect_err("a timeout scale of 0 is invalid");
         assert!(error.to_string().contains("timeout scale 0"), "{error}");
-        let marked = |level: u8| format!("{text}rdma_traffic_class = 96\nrdma_service_level = {level}\n");
-        let cluster = toml::from_str::<GatewayFile>(&marked(3)).expect("valid").cluster;
-        assert_eq!((cluster.rdma_traffic_class, cluster.rdma_service_level), (Some(96), Some(3)));
-        let error = toml::from_str::<GatewayFile>(&marked(16)).expect_err("service level 16 is out of range");
+        let marked =
+            |level: u8| format!("{text}rdma_traffic_class = 96\nrdma_service_level = {level}\n");
+        let cluster = toml::from_str::<GatewayFile>(&marked(3))
+            .expect("valid")
+            .cluster;
+        assert_eq!(
+            (cluster.rdma_traffic_class, cluster.rdma_service_level),
+            (Some(96), Some(3))
+        );
+        let error = toml::from_str::<GatewayFile>(&marked(16))
+            .expect_err("service level 16 is out of range");
         assert!(error.to_string().contains("between 0 and 15"), "{error}");
         assert_eq!(file.cluster.wire_encryption, WireEncryption::Auto);
         assert!(
             !toml::to_string(&file).expect("text").contains("encryption"),
             "defaults must be omitted so that older versions can read the file"
         );
-        let encrypted = text
-            .replace("[cluster]\n", "rdma_encryption = \"never\"\n[cluster]\nwire_encryption = \"always\"\n");
+        let encrypted = text.replace(
+            "[cluster]\n",
+            "rdma_encryption = \"never\"\n[cluster]\nwire_encryption = \"always\"\n",
+        );
         let encrypted: GatewayFile = toml::from_str(&encrypted).expect("valid");
         let both = (encrypted.rdma_encryption, encrypted.cluster.wire_encryption);
         assert_eq!(both, (WireEncryption::Never, WireEncryption::Always));
         let traced = format!(
-            "log_format = \"json\"\nmetrics = \"127.0.0.1:9015\"\n{text}[tracing]\nendpoint = \"http://c:4318\"\n"
+            "log_format = \"json\"\nmetrics = \"127.0.0.1:9015\"\n{text}[tracing]\nendpoint = \
+             \"http://c:4318\"\n"
         );
         let traced: GatewayFile = toml::from_str(&traced).expect("valid");
-        assert_eq!((traced.log_format(), traced.log_level()), (Some(LogFormat::Json), None));
-        assert_eq!(traced.tracing.map(|section| section.config("g").sample), Some(0.01));
+        assert_eq!(
+            (traced.log_format(), traced.log_level()),
+            (Some(LogFormat::Json), None)
+        );
+        assert_eq!(
+            traced.tracing.map(|section| section.config("g").sample),
+            Some(0.01)
+        );
         let without = format!("metadata_backup_every = 0\n{text}");
-        assert!(toml::from_str::<GatewayFile>(&without).expect("valid").metadata_backup_every.0.is_zero());
+        assert!(
+            toml::from_str::<GatewayFile>(&without)
+                .expect("valid")
+                .metadata_backup_every
+                .0
+                .is_zero()
+        );
     }
 }

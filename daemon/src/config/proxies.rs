@@ -8,7 +8,8 @@ use tenfour_s3::Proxies;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ProxiesSection {
-    /// Addresses of the proxies, or networks that contain only proxies. Their `X-Forwarded-For` headers are trusted.
+    /// Addresses of the proxies, or networks that contain only proxies. Their `X-Forwarded-For`
+    /// headers are trusted.
     pub trusted: Vec<String>,
     /// The proxies terminate TLS, so requests count as secure unless `X-Forwarded-Proto` is `http`.
     #[serde(default)]
@@ -28,9 +29,21 @@ mod tests {
     #[test]
     fn networks_are_checked_when_the_file_is_read() {
         let proxies = |text: &str| toml::from_str::<ProxiesSection>(text).unwrap().proxies();
-        assert_eq!(proxies("trusted = [\"10.0.0.2\"]").unwrap(), Proxies::new(&["10.0.0.2"], false).unwrap());
-        let error = format!("{:#}", proxies("trusted = [\"10.0.0.0/33\"]\nend_tls = true").unwrap_err());
-        assert!(error.contains("proxies.trusted") && error.contains("10.0.0.0/33"), "{error}");
-        assert!(toml::from_str::<ProxiesSection>("end_tls = true").is_err(), "`trusted` is required");
+        assert_eq!(
+            proxies("trusted = [\"10.0.0.2\"]").unwrap(),
+            Proxies::new(&["10.0.0.2"], false).unwrap()
+        );
+        let error = format!(
+            "{:#}",
+            proxies("trusted = [\"10.0.0.0/33\"]\nend_tls = true").unwrap_err()
+        );
+        assert!(
+            error.contains("proxies.trusted") && error.contains("10.0.0.0/33"),
+            "{error}"
+        );
+        assert!(
+            toml::from_str::<ProxiesSection>("end_tls = true").is_err(),
+            "`trusted` is required"
+        );
     }
 }

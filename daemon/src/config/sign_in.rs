@@ -1,4 +1,5 @@
-//! The `[[sign_in]]` sections of a gateway's configuration file, which define identity providers for console sign-in.
+//! The `[[sign_in]]` sections of a gateway's configuration file, which define identity providers
+//! for console sign-in.
 
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
@@ -26,21 +27,32 @@ pub struct SignInSection {
 impl SignInSection {
     /// Validates the section and reads the client secret.
     pub fn config(&self) -> Result<SignInConfig> {
-        let Self { name, url, client_id, client_secret_file, role_arn } = self;
+        let Self {
+            name,
+            url,
+            client_id,
+            client_secret_file,
+            role_arn,
+        } = self;
         if name.is_empty() || !(url.starts_with("https://") || url.starts_with("http://")) {
             bail!(
-                "[[sign_in]] {name:?}: a name is required, and a url such as https://id.example/realms/people"
+                "[[sign_in]] {name:?}: a name is required, and a url such as \
+                 https://id.example/realms/people"
             );
         }
         if !role_arn.starts_with("arn:aws:iam::") || !role_arn.contains(":role/") {
             bail!(
-                "[[sign_in]] {name:?}: role_arn = {role_arn:?} is not a role ARN such as arn:aws:iam::000000000000:role/console"
+                "[[sign_in]] {name:?}: role_arn = {role_arn:?} is not a role ARN such as \
+                 arn:aws:iam::000000000000:role/console"
             );
         }
         let read = |file: &PathBuf| {
             let text = std::fs::read_to_string(file);
             text.with_context(|| {
-                format!("[[sign_in]] {name:?}: failed to read the secret file {}", file.display())
+                format!(
+                    "[[sign_in]] {name:?}: failed to read the secret file {}",
+                    file.display()
+                )
             })
         };
         let secret = client_secret_file.as_ref().map(read).transpose()?;
@@ -48,7 +60,10 @@ impl SignInSection {
         Ok(SignInConfig {
             name: name.clone(),
             url: url.clone(),
-            client: Client { id: client_id.clone(), secret },
+            client: Client {
+                id: client_id.clone(),
+                secret,
+            },
             role_arn: role_arn.clone(),
         })
     }
@@ -68,7 +83,14 @@ mod tests {
             role_arn: role_arn.into(),
         };
         let role = "arn:aws:iam::000000000000:role/console";
-        assert_eq!(section("https://id.example", role).config().unwrap().client.id, "tenfour");
+        assert_eq!(
+            section("https://id.example", role)
+                .config()
+                .unwrap()
+                .client
+                .id,
+            "tenfour"
+        );
         let error = |section: SignInSection| section.config().unwrap_err().to_string();
         assert!(error(section("id.example", role)).contains("https://id.example"));
         assert!(error(section("https://id.example", "console")).contains("is not a role ARN"));

@@ -9,7 +9,8 @@ use tenfour_ops::trace::TracingConfig;
 pub struct TracingSection {
     /// The collector's OTLP/HTTP URL, such as `http://127.0.0.1:4318`.
     pub endpoint: String,
-    /// Fraction of requests to trace, from 0 to 1. Requests that the client traces are always traced.
+    /// Fraction of requests to trace, from 0 to 1. Requests that the client traces are always
+    /// traced.
     #[serde(default = "default_sample_rate")]
     pub sample: f64,
 }
@@ -22,6 +23,10 @@ impl TracingSection {
     /// Builds the tracing configuration for the named gateway.
     pub fn config(&self, gateway: &str) -> TracingConfig {
         let Self { endpoint, sample } = self.clone();
-        TracingConfig { endpoint, sample, gateway: gateway.to_owned() }
+        TracingConfig {
+            endpoint,
+            sample,
+            gateway: gateway.to_owned(),
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! Builds the bundle that a metadata replica sends to a machine with a valid join token: the shared configuration file, the cluster key and, for gateways, the master key.
+//! Builds the bundle that a metadata replica sends to a machine with a valid join token: the shared
+//! configuration file, the cluster key and, for gateways, the master key.
 
 use super::tokens;
 use crate::config::{self, MetaFile, SharedConfig};
@@ -14,8 +15,15 @@ use toml::{Table, Value};
 use zeroize::Zeroize;
 
 /// Options that apply to one replica only, and are left out of a generated shared file.
-const PER_REPLICA_OPTIONS: [&str; 7] =
-    ["id", "listen", "ready_listen", "peers", "credentials_file", "replace_lost", "replaces"];
+const PER_REPLICA_OPTIONS: [&str; 7] = [
+    "id",
+    "listen",
+    "ready_listen",
+    "peers",
+    "credentials_file",
+    "replace_lost",
+    "replaces",
+];
 
 /// The joining machine's request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -31,11 +39,13 @@ pub struct BundleRequest {
 pub struct JoinBundle {
     /// The text of `cluster.toml`.
     pub file: String,
-    /// The directory of `cluster.toml` on the replica's host, which is the prefix of paths in the text.
+    /// The directory of `cluster.toml` on the replica's host, which is the prefix of paths in the
+    /// text.
     pub folder: PathBuf,
     /// Contents of the cluster key file.
     pub cluster_key: String,
-    /// Contents of the master key file, if the machine is to run a gateway and the replica's host has the file.
+    /// Contents of the master key file, if the machine is to run a gateway and the replica's host
+    /// has the file.
     pub master_key: Option<String>,
 }
 
@@ -54,23 +64,39 @@ pub fn join_handler(path: PathBuf, file: MetaFile) -> JoinHandler {
 }
 
 fn build_bundle(path: &Path, file: &MetaFile, join_request: &JoinRequest) -> Result<Vec<u8>> {
-    let mut request: BundleRequest = serde_json::from_slice(&join_request.request)
-        .context("failed to parse the join request: the joining machine may run a different version")?;
+    let mut request: BundleRequest = serde_json::from_slice(&join_request.request).context(
+        "failed to parse the join request: the joining machine may run a different version",
+    )?;
     let table = config::read_table(path)?;
-    let shared = SharedConfig::is_shared(&table).then(|| SharedConfig::read(table)).transpose();
+    let shared = SharedConfig::is_shared(&table)
+        .then(|| SharedConfig::read(table))
+        .transpose();
     let shared = shared.with_context(|| path.display().to_string())?;
-    let listed = shared.as_ref().and_then(|shared| shared.host(&request.name).ok());
+    let listed = shared
+        .as_ref()
+        .and_then(|shared| shared.host(&request.name).ok());
     if let Some(host) = listed.filter(|_| request.roles.is_empty()) {
         request.roles.extend(host.roles().map(str::to_owned));
     }
     if request.roles.is_empty() {
         request.roles.push("node".to_owned());
     }
-    tokens::check(&join_request.config, join_request.token, &request.roles, now_ms())?;
+    tokens::check(
+        &join_request.config,
+        join_request.token,
+        &request.roles,
+        now_ms(),
+    )?;
     let runs_gateway = request.roles.iter().any(|role| role == "gateway");
-    let master_key = shared.as_ref().and_then(SharedConfig::master_key_file).filter(|_| runs_gateway);
-    let text =
-        if shared.is_some() { fs::read_to_string(path).with_path(path)? } else { shared_config(file)? };
+    let master_key = shared
+        .as_ref()
+        .and_then(SharedConfig::master_key_file)
+        .filter(|_| runs_gateway);
+    let text = if shared.is_some() {
+        fs::read_to_string(path).with_path(path)?
+    } else {
+        shared_config(file)?
+    };
     let key_file = &file.cluster.key_file;
     let bundle = JoinBundle {
         file: text,
@@ -85,12 +111,19 @@ fn build_bundle(path: &Path, file: &MetaFile, join_request: &JoinRequest) -> Res
 /// Generates a shared file, to which hosts can be added, for a cluster that uses per-process files.
 fn shared_config(file: &MetaFile) -> Result<String> {
     let mut meta = Table::try_from(file)?;
-    let mut cluster = meta.remove("cluster").context("missing [cluster] section")?;
+    let mut cluster = meta
+        .remove("cluster")
+        .context("missing [cluster] section")?;
     if let Some(cluster) = cluster.as_table_mut() {
-        let replicas = file.peers.values().map(|address| Value::String(address.to_string()));
+        let replicas = file
+            .peers
+            .values()
+            .map(|address| Value::String(address.to_string()));
         cluster.insert("metadata".to_owned(), Value::Array(replicas.collect()));
     }
-    PER_REPLICA_OPTIONS.iter().for_each(|option| drop(meta.remove(*option)));
+    PER_REPLICA_OPTIONS
+        .iter()
+        .for_each(|option| drop(meta.remove(*option)));
     // The first host in the new file must not bootstrap, since the cluster already exists.
     meta.insert("bootstrap".to_owned(), Value::Boolean(false));
     let all = [("cluster", cluster), ("meta", Value::Table(meta))];
@@ -103,15 +136,23 @@ mod tests {
 
     #[test]
     fn shared_config_is_generated_if_cluster_has_none() {
-        let text = "id = 1\nlisten = '10.0.0.1:9101'\nfolder = '/meta'\nindex_groups = 4\nbootstrap = true\n\
-                    [peers]\n1 = '10.0.0.1:9101'\n2 = 'meta-2:9101'\n\
-                    [cluster]\nid = '5f'\nkey_file = '/etc/tenfour/cluster.key'\nmetadata = []\n";
+        let text = "id = 1\nlisten = '10.0.0.1:9101'\nfolder = '/meta'\nindex_groups = 4\nbootstrap = \
+             true\n[peers]\n1 = '10.0.0.1:9101'\n2 = 'meta-2:9101'\n[cluster]\nid = \
+             '5f'\nkey_file = '/etc/tenfour/cluster.key'\nmetadata = []\n";
         let made = shared_config(&toml::from_str(text).unwrap()).unwrap();
         let host = "[[host]]\nname = 'new'\nid = 9\naddress = '10.0.0.9'\nmeta = true\n";
         let shared = SharedConfig::read(format!("{made}\n{host}").parse().unwrap()).unwrap();
-        let part = shared.process_config(shared.host("new").unwrap(), "meta").unwrap();
+        let part = shared
+            .process_config(shared.host("new").unwrap(), "meta")
+            .unwrap();
         let replica: MetaFile = part.try_into().unwrap();
-        assert_eq!((replica.id, replica.index_groups, replica.bootstrap), (9, 4, false));
-        assert_eq!((replica.folder, replica.cluster.metadata.len()), (PathBuf::from("/meta"), 2));
+        assert_eq!(
+            (replica.id, replica.index_groups, replica.bootstrap),
+            (9, 4, false)
+        );
+        assert_eq!(
+            (replica.folder, replica.cluster.metadata.len()),
+            (PathBuf::from("/meta"), 2)
+        );
     }
 }

@@ -1,6 +1,9 @@
-//! Joining machines to a running cluster: join tokens, host records, and the bundle that a replica sends.
+//! Joining machines to a running cluster: join tokens, host records, and the bundle that a replica
+//! sends.
 //!
-//! Tokens and host records are documents in group 0, stored with the IAM documents and opaque to the metadata service. A host record is the host's section of `cluster.toml`, so that each joining host learns of all that joined before it.
+//! Tokens and host records are documents in group 0, stored with the IAM documents and opaque to
+//! the metadata service. A host record is the host's section of `cluster.toml`, so that each
+//! joining host learns of all that joined before it.
 
 mod bundle;
 pub mod tokens;
@@ -30,7 +33,8 @@ fn documents<'a>(config: &'a Config, prefix: &'a str) -> impl Iterator<Item = (&
 /// Returns the sections of the joined hosts, by host id.
 pub fn hosts(config: &Config) -> BTreeMap<u32, String> {
     let all = documents(config, HOST_PREFIX);
-    all.filter_map(|(id, section)| Some((id.parse().ok()?, section.to_owned()))).collect()
+    all.filter_map(|(id, section)| Some((id.parse().ok()?, section.to_owned())))
+        .collect()
 }
 
 /// Returns the update that stores a host's section.
@@ -39,18 +43,32 @@ pub fn host_document(id: u32, section: &str) -> (String, Option<String>) {
 }
 
 /// Applies the update, or returns `false` if any document has changed since `snapshot` was read.
-pub async fn try_update(metadata: &Metadata, snapshot: &Config, documents: Documents) -> Result<bool> {
-    let update =
-        IdentityChange { revision: snapshot.identities.revision, documents, ..IdentityChange::default() };
-    match metadata.cluster(ClusterCommand::ChangeIdentities { change: update }).await? {
+pub async fn try_update(
+    metadata: &Metadata,
+    snapshot: &Config,
+    documents: Documents,
+) -> Result<bool> {
+    let update = IdentityChange {
+        revision: snapshot.identities.revision,
+        documents,
+        ..IdentityChange::default()
+    };
+    match metadata
+        .cluster(ClusterCommand::ChangeIdentities { change: update })
+        .await?
+    {
         Ok(_) => Ok(true),
         Err(ClusterRejection::IdentitiesChanged) => Ok(false),
         Err(error) => bail!("rejected: {error}"),
     }
 }
 
-/// Applies the update that `build_change` computes from the current configuration, retrying on conflicts.
-pub async fn update(metadata: &Metadata, build_change: impl Fn(&Config) -> Result<Documents>) -> Result<()> {
+/// Applies the update that `build_change` computes from the current configuration, retrying on
+/// conflicts.
+pub async fn update(
+    metadata: &Metadata,
+    build_change: impl Fn(&Config) -> Result<Documents>,
+) -> Result<()> {
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
         if try_update(metadata, &config, build_change(&config)?).await? {

@@ -1,4 +1,5 @@
-//! Records of valid join tokens. They hold no secrets: a token is derived from the cluster key and its id.
+//! Records of valid join tokens. They hold no secrets: a token is derived from the cluster key and
+//! its id.
 
 use super::documents;
 use anyhow::Result;
@@ -26,13 +27,21 @@ pub struct Token {
 
 /// Returns all unrevoked tokens by id.
 pub fn all(config: &Config) -> BTreeMap<u64, Token> {
-    let read = |(id, text)| Some((u64::from_str_radix(id, 16).ok()?, serde_json::from_str(text).ok()?));
+    let read = |(id, text)| {
+        Some((
+            u64::from_str_radix(id, 16).ok()?,
+            serde_json::from_str(text).ok()?,
+        ))
+    };
     documents(config, TOKEN_PREFIX).filter_map(read).collect()
 }
 
 /// Returns the update that stores a token, or deletes it if `token` is `None`.
 pub fn document(id: u64, token: Option<&Token>) -> Result<(String, Option<String>)> {
-    Ok((format!("{TOKEN_PREFIX}{id:016x}"), token.map(serde_json::to_string).transpose()?))
+    Ok((
+        format!("{TOKEN_PREFIX}{id:016x}"),
+        token.map(serde_json::to_string).transpose()?,
+    ))
 }
 
 const REMEDY: &str = "create a new one with `tenfour admin token create`";
@@ -73,19 +82,36 @@ mod tests {
 
     #[test]
     fn token_is_valid_until_expiry_and_only_for_its_roles() {
-        let token = Token { created_ms: 0, until_ms: 1000, roles: vec!["node".to_owned()] };
+        let token = Token {
+            created_ms: 0,
+            until_ms: 1000,
+            roles: vec!["node".to_owned()],
+        };
         let mut identities = Identities::default();
         let (name, text) = document(7, Some(&token)).unwrap();
         identities.documents.insert(name, text.unwrap());
-        identities.documents.insert("key/s3".to_owned(), "{}".to_owned());
-        let config = Config { identities: Arc::new(identities), ..Config::default() };
+        identities
+            .documents
+            .insert("key/s3".to_owned(), "{}".to_owned());
+        let config = Config {
+            identities: Arc::new(identities),
+            ..Config::default()
+        };
         assert_eq!(all(&config), BTreeMap::from([(7, token)]));
         let check = |id, role: &str, now| check(&config, id, &[role.to_owned()], now);
         assert_eq!(check(7, "node", 999), Ok(()));
-        for (id, role, now, reason) in
-            [(8, "node", 0, "revoked"), (7, "node", 1000, "expired"), (7, "gateway", 0, "not for gateway")]
-        {
-            assert!(check(id, role, now).unwrap_err().to_string().contains(reason), "{reason}");
+        for (id, role, now, reason) in [
+            (8, "node", 0, "revoked"),
+            (7, "node", 1000, "expired"),
+            (7, "gateway", 0, "not for gateway"),
+        ] {
+            assert!(
+                check(id, role, now)
+                    .unwrap_err()
+                    .to_string()
+                    .contains(reason),
+                "{reason}"
+            );
         }
     }
 }

@@ -19,7 +19,11 @@ pub fn free_addresses(count: usize, reserved: &[SocketAddr]) -> Result<Vec<Socke
 /// Assigns `count` addresses round-robin from `configured`, or the loopback address if it is empty.
 pub fn round_robin(configured: &[IpAddr], count: usize) -> Vec<IpAddr> {
     let loopback = [IpAddr::from(Ipv4Addr::LOCALHOST)];
-    let hosts = if configured.is_empty() { &loopback[..] } else { configured };
+    let hosts = if configured.is_empty() {
+        &loopback[..]
+    } else {
+        configured
+    };
     hosts.iter().copied().cycle().take(count).collect()
 }
 
@@ -36,9 +40,13 @@ pub fn free_addresses_on(hosts: &[IpAddr], reserved: &[SocketAddr]) -> Result<Ve
         let (first, last) = (PORTS.start, PORTS.end);
         listeners.push(listener.with_context(|| {
             format!(
-                "{host} is not an address of this machine, or has no free TCP port between {first} and {last}"
+                "{host} is not an address of this machine, or has no free TCP port between \
+                 {first} and {last}"
             )
         })?);
     }
-    listeners.iter().map(|listener| Ok(listener.local_addr()?)).collect()
+    listeners
+        .iter()
+        .map(|listener| Ok(listener.local_addr()?))
+        .collect()
 }

@@ -14,7 +14,8 @@ pub fn node_capacity(root: &Path, nodes: u32) -> Result<ByteSize> {
     let share = (free as f64 * CAPACITY_SHARE / f64::from(nodes)) as u64;
     if share < 128 << 20 {
         bail!(
-            "{} has only {} free, not enough for {nodes} nodes (at least 128MiB each); free some space, or choose another directory with --data",
+            "{} has only {} free, not enough for {nodes} nodes (at least 128MiB each); free some \
+             space, or choose another directory with --data",
             root.display(),
             ByteSize(free)
         );

@@ -39,11 +39,14 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Starts the cluster in `root`, creating it if needed, and waits until S3 is served. A new cluster needs all its nodes. An existing one starts without failed nodes as long as every object is readable.
+    /// Starts the cluster in `root`, creating it if needed, and waits until S3 is served. A new
+    /// cluster needs all its nodes. An existing one starts without failed nodes as long as every
+    /// object is readable.
     pub async fn start(root: &Path, options: ClusterOptions, restart: bool) -> Result<Self> {
         let mut layout = Layout::open_or_create(root, options)?;
         ensure_no_unfinished_restore(&layout.root, layout.metas().len())?;
-        // `--level` applies to the processes of the cluster, through their configurations, not to this supervisor.
+        // `--level` applies to the processes of the cluster, through their configurations, not to
+        // this supervisor.
         Level::NEWEST.set_process_max();
         ensure_metadata_not_lost(&layout.root, &layout.metas(), &layout.nodes())?;
         let (http, rdma) = (layout.s3_addresses(), layout.rdma()?);
@@ -51,7 +54,11 @@ impl LocalCluster {
         if let Some(address) = http.iter().find(|address| rdma.contains(address)) {
             bail!("--s3 and --rdma both use {address}: choose another address for one of them");
         }
-        ensure_ports_free(&http, "cannot serve S3", "choose another address with --s3 ADDRESS:PORT")?;
+        ensure_ports_free(
+            &http,
+            "cannot serve S3",
+            "choose another address with --s3 ADDRESS:PORT",
+        )?;
         ensure_ports_free(
             &rdma,
             "cannot serve S3 over RDMA",
@@ -62,10 +69,20 @@ impl LocalCluster {
             "cannot serve the console",
             "choose another address with --console-listen ADDRESS:PORT",
         )?;
-        let hint = format!("choose other ports in {}", layout.root.join("cluster.toml").display());
-        ensure_ports_free(&layout.plan.metadata, "a metadata replica cannot listen", &hint)?;
+        let hint = format!(
+            "choose other ports in {}",
+            layout.root.join("cluster.toml").display()
+        );
+        ensure_ports_free(
+            &layout.plan.metadata,
+            "a metadata replica cannot listen",
+            &hint,
+        )?;
         let spawn_all = |layout: &Layout, kind: &str, names: Vec<String>| -> Vec<Process> {
-            names.into_iter().map(|name| spawn(layout, kind, name, restart)).collect()
+            names
+                .into_iter()
+                .map(|name| spawn(layout, kind, name, restart))
+                .collect()
         };
         let metas = spawn_all(&layout, "meta", layout.metas());
         wait_for_all(&metas).await?;
@@ -73,17 +90,28 @@ impl LocalCluster {
         follow_removals(&mut layout, &metadata).await?;
         let nodes = spawn_all(&layout, "node", layout.nodes());
         wait_for_enough_nodes(&nodes, &layout.plan.node_numbers(), &metadata).await?;
-        match metadata.cluster(ClusterCommand::BuildGroups { count: None }).await? {
+        match metadata
+            .cluster(ClusterCommand::BuildGroups { count: None })
+            .await?
+        {
             Ok(ClusterDone::Epoch(_) | _) | Err(ClusterRejection::GroupsExist) => {}
             Err(error) => bail!("failed to create the placement groups: {error}"),
         }
         let gateways = spawn_all(&layout, "gateway", layout.gateways());
         wait_for_all(&gateways).await?;
         layout.mark_bootstrapped()?;
-        Ok(Self { layout, metas, nodes, gateways, metadata, restart })
+        Ok(Self {
+            layout,
+            metas,
+            nodes,
+            gateways,
+            metadata,
+            restart,
+        })
     }
 
-    /// Watches the plan, starting added nodes and stopping removed ones. Runs until the future is dropped.
+    /// Watches the plan, starting added nodes and stopping removed ones. Runs until the future is
+    /// dropped.
     pub async fn follow_plan(&mut self) {
         loop {
             sleep(PLAN_POLL_INTERVAL).await;
@@ -92,13 +120,18 @@ impl LocalCluster {
                 continue;
             }
             let planned = self.layout.nodes();
-            while let Some(at) = self.nodes.iter().position(|process| !planned.contains(&process.name)) {
+            while let Some(at) = self
+                .nodes
+                .iter()
+                .position(|process| !planned.contains(&process.name))
+            {
                 self.nodes[at].stop().await;
                 self.nodes.remove(at);
             }
             for name in planned {
                 if !self.nodes.iter().any(|process| process.name == name) {
-                    self.nodes.push(spawn(&self.layout, "node", name, self.restart));
+                    self.nodes
+                        .push(spawn(&self.layout, "node", name, self.restart));
                 }
             }
         }
@@ -120,12 +153,22 @@ impl LocalCluster {
 
     /// Returns the endpoints for S3 over RDMA.
     pub fn rdma_endpoints(&self) -> Vec<String> {
-        self.layout.rdma().unwrap_or_default().iter().map(RdmaEndpoints::endpoints).collect()
+        self.layout
+            .rdma()
+            .unwrap_or_default()
+            .iter()
+            .map(RdmaEndpoints::endpoints)
+            .collect()
     }
 
     /// Returns the ids of all running processes.
     pub fn pids(&self) -> Vec<u32> {
-        self.metas.iter().chain(&self.nodes).chain(&self.gateways).filter_map(Process::pid).collect()
+        self.metas
+            .iter()
+            .chain(&self.nodes)
+            .chain(&self.gateways)
+            .filter_map(Process::pid)
+            .collect()
     }
 
     /// Waits until every placement group has its 14 targets in service.
@@ -155,7 +198,8 @@ impl LocalCluster {
     }
 }
 
-/// Removes from the plan the nodes removed with `tenfour admin node remove --config`, which has no access to the plan.
+/// Removes from the plan the nodes removed with `tenfour admin node remove --config`, which has no
+/// access to the plan.
 async fn follow_removals(layout: &mut Layout, metadata: &Metadata) -> Result<()> {
     let map = metadata.refresh_map().await?;
     for number in layout.plan.node_numbers() {
@@ -170,10 +214,16 @@ async fn follow_removals(layout: &mut Layout, metadata: &Metadata) -> Result<()>
 fn spawn(layout: &Layout, kind: &str, name: String, restart: bool) -> Process {
     let config = layout.config_file(&name);
     Process::spawn(ProcessSpec {
-        arguments: [kind, "--config", &config.display().to_string(), "--end-with-stdin"]
-            .map(str::to_owned)
-            .to_vec(),
-        // The initial configuration of meta-1 lets it bootstrap the cluster, which must not happen twice.
+        arguments: [
+            kind,
+            "--config",
+            &config.display().to_string(),
+            "--end-with-stdin",
+        ]
+        .map(str::to_owned)
+        .to_vec(),
+        // The initial configuration of meta-1 lets it bootstrap the cluster, which must not happen
+        // twice.
         config_file: (name != "meta-1").then_some(config),
         log: layout.log_file(&name),
         restart,
@@ -188,8 +238,14 @@ async fn wait_for_all(processes: &[Process]) -> Result<()> {
     Ok(())
 }
 
-/// Waits for the nodes to become ready. Once placement groups exist, nodes that are late or fail to start are logged and skipped if every group is readable without them. The supervisor keeps restarting them.
-async fn wait_for_enough_nodes(nodes: &[Process], numbers: &[u32], metadata: &Metadata) -> Result<()> {
+/// Waits for the nodes to become ready. Once placement groups exist, nodes that are late or fail to
+/// start are logged and skipped if every group is readable without them. The supervisor keeps
+/// restarting them.
+async fn wait_for_enough_nodes(
+    nodes: &[Process],
+    numbers: &[u32],
+    metadata: &Metadata,
+) -> Result<()> {
     if metadata.refresh_map().await?.groups.is_empty() {
         return wait_for_all(nodes).await;
     }
@@ -202,14 +258,19 @@ async fn wait_for_enough_nodes(nodes: &[Process], numbers: &[u32], metadata: &Me
             node.state = NodeState::Down;
         }
     }
-    if is_unreadable(&map) { wait_for_all(nodes).await } else { Ok(()) }
+    if is_unreadable(&map) {
+        wait_for_all(nodes).await
+    } else {
+        Ok(())
+    }
 }
 
 /// Detects ports in use before any of the cluster's processes is started.
 fn ensure_ports_free(addresses: &[SocketAddr], what: &str, help: &str) -> Result<()> {
     for address in addresses {
-        std::net::TcpListener::bind(address)
-            .with_context(|| format!("{what} on {address}; stop the process that uses it, or {help}"))?;
+        std::net::TcpListener::bind(address).with_context(|| {
+            format!("{what} on {address}; stop the process that uses it, or {help}")
+        })?;
     }
     Ok(())
 }

@@ -24,11 +24,16 @@ pub enum ConsoleListen {
 impl FromStr for ConsoleListen {
     type Err = anyhow::Error;
     fn from_str(text: &str) -> Result<Self> {
-        if text == "none" { Ok(Self::Disabled) } else { parse_listen_address(text).map(Self::At) }
+        if text == "none" {
+            Ok(Self::Disabled)
+        } else {
+            parse_listen_address(text).map(Self::At)
+        }
     }
 }
 
-/// While held, keeps other starting clusters from choosing the same port. It covers the gap between checking that the port is free and the gateway binding it.
+/// While held, keeps other starting clusters from choosing the same port. It covers the gap between
+/// checking that the port is free and the gateway binding it.
 #[derive(Debug)]
 pub struct PortClaim {
     _name: UnixListener,
@@ -37,12 +42,16 @@ pub struct PortClaim {
 impl PortClaim {
     fn try_acquire(port: u16) -> Option<Self> {
         let name = UnixAddress::from_abstract_name(format!("tenfour-console-{port}")).ok()?;
-        Some(Self { _name: UnixListener::bind_addr(&name).ok()? })
+        Some(Self {
+            _name: UnixListener::bind_addr(&name).ok()?,
+        })
     }
 }
 
 impl ConsoleListen {
-    /// Returns the console's address, with a claim if the port was chosen automatically. Returns `None` if the console is disabled or no port is free. `reserved` lists the cluster's other listen addresses.
+    /// Returns the console's address, with a claim if the port was chosen automatically. Returns
+    /// `None` if the console is disabled or no port is free. `reserved` lists the cluster's other
+    /// listen addresses.
     pub fn address(self, reserved: &[SocketAddr]) -> Option<(SocketAddr, Option<PortClaim>)> {
         match self {
             Self::Disabled => None,
@@ -50,8 +59,8 @@ impl ConsoleListen {
             Self::Auto => (DEFAULT_PORT..DEFAULT_PORT + PORTS_TO_TRY).find_map(|port| {
                 let at = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
                 let claim = PortClaim::try_acquire(port)?;
-                let is_free =
-                    !reserved.iter().any(|reserved| reserved.port() == port) && TcpListener::bind(at).is_ok();
+                let is_free = !reserved.iter().any(|reserved| reserved.port() == port)
+                    && TcpListener::bind(at).is_ok();
                 is_free.then_some((at, Some(claim)))
             }),
         }
@@ -70,19 +79,31 @@ mod tests {
     fn auto_port_avoids_cluster_ports() {
         assert_eq!(address("none".parse().unwrap(), &[]), None);
         let explicit: ConsoleListen = "127.0.0.1:9100".parse().unwrap();
-        assert_eq!(address(explicit, &[]), Some(SocketAddr::from(([127, 0, 0, 1], 9100))));
+        assert_eq!(
+            address(explicit, &[]),
+            Some(SocketAddr::from(([127, 0, 0, 1], 9100)))
+        );
         assert!("9100".parse::<ConsoleListen>().is_err());
-        let reserved: Vec<SocketAddr> =
-            (DEFAULT_PORT..DEFAULT_PORT + 2).map(|port| ([0, 0, 0, 0], port).into()).collect();
+        let reserved: Vec<SocketAddr> = (DEFAULT_PORT..DEFAULT_PORT + 2)
+            .map(|port| ([0, 0, 0, 0], port).into())
+            .collect();
         let found = address(ConsoleListen::Auto, &reserved);
-        assert!(found.is_none_or(|at| at.port() >= DEFAULT_PORT + 2 && at.ip().is_loopback()), "{found:?}");
+        assert!(
+            found.is_none_or(|at| at.port() >= DEFAULT_PORT + 2 && at.ip().is_loopback()),
+            "{found:?}"
+        );
     }
 
     #[test]
     fn concurrent_clusters_choose_different_ports() {
-        let chosen: Vec<_> = (0..4).filter_map(|_| ConsoleListen::Auto.address(&[])).collect();
+        let chosen: Vec<_> = (0..4)
+            .filter_map(|_| ConsoleListen::Auto.address(&[]))
+            .collect();
         let mut ports: Vec<u16> = chosen.iter().map(|(at, _)| at.port()).collect();
         ports.dedup();
-        assert!(!chosen.is_empty() && ports.len() == chosen.len(), "{chosen:?}");
+        assert!(
+            !chosen.is_empty() && ports.len() == chosen.len(),
+            "{chosen:?}"
+        );
     }
 }

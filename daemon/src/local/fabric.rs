@@ -12,29 +12,35 @@ pub struct FabricArguments {
     /// Transport for shards between processes: auto, verbs, shm or tcp.
     #[arg(long, value_name = "FABRIC", default_value_t = Fabric::Auto)]
     pub fabric: Fabric,
-    /// Local addresses for the nodes to listen on, assigned round-robin [default: 127.0.0.1]. verbs requires addresses of an RDMA device.
+    /// Local addresses for the nodes to listen on, assigned round-robin [default: 127.0.0.1]. verbs
+    /// requires addresses of an RDMA device.
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', env = "TENFOUR_NODE_ADDRESSES", value_parser = parse_ip)]
     pub node_addresses: Vec<IpAddr>,
-    /// Addresses for the metadata replicas of a new cluster to listen on, assigned round-robin [default: 127.0.0.1].
+    /// Addresses for the metadata replicas of a new cluster to listen on, assigned round-robin
+    /// [default: 127.0.0.1].
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', hide = true, value_parser = parse_ip)]
     pub metadata_addresses: Vec<IpAddr>,
-    /// Factor applied to all deadlines, timeouts, hedge delays and heartbeat intervals, for slow machines.
+    /// Factor applied to all deadlines, timeouts, hedge delays and heartbeat intervals, for slow
+    /// machines.
     #[arg(long, value_name = "FACTOR", default_value_t = TimeScale::default())]
     pub timeout_scale: TimeScale,
-    /// Encryption of TCP connections: auto, always or never. On a single machine, auto does not encrypt.
+    /// Encryption of TCP connections: auto, always or never. On a single machine, auto does not
+    /// encrypt.
     #[arg(long, value_name = "WHEN", default_value_t = WireEncryption::Auto)]
     pub wire_encryption: WireEncryption,
 }
 
 impl FabricArguments {
-    /// Validates the options before any process starts, and applies the timeout scale and wire encryption to this process.
+    /// Validates the options before any process starts, and applies the timeout scale and wire
+    /// encryption to this process.
     pub fn check(&self) -> Result<()> {
         self.timeout_scale.set_for_process();
         self.wire_encryption.set_for_process();
         self.fabric.providers()?;
         if self.fabric == Fabric::Only(Provider::Verbs) && self.node_addresses.is_empty() {
             bail!(
-                "--fabric verbs requires the RDMA device's addresses in --node-addresses (or TENFOUR_NODE_ADDRESSES)"
+                "--fabric verbs requires the RDMA device's addresses in --node-addresses (or \
+                 TENFOUR_NODE_ADDRESSES)"
             );
         }
         Ok(())

@@ -17,20 +17,31 @@ pub fn access_key() -> String {
 
 /// Generates a secret key with 238 bits of entropy.
 pub fn secret_key() -> String {
-    random_text(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789", 40)
+    random_text(
+        b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789",
+        40,
+    )
 }
 
 fn random_text(alphabet: &[u8], length: usize) -> String {
     let mut random = rand::rng();
     (0..length)
-        .filter_map(|_| alphabet.get(random.random_range(0..alphabet.len())).map(|byte| char::from(*byte)))
+        .filter_map(|_| {
+            alphabet
+                .get(random.random_range(0..alphabet.len()))
+                .map(|byte| char::from(*byte))
+        })
         .collect()
 }
 
-/// Returns the master key file for the cluster in `root`: the explicit one, else the one used at the last start, else the cluster's own, which is created if missing. Returns `None` if the gateways get the keys from their environment.
+/// Returns the master key file for the cluster in `root`: the explicit one, else the one used at
+/// the last start, else the cluster's own, which is created if missing. Returns `None` if the
+/// gateways get the keys from their environment.
 pub fn master_key_file(root: &Path, explicit: Option<&Path>) -> Result<Option<PathBuf>> {
     let default_path = root.join("master.key");
-    let last = last_gateway_keys(root).ok().and_then(|keys| keys.master_key_file);
+    let last = last_gateway_keys(root)
+        .ok()
+        .and_then(|keys| keys.master_key_file);
     let external = explicit
         .map(|explicit| in_root(root, explicit))
         .or_else(|| last.clone().filter(|last| *last != default_path));
@@ -42,7 +53,8 @@ pub fn master_key_file(root: &Path, explicit: Option<&Path>) -> Result<Option<Pa
             create_master_key(&default_path)?;
             if last.is_some() {
                 notice(&format!(
-                    "{0} was missing, so a new master key was generated: replace it with your copy of the old key, or encrypted objects will stay unreadable",
+                    "{0} was missing, so a new master key was generated: replace it with your \
+                     copy of the old key, or encrypted objects will stay unreadable",
                     default_path.display()
                 ));
             }
@@ -54,19 +66,22 @@ pub fn master_key_file(root: &Path, explicit: Option<&Path>) -> Result<Option<Pa
     match explicit {
         Some(_) => checked,
         None => checked.context(
-            "failed to load the master key used at the last start (if it has moved, pass --master-key-file)",
+            "failed to load the master key used at the last start (if it has moved, pass \
+             --master-key-file)",
         ),
     }
 }
 
-/// The key settings of the last start of the cluster in `root`. If the master key was inside the cluster's directory, its path follows that directory
-/// when it is moved or copied.
+/// The key settings of the last start of the cluster in `root`. If the master key was inside the
+/// cluster's directory, its path follows that directory when it is moved or copied.
 pub fn last_gateway_keys(root: &Path) -> Result<GatewayKeys> {
     let config = root.join("gateway-1/config.toml");
     let mut keys = gateway_keys(&config)?;
-    // The cluster key is always directly in the cluster's directory, so its path reveals the old location.
-    let old_root =
-        read_cluster_section(&config).ok().and_then(|section| section.key_file.parent().map(Path::to_owned));
+    // The cluster key is always directly in the cluster's directory, so its path reveals the old
+    // location.
+    let old_root = read_cluster_section(&config)
+        .ok()
+        .and_then(|section| section.key_file.parent().map(Path::to_owned));
     if let Some((file, old_root)) = keys.master_key_file.as_mut().zip(old_root)
         && let Ok(relative) = file.strip_prefix(old_root)
     {
@@ -75,10 +90,15 @@ pub fn last_gateway_keys(root: &Path) -> Result<GatewayKeys> {
     Ok(keys)
 }
 
-/// Rewrites a path that leads into `root` through `..` or a symlink to start with the canonical `root`, so that it can later be recognized as inside.
+/// Rewrites a path that leads into `root` through `..` or a symlink to start with the canonical
+/// `root`, so that it can later be recognized as inside.
 fn in_root(root: &Path, file: &Path) -> PathBuf {
-    let dir = parent_dir(file).canonicalize().ok().filter(|dir| dir.starts_with(root));
-    dir.zip(file.file_name()).map_or_else(|| file.to_owned(), |(dir, name)| dir.join(name))
+    let dir = parent_dir(file)
+        .canonicalize()
+        .ok()
+        .filter(|dir| dir.starts_with(root));
+    dir.zip(file.file_name())
+        .map_or_else(|| file.to_owned(), |(dir, name)| dir.join(name))
 }
 
 /// Generates a master key and writes it to `file`.
@@ -90,13 +110,18 @@ pub fn create_master_key(file: &Path) -> Result<()> {
     write_private_text(file, std::str::from_utf8(&*line)?)
 }
 
-/// Validates the root credentials: both keys or neither must be given, and they must be safe in SigV4 and URLs.
-pub fn root_credentials(access_key: Option<&str>, secret_key: Option<&str>) -> Result<Option<Credentials>> {
+/// Validates the root credentials: both keys or neither must be given, and they must be safe in
+/// SigV4 and URLs.
+pub fn root_credentials(
+    access_key: Option<&str>,
+    secret_key: Option<&str>,
+) -> Result<Option<Credentials>> {
     let (access_key, secret_key) = match (access_key, secret_key) {
         (None, None) => return Ok(None),
         (Some(access_key), Some(secret_key)) => (access_key, secret_key),
         _ => bail!(
-            "pass both --access-key and --secret-key (TENFOUR_ACCESS_KEY and TENFOUR_SECRET_KEY), or neither"
+            "pass both --access-key and --secret-key (TENFOUR_ACCESS_KEY and TENFOUR_SECRET_KEY), \
+             or neither"
         ),
     };
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
@@ -104,12 +129,17 @@ pub fn root_credentials(access_key: Option<&str>, secret_key: Option<&str>) -> R
         bail!("the access key must be 3 to 128 letters, digits, '-', '_' or '.'");
     }
     check_secret_key(secret_key)?;
-    Ok(Some(Credentials { access_key: access_key.to_owned(), secret_key: secret_key.to_owned() }))
+    Ok(Some(Credentials {
+        access_key: access_key.to_owned(),
+        secret_key: secret_key.to_owned(),
+    }))
 }
 
 /// Checks that a secret key is usable with SigV4.
 pub fn check_secret_key(secret_key: &str) -> Result<()> {
-    if !(8..=128).contains(&secret_key.len()) || !secret_key.bytes().all(|byte| byte.is_ascii_graphic()) {
+    if !(8..=128).contains(&secret_key.len())
+        || !secret_key.bytes().all(|byte| byte.is_ascii_graphic())
+    {
         bail!("the secret key must be 8 to 128 printable ASCII characters, without spaces");
     }
     Ok(())
@@ -124,15 +154,24 @@ mod tests {
     fn master_key_is_created_once_and_reused() {
         let (root, external) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let default_path = root.path().join("master.key");
-        let find = |explicit: Option<&Path>| master_key_file(root.path(), explicit).map(Option::unwrap);
+        let find =
+            |explicit: Option<&Path>| master_key_file(root.path(), explicit).map(Option::unwrap);
         assert_eq!(find(None).unwrap(), default_path);
         let made = fs::read_to_string(&default_path).unwrap();
-        assert!(made.len() == 65 && made.ends_with('\n'), "another line can be appended");
+        assert!(
+            made.len() == 65 && made.ends_with('\n'),
+            "another line can be appended"
+        );
         assert_eq!(find(None).unwrap(), default_path);
         assert_eq!(fs::read_to_string(&default_path).unwrap(), made);
 
         let other = external.path().join("key");
-        assert!(find(Some(&other)).unwrap_err().to_string().contains("failed to read the master key"));
+        assert!(
+            find(Some(&other))
+                .unwrap_err()
+                .to_string()
+                .contains("failed to read the master key")
+        );
         fs::write(&other, &made).unwrap();
         assert_eq!(find(Some(&other)).unwrap(), other);
         // Simulate the configuration left by a previous start.
@@ -156,15 +195,27 @@ mod tests {
         let find_after = |last: &Path| {
             let key_file = old.join("cluster.key");
             let text = format!(
-                "master_key_file = {last:?}\n[cluster]\nid = '5f'\nkey_file = {key_file:?}\nmetadata = []\n"
+                "master_key_file = {last:?}\n[cluster]\nid = '5f'\nkey_file = \
+                 {key_file:?}\nmetadata = []\n"
             );
             fs::write(new.join("gateway-1/config.toml"), text).unwrap();
             master_key_file(&new, None).map(Option::unwrap)
         };
-        assert_eq!(find_after(&old.join("master.key")).unwrap(), new.join("master.key"), "copied");
+        assert_eq!(
+            find_after(&old.join("master.key")).unwrap(),
+            new.join("master.key"),
+            "copied"
+        );
         fs::remove_dir_all(&old).unwrap();
-        assert_eq!(find_after(&old.join("master.key")).unwrap(), new.join("master.key"), "moved");
-        assert_eq!(find_after(&old.join("other.key")).unwrap(), new.join("other.key"));
+        assert_eq!(
+            find_after(&old.join("master.key")).unwrap(),
+            new.join("master.key"),
+            "moved"
+        );
+        assert_eq!(
+            find_after(&old.join("other.key")).unwrap(),
+            new.join("other.key")
+        );
         assert_eq!(find_after(&outside).unwrap(), outside);
         assert!(
             find_after(&dir.path().join("gone/master.key")).is_err(),

@@ -1,38 +1,57 @@
-//! Safety checks for lost metadata. They prevent bootstrapping an empty cluster while nodes still hold shards, and restoring from one replica while a majority is intact.
+//! Safety checks for lost metadata. They prevent bootstrapping an empty cluster while nodes still
+//! hold shards, and restoring from one replica while a majority is intact.
 
 use anyhow::{Result, bail};
 use std::path::Path;
 use tenfour_metadata::restore::is_uninitialised;
 use tenfour_node::store::SUPERBLOCK;
 
-/// Counts the nodes that have initialized their targets, which they do only in a bootstrapped cluster.
+/// Counts the nodes that have initialized their targets, which they do only in a bootstrapped
+/// cluster.
 pub fn initialised_nodes(root: &Path, nodes: &[String]) -> usize {
-    nodes.iter().filter(|name| root.join(name).join("target").join(SUPERBLOCK).exists()).count()
+    nodes
+        .iter()
+        .filter(|name| root.join(name).join("target").join(SUPERBLOCK).exists())
+        .count()
 }
 
-/// Fails if all metadata is gone but nodes still have targets, since a new cluster would know none of their shards. Does blocking I/O.
+/// Fails if all metadata is gone but nodes still have targets, since a new cluster would know none
+/// of their shards. Does blocking I/O.
 pub fn ensure_metadata_not_lost(root: &Path, metas: &[String], nodes: &[String]) -> Result<()> {
     let initialised = initialised_nodes(root, nodes);
     // An unreadable store does not count as missing.
-    let is_missing = |name: &String| is_uninitialised(&root.join(name).join("data")).unwrap_or(false);
+    let is_missing =
+        |name: &String| is_uninitialised(&root.join(name).join("data")).unwrap_or(false);
     if initialised == 0 || !metas.iter().all(is_missing) {
         return Ok(());
     }
     let shown = root.display();
     bail!(
-        "{shown}: the metadata of this cluster is missing ({} have none), but {initialised} nodes hold its shards. A new metadata service would not know any of the objects. Put the metadata directories back, or restore them from the newest backup on the nodes: `tenfour admin restore-metadata --replace --data {shown}`. To start an empty cluster, remove {shown} or choose another directory with --data",
+        "{shown}: the metadata of this cluster is missing ({} have none), but {initialised} nodes \
+         hold its shards. A new metadata service would not know any of the objects. Put the \
+         metadata directories back, or restore them from the newest backup on the nodes: `tenfour \
+         admin restore-metadata --replace --data {shown}`. To start an empty cluster, remove \
+         {shown} or choose another directory with --data",
         metas.join(", ")
     );
 }
 
-/// Fails if a majority of `dirs` hold a replica's store, since starting those loses nothing. Does blocking I/O.
+/// Fails if a majority of `dirs` hold a replica's store, since starting those loses nothing. Does
+/// blocking I/O.
 pub fn ensure_no_intact_majority<'a>(dirs: impl Iterator<Item = &'a Path>) -> Result<()> {
     // An unreadable store does not count as intact.
-    let is_present: Vec<bool> = dirs.map(|dir| !is_uninitialised(dir).unwrap_or(true)).collect();
-    let (present, all) = (is_present.iter().filter(|is_present| **is_present).count(), is_present.len());
+    let is_present: Vec<bool> = dirs
+        .map(|dir| !is_uninitialised(dir).unwrap_or(true))
+        .collect();
+    let (present, all) = (
+        is_present.iter().filter(|is_present| **is_present).count(),
+        is_present.len(),
+    );
     if present > all / 2 {
         bail!(
-            "{present} of {all} metadata replicas still have their data, which is a majority: nothing is lost, so just start the cluster. To restore from a single replica anyway, pass --replace"
+            "{present} of {all} metadata replicas still have their data, which is a majority: \
+             nothing is lost, so just start the cluster. To restore from a single replica anyway, \
+             pass --replace"
         );
     }
     Ok(())
@@ -45,7 +64,11 @@ mod tests {
     #[test]
     fn bootstrap_is_rejected_if_nodes_hold_data() {
         let dir = tempfile::tempdir().unwrap();
-        let names = |what: &str| (1..=3).map(|number| format!("{what}-{number}")).collect::<Vec<_>>();
+        let names = |what: &str| {
+            (1..=3)
+                .map(|number| format!("{what}-{number}"))
+                .collect::<Vec<_>>()
+        };
         let (metas, nodes) = (names("meta"), names("node"));
         let check = || ensure_metadata_not_lost(dir.path(), &metas, &nodes);
         check().unwrap();

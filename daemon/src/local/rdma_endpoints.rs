@@ -1,4 +1,5 @@
-//! RDMA endpoints of the gateways in a single-machine cluster. Each has a Unix socket and an address, on consecutive ports.
+//! RDMA endpoints of the gateways in a single-machine cluster. Each has a Unix socket and an
+//! address, on consecutive ports.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -25,8 +26,14 @@ impl RdmaEndpoints {
 }
 
 /// Returns the endpoints of the named gateways, or none if `first` is `None`.
-pub fn rdma_endpoints(first: Option<SocketAddr>, gateways: &[String], sockets: &Path) -> Vec<RdmaEndpoints> {
-    let Some(first) = first else { return Vec::new() };
+pub fn rdma_endpoints(
+    first: Option<SocketAddr>,
+    gateways: &[String],
+    sockets: &Path,
+) -> Vec<RdmaEndpoints> {
+    let Some(first) = first else {
+        return Vec::new();
+    };
     let endpoints = |(offset, name): (u16, &String)| RdmaEndpoints {
         address: SocketAddr::new(first.ip(), first.port().saturating_add(offset)),
         socket: sockets.join(name).with_extension("s3"),
@@ -44,7 +51,13 @@ mod tests {
         let first = "127.0.0.1:9100".parse().unwrap();
         assert_eq!(rdma_endpoints(None, &names, Path::new("/run")), []);
         let endpoints = rdma_endpoints(Some(first), &names, Path::new("/run"));
-        assert_eq!(endpoints[1].to_config(), ["127.0.0.1:9101", "/run/gateway-2.s3"]);
-        assert_eq!(endpoints[0].endpoints(), "tcp:127.0.0.1:9100  shm:/run/gateway-1.s3");
+        assert_eq!(
+            endpoints[1].to_config(),
+            ["127.0.0.1:9101", "/run/gateway-2.s3"]
+        );
+        assert_eq!(
+            endpoints[0].endpoints(),
+            "tcp:127.0.0.1:9100  shm:/run/gateway-1.s3"
+        );
     }
 }

@@ -13,7 +13,9 @@ use tenfour_metadata::restore::is_unfinished;
 pub fn ensure_no_unfinished_restore(root: &Path, replicas: usize) -> Result<()> {
     if (1..=replicas as u64).any(|number| is_unfinished(&meta_dir(root, number))) {
         bail!(
-            "the restore of the metadata was interrupted: run `tenfour admin restore-metadata --data {}` again or, if all replicas are in place, remove its leftovers (meta-*/data.restoring)",
+            "the restore of the metadata was interrupted: run `tenfour admin restore-metadata \
+             --data {}` again or, if all replicas are in place, remove its leftovers \
+             (meta-*/data.restoring)",
             root.display()
         );
     }
@@ -30,18 +32,27 @@ pub struct StoppedCluster {
 impl StoppedCluster {
     pub fn lock(root: &Path) -> Result<Self> {
         let root = root.canonicalize().with_path(root)?;
-        Ok(Self { plan: config::read(&root.join("cluster.toml"))?, _lock: lock(&root)?, root })
+        Ok(Self {
+            plan: config::read(&root.join("cluster.toml"))?,
+            _lock: lock(&root)?,
+            root,
+        })
     }
 
     /// Returns the id, address and data directory of each metadata replica.
     pub fn replicas(&self) -> Vec<(u64, SocketAddr, PathBuf)> {
-        let replica =
-            |(number, address): (u64, &SocketAddr)| (number, *address, meta_dir(&self.root, number));
+        let replica = |(number, address): (u64, &SocketAddr)| {
+            (number, *address, meta_dir(&self.root, number))
+        };
         (1..).zip(&self.plan.metadata).map(replica).collect()
     }
 
     /// Returns the directories of all targets.
     pub fn targets(&self) -> Vec<PathBuf> {
-        self.plan.node_numbers().into_iter().map(|number| target_dir(&self.root, number)).collect()
+        self.plan
+            .node_numbers()
+            .into_iter()
+            .map(|number| target_dir(&self.root, number))
+            .collect()
     }
 }

@@ -1,6 +1,8 @@
-//! Supervises the processes of a single-machine cluster: starts them, restarts them when they die, and stops them gracefully.
+//! Supervises the processes of a single-machine cluster: starts them, restarts them when they die,
+//! and stops them gracefully.
 //!
-//! A child signals readiness with a line on its standard output. Its standard input is a pipe held by this process, so the child exits when this process does, for whatever reason.
+//! A child signals readiness with a line on its standard output. Its standard input is a pipe held
+//! by this process, so the child exits when this process does, for whatever reason.
 
 use crate::files::{PathContext, free_bytes, write_private_text};
 use crate::process::READY_LINE;
@@ -21,11 +23,13 @@ use tokio::time::{Instant, sleep, timeout};
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of bytes at the end of a log that are searched for the reason of an exit.
 const LOG_TAIL_BYTES: u64 = 4096;
-/// Initial and maximum restart delay. The delay doubles with each restart, and resets after a minute of uptime.
+/// Initial and maximum restart delay. The delay doubles with each restart, and resets after a
+/// minute of uptime.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
 
-/// Environment variable: a program that is started instead of each process, with the process's name and command line, and executes that itself.
-/// The test harness uses it to enter network namespaces and mount small disks.
+/// Environment variable: a program that is started instead of each process, with the process's name
+/// and command line, and executes that itself. The test harness uses it to enter network namespaces
+/// and mount small disks.
 const LAUNCHER: &str = "TENFOUR_LAUNCHER";
 
 /// Describes a process to supervise.
@@ -39,7 +43,8 @@ pub struct ProcessSpec {
     pub log: PathBuf,
     /// Whether to restart the process when it dies.
     pub restart: bool,
-    /// The process's configuration file. If it is missing at a restart, it is recreated with its original contents.
+    /// The process's configuration file. If it is missing at a restart, it is recreated with its
+    /// original contents.
     pub config_file: Option<PathBuf>,
 }
 
@@ -82,8 +87,20 @@ impl Process {
             .config_file
             .clone()
             .and_then(|path| std::fs::read_to_string(&path).ok().map(|text| (path, text)));
-        tokio::spawn(Supervisor { spec, config_file, report }.run(inbox));
-        Self { name, restart, control, state }
+        tokio::spawn(
+            Supervisor {
+                spec,
+                config_file,
+                report,
+            }
+            .run(inbox),
+        );
+        Self {
+            name,
+            restart,
+            control,
+            state,
+        }
     }
 
     /// Returns the process id if the process is ready.
@@ -94,7 +111,8 @@ impl Process {
         }
     }
 
-    /// Waits until the process is ready, and returns its id. Fails at once if it dies and will not be restarted. Otherwise the timeout error includes the reason for its last exit.
+    /// Waits until the process is ready, and returns its id. Fails at once if it dies and will not
+    /// be restarted. Otherwise the timeout error includes the reason for its last exit.
     pub async fn ready(&self, deadline: Duration) -> Result<u32> {
         let mut state = self.state.clone();
         let mut reason = None;
@@ -102,17 +120,28 @@ impl Process {
             loop {
                 match state.borrow_and_update().clone() {
                     State::Ready { pid } => return Ok(pid),
-                    State::Died { reason } if !self.restart => bail!("{} exited: {reason}", self.name),
-                    State::Died { reason: last_reason } => reason = Some(last_reason),
+                    State::Died { reason } if !self.restart => {
+                        bail!("{} exited: {reason}", self.name)
+                    }
+                    State::Died {
+                        reason: last_reason,
+                    } => reason = Some(last_reason),
                     State::Starting | State::Stopped => {}
                 }
-                state.changed().await.with_context(|| format!("{}: its supervisor stopped", self.name))?;
+                state
+                    .changed()
+                    .await
+                    .with_context(|| format!("{}: its supervisor stopped", self.name))?;
             }
         };
         let settled = timeout(deadline, settled).await;
         settled.unwrap_or_else(|_| {
             let reason = reason.map_or(String::new(), |reason| format!("; last exit: {reason}"));
-            bail!("{} is not ready after {} s{reason}", self.name, deadline.as_secs())
+            bail!(
+                "{} is not ready after {} s{reason}",
+                self.name,
+                deadline.as_secs()
+            )
         })
     }
 
@@ -165,12 +194,20 @@ impl Supervisor {
                     false
                 }
                 ExitCause::Unexpected(reason) => {
-                    tracing::warn!(process = self.spec.name, reason, "a process exited unexpectedly");
+                    tracing::warn!(
+                        process = self.spec.name,
+                        reason,
+                        "a process exited unexpectedly"
+                    );
                     self.report.send_replace(State::Died { reason });
                     self.spec.restart
                 }
             };
-            pause = if started.elapsed() > Duration::from_secs(60) { RESTART_BACKOFF.0 } else { pause };
+            pause = if started.elapsed() > Duration::from_secs(60) {
+                RESTART_BACKOFF.0
+            } else {
+                pause
+            };
             if !wait_for_start(&mut inbox, should_restart.then_some(pause)).await {
                 return;
             }
@@ -182,10 +219,15 @@ impl Supervisor {
     /// Spawns the child, and returns it with the previous length of its log.
     fn launch(&self) -> Result<(Child, u64)> {
         if let Some((path, text)) = self.config_file.as_ref().filter(|(path, _)| !path.exists()) {
-            path.parent().map_or(Ok(()), std::fs::create_dir_all).with_path(path)?;
+            path.parent()
+                .map_or(Ok(()), std::fs::create_dir_all)
+                .with_path(path)?;
             write_private_text(path, text)?;
         }
-        let log = File::options().create(true).append(true).open(&self.spec.log);
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(&self.spec.log);
         let log = log.with_context(|| format!("failed to open {}", self.spec.log.display()))?;
         let log_offset = log.metadata().with_path(&self.spec.log)?.len();
         let program = std::env::current_exe().context("failed to locate the tenfour executable")?;
@@ -210,7 +252,10 @@ impl Supervisor {
         let pid = child.id().unwrap_or(0);
         // Take stdin out of the child, because `Child::wait` would close it.
         let mut stdin = child.stdin.take();
-        let mut lines = child.stdout.take().map(|stdout| BufReader::new(stdout).lines());
+        let mut lines = child
+            .stdout
+            .take()
+            .map(|stdout| BufReader::new(stdout).lines());
         loop {
             tokio::select! {
                 status = child.wait() => {
@@ -252,14 +297,20 @@ impl Supervisor {
         let max_wait = STOP_TIMEOUT.scaled();
         if timeout(max_wait, child.wait()).await.is_err() {
             let (process, seconds) = (&self.spec.name, max_wait.as_secs());
-            tracing::warn!(process, seconds, "a process did not stop in time; killing it");
+            tracing::warn!(
+                process,
+                seconds,
+                "a process did not stop in time; killing it"
+            );
             let _ = child.kill().await;
         }
     }
 }
 
 fn command(launcher: Option<OsString>, name: &str, program: PathBuf) -> Command {
-    let Some(launcher) = launcher else { return Command::new(program) };
+    let Some(launcher) = launcher else {
+        return Command::new(program);
+    };
     let mut command = Command::new(launcher);
     command.arg(name).arg(program);
     command
@@ -274,7 +325,8 @@ async fn next_line<R: tokio::io::AsyncBufRead + Unpin>(
     }
 }
 
-/// Waits for `Control::Start` or for the restart delay. Returns `false` if the control channel is closed.
+/// Waits for `Control::Start` or for the restart delay. Returns `false` if the control channel is
+/// closed.
 async fn wait_for_start(inbox: &mut mpsc::Receiver<Control>, pause: Option<Duration>) -> bool {
     let mut pause = pause;
     loop {
@@ -298,7 +350,8 @@ async fn wait_for_start(inbox: &mut mpsc::Receiver<Control>, pause: Option<Durat
     }
 }
 
-/// Describes the last log line after `log_offset`, which usually says why the process exited. Earlier bytes belong to a previous run.
+/// Describes the last log line after `log_offset`, which usually says why the process exited.
+/// Earlier bytes belong to a previous run.
 fn last_line(log: &Path, log_offset: u64) -> String {
     let (tail, shown) = (tail(log, log_offset).unwrap_or_default(), log.display());
     let summary = match tail.lines().rev().find(|line| !line.trim().is_empty()) {
@@ -306,7 +359,9 @@ fn last_line(log: &Path, log_offset: u64) -> String {
         None => format!("it wrote nothing to {shown}"),
     };
     match free_bytes(log) {
-        Ok(free) if free < LOG_TAIL_BYTES => format!("{summary}; the file system of {shown} is full"),
+        Ok(free) if free < LOG_TAIL_BYTES => {
+            format!("{summary}; the file system of {shown} is full")
+        }
         _ => summary,
     }
 }
@@ -316,7 +371,9 @@ fn tail(log: &Path, log_offset: u64) -> std::io::Result<String> {
     let length = file.metadata()?.len();
     // A log shorter than `log_offset` has been truncated.
     let start = if length < log_offset { 0 } else { log_offset };
-    file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES).max(start)))?;
+    file.seek(SeekFrom::Start(
+        length.saturating_sub(LOG_TAIL_BYTES).max(start),
+    ))?;
     let mut tail = Vec::new();
     file.read_to_end(&mut tail)?;
     Ok(String::from_utf8_lossy(&tail).into_owned())

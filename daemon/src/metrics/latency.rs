@@ -15,11 +15,19 @@ struct Histograms(Vec<(Labels, HistogramSnapshot)>);
 
 impl EncodeMetric for Histograms {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        let bounds = BOUNDS_MICROS.iter().map(|micros| *micros as f64 / 1e6).chain([f64::INFINITY]);
+        let bounds = BOUNDS_MICROS
+            .iter()
+            .map(|micros| *micros as f64 / 1e6)
+            .chain([f64::INFINITY]);
         for (labels, times) in &self.0 {
             let buckets: Vec<(f64, u64)> = bounds.clone().zip(times.counts).collect();
             let mut encoder = encoder.encode_family(labels)?;
-            encoder.encode_histogram::<NoLabelSet>(times.seconds(), times.count(), &buckets, None)?;
+            encoder.encode_histogram::<NoLabelSet>(
+                times.seconds(),
+                times.count(),
+                &buckets,
+                None,
+            )?;
         }
         Ok(())
     }
@@ -40,7 +48,11 @@ impl MetricsPage {
         help: &str,
         times: impl IntoIterator<Item = (Labels, HistogramSnapshot)>,
     ) {
-        self.0.register(format!("tenfour_{name}"), help, Histograms(times.into_iter().collect()));
+        self.0.register(
+            format!("tenfour_{name}"),
+            help,
+            Histograms(times.into_iter().collect()),
+        );
     }
 
     /// Adds the request metrics of each named gateway.
@@ -69,12 +81,26 @@ impl MetricsPage {
             })
             .collect();
         let help = "Time from the request headers to the first byte of the response";
-        let first_bytes = flows.iter().map(|(labels, flow)| (labels.clone(), flow.first_byte.clone()));
+        let first_bytes = flows
+            .iter()
+            .map(|(labels, flow)| (labels.clone(), flow.first_byte.clone()));
         self.histograms("gateway_request_first_byte_seconds", help, first_bytes);
-        let received = flows.iter().map(|(labels, flow)| (labels.clone(), flow.received as f64));
-        self.totals("gateway_request_received_bytes", "Request body bytes received", received);
-        let sent = flows.iter().map(|(labels, flow)| (labels.clone(), flow.sent as f64));
-        self.totals("gateway_request_sent_bytes", "Response body bytes sent", sent);
+        let received = flows
+            .iter()
+            .map(|(labels, flow)| (labels.clone(), flow.received as f64));
+        self.totals(
+            "gateway_request_received_bytes",
+            "Request body bytes received",
+            received,
+        );
+        let sent = flows
+            .iter()
+            .map(|(labels, flow)| (labels.clone(), flow.sent as f64));
+        self.totals(
+            "gateway_request_sent_bytes",
+            "Response body bytes sent",
+            sent,
+        );
         let errors = gateways.iter().flat_map(|(gateway, metrics)| {
             metrics.errors.iter().map(move |(code, count)| {
                 let mut labels = gateway_labels(gateway);
@@ -91,37 +117,65 @@ impl MetricsPage {
         let each = || {
             gateways.iter().flat_map(|(gateway, metrics)| {
                 metrics.buckets.iter().map(move |(bucket, metrics)| {
-                    (vec![("gateway", gateway.clone()), ("bucket", bucket.clone())], metrics)
+                    (
+                        vec![("gateway", gateway.clone()), ("bucket", bucket.clone())],
+                        metrics,
+                    )
                 })
             })
         };
         if each().next().is_none() {
             return;
         }
-        let help = "Request duration per bucket, for the buckets tracked by the option `metrics_buckets`";
+        let help =
+            "Request duration per bucket, for the buckets tracked by the option `metrics_buckets`";
         let times = each().map(|(labels, metrics)| (labels, metrics.times.clone()));
         self.histograms("gateway_bucket_request_duration_seconds", help, times);
         let values = |value: fn(&BucketMetrics) -> u64| {
-            each().map(|(labels, metrics)| (labels, value(metrics) as f64)).collect::<Vec<_>>()
+            each()
+                .map(|(labels, metrics)| (labels, value(metrics) as f64))
+                .collect::<Vec<_>>()
         };
         let help = "Failed requests per bucket";
-        self.totals("gateway_bucket_request_errors", help, values(|metrics| metrics.errors));
+        self.totals(
+            "gateway_bucket_request_errors",
+            help,
+            values(|metrics| metrics.errors),
+        );
         let help = "Request body bytes received per bucket";
-        self.totals("gateway_bucket_request_received_bytes", help, values(|metrics| metrics.received));
+        self.totals(
+            "gateway_bucket_request_received_bytes",
+            help,
+            values(|metrics| metrics.received),
+        );
         let help = "Response body bytes sent per bucket";
-        self.totals("gateway_bucket_request_sent_bytes", help, values(|metrics| metrics.sent));
+        self.totals(
+            "gateway_bucket_request_sent_bytes",
+            help,
+            values(|metrics| metrics.sent),
+        );
     }
 
     /// Adds the disk metrics that the nodes reported.
     pub fn disks(&mut self, status: &ClusterStatus) {
         let each = || {
             let reported = status.figures.iter();
-            reported.flat_map(|(node, disks)| disks.iter().map(|disk| (node.0, disk))).map(|(node, disk)| {
-                (vec![("node", node.to_string()), ("target", disk.target.0.to_string())], disk)
-            })
+            reported
+                .flat_map(|(node, disks)| disks.iter().map(|disk| (node.0, disk)))
+                .map(|(node, disk)| {
+                    (
+                        vec![
+                            ("node", node.to_string()),
+                            ("target", disk.target.0.to_string()),
+                        ],
+                        disk,
+                    )
+                })
         };
         let times = |select: fn(&DiskMetrics) -> &HistogramSnapshot| {
-            each().map(|(labels, disk)| (labels, select(disk).clone())).collect::<Vec<_>>()
+            each()
+                .map(|(labels, disk)| (labels, select(disk).clone()))
+                .collect::<Vec<_>>()
         };
         let help = "Time a disk takes to write a batch of shards";
         self.histograms("target_write_seconds", help, times(|disk| &disk.writes));
@@ -130,12 +184,21 @@ impl MetricsPage {
         let help = "Time a disk takes to read a batch of shards";
         self.histograms("target_read_seconds", help, times(|disk| &disk.reads));
         let waiting = each().map(|(labels, disk)| (labels, disk.waiting as f64));
-        self.gauges("target_waiting", "Shards queued for writing to or reading from a disk", waiting);
-        let help = "Duration so far of the disk's current write, flush or read; several seconds mean that the disk is hung";
+        self.gauges(
+            "target_waiting",
+            "Shards queued for writing to or reading from a disk",
+            waiting,
+        );
+        let help = "Duration so far of the disk's current write, flush or read; several seconds mean \
+             that the disk is hung";
         let busy = each().map(|(labels, disk)| (labels, disk.busy_ms as f64 / 1e3));
         self.gauges("target_busy_seconds", help, busy);
         let errors = each().map(|(labels, disk)| (labels, disk.errors as f64));
-        self.totals("target_errors", "Failed disk writes, flushes and reads", errors);
+        self.totals(
+            "target_errors",
+            "Failed disk writes, flushes and reads",
+            errors,
+        );
         let unread = each().map(|(labels, disk)| (labels, disk.unread_segments as f64));
         let help = "Segments left to scan while the disk's index is being rebuilt";
         self.gauges("target_unread_segments", help, unread);
@@ -144,13 +207,22 @@ impl MetricsPage {
     /// Adds the flush and commit latencies of each metadata replica.
     pub fn replicas(&mut self, replicas: &BTreeMap<u64, ReplicaMetrics>) {
         let replica = |id: &u64| ("replica", id.to_string());
-        let flushes = replicas.iter().map(|(id, metrics)| (vec![replica(id)], metrics.flushes.clone()));
+        let flushes = replicas
+            .iter()
+            .map(|(id, metrics)| (vec![replica(id)], metrics.flushes.clone()));
         let help = "Time a metadata replica takes to write and flush its log";
         self.histograms("metadata_log_flush_seconds", help, flushes);
         let commits = replicas.iter().flat_map(|(id, metrics)| {
-            let led_groups = metrics.commits.iter().filter(|(_, times)| times.count() > 0);
-            led_groups
-                .map(move |(group, times)| (vec![replica(id), ("group", group.0.to_string())], times.clone()))
+            let led_groups = metrics
+                .commits
+                .iter()
+                .filter(|(_, times)| times.count() > 0);
+            led_groups.map(move |(group, times)| {
+                (
+                    vec![replica(id), ("group", group.0.to_string())],
+                    times.clone(),
+                )
+            })
         });
         let help = "Time until a majority has committed a command, by the group's leader";
         self.histograms("metadata_commit_seconds", help, commits);
@@ -169,7 +241,8 @@ mod tests {
 
     /// The value of a metric, by its name and labels.
     fn value(page: &str, metric: &str) -> Option<f64> {
-        page.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix(' ')?.parse().ok())
+        page.lines()
+            .find_map(|line| line.strip_prefix(metric)?.strip_prefix(' ')?.parse().ok())
     }
 
     #[test]
@@ -193,20 +266,36 @@ mod tests {
         page.requests(&[("g\"1".to_owned(), requests.metrics())]);
         let page = page.into_text();
         let of = |metric: &str, labels: &str| {
-            value(&page, &format!("tenfour_gateway_{metric}{{gateway=\"g\\\"1\",{labels}}}"))
+            value(
+                &page,
+                &format!("tenfour_gateway_{metric}{{gateway=\"g\\\"1\",{labels}}}"),
+            )
         };
         let get = "operation=\"GetObject\",status=\"4xx\",transport=\"http\"";
-        assert_eq!(of("request_duration_seconds_count", get), Some(1.0), "{page}");
+        assert_eq!(
+            of("request_duration_seconds_count", get),
+            Some(1.0),
+            "{page}"
+        );
         let bucket = |bound: &str| {
             let labels = format!("le=\"{bound}\",gateway=\"g\\\"1\",{get}");
-            value(&page, &format!("tenfour_gateway_request_duration_seconds_bucket{{{labels}}}"))
+            value(
+                &page,
+                &format!("tenfour_gateway_request_duration_seconds_bucket{{{labels}}}"),
+            )
         };
         assert_eq!(
             (bucket("0.0025"), bucket("0.005"), bucket("+Inf")),
             (Some(0.0), Some(1.0), Some(1.0)),
             "{page}"
         );
-        assert_eq!(of("request_sent_bytes_total", "operation=\"GetObject\",transport=\"http\""), Some(300.0));
+        assert_eq!(
+            of(
+                "request_sent_bytes_total",
+                "operation=\"GetObject\",transport=\"http\""
+            ),
+            Some(300.0)
+        );
         assert_eq!(of("request_errors_total", "code=\"NoSuchKey\""), Some(1.0));
         assert_eq!(of("bucket_request_errors_total", "bucket=\"b\""), Some(1.0));
     }
@@ -222,7 +311,10 @@ mod tests {
             unread_segments: 9,
             ..DiskMetrics::default()
         };
-        let status = ClusterStatus { figures: [(NodeId(7), vec![disk])].into(), ..ClusterStatus::default() };
+        let status = ClusterStatus {
+            figures: [(NodeId(7), vec![disk])].into(),
+            ..ClusterStatus::default()
+        };
         let replica = ReplicaMetrics {
             flushes: histogram.snapshot(),
             commits: vec![(MetaGroupId(1), histogram.snapshot())],
@@ -232,10 +324,32 @@ mod tests {
         page.replicas(&[(3, replica)].into());
         let page = page.into_text();
         let disk = "{node=\"7\",target=\"70\"}";
-        assert_eq!(value(&page, &format!("tenfour_target_flush_seconds_sum{disk}")), Some(0.2), "{page}");
-        assert_eq!(value(&page, &format!("tenfour_target_busy_seconds{disk}")), Some(1.5));
-        assert_eq!(value(&page, &format!("tenfour_target_unread_segments{disk}")), Some(9.0));
-        assert_eq!(value(&page, "tenfour_metadata_log_flush_seconds_count{replica=\"3\"}"), Some(1.0));
-        assert_eq!(value(&page, "tenfour_metadata_commit_seconds_sum{replica=\"3\",group=\"1\"}"), Some(0.2));
+        assert_eq!(
+            value(&page, &format!("tenfour_target_flush_seconds_sum{disk}")),
+            Some(0.2),
+            "{page}"
+        );
+        assert_eq!(
+            value(&page, &format!("tenfour_target_busy_seconds{disk}")),
+            Some(1.5)
+        );
+        assert_eq!(
+            value(&page, &format!("tenfour_target_unread_segments{disk}")),
+            Some(9.0)
+        );
+        assert_eq!(
+            value(
+                &page,
+                "tenfour_metadata_log_flush_seconds_count{replica=\"3\"}"
+            ),
+            Some(1.0)
+        );
+        assert_eq!(
+            value(
+                &page,
+                "tenfour_metadata_commit_seconds_sum{replica=\"3\",group=\"1\"}"
+            ),
+            Some(0.2)
+        );
     }
 }

@@ -1,6 +1,7 @@
 //! Prometheus metrics, and the unauthenticated HTTP endpoint that serves them.
 //!
-//! `tenfour exporter` covers the whole cluster. A gateway with the `metrics` option exports only its own.
+//! `tenfour exporter` covers the whole cluster. A gateway with the `metrics` option exports only
+//! its own.
 
 mod latency;
 mod page;
@@ -18,7 +19,9 @@ const FORMAT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8
 pub async fn serve(listener: &TcpListener, page: impl AsyncFn() -> MetricsPage) {
     let respond = async || {
         let mut response = text_reply(StatusCode::OK, page().await.into_text());
-        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(FORMAT));
+        response
+            .headers_mut()
+            .insert(CONTENT_TYPE, HeaderValue::from_static(FORMAT));
         response
     };
     http_server::serve(listener, "/metrics", "metrics are at /metrics\n", respond).await;

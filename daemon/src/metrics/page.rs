@@ -1,4 +1,5 @@
-//! Builds the metrics page for one scrape. Names follow Prometheus conventions: base units, and `_total` on counters.
+//! Builds the metrics page for one scrape. Names follow Prometheus conventions: base units, and
+//! `_total` on counters.
 
 use crate::report::counters::Counters;
 use prometheus_client::encoding::text::encode;
@@ -37,7 +38,12 @@ impl MetricsPage {
         text
     }
 
-    pub(super) fn gauges(&mut self, name: &str, help: &str, values: impl IntoIterator<Item = (Labels, f64)>) {
+    pub(super) fn gauges(
+        &mut self,
+        name: &str,
+        help: &str,
+        values: impl IntoIterator<Item = (Labels, f64)>,
+    ) {
         let family = Gauges::default();
         for (labels, value) in values {
             family.get_or_create(&labels).set(value);
@@ -50,7 +56,12 @@ impl MetricsPage {
     }
 
     /// Adds a counter family. The encoder appends `_total` to `name`.
-    pub(super) fn totals(&mut self, name: &str, help: &str, values: impl IntoIterator<Item = (Labels, f64)>) {
+    pub(super) fn totals(
+        &mut self,
+        name: &str,
+        help: &str,
+        values: impl IntoIterator<Item = (Labels, f64)>,
+    ) {
         let family = Totals::default();
         for (labels, value) in values {
             family.get_or_create(&labels).inc_by(value);
@@ -60,8 +71,8 @@ impl MetricsPage {
 
     /// Records whether the metadata service responded.
     pub fn metadata_up(&mut self, is_up: bool) {
-        let help =
-            "1 if the metadata service responded to this scrape; otherwise only gateway metrics are present";
+        let help = "1 if the metadata service responded to this scrape; otherwise only gateway metrics \
+             are present";
         self.gauge("metadata_answers", help, f64::from(u8::from(is_up)));
         if !is_up {
             self.health_state(State::Critical);
@@ -86,7 +97,10 @@ impl MetricsPage {
     /// The age of the newest backup.
     pub fn backups(&mut self, backups: &Backups) {
         if let Some(newest) = backups.newest() {
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+            let now = SystemTime::now()
+                .duration_since(UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_secs_f64();
             let age = now - newest.taken_ms as f64 / 1e3;
             self.gauge(
                 "metadata_backup_age_seconds",
@@ -98,43 +112,72 @@ impl MetricsPage {
 
     /// Adds lifecycle progress. Adds nothing if no bucket has ever had rules.
     pub fn lifecycle(&mut self, lifecycle: &Lifecycle) {
-        let Some(midnight_ms) = lifecycle.midnight_ms() else { return };
+        let Some(midnight_ms) = lifecycle.midnight_ms() else {
+            return;
+        };
         let help = "Midnight that started the latest lifecycle round, in seconds since 1970";
-        self.gauge("lifecycle_round_timestamp_seconds", help, midnight_ms as f64 / 1e3);
+        self.gauge(
+            "lifecycle_round_timestamp_seconds",
+            help,
+            midnight_ms as f64 / 1e3,
+        );
         let help = "Metadata groups that have finished the latest lifecycle round";
-        self.gauge("lifecycle_groups_done", help, lifecycle.groups_done() as f64);
+        self.gauge(
+            "lifecycle_groups_done",
+            help,
+            lifecycle.groups_done() as f64,
+        );
     }
 
     /// Adds the backlog metrics of each event target.
     fn events(&mut self, backlogs: &BTreeMap<String, Backlog>) {
         let each = |value: fn(&Backlog) -> f64| {
-            backlogs.iter().map(move |(target, backlog)| (vec![("target", target.clone())], value(backlog)))
+            backlogs
+                .iter()
+                .map(move |(target, backlog)| (vec![("target", target.clone())], value(backlog)))
         };
         self.gauges(
             "events_waiting",
             "Events waiting for delivery to a target",
             each(|of| of.waiting as f64),
         );
-        let help = "Events dropped because the target's backlog was full or the target rejected them";
+        let help =
+            "Events dropped because the target's backlog was full or the target rejected them";
         self.totals("events_dropped", help, each(|of| of.dropped as f64));
         let help = "1 while delivery to a target is failing; `tenfour status` shows the error";
-        self.gauges("event_target_failing", help, each(|of| f64::from(u8::from(!of.error.is_empty()))));
+        self.gauges(
+            "event_target_failing",
+            help,
+            each(|of| f64::from(u8::from(!of.error.is_empty()))),
+        );
     }
 
     /// Adds the usage and quotas of each bucket.
     pub fn buckets(&mut self, buckets: &[BucketUsageReport]) {
         let each = |value: fn(&BucketUsageReport) -> Option<u64>| {
             let labels_of = |usage: &BucketUsageReport| {
-                Some((vec![("bucket", usage.bucket.name.to_string())], value(usage)? as f64))
+                Some((
+                    vec![("bucket", usage.bucket.name.to_string())],
+                    value(usage)? as f64,
+                ))
             };
             buckets.iter().filter_map(labels_of).collect::<Vec<_>>()
         };
         let help = "Objects in the bucket, including all versions and delete markers";
-        self.gauges("bucket_objects", help, each(|usage| Some(usage.used.objects)));
-        let help = "Bytes in the bucket, including all versions and the parts of incomplete uploads";
+        self.gauges(
+            "bucket_objects",
+            help,
+            each(|usage| Some(usage.used.objects)),
+        );
+        let help =
+            "Bytes in the bucket, including all versions and the parts of incomplete uploads";
         self.gauges("bucket_bytes", help, each(|usage| Some(usage.used.bytes)));
         let help = "The bucket's object quota, if it has one";
-        self.gauges("bucket_quota_objects", help, each(|usage| usage.quota.objects));
+        self.gauges(
+            "bucket_quota_objects",
+            help,
+            each(|usage| usage.quota.objects),
+        );
         let help = "The bucket's byte quota, if it has one";
         self.gauges("bucket_quota_bytes", help, each(|usage| usage.quota.bytes));
     }
@@ -142,82 +185,168 @@ impl MetricsPage {
     /// Adds the memtable flush wait of each metadata replica and group.
     pub fn flushes(&mut self, waits: &[FlushWait]) {
         let values = waits.iter().map(|wait| {
-            let labels = vec![("replica", wait.replica.to_string()), ("group", wait.group.0.to_string())];
+            let labels = vec![
+                ("replica", wait.replica.to_string()),
+                ("group", wait.group.0.to_string()),
+            ];
             (labels, wait.duration.as_secs_f64())
         });
-        let help = "Time a metadata replica has had full memtables of a group without flushing any; minutes mean that flushing has stopped, and memory and disk will fill up";
+        let help = "Time a metadata replica has had full memtables of a group without flushing any; \
+             minutes mean that flushing has stopped, and memory and disk will fill up";
         self.gauges("metadata_flush_wait_seconds", help, values);
     }
 
     fn redundancy(&mut self, health: &Health) {
-        let Health { effective_map, stripes, tolerance, .. } = health;
+        let Health {
+            effective_map,
+            stripes,
+            tolerance,
+            ..
+        } = health;
         // Export -1 rather than omit the metric, since a missing metric triggers no alert.
         let or_none = |count: Option<usize>| count.map_or(-1.0, |count| count as f64);
         if !effective_map.groups.is_empty() {
-            let help = "Number of further node losses that all objects survive; -1 if some objects are unreadable now";
-            self.gauge("nodes_that_may_be_lost", help, or_none(tolerance.map(|tolerance| tolerance.nodes)));
-            let help = "Number of further disk losses that all objects survive; -1 if some objects are unreadable now";
-            self.gauge("disks_that_may_be_lost", help, or_none(tolerance.map(|tolerance| tolerance.disks)));
+            let help = "Number of further node losses that all objects survive; -1 if some objects are \
+                 unreadable now";
+            self.gauge(
+                "nodes_that_may_be_lost",
+                help,
+                or_none(tolerance.map(|tolerance| tolerance.nodes)),
+            );
+            let help = "Number of further disk losses that all objects survive; -1 if some objects are \
+                 unreadable now";
+            self.gauge(
+                "disks_that_may_be_lost",
+                help,
+                or_none(tolerance.map(|tolerance| tolerance.disks)),
+            );
         }
-        let help = "1 if all stripes that affect the loss tolerance were checked; otherwise the real tolerance may be lower";
-        self.gauge("stripes_counted_all", help, f64::from(u8::from(stripes.complete)));
-        let help =
-            "Number of further metadata replicas that may be lost; -1 if a metadata group is unavailable now";
-        self.gauge("metadata_replicas_that_may_be_lost", help, or_none(health.tolerated_replica_failures()));
-        self.gauge("placement_groups", "Placement groups", effective_map.groups.len() as f64);
+        let help = "1 if all stripes that affect the loss tolerance were checked; otherwise the real \
+             tolerance may be lower";
+        self.gauge(
+            "stripes_counted_all",
+            help,
+            f64::from(u8::from(stripes.complete)),
+        );
+        let help = "Number of further metadata replicas that may be lost; -1 if a metadata group is \
+             unavailable now";
+        self.gauge(
+            "metadata_replicas_that_may_be_lost",
+            help,
+            or_none(health.tolerated_replica_failures()),
+        );
+        self.gauge(
+            "placement_groups",
+            "Placement groups",
+            effective_map.groups.len() as f64,
+        );
         let help = "Placement groups with all 14 disks in service";
-        self.gauge("placement_groups_at_full_width", help, effective_map.groups_at_full_width() as f64);
+        self.gauge(
+            "placement_groups_at_full_width",
+            help,
+            effective_map.groups_at_full_width() as f64,
+        );
         self.gauge(
             "slots_moving",
             "Slots whose shards are being moved to another disk",
             effective_map.slots_moving() as f64,
         );
-        self.gauge("epoch", "Version of the cluster map", effective_map.epoch.0 as f64);
+        self.gauge(
+            "epoch",
+            "Version of the cluster map",
+            effective_map.epoch.0 as f64,
+        );
     }
 
     fn nodes(&mut self, status: &ClusterStatus, effective_map: &ClusterMap) {
-        let nodes =
-            || effective_map.nodes.iter().map(|(id, node)| (vec![("node", id.0.to_string())], id, node));
+        let nodes = || {
+            effective_map
+                .nodes
+                .iter()
+                .map(|(id, node)| (vec![("node", id.0.to_string())], id, node))
+        };
         let up = nodes().map(|(mut labels, _, node)| {
             labels.push(("rack", node.rack.clone()));
             (labels, f64::from(u8::from(node.state == NodeState::Up)))
         });
         self.gauges("node_up", "1 if the node is up", up);
-        let silent =
-            nodes().filter_map(|(labels, id, _)| Some((labels, *status.silent_ms.get(id)? as f64 / 1e3)));
-        self.gauges("node_silent_seconds", "Time since the node was last heard from", silent);
-        let repair = || nodes().filter_map(|(labels, id, _)| Some((labels, status.repair.get(id)?)));
+        let silent = nodes()
+            .filter_map(|(labels, id, _)| Some((labels, *status.silent_ms.get(id)? as f64 / 1e3)));
+        self.gauges(
+            "node_silent_seconds",
+            "Time since the node was last heard from",
+            silent,
+        );
+        let repair =
+            || nodes().filter_map(|(labels, id, _)| Some((labels, status.repair.get(id)?)));
         let left = repair().map(|(labels, repair)| (labels, repair.shards_left as f64));
-        self.gauges("repair_shards_left", "Shards that the node still has to find or rebuild", left);
+        self.gauges(
+            "repair_shards_left",
+            "Shards that the node still has to find or rebuild",
+            left,
+        );
         let rebuilt = repair().map(|(labels, repair)| (labels, repair.bytes_rebuilt as f64));
-        self.totals("repair_rebuilt_bytes", "Bytes of shards rebuilt since the node started", rebuilt);
+        self.totals(
+            "repair_rebuilt_bytes",
+            "Bytes of shards rebuilt since the node started",
+            rebuilt,
+        );
         let scrub = nodes().filter_map(|(labels, id, _)| Some((labels, status.scrub.get(id)?)));
-        let bad =
-            scrub.map(|(labels, scrub)| (labels, (scrub.damaged + scrub.unreadable + scrub.missing) as f64));
-        self.totals("scrub_bad_shards", "Shards that scrubbing found damaged, unreadable or missing", bad);
+        let bad = scrub.map(|(labels, scrub)| {
+            (
+                labels,
+                (scrub.damaged + scrub.unreadable + scrub.missing) as f64,
+            )
+        });
+        self.totals(
+            "scrub_bad_shards",
+            "Shards that scrubbing found damaged, unreadable or missing",
+            bad,
+        );
     }
 
     fn targets(&mut self, status: &ClusterStatus) {
         let reported = || {
             let reported = status.targets.iter();
-            reported.flat_map(|(node, targets)| targets.iter().map(|target| (node.0, target))).map(
-                |(node, target)| {
-                    (vec![("node", node.to_string()), ("target", target.target.0.to_string())], target)
-                },
-            )
+            reported
+                .flat_map(|(node, targets)| targets.iter().map(|target| (node.0, target)))
+                .map(|(node, target)| {
+                    (
+                        vec![
+                            ("node", node.to_string()),
+                            ("target", target.target.0.to_string()),
+                        ],
+                        target,
+                    )
+                })
         };
-        let healthy = reported().map(|(labels, target)| (labels, f64::from(u8::from(target.healthy))));
+        let healthy =
+            reported().map(|(labels, target)| (labels, f64::from(u8::from(target.healthy))));
         self.gauges("target_healthy", "1 if the disk is in service", healthy);
-        let is_opening =
-            |target| status.disks_out.values().flatten().any(|disk| disk.is_late && disk.target == target);
-        let opening =
-            reported().map(|(labels, target)| (labels, f64::from(u8::from(is_opening(target.target)))));
-        let help = "1 while the disk is opening or rebuilding its index; it returns to service afterwards";
+        let is_opening = |target| {
+            status
+                .disks_out
+                .values()
+                .flatten()
+                .any(|disk| disk.is_late && disk.target == target)
+        };
+        let opening = reported()
+            .map(|(labels, target)| (labels, f64::from(u8::from(is_opening(target.target)))));
+        let help =
+            "1 while the disk is opening or rebuilding its index; it returns to service afterwards";
         self.gauges("target_late", help, opening);
         let used = reported().map(|(labels, target)| (labels, target.used_bytes as f64));
-        self.gauges("target_used_bytes", "Bytes used by shards on the disk", used);
+        self.gauges(
+            "target_used_bytes",
+            "Bytes used by shards on the disk",
+            used,
+        );
         let capacity = reported().map(|(labels, target)| (labels, target.capacity_bytes as f64));
-        self.gauges("target_capacity_bytes", "Capacity of the disk for shards, in bytes", capacity);
+        self.gauges(
+            "target_capacity_bytes",
+            "Capacity of the disk for shards, in bytes",
+            capacity,
+        );
         let usage = SpaceUsage::for_cluster(status);
         let help = "Bytes used by shards on all disks that accept new shards";
         self.gauge("space_used_bytes", help, usage.used_bytes as f64);
@@ -230,12 +359,19 @@ impl MetricsPage {
         let help = "Bytes of objects that can still be stored before PUTs are rejected";
         self.gauge("object_bytes_left", help, left.all as f64);
         let help = "Bytes that can still be stored with the full node loss tolerance";
-        self.gauge("object_bytes_left_at_full_width", help, left.at_full_width as f64);
+        self.gauge(
+            "object_bytes_left_at_full_width",
+            help,
+            left.at_full_width as f64,
+        );
     }
 
     /// Adds each gateway counter as its own metric.
     pub fn gateways(&mut self, gateways: &[(String, Counters)]) {
-        let names = gateways.first().into_iter().flat_map(|(_, counters)| counters.keys());
+        let names = gateways
+            .first()
+            .into_iter()
+            .flat_map(|(_, counters)| counters.keys());
         for name in names {
             let value = |counters: &Counters| counters.get(name).copied().unwrap_or(0) as f64;
             let values = |unit: f64| {

@@ -10,8 +10,13 @@ use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps `readiness` up to date for the replica at `own`. The replica is identified by address, since its id changes when it replaces a lost store.
-pub(super) async fn monitor(config: &MetadataConfig, own: &HostPort, readiness: &Readiness) -> Infallible {
+/// Keeps `readiness` up to date for the replica at `own`. The replica is identified by address,
+/// since its id changes when it replaces a lost store.
+pub(super) async fn monitor(
+    config: &MetadataConfig,
+    own: &HostPort,
+    readiness: &Readiness,
+) -> Infallible {
     let mut previous = None;
     loop {
         let status = running_replicas(config).await;
@@ -24,17 +29,34 @@ pub(super) async fn monitor(config: &MetadataConfig, own: &HostPort, readiness: 
     }
 }
 
-/// Under load a follower is always a few entries behind, so it only has to have applied what its leader had at the `previous` poll.
-fn check(status: &MetadataStatus, previous: &MetadataStatus, own: &HostPort) -> Result<(), NotReady> {
+/// Under load a follower is always a few entries behind, so it only has to have applied what its
+/// leader had at the `previous` poll.
+fn check(
+    status: &MetadataStatus,
+    previous: &MetadataStatus,
+    own: &HostPort,
+) -> Result<(), NotReady> {
     let found = status.replicas.iter().find(|(address, _)| address == own);
     let (_, replica) = found.ok_or_else(|| NotReady::NotResponding(own.clone()))?;
     let id = replica.replica;
-    let responds = |voter: &u64| status.replicas.iter().any(|(_, other)| other.replica == *voter);
+    let responds = |voter: &u64| {
+        status
+            .replicas
+            .iter()
+            .any(|(_, other)| other.replica == *voter)
+    };
     for leader_view in status.groups() {
-        let GroupStatus { group, voters, learners, .. } = leader_view;
+        let GroupStatus {
+            group,
+            voters,
+            learners,
+            ..
+        } = leader_view;
         let is_member = voters.contains(&id) || learners.contains(&id);
-        // A group need not include this replica. However, an unresponsive voter may be the lost store that this replica is about to replace.
-        if !voters.contains(&id) && (!voters.iter().all(responds) || (!is_member && *group == MetaGroupId(0)))
+        // A group need not include this replica. However, an unresponsive voter may be the lost
+        // store that this replica is about to replace.
+        if !voters.contains(&id)
+            && (!voters.iter().all(responds) || (!is_member && *group == MetaGroupId(0)))
         {
             return Err(NotReady::NotVoter(group.0));
         }
@@ -42,12 +64,21 @@ fn check(status: &MetadataStatus, previous: &MetadataStatus, own: &HostPort) -> 
             continue;
         }
         let leader = status.leader(*group).ok_or(NotReady::NoLeader(group.0))?;
-        let own_view = replica.groups.iter().find(|view| view.group == *group && view.leader == Some(leader));
+        let own_view = replica
+            .groups
+            .iter()
+            .find(|view| view.group == *group && view.leader == Some(leader));
         let own_view = own_view.ok_or(NotReady::NotFollowing(group.0))?;
-        let earlier = previous.leader(*group).and_then(|_| previous.group(*group)).unwrap_or(leader_view);
+        let earlier = previous
+            .leader(*group)
+            .and_then(|_| previous.group(*group))
+            .unwrap_or(leader_view);
         if own_view.applied_index < earlier.applied_index.min(leader_view.applied_index) {
             let behind = leader_view.applied_index - own_view.applied_index;
-            return Err(NotReady::Behind { group: group.0, entries: behind });
+            return Err(NotReady::Behind {
+                group: group.0,
+                entries: behind,
+            });
         }
     }
     Ok(())
@@ -62,7 +93,8 @@ mod tests {
         ([127, 0, 0, 1], id as u16).into()
     }
 
-    /// Replicas with their applied index. Replica 1 leads both groups; `index_voters` vote in group 1.
+    /// Replicas with their applied index. Replica 1 leads both groups; `index_voters` vote in group
+    /// 1.
     fn status(applied: &[(u64, u64)], index_voters: &[u64]) -> MetadataStatus {
         let replica = |&(id, applied_index): &(u64, u64)| {
             let view = |group, voters: &[u64]| GroupStatus {
@@ -77,17 +109,29 @@ mod tests {
             };
             (
                 address(id),
-                ReplicaStatus { replica: id, groups: vec![view(0, &[1, 2, 3]), view(1, index_voters)] },
+                ReplicaStatus {
+                    replica: id,
+                    groups: vec![view(0, &[1, 2, 3]), view(1, index_voters)],
+                },
             )
         };
-        MetadataStatus { replicas: applied.iter().map(replica).collect(), unreachable: Vec::new() }
+        MetadataStatus {
+            replicas: applied.iter().map(replica).collect(),
+            unreachable: Vec::new(),
+        }
     }
 
     #[test]
     fn follower_is_ready_once_it_has_what_the_leader_had_a_poll_ago() {
         let previous = status(&[(1, 100), (2, 10)], &[1, 2, 3]);
-        let is_ready =
-            |applied| check(&status(&[(1, 150), (2, applied)], &[1, 2, 3]), &previous, &address(2)).is_ok();
+        let is_ready = |applied| {
+            check(
+                &status(&[(1, 150), (2, applied)], &[1, 2, 3]),
+                &previous,
+                &address(2),
+            )
+            .is_ok()
+        };
         assert_eq!([10, 99, 100, 150].map(is_ready), [false, false, true, true]);
     }
 
@@ -95,9 +139,18 @@ mod tests {
     fn replica_without_a_leader_or_a_vote_is_not_ready() {
         let is_ready = |status: MetadataStatus, id| check(&status, &status, &address(id)).is_ok();
         let all = [(1, 9), (2, 9), (3, 9), (4, 9)];
-        assert!(!is_ready(status(&all[1..3], &[1, 2, 3]), 2), "the leader is gone");
+        assert!(
+            !is_ready(status(&all[1..3], &[1, 2, 3]), 2),
+            "the leader is gone"
+        );
         assert!(!is_ready(status(&all, &[1, 2, 3]), 4), "not a member");
-        assert!(!is_ready(status(&all[..3], &[1, 2, 7]), 3), "still replacing replica 7");
-        assert!(is_ready(status(&all, &[1, 2, 4]), 3), "group 1 lives elsewhere");
+        assert!(
+            !is_ready(status(&all[..3], &[1, 2, 7]), 3),
+            "still replacing replica 7"
+        );
+        assert!(
+            is_ready(status(&all, &[1, 2, 4]), 3),
+            "group 1 lives elsewhere"
+        );
     }
 }

@@ -25,10 +25,15 @@ pub fn check(name: &str) -> Result<()> {
 pub fn open(name: &str) -> Result<Encoder> {
     let cpu = tenfour_erasure::best;
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let on_gpu = |gpu: Gpu| Encoder { codec: gpu.codec(), gpu: Some(gpu) };
+    let on_gpu = |gpu: Gpu| Encoder {
+        codec: gpu.codec(),
+        gpu: Some(gpu),
+    };
     match name {
         "cpu" => Ok(on_cpu(cpu(), "codec = cpu")),
-        "gpu" => Gpu::open(cpu(), When::Always, processors).map(on_gpu).context("codec = gpu"),
+        "gpu" => Gpu::open(cpu(), When::Always, processors)
+            .map(on_gpu)
+            .context("codec = gpu"),
         "auto" => Ok(match Gpu::open(cpu(), When::Measured, processors) {
             Ok(gpu) => on_gpu(gpu),
             Err(error) => on_cpu(cpu(), &format!("no GPU: {}", error.reason)),
@@ -39,9 +44,13 @@ pub fn open(name: &str) -> Result<Encoder> {
 
 fn by_name(name: &str) -> Result<Arc<dyn Codec>> {
     tenfour_erasure::by_name(name).with_context(|| {
-        let names: Vec<_> = tenfour_erasure::all().iter().map(|codec| codec.name()).collect();
+        let names: Vec<_> = tenfour_erasure::all()
+            .iter()
+            .map(|codec| codec.name())
+            .collect();
         format!(
-            "invalid codec = {name:?}: must be auto, cpu, gpu, or one of this machine's encoders: {}",
+            "invalid codec = {name:?}: must be auto, cpu, gpu, or one of this machine's encoders: \
+             {}",
             names.join(", ")
         )
     })
@@ -57,7 +66,8 @@ impl Encoder {
         self.codec.clone()
     }
 
-    /// Registers the gateway's pool with the GPU for direct access, and benchmarks the GPU against the CPU, in under a second. A GPU that would never be used is released for other processes.
+    /// Registers the gateway's pool with the GPU for direct access, and benchmarks the GPU against
+    /// the CPU, in under a second. A GPU that would never be used is released for other processes.
     pub fn calibrate(&mut self, gateway: &Gateway) {
         let Some(gpu) = &self.gpu else { return };
         let pool = gateway.pool().clone();
@@ -67,7 +77,8 @@ impl Encoder {
         }
         match gpu.measure() {
             Ok(costs) if !gpu.is_of_use() => {
-                tracing::info!(%gpu, %costs, "encoding on the CPU: the GPU is not cheaper for any operation, so it was released");
+                tracing::info!(%gpu, %costs, "encoding on the CPU: the GPU is not cheaper for any operation, so it was \
+                     released");
             }
             Ok(costs) => {
                 tracing::info!(codec = self.codec.name(), %gpu, %costs, "encoding on the GPU and the CPU");
@@ -98,9 +109,15 @@ mod tests {
             check(name).unwrap();
         }
         assert_eq!(open("scalar").unwrap().codec().name(), "scalar");
-        assert_eq!(open("cpu").unwrap().codec().name(), tenfour_erasure::best().name());
+        assert_eq!(
+            open("cpu").unwrap().codec().name(),
+            tenfour_erasure::best().name()
+        );
         let wrong = check("abacus").unwrap_err().to_string();
-        assert!(wrong.contains("auto, cpu, gpu") && wrong.contains("scalar"), "{wrong}");
+        assert!(
+            wrong.contains("auto, cpu, gpu") && wrong.contains("scalar"),
+            "{wrong}"
+        );
     }
 
     /// Without a GPU, the error must name the libraries that were searched for.
@@ -110,7 +127,12 @@ mod tests {
         assert_eq!(check("gpu").is_ok(), has_gpu);
         if let Err(error) = check("gpu") {
             let message = format!("{error:#}");
-            assert!(tenfour_gpu::LOOKED_FOR.iter().all(|library| message.contains(library)), "{message}");
+            assert!(
+                tenfour_gpu::LOOKED_FOR
+                    .iter()
+                    .all(|library| message.contains(library)),
+                "{message}"
+            );
             assert!(open("gpu").is_err() && open("auto").is_ok());
         }
     }

@@ -19,15 +19,22 @@ const CONNECTIONS_MAX: usize = 256;
 /// Interval between bind attempts while the port is in use.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Derives the console's HTTP configuration from that of S3, or returns `None` if the console is disabled. Virtual-hosted-style requests are turned off.
+/// Derives the console's HTTP configuration from that of S3, or returns `None` if the console is
+/// disabled. Virtual-hosted-style requests are turned off.
 pub fn config(
     file: &GatewayFile,
     s3: &HttpConfig,
     admin: &AdminConfig,
     port: u16,
 ) -> Result<Option<(HttpConfig, AdminConfig)>> {
-    let Some(listen) = &file.console else { return Ok(None) };
-    let sign_in = file.sign_in.iter().map(SignInSection::config).collect::<Result<_>>()?;
+    let Some(listen) = &file.console else {
+        return Ok(None);
+    };
+    let sign_in = file
+        .sign_in
+        .iter()
+        .map(SignInSection::config)
+        .collect::<Result<_>>()?;
     let http = HttpConfig {
         listen: listen_address(listen).context("console")?,
         domain: None,
@@ -35,17 +42,29 @@ pub fn config(
         tokens: TokenConfig::default(),
         ..s3.clone()
     };
-    let console = Some(ConsoleConfig { s3_port: port, sign_in });
-    Ok(Some((http, AdminConfig { console, ..admin.clone() })))
+    let console = Some(ConsoleConfig {
+        s3_port: port,
+        sign_in,
+    });
+    Ok(Some((
+        http,
+        AdminConfig {
+            console,
+            ..admin.clone()
+        },
+    )))
 }
 
-/// Serves the console until `shutdown` resolves. If its port is in use, it retries without affecting S3.
+/// Serves the console until `shutdown` resolves. If its port is in use, it retries without
+/// affecting S3.
 pub async fn serve(
     gateway: &Gateway,
     config: Option<(HttpConfig, AdminConfig)>,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) {
-    let Some((config, admin)) = config else { return };
+    let Some((config, admin)) = config else {
+        return;
+    };
     let config = config.with_counters(gateway.counters());
     let mut shutdown = Box::pin(shutdown);
     let mut has_logged = false;
@@ -63,7 +82,10 @@ pub async fn serve(
             () = sleep(RETRY_INTERVAL.scaled()) => {}
         }
     };
-    tracing::info!("the console is at {}", url(listener.local_addr(), config.tls.is_some()));
+    tracing::info!(
+        "the console is at {}",
+        url(listener.local_addr(), config.tls.is_some())
+    );
     listener.run(shutdown).await;
 }
 

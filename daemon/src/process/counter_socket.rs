@@ -1,4 +1,5 @@
-//! Exposes a gateway's counters on Unix sockets, and logs them periodically. A socket writes a full snapshot to each connection and closes it.
+//! Exposes a gateway's counters on Unix sockets, and logs them periodically. A socket writes a full
+//! snapshot to each connection and closes it.
 //!
 //! The sockets are read-only, and accessible only to their owner.
 
@@ -28,18 +29,27 @@ pub struct CounterSocket {
 }
 
 impl CounterSocket {
-    /// Listens at `path`, replacing any stale socket. This is safe because gateways with the same name never run concurrently.
+    /// Listens at `path`, replacing any stale socket. This is safe because gateways with the same
+    /// name never run concurrently.
     pub fn open(path: &Path) -> Result<Self> {
         let context = || format!("failed to listen on {}", path.display());
         match std::fs::remove_file(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error).with_context(context),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(error).with_context(context);
+            }
             _ => {}
         }
         // `/run` is empty after each boot.
-        path.parent().map_or(Ok(()), std::fs::create_dir_all).with_context(context)?;
+        path.parent()
+            .map_or(Ok(()), std::fs::create_dir_all)
+            .with_context(context)?;
         let listener = UnixListener::bind(path).with_context(context)?;
-        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).with_context(context)?;
-        Ok(Self { listener, path: path.to_owned() })
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))
+            .with_context(context)?;
+        Ok(Self {
+            listener,
+            path: path.to_owned(),
+        })
     }
 
     /// Serves clients one at a time. Never returns.

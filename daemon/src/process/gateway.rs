@@ -1,13 +1,15 @@
 //! `tenfour gateway`: serves S3 over HTTP and RDMA, and accesses the nodes over the fabric.
 //!
-//! The port is bound first and the lease taken last, so that a gateway that fails to start does not disturb a running one of the same name. The lease is released on every orderly exit, including a shutdown requested during startup.
+//! The port is bound first and the lease taken last, so that a gateway that fails to start does not
+//! disturb a running one of the same name. The lease is released on every orderly exit, including a
+//! shutdown requested during startup.
 
 use super::codec::{self, Encoder};
 use super::monitoring::MonitoringEndpoints;
 use super::waiting::connect_when_ready;
 use super::{
-    ProcessArguments, Shutdown, ShutdownSignals, announce_ready, console, logging, raise_descriptor_limit,
-    replicas,
+    ProcessArguments, Shutdown, ShutdownSignals, announce_ready, console, logging,
+    raise_descriptor_limit, replicas,
 };
 use crate::config::{EventsSection, GatewayFile, ProxiesSection, defaults, master_keys, services};
 use crate::connect::{READY_TIMEOUT, connect_scope_within};
@@ -35,7 +37,8 @@ use tokio::time::sleep;
 
 /// Minimum length of a lifecycle day.
 const LIFECYCLE_DAY_MIN: Duration = Duration::from_secs(1);
-/// Minimum interval between bucket log deliveries, each of which creates one object per logged bucket.
+/// Minimum interval between bucket log deliveries, each of which creates one object per logged
+/// bucket.
 const BUCKET_LOGS_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// `coredump_filter` value (see core(5)) that dumps ELF headers and no memory.
 const CORE_DUMP_WITHOUT_MEMORY: &str = "0x10";
@@ -57,7 +60,11 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
     let admin = admin_config(&file)?;
     let audit = audit_log(&file)?;
     let tracer = tracer(&file)?;
-    let http = HttpConfig { audit: audit.clone(), tracer: tracer.clone(), ..http };
+    let http = HttpConfig {
+        audit: audit.clone(),
+        tracer: tracer.clone(),
+        ..http
+    };
     let socket = ListenSocket::bind(&http).await?;
     let console = console::config(&file, &http, &admin, socket.local_addr().port())?;
     let metrics_endpoints = MonitoringEndpoints::open(&file, name(&file)).await?;
@@ -65,8 +72,14 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
         started = start(&file, config, &mut signals) => started?,
         () = socket.serve_not_ready(STARTING_MESSAGE) => None,
     };
-    let Some(gateway) = gateway else { return Ok(()) };
-    tokio::spawn(replicas::record_addresses(path, file.cluster.id.clone(), gateway.metadata().replicas()));
+    let Some(gateway) = gateway else {
+        return Ok(());
+    };
+    tokio::spawn(replicas::record_addresses(
+        path,
+        file.cluster.id.clone(),
+        gateway.metadata().replicas(),
+    ));
     encoder.calibrate(&gateway);
     gateway.keys().log_master_key_problems();
     let listeners = open_listeners(&file, socket, http, &admin, &gateway).await;
@@ -90,21 +103,25 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
     served
 }
 
-/// Excludes this process's memory, which holds keys and object data, from core dumps; they still record threads and registers. Excluding single pages would not be enough, because key operations leave copies on stacks and in library memory.
+/// Excludes this process's memory, which holds keys and object data, from core dumps; they still
+/// record threads and registers. Excluding single pages would not be enough, because key operations
+/// leave copies on stacks and in library memory.
 fn exclude_memory_from_core_dumps() {
     if let Err(error) = std::fs::write("/proc/self/coredump_filter", CORE_DUMP_WITHOUT_MEMORY) {
         tracing::warn!(%error, "failed to exclude memory from core dumps: they would contain encryption keys");
     }
 }
 
-/// Starts the gateway once the metadata service responds. Returns `None` if shutdown is requested first.
+/// Starts the gateway once the metadata service responds. Returns `None` if shutdown is requested
+/// first.
 async fn start(
     file: &GatewayFile,
     config: GatewayConfig,
     signals: &mut ShutdownSignals,
 ) -> Result<Option<Gateway>> {
-    let connect =
-        async || connect_scope_within(&file.cluster, ConfigScope::Slots, READY_TIMEOUT.scaled()).await;
+    let connect = async || {
+        connect_scope_within(&file.cluster, ConfigScope::Slots, READY_TIMEOUT.scaled()).await
+    };
     tokio::select! {
         _ = signals.recv() => return Ok(None),
         metadata = connect_when_ready(connect) => drop(metadata?),
@@ -142,9 +159,24 @@ async fn open_listeners(
     let audit = http.audit.clone();
     let requests = gateway.counters().requests.clone();
     let backend = Arc::new(gateway.clone());
-    let http = Server::with_socket(socket, backend.clone(), http.with_counters(gateway.counters()), admin)?;
+    let http = Server::with_socket(
+        socket,
+        backend.clone(),
+        http.with_counters(gateway.counters()),
+        admin,
+    )?;
     let rdma = match rdma_config(file)? {
-        Some(config) => Some(RdmaServer::bind(backend, RdmaConfig { audit, requests, ..config }).await?),
+        Some(config) => Some(
+            RdmaServer::bind(
+                backend,
+                RdmaConfig {
+                    audit,
+                    requests,
+                    ..config
+                },
+            )
+            .await?,
+        ),
         None => None,
     };
     Ok(Listeners { http, rdma })
@@ -165,8 +197,16 @@ async fn serve(
     let lifecycle = gateway.start_lifecycle();
     let events = gateway.deliver_events();
     let counters = &|| {
-        let counters = gateway.counters().all().into_iter().chain(gateway.keys().master_key_metrics());
-        counters.chain(encoder.counters()).chain(audit.counters()).chain(tracer.metrics()).collect()
+        let counters = gateway
+            .counters()
+            .all()
+            .into_iter()
+            .chain(gateway.keys().master_key_metrics());
+        counters
+            .chain(encoder.counters())
+            .chain(audit.counters())
+            .chain(tracer.metrics())
+            .collect()
     };
     announce_ready();
     let (stop, stopped) = watch::channel(false);
@@ -174,7 +214,8 @@ async fn serve(
         let mut stopped = stopped.clone();
         async move { drop(stopped.wait_for(|stop| *stop).await) }
     };
-    let (http_stopped, rdma_stopped, console_stopped) = (until_stopped(), until_stopped(), until_stopped());
+    let (http_stopped, rdma_stopped, console_stopped) =
+        (until_stopped(), until_stopped(), until_stopped());
     let until_shutdown = async {
         tokio::select! {
             () = wait_for_drain(gateway, file.drain.0, signals) => {}
@@ -196,7 +237,8 @@ async fn serve(
     drop((backups, lifecycle, repacker, events));
 }
 
-/// Resolves when the gateway should stop. After SIGTERM it first waits for `drain`, so that load balancers can move traffic away; a second signal ends the wait.
+/// Resolves when the gateway should stop. After SIGTERM it first waits for `drain`, so that load
+/// balancers can move traffic away; a second signal ends the wait.
 async fn wait_for_drain(gateway: &Gateway, drain: Duration, signals: &mut ShutdownSignals) {
     let signal = signals.recv().await;
     gateway.start_draining();
@@ -205,7 +247,8 @@ async fn wait_for_drain(gateway: &Gateway, drain: Duration, signals: &mut Shutdo
     }
     tracing::info!(
         ?drain,
-        "draining: the gateway now reports not ready, and keeps serving for the drain period before it exits"
+        "draining: the gateway now reports not ready, and keeps serving for the drain period \
+         before it exits"
     );
     tokio::select! {
         () = sleep(drain) => {}
@@ -223,17 +266,29 @@ fn tracer(file: &GatewayFile) -> Result<Tracer> {
 
 /// Returns the gateway's name in the cluster.
 fn name(file: &GatewayFile) -> String {
-    let host = || rustix::system::uname().nodename().to_string_lossy().into_owned();
-    file.name.clone().unwrap_or_else(|| format!("{}/{}", host(), file.listen))
+    let host = || {
+        rustix::system::uname()
+            .nodename()
+            .to_string_lossy()
+            .into_owned()
+    };
+    file.name
+        .clone()
+        .unwrap_or_else(|| format!("{}/{}", host(), file.listen))
 }
 
-/// Opens the audit log. Called before the lease is taken, so that a failure disturbs no other gateway. With a console, recent requests are also kept for display.
+/// Opens the audit log. Called before the lease is taken, so that a failure disturbs no other
+/// gateway. With a console, recent requests are also kept for display.
 fn audit_log(file: &GatewayFile) -> Result<AuditLog> {
     let log = match &file.audit {
         Some(section) => AuditLog::open(section.config()?)?,
         None => AuditLog::default(),
     };
-    Ok(if file.console.is_some() { log.with_recent() } else { log })
+    Ok(if file.console.is_some() {
+        log.with_recent()
+    } else {
+        log
+    })
 }
 
 fn gateway_config(file: &GatewayFile, encoder: &Encoder) -> Result<GatewayConfig> {
@@ -249,7 +304,11 @@ fn gateway_config(file: &GatewayFile, encoder: &Encoder) -> Result<GatewayConfig
         encryption: encryption(file),
         events: EventsConfig {
             region: file.region.clone(),
-            targets: file.events.iter().map(EventsSection::target).collect::<Result<_>>()?,
+            targets: file
+                .events
+                .iter()
+                .map(EventsSection::target)
+                .collect::<Result<_>>()?,
         },
         keys: KeysConfig {
             masters: master_keys(file.master_key_file.as_deref())?,
@@ -268,17 +327,23 @@ fn gateway_config(file: &GatewayFile, encoder: &Encoder) -> Result<GatewayConfig
 fn encryption(file: &GatewayFile) -> EncryptionRules {
     if file.sse_c_without_tls && file.tls.is_none() {
         tracing::warn!(
-            "sse_c_without_tls = true: customer-provided encryption keys (SSE-C) are accepted over plain HTTP, where anyone on the network path can read them. Use this only for tests, or behind a proxy that terminates TLS"
+            "sse_c_without_tls = true: customer-provided encryption keys (SSE-C) are accepted \
+             over plain HTTP, where anyone on the network path can read them. Use this only for \
+             tests, or behind a proxy that terminates TLS"
         );
     }
-    EncryptionRules { by_default: file.encrypt, customer_keys_in_plain: file.sse_c_without_tls }
+    EncryptionRules {
+        by_default: file.encrypt,
+        customer_keys_in_plain: file.sse_c_without_tls,
+    }
 }
 
 /// Validates the configured length of a lifecycle day.
 pub fn lifecycle_day(day: Period) -> Result<Duration> {
     if day.0 < LIFECYCLE_DAY_MIN || day.0 > defaults::lifecycle_day().0 {
         bail!(
-            "invalid lifecycle_day = {day}: must be between 1s and 24h; set it only to test lifecycle rules"
+            "invalid lifecycle_day = {day}: must be between 1s and 24h; set it only to test \
+             lifecycle rules"
         );
     }
     Ok(day.0)
@@ -291,13 +356,21 @@ fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
     }
     Ok(Some(RdmaConfig {
         region: file.region.clone(),
-        memory_bytes: file.rdma_memory.as_usize().saturating_sub(token_bytes(file)?),
+        memory_bytes: file
+            .rdma_memory
+            .as_usize()
+            .saturating_sub(token_bytes(file)?),
         encryption: file.rdma_encryption,
-        ..RdmaConfig::new(Fabric::Auto.endpoints(&file.rdma_listen).context("rdma_listen")?)
+        ..RdmaConfig::new(
+            Fabric::Auto
+                .endpoints(&file.rdma_listen)
+                .context("rdma_listen")?,
+        )
     }))
 }
 
-/// Returns the part of `rdma_memory` reserved for RDMA transfers requested through HTTP headers; zero without an RDMA device.
+/// Returns the part of `rdma_memory` reserved for RDMA transfers requested through HTTP headers;
+/// zero without an RDMA device.
 fn token_bytes(file: &GatewayFile) -> Result<usize> {
     let bytes = file.rdma_token_memory.as_usize();
     if file.rdma_listen.is_empty() || bytes == 0 || Provider::Verbs.available().is_err() {
@@ -305,32 +378,49 @@ fn token_bytes(file: &GatewayFile) -> Result<usize> {
     }
     if bytes + CLIENT_MEMORY_BYTES_MIN > file.rdma_memory.as_usize() {
         bail!(
-            "rdma_token_memory is taken from rdma_memory, and must leave at least 16 MiB for the native protocol: raise rdma_memory, or lower rdma_token_memory (0 disables it)"
+            "rdma_token_memory is taken from rdma_memory, and must leave at least 16 MiB for the \
+             native protocol: raise rdma_memory, or lower rdma_token_memory (0 disables it)"
         );
     }
     Ok(bytes)
 }
 
-/// Returns the configuration for RDMA transfers requested through HTTP headers. They are disabled unless S3 over RDMA is served.
+/// Returns the configuration for RDMA transfers requested through HTTP headers. They are disabled
+/// unless S3 over RDMA is served.
 fn token_config(file: &GatewayFile) -> Result<TokenConfig> {
     if file.rdma_listen.is_empty() {
         return Ok(TokenConfig::default());
     }
     token_bytes(file)?;
-    let endpoints = Fabric::Auto.endpoints(&file.rdma_listen).context("rdma_listen")?;
-    let listen_ip = endpoints.iter().find_map(|listen_endpoint| match &listen_endpoint.endpoint {
-        Endpoint::Verbs(address) if !address.ip().is_unspecified() => Some(address.ip()),
-        Endpoint::VerbsHost(name) => {
-            listen_address(&HostPort::Name(name.clone())).ok().map(|address| address.ip())
-        }
-        _ => None,
-    });
-    let address = file.rdma_address.as_deref().map(parse_ip).transpose().context("rdma_address")?;
-    // Set even without a device, so that requests are rejected for the missing device and not as disabled.
+    let endpoints = Fabric::Auto
+        .endpoints(&file.rdma_listen)
+        .context("rdma_listen")?;
+    let listen_ip = endpoints
+        .iter()
+        .find_map(|listen_endpoint| match &listen_endpoint.endpoint {
+            Endpoint::Verbs(address) if !address.ip().is_unspecified() => Some(address.ip()),
+            Endpoint::VerbsHost(name) => listen_address(&HostPort::Name(name.clone()))
+                .ok()
+                .map(|address| address.ip()),
+            _ => None,
+        });
+    let address = file
+        .rdma_address
+        .as_deref()
+        .map(parse_ip)
+        .transpose()
+        .context("rdma_address")?;
+    // Set even without a device, so that requests are rejected for the missing device and not as
+    // disabled.
     let memory_bytes = file.rdma_token_memory.as_usize();
     let default = TokenConfig::default();
     let dc_key = file.rdma_dc_key.unwrap_or(default.dc_key);
-    Ok(TokenConfig { memory_bytes, address: address.or(listen_ip), dc_key, ..default })
+    Ok(TokenConfig {
+        memory_bytes,
+        address: address.or(listen_ip),
+        dc_key,
+        ..default
+    })
 }
 
 fn http_config(file: &GatewayFile) -> Result<HttpConfig> {
@@ -346,7 +436,12 @@ fn http_config(file: &GatewayFile) -> Result<HttpConfig> {
         },
         connections_max: file.connections_max,
         tls: file.tls.clone(),
-        proxies: file.proxies.as_ref().map(ProxiesSection::proxies).transpose()?.unwrap_or_default(),
+        proxies: file
+            .proxies
+            .as_ref()
+            .map(ProxiesSection::proxies)
+            .transpose()?
+            .unwrap_or_default(),
         tokens: token_config(file)?,
         bucket_log_interval: bucket_logs_every(file.bucket_logs_every)?,
         ..HttpConfig::default()

@@ -2,7 +2,8 @@
 
 use super::readiness::{NotReady, Readiness};
 use super::{
-    ProcessArguments, announce_ready, caught_up, logging, raise_descriptor_limit, replicas, shutdown_signal,
+    ProcessArguments, announce_ready, caught_up, logging, raise_descriptor_limit, replicas,
+    shutdown_signal,
 };
 use crate::config::{self, Credentials, MetaFile};
 use crate::hosts::cluster_listen_address;
@@ -24,7 +25,8 @@ use tenfour_types::HostPort;
 /// File descriptors per index group, whose store keeps up to 900 files open.
 const DESCRIPTORS_PER_GROUP: usize = 950;
 
-/// Returns the file descriptors needed for a replica's groups: the initial ones, those created by splits, and one more split.
+/// Returns the file descriptors needed for a replica's groups: the initial ones, those created by
+/// splits, and one more split.
 pub fn descriptors(file: &MetaFile) -> usize {
     let groups = index_groups(&file.folder).max(usize::from(file.index_groups));
     (groups + 1).min(usize::from(INDEX_GROUPS_MAX)) * DESCRIPTORS_PER_GROUP
@@ -55,10 +57,12 @@ async fn run_replica(
     }
     if let Err(error) = create_private(&file.folder) {
         let dir = file.folder.display();
-        tracing::warn!(folder = %dir, %error, "failed to restrict access to the directory: other users may be able to read the secret keys in it");
+        tracing::warn!(folder = %dir, %error, "failed to restrict access to the directory: other users may be able to read the \
+             secret keys in it");
     }
     let markers = bootstrap_markers(&path, &file.folder);
-    // Once the cluster is bootstrapped, the credentials file may be deleted and `bootstrap` may stay set.
+    // Once the cluster is bootstrapped, the credentials file may be deleted and `bootstrap` may
+    // stay set.
     let may_bootstrap = file.bootstrap && !markers.iter().any(|marker| marker.exists());
     let mut config = server_config(&file, may_bootstrap)?;
     config.bootstrap_markers = markers.into();
@@ -79,7 +83,11 @@ async fn run_replica(
     let own_address = file.peers.get(&file.id.to_string()).unwrap_or(&file.listen);
     if let Some(old) = file.replaces {
         file.cluster.add_known_replicas(&path);
-        tokio::spawn(replicas::replace_with_retries(file.cluster.clone(), own_address.clone(), old));
+        tokio::spawn(replicas::replace_with_retries(
+            file.cluster.clone(),
+            own_address.clone(),
+            old,
+        ));
     }
     let fatal = tokio::select! {
         result = shutdown => { result?; None }
@@ -89,10 +97,13 @@ async fn run_replica(
     };
     readiness.set(Err(NotReady::Stopping));
     server.shutdown().await;
-    fatal.map_or(Ok(()), |reason| bail!("the replica must be restarted: {reason}"))
+    fatal.map_or(Ok(()), |reason| {
+        bail!("the replica must be restarted: {reason}")
+    })
 }
 
-/// Returns the marker files that record that the cluster was bootstrapped: one next to the configuration file, and one next to the data directory.
+/// Returns the marker files that record that the cluster was bootstrapped: one next to the
+/// configuration file, and one next to the data directory.
 pub fn bootstrap_markers(config: &Path, dir: &Path) -> [PathBuf; 2] {
     [config, dir].map(|place| {
         let mut name = place.file_name().unwrap_or_default().to_owned();
@@ -103,20 +114,28 @@ pub fn bootstrap_markers(config: &Path, dir: &Path) -> [PathBuf; 2] {
 
 fn server_config(file: &MetaFile, may_bootstrap: bool) -> Result<MetadataServerConfig> {
     let number = |(number, address): (&String, &HostPort)| {
-        let number =
-            number.parse::<u64>().with_context(|| format!("peers: {number:?} is not a valid replica id"))?;
+        let number = number
+            .parse::<u64>()
+            .with_context(|| format!("peers: {number:?} is not a valid replica id"))?;
         Ok((number, address.clone()))
     };
     if file.node_out_after_ms > 0 && file.node_out_after_ms < file.node_down_after_ms {
         bail!(
-            "node_out_after_ms = {} is less than node_down_after_ms = {}, but a node must be down before it is out: raise it, or set it to 0 for never",
+            "node_out_after_ms = {} is less than node_down_after_ms = {}, but a node must be down \
+             before it is out: raise it, or set it to 0 for never",
             file.node_out_after_ms,
             file.node_down_after_ms
         );
     }
     let credentials = file.credentials_file.as_ref().filter(|_| may_bootstrap);
-    let root_user = credentials.map(|path| config::read::<Credentials>(path)).transpose()?;
-    let peers = file.peers.iter().map(number).collect::<Result<BTreeMap<_, _>>>()?;
+    let root_user = credentials
+        .map(|path| config::read::<Credentials>(path))
+        .transpose()?;
+    let peers = file
+        .peers
+        .iter()
+        .map(number)
+        .collect::<Result<BTreeMap<_, _>>>()?;
     let (cluster, key) = (file.cluster.cluster_id()?, file.cluster.cluster_key()?);
     let listen = cluster_listen_address(&file.listen).context("listen")?;
     Ok(MetadataServerConfig {
@@ -145,7 +164,10 @@ fn optional_duration(after_ms: u64) -> Option<Duration> {
 
 /// Defaults to half of `node_down_after_ms`.
 fn suspect_after(file: &MetaFile) -> Duration {
-    Duration::from_millis(file.node_suspect_after_ms.unwrap_or(file.node_down_after_ms / 2))
+    Duration::from_millis(
+        file.node_suspect_after_ms
+            .unwrap_or(file.node_down_after_ms / 2),
+    )
 }
 
 #[cfg(test)]
@@ -157,8 +179,8 @@ mod tests {
         let key = dir.with_extension("key");
         crate::files::write_private_text(&key, &"5e".repeat(32)).unwrap();
         let text = format!(
-            "id = 1\nlisten = '127.0.0.1:9101'\nfolder = '{}'\ncredentials_file = '/nowhere'\npeers = {{}}\n\
-             [cluster]\nid = '{}'\nkey_file = '{}'\nmetadata = []\n",
+            "id = 1\nlisten = '127.0.0.1:9101'\nfolder = '{}'\ncredentials_file = \
+             '/nowhere'\npeers = {{}}\n[cluster]\nid = '{}'\nkey_file = '{}'\nmetadata = []\n",
             dir.display(),
             "00".repeat(16),
             key.display()
@@ -170,14 +192,24 @@ mod tests {
     fn descriptor_count_includes_split_groups() {
         let dir = tempfile::tempdir().unwrap();
         let file = file(&dir.path().join("meta"));
-        assert_eq!(descriptors(&file), 3 * DESCRIPTORS_PER_GROUP, "two groups, plus one for a split");
+        assert_eq!(
+            descriptors(&file),
+            3 * DESCRIPTORS_PER_GROUP,
+            "two groups, plus one for a split"
+        );
         for group in 1..=7 {
             std::fs::create_dir_all(file.folder.join(format!("group-{group}"))).unwrap();
         }
         std::fs::create_dir(file.folder.join("log")).unwrap();
         assert_eq!(descriptors(&file), 8 * DESCRIPTORS_PER_GROUP);
-        let many = MetaFile { index_groups: INDEX_GROUPS_MAX, ..file };
-        assert_eq!(descriptors(&many), usize::from(INDEX_GROUPS_MAX) * DESCRIPTORS_PER_GROUP);
+        let many = MetaFile {
+            index_groups: INDEX_GROUPS_MAX,
+            ..file
+        };
+        assert_eq!(
+            descriptors(&many),
+            usize::from(INDEX_GROUPS_MAX) * DESCRIPTORS_PER_GROUP
+        );
     }
 
     #[test]
@@ -186,6 +218,12 @@ mod tests {
         let mut file = file(&dir.path().join("meta"));
         file.bootstrap = true;
         server_config(&file, false).unwrap();
-        assert!(server_config(&file, true).err().unwrap().to_string().contains("/nowhere"));
+        assert!(
+            server_config(&file, true)
+                .err()
+                .unwrap()
+                .to_string()
+                .contains("/nowhere")
+        );
     }
 }

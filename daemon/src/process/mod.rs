@@ -1,4 +1,5 @@
-//! Runs one server process (metadata replica, node or gateway), from reading its configuration to orderly shutdown.
+//! Runs one server process (metadata replica, node or gateway), from reading its configuration to
+//! orderly shutdown.
 
 mod caught_up;
 pub mod codec;
@@ -32,13 +33,16 @@ use tokio::sync::oneshot;
 
 /// Line that a server process prints once it is serving.
 pub const READY_LINE: &str = "tenfour: ready";
-/// File descriptors that every process needs for connections, including those that are being closed.
+/// File descriptors that every process needs for connections, including those that are being
+/// closed.
 pub const CONNECTION_DESCRIPTORS: usize = 1024;
 
 /// Options common to all server processes.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ProcessArguments {
-    /// Configuration file of this process, or of all hosts of the cluster (TOML; see docs/operations/configuration.md for all options). Defaults to /etc/tenfour/meta.toml, node.toml or gateway.toml, or else /etc/tenfour/cluster.toml.
+    /// Configuration file of this process, or of all hosts of the cluster (TOML; see
+    /// docs/operations/configuration.md for all options). Defaults to /etc/tenfour/meta.toml,
+    /// node.toml or gateway.toml, or else /etc/tenfour/cluster.toml.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// The host to run as, if the file covers all hosts. Defaults to this machine's host name.
@@ -52,7 +56,10 @@ pub struct ProcessArguments {
 impl ProcessArguments {
     /// Returns the path and contents of the process's configuration file.
     fn file<T: ProcessFile>(&self) -> Result<(PathBuf, T)> {
-        let path = self.config.clone().map_or_else(|| default_config_path(T::ROLE), Ok)?;
+        let path = self
+            .config
+            .clone()
+            .map_or_else(|| default_config_path(T::ROLE), Ok)?;
         let file = read_process_config(&path, self.host.as_deref())?;
         Ok((path, file))
     }
@@ -64,16 +71,26 @@ pub fn run(workers: usize, body: impl Future<Output = Result<()>>) -> Result<()>
         0 | 1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
-    let runtime = builder.worker_threads(workers.max(1)).enable_all().build()?;
+    let runtime = builder
+        .worker_threads(workers.max(1))
+        .enable_all()
+        .build()?;
     let outcome = runtime.block_on(body);
     runtime.shutdown_timeout(std::time::Duration::from_secs(2));
     outcome
 }
 
-/// Raises the soft limit on open files, often 1,024 by default, to the hard limit. Warns if that is less than `own` plus the descriptors for cluster connections.
+/// Raises the soft limit on open files, often 1,024 by default, to the hard limit. Warns if that is
+/// less than `own` plus the descriptors for cluster connections.
 fn raise_descriptor_limit(own_descriptors: usize) {
     let hard_limit = getrlimit(Resource::Nofile).maximum;
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: hard_limit, maximum: hard_limit }) {
+    if let Err(error) = setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: hard_limit,
+            maximum: hard_limit,
+        },
+    ) {
         tracing::warn!(%error, "failed to raise the open file limit");
     }
     let needed = (own_descriptors + CONNECTION_DESCRIPTORS) as u64;
@@ -86,8 +103,8 @@ fn raise_descriptor_limit(own_descriptors: usize) {
     }
 }
 
-/// Tells the supervisor that requests are served from now on. Errors are ignored: without a supervisor, standard output may be a log on a full
-/// disk.
+/// Tells the supervisor that requests are served from now on. Errors are ignored: without a
+/// supervisor, standard output may be a log on a full disk.
 pub fn announce_ready() {
     let _ = writeln!(std::io::stdout(), "{READY_LINE}");
 }
@@ -95,7 +112,8 @@ pub fn announce_ready() {
 /// How a shutdown was requested.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Shutdown {
-    /// SIGTERM, as sent by service managers. The rest of the cluster keeps running, so traffic may need to be drained first.
+    /// SIGTERM, as sent by service managers. The rest of the cluster keeps running, so traffic may
+    /// need to be drained first.
     Graceful,
     /// SIGINT, or the supervisor closed standard input. Exit without draining.
     Immediate,
@@ -109,19 +127,28 @@ pub struct ShutdownSignals {
 }
 
 impl ShutdownSignals {
-    /// Installs the handlers. From now on, SIGINT and SIGTERM no longer terminate the process directly.
+    /// Installs the handlers. From now on, SIGINT and SIGTERM no longer terminate the process
+    /// directly.
     pub fn listen(end_with_stdin: bool) -> Result<Self> {
-        let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let (interrupt, terminate) = (
+            signal(SignalKind::interrupt())?,
+            signal(SignalKind::terminate())?,
+        );
         let stdin_closed = end_with_stdin.then(|| {
             let (closed, stdin_closed) = oneshot::channel();
-            // Use a dedicated thread: reading standard input cannot be cancelled, and must not block runtime shutdown.
+            // Use a dedicated thread: reading standard input cannot be cancelled, and must not
+            // block runtime shutdown.
             std::thread::spawn(move || {
                 let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
                 let _ = closed.send(());
             });
             stdin_closed
         });
-        Ok(Self { interrupt, terminate, stdin_closed })
+        Ok(Self {
+            interrupt,
+            terminate,
+            stdin_closed,
+        })
     }
 
     /// Waits for a shutdown request, including one received since the last call.
@@ -158,8 +185,13 @@ mod tests {
     fn example_configs_are_valid() {
         fn example<T: DeserializeOwned>(process: &str) -> T {
             let manual = include_str!("../../../docs/operations/configuration.md");
-            let (_, section) = manual.split_once(&format!("## `tenfour {process}`")).expect("its section");
-            let text = section.split("```").nth(1).and_then(|text| text.strip_prefix("toml"));
+            let (_, section) = manual
+                .split_once(&format!("## `tenfour {process}`"))
+                .expect("its section");
+            let text = section
+                .split("```")
+                .nth(1)
+                .and_then(|text| text.strip_prefix("toml"));
             toml::from_str(text.expect("an example")).expect(process)
         }
         let (meta, node, gateway): (MetaFile, NodeFile, GatewayFile) =

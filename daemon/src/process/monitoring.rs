@@ -1,4 +1,5 @@
-//! Exposes a gateway's counters and request metrics: on Unix sockets, as a Prometheus page, and in the log.
+//! Exposes a gateway's counters and request metrics: on Unix sockets, as a Prometheus page, and in
+//! the log.
 
 use super::counter_socket::{self, CounterSocket};
 use crate::config::GatewayFile;
@@ -25,14 +26,20 @@ impl MonitoringEndpoints {
     pub(super) async fn open(file: &GatewayFile, name: String) -> Result<Self> {
         let counters = file.counters.as_deref();
         let metrics = match &file.metrics {
-            Some(at) => Some(listen(at).await.with_context(|| format!("metrics = {at}"))?),
+            Some(at) => Some(
+                listen(at)
+                    .await
+                    .with_context(|| format!("metrics = {at}"))?,
+            ),
             None => None,
         };
         Ok(Self {
             name,
             buckets_max: file.metrics_buckets,
             counters: counters.map(CounterSocket::open).transpose()?,
-            request_metrics: counters.map(|path| CounterSocket::open(&metrics_socket(path))).transpose()?,
+            request_metrics: counters
+                .map(|path| CounterSocket::open(&metrics_socket(path)))
+                .transpose()?,
             metrics,
         })
     }

@@ -1,4 +1,5 @@
-//! `tenfour node`: a storage server. Opens its targets, registers in the cluster map, sends heartbeats, and runs repair, garbage collection and scrub in the background.
+//! `tenfour node`: a storage server. Opens its targets, registers in the cluster map, sends
+//! heartbeats, and runs repair, garbage collection and scrub in the background.
 
 use super::duplicate_id::reject_duplicate_id;
 use super::readiness::{NotReady, Readiness};
@@ -7,7 +8,9 @@ use super::removed::{NodeRemoved, was_removed};
 use super::targets::{ConfiguredTarget, configured_targets};
 use super::unconfigured_targets::{UnconfiguredTargets, configured_ids};
 use super::waiting::{connect_when_ready, retry_until_response};
-use super::{ProcessArguments, announce_ready, logging, raise_descriptor_limit, replicas, shutdown_signal};
+use super::{
+    ProcessArguments, announce_ready, logging, raise_descriptor_limit, replicas, shutdown_signal,
+};
 use crate::config::NodeFile;
 use crate::connect::{READY_TIMEOUT, connect_scope_within};
 use anyhow::{Context, Result, bail};
@@ -29,14 +32,18 @@ use tenfour_types::limits::NODE_HEARTBEAT_MS;
 use tenfour_types::{Level, LogLimiter, NodeId, Scaled, TargetId};
 use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep};
 
-/// File descriptors per target: 64 segments, 64 index files, and a few for journals and other files.
+/// File descriptors per target: 64 segments, 64 index files, and a few for journals and other
+/// files.
 pub const DESCRIPTORS_PER_TARGET: usize = 150;
 /// How often an idle node checks whether it was marked out or returned to service.
 const OUT_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A node starts sending heartbeats once it has been opening its disks for this long. The delay makes a crash-looping node count as silent.
+/// A node starts sending heartbeats once it has been opening its disks for this long. The delay
+/// makes a crash-looping node count as silent.
 const OPENING_HEARTBEAT_DELAY: Duration = Duration::from_secs(60);
 
-/// Runs the node until shutdown or a fatal error. A node that is marked out stops serving but keeps running, so that its supervisor does not restart it, and resumes when an operator returns it to service.
+/// Runs the node until shutdown or a fatal error. A node that is marked out stops serving but keeps
+/// running, so that its supervisor does not restart it, and resumes when an operator returns it to
+/// service.
 pub async fn run(arguments: ProcessArguments) -> Result<()> {
     let (path, file) = arguments.file::<NodeFile>()?;
     let (readiness, address) = (Readiness::new(), file.ready_listen.clone());
@@ -60,21 +67,30 @@ async fn run_node(
     raise_descriptor_limit(file.targets.len() * DESCRIPTORS_PER_TARGET);
     let id = NodeId(file.id);
     let mut shutdown = pin!(shutdown_signal(arguments.end_with_stdin));
-    let connect =
-        async || connect_scope_within(&file.cluster, ConfigScope::Slots, READY_TIMEOUT.scaled()).await;
+    let connect = async || {
+        connect_scope_within(&file.cluster, ConfigScope::Slots, READY_TIMEOUT.scaled()).await
+    };
     let connected = async {
         tokio::select! {
             shutdown_result = shutdown.as_mut() => Err(shutdown_result),
             metadata = connect_when_ready(connect) => Ok(metadata),
         }
     };
-    let metadata =
-        match super::without_metadata::serve_backups_until(&file, &listen_endpoints(&file)?, connected).await
-        {
-            Ok(metadata) => metadata?,
-            Err(shutdown_result) => return shutdown_result,
-        };
-    tokio::spawn(replicas::record_addresses(path, file.cluster.id.clone(), metadata.replicas()));
+    let metadata = match super::without_metadata::serve_backups_until(
+        &file,
+        &listen_endpoints(&file)?,
+        connected,
+    )
+    .await
+    {
+        Ok(metadata) => metadata?,
+        Err(shutdown_result) => return shutdown_result,
+    };
+    tokio::spawn(replicas::record_addresses(
+        path,
+        file.cluster.id.clone(),
+        metadata.replicas(),
+    ));
     loop {
         let map = tokio::select! {
             shutdown_result = shutdown.as_mut() => return shutdown_result,
@@ -121,7 +137,9 @@ async fn serve(
         shutdown_result = shutdown_result.as_mut() => return shutdown_result.map(|()| StopReason::Shutdown),
         started = start(file, metadata, map) => started?,
     };
-    let Some(mut member) = started else { return Ok(StopReason::DiskAppeared) };
+    let Some(mut member) = started else {
+        return Ok(StopReason::DiskAppeared);
+    };
     let node = &member.node;
     let tasks = BackgroundTasks {
         repair: node.repair(metadata.clone()),
@@ -149,7 +167,8 @@ struct RunningNode<'a> {
     timeout: Duration,
 }
 
-/// Opens the disks and registers the node. If no disk is present, waits until one appears or the node is marked out, and returns `None`.
+/// Opens the disks and registers the node. If no disk is present, waits until one appears or the
+/// node is marked out, and returns `None`.
 async fn start<'a>(
     file: &'a NodeFile,
     metadata: &Metadata,
@@ -158,7 +177,10 @@ async fn start<'a>(
     let fabric = listen_endpoints(file)?;
     reject_duplicate_id(file, map, &fabric).await?;
     let configured = configured_targets(file, map, metadata).await?;
-    let config = NodeConfig { fabric, ..node_config(file, &configured, map)? };
+    let config = NodeConfig {
+        fabric,
+        ..node_config(file, &configured, map)?
+    };
     for target in config.targets.iter().filter(|target| target.create) {
         tenfour_metadata_client::dir::create(&target.dir)
             .context("failed to create the directory of a new disk")?;
@@ -172,26 +194,46 @@ async fn start<'a>(
         why: "opening".to_owned(),
     };
     let offline_disks = targets.iter().map(as_opening).collect();
-    let opening =
-        Heartbeat { node: id, epoch, is_opening: true, disks_out: offline_disks, ..Heartbeat::default() };
-    let send_heartbeat = || metadata.heartbeat(Heartbeat { clock_ms: now_ms(), ..opening.clone() });
+    let opening = Heartbeat {
+        node: id,
+        epoch,
+        is_opening: true,
+        disks_out: offline_disks,
+        ..Heartbeat::default()
+    };
+    let send_heartbeat = || {
+        metadata.heartbeat(Heartbeat {
+            clock_ms: now_ms(),
+            ..opening.clone()
+        })
+    };
     let join = async {
         let node = match Node::start(config).await {
             Err(error) if should_wait_for_disks(&error, file) => return Ok(None),
             node => node.context("failed to start the node")?,
         };
-        reject_reinitialised_metadata(retry_until_response(|| node.unknown_to_metadata(metadata)).await?)?;
+        reject_reinitialised_metadata(
+            retry_until_response(|| node.unknown_to_metadata(metadata)).await?,
+        )?;
         let mut registration = Registration::default();
-        registration.renew(metadata, file, &configured, &node).await?;
+        registration
+            .renew(metadata, file, &configured, &node)
+            .await?;
         anyhow::Ok(Some((node, registration)))
     };
     if let Some((node, registration)) =
         heartbeat_until(OPENING_HEARTBEAT_DELAY.scaled(), send_heartbeat, join).await?
     {
-        return Ok(Some(RunningNode { node, targets: configured, registration, timeout }));
+        return Ok(Some(RunningNode {
+            node,
+            targets: configured,
+            registration,
+            timeout,
+        }));
     }
     tracing::error!(
-        "none of the node's disks was found; waiting for them to be mounted. If the configuration was copied from another node, this node and its disks need their own `id`s"
+        "none of the node's disks was found; waiting for them to be mounted. If the configuration \
+         was copied from another node, this node and its disks need their own `id`s"
     );
     tokio::select! {
         () = wait_for_any_disk(&targets) => tracing::info!("a disk has appeared; starting the node"),
@@ -200,12 +242,14 @@ async fn start<'a>(
     Ok(None)
 }
 
-/// Whether the error means that all disks are missing, and the node should wait for them to be mounted.
+/// Whether the error means that all disks are missing, and the node should wait for them to be
+/// mounted.
 fn should_wait_for_disks(error: &StartError, file: &NodeFile) -> bool {
     error.is_missing() && !file.targets.iter().any(|target| target.replace_lost)
 }
 
-/// Sends heartbeats until `done` resolves, the first one after `after`. Opening large disks can take longer than the silence after which a node is marked out.
+/// Sends heartbeats until `done` resolves, the first one after `after`. Opening large disks can
+/// take longer than the silence after which a node is marked out.
 async fn heartbeat_until<T, B: Future>(
     after: Duration,
     send: impl Fn() -> B,
@@ -232,25 +276,45 @@ struct BackgroundTasks {
     scrub: Scrub,
 }
 
-/// Whether the node has opened its disks, and fetched the shards that were stored elsewhere while it was away.
-fn check_caught_up(node: &Node, repair: &Repair, map: &ClusterMap, id: NodeId) -> Result<(), NotReady> {
+/// Whether the node has opened its disks, and fetched the shards that were stored elsewhere while
+/// it was away.
+fn check_caught_up(
+    node: &Node,
+    repair: &Repair,
+    map: &ClusterMap,
+    id: NodeId,
+) -> Result<(), NotReady> {
     if let Some(disk) = node.offline_disks().into_iter().find(|disk| disk.is_late) {
-        return Err(NotReady::DiskLate { path: disk.folder, reason: disk.why });
+        return Err(NotReady::DiskLate {
+            path: disk.folder,
+            reason: disk.why,
+        });
     }
-    if map.nodes.get(&id).is_none_or(|node| node.state != NodeState::Up) {
+    if map
+        .nodes
+        .get(&id)
+        .is_none_or(|node| node.state != NodeState::Up)
+    {
         return Err(NotReady::NotUp);
     }
-    match node.targets().iter().filter(|target| target.healthy).count() {
+    match node
+        .targets()
+        .iter()
+        .filter(|target| target.healthy)
+        .count()
+    {
         0 => Err(NotReady::NoDisks),
-        healthy if repair.targets_checked() < healthy => {
-            Err(NotReady::Repairing { shards_left: repair.progress().shards_left })
-        }
+        healthy if repair.targets_checked() < healthy => Err(NotReady::Repairing {
+            shards_left: repair.progress().shards_left,
+        }),
         _ => Ok(()),
     }
 }
 
 fn is_out(map: &ClusterMap, id: NodeId) -> bool {
-    map.nodes.get(&id).is_some_and(|node| node.state == NodeState::Out)
+    map.nodes
+        .get(&id)
+        .is_some_and(|node| node.state == NodeState::Out)
 }
 
 /// Resolves when the node's out state in the map equals `out`.
@@ -281,21 +345,36 @@ fn node_config(
             ..GcConfig::default()
         },
         scrub: ScrubConfig {
-            cycle: Some(Duration::from_secs(file.scrub_cycle_hours.saturating_mul(3600)))
-                .filter(|cycle| !cycle.is_zero()),
+            cycle: Some(Duration::from_secs(
+                file.scrub_cycle_hours.saturating_mul(3600),
+            ))
+            .filter(|cycle| !cycle.is_zero()),
             bytes_per_second: file.scrub_bandwidth.0,
         },
-        ..NodeConfig::new(file.cluster.cluster_id()?, file.cluster.cluster_key()?, NodeId(file.id))
+        ..NodeConfig::new(
+            file.cluster.cluster_id()?,
+            file.cluster.cluster_key()?,
+            NodeId(file.id),
+        )
     })
 }
 
-/// Returns the endpoints to listen on. They are advertised to other processes, so wildcard addresses are rejected.
+/// Returns the endpoints to listen on. They are advertised to other processes, so wildcard
+/// addresses are rejected.
 fn listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
-    let endpoints = file.fabric.parse::<Fabric>()?.endpoints(&file.listen).context("listen")?;
+    let endpoints = file
+        .fabric
+        .parse::<Fabric>()?
+        .endpoints(&file.listen)
+        .context("listen")?;
     for ListenEndpoint { endpoint, .. } in &endpoints {
-        if endpoint.ip().is_some_and(|address| address.is_unspecified()) {
+        if endpoint
+            .ip()
+            .is_some_and(|address| address.is_unspecified())
+        {
             bail!(
-                "listen: {endpoint} is a wildcard address; specify the address that gateways should connect to"
+                "listen: {endpoint} is a wildcard address; specify the address that gateways \
+                 should connect to"
             );
         }
     }
@@ -306,17 +385,27 @@ fn listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
 fn reject_reinitialised_metadata(target: Option<TargetId>) -> Result<()> {
     let Some(target) = target else { return Ok(()) };
     bail!(
-        "disk {target} has served this cluster, but the metadata service does not know it: the metadata was reinitialised and is empty. Stop its replicas and put their original directories back (check that their disks are mounted), or restore a backup with `tenfour admin restore-metadata`. To discard all stored data, run `tenfour admin collect resume`"
+        "disk {target} has served this cluster, but the metadata service does not know it: the \
+         metadata was reinitialised and is empty. Stop its replicas and put their original \
+         directories back (check that their disks are mounted), or restore a backup with `tenfour \
+         admin restore-metadata`. To discard all stored data, run `tenfour admin collect resume`"
     )
 }
 
-/// Sends heartbeats until the node is marked out or must stop, and returns the reason. The node keeps serving shards while the metadata service is unreachable.
+/// Sends heartbeats until the node is marked out or must stop, and returns the reason. The node
+/// keeps serving shards while the metadata service is unreachable.
 ///
-/// The node adopts a new map at its next heartbeat, while gateways learn of it immediately. A map change therefore rejects only gateways that lag by more than one heartbeat.
+/// The node adopts a new map at its next heartbeat, while gateways learn of it immediately. A map
+/// change therefore rejects only gateways that lag by more than one heartbeat.
 async fn heartbeat_loop(
     metadata: &Metadata,
     file: &NodeFile,
-    RunningNode { node, targets, registration, timeout }: &mut RunningNode<'_>,
+    RunningNode {
+        node,
+        targets,
+        registration,
+        timeout,
+    }: &mut RunningNode<'_>,
     tasks: &BackgroundTasks,
     readiness: &Readiness,
 ) -> Result<StopReason> {
@@ -324,14 +413,18 @@ async fn heartbeat_loop(
     let mut ticks = interval(Duration::from_millis(NODE_HEARTBEAT_MS).scaled());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut poisoned, mut opened) = (node.poisoned(), node.open_targets());
-    let (mut unconfigured, mut log_limiter) = (UnconfiguredTargets::new(id, *timeout), LogLimiter::default());
+    let (mut unconfigured, mut log_limiter) = (
+        UnconfiguredTargets::new(id, *timeout),
+        LogLimiter::default(),
+    );
     loop {
         // Report a poisoned target, or one that opened late, without waiting for the next tick.
         tokio::select! {
             _ = ticks.tick() => {}
             Ok(()) = poisoned.changed() => {}
             Ok(()) = opened.changed() => {
-                // Errors are ignored: a target that served before this metadata service was bootstrapped does not trust it for garbage collection.
+                // Errors are ignored: a target that served before this metadata service was
+                // bootstrapped does not trust it for garbage collection.
                 reject_reinitialised_metadata(node.unknown_to_metadata(metadata).await.unwrap_or(None))?;
             }
             error = node.all_disks_failed() => match should_wait_for_disks(&error, file) {
@@ -341,12 +434,16 @@ async fn heartbeat_loop(
         }
         registration.renew(metadata, file, targets, node).await?;
         let mut lost: Vec<TargetId> = poisoned.borrow_and_update().clone();
-        // The restarted process reports the loss together with the replacement, so that the slots move only once.
-        let replaced = targets.iter().find(|target| lost.contains(&target.id) && target.needs_replacement());
+        // The restarted process reports the loss together with the replacement, so that the slots
+        // move only once.
+        let replaced = targets
+            .iter()
+            .find(|target| lost.contains(&target.id) && target.needs_replacement());
         if let Some(target) = replaced {
             let dir = target.section.folder.display();
             bail!(
-                "the directory {dir} of disk {} is missing: after a restart it is initialised as a new disk",
+                "the directory {dir} of disk {} is missing: after a restart it is initialised as \
+                 a new disk",
                 target.id
             );
         }
@@ -360,13 +457,17 @@ async fn heartbeat_loop(
                     return Err(NodeRemoved(id).into());
                 }
                 // The metadata was restored from a point before this node registered.
-                bail!("the cluster no longer knows node {}: it registers again after a restart", id.0);
+                bail!(
+                    "the cluster no longer knows node {}: it registers again after a restart",
+                    id.0
+                );
             }
             lost.extend(unconfigured.lost(&map, &configured_ids(targets, node, &map)));
         }
         node.set_map(&map);
         node.set_level(metadata.level());
-        // A node stays ready during later repairs, which are no reason to hold up work on other nodes.
+        // A node stays ready during later repairs, which are no reason to hold up work on other
+        // nodes.
         if !readiness.is_ready() && registration.is_current_in(&map) {
             readiness.set(check_caught_up(node, &tasks.repair, &map, id));
         }
@@ -381,25 +482,39 @@ async fn heartbeat_loop(
             scrub,
             // The first level does not know this field.
             is_opening: node.is_opening() && metadata.level() > Level::FIRST,
-            targets: node.targets().into_iter().chain(unconfigured.statuses()).collect(),
-            disks_out: node.offline_disks().into_iter().chain(unconfigured.offline_disks()).collect(),
+            targets: node
+                .targets()
+                .into_iter()
+                .chain(unconfigured.statuses())
+                .collect(),
+            disks_out: node
+                .offline_disks()
+                .into_iter()
+                .chain(unconfigured.offline_disks())
+                .collect(),
             clock_ms: now_ms(),
             metrics: node.metrics(),
         };
         match metadata.heartbeat(heartbeat).await {
             Err(error) => {
-                if let Some(unconfigured) = log_limiter.admit(&error.to_string(), Instant::now().into_std()) {
+                if let Some(unconfigured) =
+                    log_limiter.admit(&error.to_string(), Instant::now().into_std())
+                {
                     tracing::warn!(%error, left_out = unconfigured, "failed to send a heartbeat");
                 }
             }
             Ok(response) => {
                 tasks.scrub.request_cycle(response.scrub);
                 if response.epoch > metadata.map().epoch {
-                    // The new map has not been announced here yet. Errors are ignored: the next heartbeat tries again.
+                    // The new map has not been announced here yet. Errors are ignored: the next
+                    // heartbeat tries again.
                     drop(metadata.refresh_map().await);
                 } else if response.epoch < map.epoch {
-                    // The replica lags behind, or the metadata service was bootstrapped again after a loss. Errors are ignored, as above.
-                    reject_reinitialised_metadata(node.unknown_to_metadata(metadata).await.unwrap_or(None))?;
+                    // The replica lags behind, or the metadata service was bootstrapped again after
+                    // a loss. Errors are ignored, as above.
+                    reject_reinitialised_metadata(
+                        node.unknown_to_metadata(metadata).await.unwrap_or(None),
+                    )?;
                 }
             }
         }

@@ -1,4 +1,5 @@
-//! `/-/ready` of nodes and metadata replicas (`ready_listen`), which tells a rolling restart when it may go on to the next process.
+//! `/-/ready` of nodes and metadata replicas (`ready_listen`), which tells a rolling restart when
+//! it may go on to the next process.
 
 use crate::hosts::listen_address;
 use crate::http_server::{self, text_reply};
@@ -26,7 +27,8 @@ pub(super) enum NotReady {
     #[error("no disk is in service")]
     NoDisks,
     #[error(
-        "node {0} was taken out of the cluster, and its shards are being rebuilt elsewhere. It is idle: run `tenfour admin node return {0}` to return it to service, or stop it"
+        "node {0} was taken out of the cluster, and its shards are being rebuilt elsewhere. It is \
+         idle: run `tenfour admin node return {0}` to return it to service, or stop it"
     )]
     TakenOut(u32),
     #[error("disk {path}: {reason}")]
@@ -71,7 +73,10 @@ impl Readiness {
             let listener = TcpListener::bind(resolved).await.with_context(context)?;
             let page = async || match &*self.0.borrow() {
                 Ok(()) => text_reply(StatusCode::OK, "ready\n"),
-                Err(reason) => text_reply(StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
+                Err(reason) => text_reply(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    format!("not ready: {reason}\n"),
+                ),
             };
             http_server::serve(&listener, "/-/ready", "readiness is at /-/ready\n", page).await;
         }

@@ -1,6 +1,8 @@
 //! Registers a running node's endpoints and targets with the cluster.
 //!
-//! A new target is registered only once it is open: otherwise its empty directory would be mistaken for a lost disk. A node does not register while none of its disks is open, because registering marks it as up.
+//! A new target is registered only once it is open: otherwise its empty directory would be mistaken
+//! for a lost disk. A node does not register while none of its disks is open, because registering
+//! marks it as up.
 
 use super::targets::ConfiguredTarget;
 use super::waiting::retry_until_response;
@@ -42,8 +44,10 @@ impl Registration {
             map.targets.contains_key(&target.id) || node.target(target.id).is_some()
         };
         let existing: Vec<&ConfiguredTarget<'_>> = targets.iter().filter(exists).collect();
-        let is_known =
-            self.epoch.is_some() && existing.iter().all(|target| self.targets.contains(&target.id));
+        let is_known = self.epoch.is_some()
+            && existing
+                .iter()
+                .all(|target| self.targets.contains(&target.id));
         if is_known || node.is_opening() {
             return Ok(());
         }
@@ -51,7 +55,10 @@ impl Registration {
             node: NodeId(file.id),
             endpoints: advertised(node.endpoints(), metadata.level()).await?,
             rack: file.rack.clone(),
-            targets: existing.iter().map(|target| (target.id, target.weight())).collect(),
+            targets: existing
+                .iter()
+                .map(|target| (target.id, target.weight()))
+                .collect(),
         };
         let response = retry_until_response(|| metadata.cluster(command.clone())).await;
         match response.context("failed to register the node")? {
@@ -64,23 +71,40 @@ impl Registration {
     }
 }
 
-/// Returns the endpoints to advertise. Host names are kept, so that peers find the node after it moves; earlier levels support only IP addresses.
+/// Returns the endpoints to advertise. Host names are kept, so that peers find the node after it
+/// moves; earlier levels support only IP addresses.
 async fn advertised(endpoints: &[Endpoint], level: Level) -> Result<Vec<String>> {
     let mut advertised = Vec::new();
     for endpoint in endpoints {
-        let known =
-            if level < HOST_NAMES { numeric_endpoints(endpoint).await? } else { vec![endpoint.clone()] };
-        advertised.extend(known.into_iter().map(|endpoint| Advertised::local(endpoint).to_string()));
+        let known = if level < HOST_NAMES {
+            numeric_endpoints(endpoint).await?
+        } else {
+            vec![endpoint.clone()]
+        };
+        advertised.extend(
+            known
+                .into_iter()
+                .map(|endpoint| Advertised::local(endpoint).to_string()),
+        );
     }
     Ok(advertised)
 }
 
-/// Resolves an endpoint to the addresses at which other machines can reach it. Fails if this machine resolves its own name only to a loopback address.
+/// Resolves an endpoint to the addresses at which other machines can reach it. Fails if this
+/// machine resolves its own name only to a loopback address.
 async fn numeric_endpoints(endpoint: &Endpoint) -> Result<Vec<Endpoint>> {
     let resolved = endpoint.resolved().await?;
-    let (Endpoint::TcpHost(name) | Endpoint::VerbsHost(name)) = endpoint else { return Ok(resolved) };
-    let reachable = reachable_addresses(name.name(), resolved.iter().filter_map(Endpoint::ip).collect())?;
-    Ok(resolved.into_iter().filter(|place| place.ip().is_some_and(|ip| reachable.contains(&ip))).collect())
+    let (Endpoint::TcpHost(name) | Endpoint::VerbsHost(name)) = endpoint else {
+        return Ok(resolved);
+    };
+    let reachable = reachable_addresses(
+        name.name(),
+        resolved.iter().filter_map(Endpoint::ip).collect(),
+    )?;
+    Ok(resolved
+        .into_iter()
+        .filter(|place| place.ip().is_some_and(|ip| reachable.contains(&ip)))
+        .collect())
 }
 
 #[cfg(test)]

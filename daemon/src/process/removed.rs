@@ -6,7 +6,8 @@ use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::NodeId;
 
-/// The node was removed from the cluster. This is not a failure, and the process should not be restarted.
+/// The node was removed from the cluster. This is not a failure, and the process should not be
+/// restarted.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeRemoved(pub NodeId);
 
@@ -16,7 +17,8 @@ impl fmt::Display for NodeRemoved {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             out,
-            "node {} was removed from the cluster: it and its directories are no longer needed, and it must not be restarted",
+            "node {} was removed from the cluster: it and its directories are no longer needed, \
+             and it must not be restarted",
             self.0.0
         )
     }
@@ -24,9 +26,13 @@ impl fmt::Display for NodeRemoved {
 
 /// Whether the cluster has removed a node.
 pub async fn was_removed(metadata: &Metadata, node: NodeId) -> Result<bool> {
-    match metadata.cluster_query(ClusterQuery::WasRemoved { node }).await {
+    match metadata
+        .cluster_query(ClusterQuery::WasRemoved { node })
+        .await
+    {
         Ok(response) => Ok(response == ClusterResponse::WasRemoved(true)),
-        // The query is unsupported until an upgrade completes. A removed node finds out by itself when it restarts.
+        // The query is unsupported until an upgrade completes. A removed node finds out by itself
+        // when it restarts.
         Err(MetadataError::Level { .. }) => Ok(false),
         Err(error) => Err(error.into()),
     }

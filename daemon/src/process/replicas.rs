@@ -1,4 +1,5 @@
-//! Tracks changes of the metadata replicas. Every process saves their current addresses, and a replica configured with `replaces` performs the replacement itself.
+//! Tracks changes of the metadata replicas. Every process saves their current addresses, and a
+//! replica configured with `replaces` performs the replacement itself.
 
 use crate::config::{ClusterSection, save_replicas};
 use crate::connect::connect;
@@ -22,7 +23,12 @@ pub(super) async fn record_addresses(
     mut replicas: watch::Receiver<Replicas>,
 ) {
     loop {
-        let known = replicas.borrow_and_update().addresses.values().cloned().collect();
+        let known = replicas
+            .borrow_and_update()
+            .addresses
+            .values()
+            .cloned()
+            .collect();
         write(&config, &cluster, known).await;
         if replicas.changed().await.is_err() {
             return;
@@ -51,18 +57,23 @@ async fn write(config: &Path, cluster: &str, replicas: Vec<HostPort>) {
     let saved = tokio::task::spawn_blocking(move || save_replicas(&config, &cluster, &replicas));
     if let Ok(Err(error)) = saved.await {
         tracing::info!(
-            "failed to save the metadata replicas' addresses; the configured ones will be used: {error:#}"
+            "failed to save the metadata replicas' addresses; the configured ones will be used: \
+             {error:#}"
         );
     }
 }
 
-/// Makes this process's replica, at `address`, a voter in place of `old`. Does nothing if `old` has already left.
+/// Makes this process's replica, at `address`, a voter in place of `old`. Does nothing if `old` has
+/// already left.
 pub(super) async fn replace_with_retries(cluster: ClusterSection, address: HostPort, old: u64) {
     let mut log_limiter = LogLimiter::default();
     while let Err(error) = replace(&cluster, &address, old).await {
         let reason = format!("{error:#}");
         if let Some(left_out) = log_limiter.admit(&reason, Instant::now().into_std()) {
-            tracing::warn!(left_out, "failed to replace replica {old} as a voter; will retry: {reason}");
+            tracing::warn!(
+                left_out,
+                "failed to replace replica {old} as a voter; will retry: {reason}"
+            );
         }
         sleep(RETRY_INTERVAL.scaled()).await;
     }
@@ -72,13 +83,17 @@ async fn replace(cluster: &ClusterSection, address: &HostPort, old: u64) -> Resu
     let metadata = connect(cluster).await?;
     let status = metadata.status().await?;
     // Only a group's leader knows its current voters.
-    if let Some(group) = status.groups().find(|group| status.leader(group.group).is_none()) {
+    if let Some(group) = status
+        .groups()
+        .find(|group| status.leader(group.group).is_none())
+    {
         bail!("metadata group {} has no leader", group.group);
     }
     // If groups can move, `old` may be a learner that only hosts moved groups.
     let has_locations = metadata.locations().await?.is_some();
-    let has_old =
-        |group: &GroupStatus| group.voters.contains(&old) || (has_locations && group.learners.contains(&old));
+    let has_old = |group: &GroupStatus| {
+        group.voters.contains(&old) || (has_locations && group.learners.contains(&old))
+    };
     if !status.groups().any(has_old) {
         return Ok(());
     }

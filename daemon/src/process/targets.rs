@@ -1,6 +1,10 @@
 //! Determines which target each configured directory holds.
 //!
-//! The metadata service, not the disk, decides whether a target is new: an empty directory is never used as a target that the service already knows. With `replace_lost`, such a directory becomes a new target that replaces the lost one; the service assigns its id, which the directory then records. The same applies if the superblock is damaged, in which case the remaining files are moved aside.
+//! The metadata service, not the disk, decides whether a target is new: an empty directory is never
+//! used as a target that the service already knows. With `replace_lost`, such a directory becomes a
+//! new target that replaces the lost one; the service assigns its id, which the directory then
+//! records. The same applies if the superblock is damaged, in which case the remaining files are
+//! moved aside.
 
 use crate::config::{NodeFile, TargetSection};
 use crate::files::size_bytes;
@@ -23,12 +27,14 @@ use tenfour_types::{NodeId, TargetId};
 pub struct ConfiguredTarget<'a> {
     pub section: &'a TargetSection,
     pub id: TargetId,
-    /// The directory is a mount point whose leftover files could not be moved aside at startup, which blocks a replacement target.
+    /// The directory is a mount point whose leftover files could not be moved aside at startup,
+    /// which blocks a replacement target.
     pub(super) is_blocked: bool,
 }
 
 impl ConfiguredTarget<'_> {
-    /// Returns the target's configuration for starting the node. It is created only if the map does not know its id, which was then never in use.
+    /// Returns the target's configuration for starting the node. It is created only if the map does
+    /// not know its id, which was then never in use.
     pub fn config(&self, map: &ClusterMap) -> TargetConfig {
         TargetConfig {
             id: self.id,
@@ -43,7 +49,8 @@ impl ConfiguredTarget<'_> {
         (self.section.capacity.0 >> 30).clamp(1, u64::from(u32::MAX)) as u32
     }
 
-    /// Whether the directory's contents were lost, and a restart would create a replacement target in it.
+    /// Whether the directory's contents were lost, and a restart would create a replacement target
+    /// in it.
     pub fn needs_replacement(&self) -> bool {
         let dir = &self.section.folder;
         let is_obstructed = || self.is_blocked && has_leftovers(dir).unwrap_or(true);
@@ -54,7 +61,8 @@ impl ConfiguredTarget<'_> {
     }
 }
 
-/// Resolves each configured directory to a target, requesting ids for replacement targets from the metadata service. Skips new targets whose disks appear not to be mounted.
+/// Resolves each configured directory to a target, requesting ids for replacement targets from the
+/// metadata service. Skips new targets whose disks appear not to be mounted.
 pub async fn configured_targets<'a>(
     file: &'a NodeFile,
     map: &ClusterMap,
@@ -86,16 +94,26 @@ fn check_new(section: &TargetSection) -> Result<()> {
     if !section.folder.join(SUPERBLOCK).exists() {
         require_mounted(&section.folder)?;
     }
-    if section.replace_lost { Ok(()) } else { check_capacity(&section.folder, section.capacity) }
+    if section.replace_lost {
+        Ok(())
+    } else {
+        check_capacity(&section.folder, section.capacity)
+    }
 }
 
-/// Rejects a capacity that exceeds the size of the directory's file system, which suggests that the disk is not mounted and the directory is on the system disk. A directory that already holds a target is accepted.
+/// Rejects a capacity that exceeds the size of the directory's file system, which suggests that the
+/// disk is not mounted and the directory is on the system disk. A directory that already holds a
+/// target is accepted.
 pub fn check_capacity(dir: &Path, capacity: ByteSize) -> Result<()> {
-    let Some(size) = dir.ancestors().find_map(|above| size_bytes(above).ok()) else { return Ok(()) };
-    // Allow for file system overhead, as the capacity may be that of the raw disk. Some file systems report no size.
+    let Some(size) = dir.ancestors().find_map(|above| size_bytes(above).ok()) else {
+        return Ok(());
+    };
+    // Allow for file system overhead, as the capacity may be that of the raw disk. Some file
+    // systems report no size.
     if size > 0 && capacity.0 / 8 * 7 > size && !dir.join(SUPERBLOCK).exists() {
         bail!(
-            "capacity = {capacity}, but the file system of {} has only {}: mount its disk, or lower the capacity, and restart the node",
+            "capacity = {capacity}, but the file system of {} has only {}: mount its disk, or \
+             lower the capacity, and restart the node",
             dir.display(),
             ByteSize(size)
         );
@@ -110,7 +128,11 @@ async fn resolve<'a>(
     metadata: &Metadata,
 ) -> Result<ConfiguredTarget<'a>> {
     let (node, configured) = (NodeId(file.id), TargetId(section.id));
-    let target = |id| ConfiguredTarget { section, id, is_blocked: false };
+    let target = |id| ConfiguredTarget {
+        section,
+        id,
+        is_blocked: false,
+    };
     if !section.replace_lost {
         return Ok(target(configured));
     }
@@ -120,23 +142,41 @@ async fn resolve<'a>(
             return Ok(target(found.target));
         }
         // An unmounted disk is waited for, not replaced.
-        Ok(None) if map.targets.contains_key(&configured) && require_mounted(&section.folder).is_ok() => {}
+        Ok(None)
+            if map.targets.contains_key(&configured)
+                && require_mounted(&section.folder).is_ok() => {}
         // Any problem is reported when the target is opened.
         _ => return Ok(target(configured)),
     }
-    let command = ClusterCommand::ReplaceTarget { node, target: configured };
-    match metadata.cluster(command).await.context("failed to get an id for the replacement of a lost disk")? {
+    let command = ClusterCommand::ReplaceTarget {
+        node,
+        target: configured,
+    };
+    match metadata
+        .cluster(command)
+        .await
+        .context("failed to get an id for the replacement of a lost disk")?
+    {
         Ok(ClusterDone::Target(id)) => match move_aside(&section.folder) {
             Ok(()) => {
                 tracing::warn!(%configured, %id, folder = %shown, "the directory's contents were lost; initialising it as a new disk");
                 Ok(target(id))
             }
-            Err(error) if matches!(error.kind(), ErrorKind::ResourceBusy | ErrorKind::CrossesDevices) => {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::ResourceBusy | ErrorKind::CrossesDevices
+                ) =>
+            {
                 tracing::error!(
                     %configured, folder = %shown, %error,
-                    "the disk is lost, and stays out of service until the leftovers in its directory, a mount point, are moved away or deleted"
+                    "the disk is lost, and stays out of service until the leftovers in its \
+                     directory, a mount point, are moved away or deleted"
                 );
-                Ok(ConfiguredTarget { is_blocked: true, ..target(configured) })
+                Ok(ConfiguredTarget {
+                    is_blocked: true,
+                    ..target(configured)
+                })
             }
             Err(error) => {
                 Err(error).with_context(|| format!("failed to move the leftovers in {shown} aside"))
@@ -147,16 +187,23 @@ async fn resolve<'a>(
     }
 }
 
-/// Whether the directory holds files of an old target. Ignores the superblock, which a new target writes first, and `lost+found`.
+/// Whether the directory holds files of an old target. Ignores the superblock, which a new target
+/// writes first, and `lost+found`.
 fn has_leftovers(dir: &Path) -> io::Result<bool> {
     let names = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
-        entries => entries?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<OsString>>>()?,
+        entries => entries?
+            .map(|entry| Ok(entry?.file_name()))
+            .collect::<io::Result<Vec<OsString>>>()?,
     };
-    Ok(names.iter().any(|name| name != SUPERBLOCK && name != "lost+found"))
+    Ok(names
+        .iter()
+        .any(|name| name != SUPERBLOCK && name != "lost+found"))
 }
 
-/// Renames a lost target's directory to `DIR.lost` if it holds any leftovers, or to `DIR.lost-2` and so on if that exists. Earlier leftovers are never overwritten, since they may be the only copy of some data.
+/// Renames a lost target's directory to `DIR.lost` if it holds any leftovers, or to `DIR.lost-2`
+/// and so on if that exists. Earlier leftovers are never overwritten, since they may be the only
+/// copy of some data.
 fn move_aside(dir: &Path) -> io::Result<()> {
     if !has_leftovers(dir)? {
         return Ok(());
@@ -181,9 +228,16 @@ mod tests {
         let (temp_dir, capacity) = (tempfile::tempdir().unwrap(), ByteSize(1 << 60));
         let dir = temp_dir.path().join("target");
         assert!(check_capacity(&dir, capacity).is_err());
-        assert!(check_capacity(Path::new("/proc"), capacity).is_ok(), "the file system reports no size");
+        assert!(
+            check_capacity(Path::new("/proc"), capacity).is_ok(),
+            "the file system reports no size"
+        );
         fs::create_dir(&dir).unwrap();
-        fs::write(dir.join(SUPERBLOCK), "it was made before the capacity was changed").unwrap();
+        fs::write(
+            dir.join(SUPERBLOCK),
+            "it was made before the capacity was changed",
+        )
+        .unwrap();
         assert!(check_capacity(&dir, capacity).is_ok());
     }
 

@@ -1,6 +1,8 @@
-//! Tracks targets that the cluster assigns to a node but its configuration no longer lists, typically lost disks whose replacements have new ids.
+//! Tracks targets that the cluster assigns to a node but its configuration no longer lists,
+//! typically lost disks whose replacements have new ids.
 //!
-//! They are reported lost only after the same timeout as missing disks: the configuration may be wrong, and a lost target is never trusted again.
+//! They are reported lost only after the same timeout as missing disks: the configuration may be
+//! wrong, and a lost target is never trusted again.
 
 use super::targets::ConfiguredTarget;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,14 +13,31 @@ use tenfour_placement::{ClusterMap, Target, TargetState};
 use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{NodeId, Scaled, TargetId};
 
-/// Returns the targets that the configuration covers, by id or by directory. Only the directory records which replacement target it holds, so while a `replace_lost` directory is unreadable, all targets are included.
-pub fn configured_ids(targets: &[ConfiguredTarget<'_>], node: &Node, map: &ClusterMap) -> BTreeSet<TargetId> {
+/// Returns the targets that the configuration covers, by id or by directory. Only the directory
+/// records which replacement target it holds, so while a `replace_lost` directory is unreadable,
+/// all targets are included.
+pub fn configured_ids(
+    targets: &[ConfiguredTarget<'_>],
+    node: &Node,
+    map: &ClusterMap,
+) -> BTreeSet<TargetId> {
     let lost = node.poisoned().borrow().clone();
     let is_unread = |target: &ConfiguredTarget<'_>| {
-        target.section.replace_lost && node.target(target.id).is_none() && !lost.contains(&target.id)
+        target.section.replace_lost
+            && node.target(target.id).is_none()
+            && !lost.contains(&target.id)
     };
-    let any = map.targets.keys().filter(|_| targets.iter().any(is_unread)).copied();
-    targets.iter().map(|target| target.id).chain(node.misplaced()).chain(any).collect()
+    let any = map
+        .targets
+        .keys()
+        .filter(|_| targets.iter().any(is_unread))
+        .copied();
+    targets
+        .iter()
+        .map(|target| target.id)
+        .chain(node.misplaced())
+        .chain(any)
+        .collect()
 }
 
 /// Records when each unconfigured target was first noticed.
@@ -31,28 +50,47 @@ pub struct UnconfiguredTargets {
 impl UnconfiguredTargets {
     /// Creates a tracker that reports targets as lost after `timeout`.
     pub fn new(node: NodeId, timeout: Duration) -> Self {
-        Self { node, missing_since: BTreeMap::new(), timeout }
+        Self {
+            node,
+            missing_since: BTreeMap::new(),
+            timeout,
+        }
     }
 
-    /// Returns the unconfigured targets whose timeout has expired. `map` must include the node's current registration.
+    /// Returns the unconfigured targets whose timeout has expired. `map` must include the node's
+    /// current registration.
     pub fn lost(&mut self, map: &ClusterMap, configured: &BTreeSet<TargetId>) -> Vec<TargetId> {
-        let Self { node, missing_since, timeout } = self;
+        let Self {
+            node,
+            missing_since,
+            timeout,
+        } = self;
         missing_since.retain(|id, _| !configured.contains(id));
         let is_unconfigured = |(id, target): &(&TargetId, &Target)| {
-            target.node == *node && target.state != TargetState::Poisoned && !configured.contains(id)
+            target.node == *node
+                && target.state != TargetState::Poisoned
+                && !configured.contains(id)
         };
         let mut is_lost = |id: &TargetId| {
             let since = missing_since.entry(*id).or_insert_with(|| {
                 tracing::error!(
                     target_id = %id,
                     after = ?timeout.scaled(),
-                    "the cluster assigns this disk to the node, but the node's configuration does not list it: after the timeout it is marked lost, and its shards are rebuilt elsewhere. If the disk still exists, add it back to the configuration and restart the node before then"
+                    "the cluster assigns this disk to the node, but the node's configuration does \
+                     not list it: after the timeout it is marked lost, and its shards are rebuilt \
+                     elsewhere. If the disk still exists, add it back to the configuration and \
+                     restart the node before then"
                 );
                 Instant::now()
             });
             since.elapsed() >= timeout.scaled()
         };
-        map.targets.iter().filter(is_unconfigured).map(|(id, _)| *id).filter(|id| is_lost(id)).collect()
+        map.targets
+            .iter()
+            .filter(is_unconfigured)
+            .map(|(id, _)| *id)
+            .filter(|id| is_lost(id))
+            .collect()
     }
 
     /// Returns the unconfigured targets as offline disks, for the heartbeat.
@@ -91,7 +129,11 @@ mod tests {
 
     #[test]
     fn old_id_of_renumbered_disk_is_lost_after_timeout() {
-        let target = |node, state| Target { node: NodeId(node), weight: 1, state };
+        let target = |node, state| Target {
+            node: NodeId(node),
+            weight: 1,
+            state,
+        };
         let map = ClusterMap {
             targets: BTreeMap::from([
                 (TargetId(1), target(1, TargetState::Up)),
@@ -104,16 +146,25 @@ mod tests {
         let configured_ids = BTreeSet::from([TargetId(15)]);
         let mut unconfigured = UnconfiguredTargets::new(NodeId(1), Duration::from_secs(3600));
         assert_eq!(unconfigured.lost(&map, &configured_ids), []);
-        let reported: Vec<_> =
-            unconfigured.statuses().map(|status| (status.target, status.healthy)).collect();
-        assert_eq!(reported, [(TargetId(1), false)], "it is reported unhealthy immediately");
+        let reported: Vec<_> = unconfigured
+            .statuses()
+            .map(|status| (status.target, status.healthy))
+            .collect();
+        assert_eq!(
+            reported,
+            [(TargetId(1), false)],
+            "it is reported unhealthy immediately"
+        );
         assert_eq!(
             UnconfiguredTargets::new(NodeId(1), Duration::ZERO).lost(&map, &configured_ids),
             [TargetId(1)]
         );
         let all = map.targets.keys().copied().collect();
         assert_eq!(
-            (unconfigured.lost(&map, &all), unconfigured.statuses().count()),
+            (
+                unconfigured.lost(&map, &all),
+                unconfigured.statuses().count()
+            ),
             (vec![], 0),
             "it is configured again"
         );
@@ -124,7 +175,12 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let target = |id, name: &str, create| {
             let dir = temp_dir.path().join(name);
-            TargetConfig { id: TargetId(id), dir, capacity_bytes: 128 << 20, create }
+            TargetConfig {
+                id: TargetId(id),
+                dir,
+                capacity_bytes: 128 << 20,
+                create,
+            }
         };
         let mut config = NodeConfig::new(ClusterId([4; 16]), ClusterKey::generate(), NodeId(1));
         config.fabric = vec![Endpoint::Shm(temp_dir.path().join("fabric.sock")).into()];
@@ -132,18 +188,32 @@ mod tests {
         std::fs::create_dir_all(config.targets[0].dir.join(SUPERBLOCK)).unwrap();
         std::fs::create_dir(&config.targets[1].dir).unwrap();
         let node = Node::start(config).await.unwrap();
-        let assigned = Target { node: NodeId(1), weight: 1, state: TargetState::Up };
+        let assigned = Target {
+            node: NodeId(1),
+            weight: 1,
+            state: TargetState::Up,
+        };
         let map = ClusterMap {
             targets: BTreeMap::from([(TargetId(1_000_000), assigned)]),
             ..ClusterMap::default()
         };
         for (replace_lost, lost) in [(true, vec![]), (false, vec![TargetId(1_000_000)])] {
             let (dir, capacity) = (temp_dir.path().join("unread"), ByteSize(128 << 20));
-            let section = TargetSection { id: 1, folder: dir, capacity, replace_lost };
-            let targets = [ConfiguredTarget { section: &section, id: TargetId(1), is_blocked: false }];
+            let section = TargetSection {
+                id: 1,
+                folder: dir,
+                capacity,
+                replace_lost,
+            };
+            let targets = [ConfiguredTarget {
+                section: &section,
+                id: TargetId(1),
+                is_blocked: false,
+            }];
             let configured_target_ids = configured_ids(&targets, &node, &map);
             assert_eq!(
-                UnconfiguredTargets::new(NodeId(1), Duration::ZERO).lost(&map, &configured_target_ids),
+                UnconfiguredTargets::new(NodeId(1), Duration::ZERO)
+                    .lost(&map, &configured_target_ids),
                 lost
             );
         }

@@ -1,4 +1,5 @@
-//! Retries requests to the metadata service. A process may legitimately start before the service is up, or before its host names resolve.
+//! Retries requests to the metadata service. A process may legitimately start before the service is
+//! up, or before its host names resolve.
 
 use crate::connect::NotBootstrapped;
 use anyhow::Result;
@@ -9,15 +10,18 @@ use tenfour_types::backoff::Backoff;
 use tenfour_types::{LogLimiter, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// Initial and maximum backoff between connection attempts. All processes of a cluster may be waiting at once.
+/// Initial and maximum backoff between connection attempts. All processes of a cluster may be
+/// waiting at once.
 const CONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(2));
 /// Initial and maximum backoff between retries of a metadata request.
 const REQUEST_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
 
 /// Connects, retrying on transient errors.
 pub async fn connect_when_ready(connect: impl AsyncFn() -> Result<Metadata>) -> Result<Metadata> {
-    let (mut log_limiter, mut backoff) =
-        (LogLimiter::default(), Backoff::new(CONNECT_BACKOFF.0, CONNECT_BACKOFF.1));
+    let (mut log_limiter, mut backoff) = (
+        LogLimiter::default(),
+        Backoff::new(CONNECT_BACKOFF.0, CONNECT_BACKOFF.1),
+    );
     loop {
         match connect().await {
             Err(error) if is_transient(&error) => {
@@ -32,16 +36,21 @@ pub async fn connect_when_ready(connect: impl AsyncFn() -> Result<Metadata>) -> 
     }
 }
 
-/// Retries a request until the metadata service responds. A temporary outage must not stop the node from serving its open disks.
+/// Retries a request until the metadata service responds. A temporary outage must not stop the node
+/// from serving its open disks.
 pub(super) async fn retry_until_response<T, A: Future<Output = Result<T, MetadataError>>>(
     request: impl Fn() -> A,
 ) -> Result<T, MetadataError> {
-    let (mut log_limiter, mut backoff) =
-        (LogLimiter::default(), Backoff::new(REQUEST_BACKOFF.0, REQUEST_BACKOFF.1));
+    let (mut log_limiter, mut backoff) = (
+        LogLimiter::default(),
+        Backoff::new(REQUEST_BACKOFF.0, REQUEST_BACKOFF.1),
+    );
     loop {
         match request().await {
             Err(error) if error.is_retryable() => {
-                if let Some(left_out) = log_limiter.admit(&error.to_string(), Instant::now().into_std()) {
+                if let Some(left_out) =
+                    log_limiter.admit(&error.to_string(), Instant::now().into_std())
+                {
                     tracing::warn!(%error, left_out, "metadata request failed; retrying");
                 }
             }
@@ -54,7 +63,10 @@ pub(super) async fn retry_until_response<T, A: Future<Output = Result<T, Metadat
 fn is_transient(error: &anyhow::Error) -> bool {
     let metadata = error.downcast_ref::<MetadataError>();
     error.is::<NotBootstrapped>()
-        || matches!(metadata, Some(MetadataError::Unavailable(_) | MetadataError::OutcomeUnknown))
+        || matches!(
+            metadata,
+            Some(MetadataError::Unavailable(_) | MetadataError::OutcomeUnknown)
+        )
 }
 
 #[cfg(test)]
@@ -82,8 +94,12 @@ mod tests {
     async fn timeouts_are_retried_and_rejections_are_returned() {
         let unavailable = || MetadataError::Unavailable("no leader".to_owned());
         let rejected = MetadataError::Rejected("never".to_owned());
-        let responses =
-            Mutex::new(vec![Ok(7), Err(unavailable()), Err(rejected.clone()), Err(unavailable())]);
+        let responses = Mutex::new(vec![
+            Ok(7),
+            Err(unavailable()),
+            Err(rejected.clone()),
+            Err(unavailable()),
+        ]);
         let request = async || responses.lock().unwrap().pop().unwrap();
         assert_eq!(retry_until_response(request).await, Err(rejected));
         assert_eq!(retry_until_response(request).await, Ok(7));

@@ -1,6 +1,8 @@
-//! Backup-only mode: while a node waits for the metadata service, it serves the metadata backups on its disks for a restore, and nothing else.
+//! Backup-only mode: while a node waits for the metadata service, it serves the metadata backups on
+//! its disks for a restore, and nothing else.
 //!
-//! If all metadata is lost, those backups are the only remaining copy. A node that started before the loss keeps serving normally, and does not need this mode.
+//! If all metadata is lost, those backups are the only remaining copy. A node that started before
+//! the loss keeps serving normally, and does not need this mode.
 
 use crate::config::{NodeFile, TargetSection};
 use anyhow::{Context, Result};
@@ -13,7 +15,8 @@ use tenfour_rdma::ListenEndpoint;
 use tenfour_types::{LogLimiter, NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// Delay before entering backup-only mode, and between failed attempts. Replicas that start together with the node respond sooner.
+/// Delay before entering backup-only mode, and between failed attempts. Replicas that start
+/// together with the node respond sooner.
 const BACKUPS_ONLY_DELAY: Duration = Duration::from_secs(10);
 
 /// Waits for `metadata`, serving the metadata backups in the meantime.
@@ -36,7 +39,8 @@ pub(super) async fn serve_backups_until<T>(
             Ok(None) => {}
             Ok(Some(node)) => {
                 tracing::warn!(
-                    "the metadata service is not available: until it is, this node serves only its metadata backups, to `tenfour admin restore-metadata`"
+                    "the metadata service is not available: until it is, this node serves only \
+                     its metadata backups, to `tenfour admin restore-metadata`"
                 );
                 let found = metadata.await;
                 node.shutdown().await;
@@ -45,21 +49,30 @@ pub(super) async fn serve_backups_until<T>(
             Err(error) => {
                 let reason = format!("{error:#}");
                 if let Some(left_out) = log_limiter.admit(&reason, Instant::now().into_std()) {
-                    tracing::warn!(left_out, "failed to serve the backups of the metadata: {reason}");
+                    tracing::warn!(
+                        left_out,
+                        "failed to serve the backups of the metadata: {reason}"
+                    );
                 }
             }
         }
     }
 }
 
-/// Opens the disks that are present, trusting the id in each superblock; this is safe because no shard is stored. Returns `None` if there are none, as on a new host.
+/// Opens the disks that are present, trusting the id in each superblock; this is safe because no
+/// shard is stored. Returns `None` if there are none, as on a new host.
 async fn start(file: &NodeFile, fabric: &[ListenEndpoint]) -> Result<Option<Node>> {
     let (cluster, id) = (file.cluster.cluster_id()?, NodeId(file.id));
     let target = |section: &TargetSection| {
         let found = superblock_of(&section.folder).ok().flatten();
         let found = found.filter(|found| (found.cluster, found.node) == (cluster, id))?;
         let (dir, capacity_bytes) = (section.folder.clone(), section.capacity.0);
-        Some(TargetConfig { id: found.target, dir, capacity_bytes, create: false })
+        Some(TargetConfig {
+            id: found.target,
+            dir,
+            capacity_bytes,
+            create: false,
+        })
     };
     let targets: Vec<TargetConfig> = file.targets.iter().filter_map(target).collect();
     if targets.is_empty() {

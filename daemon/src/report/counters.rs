@@ -24,7 +24,9 @@ pub async fn sums(sockets: &[PathBuf]) -> Option<Counters> {
     let mut sums: Option<Counters> = None;
     for (_, counters) in by_socket(sockets).await {
         let sums = sums.get_or_insert_default();
-        counters.into_iter().for_each(|(name, value)| *sums.entry(name).or_default() += value);
+        counters
+            .into_iter()
+            .for_each(|(name, value)| *sums.entry(name).or_default() += value);
     }
     sums
 }
@@ -49,7 +51,11 @@ async fn read_all<T: DeserializeOwned>(sockets: Vec<PathBuf>) -> Vec<(String, T)
     for path in &sockets {
         match read(path).await {
             Ok(response) => {
-                let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+                let name = path
+                    .file_stem()
+                    .unwrap_or_default()
+                    .to_string_lossy()
+                    .into_owned();
                 responses.push((name, response));
             }
             Err(error) => tracing::debug!(path = %path.display(), "{error:#}"),
@@ -61,10 +67,16 @@ async fn read_all<T: DeserializeOwned>(sockets: Vec<PathBuf>) -> Vec<(String, T)
 async fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
     let reading = async {
         let mut text = Vec::new();
-        UnixStream::connect(path).await?.take(RESPONSE_BYTES_MAX).read_to_end(&mut text).await?;
+        UnixStream::connect(path)
+            .await?
+            .take(RESPONSE_BYTES_MAX)
+            .read_to_end(&mut text)
+            .await?;
         io::Result::Ok(text)
     };
-    Ok(serde_json::from_slice(&timeout(READ_TIMEOUT.scaled(), reading).await??)?)
+    Ok(serde_json::from_slice(
+        &timeout(READ_TIMEOUT.scaled(), reading).await??,
+    )?)
 }
 
 /// Time spent in one stage of the data path between two readings.
@@ -80,7 +92,9 @@ pub struct StageUsage {
 }
 
 /// The stages of the data path, as `tenfour_ops::counters` names them.
-const STAGES: [&str; 7] = ["receive", "encode", "fanout", "pack", "commit", "lookup", "gather"];
+const STAGES: [&str; 7] = [
+    "receive", "encode", "fanout", "pack", "commit", "lookup", "gather",
+];
 
 /// Returns the time spent in each stage between two readings, omitting stages that did not run.
 pub fn stages(before: &Counters, after: &Counters) -> Vec<StageUsage> {
@@ -94,7 +108,11 @@ pub fn stages(before: &Counters, after: &Counters) -> Vec<StageUsage> {
         busy_seconds: increase(format!("{name}_busy_nanos")) as f64 / 1e9,
         wall_seconds: increase(format!("{name}_wall_nanos")) as f64 / 1e9,
     };
-    STAGES.into_iter().map(stage).filter(|stage| stage.times > 0).collect()
+    STAGES
+        .into_iter()
+        .map(stage)
+        .filter(|stage| stage.times > 0)
+        .collect()
 }
 
 /// Adds the increase between two readings to `sums`.
@@ -111,17 +129,23 @@ mod tests {
 
     #[test]
     fn stages_are_deltas_between_readings() {
-        let before =
-            Counters::from([("encode_times".to_owned(), 1), ("encode_busy_nanos".to_owned(), 1_000)]);
+        let before = Counters::from([
+            ("encode_times".to_owned(), 1),
+            ("encode_busy_nanos".to_owned(), 1_000),
+        ]);
         let after = Counters::from([
             ("encode_times".to_owned(), 3),
             ("encode_busy_nanos".to_owned(), 2_000_001_000),
             ("encode_wall_nanos".to_owned(), 3_000_000_000),
             ("gather_times".to_owned(), 0),
         ]);
-        let [encode] = stages(&before, &after)[..] else { panic!("expected exactly one stage") };
+        let [encode] = stages(&before, &after)[..] else {
+            panic!("expected exactly one stage")
+        };
         assert_eq!((encode.name, encode.times), ("encode", 2));
-        assert!((encode.busy_seconds - 2.0).abs() < 1e-9 && (encode.wall_seconds - 3.0).abs() < 1e-9);
+        assert!(
+            (encode.busy_seconds - 2.0).abs() < 1e-9 && (encode.wall_seconds - 3.0).abs() < 1e-9
+        );
     }
 
     /// `STAGES` must match the gateway's stage names.

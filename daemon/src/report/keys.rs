@@ -13,13 +13,22 @@ pub fn buckets_of(config: &Config, id: &str) -> Vec<String> {
         let rule = Rule::from_settings(&config.settings_of(bucket.id));
         rule.is_some_and(|rule| rule.key_id.as_deref().map_or(DEFAULT_KEY, id_of) == id)
     };
-    config.buckets.values().filter(uses_key).map(|bucket| bucket.name.to_string()).collect()
+    config
+        .buckets
+        .values()
+        .filter(uses_key)
+        .map(|bucket| bucket.name.to_string())
+        .collect()
 }
 
-/// Returns the lines for `tenfour status`; none if there are no keys and no gateway has a master key problem.
+/// Returns the lines for `tenfour status`; none if there are no keys and no gateway has a master
+/// key problem.
 pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
     let ring = Keyring::from_config(config);
-    let (all, pending_deletion) = (ring.keys().count(), ring.keys().filter(is_pending_deletion).count());
+    let (all, pending_deletion) = (
+        ring.keys().count(),
+        ring.keys().filter(is_pending_deletion).count(),
+    );
     let mut lines = Vec::new();
     if all > 0 {
         let masters = ring.masters().into_iter().collect::<Vec<_>>().join(" and ");
@@ -28,37 +37,55 @@ pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
         } else {
             String::new()
         };
-        lines.push(format!("encryption keys: {all}, wrapped by the master key {masters}{pending_deletion}"));
+        lines.push(format!(
+            "encryption keys: {all}, wrapped by the master key {masters}{pending_deletion}"
+        ));
     }
-    let count = |name: &str| counters.and_then(|counters| counters.get(name)).copied().unwrap_or(0);
-    for (name, what) in
-        [("master_key_missing", "no master key"), ("master_key_wrong", "the wrong master key")]
-    {
+    let count = |name: &str| {
+        counters
+            .and_then(|counters| counters.get(name))
+            .copied()
+            .unwrap_or(0)
+    };
+    for (name, what) in [
+        ("master_key_missing", "no master key"),
+        ("master_key_wrong", "the wrong master key"),
+    ] {
         let gateways = count(name);
         if gateways > 0 {
             lines.push(format!(
-                "gateways with {what}: {gateways}; they reject requests that need the cluster's encryption keys"
+                "gateways with {what}: {gateways}; they reject requests that need the cluster's \
+                 encryption keys"
             ));
         }
     }
     lines
 }
 
-/// Describes the keys restored from a backup: which master key wraps them, and whether it is available.
+/// Describes the keys restored from a backup: which master key wraps them, and whether it is
+/// available.
 pub fn describe_restored(config: &Config, available: Option<&MasterKeys>) -> Option<String> {
     let ring = Keyring::from_config(config);
     let count = ring.keys().count();
     let masters = ring.masters();
-    let missing = available.map(|keys| masters.iter().filter(|name| keys.find(name).is_none()).count());
+    let missing = available.map(|keys| {
+        masters
+            .iter()
+            .filter(|name| keys.find(name).is_none())
+            .count()
+    });
     let needed = masters.iter().copied().collect::<Vec<_>>().join(" and ");
     let text = match (count, missing) {
         (0, _) => return None,
         (_, Some(0)) => format!("restored {count} encryption keys; the master key can unwrap them"),
         (_, None) => format!(
-            "restored {count} encryption keys, wrapped by the master key {needed}: without it, gateways cannot read the objects that they encrypt"
+            "restored {count} encryption keys, wrapped by the master key {needed}: without it, \
+             gateways cannot read the objects that they encrypt"
         ),
         (_, Some(_)) => format!(
-            "restored {count} encryption keys, but THE MASTER KEY {needed} IS MISSING, which wraps them: put your copy of it in place before you start the cluster. Without it, the objects that they encrypt can never be read again; all other objects can"
+            "restored {count} encryption keys, but THE MASTER KEY {needed} IS MISSING, which \
+             wraps them: put your copy of it in place before you start the cluster. Without it, \
+             the objects that they encrypt can never be read again; all other objects can"
         ),
     };
     Some(text)
@@ -75,16 +102,28 @@ mod tests {
 
     #[test]
     fn gateways_without_usable_master_key_are_reported() {
-        let key = "{\"id\":\"a\",\"state\":\"pending-deletion\",\"versions\":[{\"master\":\"0a1b\"}]}";
+        let key =
+            "{\"id\":\"a\",\"state\":\"pending-deletion\",\"versions\":[{\"master\":\"0a1b\"}]}";
         let mut identities = Identities::default();
-        identities.documents.insert("key/a".to_owned(), key.to_owned());
-        let config = Config { identities: identities.into(), ..Config::default() };
+        identities
+            .documents
+            .insert("key/a".to_owned(), key.to_owned());
+        let config = Config {
+            identities: identities.into(),
+            ..Config::default()
+        };
         let counters = |name: &str| Counters::from([(name.to_owned(), 2)]);
         assert!(to_text(&Config::default(), Some(&counters("puts"))).is_empty());
         let fine = "encryption keys: 1, wrapped by the master key 0a1b; 1 pending deletion";
         assert_eq!(to_text(&config, None), [fine]);
         let lines = to_text(&config, Some(&counters("master_key_wrong")));
-        assert!(lines[1].starts_with("gateways with the wrong master key: 2;"), "{lines:?}");
-        assert_eq!(Keyring::from_config(&config).as_json()[0]["state"], "pending-deletion");
+        assert!(
+            lines[1].starts_with("gateways with the wrong master key: 2;"),
+            "{lines:?}"
+        );
+        assert_eq!(
+            Keyring::from_config(&config).as_json()[0]["state"],
+            "pending-deletion"
+        );
     }
 }

@@ -25,7 +25,8 @@ const PORT_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const CLOCK_SAMPLES: usize = 21;
 /// Far above the round-trip time of a local network.
 const LATENCY_WARNING: Duration = Duration::from_millis(5);
-/// Skew becomes noticeable from here: object versions, object locks and lifecycle rules depend on the clocks.
+/// Skew becomes noticeable from here: object versions, object locks and lifecycle rules depend on
+/// the clocks.
 const SKEW_WARNING: Duration = Duration::from_secs(1);
 /// Request signatures older than this are rejected.
 const SKEW_MAX: Duration = Duration::from_mins(15);
@@ -37,24 +38,43 @@ pub async fn check(root: &HostRoot, configured: &HostConfig, peer: &str) -> Resu
     let connected = timeout(connect_timeout, connect_stream(&at, connect_timeout)).await;
     let connected = connected.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
     let stream = connected.with_context(|| {
-        format!("failed to connect to {at}: run `tenfour doctor --serve` there, and allow TCP and UDP to that port")
+        format!(
+            "failed to connect to {at}: run `tenfour doctor --serve` there, and allow TCP and UDP \
+             to that port"
+        )
     })?;
-    let (local, peer) = (stream.local_addr()?.ip().to_canonical(), stream.peer_addr()?);
+    let (local, peer) = (
+        stream.local_addr()?.ip().to_canonical(),
+        stream.peer_addr()?,
+    );
     let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
-    let mut session =
-        DoctorSession::handshake(stream, &key, Side::Client).await.with_context(|| at.to_string())?;
-    let peer_info: Option<PeerInfo> =
-        timeout(connect_timeout, session.receive()).await.context("timed out waiting for the peer")??;
-    let peer_info =
-        peer_info.with_context(|| format!("{at} closed the connection: see its log for the reason"))?;
+    let mut session = DoctorSession::handshake(stream, &key, Side::Client)
+        .await
+        .with_context(|| at.to_string())?;
+    let peer_info: Option<PeerInfo> = timeout(connect_timeout, session.receive())
+        .await
+        .context("timed out waiting for the peer")??;
+    let peer_info = peer_info
+        .with_context(|| format!("{at} closed the connection: see its log for the reason"))?;
     let mut findings = check_clocks(&mut session, peer.ip()).await?;
     findings.extend(check_mtu(root, local, peer, &peer_info, configured.needs_rdma).await?);
     findings.push(check_roce_port(local, peer.ip(), &peer_info).await?);
     if peer_info.offers.is_empty() {
-        let text = format!("no process is configured on {}, so its ports were not checked", peer.ip());
+        let text = format!(
+            "no process is configured on {}, so its ports were not checked",
+            peer.ip()
+        );
         findings.push(Finding::unchecked(TOPIC, text));
     }
-    findings.extend(join_all(peer_info.offers.iter().map(|offer| check_port(offer, peer.ip()))).await);
+    findings.extend(
+        join_all(
+            peer_info
+                .offers
+                .iter()
+                .map(|offer| check_port(offer, peer.ip())),
+        )
+        .await,
+    );
     Ok(findings)
 }
 
@@ -74,34 +94,55 @@ async fn check_clocks(session: &mut DoctorSession, peer: IpAddr) -> Result<Vec<F
         let peer_time: Option<u64> = timeout(CONNECT_TIMEOUT.scaled(), session.receive())
             .await
             .context("timed out waiting for the peer")??;
-        let (round_trip, peer_time) =
-            (started.elapsed(), peer_time.context("the peer closed the connection")?);
-        samples.push((round_trip, peer_time.abs_diff(sent_at + round_trip.as_micros() as u64 / 2)));
+        let (round_trip, peer_time) = (
+            started.elapsed(),
+            peer_time.context("the peer closed the connection")?,
+        );
+        samples.push((
+            round_trip,
+            peer_time.abs_diff(sent_at + round_trip.as_micros() as u64 / 2),
+        ));
     }
     samples.sort_unstable();
     // The sample with the shortest round trip gives the most accurate skew.
     let (best, skew) = samples.first().copied().unwrap_or_default();
-    let median = samples.get(CLOCK_SAMPLES / 2).map_or(best, |(round_trip, _)| *round_trip);
+    let median = samples
+        .get(CLOCK_SAMPLES / 2)
+        .map_or(best, |(round_trip, _)| *round_trip);
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
-    let text = format!("round trip to {peer}: {:.3} ms median, {:.3} ms best", ms(median), ms(best));
+    let text = format!(
+        "round trip to {peer}: {:.3} ms median, {:.3} ms best",
+        ms(median),
+        ms(best)
+    );
     let latency = match median {
         _ if median > LATENCY_WARNING.scaled() => Finding::warning(
             TOPIC,
-            format!("{text}: the host is too distant or too busy, and every PUT and GET waits for it"),
+            format!(
+                "{text}: the host is too distant or too busy, and every PUT and GET waits for it"
+            ),
         ),
         _ => Finding::ok(TOPIC, text),
     };
-    Ok(vec![latency, skew_finding(Duration::from_micros(skew), best, peer)])
+    Ok(vec![
+        latency,
+        skew_finding(Duration::from_micros(skew), best, peer),
+    ])
 }
 
 /// Rates the clock skew. `best`, the shortest round trip, bounds the measurement error.
 fn skew_finding(skew: Duration, best: Duration, peer: IpAddr) -> Finding {
     let text = format!("the clocks differ by {:.1} ms", skew.as_secs_f64() * 1e3);
     let with_fix = |finding: Finding| {
-        finding.with_fix("chronyc makestep").with_fix(format!("ssh {peer} chronyc makestep"))
+        finding
+            .with_fix("chronyc makestep")
+            .with_fix(format!("ssh {peer} chronyc makestep"))
     };
     match skew.saturating_sub(best) {
-        skew if skew >= SKEW_MAX => with_fix(Finding::fatal(TOPIC, format!("{text}: requests are rejected"))),
+        skew if skew >= SKEW_MAX => with_fix(Finding::fatal(
+            TOPIC,
+            format!("{text}: requests are rejected"),
+        )),
         skew if skew >= SKEW_WARNING => with_fix(Finding::warning(TOPIC, text)),
         _ => Finding::ok(TOPIC, text),
     }
@@ -115,15 +156,25 @@ async fn check_mtu(
     needs_rdma: bool,
 ) -> Result<Vec<Finding>> {
     let interface = interface_to(root, local, peer.ip());
-    let (Some(local_mtu), Some(peer_mtu)) = (mtu_of(root, interface.as_deref()), peer_info.mtu) else {
+    let (Some(local_mtu), Some(peer_mtu)) = (mtu_of(root, interface.as_deref()), peer_info.mtu)
+    else {
         return Ok(vec![Finding::unchecked(
             TOPIC,
-            format!("cannot determine the interfaces between {local} and {}, or their MTU", peer.ip()),
+            format!(
+                "cannot determine the interfaces between {local} and {}, or their MTU",
+                peer.ip()
+            ),
         )]);
     };
     let path_max = local_mtu.min(peer_mtu);
     let largest = probe_path_mtu(local, peer, peer_info.token, path_max).await?;
-    Ok(mtu_findings(&interface.unwrap_or_default(), peer.ip(), (local_mtu, peer_mtu), largest, needs_rdma))
+    Ok(mtu_findings(
+        &interface.unwrap_or_default(),
+        peer.ip(),
+        (local_mtu, peer_mtu),
+        largest,
+        needs_rdma,
+    ))
 }
 
 /// Rates the MTUs of both hosts and the largest packet that was echoed.
@@ -138,7 +189,8 @@ fn mtu_findings(
     let path_max = local_mtu.min(peer_mtu);
     if local_mtu != peer_mtu {
         let text = format!(
-            "this host has an MTU of {local_mtu}, but {peer} has {peer_mtu}: larger packets are dropped"
+            "this host has an MTU of {local_mtu}, but {peer} has {peer_mtu}: larger packets are \
+             dropped"
         );
         // Only RDMA breaks: TCP negotiates its segment size.
         let finding = if needs_rdma && (path_max as u64) < MTU_MIN {
@@ -153,18 +205,26 @@ fn mtu_findings(
     }
     let shown = path_max.min(usize::from(u16::MAX));
     findings.push(match largest {
-        Some(largest) if largest >= shown => {
-            Finding::ok(TOPIC, format!("packets of {shown} bytes pass unfragmented in both directions"))
-        }
+        Some(largest) if largest >= shown => Finding::ok(
+            TOPIC,
+            format!("packets of {shown} bytes pass unfragmented in both directions"),
+        ),
         Some(largest) => {
             let text = format!(
-                "packets larger than {largest} bytes are dropped on the path, but both hosts send up to {path_max}: raise the MTU of the switches between them, or lower that of the hosts"
+                "packets larger than {largest} bytes are dropped on the path, but both hosts send \
+                 up to {path_max}: raise the MTU of the switches between them, or lower that of \
+                 the hosts"
             );
             Finding::fatal(TOPIC, text)
                 .with_fix(format!("ip link set dev {interface} mtu {largest}"))
                 .with_fix(format!("ssh {peer} ip link set dev DEVICE mtu {largest}"))
         }
-        None => Finding::unchecked(TOPIC, format!("cannot measure the path MTU: {peer} echoes no datagrams. Allow UDP to port {PORT}")),
+        None => Finding::unchecked(
+            TOPIC,
+            format!(
+                "cannot measure the path MTU: {peer} echoes no datagrams. Allow UDP to port {PORT}"
+            ),
+        ),
     });
     findings
 }
@@ -172,22 +232,30 @@ fn mtu_findings(
 async fn check_roce_port(local: IpAddr, peer: IpAddr, peer_info: &PeerInfo) -> Result<Finding> {
     if !peer_info.returns_roce {
         let text = format!(
-            "cannot check whether RoCE packets (UDP port {ROCE_PORT}) reach {peer}, because its device consumes them: run `rping -s` there, and this command here"
+            "cannot check whether RoCE packets (UDP port {ROCE_PORT}) reach {peer}, because its \
+             device consumes them: run `rping -s` there, and this command here"
         );
         return Ok(Finding::unchecked(TOPIC, text).with_fix(format!("rping -c -v -C 3 -a {peer}")));
     }
     let to = SocketAddr::new(peer, ROCE_PORT);
     let small = super::datagrams::PACKET_BYTES_MIN;
-    Ok(match probe_path_mtu(local, to, peer_info.token, small).await? {
-        Some(_) => Finding::ok(TOPIC, format!("RoCE packets (UDP port {ROCE_PORT}) reach {peer}")),
-        None => {
-            let text = format!(
-                "RoCE packets (UDP port {ROCE_PORT}) do not reach {peer}, or its replies do not reach this host"
-            );
-            Finding::warning(TOPIC, text)
-                .with_fix(format!("ssh {peer} iptables -I INPUT -p udp --dport {ROCE_PORT} -j ACCEPT"))
-        }
-    })
+    Ok(
+        match probe_path_mtu(local, to, peer_info.token, small).await? {
+            Some(_) => Finding::ok(
+                TOPIC,
+                format!("RoCE packets (UDP port {ROCE_PORT}) reach {peer}"),
+            ),
+            None => {
+                let text = format!(
+                    "RoCE packets (UDP port {ROCE_PORT}) do not reach {peer}, or its replies do \
+                     not reach this host"
+                );
+                Finding::warning(TOPIC, text).with_fix(format!(
+                    "ssh {peer} iptables -I INPUT -p udp --dport {ROCE_PORT} -j ACCEPT"
+                ))
+            }
+        },
+    )
 }
 
 async fn check_port(TestPort { role, address }: &TestPort, peer: IpAddr) -> Finding {
@@ -198,9 +266,13 @@ async fn check_port(TestPort { role, address }: &TestPort, peer: IpAddr) -> Find
         Err(_) => "timed out".to_owned(),
     };
     let text = format!(
-        "the {role} at {address} is unreachable ({reason}), although the port is listening: check the firewall"
+        "the {role} at {address} is unreachable ({reason}), although the port is listening: check \
+         the firewall"
     );
-    let open = format!("ssh {peer} iptables -I INPUT -p tcp --dport {} -j ACCEPT", address.port());
+    let open = format!(
+        "ssh {peer} iptables -I INPUT -p tcp --dport {} -j ACCEPT",
+        address.port()
+    );
     Finding::fatal(TOPIC, text).with_fix(open)
 }
 
@@ -227,7 +299,10 @@ mod tests {
         let peer: IpAddr = "10.0.0.5".parse().unwrap();
         let switch = mtu_findings("eth1", peer, (9000, 9000), Some(1500), false);
         let lost = find_by_prefix(&switch, "packets larger than 1500 bytes are dropped");
-        assert_eq!((lost.verdict, &*lost.commands[0]), (Severity::Stops, "ip link set dev eth1 mtu 1500"));
+        assert_eq!(
+            (lost.verdict, &*lost.commands[0]),
+            (Severity::Stops, "ip link set dev eth1 mtu 1500")
+        );
         for (needs_rdma, verdict) in [(false, Severity::Warning), (true, Severity::Stops)] {
             let uneven = mtu_findings("eth1", peer, (1500, 9000), Some(1500), needs_rdma);
             let mismatch = find_by_prefix(&uneven, "this host has an MTU of 1500");
@@ -235,9 +310,15 @@ mod tests {
                 (mismatch.verdict, &*mismatch.commands[0]),
                 (verdict, "ip link set dev eth1 mtu 9000")
             );
-            assert_eq!(find_by_prefix(&uneven, "packets of 1500 bytes pass").verdict, Severity::Well);
+            assert_eq!(
+                find_by_prefix(&uneven, "packets of 1500 bytes pass").verdict,
+                Severity::Well
+            );
         }
-        assert_eq!(mtu_findings("eth1", peer, (9000, 9000), None, false)[0].verdict, Severity::Unseen);
+        assert_eq!(
+            mtu_findings("eth1", peer, (9000, 9000), None, false)[0].verdict,
+            Severity::Unseen
+        );
     }
 
     #[test]

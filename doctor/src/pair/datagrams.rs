@@ -25,7 +25,8 @@ const ECHO_TIMEOUT: Duration = Duration::from_millis(200);
 /// Delay after a socket error, to avoid spinning if it recurs.
 const ERROR_BACKOFF: Duration = Duration::from_millis(10);
 
-/// Binds a socket that never fragments, and ignores the cached path MTU (`IP_PMTUDISC_PROBE` in ip(7)).
+/// Binds a socket that never fragments, and ignores the cached path MTU (`IP_PMTUDISC_PROBE` in
+/// ip(7)).
 pub async fn bind_no_fragment(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind(address).await?;
     match address {
@@ -36,14 +37,25 @@ pub async fn bind_no_fragment(address: SocketAddr) -> io::Result<UdpSocket> {
 }
 
 /// Echoes datagrams from `peer` that start with `token`, forever. Without a socket, stays pending.
-pub async fn echo_datagrams(socket: Option<&UdpSocket>, token: [u8; 16], peer: IpAddr) -> Infallible {
-    let Some(socket) = socket else { return std::future::pending().await };
+pub async fn echo_datagrams(
+    socket: Option<&UdpSocket>,
+    token: [u8; 16],
+    peer: IpAddr,
+) -> Infallible {
+    let Some(socket) = socket else {
+        return std::future::pending().await;
+    };
     let mut datagram = vec![0; PACKET_BYTES_MAX];
     loop {
         match socket.recv_from(&mut datagram).await {
-            Ok((bytes, from)) if from.ip().to_canonical() == peer && datagram.starts_with(&token) => {
-                // If the datagram is too large for this host, the missing echo is the correct result.
-                let _ = socket.send_to(datagram.get(..bytes).unwrap_or_default(), from).await;
+            Ok((bytes, from))
+                if from.ip().to_canonical() == peer && datagram.starts_with(&token) =>
+            {
+                // If the datagram is too large for this host, the missing echo is the correct
+                // result.
+                let _ = socket
+                    .send_to(datagram.get(..bytes).unwrap_or_default(), from)
+                    .await;
             }
             Ok(_) => {}
             Err(_) => sleep(ERROR_BACKOFF).await,
@@ -51,7 +63,8 @@ pub async fn echo_datagrams(socket: Option<&UdpSocket>, token: [u8; 16], peer: I
     }
 }
 
-/// Returns the size of the largest packet that is echoed, up to `max_bytes`; `None` if even a small one is not.
+/// Returns the size of the largest packet that is echoed, up to `max_bytes`; `None` if even a small
+/// one is not.
 pub async fn probe_path_mtu(
     from: IpAddr,
     to: SocketAddr,
@@ -71,7 +84,11 @@ pub async fn probe_path_mtu(
     let (mut passed, mut lost) = (PACKET_BYTES_MIN, max_bytes);
     while lost - passed > 1 {
         let middle = passed.midpoint(lost);
-        if is_echoed(&socket, token, middle - headers).await { passed = middle } else { lost = middle }
+        if is_echoed(&socket, token, middle - headers).await {
+            passed = middle
+        } else {
+            lost = middle
+        }
     }
     Ok(Some(passed))
 }
@@ -105,19 +122,24 @@ pub fn interface_to(root: &HostRoot, local: IpAddr, peer: IpAddr) -> Option<Stri
     }
     let IpAddr::V4(peer) = peer else { return None };
     let table = root.text("proc/net/route")?;
-    let number =
-        |digits: &str| Some(Ipv4Addr::from(u32::from_str_radix(digits, 16).ok()?.to_ne_bytes()).to_bits());
+    let number = |digits: &str| {
+        Some(Ipv4Addr::from(u32::from_str_radix(digits, 16).ok()?.to_ne_bytes()).to_bits())
+    };
     let routes = table.lines().skip(1).filter_map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();
         let (to, mask) = (number(words.get(1)?)?, number(words.get(7)?)?);
         let interface = (*words.first()?).to_owned();
         (peer.to_bits() & mask == to).then_some((mask, interface))
     });
-    routes.max_by_key(|(mask, _)| *mask).map(|(_, interface)| interface)
+    routes
+        .max_by_key(|(mask, _)| *mask)
+        .map(|(_, interface)| interface)
 }
 
 pub fn mtu_of(root: &HostRoot, interface: Option<&str>) -> Option<usize> {
-    root.number(format!("sys/class/net/{}/mtu", interface?))?.try_into().ok()
+    root.number(format!("sys/class/net/{}/mtu", interface?))?
+        .try_into()
+        .ok()
 }
 
 #[cfg(test)]
@@ -125,7 +147,8 @@ mod tests {
     use super::*;
     use crate::root::fake_host;
 
-    /// Simulates a network that drops packets above 1,500 bytes, as when switches have a smaller MTU than hosts.
+    /// Simulates a network that drops packets above 1,500 bytes, as when switches have a smaller
+    /// MTU than hosts.
     #[tokio::test]
     async fn the_largest_packet_is_found() {
         let lossy = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -138,8 +161,14 @@ mod tests {
                 }
             }
         });
-        assert_eq!(probe_path_mtu(at.ip(), at, [1; 16], 1600).await.unwrap(), Some(1500));
-        assert_eq!(probe_path_mtu(at.ip(), at, [1; 16], 1400).await.unwrap(), Some(1400));
+        assert_eq!(
+            probe_path_mtu(at.ip(), at, [1; 16], 1600).await.unwrap(),
+            Some(1500)
+        );
+        assert_eq!(
+            probe_path_mtu(at.ip(), at, [1; 16], 1400).await.unwrap(),
+            Some(1400)
+        );
     }
 
     #[tokio::test]
@@ -147,9 +176,16 @@ mod tests {
         let local: IpAddr = "127.0.0.1".parse().unwrap();
         let socket = bind_no_fragment((local, 0).into()).await.unwrap();
         let at = socket.local_addr().unwrap();
-        let server = tokio::spawn(async move { echo_datagrams(Some(&socket), [1; 16], local).await });
-        assert_eq!(probe_path_mtu(local, at, [2; 16], 9000).await.unwrap(), None);
-        assert_eq!(probe_path_mtu(local, at, [1; 16], 9000).await.unwrap(), Some(9000));
+        let server =
+            tokio::spawn(async move { echo_datagrams(Some(&socket), [1; 16], local).await });
+        assert_eq!(
+            probe_path_mtu(local, at, [2; 16], 9000).await.unwrap(),
+            None
+        );
+        assert_eq!(
+            probe_path_mtu(local, at, [1; 16], 9000).await.unwrap(),
+            Some(9000)
+        );
         server.abort();
     }
 
@@ -164,8 +200,12 @@ mod tests {
             ),
             ("sys/class/net/eth1/mtu", "9000"),
         ]);
-        let to = |peer: &str| interface_to(&root, "10.0.0.4".parse().unwrap(), peer.parse().unwrap());
-        assert_eq!((to("10.0.0.5").as_deref(), to("192.0.2.9").as_deref()), (Some("eth1"), Some("eth0")));
+        let to =
+            |peer: &str| interface_to(&root, "10.0.0.4".parse().unwrap(), peer.parse().unwrap());
+        assert_eq!(
+            (to("10.0.0.5").as_deref(), to("192.0.2.9").as_deref()),
+            (Some("eth1"), Some("eth0"))
+        );
         assert_eq!(to("10.0.0.4").as_deref(), Some("lo"));
         assert_eq!(mtu_of(&root, Some("eth1")), Some(9000));
     }

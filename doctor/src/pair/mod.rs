@@ -1,4 +1,5 @@
-//! Checks the network path between two hosts (MTU, latency, clock skew and ports), against `tenfour doctor --serve` on the peer.
+//! Checks the network path between two hosts (MTU, latency, clock skew and ports), against
+//! `tenfour doctor --serve` on the peer.
 
 mod client;
 mod datagrams;
@@ -46,8 +47,16 @@ mod tests {
             is_tcp: true,
             is_rdma: false,
         };
-        let role = Role { name: "node", endpoints: ports.iter().map(endpoint).collect(), ..Role::default() };
-        HostConfig { roles: vec![role], cluster: toml::from_str(&cluster).ok(), needs_rdma: false }
+        let role = Role {
+            name: "node",
+            endpoints: ports.iter().map(endpoint).collect(),
+            ..Role::default()
+        };
+        HostConfig {
+            roles: vec![role],
+            cluster: toml::from_str(&cluster).ok(),
+            needs_rdma: false,
+        }
     }
 
     async fn run_checks(own_key: u8) -> Result<Vec<Finding>> {
@@ -60,8 +69,9 @@ mod tests {
         let free = TcpListener::bind("127.0.0.1:0").await?.local_addr()?.port();
         let theirs = configured(7, &dir, &[occupied.local_addr()?.port(), free]);
         let served = root.clone();
-        let server =
-            tokio::spawn(async move { accept_loop(&served, &theirs, &key_of(&theirs)?, &listener).await });
+        let server = tokio::spawn(async move {
+            accept_loop(&served, &theirs, &key_of(&theirs)?, &listener).await
+        });
         let findings = check(&root, &configured(own_key, &dir, &[]), &peer).await;
         server.abort();
         findings
@@ -71,10 +81,22 @@ mod tests {
     async fn a_path_is_measured() {
         let findings = run_checks(7).await.unwrap();
         // The severity depends on this machine's load, so it is not checked.
-        assert_eq!(find_by_prefix(&findings, "round trip to 127.0.0.1").about, "path");
-        assert_eq!(find_by_prefix(&findings, "the clocks differ by").verdict, Severity::Well);
-        assert_eq!(find_by_prefix(&findings, "packets of ").verdict, Severity::Well);
-        let reached = findings.iter().filter(|finding| finding.text.contains("is reachable")).count();
+        assert_eq!(
+            find_by_prefix(&findings, "round trip to 127.0.0.1").about,
+            "path"
+        );
+        assert_eq!(
+            find_by_prefix(&findings, "the clocks differ by").verdict,
+            Severity::Well
+        );
+        assert_eq!(
+            find_by_prefix(&findings, "packets of ").verdict,
+            Severity::Well
+        );
+        let reached = findings
+            .iter()
+            .filter(|finding| finding.text.contains("is reachable"))
+            .count();
         assert_eq!(reached, 2, "{findings:#?}");
     }
 

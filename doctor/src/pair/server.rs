@@ -1,4 +1,5 @@
-//! Server side (`tenfour doctor --serve`): echoes datagrams, reports its time, and listens on the configured processes' ports, so that a firewall is detected before they run.
+//! Server side (`tenfour doctor --serve`): echoes datagrams, reports its time, and listens on the
+//! configured processes' ports, so that a firewall is detected before they run.
 
 use super::datagrams::{bind_no_fragment, echo_datagrams, interface_to, mtu_of};
 use super::session::{DoctorSession, PeerInfo, Side, TestPort, TimeRequest};
@@ -24,9 +25,12 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Serves other hosts until a shutdown signal arrives.
 pub async fn serve(root: &HostRoot, configured: &HostConfig, at: SocketAddr) -> Result<()> {
     let key = key_of(configured)?;
-    let listener = TcpListener::bind(at).await.with_context(|| format!("failed to listen on {at}"))?;
+    let listener = TcpListener::bind(at)
+        .await
+        .with_context(|| format!("failed to listen on {at}"))?;
     notice(&format!(
-        "listening on {at}, TCP and UDP: run `tenfour doctor --peer ADDRESS` on another host. Press Ctrl-C to stop"
+        "listening on {at}, TCP and UDP: run `tenfour doctor --peer ADDRESS` on another host. \
+         Press Ctrl-C to stop"
     ));
     tokio::select! {
         ended = accept_loop(root, configured, &key, &listener) => ended,
@@ -46,10 +50,16 @@ pub(super) async fn accept_loop(
             sleep(ACCEPT_BACKOFF).await;
             continue;
         };
-        let result = timeout(SESSION_TIMEOUT.scaled(), serve_peer(root, configured, key, stream, from)).await;
+        let result = timeout(
+            SESSION_TIMEOUT.scaled(),
+            serve_peer(root, configured, key, stream, from),
+        )
+        .await;
         match result.context("timed out").and_then(|result| result) {
             Ok(()) => notice(&format!("{} finished measuring the path", from.ip())),
-            Err(error) => report_error(&format!("the session with {} failed: {error:#}", from.ip())),
+            Err(error) => {
+                report_error(&format!("the session with {} failed: {error:#}", from.ip()))
+            }
         }
     }
 }
@@ -62,7 +72,11 @@ async fn serve_peer(
     from: SocketAddr,
 ) -> Result<()> {
     let local = stream.local_addr()?;
-    let (ip, peer, token) = (local.ip().to_canonical(), from.ip().to_canonical(), rand::random());
+    let (ip, peer, token) = (
+        local.ip().to_canonical(),
+        from.ip().to_canonical(),
+        rand::random(),
+    );
     let mut session = DoctorSession::handshake(stream, key, Side::Server).await?;
     let echo = bind_no_fragment(SocketAddr::new(ip, local.port())).await;
     let echo = echo.with_context(|| format!("failed to bind UDP port {}", local.port()))?;
@@ -73,7 +87,14 @@ async fn serve_peer(
     };
     let (test_ports, _listeners) = open_test_ports(configured, ip).await;
     let mtu = mtu_of(root, interface_to(root, ip, peer).as_deref());
-    session.send(&PeerInfo { token, mtu, returns_roce: roce.is_some(), offers: test_ports }).await?;
+    session
+        .send(&PeerInfo {
+            token,
+            mtu,
+            returns_roce: roce.is_some(),
+            offers: test_ports,
+        })
+        .await?;
     let serve_time = async {
         while let Some(TimeRequest) = session.receive().await? {
             session.send(&now_micros()).await?;
@@ -87,7 +108,8 @@ async fn serve_peer(
     }
 }
 
-/// Returns the TCP addresses of this host's processes, and listeners on those that are not in use yet.
+/// Returns the TCP addresses of this host's processes, and listeners on those that are not in use
+/// yet.
 async fn open_test_ports(configured: &HostConfig, ip: IpAddr) -> (Vec<TestPort>, Vec<TcpListener>) {
     let (mut test_ports, mut listeners) = (Vec::new(), Vec::new());
     for role in &configured.roles {
@@ -102,7 +124,10 @@ async fn open_test_ports(configured: &HostConfig, ip: IpAddr) -> (Vec<TestPort>,
                 // A local `tenfour doctor` run reports this error.
                 Err(_) => continue,
             }
-            test_ports.push(TestPort { role: role.name.to_owned(), address: at });
+            test_ports.push(TestPort {
+                role: role.name.to_owned(),
+                address: at,
+            });
         }
     }
     (test_ports, listeners)
@@ -110,5 +135,7 @@ async fn open_test_ports(configured: &HostConfig, ip: IpAddr) -> (Vec<TestPort>,
 
 /// Wall-clock time in microseconds since the Unix epoch.
 pub(super) fn now_micros() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |now| now.as_micros() as u64)
+    SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .map_or(0, |now| now.as_micros() as u64)
 }

@@ -1,4 +1,5 @@
-//! The protocol between two `tenfour doctor` processes: encrypted JSON lines, after mutual authentication with the cluster key.
+//! The protocol between two `tenfour doctor` processes: encrypted JSON lines, after mutual
+//! authentication with the cluster key.
 
 use anyhow::{Context, Result, bail};
 use serde::de::DeserializeOwned;
@@ -27,9 +28,11 @@ pub struct PeerInfo {
     pub token: [u8; 16],
     /// MTU of the server's interface.
     pub mtu: Option<usize>,
-    /// Whether datagrams to the RoCE port are echoed too, which requires that no RDMA device consumes them.
+    /// Whether datagrams to the RoCE port are echoed too, which requires that no RDMA device
+    /// consumes them.
     pub returns_roce: bool,
-    /// Addresses of the server's configured processes. Each has a listener for the duration of the session.
+    /// Addresses of the server's configured processes. Each has a listener for the duration of the
+    /// session.
     pub offers: Vec<TestPort>,
 }
 
@@ -76,7 +79,12 @@ impl DoctorSession {
             bail!("the peer is another process of the cluster, not `tenfour doctor --serve`");
         }
         let (sealer, opener) = session.encrypt(&mut stream).await?;
-        Ok(Self { stream, sealer, opener, buffer: Vec::new() })
+        Ok(Self {
+            stream,
+            sealer,
+            opener,
+            buffer: Vec::new(),
+        })
     }
 
     pub async fn send(&mut self, message: &impl Serialize) -> Result<()> {
@@ -92,19 +100,25 @@ impl DoctorSession {
         loop {
             if let Some(newline) = self.buffer.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.buffer.drain(..=newline).collect();
-                return Ok(Some(
-                    serde_json::from_slice(&line)
-                        .context("failed to parse the peer's message: it may run a different version")?,
-                ));
+                return Ok(Some(serde_json::from_slice(&line).context(
+                    "failed to parse the peer's message: it may run a different version",
+                )?));
             }
             if self.buffer.len() > LINE_BYTES_MAX {
                 bail!("the peer's message is too long");
             }
             let stream = &self.stream;
-            match self.opener.fetch_keys(&mut chunk, |into| stream.try_read(into)) {
+            match self
+                .opener
+                .fetch_keys(&mut chunk, |into| stream.try_read(into))
+            {
                 Ok(0) => return Ok(None),
-                Ok(bytes) => self.buffer.extend_from_slice(chunk.get(..bytes).unwrap_or_default()),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => self.stream.readable().await?,
+                Ok(bytes) => self
+                    .buffer
+                    .extend_from_slice(chunk.get(..bytes).unwrap_or_default()),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    self.stream.readable().await?
+                }
                 Err(error) => return Err(error.into()),
             }
         }

@@ -17,14 +17,21 @@ pub(super) const ISA_L: &str = "isa-l";
 pub(super) const ISA_L_AVX2: &str = "isa-l-avx2";
 pub(super) const BOUND: &str = "bound";
 
-/// Returns all baselines, the reference first. There are several memory bandwidth variants, all named [`BOUND`], of which the fastest counts.
+/// Returns all baselines, the reference first. There are several memory bandwidth variants, all
+/// named [`BOUND`], of which the fastest counts.
 pub(super) fn baselines(options: &Options) -> Result<Vec<Box<dyn Candidate>>, BenchError> {
     let mut candidates: Vec<Box<dyn Candidate>> = vec![Box::new(reference()?)];
     if let Some(path) = &options.isa_l {
         let failed = |error: IsaLLoadError| BenchError::IsaL(error.to_string());
-        candidates.push(Box::new(IsaLCandidate::new(ISA_L, IsaL::best(path).map_err(failed)?)));
+        candidates.push(Box::new(IsaLCandidate::new(
+            ISA_L,
+            IsaL::best(path).map_err(failed)?,
+        )));
         if cfg!(target_arch = "x86_64") {
-            candidates.push(Box::new(IsaLCandidate::new(ISA_L_AVX2, IsaL::avx2(path).map_err(failed)?)));
+            candidates.push(Box::new(IsaLCandidate::new(
+                ISA_L_AVX2,
+                IsaL::avx2(path).map_err(failed)?,
+            )));
         }
     }
     #[cfg(target_arch = "x86_64")]
@@ -47,7 +54,9 @@ fn reference() -> Result<Reference, BenchError> {
     if !crate::all().iter().any(|codec| codec.name() == REFERENCE) {
         return Err(BenchError::NoReference);
     }
-    ReedSolomon::new(10, 4).map(Reference).map_err(|_| BenchError::NoReference)
+    ReedSolomon::new(10, 4)
+        .map(Reference)
+        .map_err(|_| BenchError::NoReference)
 }
 
 impl Candidate for Reference {
@@ -78,9 +87,12 @@ impl Candidate for Reference {
             }
         }
         if operation == Operation::EncodeAndSum {
-            shards.iter().flat_map(|shard| shard.chunks(CRC_BLOCK_BYTES)).for_each(|block| {
-                std::hint::black_box(crc64(block));
-            });
+            shards
+                .iter()
+                .flat_map(|shard| shard.chunks(CRC_BLOCK_BYTES))
+                .for_each(|block| {
+                    std::hint::black_box(crc64(block));
+                });
         }
     }
 }
@@ -96,9 +108,17 @@ impl IsaLCandidate {
     fn new(name: &'static str, library: IsaL) -> Self {
         let reconstruct = [Operation::Reconstruct1, Operation::Reconstruct4].map(|operation| {
             let plan = plan(operation);
-            (library.tables(&plan.rows[..operation.written().len()]), plan)
+            (
+                library.tables(&plan.rows[..operation.written().len()]),
+                plan,
+            )
         });
-        Self { name, encode: library.tables(&PARITY_MATRIX), reconstruct, library }
+        Self {
+            name,
+            encode: library.tables(&PARITY_MATRIX),
+            reconstruct,
+            library,
+        }
     }
 }
 
@@ -121,12 +141,14 @@ impl Candidate for IsaLCandidate {
             Operation::Reconstruct1 => &mut self.reconstruct[0],
             Operation::Reconstruct4 => &mut self.reconstruct[1],
         };
-        let (sources, mut outputs) = sources_and_outputs(shards, &plan.sources, operation.written());
+        let (sources, mut outputs) =
+            sources_and_outputs(shards, &plan.sources, operation.written());
         self.library.product(tables, &sources, &mut outputs);
     }
 }
 
-/// Memory traffic only: ten reads and one or four writes. Its output is not valid parity, so it writes to the parity shards and leaves the data intact.
+/// Memory traffic only: ten reads and one or four writes. Its output is not valid parity, so it
+/// writes to the parity shards and leaves the data intact.
 #[cfg(target_arch = "x86_64")]
 struct MemoryBus {
     traffic: crate::kernel::baselines::Traffic,
@@ -150,7 +172,8 @@ impl Candidate for MemoryBus {
 
     fn run(&mut self, operation: Operation, shards: &mut Shards<'_>) {
         if operation == Operation::Reconstruct1 {
-            let (sources, mut outputs) = sources_and_outputs(shards, &self.plan.sources, operation.written());
+            let (sources, mut outputs) =
+                sources_and_outputs(shards, &self.plan.sources, operation.written());
             self.traffic.run(&sources, &mut outputs, self.non_temporal);
         } else {
             let (data, mut parity) = split(shards);

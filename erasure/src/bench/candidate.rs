@@ -1,4 +1,5 @@
-//! Benchmark candidates built from our own code: every codec, the best kernel's plain matrix product, and a CRC-32C variant for comparison.
+//! Benchmark candidates built from our own code: every codec, the best kernel's plain matrix
+//! product, and a CRC-32C variant for comparison.
 
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use crate::codec::{Codec, KernelCodec};
 use crate::kernel::{self, Kernel};
 use crate::plan::Plan;
 
-/// An implementation that computes an operation's output shards in place. Unsupported operations are excluded in advance by [`supports`](Candidate::supports), so that no checks are timed.
+/// An implementation that computes an operation's output shards in place. Unsupported operations
+/// are excluded in advance by [`supports`](Candidate::supports), so that no checks are timed.
 pub(super) trait Candidate {
     fn name(&self) -> &str;
 
@@ -29,7 +31,9 @@ pub(super) trait Candidate {
 pub(super) fn builtin_candidates() -> Vec<Box<dyn Candidate>> {
     let mut candidates: Vec<Box<dyn Candidate>> = Vec::new();
     for kernel in kernel::all() {
-        candidates.push(Box::new(BuiltinCodec::new(Arc::new(KernelCodec::new(kernel)))));
+        candidates.push(Box::new(BuiltinCodec::new(Arc::new(KernelCodec::new(
+            kernel,
+        )))));
     }
     candidates.push(Box::new(MatrixProduct::new(kernel::best())));
     #[cfg(target_arch = "x86_64")]
@@ -41,7 +45,9 @@ pub(super) fn builtin_candidates() -> Vec<Box<dyn Candidate>> {
 }
 
 /// Splits a stripe into data shards to read and parity shards to write.
-pub(super) fn split<'a>(shards: &'a mut Shards<'_>) -> ([&'a [u8]; DATA_SHARDS], [&'a mut [u8]; 4]) {
+pub(super) fn split<'a>(
+    shards: &'a mut Shards<'_>,
+) -> ([&'a [u8]; DATA_SHARDS], [&'a mut [u8]; 4]) {
     let [d0, d1, d2, d3, d4, d5, d6, d7, d8, d9, p0, p1, p2, p3] = shards;
     ([d0, d1, d2, d3, d4, d5, d6, d7, d8, d9], [p0, p1, p2, p3])
 }
@@ -67,7 +73,10 @@ pub(super) fn sources_and_outputs<'a>(
 /// Returns the plan that computes the operation's output shards from the others.
 pub(super) fn plan(operation: Operation) -> Plan {
     let written = operation.written();
-    Plan::new(std::array::from_fn(|index| !written.contains(&index)), written)
+    Plan::new(
+        std::array::from_fn(|index| !written.contains(&index)),
+        written,
+    )
 }
 
 struct BuiltinCodec {
@@ -78,7 +87,11 @@ struct BuiltinCodec {
 
 impl BuiltinCodec {
     fn new(codec: Arc<dyn Codec>) -> Self {
-        Self { name: format!("tenfour-{}", codec.name()), codec, sums: Default::default() }
+        Self {
+            name: format!("tenfour-{}", codec.name()),
+            codec,
+            sums: Default::default(),
+        }
     }
 
     /// Block checksums limit the shard size, so longer shards are encoded as several stripes.
@@ -88,7 +101,9 @@ impl BuiltinCodec {
             let part = start..data[0].len().min(start + SHARD_BYTES_MAX);
             let mut parity = parity.each_mut().map(|shard| &mut shard[part.clone()]);
             let data = data.map(|shard| &shard[part.clone()]);
-            self.codec.encode(&data, &mut parity, Some(&mut self.sums)).is_ok()
+            self.codec
+                .encode(&data, &mut parity, Some(&mut self.sums))
+                .is_ok()
         })
     }
 
@@ -154,8 +169,10 @@ impl Candidate for MatrixProduct {
 
     fn run(&mut self, operation: Operation, shards: &mut Shards<'_>) {
         let plan = plan(operation);
-        let (sources, mut outputs) = sources_and_outputs(shards, &plan.sources, operation.written());
-        self.kernel.product(&sources, &plan.rows, &mut outputs, false);
+        let (sources, mut outputs) =
+            sources_and_outputs(shards, &plan.sources, operation.written());
+        self.kernel
+            .product(&sources, &plan.rows, &mut outputs, false);
     }
 }
 

@@ -1,8 +1,12 @@
-//! Benchmarks the encoders against each other and against memory bandwidth, for `tenfour bench encode` and `cargo bench -p tenfour-erasure`.
+//! Benchmarks the encoders against each other and against memory bandwidth, for
+//! `tenfour bench encode` and `cargo bench -p tenfour-erasure`.
 //!
-//! All candidates run in one process on the same buffers, and take turns in every round. A ratio is the median of the per-round ratios, so ratios are reliable on a busy machine, but absolute rates only on an idle one.
+//! All candidates run in one process on the same buffers, and take turns in every round. A ratio is
+//! the median of the per-round ratios, so ratios are reliable on a busy machine, but absolute rates
+//! only on an idle one.
 //!
-//! Printing and file output are left to the caller. Invariant: every candidate's output is verified against `reed-solomon-erasure` before it is timed.
+//! Printing and file output are left to the caller. Invariant: every candidate's output is verified
+//! against `reed-solomon-erasure` before it is timed.
 
 mod baselines;
 mod candidate;
@@ -58,7 +62,12 @@ pub enum Operation {
 
 impl Operation {
     /// All operations, in report order.
-    pub const ALL: [Self; 4] = [Self::Encode, Self::EncodeAndSum, Self::Reconstruct1, Self::Reconstruct4];
+    pub const ALL: [Self; 4] = [
+        Self::Encode,
+        Self::EncodeAndSum,
+        Self::Reconstruct1,
+        Self::Reconstruct4,
+    ];
 
     /// Returns the name used in reports.
     #[must_use]
@@ -114,7 +123,10 @@ pub enum BenchError {
     #[error("failed to allocate benchmark memory: {0}")]
     Memory(#[from] std::io::Error),
     /// A candidate produced incorrect output.
-    #[error("the output of {kernel} differs from reed-solomon-erasure ({operation} of {shard_bytes} bytes)")]
+    #[error(
+        "the output of {kernel} differs from reed-solomon-erasure ({operation} of {shard_bytes} \
+         bytes)"
+    )]
     OtherBytes {
         /// Name of the candidate.
         kernel: String,
@@ -124,6 +136,9 @@ pub enum BenchError {
         shard_bytes: usize,
     },
     /// The reference implementation cannot run on this machine.
-    #[error("reed-solomon-erasure does not run on this processor, so there is no reference to compare with")]
+    #[error(
+        "reed-solomon-erasure does not run on this processor, so there is no reference to compare \
+         with"
+    )]
     NoReference,
 }

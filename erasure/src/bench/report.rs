@@ -39,9 +39,15 @@ pub struct Row {
 }
 
 impl Row {
-    pub(super) fn new(entry: &Entry, samples: &Samples, shard_bytes: usize, residency: Residency) -> Self {
+    pub(super) fn new(
+        entry: &Entry,
+        samples: &Samples,
+        shard_bytes: usize,
+        residency: Residency,
+    ) -> Self {
         let operation = entry.operation;
-        let baseline = |kernel: &str| samples.ratio((&entry.kernel, operation), (kernel, operation));
+        let baseline =
+            |kernel: &str| samples.ratio((&entry.kernel, operation), (kernel, operation));
         Self {
             kernel: entry.kernel.clone(),
             operation,
@@ -55,7 +61,8 @@ impl Row {
     }
 }
 
-/// A performance goal, and the ratio measured for it. Goals apply only on processors that can run the kernel.
+/// A performance goal, and the ratio measured for it. Goals apply only on processors that can run
+/// the kernel.
 #[derive(Debug, Clone)]
 pub(super) struct GoalResult {
     goal: &'static Goal,
@@ -91,11 +98,21 @@ static GOALS: [Goal; 7] = {
 };
 
 /// Evaluates the goals that apply to these samples.
-pub(super) fn evaluate_goals(samples: &Samples, shard_bytes: usize, residency: Residency) -> Vec<GoalResult> {
-    let applicable =
-        GOALS.iter().filter(|goal| (goal.shard_bytes, goal.residency) == (shard_bytes, residency));
+pub(super) fn evaluate_goals(
+    samples: &Samples,
+    shard_bytes: usize,
+    residency: Residency,
+) -> Vec<GoalResult> {
+    let applicable = GOALS
+        .iter()
+        .filter(|goal| (goal.shard_bytes, goal.residency) == (shard_bytes, residency));
     applicable
-        .filter_map(|goal| Some(GoalResult { goal, ratio: samples.ratio(goal.subject, goal.to)? }))
+        .filter_map(|goal| {
+            Some(GoalResult {
+                goal,
+                ratio: samples.ratio(goal.subject, goal.to)?,
+            })
+        })
         .collect()
 }
 
@@ -104,16 +121,28 @@ impl fmt::Display for Report {
         writeln!(out, "{}", self.machine)?;
         writeln!(out, "median GB/s of data (10 x shard size) on one core")?;
         for operation in Operation::ALL {
-            let rows: Vec<&Row> = self.rows.iter().filter(|row| row.operation == operation).collect();
+            let rows: Vec<&Row> = self
+                .rows
+                .iter()
+                .filter(|row| row.operation == operation)
+                .collect();
             table(out, operation, &rows)?;
         }
         if !self.goal_results.is_empty() {
-            writeln!(out, "\n{:<66}{:>8}{:>10}", "median ratio over all rounds", "ratio", "goal")?;
+            writeln!(
+                out,
+                "\n{:<66}{:>8}{:>10}",
+                "median ratio over all rounds", "ratio", "goal"
+            )?;
         }
         for GoalResult { goal, ratio } in &self.goal_results {
             let (subject, baseline) = (goal.subject, goal.to);
             let case = format!("{} {}", size(goal.shard_bytes), goal.residency.name());
-            let against = if subject.0 == baseline.0 { baseline.1.name() } else { baseline.0 };
+            let against = if subject.0 == baseline.0 {
+                baseline.1.name()
+            } else {
+                baseline.0
+            };
             let text = format!("{} {}, {case}, vs {against}", subject.0, subject.1.name());
             let mark = if *ratio < goal.least { "  missed" } else { "" };
             writeln!(out, "{text:<66}{ratio:>8.2}{:>10.2}{mark}", goal.least)?;
@@ -122,7 +151,8 @@ impl fmt::Display for Report {
     }
 }
 
-/// Writes the table for one operation: a row per kernel, a column per shard size and residency, and then the first kernel's ratios.
+/// Writes the table for one operation: a row per kernel, a column per shard size and residency, and
+/// then the first kernel's ratios.
 fn table(out: &mut fmt::Formatter<'_>, operation: Operation, rows: &[&Row]) -> fmt::Result {
     let mut columns: Vec<(usize, Residency)> = Vec::new();
     let mut kernels: Vec<&str> = Vec::new();
@@ -137,27 +167,43 @@ fn table(out: &mut fmt::Formatter<'_>, operation: Operation, rows: &[&Row]) -> f
     }
     write!(out, "\n{:<34}", operation.name())?;
     for (shard_bytes, residency) in &columns {
-        write!(out, "{:>13}", format!("{} {}", size(*shard_bytes), residency.name()))?;
+        write!(
+            out,
+            "{:>13}",
+            format!("{} {}", size(*shard_bytes), residency.name())
+        )?;
     }
     writeln!(out)?;
     let find = |kernel: &str, column: &(usize, Residency)| {
         let mut rows = rows.iter().copied();
         rows.find(|row| row.kernel == kernel && (row.shard_bytes, row.residency) == *column)
     };
-    let mut line = |name: &str, kernel: &str, value: &dyn Fn(&Row) -> Option<f64>, digits: usize| {
-        write!(out, "  {name:<32}")?;
-        for column in &columns {
-            let value = find(kernel, column).and_then(value);
-            write!(out, "{:>13}", value.map_or("-".to_owned(), |value| format!("{value:.digits$}")))?;
-        }
-        writeln!(out)
-    };
+    let mut line =
+        |name: &str, kernel: &str, value: &dyn Fn(&Row) -> Option<f64>, digits: usize| {
+            write!(out, "  {name:<32}")?;
+            for column in &columns {
+                let value = find(kernel, column).and_then(value);
+                write!(
+                    out,
+                    "{:>13}",
+                    value.map_or("-".to_owned(), |value| format!("{value:.digits$}"))
+                )?;
+            }
+            writeln!(out)
+        };
     for kernel in &kernels {
         line(kernel, kernel, &|row| Some(row.gb_per_s), 1)?;
     }
-    let Some(first) = kernels.first() else { return Ok(()) };
+    let Some(first) = kernels.first() else {
+        return Ok(());
+    };
     line(&format!("{first} / {BOUND}"), first, &|row| row.to_bound, 2)?;
-    line("        / reed-solomon-erasure", first, &|row| row.to_reference, 2)?;
+    line(
+        "        / reed-solomon-erasure",
+        first,
+        &|row| row.to_reference,
+        2,
+    )?;
     if rows.iter().any(|row| row.to_isa_l.is_some()) {
         line("        / isa-l", first, &|row| row.to_isa_l, 2)?;
     }

@@ -20,7 +20,8 @@ const BYTES_PER_CLOCK_READ: usize = 4 << 20;
 
 /// Runs the benchmark, calling `progress` with a description before each stage.
 pub fn measure(options: &Options, mut progress: impl FnMut(&str)) -> Result<Report, BenchError> {
-    let is_invalid = |bytes: &&usize| **bytes == 0 || !bytes.is_multiple_of(64) || **bytes > SHARD_BYTES_MAX;
+    let is_invalid =
+        |bytes: &&usize| **bytes == 0 || !bytes.is_multiple_of(64) || **bytes > SHARD_BYTES_MAX;
     if let Some(bytes) = options.shard_bytes.iter().find(is_invalid) {
         return Err(BenchError::ShardBytes(*bytes));
     }
@@ -34,34 +35,73 @@ pub fn measure(options: &Options, mut progress: impl FnMut(&str)) -> Result<Repo
         compare(&mut candidates, &mut stripes)?;
         for residency in [Residency::Warm, Residency::Cold] {
             progress(&format!("{shard_bytes}-byte shards, {}", residency.name()));
-            let count = if residency == Residency::Warm { 1 } else { stripes.len() };
-            let samples = rounds(&mut candidates, stripes.get_mut(..count).unwrap_or_default(), options);
+            let count = if residency == Residency::Warm {
+                1
+            } else {
+                stripes.len()
+            };
+            let samples = rounds(
+                &mut candidates,
+                stripes.get_mut(..count).unwrap_or_default(),
+                options,
+            );
             rows.extend(
-                samples.entries.iter().map(|entry| Row::new(entry, &samples, shard_bytes, residency)),
+                samples
+                    .entries
+                    .iter()
+                    .map(|entry| Row::new(entry, &samples, shard_bytes, residency)),
             );
             goal_results.extend(evaluate_goals(&samples, shard_bytes, residency));
         }
     }
-    let order = |row: &Row| Operation::ALL.iter().position(|operation| *operation == row.operation);
+    let order = |row: &Row| {
+        Operation::ALL
+            .iter()
+            .position(|operation| *operation == row.operation)
+    };
     rows.sort_by_key(order);
-    Ok(Report { machine: machine(), rows, goal_results })
+    Ok(Report {
+        machine: machine(),
+        rows,
+        goal_results,
+    })
 }
 
-/// Encodes all stripes with the reference, and verifies every candidate's output on the first stripe.
-fn compare(candidates: &mut [Box<dyn Candidate>], stripes: &mut [Shards<'_>]) -> Result<(), BenchError> {
-    let reference = candidates.iter_mut().find(|candidate| candidate.name() == REFERENCE);
+/// Encodes all stripes with the reference, and verifies every candidate's output on the first
+/// stripe.
+fn compare(
+    candidates: &mut [Box<dyn Candidate>],
+    stripes: &mut [Shards<'_>],
+) -> Result<(), BenchError> {
+    let reference = candidates
+        .iter_mut()
+        .find(|candidate| candidate.name() == REFERENCE);
     let reference = reference.ok_or(BenchError::NoReference)?;
-    stripes.iter_mut().for_each(|stripe| reference.run(Operation::Encode, stripe));
-    let Some(stripe) = stripes.first_mut() else { return Ok(()) };
+    stripes
+        .iter_mut()
+        .for_each(|stripe| reference.run(Operation::Encode, stripe));
+    let Some(stripe) = stripes.first_mut() else {
+        return Ok(());
+    };
     let expected = stripe.each_ref().map(|shard| shard.to_vec());
-    for candidate in candidates.iter_mut().filter(|candidate| candidate.has_output()) {
+    for candidate in candidates
+        .iter_mut()
+        .filter(|candidate| candidate.has_output())
+    {
         for operation in Operation::ALL {
             if !candidate.supports(operation) {
                 continue;
             }
-            operation.written().iter().for_each(|index| stripe[*index].fill(0xee));
+            operation
+                .written()
+                .iter()
+                .for_each(|index| stripe[*index].fill(0xee));
             candidate.run(operation, stripe);
-            if stripe.iter().zip(&expected).any(|(found, expected)| **found != expected[..]) {
+            if stripe
+                .iter()
+                .zip(&expected)
+                .any(|(found, expected)| **found != expected[..])
+            {
                 return Err(BenchError::OtherBytes {
                     kernel: candidate.name().to_owned(),
                     operation: operation.name(),
@@ -74,15 +114,25 @@ fn compare(candidates: &mut [Box<dyn Candidate>], stripes: &mut [Shards<'_>]) ->
 }
 
 /// Runs every operation of every candidate in each round, rotating the order from round to round.
-fn rounds(candidates: &mut [Box<dyn Candidate>], stripes: &mut [Shards<'_>], options: &Options) -> Samples {
+fn rounds(
+    candidates: &mut [Box<dyn Candidate>],
+    stripes: &mut [Shards<'_>],
+    options: &Options,
+) -> Samples {
     let mut turns = Vec::new();
     let mut entries = Vec::new();
     for operation in Operation::ALL {
-        for (candidate_index, candidate) in
-            candidates.iter().enumerate().filter(|(_, candidate_index)| candidate_index.supports(operation))
+        for (candidate_index, candidate) in candidates
+            .iter()
+            .enumerate()
+            .filter(|(_, candidate_index)| candidate_index.supports(operation))
         {
             turns.push((candidate_index, operation));
-            entries.push(Entry { kernel: candidate.name().to_owned(), operation, rates: Vec::new() });
+            entries.push(Entry {
+                kernel: candidate.name().to_owned(),
+                operation,
+                rates: Vec::new(),
+            });
         }
     }
     let mut next_stripe = 0;
@@ -100,17 +150,27 @@ fn rounds(candidates: &mut [Box<dyn Candidate>], stripes: &mut [Shards<'_>], opt
             entries[turn].rates.push(rate);
         }
     }
-    Samples { entries: merge_bus_entries(entries) }
+    Samples {
+        entries: merge_bus_entries(entries),
+    }
 }
 
 /// Merges the memory bandwidth variants, keeping the fastest of each round.
 fn merge_bus_entries(entries: Vec<Entry>) -> Vec<Entry> {
     let mut kept: Vec<Entry> = Vec::new();
     for entry in entries {
-        let is_same = |other: &&mut Entry| other.kernel == BOUND && other.operation == entry.operation;
-        match kept.iter_mut().find(is_same).filter(|_| entry.kernel == BOUND) {
+        let is_same =
+            |other: &&mut Entry| other.kernel == BOUND && other.operation == entry.operation;
+        match kept
+            .iter_mut()
+            .find(is_same)
+            .filter(|_| entry.kernel == BOUND)
+        {
             Some(best) => {
-                best.rates.iter_mut().zip(entry.rates).for_each(|(best, rate)| *best = best.max(rate));
+                best.rates
+                    .iter_mut()
+                    .zip(entry.rates)
+                    .for_each(|(best, rate)| *best = best.max(rate));
             }
             None => kept.push(entry),
         }
@@ -144,5 +204,8 @@ fn measure_rate(
 /// Returns this thread's CPU time, which excludes time that other threads spend on the core.
 fn thread_cpu_time() -> Duration {
     let now = clock_gettime(ClockId::ThreadCPUTime);
-    Duration::new(now.tv_sec.cast_unsigned(), now.tv_nsec.cast_unsigned() as u32)
+    Duration::new(
+        now.tv_sec.cast_unsigned(),
+        now.tv_nsec.cast_unsigned() as u32,
+    )
 }

@@ -16,14 +16,23 @@ pub(super) struct Samples {
 
 impl Samples {
     /// Returns the median of the per-round ratios, if both were measured.
-    pub(super) fn ratio(&self, subject: (&str, Operation), baseline: (&str, Operation)) -> Option<f64> {
+    pub(super) fn ratio(
+        &self,
+        subject: (&str, Operation),
+        baseline: (&str, Operation),
+    ) -> Option<f64> {
         let rates = |(kernel, operation): (&str, Operation)| {
             let mut entries = self.entries.iter();
             entries.find(|entry| entry.kernel == kernel && entry.operation == operation)
         };
         let (subject, baseline) = (rates(subject)?, rates(baseline)?);
         Some(median(
-            subject.rates.iter().zip(&baseline.rates).map(|(rate, baseline)| rate / baseline).collect(),
+            subject
+                .rates
+                .iter()
+                .zip(&baseline.rates)
+                .map(|(rate, baseline)| rate / baseline)
+                .collect(),
         ))
     }
 }

@@ -1,4 +1,5 @@
-//! Benchmark stripes, in one contiguous region of huge pages, with shards staggered as in the gateway.
+//! Benchmark stripes, in one contiguous region of huge pages, with shards staggered as in the
+//! gateway.
 
 use std::io;
 
@@ -10,7 +11,8 @@ use crate::kernel::baselines::Pages;
 const REGION_BYTES: usize = 256 << 20;
 /// Space for a header before each payload.
 const HEADROOM_BYTES: usize = 1024;
-/// Offset between adjacent shards modulo 4 KiB. Without it, the encoder's 14 streams would evict each other from the L1 cache.
+/// Offset between adjacent shards modulo 4 KiB. Without it, the encoder's 14 streams would evict
+/// each other from the L1 cache.
 const STAGGER_BYTES: usize = 256;
 
 /// The 14 shards of one stripe.
@@ -34,9 +36,13 @@ impl Region {
             let mut slots = region.chunks_exact_mut(stride_bytes);
             let mut shards: Shards<'_> = std::array::from_fn(|_| {
                 let slot = slots.next().unwrap_or_default();
-                slot.get_mut(HEADROOM_BYTES..HEADROOM_BYTES + shard_bytes).unwrap_or_default()
+                slot.get_mut(HEADROOM_BYTES..HEADROOM_BYTES + shard_bytes)
+                    .unwrap_or_default()
             });
-            shards.iter_mut().take(DATA_SHARDS).for_each(|shard| fill(shard, &mut state));
+            shards
+                .iter_mut()
+                .take(DATA_SHARDS)
+                .for_each(|shard| fill(shard, &mut state));
             shards
         });
         stripes.collect()
@@ -46,7 +52,9 @@ impl Region {
 /// Fills `bytes` from a cheap pseudorandom generator with a long period.
 fn fill(bytes: &mut [u8], state: &mut u64) {
     for word in bytes.chunks_exact_mut(8) {
-        *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        *state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         word.copy_from_slice(&(*state ^ *state >> 29).to_le_bytes());
     }
 }

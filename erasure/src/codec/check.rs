@@ -12,7 +12,10 @@ pub(super) fn encode(
     with_sums: bool,
 ) -> Result<usize, CodecError> {
     let shard_bytes = positive_multiple(data[0].len())?;
-    let lengths = data.iter().map(|shard| shard.len()).chain(parity.iter().map(|shard| shard.len()));
+    let lengths = data
+        .iter()
+        .map(|shard| shard.len())
+        .chain(parity.iter().map(|shard| shard.len()));
     for (index, found_bytes) in lengths.enumerate() {
         equal(index, shard_bytes, found_bytes)?;
     }
@@ -22,13 +25,21 @@ pub(super) fn encode(
     Ok(shard_bytes)
 }
 
-/// Validates a reconstruction, given the lengths of the present shards and the index and length of each requested one. Returns the common shard length.
+/// Validates a reconstruction, given the lengths of the present shards and the index and length of
+/// each requested one. Returns the common shard length.
 pub(super) fn reconstruct(
     present: &[Option<usize>; TOTAL_SHARDS],
     requested: impl Iterator<Item = (usize, usize)>,
 ) -> Result<usize, CodecError> {
-    let shards = || present.iter().enumerate().filter_map(|(index, bytes)| Some((index, (*bytes)?)));
-    let (_, first_bytes) = shards().next().ok_or(CodecError::TooFewShards { present: 0 })?;
+    let shards = || {
+        present
+            .iter()
+            .enumerate()
+            .filter_map(|(index, bytes)| Some((index, (*bytes)?)))
+    };
+    let (_, first_bytes) = shards()
+        .next()
+        .ok_or(CodecError::TooFewShards { present: 0 })?;
     let shard_bytes = positive_multiple(first_bytes)?;
     for (index, found_bytes) in shards() {
         equal(index, shard_bytes, found_bytes)?;
@@ -59,7 +70,10 @@ pub(super) fn verified(
     rebuild: &[Rebuilt<'_>],
 ) -> Result<usize, CodecError> {
     let requested = rebuild.iter().map(|shard| (shard.index, shard.bytes.len()));
-    let shard_bytes = reconstruct(&present.map(|source| source.map(|source| source.bytes.len())), requested)?;
+    let shard_bytes = reconstruct(
+        &present.map(|source| source.map(|source| source.bytes.len())),
+        requested,
+    )?;
     if !BlockSums::fits(shard_bytes) {
         return Err(CodecError::TooManyBlocks { shard_bytes });
     }
@@ -93,7 +107,11 @@ fn positive_multiple(shard_bytes: usize) -> Result<usize, CodecError> {
 
 fn equal(index: usize, expected_bytes: usize, found_bytes: usize) -> Result<(), CodecError> {
     if found_bytes != expected_bytes {
-        return Err(CodecError::UnequalShards { index, expected_bytes, found_bytes });
+        return Err(CodecError::UnequalShards {
+            index,
+            expected_bytes,
+            found_bytes,
+        });
     }
     Ok(())
 }

@@ -1,6 +1,8 @@
-//! The codec built on our own kernels. It validates arguments, tiles the work for the cache, and chooses the algorithm and the store type.
+//! The codec built on our own kernels. It validates arguments, tiles the work for the cache, and
+//! chooses the algorithm and the store type.
 //!
-//! Invariant: a kernel receives only slices of equal length, a positive multiple of `SHARD_ALIGN_BYTES`, and non-temporal stores are fenced before a call returns.
+//! Invariant: a kernel receives only slices of equal length, a positive multiple of
+//! `SHARD_ALIGN_BYTES`, and non-temporal stores are fenced before a call returns.
 
 use std::ops::Range;
 
@@ -18,13 +20,18 @@ const SYNDROME_FROM_ROWS: usize = 2;
 #[derive(Debug)]
 pub(crate) struct KernelCodec {
     kernel: Box<dyn Kernel>,
-    /// Calls that touch more bytes than this use non-temporal stores: their output would not stay in the core's private cache anyway, and reading lines before overwriting them costs a fifth of the bandwidth. For smaller calls, non-temporal stores are slower.
+    /// Calls that touch more bytes than this use non-temporal stores: their output would not stay
+    /// in the core's private cache anyway, and reading lines before overwriting them costs a fifth
+    /// of the bandwidth. For smaller calls, non-temporal stores are slower.
     non_temporal_above_bytes: usize,
 }
 
 impl KernelCodec {
     pub(crate) fn new(kernel: Box<dyn Kernel>) -> Self {
-        Self { kernel, non_temporal_above_bytes: private_cache_bytes() }
+        Self {
+            kernel,
+            non_temporal_above_bytes: private_cache_bytes(),
+        }
     }
 
     /// Whether a call that reads ten shards and writes `written` should use non-temporal stores.
@@ -50,7 +57,9 @@ impl Codec for KernelCodec {
             sums.iter_mut().for_each(BlockSums::clear);
             for block in blocks(shard_bytes) {
                 let found = self.kernel.encode_block(data, parity, block, non_temporal);
-                sums.iter_mut().zip(found).for_each(|(sums, sum)| push(sums, sum));
+                sums.iter_mut()
+                    .zip(found)
+                    .for_each(|(sums, sum)| push(sums, sum));
             }
         } else {
             self.kernel.encode(data, parity, non_temporal);
@@ -65,9 +74,12 @@ impl Codec for KernelCodec {
         rebuild: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError> {
         let requested = rebuild.iter().map(|(index, buffer)| (*index, buffer.len()));
-        let shard_bytes = check::reconstruct(&present.map(|shard| shard.map(<[u8]>::len)), requested)?;
+        let shard_bytes =
+            check::reconstruct(&present.map(|shard| shard.map(<[u8]>::len)), requested)?;
         let mut outputs = Outputs::default();
-        rebuild.iter_mut().for_each(|(index, buffer)| outputs.add(*index, buffer));
+        rebuild
+            .iter_mut()
+            .for_each(|(index, buffer)| outputs.add(*index, buffer));
         if outputs.count == 0 {
             return Ok(());
         }
@@ -75,14 +87,26 @@ impl Codec for KernelCodec {
         let non_temporal = self.non_temporal(shard_bytes, outputs.count);
         if outputs.count < SYNDROME_FROM_ROWS {
             let sources = plan.sources.map(|index| present[index].unwrap_or_default());
-            self.kernel.product(&sources, &plan.rows, outputs.buffers(), non_temporal);
+            self.kernel
+                .product(&sources, &plan.rows, outputs.buffers(), non_temporal);
         } else if let Some(partners) = plan.partners(outputs.requested()) {
-            let sources = partners.sources.map(|index| present[index].unwrap_or_default());
-            let mut buffers = partners.places.map(|place| std::mem::take(&mut outputs.buffers[place]));
-            self.kernel.correct(&sources, &partners, &mut buffers, non_temporal);
+            let sources = partners
+                .sources
+                .map(|index| present[index].unwrap_or_default());
+            let mut buffers = partners
+                .places
+                .map(|place| std::mem::take(&mut outputs.buffers[place]));
+            self.kernel
+                .correct(&sources, &partners, &mut buffers, non_temporal);
         } else {
             let (data, stored) = plan.syndrome_inputs(present, outputs.requested());
-            self.kernel.syndrome(&data, &stored, &plan.combine, outputs.buffers(), non_temporal);
+            self.kernel.syndrome(
+                &data,
+                &stored,
+                &plan.combine,
+                outputs.buffers(),
+                non_temporal,
+            );
         }
         self.kernel.fence();
         Ok(())
@@ -108,13 +132,25 @@ impl Codec for KernelCodec {
         let sources = plan.sources.map(|index| present[index].unwrap_or_default());
         let bytes = sources.map(|source| source.bytes);
         for (number, block) in blocks(shard_bytes).enumerate() {
-            let found = self.kernel.product_block(&bytes, &plan.rows, outputs.buffers(), block, non_temporal);
+            let found = self.kernel.product_block(
+                &bytes,
+                &plan.rows,
+                outputs.buffers(),
+                block,
+                non_temporal,
+            );
             let is_bad = |(source, sum): &(&Source<'_>, &u64)| source.sums.get(number) != Some(sum);
             if let Some(bad) = sources.iter().zip(&found).position(|pair| is_bad(&pair)) {
                 self.kernel.fence();
-                return Err(CodecError::BadShard { index: plan.sources[bad], block: number });
+                return Err(CodecError::BadShard {
+                    index: plan.sources[bad],
+                    block: number,
+                });
             }
-            sums.iter_mut().flatten().zip(&found[DATA_SHARDS..]).for_each(|(sums, sum)| push(sums, *sum));
+            sums.iter_mut()
+                .flatten()
+                .zip(&found[DATA_SHARDS..])
+                .for_each(|(sums, sum)| push(sums, *sum));
         }
         self.kernel.fence();
         Ok(())
@@ -128,7 +164,8 @@ impl Codec for KernelCodec {
         parity: &mut [&mut [u8]; PARITY_SHARDS],
     ) -> Result<(), CodecError> {
         check::update(index, old, new, parity)?;
-        self.kernel.update(old, new, PARITY_MATRIX.map(|row| row[index]), parity);
+        self.kernel
+            .update(old, new, PARITY_MATRIX.map(|row| row[index]), parity);
         Ok(())
     }
 }

@@ -1,8 +1,10 @@
 //! The [`Codec`] trait for the 10+4 code, its errors, and the selection of an implementation.
 //!
-//! The kernel is chosen once, when the codec is created, from the processor's feature flags rather than by measurement.
+//! The kernel is chosen once, when the codec is created, from the processor's feature flags rather
+//! than by measurement.
 //!
-//! Invariant: all codecs produce identical output, and validate their arguments before writing any. Only corrupt input ([`CodecError::BadShard`]) is detected while writing.
+//! Invariant: all codecs produce identical output, and validate their arguments before writing any.
+//! Only corrupt input ([`CodecError::BadShard`]) is detected while writing.
 
 mod check;
 mod fast;
@@ -11,7 +13,9 @@ mod reference;
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use tenfour_types::limits::{CRC_BLOCKS_MAX, DATA_SHARDS, PARITY_SHARDS, SHARD_ALIGN_BYTES, TOTAL_SHARDS};
+use tenfour_types::limits::{
+    CRC_BLOCKS_MAX, DATA_SHARDS, PARITY_SHARDS, SHARD_ALIGN_BYTES, TOTAL_SHARDS,
+};
 
 use crate::checksum::{BadBlock, BlockSums, block_sums, verify_blocks};
 use crate::codec::reference::Reference;
@@ -20,7 +24,8 @@ use crate::plan::Plan;
 
 pub(crate) use crate::codec::fast::KernelCodec;
 
-/// An encoder and decoder for the 10+4 code. Calls run on the calling thread and, except in the reference implementation, do not allocate.
+/// An encoder and decoder for the 10+4 code. Calls run on the calling thread and, except in the
+/// reference implementation, do not allocate.
 pub trait Codec: Send + Sync + Debug {
     /// Returns the name that [`by_name`] accepts.
     fn name(&self) -> &'static str;
@@ -30,9 +35,11 @@ pub trait Codec: Send + Sync + Debug {
         false
     }
 
-    /// Computes the 4 `parity` shards from the 10 `data` shards. All must have the same length, a positive multiple of `SHARD_ALIGN_BYTES`.
+    /// Computes the 4 `parity` shards from the 10 `data` shards. All must have the same length, a
+    /// positive multiple of `SHARD_ALIGN_BYTES`.
     ///
-    /// If `sums` is given, it is overwritten with the block CRCs of all 14 shards, computed while the data is in cache. The shards must then be at most `SHARD_BYTES_MAX` long.
+    /// If `sums` is given, it is overwritten with the block CRCs of all 14 shards, computed while
+    /// the data is in cache. The shards must then be at most `SHARD_BYTES_MAX` long.
     fn encode(
         &self,
         data: &[&[u8]; DATA_SHARDS],
@@ -40,16 +47,20 @@ pub trait Codec: Send + Sync + Debug {
         sums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
     ) -> Result<(), CodecError>;
 
-    /// Reconstructs each shard in `rebuild` into its buffer, from the `present` shards: any 10 or more of the 14.
+    /// Reconstructs each shard in `rebuild` into its buffer, from the `present` shards: any 10 or
+    /// more of the 14.
     ///
-    /// Missing shards that are not requested cost nothing. All slices must have the same length, as in [`encode`](Codec::encode).
+    /// Missing shards that are not requested cost nothing. All slices must have the same length, as
+    /// in [`encode`](Codec::encode).
     fn reconstruct(
         &self,
         present: &[Option<&[u8]>; TOTAL_SHARDS],
         rebuild: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError>;
 
-    /// Like [`reconstruct`](Codec::reconstruct), for shards that may be corrupt. In the same pass, it verifies the ten shards that it reads against their checksums, and computes the checksums of the rebuilt shards. Shards must be at most `SHARD_BYTES_MAX` long.
+    /// Like [`reconstruct`](Codec::reconstruct), for shards that may be corrupt. In the same pass,
+    /// it verifies the ten shards that it reads against their checksums, and computes the checksums
+    /// of the rebuilt shards. Shards must be at most `SHARD_BYTES_MAX` long.
     ///
     /// After [`CodecError::BadShard`] the output buffers are invalid; retry without that shard.
     fn reconstruct_verified(
@@ -67,14 +78,22 @@ pub trait Codec: Send + Sync + Debug {
             verify_blocks(bytes, 0, sums)
                 .map_err(|BadBlock { block }| CodecError::BadShard { index, block })?;
         }
-        let mut buffers: Vec<(usize, &mut [u8])> =
-            rebuild.iter_mut().map(|shard| (shard.index, &mut *shard.bytes)).collect();
-        self.reconstruct(&present.map(|source| source.map(|source| source.bytes)), &mut buffers)?;
-        rebuild.iter_mut().for_each(|shard| shard.sums = block_sums(shard.bytes));
+        let mut buffers: Vec<(usize, &mut [u8])> = rebuild
+            .iter_mut()
+            .map(|shard| (shard.index, &mut *shard.bytes))
+            .collect();
+        self.reconstruct(
+            &present.map(|source| source.map(|source| source.bytes)),
+            &mut buffers,
+        )?;
+        rebuild
+            .iter_mut()
+            .for_each(|shard| shard.sums = block_sums(shard.bytes));
         Ok(())
     }
 
-    /// Updates `parity` for a change of data shard `index` from `old` to `new`, without reading the other nine. All slices must have the same length, as in [`encode`](Codec::encode).
+    /// Updates `parity` for a change of data shard `index` from `old` to `new`, without reading the
+    /// other nine. All slices must have the same length, as in [`encode`](Codec::encode).
     fn update(
         &self,
         index: usize,
@@ -110,8 +129,8 @@ pub fn best() -> Arc<dyn Codec> {
     Arc::new(KernelCodec::new(kernel::best()))
 }
 
-/// The codec of that name, if this machine can run it: `gfni512`, `gfni256`, `avx2`, `ssse3`, `neon`, `scalar` or
-/// `reed-solomon-erasure`.
+/// The codec of that name, if this machine can run it: `gfni512`, `gfni256`, `avx2`, `ssse3`,
+/// `neon`, `scalar` or `reed-solomon-erasure`.
 #[must_use]
 pub fn by_name(name: &str) -> Option<Arc<dyn Codec>> {
     all().into_iter().find(|codec| codec.name() == name)
@@ -132,7 +151,9 @@ pub fn all() -> Vec<Arc<dyn Codec>> {
 #[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
 pub enum CodecError {
     /// The first shard's length is not a positive multiple of `SHARD_ALIGN_BYTES`.
-    #[error("invalid shard size {shard_bytes}: must be a positive multiple of {SHARD_ALIGN_BYTES} bytes")]
+    #[error(
+        "invalid shard size {shard_bytes}: must be a positive multiple of {SHARD_ALIGN_BYTES} bytes"
+    )]
     ShardBytes {
         /// The invalid length.
         shard_bytes: usize,

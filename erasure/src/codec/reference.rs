@@ -1,6 +1,7 @@
 //! `reed-solomon-erasure` as a [`Codec`]: the reference against which all others are verified.
 //!
-//! Reconstruction copies and allocates, because that crate fills in shards that it owns. This codec serves tests and benchmarks, and shows that the data on disk can be read without our kernels.
+//! Reconstruction copies and allocates, because that crate fills in shards that it owns. This codec
+//! serves tests and benchmarks, and shows that the data on disk can be read without our kernels.
 
 use reed_solomon_erasure::galois_8::ReedSolomon;
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
@@ -34,9 +35,14 @@ impl Codec for Reference {
         sums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
     ) -> Result<(), CodecError> {
         check::encode(data, parity, sums.is_some())?;
-        self.0.encode_sep(data, parity).map_err(CodecError::Reference)?;
+        self.0
+            .encode_sep(data, parity)
+            .map_err(CodecError::Reference)?;
         if let Some(sums) = sums {
-            let shards = data.iter().copied().chain(parity.iter().map(|shard| &**shard));
+            let shards = data
+                .iter()
+                .copied()
+                .chain(parity.iter().map(|shard| &**shard));
             for (sums, shard) in sums.iter_mut().zip(shards) {
                 *sums = block_sums(shard);
             }
@@ -52,7 +58,9 @@ impl Codec for Reference {
         let requested = rebuild.iter().map(|(index, buffer)| (*index, buffer.len()));
         check::reconstruct(&present.map(|shard| shard.map(<[u8]>::len)), requested)?;
         let mut shards = present.map(|shard| shard.map(<[u8]>::to_vec));
-        self.0.reconstruct(&mut shards).map_err(CodecError::Reference)?;
+        self.0
+            .reconstruct(&mut shards)
+            .map_err(CodecError::Reference)?;
         for (index, buffer) in rebuild {
             if let Some(Some(shard)) = shards.get(*index) {
                 buffer.copy_from_slice(shard);
@@ -73,9 +81,14 @@ impl Codec for Reference {
         let mut data = vec![vec![0; shard_bytes]; DATA_SHARDS];
         data[index] = old.iter().zip(new).map(|(old, new)| old ^ new).collect();
         let mut changes = vec![vec![0; shard_bytes]; PARITY_SHARDS];
-        self.0.encode_sep(&data, &mut changes).map_err(CodecError::Reference)?;
+        self.0
+            .encode_sep(&data, &mut changes)
+            .map_err(CodecError::Reference)?;
         for (shard, change) in parity.iter_mut().zip(&changes) {
-            shard.iter_mut().zip(change).for_each(|(byte, change)| *byte ^= change);
+            shard
+                .iter_mut()
+                .zip(change)
+                .for_each(|(byte, change)| *byte ^= change);
         }
         Ok(())
     }

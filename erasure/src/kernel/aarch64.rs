@@ -2,9 +2,11 @@
 //!
 //! `./check` runs it under emulation; it has not been measured on real hardware.
 //!
-//! Checksums are computed in a second pass over cached data. That pass uses multiplies as wide as a fused fold would, so by LLVM's model of Neoverse V2, fusing would gain nothing.
+//! Checksums are computed in a second pass over cached data. That pass uses multiplies as wide as a
+//! fused fold would, so by LLVM's model of Neoverse V2, fusing would gain nothing.
 //!
-//! There are no non-temporal stores: the architecture's non-temporal pair store is only a hint, and has no intrinsic.
+//! There are no non-temporal stores: the architecture's non-temporal pair store is only a hint, and
+//! has no intrinsic.
 
 use std::arch::aarch64::{
     uint8x16_t, vandq_u8, vdupq_n_u8, veorq_u8, vld1q_u8, vqtbl1q_u8, vshrq_n_u8, vst1q_u8,

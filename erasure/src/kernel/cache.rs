@@ -1,6 +1,7 @@
 //! Detection of a core's private cache size, and prefetch helpers.
 //!
-//! Invariant: detection always returns a value, whatever the processor or hypervisor reports. Miri has no `cpuid`, and gets the defaults.
+//! Invariant: detection always returns a value, whatever the processor or hypervisor reports. Miri
+//! has no `cpuid`, and gets the defaults.
 
 use super::vector::Vector;
 use std::sync::OnceLock;
@@ -9,13 +10,16 @@ use tenfour_types::limits::{DATA_SHARDS, SHARD_ALIGN_BYTES};
 /// Used if the processor reports no size; typical of recent server cores.
 const PRIVATE_CACHE_BYTES_DEFAULT: usize = 1 << 20;
 
-/// Returns the size of a core's L2 cache. The result is cached, because in a virtual machine `cpuid` takes as long as encoding a small stripe.
+/// Returns the size of a core's L2 cache. The result is cached, because in a virtual machine
+/// `cpuid` takes as long as encoding a small stripe.
 pub(crate) fn private_cache_bytes() -> usize {
     static DETECTED: OnceLock<usize> = OnceLock::new();
     *DETECTED.get_or_init(|| detect_l2_bytes().unwrap_or(PRIVATE_CACHE_BYTES_DEFAULT))
 }
 
-/// Whether it pays to prefetch every line far ahead when reading from memory, and not at all when reading from cache. On Intel, the former saves a tenth of the time, and prefetching cached data adds a third. On Zen 4, far prefetching adds up to a half.
+/// Whether it pays to prefetch every line far ahead when reading from memory, and not at all when
+/// reading from cache. On Intel, the former saves a tenth of the time, and prefetching cached data
+/// adds a third. On Zen 4, far prefetching adds up to a half.
 pub(super) fn benefits_from_far_prefetch() -> bool {
     static DETECTED: OnceLock<bool> = OnceLock::new();
     *DETECTED.get_or_init(is_intel)
@@ -44,17 +48,24 @@ const AHEAD_BYTES: usize = 256;
 /// Prefetch distance when every line is prefetched from memory.
 const FAR_AHEAD_BYTES: usize = 1536;
 
-/// Prefetches pairs of lines (one request fetches both): for the even streams at the first line of a pair, and for the odd streams at the second. While it computes checksums, the processor does not run far enough ahead by itself. Issuing more requests, or all at once, or before the loads, is slower.
+/// Prefetches pairs of lines (one request fetches both): for the even streams at the first line of
+/// a pair, and for the odd streams at the second. While it computes checksums, the processor does
+/// not run far enough ahead by itself. Issuing more requests, or all at once, or before the loads,
+/// is slower.
 #[inline(always)]
 pub(super) fn prefetch_ahead(streams: &[*const u8; DATA_SHARDS], offset: usize) {
     if offset.is_multiple_of(2 * SHARD_ALIGN_BYTES) {
         prefetch_lines::<0, 2>(streams, offset.wrapping_add(AHEAD_BYTES));
     } else if offset.is_multiple_of(SHARD_ALIGN_BYTES) {
-        prefetch_lines::<1, 2>(streams, offset.wrapping_add(AHEAD_BYTES - SHARD_ALIGN_BYTES));
+        prefetch_lines::<1, 2>(
+            streams,
+            offset.wrapping_add(AHEAD_BYTES - SHARD_ALIGN_BYTES),
+        );
     }
 }
 
-/// Prefetches a line of every stream far ahead. Only done with non-temporal stores, which imply that the input comes from memory.
+/// Prefetches a line of every stream far ahead. Only done with non-temporal stores, which imply
+/// that the input comes from memory.
 #[inline(always)]
 pub(super) fn prefetch_far_ahead<V: Vector, const STREAM: bool>(
     streams: &[*const u8; DATA_SHARDS],
@@ -68,7 +79,10 @@ pub(super) fn prefetch_far_ahead<V: Vector, const STREAM: bool>(
 
 /// Prefetches a line of every `STEP`th stream.
 #[inline(always)]
-fn prefetch_lines<const FIRST: usize, const STEP: usize>(streams: &[*const u8; DATA_SHARDS], offset: usize) {
+fn prefetch_lines<const FIRST: usize, const STEP: usize>(
+    streams: &[*const u8; DATA_SHARDS],
+    offset: usize,
+) {
     let mut stream = FIRST;
     while stream < DATA_SHARDS {
         prefetch(streams[stream].wrapping_add(offset));

@@ -9,13 +9,18 @@ const CACHES_MAX: u32 = 8;
 
 /// Returns the size of the unified L2 cache, or `None` if no leaf reports it.
 pub(super) fn second_level_cache_bytes() -> Option<usize> {
-    LEAVES.iter().find_map(|leaf| (0..CACHES_MAX).find_map(|index| unified_second_level(*leaf, index)))
+    LEAVES
+        .iter()
+        .find_map(|leaf| (0..CACHES_MAX).find_map(|index| unified_second_level(*leaf, index)))
 }
 
 /// Whether Intel made the processor.
 pub(super) fn is_intel() -> bool {
     let maker = __cpuid(0);
-    [maker.ebx, maker.edx, maker.ecx].map(u32::to_le_bytes).as_flattened() == b"GenuineIntel"
+    [maker.ebx, maker.edx, maker.ecx]
+        .map(u32::to_le_bytes)
+        .as_flattened()
+        == b"GenuineIntel"
 }
 
 /// Prefetches a line. The address need not be valid.
@@ -41,7 +46,9 @@ fn unified_second_level(leaf: u32, index: u32) -> Option<usize> {
     let sets = answer.ecx.checked_add(1)?;
     let bytes = [ways, partitions, line_bytes, sets]
         .iter()
-        .try_fold(1_u64, |product, factor| product.checked_mul(u64::from(*factor)))?;
+        .try_fold(1_u64, |product, factor| {
+            product.checked_mul(u64::from(*factor))
+        })?;
     usize::try_from(bytes).ok()
 }
 

@@ -1,10 +1,15 @@
-//! Dispatches from validated slices to the generic loop for an instruction set, row count and store type.
+//! Dispatches from validated slices to the generic loop for an instruction set, row count and store
+//! type.
 
 use tenfour_types::limits::{PARITY_SHARDS, SHARD_ALIGN_BYTES};
 
-/// Defines the kernel for an instruction set: wraps the generic loops in functions that enable the target features, with the checks that make them safe.
+/// Defines the kernel for an instruction set: wraps the generic loops in functions that enable the
+/// target features, with the checks that make them safe.
 ///
-/// The module must define a vector type `V`, and a type `$kernel` that can only be constructed if the CPU has the features. If a second feature set is given, it must also define a [`Checksum`](crate::kernel::vector::Checksum) named `Folded`, and the kernel's field `$carryless` says whether the CPU has those features.
+/// The module must define a vector type `V`, and a type `$kernel` that can only be constructed if
+/// the CPU has the features. If a second feature set is given, it must also define a
+/// [`Checksum`](crate::kernel::vector::Checksum) named `Folded`, and the kernel's field
+/// `$carryless` says whether the CPU has those features.
 macro_rules! kernel {
     ($kernel:ident, $name:literal $(, #[$enable:meta])? $(; $carryless:ident, #[$enable_sums:meta])?) => {
         mod plain {
@@ -21,7 +26,8 @@ macro_rules! kernel {
                 outputs: &[*mut u8; 4],
                 bytes: usize,
             ) {
-                // SAFETY: the caller upholds the loop's contract, and the target features are enabled.
+                // SAFETY: the caller upholds the loop's contract, and the target features are
+                // enabled.
                 unsafe {
                     generic::syndrome::<V, ROWS, COLUMNS, STREAM>(data, stored, combine, outputs, bytes);
                 }
@@ -35,7 +41,8 @@ macro_rules! kernel {
                 bytes: usize,
             ) {
                 let (third, rows) = (partners.third, &partners.rows);
-                // SAFETY: the caller upholds the loop's contract, and the target features are enabled.
+                // SAFETY: the caller upholds the loop's contract, and the target features are
+                // enabled.
                 unsafe { generic::correct::<V, ON_A_LINE, STREAM>(sources, third, rows, outputs, bytes) };
             }
 
@@ -47,7 +54,8 @@ macro_rules! kernel {
                 parity: &[*mut u8; 4],
                 bytes: usize,
             ) {
-                // SAFETY: the caller upholds the loop's contract, and the target features are enabled.
+                // SAFETY: the caller upholds the loop's contract, and the target features are
+                // enabled.
                 unsafe { generic::update::<V>(old, new, column, parity, bytes) }
             }
         }
@@ -68,7 +76,8 @@ macro_rules! kernel {
                 let bytes = $crate::kernel::dispatch::common_length(data, parity);
                 let inputs = data.map(<[u8]>::as_ptr);
                 let (outputs, aligned) = $crate::kernel::dispatch::places::<V>(parity);
-                // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out overlap.
+                // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out
+                // overlap.
                 unsafe {
                     if non_temporal && aligned {
                         plain::encode::<true>(&inputs, &outputs, 0..bytes);
@@ -91,7 +100,8 @@ macro_rules! kernel {
                 $crate::kernel::dispatch::check_block(&block, $crate::kernel::dispatch::common_length(data, parity));
                 let inputs = data.map(<[u8]>::as_ptr);
                 let (outputs, aligned) = $crate::kernel::dispatch::places::<V>(parity);
-                // SAFETY: `self` and the field prove CPU support; the block is within all slices; `&mut` rules out overlap.
+                // SAFETY: `self` and the field prove CPU support; the block is within all slices;
+                // `&mut` rules out overlap.
                 unsafe {
                     if non_temporal && aligned {
                         summed::encode::<true>(&inputs, &outputs, block)
@@ -111,7 +121,8 @@ macro_rules! kernel {
                 let bytes = $crate::kernel::dispatch::common_length(sources, outputs);
                 let inputs = sources.map(<[u8]>::as_ptr);
                 let (places, aligned) = $crate::kernel::dispatch::places::<V>(outputs);
-                // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out overlap.
+                // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out
+                // overlap.
                 unsafe {
                     $crate::kernel::dispatch::by_rows!(outputs.len(), non_temporal && aligned,
                         plain::product(&inputs, rows, &places, 0..bytes));
@@ -132,7 +143,8 @@ macro_rules! kernel {
                 $crate::kernel::dispatch::check_block(&block, $crate::kernel::dispatch::common_length(sources, outputs));
                 let inputs = sources.map(<[u8]>::as_ptr);
                 let (places, aligned) = $crate::kernel::dispatch::places::<V>(outputs);
-                // SAFETY: `self` and the field prove CPU support; the block is within all slices; `&mut` rules out overlap.
+                // SAFETY: `self` and the field prove CPU support; the block is within all slices;
+                // `&mut` rules out overlap.
                 unsafe {
                     $crate::kernel::dispatch::by_rows!(outputs.len(), non_temporal && aligned,
                         summed::product(&inputs, rows, &places, block))
@@ -153,7 +165,8 @@ macro_rules! kernel {
                 let inputs = data.map(<[u8]>::as_ptr);
                 let stored = stored.map(<[u8]>::as_ptr);
                 let (places, aligned) = $crate::kernel::dispatch::places::<V>(outputs);
-                // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out overlap.
+                // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out
+                // overlap.
                 unsafe {
                     $crate::kernel::dispatch::by_rows!(outputs.len(), columns, non_temporal && aligned,
                         plain::syndrome(&inputs, &stored, combine, &places, bytes));
@@ -170,7 +183,8 @@ macro_rules! kernel {
                 let bytes = $crate::kernel::dispatch::common_length(sources, outputs);
                 let inputs = sources.map(<[u8]>::as_ptr);
                 let (places, aligned) = $crate::kernel::dispatch::places::<V>(outputs);
-                // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out overlap.
+                // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out
+                // overlap.
                 unsafe {
                     match (partners.on_a_line, non_temporal && aligned) {
                         (false, false) => plain::correct::<false, false>(&inputs, partners, &places, bytes),
@@ -184,7 +198,8 @@ macro_rules! kernel {
             fn update(&self, old: &[u8], new: &[u8], column: [u8; 4], parity: &mut [&mut [u8]; 4]) {
                 let bytes = $crate::kernel::dispatch::common_length(&[old, new], parity);
                 let (outputs, _) = $crate::kernel::dispatch::places::<V>(parity);
-                // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out overlap.
+                // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out
+                // overlap.
                 unsafe { plain::update(old.as_ptr(), new.as_ptr(), column, &outputs, bytes) };
             }
 
@@ -229,7 +244,8 @@ macro_rules! encode_loop {
     };
 }
 
-/// Calls the instance of a function for one to four rows. The second form also selects as many columns as rows if that is enough, and otherwise all four.
+/// Calls the instance of a function for one to four rows. The second form also selects as many
+/// columns as rows if that is enough, and otherwise all four.
 macro_rules! by_rows {
     ($rows:expr, $stream:expr, $module:ident::$function:ident $arguments:tt) => {
         match ($rows, $stream) {
@@ -265,39 +281,67 @@ macro_rules! by_rows {
 
 pub(super) use {by_rows, encode_loop, kernel, loops};
 
-/// Returns the common length of the slices. Panics if they differ or are not a multiple of 64 bytes.
+/// Returns the common length of the slices. Panics if they differ or are not a multiple of 64
+/// bytes.
 pub(super) fn common_length(inputs: &[&[u8]], outputs: &[&mut [u8]]) -> usize {
     let bytes = inputs.first().map_or(0, |input| input.len());
-    assert!(inputs.iter().all(|input| input.len() == bytes), "inputs of unequal length");
-    assert!(outputs.iter().all(|output| output.len() == bytes), "outputs of unequal length");
-    assert!(bytes.is_multiple_of(SHARD_ALIGN_BYTES), "length is not a multiple of 64 bytes");
+    assert!(
+        inputs.iter().all(|input| input.len() == bytes),
+        "inputs of unequal length"
+    );
+    assert!(
+        outputs.iter().all(|output| output.len() == bytes),
+        "outputs of unequal length"
+    );
+    assert!(
+        bytes.is_multiple_of(SHARD_ALIGN_BYTES),
+        "length is not a multiple of 64 bytes"
+    );
     bytes
 }
 
 /// Asserts that a checksum block is non-empty, aligned to cache lines, and within the slices.
 #[cfg(target_arch = "x86_64")]
 pub(super) fn check_block(block: &std::ops::Range<usize>, bytes: usize) {
-    assert!(block.start < block.end && block.end <= bytes, "block is empty or outside the shards");
-    assert!(block.start.is_multiple_of(SHARD_ALIGN_BYTES), "block start is not a multiple of 64 bytes");
-    assert!(block.end.is_multiple_of(SHARD_ALIGN_BYTES), "block end is not a multiple of 64 bytes");
+    assert!(
+        block.start < block.end && block.end <= bytes,
+        "block is empty or outside the shards"
+    );
+    assert!(
+        block.start.is_multiple_of(SHARD_ALIGN_BYTES),
+        "block start is not a multiple of 64 bytes"
+    );
+    assert!(
+        block.end.is_multiple_of(SHARD_ALIGN_BYTES),
+        "block end is not a multiple of 64 bytes"
+    );
 }
 
-/// Returns pointers to up to four outputs, and whether all are vector-aligned. Unused entries are null.
+/// Returns pointers to up to four outputs, and whether all are vector-aligned. Unused entries are
+/// null.
 pub(super) fn places<V: super::vector::Vector>(
     outputs: &mut [&mut [u8]],
 ) -> ([*mut u8; PARITY_SHARDS], bool) {
-    assert!(outputs.len() <= PARITY_SHARDS, "more outputs than parity shards");
+    assert!(
+        outputs.len() <= PARITY_SHARDS,
+        "more outputs than parity shards"
+    );
     let mut output_pointers = [std::ptr::null_mut(); PARITY_SHARDS];
     output_pointers
         .iter_mut()
         .zip(outputs.iter_mut())
         .for_each(|(pointer, output)| *pointer = output.as_mut_ptr());
-    let aligned = output_pointers.iter().all(|pointer| pointer.addr().is_multiple_of(V::BYTES));
+    let aligned = output_pointers
+        .iter()
+        .all(|pointer| pointer.addr().is_multiple_of(V::BYTES));
     (output_pointers, aligned)
 }
 
 /// Returns the number of columns up to the last non-zero one.
 pub(super) fn columns(combine: &[[u8; PARITY_SHARDS]]) -> usize {
     let used = |column: usize| combine.iter().any(|row| row[column] != 0);
-    (0..PARITY_SHARDS).rev().find(|column| used(*column)).map_or(0, |last| last + 1)
+    (0..PARITY_SHARDS)
+        .rev()
+        .find(|column| used(*column))
+        .map_or(0, |last| last + 1)
 }

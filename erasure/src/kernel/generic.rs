@@ -1,8 +1,11 @@
-//! The kernel loops, generic over [`Vector`] and [`Checksum`], and inlined into one function per instruction set.
+//! The kernel loops, generic over [`Vector`] and [`Checksum`], and inlined into one function per
+//! instruction set.
 //!
 //! Each step loads one vector from each stream in order, which suits the hardware prefetcher best.
 //!
-//! Avoid closures here: they would be compiled without the target features of the function that they are inlined into. The loops do not fence non-temporal stores; the caller must finish with [`Vector::fence`].
+//! Avoid closures here: they would be compiled without the target features of the function that
+//! they are inlined into. The loops do not fence non-temporal stores; the caller must finish with
+//! [`Vector::fence`].
 
 use std::ops::Range;
 
@@ -46,9 +49,13 @@ impl<V: Vector> Constants<V> {
     }
 }
 
-/// Computes four parity vectors from one vector of each data shard, in ten multiplications instead of forty.
+/// Computes four parity vectors from one vector of each data shard, in ten multiplications instead
+/// of forty.
 ///
-/// The code's evaluation points 0 to 13 lie in {0..15}, a subspace over GF(2), so the sums split into pairs as in an additive FFT (Gao and Mateer, "Additive Fast Fourier Transforms over Finite Fields", 2010). This holds only for this matrix; a test compares both linear maps on all 80 unit bits.
+/// The code's evaluation points 0 to 13 lie in {0..15}, a subspace over GF(2), so the sums split
+/// into pairs as in an additive FFT (Gao and Mateer, "Additive Fast Fourier Transforms over Finite
+/// Fields", 2010). This holds only for this matrix; a test compares both linear maps on all 80 unit
+/// bits.
 ///
 /// # Safety
 /// The CPU must support the instruction set.
@@ -90,21 +97,28 @@ unsafe fn fold<V: Vector>(constants: &Constants<V>, pairs: [V; 5]) -> [V; 2] {
         let x01 = x0.add(x1);
         let x04 = x0.add(x4);
         let all = x01.add(x2.add(x3));
-        [x04.add(x1).add(all.multiply(constants.by_22)), x04.add(x2).add(all.multiply(constants.by_104))]
+        [
+            x04.add(x1).add(all.multiply(constants.by_22)),
+            x04.add(x2).add(all.multiply(constants.by_104)),
+        ]
     }
 }
 
 /// Encodes `range` of each shard, and returns the checksums of all 14 shards over it.
 ///
 /// # Safety
-/// The CPU must support the instruction set. Both ends of `range` must be multiples of 64. `range.end` bytes must be readable at each `data` pointer and writable at each `parity` pointer, and no parity may overlap anything else. With `STREAM`, each `parity` pointer must be aligned to `V::BYTES`.
+/// The CPU must support the instruction set. Both ends of `range` must be multiples of 64.
+/// `range.end` bytes must be readable at each `data` pointer and writable at each `parity` pointer,
+/// and no parity may overlap anything else. With `STREAM`, each `parity` pointer must be aligned to
+/// `V::BYTES`.
 #[inline(always)]
 pub(super) unsafe fn encode<V: Vector, S: Checksum<V>, const STREAM: bool>(
     data: &[*const u8; DATA_SHARDS],
     parity: &[*mut u8; PARITY_SHARDS],
     range: Range<usize>,
 ) -> [u64; TOTAL_SHARDS] {
-    // Each prefetch strategy has its own loop: a branch inside would cause register spills that cost a fifth.
+    // Each prefetch strategy has its own loop: a branch inside would cause register spills that
+    // cost a fifth.
     // SAFETY: guaranteed by the caller.
     unsafe {
         if (STREAM || S::NEEDS_PREFETCH) && benefits_from_far_prefetch() {
@@ -123,7 +137,8 @@ unsafe fn encode_with_prefetch<V: Vector, S: Checksum<V>, const STREAM: bool, co
     parity: &[*mut u8; PARITY_SHARDS],
     range: Range<usize>,
 ) -> [u64; TOTAL_SHARDS] {
-    // SAFETY: guaranteed by the caller; every line starts at least 64 bytes before the end of the range.
+    // SAFETY: guaranteed by the caller; every line starts at least 64 bytes before the end of the
+    // range.
     unsafe {
         let constants = Constants::<V>::new();
         let sum = S::new();
@@ -146,7 +161,8 @@ unsafe fn encode_with_prefetch<V: Vector, S: Checksum<V>, const STREAM: bool, co
     }
 }
 
-/// Computes `outputs[n] = Σ rows[n][s] · sources[s]` over `range`, for the first `ROWS` rows. Returns the checksums of the ten sources, followed by those of the outputs.
+/// Computes `outputs[n] = Σ rows[n][s] · sources[s]` over `range`, for the first `ROWS` rows.
+/// Returns the checksums of the ten sources, followed by those of the outputs.
 ///
 /// # Safety
 /// As for [`encode`], applied to `sources` and the first `ROWS` of `outputs`.
@@ -157,7 +173,8 @@ pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const
     outputs: &[*mut u8; PARITY_SHARDS],
     range: Range<usize>,
 ) -> [u64; TOTAL_SHARDS] {
-    // SAFETY: guaranteed by the caller; every offset is at least one vector before the end of the range.
+    // SAFETY: guaranteed by the caller; every offset is at least one vector before the end of the
+    // range.
     unsafe {
         let factors = factors::<V, DATA_SHARDS, ROWS>(rows);
         let sum = S::new();
@@ -195,12 +212,19 @@ pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const
     }
 }
 
-/// Computes `outputs[n] = stored[n] + Σ combine[n][q] · (parity(data)[q] + stored[q])` for the first `ROWS` rows and the first `COLUMNS` parities.
+/// Computes `outputs[n] = stored[n] + Σ combine[n][q] · (parity(data)[q] +
+/// stored[q])` for the first `ROWS` rows and the first `COLUMNS` parities.
 ///
 /// # Safety
-/// As for [`encode`], applied to `data`, the first `COLUMNS` of `stored`, the first `ROWS` of `outputs`, and the range from 0 to `bytes`. There must be no more rows than columns.
+/// As for [`encode`], applied to `data`, the first `COLUMNS` of `stored`, the first `ROWS` of
+/// `outputs`, and the range from 0 to `bytes`. There must be no more rows than columns.
 #[inline(always)]
-pub(super) unsafe fn syndrome<V: Vector, const ROWS: usize, const COLUMNS: usize, const STREAM: bool>(
+pub(super) unsafe fn syndrome<
+    V: Vector,
+    const ROWS: usize,
+    const COLUMNS: usize,
+    const STREAM: bool,
+>(
     data: &[*const u8; DATA_SHARDS],
     stored: &[*const u8; PARITY_SHARDS],
     combine: &[[u8; PARITY_SHARDS]; PARITY_SHARDS],
@@ -243,7 +267,9 @@ pub(super) unsafe fn syndrome<V: Vector, const ROWS: usize, const COLUMNS: usize
     }
 }
 
-/// Reconstructs four lost shards in four different pairs: `outputs[n]` is its partner `sources[6 + n]` plus `Σ rows[n][t] · terms[t]`, with the terms described in [`Partners`](crate::plan::Partners). Loads each source once, and takes 22 multiplications.
+/// Reconstructs four lost shards in four different pairs: `outputs[n]` is its partner
+/// `sources[6 + n]` plus `Σ rows[n][t] · terms[t]`, with the terms described in
+/// [`Partners`](crate::plan::Partners). Loads each source once, and takes 22 multiplications.
 ///
 /// # Safety
 /// As for [`encode`], applied to `sources`, `outputs` and the range from 0 to `bytes`.
@@ -264,9 +290,17 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
         while offset < bytes {
             let [a, b, c, a_first, b_first, c_first, w, x, y, z] = load_all::<V>(sources, offset);
             let [sum_a, sum_b, sum_c] = if COLLINEAR {
-                [a.add(c).add(x).add(z), b.add(c).add(y).add(z), w.add(x).add(y).add(z)]
+                [
+                    a.add(c).add(x).add(z),
+                    b.add(c).add(y).add(z),
+                    w.add(x).add(y).add(z),
+                ]
             } else {
-                [a.add(w).add(x).add(z), b.add(w).add(y).add(z), c.add(x).add(y).add(z)]
+                [
+                    a.add(w).add(x).add(z),
+                    b.add(w).add(y).add(z),
+                    c.add(x).add(y).add(z),
+                ]
             };
             let terms = [
                 a.add(a_first),
@@ -297,7 +331,8 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
 /// `parity[q] += column[q] · (old + new)`.
 ///
 /// # Safety
-/// As [`encode`], for `old`, `new` and `parity`, which is read too, and the range from 0 to `bytes`.
+/// As [`encode`], for `old`, `new` and `parity`, which is read too, and the range from 0 to
+/// `bytes`.
 #[inline(always)]
 pub(super) unsafe fn update<V: Vector>(
     old: *const u8,
@@ -308,14 +343,17 @@ pub(super) unsafe fn update<V: Vector>(
 ) {
     // SAFETY: guaranteed by the caller; every offset is at least one vector below `bytes`.
     unsafe {
-        let factors = factors::<V, 1, PARITY_SHARDS>(&[[column[0]], [column[1]], [column[2]], [column[3]]]);
+        let factors =
+            factors::<V, 1, PARITY_SHARDS>(&[[column[0]], [column[1]], [column[2]], [column[3]]]);
         let mut offset = 0;
         while offset < bytes {
             let change = V::load(old.add(offset)).add(V::load(new.add(offset)));
             let mut row = 0;
             while row < PARITY_SHARDS {
                 let pointer = parity[row].add(offset);
-                V::load(pointer).add(change.multiply(factors[row][0])).store(pointer);
+                V::load(pointer)
+                    .add(change.multiply(factors[row][0]))
+                    .store(pointer);
                 row += 1;
             }
             offset += V::BYTES;

@@ -1,8 +1,11 @@
 //! SIMD kernels: the erasure coding loops for several vector types, and multi-stream MD5.
 //!
-//! `unsafe` is allowed here for raw loads and stores, and for instructions that only some processors have. Each kernel is a value that can only be constructed if the CPU supports its instructions.
+//! `unsafe` is allowed here for raw loads and stores, and for instructions that only some
+//! processors have. Each kernel is a value that can only be constructed if the CPU supports its
+//! instructions.
 //!
-//! Invariant: a kernel checks the lengths of all its slices before it converts any of them to a pointer.
+//! Invariant: a kernel checks the lengths of all its slices before it converts any of them to a
+//! pointer.
 #![allow(unsafe_code)]
 
 #[cfg(target_arch = "aarch64")]
@@ -30,9 +33,11 @@ use crate::plan::Partners;
 
 pub(crate) use cache::private_cache_bytes;
 
-/// Erasure coding arithmetic for one instruction set. All slices of a call must have the same length, a multiple of 64, and there must be one to four outputs; otherwise the call panics.
+/// Erasure coding arithmetic for one instruction set. All slices of a call must have the same
+/// length, a multiple of 64, and there must be one to four outputs; otherwise the call panics.
 ///
-/// `non_temporal` bypasses the cache if the outputs are aligned. Call [`fence`](Kernel::fence) before publishing such output to another thread or device.
+/// `non_temporal` bypasses the cache if the outputs are aligned. Call [`fence`](Kernel::fence)
+/// before publishing such output to another thread or device.
 pub(crate) trait Kernel: Send + Sync + Debug {
     /// The codec's name.
     fn name(&self) -> &'static str;
@@ -45,7 +50,8 @@ pub(crate) trait Kernel: Send + Sync + Debug {
         non_temporal: bool,
     );
 
-    /// Like [`encode`](Kernel::encode) over a range, and returns the CRC-64/NVME of all 14 shards over it. The default implementation makes a second pass while the data is in cache.
+    /// Like [`encode`](Kernel::encode) over a range, and returns the CRC-64/NVME of all 14 shards
+    /// over it. The default implementation makes a second pass while the data is in cache.
     fn encode_block(
         &self,
         data: &[&[u8]; DATA_SHARDS],
@@ -65,7 +71,8 @@ pub(crate) trait Kernel: Send + Sync + Debug {
         non_temporal: bool,
     );
 
-    /// Like [`product`](Kernel::product) over a range, and returns the CRC-64/NVME of the ten sources and then of the outputs, as [`encode_block`](Kernel::encode_block) does.
+    /// Like [`product`](Kernel::product) over a range, and returns the CRC-64/NVME of the ten
+    /// sources and then of the outputs, as [`encode_block`](Kernel::encode_block) does.
     fn product_block(
         &self,
         sources: &[&[u8]; DATA_SHARDS],
@@ -87,7 +94,8 @@ pub(crate) trait Kernel: Send + Sync + Debug {
         non_temporal: bool,
     );
 
-    /// Reconstructs four lost shards from their partners. Sources and outputs are in the order given by `partners`.
+    /// Reconstructs four lost shards from their partners. Sources and outputs are in the order
+    /// given by `partners`.
     fn correct(
         &self,
         sources: &[&[u8]; DATA_SHARDS],
@@ -122,7 +130,10 @@ pub(crate) fn all() -> Vec<Box<dyn Kernel>> {
 
 /// Returns the fastest kernel that this CPU supports.
 pub(crate) fn best() -> Box<dyn Kernel> {
-    all().into_iter().next().unwrap_or_else(|| Box::new(scalar::Scalar))
+    all()
+        .into_iter()
+        .next()
+        .unwrap_or_else(|| Box::new(scalar::Scalar))
 }
 
 fn encode_then_sum<K: Kernel + ?Sized>(
@@ -147,7 +158,10 @@ fn product_then_sum<K: Kernel + ?Sized>(
     let sources = sources.map(|shard| &shard[block.clone()]);
     let mut parts: [&mut [u8]; PARITY_SHARDS] = Default::default();
     let count = outputs.len();
-    parts.iter_mut().zip(outputs).for_each(|(part, output)| *part = &mut output[block.clone()]);
+    parts
+        .iter_mut()
+        .zip(outputs)
+        .for_each(|(part, output)| *part = &mut output[block.clone()]);
     kernel.product(&sources, rows, &mut parts[..count], false);
     sums_of(&sources, &parts[..count])
 }
@@ -155,7 +169,12 @@ fn product_then_sum<K: Kernel + ?Sized>(
 /// Returns the checksums of the inputs, then of the outputs, padded with zeros.
 fn sums_of(inputs: &[&[u8]; DATA_SHARDS], outputs: &[&mut [u8]]) -> [u64; TOTAL_SHARDS] {
     let mut sums = [0; TOTAL_SHARDS];
-    let slices = inputs.iter().copied().chain(outputs.iter().map(|output| &**output));
-    sums.iter_mut().zip(slices).for_each(|(sum, slice)| *sum = crc64(slice));
+    let slices = inputs
+        .iter()
+        .copied()
+        .chain(outputs.iter().map(|output| &**output));
+    sums.iter_mut()
+        .zip(slices)
+        .for_each(|(sum, slice)| *sum = crc64(slice));
     sums
 }

@@ -1,6 +1,7 @@
 //! The portable kernel, which processes eight bytes per 64-bit word without special instructions.
 //!
-//! Multiplying by a constant sums the doublings that the constant's bits select. For the constants of the ten-multiplication form, the compiler removes the unused terms.
+//! Multiplying by a constant sums the doublings that the constant's bits select. For the constants
+//! of the ten-multiplication form, the compiler removes the unused terms.
 
 use crate::kernel::dispatch::kernel;
 use crate::kernel::vector::Vector;
@@ -34,7 +35,11 @@ impl Vector for Words {
         let mut masks = [0; 8];
         let mut bit = 0;
         while bit < 8 {
-            masks[bit] = if constant >> bit & 1 == 1 { u64::MAX } else { 0 };
+            masks[bit] = if constant >> bit & 1 == 1 {
+                u64::MAX
+            } else {
+                0
+            };
             bit += 1;
         }
         masks

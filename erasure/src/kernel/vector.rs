@@ -1,4 +1,5 @@
-//! The abstractions that the generic loops use: a vector of field elements, and a checksum that is folded in the same pass.
+//! The abstractions that the generic loops use: a vector of field elements, and a checksum that is
+//! folded in the same pass.
 //!
 //! All functions are unsafe, at least because they require CPU support.
 
@@ -40,7 +41,8 @@ pub(in crate::kernel) trait Vector: Copy {
 pub(in crate::kernel) trait Checksum<V: Vector>: Copy {
     /// The running state.
     type State: Copy;
-    /// Whether folding keeps the processor from running far enough ahead, so that software prefetching is needed.
+    /// Whether folding keeps the processor from running far enough ahead, so that software
+    /// prefetching is needed.
     const NEEDS_PREFETCH: bool = true;
 
     /// Prepares the folding constants.
@@ -105,7 +107,8 @@ pub(super) unsafe fn load_all<V: Vector>(
 }
 
 /// # Safety
-/// The instruction set exists, and `V::BYTES` bytes at `offset` from each of the first `ROWS` pointers are writable. With `STREAM`, those addresses must be aligned to `V::BYTES`.
+/// The instruction set exists, and `V::BYTES` bytes at `offset` from each of the first `ROWS`
+/// pointers are writable. With `STREAM`, those addresses must be aligned to `V::BYTES`.
 #[inline(always)]
 pub(super) unsafe fn store_all<V: Vector, const ROWS: usize, const STREAM: bool>(
     values: &[V; ROWS],

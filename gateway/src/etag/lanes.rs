@@ -1,10 +1,16 @@
 //! Threads that compute the MD5 of many streams at once, in SIMD lanes.
 //!
-//! Hashing 16 streams takes hardly longer than hashing one, so the CPU cost depends on the batch size. A hash is not needed while its stripe is still being written to the nodes, so submitted runs stay queued until a caller awaits one, enough are queued to fill all lanes, or every open stream has one queued (so a sole stream is hashed at once). The queued runs are then hashed together, and the batch is re-formed after every [`SLICE_BYTES`].
+//! Hashing 16 streams takes hardly longer than hashing one, so the CPU cost depends on the batch
+//! size. A hash is not needed while its stripe is still being written to the nodes, so submitted
+//! runs stay queued until a caller awaits one, enough are queued to fill all lanes, or every open
+//! stream has one queued (so a sole stream is hashed at once). The queued runs are then hashed
+//! together, and the batch is re-formed after every [`SLICE_BYTES`].
 //!
-//! The queue needs no limit of its own: chunks live in registered memory, which is bounded, and a request holds only a few stripes of it.
+//! The queue needs no limit of its own: chunks live in registered memory, which is bounded, and a
+//! request holds only a few stripes of it.
 //!
-//! Invariant: a stream's runs are hashed exactly once, in order of their numbers, and a chunk is held until its bytes are hashed.
+//! Invariant: a stream's runs are hashed exactly once, in order of their numbers, and a chunk is
+//! held until its bytes are hashed.
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -19,7 +25,8 @@ use tokio::sync::oneshot;
 /// Bytes hashed per stream before the batch is re-formed to include newly queued streams.
 const SLICE_BYTES: usize = 64 << 10;
 const BLOCK_BYTES: usize = 64;
-/// CPUs per hashing thread. The speedup comes from the lanes: one thread with full lanes keeps up with several fan-outs.
+/// CPUs per hashing thread. The speedup comes from the lanes: one thread with full lanes keeps up
+/// with several fan-outs.
 const PROCESSORS_PER_THREAD: usize = 4;
 const THREADS_MAX: usize = 8;
 
@@ -39,7 +46,8 @@ struct Shared<P> {
 
 struct Table<P> {
     streams: HashMap<u64, StreamState<P>>,
-    /// Streams whose next run is queued, as `(is not awaited, stream id)`, so that awaited streams sort first.
+    /// Streams whose next run is queued, as `(is not awaited, stream id)`, so that awaited streams
+    /// sort first.
     ready: BTreeSet<(bool, u64)>,
     /// Number of streams that are being hashed.
     running: usize,
@@ -89,11 +97,28 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
         )
     }
 
-    fn with_lanes(lanes: Md5Lanes, threads: usize, counters: Arc<Counters>) -> std::io::Result<Self> {
-        let table =
-            Table { streams: HashMap::new(), ready: BTreeSet::new(), running: 0, next_id: 0, stopped: false };
-        let shared = Arc::new(Shared { lanes, counters, table: Mutex::new(table), work: Condvar::new() });
-        let mut started = Self { shared: shared.clone(), threads: Vec::with_capacity(threads) };
+    fn with_lanes(
+        lanes: Md5Lanes,
+        threads: usize,
+        counters: Arc<Counters>,
+    ) -> std::io::Result<Self> {
+        let table = Table {
+            streams: HashMap::new(),
+            ready: BTreeSet::new(),
+            running: 0,
+            next_id: 0,
+            stopped: false,
+        };
+        let shared = Arc::new(Shared {
+            lanes,
+            counters,
+            table: Mutex::new(table),
+            work: Condvar::new(),
+        });
+        let mut started = Self {
+            shared: shared.clone(),
+            threads: Vec::with_capacity(threads),
+        };
         for number in 1..=threads {
             let shared = shared.clone();
             let thread = std::thread::Builder::new().name(format!("md5-{number}"));
@@ -102,15 +127,27 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
         Ok(started)
     }
 
-    /// Opens an empty stream. When a stream is hashed alone, the CRC-64/NVME is computed with the MD5 at almost no extra cost.
+    /// Opens an empty stream. When a stream is hashed alone, the CRC-64/NVME is computed with the
+    /// MD5 at almost no extra cost.
     pub(crate) fn open(&self, with_crc64: bool) -> Stream<P> {
         let mut table = self.shared.table.lock();
         let id = table.next_id;
         table.next_id += 1;
-        let sums = Checksums { md5: Md5::new(), crc64: with_crc64.then_some(0) };
-        let state = StreamState { sums: Some(sums), runs: BTreeMap::new(), hashed_runs: 0, awaited_runs: 0 };
+        let sums = Checksums {
+            md5: Md5::new(),
+            crc64: with_crc64.then_some(0),
+        };
+        let state = StreamState {
+            sums: Some(sums),
+            runs: BTreeMap::new(),
+            hashed_runs: 0,
+            awaited_runs: 0,
+        };
         table.streams.insert(id, state);
-        Stream { shared: self.shared.clone(), id }
+        Stream {
+            shared: self.shared.clone(),
+            id,
+        }
     }
 }
 
@@ -133,10 +170,14 @@ pub(crate) struct Stream<P> {
 
 impl<P> Stream<P> {
     pub(crate) fn submitter(&self) -> RunSubmitter<P> {
-        RunSubmitter { shared: self.shared.clone(), stream: self.id }
+        RunSubmitter {
+            shared: self.shared.clone(),
+            stream: self.id,
+        }
     }
 
-    /// Returns the MD5 of all runs, and their CRC-64/NVME if requested. Returns `None` if a run has not been hashed yet.
+    /// Returns the MD5 of all runs, and their CRC-64/NVME if requested. Returns `None` if a run has
+    /// not been hashed yet.
     pub(crate) fn finish(self) -> Option<([u8; 16], Option<u64>)> {
         let state = self.shared.table.lock().remove(self.id)?;
         let Checksums { md5, crc64 } = state.sums.filter(|_| state.runs.is_empty())?;
@@ -163,7 +204,10 @@ pub(crate) struct RunSubmitter<P> {
 
 impl<P> Clone for RunSubmitter<P> {
     fn clone(&self) -> Self {
-        Self { shared: self.shared.clone(), stream: self.stream }
+        Self {
+            shared: self.shared.clone(),
+            stream: self.stream,
+        }
     }
 }
 
@@ -174,15 +218,31 @@ impl<P> RunSubmitter<P> {
     }
 
     /// Queues run `number`, counted from 0. Each run must be submitted once, in any order.
-    pub(crate) fn submit(&self, number: usize, chunks: impl IntoIterator<Item = P>) -> PendingHash<P> {
+    pub(crate) fn submit(
+        &self,
+        number: usize,
+        chunks: impl IntoIterator<Item = P>,
+    ) -> PendingHash<P> {
         let (done, receiver) = oneshot::channel();
         let mut table = self.shared.table.lock();
         if let Some(state) = table.streams.get_mut(&self.stream) {
-            state.runs.insert(number, Run { chunks: chunks.into_iter().collect(), offset: 0, done });
+            state.runs.insert(
+                number,
+                Run {
+                    chunks: chunks.into_iter().collect(),
+                    offset: 0,
+                    done,
+                },
+            );
             table.update_ready(self.stream);
         }
         self.shared.wake_for(&table);
-        PendingHash { shared: self.shared.clone(), stream: self.stream, number, done: receiver }
+        PendingHash {
+            shared: self.shared.clone(),
+            stream: self.stream,
+            number,
+            done: receiver,
+        }
     }
 }
 
@@ -195,7 +255,8 @@ pub(crate) struct PendingHash<P> {
 }
 
 impl<P> PendingHash<P> {
-    /// Waits until this run and all earlier ones are hashed. Returns false if that will never happen.
+    /// Waits until this run and all earlier ones are hashed. Returns false if that will never
+    /// happen.
     pub(crate) async fn done(mut self) -> bool {
         match self.done.try_recv() {
             Ok(()) => return true,
@@ -214,11 +275,14 @@ impl<P> PendingHash<P> {
 impl<P> Table<P> {
     /// Updates the stream's entry in [`Table::ready`].
     fn update_ready(&mut self, stream: u64) {
-        let Some(state) = self.streams.get(&stream) else { return };
+        let Some(state) = self.streams.get(&stream) else {
+            return;
+        };
         self.ready.remove(&(true, stream));
         self.ready.remove(&(false, stream));
         if state.sums.is_some() && state.runs.contains_key(&state.hashed_runs) {
-            self.ready.insert((state.awaited_runs <= state.hashed_runs, stream));
+            self.ready
+                .insert((state.awaited_runs <= state.hashed_runs, stream));
         }
     }
 
@@ -237,8 +301,12 @@ impl<P> Table<P> {
 
     /// Returns whether the queued runs should be hashed now.
     fn is_due(&self, lanes: usize) -> bool {
-        let Some((not_awaited, _)) = self.ready.first() else { return false };
-        !not_awaited || self.ready.len() >= lanes || self.ready.len() + self.running == self.streams.len()
+        let Some((not_awaited, _)) = self.ready.first() else {
+            return false;
+        };
+        !not_awaited
+            || self.ready.len() >= lanes
+            || self.ready.len() + self.running == self.streams.len()
     }
 
     /// Takes up to `lanes` ready streams, awaited ones first.
@@ -247,7 +315,9 @@ impl<P> Table<P> {
         while active.len() < lanes
             && let Some((_, stream)) = self.ready.pop_first()
         {
-            let Some(state) = self.streams.get_mut(&stream) else { continue };
+            let Some(state) = self.streams.get_mut(&stream) else {
+                continue;
+            };
             if let Some(run) = state.runs.remove(&state.hashed_runs)
                 && let Some(sums) = state.sums.take()
             {
@@ -258,13 +328,16 @@ impl<P> Table<P> {
         active
     }
 
-    /// Returns streams to the table after hashing. Yields the completion senders of the runs that finished.
+    /// Returns streams to the table after hashing. Yields the completion senders of the runs that
+    /// finished.
     fn put_back(&mut self, active: Vec<ActiveStream<P>>) -> Vec<oneshot::Sender<()>> {
         let mut hashed = Vec::new();
         self.running -= active.len();
         for ActiveStream { stream, sums, run } in active {
             // The stream may have been dropped in the meantime.
-            let Some(state) = self.streams.get_mut(&stream) else { continue };
+            let Some(state) = self.streams.get_mut(&stream) else {
+                continue;
+            };
             state.sums = Some(sums);
             if run.chunks.is_empty() {
                 state.hashed_runs += 1;
@@ -321,29 +394,57 @@ impl<P: AsRef<[u8]>> Shared<P> {
         }
         let nanos = started.elapsed().as_nanos() as u64;
         self.counters.hash.add(nanos, nanos);
-        self.counters.hash_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.counters.hash_step_bytes.fetch_add(steps as u64, Ordering::Relaxed);
+        self.counters
+            .hash_bytes
+            .fetch_add(bytes as u64, Ordering::Relaxed);
+        self.counters
+            .hash_step_bytes
+            .fetch_add(steps as u64, Ordering::Relaxed);
     }
 
-    /// Hashes as many whole blocks as all streams have in their current chunks. A chunk with less than a block left is hashed to its end. Returns the step size and the total bytes hashed.
+    /// Hashes as many whole blocks as all streams have in their current chunks. A chunk with less
+    /// than a block left is hashed to its end. Returns the step size and the total bytes hashed.
     fn step(&self, active: &mut [ActiveStream<P>], max_bytes: usize) -> (usize, usize) {
         let blocks = active
             .iter()
             .map(|active| active.run.remaining().len() / BLOCK_BYTES)
             .filter(|blocks| *blocks > 0);
-        let step = blocks.min().unwrap_or(0).min(max_bytes.div_ceil(BLOCK_BYTES)).max(1) * BLOCK_BYTES;
-        if let [ActiveStream { sums: Checksums { md5, crc64: Some(crc64) }, run, .. }] = active {
+        let step = blocks
+            .min()
+            .unwrap_or(0)
+            .min(max_bytes.div_ceil(BLOCK_BYTES))
+            .max(1)
+            * BLOCK_BYTES;
+        if let [
+            ActiveStream {
+                sums:
+                    Checksums {
+                        md5,
+                        crc64: Some(crc64),
+                    },
+                run,
+                ..
+            },
+        ] = active
+        {
             *crc64 = md5.update_summed(run.next(step), *crc64);
         } else {
-            let mut lanes: Vec<(&mut Md5, &[u8])> =
-                active.iter_mut().map(|active| (&mut active.sums.md5, active.run.next(step))).collect();
+            let mut lanes: Vec<(&mut Md5, &[u8])> = active
+                .iter_mut()
+                .map(|active| (&mut active.sums.md5, active.run.next(step)))
+                .collect();
             self.lanes.update(&mut lanes);
             for ActiveStream { sums, run, .. } in active.iter_mut() {
                 let bytes = run.next(step);
-                sums.crc64 = sums.crc64.map(|before| crc64_combine(before, crc64(bytes), bytes.len() as u64));
+                sums.crc64 = sums
+                    .crc64
+                    .map(|before| crc64_combine(before, crc64(bytes), bytes.len() as u64));
             }
         }
-        let bytes = active.iter_mut().map(|active| active.run.advance(step)).sum();
+        let bytes = active
+            .iter_mut()
+            .map(|active| active.run.advance(step))
+            .sum();
         (step, bytes)
     }
 }
@@ -351,7 +452,10 @@ impl<P: AsRef<[u8]>> Shared<P> {
 impl<P: AsRef<[u8]>> Run<P> {
     /// Returns the unhashed part of the first chunk.
     fn remaining(&self) -> &[u8] {
-        self.chunks.front().and_then(|chunk| chunk.as_ref().get(self.offset..)).unwrap_or_default()
+        self.chunks
+            .front()
+            .and_then(|chunk| chunk.as_ref().get(self.offset..))
+            .unwrap_or_default()
     }
 
     /// Returns up to `bytes` unhashed bytes of the first chunk.
@@ -379,7 +483,9 @@ mod tests {
     use std::time::Duration;
 
     fn bytes(length: usize, seed: usize) -> Vec<u8> {
-        (0..length).map(|at| (at.wrapping_add(seed).wrapping_mul(2_654_435_761) >> 11) as u8).collect()
+        (0..length)
+            .map(|at| (at.wrapping_add(seed).wrapping_mul(2_654_435_761) >> 11) as u8)
+            .collect()
     }
 
     fn sums(bytes: &[u8]) -> ([u8; 16], Option<u64>) {
@@ -388,7 +494,10 @@ mod tests {
     }
 
     fn threads(lanes: usize, threads: usize) -> Md5Threads<Vec<u8>> {
-        let kernel = Md5Lanes::all().into_iter().find(|kernel| kernel.lanes() == lanes).unwrap();
+        let kernel = Md5Lanes::all()
+            .into_iter()
+            .find(|kernel| kernel.lanes() == lanes)
+            .unwrap();
         Md5Threads::with_lanes(kernel, threads, Arc::default()).unwrap()
     }
 
@@ -403,7 +512,10 @@ mod tests {
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        panic!("{} bytes were hashed, expected {bytes}", hashed_bytes(threads));
+        panic!(
+            "{} bytes were hashed, expected {bytes}",
+            hashed_bytes(threads)
+        );
     }
 
     #[tokio::test]
@@ -429,12 +541,24 @@ mod tests {
             .map(|(stream, object)| stream.submitter().submit(0, [object.clone()]))
             .collect();
         tokio::time::sleep(Duration::from_millis(50)).await;
-        assert_eq!(hashed_bytes(&threads), 0, "hashing should wait for the fourth stream");
+        assert_eq!(
+            hashed_bytes(&threads),
+            0,
+            "hashing should wait for the fourth stream"
+        );
         let mut hashings = hashings.into_iter();
         assert!(hashings.next().unwrap().done().await);
         wait_until_hashed(&threads, 3 << 20).await;
-        let steps = threads.shared.counters.hash_step_bytes.load(Ordering::Relaxed);
-        assert_eq!(steps, 1 << 20, "the three streams should be hashed in one batch");
+        let steps = threads
+            .shared
+            .counters
+            .hash_step_bytes
+            .load(Ordering::Relaxed);
+        assert_eq!(
+            steps,
+            1 << 20,
+            "the three streams should be hashed in one batch"
+        );
         for hashing in hashings {
             assert!(hashing.done().await);
         }
@@ -448,8 +572,11 @@ mod tests {
         let threads = threads(4, 1);
         let mut streams: Vec<_> = (0..6).map(|_| threads.open(true)).collect();
         let object = bytes(200_000, 3);
-        let _hashings: Vec<_> =
-            streams.iter().take(4).map(|stream| stream.submitter().submit(0, [object.clone()])).collect();
+        let _hashings: Vec<_> = streams
+            .iter()
+            .take(4)
+            .map(|stream| stream.submitter().submit(0, [object.clone()]))
+            .collect();
         wait_until_hashed(&threads, 4 * object.len()).await;
         let fifth = streams[4].submitter().submit(0, [object.clone()]);
         tokio::time::sleep(Duration::from_millis(30)).await;
@@ -478,13 +605,15 @@ mod tests {
         for kernel in 0..Md5Lanes::all().len() {
             for threads in [1, 3] {
                 let kernel = Md5Lanes::all().swap_remove(kernel);
-                let threads = Arc::new(Md5Threads::with_lanes(kernel, threads, Arc::default()).unwrap());
+                let threads =
+                    Arc::new(Md5Threads::with_lanes(kernel, threads, Arc::default()).unwrap());
                 let tasks: Vec<_> = (0..40_usize)
                     .map(|seed| {
                         let threads = threads.clone();
                         tokio::spawn(async move {
-                            let lengths: Vec<usize> =
-                                (0..seed % 5).map(|run| seed * 977 * (run + 1) % 150_000).collect();
+                            let lengths: Vec<usize> = (0..seed % 5)
+                                .map(|run| seed * 977 * (run + 1) % 150_000)
+                                .collect();
                             let whole = bytes(lengths.iter().sum(), seed);
                             let stream = threads.open(true);
                             let mut at = 0;
@@ -492,7 +621,8 @@ mod tests {
                             for (number, length) in lengths.iter().enumerate() {
                                 let run = &whole[at..at + length];
                                 at += length;
-                                let (first, second) = run.split_at(length / 3 / BLOCK_BYTES * BLOCK_BYTES);
+                                let (first, second) =
+                                    run.split_at(length / 3 / BLOCK_BYTES * BLOCK_BYTES);
                                 runs.push((number, vec![first.to_vec(), second.to_vec()]));
                             }
                             if seed % 2 == 1 {

@@ -1,10 +1,15 @@
-//! Computes the ETag of an object or part while its stripes are written: either the MD5 that clients expect, or a digest of the block checksums.
+//! Computes the ETag of an object or part while its stripes are written: either the MD5 that
+//! clients expect, or a digest of the block checksums.
 //!
-//! Except for small objects, the MD5 runs on dedicated threads that hash many requests at once ([`lanes`]). They read each stripe from its send buffer, and the result is not needed until the commit. The object's CRC-64/NVME is derived from the encoder's block checksums.
+//! Except for small objects, the MD5 runs on dedicated threads that hash many requests at once
+//! ([`lanes`]). They read each stripe from its send buffer, and the result is not needed until the
+//! commit. The object's CRC-64/NVME is derived from the encoder's block checksums.
 //!
 //! For encrypted objects, all digests are computed over the plaintext ([`plain`]).
 //!
-//! Invariant: a fast ETag ends in `-1`, like a multipart ETag, so that clients do not compare it with an MD5. A random ETag looks like an MD5, because other headers tell clients that it is not one.
+//! Invariant: a fast ETag ends in `-1`, like a multipart ETag, so that clients do not compare it
+//! with an MD5. A random ETag looks like an MD5, because other headers tell clients that it is not
+//! one.
 
 mod lanes;
 mod plain;
@@ -21,7 +26,8 @@ use tenfour_rdma::Frozen;
 use tenfour_types::ETag;
 use tenfour_types::limits::DATA_SHARDS;
 
-/// BLAKE3 key-derivation context for fast ETags. The ETag is the first 16 bytes of the hash of the object's size and the CRC-64/NVME of each data shard block, in data order.
+/// BLAKE3 key-derivation context for fast ETags. The ETag is the first 16 bytes of the hash of the
+/// object's size and the CRC-64/NVME of each data shard block, in data order.
 const FAST_CONTEXT: &str = "tenfour etag of block checksums v1";
 
 /// How ETags are computed.
@@ -30,7 +36,8 @@ pub enum EtagKind {
     /// The MD5 of the object's data.
     #[default]
     Md5,
-    /// A digest of the stripes' block checksums. Costs almost nothing, but requires clients that do not treat the ETag as an MD5.
+    /// A digest of the stripes' block checksums. Costs almost nothing, but requires clients that do
+    /// not treat the ETag as an MD5.
     Fast,
 }
 
@@ -102,12 +109,20 @@ pub(crate) struct HashError;
 
 impl EtagFactory {
     pub(crate) fn start(kind: EtagKind, counters: Arc<Counters>) -> std::io::Result<Self> {
-        Ok(Self { kind, lanes: lanes::Md5Threads::start(counters)? })
+        Ok(Self {
+            kind,
+            lanes: lanes::Md5Threads::start(counters)?,
+        })
     }
 
     /// Starts hashing an object of `bytes` bytes.
     pub(crate) fn begin(&self, bytes: u64, options: EtagOptions) -> EtagHasher {
-        let EtagOptions { md5, crc64, is_random, is_encrypted } = options;
+        let EtagOptions {
+            md5,
+            crc64,
+            is_random,
+            is_encrypted,
+        } = options;
         let is_fast = self.kind == EtagKind::Fast && !is_random;
         let fast = is_fast.then(|| Box::new(fast_hasher(bytes)));
         let has_md5 = md5 || !(is_fast || is_random);
@@ -122,7 +137,8 @@ impl EtagFactory {
         }
     }
 
-    /// Computes the digests of a fully buffered object. The result is the same as if it had a stripe of its own.
+    /// Computes the digests of a fully buffered object. The result is the same as if it had a
+    /// stripe of its own.
     pub(crate) fn digest_bytes(
         &self,
         bytes: &[u8],
@@ -136,22 +152,31 @@ impl EtagFactory {
         };
         let crc64 = options.crc64.then(|| crc64(bytes));
         counters.hash.run(|| match self.kind {
-            _ if options.is_random => {
-                ComputedDigests { etag: random_etag(), md5: options.md5.then(md5), crc64 }
-            }
+            _ if options.is_random => ComputedDigests {
+                etag: random_etag(),
+                md5: options.md5.then(md5),
+                crc64,
+            },
             EtagKind::Md5 => {
                 let md5 = md5();
-                ComputedDigests { etag: ETag { md5, parts: None }, md5: Some(md5), crc64 }
+                ComputedDigests {
+                    etag: ETag { md5, parts: None },
+                    md5: Some(md5),
+                    crc64,
+                }
             }
-            EtagKind::Fast => {
-                ComputedDigests { etag: fast_etag_of_bytes(bytes), md5: options.md5.then(md5), crc64 }
-            }
+            EtagKind::Fast => ComputedDigests {
+                etag: fast_etag_of_bytes(bytes),
+                md5: options.md5.then(md5),
+                crc64,
+            },
         })
     }
 }
 
 impl EtagHasher {
-    /// Adds the next stripe's block checksums. If an MD5 is needed, returns a submitter with which to queue the stripe for it.
+    /// Adds the next stripe's block checksums. If an MD5 is needed, returns a submitter with which
+    /// to queue the stripe for it.
     pub(crate) fn add_stripe(&mut self, stripe: &EncodedStripe) -> Option<StripeSubmitter> {
         self.crc64 = self.crc64.map(|before| stripe.object_crc64(before));
         if let Some(hasher) = &mut self.fast {
@@ -162,11 +187,14 @@ impl EtagHasher {
         self.submitter()
     }
 
-    /// Adds the plaintext of an encrypted object's next package. Waits while too many packages are queued for hashing.
+    /// Adds the plaintext of an encrypted object's next package. Waits while too many packages are
+    /// queued for hashing.
     pub(crate) async fn add_plaintext(&mut self, package: PooledBuffer) -> Result<(), HashError> {
         if self.crc64.is_some() || self.fast.is_some() {
             let sum = crc64(package.filled());
-            self.crc64 = self.crc64.map(|before| crc64_combine(before, sum, package.filled().len() as u64));
+            self.crc64 = self
+                .crc64
+                .map(|before| crc64_combine(before, sum, package.filled().len() as u64));
             if let Some(hasher) = &mut self.fast {
                 hasher.update(&sum.to_le_bytes());
             }
@@ -178,7 +206,9 @@ impl EtagHasher {
     }
 
     fn submitter(&self) -> Option<StripeSubmitter> {
-        self.md5.as_ref().map(|stream| StripeSubmitter(stream.submitter()))
+        self.md5
+            .as_ref()
+            .map(|stream| StripeSubmitter(stream.submitter()))
     }
 
     /// Returns the digests. All submitted stripes must have been hashed.
@@ -186,7 +216,10 @@ impl EtagHasher {
         if let Some(submitter) = self.submitter() {
             self.plain.finish(&submitter).await?;
         }
-        let hashed = self.md5.map(|stream| stream.finish().ok_or(HashError)).transpose()?;
+        let hashed = self
+            .md5
+            .map(|stream| stream.finish().ok_or(HashError))
+            .transpose()?;
         let (md5, crc64) = hashed.map_or((None, None), |(md5, crc64)| (Some(md5), crc64));
         let fast = self.fast.map(|hasher| fast_etag(&hasher));
         let etag = self
@@ -195,12 +228,19 @@ impl EtagHasher {
             .or(fast)
             .or(md5.map(|md5| ETag { md5, parts: None }))
             .ok_or(HashError)?;
-        Ok(ComputedDigests { etag, md5, crc64: self.crc64.or(crc64) })
+        Ok(ComputedDigests {
+            etag,
+            md5,
+            crc64: self.crc64.or(crc64),
+        })
     }
 }
 
 fn random_etag() -> ETag {
-    ETag { md5: rand::random(), parts: None }
+    ETag {
+        md5: rand::random(),
+        parts: None,
+    }
 }
 
 fn fast_hasher(bytes: u64) -> blake3::Hasher {
@@ -212,15 +252,22 @@ fn fast_hasher(bytes: u64) -> blake3::Hasher {
 fn fast_etag(hasher: &blake3::Hasher) -> ETag {
     let mut digest = [0; 16];
     hasher.finalize_xof().fill(&mut digest);
-    ETag { md5: digest, parts: Some(1) }
+    ETag {
+        md5: digest,
+        parts: Some(1),
+    }
 }
 
-/// Computes the fast ETag of at most one stripe of data. Data shards are zero-padded, as they are when stored.
+/// Computes the fast ETag of at most one stripe of data. Data shards are zero-padded, as they are
+/// when stored.
 fn fast_etag_of_bytes(bytes: &[u8]) -> ETag {
     let mut hasher = fast_hasher(bytes.len() as u64);
     if let Some(geometry) = StripeGeometry::new(bytes.len()) {
         for shard in 0..DATA_SHARDS {
-            let mut padded = bytes.get(geometry.shard_data(shard)).unwrap_or_default().to_vec();
+            let mut padded = bytes
+                .get(geometry.shard_data(shard))
+                .unwrap_or_default()
+                .to_vec();
             padded.resize(geometry.shard_bytes, 0);
             block_sums(&padded).iter().for_each(|sum| {
                 hasher.update(&sum.to_le_bytes());
@@ -237,7 +284,8 @@ pub(crate) struct StripeSubmitter(lanes::RunSubmitter<Chunk>);
 impl StripeSubmitter {
     /// Queues stripe `number`, counted from 0. Each stripe must be submitted once, in any order.
     pub(crate) fn submit(&self, number: usize, stripe: &AddressedStripe) -> PendingHash {
-        self.0.submit(number, stripe.object_chunks().map(Chunk::Stripe))
+        self.0
+            .submit(number, stripe.object_chunks().map(Chunk::Stripe))
     }
 }
 
@@ -250,8 +298,12 @@ mod tests {
     use tenfour_types::limits::TOTAL_SHARDS;
     use tenfour_types::{Epoch, LeaseId, MetaGroupId, StripeId, TargetId};
 
-    const WITH_MD5: EtagOptions =
-        EtagOptions { md5: true, crc64: true, is_random: false, is_encrypted: false };
+    const WITH_MD5: EtagOptions = EtagOptions {
+        md5: true,
+        crc64: true,
+        is_random: false,
+        is_encrypted: false,
+    };
 
     #[tokio::test]
     async fn encrypted_object_has_plaintext_or_random_etag() {
@@ -260,10 +312,18 @@ mod tests {
         let bytes: Vec<u8> = (0..5_000_000).map(|at| (at * 7 % 251) as u8).collect();
         let expected = etags.digest_bytes(&bytes, WITH_MD5, &counters);
         let (mut seen, memory) = (Vec::new(), BufferPool::new(65_508));
-        for (md5, crc64, is_random) in
-            [(false, true, false), (true, true, true), (false, false, true), (false, true, true)]
-        {
-            let options = EtagOptions { md5, crc64, is_random, is_encrypted: true };
+        for (md5, crc64, is_random) in [
+            (false, true, false),
+            (true, true, true),
+            (false, false, true),
+            (false, true, true),
+        ] {
+            let options = EtagOptions {
+                md5,
+                crc64,
+                is_random,
+                is_encrypted: true,
+            };
             let mut etag = etags.begin(bytes.len() as u64, options);
             for chunk in bytes.chunks(65_508) {
                 let mut package = memory.take(chunk.len());
@@ -275,35 +335,55 @@ mod tests {
             }
             let digested = etag.finish().await.unwrap();
             assert_eq!(digested.crc64, expected.crc64.filter(|_| crc64));
-            assert_eq!(digested.md5, (md5 || !is_random).then_some(expected.etag.md5));
+            assert_eq!(
+                digested.md5,
+                (md5 || !is_random).then_some(expected.etag.md5)
+            );
             assert_eq!(digested.etag == expected.etag, !is_random);
             assert!(!seen.contains(&digested.etag) && digested.etag.parts.is_none());
             seen.push(digested.etag);
         }
-        let hidden =
-            etags.digest_bytes(&bytes, EtagOptions { md5: false, is_random: true, ..WITH_MD5 }, &counters);
-        assert!(hidden.md5.is_none() && !seen.contains(&hidden.etag) && hidden.crc64 == expected.crc64);
+        let hidden = etags.digest_bytes(
+            &bytes,
+            EtagOptions {
+                md5: false,
+                is_random: true,
+                ..WITH_MD5
+            },
+            &counters,
+        );
+        assert!(
+            hidden.md5.is_none() && !seen.contains(&hidden.etag) && hidden.crc64 == expected.crc64
+        );
     }
 
     #[tokio::test]
     async fn buffered_and_striped_objects_have_same_etag() {
-        let config = DomainConfig::new(Provider::Shm, "etag-test", ClusterKey::generate(), 16 << 20);
+        let config =
+            DomainConfig::new(Provider::Shm, "etag-test", ClusterKey::generate(), 16 << 20);
         let domain = Domain::open(config).unwrap();
         let counters = Arc::<Counters>::default();
-        let id = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 1 };
+        let id = StripeId {
+            meta_group: MetaGroupId(1),
+            lease: LeaseId(1),
+            counter: 1,
+        };
         for kind in [EtagKind::Md5, EtagKind::Fast] {
             let etags = EtagFactory::start(kind, counters.clone()).unwrap();
             for length in [1_usize, 3904, 3905, 39_040, 39_041, 64 << 10] {
                 let bytes: Vec<u8> = (0..length).map(|at| (at * 7 % 251) as u8).collect();
                 let geometry = StripeGeometry::new(length).unwrap();
-                let memory = buffer_sizes(geometry).map(|bytes| domain.pool().try_lease(bytes).unwrap());
+                let memory =
+                    buffer_sizes(geometry).map(|bytes| domain.pool().try_lease(bytes).unwrap());
                 let mut builder = StripeBuilder::new(memory.into(), geometry).unwrap();
                 builder.put(&bytes);
                 assert!(builder.is_full());
                 let mut etag = etags.begin(length as u64, WITH_MD5);
                 let encoded = builder.encode(id, &*tenfour_erasure::best()).unwrap();
                 let submitter = etag.add_stripe(&encoded).unwrap();
-                let stripe = encoded.address(&[TargetId(1); TOTAL_SHARDS], Epoch(1)).unwrap();
+                let stripe = encoded
+                    .address(&[TargetId(1); TOTAL_SHARDS], Epoch(1))
+                    .unwrap();
                 assert!(submitter.submit(0, &stripe).done().await);
                 let whole = etags.digest_bytes(&bytes, WITH_MD5, &counters);
                 assert_eq!(whole, etag.finish().await.unwrap(), "{length}");

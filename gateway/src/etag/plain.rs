@@ -1,6 +1,9 @@
-//! Queues the plaintext of encrypted objects for the MD5. Stripes contain only ciphertext, so the plaintext is kept in separate buffers until it is hashed.
+//! Queues the plaintext of encrypted objects for the MD5. Stripes contain only ciphertext, so the
+//! plaintext is kept in separate buffers until it is hashed.
 //!
-//! Invariant: however many clients are slow, a request holds at most [`PENDING_RUNS_PER_STREAM`] runs plus the one being filled (1.5 MiB). With fewer than eight requests, they share [`PENDING_RUNS_TOTAL`] runs (8 MiB) instead.
+//! Invariant: however many clients are slow, a request holds at most [`PENDING_RUNS_PER_STREAM`]
+//! runs plus the one being filled (1.5 MiB). With fewer than eight requests, they share
+//! [`PENDING_RUNS_TOTAL`] runs (8 MiB) instead.
 
 use super::{Chunk, HashError, PendingHash, StripeSubmitter};
 use crate::memory::buffer_pool::PooledBuffer;
@@ -8,7 +11,9 @@ use std::collections::VecDeque;
 
 /// Packages per run: about 512 KiB.
 const RUN_PACKAGES: usize = 8;
-/// A request with more pending runs waits until half are left, which keep the MD5 busy while more data is received. Waits are batched because each costs two context switches and stalls the client.
+/// A request with more pending runs waits until half are left, which keep the MD5 busy while more
+/// data is received. Waits are batched because each costs two context switches and stalls the
+/// client.
 const PENDING_RUNS_PER_STREAM: usize = 2;
 /// Pending runs shared by all requests, when only a few objects are being hashed.
 const PENDING_RUNS_TOTAL: usize = 16;
@@ -49,13 +54,18 @@ impl PlaintextQueue {
     }
 
     fn submit_run(&mut self, submitter: &StripeSubmitter) {
-        self.pending.push_back(submitter.0.submit(self.runs, self.run.drain(..)));
+        self.pending
+            .push_back(submitter.0.submit(self.runs, self.run.drain(..)));
         self.runs += 1;
     }
 
-    /// Waits until at most `max_pending` runs are pending. Runs are hashed in order, so awaiting the last excess run is enough.
+    /// Waits until at most `max_pending` runs are pending. Runs are hashed in order, so awaiting
+    /// the last excess run is enough.
     async fn wait(&mut self, max_pending: usize) -> Result<(), HashError> {
-        let Some(last) = self.pending.drain(..self.pending.len().saturating_sub(max_pending)).next_back()
+        let Some(last) = self
+            .pending
+            .drain(..self.pending.len().saturating_sub(max_pending))
+            .next_back()
         else {
             return Ok(());
         };

@@ -1,6 +1,9 @@
 //! Determines which targets are unavailable for a stripe, and how far that may narrow its spread.
 //!
-//! A stripe is spread over as many nodes as possible. If nodes are down, slow or failing, it is written to fewer. Full disks may narrow it too, but not below [`Tolerance::floor`]: a write that the next node or disk loss would destroy is rejected rather than acknowledged. Metadata backups are exempt, because a narrow backup is better than none.
+//! A stripe is spread over as many nodes as possible. If nodes are down, slow or failing, it is
+//! written to fewer. Full disks may narrow it too, but not below [`Tolerance::floor`]: a write that
+//! the next node or disk loss would destroy is rejected rather than acknowledged. Metadata backups
+//! are exempt, because a narrow backup is better than none.
 
 use super::FanoutError;
 use crate::nodes::{HealthView, Nodes, RejectReason};
@@ -24,7 +27,12 @@ pub(super) struct UnavailableTargets<'a> {
 }
 
 impl<'a> UnavailableTargets<'a> {
-    pub(super) fn current(stripe: StripeId, map: &'a ClusterMap, nodes: &Nodes, strict: bool) -> Self {
+    pub(super) fn current(
+        stripe: StripeId,
+        map: &'a ClusterMap,
+        nodes: &Nodes,
+        strict: bool,
+    ) -> Self {
         Self::with_view(stripe, map, nodes, nodes.view(), strict)
     }
 
@@ -35,12 +43,22 @@ impl<'a> UnavailableTargets<'a> {
         view: HealthView,
         strict: bool,
     ) -> Self {
-        let min_tolerance_cap =
-            if stripe.meta_group == MetaGroupId::BACKUPS { Tolerance::default() } else { Tolerance::MAX };
-        Self { map, rejecting: nodes.rejecting_targets(), view, strict, min_tolerance_cap }
+        let min_tolerance_cap = if stripe.meta_group == MetaGroupId::BACKUPS {
+            Tolerance::default()
+        } else {
+            Tolerance::MAX
+        };
+        Self {
+            map,
+            rejecting: nodes.rejecting_targets(),
+            view,
+            strict,
+            min_tolerance_cap,
+        }
     }
 
-    /// Caps the required tolerance, so that a write that started while a node was briefly silent is not rejected when the node returns.
+    /// Caps the required tolerance, so that a write that started while a node was briefly silent is
+    /// not rejected when the node returns.
     pub(super) fn cap_tolerance(mut self, min_tolerance: Tolerance) -> Self {
         self.min_tolerance_cap = self.min_tolerance_cap.lowest(min_tolerance);
         self
@@ -55,7 +73,11 @@ impl<'a> UnavailableTargets<'a> {
     }
 
     fn is_responsive(&self, target: TargetId) -> bool {
-        let Some(node) = self.map.node_of(target).filter(|_| self.map.is_usable(target)) else {
+        let Some(node) = self
+            .map
+            .node_of(target)
+            .filter(|_| self.map.is_usable(target))
+        else {
             return false;
         };
         if self.strict {
@@ -67,29 +89,44 @@ impl<'a> UnavailableTargets<'a> {
 
     /// Returns whether this gateway knows of any full disk.
     pub(super) fn any_full(&self) -> bool {
-        self.rejecting.values().any(|reason| *reason == RejectReason::Full)
+        self.rejecting
+            .values()
+            .any(|reason| *reason == RejectReason::Full)
     }
 
     fn is_out(&self, target: TargetId) -> bool {
         self.rejecting.get(&target) == Some(&RejectReason::Out)
     }
 
-    /// Returns the losses that the stripe must survive when disks are full. A slow disk on a responsive node does not lower this: shards whose home disk is full cannot move back, so the stripe would stay narrow.
+    /// Returns the losses that the stripe must survive when disks are full. A slow disk on a
+    /// responsive node does not lower this: shards whose home disk is full cannot move back, so the
+    /// stripe would stay narrow.
     pub(super) fn min_tolerance(&self) -> Tolerance {
         let mut disks = self.disks_per_node(|target| self.is_responsive(target));
         if disks.len() < Tolerance::NODES_FOR_ANY_FLOOR {
-            let responds = |target| self.map.node_of(target).is_some_and(|node| disks.contains_key(&node));
+            let responds = |target| {
+                self.map
+                    .node_of(target)
+                    .is_some_and(|node| disks.contains_key(&node))
+            };
             disks = self.disks_per_node(responds);
         }
-        Tolerance::for_layout(&disks.into_values().collect::<Vec<_>>()).floor().lowest(self.min_tolerance_cap)
+        Tolerance::for_layout(&disks.into_values().collect::<Vec<_>>())
+            .floor()
+            .lowest(self.min_tolerance_cap)
     }
 
     /// Returns the maximum number of the stripe's shards on one disk.
     pub(super) fn shards_per_disk(&self) -> usize {
-        if self.any_full() { self.min_tolerance().shards_per_disk() } else { TOTAL_SHARDS }
+        if self.any_full() {
+            self.min_tolerance().shards_per_disk()
+        } else {
+            TOTAL_SHARDS
+        }
     }
 
-    /// Counts matching disks that are in service. Stops early, since further nodes make no difference and a cluster may have a thousand.
+    /// Counts matching disks that are in service. Stops early, since further nodes make no
+    /// difference and a cluster may have a thousand.
     fn disks_per_node(&self, counts: impl Fn(TargetId) -> bool) -> BTreeMap<NodeId, usize> {
         let mut disks: BTreeMap<NodeId, usize> = BTreeMap::new();
         for (id, target) in &self.map.targets {
@@ -105,12 +142,16 @@ impl<'a> UnavailableTargets<'a> {
 
     /// Whether enough nodes and disks have free space for another stripe.
     pub(super) fn has_enough_space(&self) -> bool {
-        let with_space =
-            || self.disks_per_node(|target| !self.contains(target)).into_values().collect::<Vec<_>>();
+        let with_space = || {
+            self.disks_per_node(|target| !self.contains(target))
+                .into_values()
+                .collect::<Vec<_>>()
+        };
         !self.any_full() || self.min_tolerance().fits(&with_space())
     }
 
-    /// Returns whether these targets meet the minimum tolerance. Each undecided shard is assumed to get a node of its own.
+    /// Returns whether these targets meet the minimum tolerance. Each undecided shard is assumed to
+    /// get a node of its own.
     pub(super) fn allows(&self, targets: &[Option<TargetId>; TOTAL_SHARDS]) -> bool {
         if !self.any_full() {
             return true;
@@ -120,28 +161,50 @@ impl<'a> UnavailableTargets<'a> {
             known.unwrap_or((NodeId(u32::MAX - number), TargetId(0)))
         };
         let shards: Vec<_> = targets.iter().zip(0..).map(location).collect();
-        Tolerance::for_shards(&shards).is_some_and(|tolerance| tolerance.covers(self.min_tolerance()))
+        Tolerance::for_shards(&shards)
+            .is_some_and(|tolerance| tolerance.covers(self.min_tolerance()))
     }
 
     /// Builds the error for too many full disks, and lists them.
     pub(super) fn full_error(&self) -> FanoutError {
-        let full: Vec<TargetId> = self.map.targets.keys().copied().filter(|id| self.is_full(*id)).collect();
+        let full: Vec<TargetId> = self
+            .map
+            .targets
+            .keys()
+            .copied()
+            .filter(|id| self.is_full(*id))
+            .collect();
         let name = |target: &TargetId| match self.map.node_of(*target) {
             Some(node) => format!("{target} of {node}"),
             None => target.to_string(),
         };
-        let mut names = full.iter().take(LISTED_DISKS_MAX).map(name).collect::<Vec<_>>().join(", ");
+        let mut names = full
+            .iter()
+            .take(LISTED_DISKS_MAX)
+            .map(name)
+            .collect::<Vec<_>>()
+            .join(", ");
         if full.len() > LISTED_DISKS_MAX {
             names += &format!(" and {} more", full.len() - LISTED_DISKS_MAX);
         }
         let Tolerance { nodes, disks } = self.min_tolerance();
-        let count = |count, unit| if count == 1 { format!("a {unit}") } else { format!("{count} {unit}s") };
+        let count = |count, unit| {
+            if count == 1 {
+                format!("a {unit}")
+            } else {
+                format!("{count} {unit}s")
+            }
+        };
         let at_risk = "another object would not survive the loss of";
         let reason = match (nodes, disks) {
             (_, 0) => "there is no space for another object".to_owned(),
             (0, _) => format!("{at_risk} {}", count(disks, "disk")),
             _ if nodes == disks => format!("{at_risk} {}", count(nodes, "node")),
-            _ => format!("{at_risk} {}, or of {}", count(nodes, "node"), count(disks, "disk")),
+            _ => format!(
+                "{at_risk} {}, or of {}",
+                count(nodes, "node"),
+                count(disks, "disk")
+            ),
         };
         FanoutError::Full(format!("these disks are full, and {reason}: {names}"))
     }
@@ -156,10 +219,18 @@ mod tests {
     fn stripe_started_without_a_node_is_accepted_after_it_returns() {
         let mut map = ClusterMap::default();
         for id in 0..7 {
-            let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
+            let node = Node {
+                endpoints: Vec::new(),
+                rack: "r".to_owned(),
+                state: NodeState::Up,
+            };
             map.nodes.insert(NodeId(id), node);
             for disk in 0..3 {
-                let target = Target { node: NodeId(id), weight: 1, state: TargetState::Up };
+                let target = Target {
+                    node: NodeId(id),
+                    weight: 1,
+                    state: TargetState::Up,
+                };
                 map.targets.insert(TargetId(3 * id + disk), target);
             }
         }
@@ -171,12 +242,20 @@ mod tests {
             min_tolerance_cap: Tolerance::MAX,
         };
         // Nodes 0 to 5, using two disks of each that have free space.
-        let targets: Vec<_> =
-            (0..14).map(|shard| Some(TargetId(3 * (shard % 6) + 1 + shard / 6 % 2))).collect();
+        let targets: Vec<_> = (0..14)
+            .map(|shard| Some(TargetId(3 * (shard % 6) + 1 + shard / 6 % 2)))
+            .collect();
         let targets = targets.try_into().unwrap();
         let started = with_nodes(6);
         assert!(started.allows(&targets) && started.has_enough_space());
-        assert!(!with_nodes(7).allows(&targets), "a new stripe must be spread over all seven nodes");
-        assert!(with_nodes(7).cap_tolerance(started.min_tolerance()).allows(&targets));
+        assert!(
+            !with_nodes(7).allows(&targets),
+            "a new stripe must be spread over all seven nodes"
+        );
+        assert!(
+            with_nodes(7)
+                .cap_tolerance(started.min_tolerance())
+                .allows(&targets)
+        );
     }
 }

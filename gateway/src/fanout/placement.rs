@@ -1,4 +1,5 @@
-//! Prepares a fan-out: chooses the stripe's placement group, picks substitutes for unavailable targets, and reserves all 14 staging slots at once.
+//! Prepares a fan-out: chooses the stripe's placement group, picks substitutes for unavailable
+//! targets, and reserves all 14 staging slots at once.
 
 use super::FanoutError;
 use super::availability::UnavailableTargets;
@@ -35,7 +36,8 @@ pub(super) struct Reservation {
     pub(super) credits: Vec<Option<Credit>>,
 }
 
-/// Chooses a placement, and acquires the staging slots for all its shards atomically. Keeps waiting for slots while their nodes are responsive; if one goes silent, chooses another placement.
+/// Chooses a placement, and acquires the staging slots for all its shards atomically. Keeps waiting
+/// for slots while their nodes are responsive; if one goes silent, chooses another placement.
 pub(super) async fn reserve(
     shared: &Shared,
     stripe: StripeId,
@@ -45,10 +47,17 @@ pub(super) async fn reserve(
         let map = shared.metadata.map();
         let (placement, min_tolerance) = Placement::choose(shared, stripe, &map).await?;
         if let Some(credits) = placement.credits(shared, &map, deadline).await {
-            return Ok(Reservation { map, placement, min_tolerance, credits });
+            return Ok(Reservation {
+                map,
+                placement,
+                min_tolerance,
+                credits,
+            });
         }
         if Instant::now() >= deadline {
-            return Err(FanoutError::Unavailable("timed out waiting for free staging slots".to_owned()));
+            return Err(FanoutError::Unavailable(
+                "timed out waiting for free staging slots".to_owned(),
+            ));
         }
         sleep(RESERVE_RETRY_DELAY).await;
     }
@@ -62,7 +71,9 @@ pub(super) struct Placement {
 }
 
 impl Placement {
-    /// Chooses a placement, preferably one whose 14 targets are all responsive; unavailable targets get substitutes at once. If too few are healthy, falls back to slow or rejecting targets, and then retries briefly. Also returns the losses that the placement had to survive.
+    /// Chooses a placement, preferably one whose 14 targets are all responsive; unavailable targets
+    /// get substitutes at once. If too few are healthy, falls back to slow or rejecting targets,
+    /// and then retries briefly. Also returns the losses that the placement had to survive.
     async fn choose(
         shared: &Shared,
         stripe: StripeId,
@@ -74,8 +85,13 @@ impl Placement {
             for strict in [true, false] {
                 let absent = UnavailableTargets::current(stripe, map, &shared.nodes, strict);
                 let (fill, per_disk) = (shared.nodes.fill(), absent.shards_per_disk());
-                let placement =
-                    Self::best_candidate(map, |target| absent.contains(target), &fill, per_disk, seed);
+                let placement = Self::best_candidate(
+                    map,
+                    |target| absent.contains(target),
+                    &fill,
+                    per_disk,
+                    seed,
+                );
                 if let Some(placement) =
                     placement.filter(|placement| absent.allows(&placement.initial.map(Some)))
                 {
@@ -87,13 +103,16 @@ impl Placement {
                 return Err(absent.full_error());
             }
             if Instant::now() >= deadline {
-                return Err(FanoutError::Unavailable(no_placement_reason(map).to_owned()));
+                return Err(FanoutError::Unavailable(
+                    no_placement_reason(map).to_owned(),
+                ));
             }
             sleep(PLACEMENT_RETRY_INTERVAL).await;
         }
     }
 
-    /// Samples a few placement groups, and picks the one with the fewest unavailable targets, breaking ties in favour of less full disks. No disk gets more than `per_disk` shards.
+    /// Samples a few placement groups, and picks the one with the fewest unavailable targets,
+    /// breaking ties in favour of less full disks. No disk gets more than `per_disk` shards.
     fn best_candidate(
         map: &ClusterMap,
         is_absent: impl Fn(TargetId) -> bool,
@@ -103,19 +122,23 @@ impl Placement {
     ) -> Option<Self> {
         let mut best: Option<(GroupId, Vec<ShardIndex>, u64)> = None;
         for attempt in 0..FULLER_GROUPS_TRIED_MAX {
-            if attempt >= GROUPS_TRIED_MAX && best.as_ref().is_none_or(|(_, absent, _)| !absent.is_empty()) {
+            if attempt >= GROUPS_TRIED_MAX
+                && best
+                    .as_ref()
+                    .is_none_or(|(_, absent, _)| !absent.is_empty())
+            {
                 break;
             }
             let group = map.choose_group(seed.wrapping_add(attempt))?;
             let row = map.row(group)?;
-            let absent: Vec<_> =
-                ShardIndex::all().filter(|index| is_absent(row.slot(*index).target)).collect();
+            let absent: Vec<_> = ShardIndex::all()
+                .filter(|index| is_absent(row.slot(*index).target))
+                .collect();
             let excess = row.slots.iter().map(|slot| fill.excess(slot.target)).sum();
             let is_best = absent.is_empty() && excess == 0;
-            if best
-                .as_ref()
-                .is_none_or(|(_, fewest, best_excess)| (absent.len(), excess) < (fewest.len(), *best_excess))
-            {
+            if best.as_ref().is_none_or(|(_, fewest, best_excess)| {
+                (absent.len(), excess) < (fewest.len(), *best_excess)
+            }) {
                 best = Some((group, absent, excess));
             }
             if is_best {
@@ -126,10 +149,15 @@ impl Placement {
         let home = map.row(group)?.slots.each_ref().map(|slot| slot.target);
         let mut initial = home;
         let crowded = map.overcrowded_shards(&home, |target| !is_absent(target));
-        absent.extend(crowded.into_iter().filter(|index| !is_absent(home[index.get()])));
+        absent.extend(
+            crowded
+                .into_iter()
+                .filter(|index| !is_absent(home[index.get()])),
+        );
         let mut placed: Vec<TargetId> = Vec::with_capacity(TOTAL_SHARDS);
-        let is_at_limit =
-            |placed: &[TargetId], target| placed.iter().filter(|other| **other == target).count() >= per_disk;
+        let is_at_limit = |placed: &[TargetId], target| {
+            placed.iter().filter(|other| **other == target).count() >= per_disk
+        };
         for (index, target) in ShardIndex::all().zip(home) {
             match absent.contains(&index) {
                 true => {}
@@ -139,16 +167,28 @@ impl Placement {
         }
         for index in absent {
             let free_space = |target| {
-                if is_absent(target) || is_at_limit(&placed, target) { 0 } else { fill.free(target) }
+                if is_absent(target) || is_at_limit(&placed, target) {
+                    0
+                } else {
+                    fill.free(target)
+                }
             };
-            let (_, target) = map.substitutes(&placed, &[index], free_space, seed)?.first().copied()?;
+            let (_, target) = map
+                .substitutes(&placed, &[index], free_space, seed)?
+                .first()
+                .copied()?;
             initial[index.get()] = target;
             placed.push(target);
         }
-        Some(Self { group, home, initial })
+        Some(Self {
+            group,
+            home,
+            initial,
+        })
     }
 
-    /// Acquires a staging slot for each shard, up to each node's slot count. Returns `None` if a node has disconnected or now has fewer slots, a target is slow, or the deadline has passed.
+    /// Acquires a staging slot for each shard, up to each node's slot count. Returns `None` if a
+    /// node has disconnected or now has fewer slots, a target is slow, or the deadline has passed.
     async fn credits(
         &self,
         shared: &Shared,
@@ -175,8 +215,10 @@ impl Placement {
                 Err(_) if Instant::now() >= deadline => return None,
                 Err(_) => {
                     let view = nodes.view();
-                    let is_ready =
-                        |target| map.node_of(target).is_some_and(|node| view.is_ready(node, target));
+                    let is_ready = |target| {
+                        map.node_of(target)
+                            .is_some_and(|node| view.is_ready(node, target))
+                    };
                     if !self.initial.iter().copied().all(is_ready) {
                         return None;
                     }
@@ -184,14 +226,20 @@ impl Placement {
             }
         };
         let mut acquired = acquired.into_iter();
-        Some(has_slot.into_iter().map(|has_slot| if has_slot { acquired.next() } else { None }).collect())
+        Some(
+            has_slot
+                .into_iter()
+                .map(|has_slot| if has_slot { acquired.next() } else { None })
+                .collect(),
+        )
     }
 }
 
 /// Explains why no placement is available.
 fn no_placement_reason(map: &ClusterMap) -> &'static str {
     if map.groups.is_empty() {
-        return "no placement groups exist yet: once all nodes have registered, run `tenfour admin lay-groups`";
+        return "no placement groups exist yet: once all nodes have registered, run `tenfour admin \
+             lay-groups`";
     }
     "no disks are registered, or none is responding"
 }
@@ -204,21 +252,36 @@ mod tests {
     use tenfour_types::shard_service::TargetStatus;
 
     /// Places stripes until disks fill up, and returns how many were spread over 14 nodes.
-    fn count_wide_stripes(map: &ClusterMap, capacity: impl Fn(TargetId) -> u64, tracks_fill: bool) -> u64 {
-        let mut used: BTreeMap<TargetId, u64> = map.targets.keys().map(|target| (*target, 0)).collect();
+    fn count_wide_stripes(
+        map: &ClusterMap,
+        capacity: impl Fn(TargetId) -> u64,
+        tracks_fill: bool,
+    ) -> u64 {
+        let mut used: BTreeMap<TargetId, u64> =
+            map.targets.keys().map(|target| (*target, 0)).collect();
         let mut fill = DiskFill::default();
         for number in 0.. {
             let is_full = |target: TargetId| used[&target] >= capacity(target);
             let placement =
-                Placement::best_candidate(map, is_full, &fill, TOTAL_SHARDS, hash_of(number)).unwrap();
-            let nodes: BTreeSet<_> = placement.initial.iter().map(|target| map.node_of(*target)).collect();
+                Placement::best_candidate(map, is_full, &fill, TOTAL_SHARDS, hash_of(number))
+                    .unwrap();
+            let nodes: BTreeSet<_> = placement
+                .initial
+                .iter()
+                .map(|target| map.node_of(*target))
+                .collect();
             if nodes.len() < TOTAL_SHARDS {
                 return number;
             }
-            placement.initial.iter().for_each(|target| *used.get_mut(target).unwrap() += 1);
+            placement
+                .initial
+                .iter()
+                .for_each(|target| *used.get_mut(target).unwrap() += 1);
             if tracks_fill && number % 50 == 0 {
-                let statuses: Vec<_> =
-                    used.iter().map(|(id, used)| target_status(*id, *used, capacity(*id))).collect();
+                let statuses: Vec<_> = used
+                    .iter()
+                    .map(|(id, used)| target_status(*id, *used, capacity(*id)))
+                    .collect();
                 fill = DiskFill::from_statuses(statuses.iter());
             }
         }
@@ -230,16 +293,34 @@ mod tests {
     }
 
     fn target_status(target: TargetId, used_bytes: u64, capacity_bytes: u64) -> TargetStatus {
-        TargetStatus { target, healthy: true, shards: 0, used_bytes, capacity_bytes, flushes: 0 }
+        TargetStatus {
+            target,
+            healthy: true,
+            shards: 0,
+            used_bytes,
+            capacity_bytes,
+            flushes: 0,
+        }
     }
 
     #[test]
     fn unequal_disks_keep_stripes_wide_as_long_as_possible() {
         let mut map = ClusterMap::default();
         for id in 0..20 {
-            let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
+            let node = Node {
+                endpoints: Vec::new(),
+                rack: "r".to_owned(),
+                state: NodeState::Up,
+            };
             map.nodes.insert(NodeId(id), node);
-            map.targets.insert(TargetId(id), Target { node: NodeId(id), weight: 1, state: TargetState::Up });
+            map.targets.insert(
+                TargetId(id),
+                Target {
+                    node: NodeId(id),
+                    weight: 1,
+                    state: TargetState::Up,
+                },
+            );
         }
         map.groups = plan(&map, 256);
         // Both sizes have the same weight in the placement groups.

@@ -12,7 +12,8 @@ impl Fanout<'_> {
             .cap_tolerance(self.min_tolerance)
     }
 
-    /// Returns the home target of a shard in `moved`, if that target is available. Each entry is used only once.
+    /// Returns the home target of a shard in `moved`, if that target is available. Each entry is
+    /// used only once.
     pub(super) fn new_home(&mut self, index: ShardIndex) -> Option<TargetId> {
         let at = self.moved.iter().position(|moved| *moved == index)?;
         self.moved.swap_remove(at);
@@ -24,7 +25,9 @@ impl Fanout<'_> {
         Some(home)
     }
 
-    /// Picks a substitute that keeps the stripe as widely spread as possible. Prefers a responsive target not yet tried for this shard, then any responsive target, then a slow one. Returns `None` if full disks would leave the stripe too narrow.
+    /// Picks a substitute that keeps the stripe as widely spread as possible. Prefers a responsive
+    /// target not yet tried for this shard, then any responsive target, then a slow one. Returns
+    /// `None` if full disks would leave the stripe too narrow.
     pub(super) fn substitute(&self, index: ShardIndex) -> Option<TargetId> {
         let nodes = &self.shared.nodes;
         let late = UnavailableTargets::with_view(
@@ -35,42 +38,88 @@ impl Fanout<'_> {
             true,
         );
         let unavailable = self.unavailable_targets(false);
-        let tried = self.attempts.iter().filter(|attempt| attempt.index == index);
+        let tried = self
+            .attempts
+            .iter()
+            .filter(|attempt| attempt.index == index);
         let tried: Vec<TargetId> = tried.map(|attempt| attempt.target).collect();
-        let (others, fill, seed) =
-            (self.other_shard_targets(index, &unavailable), nodes.fill(), rand::random());
+        let (others, fill, seed) = (
+            self.other_shard_targets(index, &unavailable),
+            nodes.fill(),
+            rand::random(),
+        );
         let mut targets = self.expected_targets();
         targets[index.get()] = None;
         let per_disk = unavailable.shards_per_disk();
-        let is_at_limit =
-            move |target| targets.iter().filter(|other| **other == Some(target)).count() >= per_disk;
+        let is_at_limit = move |target| {
+            targets
+                .iter()
+                .filter(|other| **other == Some(target))
+                .count()
+                >= per_disk
+        };
         let levels = [(&late, &tried[..]), (&late, &[]), (&unavailable, &[])];
-        levels.into_iter().filter(|_| unavailable.has_enough_space()).find_map(|(absent, tried)| {
-            let is_rejected =
-                |target| absent.contains(target) || tried.contains(&target) || self.failed.contains(&target);
-            let free_space =
-                |target| if is_rejected(target) || is_at_limit(target) { 0 } else { fill.free(target) };
-            let (_, chosen) = self.map.substitutes(&others, &[index], free_space, seed)?.first().copied()?;
-            targets[index.get()] = Some(chosen);
-            unavailable.allows(&targets).then_some(chosen)
-        })
+        levels
+            .into_iter()
+            .filter(|_| unavailable.has_enough_space())
+            .find_map(|(absent, tried)| {
+                let is_rejected = |target| {
+                    absent.contains(target)
+                        || tried.contains(&target)
+                        || self.failed.contains(&target)
+                };
+                let free_space = |target| {
+                    if is_rejected(target) || is_at_limit(target) {
+                        0
+                    } else {
+                        fill.free(target)
+                    }
+                };
+                let (_, chosen) = self
+                    .map
+                    .substitutes(&others, &[index], free_space, seed)?
+                    .first()
+                    .copied()?;
+                targets[index.get()] = Some(chosen);
+                unavailable.allows(&targets).then_some(chosen)
+            })
     }
 
-    /// Counts the write attempts for a shard. Attempts on full targets are not counted, since each of those is tried only once.
+    /// Counts the write attempts for a shard. Attempts on full targets are not counted, since each
+    /// of those is tried only once.
     pub(super) fn attempt_count(&self, index: ShardIndex) -> usize {
         let rejecting = self.shared.nodes.rejecting_targets();
         let counts = |target| rejecting.get(&target) != Some(&RejectReason::Full);
-        self.attempts.iter().filter(|attempt| attempt.index == index && counts(attempt.target)).count()
+        self.attempts
+            .iter()
+            .filter(|attempt| attempt.index == index && counts(attempt.target))
+            .count()
     }
 
-    /// Returns the targets that hold or may receive the stripe's other shards. Includes targets that failed for a reason other than being full, so that their nodes are avoided.
-    fn other_shard_targets(&self, index: ShardIndex, unavailable: &UnavailableTargets<'_>) -> Vec<TargetId> {
+    /// Returns the targets that hold or may receive the stripe's other shards. Includes targets
+    /// that failed for a reason other than being full, so that their nodes are avoided.
+    fn other_shard_targets(
+        &self,
+        index: ShardIndex,
+        unavailable: &UnavailableTargets<'_>,
+    ) -> Vec<TargetId> {
         let is_open = |other: &ShardIndex| *other != index && self.durable[other.get()].is_none();
         let durable = self.durable.iter().flatten().map(|(target, _)| *target);
         let standby = self.standby.iter().flatten().map(|(target, _)| *target);
-        let pending = self.attempts.iter().filter(|attempt| !attempt.finished && is_open(&attempt.index));
-        let failed = self.failed.iter().copied().filter(|target| !unavailable.is_full(*target));
-        durable.chain(standby).chain(pending.map(|attempt| attempt.target)).chain(failed).collect()
+        let pending = self
+            .attempts
+            .iter()
+            .filter(|attempt| !attempt.finished && is_open(&attempt.index));
+        let failed = self
+            .failed
+            .iter()
+            .copied()
+            .filter(|target| !unavailable.is_full(*target));
+        durable
+            .chain(standby)
+            .chain(pending.map(|attempt| attempt.target))
+            .chain(failed)
+            .collect()
     }
 
     /// Returns each shard's durable or expected target.
@@ -79,14 +128,22 @@ impl Fanout<'_> {
         for attempt in self.attempts.iter().filter(|attempt| !attempt.finished) {
             targets[attempt.index.get()] = Some(attempt.target);
         }
-        for (expected, holders) in targets.iter_mut().zip(self.standby.iter().zip(&self.durable)) {
+        for (expected, holders) in targets
+            .iter_mut()
+            .zip(self.standby.iter().zip(&self.durable))
+        {
             let (standby, durable) = holders;
-            *expected = durable.as_ref().or(standby.as_ref()).map(|(target, _)| *target).or(*expected);
+            *expected = durable
+                .as_ref()
+                .or(standby.as_ref())
+                .map(|(target, _)| *target)
+                .or(*expected);
         }
         targets
     }
 
-    /// Checks the final spread. When disks are full, hedged writes may have left the stripe on too few nodes or disks.
+    /// Checks the final spread. When disks are full, hedged writes may have left the stripe on too
+    /// few nodes or disks.
     pub(super) fn check_spread(&self) -> Result<(), FanoutError> {
         if self.shared.nodes.rejecting_targets().is_empty() {
             return Ok(());
@@ -105,7 +162,11 @@ impl Fanout<'_> {
 
     pub(super) fn out_of_targets(&self) -> FanoutError {
         let absent = self.unavailable_targets(false);
-        if absent.has_enough_space() { self.timeout_error() } else { absent.full_error() }
+        if absent.has_enough_space() {
+            self.timeout_error()
+        } else {
+            absent.full_error()
+        }
     }
 
     pub(super) fn timeout_error(&self) -> FanoutError {

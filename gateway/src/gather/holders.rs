@@ -1,6 +1,9 @@
-//! Chooses the holder from which to fetch each shard: one that the map names, that is connected, and that has not already failed to supply a good copy.
+//! Chooses the holder from which to fetch each shard: one that the map names, that is connected,
+//! and that has not already failed to supply a good copy.
 //!
-//! A node that is busy or has just disconnected still has its shards. If the stripe cannot be read without them, they are retried briefly before the read fails. A connected but slow node is awaited until the read's deadline.
+//! A node that is busy or has just disconnected still has its shards. If the stripe cannot be read
+//! without them, they are retried briefly before the read fails. A connected but slow node is
+//! awaited until the read's deadline.
 
 use super::{Gather, GatherError};
 use crate::nodes::NodeError;
@@ -25,7 +28,8 @@ pub(super) struct FailedHolder {
 }
 
 impl FailedHolder {
-    /// Returns whether the holder has no good copy. Otherwise it was busy or disconnected, and may be retried.
+    /// Returns whether the holder has no good copy. Otherwise it was busy or disconnected, and may
+    /// be retried.
     fn is_final(&self) -> bool {
         !matches!(
             self.reason,
@@ -34,7 +38,8 @@ impl FailedHolder {
     }
 }
 
-/// State of the retries for unavailable shards: first at once with a refreshed map, then with backoff until a deadline.
+/// State of the retries for unavailable shards: first at once with a refreshed map, then with
+/// backoff until a deadline.
 #[derive(Default)]
 pub(super) struct RetryState {
     until: Option<Instant>,
@@ -57,16 +62,30 @@ impl Gather {
         if self.excluded_parity.contains(&index) {
             return None;
         }
-        let holders = self.map.holders(&self.row, index).chain(self.repaired_home(index));
-        holders.filter(|target| !self.has_failed(index, *target)).find_map(|target| {
-            let node = self.map.node_of(target).filter(|node| self.view.is_connected(*node))?;
-            Some((target, self.view.is_ready(node, target) && !self.map.is_lost(target)))
-        })
+        let holders = self
+            .map
+            .holders(&self.row, index)
+            .chain(self.repaired_home(index));
+        holders
+            .filter(|target| !self.has_failed(index, *target))
+            .find_map(|target| {
+                let node = self
+                    .map
+                    .node_of(target)
+                    .filter(|node| self.view.is_connected(*node))?;
+                Some((
+                    target,
+                    self.view.is_ready(node, target) && !self.map.is_lost(target),
+                ))
+            })
     }
 
-    /// Returns the shard's home if its override target has no copy: repair may have moved it home since the row was read.
+    /// Returns the shard's home if its override target has no copy: repair may have moved it home
+    /// since the row was read.
     fn repaired_home(&self, index: ShardIndex) -> Option<TargetId> {
-        self.row.override_for(index).filter(|override_target| self.lacks_copy(index, *override_target))?;
+        self.row
+            .override_for(index)
+            .filter(|override_target| self.lacks_copy(index, *override_target))?;
         self.map.home(&self.row, index)
     }
 
@@ -78,28 +97,44 @@ impl Gather {
     }
 
     fn has_failed(&self, index: ShardIndex, target: TargetId) -> bool {
-        self.failed_holders.iter().any(|failed| (failed.index, failed.target) == (index, target))
+        self.failed_holders
+            .iter()
+            .any(|failed| (failed.index, failed.target) == (index, target))
     }
 
-    /// Returns whether repair has yet to move this shard home, or may have done so since the row was read. A missing copy is expected in that case.
+    /// Returns whether repair has yet to move this shard home, or may have done so since the row
+    /// was read. A missing copy is expected in that case.
     fn is_moving(&self, index: ShardIndex) -> bool {
         self.row.override_for(index).is_some()
-            || self.map.row(self.row.group).is_some_and(|row| !row.slot(index).sources.is_empty())
+            || self
+                .map
+                .row(self.row.group)
+                .is_some_and(|row| !row.slot(index).sources.is_empty())
     }
 
-    /// Returns whether an unavailable shard may soon be available, because the map shows one of its holders as up.
+    /// Returns whether an unavailable shard may soon be available, because the map shows one of its
+    /// holders as up.
     fn may_come_back(&self, index: ShardIndex) -> bool {
         if self.excluded_parity.contains(&index) {
             return false;
         }
-        let holders = self.map.holders(&self.row, index).chain(self.repaired_home(index));
-        holders.filter(|target| !self.lacks_copy(index, *target)).any(|target| {
-            let node = self.map.node_of(target).and_then(|node| self.map.nodes.get(&node));
-            node.is_some_and(|node| node.state == NodeState::Up)
-        })
+        let holders = self
+            .map
+            .holders(&self.row, index)
+            .chain(self.repaired_home(index));
+        holders
+            .filter(|target| !self.lacks_copy(index, *target))
+            .any(|target| {
+                let node = self
+                    .map
+                    .node_of(target)
+                    .and_then(|node| self.map.nodes.get(&node));
+                node.is_some_and(|node| node.state == NodeState::Up)
+            })
     }
 
-    /// Prepares a retry by re-evaluating the holders. Returns false if the retry timeout has passed, or too few shards can become available.
+    /// Prepares a retry by re-evaluating the holders. Returns false if the retry timeout has
+    /// passed, or too few shards can become available.
     pub(super) async fn retry_holders(&mut self) -> bool {
         let until = (Instant::now() + RETRY_TIMEOUT.scaled()).min(self.deadline());
         let until = *self.retry.until.get_or_insert(until);
@@ -115,7 +150,8 @@ impl Gather {
             if reachable_shards < DATA_SHARDS || Instant::now() >= until {
                 return false;
             }
-            // Responses that arrive during the backoff may be enough. A rejection does not end the backoff, because a busy node would be retried at once and reject again.
+            // Responses that arrive during the backoff may be enough. A rejection does not end the
+            // backoff, because a busy node would be retried at once and reject again.
             let (inbox, retry_at) = (self.inbox.clone(), Instant::now() + backoff);
             while self.next_fetches().is_none()
                 && let Ok(responses) = timeout_at(retry_at, inbox.take(1)).await
@@ -126,13 +162,16 @@ impl Gather {
                 return true;
             }
         }
-        self.retry.backoff =
-            (backoff * 2).clamp(RETRY_BACKOFF_RANGE[0].scaled(), RETRY_BACKOFF_RANGE[1].scaled());
+        self.retry.backoff = (backoff * 2).clamp(
+            RETRY_BACKOFF_RANGE[0].scaled(),
+            RETRY_BACKOFF_RANGE[1].scaled(),
+        );
         self.recheck_connections();
         true
     }
 
-    /// Makes busy and disconnected holders eligible again. Also called while waiting for late shards, which may never arrive over a silent link, whereas the others may have recovered.
+    /// Makes busy and disconnected holders eligible again. Also called while waiting for late
+    /// shards, which may never arrive over a silent link, whereas the others may have recovered.
     pub(super) fn recheck_connections(&mut self) {
         self.view = self.shared.nodes.view_for_reading();
         self.failed_holders.retain(FailedHolder::is_final);
@@ -144,14 +183,19 @@ impl Gather {
         RETRY_BACKOFF_RANGE[1].scaled()
     }
 
-    /// Fetches a newer map after a node reported that a shard has moved since `stale_epoch`. Waits no longer than the hedge delay, since the shard can be reconstructed instead.
+    /// Fetches a newer map after a node reported that a shard has moved since `stale_epoch`. Waits
+    /// no longer than the hedge delay, since the shard can be reconstructed instead.
     pub(super) async fn refresh_map(&mut self, stale_epoch: Epoch) {
         count(&self.shared.counters.stale_views);
         if self.map.epoch > stale_epoch {
             return;
         }
         let shared = self.shared.clone();
-        if let Ok(Some(map)) = timeout(shared.nodes.fetch_hedge_delay(), shared.newer_map(stale_epoch)).await
+        if let Ok(Some(map)) = timeout(
+            shared.nodes.fetch_hedge_delay(),
+            shared.newer_map(stale_epoch),
+        )
+        .await
         {
             self.map = map;
             self.refresh_holders();
@@ -178,18 +222,21 @@ impl Gather {
         if self.excluded_parity.contains(&index) {
             return Some("excluded because reconstruction from it failed verification".to_owned());
         }
-        if let Some(FailedHolder { target, reason, .. }) =
-            self.failed_holders.iter().rfind(|failed| failed.index == index)
+        if let Some(FailedHolder { target, reason, .. }) = self
+            .failed_holders
+            .iter()
+            .rfind(|failed| failed.index == index)
         {
             return Some(format!("disk {target}: {reason}"));
         }
-        let node = self.map.holders(&self.row, index).find_map(|target| self.map.node_of(target));
-        Some(
-            node.map_or_else(
-                || "no node holds it".to_owned(),
-                |node| format!("node {node} is not connected"),
-            ),
-        )
+        let node = self
+            .map
+            .holders(&self.row, index)
+            .find_map(|target| self.map.node_of(target));
+        Some(node.map_or_else(
+            || "no node holds it".to_owned(),
+            |node| format!("node {node} is not connected"),
+        ))
     }
 
     pub(super) fn fetch_failed(&mut self, index: ShardIndex, target: TargetId, failure: NodeError) {
@@ -201,7 +248,11 @@ impl Gather {
             count(&self.shared.counters.bad_shards);
             tracing::warn!(stripe = %self.row.id, %index, %target, %error, "bad shard; reading from other shards until it is repaired");
         }
-        self.mark_failed(FailedHolder { index, target, reason: failure });
+        self.mark_failed(FailedHolder {
+            index,
+            target,
+            reason: failure,
+        });
     }
 
     /// Records a failed holder. The shard falls back to its next holder, or is marked as failed.

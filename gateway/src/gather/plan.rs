@@ -1,4 +1,5 @@
-//! Pure functions that decide which blocks of which shards to fetch, given what is needed, held, in flight and lost.
+//! Pure functions that decide which blocks of which shards to fetch, given what is needed, held, in
+//! flight and lost.
 
 use std::ops::Range;
 use tenfour_erasure::geometry::{StripeGeometry, whole_blocks};
@@ -11,7 +12,8 @@ pub(super) struct ShardRange {
     pub(super) index: ShardIndex,
     /// The requested range within the shard's payload.
     pub(super) within: Range<usize>,
-    /// The enclosing whole blocks. If all the shard's data is requested, this includes the padding, so that the shard can be checked against its digest.
+    /// The enclosing whole blocks. If all the shard's data is requested, this includes the padding,
+    /// so that the shard can be checked against its digest.
     pub(super) blocks: Range<usize>,
 }
 
@@ -40,7 +42,9 @@ impl ShardState {
     }
 
     fn expects(&self, range: &Range<usize>) -> bool {
-        self.in_flight.as_ref().is_some_and(|expected| covers(expected, range))
+        self.in_flight
+            .as_ref()
+            .is_some_and(|expected| covers(expected, range))
     }
 
     fn is_lost(&self) -> bool {
@@ -60,9 +64,17 @@ pub(super) enum FetchPlan {
 pub(super) fn needs(geometry: StripeGeometry, range: Range<usize>) -> Vec<ShardRange> {
     let part = |touched: tenfour_erasure::geometry::ShardRange| {
         let is_whole = touched.within == (0..geometry.shard_data(touched.shard).len());
-        let covered = if is_whole { 0..geometry.shard_bytes } else { touched.within.clone() };
+        let covered = if is_whole {
+            0..geometry.shard_bytes
+        } else {
+            touched.within.clone()
+        };
         let blocks = whole_blocks(covered, geometry.shard_bytes);
-        Some(ShardRange { index: ShardIndex::new(touched.shard)?, within: touched.within, blocks })
+        Some(ShardRange {
+            index: ShardIndex::new(touched.shard)?,
+            within: touched.within,
+            blocks,
+        })
     };
     geometry.touched(range).filter_map(part).collect()
 }
@@ -75,16 +87,23 @@ pub(super) fn covers(outer: &Range<usize>, inner: &Range<usize>) -> bool {
 pub(super) fn is_enough(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) -> bool {
     match blocks_to_rebuild(needs, shards) {
         None => true,
-        Some((range, _)) => shards.iter().filter(|shard| shard.holds(&range)).count() >= DATA_SHARDS,
+        Some((range, _)) => {
+            shards.iter().filter(|shard| shard.holds(&range)).count() >= DATA_SHARDS
+        }
     }
 }
 
-/// Returns the block range to reconstruct and the shards that lack it, or `None` if no needed shard is missing.
+/// Returns the block range to reconstruct and the shards that lack it, or `None` if no needed shard
+/// is missing.
 pub(super) fn blocks_to_rebuild(
     needs: &[ShardRange],
     shards: &[ShardState; TOTAL_SHARDS],
 ) -> Option<(Range<usize>, Vec<ShardIndex>)> {
-    covering_range(needs.iter().filter(|need| !shards[need.index.get()].holds(&need.blocks)))
+    covering_range(
+        needs
+            .iter()
+            .filter(|need| !shards[need.index.get()].holds(&need.blocks)),
+    )
 }
 
 fn covering_range<'a>(
@@ -103,16 +122,25 @@ fn union(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
     a.start.min(b.start)..a.end.max(b.end)
 }
 
-/// Plans the next fetches. If no needed shard is lost, fetches only the needed blocks. Otherwise fetches the lost range from ten shards, reusing shards that are needed anyway.
+/// Plans the next fetches. If no needed shard is lost, fetches only the needed blocks. Otherwise
+/// fetches the lost range from ten shards, reusing shards that are needed anyway.
 pub(super) fn next(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) -> FetchPlan {
-    let missing = || needs.iter().filter(|need| !shards[need.index.get()].holds(&need.blocks));
+    let missing = || {
+        needs
+            .iter()
+            .filter(|need| !shards[need.index.get()].holds(&need.blocks))
+    };
     let needs_request = |need: &&ShardRange| {
         !shards[need.index.get()].is_lost() && !shards[need.index.get()].expects(&need.blocks)
     };
-    let Some((range, lost)) = covering_range(missing().filter(|need| shards[need.index.get()].is_lost()))
+    let Some((range, lost)) =
+        covering_range(missing().filter(|need| shards[need.index.get()].is_lost()))
     else {
         return FetchPlan::Fetch(
-            missing().filter(needs_request).map(|need| (need.index, need.blocks.clone())).collect(),
+            missing()
+                .filter(needs_request)
+                .map(|need| (need.index, need.blocks.clone()))
+                .collect(),
         );
     };
     let need_of = |index: ShardIndex| missing().find(|need| need.index == index);
@@ -156,12 +184,17 @@ pub(super) fn next(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) ->
         }
         sources += 1;
         if !shard.expects(&range) {
-            let requested = need_of(index).map_or_else(|| range.clone(), |need| union(&need.blocks, &range));
+            let requested =
+                need_of(index).map_or_else(|| range.clone(), |need| union(&need.blocks, &range));
             fetches.push((index, requested));
         }
     }
     let may_arrive = lost.iter().all(|index| !shards[index.get()].failed);
-    if sources >= DATA_SHARDS || may_arrive { FetchPlan::Fetch(fetches) } else { FetchPlan::Impossible }
+    if sources >= DATA_SHARDS || may_arrive {
+        FetchPlan::Fetch(fetches)
+    } else {
+        FetchPlan::Impossible
+    }
 }
 
 #[cfg(test)]
@@ -182,9 +215,10 @@ mod tests {
 
     fn fetches(step: FetchPlan) -> Vec<(usize, Range<usize>)> {
         match step {
-            FetchPlan::Fetch(fetches) => {
-                fetches.into_iter().map(|(index, range)| (index.get(), range)).collect()
-            }
+            FetchPlan::Fetch(fetches) => fetches
+                .into_iter()
+                .map(|(index, range)| (index.get(), range))
+                .collect(),
             FetchPlan::Impossible => panic!("impossible"),
         }
     }
@@ -192,7 +226,10 @@ mod tests {
     #[test]
     fn small_range_fetches_one_block() {
         let needs = full_stripe(SHARD_BYTES_MAX + 20_000..SHARD_BYTES_MAX + 20_001);
-        assert_eq!(fetches(next(&needs, &shards())), [(1, CRC_BLOCK_BYTES..2 * CRC_BLOCK_BYTES)]);
+        assert_eq!(
+            fetches(next(&needs, &shards())),
+            [(1, CRC_BLOCK_BYTES..2 * CRC_BLOCK_BYTES)]
+        );
     }
 
     #[test]
@@ -206,7 +243,10 @@ mod tests {
         let shard_bytes = CRC_BLOCK_BYTES + 64;
         let data_bytes = DATA_SHARDS * shard_bytes - 100;
         let needs = needs(StripeGeometry::new(data_bytes).unwrap(), 0..data_bytes);
-        assert!(needs.iter().all(|need| need.blocks == (0..shard_bytes)), "{needs:?}");
+        assert!(
+            needs.iter().all(|need| need.blocks == (0..shard_bytes)),
+            "{needs:?}"
+        );
     }
 
     #[test]
@@ -218,7 +258,11 @@ mod tests {
         let requested = fetches(next(&needs, &shards));
         let indexes: Vec<_> = requested.iter().map(|(index, _)| *index).collect();
         assert_eq!(indexes, [1, 2, 4, 5, 6, 7, 8, 9, 10, 11]);
-        assert!(requested.iter().all(|(_, range)| *range == (0..CRC_BLOCK_BYTES)));
+        assert!(
+            requested
+                .iter()
+                .all(|(_, range)| *range == (0..CRC_BLOCK_BYTES))
+        );
         for (index, range) in requested {
             shards[index].in_flight = Some(range);
         }
@@ -238,7 +282,11 @@ mod tests {
         }
         let requested = fetches(next(&needs, &shards));
         assert_eq!(requested.len(), DATA_SHARDS);
-        assert!(requested.iter().all(|(index, range)| *range == FULL && ![0, 4, 7, 12].contains(index)));
+        assert!(
+            requested
+                .iter()
+                .all(|(index, range)| *range == FULL && ![0, 4, 7, 12].contains(index))
+        );
         shards[13].failed = true;
         assert_eq!(next(&needs, &shards), FetchPlan::Impossible);
     }
@@ -255,7 +303,10 @@ mod tests {
         shards[2].late = true;
         assert_eq!(fetches(next(&needs, &shards)), [(10, FULL)]);
         shards[10].held.push(FULL);
-        assert_eq!(blocks_to_rebuild(&needs, &shards).unwrap().1, [ShardIndex::new(2).unwrap()]);
+        assert_eq!(
+            blocks_to_rebuild(&needs, &shards).unwrap().1,
+            [ShardIndex::new(2).unwrap()]
+        );
         assert!(is_enough(&needs, &shards));
         shards[2].held.push(FULL);
         assert!(
@@ -277,7 +328,11 @@ mod tests {
             shard.failed = true;
         }
         shards[0].failed = false;
-        assert_ne!(next(&needs, &shards), FetchPlan::Impossible, "the needed shard may still arrive");
+        assert_ne!(
+            next(&needs, &shards),
+            FetchPlan::Impossible,
+            "the needed shard may still arrive"
+        );
         shards[0].failed = true;
         assert_eq!(next(&needs, &shards), FetchPlan::Impossible);
     }
@@ -308,7 +363,8 @@ mod tests {
     }
 
     proptest! {
-        /// With at most four shards lost, one round of fetches is enough, is minimal, and requests no lost shard.
+        /// With at most four shards lost, one round of fetches is enough, is minimal, and requests
+        /// no lost shard.
         #[test]
         fn one_round_is_enough_whichever_four_are_lost(
             needs in any_needs(),
@@ -330,7 +386,8 @@ mod tests {
             prop_assert!(is_enough(&needs, &shards));
         }
 
-        /// If up to four shards turn out to be lost mid-gather, in any order, some fetch is always in flight until there are enough.
+        /// If up to four shards turn out to be lost mid-gather, in any order, some fetch is always
+        /// in flight until there are enough.
         #[test]
         fn it_becomes_enough_whichever_four_are_lost_on_the_way(
             needs in any_needs(),

@@ -1,6 +1,9 @@
 //! Reconstructs missing shards from ten others.
 //!
-//! The result can be wrong even though all ten inputs match their digests: parity that was already corrupt when stored has a matching digest, and a codec may be faulty. Fully reconstructed shards are therefore checked against their own digests, and on a mismatch a different set of ten is used. Part of a shard has no digest, so it is only as reliable as the inputs and the codec.
+//! The result can be wrong even though all ten inputs match their digests: parity that was already
+//! corrupt when stored has a matching digest, and a codec may be faulty. Fully reconstructed shards
+//! are therefore checked against their own digests, and on a mismatch a different set of ten is
+//! used. Part of a shard has no digest, so it is only as reliable as the inputs and the codec.
 
 use super::{Gather, GatherError, plan};
 use bytes::Bytes;
@@ -20,44 +23,76 @@ pub(super) struct RebuiltBlocks {
 }
 
 impl Gather {
-    /// Reconstructs the missing blocks. Returns `None` if the result failed verification and other shards must be fetched.
+    /// Reconstructs the missing blocks. Returns `None` if the result failed verification and other
+    /// shards must be fetched.
     pub(super) fn rebuild(&mut self) -> Result<Option<Vec<RebuiltBlocks>>, GatherError> {
         let Some((range, missing)) = plan::blocks_to_rebuild(&self.needs, &self.shards) else {
             return Ok(Some(Vec::new()));
         };
         let mut present: [Option<&[u8]>; TOTAL_SHARDS] = [None; TOTAL_SHARDS];
-        for chunk in self.fetched.iter().filter(|chunk| plan::covers(&chunk.range, &range)) {
+        for chunk in self
+            .fetched
+            .iter()
+            .filter(|chunk| plan::covers(&chunk.range, &range))
+        {
             let within = range.start - chunk.range.start..range.end - chunk.range.start;
             present[chunk.index.get()] = chunk.bytes.get(within);
         }
-        let mut buffers: Vec<(usize, Vec<u8>)> =
-            missing.iter().map(|index| (index.get(), vec![0; range.len()])).collect();
-        let mut outputs: Vec<(usize, &mut [u8])> =
-            buffers.iter_mut().map(|(index, bytes)| (*index, bytes.as_mut_slice())).collect();
-        self.shared.codec.reconstruct(&present, &mut outputs).map_err(|error| {
-            tracing::error!(%error, stripe = %self.row.id, "failed to reconstruct a stripe");
-            self.unavailable()
-        })?;
-        self.shared.counters.reconstructions.fetch_add(1, Ordering::Relaxed);
+        let mut buffers: Vec<(usize, Vec<u8>)> = missing
+            .iter()
+            .map(|index| (index.get(), vec![0; range.len()]))
+            .collect();
+        let mut outputs: Vec<(usize, &mut [u8])> = buffers
+            .iter_mut()
+            .map(|(index, bytes)| (*index, bytes.as_mut_slice()))
+            .collect();
+        self.shared
+            .codec
+            .reconstruct(&present, &mut outputs)
+            .map_err(|error| {
+                tracing::error!(%error, stripe = %self.row.id, "failed to reconstruct a stripe");
+                self.unavailable()
+            })?;
+        self.shared
+            .counters
+            .reconstructions
+            .fetch_add(1, Ordering::Relaxed);
         let mut rebuilt = Vec::with_capacity(missing.len());
         for (index, (_, bytes)) in missing.into_iter().zip(buffers) {
             if range.len() == self.row.shard_bytes() && !self.matches_digest(index, &bytes) {
                 return self.exclude_next_parity(&range, index).map(|()| None);
             }
-            rebuilt.push(RebuiltBlocks { index, range: range.clone(), bytes: Bytes::from(bytes) });
+            rebuilt.push(RebuiltBlocks {
+                index,
+                range: range.clone(),
+                bytes: Bytes::from(bytes),
+            });
         }
         Ok(Some(rebuilt))
     }
 
     fn matches_digest(&self, index: ShardIndex, payload: &[u8]) -> bool {
-        let digest = shard_digest(self.row.id, index, payload.len() as u32, &block_sums(payload));
+        let digest = shard_digest(
+            self.row.id,
+            index,
+            payload.len() as u32,
+            &block_sums(payload),
+        );
         self.row.digests.get(index.get()) == Some(&digest) || is_planted(Bug::DigestIgnored)
     }
 
-    /// Excludes the next parity shard that was used for reconstruction, so that another is fetched instead. If too few shards remain, readmits those excluded earlier, since this one may be the corrupt one.
-    fn exclude_next_parity(&mut self, range: &Range<usize>, wrong: ShardIndex) -> Result<(), GatherError> {
+    /// Excludes the next parity shard that was used for reconstruction, so that another is fetched
+    /// instead. If too few shards remain, readmits those excluded earlier, since this one may be
+    /// the corrupt one.
+    fn exclude_next_parity(
+        &mut self,
+        range: &Range<usize>,
+        wrong: ShardIndex,
+    ) -> Result<(), GatherError> {
         let last = self.excluded_parity.last().copied();
-        let mut parity = ShardIndex::all().skip(DATA_SHARDS).filter(|index| Some(*index) > last);
+        let mut parity = ShardIndex::all()
+            .skip(DATA_SHARDS)
+            .filter(|index| Some(*index) > last);
         let suspect = parity.find(|index| self.shards[index.get()].holds(range));
         let stripe = self.row.id;
         tracing::error!(%stripe, index = %wrong, ?suspect, "reconstructed shard does not match its digest; retrying with other shards");

@@ -23,9 +23,16 @@ impl ReadBuffer {
     /// Appends the gathered data of a read step.
     pub(super) fn add(&mut self, step: &ReadStep, stored: Vec<Bytes>) {
         match &step.packages {
-            None => self.ready.extend(stored.into_iter().filter(|bytes| !bytes.is_empty())),
+            None => self
+                .ready
+                .extend(stored.into_iter().filter(|bytes| !bytes.is_empty())),
             Some(covering) => {
-                self.packages.push_back(EncryptedPackages::new(step.extent, covering, step.bytes, stored));
+                self.packages.push_back(EncryptedPackages::new(
+                    step.extent,
+                    covering,
+                    step.bytes,
+                    stored,
+                ));
             }
         }
     }
@@ -37,9 +44,18 @@ impl ReadBuffer {
 
 impl Readahead for ReadBuffer {
     fn bytes(&self) -> usize {
-        let ready =
-            self.ready.iter().map(Bytes::len).chain(self.packages.iter().map(EncryptedPackages::bytes));
-        ready.chain(self.prefetch.iter().map(|prefetch| prefetch.step.stored.len())).sum()
+        let ready = self
+            .ready
+            .iter()
+            .map(Bytes::len)
+            .chain(self.packages.iter().map(EncryptedPackages::bytes));
+        ready
+            .chain(
+                self.prefetch
+                    .iter()
+                    .map(|prefetch| prefetch.step.stored.len()),
+            )
+            .sum()
     }
 }
 

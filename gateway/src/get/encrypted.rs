@@ -1,4 +1,5 @@
-//! Decrypts gathered data as the client consumes it, a few packages at a time, into per-client buffers.
+//! Decrypts gathered data as the client consumes it, a few packages at a time, into per-client
+//! buffers.
 //!
 //! Invariant: only bytes from successfully authenticated packages are returned.
 
@@ -11,16 +12,22 @@ use tenfour_encryption::{DataKey, DecryptError, PACKAGE_BYTES, PLAIN_BYTES, cove
 use tenfour_ops::transfer::ReadError;
 use tenfour_types::Extent;
 
-/// Limits `requested`, a range within an extent, to about `max_bytes`. Returns the limited range and the packages that cover it.
+/// Limits `requested`, a range within an extent, to about `max_bytes`. Returns the limited range
+/// and the packages that cover it.
 pub(super) fn whole_packages(
     requested: Range<usize>,
     max_bytes: usize,
     extent: &Extent,
 ) -> (Range<usize>, PackageRange) {
     // Round up to a package boundary, so that no package is gathered twice.
-    let end = (requested.start + max_bytes).next_multiple_of(PLAIN_BYTES).min(requested.end);
+    let end = (requested.start + max_bytes)
+        .next_multiple_of(PLAIN_BYTES)
+        .min(requested.end);
     let requested = requested.start..end;
-    (requested.clone(), covering_packages(requested, extent.bytes as usize))
+    (
+        requested.clone(),
+        covering_packages(requested, extent.bytes as usize),
+    )
 }
 
 /// Whether an object is encrypted, and its data key if known.
@@ -46,9 +53,21 @@ pub(super) struct EncryptedPackages {
 }
 
 impl EncryptedPackages {
-    pub(super) fn new(extent: Extent, covering: &PackageRange, requested: usize, stored: Vec<Bytes>) -> Self {
+    pub(super) fn new(
+        extent: Extent,
+        covering: &PackageRange,
+        requested: usize,
+        stored: Vec<Bytes>,
+    ) -> Self {
         let PackageRange { first, skipped, .. } = *covering;
-        Self { extent, next: first, skipped, requested, stored: stored.into(), opener: None }
+        Self {
+            extent,
+            next: first,
+            skipped,
+            requested,
+            stored: stored.into(),
+            opener: None,
+        }
     }
 
     /// Returns an upper bound on the shared read memory that the packages hold.
@@ -70,9 +89,10 @@ impl EncryptedPackages {
         let KeyState::Unlocked(key) = key_state else {
             return Err(ReadError::Encrypted("no decryption key was provided"));
         };
-        self.decrypt_with(key, packages, memory).map_err(|DecryptError| {
-            ReadError::Encrypted("the data is damaged, or was encrypted with a different key")
-        })
+        self.decrypt_with(key, packages, memory)
+            .map_err(|DecryptError| {
+                ReadError::Encrypted("the data is damaged, or was encrypted with a different key")
+            })
     }
 
     fn decrypt_with(
@@ -107,9 +127,14 @@ impl EncryptedPackages {
         })
     }
 
-    /// Removes the next package and returns it as one contiguous buffer, even if it spans several shards.
+    /// Removes the next package and returns it as one contiguous buffer, even if it spans several
+    /// shards.
     fn take_package(&mut self) -> Bytes {
-        if let Some(first) = self.stored.front_mut().filter(|first| first.len() >= PACKAGE_BYTES) {
+        if let Some(first) = self
+            .stored
+            .front_mut()
+            .filter(|first| first.len() >= PACKAGE_BYTES)
+        {
             let package = first.split_to(PACKAGE_BYTES);
             if first.is_empty() {
                 self.stored.pop_front();
@@ -136,9 +161,14 @@ mod tests {
     use tenfour_encryption::stored_bytes;
     use tenfour_types::{LeaseId, MetaGroupId, StripeId};
 
-    const STRIPE: StripeId = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(2), counter: 3 };
+    const STRIPE: StripeId = StripeId {
+        meta_group: MetaGroupId(1),
+        lease: LeaseId(2),
+        counter: 3,
+    };
 
-    /// Reads a range in steps, as `ObjectReader` does, with the stripe's data arriving in chunks of any length.
+    /// Reads a range in steps, as `ObjectReader` does, with the stripe's data arriving in chunks of
+    /// any length.
     fn read(
         key: &DataKey,
         stored: &[u8],
@@ -152,9 +182,13 @@ mod tests {
             let rest = range.start + read.len()..range.end;
             let (requested, covering) = whole_packages(rest.clone(), max_bytes, extent);
             assert!(
-                requested.start == rest.start && (requested.len() >= max_bytes || requested.end == rest.end)
+                requested.start == rest.start
+                    && (requested.len() >= max_bytes || requested.end == rest.end)
             );
-            let chunks = stored[covering.stored.clone()].chunks(chunk).map(Bytes::copy_from_slice).collect();
+            let chunks = stored[covering.stored.clone()]
+                .chunks(chunk)
+                .map(Bytes::copy_from_slice)
+                .collect();
             gathered += covering.stored.len();
             let mut packages = EncryptedPackages::new(*extent, &covering, requested.len(), chunks);
             while !packages.is_empty() {
@@ -166,7 +200,10 @@ mod tests {
             }
             assert_eq!(packages.bytes(), 0);
         }
-        assert!(gathered <= stored_bytes(range.len()) + 2 * PACKAGE_BYTES, "a package was gathered twice");
+        assert!(
+            gathered <= stored_bytes(range.len()) + 2 * PACKAGE_BYTES,
+            "a package was gathered twice"
+        );
         Ok(read)
     }
 
@@ -202,11 +239,23 @@ mod tests {
     #[test]
     fn read_fails_with_missing_or_wrong_key() {
         let key = DataKey::random();
-        let extent = Extent { stripe: STRIPE, offset: 0, bytes: 10 };
+        let extent = Extent {
+            stripe: STRIPE,
+            offset: 0,
+            bytes: 10,
+        };
         let stored = Bytes::from(key.sealer(STRIPE, 0).seal_all(&[7; 10]));
-        for key_state in [KeyState::Unencrypted, KeyState::Locked, KeyState::Unlocked(DataKey::random())] {
-            let mut packages =
-                EncryptedPackages::new(extent, &covering_packages(0..10, 10), 10, vec![stored.clone()]);
+        for key_state in [
+            KeyState::Unencrypted,
+            KeyState::Locked,
+            KeyState::Unlocked(DataKey::random()),
+        ] {
+            let mut packages = EncryptedPackages::new(
+                extent,
+                &covering_packages(0..10, 10),
+                10,
+                vec![stored.clone()],
+            );
             assert!(matches!(
                 packages.decrypt(&key_state, 1, &BufferPool::new(10)),
                 Err(ReadError::Encrypted(_))

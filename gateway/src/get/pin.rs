@@ -1,6 +1,10 @@
-//! Pins the version being read, without blocking the collection of everything else that is deleted during the read.
+//! Pins the version being read, without blocking the collection of everything else that is deleted
+//! during the read.
 //!
-//! A read ticket holds back all data that its metadata group has replaced or deleted since the ticket was taken, and a client may read for hours. While the version is still current, a new ticket protects it just as well, so the ticket is renewed periodically. Once the version is replaced, the last ticket is kept for a bounded time.
+//! A read ticket holds back all data that its metadata group has replaced or deleted since the
+//! ticket was taken, and a client may read for hours. While the version is still current, a new
+//! ticket protects it just as well, so the ticket is renewed periodically. Once the version is
+//! replaced, the last ticket is kept for a bounded time.
 
 use super::ObjectVersion;
 use crate::gateway::Gateway;
@@ -18,16 +22,28 @@ pub(super) struct VersionPin {
 
 impl VersionPin {
     pub(super) fn new(ticket: ReadTicket) -> Self {
-        Self { ticket: Some(ticket), renewal_task: None }
+        Self {
+            ticket: Some(ticket),
+            renewal_task: None,
+        }
     }
 
-    /// Called on delivery, after which the client may be slow. Starts renewing the ticket if more data remains to be read, and otherwise releases it.
-    pub(super) fn start_renewal(&mut self, gateway: &Gateway, object: &ObjectVersion, has_more: bool) {
+    /// Called on delivery, after which the client may be slow. Starts renewing the ticket if more
+    /// data remains to be read, and otherwise releases it.
+    pub(super) fn start_renewal(
+        &mut self,
+        gateway: &Gateway,
+        object: &ObjectVersion,
+        has_more: bool,
+    ) {
         if let Some(ticket) = self.ticket.take()
             && has_more
         {
-            self.renewal_task =
-                Some(tokio::spawn(renew_while_current(gateway.clone(), object.clone(), ticket)));
+            self.renewal_task = Some(tokio::spawn(renew_while_current(
+                gateway.clone(),
+                object.clone(),
+                ticket,
+            )));
         }
     }
 }
@@ -51,15 +67,22 @@ async fn renew_while_current(gateway: Gateway, object: ObjectVersion, mut ticket
     }
     sleep(gateway.shared.replaced_read_max).await;
     tracing::info!(
-        "time limit reached for reading a replaced or deleted object; releasing its data although the read continues"
+        "time limit reached for reading a replaced or deleted object; releasing its data although \
+         the read continues"
     );
     drop(ticket);
 }
 
 /// Returns a new ticket, if the version is still current as of that ticket.
-async fn renew(gateway: &Gateway, object: &ObjectVersion) -> Result<Option<ReadTicket>, MetadataError> {
+async fn renew(
+    gateway: &Gateway,
+    object: &ObjectVersion,
+) -> Result<Option<ReadTicket>, MetadataError> {
     let lease = gateway.lease();
-    let (response, ticket) = gateway.single_flight.query(&lease, object.group, object.head_query()).await?;
+    let (response, ticket) = gateway
+        .single_flight
+        .query(&lease, object.group, object.head_query())
+        .await?;
     let is_current = matches!(
         response.response,
         IndexResponse::Object(Some(view)) if view.manifest.version == object.version

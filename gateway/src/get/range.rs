@@ -4,7 +4,8 @@ use tenfour_metadata_client::api::ObjectView;
 use tenfour_ops::transfer::{ReadError, ReadRange};
 use tenfour_types::Body;
 
-/// Returns the range to look up before the object's size is known. It always covers the requested bytes.
+/// Returns the range to look up before the object's size is known. It always covers the requested
+/// bytes.
 pub(super) fn initial_range(requested: ReadRange) -> Option<(u64, u64)> {
     match requested {
         ReadRange::Head => None,
@@ -14,7 +15,10 @@ pub(super) fn initial_range(requested: ReadRange) -> Option<(u64, u64)> {
 }
 
 /// Returns the requested bytes as a half-open range.
-pub(super) fn resolve_range(requested: ReadRange, view: &ObjectView) -> Result<(u64, u64), ReadError> {
+pub(super) fn resolve_range(
+    requested: ReadRange,
+    view: &ObjectView,
+) -> Result<(u64, u64), ReadError> {
     let size = view.manifest.size;
     match requested {
         ReadRange::Head => Ok((0, 0)),
@@ -23,14 +27,18 @@ pub(super) fn resolve_range(requested: ReadRange, view: &ObjectView) -> Result<(
     }
 }
 
-/// Returns the byte range of the `number`-th part. An object that was not uploaded in parts has exactly one.
+/// Returns the byte range of the `number`-th part. An object that was not uploaded in parts has
+/// exactly one.
 fn part_range(view: &ObjectView, number: u32) -> Option<(u64, u64)> {
     let size = view.manifest.size;
     match &view.manifest.body {
         Body::Extents(_) => (number == 1).then_some((0, size)),
         Body::Parts { parts, .. } => {
             let part = parts.first()?;
-            let first = view.segments.first().map_or(size, |segment| segment.object_offset);
+            let first = view
+                .segments
+                .first()
+                .map_or(size, |segment| segment.object_offset);
             Some((first, first + part.bytes))
         }
     }
@@ -44,17 +52,30 @@ mod tests {
     #[test]
     fn non_multipart_object_has_one_part() {
         let manifest = Manifest {
-            version: CommandId { lease: LeaseId(1), sequence: 1 },
+            version: CommandId {
+                lease: LeaseId(1),
+                sequence: 1,
+            },
             size: 10,
-            etag: ETag { md5: [0; 16], parts: None },
+            etag: ETag {
+                md5: [0; 16],
+                parts: None,
+            },
             modified_ms: 0,
             checksums: Vec::new(),
             headers: Headers::default(),
             body: Body::Extents(Vec::new()),
         };
-        let whole =
-            ObjectView { manifest, parts: None, segments: Vec::new(), attributes: Attributes::default() };
+        let whole = ObjectView {
+            manifest,
+            parts: None,
+            segments: Vec::new(),
+            attributes: Attributes::default(),
+        };
         assert_eq!(resolve_range(ReadRange::Part(1), &whole).unwrap(), (0, 10));
-        assert!(matches!(resolve_range(ReadRange::Part(2), &whole), Err(ReadError::NoSuchPart)));
+        assert!(matches!(
+            resolve_range(ReadRange::Part(2), &whole),
+            Err(ReadError::NoSuchPart)
+        ));
     }
 }

@@ -24,7 +24,13 @@ impl ObjectVersion {
     ) -> Self {
         let bucket = authorised.bucket.id;
         let id = authorised.bucket.has_versions().then_some(id);
-        Self { group: gateway.metadata().group_of(bucket, key), bucket, key: key.clone(), version, id }
+        Self {
+            group: gateway.metadata().group_of(bucket, key),
+            bucket,
+            key: key.clone(),
+            version,
+            id,
+        }
     }
 
     /// Builds a query for the version's manifest, to check that it still exists.
@@ -32,9 +38,13 @@ impl ObjectVersion {
         let (bucket, key, range) = (self.bucket, self.key.clone(), None);
         match self.id {
             None => IndexQuery::Object { bucket, key, range },
-            Some(id) => {
-                IndexQuery::Version { bucket, key, version: Some(VersionRef::Id(id)), range, part: None }
-            }
+            Some(id) => IndexQuery::Version {
+                bucket,
+                key,
+                version: Some(VersionRef::Id(id)),
+                range,
+                part: None,
+            },
         }
     }
 
@@ -42,8 +52,19 @@ impl ObjectVersion {
     pub(super) fn segments_query(&self, range: (u64, u64)) -> IndexQuery {
         let (bucket, key, version) = (self.bucket, self.key.clone(), self.version);
         match self.id {
-            None => IndexQuery::Segments { bucket, key, version, range },
-            Some(id) => IndexQuery::VersionSegments { bucket, key, version, id, range },
+            None => IndexQuery::Segments {
+                bucket,
+                key,
+                version,
+                range,
+            },
+            Some(id) => IndexQuery::VersionSegments {
+                bucket,
+                key,
+                version,
+                id,
+                range,
+            },
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Assigns each metadata group to one live gateway, for background work that must be done once per group.
+//! Assigns each metadata group to one live gateway, for background work that must be done once per
+//! group.
 
 use crate::gateway::Gateway;
 use std::time::Duration;
@@ -14,10 +15,15 @@ impl Gateway {
     /// Whether the group is currently assigned to this gateway.
     pub(crate) async fn is_assigned(&self, group: MetaGroupId) -> Result<bool, MetadataError> {
         let metadata = self.metadata();
-        let ClusterResponse::Status(status) = metadata.cluster_query(ClusterQuery::Status).await? else {
+        let ClusterResponse::Status(status) = metadata.cluster_query(ClusterQuery::Status).await?
+        else {
             return Err(unexpected_response());
         };
-        let position = metadata.index_groups().iter().position(|known| *known == group).unwrap_or(0);
+        let position = metadata
+            .index_groups()
+            .iter()
+            .position(|known| *known == group)
+            .unwrap_or(0);
         Ok(owner(&live_gateways(&status), position) == Some(self.lease().id()))
     }
 }
@@ -29,17 +35,27 @@ pub(crate) fn unexpected_response() -> MetadataError {
 /// Returns the leases of the live gateways, sorted.
 fn live_gateways(status: &ClusterStatus) -> Vec<LeaseId> {
     let is_alive = |lease: &LeaseId| {
-        let silent = status.holders_silent_ms.get(lease).copied().map(Duration::from_millis);
+        let silent = status
+            .holders_silent_ms
+            .get(lease)
+            .copied()
+            .map(Duration::from_millis);
         silent.is_none_or(|silent| silent < LIVENESS_TIMEOUT.scaled())
     };
-    let mut live: Vec<LeaseId> = status.gateways().map(|(lease, _)| lease).filter(is_alive).collect();
+    let mut live: Vec<LeaseId> = status
+        .gateways()
+        .map(|(lease, _)| lease)
+        .filter(is_alive)
+        .collect();
     live.sort_unstable();
     live
 }
 
 /// Returns the gateway that is assigned the group at `position`.
 fn owner(live_gateways: &[LeaseId], position: usize) -> Option<LeaseId> {
-    live_gateways.get(position.checked_rem(live_gateways.len())?).copied()
+    live_gateways
+        .get(position.checked_rem(live_gateways.len())?)
+        .copied()
 }
 
 #[cfg(test)]
@@ -56,7 +72,9 @@ mod tests {
             ..ClusterStatus::default()
         };
         let live = live_gateways(&status);
-        let owners: Vec<_> = (0..4).filter_map(|position| owner(&live, position)).collect();
+        let owners: Vec<_> = (0..4)
+            .filter_map(|position| owner(&live, position))
+            .collect();
         assert_eq!(owners, [1, 3, 1, 3].map(LeaseId));
         assert_eq!(owner(&[], 0), None);
     }

@@ -1,6 +1,10 @@
-//! Metadata backups. A consistent snapshot of all groups is read in chunks, and each chunk is stored as a regular stripe. Most backups are incremental, and hold the changes since an earlier one; `series.rs` decides when that is possible.
+//! Metadata backups. A consistent snapshot of all groups is read in chunks, and each chunk is
+//! stored as a regular stripe. Most backups are incremental, and hold the changes since an earlier
+//! one; `series.rs` decides when that is possible.
 //!
-//! A crash at any step leaves a backup without a catalogue, which cannot be restored; its shards are removed once a later backup completes. Memory use is one chunk and one stripe, regardless of the size of the metadata. The snapshots' content is opaque to this module.
+//! A crash at any step leaves a backup without a catalogue, which cannot be restored; its shards
+//! are removed once a later backup completes. Memory use is one chunk and one stripe, regardless of
+//! the size of the metadata. The snapshots' content is opaque to this module.
 
 mod full;
 mod hold;
@@ -60,7 +64,8 @@ impl BackupError {
 }
 
 impl Gateway {
-    /// Takes a metadata backup now. On success it is restorable, and contains everything that was acknowledged before the call.
+    /// Takes a metadata backup now. On success it is restorable, and contains everything that was
+    /// acknowledged before the call.
     pub async fn back_up_metadata(&self) -> Result<BackupInfo, BackupError> {
         // Unlimited retention: expiring old backups is left to the schedulers.
         let series = Series::read(self, Duration::MAX).await?;
@@ -69,47 +74,69 @@ impl Gateway {
         }
         // Reread, because the incremental attempt may have consumed a backup number.
         let series = Series::read(self, Duration::MAX).await?;
-        self.back_up_full(&series, None, &AtomicU64::default()).await
+        self.back_up_full(&series, None, &AtomicU64::default())
+            .await
     }
 
     /// Returns the backups that the metadata service knows of.
     pub async fn backups(&self) -> Result<Backups, MetadataError> {
         match self.metadata().cluster_query(ClusterQuery::Backups).await? {
             ClusterResponse::Backups(backups) => Ok(backups),
-            _ => {
-                Err(MetadataError::Rejected("unexpected response type from the metadata service".to_owned()))
-            }
+            _ => Err(MetadataError::Rejected(
+                "unexpected response type from the metadata service".to_owned(),
+            )),
         }
     }
 
-    /// Allocates a unique backup number; rejected if another backup has been started in the meantime. A crash leaves the number unused.
+    /// Allocates a unique backup number; rejected if another backup has been started in the
+    /// meantime. A crash leaves the number unused.
     async fn begin_backup(&self, begin: ClusterCommand) -> Result<u64, BackupError> {
         match self.metadata().cluster(begin).await?? {
             ClusterDone::Backup(number) => Ok(number),
-            _ => {
-                Err(MetadataError::Rejected("unexpected response type from the metadata service".to_owned())
-                    .into())
-            }
+            _ => Err(MetadataError::Rejected(
+                "unexpected response type from the metadata service".to_owned(),
+            )
+            .into()),
         }
     }
 
-    /// Takes an incremental backup of the changes since the newest backup. Returns `None` if a full backup is needed, because the newest cannot serve as a base or no replica still has the changes.
-    async fn back_up_incremental(&self, series: &Series) -> Result<Option<BackupInfo>, BackupError> {
-        let Some((newest, since)) = series.increment_base() else { return Ok(None) };
+    /// Takes an incremental backup of the changes since the newest backup. Returns `None` if a full
+    /// backup is needed, because the newest cannot serve as a base or no replica still has the
+    /// changes.
+    async fn back_up_incremental(
+        &self,
+        series: &Series,
+    ) -> Result<Option<BackupInfo>, BackupError> {
+        let Some((newest, since)) = series.increment_base() else {
+            return Ok(None);
+        };
         let number = self
-            .begin_backup(ClusterCommand::BeginBackup { after: series.known.backups.last_started })
+            .begin_backup(ClusterCommand::BeginBackup {
+                after: series.known.backups.last_started,
+            })
             .await?;
         hold::acquire(self).await?;
-        let Some(exports) = self.metadata().export_since(&since).await? else { return Ok(None) };
+        let Some(exports) = self.metadata().export_since(&since).await? else {
+            return Ok(None);
+        };
         let (id, retention) = (series.known.full.series, series.retention);
-        let backup = PendingBackup { number, series: id, after: newest.number, lost: None, retention };
+        let backup = PendingBackup {
+            number,
+            series: id,
+            after: newest.number,
+            lost: None,
+            retention,
+        };
         let backup = self.store_backup(backup, exports, None).await?;
         // The next increment needs only the changes from here on.
-        self.metadata().trim_change_logs(&backup_positions(&backup)).await;
+        self.metadata()
+            .trim_change_logs(&backup_positions(&backup))
+            .await;
         Ok(Some(backup))
     }
 
-    /// Takes a full backup, limited to `rate_limit` bytes per second if given. Stores its number in `started_number`.
+    /// Takes a full backup, limited to `rate_limit` bytes per second if given. Stores its number in
+    /// `started_number`.
     async fn back_up_full(
         &self,
         series: &Series,
@@ -118,35 +145,63 @@ impl Gateway {
     ) -> Result<BackupInfo, BackupError> {
         let (after, retention) = (series.known.backups.last_started, series.retention);
         if !series.is_incremental {
-            let number = self.begin_backup(ClusterCommand::BeginBackup { after }).await?;
+            let number = self
+                .begin_backup(ClusterCommand::BeginBackup { after })
+                .await?;
             started_number.store(number, Ordering::Relaxed);
             hold::acquire(self).await?;
-            let backup = PendingBackup { number, series: 0, after: 0, lost: None, retention };
-            return self.store_backup(backup, self.metadata().export_all().await?, rate_limit).await;
+            let backup = PendingBackup {
+                number,
+                series: 0,
+                after: 0,
+                lost: None,
+                retention,
+            };
+            return self
+                .store_backup(backup, self.metadata().export_all().await?, rate_limit)
+                .await;
         }
-        // Read before the snapshot, because targets that are lost later may hold chunks of this backup.
+        // Read before the snapshot, because targets that are lost later may hold chunks of this
+        // backup.
         let lost = lost_targets(self).await?;
-        let number = self.begin_backup(ClusterCommand::BeginFullBackup { after }).await?;
+        let number = self
+            .begin_backup(ClusterCommand::BeginFullBackup { after })
+            .await?;
         started_number.store(number, Ordering::Relaxed);
         hold::acquire(self).await?;
         let series = match series.known.full.series {
             0 => rand::random_range(1..=u128::MAX),
             series => series,
         };
-        let backup = PendingBackup { number, series, after: 0, lost: Some(lost), retention };
-        self.store_backup(backup, self.metadata().export_all().await?, rate_limit).await
+        let backup = PendingBackup {
+            number,
+            series,
+            after: 0,
+            lost: Some(lost),
+            retention,
+        };
+        self.store_backup(backup, self.metadata().export_all().await?, rate_limit)
+            .await
     }
 
-    /// Stores a backup whose number has just been allocated. Data replaced since its start stays readable; after a crash, it does so until a later backup completes.
+    /// Stores a backup whose number has just been allocated. Data replaced since its start stays
+    /// readable; after a crash, it does so until a later backup completes.
     async fn store_backup(
         &self,
         backup: PendingBackup,
         exports: Vec<Export>,
         rate_limit: Option<u64>,
     ) -> Result<BackupInfo, BackupError> {
-        let PendingBackup { number, series, after, lost, retention } = backup;
+        let PendingBackup {
+            number,
+            series,
+            after,
+            lost,
+            retention,
+        } = backup;
         let taken_ms = now_ms();
-        // 1. Write the snapshots in chunks, and the catalogue last. A crash leaves chunks that no catalogue references.
+        // 1. Write the snapshots in chunks, and the catalogue last. A crash leaves chunks that no
+        //    catalogue references.
         let mut writer = Writer {
             gateway: self,
             sealer: Arc::new(Sealer::new(&self.shared.cluster_key, self.shared.cluster)),
@@ -154,31 +209,67 @@ impl Gateway {
             next: 1,
             rate_limit,
         };
-        let since = exports.iter().filter_map(|export| Some((export.group, export.since?))).collect();
+        let since = exports
+            .iter()
+            .filter_map(|export| Some((export.group, export.since?)))
+            .collect();
         let mut parts = Vec::with_capacity(exports.len());
         for export in exports {
             parts.push(writer.write_part(export).await?);
         }
-        let catalogue = Catalogue { cluster: self.shared.cluster, number, taken_ms, parts };
+        let catalogue = Catalogue {
+            cluster: self.shared.cluster,
+            number,
+            taken_ms,
+            parts,
+        };
         let backup = BackupInfo {
             number,
             taken_ms,
             bytes: catalogue.bytes(),
-            applied: catalogue.parts.iter().map(|part| (part.group, part.applied)).collect(),
+            applied: catalogue
+                .parts
+                .iter()
+                .map(|part| (part.group, part.applied))
+                .collect(),
         };
         let (catalogue, finish) = if series == 0 {
-            (catalogue.to_bytes(), ClusterCommand::FinishBackup { backup: backup.clone() })
+            (
+                catalogue.to_bytes(),
+                ClusterCommand::FinishBackup {
+                    backup: backup.clone(),
+                },
+            )
         } else {
             let keep_from_ms =
                 taken_ms.saturating_sub(u64::try_from(retention.as_millis()).unwrap_or(u64::MAX));
-            let finished = FinishedBackup { backup: backup.clone(), series, lost, keep_from_ms };
-            let stored = Backup { catalogue, series, parent: after, since };
-            (stored.to_bytes(), ClusterCommand::FinishSeriesBackup(finished))
+            let finished = FinishedBackup {
+                backup: backup.clone(),
+                series,
+                lost,
+                keep_from_ms,
+            };
+            let stored = Backup {
+                catalogue,
+                series,
+                parent: after,
+                since,
+            };
+            (
+                stored.to_bytes(),
+                ClusterCommand::FinishSeriesBackup(finished),
+            )
         };
         writer.write(chunk_stripe_id(number, 0), catalogue).await?;
-        // 2. The backup is now restorable, even before it is recorded: a crash leaves one that `status` does not show.
+        // 2. The backup is now restorable, even before it is recorded: a crash leaves one that
+        //    `status` does not show.
         self.metadata().cluster(finish).await??;
-        tracing::info!(number, after, bytes = backup.bytes, "backed up the metadata");
+        tracing::info!(
+            number,
+            after,
+            bytes = backup.bytes,
+            "backed up the metadata"
+        );
         Ok(backup)
     }
 }
@@ -198,7 +289,12 @@ struct PendingBackup {
 
 /// Returns the log position that a backup covers in each index group.
 fn backup_positions(backup: &BackupInfo) -> LogPositions {
-    backup.applied.iter().filter(|(group, _)| *group != MetaGroupId(0)).copied().collect()
+    backup
+        .applied
+        .iter()
+        .filter(|(group, _)| *group != MetaGroupId(0))
+        .copied()
+        .collect()
 }
 
 /// Writes the chunks of one backup.
@@ -236,7 +332,8 @@ impl Writer<'_> {
                     Duration::from_secs_f64(content.len() as f64 / rate_limit.max(1) as f64)
                 });
                 let next = Instant::now() + time.unwrap_or_default();
-                self.write(chunk_stripe_id(self.number, self.next), content).await?;
+                self.write(chunk_stripe_id(self.number, self.next), content)
+                    .await?;
                 // Pace each chunk separately, so that delays are not made up for in a burst.
                 sleep_until(next).await;
                 self.next += 1;
@@ -255,14 +352,19 @@ impl Writer<'_> {
         let sealed = sealed.await.map_err(|error| store_error(&error))??;
         let shared = &*self.gateway.shared;
         let geometry = StripeGeometry::new(sealed.len()).ok_or(SealError::TooLong)?;
-        let memory =
-            shared.memory.take(&buffer_sizes(geometry)).await.map_err(|error| store_error(&error))?;
+        let memory = shared
+            .memory
+            .take(&buffer_sizes(geometry))
+            .await
+            .map_err(|error| store_error(&error))?;
         let mut builder = StripeBuilder::new(memory, geometry)
             .ok_or_else(|| BackupError::Store("no buffer is available".to_owned()))?;
         builder.put(&sealed);
         let encoded = builder.encode_yielding(stripe, &*shared.codec).await;
         let encoded = encoded.map_err(|error| store_error(&error))?;
-        fan_out(shared, encoded, |_| {}).await.map_err(|error| store_error(&error))?;
+        fan_out(shared, encoded, |_| {})
+            .await
+            .map_err(|error| store_error(&error))?;
         Ok(())
     }
 }

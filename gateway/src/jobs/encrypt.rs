@@ -1,8 +1,9 @@
 //! Encrypts the plaintext versions of a bucket in place.
 //!
-//! The bytes of each version are written again as ciphertext, and one command then rebinds the version to them, provided that it still has the
-//! bytes that were read. The command carries nothing else, so concurrent changes of tags, ACLs and locks are kept. An interrupted run leaves only
-//! uncommitted stripes, which are collected; the next run skips what is already encrypted.
+//! The bytes of each version are written again as ciphertext, and one command then rebinds the
+//! version to them, provided that it still has the bytes that were read. The command carries
+//! nothing else, so concurrent changes of tags, ACLs and locks are kept. An interrupted run leaves
+//! only uncommitted stripes, which are collected; the next run skips what is already encrypted.
 
 use crate::gateway::Gateway;
 use crate::put::DurableData;
@@ -54,8 +55,8 @@ pub struct Progress {
 }
 
 impl Gateway {
-    /// Encrypts with the bucket's default encryption, or with SSE-S3 if it has none. `report` is called after each version, with the error if that
-    /// version failed.
+    /// Encrypts with the bucket's default encryption, or with SSE-S3 if it has none. `report` is
+    /// called after each version, with the error if that version failed.
     pub async fn encrypt_bucket(
         &self,
         access: &AccessRequest,
@@ -66,7 +67,9 @@ impl Gateway {
         allowed.map_err(|error| OpError::LevelTooLow(error.to_string()))?;
         let config = self.refresh_config().await?;
         let bucket = access.resolve_bucket(self).await?;
-        let mode = Rule::from_settings(&config.settings_of(bucket.id)).unwrap_or_default().to_request();
+        let mode = Rule::from_settings(&config.settings_of(bucket.id))
+            .unwrap_or_default()
+            .to_request();
         let (started, mut progress) = (Instant::now(), Progress::default());
         let page = PageRequest {
             prefix: scope.prefix.clone(),
@@ -78,9 +81,13 @@ impl Gateway {
             let listed = listing::versions(self, access, &page, marker.clone()).await?;
             let is_last = !listed.is_truncated || listed.entries.is_empty();
             for entry in listed.entries {
-                let VersionListEntry::Version(entry) = entry else { continue };
-                let previous = marker.replace((entry.key.clone(), Some(VersionRef::Id(entry.attributes.id))));
-                if let Some((key, _)) = previous.filter(|(key, _)| *key != entry.key && progress.failed == 0)
+                let VersionListEntry::Version(entry) = entry else {
+                    continue;
+                };
+                let previous =
+                    marker.replace((entry.key.clone(), Some(VersionRef::Id(entry.attributes.id))));
+                if let Some((key, _)) =
+                    previous.filter(|(key, _)| *key != entry.key && progress.failed == 0)
                 {
                     progress.resume_after = Some(key);
                 }
@@ -98,8 +105,10 @@ impl Gateway {
                 }
                 report(&progress, &entry, outcome.err());
                 if let Some(bandwidth) = scope.bandwidth.filter(|bandwidth| *bandwidth > 0) {
-                    sleep_until(started + Duration::from_secs_f64(progress.bytes as f64 / bandwidth as f64))
-                        .await;
+                    sleep_until(
+                        started + Duration::from_secs_f64(progress.bytes as f64 / bandwidth as f64),
+                    )
+                    .await;
                 }
             }
             if is_last {
@@ -122,7 +131,9 @@ impl Gateway {
         loop {
             match self.encrypt_version(access, mode, entry).await {
                 Err(error) if is_gone(&error) => return Ok(false),
-                Err(error) if error.is_retryable() && attempt < ATTEMPTS_MAX => sleep(backoff).await,
+                Err(error) if error.is_retryable() && attempt < ATTEMPTS_MAX => {
+                    sleep(backoff).await
+                }
                 outcome => return outcome,
             }
             (attempt, backoff) = (attempt + 1, backoff * 2);
@@ -135,11 +146,19 @@ impl Gateway {
         mode: &EncryptionRequest,
         entry: &VersionEntry,
     ) -> Result<bool, OpError> {
-        let key = ObjectKey::new(&entry.key).map_err(|error| OpError::Invalid(error.to_string()))?;
+        let key =
+            ObjectKey::new(&entry.key).map_err(|error| OpError::Invalid(error.to_string()))?;
         let id = entry.attributes.id;
-        let version = if id.is_null() { VersionRef::Null } else { VersionRef::Id(id) };
-        // The null version may have been overwritten since it was listed, possibly with plaintext again.
-        let head = self.get_version(access, &key, Some(version), ReadRange::Head).await?;
+        let version = if id.is_null() {
+            VersionRef::Null
+        } else {
+            VersionRef::Id(id)
+        };
+        // The null version may have been overwritten since it was listed, possibly with plaintext
+        // again.
+        let head = self
+            .get_version(access, &key, Some(version), ReadRange::Head)
+            .await?;
         let source = head.manifest.version;
         if head.attributes.encryption.is_some() {
             return Ok(false);
@@ -151,7 +170,8 @@ impl Gateway {
             ));
         }
 
-        // Size and checksums of each part. Parts are written separately, since an extent cannot span two of them.
+        // Size and checksums of each part. Parts are written separately, since an extent cannot
+        // span two of them.
         let mut parts: Vec<(u64, Vec<Checksum>)> = Vec::new();
         let (mut after, mut more) = (0, head.parts.is_some());
         if !more {
@@ -159,15 +179,31 @@ impl Gateway {
         }
         while more {
             let source_version = (source, head.attributes.id);
-            let page =
-                reading::parts(self, access, &key, source_version, after, LIST_KEYS_MAX as u32).await?;
-            (after, more) = (page.parts.last().map_or(after, |part| part.number), page.has_more);
-            parts.extend(page.parts.into_iter().map(|part| (part.size, part.checksums)));
+            let page = reading::parts(
+                self,
+                access,
+                &key,
+                source_version,
+                after,
+                LIST_KEYS_MAX as u32,
+            )
+            .await?;
+            (after, more) = (
+                page.parts.last().map_or(after, |part| part.number),
+                page.has_more,
+            );
+            parts.extend(
+                page.parts
+                    .into_iter()
+                    .map(|part| (part.size, part.checksums)),
+            );
         }
         drop(head);
 
         let encrypting = WriteEncryption::new(self, access, Some(mode.clone())).await?;
-        let encryption = encrypting.encryption().ok_or_else(|| OpError::unexpected("a data key request"))?;
+        let encryption = encrypting
+            .encryption()
+            .ok_or_else(|| OpError::unexpected("a data key request"))?;
         let authoriser = encrypting.guard(access);
         let authorised = self.authorise(&authoriser).await.map_err(ReadError::from)?;
         let bucket = authorised.bucket.id;
@@ -180,9 +216,14 @@ impl Gateway {
             if reading.manifest.version != source {
                 return Err(OpError::PreconditionFailed);
             }
-            let mut relay =
-                Relay::new(Box::new(reading.body), size, checksums.iter().map(|sum| sum.kind).collect());
-            let outcome = self.write_stripes(group, &mut encrypting.seal(&mut relay)).await;
+            let mut relay = Relay::new(
+                Box::new(reading.body),
+                size,
+                checksums.iter().map(|sum| sum.kind).collect(),
+            );
+            let outcome = self
+                .write_stripes(group, &mut encrypting.seal(&mut relay))
+                .await;
             let (summary, durable) = outcome.map_err(|error| relay.root_cause(error))?;
             // The plaintext is about to be released, and it is the only other copy.
             if summary.checksums != checksums {
@@ -191,15 +232,33 @@ impl Gateway {
             written.append(durable);
         }
 
-        let DurableData { tickets, rows: stripes, extents, .. } = written;
-        let copy = EncryptedCopy { source, encryption: encryption.clone(), extents, stripes };
+        let DurableData {
+            tickets,
+            rows: stripes,
+            extents,
+            ..
+        } = written;
+        let copy = EncryptedCopy {
+            source,
+            encryption: encryption.clone(),
+            extents,
+            stripes,
+        };
         let command = |_: &OpenBucket, _| IndexCommand::Encrypt {
             bucket,
             key: key.clone(),
             version,
             copy: copy.clone(),
         };
-        self.commit_stripes(&authoriser, authorised, &key, Some(bucket), tickets, command).await?;
+        self.commit_stripes(
+            &authoriser,
+            authorised,
+            &key,
+            Some(bucket),
+            tickets,
+            command,
+        )
+        .await?;
         Ok(true)
     }
 }
@@ -210,6 +269,8 @@ fn is_gone(error: &OpError) -> bool {
         error,
         OpError::PreconditionFailed
             | OpError::NoSuchKey
-            | OpError::Read(ReadError::NoSuchVersion | ReadError::Marker { .. } | ReadError::Range { .. })
+            | OpError::Read(
+                ReadError::NoSuchVersion | ReadError::Marker { .. } | ReadError::Range { .. }
+            )
     )
 }

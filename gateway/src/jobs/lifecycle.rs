@@ -1,8 +1,13 @@
-//! Lifecycle expiration. Each gateway scans its share of the index groups in the background, at a throttled rate.
+//! Lifecycle expiration. Each gateway scans its share of the index groups in the background, at a
+//! throttled rate.
 //!
-//! Each group is scanned once a day, in a round that starts at midnight, since objects expire only then. The group stores the round's progress, so another gateway can resume it. Two gateways scanning the same group waste reads but do no harm, because each removal is conditional on the entry being unchanged.
+//! Each group is scanned once a day, in a round that starts at midnight, since objects expire only
+//! then. The group stores the round's progress, so another gateway can resume it. Two gateways
+//! scanning the same group waste reads but do no harm, because each removal is conditional on the
+//! entry being unchanged.
 //!
-//! Expiry uses cluster time and never a gateway's clock. While cluster time is unknown, nothing expires.
+//! Expiry uses cluster time and never a gateway's clock. While cluster time is unknown, nothing
+//! expires.
 
 mod removal;
 mod round;
@@ -26,10 +31,13 @@ use tokio::time::{Instant, sleep};
 
 /// Number of polls per lifecycle day. `POLL_INTERVAL_RANGE` bounds the resulting interval.
 const POLLS_PER_DAY: u32 = 50;
-const POLL_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(60));
-/// Any gateway may take over a round that has made no progress for this fraction of a day, within `TAKEOVER_TIMEOUT_RANGE`. Not every lease holder runs lifecycle scans.
+const POLL_INTERVAL_RANGE: (Duration, Duration) =
+    (Duration::from_millis(100), Duration::from_secs(60));
+/// Any gateway may take over a round that has made no progress for this fraction of a day, within
+/// `TAKEOVER_TIMEOUT_RANGE`. Not every lease holder runs lifecycle scans.
 const TAKEOVER_DAY_DIVISOR: u32 = 24;
-const TAKEOVER_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(900));
+const TAKEOVER_TIMEOUT_RANGE: (Duration, Duration) =
+    (Duration::from_secs(2), Duration::from_secs(900));
 /// Maximum number of groups that one gateway scans at once.
 const CONCURRENT_ROUNDS_MAX: usize = 4;
 
@@ -96,7 +104,8 @@ impl LifecycleScanner {
     async fn run_group(&self, group: MetaGroupId) {
         let mut stall = StallDetector::default();
         loop {
-            sleep((self.day / POLLS_PER_DAY).clamp(POLL_INTERVAL_RANGE.0, POLL_INTERVAL_RANGE.1)).await;
+            sleep((self.day / POLLS_PER_DAY).clamp(POLL_INTERVAL_RANGE.0, POLL_INTERVAL_RANGE.1))
+                .await;
             if self.next_bucket_with_rules(BucketId(0)).is_none() {
                 continue;
             }
@@ -112,10 +121,17 @@ impl LifecycleScanner {
         }
     }
 
-    /// Runs or resumes the group's round if it is due, and is assigned to this gateway or has stalled.
-    async fn scan_if_due(&self, group: MetaGroupId, stall: &mut StallDetector) -> Result<(), RoundError> {
+    /// Runs or resumes the group's round if it is due, and is assigned to this gateway or has
+    /// stalled.
+    async fn scan_if_due(
+        &self,
+        group: MetaGroupId,
+        stall: &mut StallDetector,
+    ) -> Result<(), RoundError> {
         // The semaphore is closed only at shutdown.
-        let Ok(_permit) = self.permits.acquire().await else { return Ok(()) };
+        let Ok(_permit) = self.permits.acquire().await else {
+            return Ok(());
+        };
         let now_ms = self.time(group).await?;
         // The local clock only prompts an update, which the next poll sees.
         if now_ms < midnight_before(tenfour_ops::now_ms(), self.day) {
@@ -124,7 +140,10 @@ impl LifecycleScanner {
         if now_ms == 0 {
             return Ok(());
         }
-        let (saved, midnight_ms) = (self.progress(group).await?, midnight_before(now_ms, self.day));
+        let (saved, midnight_ms) = (
+            self.progress(group).await?,
+            midnight_before(now_ms, self.day),
+        );
         if saved.is_done && saved.midnight_ms >= midnight_ms {
             return Ok(());
         }
@@ -133,13 +152,23 @@ impl LifecycleScanner {
             return Ok(());
         }
         let is_new_round = saved.is_done || saved.midnight_ms == 0;
-        let progress =
-            if is_new_round { LifecycleRound { midnight_ms, ..Default::default() } } else { saved };
-        Round::new(self, group, is_assigned, now_ms, progress).run().await
+        let progress = if is_new_round {
+            LifecycleRound {
+                midnight_ms,
+                ..Default::default()
+            }
+        } else {
+            saved
+        };
+        Round::new(self, group, is_assigned, now_ms, progress)
+            .run()
+            .await
     }
 
     fn takeover_timeout(&self) -> Duration {
-        (self.day / TAKEOVER_DAY_DIVISOR).clamp(TAKEOVER_TIMEOUT_RANGE.0, TAKEOVER_TIMEOUT_RANGE.1).scaled()
+        (self.day / TAKEOVER_DAY_DIVISOR)
+            .clamp(TAKEOVER_TIMEOUT_RANGE.0, TAKEOVER_TIMEOUT_RANGE.1)
+            .scaled()
     }
 
     /// Returns the first bucket with enabled rules whose id is at least `from`.
@@ -151,19 +180,35 @@ impl LifecycleScanner {
             let rules = self.rules_cache.get(*bucket, settings)?;
             let is_in_force = rules.rules.iter().any(|rule| rule.is_enabled);
             let bucket = is_in_force.then(|| config.bucket_by_id(*bucket))??;
-            Some(BucketWithRules { bucket: bucket.clone(), settings: settings.clone(), rules })
+            Some(BucketWithRules {
+                bucket: bucket.clone(),
+                settings: settings.clone(),
+                rules,
+            })
         })
     }
 
     async fn time(&self, group: MetaGroupId) -> Result<u64, MetadataError> {
-        match self.gateway.metadata().query(group, IndexQuery::Time).await?.response {
+        match self
+            .gateway
+            .metadata()
+            .query(group, IndexQuery::Time)
+            .await?
+            .response
+        {
             IndexResponse::Time(now_ms) => Ok(now_ms),
             _ => Err(unexpected_response()),
         }
     }
 
     async fn progress(&self, group: MetaGroupId) -> Result<LifecycleRound, MetadataError> {
-        match self.gateway.metadata().query(group, IndexQuery::Lifecycle).await?.response {
+        match self
+            .gateway
+            .metadata()
+            .query(group, IndexQuery::Lifecycle)
+            .await?
+            .response
+        {
             IndexResponse::Lifecycle(round) => Ok(round),
             _ => Err(unexpected_response()),
         }
@@ -193,10 +238,19 @@ mod tests {
 
     #[test]
     fn stalled_round_can_be_taken_over() {
-        let (mut stall, timeout, started) =
-            (StallDetector::default(), Duration::from_secs(900), Instant::now());
-        let round = LifecycleRound { midnight_ms: 1, ..LifecycleRound::default() };
-        let moved = LifecycleRound { rows: 7, ..round.clone() };
+        let (mut stall, timeout, started) = (
+            StallDetector::default(),
+            Duration::from_secs(900),
+            Instant::now(),
+        );
+        let round = LifecycleRound {
+            midnight_ms: 1,
+            ..LifecycleRound::default()
+        };
+        let moved = LifecycleRound {
+            rows: 7,
+            ..round.clone()
+        };
         for (progress, seconds, is_stalled) in [
             (&round, 0, false),
             (&round, 899, false),

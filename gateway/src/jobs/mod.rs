@@ -1,4 +1,5 @@
-//! Background jobs: lifecycle expiration, repacking, metadata backups, event delivery, and encryption in place.
+//! Background jobs: lifecycle expiration, repacking, metadata backups, event delivery, and
+//! encryption in place.
 //!
 //! `assignment` assigns each metadata group's work to one live gateway.
 

@@ -1,6 +1,12 @@
-//! Repacks small objects into full stripes: those that were written alone and are spread over many nodes, and those that pin the space of a mostly deleted stripe.
+//! Repacks small objects into full stripes: those that were written alone and are spread over many
+//! nodes, and those that pin the space of a mostly deleted stripe.
 //!
-//! Once a day, the gateway assigned to a metadata group scans it slowly for candidates. They are batched by size until a batch fills a stripe; leftovers wait for the next round. Clients are unaffected: an object is rebound only if it is still where it was read, and the old location stays readable for reads in progress. It is safe for two gateways to repack the same group. Repacking is skipped while the disks are nearly full, because new space is used before the old is freed.
+//! Once a day, the gateway assigned to a metadata group scans it slowly for candidates. They are
+//! batched by size until a batch fills a stripe; leftovers wait for the next round. Clients are
+//! unaffected: an object is rebound only if it is still where it was read, and the old location
+//! stays readable for reads in progress. It is safe for two gateways to repack the same group.
+//! Repacking is skipped while the disks are nearly full, because new space is used before the old
+//! is freed.
 
 use crate::commit::{CommitError, QueryError};
 use crate::gateway::Gateway;
@@ -38,7 +44,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent object reads.
 const CONCURRENT_READS_MAX: usize = 16;
 
-/// Repacking requires this fraction of the total capacity to be free. Below the same fraction, a disk accepts no shards that could go elsewhere (`node/src/repair/spread.rs`).
+/// Repacking requires this fraction of the total capacity to be free. Below the same fraction, a
+/// disk accepts no shards that could go elsewhere (`node/src/repair/spread.rs`).
 const MIN_FREE_DIVISOR: u64 = 16;
 
 /// Repacks small objects until dropped.
@@ -72,12 +79,16 @@ struct InternalAccess(BucketId);
 
 impl Authorise for InternalAccess {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
-        config.bucket_by_id(self.0).cloned().ok_or(AccessError::NoSuchBucket)
+        config
+            .bucket_by_id(self.0)
+            .cloned()
+            .ok_or(AccessError::NoSuchBucket)
     }
 }
 
 impl Gateway {
-    /// Starts daily repacking of the groups assigned to this gateway. `backup_interval` is the interval of automatic metadata backups, or zero if they are disabled.
+    /// Starts daily repacking of the groups assigned to this gateway. `backup_interval` is the
+    /// interval of automatic metadata backups, or zero if they are disabled.
     pub fn start_repacking(&self, backup_interval: Duration) -> Repacker {
         let (gateway, day) = (self.clone(), self.shared.lifecycle_day);
         Repacker(tokio::spawn(async move {
@@ -86,7 +97,10 @@ impl Gateway {
                 sleep(pause).await;
                 pause = day;
                 for group in gateway.metadata().index_groups() {
-                    if let Err(error) = gateway.repack_if_assigned(group, !backup_interval.is_zero()).await {
+                    if let Err(error) = gateway
+                        .repack_if_assigned(group, !backup_interval.is_zero())
+                        .await
+                    {
                         tracing::warn!(%group, %error, "failed to repack small objects; will retry");
                     }
                 }
@@ -94,8 +108,13 @@ impl Gateway {
         }))
     }
 
-    /// Skips repacking if there are only manual backups, because those must keep referencing the data of unchanged objects.
-    async fn repack_if_assigned(&self, group: MetaGroupId, is_backed_up: bool) -> Result<(), MetadataError> {
+    /// Skips repacking if there are only manual backups, because those must keep referencing the
+    /// data of unchanged objects.
+    async fn repack_if_assigned(
+        &self,
+        group: MetaGroupId,
+        is_backed_up: bool,
+    ) -> Result<(), MetadataError> {
         let is_allowed = self.metadata().level() >= REPACKING && self.is_assigned(group).await?;
         if is_allowed && (is_backed_up || self.backups().await?.newest().is_none()) {
             let moved = self.repack(group).await?;
@@ -104,7 +123,8 @@ impl Gateway {
         Ok(())
     }
 
-    /// Repacks a metadata group's eligible small objects, as far as they fill stripes. Returns the number moved.
+    /// Repacks a metadata group's eligible small objects, as far as they fill stripes. Returns the
+    /// number moved.
     pub async fn repack(&self, group: MetaGroupId) -> Result<usize, MetadataError> {
         let mut batches: BTreeMap<u32, Vec<Repackable>> = BTreeMap::new();
         let (mut after, mut moved) = (None, 0);
@@ -114,15 +134,25 @@ impl Gateway {
                 tracing::warn!(%group, moved, "not repacking small objects while the disks are nearly full");
                 return Ok(moved);
             }
-            let query =
-                IndexQuery::Repackable { after, limit: ROWS_PER_PAGE, bytes_max: SMALL_BYTES_MAX as u32 };
-            let IndexResponse::Repackable(page) = self.metadata().query(group, query).await?.response else {
+            let query = IndexQuery::Repackable {
+                after,
+                limit: ROWS_PER_PAGE,
+                bytes_max: SMALL_BYTES_MAX as u32,
+            };
+            let IndexResponse::Repackable(page) =
+                self.metadata().query(group, query).await?.response
+            else {
                 return Err(unexpected_response());
             };
-            let RepackPage { candidates: found, after: next } = page;
+            let RepackPage {
+                candidates: found,
+                after: next,
+            } = page;
             for object in found {
                 // Batch by size class, so that no object is too large for its stripe.
-                let batch = batches.entry(object.extent.bytes.next_power_of_two()).or_default();
+                let batch = batches
+                    .entry(object.extent.bytes.next_power_of_two())
+                    .or_default();
                 batch.push(object);
                 if is_full(batch.iter().map(|object| object.extent.bytes as usize)) {
                     moved += self.repack_batch(group, batch).await;
@@ -144,46 +174,73 @@ impl Gateway {
         }
     }
 
-    /// Writes a batch to one stripe, and returns the number of objects moved. Unreadable objects are skipped; if the rest no longer fill a stripe, they stay in `batch`.
+    /// Writes a batch to one stripe, and returns the number of objects moved. Unreadable objects
+    /// are skipped; if the rest no longer fill a stripe, they stay in `batch`.
     async fn repack_batch(&self, group: MetaGroupId, batch: &mut Vec<Repackable>) -> usize {
         let reading = std::mem::take(batch).into_iter().map(|object| async move {
             let read = self.read_object(&object).await;
-            read.inspect_err(|error| log_skipped(&object, error)).ok().map(|small| (object, small))
+            read.inspect_err(|error| log_skipped(&object, error))
+                .ok()
+                .map(|small| (object, small))
         });
         let reading = futures::stream::iter(reading).buffered(CONCURRENT_READS_MAX);
-        let read: Vec<(Repackable, SmallObject)> = reading.filter_map(std::future::ready).collect().await;
+        let read: Vec<(Repackable, SmallObject)> =
+            reading.filter_map(std::future::ready).collect().await;
         let (objects, small): (Vec<_>, Vec<_>) = read.into_iter().unzip();
         if !is_full(small.iter().map(|small| small.bytes.len())) {
             *batch = objects;
             return 0;
         }
         let handles = self.packer.write_together(group, small);
-        let moving = objects.into_iter().zip(handles).map(|(object, handles)| async move {
-            let moved = self.rebind(&object, handles).await;
-            moved.inspect_err(|error| log_skipped(&object, error)).is_ok()
-        });
-        join_all(moving).await.into_iter().filter(|moved| *moved).count()
+        let moving = objects
+            .into_iter()
+            .zip(handles)
+            .map(|(object, handles)| async move {
+                let moved = self.rebind(&object, handles).await;
+                moved
+                    .inspect_err(|error| log_skipped(&object, error))
+                    .is_ok()
+            });
+        join_all(moving)
+            .await
+            .into_iter()
+            .filter(|moved| *moved)
+            .count()
     }
 
     async fn read_object(&self, object: &Repackable) -> Result<SmallObject, RepackError> {
         let authoriser = InternalAccess(object.bucket);
-        let mut reading =
-            self.get_version(&authoriser, &object.key, Some(version_of(object)), ReadRange::All).await?;
+        let mut reading = self
+            .get_version(
+                &authoriser,
+                &object.key,
+                Some(version_of(object)),
+                ReadRange::All,
+            )
+            .await?;
         let key = match reading.attributes.encryption.as_deref() {
-            Some(encryption) => {
-                Some(self.shared.keys.unwrap_data_key(&self.metadata().config(), encryption, None).await?)
-            }
+            Some(encryption) => Some(
+                self.shared
+                    .keys
+                    .unwrap_data_key(&self.metadata().config(), encryption, None)
+                    .await?,
+            ),
             None => None,
         };
         if let Some(key) = &key {
             reading.body.unlock(key.clone());
         }
         let size = reading.manifest.size;
-        let mut small = self.packer.reserve(size, key.as_ref()).await?.ok_or(WriteError::Overloaded)?;
+        let mut small = self
+            .packer
+            .reserve(size, key.as_ref())
+            .await?
+            .ok_or(WriteError::Overloaded)?;
         let mut rest = small.bytes.as_mut_slice();
         while let Some(bytes) = reading.body.next().await.transpose()? {
-            let (place, after) =
-                std::mem::take(&mut rest).split_at_mut_checked(bytes.len()).ok_or(RepackError::Changed)?;
+            let (place, after) = std::mem::take(&mut rest)
+                .split_at_mut_checked(bytes.len())
+                .ok_or(RepackError::Changed)?;
             place.copy_from_slice(&bytes);
             rest = after;
         }
@@ -191,15 +248,29 @@ impl Gateway {
             return Err(RepackError::Changed);
         }
         // Do not persist data that was corrupted in memory after it was verified.
-        let checksum =
-            reading.manifest.checksums.iter().find(|checksum| checksum.kind == ChecksumKind::Crc64Nvme);
-        let is_same = checksum.is_none_or(|checksum| checksum.value == crc64(&small.bytes).to_be_bytes());
-        if is_same { Ok(small) } else { Err(RepackError::Changed) }
+        let checksum = reading
+            .manifest
+            .checksums
+            .iter()
+            .find(|checksum| checksum.kind == ChecksumKind::Crc64Nvme);
+        let is_same =
+            checksum.is_none_or(|checksum| checksum.value == crc64(&small.bytes).to_be_bytes());
+        if is_same {
+            Ok(small)
+        } else {
+            Err(RepackError::Changed)
+        }
     }
 
     /// Rebinds an object to its new extent.
     async fn rebind(&self, object: &Repackable, handle: PackHandle) -> Result<(), RepackError> {
-        let PackedObject { ticket, row, extent, batch: _held, .. } = handle.done().await?;
+        let PackedObject {
+            ticket,
+            row,
+            extent,
+            batch: _held,
+            ..
+        } = handle.done().await?;
         let authoriser = InternalAccess(object.bucket);
         let authorised = self.authorise(&authoriser).await?;
         let command = |bucket: &OpenBucket, _| IndexCommand::Repack {
@@ -211,7 +282,15 @@ impl Gateway {
             stripes: vec![row.clone()],
         };
         let bucket = Some(object.bucket);
-        self.commit_stripes(&authoriser, authorised, &object.key, bucket, vec![ticket], command).await?;
+        self.commit_stripes(
+            &authoriser,
+            authorised,
+            &object.key,
+            bucket,
+            vec![ticket],
+            command,
+        )
+        .await?;
         count(&self.counters().repacked_objects);
         Ok(())
     }
@@ -221,7 +300,10 @@ fn is_nearly_full(status: &ClusterStatus) -> bool {
     let statuses = status.targets.values().flatten();
     let open = statuses.filter(|target| target.healthy && status.map.accepts_shards(target.target));
     let (used, capacity) = open.fold((0_u64, 0_u64), |(used, capacity), target| {
-        (used.saturating_add(target.used_bytes), capacity.saturating_add(target.capacity_bytes))
+        (
+            used.saturating_add(target.used_bytes),
+            capacity.saturating_add(target.capacity_bytes),
+        )
     });
     capacity > 0 && capacity.saturating_sub(used) <= capacity / MIN_FREE_DIVISOR
 }
@@ -231,7 +313,11 @@ fn log_skipped(object: &Repackable, error: &RepackError) {
 }
 
 fn version_of(object: &Repackable) -> VersionRef {
-    if object.id.is_null() { VersionRef::Null } else { VersionRef::Id(object.id) }
+    if object.id.is_null() {
+        VersionRef::Null
+    } else {
+        VersionRef::Id(object.id)
+    }
 }
 
 #[cfg(test)]
@@ -248,16 +334,43 @@ mod tests {
         let is_full = |used_bytes, healthy| {
             let mut map = ClusterMap::default();
             let state = NodeState::Up;
-            map.nodes.insert(node, Node { endpoints: Vec::new(), rack: String::new(), state });
-            map.targets.insert(id, Target { node, weight: 1, state: TargetState::Up });
+            map.nodes.insert(
+                node,
+                Node {
+                    endpoints: Vec::new(),
+                    rack: String::new(),
+                    state,
+                },
+            );
+            map.targets.insert(
+                id,
+                Target {
+                    node,
+                    weight: 1,
+                    state: TargetState::Up,
+                },
+            );
             let (target, capacity_bytes) = (id, 1600);
-            let statuses =
-                TargetStatus { target, healthy, shards: 0, used_bytes, capacity_bytes, flushes: 0 };
+            let statuses = TargetStatus {
+                target,
+                healthy,
+                shards: 0,
+                used_bytes,
+                capacity_bytes,
+                flushes: 0,
+            };
             let (map, targets) = (Arc::new(map), [(node, vec![statuses])].into());
-            is_nearly_full(&ClusterStatus { map, targets, ..ClusterStatus::default() })
+            is_nearly_full(&ClusterStatus {
+                map,
+                targets,
+                ..ClusterStatus::default()
+            })
         };
         assert!(is_full(1500, true) && !is_full(1499, true));
-        assert!(!is_full(1600, false), "the usage of an unhealthy disk is unknown");
+        assert!(
+            !is_full(1600, false),
+            "the usage of an unhealthy disk is unknown"
+        );
         assert!(!is_nearly_full(&ClusterStatus::default()));
     }
 }

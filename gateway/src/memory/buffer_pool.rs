@@ -1,6 +1,8 @@
-//! A pool of ordinary (unregistered) buffers for plaintext before encryption or after decryption. Fresh memory must be faulted in and zeroed, which can cost half as much as the encryption.
+//! A pool of ordinary (unregistered) buffers for plaintext before encryption or after decryption.
+//! Fresh memory must be faulted in and zeroed, which can cost half as much as the encryption.
 //!
-//! Invariant: a buffer may contain another request's data, so it exposes only the bytes that its current owner has marked as filled.
+//! Invariant: a buffer may contain another request's data, so it exposes only the bytes that its
+//! current owner has marked as filled.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -27,15 +29,25 @@ pub(crate) struct PooledBuffer {
 
 impl BufferPool {
     pub(crate) fn new(buffer_bytes: usize) -> Self {
-        Self { buffer_bytes, idle: Arc::default() }
+        Self {
+            buffer_bytes,
+            idle: Arc::default(),
+        }
     }
 
-    /// Returns an empty buffer for `bytes` bytes. Much smaller or larger requests get an exact, unpooled allocation, so that a small long-lived buffer wastes no memory.
+    /// Returns an empty buffer for `bytes` bytes. Much smaller or larger requests get an exact,
+    /// unpooled allocation, so that a small long-lived buffer wastes no memory.
     pub(crate) fn take(&self, bytes: usize) -> PooledBuffer {
         let fits = (self.buffer_bytes * 3 / 4..=self.buffer_bytes).contains(&bytes);
         let idle = fits.then(|| self.idle.lock().pop_back()).flatten();
-        let memory = idle.unwrap_or_else(|| vec![0; if fits { self.buffer_bytes } else { bytes }].into());
-        PooledBuffer { memory, filled: 0, pool: fits.then(|| self.clone()), is_cross_thread: false }
+        let memory =
+            idle.unwrap_or_else(|| vec![0; if fits { self.buffer_bytes } else { bytes }].into());
+        PooledBuffer {
+            memory,
+            filled: 0,
+            pool: fits.then(|| self.clone()),
+            is_cross_thread: false,
+        }
     }
 }
 
@@ -51,7 +63,8 @@ impl PooledBuffer {
         self.filled = self.memory.len().min(self.filled + bytes);
     }
 
-    /// Marks the buffer as read by another thread. It is then reused as late as possible, because writing to memory in another core's cache is slow.
+    /// Marks the buffer as read by another thread. It is then reused as late as possible, because
+    /// writing to memory in another core's cache is slow.
     pub(crate) fn for_other_thread(mut self) -> Self {
         self.is_cross_thread = true;
         self
@@ -74,7 +87,11 @@ impl Drop for PooledBuffer {
         let mut idle = pool.idle.lock();
         if (idle.len() + 1) * pool.buffer_bytes <= IDLE_BYTES_MAX {
             let memory = std::mem::take(&mut self.memory);
-            if self.is_cross_thread { idle.push_front(memory) } else { idle.push_back(memory) }
+            if self.is_cross_thread {
+                idle.push_front(memory)
+            } else {
+                idle.push_back(memory)
+            }
         }
     }
 }
@@ -96,7 +113,10 @@ mod tests {
         assert!(second.filled().is_empty());
         second.space(2).fill(1);
         second.advance(2);
-        assert_eq!((second.filled(), second.filled().as_ptr()), (&[1, 1][..], address));
+        assert_eq!(
+            (second.filled(), second.filled().as_ptr()),
+            (&[1, 1][..], address)
+        );
     }
 
     #[test]

@@ -1,4 +1,6 @@
-//! Holds readers' buffered data while their clients consume what was already delivered. Under memory pressure the oldest entry is evicted, and its reader gathers it again when the client resumes. Slow or paused clients therefore cannot starve others of memory.
+//! Holds readers' buffered data while their clients consume what was already delivered. Under
+//! memory pressure the oldest entry is evicted, and its reader gathers it again when the client
+//! resumes. Slow or paused clients therefore cannot starve others of memory.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -7,7 +9,8 @@ use std::time::Duration;
 use tenfour_types::Scaled;
 use tokio::time::Instant;
 
-/// Minimum age of an entry before it can be evicted. Otherwise active readers would gather the same stripe repeatedly.
+/// Minimum age of an entry before it can be evicted. Otherwise active readers would gather the same
+/// stripe repeatedly.
 const MIN_RETENTION: Duration = Duration::from_secs(1);
 
 /// Buffered data that a reader can gather again.
@@ -52,19 +55,31 @@ pub(crate) struct Pooled<T> {
 
 impl Default for ReadaheadPool {
     fn default() -> Self {
-        Self { entries: Mutex::default(), min_retention: MIN_RETENTION.scaled() }
+        Self {
+            entries: Mutex::default(),
+            min_retention: MIN_RETENTION.scaled(),
+        }
     }
 }
 
 impl ReadaheadPool {
-    /// Adds an entry. A reader that puts back a remainder passes the original `gathered_at`, so that the entry's age is not reset.
-    pub(crate) fn put<T: Readahead>(self: &Arc<Self>, readahead: T, gathered_at: Instant) -> Pooled<T> {
+    /// Adds an entry. A reader that puts back a remainder passes the original `gathered_at`, so
+    /// that the entry's age is not reset.
+    pub(crate) fn put<T: Readahead>(
+        self: &Arc<Self>,
+        readahead: T,
+        gathered_at: Instant,
+    ) -> Pooled<T> {
         let readahead = Arc::new(Mutex::new(Some(readahead)));
         let mut entries = self.entries.lock();
         entries.next += 1;
         let key = (gathered_at, entries.next);
         entries.by_age.insert(key, readahead.clone());
-        Pooled { pool: self.clone(), key, readahead }
+        Pooled {
+            pool: self.clone(),
+            key,
+            readahead,
+        }
     }
 
     /// Evicts the oldest entry if it is old enough, and returns its size in bytes.
@@ -113,9 +128,16 @@ mod tests {
         assert_eq!(kept.take(), Some(1));
         let [young, old, older] = [0, 1, 2].map(|hours: u32| pool.put(hours, now - hours * hour));
         assert_eq!(
-            (pool.reclaim_oldest(), pool.reclaim_oldest(), pool.reclaim_oldest()),
+            (
+                pool.reclaim_oldest(),
+                pool.reclaim_oldest(),
+                pool.reclaim_oldest()
+            ),
             (Some(2), Some(1), None)
         );
-        assert_eq!((young.take(), old.take(), older.take()), (Some(0), None, None));
+        assert_eq!(
+            (young.take(), old.take(), older.take()),
+            (Some(0), None, None)
+        );
     }
 }

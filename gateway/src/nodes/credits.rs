@@ -1,8 +1,10 @@
 //! Staging credits: tracks which staging slots of each node may be written to.
 //!
-//! A request takes all its credits at once, or waits holding none ([`Credits::acquire_all`]), so requests cannot deadlock. Granted credits must be used at once or dropped, which returns them.
+//! A request takes all its credits at once, or waits holding none ([`Credits::acquire_all`]), so
+//! requests cannot deadlock. Granted credits must be used at once or dropped, which returns them.
 //!
-//! Invariant: a slot is either free, held by one `Credit`, or written to and awaiting the node's response. The credits of a closed connection are discarded.
+//! Invariant: a slot is either free, held by one `Credit`, or written to and awaiting the node's
+//! response. The credits of a closed connection are discarded.
 
 use super::dormancy::Dormancy;
 use super::link::{Link, StoreResponse};
@@ -31,7 +33,9 @@ struct NodeCredits {
     link_state: LinkState,
     /// Number of slots that the node granted on its last connection.
     slots: usize,
-    /// Used in FIFO order. Older nodes revoke a slot's grant after 7 idle days, and close the connection if it is then written to. Rotation prevents that, as long as more records than slots are written in that time.
+    /// Used in FIFO order. Older nodes revoke a slot's grant after 7 idle days, and close the
+    /// connection if it is then written to. Rotation prevents that, as long as more records than
+    /// slots are written in that time.
     free: VecDeque<(u16, Remote)>,
 }
 
@@ -63,7 +67,8 @@ pub(crate) struct Credit {
 pub(crate) struct NodeUnavailable;
 
 impl Credits {
-    /// Waits until one credit per entry of `nodes` is free at once, and returns them in that order. `nodes` must not be empty, and may repeat a node. Dropping the future leaves the queue.
+    /// Waits until one credit per entry of `nodes` is free at once, and returns them in that order.
+    /// `nodes` must not be empty, and may repeat a node. Dropping the future leaves the queue.
     pub(crate) async fn acquire_all(
         self: &Arc<Self>,
         nodes: &[NodeId],
@@ -75,40 +80,61 @@ impl Credits {
                 return Err(NodeUnavailable);
             }
             for node in nodes {
-                if let Some(NodeCredits { link_state: LinkState::Dormant(dormancy), .. }) =
-                    table.nodes.get(node)
+                if let Some(NodeCredits {
+                    link_state: LinkState::Dormant(dormancy),
+                    ..
+                }) = table.nodes.get(node)
                 {
                     dormancy.wake();
                 }
             }
-            (table.queue.join(nodes, grant), table.serve(self, nodes.to_vec()))
+            (
+                table.queue.join(nodes, grant),
+                table.serve(self, nodes.to_vec()),
+            )
         };
         deliver(served);
-        let _guard = QueueGuard { credits: self, number };
+        let _guard = QueueGuard {
+            credits: self,
+            number,
+        };
         granted.await.map_err(|_| NodeUnavailable)
     }
 
     /// Returns the total number of slots that a node has granted.
     pub(crate) fn slots_of(&self, node: NodeId) -> usize {
-        self.table.lock().nodes.get(&node).map_or(0, |known| known.slots)
+        self.table
+            .lock()
+            .nodes
+            .get(&node)
+            .map_or(0, |known| known.slots)
     }
 
     /// Registers a new connection and its slots.
     pub(super) fn open(self: &Arc<Self>, link: Arc<Link>, slots: &[Remote]) {
-        let free = slots.iter().enumerate().map(|(slot, remote)| (slot as u16, *remote)).collect();
+        let free = slots
+            .iter()
+            .enumerate()
+            .map(|(slot, remote)| (slot as u16, *remote))
+            .collect();
         let served = {
             let mut table = self.table.lock();
             let node = link.node();
             table.nodes.insert(
                 node,
-                NodeCredits { link_state: LinkState::Connected(link), slots: slots.len(), free },
+                NodeCredits {
+                    link_state: LinkState::Connected(link),
+                    slots: slots.len(),
+                    free,
+                },
             );
             table.serve(self, vec![node])
         };
         deliver(served);
     }
 
-    /// Marks a node as dormant until its slots are requested. Returns false, and changes nothing, if a request is waiting for them.
+    /// Marks a node as dormant until its slots are requested. Returns false, and changes nothing,
+    /// if a request is waiting for them.
     pub(super) fn set_dormant(&self, node: NodeId, dormancy: &Arc<Dormancy>) -> bool {
         let mut table = self.table.lock();
         if table.queue.first(node).is_some() {
@@ -116,7 +142,14 @@ impl Credits {
         }
         let slots: usize = table.nodes.get(&node).map_or(0, |known| known.slots);
         let link_state = LinkState::Dormant(Arc::clone(dormancy));
-        table.nodes.insert(node, NodeCredits { link_state, slots, free: VecDeque::new() });
+        table.nodes.insert(
+            node,
+            NodeCredits {
+                link_state,
+                slots,
+                free: VecDeque::new(),
+            },
+        );
         true
     }
 
@@ -133,12 +166,20 @@ impl Credits {
     fn remove_node(self: &Arc<Self>, node: NodeId, matches: impl Fn(&LinkState) -> bool) {
         let served = {
             let mut table = self.table.lock();
-            if !table.nodes.get(&node).is_some_and(|known| matches(&known.link_state)) {
+            if !table
+                .nodes
+                .get(&node)
+                .is_some_and(|known| matches(&known.link_state))
+            {
                 return;
             }
             table.nodes.remove(&node);
             let mut changed = Vec::new();
-            while let Some(waiting) = table.queue.first(node).and_then(|ticket| table.queue.leave(ticket)) {
+            while let Some(waiting) = table
+                .queue
+                .first(node)
+                .and_then(|ticket| table.queue.leave(ticket))
+            {
                 changed.extend(waiting.nodes);
             }
             table.serve(self, changed)
@@ -150,7 +191,11 @@ impl Credits {
     pub(super) fn put(self: &Arc<Self>, link: &Link, slot: u16, remote: Remote) {
         let served = {
             let mut table = self.table.lock();
-            match table.nodes.get_mut(&link.node()).filter(|known| known.link_state.is(link)) {
+            match table
+                .nodes
+                .get_mut(&link.node())
+                .filter(|known| known.link_state.is(link))
+            {
                 Some(known) => known.free.push_back((slot, remote)),
                 None => return,
             }
@@ -161,7 +206,12 @@ impl Credits {
 
     /// Returns the number of free credits on all nodes.
     pub(crate) fn free_count(&self) -> usize {
-        self.table.lock().nodes.values().map(|known| known.free.len()).sum()
+        self.table
+            .lock()
+            .nodes
+            .values()
+            .map(|known| known.free.len())
+            .sum()
     }
 }
 
@@ -175,14 +225,17 @@ impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
         let served = {
             let mut table = self.credits.table.lock();
-            let Some(cancelled) = table.queue.leave(self.number) else { return };
+            let Some(cancelled) = table.queue.leave(self.number) else {
+                return;
+            };
             table.serve(self.credits, cancelled.nodes)
         };
         deliver(served);
     }
 }
 
-/// Must be called outside the lock: if a waiter is gone, its credits are dropped, which takes the lock.
+/// Must be called outside the lock: if a waiter is gone, its credits are dropped, which takes the
+/// lock.
 fn deliver(served: Vec<Allocation>) {
     for (grant, credits) in served {
         drop(grant.send(credits));
@@ -190,11 +243,14 @@ fn deliver(served: Vec<Allocation>) {
 }
 
 impl Table {
-    /// Serves waiters after credits were returned, or a waiter left, at the `changed` nodes. A waiter that can never be satisfied fails, so that it does not block others.
+    /// Serves waiters after credits were returned, or a waiter left, at the `changed` nodes. A
+    /// waiter that can never be satisfied fails, so that it does not block others.
     fn serve(&mut self, owner: &Arc<Credits>, mut changed: Vec<NodeId>) -> Vec<Allocation> {
         let mut served = Vec::new();
         while let Some(node) = changed.pop() {
-            let Some((ticket, nodes)) = self.queue.ready_at(node) else { continue };
+            let Some((ticket, nodes)) = self.queue.ready_at(node) else {
+                continue;
+            };
             let credits = take(&mut self.nodes, nodes, owner);
             if credits.is_none() && self.has_slots_for(nodes) {
                 continue;
@@ -207,12 +263,15 @@ impl Table {
         served
     }
 
-    /// Returns whether each node has as many slots as requested, free or not. A new connection may have fewer than the previous one.
+    /// Returns whether each node has as many slots as requested, free or not. A new connection may
+    /// have fewer than the previous one.
     fn has_slots_for(&self, nodes: &[NodeId]) -> bool {
         nodes.iter().all(|node| {
             let requested = nodes.iter().filter(|other| *other == node).count();
-            let known =
-                self.nodes.get(node).filter(|known| matches!(known.link_state, LinkState::Connected(_)));
+            let known = self
+                .nodes
+                .get(node)
+                .filter(|known| matches!(known.link_state, LinkState::Connected(_)));
             known.is_none_or(|known| requested <= known.slots)
         })
     }
@@ -225,8 +284,14 @@ fn take(
     owner: &Arc<Credits>,
 ) -> Option<Vec<Credit>> {
     let enough = nodes.iter().enumerate().all(|(position, node)| {
-        let before = nodes.get(..position).unwrap_or_default().iter().filter(|other| *other == node).count();
-        free.get(node).is_some_and(|known| known.free.len() > before)
+        let before = nodes
+            .get(..position)
+            .unwrap_or_default()
+            .iter()
+            .filter(|other| *other == node)
+            .count();
+        free.get(node)
+            .is_some_and(|known| known.free.len() > before)
     });
     if !enough {
         return None;
@@ -235,9 +300,16 @@ fn take(
         .iter()
         .map(|node| {
             let known = free.get_mut(node)?;
-            let LinkState::Connected(link) = &known.link_state else { return None };
+            let LinkState::Connected(link) = &known.link_state else {
+                return None;
+            };
             let (slot, remote) = known.free.pop_front()?;
-            Some(Credit { link: link.clone(), slot, remote, owner: Some(owner.clone()) })
+            Some(Credit {
+                link: link.clone(),
+                slot,
+                remote,
+                owner: Some(owner.clone()),
+            })
         })
         .collect()
 }
@@ -248,7 +320,8 @@ impl Credit {
         self.link.provider()
     }
 
-    /// Writes a record for `target` into the slot. The response or failure is delivered to `inbox` under `tag`. An error here means that posting failed.
+    /// Writes a record for `target` into the slot. The response or failure is delivered to `inbox`
+    /// under `tag`. An error here means that posting failed.
     pub(crate) fn post(
         mut self,
         target: TargetId,
@@ -256,7 +329,10 @@ impl Credit {
         inbox: &Arc<Inbox<StoreResponse>>,
         tag: usize,
     ) -> Result<(), NodeError> {
-        match self.link.store(target, self.slot, self.remote, record, inbox, tag) {
+        match self
+            .link
+            .store(target, self.slot, self.remote, record, inbox, tag)
+        {
             // Nothing was posted, so the slot is unused, and dropping `self` returns it.
             Err(failure @ NodeError::Busy) => Err(failure),
             posted => {
@@ -290,10 +366,29 @@ mod tests {
         let at: Endpoint = "tcp:127.0.0.1:0".parse().unwrap();
         let mut listener = domain.listen(&at).await.unwrap();
         let at = listener.local_endpoint();
-        let accepted = async { listener.accept().await.unwrap().accept(Vec::new()).await.unwrap() };
-        let (connection, _) = tokio::join!(domain.connect(&at, ConnectOptions::default()), accepted);
+        let accepted = async {
+            listener
+                .accept()
+                .await
+                .unwrap()
+                .accept(Vec::new())
+                .await
+                .unwrap()
+        };
+        let (connection, _) =
+            tokio::join!(domain.connect(&at, ConnectOptions::default()), accepted);
         let link = Arc::new(Link::new(NodeId(node), connection.unwrap(), slots));
-        credits.open(link.clone(), &vec![Remote { address: 0, bytes: 1, key: 1 }; slots]);
+        credits.open(
+            link.clone(),
+            &vec![
+                Remote {
+                    address: 0,
+                    bytes: 1,
+                    key: 1
+                };
+                slots
+            ],
+        );
         link
     }
 
@@ -319,7 +414,10 @@ mod tests {
         assert!(poll!(&mut first).is_pending());
         {
             let mut second = pin!(credits.acquire_all(&[NodeId(2)]));
-            assert!(poll!(&mut second).is_pending(), "the second waiter overtook the first");
+            assert!(
+                poll!(&mut second).is_pending(),
+                "the second waiter overtook the first"
+            );
             drop(held);
             assert!(poll!(&mut first).is_ready() && poll!(&mut second).is_ready());
         }
@@ -334,8 +432,14 @@ mod tests {
         drop(first);
         assert!(poll!(&mut third).is_pending());
         credits.close(&first_link);
-        assert!(matches!(poll!(&mut second), Poll::Ready(Err(NodeUnavailable))));
-        assert!(poll!(&mut third).is_ready(), "no earlier waiter should remain");
+        assert!(matches!(
+            poll!(&mut second),
+            Poll::Ready(Err(NodeUnavailable))
+        ));
+        assert!(
+            poll!(&mut third).is_ready(),
+            "no earlier waiter should remain"
+        );
     }
 
     #[tokio::test]
@@ -365,21 +469,30 @@ mod tests {
         assert!(credits.set_dormant(NodeId(1), &dormancy));
         let mut both = Box::pin(credits.acquire_all(&[NodeId(1), NodeId(2)]));
         assert!(poll!(&mut both).is_pending());
-        assert!(poll!(pin!(dormancy.woken())).is_ready(), "the dormant node should be woken");
+        assert!(
+            poll!(pin!(dormancy.woken())).is_ready(),
+            "the dormant node should be woken"
+        );
         let link = open(&credits, 1, 1).await;
         assert_eq!(both.await.unwrap().len(), 2);
 
         let held = credits.acquire_all(&[NodeId(1)]).await.unwrap();
         let mut waiting = Box::pin(credits.acquire_all(&[NodeId(1)]));
         assert!(poll!(&mut waiting).is_pending());
-        assert!(!credits.set_dormant(NodeId(1), &dormancy), "a node with a waiter must not become dormant");
+        assert!(
+            !credits.set_dormant(NodeId(1), &dormancy),
+            "a node with a waiter must not become dormant"
+        );
         drop(held);
         drop(waiting.await.unwrap());
         assert!(credits.set_dormant(NodeId(1), &dormancy));
         assert_eq!(credits.slots_of(NodeId(1)), 1);
         credits.close(&link);
         let mut one = pin!(credits.acquire_all(&[NodeId(1)]));
-        assert!(poll!(&mut one).is_pending(), "closing the old connection should not affect the waiter");
+        assert!(
+            poll!(&mut one).is_pending(),
+            "closing the old connection should not affect the waiter"
+        );
         credits.wake_failed(NodeId(1));
         assert!(matches!(poll!(&mut one), Poll::Ready(Err(NodeUnavailable))));
     }

@@ -1,8 +1,11 @@
-//! Dormant nodes, which are connected only on demand: in a large cluster, a gateway connects only to the nodes that it uses.
+//! Dormant nodes, which are connected only on demand: in a large cluster, a gateway connects only
+//! to the nodes that it uses.
 //!
-//! Each connection costs memory here, and staging slots on the node that other gateways then lack. In a small cluster all nodes stay connected.
+//! Each connection costs memory here, and staging slots on the node that other gateways then lack.
+//! In a small cluster all nodes stay connected.
 //!
-//! Invariant: a dormant node counts as responsive, so nothing avoids it. Acquiring its staging slots or reading from it wakes it, and it becomes absent only if connecting fails.
+//! Invariant: a dormant node counts as responsive, so nothing avoids it. Acquiring its staging
+//! slots or reading from it wakes it, and it becomes absent only if connecting fails.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -48,7 +51,8 @@ impl Dormancy {
 
     /// Called when connecting has succeeded or failed. Returns whether the node was dormant.
     pub(super) fn leave(&self) -> bool {
-        let was_dormant: bool = std::mem::replace(&mut *self.state.lock(), State::Awake) != State::Awake;
+        let was_dormant: bool =
+            std::mem::replace(&mut *self.state.lock(), State::Awake) != State::Awake;
         if was_dormant {
             self.dormant_count.fetch_sub(1, Ordering::Relaxed);
         }
@@ -106,7 +110,10 @@ mod tests {
         dormancy.wake();
         assert!(poll!(&mut woken).is_ready() && dormancy.is_dormant());
         sleep(Duration::from_millis(2)).await;
-        assert!(dormancy.is_late(Duration::from_millis(1)) && !dormancy.is_late(Duration::from_secs(60)));
+        assert!(
+            dormancy.is_late(Duration::from_millis(1))
+                && !dormancy.is_late(Duration::from_secs(60))
+        );
         assert!(dormancy.leave() && !dormancy.leave() && !dormancy.is_dormant());
         assert_eq!(dormant_count.load(Ordering::Relaxed), 0);
     }

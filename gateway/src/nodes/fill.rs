@@ -1,6 +1,9 @@
-//! Tracks how full the targets are, as their nodes report to the metadata service. Placement uses this as a hint, so that no disk fills up long before the others.
+//! Tracks how full the targets are, as their nodes report to the metadata service. Placement uses
+//! this as a hint, so that no disk fills up long before the others.
 //!
-//! Placement groups give each target slots by weight, but disks still fill unevenly: weights are whole GiB, placement is random, and a disk may hold other data. Only targets that are clearly fuller than average are avoided; otherwise a few placement groups would get all the load.
+//! Placement groups give each target slots by weight, but disks still fill unevenly: weights are
+//! whole GiB, placement is random, and a disk may hold other data. Only targets that are clearly
+//! fuller than average are avoided; otherwise a few placement groups would get all the load.
 
 use super::Nodes;
 use std::collections::HashMap;
@@ -31,19 +34,33 @@ pub(crate) struct DiskFill {
 }
 
 impl DiskFill {
-    pub(crate) fn from_statuses<'a>(targets: impl Iterator<Item = &'a TargetStatus> + Clone) -> Self {
+    pub(crate) fn from_statuses<'a>(
+        targets: impl Iterator<Item = &'a TargetStatus> + Clone,
+    ) -> Self {
         let known = targets.filter(|target| target.healthy && target.capacity_bytes > 0);
-        let sum = |bytes: fn(&TargetStatus) -> u64| known.clone().map(bytes).fold(0, u64::saturating_add);
+        let sum =
+            |bytes: fn(&TargetStatus) -> u64| known.clone().map(bytes).fold(0, u64::saturating_add);
         let units = |used: u64, capacity: u64| {
-            (u128::from(used) * u128::from(FILL_UNITS) / u128::from(capacity.max(1))).min(FILL_UNITS.into())
-                as u64
+            (u128::from(used) * u128::from(FILL_UNITS) / u128::from(capacity.max(1)))
+                .min(FILL_UNITS.into()) as u64
         };
-        let average = units(sum(|target| target.used_bytes), sum(|target| target.capacity_bytes));
-        let used = known.map(|target| (target.target, units(target.used_bytes, target.capacity_bytes)));
-        let fuller =
-            used.clone().map(|(id, used)| (id, used.saturating_sub(average + TOLERATED_EXCESS_UNITS)));
+        let average = units(
+            sum(|target| target.used_bytes),
+            sum(|target| target.capacity_bytes),
+        );
+        let used = known.map(|target| {
+            (
+                target.target,
+                units(target.used_bytes, target.capacity_bytes),
+            )
+        });
+        let fuller = used
+            .clone()
+            .map(|(id, used)| (id, used.saturating_sub(average + TOLERATED_EXCESS_UNITS)));
         Self {
-            free: used.map(|(id, used)| (id, (FILL_UNITS - used).max(1))).collect(),
+            free: used
+                .map(|(id, used)| (id, (FILL_UNITS - used).max(1)))
+                .collect(),
             fuller: fuller.filter(|(_, more)| *more > 0).collect(),
         }
     }
@@ -73,13 +90,20 @@ pub(super) async fn watch(nodes: Nodes, metadata: Metadata) {
     }
 }
 
-/// Fetches the fill levels. During an upgrade, falls back to the full cluster status, which is much larger.
+/// Fetches the fill levels. During an upgrade, falls back to the full cluster status, which is much
+/// larger.
 async fn fetch(metadata: &Metadata) -> Option<DiskFill> {
     let is_supported: bool = CLUSTER_QUERIES.level_of(&ClusterQuery::Targets) <= metadata.level();
-    let query = if is_supported { ClusterQuery::Targets } else { ClusterQuery::Status };
+    let query = if is_supported {
+        ClusterQuery::Targets
+    } else {
+        ClusterQuery::Status
+    };
     match metadata.cluster_query(query).await.ok()? {
         ClusterResponse::Targets(targets) => Some(DiskFill::from_statuses(targets.iter())),
-        ClusterResponse::Status(status) => Some(DiskFill::from_statuses(status.targets.values().flatten())),
+        ClusterResponse::Status(status) => {
+            Some(DiskFill::from_statuses(status.targets.values().flatten()))
+        }
         _ => None,
     }
 }
@@ -100,7 +124,10 @@ mod tests {
         };
         let statuses = [(1, 3000), (2, 3200), (3, 3300), (4, 6400)].map(target);
         let fill = DiskFill::from_statuses(statuses.iter());
-        assert_eq!([1, 2, 3, 4, 9].map(|id| fill.excess(TargetId(id))), [0, 0, 0, 23, 0]);
+        assert_eq!(
+            [1, 2, 3, 4, 9].map(|id| fill.excess(TargetId(id))),
+            [0, 0, 0, 23, 0]
+        );
         assert_eq!([1, 4, 9].map(|id| fill.free(TargetId(id))), [34, 1, 64]);
     }
 }

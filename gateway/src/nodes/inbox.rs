@@ -1,6 +1,8 @@
 //! Collects the responses of one fan-out or gather.
 //!
-//! The waiter states how many responses it needs, so fourteen responses wake it once rather than fourteen times. Only a failure wakes it earlier. Invariant: no delivered response is lost, even if a wait is cancelled.
+//! The waiter states how many responses it needs, so fourteen responses wake it once rather than
+//! fourteen times. Only a failure wakes it earlier. Invariant: no delivered response is lost, even
+//! if a wait is cancelled.
 
 use parking_lot::Mutex;
 use std::future::poll_fn;
@@ -20,8 +22,15 @@ struct State<T> {
 
 impl<T> Inbox<T> {
     pub(crate) fn new() -> Arc<Self> {
-        let state = State { arrived: Vec::new(), urgent: false, threshold: 1, waker: None };
-        Arc::new(Self { state: Mutex::new(state) })
+        let state = State {
+            arrived: Vec::new(),
+            urgent: false,
+            threshold: 1,
+            waker: None,
+        };
+        Arc::new(Self {
+            state: Mutex::new(state),
+        })
     }
 
     /// Adds a response. An urgent one wakes the waiter at once.
@@ -30,7 +39,11 @@ impl<T> Inbox<T> {
             let mut state = self.state.lock();
             state.arrived.push(response);
             state.urgent |= urgent;
-            if state.is_due() { state.waker.take() } else { None }
+            if state.is_due() {
+                state.waker.take()
+            } else {
+                None
+            }
         };
         if let Some(waker) = waker {
             waker.wake();
@@ -46,7 +59,11 @@ impl<T> Inbox<T> {
                 state.urgent = false;
                 return Poll::Ready(std::mem::take(&mut state.arrived));
             }
-            if !state.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
+            if !state
+                .waker
+                .as_ref()
+                .is_some_and(|waker| waker.will_wake(context.waker()))
+            {
                 state.waker = Some(context.waker().clone());
             }
             Poll::Pending

@@ -1,6 +1,7 @@
 //! A live connection to a node: tracks requests in flight and delivers their responses.
 //!
-//! An abandoned request stays here until its response arrives, because it owns memory that the node may still write to. Revoking that grant under a late write would break the whole connection.
+//! An abandoned request stays here until its response arrives, because it owns memory that the node
+//! may still write to. Revoking that grant under a late write would break the whole connection.
 
 use super::Inbox;
 use super::outstanding::{Late, Outstanding, RequestKind};
@@ -12,14 +13,16 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_rdma::{
-    Buffer, Completion, Connection, Frozen, Grant, OperationError, Provider, Remote, WHILE_CONNECTED,
+    Buffer, Completion, Connection, Frozen, Grant, OperationError, Provider, Remote,
+    WHILE_CONNECTED,
 };
 use tenfour_types::level::VERIFY_AT_READER;
 use tenfour_types::shard_service::{FromNode, ShardError, ShardRef, ShardTable, ToNode};
 use tenfour_types::{Epoch, Level, NodeId, TargetId, Wire};
 use tokio::sync::oneshot;
 
-/// Maximum number of outstanding requests per node, excluding stores. Further ones fail with `Busy`.
+/// Maximum number of outstanding requests per node, excluding stores. Further ones fail with
+/// `Busy`.
 const REQUESTS_MAX: usize = 128;
 
 /// Why a request to a node failed.
@@ -84,7 +87,11 @@ struct PendingRequest {
 /// The recipient of a response.
 pub(crate) enum Waiter {
     /// A fetch, with its destination memory.
-    Fetch { grant: Grant, inbox: Arc<Inbox<FetchResponse>>, tag: usize },
+    Fetch {
+        grant: Grant,
+        inbox: Arc<Inbox<FetchResponse>>,
+        tag: usize,
+    },
     /// Any other request.
     Call(oneshot::Sender<FromNode>),
     /// A liveness probe.
@@ -110,7 +117,11 @@ impl Link {
             probing: false,
             dead: false,
         };
-        Self { node, connection, state: Mutex::new(state) }
+        Self {
+            node,
+            connection,
+            state: Mutex::new(state),
+        }
     }
 
     pub(crate) fn node(&self) -> NodeId {
@@ -140,14 +151,21 @@ impl Link {
         &self.connection
     }
 
-    /// Reports whether the node or its targets have left requests without a response for `after`. Stores count only if `stores` is set.
+    /// Reports whether the node or its targets have left requests without a response for `after`.
+    /// Stores count only if `stores` is set.
     pub(super) fn late(&self, after: Duration, stores: bool) -> Late {
-        self.state.lock().outstanding.late(after, stores, Instant::now())
+        self.state
+            .lock()
+            .outstanding
+            .late(after, stores, Instant::now())
     }
 
     /// Whether nothing has been received for `after` despite outstanding requests.
     pub(super) fn is_silent(&self, after: Duration) -> bool {
-        self.state.lock().outstanding.is_silent(after, Instant::now())
+        self.state
+            .lock()
+            .outstanding
+            .is_silent(after, Instant::now())
     }
 
     /// Writes a record for `target` into a staging slot.
@@ -164,13 +182,25 @@ impl Link {
         {
             let mut state = self.state.lock();
             state.check()?;
-            state.outstanding.record_request(RequestKind::Store(target), now);
+            state
+                .outstanding
+                .record_request(RequestKind::Store(target), now);
             state.last_used = now;
-            let store = PendingStore { target, inbox: inbox.clone(), tag, since: now, _completion: None };
+            let store = PendingStore {
+                target,
+                inbox: inbox.clone(),
+                tag,
+                since: now,
+                _completion: None,
+            };
             state.stores.insert(slot, store);
         }
-        // `None` means that the send queue is full, which happens only if the node has stopped draining it.
-        let posted = self.connection.post_write(record, to, Some(u32::from(slot))).now_or_never();
+        // `None` means that the send queue is full, which happens only if the node has stopped
+        // draining it.
+        let posted = self
+            .connection
+            .post_write(record, to, Some(u32::from(slot)))
+            .now_or_never();
         let failure = match posted {
             Some(Ok(completion)) => {
                 if let Some(store) = self.state.lock().stores.get_mut(&slot) {
@@ -184,10 +214,16 @@ impl Link {
         // If the entry is gone, the connection has just failed and the inbox was already notified.
         let mut state = self.state.lock();
         state.outstanding.cancel(RequestKind::Store(target));
-        if state.stores.remove(&slot).is_some() { Err(failure) } else { Ok(()) }
+        if state.stores.remove(&slot).is_some() {
+            Err(failure)
+        } else {
+            Ok(())
+        }
     }
 
-    /// Asks the node to write a range of a shard's payload to the start of `buffer`. `epoch` is that of the map used, and `level` selects the message format. The data may arrive unverified.
+    /// Asks the node to write a range of a shard's payload to the start of `buffer`. `epoch` is
+    /// that of the map used, and `level` selects the message format. The data may arrive
+    /// unverified.
     pub(crate) fn fetch(
         &self,
         shard: ShardRef,
@@ -198,25 +234,60 @@ impl Link {
         tag: usize,
     ) -> Result<(), NodeError> {
         let (offset, bytes) = (range.start as u32, range.len() as u32);
-        // The grant has no deadline: a disk may hang indefinitely, and the node writes once it recovers.
-        let grant = self.connection.grant_write(buffer, 0..range.len(), WHILE_CONNECTED);
-        let grant = grant
-            .map_err(|error| if error.is_retryable() { NodeError::Busy } else { NodeError::Disconnected })?;
+        // The grant has no deadline: a disk may hang indefinitely, and the node writes once it
+        // recovers.
+        let grant = self
+            .connection
+            .grant_write(buffer, 0..range.len(), WHILE_CONNECTED);
+        let grant = grant.map_err(|error| {
+            if error.is_retryable() {
+                NodeError::Busy
+            } else {
+                NodeError::Disconnected
+            }
+        })?;
         let into = grant.remote();
-        let request = Waiter::Fetch { grant, inbox: inbox.clone(), tag };
+        let request = Waiter::Fetch {
+            grant,
+            inbox: inbox.clone(),
+            tag,
+        };
         self.send_request(RequestKind::Fetch(shard.target), request, |request| {
             if level >= VERIFY_AT_READER {
-                ToNode::FetchUnverified { epoch, request, shard, offset, bytes, into }
+                ToNode::FetchUnverified {
+                    epoch,
+                    request,
+                    shard,
+                    offset,
+                    bytes,
+                    into,
+                }
             } else if level > Level::FIRST {
-                ToNode::FetchAtEpoch { epoch, request, shard, offset, bytes, into }
+                ToNode::FetchAtEpoch {
+                    epoch,
+                    request,
+                    shard,
+                    offset,
+                    bytes,
+                    into,
+                }
             } else {
-                ToNode::Fetch { request, shard, offset, bytes, into }
+                ToNode::Fetch {
+                    request,
+                    shard,
+                    offset,
+                    bytes,
+                    into,
+                }
             }
         })
     }
 
     /// Sends a request and waits for the response.
-    pub(crate) async fn call(&self, message: impl FnOnce(u32) -> ToNode) -> Result<FromNode, NodeError> {
+    pub(crate) async fn call(
+        &self,
+        message: impl FnOnce(u32) -> ToNode,
+    ) -> Result<FromNode, NodeError> {
         let (response, receiver) = oneshot::channel();
         self.send_request(RequestKind::Node, Waiter::Call(response), message)?;
         receiver.await.map_err(|_| NodeError::Disconnected)
@@ -228,7 +299,9 @@ impl Link {
             return;
         }
         // If the probe cannot be sent, the node is already known to be unresponsive.
-        let _ = self.send_request(RequestKind::Node, Waiter::Probe, |request| ToNode::Status { request });
+        let _ = self.send_request(RequestKind::Node, Waiter::Probe, |request| ToNode::Status {
+            request,
+        });
     }
 
     fn send_request(
@@ -250,7 +323,15 @@ impl Link {
             }
             state.last_request = state.last_request.wrapping_add(1);
             let number = state.last_request;
-            state.requests.insert(number, PendingRequest { kind, since: now, waiter, _completion: None });
+            state.requests.insert(
+                number,
+                PendingRequest {
+                    kind,
+                    since: now,
+                    waiter,
+                    _completion: None,
+                },
+            );
             number
         };
         let message = Bytes::from(message(number).to_bytes());
@@ -266,23 +347,41 @@ impl Link {
         };
         let mut state = self.state.lock();
         state.outstanding.cancel(kind);
-        if state.requests.remove(&number).is_some() { Err(failure) } else { Ok(()) }
+        if state.requests.remove(&number).is_some() {
+            Err(failure)
+        } else {
+            Ok(())
+        }
     }
 
     /// Delivers the result of the store in `slot`.
-    pub(super) fn complete_store(&self, slot: u16, result: Result<(), ShardError>) -> ResponseLatency {
+    pub(super) fn complete_store(
+        &self,
+        slot: u16,
+        result: Result<(), ShardError>,
+    ) -> ResponseLatency {
         let store = {
             let mut state = self.state.lock();
             let store = state.stores.remove(&slot);
             if let Some(store) = &store {
-                state.outstanding.record_response(RequestKind::Store(store.target), Instant::now());
+                state
+                    .outstanding
+                    .record_response(RequestKind::Store(store.target), Instant::now());
             }
             store
         };
-        let Some(store) = store else { return ResponseLatency::Other };
+        let Some(store) = store else {
+            return ResponseLatency::Other;
+        };
         let result = result.map(|()| Stored(())).map_err(NodeError::Rejected);
         let urgent = result.is_err();
-        store.inbox.deliver(StoreResponse { tag: store.tag, result }, urgent);
+        store.inbox.deliver(
+            StoreResponse {
+                tag: store.tag,
+                result,
+            },
+            urgent,
+        );
         ResponseLatency::Store(store.since.elapsed())
     }
 
@@ -293,23 +392,35 @@ impl Link {
             state.probing = false;
             let pending = state.requests.remove(&number);
             if let Some(pending) = &pending {
-                state.outstanding.record_response(pending.kind, Instant::now());
+                state
+                    .outstanding
+                    .record_response(pending.kind, Instant::now());
             }
             pending
         };
-        let Some(PendingRequest { since, waiter: request, .. }) = pending else {
+        let Some(PendingRequest {
+            since,
+            waiter: request,
+            ..
+        }) = pending
+        else {
             return ResponseLatency::Other;
         };
         match (request, message) {
             (Waiter::Fetch { grant, inbox, tag }, FromNode::Fetched { result, .. }) => {
-                let result = result.map(|table| (grant, table)).map_err(NodeError::Rejected);
+                let result = result
+                    .map(|table| (grant, table))
+                    .map_err(NodeError::Rejected);
                 let urgent = result.is_err();
                 inbox.deliver(FetchResponse { tag, result }, urgent);
                 return ResponseLatency::Fetch(since.elapsed());
             }
             (Waiter::Fetch { inbox, tag, .. }, _) => {
                 inbox.deliver(
-                    FetchResponse { tag, result: Err(NodeError::Rejected(ShardError::Malformed)) },
+                    FetchResponse {
+                        tag,
+                        result: Err(NodeError::Rejected(ShardError::Malformed)),
+                    },
                     true,
                 );
             }
@@ -320,17 +431,25 @@ impl Link {
         ResponseLatency::Other
     }
 
-    /// Releases a fetch and its memory before the node has responded. Used only as a deliberately planted bug.
+    /// Releases a fetch and its memory before the node has responded. Used only as a deliberately
+    /// planted bug.
     pub(crate) fn release_fetch_early(&self, inbox: &Arc<Inbox<FetchResponse>>, tag: usize) {
         let matches = |pending: &mut PendingRequest| match &pending.waiter {
-            Waiter::Fetch { inbox: pending_inbox, tag: number, .. } => {
-                Arc::ptr_eq(pending_inbox, inbox) && *number == tag
-            }
+            Waiter::Fetch {
+                inbox: pending_inbox,
+                tag: number,
+                ..
+            } => Arc::ptr_eq(pending_inbox, inbox) && *number == tag,
             _ => false,
         };
         let mut state = self.state.lock();
-        let removed: Vec<_> = state.requests.extract_if(|_, pending| matches(pending)).collect();
-        removed.iter().for_each(|(_, pending)| state.outstanding.cancel(pending.kind));
+        let removed: Vec<_> = state
+            .requests
+            .extract_if(|_, pending| matches(pending))
+            .collect();
+        removed
+            .iter()
+            .for_each(|(_, pending)| state.outstanding.cancel(pending.kind));
         drop(state);
         drop(removed);
     }
@@ -340,14 +459,29 @@ impl Link {
         let (stores, requests) = {
             let mut state = self.state.lock();
             state.dead = true;
-            (std::mem::take(&mut state.stores), std::mem::take(&mut state.requests))
+            (
+                std::mem::take(&mut state.stores),
+                std::mem::take(&mut state.requests),
+            )
         };
         for store in stores.into_values() {
-            store.inbox.deliver(StoreResponse { tag: store.tag, result: Err(NodeError::Disconnected) }, true);
+            store.inbox.deliver(
+                StoreResponse {
+                    tag: store.tag,
+                    result: Err(NodeError::Disconnected),
+                },
+                true,
+            );
         }
         for pending in requests.into_values() {
             if let Waiter::Fetch { inbox, tag, .. } = pending.waiter {
-                inbox.deliver(FetchResponse { tag, result: Err(NodeError::Disconnected) }, true);
+                inbox.deliver(
+                    FetchResponse {
+                        tag,
+                        result: Err(NodeError::Disconnected),
+                    },
+                    true,
+                );
             }
         }
     }
@@ -355,6 +489,10 @@ impl Link {
 
 impl State {
     fn check(&self) -> Result<(), NodeError> {
-        if self.dead { Err(NodeError::Disconnected) } else { Ok(()) }
+        if self.dead {
+            Err(NodeError::Disconnected)
+        } else {
+            Ok(())
+        }
     }
 }

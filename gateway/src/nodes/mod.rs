@@ -1,6 +1,8 @@
-//! This gateway's view of the storage nodes: one connection each, maintained in the background, with staging credits and the nodes that are currently absent, late or full.
+//! This gateway's view of the storage nodes: one connection each, maintained in the background,
+//! with staging credits and the nodes that are currently absent, late or full.
 //!
-//! This view is independent of the map: a node that the map shows as up is absent for this gateway while it has no connection. Shard placement is not decided here.
+//! This view is independent of the map: a node that the map shows as up is absent for this gateway
+//! while it has no connection. Shard placement is not decided here.
 
 mod credits;
 mod dormancy;
@@ -42,7 +44,8 @@ use tokio::task::JoinHandle;
 
 /// Interval at which the map is polled for added or removed nodes, and late nodes are probed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long requests share a cached health view in a large cluster. Otherwise each request would lock a thousand connections.
+/// How long requests share a cached health view in a large cluster. Otherwise each request would
+/// lock a thousand connections.
 const VIEW_CACHE_TTL: Duration = Duration::from_millis(5);
 /// How long a read waits for dormant nodes to connect before it proceeds without them.
 const WAKE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -76,7 +79,8 @@ struct HealthSnapshot {
 }
 
 impl HealthView {
-    /// Whether a target should be tried first. Lateness is ignored if the slow nodes exceed both the parity count and a third of all nodes, since the cause is then elsewhere.
+    /// Whether a target should be tried first. Lateness is ignored if the slow nodes exceed both
+    /// the parity count and a third of all nodes, since the cause is then elsewhere.
     pub(crate) fn is_ready(&self, node: NodeId, target: TargetId) -> bool {
         let snapshot: &HealthSnapshot = &self.0;
         let is_late = snapshot.late.binary_search(&node).is_ok()
@@ -161,7 +165,14 @@ impl Nodes {
     /// Waits up to `max_wait` until every node that the map shows as up is ready.
     pub(crate) async fn wait_for_connections(&self, max_wait: Duration) {
         let deadline = Instant::now() + max_wait;
-        while self.ready_count() < self.shared.peers.read().values().filter(|peer| peer.is_expected()).count()
+        while self.ready_count()
+            < self
+                .shared
+                .peers
+                .read()
+                .values()
+                .filter(|peer| peer.is_expected())
+                .count()
             && Instant::now() < deadline
         {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -174,10 +185,16 @@ impl Nodes {
             Some(link) => !link.late(down_after, true).node,
             None => peer.dormancy().is_dormant() && !peer.dormancy().is_late(down_after),
         };
-        self.shared.peers.read().values().filter(is_responsive).count()
+        self.shared
+            .peers
+            .read()
+            .values()
+            .filter(is_responsive)
+            .count()
     }
 
-    /// Wakes the dormant nodes that hold a stripe's shards, and waits up to `WAKE_TIMEOUT` for them to connect.
+    /// Wakes the dormant nodes that hold a stripe's shards, and waits up to `WAKE_TIMEOUT` for them
+    /// to connect.
     pub(crate) async fn wake_holders(&self, map: &ClusterMap, row: &StripeRow) {
         let dormant = self.start_waking(map, row);
         let until = Instant::now() + WAKE_TIMEOUT.scaled();
@@ -199,13 +216,17 @@ impl Nodes {
         let dormant: Vec<Arc<Peer>> = {
             let peers = self.shared.peers.read();
             let found = holders.filter_map(|target| peers.get(&map.node_of(target)?));
-            found.filter(|peer| peer.dormancy().is_dormant()).cloned().collect()
+            found
+                .filter(|peer| peer.dormancy().is_dormant())
+                .cloned()
+                .collect()
         };
         dormant.iter().for_each(|peer| peer.dormancy().wake());
         dormant
     }
 
-    /// Returns the connection to a node, if any. A dormant node is woken, so that a later call may succeed.
+    /// Returns the connection to a node, if any. A dormant node is woken, so that a later call may
+    /// succeed.
     pub(crate) fn link(&self, node: NodeId) -> Option<Arc<Link>> {
         let peers = self.shared.peers.read();
         let peer: &Arc<Peer> = peers.get(&node)?;
@@ -216,13 +237,15 @@ impl Nodes {
         link
     }
 
-    /// Returns the view for writes. A node is late after two hedge delays of silence with a request outstanding.
+    /// Returns the view for writes. A node is late after two hedge delays of silence with a request
+    /// outstanding.
     pub(crate) fn view(&self) -> HealthView {
         let late_after: Duration = 2 * self.store_hedge_delay().max(self.fetch_hedge_delay());
         self.cached_view(0, || self.compute_view(late_after, true))
     }
 
-    /// Returns the view during a fan-out. Healthy nodes have responded by then, so half a hedge delay of silence counts as late.
+    /// Returns the view during a fan-out. Healthy nodes have responded by then, so half a hedge
+    /// delay of silence counts as late.
     pub(crate) fn view_while_writing(&self) -> HealthView {
         self.compute_view(self.store_hedge_delay() / 2, true)
     }
@@ -244,7 +267,8 @@ impl Nodes {
         }
     }
 
-    /// `late_after` is capped at `down_after`, so a node that is considered down is always late until it responds.
+    /// `late_after` is capped at `down_after`, so a node that is considered down is always late
+    /// until it responds.
     fn compute_view(&self, late_after: Duration, stores: bool) -> HealthView {
         let late_after = late_after.min(self.shared.config.down_after);
         let mut view = HealthSnapshot::default();
@@ -292,7 +316,8 @@ impl Nodes {
         }
     }
 
-    /// Asks a node to verify its copy of a shard that arrived damaged, since the node may be unaware of the damage.
+    /// Asks a node to verify its copy of a shard that arrived damaged, since the node may be
+    /// unaware of the damage.
     pub(crate) fn recheck(&self, node: NodeId, shard: ShardRef) {
         // Drop the report if the queue is full.
         let _ = self.shared.suspects.try_send((node, shard));
@@ -313,7 +338,13 @@ impl Nodes {
         for task in std::mem::take(&mut *self.shared.tasks.lock()) {
             task.abort();
         }
-        let peers: Vec<_> = self.shared.peers.write().drain().map(|(_, peer)| peer).collect();
+        let peers: Vec<_> = self
+            .shared
+            .peers
+            .write()
+            .drain()
+            .map(|(_, peer)| peer)
+            .collect();
         for peer in peers {
             if let Some(link) = peer.abandon(&self.shared.credits) {
                 link.connection().close().await;
@@ -343,7 +374,8 @@ impl Nodes {
     }
 }
 
-/// Follows the map and probes late nodes. A node that responds is ready again, except for its unresponsive targets.
+/// Follows the map and probes late nodes. A node that responds is ready again, except for its
+/// unresponsive targets.
 async fn monitor(nodes: Nodes, metadata: Metadata) {
     let mut known: Option<Epoch> = None;
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
@@ -355,7 +387,13 @@ async fn monitor(nodes: Nodes, metadata: Metadata) {
             known = Some(map.epoch);
             nodes.apply_map(&map);
         }
-        for link in nodes.view().0.late.iter().filter_map(|node| nodes.link(*node)) {
+        for link in nodes
+            .view()
+            .0
+            .late
+            .iter()
+            .filter_map(|node| nodes.link(*node))
+        {
             link.probe();
         }
     }

@@ -1,10 +1,12 @@
-//! Tracks a node's outstanding requests to detect late nodes and targets. A disk can hang for minutes while its node and the other disks are healthy.
+//! Tracks a node's outstanding requests to detect late nodes and targets. A disk can hang for
+//! minutes while its node and the other disks are healthy.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 use tenfour_types::TargetId;
 
-/// Stores and fetches are tracked separately, since a disk that hangs in a flush may still serve reads.
+/// Stores and fetches are tracked separately, since a disk that hangs in a flush may still serve
+/// reads.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) enum RequestKind {
     Store(TargetId),
@@ -37,11 +39,21 @@ pub(super) struct Late {
 impl Outstanding {
     /// `slots` is the number of staging slots that the node granted.
     pub(super) fn new(slots: usize) -> Self {
-        Self { slots, pending: HashMap::new(), last_response: None }
+        Self {
+            slots,
+            pending: HashMap::new(),
+            last_response: None,
+        }
     }
 
     pub(super) fn record_request(&mut self, kind: RequestKind, now: Instant) {
-        self.pending.entry(kind).or_insert(PendingCount { count: 0, since: now }).count += 1;
+        self.pending
+            .entry(kind)
+            .or_insert(PendingCount {
+                count: 0,
+                since: now,
+            })
+            .count += 1;
     }
 
     pub(super) fn record_response(&mut self, kind: RequestKind, now: Instant) {
@@ -65,10 +77,14 @@ impl Outstanding {
     /// Whether nothing has been received for `after` despite outstanding requests.
     pub(super) fn is_silent(&self, after: Duration, now: Instant) -> bool {
         let is_overdue = |pending: &PendingCount| now.duration_since(pending.since) >= after;
-        self.pending.values().any(|pending| is_overdue(pending) && Some(pending.since) >= self.last_response)
+        self.pending
+            .values()
+            .any(|pending| is_overdue(pending) && Some(pending.since) >= self.last_response)
     }
 
-    /// Reports what has been silent for `after`. Stores count only if `stores` is set. The node itself is late if it has sent nothing since an overdue request, or if overdue stores hold all its slots.
+    /// Reports what has been silent for `after`. Stores count only if `stores` is set. The node
+    /// itself is late if it has sent nothing since an overdue request, or if overdue stores hold
+    /// all its slots.
     pub(super) fn late(&self, after: Duration, stores: bool, now: Instant) -> Late {
         let mut late = Late::default();
         let mut used_slots = 0;
@@ -79,7 +95,9 @@ impl Outstanding {
             }
             late.node |= Some(pending.since) >= self.last_response;
             match kind {
-                RequestKind::Store(target) | RequestKind::Fetch(target) => late.targets.push(*target),
+                RequestKind::Store(target) | RequestKind::Fetch(target) => {
+                    late.targets.push(*target)
+                }
                 RequestKind::Node => {}
             }
             if is_store {
@@ -100,15 +118,24 @@ mod tests {
     const HEALTHY: TargetId = TargetId(2);
 
     fn late(node: bool, targets: &[TargetId]) -> Late {
-        Late { node, targets: targets.to_vec() }
+        Late {
+            node,
+            targets: targets.to_vec(),
+        }
     }
 
     #[test]
     fn node_is_late_without_any_response_since_request() {
         let (start, mut outstanding) = (Instant::now(), Outstanding::new(16));
         outstanding.record_request(RequestKind::Store(HUNG), start);
-        assert_eq!(outstanding.late(AFTER, true, start + AFTER / 2), late(false, &[]));
-        assert_eq!(outstanding.late(AFTER, true, start + AFTER), late(true, &[HUNG]));
+        assert_eq!(
+            outstanding.late(AFTER, true, start + AFTER / 2),
+            late(false, &[])
+        );
+        assert_eq!(
+            outstanding.late(AFTER, true, start + AFTER),
+            late(true, &[HUNG])
+        );
         assert_eq!(
             outstanding.late(AFTER, false, start + AFTER),
             late(false, &[]),
@@ -121,14 +148,20 @@ mod tests {
         // The node responds to a probe, so only the disk is late.
         outstanding.record_request(RequestKind::Node, start + AFTER);
         outstanding.record_response(RequestKind::Node, start + AFTER);
-        assert_eq!(outstanding.late(AFTER, true, start + 9 * AFTER), late(false, &[HUNG]));
+        assert_eq!(
+            outstanding.late(AFTER, true, start + 9 * AFTER),
+            late(false, &[HUNG])
+        );
         assert!(!outstanding.is_silent(AFTER, start + 9 * AFTER));
         // The node is late again once another request gets no response.
         outstanding.record_request(RequestKind::Fetch(HEALTHY), start + 2 * AFTER);
         assert!(outstanding.late(AFTER, false, start + 3 * AFTER).node);
         outstanding.record_response(RequestKind::Fetch(HEALTHY), start + 3 * AFTER);
         outstanding.record_response(RequestKind::Store(HUNG), start + 3 * AFTER);
-        assert_eq!(outstanding.late(AFTER, true, start + 9 * AFTER), late(false, &[]));
+        assert_eq!(
+            outstanding.late(AFTER, true, start + 9 * AFTER),
+            late(false, &[])
+        );
     }
 
     #[test]
@@ -136,8 +169,14 @@ mod tests {
         let (start, mut outstanding) = (Instant::now(), Outstanding::new(16));
         (0..3).for_each(|_| outstanding.record_request(RequestKind::Store(HEALTHY), start));
         outstanding.record_response(RequestKind::Store(HEALTHY), start + AFTER);
-        assert_eq!(outstanding.late(AFTER, true, start + AFTER * 3 / 2), late(false, &[]));
-        assert_eq!(outstanding.late(AFTER, true, start + 2 * AFTER), late(true, &[HEALTHY]));
+        assert_eq!(
+            outstanding.late(AFTER, true, start + AFTER * 3 / 2),
+            late(false, &[])
+        );
+        assert_eq!(
+            outstanding.late(AFTER, true, start + 2 * AFTER),
+            late(true, &[HEALTHY])
+        );
     }
 
     #[test]
@@ -146,9 +185,18 @@ mod tests {
         outstanding.record_request(RequestKind::Store(HUNG), start);
         outstanding.record_request(RequestKind::Store(HEALTHY), start);
         outstanding.record_response(RequestKind::Store(HEALTHY), start + AFTER);
-        assert_eq!(outstanding.late(AFTER, true, start + AFTER), late(false, &[HUNG]));
+        assert_eq!(
+            outstanding.late(AFTER, true, start + AFTER),
+            late(false, &[HUNG])
+        );
         outstanding.record_request(RequestKind::Store(HUNG), start + AFTER);
-        assert_eq!(outstanding.late(AFTER, true, start + AFTER), late(true, &[HUNG]));
-        assert_eq!(outstanding.late(AFTER, false, start + AFTER), late(false, &[]));
+        assert_eq!(
+            outstanding.late(AFTER, true, start + AFTER),
+            late(true, &[HUNG])
+        );
+        assert_eq!(
+            outstanding.late(AFTER, false, start + AFTER),
+            late(false, &[])
+        );
     }
 }

@@ -1,8 +1,15 @@
-//! Chooses which of a node's endpoints to use: the first reachable one in the node's order of preference. Endpoints of one provider use different links; connections to the nodes are spread over them, and fail over between them.
+//! Chooses which of a node's endpoints to use: the first reachable one in the node's order of
+//! preference. Endpoints of one provider use different links; connections to the nodes are spread
+//! over them, and fail over between them.
 //!
-//! An endpoint that failed is tried last for a while, so that a dead NIC costs one timeout rather than one per reconnection. Afterwards it is retried. Each change of endpoint is logged once, with the reasons why better ones failed. The node's identity is proved by the handshake and its hello, never by the address.
+//! An endpoint that failed is tried last for a while, so that a dead NIC costs one timeout rather
+//! than one per reconnection. Afterwards it is retried. Each change of endpoint is logged once,
+//! with the reasons why better ones failed. The node's identity is proved by the handshake and its
+//! hello, never by the address.
 //!
-//! An unreachable address must not delay a node that is reachable at another. So endpoints that have alternatives get a short first timeout, and after a node restarts, the link that worked before is tried ahead of those that failed.
+//! An unreachable address must not delay a node that is reachable at another. So endpoints that
+//! have alternatives get a short first timeout, and after a node restarts, the link that worked
+//! before is tried ahead of those that failed.
 
 use super::CONNECT_DEADLINE;
 use std::time::{Duration, Instant};
@@ -15,7 +22,8 @@ use tokio::time::timeout;
 const MIN_HEALTHY_LIFETIME: Duration = Duration::from_secs(2);
 /// Timeout of the first attempt at an endpoint whose provider has another link.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for an endpoint that failed before, while the node is expected back on the link that worked.
+/// Timeout for an endpoint that failed before, while the node is expected back on the link that
+/// worked.
 const RETRY_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum number of failed endpoints remembered per node.
 const AVOIDED_MAX: usize = 16;
@@ -100,11 +108,14 @@ impl Paths {
         hello: &Hello,
     ) -> Result<Connected, PathError> {
         let usable = domain.candidate_endpoints(advertised, self.link_offset);
-        self.avoided.retain(|(endpoint, ..)| usable.contains(endpoint));
+        self.avoided
+            .retain(|(endpoint, ..)| usable.contains(endpoint));
         let order = self.by_preference(&usable);
         let mut cause = PathError::NoUsableEndpoint(advertised.to_vec());
         for (number, endpoint) in order.iter().copied().enumerate() {
-            let limit = self.connect_timeout(endpoint, order.get(number + 1).copied()).scaled();
+            let limit = self
+                .connect_timeout(endpoint, order.get(number + 1).copied())
+                .scaled();
             let attempted = timeout(limit, self.attempt(endpoint, domain, hello)).await;
             match attempted.unwrap_or(Err(AttemptError::Timeout)) {
                 Ok(connected) => {
@@ -120,13 +131,16 @@ impl Paths {
         Err(cause)
     }
 
-    /// Orders the endpoints for connection attempts. Failed ones come last. One whose connection broke comes after its provider's other links, but before other providers.
+    /// Orders the endpoints for connection attempts. Failed ones come last. One whose connection
+    /// broke comes after its provider's other links, but before other providers.
     fn by_preference<'a>(&self, usable: &'a [Endpoint]) -> Vec<&'a Endpoint> {
         let broken = self.recently_broken();
         let is_broken = |link: &Endpoint| broken.is_some_and(|broken| broken.endpoint == *link);
         let was_retried = broken.is_some_and(|broken| broken.has_failed);
-        let has_failed = |link: &&Endpoint| self.is_avoided(link) && (was_retried || !is_broken(link));
-        let (mut last, mut first): (Vec<&Endpoint>, Vec<&Endpoint>) = usable.iter().partition(has_failed);
+        let has_failed =
+            |link: &&Endpoint| self.is_avoided(link) && (was_retried || !is_broken(link));
+        let (mut last, mut first): (Vec<&Endpoint>, Vec<&Endpoint>) =
+            usable.iter().partition(has_failed);
         for links in first.chunk_by_mut(|a, b| a.provider() == b.provider()) {
             links.sort_by_key(|link| is_broken(link));
         }
@@ -139,8 +153,11 @@ impl Paths {
 
     /// Returns the timeout for `endpoint`, given that `next` is tried after it.
     fn connect_timeout(&self, endpoint: &Endpoint, next: Option<&Endpoint>) -> Duration {
-        let is_alternative = |other: &Endpoint| other != endpoint && other.provider() == endpoint.provider();
-        let is_expected_elsewhere = self.recently_broken().is_some_and(|link| is_alternative(&link.endpoint));
+        let is_alternative =
+            |other: &Endpoint| other != endpoint && other.provider() == endpoint.provider();
+        let is_expected_elsewhere = self
+            .recently_broken()
+            .is_some_and(|link| is_alternative(&link.endpoint));
         match self.is_avoided(endpoint) {
             true if is_expected_elsewhere => RETRY_ATTEMPT_TIMEOUT,
             false if next.is_some_and(is_alternative) => FIRST_ATTEMPT_TIMEOUT,
@@ -150,7 +167,9 @@ impl Paths {
     }
 
     fn recently_broken(&self) -> Option<&BrokenEndpoint> {
-        self.broken.as_ref().filter(|broken| broken.since.elapsed() < self.avoid_for)
+        self.broken
+            .as_ref()
+            .filter(|broken| broken.since.elapsed() < self.avoid_for)
     }
 
     /// Tries to connect over an endpoint that is preferred to `current`.
@@ -162,8 +181,13 @@ impl Paths {
         hello: &Hello,
     ) -> Option<Connected> {
         let usable = domain.candidate_endpoints(advertised, self.link_offset);
-        let better = usable.iter().position(|endpoint| endpoint == current).unwrap_or(usable.len());
-        let connected = self.connect_first(usable.get(..better)?, domain, hello).await?;
+        let better = usable
+            .iter()
+            .position(|endpoint| endpoint == current)
+            .unwrap_or(usable.len());
+        let connected = self
+            .connect_first(usable.get(..better)?, domain, hello)
+            .await?;
         self.log_endpoint(&connected.endpoint, &usable);
         Some(connected)
     }
@@ -179,7 +203,10 @@ impl Paths {
         let others = self.alternatives(current, advertised, domain);
         let connected = self.connect_first(&others, domain, hello).await?;
         self.avoid(current, "the connection stopped responding".to_owned());
-        self.log_endpoint(&connected.endpoint, &domain.candidate_endpoints(advertised, self.link_offset));
+        self.log_endpoint(
+            &connected.endpoint,
+            &domain.candidate_endpoints(advertised, self.link_offset),
+        );
         Some(connected)
     }
 
@@ -213,7 +240,8 @@ impl Paths {
         usable
     }
 
-    /// Opens another connection to `current`, and returns it if the node grants it more than `slots` slots.
+    /// Opens another connection to `current`, and returns it if the node grants it more than
+    /// `slots` slots.
     pub(super) async fn with_more_slots(
         current: &Endpoint,
         slots: usize,
@@ -240,7 +268,8 @@ impl Paths {
         match &connected {
             Ok(_) => self.logged_rejection = false,
             Err(ConnectError::Rejected) if !std::mem::replace(&mut self.logged_rejection, true) => {
-                tracing::warn!(node = %self.node, %endpoint, "the node rejected this gateway's connection; see the node's log for the reason");
+                tracing::warn!(node = %self.node, %endpoint, "the node rejected this gateway's connection; see the node's log for the \
+                     reason");
             }
             Err(_) => {}
         }
@@ -248,11 +277,20 @@ impl Paths {
     }
 
     /// Whether any endpoint is preferred to `current`.
-    pub(super) fn can_upgrade(&self, current: &Endpoint, advertised: &[String], domain: &Domain) -> bool {
-        domain.candidate_endpoints(advertised, self.link_offset).first().is_some_and(|best| best != current)
+    pub(super) fn can_upgrade(
+        &self,
+        current: &Endpoint,
+        advertised: &[String],
+        domain: &Domain,
+    ) -> bool {
+        domain
+            .candidate_endpoints(advertised, self.link_offset)
+            .first()
+            .is_some_and(|best| best != current)
     }
 
-    /// Records a broken connection. The next one uses another link if possible, since it may take a timeout to learn that this one is dead.
+    /// Records a broken connection. The next one uses another link if possible, since it may take a
+    /// timeout to learn that this one is dead.
     pub(super) fn record_disconnect(
         &mut self,
         endpoint: &Endpoint,
@@ -262,7 +300,10 @@ impl Paths {
         domain: &Domain,
     ) {
         if since.elapsed() < MIN_HEALTHY_LIFETIME.scaled() {
-            self.avoid(endpoint, format!("disconnected right after connecting: {reason}"));
+            self.avoid(
+                endpoint,
+                format!("disconnected right after connecting: {reason}"),
+            );
         } else if !self.alternatives(endpoint, advertised, domain).is_empty() {
             self.deprioritize(endpoint, format!("disconnected: {reason}"));
         }
@@ -271,21 +312,31 @@ impl Paths {
     /// Moves `endpoint` behind the other links of its provider.
     fn deprioritize(&mut self, endpoint: &Endpoint, reason: String) {
         self.avoid(endpoint, reason);
-        self.broken =
-            Some(BrokenEndpoint { endpoint: endpoint.clone(), since: Instant::now(), has_failed: false });
+        self.broken = Some(BrokenEndpoint {
+            endpoint: endpoint.clone(),
+            since: Instant::now(),
+            has_failed: false,
+        });
     }
 
     fn is_avoided(&self, endpoint: &Endpoint) -> bool {
-        self.avoided.iter().any(|(avoided, since, _)| avoided == endpoint && since.elapsed() < self.avoid_for)
+        self.avoided
+            .iter()
+            .any(|(avoided, since, _)| avoided == endpoint && since.elapsed() < self.avoid_for)
     }
 
     fn avoid(&mut self, endpoint: &Endpoint, reason: String) {
         self.avoided.retain(|(avoided, ..)| avoided != endpoint);
-        if let Some(broken) = self.broken.as_mut().filter(|broken| broken.endpoint == *endpoint) {
+        if let Some(broken) = self
+            .broken
+            .as_mut()
+            .filter(|broken| broken.endpoint == *endpoint)
+        {
             broken.has_failed = true;
         }
         if self.avoided.len() < AVOIDED_MAX {
-            self.avoided.push((endpoint.clone(), Instant::now(), reason));
+            self.avoided
+                .push((endpoint.clone(), Instant::now(), reason));
         }
     }
 
@@ -308,7 +359,10 @@ impl Paths {
 }
 
 fn options(hello: &Hello) -> ConnectOptions {
-    ConnectOptions { private_data: hello.to_bytes(), deadline: CONNECT_DEADLINE }
+    ConnectOptions {
+        private_data: hello.to_bytes(),
+        deadline: CONNECT_DEADLINE,
+    }
 }
 
 /// Checks that the peer is the expected node, and waits for its slot grant.
@@ -324,9 +378,12 @@ async fn finish_handshake(
         Ok(Ok(Received::Message(message))) => match FromNode::from_bytes(&message) {
             // Older nodes accept connections even when they have no staging memory free.
             Ok(FromNode::Slots { slots, .. }) if slots.is_empty() => Err(AttemptError::NoSlots),
-            Ok(FromNode::Slots { slots, .. }) => {
-                Ok(Connected { connection, slots, endpoint: endpoint.clone(), since: Instant::now() })
-            }
+            Ok(FromNode::Slots { slots, .. }) => Ok(Connected {
+                connection,
+                slots,
+                endpoint: endpoint.clone(),
+                since: Instant::now(),
+            }),
             _ => Err(AttemptError::UnexpectedMessage),
         },
         _ => Err(AttemptError::NoGreeting),
@@ -357,16 +414,43 @@ mod tests {
         let tried = |paths: &Paths| {
             let order = paths.by_preference(&usable);
             let next = order.iter().copied().skip(1).map(Some).chain([None]);
-            let timeout = order.iter().zip(next).map(|(link, next)| paths.connect_timeout(link, next));
+            let timeout = order
+                .iter()
+                .zip(next)
+                .map(|(link, next)| paths.connect_timeout(link, next));
             (timeout.collect::<Vec<_>>(), order)
         };
-        assert_eq!(tried(&paths), (vec![FIRST_ATTEMPT_TIMEOUT, all, all], vec![unreachable, works, other]));
+        assert_eq!(
+            tried(&paths),
+            (
+                vec![FIRST_ATTEMPT_TIMEOUT, all, all],
+                vec![unreachable, works, other]
+            )
+        );
         paths.deprioritize(works, "broke".to_owned());
-        assert_eq!(tried(&paths), (vec![FIRST_ATTEMPT_TIMEOUT, all, all], vec![unreachable, works, other]));
+        assert_eq!(
+            tried(&paths),
+            (
+                vec![FIRST_ATTEMPT_TIMEOUT, all, all],
+                vec![unreachable, works, other]
+            )
+        );
         paths.avoid(unreachable, "no answer".to_owned());
-        assert_eq!(tried(&paths), (vec![all, all, RETRY_ATTEMPT_TIMEOUT], vec![works, other, unreachable]));
+        assert_eq!(
+            tried(&paths),
+            (
+                vec![all, all, RETRY_ATTEMPT_TIMEOUT],
+                vec![works, other, unreachable]
+            )
+        );
         paths.avoid(works, "refused".to_owned());
         paths.avoid(other, "refused".to_owned());
-        assert_eq!(tried(&paths), (vec![all, RETRY_ATTEMPT_TIMEOUT, all], vec![works, unreachable, other]));
+        assert_eq!(
+            tried(&paths),
+            (
+                vec![all, RETRY_ATTEMPT_TIMEOUT, all],
+                vec![works, unreachable, other]
+            )
+        );
     }
 }

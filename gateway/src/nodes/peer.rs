@@ -1,4 +1,5 @@
-//! Keeps one node connected for as long as it is in the map: connects, dispatches responses and reconnects. In a large cluster, only while the node is in use ([`Dormancy`]).
+//! Keeps one node connected for as long as it is in the map: connects, dispatches responses and
+//! reconnects. In a large cluster, only while the node is in use ([`Dormancy`]).
 
 use super::dormancy::{ALWAYS_CONNECTED_MAX, Dormancy, IDLE_TIMEOUT};
 use super::link::{Link, ResponseLatency};
@@ -17,12 +18,14 @@ use tenfour_types::{NodeId, Wire};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// In a large cluster, a starting gateway spreads its connections over this period. Nodes that it needs are connected at once.
+/// In a large cluster, a starting gateway spreads its connections over this period. Nodes that it
+/// needs are connected at once.
 const INITIAL_CONNECT_SPREAD: Duration = Duration::from_secs(10);
 /// Interval at which a dormant peer's task checks that the gateway still exists.
 const DORMANT_POLL_INTERVAL: Duration = Duration::from_mins(1);
 /// Initial and maximum delay of the exponential reconnect backoff.
-const RECONNECT_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(640));
+const RECONNECT_BACKOFF_RANGE: (Duration, Duration) =
+    (Duration::from_millis(20), Duration::from_millis(640));
 /// Poll interval and timeout for draining a replaced connection.
 const RETIRE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -41,7 +44,12 @@ pub(super) struct Peer {
 
 impl Peer {
     /// With `starts_dormant`, the node is connected on first use or after a random delay.
-    pub(super) fn start(id: NodeId, node: &Node, shared: &Arc<Shared>, starts_dormant: bool) -> Arc<Self> {
+    pub(super) fn start(
+        id: NodeId,
+        node: &Node,
+        shared: &Arc<Shared>,
+        starts_dormant: bool,
+    ) -> Arc<Self> {
         let peer = Arc::new(Self {
             id,
             node: Mutex::new(node.clone()),
@@ -92,7 +100,8 @@ impl Peer {
         }
     }
 
-    /// Stops the peer and fails its requests. Returns its connection, if any, for the caller to close.
+    /// Stops the peer and fails its requests. Returns its connection, if any, for the caller to
+    /// close.
     pub(super) fn abandon(&self, credits: &Arc<Credits>) -> Option<Arc<Link>> {
         if let Some(task) = self.task.lock().take() {
             task.abort();
@@ -107,7 +116,8 @@ impl Peer {
     }
 }
 
-/// The shared state that a peer's task needs. It is reacquired for each connection, so that the task ends with the gateway.
+/// The shared state that a peer's task needs. It is reacquired for each connection, so that the
+/// task ends with the gateway.
 struct PeerContext {
     domain: Domain,
     credits: Arc<Credits>,
@@ -123,7 +133,11 @@ impl PeerContext {
         Some(Self {
             domain: shared.domain.clone(),
             credits: shared.credits.clone(),
-            hello: Hello { cluster: shared.config.cluster, node: peer.id, will_store: true },
+            hello: Hello {
+                cluster: shared.config.cluster,
+                node: peer.id,
+                will_store: true,
+            },
             link_offset: shared.link_offset + peer.id.0 as usize,
             upgrade_interval: shared.config.upgrade_interval,
             down_after: shared.config.down_after,
@@ -133,18 +147,32 @@ impl PeerContext {
 
 async fn keep_connected(peer: Arc<Peer>, shared: Weak<Shared>) {
     let mut backoff = Backoff::new(RECONNECT_BACKOFF_RANGE.0, RECONNECT_BACKOFF_RANGE.1);
-    let Some(context) = PeerContext::new(&peer, &shared) else { return };
+    let Some(context) = PeerContext::new(&peer, &shared) else {
+        return;
+    };
     let mut paths = Paths::new(peer.id, context.link_offset, context.upgrade_interval);
     drop(context);
-    // Connect once after a random delay, to learn whether the node is reachable before it is needed.
-    let _ = timeout(jitter(INITIAL_CONNECT_SPREAD, rand::random()).scaled(), peer.dormancy.woken()).await;
+    // Connect once after a random delay, to learn whether the node is reachable before it is
+    // needed.
+    let _ = timeout(
+        jitter(INITIAL_CONNECT_SPREAD, rand::random()).scaled(),
+        peer.dormancy.woken(),
+    )
+    .await;
     peer.dormancy.wake();
     loop {
-        while timeout(DORMANT_POLL_INTERVAL, peer.dormancy.woken()).await.is_err()
+        while timeout(DORMANT_POLL_INTERVAL, peer.dormancy.woken())
+            .await
+            .is_err()
             && shared.strong_count() > 0
         {}
-        let Some(context) = PeerContext::new(&peer, &shared) else { return };
-        match paths.connect(&peer.endpoints(), &context.domain, &context.hello).await {
+        let Some(context) = PeerContext::new(&peer, &shared) else {
+            return;
+        };
+        match paths
+            .connect(&peer.endpoints(), &context.domain, &context.hello)
+            .await
+        {
             Ok(connected) => {
                 backoff.reset();
                 let mut next = Some(connected);
@@ -166,7 +194,8 @@ async fn keep_connected(peer: Arc<Peer>, shared: Weak<Shared>) {
     }
 }
 
-/// Serves a connection until it breaks, stays unused for too long, or is replaced by a better one, which is returned.
+/// Serves a connection until it breaks, stays unused for too long, or is replaced by a better one,
+/// which is returned.
 async fn serve(
     peer: &Peer,
     context: &PeerContext,
@@ -174,16 +203,25 @@ async fn serve(
     paths: &mut Paths,
     connected: Connected,
 ) -> Option<Connected> {
-    let (endpoint, since, slots) = (connected.endpoint().clone(), connected.since(), connected.slots.len());
+    let (endpoint, since, slots) = (
+        connected.endpoint().clone(),
+        connected.since(),
+        connected.slots.len(),
+    );
     let link = Arc::new(Link::new(peer.id, connected.connection, slots));
     *peer.link.lock() = Some(link.clone());
     context.credits.open(link.clone(), &connected.slots);
     peer.dormancy.leave();
-    let mut listening = Box::pin(listen(link.clone(), context.credits.clone(), shared.clone()));
+    let mut listening = Box::pin(listen(
+        link.clone(),
+        context.credits.clone(),
+        shared.clone(),
+    ));
     let reason = tokio::select! {
         reason = &mut listening => reason,
         better = wait_for_upgrade(peer, context, paths, &link, (&endpoint, slots)) => {
-            // Requests in flight complete on the old connection, and new ones use the new connection.
+            // Requests in flight complete on the old connection, and new ones use the new
+            // connection.
             tokio::spawn(retire(link, listening, context.down_after));
             return Some(better);
         }
@@ -197,12 +235,20 @@ async fn serve(
     context.credits.close(&link);
     link.fail();
     tracing::info!(node = %peer.id, why = reason, "connection to the node closed");
-    paths.record_disconnect(&endpoint, since, &reason, &peer.endpoints(), &context.domain);
+    paths.record_disconnect(
+        &endpoint,
+        since,
+        &reason,
+        &peer.endpoints(),
+        &context.domain,
+    );
     link.connection().close().await;
     None
 }
 
-/// Resolves with a better connection: over a preferred endpoint, over another link if this one stops responding, or with more slots. A node grants slots at connection time, when other gateways may have held them. It may also never have more, so these requests back off.
+/// Resolves with a better connection: over a preferred endpoint, over another link if this one
+/// stops responding, or with more slots. A node grants slots at connection time, when other
+/// gateways may have held them. It may also never have more, so these requests back off.
 async fn wait_for_upgrade(
     peer: &Peer,
     context: &PeerContext,
@@ -211,11 +257,14 @@ async fn wait_for_upgrade(
     (current, slots): (&Endpoint, usize),
 ) -> Connected {
     let (mut polls, mut next_poll) = (0_u64, Instant::now() + context.upgrade_interval);
-    // Keep this future across iterations: detecting silence takes two checks, which upgrade polls must not reset.
+    // Keep this future across iterations: detecting silence takes two checks, which upgrade polls
+    // must not reset.
     let mut silent = Box::pin(wait_until_unresponsive(link, context.down_after));
     loop {
         let advertised = peer.endpoints();
-        let has_alternatives = !paths.alternatives(current, &advertised, &context.domain).is_empty();
+        let has_alternatives = !paths
+            .alternatives(current, &advertised, &context.domain)
+            .is_empty();
         tokio::select! {
             () = sleep_until(next_poll) => {}
             () = &mut silent, if has_alternatives => {
@@ -230,8 +279,9 @@ async fn wait_for_upgrade(
         next_poll = Instant::now() + context.upgrade_interval;
         let advertised = peer.endpoints();
         if paths.can_upgrade(current, &advertised, &context.domain)
-            && let Some(better) =
-                paths.try_upgrade(current, &advertised, &context.domain, &context.hello).await
+            && let Some(better) = paths
+                .try_upgrade(current, &advertised, &context.domain, &context.hello)
+                .await
         {
             return better;
         }
@@ -245,11 +295,14 @@ async fn wait_for_upgrade(
     }
 }
 
-/// In a cluster too large to keep all nodes connected, resolves once the link has been unused for `IDLE_TIMEOUT`, and makes the peer dormant.
+/// In a cluster too large to keep all nodes connected, resolves once the link has been unused for
+/// `IDLE_TIMEOUT`, and makes the peer dormant.
 async fn wait_until_unused(peer: &Peer, context: &PeerContext, shared: &Weak<Shared>, link: &Link) {
     loop {
         sleep(IDLE_TIMEOUT / 10).await;
-        let nodes: usize = shared.upgrade().map_or(0, |shared| shared.peers.read().len());
+        let nodes: usize = shared
+            .upgrade()
+            .map_or(0, |shared| shared.peers.read().len());
         if nodes > ALWAYS_CONNECTED_MAX
             && link.is_unused(IDLE_TIMEOUT)
             && peer.try_go_dormant(&context.credits)
@@ -259,7 +312,8 @@ async fn wait_until_unused(peer: &Peer, context: &PeerContext, shared: &Weak<Sha
     }
 }
 
-/// Whether to request more slots at this 1-based poll. The interval doubles up to `SLOT_REQUEST_BACKOFF_MAX`.
+/// Whether to request more slots at this 1-based poll. The interval doubles up to
+/// `SLOT_REQUEST_BACKOFF_MAX`.
 fn should_request_slots(polls: u64) -> bool {
     polls.is_power_of_two() || polls.is_multiple_of(SLOT_REQUEST_BACKOFF_MAX)
 }
@@ -298,7 +352,8 @@ async fn retire(link: Arc<Link>, listening: impl Future<Output = String>, down_a
     link.connection().close().await;
 }
 
-/// Dispatches the node's messages until the connection ends or the node violates the protocol. Returns the reason.
+/// Dispatches the node's messages until the connection ends or the node violates the protocol.
+/// Returns the reason.
 async fn listen(link: Arc<Link>, credits: Arc<Credits>, shared: Weak<Shared>) -> String {
     loop {
         let message = match link.connection().recv().await {
@@ -326,7 +381,9 @@ async fn listen(link: Arc<Link>, credits: Arc<Credits>, shared: Weak<Shared>) ->
             }
             Err(error) => return error.to_string(),
         };
-        let Some(shared) = shared.upgrade() else { return "the gateway is shutting down".to_owned() };
+        let Some(shared) = shared.upgrade() else {
+            return "the gateway is shutting down".to_owned();
+        };
         match latency {
             ResponseLatency::Store(took) => shared.config.stores.record(took),
             ResponseLatency::Fetch(took) => shared.config.fetches.record(took),
@@ -353,20 +410,38 @@ mod tests {
     /// Starts a mock node that grants each peer two slots.
     async fn node(key: &ClusterKey) -> Node {
         let domain = domain("node", key);
-        let mut listener = domain.listen(&"tcp:127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let mut listener = domain
+            .listen(&"tcp:127.0.0.1:0".parse().unwrap())
+            .await
+            .unwrap();
         let endpoints = vec![listener.local_endpoint().to_string()];
         tokio::spawn(async move {
             let (_domain, mut connections) = (domain, Vec::new());
             while let Ok(incoming) = listener.accept().await {
                 let hello = incoming.private_data().to_vec();
                 let connection = incoming.accept(hello).await.unwrap();
-                let slots = vec![Remote { address: 0, bytes: 1, key: 1 }; 2];
-                let message = FromNode::Slots { slots, epoch: Epoch(1) }.to_bytes();
+                let slots = vec![
+                    Remote {
+                        address: 0,
+                        bytes: 1,
+                        key: 1
+                    };
+                    2
+                ];
+                let message = FromNode::Slots {
+                    slots,
+                    epoch: Epoch(1),
+                }
+                .to_bytes();
                 drop(connection.post_send(Bytes::from(message)).await.unwrap());
                 connections.push(connection);
             }
         });
-        Node { endpoints, rack: String::new(), state: NodeState::Up }
+        Node {
+            endpoints,
+            rack: String::new(),
+            state: NodeState::Up,
+        }
     }
 
     /// Starts a listener that is not a node.
@@ -374,7 +449,11 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoints = vec![format!("tcp:{}", listener.local_addr().unwrap())];
         tokio::spawn(async move { while listener.accept().await.map(drop).is_ok() {} });
-        Node { endpoints, rack: String::new(), state: NodeState::Up }
+        Node {
+            endpoints,
+            rack: String::new(),
+            state: NodeState::Up,
+        }
     }
 
     #[tokio::test]
@@ -388,17 +467,28 @@ mod tests {
             stores: latency(),
             fetches: latency(),
         };
-        let shared = Arc::new(Shared::new(config, domain("gateway", &key), mpsc::channel(1).0));
+        let shared = Arc::new(Shared::new(
+            config,
+            domain("gateway", &key),
+            mpsc::channel(1).0,
+        ));
         let dormant_count = || shared.dormant.load(Ordering::Relaxed);
         let reachable = Peer::start(NodeId(1), &node(&key).await, &shared, true);
         let unreachable_peer = Peer::start(NodeId(2), &foreign_listener().await, &shared, true);
         assert_eq!(
-            (dormant_count(), reachable.link().is_none(), unreachable_peer.link().is_none()),
+            (
+                dormant_count(),
+                reachable.link().is_none(),
+                unreachable_peer.link().is_none()
+            ),
             (2, true, true)
         );
 
         let slots = shared.credits.acquire_all(&[NodeId(1), NodeId(1)]).await;
-        assert_eq!((slots.map(|slots| slots.len()), reachable.link().is_some()), (Ok(2), true));
+        assert_eq!(
+            (slots.map(|slots| slots.len()), reachable.link().is_some()),
+            (Ok(2), true)
+        );
         assert!(
             shared.credits.acquire_all(&[NodeId(2)]).await.is_err(),
             "an unreachable node must grant no slots"
@@ -418,7 +508,9 @@ mod tests {
 
     #[test]
     fn slot_requests_back_off_but_never_stop() {
-        let request_polls: Vec<u64> = (1..=64).filter(|polls| should_request_slots(*polls)).collect();
+        let request_polls: Vec<u64> = (1..=64)
+            .filter(|polls| should_request_slots(*polls))
+            .collect();
         assert_eq!(request_polls, [1, 2, 4, 8, 16, 32, 48, 64]);
     }
 }

@@ -1,6 +1,8 @@
-//! Asks nodes to verify their copies of shards that arrived damaged. Nodes send blocks unverified, and repair only what they know to be damaged.
+//! Asks nodes to verify their copies of shards that arrived damaged. Nodes send blocks unverified,
+//! and repair only what they know to be damaged.
 //!
-//! The work is bounded: one deduplicated request per node at a time, with a pause after each batch. Reports that do not fit are dropped; a later read or scrub finds those shards again.
+//! The work is bounded: one deduplicated request per node at a time, with a pause after each batch.
+//! Reports that do not fit are dropped; a later read or scrub finds those shards again.
 
 use super::Nodes;
 use futures::future::join_all;
@@ -28,15 +30,24 @@ pub(super) async fn run(nodes: Nodes, mut suspects: mpsc::Receiver<Suspect>) {
         for (node, shard) in waiting.drain(..) {
             by_node.entry(node).or_default().insert(shard);
         }
-        join_all(by_node.into_iter().map(|(node, shards)| request_verification(&nodes, node, shards))).await;
+        join_all(
+            by_node
+                .into_iter()
+                .map(|(node, shards)| request_verification(&nodes, node, shards)),
+        )
+        .await;
         sleep(BATCH_INTERVAL.scaled()).await;
     }
 }
 
 async fn request_verification(nodes: &Nodes, node: NodeId, shards: HashSet<ShardRef>) {
     let Some(link) = nodes.link(node) else { return };
-    let response = link.call(|request| ToNode::Verify { request, shards: shards.into_iter().collect() });
-    let Ok(Ok(FromNode::Verified { results, .. })) = timeout(RESPONSE_TIMEOUT.scaled(), response).await
+    let response = link.call(|request| ToNode::Verify {
+        request,
+        shards: shards.into_iter().collect(),
+    });
+    let Ok(Ok(FromNode::Verified { results, .. })) =
+        timeout(RESPONSE_TIMEOUT.scaled(), response).await
     else {
         return;
     };

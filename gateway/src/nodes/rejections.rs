@@ -1,4 +1,5 @@
-//! Remembers which targets recently rejected a shard, and why. Full targets are skipped; the others are used only as a last resort.
+//! Remembers which targets recently rejected a shard, and why. Full targets are skipped; the others
+//! are used only as a last resort.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
@@ -35,7 +36,9 @@ pub(super) struct RecentRejections(Mutex<HashMap<TargetId, (RejectReason, Instan
 impl RecentRejections {
     /// Records a rejection, unless the error says nothing about later stores.
     pub(super) fn record(&self, target: TargetId, error: ShardError) {
-        let Some(reason) = RejectReason::from_error(error) else { return };
+        let Some(reason) = RejectReason::from_error(error) else {
+            return;
+        };
         let mut rejected = self.0.lock();
         rejected.retain(|_, (_, since)| since.elapsed() < REJECTION_TTL.scaled());
         if rejected.len() < REJECTIONS_MAX {
@@ -46,8 +49,12 @@ impl RecentRejections {
     /// Returns the unexpired rejections.
     pub(super) fn current(&self) -> BTreeMap<TargetId, RejectReason> {
         let rejected = self.0.lock();
-        let fresh = rejected.iter().filter(|(_, (_, since))| since.elapsed() < REJECTION_TTL.scaled());
-        fresh.map(|(target, (reason, _))| (*target, *reason)).collect()
+        let fresh = rejected
+            .iter()
+            .filter(|(_, (_, since))| since.elapsed() < REJECTION_TTL.scaled());
+        fresh
+            .map(|(target, (reason, _))| (*target, *reason))
+            .collect()
     }
 }
 
@@ -63,7 +70,11 @@ mod tests {
         rejected.record(TargetId(3), ShardError::Overloaded);
         assert_eq!(
             rejected.current(),
-            [(TargetId(1), RejectReason::Full), (TargetId(2), RejectReason::Out)].into()
+            [
+                (TargetId(1), RejectReason::Full),
+                (TargetId(2), RejectReason::Out)
+            ]
+            .into()
         );
     }
 }

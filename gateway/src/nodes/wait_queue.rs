@@ -1,6 +1,8 @@
 //! A FIFO queue of waiters that each need a set of nodes.
 //!
-//! Invariant: a waiter is ready only if no earlier waiter needs any of its nodes. The check runs on every node response, so its cost depends on the waiter's nodes and not on the length of the queue.
+//! Invariant: a waiter is ready only if no earlier waiter needs any of its nodes. The check runs on
+//! every node response, so its cost depends on the waiter's nodes and not on the length of the
+//! queue.
 
 use std::collections::{BTreeSet, HashMap};
 use tenfour_types::NodeId;
@@ -19,7 +21,11 @@ pub(super) struct QueueEntry<T> {
 
 impl<T> Default for WaitQueue<T> {
     fn default() -> Self {
-        Self { last_ticket: 0, waiting: HashMap::new(), by_node: BTreeSet::new() }
+        Self {
+            last_ticket: 0,
+            waiting: HashMap::new(),
+            by_node: BTreeSet::new(),
+        }
     }
 }
 
@@ -27,8 +33,15 @@ impl<T> WaitQueue<T> {
     /// Enqueues a waiter for one or more nodes, and returns its ticket.
     pub(super) fn join(&mut self, nodes: &[NodeId], waiter: T) -> u64 {
         self.last_ticket += 1;
-        self.by_node.extend(nodes.iter().map(|node| (*node, self.last_ticket)));
-        self.waiting.insert(self.last_ticket, QueueEntry { nodes: nodes.to_vec(), waiter });
+        self.by_node
+            .extend(nodes.iter().map(|node| (*node, self.last_ticket)));
+        self.waiting.insert(
+            self.last_ticket,
+            QueueEntry {
+                nodes: nodes.to_vec(),
+                waiter,
+            },
+        );
         self.last_ticket
     }
 
@@ -41,16 +54,23 @@ impl<T> WaitQueue<T> {
         Some(left)
     }
 
-    /// Returns the ticket and nodes of the first waiter at `node`, if it is also first at all its other nodes.
+    /// Returns the ticket and nodes of the first waiter at `node`, if it is also first at all its
+    /// other nodes.
     pub(super) fn ready_at(&self, node: NodeId) -> Option<(u64, &[NodeId])> {
         let ticket = self.first(node)?;
         let nodes = &self.waiting.get(&ticket)?.nodes;
-        nodes.iter().all(|node| self.first(*node) == Some(ticket)).then_some((ticket, nodes))
+        nodes
+            .iter()
+            .all(|node| self.first(*node) == Some(ticket))
+            .then_some((ticket, nodes))
     }
 
     /// Returns the ticket of the first waiter at `node`.
     pub(super) fn first(&self, node: NodeId) -> Option<u64> {
-        self.by_node.range((node, 0)..=(node, u64::MAX)).next().map(|(_, ticket)| *ticket)
+        self.by_node
+            .range((node, 0)..=(node, u64::MAX))
+            .next()
+            .map(|(_, ticket)| *ticket)
     }
 }
 
@@ -74,7 +94,10 @@ mod tests {
             [Some(first), Some(first), None, Some(other), None]
         );
         assert!(queue.leave(first).is_some() && queue.leave(first).is_none());
-        assert_eq!([1, 2, 3].map(|node| at(&queue, node)), [None, Some(second), Some(second)]);
+        assert_eq!(
+            [1, 2, 3].map(|node| at(&queue, node)),
+            [None, Some(second), Some(second)]
+        );
         queue.leave(second);
         assert_eq!([2, 3].map(|node| at(&queue, node)), [None, Some(third)]);
         queue.leave(third);

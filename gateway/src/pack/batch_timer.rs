@@ -1,10 +1,15 @@
 //! Decides when the next batch of small objects is written. Pure logic, with no clock and no tasks.
 //!
-//! A batch costs about the same regardless of its size: 14 writes, 14 flushes and a log entry per metadata group. So a few full batches are better than many small ones:
+//! A batch costs about the same regardless of its size: 14 writes, 14 flushes and a log entry per
+//! metadata group. So a few full batches are better than many small ones:
 //!
 //! - If no batch is in flight, an object is written immediately.
-//! - Otherwise it waits until that batch has finished, that is, until its last object is committed. A batch that takes more than [`LATE_FACTOR`] times the typical latency no longer blocks others.
-//! - The clients of a finished batch tend to send their next objects at the same time. The next batch lingers for them, for the batch latency divided by [`LINGER_DIVISOR`], or until the expected number of objects has arrived.
+//! - Otherwise it waits until that batch has finished, that is, until its last object is committed.
+//!   A batch that takes more than [`LATE_FACTOR`] times the typical latency no longer blocks
+//!   others.
+//! - The clients of a finished batch tend to send their next objects at the same time. The next
+//!   batch lingers for them, for the batch latency divided by [`LINGER_DIVISOR`], or until the
+//!   expected number of objects has arrived.
 
 use std::time::Duration;
 use tokio::time::Instant;
@@ -30,15 +35,23 @@ pub(super) struct BatchTimer {
 
 impl Default for BatchTimer {
     fn default() -> Self {
-        Self { count: 0, newest: None, typical_latency: INITIAL_LATENCY, linger: None }
+        Self {
+            count: 0,
+            newest: None,
+            typical_latency: INITIAL_LATENCY,
+            linger: None,
+        }
     }
 }
 
 impl BatchTimer {
-    /// Returns the deadline until which `waiting` objects should wait, barring other events; `None` to write them now.
+    /// Returns the deadline until which `waiting` objects should wait, barring other events; `None`
+    /// to write them now.
     pub(super) fn wait_until(&self, waiting: usize, now: Instant) -> Option<Instant> {
         let until = match (self.newest, self.linger) {
-            (Some((_, started)), _) => started + (LATE_FACTOR * self.typical_latency).min(LATE_AFTER_MAX),
+            (Some((_, started)), _) => {
+                started + (LATE_FACTOR * self.typical_latency).min(LATE_AFTER_MAX)
+            }
             (None, Some((expected, until))) if waiting < expected => until,
             _ => return None,
         };
@@ -63,8 +76,12 @@ impl BatchTimer {
     ) {
         self.newest.take_if(|(newest, _)| *newest == number);
         let took = now - started;
-        self.typical_latency = (self.typical_latency * (LATENCY_SMOOTHING - 1) + took) / LATENCY_SMOOTHING;
-        self.linger = Some((waiting + objects, now + self.typical_latency.min(took) / LINGER_DIVISOR));
+        self.typical_latency =
+            (self.typical_latency * (LATENCY_SMOOTHING - 1) + took) / LATENCY_SMOOTHING;
+        self.linger = Some((
+            waiting + objects,
+            now + self.typical_latency.min(took) / LINGER_DIVISOR,
+        ));
     }
 }
 
@@ -97,8 +114,16 @@ mod tests {
             Some(finished_at + MS),
             "one of the five clients has not sent again yet"
         );
-        assert_eq!(timer.wait_until(8, finished_at), None, "all expected objects have arrived");
-        assert_eq!(timer.wait_until(7, finished_at + MS), None, "the linger time has expired");
+        assert_eq!(
+            timer.wait_until(8, finished_at),
+            None,
+            "all expected objects have arrived"
+        );
+        assert_eq!(
+            timer.wait_until(7, finished_at + MS),
+            None,
+            "the linger time has expired"
+        );
     }
 
     #[test]

@@ -10,7 +10,8 @@ use tenfour_types::record::record_bytes;
 pub(super) const SHORT_BYTES_MAX: usize = 64 << 10;
 /// Aligning short objects to shards may use this many times the disk space of a contiguous layout.
 const DISK_FACTOR_MAX: usize = 2;
-/// For longer objects, padding costs more than a GET from two nodes, so all shards together may use only this many halves of the objects' size.
+/// For longer objects, padding costs more than a GET from two nodes, so all shards together may use
+/// only this many halves of the objects' size.
 const DISK_HALVES_MAX: usize = 3;
 
 /// The layout of a shared stripe.
@@ -21,22 +22,30 @@ pub(super) struct Layout {
     pub(super) ranges: Vec<Range<usize>>,
 }
 
-/// A single object gets an ordinary stripe. Otherwise each object is placed within one shard, so that its GET reads from one node, if that wastes little disk space and uses no more than separate stripes would. Failing that, objects are contiguous, and a GET reads one more node per shard boundary crossed. Returns `None` for no data, or for more than fits in a stripe.
+/// A single object gets an ordinary stripe. Otherwise each object is placed within one shard, so
+/// that its GET reads from one node, if that wastes little disk space and uses no more than
+/// separate stripes would. Failing that, objects are contiguous, and a GET reads one more node per
+/// shard boundary crossed. Returns `None` for no data, or for more than fits in a stripe.
 pub(super) fn plan_layout(lengths: &[usize]) -> Option<Layout> {
     let dense = contiguous(lengths)?;
     if lengths.len() == 1 {
         return Some(dense);
     }
-    let separate_bytes: usize =
-        lengths.iter().filter_map(|bytes| Some(disk_bytes(StripeGeometry::new(*bytes)?))).sum();
-    let is_short = lengths.iter().all(|bytes| *bytes <= stored_bytes(SHORT_BYTES_MAX));
+    let separate_bytes: usize = lengths
+        .iter()
+        .filter_map(|bytes| Some(disk_bytes(StripeGeometry::new(*bytes)?)))
+        .sum();
+    let is_short = lengths
+        .iter()
+        .all(|bytes| *bytes <= stored_bytes(SHORT_BYTES_MAX));
     let max_bytes = if is_short {
         DISK_FACTOR_MAX * disk_bytes(dense.geometry)
     } else {
         DISK_HALVES_MAX * lengths.iter().sum::<usize>() / (2 * TOTAL_SHARDS)
     };
     let max_bytes = max_bytes.min(separate_bytes);
-    let aligned = shard_aligned(lengths).filter(|aligned| disk_bytes(aligned.geometry) <= max_bytes);
+    let aligned =
+        shard_aligned(lengths).filter(|aligned| disk_bytes(aligned.geometry) <= max_bytes);
     Some(aligned.unwrap_or(dense))
 }
 
@@ -52,7 +61,10 @@ fn contiguous(lengths: &[usize]) -> Option<Layout> {
         end - bytes..end
     });
     let ranges = ranges.collect();
-    Some(Layout { geometry: StripeGeometry::new(end)?, ranges })
+    Some(Layout {
+        geometry: StripeGeometry::new(end)?,
+        ranges,
+    })
 }
 
 /// Places the objects longest first, each in the least full shard.
@@ -62,18 +74,26 @@ fn shard_aligned(lengths: &[usize]) -> Option<Layout> {
     let mut filled = [0; DATA_SHARDS];
     let mut within = vec![(0, 0..0); lengths.len()];
     for object in longest_first {
-        let (shard, end) = filled.iter_mut().enumerate().min_by_key(|(_, filled)| **filled)?;
+        let (shard, end) = filled
+            .iter_mut()
+            .enumerate()
+            .min_by_key(|(_, filled)| **filled)?;
         let begin = *end;
         *end += lengths.get(object)?;
         *within.get_mut(object)? = (shard, begin..*end);
     }
     let fullest = filled.into_iter().max()?;
-    let shard_bytes = fullest.next_multiple_of(SHARD_ALIGN_BYTES).max(SHARD_BYTES_MIN);
+    let shard_bytes = fullest
+        .next_multiple_of(SHARD_ALIGN_BYTES)
+        .max(SHARD_BYTES_MIN);
     let at = |(shard, range): (usize, Range<usize>)| {
         shard * shard_bytes + range.start..shard * shard_bytes + range.end
     };
     let ranges = within.into_iter().map(at).collect();
-    Some(Layout { geometry: StripeGeometry::new(DATA_SHARDS * shard_bytes)?, ranges })
+    Some(Layout {
+        geometry: StripeGeometry::new(DATA_SHARDS * shard_bytes)?,
+        ranges,
+    })
 }
 
 #[cfg(test)]
@@ -82,7 +102,11 @@ mod tests {
     use proptest::prelude::*;
 
     fn shards_touched(layout: &Layout) -> Vec<usize> {
-        layout.ranges.iter().map(|range| layout.geometry.touched(range.clone()).count()).collect()
+        layout
+            .ranges
+            .iter()
+            .map(|range| layout.geometry.touched(range.clone()).count())
+            .collect()
     }
 
     #[test]
@@ -105,7 +129,11 @@ mod tests {
     fn objects_of_4_kib_are_shard_aligned_and_use_a_fifth_of_the_space() {
         let layout = plan_layout(&[4096; 10]).unwrap();
         assert_eq!(shards_touched(&layout), [1; 10]);
-        assert_eq!(disk_bytes(layout.geometry), 8192, "ten separate stripes would take 40,960");
+        assert_eq!(
+            disk_bytes(layout.geometry),
+            8192,
+            "ten separate stripes would take 40,960"
+        );
         assert_eq!(shards_touched(&plan_layout(&[4096; 16]).unwrap()), [1; 16]);
     }
 
@@ -118,14 +146,32 @@ mod tests {
 
     #[test]
     fn larger_objects_are_aligned_only_with_little_padding() {
-        let (image, disk) = (100 << 10, |layout: &Layout| TOTAL_SHARDS * disk_bytes(layout.geometry));
+        let (image, disk) = (100 << 10, |layout: &Layout| {
+            TOTAL_SHARDS * disk_bytes(layout.geometry)
+        });
         let ten = plan_layout(&[image; 10]).unwrap();
         assert_eq!(shards_touched(&ten), [1; 10]);
-        for (count, shards_max) in [(3, 4), (5, 2), (8, 2), (10, 1), (11, 2), (16, 2), (20, 1), (27, 2)] {
+        for (count, shards_max) in [
+            (3, 4),
+            (5, 2),
+            (8, 2),
+            (10, 1),
+            (11, 2),
+            (16, 2),
+            (20, 1),
+            (27, 2),
+        ] {
             let layout = plan_layout(&vec![image; count]).unwrap();
-            assert!(shards_touched(&layout).into_iter().max() <= Some(shards_max), "{layout:?}");
+            assert!(
+                shards_touched(&layout).into_iter().max() <= Some(shards_max),
+                "{layout:?}"
+            );
             // The overhead includes headers, and padding of records to disk blocks.
-            assert!(disk(&layout) <= count * image * 3 / 2, "{count}: {}", disk(&layout));
+            assert!(
+                disk(&layout) <= count * image * 3 / 2,
+                "{count}: {}",
+                disk(&layout)
+            );
         }
     }
 

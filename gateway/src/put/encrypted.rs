@@ -1,8 +1,10 @@
 //! Fills a stripe of an encrypted object, one package at a time.
 //!
-//! Each package is received into ordinary memory, hashed there, and encrypted from there into the stripe.
+//! Each package is received into ordinary memory, hashed there, and encrypted from there into the
+//! stripe.
 //!
-//! Invariant: plaintext never enters stripe memory, even briefly, since nodes can read all of that memory over `shm`.
+//! Invariant: plaintext never enters stripe memory, even briefly, since nodes can read all of that
+//! memory over `shm`.
 
 use super::internal_error;
 use super::planner::StripePlanner;
@@ -27,8 +29,8 @@ impl StripePlanner {
         etag: &mut EtagHasher,
     ) -> Result<StripeBuilder, WriteError> {
         let memory = &shared.memory;
-        let mut builder =
-            StripeBuilder::new(buffers, geometry).ok_or_else(|| internal_error(StripeError::Memory))?;
+        let mut builder = StripeBuilder::new(buffers, geometry)
+            .ok_or_else(|| internal_error(StripeError::Memory))?;
         let planned = self.object_bytes(geometry.data_bytes);
         let mut split = Vec::new(); // For packages that span two shards.
         let (started, mut filled, mut ends_early) = (Instant::now(), 0, false);
@@ -59,9 +61,14 @@ impl StripePlanner {
             etag.add_plaintext(package).await.map_err(internal_error)?;
         }
         if ends_early {
-            builder = builder.truncate().ok_or_else(|| internal_error(StripeError::Memory))?;
+            builder = builder
+                .truncate()
+                .ok_or_else(|| internal_error(StripeError::Memory))?;
         }
-        shared.counters.encrypted_bytes.fetch_add(filled as u64, Ordering::Relaxed);
+        shared
+            .counters
+            .encrypted_bytes
+            .fetch_add(filled as u64, Ordering::Relaxed);
         self.record_received(filled, started.elapsed(), memory.slow_client_grace());
         Ok(builder)
     }

@@ -1,6 +1,9 @@
 //! Cuts the remaining data of a PUT into stripes.
 //!
-//! A stripe is normally as long as possible, and holds registered memory while it waits for its client. When memory is scarce, a stripe is cut short after a grace period, and the next one is sized to what the client sends in that time. So any number of slow clients hold little memory, and none has to be rejected for being slow.
+//! A stripe is normally as long as possible, and holds registered memory while it waits for its
+//! client. When memory is scarce, a stripe is cut short after a grace period, and the next one is
+//! sized to what the client sends in that time. So any number of slow clients hold little memory,
+//! and none has to be rejected for being slow.
 
 use super::internal_error;
 use crate::memory::Memory;
@@ -27,7 +30,8 @@ pub(super) struct StripePlanner {
     /// Bytes in earlier stripes.
     consumed: u64,
     is_encrypted: bool,
-    /// Bytes that the client is expected to send within the slow-client grace period, estimated from the last stripe.
+    /// Bytes that the client is expected to send within the slow-client grace period, estimated
+    /// from the last stripe.
     expected_bytes: usize,
     short_stripes: usize,
 }
@@ -55,21 +59,34 @@ impl StripePlanner {
 
     /// Returns the next stripe's geometry, or `None` at the end.
     pub(super) fn next_stripe(&self, memory: &Memory) -> Option<StripeGeometry> {
-        let max_bytes = if self.may_be_short(memory) { self.expected_bytes } else { STRIPE_DATA_BYTES_MAX };
+        let max_bytes = if self.may_be_short(memory) {
+            self.expected_bytes
+        } else {
+            STRIPE_DATA_BYTES_MAX
+        };
         let bytes = self.remaining.min(self.object_bytes(max_bytes) as u64) as usize;
-        StripeGeometry::new(if self.is_encrypted { stored_bytes(bytes) } else { bytes })
+        StripeGeometry::new(if self.is_encrypted {
+            stored_bytes(bytes)
+        } else {
+            bytes
+        })
     }
 
     /// Returns how many bytes of the object fit in `stored` bytes of a stripe.
     pub(super) fn object_bytes(&self, stored: usize) -> usize {
-        if self.is_encrypted { plain_bytes(stored) } else { stored }
+        if self.is_encrypted {
+            plain_bytes(stored)
+        } else {
+            stored
+        }
     }
 
     fn may_be_short(&self, memory: &Memory) -> bool {
         self.short_stripes < SHORT_STRIPES_MAX && !memory.has_headroom()
     }
 
-    /// Returns whether a partly filled stripe should end now. Waits until the client sends more (false), or is too slow while memory is scarce (true).
+    /// Returns whether a partly filled stripe should end now. Waits until the client sends more
+    /// (false), or is too slow while memory is scarce (true).
     pub(super) async fn ends_early(
         &self,
         memory: &Memory,
@@ -98,8 +115,8 @@ impl StripePlanner {
         geometry: StripeGeometry,
         source: &mut dyn Source,
     ) -> Result<StripeBuilder, WriteError> {
-        let mut builder =
-            StripeBuilder::new(buffers, geometry).ok_or_else(|| internal_error(StripeError::Memory))?;
+        let mut builder = StripeBuilder::new(buffers, geometry)
+            .ok_or_else(|| internal_error(StripeError::Memory))?;
         let (started, mut filled) = (Instant::now(), 0);
         while !builder.is_full() {
             let bytes = source.read(builder.space()).await?;
@@ -112,14 +129,17 @@ impl StripePlanner {
                 && (self.is_exhausted(source, filled)
                     || self.ends_early(memory, geometry, started, source).await?)
             {
-                builder = builder.truncate().ok_or_else(|| internal_error(StripeError::Memory))?;
+                builder = builder
+                    .truncate()
+                    .ok_or_else(|| internal_error(StripeError::Memory))?;
             }
         }
         self.record_received(filled, started.elapsed(), memory.slow_client_grace());
         Ok(builder)
     }
 
-    /// Records that a stripe received `bytes` of the object in `elapsed`, and updates the rate estimate.
+    /// Records that a stripe received `bytes` of the object in `elapsed`, and updates the rate
+    /// estimate.
     pub(super) fn record_received(&mut self, bytes: usize, elapsed: Duration, grace: Duration) {
         self.remaining -= bytes as u64;
         self.consumed += bytes as u64;

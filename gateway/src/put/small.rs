@@ -1,4 +1,6 @@
-//! **The PUT protocol for small objects** and parts. The data is received and verified before it enters a stripe, since it shares that stripe with other objects. The steps are those of [`super`], in a different order.
+//! **The PUT protocol for small objects** and parts. The data is received and verified before it
+//! enters a stripe, since it shares that stripe with other objects. The steps are those of
+//! [`super`], in a different order.
 
 use super::{DurableData, Source};
 use crate::etag::EtagOptions;
@@ -10,7 +12,8 @@ use tenfour_ops::transfer::{SourceError, Summary, WriteError};
 use tenfour_types::MetaGroupId;
 
 impl Gateway {
-    /// The path of [`Gateway::write_stripes`] for an object that got memory from [`crate::pack::Packer::reserve`].
+    /// The path of [`Gateway::write_stripes`] for an object that got memory from
+    /// [`crate::pack::Packer::reserve`].
     pub(super) async fn write_small(
         &self,
         group: MetaGroupId,
@@ -19,24 +22,56 @@ impl Gateway {
     ) -> Result<(Summary, DurableData), WriteError> {
         let shared = &self.shared;
 
-        // 2. Receive all data into a private buffer, so that a slow client delays only itself. A crash leaves nothing.
-        trace::timed("receive", shared.counters.receive.measure(fill(&mut small, source))).await?;
+        // 2. Receive all data into a private buffer, so that a slow client delays only itself. A
+        //    crash leaves nothing.
+        trace::timed(
+            "receive",
+            shared.counters.receive.measure(fill(&mut small, source)),
+        )
+        .await?;
         failpoints::reached(failpoints::RECEIVED);
 
-        // Verify the client's checksums and signature before the data joins other objects. A crash leaves nothing.
-        let digested =
-            shared.etags.digest_bytes(&small.bytes, EtagOptions::for_source(source), &shared.counters);
+        // Verify the client's checksums and signature before the data joins other objects. A crash
+        // leaves nothing.
+        let digested = shared.etags.digest_bytes(
+            &small.bytes,
+            EtagOptions::for_source(source),
+            &shared.counters,
+        );
         let summary = source.finish(digested).await?;
         failpoints::reached(failpoints::VERIFIED);
 
-        // 1, 3 to 6. Pack the data, with objects that arrived meanwhile, into a stripe of the group, and make it durable. A crash leaves 0 to 14 shards as garbage, since no manifest references them.
-        let writing = shared.counters.fanout.measure(self.packer.write(group, small).done());
+        // 1, 3 to 6. Pack the data, with objects that arrived meanwhile, into a stripe of the
+        // group, and make it durable. A crash leaves 0 to 14 shards as garbage, since no manifest
+        // references them.
+        let writing = shared
+            .counters
+            .fanout
+            .measure(self.packer.write(group, small).done());
         let packed = trace::timed("write stripe", writing).await?;
 
-        // Step 7 commits the row and only this manifest, with its precondition, in one command; the stripe's other objects commit separately. The first commit inserts the row, and each adds its bytes to the stripe's live bytes. The bytes of a rejected object remain as garbage. A crash leaves each committed object complete, and a row if any was committed.
-        let PackedObject { ticket, row, extent, transports, batch } = packed;
+        // Step 7 commits the row and only this manifest, with its precondition, in one command; the
+        // stripe's other objects commit separately. The first commit inserts the row, and each adds
+        // its bytes to the stripe's live bytes. The bytes of a rejected object remain as garbage. A
+        // crash leaves each committed object complete, and a row if any was committed.
+        let PackedObject {
+            ticket,
+            row,
+            extent,
+            transports,
+            batch,
+        } = packed;
         let (tickets, rows, extents) = (vec![ticket], vec![row], vec![extent]);
-        Ok((summary, DurableData { tickets, rows, extents, transports, batch: Some(batch) }))
+        Ok((
+            summary,
+            DurableData {
+                tickets,
+                rows,
+                extents,
+                transports,
+                batch: Some(batch),
+            },
+        ))
     }
 }
 

@@ -1,8 +1,10 @@
 //! Coalesces concurrent identical queries.
 //!
-//! The first few callers send their own queries immediately. Callers that arrive while those are in flight share the next query, which is sent as soon as one of them completes.
+//! The first few callers send their own queries immediately. Callers that arrive while those are in
+//! flight share the next query, which is sent as soon as one of them completes.
 //!
-//! Invariant: a response goes only to callers that arrived before its query was sent, so linearizable reads stay linearizable.
+//! Invariant: a response goes only to callers that arrived before its query was sent, so
+//! linearizable reads stay linearizable.
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
@@ -15,7 +17,8 @@ use tenfour_types::Scaled;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// Maximum number of identical queries in flight. More would shorten the wait for a shared query; with only one, two clients would slow each other down.
+/// Maximum number of identical queries in flight. More would shorten the wait for a shared query;
+/// with only one, two clients would slow each other down.
 const IN_FLIGHT_MAX: usize = 4;
 /// A caller that has no shared response by this time sends its own query.
 const SHARED_TIMEOUT: Duration = Duration::from_secs(3);
@@ -54,7 +57,9 @@ enum Admission<K: Hash + Eq, A> {
 
 impl<K: Hash + Eq, A> Default for Coalescer<K, A> {
     fn default() -> Self {
-        Self { entries: Mutex::default() }
+        Self {
+            entries: Mutex::default(),
+        }
     }
 }
 
@@ -63,7 +68,8 @@ where
     K: Hash + Eq + Send + Sync + 'static,
     A: Clone + Send + Sync + 'static,
 {
-    /// Returns the response to a query that was sent after this call started, and whether it was shared.
+    /// Returns the response to a query that was sent after this call started, and whether it was
+    /// shared.
     pub(super) async fn run<F, E>(
         self: &Arc<Self>,
         key: K,
@@ -102,12 +108,19 @@ where
             }
             None => {
                 let key = Arc::new(key);
-                let state = KeyState { key: Arc::clone(&key), in_flight: 1, next: None };
+                let state = KeyState {
+                    key: Arc::clone(&key),
+                    in_flight: 1,
+                    next: None,
+                };
                 entries.insert(Arc::clone(&key), state);
                 key
             }
         };
-        Admission::Immediate(Permit { coalescer: Arc::clone(self), key })
+        Admission::Immediate(Permit {
+            coalescer: Arc::clone(self),
+            key,
+        })
     }
 }
 
@@ -116,14 +129,18 @@ where
     K: Hash + Eq + Send + Sync + 'static,
     A: Clone + Send + Sync + 'static,
 {
-    /// `query` starts once it receives a permit. Any waiter drives it, so callers can cancel independently.
+    /// `query` starts once it receives a permit. Any waiter drives it, so callers can cancel
+    /// independently.
     fn new<E>(query: impl Future<Output = Result<A, E>> + Send + 'static) -> Self {
         let (send, permit_receiver) = oneshot::channel::<Permit<K, A>>();
         let response = async move {
             let _permit: Permit<K, A> = permit_receiver.await.ok()?;
             query.await.ok()
         };
-        Self { send, response: response.boxed().shared() }
+        Self {
+            send,
+            response: response.boxed().shared(),
+        }
     }
 }
 
@@ -131,7 +148,9 @@ impl<K: Hash + Eq, A> Drop for Permit<K, A> {
     fn drop(&mut self) {
         let next: Option<Round<K, A>> = {
             let mut entries = self.coalescer.entries.lock();
-            let Some(state) = entries.get_mut(&self.key) else { return };
+            let Some(state) = entries.get_mut(&self.key) else {
+                return;
+            };
             let next = state.next.take();
             state.in_flight -= usize::from(next.is_none());
             if state.in_flight == 0 {
@@ -141,7 +160,10 @@ impl<K: Hash + Eq, A> Drop for Permit<K, A> {
         };
         // Send outside the lock: if all waiters are gone, the permit is dropped immediately.
         if let Some(Round { send, response }) = next {
-            drop(send.send(Self { coalescer: Arc::clone(&self.coalescer), key: Arc::clone(&self.key) }));
+            drop(send.send(Self {
+                coalescer: Arc::clone(&self.coalescer),
+                key: Arc::clone(&self.key),
+            }));
             drop(response);
         }
     }
@@ -166,7 +188,10 @@ mod tests {
 
     impl MockService {
         fn closed() -> Self {
-            Self { sent: Arc::default(), gate: Arc::new(Semaphore::new(0)) }
+            Self {
+                sent: Arc::default(),
+                gate: Arc::new(Semaphore::new(0)),
+            }
         }
 
         fn respond(&self) -> impl Future<Output = Result<u64, ()>> + Send + use<> {
@@ -200,10 +225,19 @@ mod tests {
         settle().await;
         assert_eq!(service.sent(), IN_FLIGHT_MAX as u64);
         service.gate.add_permits(10);
-        let responses = join_all(all).await.into_iter().map(|response| response.unwrap().unwrap());
-        assert_eq!(responses.filter(|(_, is_shared)| *is_shared).count(), 1000 - IN_FLIGHT_MAX);
+        let responses = join_all(all)
+            .await
+            .into_iter()
+            .map(|response| response.unwrap().unwrap());
+        assert_eq!(
+            responses.filter(|(_, is_shared)| *is_shared).count(),
+            1000 - IN_FLIGHT_MAX
+        );
         assert_eq!(service.sent(), IN_FLIGHT_MAX as u64 + 1);
-        assert!(coalescer.entries.lock().is_empty(), "nothing is left behind");
+        assert!(
+            coalescer.entries.lock().is_empty(),
+            "nothing is left behind"
+        );
     }
 
     #[tokio::test]
@@ -219,7 +253,12 @@ mod tests {
         settle().await;
         assert_eq!(service.sent(), IN_FLIGHT_MAX as u64 + 1);
         service.gate.add_permits(10);
-        assert!(join_all(all).await.into_iter().all(|response| response.unwrap().is_ok()));
+        assert!(
+            join_all(all)
+                .await
+                .into_iter()
+                .all(|response| response.unwrap().is_ok())
+        );
     }
 
     /// With concurrent writers to a register, no read may miss a write that preceded it.
@@ -240,14 +279,24 @@ mod tests {
                 let mut shared = 0;
                 for _ in 0..500 {
                     let before = register.fetch_add(1, Ordering::SeqCst) + 1;
-                    let (seen, is_shared) = coalescer.run("hot", || read(register.clone())).await.unwrap();
-                    assert!(seen >= before, "{seen} was read after {before} had been written");
+                    let (seen, is_shared) = coalescer
+                        .run("hot", || read(register.clone()))
+                        .await
+                        .unwrap();
+                    assert!(
+                        seen >= before,
+                        "{seen} was read after {before} had been written"
+                    );
                     shared += u64::from(is_shared);
                 }
                 shared
             })
         });
-        let shared: u64 = join_all(readers).await.into_iter().map(Result::unwrap).sum();
+        let shared: u64 = join_all(readers)
+            .await
+            .into_iter()
+            .map(Result::unwrap)
+            .sum();
         assert!(shared > 0, "no query was shared");
     }
 
@@ -262,7 +311,8 @@ mod tests {
         settle().await;
         let mut others: Vec<_> = (0..10).map(|_| query()).collect();
         settle().await;
-        // Cancel the round's first caller before its query starts, and the second while it is in flight.
+        // Cancel the round's first caller before its query starts, and the second while it is in
+        // flight.
         others.remove(0).abort();
         first.iter().for_each(JoinHandle::abort);
         settle().await;
@@ -270,7 +320,12 @@ mod tests {
         others.remove(0).abort();
         settle().await;
         service.gate.add_permits(1);
-        assert!(join_all(others).await.into_iter().all(|response| response.unwrap().unwrap().1));
+        assert!(
+            join_all(others)
+                .await
+                .into_iter()
+                .all(|response| response.unwrap().unwrap().1)
+        );
         assert!(coalescer.entries.lock().is_empty());
 
         // The shared query fails, and each of its callers sends its own.
@@ -284,7 +339,11 @@ mod tests {
                     async move {
                         gate.acquire().await.unwrap().forget();
                         let number = failures.fetch_add(1, Ordering::SeqCst);
-                        if number == IN_FLIGHT_MAX as u64 { Err(()) } else { Ok(number) }
+                        if number == IN_FLIGHT_MAX as u64 {
+                            Err(())
+                        } else {
+                            Ok(number)
+                        }
                     }
                 };
                 coalescer.run("hot", send_query).await
@@ -293,7 +352,12 @@ mod tests {
         let all: Vec<_> = all.collect();
         settle().await;
         gate.add_permits(100);
-        assert!(join_all(all).await.into_iter().all(|response| response.unwrap().is_ok()));
+        assert!(
+            join_all(all)
+                .await
+                .into_iter()
+                .all(|response| response.unwrap().is_ok())
+        );
         assert!(coalescer.entries.lock().is_empty());
     }
 
@@ -311,7 +375,12 @@ mod tests {
         others.iter().for_each(JoinHandle::abort);
         settle().await;
         service.gate.add_permits(IN_FLIGHT_MAX);
-        assert!(join_all(first).await.into_iter().all(|response| response.unwrap().is_ok()));
+        assert!(
+            join_all(first)
+                .await
+                .into_iter()
+                .all(|response| response.unwrap().is_ok())
+        );
         assert!(coalescer.entries.lock().is_empty());
         assert_eq!(service.sent(), IN_FLIGHT_MAX as u64);
     }

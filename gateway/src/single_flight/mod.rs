@@ -1,6 +1,8 @@
-//! Request coalescing: concurrent identical requests share one metadata query and one read from the nodes, so a thousand readers of an object cost about as much as a few.
+//! Request coalescing: concurrent identical requests share one metadata query and one read from the
+//! nodes, so a thousand readers of an object cost about as much as a few.
 //!
-//! Invariant: no request depends on another. A cancelled request leaves its work to the others, and if a shared attempt fails, each request retries on its own.
+//! Invariant: no request depends on another. A cancelled request leaves its work to the others, and
+//! if a shared attempt fails, each request retries on its own.
 
 mod coalescer;
 mod reads;
@@ -40,8 +42,18 @@ impl Hash for Lookup {
     fn hash<H: Hasher>(&self, state: &mut H) {
         match &self.query {
             IndexQuery::Object { bucket, key, range } => (bucket, key, range).hash(state),
-            IndexQuery::ObjectPart { bucket, key, number } => (bucket, key, number).hash(state),
-            IndexQuery::Version { bucket, key, range, part, .. } => (bucket, key, range, part).hash(state),
+            IndexQuery::ObjectPart {
+                bucket,
+                key,
+                number,
+            } => (bucket, key, number).hash(state),
+            IndexQuery::Version {
+                bucket,
+                key,
+                range,
+                part,
+                ..
+            } => (bucket, key, range, part).hash(state),
             _ => self.group.hash(state),
         }
     }
@@ -49,15 +61,23 @@ impl Hash for Lookup {
 
 /// Whether the query looks up a single object, and so is worth coalescing.
 fn is_single_object_query(query: &IndexQuery) -> bool {
-    matches!(query, IndexQuery::Object { .. } | IndexQuery::ObjectPart { .. } | IndexQuery::Version { .. })
+    matches!(
+        query,
+        IndexQuery::Object { .. } | IndexQuery::ObjectPart { .. } | IndexQuery::Version { .. }
+    )
 }
 
 impl SingleFlight {
     pub(crate) fn new(counters: Arc<Counters>) -> Self {
-        Self { lookups: Arc::default(), reads: Arc::default(), counters }
+        Self {
+            lookups: Arc::default(),
+            reads: Arc::default(),
+            counters,
+        }
     }
 
-    /// Like [`Lease::query`], but coalesced with identical queries. The response reflects a state after this call started.
+    /// Like [`Lease::query`], but coalesced with identical queries. The response reflects a state
+    /// after this call started.
     pub(crate) async fn query(
         &self,
         lease: &Lease,
@@ -71,14 +91,24 @@ impl SingleFlight {
             let (lease, query) = (lease.clone(), query.clone());
             async move { lease.query(group, query).await }
         };
-        let (response, is_shared) = self.lookups.run(Lookup { group, query: query.clone() }, send).await?;
+        let (response, is_shared) = self
+            .lookups
+            .run(
+                Lookup {
+                    group,
+                    query: query.clone(),
+                },
+                send,
+            )
+            .await?;
         if is_shared {
             count(&self.counters.shared_lookups);
         }
         Ok(response)
     }
 
-    /// Like [`Gather::start`](crate::gather::Gather::start), but shared with concurrent reads of the same range of the stripe.
+    /// Like [`Gather::start`](crate::gather::Gather::start), but shared with concurrent reads of
+    /// the same range of the stripe.
     pub(crate) async fn read(
         &self,
         shared: &Arc<Shared>,

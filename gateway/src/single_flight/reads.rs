@@ -1,6 +1,7 @@
 //! Shares one read from the nodes among concurrent readers of the same range of a stripe.
 //!
-//! Stripes are immutable, so a reader can join a read at any time until it ends. Results are not kept here; later readers use the cache or start a new read.
+//! Stripes are immutable, so a reader can join a read at any time until it ends. Results are not
+//! kept here; later readers use the cache or start a new read.
 
 use crate::cache::StripeRange;
 use crate::gather::{Gather, GatherError};
@@ -29,7 +30,8 @@ pub(crate) struct SharedRead {
     work: future::Shared<ReadFuture>,
     /// Whether another reader started it.
     is_joined: bool,
-    /// Allows a retry if other readers may have driven the read: its deadline may have passed, or it may have waited for something that this reader does not need.
+    /// Allows a retry if other readers may have driven the read: its deadline may have passed, or
+    /// it may have waited for something that this reader does not need.
     retry: Option<ReadSpec>,
     has_failed: bool,
     /// When this reader first waited for it.
@@ -46,7 +48,8 @@ struct ReadSpec {
 }
 
 impl SharedRead {
-    /// With `wait`, the read starts when it is first awaited. Otherwise it starts now, or returns `None` if that would require waiting for memory or connections.
+    /// With `wait`, the read starts when it is first awaited. Otherwise it starts now, or returns
+    /// `None` if that would require waiting for memory or connections.
     pub(super) async fn start(
         reads: &Arc<InFlightReads>,
         shared: &Arc<Shared>,
@@ -54,7 +57,12 @@ impl SharedRead {
         range: Range<usize>,
         wait: bool,
     ) -> Result<Option<Self>, GatherError> {
-        let spec = ReadSpec { reads: reads.clone(), shared: shared.clone(), row: row.clone(), range };
+        let spec = ReadSpec {
+            reads: reads.clone(),
+            shared: shared.clone(),
+            row: row.clone(),
+            range,
+        };
         if let Some(work) = spec.running() {
             return Ok(Some(Self {
                 work,
@@ -67,7 +75,9 @@ impl SharedRead {
         let started: Option<Gather> = match wait {
             true => None,
             // The reader has other data to send in the meantime.
-            false if !shared.nodes.are_holders_awake(&shared.metadata.map(), row) => return Ok(None),
+            false if !shared.nodes.are_holders_awake(&shared.metadata.map(), row) => {
+                return Ok(None);
+            }
             false => match Gather::start(shared, row, spec.range.clone(), false).await? {
                 None => return Ok(None),
                 started => started,
@@ -75,7 +85,10 @@ impl SharedRead {
         };
         // Before its reader awaits a prefetch, others may join it, drive it and disconnect.
         let retry = started.is_some().then(|| spec.clone());
-        Ok(Some(Self { retry, ..spec.start(started) }))
+        Ok(Some(Self {
+            retry,
+            ..spec.start(started)
+        }))
     }
 
     /// Whether another reader started this read.
@@ -88,12 +101,15 @@ impl SharedRead {
         let since: Instant = *self.since.get_or_insert_with(Instant::now);
         loop {
             let gathered: GatherResult = self.work.clone().await;
-            let Some(spec) = self.retry.take().filter(|_| gathered.is_err()) else { return gathered };
+            let Some(spec) = self.retry.take().filter(|_| gathered.is_err()) else {
+                return gathered;
+            };
             // A full read deadline has passed; do not make the client wait for another attempt.
             if since.elapsed() >= spec.shared.read_deadline {
                 return gathered;
             }
-            // Retry once together with the other failed readers, and then alone, with this reader's own stripe row.
+            // Retry once together with the other failed readers, and then alone, with this reader's
+            // own stripe row.
             let has_failed: bool = std::mem::replace(&mut self.has_failed, true);
             match spec.running().filter(|_| !has_failed) {
                 Some(work) => (self.work, self.retry) = (work, Some(spec)),
@@ -106,23 +122,41 @@ impl SharedRead {
 impl ReadSpec {
     fn range_key(&self) -> StripeRange {
         let (first, end) = (self.range.start as u32, self.range.end as u32);
-        StripeRange { stripe: self.row.id, digest: self.row.digests[TOTAL_SHARDS - 1], first, end }
+        StripeRange {
+            stripe: self.row.id,
+            digest: self.row.digests[TOTAL_SHARDS - 1],
+            first,
+            end,
+        }
     }
 
     fn running(&self) -> Option<future::Shared<ReadFuture>> {
-        self.reads.running.lock().get(&self.range_key()).and_then(WeakShared::upgrade)
+        self.reads
+            .running
+            .lock()
+            .get(&self.range_key())
+            .and_then(WeakShared::upgrade)
     }
 
     /// Registers a new shared read, continuing `started` if given.
     fn start(self, started: Option<Gather>) -> SharedRead {
         let range_key: StripeRange = self.range_key();
-        let (shared, registration) = (self.shared, Registration { reads: self.reads.clone(), range_key });
+        let (shared, registration) = (
+            self.shared,
+            Registration {
+                reads: self.reads.clone(),
+                range_key,
+            },
+        );
         let (row, range) = (self.row, self.range);
         let work = async move {
             let _registration: Registration = registration;
             let gather: Option<Gather> = match started {
                 None => {
-                    shared.nodes.wake_holders(&shared.metadata.map(), &row).await;
+                    shared
+                        .nodes
+                        .wake_holders(&shared.metadata.map(), &row)
+                        .await;
                     Gather::start(&shared, &row, range, true).await?
                 }
                 started => started,
@@ -133,11 +167,18 @@ impl ReadSpec {
         if let Some(weak) = work.downgrade() {
             self.reads.running.lock().insert(range_key, weak);
         }
-        SharedRead { work, is_joined: false, retry: None, has_failed: false, since: None }
+        SharedRead {
+            work,
+            is_joined: false,
+            retry: None,
+            has_failed: false,
+            since: None,
+        }
     }
 }
 
-/// Unregisters a read when it finishes or is abandoned. If two reads of the same range start simultaneously, the first to finish unregisters the other, and later readers start their own.
+/// Unregisters a read when it finishes or is abandoned. If two reads of the same range start
+/// simultaneously, the first to finish unregisters the other, and later readers start their own.
 struct Registration {
     reads: Arc<InFlightReads>,
     range_key: StripeRange,

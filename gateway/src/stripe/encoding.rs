@@ -1,4 +1,5 @@
-//! Encodes a stripe in chunks, because encoding it at once would noticeably delay other tasks on the same thread.
+//! Encodes a stripe in chunks, because encoding it at once would noticeably delay other tasks on
+//! the same thread.
 
 use super::{EncodedStripe, StripeBuilder, StripeError, payload};
 use std::array;
@@ -8,7 +9,9 @@ use tenfour_types::record::shard_digest;
 use tenfour_types::{Digest, ShardIndex, StripeId};
 use tokio::task::yield_now;
 
-/// Bytes of each shard encoded per step; a multiple of the block size. The 14 chunks together exceed a core's private cache, so the codec uses non-temporal stores, as it would for a whole stripe.
+/// Bytes of each shard encoded per step; a multiple of the block size. The 14 chunks together
+/// exceed a core's private cache, so the codec uses non-temporal stores, as it would for a whole
+/// stripe.
 const CHUNK_BYTES: usize = 256 << 10;
 
 type AllSums = Box<[BlockSums; TOTAL_SHARDS]>;
@@ -29,7 +32,11 @@ impl StripeBuilder {
 
     /// Like `encode_yielding`, but synchronous.
     #[cfg(test)]
-    pub(crate) fn encode(self, id: StripeId, codec: &dyn Codec) -> Result<EncodedStripe, StripeError> {
+    pub(crate) fn encode(
+        self,
+        id: StripeId,
+        codec: &dyn Codec,
+    ) -> Result<EncodedStripe, StripeError> {
         let mut encoding = IncrementalEncoder::new(self);
         while encoding.encode_next(codec)? {}
         Ok(encoding.finish(id))
@@ -49,27 +56,40 @@ impl IncrementalEncoder {
     fn new(mut builder: StripeBuilder) -> Self {
         let geometry = builder.geometry;
         for (shard, buffer) in builder.shards.iter_mut().enumerate().take(DATA_SHARDS) {
-            let padding = payload(geometry, shard, buffer).get_mut(geometry.shard_data(shard).len()..);
+            let padding =
+                payload(geometry, shard, buffer).get_mut(geometry.shard_data(shard).len()..);
             padding.unwrap_or_default().fill(0);
         }
         let sums = || Box::new([const { BlockSums::new() }; TOTAL_SHARDS]);
-        Self { builder, sums: sums(), chunk_sums: sums(), done: 0 }
+        Self {
+            builder,
+            sums: sums(),
+            chunk_sums: sums(),
+            done: 0,
+        }
     }
 
     /// Encodes the next chunk, and returns whether more remain.
     fn encode_next(&mut self, codec: &dyn Codec) -> Result<bool, StripeError> {
         let geometry = self.builder.geometry;
-        let max_bytes = if codec.takes_whole_stripes() { geometry.shard_bytes } else { CHUNK_BYTES };
+        let max_bytes = if codec.takes_whole_stripes() {
+            geometry.shard_bytes
+        } else {
+            CHUNK_BYTES
+        };
         let chunk = self.done..geometry.shard_bytes.min(self.done + max_bytes);
         let shards = self.builder.shards.iter_mut().enumerate();
         let mut chunks = shards.map(|(shard, buffer)| {
-            payload(geometry, shard, buffer).get_mut(chunk.clone()).unwrap_or_default()
+            payload(geometry, shard, buffer)
+                .get_mut(chunk.clone())
+                .unwrap_or_default()
         });
         let mut data: [&[u8]; DATA_SHARDS] = [&[]; DATA_SHARDS];
         for (place, chunk) in data.iter_mut().zip(chunks.by_ref()) {
             *place = chunk;
         }
-        let mut parity: [&mut [u8]; PARITY_SHARDS] = array::from_fn(|_| chunks.next().unwrap_or_default());
+        let mut parity: [&mut [u8]; PARITY_SHARDS] =
+            array::from_fn(|_| chunks.next().unwrap_or_default());
         codec.encode(&data, &mut parity, Some(&mut self.chunk_sums))?;
         for (all, found) in self.sums.iter_mut().zip(self.chunk_sums.iter()) {
             if !found.iter().all(|sum| all.push(*sum)) {
@@ -81,11 +101,23 @@ impl IncrementalEncoder {
     }
 
     fn finish(self, id: StripeId) -> EncodedStripe {
-        let Self { builder: StripeBuilder { shards, geometry, .. }, sums, .. } = self;
+        let Self {
+            builder: StripeBuilder {
+                shards, geometry, ..
+            },
+            sums,
+            ..
+        } = self;
         let mut digests = [Digest([0; _]); TOTAL_SHARDS];
         for (index, (digest, sums)) in ShardIndex::all().zip(digests.iter_mut().zip(sums.iter())) {
             *digest = shard_digest(id, index, geometry.shard_bytes as u32, sums);
         }
-        EncodedStripe { shards, geometry, sums, id, digests }
+        EncodedStripe {
+            shards,
+            geometry,
+            sums,
+            id,
+            digests,
+        }
     }
 }

@@ -32,15 +32,33 @@ struct Setup {
 impl Setup {
     async fn start() -> Self {
         let cluster = Cluster::start(14, 1).await;
-        let keys = KeysConfig { masters: MasterKeys::single(&DataKey::random()), ..KeysConfig::default() };
-        let gateway = cluster.gateway_with(GatewayConfig { keys, ..cluster.gateway_config() }).await;
+        let keys = KeysConfig {
+            masters: MasterKeys::single(&DataKey::random()),
+            ..KeysConfig::default()
+        };
+        let gateway = cluster
+            .gateway_with(GatewayConfig {
+                keys,
+                ..cluster.gateway_config()
+            })
+            .await;
         let (address, _) = serve(&gateway).await;
-        Self { cluster, gateway, address }
+        Self {
+            cluster,
+            gateway,
+            address,
+        }
     }
 
     async fn send(&self, call: Call) -> TestResponse {
         let response = call.send(self.address).await;
-        assert!(response.status.is_success(), "{} {}: {}", call.method, call.path, response.text());
+        assert!(
+            response.status.is_success(),
+            "{} {}: {}",
+            call.method,
+            call.path,
+            response.text()
+        );
         response
     }
 
@@ -50,36 +68,62 @@ impl Setup {
 
     async fn put(&self, path: &str, body: impl Into<Vec<u8>>) -> TestResponse {
         let body: Vec<u8> = body.into();
-        self.send(Call::new("PUT", path, ROOT).header("content-length", &body.len().to_string()).body(body))
-            .await
+        self.send(
+            Call::new("PUT", path, ROOT)
+                .header("content-length", &body.len().to_string())
+                .body(body),
+        )
+        .await
     }
 
     async fn set_versioning(&self, status: &str) {
-        let xml = format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>");
+        let xml =
+            format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>");
         self.put("/bucket?versioning", xml).await;
     }
 
     async fn encrypt(&self, bucket: &str, scope: &Scope) -> Progress {
-        let (access, report) =
-            (root_access(bucket), |_: &_, _: &_, error: Option<_>| assert!(error.is_none(), "{error:?}"));
-        self.gateway.encrypt_bucket(&access, scope, report).await.unwrap()
+        let (access, report) = (root_access(bucket), |_: &_, _: &_, error: Option<_>| {
+            assert!(error.is_none(), "{error:?}")
+        });
+        self.gateway
+            .encrypt_bucket(&access, scope, report)
+            .await
+            .unwrap()
     }
 
     /// Everything that a GET returns except the encryption, and whether there is any.
     async fn observe(&self, path: &str) -> (Vec<String>, bool) {
-        let mut response =
-            self.send(Call::new("GET", path, ROOT).header("x-amz-checksum-mode", "ENABLED")).await;
+        let mut response = self
+            .send(Call::new("GET", path, ROOT).header("x-amz-checksum-mode", "ENABLED"))
+            .await;
         let is_encrypted = response.headers.remove(SSE).is_some();
-        let varies = ["date", "x-amz-request-id", "x-amz-id-2", "x-tenfour-transport"];
-        let headers = response.headers.iter().filter(|(name, _)| !varies.contains(&name.as_str()));
-        let mut seen: Vec<_> = headers.map(|(name, value)| format!("{name}: {value:?}")).collect();
+        let varies = [
+            "date",
+            "x-amz-request-id",
+            "x-amz-id-2",
+            "x-tenfour-transport",
+        ];
+        let headers = response
+            .headers
+            .iter()
+            .filter(|(name, _)| !varies.contains(&name.as_str()));
+        let mut seen: Vec<_> = headers
+            .map(|(name, value)| format!("{name}: {value:?}"))
+            .collect();
         seen.sort();
         seen.push(blake3::hash(&response.body.unwrap()).to_string());
         (seen, is_encrypted)
     }
 
-    /// Encrypts the bucket, and checks that the objects are encrypted, and that they and the subresources are otherwise unchanged.
-    async fn encrypt_and_compare(&self, bucket: &str, objects: &[String], subresources: &[&str]) -> Progress {
+    /// Encrypts the bucket, and checks that the objects are encrypted, and that they and the
+    /// subresources are otherwise unchanged.
+    async fn encrypt_and_compare(
+        &self,
+        bucket: &str,
+        objects: &[String],
+        subresources: &[&str],
+    ) -> Progress {
         let mut before = Vec::new();
         for path in objects {
             before.push((path.as_str(), (self.observe(path).await.0, true)));
@@ -95,7 +139,12 @@ impl Setup {
     }
 
     async fn stripe_ids(&self) -> BTreeSet<StripeId> {
-        self.cluster.stripes().await.iter().map(|row| row.id).collect()
+        self.cluster
+            .stripes()
+            .await
+            .iter()
+            .map(|row| row.id)
+            .collect()
     }
 }
 
@@ -104,7 +153,10 @@ fn root_access(bucket: &str) -> AccessRequest {
 }
 
 fn version_path(path: &str, stored: &TestResponse) -> String {
-    format!("{path}?versionId={}", stored.headers["x-amz-version-id"].to_str().unwrap())
+    format!(
+        "{path}?versionId={}",
+        stored.headers["x-amz-version-id"].to_str().unwrap()
+    )
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -113,14 +165,28 @@ async fn all_versions_are_encrypted_and_none_is_added_or_lost() {
     setup.put("/bucket/k", "first").await;
     setup.put("/bucket/empty", "").await;
     setup.set_versioning("Enabled").await;
-    let mut objects = vec!["/bucket/k?versionId=null".to_owned(), "/bucket/empty".to_owned()];
-    for (path, bytes) in [("/bucket/k", 300_000), ("/bucket/k", 6), ("/bucket/deleted", 7)] {
-        objects.push(version_path(path, &setup.put(path, pattern(1, bytes)).await));
+    let mut objects = vec![
+        "/bucket/k?versionId=null".to_owned(),
+        "/bucket/empty".to_owned(),
+    ];
+    for (path, bytes) in [
+        ("/bucket/k", 300_000),
+        ("/bucket/k", 6),
+        ("/bucket/deleted", 7),
+    ] {
+        objects.push(version_path(
+            path,
+            &setup.put(path, pattern(1, bytes)).await,
+        ));
     }
-    setup.send(Call::new("DELETE", "/bucket/deleted", ROOT)).await;
+    setup
+        .send(Call::new("DELETE", "/bucket/deleted", ROOT))
+        .await;
     setup.set_versioning("Suspended").await;
 
-    let done = setup.encrypt_and_compare("bucket", &objects, &["/bucket?versions"]).await;
+    let done = setup
+        .encrypt_and_compare("bucket", &objects, &["/bucket?versions"])
+        .await;
     assert_eq!((done.encrypted, done.bytes, done.skipped), (5, 300_018, 0));
     let second_run = setup.encrypt("bucket", &Scope::default()).await;
     assert_eq!((second_run.encrypted, second_run.skipped), (0, 5));
@@ -129,32 +195,71 @@ async fn all_versions_are_encrypted_and_none_is_added_or_lost() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acls_and_locks_stay_and_default_retention_is_not_added() {
     let setup = Setup::start().await;
-    let create = Call::new("PUT", "/locked", ROOT).header("x-amz-bucket-object-lock-enabled", "true");
-    setup.send(create.header("x-amz-object-ownership", "ObjectWriter")).await;
-    setup.send(Call::new("DELETE", "/locked?publicAccessBlock", ROOT)).await;
+    let create =
+        Call::new("PUT", "/locked", ROOT).header("x-amz-bucket-object-lock-enabled", "true");
+    setup
+        .send(create.header("x-amz-object-ownership", "ObjectWriter"))
+        .await;
+    setup
+        .send(Call::new("DELETE", "/locked?publicAccessBlock", ROOT))
+        .await;
     let public = Call::new("PUT", "/locked/public", ROOT).header("x-amz-acl", "public-read");
-    let public = public.header("x-amz-tagging", "a=b").header("x-amz-meta-c", "d");
-    setup.send(public.header("x-amz-storage-class", "STANDARD_IA").body("hello")).await;
-    let rule = "<Rule><DefaultRetention><Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule>";
+    let public = public
+        .header("x-amz-tagging", "a=b")
+        .header("x-amz-meta-c", "d");
+    setup
+        .send(
+            public
+                .header("x-amz-storage-class", "STANDARD_IA")
+                .body("hello"),
+        )
+        .await;
+    let rule =
+        "<Rule><DefaultRetention><Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule>";
     let lock = format!(
         "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>{rule}</ObjectLockConfiguration>"
     );
     setup.put("/locked?object-lock", lock).await;
-    let retained =
-        Call::new("PUT", "/locked/retained", ROOT).header("content-md5", "XUFAKrxLKna5cZ2REBfFkg==");
-    setup.send(retained.header("x-amz-object-lock-legal-hold", "ON").body("hello")).await;
+    let retained = Call::new("PUT", "/locked/retained", ROOT)
+        .header("content-md5", "XUFAKrxLKna5cZ2REBfFkg==");
+    setup
+        .send(
+            retained
+                .header("x-amz-object-lock-legal-hold", "ON")
+                .body("hello"),
+        )
+        .await;
 
     let objects = ["/locked/public", "/locked/retained"].map(str::to_owned);
-    let subresources = ["/locked?versions", "/locked/public?acl", "/locked/public?tagging"];
-    setup.encrypt_and_compare("locked", &objects, &subresources).await;
-    assert!(setup.get("/locked/public?acl").await.text().contains("AllUsers"));
+    let subresources = [
+        "/locked?versions",
+        "/locked/public?acl",
+        "/locked/public?tagging",
+    ];
+    setup
+        .encrypt_and_compare("locked", &objects, &subresources)
+        .await;
+    assert!(
+        setup
+            .get("/locked/public?acl")
+            .await
+            .text()
+            .contains("AllUsers")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
     let setup = Setup::start().await;
-    let created = setup.send(Call::new("POST", "/bucket/k?uploads", ROOT)).await.text();
-    let upload = created.split_once("<UploadId>").and_then(|(_, rest)| rest.split_once('<')).unwrap().0;
+    let created = setup
+        .send(Call::new("POST", "/bucket/k?uploads", ROOT))
+        .await
+        .text();
+    let upload = created
+        .split_once("<UploadId>")
+        .and_then(|(_, rest)| rest.split_once('<'))
+        .unwrap()
+        .0;
     let mut parts = String::new();
     // The first part fills one stripe as plaintext, and needs two as ciphertext.
     for (number, bytes) in [(1, 10 << 20), (7, 1000)] {
@@ -164,18 +269,29 @@ async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
         parts += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
     }
     let complete = Call::new("POST", &format!("/bucket/k?uploadId={upload}"), ROOT);
-    setup.send(complete.body(format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>"))).await;
+    setup
+        .send(complete.body(format!(
+            "<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>"
+        )))
+        .await;
     let plaintext = setup.stripe_ids().await;
 
     let objects = ["/bucket/k", "/bucket/k?partNumber=2"].map(str::to_owned);
-    setup.encrypt_and_compare("bucket", &objects, &["/bucket?versions", "/bucket?uploads"]).await;
+    setup
+        .encrypt_and_compare("bucket", &objects, &["/bucket?versions", "/bucket?uploads"])
+        .await;
     let released = async {
         while !setup.stripe_ids().await.is_disjoint(&plaintext) {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), released).await.expect("the plaintext stripes are released");
-    assert_eq!(setup.get("/bucket/k?partNumber=2").await.body.unwrap(), pattern(7, 1000));
+    timeout(Duration::from_secs(60), released)
+        .await
+        .expect("the plaintext stripes are released");
+    assert_eq!(
+        setup.get("/bucket/k?partNumber=2").await.body.unwrap(),
+        pattern(7, 1000)
+    );
 
     setup.send(Call::new("DELETE", "/bucket/k", ROOT)).await;
     let emptied = async {
@@ -183,7 +299,9 @@ async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), emptied).await.expect("the encrypted stripes are released");
+    timeout(Duration::from_secs(60), emptied)
+        .await
+        .expect("the encrypted stripes are released");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -193,16 +311,29 @@ async fn tags_set_during_encryption_stay() {
     // Shard writes are slow, and tagging needs none.
     (0..14).for_each(|node| setup.cluster.slow_disk(node, Duration::from_millis(300)));
     let tagging = async {
-        while setup.gateway.counters().encrypted_bytes.load(Ordering::Relaxed) == 0 {
+        while setup
+            .gateway
+            .counters()
+            .encrypted_bytes
+            .load(Ordering::Relaxed)
+            == 0
+        {
             sleep(Duration::from_millis(1)).await;
         }
-        let tags = "<Tagging><TagSet><Tag><Key>set</Key><Value>meanwhile</Value></Tag></TagSet></Tagging>";
+        let tags =
+            "<Tagging><TagSet><Tag><Key>set</Key><Value>meanwhile</Value></Tag></TagSet></Tagging>";
         setup.put("/bucket/k?tagging", tags).await;
     };
     let scope = Scope::default();
     let ((), done) = tokio::join!(tagging, setup.encrypt("bucket", &scope));
     assert_eq!(done.encrypted, 1);
-    assert!(setup.get("/bucket/k?tagging").await.text().contains("meanwhile"));
+    assert!(
+        setup
+            .get("/bucket/k?tagging")
+            .await
+            .text()
+            .contains("meanwhile")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -215,14 +346,22 @@ async fn reader_that_opened_the_plaintext_is_never_directed_to_ciphertext() {
     let segments = async || {
         let (version, range) = (reading.manifest.version, (0, u64::MAX));
         let query = |bucket: &OpenBucket| {
-            let query = IndexQuery::Segments { bucket: bucket.id, key: key.clone(), version, range };
+            let query = IndexQuery::Segments {
+                bucket: bucket.id,
+                key: key.clone(),
+                version,
+                range,
+            };
             (gateway.metadata().group_of(bucket.id, &key), query)
         };
         gateway.index_query(&Root, query).await.unwrap()
     };
     let before = segments().await;
     assert!(matches!(&before, IndexResponse::Segments(Some(found)) if !found.is_empty()));
-    assert_eq!(setup.encrypt("bucket", &Scope::default()).await.encrypted, 1);
+    assert_eq!(
+        setup.encrypt("bucket", &Scope::default()).await.encrypted,
+        1
+    );
     assert_eq!(segments().await, before);
 }
 
@@ -233,8 +372,19 @@ async fn copy_of_an_overwritten_version_is_rejected() {
     let source = put(gateway, "k", Vec::new()).await.unwrap().version;
     put(gateway, "k", b"newer".to_vec()).await.unwrap();
     let (kind, data_key, key_id) = (EncryptionKind::S3, vec![1], "default".to_owned());
-    let encryption = Encryption { kind, data_key, key_id, context: None, bucket_key: false };
-    let copy = EncryptedCopy { source, encryption, extents: Vec::new(), stripes: Vec::new() };
+    let encryption = Encryption {
+        kind,
+        data_key,
+        key_id,
+        context: None,
+        bucket_key: false,
+    };
+    let copy = EncryptedCopy {
+        source,
+        encryption,
+        extents: Vec::new(),
+        stripes: Vec::new(),
+    };
     let command = |bucket: &OpenBucket, _| IndexCommand::Encrypt {
         bucket: bucket.id,
         key: key.clone(),
@@ -253,9 +403,19 @@ async fn run_resumes_after_the_last_key_whose_versions_are_all_done() {
     for key in ["a", "b", "b", "c"] {
         setup.put(&format!("/bucket/{key}"), "hello").await;
     }
-    let (scope, mut checkpoints) = (Scope { after: Some("a".into()), ..Scope::default() }, Vec::new());
+    let (scope, mut checkpoints) = (
+        Scope {
+            after: Some("a".into()),
+            ..Scope::default()
+        },
+        Vec::new(),
+    );
     let report = |progress: &Progress, _: &_, _| checkpoints.push(progress.resume_after.clone());
-    setup.gateway.encrypt_bucket(&root_access("bucket"), &scope, report).await.unwrap();
+    setup
+        .gateway
+        .encrypt_bucket(&root_access("bucket"), &scope, report)
+        .await
+        .unwrap();
     assert_eq!(checkpoints, ["a", "a", "b"].map(|key| Some(key.to_owned())));
     assert!(!setup.observe("/bucket/a").await.1);
 }

@@ -1,4 +1,5 @@
-//! Delivery to NATS and Kafka when the broker denies, hangs, throttles or changes. Both brokers are mocks.
+//! Delivery to NATS and Kafka when the broker denies, hangs, throttles or changes. Both brokers are
+//! mocks.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use parking_lot::Mutex;
@@ -20,7 +21,10 @@ where
     T: Send + 'static,
     F: Future<Output = io::Result<()>> + Send + 'static,
 {
-    let (listener, state) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), state.clone());
+    let (listener, state) = (
+        TcpListener::bind("127.0.0.1:0").await.unwrap(),
+        state.clone(),
+    );
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
@@ -34,7 +38,10 @@ struct Producer(EventTargets);
 
 impl Producer {
     fn new(target: EventTarget) -> Self {
-        let config = EventsConfig { region: "r".into(), targets: vec![("t".into(), target)] };
+        let config = EventsConfig {
+            region: "r".into(),
+            targets: vec![("t".into(), target)],
+        };
         Self(EventTargets::new(&config).unwrap())
     }
 
@@ -102,7 +109,14 @@ async fn serve_nats(stream: TcpStream, state: Shared<Nats>) -> io::Result<()> {
 async fn nats(jetstream: bool) -> (Shared<Nats>, Producer) {
     let state = Shared::<Nats>::default();
     let address = format!("nats://user:p%40ss@{}", listen(&state, serve_nats).await);
-    (state, Producer::new(EventTarget::Nats { address, subject: "events".into(), jetstream }))
+    (
+        state,
+        Producer::new(EventTarget::Nats {
+            address,
+            subject: "events".into(),
+            jetstream,
+        }),
+    )
 }
 
 #[tokio::test]
@@ -118,9 +132,14 @@ async fn no_event_counts_as_delivered_while_the_nats_permission_is_revoked() {
     let events: Vec<_> = (0..40).map(|number| number.to_string()).collect();
     for is_denied in [false, true, false] {
         server.lock().denies_publish = is_denied;
-        for outcome in futures::future::join_all(events.iter().map(|event| producer.send(event))).await {
+        for outcome in
+            futures::future::join_all(events.iter().map(|event| producer.send(event))).await
+        {
             assert_eq!(outcome.is_err(), is_denied, "{outcome:?}");
-            assert!(!outcome.is_err_and(|error| error.is_rejection()), "a refused event would be dropped");
+            assert!(
+                !outcome.is_err_and(|error| error.is_rejection()),
+                "a refused event would be dropped"
+            );
         }
     }
     assert_eq!(server.lock().published.len(), 80);
@@ -198,7 +217,9 @@ impl Kafka {
         for (partition, leader) in (0..).zip(&self.leaders) {
             out.put_i16(0);
             let leader = i32::from(*leader);
-            [partition, leader, 1, leader, 1, leader].into_iter().for_each(|field| out.put_i32(field));
+            [partition, leader, 1, leader, 1, leader]
+                .into_iter()
+                .for_each(|field| out.put_i32(field));
         }
     }
 
@@ -242,21 +263,31 @@ async fn serve_kafka(mut stream: TcpStream, state: Shared<Kafka>) -> io::Result<
             (18, _) => {
                 out.put_i16(if version == 0 { 0 } else { 35 });
                 out.put_i32(3);
-                [0, 3, 11, 3, 0, 12, 18, 0, 0].into_iter().for_each(|field| out.put_i16(field));
+                [0, 3, 11, 3, 0, 12, 18, 0, 0]
+                    .into_iter()
+                    .for_each(|field| out.put_i16(field));
             }
             other => panic!("unexpected request {other:?}"),
         }
-        stream.write_all(&[&(out.len() as u32).to_be_bytes(), &out[..]].concat()).await?;
+        stream
+            .write_all(&[&(out.len() as u32).to_be_bytes(), &out[..]].concat())
+            .await?;
     }
 }
 
 /// Two brokers, of which the first leads the only partition.
 async fn kafka() -> (Shared<Kafka>, [u16; 2], Producer) {
     let state = Shared::<Kafka>::default();
-    let addresses = [listen(&state, serve_kafka).await, listen(&state, serve_kafka).await];
+    let addresses = [
+        listen(&state, serve_kafka).await,
+        listen(&state, serve_kafka).await,
+    ];
     state.lock().leaders = vec![addresses[0].port()];
     let brokers = addresses.iter().map(SocketAddr::to_string).collect();
-    let producer = Producer::new(EventTarget::Kafka { brokers, topic: "events".into() });
+    let producer = Producer::new(EventTarget::Kafka {
+        brokers,
+        topic: "events".into(),
+    });
     (state, addresses.map(|address| address.port()), producer)
 }
 
@@ -271,7 +302,9 @@ async fn throttled_produce_is_not_sent_again_and_delays_the_next() {
     let records = cluster.lock().records.clone();
     assert_eq!(records.len(), 2);
     // Key and value after their zigzag lengths, and no headers.
-    assert!(records[0].1.ends_with(b"\x0afirst\x0afirst\0") && records[1].1.ends_with(b"\x0csecond\0"));
+    assert!(
+        records[0].1.ends_with(b"\x0afirst\x0afirst\0") && records[1].1.ends_with(b"\x0csecond\0")
+    );
 }
 
 #[tokio::test]
@@ -306,11 +339,18 @@ async fn added_kafka_partitions_are_used() {
     let noticed = async {
         for number in 0_u32.. {
             producer.send(&number.to_string()).await.unwrap();
-            if cluster.lock().records.iter().any(|(partition, _)| *partition == 1) {
+            if cluster
+                .lock()
+                .records
+                .iter()
+                .any(|(partition, _)| *partition == 1)
+            {
                 break;
             }
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), noticed).await.expect("an event goes to the new partition");
+    timeout(Duration::from_secs(60), noticed)
+        .await
+        .expect("an event goes to the new partition");
 }

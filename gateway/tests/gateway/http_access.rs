@@ -28,7 +28,10 @@ async fn access_control_matches_s3_for_boto3_and_aws_cli() {
     let mut servers = Vec::new();
     for _ in 0..2 {
         let gateway = cluster.gateway().await;
-        let config = HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..HttpConfig::default() };
+        let config = HttpConfig {
+            listen: "127.0.0.1:0".parse().unwrap(),
+            ..HttpConfig::default()
+        };
         let server = open_http(gateway.clone(), config).await.unwrap();
         servers.push((
             format!("http://{}", server.local_addr()),

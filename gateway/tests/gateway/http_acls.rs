@@ -31,17 +31,39 @@ async fn acls_match_s3_and_new_buckets_use_cluster_defaults() {
     let create_bucket = async |name: &str| {
         let call = Call::new("PUT", name, USERS[0]).header("x-amz-acl", "public-read");
         let response = call.send(address).await;
-        (response.status.as_u16(), if response.status.is_success() { String::new() } else { response.code() })
+        (
+            response.status.as_u16(),
+            if response.status.is_success() {
+                String::new()
+            } else {
+                response.code()
+            },
+        )
     };
-    assert_eq!(create_bucket("/old-clients").await, (400, "InvalidBucketAclWithObjectOwnership".to_owned()));
+    assert_eq!(
+        create_bucket("/old-clients").await,
+        (400, "InvalidBucketAclWithObjectOwnership".to_owned())
+    );
     let set_defaults = async |object_ownership, public_access_block, revision| {
-        let defaults = BucketDefaults { object_ownership, public_access_block };
+        let defaults = BucketDefaults {
+            object_ownership,
+            public_access_block,
+        };
         let documents = vec![(DOCUMENT_NAME.to_owned(), Some(defaults.to_text()))];
-        let change = IdentityChange { revision, documents, ..IdentityChange::default() };
-        cluster.command(ClusterCommand::ChangeIdentities { change }).await;
+        let change = IdentityChange {
+            revision,
+            documents,
+            ..IdentityChange::default()
+        };
+        cluster
+            .command(ClusterCommand::ChangeIdentities { change })
+            .await;
     };
     set_defaults(Ownership::ObjectWriter, true, 0).await;
-    assert_eq!(create_bucket("/old-clients").await, (403, "AccessDenied".to_owned()));
+    assert_eq!(
+        create_bucket("/old-clients").await,
+        (403, "AccessDenied".to_owned())
+    );
     set_defaults(Ownership::ObjectWriter, false, 1).await;
     assert_eq!(create_bucket("/old-clients").await, (200, String::new()));
     set_defaults(Ownership::BucketOwnerEnforced, true, 2).await;

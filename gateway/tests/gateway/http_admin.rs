@@ -29,7 +29,12 @@ async fn admin_request(
 
 async fn get(address: SocketAddr, user: (&str, &str), path: &str) -> Value {
     let response = admin_request(address, user, "GET", path, "").await;
-    assert_eq!(response.status, StatusCode::OK, "{path}: {}", response.text());
+    assert_eq!(
+        response.status,
+        StatusCode::OK,
+        "{path}: {}",
+        response.text()
+    );
     assert_eq!(response.headers["content-type"], "application/json");
     serde_json::from_str(&response.text()).unwrap()
 }
@@ -43,13 +48,18 @@ async fn expect_error(
 ) -> (u16, Value) {
     let response = admin_request(address, user, method, path, body).await;
     assert!(!response.status.is_success(), "{path}: {}", response.text());
-    (response.status.as_u16(), serde_json::from_str(&response.text()).unwrap())
+    (
+        response.status.as_u16(),
+        serde_json::from_str(&response.text()).unwrap(),
+    )
 }
 
 /// Calls IAM as root.
 async fn iam(address: SocketAddr, form: &str) {
     let call = Call::new("POST", "/", ROOT).body(format!("Version=2010-05-08&{form}"));
-    let call = call.header("content-type", "application/x-www-form-urlencoded").service("iam");
+    let call = call
+        .header("content-type", "application/x-www-form-urlencoded")
+        .service("iam");
     let response = call.send(address).await;
     assert_eq!(response.status, StatusCode::OK, "{}", response.text());
 }
@@ -60,12 +70,21 @@ async fn allow(address: SocketAddr, action: &str) {
         "Version": "2012-10-17", "Statement": [{ "Effect": "Allow", "Action": action, "Resource": "*" }],
     });
     let policy = policy.to_string().replace('"', "%22").replace(' ', "%20");
-    iam(address, &format!("Action=PutUserPolicy&UserName=alice&PolicyName=p&PolicyDocument={policy}")).await;
+    iam(
+        address,
+        &format!("Action=PutUserPolicy&UserName=alice&PolicyName=p&PolicyDocument={policy}"),
+    )
+    .await;
 }
 
 fn is_draining(map: &ClusterMap, node: u32) -> bool {
-    let mut node_targets = map.targets.values().filter(|target| target.node == NodeId(node)).peekable();
-    node_targets.peek().is_some() && node_targets.all(|target| target.state == TargetState::Draining)
+    let mut node_targets = map
+        .targets
+        .values()
+        .filter(|target| target.node == NodeId(node))
+        .peekable();
+    node_targets.peek().is_some()
+        && node_targets.all(|target| target.state == TargetState::Draining)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -74,30 +93,69 @@ async fn permissions_control_cluster_view_and_node_drain() {
     let gateway = cluster.gateway().await;
     let (address, serving) = serve(&gateway).await;
     let (access_key, secret_key) = (ALICE.0.to_owned(), ALICE.1.to_owned());
-    let user = User { access_key, secret_key, display_name: "alice".to_owned(), enabled: true, root: false };
+    let user = User {
+        access_key,
+        secret_key,
+        display_name: "alice".to_owned(),
+        enabled: true,
+        root: false,
+    };
     cluster.command(ClusterCommand::PutUser { user }).await;
 
     cluster.send_heartbeats();
     let model = get(address, ROOT, "cluster").await;
-    assert_eq!((&model["nodes_that_may_be_lost"], model["nodes"].as_array().unwrap().len()), (&json!(4), 14));
+    assert_eq!(
+        (
+            &model["nodes_that_may_be_lost"],
+            model["nodes"].as_array().unwrap().len()
+        ),
+        (&json!(4), 14)
+    );
     let health = model["health"].to_string();
-    assert!(health.contains("All 14 nodes are up; any 4 may be lost."), "{health}");
-    assert!(model["nodes"][0]["targets"][0]["id"].is_u64() && model["nodes"][0]["endpoints"][0].is_string());
+    assert!(
+        health.contains("All 14 nodes are up; any 4 may be lost."),
+        "{health}"
+    );
+    assert!(
+        model["nodes"][0]["targets"][0]["id"].is_u64()
+            && model["nodes"][0]["endpoints"][0].is_string()
+    );
     let root = get(address, ROOT, "whoami").await;
-    assert_eq!((&root["root"], root["may"].as_array().unwrap().len()), (&json!(true), 3));
+    assert_eq!(
+        (&root["root"], root["may"].as_array().unwrap().len()),
+        (&json!(true), 3)
+    );
 
     // Owning buckets grants no access to the cluster.
     let alice = get(address, ALICE, "whoami").await;
-    assert_eq!((&alice["user"], &alice["root"], &alice["may"]), (&json!("alice"), &json!(false), &json!([])));
+    assert_eq!(
+        (&alice["user"], &alice["root"], &alice["may"]),
+        (&json!("alice"), &json!(false), &json!([]))
+    );
     for path in ["cluster", "usage", "traffic", "audit"] {
         let (status, json) = expect_error(address, ALICE, "GET", path, "").await;
-        assert_eq!((status, &json["code"]), (403, &json!("AccessDenied")), "{path}");
+        assert_eq!(
+            (status, &json["code"]),
+            (403, &json!("AccessDenied")),
+            "{path}"
+        );
     }
     allow(address, "tenfour:GetCluster").await;
-    assert_eq!(get(address, ALICE, "cluster").await["cluster"], model["cluster"]);
-    assert_eq!(get(address, ALICE, "whoami").await["may"], json!(["tenfour:GetCluster"]));
+    assert_eq!(
+        get(address, ALICE, "cluster").await["cluster"],
+        model["cluster"]
+    );
+    assert_eq!(
+        get(address, ALICE, "whoami").await["may"],
+        json!(["tenfour:GetCluster"])
+    );
     let force = r#"{"force": true}"#;
-    assert_eq!(expect_error(address, ALICE, "POST", "nodes/3/drain", force).await.0, 403);
+    assert_eq!(
+        expect_error(address, ALICE, "POST", "nodes/3/drain", force)
+            .await
+            .0,
+        403
+    );
     assert!(!is_draining(&*cluster.sync_nodes_to_map().await, 3));
 
     // An authorised user is warned of the cost, and can then force the operation.
@@ -108,13 +166,30 @@ async fn permissions_control_cluster_view_and_node_drain() {
         "the previous policy was replaced"
     );
     let (status, json) = expect_error(address, ALICE, "POST", "nodes/3/drain", "").await;
-    assert_eq!((status, &json["code"], &json["overridden_by"]), (409, &json!("Costly"), &json!("force")));
-    assert!(json["message"].as_str().unwrap().ends_with("add a node first"), "{json}");
+    assert_eq!(
+        (status, &json["code"], &json["overridden_by"]),
+        (409, &json!("Costly"), &json!("force"))
+    );
+    assert!(
+        json["message"]
+            .as_str()
+            .unwrap()
+            .ends_with("add a node first"),
+        "{json}"
+    );
     let drained = admin_request(address, ALICE, "POST", "nodes/3/drain", force).await;
-    assert!(drained.text().contains("draining node 3:"), "{} {}", drained.status, drained.text());
+    assert!(
+        drained.text().contains("draining node 3:"),
+        "{} {}",
+        drained.status,
+        drained.text()
+    );
     assert!(is_draining(&*cluster.sync_nodes_to_map().await, 3));
     // The node holds no data, so it may already be drained.
-    assert_ne!(get(address, ROOT, "cluster").await["nodes"][3]["state"], "up");
+    assert_ne!(
+        get(address, ROOT, "cluster").await["nodes"][3]["state"],
+        "up"
+    );
     let added = admin_request(address, ALICE, "POST", "nodes/3/add", "").await;
     assert_eq!(added.status, StatusCode::OK, "{}", added.text());
     assert!(!is_draining(&*cluster.sync_nodes_to_map().await, 3));
@@ -129,7 +204,9 @@ async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
     let (address, serving) = serve(&gateway).await;
     let call = Call::new("PUT", "/photos", ROOT).send(address).await;
     assert_eq!(call.status, StatusCode::OK, "{}", call.text());
-    let put = Call::new("PUT", "/photos/a", ROOT).header("content-length", "5").body("hello");
+    let put = Call::new("PUT", "/photos/a", ROOT)
+        .header("content-length", "5")
+        .body("hello");
     assert_eq!(put.send(address).await.status, StatusCode::OK);
 
     let started = Instant::now();
@@ -142,7 +219,10 @@ async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
         assert!(started.elapsed() < TIMEOUT, "{}", response.text());
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
-    assert_eq!((&usage["buckets"][0]["name"], &usage["next"]), (&json!("bucket"), &json!("bucket")));
+    assert_eq!(
+        (&usage["buckets"][0]["name"], &usage["next"]),
+        (&json!("bucket"), &json!("bucket"))
+    );
     let rest = get(address, ROOT, "usage?after=bucket").await;
     assert_eq!(rest["next"], Value::Null);
     let photos = &rest["buckets"][0];
@@ -164,21 +244,34 @@ async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
             None => assert!(started.elapsed() < TIMEOUT, "{traffic}"),
         }
     };
-    assert_eq!((&puts["status"], &puts["count"]), (&json!("2xx"), &json!(1)));
+    assert_eq!(
+        (&puts["status"], &puts["count"]),
+        (&json!("2xx"), &json!(1))
+    );
     assert!(puts["seconds"]["p99"].as_f64().unwrap() > 0.0, "{puts}");
 
     let query =
-        json!({ "user": "root", "action": "s3:GetObject", "resource": "arn:aws:s3:::photos/a" }).to_string();
+        json!({ "user": "root", "action": "s3:GetObject", "resource": "arn:aws:s3:::photos/a" })
+            .to_string();
     let json = admin_request(address, ROOT, "POST", "explain", &query).await;
     let json: Value = serde_json::from_str(&json.text()).unwrap();
-    assert_eq!((&json["allowed"], &json["reason"]), (&json!(true), &json!("root has full access")));
+    assert_eq!(
+        (&json["allowed"], &json["reason"]),
+        (&json!(true), &json!("root has full access"))
+    );
 
     for (method, path, body, status, code) in [
         ("GET", "nothing", "", 404, "NotFound"),
         ("GET", "nodes/3/drain", "", 405, "MethodNotAllowed"),
         ("POST", "nodes/99/drain", "", 409, "Impossible"),
         ("POST", "nodes/3/replace", "", 400, "InvalidRequest"),
-        ("POST", "nodes/3/drain", r#"{"forse": true}"#, 400, "InvalidRequest"),
+        (
+            "POST",
+            "nodes/3/drain",
+            r#"{"forse": true}"#,
+            400,
+            "InvalidRequest",
+        ),
         (
             "POST",
             "explain",
@@ -190,13 +283,21 @@ async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
         ("GET", "audit", "", 404, "NotRemembered"),
     ] {
         let (found, json) = expect_error(address, ROOT, method, path, body).await;
-        assert_eq!((found, &json["code"]), (status, &json!(code)), "{method} {path}: {json}");
+        assert_eq!(
+            (found, &json["code"]),
+            (status, &json!(code)),
+            "{method} {path}: {json}"
+        );
     }
     // Unsigned requests and requests signed for S3 are both rejected.
-    let unsigned =
-        Request::get("/-/admin/v1/cluster").header("host", "localhost").body(Full::default()).unwrap();
+    let unsigned = Request::get("/-/admin/v1/cluster")
+        .header("host", "localhost")
+        .body(Full::default())
+        .unwrap();
     assert_eq!(send(address, unsigned).await.status, StatusCode::FORBIDDEN);
-    let other = Call::new("GET", "/-/admin/v1/cluster", ROOT).send(address).await;
+    let other = Call::new("GET", "/-/admin/v1/cluster", ROOT)
+        .send(address)
+        .await;
     assert!(
         other.status == StatusCode::FORBIDDEN && other.text().contains("SignatureDoesNotMatch"),
         "{}",

@@ -23,7 +23,11 @@ use tokio::time::{Instant, sleep};
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn log(path: &Path, on_failure: OnFailure) -> AuditLog {
-    let target = AuditTarget::File(FileTarget { path: path.to_owned(), rotate_bytes: 0, keep: 1 });
+    let target = AuditTarget::File(FileTarget {
+        path: path.to_owned(),
+        rotate_bytes: 0,
+        keep: 1,
+    });
     AuditLog::open(AuditConfig { target, on_failure }).unwrap()
 }
 
@@ -36,23 +40,38 @@ fn model() -> Model {
 
 async fn ok(call: Call, address: SocketAddr) -> TestResponse {
     let response = call.send(address).await;
-    assert!(response.status.is_success(), "{} {}", response.status, response.text());
+    assert!(
+        response.status.is_success(),
+        "{} {}",
+        response.status,
+        response.text()
+    );
     response
 }
 
 fn put(path: &str, body: &str) -> Call {
     let body = body.to_owned();
-    Call::new("PUT", path, ALICE).header("content-length", &body.len().to_string()).body(body)
+    Call::new("PUT", path, ALICE)
+        .header("content-length", &body.len().to_string())
+        .body(body)
 }
 
 fn unsigned(path: &str) -> Request<Full<Bytes>> {
-    Request::get(path).header("host", "localhost").body(Full::default()).unwrap()
+    Request::get(path)
+        .header("host", "localhost")
+        .body(Full::default())
+        .unwrap()
 }
 
 /// Extracts a string or number field from a JSON line.
 fn json_field<'a>(line: &'a str, name: &str) -> &'a str {
-    let rest = line.split_once(&format!("\"{name}\":")).map_or("", |(_, rest)| rest);
-    rest.split([',', '}']).next().unwrap_or_default().trim_matches('"')
+    let rest = line
+        .split_once(&format!("\"{name}\":"))
+        .map_or("", |(_, rest)| rest);
+    rest.split([',', '}'])
+        .next()
+        .unwrap_or_default()
+        .trim_matches('"')
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -60,10 +79,17 @@ async fn each_request_logs_one_line_without_secrets() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("audit.log");
     let audit = log(&path, OnFailure::Drop);
-    let config = HttpConfig { audit: audit.clone(), ..HttpConfig::default() };
+    let config = HttpConfig {
+        audit: audit.clone(),
+        ..HttpConfig::default()
+    };
     let world = ModelServer::with_model(model(), config).await;
     ok(put("/photos", ""), world.address).await;
-    ok(put("/photos/a%20b", "hello").header("user-agent", "test \"1\""), world.address).await;
+    ok(
+        put("/photos/a%20b", "hello").header("user-agent", "test \"1\""),
+        world.address,
+    )
+    .await;
     let read = ok(Call::new("GET", "/photos/a%20b", ALICE), world.address).await;
     for rejected in [
         Call::new("GET", "/photos/a%20b", BOB).send(world.address).await,
@@ -77,26 +103,62 @@ async fn each_request_logs_one_line_without_secrets() {
     audit.close().await;
     let text = std::fs::read_to_string(&path).unwrap();
     let lines: Vec<&str> = text.lines().collect();
-    let column = |name: &str| lines.iter().map(|line| json_field(line, name)).collect::<Vec<_>>();
-    assert_eq!(column("method"), ["PUT", "PUT", "GET", "GET", "GET", "GET"], "{text}");
-    assert_eq!(column("access_key"), ["ALICE", "ALICE", "ALICE", "BOB", "", "ALICE"], "{text}");
-    assert_eq!(column("status")[..4], ["200", "200", "200", "403"], "{text}");
-    assert_eq!(column("error")[2..5], ["", "AccessDenied", "InvalidAccessKeyId"], "{text}");
-    assert_eq!((column("bytes_in")[1], column("bytes_out")[2]), ("5", "5"), "{text}");
+    let column = |name: &str| {
+        lines
+            .iter()
+            .map(|line| json_field(line, name))
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(
+        column("method"),
+        ["PUT", "PUT", "GET", "GET", "GET", "GET"],
+        "{text}"
+    );
+    assert_eq!(
+        column("access_key"),
+        ["ALICE", "ALICE", "ALICE", "BOB", "", "ALICE"],
+        "{text}"
+    );
+    assert_eq!(
+        column("status")[..4],
+        ["200", "200", "200", "403"],
+        "{text}"
+    );
+    assert_eq!(
+        column("error")[2..5],
+        ["", "AccessDenied", "InvalidAccessKeyId"],
+        "{text}"
+    );
+    assert_eq!(
+        (column("bytes_in")[1], column("bytes_out")[2]),
+        ("5", "5"),
+        "{text}"
+    );
     assert_eq!(column("path")[1], "/photos/a%20b");
-    assert_eq!(column("request_id")[2], read.headers["x-amz-request-id"].to_str().unwrap());
+    assert_eq!(
+        column("request_id")[2],
+        read.headers["x-amz-request-id"].to_str().unwrap()
+    );
     assert!(
         lines
             .iter()
-            .all(|line| json_field(line, "source") == "127.0.0.1" && json_field(line, "transport") == "http")
+            .all(|line| json_field(line, "source") == "127.0.0.1"
+                && json_field(line, "transport") == "http")
     );
     assert!(lines[1].contains(r#""user_agent":"test \"1\"""#), "{text}");
     for secret in [ALICE.1, BOB.1, "c0ffee", "t0ken", "Signature"] {
         assert!(!text.contains(secret), "{text}");
     }
     let counted = audit.counters();
-    let expected = [("audit_lines", 6), ("audit_lines_dropped", 0), ("bucket_log_lines_dropped", 0)];
-    assert_eq!(counted, expected.map(|(name, count)| (name.to_owned(), count)));
+    let expected = [
+        ("audit_lines", 6),
+        ("audit_lines_dropped", 0),
+        ("bucket_log_lines_dropped", 0),
+    ];
+    assert_eq!(
+        counted,
+        expected.map(|(name, count)| (name.to_owned(), count))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -106,8 +168,14 @@ async fn http_is_rejected_while_required_audit_log_fails() {
     std::fs::create_dir(&logs).unwrap();
     let path = logs.join("audit.log");
     let audit = log(&path, OnFailure::Refuse);
-    let world =
-        ModelServer::with_model(model(), HttpConfig { audit: audit.clone(), ..HttpConfig::default() }).await;
+    let world = ModelServer::with_model(
+        model(),
+        HttpConfig {
+            audit: audit.clone(),
+            ..HttpConfig::default()
+        },
+    )
+    .await;
     ok(put("/photos", ""), world.address).await;
     std::fs::remove_dir_all(&logs).unwrap();
     let until = async |requested: StatusCode| {
@@ -131,7 +199,10 @@ async fn http_is_rejected_while_required_audit_log_fails() {
     world.stop().await;
     audit.close().await;
     let text = std::fs::read_to_string(&path).unwrap();
-    assert!(text.contains("\"status\":503") && text.contains("\"status\":200"), "nothing is missing: {text}");
+    assert!(
+        text.contains("\"status\":503") && text.contains("\"status\":200"),
+        "nothing is missing: {text}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -141,31 +212,53 @@ async fn requests_over_rdma_are_logged_too() {
     let audit = log(&path, OnFailure::Drop);
     let model = native_front::model().await;
     let foreign_bucket = BucketName::new("theirs").unwrap();
-    let foreign_bucket =
-        ClusterCommand::CreateBucket { name: foreign_bucket, owner: BOB.0.into(), created_ms: 1 };
+    let foreign_bucket = ClusterCommand::CreateBucket {
+        name: foreign_bucket,
+        owner: BOB.0.into(),
+        created_ms: 1,
+    };
     model.cluster(foreign_bucket).await.unwrap();
     let listener = RdmaFront::open(model, |config| config.audit = audit.clone()).await;
     let client = listener.client(Provider::Shm, native_front::ALICE).await;
     native_front::store(&client, "a b", b"hello").await.unwrap();
-    client.delete_object("theirs", "k", &Precondition::None).await.unwrap_err();
+    client
+        .delete_object("theirs", "k", &Precondition::None)
+        .await
+        .unwrap_err();
     drop(client);
     listener.stop().await;
     audit.close().await;
     let text = std::fs::read_to_string(&path).unwrap();
-    let column =
-        |line| ["transport", "access_key", "method", "path", "status"].map(|name| json_field(line, name));
+    let column = |line| {
+        ["transport", "access_key", "method", "path", "status"].map(|name| json_field(line, name))
+    };
     let lines: Vec<_> = text.lines().map(column).collect();
-    let expected =
-        [["rdma", "ALICE", "PUT", "/photos/a%20b", "200"], ["rdma", "ALICE", "DELETE", "/theirs/k", "null"]];
+    let expected = [
+        ["rdma", "ALICE", "PUT", "/photos/a%20b", "200"],
+        ["rdma", "ALICE", "DELETE", "/theirs/k", "null"],
+    ];
     assert_eq!(lines, expected, "{text}");
-    let decided =
-        |line| ["principal", "action", "resource", "decision", "reason"].map(|name| json_field(line, name));
+    let decided = |line| {
+        ["principal", "action", "resource", "decision", "reason"].map(|name| json_field(line, name))
+    };
     let lines: Vec<_> = text.lines().map(decided).collect();
     let alice = "arn:aws:iam::000000000000:user/ALICE";
     let owner = "the bucket owner has full access";
     let expected = [
-        [alice, "s3:PutObject", "arn:aws:s3:::photos/a b", "allow", owner],
-        [alice, "s3:DeleteObject", "arn:aws:s3:::theirs/k", "deny", "no policy allows it"],
+        [
+            alice,
+            "s3:PutObject",
+            "arn:aws:s3:::photos/a b",
+            "allow",
+            owner,
+        ],
+        [
+            alice,
+            "s3:DeleteObject",
+            "arn:aws:s3:::theirs/k",
+            "deny",
+            "no policy allows it",
+        ],
     ];
     assert_eq!(lines, expected, "{text}");
 }
@@ -176,14 +269,25 @@ async fn rdma_is_rejected_while_required_audit_log_fails() {
     let logs = dir.path().join("logs");
     std::fs::create_dir(&logs).unwrap();
     let audit = log(&logs.join("audit.log"), OnFailure::Refuse);
-    let listener = RdmaFront::open(native_front::model().await, |config| config.audit = audit.clone()).await;
-    let mut raw = RawClient::log_in(&listener.shm, native_front::ALICE).await.unwrap();
+    let listener = RdmaFront::open(native_front::model().await, |config| {
+        config.audit = audit.clone()
+    })
+    .await;
+    let mut raw = RawClient::log_in(&listener.shm, native_front::ALICE)
+        .await
+        .unwrap();
     let mut id = 0;
     let mut req = async || {
         id += 1;
-        let operation = Operation::Delete { precondition: Precondition::None };
-        let request =
-            native::Request { bucket: "photos".into(), key: "k".into(), expected_owner: None, operation };
+        let operation = Operation::Delete {
+            precondition: Precondition::None,
+        };
+        let request = native::Request {
+            bucket: "photos".into(),
+            key: "k".into(),
+            expected_owner: None,
+            operation,
+        };
         raw.send_request(id, request).await;
         match raw.receive().await {
             Some(ToClient::Reply { result, .. }) => result,
@@ -200,7 +304,11 @@ async fn rdma_is_rejected_while_required_audit_log_fails() {
         }
         sleep(Duration::from_millis(20)).await;
     };
-    assert_eq!((&*error.code, error.retry), ("ServiceUnavailable", Retry::Later), "{error}");
+    assert_eq!(
+        (&*error.code, error.retry),
+        ("ServiceUnavailable", Retry::Later),
+        "{error}"
+    );
     assert!(error.message.contains("audit log"), "{error}");
     std::fs::create_dir(&logs).unwrap();
     while req().await.is_err() {
@@ -225,16 +333,28 @@ async fn bucket_log_is_delivered_to_configured_target() {
     for bucket in ["/photos", "/logs"] {
         ok(put(bucket, ""), world.address).await;
     }
-    ok(Call::new("PUT", "/theirs", BOB).header("content-length", "0"), world.address).await;
-    for (target, reason) in [("theirs", "must be the same"), ("nowhere", "does not exist")] {
+    ok(
+        Call::new("PUT", "/theirs", BOB).header("content-length", "0"),
+        world.address,
+    )
+    .await;
+    for (target, reason) in [
+        ("theirs", "must be the same"),
+        ("nowhere", "does not exist"),
+    ] {
         let rejected = logging(target, "").send(world.address).await;
         assert_eq!(rejected.code(), "InvalidTargetBucketForLogging");
         assert!(rejected.text().contains(reason), "{}", rejected.text());
     }
     let keys = "<TargetObjectKeyFormat><PartitionedPrefix><PartitionDateSource>EventTime</PartitionDateSource></PartitionedPrefix></TargetObjectKeyFormat>";
     ok(logging("logs", keys), world.address).await;
-    let stored = ok(Call::new("GET", "/photos?logging", ALICE), world.address).await.text();
-    assert!(stored.contains("<TargetBucket>logs</TargetBucket>") && stored.contains(keys), "{stored}");
+    let stored = ok(Call::new("GET", "/photos?logging", ALICE), world.address)
+        .await
+        .text();
+    assert!(
+        stored.contains("<TargetBucket>logs</TargetBucket>") && stored.contains(keys),
+        "{stored}"
+    );
     ok(put("/photos/a%20b", "hello"), world.address).await;
     ok(
         Call::new("GET", "/photos/a%20b", ALICE)
@@ -243,30 +363,61 @@ async fn bucket_log_is_delivered_to_configured_target() {
         world.address,
     )
     .await;
-    send(world.address, unsigned("/photos/none?X-Amz-Signature=c0ffee")).await;
+    send(
+        world.address,
+        unsigned("/photos/none?X-Amz-Signature=c0ffee"),
+    )
+    .await;
     ok(Call::new("GET", "/logs", ALICE), world.address).await;
     world.stop().await;
 
     let world = ModelServer::with_model(model, HttpConfig::default()).await;
-    let listed = ok(Call::new("GET", "/logs", ALICE), world.address).await.text();
-    let key =
-        listed.split_once("<Key>").and_then(|(_, rest)| rest.split_once("</Key>")).unwrap().0.to_owned();
-    assert!(key.starts_with("p/000000000000/us-east-1/photos/") && key.contains("-00-00-00-"), "{key}");
-    let text = ok(Call::new("GET", &format!("/logs/{key}"), ALICE), world.address).await.text();
+    let listed = ok(Call::new("GET", "/logs", ALICE), world.address)
+        .await
+        .text();
+    let key = listed
+        .split_once("<Key>")
+        .and_then(|(_, rest)| rest.split_once("</Key>"))
+        .unwrap()
+        .0
+        .to_owned();
+    assert!(
+        key.starts_with("p/000000000000/us-east-1/photos/") && key.contains("-00-00-00-"),
+        "{key}"
+    );
+    let text = ok(
+        Call::new("GET", &format!("/logs/{key}"), ALICE),
+        world.address,
+    )
+    .await
+    .text();
     world.stop().await;
     let lines: Vec<&str> = text.lines().collect();
     assert_eq!(lines.len(), 4, "{text}");
-    assert!(lines.iter().all(|line| line.starts_with("ALICE photos [")), "{text}");
+    assert!(
+        lines.iter().all(|line| line.starts_with("ALICE photos [")),
+        "{text}"
+    );
     assert!(
         lines[0].contains(" REST.GET.LOGGING_STATUS - \"GET /photos?logging HTTP/1.1\" 200 - "),
         "{text}"
     );
-    assert!(lines[1].contains(" REST.PUT.OBJECT a%20b \"PUT /photos/a%20b HTTP/1.1\" 200 - - 5 "), "{text}");
-    assert!(lines[2].contains(" REST.GET.OBJECT a%20b \"GET /photos/a%20b HTTP/1.1\" 206 - 2 5 "), "{text}");
     assert!(
-        lines[2].contains(" \"http://page/?Signature=HIDDEN\" ") && lines[2].contains(" SigV4 - AuthHeader "),
+        lines[1].contains(" REST.PUT.OBJECT a%20b \"PUT /photos/a%20b HTTP/1.1\" 200 - - 5 "),
         "{text}"
     );
-    assert!(lines[3].contains("\"GET /photos/none?X-Amz-Signature=HIDDEN HTTP/1.1\" 4"), "{text}");
+    assert!(
+        lines[2].contains(" REST.GET.OBJECT a%20b \"GET /photos/a%20b HTTP/1.1\" 206 - 2 5 "),
+        "{text}"
+    );
+    assert!(
+        lines[2].contains(" \"http://page/?Signature=HIDDEN\" ")
+            && lines[2].contains(" SigV4 - AuthHeader "),
+        "{text}"
+    );
+    assert!(
+        lines[3].contains("\"GET /photos/none?X-Amz-Signature=HIDDEN HTTP/1.1\" 4"),
+        "{text}"
+    );
     assert!(!text.contains("c0ffee"), "{text}");
 }

@@ -22,9 +22,14 @@ impl AuditedServer {
         model.add_user(ALICE.0, ALICE.1, false);
         model.add_user(BOB.0, BOB.1, false);
         let audit = AuditLog::default().with_recent();
-        let world =
-            ModelServer::with_model(model, HttpConfig { audit: audit.clone(), ..HttpConfig::default() })
-                .await;
+        let world = ModelServer::with_model(
+            model,
+            HttpConfig {
+                audit: audit.clone(),
+                ..HttpConfig::default()
+            },
+        )
+        .await;
         let audited = Self { world, audit };
         audited.lines(with_body("PUT", "/photos", ""), 1).await;
         audited
@@ -37,7 +42,10 @@ impl AuditedServer {
         let started = Instant::now();
         loop {
             let lines = self.audit.recent(1000).unwrap();
-            let lines = lines.iter().rev().map(|line| serde_json::from_str::<Value>(line).unwrap());
+            let lines = lines
+                .iter()
+                .rev()
+                .map(|line| serde_json::from_str::<Value>(line).unwrap());
             let lines: Vec<Value> = lines.filter(|line| line["request_id"] == id).collect();
             if lines.len() == count {
                 return lines;
@@ -58,7 +66,10 @@ fn with_body(method: &'static str, path: &str, body: &str) -> Call {
 fn summary(lines: &[Value]) -> Vec<String> {
     let summary = |line: &Value| {
         let fields = ["action", "resource", "decision", "version_id", "error"];
-        let values: Vec<&str> = fields.iter().filter_map(|field| line[*field].as_str()).collect();
+        let values: Vec<&str> = fields
+            .iter()
+            .filter_map(|field| line[*field].as_str())
+            .collect();
         values.join(" ").replace("arn:aws:s3:::", "")
     };
     lines.iter().map(summary).collect()
@@ -68,12 +79,21 @@ fn summary(lines: &[Value]) -> Vec<String> {
 async fn additional_permissions_do_not_replace_the_action() {
     let audited = AuditedServer::start().await;
     let tagged = with_body("PUT", "/photos/a", "x").header("x-amz-tagging", "a=b");
-    assert_eq!(summary(&audited.lines(tagged, 1).await), ["s3:PutObject photos/a allow"]);
+    assert_eq!(
+        summary(&audited.lines(tagged, 1).await),
+        ["s3:PutObject photos/a allow"]
+    );
     let missing = Call::new("GET", "/photos/missing", ALICE);
-    assert_eq!(summary(&audited.lines(missing, 1).await), ["s3:GetObject photos/missing allow NoSuchKey"]);
+    assert_eq!(
+        summary(&audited.lines(missing, 1).await),
+        ["s3:GetObject photos/missing allow NoSuchKey"]
+    );
     let bypassing =
         Call::new("DELETE", "/photos/a", ALICE).header("x-amz-bypass-governance-retention", "true");
-    assert_eq!(summary(&audited.lines(bypassing, 1).await), ["s3:DeleteObject photos/a allow"]);
+    assert_eq!(
+        summary(&audited.lines(bypassing, 1).await),
+        ["s3:DeleteObject photos/a allow"]
+    );
     audited.world.stop().await;
 }
 
@@ -81,11 +101,17 @@ async fn additional_permissions_do_not_replace_the_action() {
 async fn bucket_with_settings_is_logged_as_created() {
     let audited = AuditedServer::start().await;
     let owned = with_body("PUT", "/owned", "").header("x-amz-object-ownership", "ObjectWriter");
-    assert_eq!(summary(&audited.lines(owned, 1).await), ["s3:CreateBucket owned allow"]);
+    assert_eq!(
+        summary(&audited.lines(owned, 1).await),
+        ["s3:CreateBucket owned allow"]
+    );
     let body = "<CreateBucketConfiguration><Tags><Tag><Key>a</Key><Value>b</Value></Tag></Tags>\
                 </CreateBucketConfiguration>";
     let tagged = with_body("PUT", "/tagged", body);
-    assert_eq!(summary(&audited.lines(tagged, 1).await), ["s3:CreateBucket tagged allow"]);
+    assert_eq!(
+        summary(&audited.lines(tagged, 1).await),
+        ["s3:CreateBucket tagged allow"]
+    );
     audited.world.stop().await;
 }
 
@@ -93,14 +119,31 @@ async fn bucket_with_settings_is_logged_as_created() {
 async fn copy_logs_its_source() {
     let audited = AuditedServer::start().await;
     audited.lines(with_body("PUT", "/photos/a", "x"), 1).await;
-    audited.lines(Call::new("PUT", "/bobs", BOB).header("content-length", "0"), 1).await;
+    audited
+        .lines(
+            Call::new("PUT", "/bobs", BOB).header("content-length", "0"),
+            1,
+        )
+        .await;
     let copy = |source| Call::new("PUT", "/photos/b", ALICE).header("x-amz-copy-source", source);
     let lines = audited.lines(copy("photos/a"), 2).await;
-    assert_eq!(summary(&lines), ["s3:PutObject photos/b allow", "s3:GetObject photos/a allow"]);
-    assert_eq!((&lines[0]["entry"], &lines[1]["entry"]), (&Value::Null, &json!(1)));
-    assert!(lines[0]["bytes_out"] != 0 && lines[1]["bytes_out"] == 0, "bytes are counted once");
+    assert_eq!(
+        summary(&lines),
+        ["s3:PutObject photos/b allow", "s3:GetObject photos/a allow"]
+    );
+    assert_eq!(
+        (&lines[0]["entry"], &lines[1]["entry"]),
+        (&Value::Null, &json!(1))
+    );
+    assert!(
+        lines[0]["bytes_out"] != 0 && lines[1]["bytes_out"] == 0,
+        "bytes are counted once"
+    );
     let lines = audited.lines(copy("bobs/secret"), 2).await;
-    assert_eq!(summary(&lines)[1], "s3:GetObject bobs/secret deny AccessDenied");
+    assert_eq!(
+        summary(&lines)[1],
+        "s3:GetObject bobs/secret deny AccessDenied"
+    );
     audited.world.stop().await;
 }
 
@@ -109,10 +152,17 @@ async fn multi_object_delete_logs_each_key_with_its_outcome() {
     let audited = AuditedServer::start().await;
     let deny = json!({ "Effect": "Deny", "Principal": "*", "Action": "s3:DeleteObject", "Resource": "arn:aws:s3:::photos/kept" });
     let policy = json!({ "Version": "2012-10-17", "Statement": [deny] }).to_string();
-    assert_eq!(audited.lines(with_body("PUT", "/photos?policy", &policy), 1).await[0]["error"], Value::Null);
+    assert_eq!(
+        audited
+            .lines(with_body("PUT", "/photos?policy", &policy), 1)
+            .await[0]["error"],
+        Value::Null
+    );
     let body = "<Delete><Object><Key>a</Key></Object><Object><Key>kept</Key></Object>\
                 <Object><Key>b</Key><VersionId>null</VersionId></Object></Delete>";
-    let lines = audited.lines(with_body("POST", "/photos?delete", body), 3).await;
+    let lines = audited
+        .lines(with_body("POST", "/photos?delete", body), 3)
+        .await;
     let expected = [
         "s3:DeleteObject photos/a allow",
         "s3:DeleteObject photos/kept deny AccessDenied",

@@ -16,13 +16,20 @@ const ROOT: (&str, &str) = ("root", "secret");
 
 async fn ok(call: Call, address: SocketAddr) -> TestResponse {
     let response = call.send(address).await;
-    assert!(response.status.is_success(), "{} {}", response.status, response.text());
+    assert!(
+        response.status.is_success(),
+        "{} {}",
+        response.status,
+        response.text()
+    );
     response
 }
 
 /// Also runs the Python clients, but only if `S3_CLIENTS` is set, because they are slow.
 async fn python(address: SocketAddr) {
-    let Ok(filter) = std::env::var("S3_CLIENTS") else { return };
+    let Ok(filter) = std::env::var("S3_CLIENTS") else {
+        return;
+    };
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/s3_clients.py");
     let endpoint = format!("http://{address}");
     let status = tokio::process::Command::new("python3")
@@ -37,7 +44,10 @@ async fn python(address: SocketAddr) {
 async fn objects_survive_the_loss_of_four_nodes_over_http() {
     let mut cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let config = HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..HttpConfig::default() };
+    let config = HttpConfig {
+        listen: "127.0.0.1:0".parse().unwrap(),
+        ..HttpConfig::default()
+    };
     let server = open_http(gateway.clone(), config).await.unwrap();
     let address = server.local_addr();
     let (stop, stopped) = oneshot::channel::<()>();
@@ -52,12 +62,19 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
         } else {
             body[..usize::from(key.ends_with("small"))].to_vec()
         };
-        let call = Call::new("PUT", key, ROOT).header("content-length", &bytes.len().to_string()).body(bytes);
+        let call = Call::new("PUT", key, ROOT)
+            .header("content-length", &bytes.len().to_string())
+            .body(bytes);
         ok(call, address).await;
     }
     python(address).await;
-    let listed = ok(Call::new("GET", "/photos?list-type=2", ROOT), address).await.text();
-    assert!(listed.contains("<KeyCount>3</KeyCount>") && listed.contains("<Key>large</Key>"), "{listed}");
+    let listed = ok(Call::new("GET", "/photos?list-type=2", ROOT), address)
+        .await
+        .text();
+    assert!(
+        listed.contains("<KeyCount>3</KeyCount>") && listed.contains("<Key>large</Key>"),
+        "{listed}"
+    );
     for id in [0, 3, 7, 13] {
         cluster.stop_node(id).await;
     }
@@ -69,12 +86,27 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
     assert_eq!(part.body.unwrap(), body[10_485_750..10_485_771]);
     let copy = Call::new("PUT", "/photos/copy", ROOT).header("x-amz-copy-source", "/photos/large");
     ok(copy, address).await;
-    assert!(ok(Call::new("GET", "/photos/copy", ROOT), address).await.body.unwrap() == body);
-    for key in ["/photos/large", "/photos/empty", "/photos/small", "/photos/copy", "/photos"] {
+    assert!(
+        ok(Call::new("GET", "/photos/copy", ROOT), address)
+            .await
+            .body
+            .unwrap()
+            == body
+    );
+    for key in [
+        "/photos/large",
+        "/photos/empty",
+        "/photos/small",
+        "/photos/copy",
+        "/photos",
+    ] {
         ok(Call::new("DELETE", key, ROOT), address).await;
     }
     let missing = Call::new("GET", "/photos/large", ROOT).send(address).await;
-    assert_eq!((missing.status, missing.code().as_str()), (StatusCode::NOT_FOUND, "NoSuchBucket"));
+    assert_eq!(
+        (missing.status, missing.code().as_str()),
+        (StatusCode::NOT_FOUND, "NoSuchBucket")
+    );
     let _ = stop.send(());
     running.await.unwrap();
     gateway.shutdown().await;
@@ -96,7 +128,10 @@ async fn paused_downloads_release_memory_and_complete() {
     for _ in 0..5 {
         let call = Call::new("GET", "/bucket/object", ROOT).unsigned("connection", "close");
         let mut client = TcpStream::connect(address).await.unwrap();
-        client.write_all(call.head(address).as_bytes()).await.unwrap();
+        client
+            .write_all(call.head(address).as_bytes())
+            .await
+            .unwrap();
         let mut response = vec![0; 12];
         client.read_exact(&mut response).await.unwrap();
         assert_eq!(response, b"HTTP/1.1 200");
@@ -114,7 +149,8 @@ async fn paused_downloads_release_memory_and_complete() {
 async fn stalled_uploads_release_memory_and_complete() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // Enough for two full stripes and the spare buffers. A client may stall for much longer than this memory timeout.
+    // Enough for two full stripes and the spare buffers. A client may stall for much longer than
+    // this memory timeout.
     config.pool_bytes = 36 << 20;
     config.memory_timeout = Duration::from_secs(6);
     let gateway = cluster.gateway_with(config).await;
@@ -124,9 +160,14 @@ async fn stalled_uploads_release_memory_and_complete() {
         let mut silent = Vec::new();
         for key in ["first", "second"] {
             let call = Call::new("PUT", &format!("/bucket/{key}"), ROOT);
-            let call = call.header("content-length", &body.len().to_string()).unsigned("connection", "close");
+            let call = call
+                .header("content-length", &body.len().to_string())
+                .unsigned("connection", "close");
             let mut client = TcpStream::connect(address).await.unwrap();
-            client.write_all(call.head(address).as_bytes()).await.unwrap();
+            client
+                .write_all(call.head(address).as_bytes())
+                .await
+                .unwrap();
             client.write_all(&body[..sent]).await.unwrap();
             silent.push((key, client));
         }
@@ -137,7 +178,11 @@ async fn stalled_uploads_release_memory_and_complete() {
             client.write_all(&body[sent..]).await.unwrap();
             let mut response = Vec::new();
             client.read_to_end(&mut response).await.unwrap();
-            assert!(response.starts_with(b"HTTP/1.1 200"), "{}", String::from_utf8_lossy(&response));
+            assert!(
+                response.starts_with(b"HTTP/1.1 200"),
+                "{}",
+                String::from_utf8_lossy(&response)
+            );
             assert_same(&gateway, key, &body).await;
         }
     }

@@ -21,20 +21,39 @@ async fn run(script: &str, filters: &[&str]) {
         return;
     }
     let cluster = Cluster::start(14, 1).await;
-    cluster.command(ClusterCommand::SetTime { now_ms: now_ms() }).await;
+    cluster
+        .command(ClusterCommand::SetTime { now_ms: now_ms() })
+        .await;
     let config = GatewayConfig {
-        keys: KeysConfig { masters: MasterKeys::single(&DataKey::random()), ..KeysConfig::default() },
-        encryption: EncryptionRules { customer_keys_in_plain: true, ..EncryptionRules::default() },
+        keys: KeysConfig {
+            masters: MasterKeys::single(&DataKey::random()),
+            ..KeysConfig::default()
+        },
+        encryption: EncryptionRules {
+            customer_keys_in_plain: true,
+            ..EncryptionRules::default()
+        },
         ..cluster.gateway_config()
     };
     let gateway = cluster.gateway_with(config).await;
     let listen = "127.0.0.1:0".parse().unwrap();
-    let config = HttpConfig { listen, region: REGION.into(), sigv2: SigV2::On, ..HttpConfig::default() };
+    let config = HttpConfig {
+        listen,
+        region: REGION.into(),
+        sigv2: SigV2::On,
+        ..HttpConfig::default()
+    };
     let server = open_http(gateway.clone(), config).await.unwrap();
     let endpoint = format!("http://{}", server.local_addr());
     let serving = tokio::spawn(server.run(std::future::pending()));
     for filter in filters {
-        scripts::run(script, &[&endpoint, "root", "secret", "--region", REGION, "--only", filter]).await;
+        scripts::run(
+            script,
+            &[
+                &endpoint, "root", "secret", "--region", REGION, "--only", filter,
+            ],
+        )
+        .await;
     }
     serving.abort();
     gateway.shutdown().await;

@@ -14,15 +14,27 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Starts a server with a connection limit, and an upload that occupies one connection until it is finished. The upload expects `steps` additional bytes.
+/// Starts a server with a connection limit, and an upload that occupies one connection until it is
+/// finished. The upload expects `steps` additional bytes.
 async fn with_upload(connections_max: usize, steps: usize) -> (ModelServer, TcpStream) {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    let world = ModelServer::with_model(model, HttpConfig { connections_max, ..HttpConfig::default() }).await;
+    let world = ModelServer::with_model(
+        model,
+        HttpConfig {
+            connections_max,
+            ..HttpConfig::default()
+        },
+    )
+    .await;
     Call::new("PUT", "/photos", ALICE).send(world.address).await;
-    let call = Call::new("PUT", "/photos/slow", ALICE).header("content-length", &(10 + steps).to_string());
+    let call =
+        Call::new("PUT", "/photos/slow", ALICE).header("content-length", &(10 + steps).to_string());
     let mut upload = TcpStream::connect(world.address).await.unwrap();
-    upload.write_all(format!("{}hello", call.head(world.address)).as_bytes()).await.unwrap();
+    upload
+        .write_all(format!("{}hello", call.head(world.address)).as_bytes())
+        .await
+        .unwrap();
     (world, upload)
 }
 
@@ -33,20 +45,32 @@ async fn finish(upload: &mut TcpStream) {
 
 async fn assert_served(connection: &mut TcpStream) {
     let mut response = [0; 15];
-    timeout(Duration::from_secs(20), connection.read_exact(&mut response)).await.expect("served").unwrap();
+    timeout(
+        Duration::from_secs(20),
+        connection.read_exact(&mut response),
+    )
+    .await
+    .expect("served")
+    .unwrap();
     assert_eq!(&response, b"HTTP/1.1 200 OK");
 }
 
 #[tokio::test]
 async fn port_in_use_gives_clear_error() {
     let world = ModelServer::start().await;
-    let config = HttpConfig { listen: world.address, ..HttpConfig::default() };
+    let config = HttpConfig {
+        listen: world.address,
+        ..HttpConfig::default()
+    };
     let error = Server::bind(Arc::new(Model::default()), config, &AdminConfig::default())
         .await
         .err()
         .unwrap()
         .to_string();
-    assert!(error.contains("Another process is using the port"), "{error}");
+    assert!(
+        error.contains("Another process is using the port"),
+        "{error}"
+    );
     world.stop().await;
 }
 
@@ -59,7 +83,10 @@ async fn shutdown_drains_requests_before_closing_the_port() {
     let stopping = tokio::spawn(world.stop());
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(idle.read(&mut [0; 15]).await.unwrap_or(0), 0);
-    let health = Request::get(HEALTH_PATH).header("host", "x").body(Full::new(Bytes::new())).unwrap();
+    let health = Request::get(HEALTH_PATH)
+        .header("host", "x")
+        .body(Full::new(Bytes::new()))
+        .unwrap();
     let response = send(address, health).await;
     assert_eq!(
         (response.text().as_str(), &response.headers["connection"]),
@@ -70,7 +97,10 @@ async fn shutdown_drains_requests_before_closing_the_port() {
     stopping.await.unwrap();
     assert!(started.elapsed() < Duration::from_secs(10));
     assert_eq!(model.counts(), (1, 0));
-    assert!(TcpStream::connect(address).await.is_err(), "the port is closed");
+    assert!(
+        TcpStream::connect(address).await.is_err(),
+        "the port is closed"
+    );
 }
 
 #[tokio::test]
@@ -95,7 +125,12 @@ async fn idle_connections_are_evicted_for_new_clients() {
 #[tokio::test]
 async fn burst_of_clients_is_served_while_others_are_busy() {
     let (world, upload) = with_upload(2, 0).await;
-    let health = || Request::get(HEALTH_PATH).header("host", "x").body(Full::new(Bytes::new())).unwrap();
+    let health = || {
+        Request::get(HEALTH_PATH)
+            .header("host", "x")
+            .body(Full::new(Bytes::new()))
+            .unwrap()
+    };
     let all = futures::future::join_all((0..50).map(|_| send(world.address, health())));
     for response in timeout(Duration::from_secs(60), all).await.expect("served") {
         assert_eq!(response.text(), "ok\n");
@@ -113,14 +148,19 @@ async fn waiting_connection_signals_shortage() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(12), shortage_signalled).await.expect("a shortage");
+    timeout(Duration::from_secs(12), shortage_signalled)
+        .await
+        .expect("a shortage");
     drop((upload, waiting));
     world.stop().await;
 }
 
 #[tokio::test]
 async fn stalled_forms_do_not_block_other_clients() {
-    let config = HttpConfig { connections_max: 8, ..HttpConfig::default() };
+    let config = HttpConfig {
+        connections_max: 8,
+        ..HttpConfig::default()
+    };
     let world = ModelServer::with_model(Model::default(), config).await;
     let head = "POST /abc HTTP/1.1\r\nhost: x\r\ncontent-type: multipart/form-data; boundary=x\r\n\
                 content-length: 900\r\n\r\n";
@@ -135,7 +175,10 @@ async fn stalled_forms_do_not_block_other_clients() {
         }
         silent.push(connection);
     }
-    let health = Request::get(HEALTH_PATH).header("host", "x").body(Full::new(Bytes::new())).unwrap();
+    let health = Request::get(HEALTH_PATH)
+        .header("host", "x")
+        .body(Full::new(Bytes::new()))
+        .unwrap();
     assert_eq!(send(world.address, health).await.text(), "ok\n");
     drop(silent);
     world.stop().await;

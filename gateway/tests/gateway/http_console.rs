@@ -1,4 +1,5 @@
-//! The console's listener: the content security policies of its pages and of stored objects, and sign-in.
+//! The console's listener: the content security policies of its pages and of stored objects, and
+//! sign-in.
 
 use crate::support::client::{Call, TestResponse, send};
 use crate::support::model::Model;
@@ -25,28 +26,50 @@ use tenfour_s3::HttpConfig;
 use tokio::net::TcpListener;
 
 const ROOT: (&str, &str) = ("ROOT", "root-secret-key");
-const PAGES_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; media-src 'self' blob:; \
-                            connect-src 'self'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
+const PAGES_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; \
+     media-src 'self' blob:; connect-src 'self'; frame-ancestors 'none'; base-uri 'none'; \
+     form-action 'none'";
 
 async fn console(sign_in: Vec<SignInConfig>) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(ROOT.0, ROOT.1, true);
-    let console = Some(ConsoleConfig { s3_port: 9000, sign_in });
+    let console = Some(ConsoleConfig {
+        s3_port: 9000,
+        sign_in,
+    });
     let audit = AuditLog::default().with_recent();
-    let admin = AdminConfig { console, ..AdminConfig::default() };
-    ModelServer::with_admin(model, HttpConfig { audit, ..HttpConfig::default() }, &admin).await
+    let admin = AdminConfig {
+        console,
+        ..AdminConfig::default()
+    };
+    ModelServer::with_admin(
+        model,
+        HttpConfig {
+            audit,
+            ..HttpConfig::default()
+        },
+        &admin,
+    )
+    .await
 }
 
 /// Sends a GET as a browser would.
 async fn browse(address: SocketAddr, path: &str, headers: &[(&str, &str)]) -> TestResponse {
-    let request = Request::get(path).header("host", address.to_string()).header("accept", "text/html,*/*");
-    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+    let request = Request::get(path)
+        .header("host", address.to_string())
+        .header("accept", "text/html,*/*");
+    let request = headers.iter().fold(request, |request, (name, value)| {
+        request.header(*name, *value)
+    });
     send(address, request.body(Full::default()).unwrap()).await
 }
 
 fn header<'a>(response: &'a TestResponse, name: &str) -> &'a str {
-    response.headers.get(name).map_or("", |value| value.to_str().unwrap())
+    response
+        .headers
+        .get(name)
+        .map_or("", |value| value.to_str().unwrap())
 }
 
 #[tokio::test]
@@ -54,22 +77,42 @@ async fn pages_have_strict_content_security_policy() {
     let world = console(Vec::new()).await;
     for start in ["/", "/-/console"] {
         let response = browse(world.address, start, &[]).await;
-        assert_eq!((response.status, header(&response, "location")), (StatusCode::SEE_OTHER, "/-/console/"));
+        assert_eq!(
+            (response.status, header(&response, "location")),
+            (StatusCode::SEE_OTHER, "/-/console/")
+        );
     }
     let page = browse(world.address, "/-/console/", &[]).await;
-    assert_eq!((page.status, header(&page, "content-type")), (StatusCode::OK, "text/html; charset=utf-8"));
+    assert_eq!(
+        (page.status, header(&page, "content-type")),
+        (StatusCode::OK, "text/html; charset=utf-8")
+    );
     assert_eq!(header(&page, "content-security-policy"), PAGES_POLICY);
     assert_eq!(header(&page, "x-content-type-options"), "nosniff");
     assert_eq!(header(&page, "referrer-policy"), "no-referrer");
     assert_eq!(header(&page, "cache-control"), "no-store");
     let script = browse(world.address, "/-/console/console.js", &[]).await;
-    assert_eq!((script.status, header(&script, "cache-control")), (StatusCode::OK, "no-cache"));
-    let known =
-        browse(world.address, "/-/console/console.js", &[("if-none-match", header(&script, "etag"))]).await;
+    assert_eq!(
+        (script.status, header(&script, "cache-control")),
+        (StatusCode::OK, "no-cache")
+    );
+    let known = browse(
+        world.address,
+        "/-/console/console.js",
+        &[("if-none-match", header(&script, "etag"))],
+    )
+    .await;
     assert_eq!(known.status, StatusCode::NOT_MODIFIED);
-    assert_eq!(browse(world.address, "/-/console/gone", &[]).await.status, StatusCode::NOT_FOUND);
-    let bootstrap_json: Value =
-        serde_json::from_str(&browse(world.address, "/-/console/sign-in", &[]).await.text()).unwrap();
+    assert_eq!(
+        browse(world.address, "/-/console/gone", &[]).await.status,
+        StatusCode::NOT_FOUND
+    );
+    let bootstrap_json: Value = serde_json::from_str(
+        &browse(world.address, "/-/console/sign-in", &[])
+            .await
+            .text(),
+    )
+    .unwrap();
     assert_eq!(
         bootstrap_json,
         json!({ "region": "us-east-1", "s3": { "port": 9000, "tls": false }, "providers": [] })
@@ -78,8 +121,18 @@ async fn pages_have_strict_content_security_policy() {
 
     // An S3-only listener serves no console pages.
     let plain = ModelServer::start().await;
-    assert!(!browse(plain.address, "/-/console/", &[]).await.status.is_success());
-    assert!(!browse(plain.address, "/", &[]).await.status.is_redirection());
+    assert!(
+        !browse(plain.address, "/-/console/", &[])
+            .await
+            .status
+            .is_success()
+    );
+    assert!(
+        !browse(plain.address, "/", &[])
+            .await
+            .status
+            .is_redirection()
+    );
     plain.stop().await;
 }
 
@@ -93,21 +146,36 @@ async fn stored_html_is_sandboxed() {
     };
     ok(Call::new("PUT", "/photos", ALICE)).await;
     let html = "<script>fetch('/-/admin/v1/cluster')</script>";
-    let put = Call::new("PUT", "/photos/a.html", ALICE).header("content-length", &html.len().to_string());
+    let put =
+        Call::new("PUT", "/photos/a.html", ALICE).header("content-length", &html.len().to_string());
     ok(put.header("content-type", "text/html").body(html)).await;
     let read = ok(Call::new("GET", "/photos/a.html", ALICE)).await;
-    assert_eq!((header(&read, "content-type"), read.text().as_str()), ("text/html", html));
+    assert_eq!(
+        (header(&read, "content-type"), read.text().as_str()),
+        ("text/html", html)
+    );
     // Errors and API responses are sandboxed too, since they may echo stored content.
     let rejected = browse(world.address, "/photos/a.html", &[]).await;
     assert_eq!(rejected.status, StatusCode::FORBIDDEN);
     let whoami = Call::new("GET", "/-/admin/v1/whoami", ALICE).service("tenfour");
-    for response in [&read, &rejected, &ok(whoami).await, &ok(Call::new("GET", "/", ALICE)).await] {
-        assert_eq!(header(response, "content-security-policy"), "sandbox allow-downloads");
+    for response in [
+        &read,
+        &rejected,
+        &ok(whoami).await,
+        &ok(Call::new("GET", "/", ALICE)).await,
+    ] {
+        assert_eq!(
+            header(response, "content-security-policy"),
+            "sandbox allow-downloads"
+        );
         assert_eq!(header(response, "x-content-type-options"), "nosniff");
     }
     // An object cannot be loaded as a script, whoever signed the URL.
     let script = Call::new("GET", "/photos/a.html", ALICE).header("sec-fetch-dest", "script");
-    assert_eq!(script.send(world.address).await.status, StatusCode::FORBIDDEN);
+    assert_eq!(
+        script.send(world.address).await.status,
+        StatusCode::FORBIDDEN
+    );
     ok(Call::new("GET", "/photos/a.html", ALICE).header("sec-fetch-dest", "image")).await;
     // The console works even if its host name starts with a bucket's name.
     ok(Call::new("GET", "/photos/a.html", ALICE).header("host", "photos.lan:9001")).await;
@@ -117,12 +185,27 @@ async fn stored_html_is_sandboxed() {
 #[tokio::test]
 async fn recent_requests_require_permission() {
     let world = console(Vec::new()).await;
-    assert_eq!(Call::new("PUT", "/photos", ALICE).send(world.address).await.status, StatusCode::OK);
+    assert_eq!(
+        Call::new("PUT", "/photos", ALICE)
+            .send(world.address)
+            .await
+            .status,
+        StatusCode::OK
+    );
     let recent = async |user, path| {
-        let response = Call::new("GET", path, user).service("tenfour").send(world.address).await;
-        (response.status, serde_json::from_str::<Value>(&response.text()).unwrap())
+        let response = Call::new("GET", path, user)
+            .service("tenfour")
+            .send(world.address)
+            .await;
+        (
+            response.status,
+            serde_json::from_str::<Value>(&response.text()).unwrap(),
+        )
     };
-    assert_eq!(recent(ALICE, "/-/admin/v1/audit").await.0, StatusCode::FORBIDDEN);
+    assert_eq!(
+        recent(ALICE, "/-/admin/v1/audit").await.0,
+        StatusCode::FORBIDDEN
+    );
     let (status, body) = recent(ROOT, "/-/admin/v1/audit?limit=2").await;
     assert_eq!(status, StatusCode::OK, "{body}");
     let [rejected, created] = &body["requests"].as_array().unwrap()[..] else {
@@ -132,7 +215,10 @@ async fn recent_requests_require_permission() {
         (&created["method"], &created["path"], &created["status"]),
         (&json!("PUT"), &json!("/photos"), &json!(200))
     );
-    assert_eq!((&rejected["action"], &rejected["decision"]), (&json!("tenfour:GetAuditLog"), &json!("deny")));
+    assert_eq!(
+        (&rejected["action"], &rejected["decision"]),
+        (&json!("tenfour:GetAuditLog"), &json!("deny"))
+    );
     world.stop().await;
 }
 
@@ -145,14 +231,19 @@ struct MockProvider {
 }
 
 fn pairs(text: &str) -> HashMap<String, String> {
-    form_urlencoded::parse(text.as_bytes()).into_owned().collect()
+    form_urlencoded::parse(text.as_bytes())
+        .into_owned()
+        .collect()
 }
 
 impl MockProvider {
     async fn start() -> Arc<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let provider = Arc::new(Self { url, ..Self::default() });
+        let provider = Arc::new(Self {
+            url,
+            ..Self::default()
+        });
         let known = provider.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -172,11 +263,19 @@ async fn respond(
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let url = &provider.url;
     let whoami = if request.method() == Method::POST {
-        let authorization = request.headers()["authorization"].to_str().unwrap().to_owned();
+        let authorization = request.headers()["authorization"]
+            .to_str()
+            .unwrap()
+            .to_owned();
         let form = request.into_body().collect().await.unwrap().to_bytes();
-        provider.exchanged.lock().unwrap().push((authorization, pairs(std::str::from_utf8(&form).unwrap())));
+        provider
+            .exchanged
+            .lock()
+            .unwrap()
+            .push((authorization, pairs(std::str::from_utf8(&form).unwrap())));
         let claims = json!({ "iss": url, "nonce": *provider.nonce.lock().unwrap() });
-        let token = [json!({ "alg": "RS256" }), claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string()));
+        let token = [json!({ "alg": "RS256" }), claims]
+            .map(|part| URL_SAFE_NO_PAD.encode(part.to_string()));
         json!({ "id_token": format!("{}.c2lnbmF0dXJl", token.join(".")), "token_type": "Bearer" })
     } else {
         json!({
@@ -193,12 +292,20 @@ async fn sign_in_works_with_identity_provider() {
     let world = console(vec![SignInConfig {
         name: "Our company".to_owned(),
         url: provider.url.clone(),
-        client: Client { id: "tenfour".to_owned(), secret: Some(Token("s3cret/1".to_owned())) },
+        client: Client {
+            id: "tenfour".to_owned(),
+            secret: Some(Token("s3cret/1".to_owned())),
+        },
         role_arn: "arn:aws:iam::000000000000:role/console".to_owned(),
     }])
     .await;
     let address = world.address;
-    let started = browse(address, "/-/console/sign-in/begin?provider=Our%20company", &[]).await;
+    let started = browse(
+        address,
+        "/-/console/sign-in/begin?provider=Our%20company",
+        &[],
+    )
+    .await;
     let to = header(&started, "location");
     assert!(
         started.status == StatusCode::SEE_OTHER
@@ -206,37 +313,70 @@ async fn sign_in_works_with_identity_provider() {
         "{to}"
     );
     let params = pairs(to.split_once('?').unwrap().1);
-    assert_eq!((params["response_type"].as_str(), params["client_id"].as_str()), ("code", "tenfour"));
-    assert_eq!(params["redirect_uri"], format!("http://{address}/-/console/sign-in/done"));
+    assert_eq!(
+        (
+            params["response_type"].as_str(),
+            params["client_id"].as_str()
+        ),
+        ("code", "tenfour")
+    );
+    assert_eq!(
+        params["redirect_uri"],
+        format!("http://{address}/-/console/sign-in/done")
+    );
     let cookie = header(&started, "set-cookie");
-    assert!(cookie.contains("HttpOnly") && cookie.contains("SameSite=Lax"), "{cookie}");
+    assert!(
+        cookie.contains("HttpOnly") && cookie.contains("SameSite=Lax"),
+        "{cookie}"
+    );
     let cookie = cookie.split(';').next().unwrap();
     provider.nonce.lock().unwrap().clone_from(&params["nonce"]);
 
     // A callback without a matching sign-in attempt fails without contacting the provider.
-    let callback = format!("/-/console/sign-in/done?code=c0de&state={}", params["state"]);
-    let (foreign, known) = (format!("{callback}&iss=https%3A%2F%2Fid.example"), [("cookie", cookie)]);
+    let callback = format!(
+        "/-/console/sign-in/done?code=c0de&state={}",
+        params["state"]
+    );
+    let (foreign, known) = (
+        format!("{callback}&iss=https%3A%2F%2Fid.example"),
+        [("cookie", cookie)],
+    );
     for (path, headers) in [
         (callback.as_str(), &[][..]),
         ("/-/console/sign-in/done?code=c0de&state=x", &known[..]),
-        ("/-/console/sign-in/done?error=x&error_description=y", &known[..]),
+        (
+            "/-/console/sign-in/done?error=x&error_description=y",
+            &known[..],
+        ),
         (foreign.as_str(), &known[..]),
     ] {
         let rejected = browse(address, path, headers).await;
         let redirect = header(&rejected, "location");
-        assert!(redirect.starts_with("/-/console/#error=") && !redirect.ends_with('y'), "{path}: {redirect}");
+        assert!(
+            redirect.starts_with("/-/console/#error=") && !redirect.ends_with('y'),
+            "{path}: {redirect}"
+        );
     }
     assert!(provider.exchanged.lock().unwrap().is_empty());
 
     let done = browse(address, &callback, &[("cookie", cookie)]).await;
-    let fragment = header(&done, "location").strip_prefix("/-/console/#").unwrap_or_default();
+    let fragment = header(&done, "location")
+        .strip_prefix("/-/console/#")
+        .unwrap_or_default();
     let redirect = pairs(fragment);
-    assert_eq!(redirect.get("provider").map(String::as_str), Some("Our company"), "{fragment}");
+    assert_eq!(
+        redirect.get("provider").map(String::as_str),
+        Some("Our company"),
+        "{fragment}"
+    );
     assert!(
-        redirect["id_token"].ends_with(".c2lnbmF0dXJl") && header(&done, "set-cookie").contains("Max-Age=0")
+        redirect["id_token"].ends_with(".c2lnbmF0dXJl")
+            && header(&done, "set-cookie").contains("Max-Age=0")
     );
     let exchanged = provider.exchanged.lock().unwrap().clone();
-    let [(authorization, form)] = &exchanged[..] else { panic!("one exchange: {exchanged:?}") };
+    let [(authorization, form)] = &exchanged[..] else {
+        panic!("one exchange: {exchanged:?}")
+    };
     // RFC 6749 requires both parts to be encoded before they are joined.
     assert_eq!(authorization, "Basic dGVuZm91cjpzM2NyZXQlMkYx");
     assert_eq!(
@@ -244,7 +384,10 @@ async fn sign_in_works_with_identity_provider() {
         params["code_challenge"]
     );
     assert_eq!(form["code"], "c0de");
-    assert!(!form.contains_key("client_id"), "Basic authentication already names the client");
+    assert!(
+        !form.contains_key("client_id"),
+        "Basic authentication already names the client"
+    );
 
     let another = "other".to_owned();
     provider.nonce.lock().unwrap().clone_from(&another);

@@ -17,9 +17,16 @@ async fn cors_responses_match_s3() {
     }
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    let config = HttpConfig { domain: Some("s3.example".into()), ..HttpConfig::default() };
+    let config = HttpConfig {
+        domain: Some("s3.example".into()),
+        ..HttpConfig::default()
+    };
     let world = ModelServer::with_model(model, config).await;
-    scripts::run("s3_cors.py", &[&format!("http://{}", world.address), ALICE.0, ALICE.1]).await;
+    scripts::run(
+        "s3_cors.py",
+        &[&format!("http://{}", world.address), ALICE.0, ALICE.1],
+    )
+    .await;
     world.stop().await;
 }
 
@@ -36,8 +43,13 @@ async fn cors_uses_cached_rules_when_refresh_fails() {
         assert!(response.status.is_success(), "{}", response.text());
     }
     let preflight = async |origin: &str| {
-        let request = Request::options("/photos/k").header("host", "localhost").header("origin", origin);
-        let request = request.header("access-control-request-method", "GET").body(Full::default()).unwrap();
+        let request = Request::options("/photos/k")
+            .header("host", "localhost")
+            .header("origin", origin);
+        let request = request
+            .header("access-control-request-method", "GET")
+            .body(Full::default())
+            .unwrap();
         send(world.address, request).await.status
     };
     assert_eq!(preflight("http://page").await, StatusCode::OK);
@@ -45,6 +57,9 @@ async fn cors_uses_cached_rules_when_refresh_fails() {
     // Let the cached configuration become stale.
     tokio::time::sleep(Duration::from_millis(1100)).await;
     assert_eq!(preflight("http://page").await, StatusCode::OK);
-    assert!(preflight("http://other").await.is_server_error(), "a newer rule may allow it");
+    assert!(
+        preflight("http://other").await.is_server_error(),
+        "a newer rule may allow it"
+    );
     world.stop().await;
 }

@@ -1,4 +1,5 @@
-//! Encryption at rest as clients see it, over the reference model (which stores the objects' encryption attributes) and over a real cluster.
+//! Encryption at rest as clients see it, over the reference model (which stores the objects'
+//! encryption attributes) and over a real cluster.
 
 use crate::native_cluster::body;
 use crate::support::client::{Call, TestResponse};
@@ -38,7 +39,14 @@ const RESTRICTED: &str = r#"{"id":"default","restricted":true}"#;
 async fn world(encryption: EncryptionRules, proxies: Proxies) -> ModelServer {
     let model = Model::with_keys(encryption);
     model.add_user(ALICE.0, ALICE.1, false);
-    let world = ModelServer::with_model(model, HttpConfig { proxies, ..HttpConfig::default() }).await;
+    let world = ModelServer::with_model(
+        model,
+        HttpConfig {
+            proxies,
+            ..HttpConfig::default()
+        },
+    )
+    .await;
     let created = Call::new("PUT", "/photos", ALICE).send(world.address).await;
     assert_eq!(created.status, StatusCode::OK, "{}", created.text());
     world
@@ -60,13 +68,23 @@ async fn encryption_matches_s3_for_boto3_and_aws_cli() {
     cluster.command(ClusterCommand::PutUser { user }).await;
     let masters = MasterKeys::single(&DataKey::random());
     let config = GatewayConfig {
-        keys: KeysConfig { masters, ..KeysConfig::default() },
-        encryption: EncryptionRules { customer_keys_in_plain: true, ..EncryptionRules::default() },
+        keys: KeysConfig {
+            masters,
+            ..KeysConfig::default()
+        },
+        encryption: EncryptionRules {
+            customer_keys_in_plain: true,
+            ..EncryptionRules::default()
+        },
         ..cluster.gateway_config()
     };
     let gateway = cluster.gateway_with(config).await;
     let (address, serving) = serve(&gateway).await;
-    scripts::run("s3_encryption.py", &[&format!("http://{address}"), ALICE.0, ALICE.1]).await;
+    scripts::run(
+        "s3_encryption.py",
+        &[&format!("http://{address}"), ALICE.0, ALICE.1],
+    )
+    .await;
     serving.abort();
     gateway.shutdown().await;
 }
@@ -80,8 +98,13 @@ async fn allow(address: SocketAddr, actions: &[&str]) {
     let form = format!(
         "Version=2010-05-08&Action=PutUserPolicy&UserName=alice&PolicyName=keys&PolicyDocument={policy}"
     );
-    let call = Call::new("POST", "/", ("root", "secret")).body(form).service("iam");
-    let response = call.header("content-type", "application/x-www-form-urlencoded").send(address).await;
+    let call = Call::new("POST", "/", ("root", "secret"))
+        .body(form)
+        .service("iam");
+    let response = call
+        .header("content-type", "application/x-www-form-urlencoded")
+        .send(address)
+        .await;
     assert_eq!(response.status, StatusCode::OK, "{}", response.text());
 }
 
@@ -97,30 +120,70 @@ async fn restricted_key_requires_policy_permission() {
     };
     cluster.command(ClusterCommand::PutUser { user }).await;
     let masters = MasterKeys::single(&DataKey::random());
-    let keys = KeysConfig { masters: masters.clone(), ..KeysConfig::default() };
-    let gateway = cluster.gateway_with(GatewayConfig { keys, ..cluster.gateway_config() }).await;
+    let keys = KeysConfig {
+        masters: masters.clone(),
+        ..KeysConfig::default()
+    };
+    let gateway = cluster
+        .gateway_with(GatewayConfig {
+            keys,
+            ..cluster.gateway_config()
+        })
+        .await;
     let (address, serving) = serve(&gateway).await;
     for id in ["orders", "open"] {
-        change(gateway.metadata(), |ring| ring.create(&masters, id, "", 1)).await.unwrap();
+        change(gateway.metadata(), |ring| ring.create(&masters, id, "", 1))
+            .await
+            .unwrap();
     }
     let send_with_key = async |method, path: &str, key: &str| {
         let call = Call::new(method, path, ALICE);
-        let call = if key.is_empty() { call } else { call.header(SSE, "aws:kms").header(SSE_KEY, key) };
+        let call = if key.is_empty() {
+            call
+        } else {
+            call.header(SSE, "aws:kms").header(SSE_KEY, key)
+        };
         let is_object = method == "PUT" && path != "/shop";
-        call.body(if is_object { "hello" } else { "" }).send(address).await.status.as_u16()
+        call.body(if is_object { "hello" } else { "" })
+            .send(address)
+            .await
+            .status
+            .as_u16()
     };
     assert_eq!(send_with_key("PUT", "/shop", "").await, 200);
     assert_eq!(
-        (send_with_key("PUT", "/shop/a", "orders").await, send_with_key("GET", "/shop/a", "").await),
+        (
+            send_with_key("PUT", "/shop/a", "orders").await,
+            send_with_key("GET", "/shop/a", "").await
+        ),
         (200, 200)
     );
-    change(gateway.metadata(), |ring| Ok(ring.put(&ring.find("orders")?.restricted(true)))).await.unwrap();
-    let put_and_get =
-        async || (send_with_key("PUT", "/shop/b", "orders").await, send_with_key("GET", "/shop/a", "").await);
-    assert_eq!(put_and_get().await, (403, 403), "owning the bucket is not enough");
-    assert_eq!(send_with_key("HEAD", "/shop/a", "").await, 200, "HEAD needs no key");
+    change(gateway.metadata(), |ring| {
+        Ok(ring.put(&ring.find("orders")?.restricted(true)))
+    })
+    .await
+    .unwrap();
+    let put_and_get = async || {
+        (
+            send_with_key("PUT", "/shop/b", "orders").await,
+            send_with_key("GET", "/shop/a", "").await,
+        )
+    };
     assert_eq!(
-        (send_with_key("PUT", "/shop/c", "open").await, send_with_key("GET", "/shop/c", "").await),
+        put_and_get().await,
+        (403, 403),
+        "owning the bucket is not enough"
+    );
+    assert_eq!(
+        send_with_key("HEAD", "/shop/a", "").await,
+        200,
+        "HEAD needs no key"
+    );
+    assert_eq!(
+        (
+            send_with_key("PUT", "/shop/c", "open").await,
+            send_with_key("GET", "/shop/c", "").await
+        ),
         (200, 200)
     );
     allow(address, &["kms:GenerateDataKey"]).await;
@@ -128,21 +191,34 @@ async fn restricted_key_requires_policy_permission() {
     allow(address, &["kms:Decrypt"]).await;
     assert_eq!(put_and_get().await, (403, 200));
     // Multipart uploads need both permissions.
-    let begin =
-        || Call::new("POST", "/shop/d?uploads", ALICE).header(SSE, "aws:kms").header(SSE_KEY, "orders");
+    let begin = || {
+        Call::new("POST", "/shop/d?uploads", ALICE)
+            .header(SSE, "aws:kms")
+            .header(SSE_KEY, "orders")
+    };
     let head = Call::new("HEAD", "/shop/a", ALICE).header(CHECKSUM_MODE.0, CHECKSUM_MODE.1);
     assert_eq!(head.send(address).await.status, StatusCode::OK);
     assert_eq!(begin().send(address).await.status, StatusCode::FORBIDDEN);
     allow(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
     let started = begin().send(address).await.text();
-    let id = started.split_once("<UploadId>").and_then(|(_, rest)| rest.split_once('<')).unwrap().0;
+    let id = started
+        .split_once("<UploadId>")
+        .and_then(|(_, rest)| rest.split_once('<'))
+        .unwrap()
+        .0;
     let part = format!("/shop/d?partNumber=1&uploadId={id}");
-    let stored = Call::new("PUT", &part, ALICE).body("hello").send(address).await;
+    let stored = Call::new("PUT", &part, ALICE)
+        .body("hello")
+        .send(address)
+        .await;
     let complete = complete_call(&format!("/shop/d?uploadId={id}"), &stored);
     assert_eq!(send_with_key("GET", &complete.path, "").await, 200);
     allow(address, &["kms:GenerateDataKey"]).await;
     assert_eq!(
-        (send_with_key("PUT", &part, "").await, send_with_key("GET", &complete.path, "").await),
+        (
+            send_with_key("PUT", &part, "").await,
+            send_with_key("GET", &complete.path, "").await
+        ),
         (403, 403)
     );
     assert_eq!(
@@ -153,7 +229,12 @@ async fn restricted_key_requires_policy_permission() {
     assert_eq!(complete.send(address).await.code(), "AccessDenied");
     allow(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
     let done = complete.send(address).await;
-    assert_eq!((done.status, done.code().as_str()), (StatusCode::OK, ""), "{}", done.text());
+    assert_eq!(
+        (done.status, done.code().as_str()),
+        (StatusCode::OK, ""),
+        "{}",
+        done.text()
+    );
     assert_eq!(send_with_key("GET", "/shop/d", "").await, 200);
     serving.abort();
     gateway.shutdown().await;
@@ -169,12 +250,21 @@ fn complete_call(path: &str, part: &TestResponse) -> Call {
 
 /// Starts an SSE-KMS upload with one part, and returns the request that completes it.
 async fn upload(address: SocketAddr) -> Call {
-    let started =
-        Call::new("POST", "/photos/parts?uploads", ALICE).header(SSE, "aws:kms").send(address).await;
+    let started = Call::new("POST", "/photos/parts?uploads", ALICE)
+        .header(SSE, "aws:kms")
+        .send(address)
+        .await;
     let started = started.text();
-    let id = started.split_once("<UploadId>").and_then(|(_, rest)| rest.split_once('<')).unwrap().0;
+    let id = started
+        .split_once("<UploadId>")
+        .and_then(|(_, rest)| rest.split_once('<'))
+        .unwrap()
+        .0;
     let path = format!("/photos/parts?uploadId={id}");
-    let part = Call::new("PUT", &format!("{path}&partNumber=1"), ALICE).body("hello").send(address).await;
+    let part = Call::new("PUT", &format!("{path}&partNumber=1"), ALICE)
+        .body("hello")
+        .send(address)
+        .await;
     complete_call(&path, &part)
 }
 
@@ -190,7 +280,9 @@ fn set_key(model: &Model, document: &str) {
 async fn reading_checksums_requires_the_key() {
     const ATTRIBUTES_HEADER: &str = "x-amz-object-attributes";
     let world = world(EncryptionRules::default(), Proxies::default()).await;
-    let put = Call::new("PUT", "/photos/k", ALICE).header(SSE, "aws:kms").body("hello");
+    let put = Call::new("PUT", "/photos/k", ALICE)
+        .header(SSE, "aws:kms")
+        .body("hello");
     assert_eq!(put.send(world.address).await.status, StatusCode::OK);
     let parts = upload(world.address).await.path;
     let send_with_key = async |method, path: &str, header: (&str, &str)| {
@@ -201,18 +293,38 @@ async fn reading_checksums_requires_the_key() {
         let needing_key = [
             send_with_key("GET", "/photos/k", CHECKSUM_MODE).await,
             send_with_key("HEAD", "/photos/k", CHECKSUM_MODE).await,
-            send_with_key("GET", "/photos/k?attributes", (ATTRIBUTES_HEADER, "Checksum")).await,
-            send_with_key("GET", "/photos/k?attributes", (ATTRIBUTES_HEADER, "ObjectParts")).await,
+            send_with_key(
+                "GET",
+                "/photos/k?attributes",
+                (ATTRIBUTES_HEADER, "Checksum"),
+            )
+            .await,
+            send_with_key(
+                "GET",
+                "/photos/k?attributes",
+                (ATTRIBUTES_HEADER, "ObjectParts"),
+            )
+            .await,
             send_with_key("GET", &parts, ("accept", "*/*")).await,
         ];
         let others = [
             send_with_key("HEAD", "/photos/k", ("accept", "*/*")).await,
-            send_with_key("GET", "/photos/k?attributes", (ATTRIBUTES_HEADER, "ObjectSize")).await,
+            send_with_key(
+                "GET",
+                "/photos/k?attributes",
+                (ATTRIBUTES_HEADER, "ObjectSize"),
+            )
+            .await,
         ];
         (needing_key, others)
     };
     assert_eq!(responses().await, ([200; 5], [200; 2]));
-    for (key, status) in [(RESTRICTED, 403), (DISABLED, 400), (PENDING_DELETION, 400), (ENABLED, 200)] {
+    for (key, status) in [
+        (RESTRICTED, 403),
+        (DISABLED, 400),
+        (PENDING_DELETION, 400),
+        (ENABLED, 200),
+    ] {
         set_key(&world.model, key);
         world.model.refresh_config().await.unwrap();
         assert_eq!(responses().await, ([status; 5], [200; 2]), "{key}");
@@ -250,10 +362,17 @@ async fn upload_cannot_complete_while_its_key_is_unusable() {
     rejected(403, "AccessDenied").await;
     set_key(&world.model, ENABLED);
     world.model.refresh_config().await.unwrap();
-    assert_eq!((response().await, world.model.counts()), ((200, String::new()), (1, 0)));
+    assert_eq!(
+        (response().await, world.model.counts()),
+        ((200, String::new()), (1, 0))
+    );
     set_key(&world.model, DISABLED);
     world.model.refresh_config().await.unwrap();
-    assert_eq!(response().await, (200, String::new()), "the upload was already completed");
+    assert_eq!(
+        response().await,
+        (200, String::new()),
+        "the upload was already completed"
+    );
     world.stop().await;
 }
 
@@ -267,11 +386,33 @@ async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
     client.create_bucket("photos").await.unwrap();
     let headers = Headers(vec![(SSE.to_owned(), "aws:kms".to_owned())]);
     let content = body(&client, b"hello").await;
-    let options = PutOptions { headers: headers.clone(), ..PutOptions::default() };
-    client.put_object("photos", "k", &content, &options).await.unwrap();
-    let upload = client.create_upload("photos", "parts", &headers, None).await.unwrap();
-    let part = client.upload_part("photos", "parts", &upload, 1, &content, &PutOptions::default()).await;
-    let parts = [NamedPart { number: 1, etag: part.unwrap().etag, checksum: None }];
+    let options = PutOptions {
+        headers: headers.clone(),
+        ..PutOptions::default()
+    };
+    client
+        .put_object("photos", "k", &content, &options)
+        .await
+        .unwrap();
+    let upload = client
+        .create_upload("photos", "parts", &headers, None)
+        .await
+        .unwrap();
+    let part = client
+        .upload_part(
+            "photos",
+            "parts",
+            &upload,
+            1,
+            &content,
+            &PutOptions::default(),
+        )
+        .await;
+    let parts = [NamedPart {
+        number: 1,
+        etag: part.unwrap().etag,
+        checksum: None,
+    }];
     for (key, checksums, code) in [
         (RESTRICTED, 0, Some("AccessDenied")),
         (DISABLED, 0, Some("KMS.DisabledException")),
@@ -279,11 +420,29 @@ async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
     ] {
         set_key(&model, key);
         model.refresh_config().await.unwrap();
-        let head = client.head_object("photos", "k", &GetOptions::default()).await.unwrap();
-        assert_eq!((head.object.size, head.object.checksums.len()), (5, checksums), "{key}");
-        let done =
-            client.complete_upload("photos", "parts", &upload, &parts, &CompleteOptions::default()).await;
-        assert_eq!(done.as_ref().err().and_then(Error::code), code, "{key}: {done:?}");
+        let head = client
+            .head_object("photos", "k", &GetOptions::default())
+            .await
+            .unwrap();
+        assert_eq!(
+            (head.object.size, head.object.checksums.len()),
+            (5, checksums),
+            "{key}"
+        );
+        let done = client
+            .complete_upload(
+                "photos",
+                "parts",
+                &upload,
+                &parts,
+                &CompleteOptions::default(),
+            )
+            .await;
+        assert_eq!(
+            done.as_ref().err().and_then(Error::code),
+            code,
+            "{key}: {done:?}"
+        );
     }
     drop((client, content));
     listener.wait_until_empty().await;
@@ -293,10 +452,21 @@ async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
 #[tokio::test]
 async fn customer_key_is_rejected_without_tls() {
     let world = world(EncryptionRules::default(), Proxies::default()).await;
-    let put = Call::new("PUT", "/photos/k", ALICE).header(&format!("{SSE}-customer-key"), "k").body("hello");
+    let put = Call::new("PUT", "/photos/k", ALICE)
+        .header(&format!("{SSE}-customer-key"), "k")
+        .body("hello");
     let rejected = put.send(world.address).await;
-    assert_eq!((rejected.status, rejected.code().as_str()), (StatusCode::BAD_REQUEST, "InvalidRequest"));
-    assert!(rejected.text().contains("must be made over a secure connection"), "{}", rejected.text());
+    assert_eq!(
+        (rejected.status, rejected.code().as_str()),
+        (StatusCode::BAD_REQUEST, "InvalidRequest")
+    );
+    assert!(
+        rejected
+            .text()
+            .contains("must be made over a secure connection"),
+        "{}",
+        rejected.text()
+    );
     assert_eq!(world.model.counts(), (0, 0));
     world.stop().await;
 }
@@ -309,8 +479,14 @@ async fn customer_key_is_accepted_behind_trusted_tls_proxy() {
         let put = Call::new("PUT", "/photos/k", ALICE)
             .header("x-forwarded-proto", scheme)
             .header(&format!("{SSE}-customer-algorithm"), "AES256")
-            .header(&format!("{SSE}-customer-key"), "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=")
-            .header(&format!("{SSE}-customer-key-md5"), "cLyPS3KoaSFGi/joRB3OUQ==")
+            .header(
+                &format!("{SSE}-customer-key"),
+                "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=",
+            )
+            .header(
+                &format!("{SSE}-customer-key-md5"),
+                "cLyPS3KoaSFGi/joRB3OUQ==",
+            )
             .body("hello");
         let response = put.send(world.address).await;
         assert_eq!(response.status, status, "{scheme}: {}", response.text());
@@ -320,13 +496,35 @@ async fn customer_key_is_accepted_behind_trusted_tls_proxy() {
 
 #[tokio::test]
 async fn a_gateway_can_encrypt_everything() {
-    let rules = EncryptionRules { by_default: true, ..EncryptionRules::default() };
+    let rules = EncryptionRules {
+        by_default: true,
+        ..EncryptionRules::default()
+    };
     let world = world(rules, Proxies::default()).await;
-    let configuration = Call::new("GET", "/photos?encryption", ALICE).send(world.address).await;
-    assert!(configuration.text().contains("<SSEAlgorithm>AES256</SSEAlgorithm>"), "{}", configuration.text());
-    let stored = Call::new("PUT", "/photos/k", ALICE).body("hello").send(world.address).await;
+    let configuration = Call::new("GET", "/photos?encryption", ALICE)
+        .send(world.address)
+        .await;
+    assert!(
+        configuration
+            .text()
+            .contains("<SSEAlgorithm>AES256</SSEAlgorithm>"),
+        "{}",
+        configuration.text()
+    );
+    let stored = Call::new("PUT", "/photos/k", ALICE)
+        .body("hello")
+        .send(world.address)
+        .await;
     assert_eq!(stored.headers[SSE], "AES256");
-    let fetched = Call::new("GET", "/photos/k", ALICE).send(world.address).await;
-    assert_eq!((fetched.headers[SSE].to_str().unwrap(), fetched.text().as_str()), ("AES256", "hello"));
+    let fetched = Call::new("GET", "/photos/k", ALICE)
+        .send(world.address)
+        .await;
+    assert_eq!(
+        (
+            fetched.headers[SSE].to_str().unwrap(),
+            fetched.text().as_str()
+        ),
+        ("AES256", "hello")
+    );
     world.stop().await;
 }

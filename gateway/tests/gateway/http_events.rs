@@ -59,23 +59,38 @@ impl MockWebhook {
                 tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
             }
         });
-        Self { address: at, received, rejects }
+        Self {
+            address: at,
+            received,
+            rejects,
+        }
     }
 
     async fn next(&mut self) -> String {
-        timeout(TIMEOUT, self.received.recv()).await.expect("timed out waiting for an event").unwrap()
+        timeout(TIMEOUT, self.received.recv())
+            .await
+            .expect("timed out waiting for an event")
+            .unwrap()
     }
 
     fn target(&self) -> EventTarget {
         let token = Some(Token("open sesame".into()));
-        EventTarget::Webhook { url: format!("http://{}/hook", self.address), token }
+        EventTarget::Webhook {
+            url: format!("http://{}/hook", self.address),
+            token,
+        }
     }
 }
 
 /// Extracts a string or number field from anywhere in a JSON text.
 fn json_field<'a>(json: &'a str, name: &str) -> &'a str {
-    let rest = json.split_once(&format!("\"{name}\":")).map_or("", |(_, rest)| rest);
-    rest.split([',', '}']).next().unwrap_or_default().trim_matches('"')
+    let rest = json
+        .split_once(&format!("\"{name}\":"))
+        .map_or("", |(_, rest)| rest);
+    rest.split([',', '}'])
+        .next()
+        .unwrap_or_default()
+        .trim_matches('"')
 }
 
 fn rules(rules: &[(&str, &str, &str)]) -> Vec<u8> {
@@ -90,12 +105,19 @@ fn rules(rules: &[(&str, &str, &str)]) -> Vec<u8> {
 }
 
 fn with_body(method: &'static str, path: &str, body: Vec<u8>) -> Call {
-    Call::new(method, path, ROOT).header("content-length", &body.len().to_string()).body(body)
+    Call::new(method, path, ROOT)
+        .header("content-length", &body.len().to_string())
+        .body(body)
 }
 
 async fn ok(call: Call, address: SocketAddr) -> TestResponse {
     let response = call.send(address).await;
-    assert!(response.status.is_success(), "{} {}", response.status, response.text());
+    assert!(
+        response.status.is_success(),
+        "{} {}",
+        response.status,
+        response.text()
+    );
     response
 }
 
@@ -104,30 +126,64 @@ async fn events_reach_their_target_in_order_despite_outage() {
     let cluster = Cluster::start(14, 1).await;
     let (mut one, mut other) = (MockWebhook::open().await, MockWebhook::open().await);
     let mut config = cluster.gateway_config();
-    let targets = vec![("one".to_owned(), one.target()), ("other".to_owned(), other.target())];
-    config.events = EventsConfig { region: "us-east-1".into(), targets };
+    let targets = vec![
+        ("one".to_owned(), one.target()),
+        ("other".to_owned(), other.target()),
+    ];
+    config.events = EventsConfig {
+        region: "us-east-1".into(),
+        targets,
+    };
     let gateway = cluster.gateway_with(config).await;
     let delivery = gateway.deliver_events();
     let (address, serving) = serve(&gateway).await;
     ok(Call::new("PUT", "/photos", ROOT), address).await;
 
-    let requested = rules(&[("one", "s3:ObjectCreated:*", "in/"), ("other", "s3:ObjectRemoved:*", "")]);
+    let requested = rules(&[
+        ("one", "s3:ObjectCreated:*", "in/"),
+        ("other", "s3:ObjectRemoved:*", ""),
+    ]);
     ok(with_body("PUT", "/photos?notification", requested), address).await;
     for hook in [&mut one, &mut other] {
         let test = hook.next().await;
-        assert_eq!((json_field(&test, "Event"), json_field(&test, "Bucket")), ("s3:TestEvent", "photos"));
+        assert_eq!(
+            (json_field(&test, "Event"), json_field(&test, "Bucket")),
+            ("s3:TestEvent", "photos")
+        );
     }
-    let stored = ok(Call::new("GET", "/photos?notification", ROOT), address).await.text();
-    assert!(stored.contains("<Queue>arn:tenfour:sqs::one:webhook</Queue>"), "{stored}");
+    let stored = ok(Call::new("GET", "/photos?notification", ROOT), address)
+        .await
+        .text();
+    assert!(
+        stored.contains("<Queue>arn:tenfour:sqs::one:webhook</Queue>"),
+        "{stored}"
+    );
     assert!(stored.contains("<Name>Prefix</Name>"), "{stored}");
 
-    ok(with_body("PUT", "/photos/out", b"not told".to_vec()), address).await;
-    ok(with_body("PUT", "/photos/in/a%20b", b"hello".to_vec()), address).await;
+    ok(
+        with_body("PUT", "/photos/out", b"not told".to_vec()),
+        address,
+    )
+    .await;
+    ok(
+        with_body("PUT", "/photos/in/a%20b", b"hello".to_vec()),
+        address,
+    )
+    .await;
     let event = one.next().await;
     let field = |name| json_field(&event, name);
-    assert_eq!([field("eventName"), field("key"), field("size")], ["ObjectCreated:Put", "in/a+b", "5"]);
-    assert_eq!([field("sourceIPAddress"), field("eTag")], ["127.0.0.1", "5d41402abc4b2a76b9719d911017c592"]);
-    assert!(!event.contains("versionId") && field("x-amz-request-id").len() == 16, "{event}");
+    assert_eq!(
+        [field("eventName"), field("key"), field("size")],
+        ["ObjectCreated:Put", "in/a+b", "5"]
+    );
+    assert_eq!(
+        [field("sourceIPAddress"), field("eTag")],
+        ["127.0.0.1", "5d41402abc4b2a76b9719d911017c592"]
+    );
+    assert!(
+        !event.contains("versionId") && field("x-amz-request-id").len() == 16,
+        "{event}"
+    );
 
     one.rejects.store(true, Ordering::Relaxed);
     let copy = Call::new("PUT", "/photos/in/a%20b", ROOT)
@@ -135,21 +191,37 @@ async fn events_reach_their_target_in_order_despite_outage() {
         .header("x-amz-metadata-directive", "REPLACE");
     ok(copy, address).await;
     for at in 0..40 {
-        ok(with_body("PUT", &format!("/photos/in/{}", at % 4), vec![1; at]), address).await;
+        ok(
+            with_body("PUT", &format!("/photos/in/{}", at % 4), vec![1; at]),
+            address,
+        )
+        .await;
     }
     ok(Call::new("DELETE", "/photos/out", ROOT), address).await;
     ok(Call::new("DELETE", "/photos/never", ROOT), address).await;
     let removal = other.next().await;
     assert_eq!(
-        [json_field(&removal, "eventName"), json_field(&removal, "key")],
+        [
+            json_field(&removal, "eventName"),
+            json_field(&removal, "key")
+        ],
         ["ObjectRemoved:Delete", "out"]
     );
 
     let backlog = async || {
         let mut sum = Backlog::default();
         for group in gateway.metadata().index_groups() {
-            let query = IndexQuery::Events { target: String::new(), limit: 0 };
-            match gateway.metadata().query(group, query).await.unwrap().response {
+            let query = IndexQuery::Events {
+                target: String::new(),
+                limit: 0,
+            };
+            match gateway
+                .metadata()
+                .query(group, query)
+                .await
+                .unwrap()
+                .response
+            {
                 IndexResponse::Events(page) => {
                     let group_backlog = page.backlogs.get("one").cloned().unwrap_or_default();
                     sum.waiting += group_backlog.waiting;
@@ -173,9 +245,8 @@ async fn events_reach_their_target_in_order_despite_outage() {
         assert!(seen.insert(name), "duplicate event: {event}");
         match json_field(&event, "key") {
             "in/a+b" => assert_eq!(json_field(&event, "eventName"), "ObjectCreated:Copy"),
-            key => {
-                sizes[key[3..].parse::<usize>().unwrap()].push(json_field(&event, "size").parse().unwrap())
-            }
+            key => sizes[key[3..].parse::<usize>().unwrap()]
+                .push(json_field(&event, "size").parse().unwrap()),
         }
     }
     let expected: Vec<Vec<usize>> = (0..4).map(|key| (key..40).step_by(4).collect()).collect();
@@ -185,12 +256,20 @@ async fn events_reach_their_target_in_order_despite_outage() {
     }
     assert_eq!(backlog().await.error, "");
 
-    ok(with_body("PUT", "/photos?notification", rules(&[])), address).await;
+    ok(
+        with_body("PUT", "/photos?notification", rules(&[])),
+        address,
+    )
+    .await;
     ok(Call::new("DELETE", "/photos/in/0", ROOT), address).await;
-    let stored = ok(Call::new("GET", "/photos?notification", ROOT), address).await.text();
+    let stored = ok(Call::new("GET", "/photos?notification", ROOT), address)
+        .await
+        .text();
     assert!(!stored.contains("Queue"), "{stored}");
     assert!(
-        timeout(Duration::from_secs(1), other.received.recv()).await.is_err(),
+        timeout(Duration::from_secs(1), other.received.recv())
+            .await
+            .is_err(),
         "no event is sent once the rules are removed"
     );
     drop(delivery);
@@ -203,26 +282,54 @@ async fn invalid_notification_configuration_is_rejected() {
     let cluster = Cluster::start(14, 1).await;
     let hook = MockWebhook::open().await;
     let mut config = cluster.gateway_config();
-    config.events = EventsConfig { region: "r".into(), targets: vec![("one".into(), hook.target())] };
+    config.events = EventsConfig {
+        region: "r".into(),
+        targets: vec![("one".into(), hook.target())],
+    };
     let gateway = cluster.gateway_with(config).await;
     let (address, serving) = serve(&gateway).await;
     ok(Call::new("PUT", "/photos", ROOT), address).await;
     hook.rejects.store(true, Ordering::Relaxed);
     for (requested, reason) in [
-        (&[("one", "s3:ObjectMade:*", "")][..], "event is not supported"),
-        (&[("two", "s3:ObjectCreated:*", "")], "destination configurations"),
         (
-            &[("one", "s3:ObjectCreated:*", "a"), ("one", "s3:ObjectCreated:Put", "a/b")],
+            &[("one", "s3:ObjectMade:*", "")][..],
+            "event is not supported",
+        ),
+        (
+            &[("two", "s3:ObjectCreated:*", "")],
+            "destination configurations",
+        ),
+        (
+            &[
+                ("one", "s3:ObjectCreated:*", "a"),
+                ("one", "s3:ObjectCreated:Put", "a/b"),
+            ],
             "ambiguously defined",
         ),
-        (&[("one", "s3:ObjectCreated:*", "")], "test event: the webhook responded with 503"),
+        (
+            &[("one", "s3:ObjectCreated:*", "")],
+            "test event: the webhook responded with 503",
+        ),
     ] {
-        let response = with_body("PUT", "/photos?notification", rules(requested)).send(address).await;
-        assert_eq!((response.status, response.code().as_str()), (StatusCode::BAD_REQUEST, "InvalidArgument"));
+        let response = with_body("PUT", "/photos?notification", rules(requested))
+            .send(address)
+            .await;
+        assert_eq!(
+            (response.status, response.code().as_str()),
+            (StatusCode::BAD_REQUEST, "InvalidArgument")
+        );
         assert!(response.text().contains(reason), "{}", response.text());
     }
-    let unchecked = with_body("PUT", "/photos?notification", rules(&[("one", "s3:ObjectCreated:*", "")]));
-    ok(unchecked.header("x-amz-skip-destination-validation", "true"), address).await;
+    let unchecked = with_body(
+        "PUT",
+        "/photos?notification",
+        rules(&[("one", "s3:ObjectCreated:*", "")]),
+    );
+    ok(
+        unchecked.header("x-amz-skip-destination-validation", "true"),
+        address,
+    )
+    .await;
     serving.abort();
     gateway.shutdown().await;
 }
@@ -232,18 +339,32 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
     let cluster = Cluster::start(14, 1).await;
     let (mut one, mut other) = (MockWebhook::open().await, MockWebhook::open().await);
     let mut config = cluster.gateway_config();
-    let targets = vec![("one".to_owned(), one.target()), ("other".to_owned(), other.target())];
-    config.events = EventsConfig { region: "r".into(), targets };
+    let targets = vec![
+        ("one".to_owned(), one.target()),
+        ("other".to_owned(), other.target()),
+    ];
+    config.events = EventsConfig {
+        region: "r".into(),
+        targets,
+    };
     let gateway = cluster.gateway_with(config).await;
     let delivery = gateway.deliver_events();
     let (address, serving) = serve(&gateway).await;
     let configure = |first, second| {
-        let two_rules =
-            rules(&[("one", "s3:ObjectCreated:*", first), ("other", "s3:ObjectCreated:*", second)]);
+        let two_rules = rules(&[
+            ("one", "s3:ObjectCreated:*", first),
+            ("other", "s3:ObjectCreated:*", second),
+        ]);
         with_body("PUT", "/bucket?notification", two_rules)
             .header("x-amz-skip-destination-validation", "true")
     };
-    assert_eq!(configure("year%3D2026/", "year=").send(address).await.code(), "InvalidArgument");
+    assert_eq!(
+        configure("year%3D2026/", "year=")
+            .send(address)
+            .await
+            .code(),
+        "InvalidArgument"
+    );
 
     // Each filter, with the key that it matches as events and URLs encode it.
     for pair in [
@@ -253,10 +374,23 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
         [("fl%C3%B6wer", "fl%C3%B6wer"), ("x%20y", "x+y")],
     ] {
         ok(configure(pair[0].0, pair[1].0), address).await;
-        let stored = ok(Call::new("GET", "/bucket?notification", ROOT), address).await.text();
+        let stored = ok(Call::new("GET", "/bucket?notification", ROOT), address)
+            .await
+            .text();
         for ((filter, key), hook) in pair.into_iter().zip([&mut one, &mut other]) {
-            assert!(stored.contains(&format!("<Value>{filter}</Value>")), "{stored}");
-            ok(with_body("PUT", &format!("/bucket/{}", key.replace('+', "%20")), vec![1]), address).await;
+            assert!(
+                stored.contains(&format!("<Value>{filter}</Value>")),
+                "{stored}"
+            );
+            ok(
+                with_body(
+                    "PUT",
+                    &format!("/bucket/{}", key.replace('+', "%20")),
+                    vec![1],
+                ),
+                address,
+            )
+            .await;
             let event = hook.next().await;
             assert_eq!(json_field(&event, "key"), key);
             assert!(!json_field(&event, "x-amz-id-2").is_empty(), "{event}");

@@ -1,4 +1,5 @@
-//! The HTTP front end over the reference model, with manually signed requests: what it must reject, and how it handles broken clients and objects.
+//! The HTTP front end over the reference model, with manually signed requests: what it must reject,
+//! and how it handles broken clients and objects.
 
 use crate::support::client::{Call, form, send};
 use crate::support::model::{COMPLETES_SUFFIX, Model, READ_FAILS_SUFFIX};
@@ -25,9 +26,17 @@ async fn with_bucket() -> ModelServer {
 #[tokio::test]
 async fn only_health_is_served_anonymously() {
     let world = with_bucket().await;
-    let plain = |uri: &str| Request::get(uri).header("host", "x").body(Full::new(Bytes::new())).unwrap();
+    let plain = |uri: &str| {
+        Request::get(uri)
+            .header("host", "x")
+            .body(Full::new(Bytes::new()))
+            .unwrap()
+    };
     let health = send(world.address, plain(HEALTH_PATH)).await;
-    assert_eq!((health.status, health.text().as_str()), (StatusCode::OK, "ok\n"));
+    assert_eq!(
+        (health.status, health.text().as_str()),
+        (StatusCode::OK, "ok\n")
+    );
     for path in ["/", "/photos", "/photos/k", "/-/other"] {
         let rejected = send(world.address, plain(path)).await;
         assert_eq!(
@@ -43,52 +52,108 @@ async fn only_health_is_served_anonymously() {
 #[tokio::test]
 async fn objects_round_trip_with_their_headers() {
     let world = with_bucket().await;
-    let put = Call::new("PUT", "/photos/a/b", ALICE).header("x-amz-meta-of", "me").body("hello world");
+    let put = Call::new("PUT", "/photos/a/b", ALICE)
+        .header("x-amz-meta-of", "me")
+        .body("hello world");
     let stored = put.send(world.address).await;
     assert_eq!(stored.status, StatusCode::OK, "{}", stored.text());
-    assert_eq!(stored.headers["etag"], "\"5eb63bbbe01eeed093cb22bb8f5acdc3\"");
+    assert_eq!(
+        stored.headers["etag"],
+        "\"5eb63bbbe01eeed093cb22bb8f5acdc3\""
+    );
     assert!(stored.headers.contains_key("x-amz-checksum-crc64nvme"));
-    let fetched = Call::new("GET", "/photos/a/b", ALICE).send(world.address).await;
+    let fetched = Call::new("GET", "/photos/a/b", ALICE)
+        .send(world.address)
+        .await;
     assert_eq!(
         (fetched.text().as_str(), &fetched.headers["x-amz-meta-of"]),
         ("hello world", &"me".parse().unwrap())
     );
-    let part = Call::new("GET", "/photos/a/b", ALICE).header("range", "bytes=6-").send(world.address).await;
-    assert_eq!((part.status, part.text().as_str()), (StatusCode::PARTIAL_CONTENT, "world"));
+    let part = Call::new("GET", "/photos/a/b", ALICE)
+        .header("range", "bytes=6-")
+        .send(world.address)
+        .await;
+    assert_eq!(
+        (part.status, part.text().as_str()),
+        (StatusCode::PARTIAL_CONTENT, "world")
+    );
     assert_eq!(part.headers["content-range"], "bytes 6-10/11");
     let known = Call::new("GET", "/photos/a/b", ALICE)
         .header("if-none-match", "\"5eb63bbbe01eeed093cb22bb8f5acdc3\"");
     let known = known.send(world.address).await;
-    assert_eq!((known.status, known.text().as_str()), (StatusCode::NOT_MODIFIED, ""));
-    assert_eq!(known.headers["etag"], "\"5eb63bbbe01eeed093cb22bb8f5acdc3\"");
+    assert_eq!(
+        (known.status, known.text().as_str()),
+        (StatusCode::NOT_MODIFIED, "")
+    );
+    assert_eq!(
+        known.headers["etag"],
+        "\"5eb63bbbe01eeed093cb22bb8f5acdc3\""
+    );
     world.stop().await;
 }
 
 #[tokio::test]
 async fn invalid_range_is_ignored() {
     let world = with_bucket().await;
-    Call::new("PUT", "/photos/k", ALICE).body("hello world").send(world.address).await;
-    for range in ["bytes=5-2", "bytes=0-1,4-5", "bytes=a-b", "lines=1-2", "bytes"] {
+    Call::new("PUT", "/photos/k", ALICE)
+        .body("hello world")
+        .send(world.address)
+        .await;
+    for range in [
+        "bytes=5-2",
+        "bytes=0-1,4-5",
+        "bytes=a-b",
+        "lines=1-2",
+        "bytes",
+    ] {
         for method in ["GET", "HEAD"] {
             let call = Call::new(method, "/photos/k?response-content-type=a%2Fb", ALICE);
-            let signed = call.clone().header("range", range).send(world.address).await;
+            let signed = call
+                .clone()
+                .header("range", range)
+                .send(world.address)
+                .await;
             let unsigned = call.unsigned("range", range).send(world.address).await;
             for fetched in [signed, unsigned] {
-                assert_eq!(fetched.status, StatusCode::OK, "{method} {range} {}", fetched.text());
+                assert_eq!(
+                    fetched.status,
+                    StatusCode::OK,
+                    "{method} {range} {}",
+                    fetched.text()
+                );
                 assert_eq!(fetched.headers["content-length"], "11");
                 assert_eq!(fetched.headers["content-type"], "a/b", "{method}");
-                assert_eq!(fetched.text(), if method == "GET" { "hello world" } else { "" });
+                assert_eq!(
+                    fetched.text(),
+                    if method == "GET" { "hello world" } else { "" }
+                );
             }
         }
         // An invalid range bypasses neither the signature check nor authorisation.
         let wrong = Call::new("GET", "/photos/k", (ALICE.0, "wrong")).header("range", range);
         let rejected = wrong.send(world.address).await;
         assert_eq!(rejected.code(), "SignatureDoesNotMatch");
-        assert!(rejected.text().contains("<Message>The signature"), "{}", rejected.text());
-        let other = Call::new("GET", "/photos/k", BOB).header("range", range).send(world.address).await;
-        assert_eq!((other.status, other.code().as_str()), (StatusCode::FORBIDDEN, "AccessDenied"));
-        let none = Call::new("GET", "/photos/none", ALICE).header("range", range).send(world.address).await;
-        assert_eq!((none.status, none.code().as_str()), (StatusCode::NOT_FOUND, "NoSuchKey"));
+        assert!(
+            rejected.text().contains("<Message>The signature"),
+            "{}",
+            rejected.text()
+        );
+        let other = Call::new("GET", "/photos/k", BOB)
+            .header("range", range)
+            .send(world.address)
+            .await;
+        assert_eq!(
+            (other.status, other.code().as_str()),
+            (StatusCode::FORBIDDEN, "AccessDenied")
+        );
+        let none = Call::new("GET", "/photos/none", ALICE)
+            .header("range", range)
+            .send(world.address)
+            .await;
+        assert_eq!(
+            (none.status, none.code().as_str()),
+            (StatusCode::NOT_FOUND, "NoSuchKey")
+        );
     }
     world.stop().await;
 }
@@ -97,50 +162,103 @@ async fn invalid_range_is_ignored() {
 async fn conditions_are_evaluated_before_range() {
     let world = with_bucket().await;
     let tag = "\"5eb63bbbe01eeed093cb22bb8f5acdc3\"";
-    let put = Call::new("PUT", "/photos/k", ALICE).body("hello world").send(world.address).await;
+    let put = Call::new("PUT", "/photos/k", ALICE)
+        .body("hello world")
+        .send(world.address)
+        .await;
     assert_eq!(put.headers["etag"], tag);
     let list = format!("\"{}\", {tag}", "0".repeat(32));
     for method in ["GET", "HEAD"] {
         let status = |headers: &[(&str, &str)]| {
             let base = Call::new(method, "/photos/k", ALICE);
-            let call = headers.iter().fold(base, |call, (name, value)| call.header(name, value));
+            let call = headers
+                .iter()
+                .fold(base, |call, (name, value)| call.header(name, value));
             let address = world.address;
             async move { call.send(address).await.status.as_u16() }
         };
         assert_eq!(status(&[("range", "bytes=99-")]).await, 416);
-        assert_eq!(status(&[("range", "bytes=99-"), ("if-none-match", tag)]).await, 304);
-        assert_eq!(status(&[("range", "bytes=99-"), ("if-match", "\"a\"")]).await, 412);
-        assert_eq!(status(&[("range", "bytes=0-1"), ("if-none-match", &list)]).await, 304);
-        assert_eq!(status(&[("range", "bytes=0-1"), ("if-match", &list)]).await, 206);
-        assert_eq!(status(&[("range", "bytes=0-1"), ("if-range", tag)]).await, 206);
-        assert_eq!(status(&[("range", "bytes=99-"), ("if-range", tag)]).await, 416);
-        for other in ["\"a\"", &format!("W/{tag}"), "Sun, 06 Nov 1994 08:49:37 GMT", "rubbish"] {
-            assert_eq!(status(&[("range", "bytes=0-1"), ("if-range", other)]).await, 200, "{other}");
-            assert_eq!(status(&[("range", "bytes=99-"), ("if-range", other)]).await, 200, "{other}");
+        assert_eq!(
+            status(&[("range", "bytes=99-"), ("if-none-match", tag)]).await,
+            304
+        );
+        assert_eq!(
+            status(&[("range", "bytes=99-"), ("if-match", "\"a\"")]).await,
+            412
+        );
+        assert_eq!(
+            status(&[("range", "bytes=0-1"), ("if-none-match", &list)]).await,
+            304
+        );
+        assert_eq!(
+            status(&[("range", "bytes=0-1"), ("if-match", &list)]).await,
+            206
+        );
+        assert_eq!(
+            status(&[("range", "bytes=0-1"), ("if-range", tag)]).await,
+            206
+        );
+        assert_eq!(
+            status(&[("range", "bytes=99-"), ("if-range", tag)]).await,
+            416
+        );
+        for other in [
+            "\"a\"",
+            &format!("W/{tag}"),
+            "Sun, 06 Nov 1994 08:49:37 GMT",
+            "rubbish",
+        ] {
+            assert_eq!(
+                status(&[("range", "bytes=0-1"), ("if-range", other)]).await,
+                200,
+                "{other}"
+            );
+            assert_eq!(
+                status(&[("range", "bytes=99-"), ("if-range", other)]).await,
+                200,
+                "{other}"
+            );
         }
     }
     let modified = put_date(&world).await;
-    let call = Call::new("GET", "/photos/k", ALICE).header("range", "bytes=6-").header("if-range", &modified);
+    let call = Call::new("GET", "/photos/k", ALICE)
+        .header("range", "bytes=6-")
+        .header("if-range", &modified);
     assert_eq!(call.send(world.address).await.text(), "world");
-    let part = Call::new("GET", "/photos/k?partNumber=1", ALICE).send(world.address).await;
-    assert_eq!((part.status, part.text().as_str()), (StatusCode::PARTIAL_CONTENT, "hello world"));
+    let part = Call::new("GET", "/photos/k?partNumber=1", ALICE)
+        .send(world.address)
+        .await;
+    assert_eq!(
+        (part.status, part.text().as_str()),
+        (StatusCode::PARTIAL_CONTENT, "hello world")
+    );
     assert_eq!(part.headers["content-range"], "bytes 0-10/11");
     world.stop().await;
 }
 
 async fn put_date(world: &ModelServer) -> String {
-    let head = Call::new("HEAD", "/photos/k", ALICE).send(world.address).await;
+    let head = Call::new("HEAD", "/photos/k", ALICE)
+        .send(world.address)
+        .await;
     head.headers["last-modified"].to_str().unwrap().to_owned()
 }
 
 #[tokio::test]
 async fn copy_honours_destination_conditions() {
     let world = with_bucket().await;
-    Call::new("PUT", "/photos/a", ALICE).body("a").send(world.address).await;
-    let existing = Call::new("PUT", "/photos/b", ALICE).body("b").send(world.address).await;
+    Call::new("PUT", "/photos/a", ALICE)
+        .body("a")
+        .send(world.address)
+        .await;
+    let existing = Call::new("PUT", "/photos/b", ALICE)
+        .body("b")
+        .send(world.address)
+        .await;
     let tag = existing.headers["etag"].to_str().unwrap().to_owned();
     let copy = |to: &str, name: &str, value: &str| {
-        let call = Call::new("PUT", to, ALICE).header("x-amz-copy-source", "/photos/a").header(name, value);
+        let call = Call::new("PUT", to, ALICE)
+            .header("x-amz-copy-source", "/photos/a")
+            .header(name, value);
         let address = world.address;
         async move { call.send(address).await.status.as_u16() }
     };
@@ -148,10 +266,22 @@ async fn copy_honours_destination_conditions() {
     assert_eq!(copy("/photos/b", "if-match", "\"a\"").await, 412);
     assert_eq!(copy("/photos/b", "if-none-match", &tag).await, 501);
     assert_eq!(copy("/photos/b", "if-none-match", "\"").await, 400);
-    assert_eq!(Call::new("GET", "/photos/b", ALICE).send(world.address).await.text(), "b");
+    assert_eq!(
+        Call::new("GET", "/photos/b", ALICE)
+            .send(world.address)
+            .await
+            .text(),
+        "b"
+    );
     assert_eq!(copy("/photos/b", "if-match", &tag).await, 200);
     assert_eq!(copy("/photos/c", "if-none-match", "*").await, 200);
-    assert_eq!(Call::new("GET", "/photos/b", ALICE).send(world.address).await.text(), "a");
+    assert_eq!(
+        Call::new("GET", "/photos/b", ALICE)
+            .send(world.address)
+            .await
+            .text(),
+        "a"
+    );
     world.stop().await;
 }
 
@@ -161,15 +291,23 @@ async fn failed_bucket_delete_keeps_remaining_uploads() {
     let world = with_bucket().await;
     let others = (1..UPLOADS).map(|number| format!("k{number}"));
     for key in others.chain([format!("a{COMPLETES_SUFFIX}")]) {
-        Call::new("POST", &format!("/photos/{key}?uploads"), ALICE).send(world.address).await;
+        Call::new("POST", &format!("/photos/{key}?uploads"), ALICE)
+            .send(world.address)
+            .await;
     }
     assert_eq!(world.model.counts(), (0, UPLOADS));
-    let rejected = Call::new("DELETE", "/photos", ALICE).send(world.address).await;
+    let rejected = Call::new("DELETE", "/photos", ALICE)
+        .send(world.address)
+        .await;
     assert_eq!(rejected.code(), "BucketNotEmpty");
     let (objects, uploads) = world.model.counts();
     assert!(objects == 1 && uploads > UPLOADS / 2, "{uploads} are left");
-    Call::new("DELETE", &format!("/photos/a{COMPLETES_SUFFIX}"), ALICE).send(world.address).await;
-    let removed = Call::new("DELETE", "/photos", ALICE).send(world.address).await;
+    Call::new("DELETE", &format!("/photos/a{COMPLETES_SUFFIX}"), ALICE)
+        .send(world.address)
+        .await;
+    let removed = Call::new("DELETE", "/photos", ALICE)
+        .send(world.address)
+        .await;
     assert_eq!(removed.status, StatusCode::NO_CONTENT, "{}", removed.text());
     assert_eq!(world.model.counts(), (0, 0));
     world.stop().await;
@@ -180,19 +318,36 @@ async fn upload_listing_terminates_for_any_key() {
     let world = with_bucket().await;
     // The third key sorts after the marker that is used to skip a common prefix.
     for key in ["a/1", "a/2", "a/%F4%8F%BF%BF%F4%8F%BF%BF", "b", "c/1"] {
-        let made = Call::new("POST", &format!("/photos/{key}?uploads"), ALICE).send(world.address).await;
+        let made = Call::new("POST", &format!("/photos/{key}?uploads"), ALICE)
+            .send(world.address)
+            .await;
         assert_eq!(made.status, StatusCode::OK, "{}", made.text());
     }
     let list = async |more: &str| {
-        let call = Call::new("GET", &format!("/photos?uploads&delimiter=%2F{more}"), ALICE);
-        timeout(Duration::from_secs(5), call.send(world.address)).await.expect("an end").text()
+        let call = Call::new(
+            "GET",
+            &format!("/photos?uploads&delimiter=%2F{more}"),
+            ALICE,
+        );
+        timeout(Duration::from_secs(5), call.send(world.address))
+            .await
+            .expect("an end")
+            .text()
     };
     let all = list("").await;
-    let counts = |text: &str| (text.matches("<Prefix>").count(), text.matches("<Upload>").count());
+    let counts = |text: &str| {
+        (
+            text.matches("<Prefix>").count(),
+            text.matches("<Upload>").count(),
+        )
+    };
     assert_eq!(counts(&all), (2, 1), "{all}");
     let first = list("&max-uploads=1").await;
     assert_eq!(counts(&first), (1, 0), "{first}");
-    assert!(first.contains("<NextKeyMarker>a/</NextKeyMarker>"), "{first}");
+    assert!(
+        first.contains("<NextKeyMarker>a/</NextKeyMarker>"),
+        "{first}"
+    );
     for marker in ["a%2F", "a%2F1"] {
         let rest = list(&format!("&key-marker={marker}")).await;
         assert_eq!(counts(&rest), (1, 1), "{rest}");
@@ -203,17 +358,36 @@ async fn upload_listing_terminates_for_any_key() {
 #[tokio::test]
 async fn delete_supports_size_and_time_conditions() {
     let world = with_bucket().await;
-    Call::new("PUT", "/photos/k", ALICE).body("x").send(world.address).await;
-    for condition in ["<Size>7</Size>", "<LastModifiedTime>Sun, 06 Nov 1994 08:49:37 GMT</LastModifiedTime>"]
-    {
+    Call::new("PUT", "/photos/k", ALICE)
+        .body("x")
+        .send(world.address)
+        .await;
+    for condition in [
+        "<Size>7</Size>",
+        "<LastModifiedTime>Sun, 06 Nov 1994 08:49:37 GMT</LastModifiedTime>",
+    ] {
         let body = format!("<Delete><Object><Key>k</Key>{condition}</Object></Delete>");
-        let response = Call::new("POST", "/photos?delete", ALICE).body(body).send(world.address).await;
-        assert!(response.text().contains("PreconditionFailed"), "{}", response.text());
+        let response = Call::new("POST", "/photos?delete", ALICE)
+            .body(body)
+            .send(world.address)
+            .await;
+        assert!(
+            response.text().contains("PreconditionFailed"),
+            "{}",
+            response.text()
+        );
     }
-    let single = |size: &str| Call::new("DELETE", "/photos/k", ALICE).header("x-amz-if-match-size", size);
-    assert_eq!(single("7").send(world.address).await.code(), "PreconditionFailed");
+    let single =
+        |size: &str| Call::new("DELETE", "/photos/k", ALICE).header("x-amz-if-match-size", size);
+    assert_eq!(
+        single("7").send(world.address).await.code(),
+        "PreconditionFailed"
+    );
     assert_eq!(world.model.counts(), (1, 0));
-    assert_eq!(single("1").send(world.address).await.status, StatusCode::NO_CONTENT);
+    assert_eq!(
+        single("1").send(world.address).await.status,
+        StatusCode::NO_CONTENT
+    );
     assert_eq!(world.model.counts(), (0, 0));
     world.stop().await;
 }
@@ -221,7 +395,10 @@ async fn delete_supports_size_and_time_conditions() {
 #[tokio::test]
 async fn unknown_subresource_is_rejected() {
     let world = with_bucket().await;
-    Call::new("PUT", "/photos/k", ALICE).body("x").send(world.address).await;
+    Call::new("PUT", "/photos/k", ALICE)
+        .body("x")
+        .send(world.address)
+        .await;
     Call::new("PUT", "/empty", ALICE).send(world.address).await;
     for (method, path) in [
         ("DELETE", "/photos/k?annotation&annotationName=n"),
@@ -233,7 +410,10 @@ async fn unknown_subresource_is_rejected() {
         ("GET", "/photos?metadataConfiguration"),
     ] {
         let body = if method == "PUT" { "y" } else { "" };
-        let rejected = Call::new(method, path, ALICE).body(body).send(world.address).await;
+        let rejected = Call::new(method, path, ALICE)
+            .body(body)
+            .send(world.address)
+            .await;
         assert_eq!(
             (rejected.status, rejected.code().as_str()),
             (StatusCode::NOT_IMPLEMENTED, "NotImplemented"),
@@ -245,9 +425,21 @@ async fn unknown_subresource_is_rejected() {
         let address = world.address;
         async move { call.send(address).await.status.as_u16() }
     };
-    assert_eq!(Call::new("GET", "/photos/k", ALICE).send(world.address).await.text(), "x");
-    assert_eq!((status("HEAD", "/empty").await, status("HEAD", "/new").await), (200, 404));
-    assert_eq!(status("DELETE", "/photos/k?versionId=null&x-id=DeleteObject").await, 204);
+    assert_eq!(
+        Call::new("GET", "/photos/k", ALICE)
+            .send(world.address)
+            .await
+            .text(),
+        "x"
+    );
+    assert_eq!(
+        (status("HEAD", "/empty").await, status("HEAD", "/new").await),
+        (200, 404)
+    );
+    assert_eq!(
+        status("DELETE", "/photos/k?versionId=null&x-id=DeleteObject").await,
+        204
+    );
     assert_eq!(world.model.counts(), (0, 0));
     world.stop().await;
 }
@@ -255,26 +447,51 @@ async fn unknown_subresource_is_rejected() {
 #[tokio::test]
 async fn oversized_part_list_is_rejected() {
     let world = with_bucket().await;
-    let list = format!("<CompleteMultipartUpload>{}</CompleteMultipartUpload>", "<Part/>".repeat(500_000));
-    let rejected = Call::new("POST", "/photos/k?uploadId=u", ALICE).body(list).send(world.address).await;
-    assert!(rejected.text().contains("too many elements"), "{}", rejected.text());
+    let list = format!(
+        "<CompleteMultipartUpload>{}</CompleteMultipartUpload>",
+        "<Part/>".repeat(500_000)
+    );
+    let rejected = Call::new("POST", "/photos/k?uploadId=u", ALICE)
+        .body(list)
+        .send(world.address)
+        .await;
+    assert!(
+        rejected.text().contains("too many elements"),
+        "{}",
+        rejected.text()
+    );
     world.stop().await;
 }
 
 #[tokio::test]
 async fn completion_checksum_may_have_part_count_suffix() {
     let world = with_bucket().await;
-    let begin = Call::new("POST", "/photos/k?uploads", ALICE).header("x-amz-checksum-algorithm", "SHA256");
+    let begin =
+        Call::new("POST", "/photos/k?uploads", ALICE).header("x-amz-checksum-algorithm", "SHA256");
     let started = begin.send(world.address).await.text();
-    let id = started.split_once("<UploadId>").unwrap().1.split_once("</UploadId>").unwrap().0;
-    let part = Call::new("PUT", &format!("/photos/k?partNumber=1&uploadId={id}"), ALICE).body("hello");
-    let tag = part.send(world.address).await.headers["etag"].to_str().unwrap().to_owned();
+    let id = started
+        .split_once("<UploadId>")
+        .unwrap()
+        .1
+        .split_once("</UploadId>")
+        .unwrap()
+        .0;
+    let part = Call::new(
+        "PUT",
+        &format!("/photos/k?partNumber=1&uploadId={id}"),
+        ALICE,
+    )
+    .body("hello");
+    let tag = part.send(world.address).await.headers["etag"]
+        .to_str()
+        .unwrap()
+        .to_owned();
     let list = format!(
         "<CompleteMultipartUpload><Part><ETag>{tag}</ETag><PartNumber>1</PartNumber></Part></CompleteMultipartUpload>"
     );
     let complete = |data: &[u8]| {
-        let sum =
-            base64::engine::general_purpose::STANDARD.encode(digest(&SHA256, digest(&SHA256, data).as_ref()));
+        let sum = base64::engine::general_purpose::STANDARD
+            .encode(digest(&SHA256, digest(&SHA256, data).as_ref()));
         let call = Call::new("POST", &format!("/photos/k?uploadId={id}"), ALICE).body(list.clone());
         let call = call.header("x-amz-checksum-sha256", &format!("{sum}-1"));
         let address = world.address;
@@ -282,7 +499,12 @@ async fn completion_checksum_may_have_part_count_suffix() {
     };
     assert_eq!(complete(b"other").await.code(), "BadDigest");
     let done = complete(b"hello").await;
-    assert_eq!((done.status, done.code().as_str()), (StatusCode::OK, ""), "{}", done.text());
+    assert_eq!(
+        (done.status, done.code().as_str()),
+        (StatusCode::OK, ""),
+        "{}",
+        done.text()
+    );
     let location = format!("<Location>http://{}/photos/k</Location>", world.address);
     assert!(done.text().contains(&location), "{}", done.text());
     world.stop().await;
@@ -293,24 +515,49 @@ async fn only_names_below_the_domain_are_buckets() {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     let domain = Some("s3.example.com:9000".to_owned());
-    let world = ModelServer::with_model(model, HttpConfig { domain, ..HttpConfig::default() }).await;
+    let world = ModelServer::with_model(
+        model,
+        HttpConfig {
+            domain,
+            ..HttpConfig::default()
+        },
+    )
+    .await;
     let call = |method, host: &str, path: &str| {
         let body = if method == "PUT" { "x" } else { "" };
-        let call = Call::new(method, path, ALICE).header("host", host).body(body);
+        let call = Call::new(method, path, ALICE)
+            .header("host", host)
+            .body(body);
         let address = world.address;
         async move { call.send(address).await }
     };
-    let made = Call::new("PUT", "/photos", ALICE).header("host", "localhost:9000").send(world.address).await;
+    let made = Call::new("PUT", "/photos", ALICE)
+        .header("host", "localhost:9000")
+        .send(world.address)
+        .await;
     assert_eq!(made.status, StatusCode::OK, "{}", made.text());
     let below = "photos.s3.example.com:9000";
     assert_eq!(call("PUT", below, "/k").await.status, StatusCode::OK);
-    for host in ["localhost:9000", "gw1:9000", "gw1.rack.example", "s3.example.com:9000", "127.0.0.1:9000"] {
+    for host in [
+        "localhost:9000",
+        "gw1:9000",
+        "gw1.rack.example",
+        "s3.example.com:9000",
+        "127.0.0.1:9000",
+    ] {
         assert_eq!(call("GET", host, "/photos/k").await.text(), "x", "{host}");
-        assert_eq!(call("GET", host, HEALTH_PATH).await.text(), "ok\n", "{host}");
+        assert_eq!(
+            call("GET", host, HEALTH_PATH).await.text(),
+            "ok\n",
+            "{host}"
+        );
     }
     // On a bucket's host, a signed request for this path addresses an object.
     assert_eq!(call("GET", below, HEALTH_PATH).await.code(), "NoSuchKey");
-    let unsigned = Request::get(HEALTH_PATH).header("host", below).body(Full::new(Bytes::new())).unwrap();
+    let unsigned = Request::get(HEALTH_PATH)
+        .header("host", below)
+        .body(Full::new(Bytes::new()))
+        .unwrap();
     assert_eq!(send(world.address, unsigned).await.text(), "ok\n");
     world.stop().await;
 }
@@ -324,7 +571,10 @@ async fn form_is_valid_until_policy_expires() {
         let response = send(world.address, form("/photos", ALICE, signed, until)).await;
         (response.status.as_u16(), response.code())
     };
-    assert_eq!(sent(now - 2 * hour, now - hour).await, (403, "AccessDenied".to_owned()));
+    assert_eq!(
+        sent(now - 2 * hour, now - hour).await,
+        (403, "AccessDenied".to_owned())
+    );
     assert_eq!(world.model.counts(), (0, 0));
     assert_eq!(sent(now - 2 * hour, now + hour).await, (204, String::new()));
     assert_eq!(world.model.counts(), (1, 0));
@@ -335,10 +585,15 @@ async fn form_is_valid_until_policy_expires() {
 async fn every_object_is_the_only_version_of_its_key() {
     let world = with_bucket().await;
     for key in ["a/1", "a/2", "b", "c%20d"] {
-        Call::new("PUT", &format!("/photos/{key}"), ALICE).body("x").send(world.address).await;
+        Call::new("PUT", &format!("/photos/{key}"), ALICE)
+            .body("x")
+            .send(world.address)
+            .await;
     }
     let list = async |more: &str| {
-        let response = Call::new("GET", &format!("/photos?versions{more}"), ALICE).send(world.address).await;
+        let response = Call::new("GET", &format!("/photos?versions{more}"), ALICE)
+            .send(world.address)
+            .await;
         assert_eq!(response.status, StatusCode::OK, "{}", response.text());
         response.text()
     };
@@ -353,22 +608,41 @@ async fn every_object_is_the_only_version_of_its_key() {
         assert_eq!(all.matches(part).count(), count, "{part} {all}");
     }
     let first = list("&delimiter=%2F&max-keys=2").await;
-    assert!(first.contains("<Prefix>a/</Prefix>") && first.contains("<Key>b</Key>"), "{first}");
-    assert!(first.contains("<NextKeyMarker>b</NextKeyMarker>"), "{first}");
-    assert!(first.contains("<NextVersionIdMarker>null</NextVersionIdMarker>"), "{first}");
+    assert!(
+        first.contains("<Prefix>a/</Prefix>") && first.contains("<Key>b</Key>"),
+        "{first}"
+    );
+    assert!(
+        first.contains("<NextKeyMarker>b</NextKeyMarker>"),
+        "{first}"
+    );
+    assert!(
+        first.contains("<NextVersionIdMarker>null</NextVersionIdMarker>"),
+        "{first}"
+    );
     let rest = list("&delimiter=%2F&key-marker=b&version-id-marker=null&encoding-type=url").await;
-    assert!(rest.contains("<Key>c%20d</Key>") && rest.matches("<Version>").count() == 1, "{rest}");
+    assert!(
+        rest.contains("<Key>c%20d</Key>") && rest.matches("<Version>").count() == 1,
+        "{rest}"
+    );
     world.stop().await;
 }
 
 #[tokio::test]
 async fn header_added_after_signing_is_rejected() {
     let world = with_bucket().await;
-    Call::new("PUT", "/photos/secret", ALICE).body("secret").send(world.address).await;
-    for (name, value) in
-        [("x-amz-acl", "private"), ("x-amz-copy-source", "/photos/secret"), ("x-amz-meta-a", "b")]
-    {
-        let call = Call::new("PUT", "/photos/new", ALICE).unsigned(name, value).body("x");
+    Call::new("PUT", "/photos/secret", ALICE)
+        .body("secret")
+        .send(world.address)
+        .await;
+    for (name, value) in [
+        ("x-amz-acl", "private"),
+        ("x-amz-copy-source", "/photos/secret"),
+        ("x-amz-meta-a", "b"),
+    ] {
+        let call = Call::new("PUT", "/photos/new", ALICE)
+            .unsigned(name, value)
+            .body("x");
         let rejected = call.send(world.address).await;
         assert_eq!(
             (rejected.status, rejected.code().as_str()),
@@ -386,13 +660,25 @@ async fn non_numeric_date_is_rejected_cleanly() {
     for header in ["authorization", "x-amz-date"] {
         let mut request = Call::new("GET", "/photos", ALICE).request(world.address);
         let value = request.headers_mut().get_mut(header).unwrap();
-        *value = value.to_str().unwrap().replacen("20", "-*", 1).parse().unwrap();
+        *value = value
+            .to_str()
+            .unwrap()
+            .replacen("20", "-*", 1)
+            .parse()
+            .unwrap();
         let rejected = send(world.address, request).await;
-        assert!(rejected.status.is_client_error(), "{header}: {}", rejected.text());
+        assert!(
+            rejected.status.is_client_error(),
+            "{header}: {}",
+            rejected.text()
+        );
     }
     let presigned = "/photos/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=a%2F-*261222%2Fus-east-1%2Fs3%2Faws4_request\
                      &X-Amz-Date=-*261222T000000Z&X-Amz-Expires=60&X-Amz-SignedHeaders=host&X-Amz-Signature=00";
-    let request = Request::get(presigned).header("host", "x").body(Full::new(Bytes::new())).unwrap();
+    let request = Request::get(presigned)
+        .header("host", "x")
+        .body(Full::new(Bytes::new()))
+        .unwrap();
     assert!(send(world.address, request).await.status.is_client_error());
     world.stop().await;
 }
@@ -400,7 +686,10 @@ async fn non_numeric_date_is_rejected_cleanly() {
 #[tokio::test]
 async fn new_users_get_immediate_access_to_own_buckets_only() {
     let world = with_bucket().await;
-    Call::new("PUT", "/photos/k", ALICE).body("x").send(world.address).await;
+    Call::new("PUT", "/photos/k", ALICE)
+        .body("x")
+        .send(world.address)
+        .await;
     let code = |method, path: &str, user: (&str, &str)| {
         // An empty body would be sent without a length.
         let call = Call::new(method, path, user).body(if path.ends_with("/k") { "x" } else { "" });
@@ -411,13 +700,27 @@ async fn new_users_get_immediate_access_to_own_buckets_only() {
     assert_eq!(code("PUT", "/photos/k", BOB).await, "AccessDenied");
     assert_eq!(code("DELETE", "/photos", BOB).await, "AccessDenied");
     assert_eq!(code("PUT", "/photos", BOB).await, "BucketAlreadyExists");
-    assert_eq!(code("GET", "/photos/k", (ALICE.0, "wrong")).await, "SignatureDoesNotMatch");
-    assert_eq!(code("GET", "/photos/k", ("CAROL", "carol")).await, "InvalidAccessKeyId");
+    assert_eq!(
+        code("GET", "/photos/k", (ALICE.0, "wrong")).await,
+        "SignatureDoesNotMatch"
+    );
+    assert_eq!(
+        code("GET", "/photos/k", ("CAROL", "carol")).await,
+        "InvalidAccessKeyId"
+    );
     world.model.add_user("CAROL", "carol", true);
-    assert_eq!(code("GET", "/photos/k", ("CAROL", "carol")).await, "", "a newly created administrator");
+    assert_eq!(
+        code("GET", "/photos/k", ("CAROL", "carol")).await,
+        "",
+        "a newly created administrator"
+    );
     world.model.add_user("CAROL", "other", true);
-    // The front end still has the old secret cached, but the newer configuration rejects requests signed with it.
-    assert_eq!(code("GET", "/photos/k", ("CAROL", "carol")).await, "AccessDenied");
+    // The front end still has the old secret cached, but the newer configuration rejects requests
+    // signed with it.
+    assert_eq!(
+        code("GET", "/photos/k", ("CAROL", "carol")).await,
+        "AccessDenied"
+    );
     world.stop().await;
 }
 
@@ -425,7 +728,10 @@ async fn new_users_get_immediate_access_to_own_buckets_only() {
 async fn read_failure_mid_body_aborts_the_response() {
     let world = with_bucket().await;
     let path = format!("/photos/k{READ_FAILS_SUFFIX}");
-    let put = Call::new("PUT", &path, ALICE).body(vec![7; 1_000_000]).send(world.address).await;
+    let put = Call::new("PUT", &path, ALICE)
+        .body(vec![7; 1_000_000])
+        .send(world.address)
+        .await;
     assert_eq!(put.status, StatusCode::OK);
     let fetched = Call::new("GET", &path, ALICE).send(world.address).await;
     assert_eq!(fetched.status, StatusCode::OK);
@@ -437,7 +743,10 @@ async fn read_failure_mid_body_aborts_the_response() {
 async fn unreadable_object_gets_error_status() {
     let world = with_bucket().await;
     let path = format!("/photos/k{READ_FAILS_SUFFIX}");
-    Call::new("PUT", &path, ALICE).body(vec![7; 1000]).send(world.address).await;
+    Call::new("PUT", &path, ALICE)
+        .body(vec![7; 1000])
+        .send(world.address)
+        .await;
     let fetched = Call::new("GET", &path, ALICE).send(world.address).await;
     assert_eq!(fetched.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(fetched.headers.contains_key("retry-after"));
@@ -449,7 +758,10 @@ async fn unreadable_object_gets_error_status() {
 async fn invalid_bucket_name_error_explains_the_rules() {
     let world = with_bucket().await;
     for path in ["/b", "/Bad_Name", "/b/key"] {
-        let put = Call::new("PUT", path, ALICE).header("content-length", "0").send(world.address).await;
+        let put = Call::new("PUT", path, ALICE)
+            .header("content-length", "0")
+            .send(world.address)
+            .await;
         assert_eq!(
             (put.status, put.code()),
             (StatusCode::BAD_REQUEST, "InvalidBucketName".to_owned()),
@@ -465,7 +777,10 @@ async fn truncated_body_stores_nothing() {
     let world = with_bucket().await;
     let call = Call::new("PUT", "/photos/cut", ALICE).header("content-length", "100000");
     let mut stream = TcpStream::connect(world.address).await.unwrap();
-    stream.write_all(call.head(world.address).as_bytes()).await.unwrap();
+    stream
+        .write_all(call.head(world.address).as_bytes())
+        .await
+        .unwrap();
     stream.write_all(&[7; 50_000]).await.unwrap();
     stream.shutdown().await.unwrap();
     let mut response = String::new();
@@ -490,7 +805,10 @@ async fn one_chunk_of_any_size_is_streamed() {
     assert_eq!(rejected.status, StatusCode::BAD_REQUEST);
     let call = call.header("x-amz-trailer", "x-amz-checksum-crc32");
     let rejected = call.clone().body(body.clone()).send(world.address).await;
-    assert_eq!((rejected.status, rejected.code().as_str()), (StatusCode::BAD_REQUEST, "InvalidRequest"));
+    assert_eq!(
+        (rejected.status, rejected.code().as_str()),
+        (StatusCode::BAD_REQUEST, "InvalidRequest")
+    );
     body.truncate(body.len() - 2);
     body.extend_from_slice(format!("x-amz-checksum-crc32:{}\r\n\r\n", crc32(&data)).as_bytes());
     let stored = call.body(body).send(world.address).await;
@@ -505,11 +823,18 @@ fn crc32(bytes: &[u8]) -> String {
 
 /// Whether boto3 is installed. `./check` installs it; without it, the test is skipped.
 pub fn has_boto3() -> bool {
-    Command::new("python3").args(["-c", "import boto3"]).output().is_ok_and(|output| output.status.success())
+    Command::new("python3")
+        .args(["-c", "import boto3"])
+        .output()
+        .is_ok_and(|output| output.status.success())
 }
 
 pub fn text(output: &Output) -> String {
-    format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
+    format!(
+        "{}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    )
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -521,12 +846,22 @@ async fn all_operations_match_s3_for_boto3() {
     let world = ModelServer::start().await;
     let mut command = tokio::process::Command::new("python3");
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/s3_clients.py"));
-    command.args([&format!("http://{}", world.address), ALICE.0, ALICE.1, "--big", "20000000"]);
+    command.args([
+        &format!("http://{}", world.address),
+        ALICE.0,
+        ALICE.1,
+        "--big",
+        "20000000",
+    ]);
     command.args(["--other-access-key", BOB.0, "--other-secret-key", BOB.1]);
     if let Ok(filter) = std::env::var("ONLY") {
         command.args(["--only", &filter]);
     }
-    let output = timeout(Duration::from_secs(110), command.kill_on_drop(true).output()).await;
+    let output = timeout(
+        Duration::from_secs(110),
+        command.kill_on_drop(true).output(),
+    )
+    .await;
     let output = output.expect("boto3 takes too long").unwrap();
     println!("{}", text(&output));
     assert!(output.status.success(), "{}", text(&output));

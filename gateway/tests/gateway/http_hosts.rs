@@ -1,4 +1,5 @@
-//! Virtual-hosted buckets: recognised below the configured domain, and never misread as path-style elsewhere.
+//! Virtual-hosted buckets: recognised below the configured domain, and never misread as path-style
+//! elsewhere.
 
 use crate::support::client::{Call, TestResponse, form, send};
 use crate::support::model::Model;
@@ -23,7 +24,9 @@ async fn send_to_host(
     path: &str,
     body: &[u8],
 ) -> TestResponse {
-    let mut call = Call::new(method, path, ALICE).header("host", host).body(body.to_vec());
+    let mut call = Call::new(method, path, ALICE)
+        .header("host", host)
+        .body(body.to_vec());
     if method == "PUT" && body.is_empty() {
         call = call.header("content-length", "0");
     }
@@ -31,8 +34,14 @@ async fn send_to_host(
 }
 
 async fn buckets(world: &ModelServer) -> Vec<String> {
-    let listed = Call::new("GET", "/", ALICE).send(world.address).await.text();
-    let names = listed.split("<Name>").skip(1).filter_map(|rest| rest.split_once('<'));
+    let listed = Call::new("GET", "/", ALICE)
+        .send(world.address)
+        .await
+        .text();
+    let names = listed
+        .split("<Name>")
+        .skip(1)
+        .filter_map(|rest| rest.split_once('<'));
     names.map(|(name, _)| name.to_owned()).collect()
 }
 
@@ -43,10 +52,15 @@ fn is_rejected(response: &TestResponse) -> bool {
 async fn with_buckets() -> ModelServer {
     let world = ModelServer::start().await;
     for name in ["photos", "report"] {
-        let made = Call::new("PUT", &format!("/{name}"), ALICE).send(world.address).await;
+        let made = Call::new("PUT", &format!("/{name}"), ALICE)
+            .send(world.address)
+            .await;
         assert_eq!(made.status, StatusCode::OK, "{}", made.text());
     }
-    Call::new("PUT", "/photos/k", ALICE).body("x").send(world.address).await;
+    Call::new("PUT", "/photos/k", ALICE)
+        .body("x")
+        .send(world.address)
+        .await;
     world
 }
 
@@ -54,7 +68,11 @@ async fn with_buckets() -> ModelServer {
 async fn bucket_in_host_is_never_misread() {
     let world = with_buckets().await;
     let large = vec![7; 5 << 20];
-    for host in ["photos.store.lan", "Photos.store.lan:9000", "photos.store.lan."] {
+    for host in [
+        "photos.store.lan",
+        "Photos.store.lan:9000",
+        "photos.store.lan.",
+    ] {
         for (method, path, body) in [
             ("GET", "/?list-type=2", &b""[..]),
             ("GET", "/?prefix=a", b""),
@@ -65,19 +83,38 @@ async fn bucket_in_host_is_never_misread() {
             ("PUT", "/k", b"hello"),
             ("PUT", "/new", &large),
             ("PUT", "/report/k", b"hello"),
-            ("POST", "/?delete", b"<Delete><Object><Key>k</Key></Object></Delete>"),
+            (
+                "POST",
+                "/?delete",
+                b"<Delete><Object><Key>k</Key></Object></Delete>",
+            ),
             ("POST", "/k?uploads", b""),
             ("DELETE", "/report", b""),
         ] {
             let response = send_to_host(&world, host, method, path, body).await;
-            assert!(is_rejected(&response), "{host} {method} {path}: {}", response.text());
+            assert!(
+                is_rejected(&response),
+                "{host} {method} {path}: {}",
+                response.text()
+            );
         }
-        assert_eq!(send_to_host(&world, host, "HEAD", "/k", b"").await.status, StatusCode::BAD_REQUEST);
+        assert_eq!(
+            send_to_host(&world, host, "HEAD", "/k", b"").await.status,
+            StatusCode::BAD_REQUEST
+        );
         // Unauthenticated requests get only the authentication error.
-        let unsigned = Request::get("/?list-type=2").header("host", host).body(Full::new(Bytes::new()));
-        assert_eq!(send(world.address, unsigned.unwrap()).await.code(), "AccessDenied");
+        let unsigned = Request::get("/?list-type=2")
+            .header("host", host)
+            .body(Full::new(Bytes::new()));
+        assert_eq!(
+            send(world.address, unsigned.unwrap()).await.code(),
+            "AccessDenied"
+        );
         let wrong = Call::new("GET", "/", (ALICE.0, "wrong")).header("host", host);
-        assert_eq!(wrong.send(world.address).await.code(), "SignatureDoesNotMatch");
+        assert_eq!(
+            wrong.send(world.address).await.code(),
+            "SignatureDoesNotMatch"
+        );
     }
     assert_eq!(buckets(&world).await, ["photos", "report"]);
     assert_eq!(world.model.counts(), (1, 0));
@@ -101,21 +138,43 @@ async fn uncached_bucket_is_recognized_in_host() {
 #[tokio::test]
 async fn other_hosts_use_path_style() {
     let world = with_buckets().await;
-    for host in ["gw1.store.lan:9000", "localhost:9000", "photos", "photos:9000", "127.0.0.1", "[::1]:9000"] {
-        assert_eq!(send_to_host(&world, host, "GET", "/photos/k", b"").await.text(), "x", "{host}");
-        let listed = send_to_host(&world, host, "GET", "/photos?list-type=2", b"").await.text();
+    for host in [
+        "gw1.store.lan:9000",
+        "localhost:9000",
+        "photos",
+        "photos:9000",
+        "127.0.0.1",
+        "[::1]:9000",
+    ] {
+        assert_eq!(
+            send_to_host(&world, host, "GET", "/photos/k", b"")
+                .await
+                .text(),
+            "x",
+            "{host}"
+        );
+        let listed = send_to_host(&world, host, "GET", "/photos?list-type=2", b"")
+            .await
+            .text();
         assert!(listed.contains("<Key>k</Key>"), "{host}: {listed}");
         assert!(
-            send_to_host(&world, host, "GET", "/", b"").await.text().contains("<Name>report</Name>"),
+            send_to_host(&world, host, "GET", "/", b"")
+                .await
+                .text()
+                .contains("<Name>report</Name>"),
             "{host}"
         );
         assert_eq!(
-            send_to_host(&world, host, "PUT", "/made-here", b"").await.status,
+            send_to_host(&world, host, "PUT", "/made-here", b"")
+                .await
+                .status,
             StatusCode::OK,
             "{host}"
         );
         assert_eq!(
-            send_to_host(&world, host, "DELETE", "/made-here", b"").await.status,
+            send_to_host(&world, host, "DELETE", "/made-here", b"")
+                .await
+                .status,
             StatusCode::NO_CONTENT
         );
     }
@@ -133,17 +192,31 @@ async fn sigv2_covers_bucket_in_host() {
     let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, ALICE.1.as_bytes());
     let mac = hmac::sign(&secret, format!("GET\n\n\n{until}\n/photos/k").as_bytes());
     let signature = STANDARD.encode(mac);
-    let signature = signature.replace('+', "%2B").replace('/', "%2F").replace('=', "%3D");
+    let signature = signature
+        .replace('+', "%2B")
+        .replace('/', "%2F")
+        .replace('=', "%3D");
     let presigned = |signature: &str| {
-        let uri = format!("/k?AWSAccessKeyId={}&Expires={until}&Signature={signature}", ALICE.0);
-        Request::get(uri).header("host", "photos.store.lan").body(Full::new(Bytes::new())).unwrap()
+        let uri = format!(
+            "/k?AWSAccessKeyId={}&Expires={until}&Signature={signature}",
+            ALICE.0
+        );
+        Request::get(uri)
+            .header("host", "photos.store.lan")
+            .body(Full::new(Bytes::new()))
+            .unwrap()
     };
     let rejected = send(world.address, presigned(&signature)).await;
     assert!(is_rejected(&rejected), "{}", rejected.text());
-    assert_eq!(send(world.address, presigned("AAAA")).await.code(), "SignatureDoesNotMatch");
+    assert_eq!(
+        send(world.address, presigned("AAAA")).await.code(),
+        "SignatureDoesNotMatch"
+    );
     let now = OffsetDateTime::now_utc();
     let mut posted = form("/", ALICE, now, now + Duration::HOUR);
-    posted.headers_mut().insert("host", "photos.store.lan".parse().unwrap());
+    posted
+        .headers_mut()
+        .insert("host", "photos.store.lan".parse().unwrap());
     let rejected = send(world.address, posted).await;
     assert!(is_rejected(&rejected), "{}", rejected.text());
     world.stop().await;
@@ -155,12 +228,33 @@ async fn subdomain_names_the_bucket() {
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
     let domain = Some(" S3.Example.com. ".to_owned());
-    let world = ModelServer::with_model(model, HttpConfig { domain, ..HttpConfig::default() }).await;
+    let world = ModelServer::with_model(
+        model,
+        HttpConfig {
+            domain,
+            ..HttpConfig::default()
+        },
+    )
+    .await;
     let below = "photos.s3.example.com";
-    assert_eq!(send_to_host(&world, below, "PUT", "/", b"").await.status, StatusCode::OK);
-    for host in [below, "photos.s3.example.com:9000", "PHOTOS.S3.EXAMPLE.COM.", "photos.s3.example.com.:80"] {
-        assert_eq!(send_to_host(&world, host, "PUT", "/k", b"x").await.status, StatusCode::OK, "{host}");
-        let listed = send_to_host(&world, host, "GET", "/?list-type=2", b"").await.text();
+    assert_eq!(
+        send_to_host(&world, below, "PUT", "/", b"").await.status,
+        StatusCode::OK
+    );
+    for host in [
+        below,
+        "photos.s3.example.com:9000",
+        "PHOTOS.S3.EXAMPLE.COM.",
+        "photos.s3.example.com.:80",
+    ] {
+        assert_eq!(
+            send_to_host(&world, host, "PUT", "/k", b"x").await.status,
+            StatusCode::OK,
+            "{host}"
+        );
+        let listed = send_to_host(&world, host, "GET", "/?list-type=2", b"")
+            .await
+            .text();
         assert!(listed.contains("<Key>k</Key>"), "{host}: {listed}");
         assert_eq!(
             send_to_host(&world, host, "DELETE", "/k", b"").await.status,
@@ -172,8 +266,15 @@ async fn subdomain_names_the_bucket() {
     send_to_host(&world, below, "PUT", "/k", b"x").await;
     let delete = Call::new("POST", "/?delete", ALICE).header("host", below);
     let delete = delete.header("content-type", "application/x-www-form-urlencoded");
-    let deleted = delete.body("<Delete><Object><Key>k</Key></Object></Delete>").send(world.address).await;
-    assert!(deleted.text().contains("<Deleted><Key>k</Key>"), "{}", deleted.text());
+    let deleted = delete
+        .body("<Delete><Object><Key>k</Key></Object></Delete>")
+        .send(world.address)
+        .await;
+    assert!(
+        deleted.text().contains("<Deleted><Key>k</Key>"),
+        "{}",
+        deleted.text()
+    );
     // Hosts outside the domain behave as if none were configured.
     let other_domain = send_to_host(&world, "photos.store.lan", "GET", "/?list-type=2", b"").await;
     assert!(is_rejected(&other_domain), "{}", other_domain.text());
@@ -181,13 +282,28 @@ async fn subdomain_names_the_bucket() {
     assert_eq!(missing.code(), "NoSuchBucket");
     // Object requests do not wait for a configuration refresh.
     world.model.metadata_down.store(true, Ordering::Relaxed);
-    assert_eq!(send_to_host(&world, below, "PUT", "/photo.jpg", b"x").await.status, StatusCode::OK);
-    assert_eq!(send_to_host(&world, below, "DELETE", "/photo.jpg", b"").await.status, StatusCode::NO_CONTENT);
+    assert_eq!(
+        send_to_host(&world, below, "PUT", "/photo.jpg", b"x")
+            .await
+            .status,
+        StatusCode::OK
+    );
+    assert_eq!(
+        send_to_host(&world, below, "DELETE", "/photo.jpg", b"")
+            .await
+            .status,
+        StatusCode::NO_CONTENT
+    );
     world.model.metadata_down.store(false, Ordering::Relaxed);
     // No bucket name can shadow the gateway's own host name.
     Call::new("PUT", "/s3", BOB).send(world.address).await;
     Call::new("PUT", "/s3x", BOB).send(world.address).await;
-    assert_eq!(send_to_host(&world, "s3.example.com", "GET", "/", b"").await.status, StatusCode::OK);
+    assert_eq!(
+        send_to_host(&world, "s3.example.com", "GET", "/", b"")
+            .await
+            .status,
+        StatusCode::OK
+    );
     world.stop().await;
 }
 
@@ -195,27 +311,55 @@ async fn subdomain_names_the_bucket() {
 async fn gateway_hostname_is_protected_and_recoverable_without_domain() {
     let world = with_buckets().await;
     let gateway_host = "gw1.store.lan";
-    for (host, path) in
-        [(gateway_host, "/gw1"), ("GW1.Store.lan:9000", "/gw1"), ("s3.store.lan", "/s3.store")]
-    {
+    for (host, path) in [
+        (gateway_host, "/gw1"),
+        ("GW1.Store.lan:9000", "/gw1"),
+        ("s3.store.lan", "/s3.store"),
+    ] {
         let made = send_to_host(&world, host, "PUT", path, b"").await;
-        assert!(made.text().contains("`domain = ") && made.code() == "InvalidRequest", "{}", made.text());
-    }
-    assert_eq!(send_to_host(&world, gateway_host, "PUT", "/store", b"").await.status, StatusCode::OK);
-    // The bucket can be created through another host name of the gateway.
-    assert_eq!(send_to_host(&world, "localhost:9000", "PUT", "/gw1", b"").await.status, StatusCode::OK);
-    for (method, path) in [("GET", "/"), ("DELETE", "/store"), ("DELETE", "/gw1/k")] {
-        assert!(is_rejected(&send_to_host(&world, gateway_host, method, path, b"").await), "{method} {path}");
+        assert!(
+            made.text().contains("`domain = ") && made.code() == "InvalidRequest",
+            "{}",
+            made.text()
+        );
     }
     assert_eq!(
-        send_to_host(&world, gateway_host, "DELETE", "/gw1?uploadId=a", b"").await.code(),
+        send_to_host(&world, gateway_host, "PUT", "/store", b"")
+            .await
+            .status,
+        StatusCode::OK
+    );
+    // The bucket can be created through another host name of the gateway.
+    assert_eq!(
+        send_to_host(&world, "localhost:9000", "PUT", "/gw1", b"")
+            .await
+            .status,
+        StatusCode::OK
+    );
+    for (method, path) in [("GET", "/"), ("DELETE", "/store"), ("DELETE", "/gw1/k")] {
+        assert!(
+            is_rejected(&send_to_host(&world, gateway_host, method, path, b"").await),
+            "{method} {path}"
+        );
+    }
+    assert_eq!(
+        send_to_host(&world, gateway_host, "DELETE", "/gw1?uploadId=a", b"")
+            .await
+            .code(),
         "NotImplemented"
     );
     assert_eq!(
-        send_to_host(&world, gateway_host, "DELETE", "/gw1", b"").await.status,
+        send_to_host(&world, gateway_host, "DELETE", "/gw1", b"")
+            .await
+            .status,
         StatusCode::NO_CONTENT
     );
-    assert_eq!(send_to_host(&world, gateway_host, "GET", "/", b"").await.status, StatusCode::OK);
+    assert_eq!(
+        send_to_host(&world, gateway_host, "GET", "/", b"")
+            .await
+            .status,
+        StatusCode::OK
+    );
     world.stop().await;
 }
 

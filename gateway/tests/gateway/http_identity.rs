@@ -1,4 +1,5 @@
-//! Key rotation, user quotas, retention changes, names and STS queries over a real cluster, as boto3 sees them.
+//! Key rotation, user quotas, retention changes, names and STS queries over a real cluster, as
+//! boto3 sees them.
 
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
@@ -23,21 +24,46 @@ async fn user_limits_hold_and_locks_need_bypass() {
     };
     let quota = |(key, text): (&str, &str)| (Quota::user_document(key), Some(text.to_owned()));
     let change = IdentityChange {
-        revision: gateway.metadata().refresh_config().await.unwrap().identities.revision,
-        put_users: [("TEAM", "team"), ("FEW", "few"), ("ODD", "ann\x1b[31m")].map(user).into(),
-        documents: [("TEAM", "bytes=1000"), ("FEW", "objects=1")].map(quota).into(),
+        revision: gateway
+            .metadata()
+            .refresh_config()
+            .await
+            .unwrap()
+            .identities
+            .revision,
+        put_users: [("TEAM", "team"), ("FEW", "few"), ("ODD", "ann\x1b[31m")]
+            .map(user)
+            .into(),
+        documents: [("TEAM", "bytes=1000"), ("FEW", "objects=1")]
+            .map(quota)
+            .into(),
         ..IdentityChange::default()
     };
-    cluster.command(ClusterCommand::ChangeIdentities { change }).await;
+    cluster
+        .command(ClusterCommand::ChangeIdentities { change })
+        .await;
     // Quotas of users apply once the usage has been counted.
-    let bucket = gateway.metadata().config().buckets.values().next().unwrap().id;
+    let bucket = gateway
+        .metadata()
+        .config()
+        .buckets
+        .values()
+        .next()
+        .unwrap()
+        .id;
     let counted = async {
         while gateway.metadata().usage(&[bucket]).await.unwrap().is_none() {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(std::time::Duration::from_secs(60), counted).await.unwrap();
-    scripts::run("s3_identity.py", &[&format!("http://{address}"), "root", "secret"]).await;
+    tokio::time::timeout(std::time::Duration::from_secs(60), counted)
+        .await
+        .unwrap();
+    scripts::run(
+        "s3_identity.py",
+        &[&format!("http://{address}"), "root", "secret"],
+    )
+    .await;
     serving.abort();
     gateway.shutdown().await;
 }

@@ -9,7 +9,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::task::JoinSet;
 
 /// Dates as the Java SDK and the Rust SDK format them.
-const DATES: [&str; 2] = ["Tue, 9 Aug 2022 01:01:01 GMT", "Tue, 09 Aug 2022 01:01:01.123 GMT"];
+const DATES: [&str; 2] = [
+    "Tue, 9 Aug 2022 01:01:01 GMT",
+    "Tue, 09 Aug 2022 01:01:01.123 GMT",
+];
 
 async fn with_bucket() -> ModelServer {
     let world = ModelServer::start().await;
@@ -21,28 +24,48 @@ async fn with_bucket() -> ModelServer {
 async fn send_ok(world: &ModelServer, call: Call) -> TestResponse {
     let description = format!("{} {} {:?}", call.method, call.path, call.headers);
     let response = call.send(world.address).await;
-    assert!(response.status.is_success(), "{description}: {}", response.text());
+    assert!(
+        response.status.is_success(),
+        "{description}: {}",
+        response.text()
+    );
     response
 }
 
 #[tokio::test]
 async fn any_expires_value_is_stored() {
     let world = with_bucket().await;
-    for expires in DATES.into_iter().chain(["0", "Tue, 09 Aug 2022 01:01:01 GMT"]) {
-        send_ok(&world, Call::new("PUT", "/photos/put", ALICE).header("expires", expires).body("hello"))
-            .await;
+    for expires in DATES
+        .into_iter()
+        .chain(["0", "Tue, 09 Aug 2022 01:01:01 GMT"])
+    {
+        send_ok(
+            &world,
+            Call::new("PUT", "/photos/put", ALICE)
+                .header("expires", expires)
+                .body("hello"),
+        )
+        .await;
         let copy = Call::new("PUT", "/photos/copy", ALICE).header("expires", expires);
-        let copy =
-            copy.header("x-amz-copy-source", "/photos/put").header("x-amz-metadata-directive", "REPLACE");
+        let copy = copy
+            .header("x-amz-copy-source", "/photos/put")
+            .header("x-amz-metadata-directive", "REPLACE");
         send_ok(&world, copy).await;
         for key in ["put", "copy"] {
             let fetched = send_ok(&world, Call::new("GET", &format!("/photos/{key}"), ALICE)).await;
             assert_eq!(
-                (fetched.text().as_str(), fetched.headers["expires"].to_str().unwrap()),
+                (
+                    fetched.text().as_str(),
+                    fetched.headers["expires"].to_str().unwrap()
+                ),
                 ("hello", expires)
             );
         }
-        send_ok(&world, Call::new("POST", "/photos/parts?uploads", ALICE).header("expires", expires)).await;
+        send_ok(
+            &world,
+            Call::new("POST", "/photos/parts?uploads", ALICE).header("expires", expires),
+        )
+        .await;
     }
     world.stop().await;
 }
@@ -52,25 +75,49 @@ async fn conditions_accept_all_date_formats() {
     let world = with_bucket().await;
     send_ok(&world, Call::new("PUT", "/photos/k", ALICE).body("hello")).await;
     let status = async |call: Call, name: &str, value: &str| {
-        call.header(name, value).send(world.address).await.status.as_u16()
+        call.header(name, value)
+            .send(world.address)
+            .await
+            .status
+            .as_u16()
     };
     let copy = || Call::new("PUT", "/photos/copy", ALICE).header("x-amz-copy-source", "/photos/k");
     for date in DATES {
         for method in ["GET", "HEAD"] {
             let read = || Call::new(method, "/photos/k", ALICE);
             assert_eq!(status(read(), "if-modified-since", date).await, 200);
-            assert_eq!(status(read(), "if-modified-since", &date.replace("2022", "2922")).await, 304);
+            assert_eq!(
+                status(read(), "if-modified-since", &date.replace("2022", "2922")).await,
+                304
+            );
             assert_eq!(status(read(), "if-unmodified-since", date).await, 412);
             assert_eq!(status(read(), "if-unmodified-since", "no date").await, 200);
             let old = "Tuesday, 09-Aug-22 01:01:01 GMT";
             assert_eq!(status(read(), "if-unmodified-since", old).await, 412);
             // The other headers still apply.
-            assert_eq!(status(read().header("range", "bytes=0-1"), "if-modified-since", date).await, 206);
+            assert_eq!(
+                status(
+                    read().header("range", "bytes=0-1"),
+                    "if-modified-since",
+                    date
+                )
+                .await,
+                206
+            );
         }
-        assert_eq!(status(copy(), "x-amz-copy-source-if-unmodified-since", date).await, 412);
-        assert_eq!(status(copy(), "x-amz-copy-source-if-modified-since", date).await, 200);
+        assert_eq!(
+            status(copy(), "x-amz-copy-source-if-unmodified-since", date).await,
+            412
+        );
+        assert_eq!(
+            status(copy(), "x-amz-copy-source-if-modified-since", date).await,
+            200
+        );
     }
-    assert_eq!(status(copy(), "x-amz-copy-source-if-unmodified-since", "no date").await, 400);
+    assert_eq!(
+        status(copy(), "x-amz-copy-source-if-unmodified-since", "no date").await,
+        400
+    );
     world.stop().await;
 }
 
@@ -79,10 +126,16 @@ async fn response_expires_accepts_all_date_formats() {
     let world = with_bucket().await;
     send_ok(&world, Call::new("PUT", "/photos/k", ALICE).body("hello")).await;
     for date in DATES {
-        let date = date.replace(' ', "%20").replace(',', "%2C").replace(':', "%3A");
+        let date = date
+            .replace(' ', "%20")
+            .replace(',', "%2C")
+            .replace(':', "%3A");
         for method in ["GET", "HEAD"] {
             let call = Call::new(method, &format!("/photos/k?response-expires={date}"), ALICE);
-            assert_eq!(send_ok(&world, call).await.headers["expires"], "Tue, 09 Aug 2022 01:01:01 GMT");
+            assert_eq!(
+                send_ok(&world, call).await.headers["expires"],
+                "Tue, 09 Aug 2022 01:01:01 GMT"
+            );
         }
     }
     world.stop().await;
@@ -116,19 +169,34 @@ async fn normalized_copy_respects_concurrency_limit() {
 #[tokio::test]
 async fn date_normalization_does_not_bypass_signature() {
     let world = with_bucket().await;
-    let put = |user| Call::new("PUT", "/photos/k", user).header("expires", DATES[0]).body("hello");
+    let put = |user| {
+        Call::new("PUT", "/photos/k", user)
+            .header("expires", DATES[0])
+            .body("hello")
+    };
     let code = async |call: Call| call.send(world.address).await.code();
     assert_eq!(code(put((ALICE.0, "wrong"))).await, "SignatureDoesNotMatch");
     assert_eq!(code(put(BOB)).await, "AccessDenied");
-    assert_eq!(code(put(ALICE).unsigned("x-amz-meta-a", "b")).await, "AccessDenied");
+    assert_eq!(
+        code(put(ALICE).unsigned("x-amz-meta-a", "b")).await,
+        "AccessDenied"
+    );
     let mut changed = put(ALICE).request(world.address);
-    changed.headers_mut().insert("expires", DATES[1].parse().unwrap());
-    assert_eq!(send(world.address, changed).await.code(), "SignatureDoesNotMatch");
+    changed
+        .headers_mut()
+        .insert("expires", DATES[1].parse().unwrap());
+    assert_eq!(
+        send(world.address, changed).await.code(),
+        "SignatureDoesNotMatch"
+    );
     let mut unsigned = put(ALICE).request(world.address);
     unsigned.headers_mut().remove("authorization");
     assert_eq!(send(world.address, unsigned).await.code(), "AccessDenied");
     let digest = hex::encode(digest::digest(&SHA256, b"other"));
-    assert_eq!(code(put(ALICE).payload(&digest)).await, "XAmzContentSHA256Mismatch");
+    assert_eq!(
+        code(put(ALICE).payload(&digest)).await,
+        "XAmzContentSHA256Mismatch"
+    );
     assert_eq!(world.model.counts(), (0, 0));
     world.stop().await;
 }
@@ -136,14 +204,17 @@ async fn date_normalization_does_not_bypass_signature() {
 #[tokio::test]
 async fn keys_to_delete_may_use_character_references() {
     let world = with_bucket().await;
-    let list =
-        "<Delete><Object><Key>a&#128512;&amp;.png</Key></Object><Object><Key>b</Key></Object></Delete>";
+    let list = "<Delete><Object><Key>a&#128512;&amp;.png</Key></Object><Object><Key>b</Key></Object></Delete>";
     let delete = |signed: &str| {
         let call = Call::new("POST", "/photos?delete", ALICE).body(list.to_owned());
         call.payload(&hex::encode(digest::digest(&SHA256, signed.as_bytes())))
     };
     for key in ["a%F0%9F%98%80%26.png", "b"] {
-        send_ok(&world, Call::new("PUT", &format!("/photos/{key}"), ALICE).body("x")).await;
+        send_ok(
+            &world,
+            Call::new("PUT", &format!("/photos/{key}"), ALICE).body("x"),
+        )
+        .await;
     }
     let rejected = delete("other").send(world.address).await;
     assert_eq!(
@@ -152,7 +223,10 @@ async fn keys_to_delete_may_use_character_references() {
     );
     assert_eq!(world.model.counts(), (2, 0));
     let done = send_ok(&world, delete(list)).await.text();
-    assert!(done.contains("<Key>a😀&amp;.png</Key>") && !done.contains("<Error>"), "{done}");
+    assert!(
+        done.contains("<Key>a😀&amp;.png</Key>") && !done.contains("<Error>"),
+        "{done}"
+    );
     assert_eq!(world.model.counts(), (0, 0));
     world.stop().await;
 }
@@ -160,22 +234,44 @@ async fn keys_to_delete_may_use_character_references() {
 #[tokio::test]
 async fn a_copy_onto_itself_may_name_a_storage_class() {
     let world = with_bucket().await;
-    send_ok(&world, Call::new("PUT", "/photos/k", ALICE).header("x-amz-meta-a", "b").body("hello")).await;
+    send_ok(
+        &world,
+        Call::new("PUT", "/photos/k", ALICE)
+            .header("x-amz-meta-a", "b")
+            .body("hello"),
+    )
+    .await;
     let copy = Call::new("PUT", "/photos/k", ALICE).header("x-amz-copy-source", "/photos/k");
-    assert_eq!(copy.clone().send(world.address).await.code(), "InvalidRequest");
+    assert_eq!(
+        copy.clone().send(world.address).await.code(),
+        "InvalidRequest"
+    );
     send_ok(&world, copy.header("x-amz-storage-class", "STANDARD")).await;
     let fetched = send_ok(&world, Call::new("GET", "/photos/k", ALICE)).await;
-    assert_eq!((fetched.text().as_str(), fetched.headers["x-amz-meta-a"].to_str().unwrap()), ("hello", "b"));
+    assert_eq!(
+        (
+            fetched.text().as_str(),
+            fetched.headers["x-amz-meta-a"].to_str().unwrap()
+        ),
+        ("hello", "b")
+    );
     world.stop().await;
 }
 
 #[tokio::test]
 async fn multipart_upload_accepts_multipart_content_type() {
     let world = with_bucket().await;
-    let begin = |kind: &str| Call::new("POST", "/photos/k?uploads", ALICE).header("content-type", kind);
+    let begin =
+        |kind: &str| Call::new("POST", "/photos/k?uploads", ALICE).header("content-type", kind);
     send_ok(&world, begin("multipart/related; boundary=x")).await;
-    for form in ["multipart/form-data; boundary=x", "multipart/form-data+xml; boundary=x"] {
-        let rejected = begin(form).header("content-length", "0").send(world.address).await;
+    for form in [
+        "multipart/form-data; boundary=x",
+        "multipart/form-data+xml; boundary=x",
+    ] {
+        let rejected = begin(form)
+            .header("content-length", "0")
+            .send(world.address)
+            .await;
         assert_eq!(rejected.status, StatusCode::BAD_REQUEST, "{form}");
     }
     assert_eq!(world.model.counts(), (0, 1));

@@ -29,13 +29,17 @@ async fn status(call: Call, address: SocketAddr) -> u16 {
 
 fn put(path: &str, body: &str) -> Call {
     let body = body.to_owned();
-    Call::new("PUT", path, ALICE).header("content-length", &body.len().to_string()).body(body)
+    Call::new("PUT", path, ALICE)
+        .header("content-length", &body.len().to_string())
+        .body(body)
 }
 
 /// Returns the number of requests with this operation and status class.
 fn request_count(metrics: &RequestMetrics, operation: &str, status: &str) -> u64 {
-    let all =
-        metrics.requests.iter().filter(|ended| (&*ended.operation, &*ended.status) == (operation, status));
+    let all = metrics
+        .requests
+        .iter()
+        .filter(|ended| (&*ended.operation, &*ended.status) == (operation, status));
     all.map(|ended| ended.times.count()).sum()
 }
 
@@ -43,16 +47,38 @@ fn request_count(metrics: &RequestMetrics, operation: &str, status: &str) -> u64
 async fn each_request_is_counted_once_by_operation_and_status() {
     let requests = Arc::<RequestCounters>::default();
     requests.set_bucket_limit(10);
-    let world = world(HttpConfig { requests: requests.clone(), ..HttpConfig::default() }).await;
+    let world = world(HttpConfig {
+        requests: requests.clone(),
+        ..HttpConfig::default()
+    })
+    .await;
     let at = world.address;
     assert_eq!(status(put("/photos", ""), at).await, 200);
     assert_eq!(status(put("/photos/a%20b", "hello"), at).await, 200);
-    assert_eq!(status(Call::new("GET", "/photos/a%20b", ALICE), at).await, 200);
-    assert_eq!(status(Call::new("GET", "/photos/a%20b", BOB), at).await, 403);
-    assert_eq!(status(Call::new("GET", "/photos/none", ALICE), at).await, 404);
-    assert_eq!(status(Call::new("HEAD", "/photos/none", ALICE), at).await, 404);
-    assert_eq!(status(Call::new("GET", "/photos?list-type=2", ALICE), at).await, 200);
-    assert_eq!(status(Call::new("GET", "/nobodys/key", ALICE), at).await, 404);
+    assert_eq!(
+        status(Call::new("GET", "/photos/a%20b", ALICE), at).await,
+        200
+    );
+    assert_eq!(
+        status(Call::new("GET", "/photos/a%20b", BOB), at).await,
+        403
+    );
+    assert_eq!(
+        status(Call::new("GET", "/photos/none", ALICE), at).await,
+        404
+    );
+    assert_eq!(
+        status(Call::new("HEAD", "/photos/none", ALICE), at).await,
+        404
+    );
+    assert_eq!(
+        status(Call::new("GET", "/photos?list-type=2", ALICE), at).await,
+        200
+    );
+    assert_eq!(
+        status(Call::new("GET", "/nobodys/key", ALICE), at).await,
+        404
+    );
     assert_eq!(status(Call::new("GET", "/", ALICE), at).await, 200);
     assert_eq!(status(Call::new("GET", "/-/health", ALICE), at).await, 200);
     world.stop().await;
@@ -74,7 +100,11 @@ async fn each_request_is_counted_once_by_operation_and_status() {
         );
     }
     assert_eq!(
-        metrics.requests.iter().map(|ended| ended.times.count()).sum::<u64>(),
+        metrics
+            .requests
+            .iter()
+            .map(|ended| ended.times.count())
+            .sum::<u64>(),
         9,
         "health checks are not counted"
     );
@@ -82,18 +112,33 @@ async fn each_request_is_counted_once_by_operation_and_status() {
     assert_eq!((all["PutObject"].received, all["PutObject"].errors), (5, 0));
     assert!(all["GetObject"].sent >= 5 && all["GetObject"].errors == 3);
     assert_eq!(
-        (metrics.errors["AccessDenied"], metrics.errors["NoSuchKey"], metrics.errors["NoSuchBucket"]),
+        (
+            metrics.errors["AccessDenied"],
+            metrics.errors["NoSuchKey"],
+            metrics.errors["NoSuchBucket"]
+        ),
         (1, 2, 1)
     );
-    assert_eq!(metrics.buckets.keys().collect::<Vec<_>>(), ["photos"], "only existing buckets are counted");
-    assert!(metrics.slowest.iter().any(|slow| slow.path == "/photos/a%20b" && slow.id.len() == 16));
+    assert_eq!(
+        metrics.buckets.keys().collect::<Vec<_>>(),
+        ["photos"],
+        "only existing buckets are counted"
+    );
+    assert!(
+        metrics
+            .slowest
+            .iter()
+            .any(|slow| slow.path == "/photos/a%20b" && slow.id.len() == 16)
+    );
 }
 
 /// Starts a mock collector that forwards each request to a channel.
 async fn collector() -> (String, mpsc::UnboundedReceiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (url, (sender, bodies)) =
-        (format!("http://{}", listener.local_addr().unwrap()), mpsc::unbounded_channel());
+    let (url, (sender, bodies)) = (
+        format!("http://{}", listener.local_addr().unwrap()),
+        mpsc::unbounded_channel(),
+    );
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let mut text = String::new();
@@ -101,9 +146,17 @@ async fn collector() -> (String, mpsc::UnboundedReceiver<String>) {
                 let mut chunk = [0; 4096];
                 let bytes = stream.read(&mut chunk).await.unwrap();
                 text.push_str(&String::from_utf8_lossy(&chunk[..bytes]));
-                let Some((head, body)) = text.split_once("\r\n\r\n") else { continue };
+                let Some((head, body)) = text.split_once("\r\n\r\n") else {
+                    continue;
+                };
                 let head = head.to_ascii_lowercase();
-                let length = head.split_once("content-length: ").unwrap().1.lines().next().unwrap();
+                let length = head
+                    .split_once("content-length: ")
+                    .unwrap()
+                    .1
+                    .lines()
+                    .next()
+                    .unwrap();
                 if bytes == 0 || body.len() >= length.parse().unwrap() {
                     break;
                 }
@@ -121,17 +174,34 @@ async fn collector() -> (String, mpsc::UnboundedReceiver<String>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_requests_with_sampled_traceparent_are_traced() {
     let (endpoint, mut bodies) = collector().await;
-    let tracer = Tracer::open(TracingConfig { endpoint, sample: 0.0, gateway: "gateway-1".into() }).unwrap();
-    let world = world(HttpConfig { tracer: tracer.clone(), ..HttpConfig::default() }).await;
+    let tracer = Tracer::open(TracingConfig {
+        endpoint,
+        sample: 0.0,
+        gateway: "gateway-1".into(),
+    })
+    .unwrap();
+    let world = world(HttpConfig {
+        tracer: tracer.clone(),
+        ..HttpConfig::default()
+    })
+    .await;
     let trace = "4bf92f3577b34da6a3ce929d0e0e4736";
     assert_eq!(status(put("/untraced", ""), world.address).await, 200);
-    let traced = put("/photos", "").unsigned("traceparent", &format!("00-{trace}-00f067aa0ba902b7-01"));
+    let traced =
+        put("/photos", "").unsigned("traceparent", &format!("00-{trace}-00f067aa0ba902b7-01"));
     assert_eq!(status(traced, world.address).await, 200);
     let exported = timeout(TIMEOUT, bodies.recv()).await.unwrap().unwrap();
-    assert!(exported.starts_with("POST /v1/traces HTTP/1.1"), "{exported}");
-    for expected in
-        [trace, "\"parentSpanId\":\"00f067aa0ba902b7\"", "\"name\":\"CreateBucket\"", "/photos", "gateway-1"]
-    {
+    assert!(
+        exported.starts_with("POST /v1/traces HTTP/1.1"),
+        "{exported}"
+    );
+    for expected in [
+        trace,
+        "\"parentSpanId\":\"00f067aa0ba902b7\"",
+        "\"name\":\"CreateBucket\"",
+        "/photos",
+        "gateway-1",
+    ] {
         assert!(exported.contains(expected), "{expected}: {exported}");
     }
     assert!(!exported.contains("untraced"));

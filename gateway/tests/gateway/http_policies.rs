@@ -1,4 +1,5 @@
-//! Condition keys, principals and required permissions as Amazon documents them, over HTTP and RDMA.
+//! Condition keys, principals and required permissions as Amazon documents them, over HTTP and
+//! RDMA.
 
 use crate::native_front::{self, ALICE, PROVIDERS};
 use crate::support::client::Call;
@@ -20,14 +21,25 @@ use tenfour_s3::HttpConfig;
 use tenfour_types::native::Precondition;
 use tenfour_types::{BucketName, Headers, Level};
 
-/// Stores a policy that denies an action on a bucket's objects, without validation, as an earlier release could have.
+/// Stores a policy that denies an action on a bucket's objects, without validation, as an earlier
+/// release could have.
 async fn deny(model: &Model, bucket: &str, principal: Value, action: &str, condition: Value) {
     let resource = format!("arn:aws:s3:::{bucket}/*");
     let statement = json!({"Effect": "Deny", "Principal": principal, "Action": action, "Resource": resource, "Condition": condition});
-    let documents = [(POLICY.to_owned(), json!({"Statement": statement}).to_string())].into();
+    let documents = [(
+        POLICY.to_owned(),
+        json!({"Statement": statement}).to_string(),
+    )]
+    .into();
     model.change(|config| {
         let id = config.buckets[&BucketName::new(bucket).unwrap()].id;
-        config.settings.insert(id, Arc::new(BucketSettings { documents, ..BucketSettings::default() }));
+        config.settings.insert(
+            id,
+            Arc::new(BucketSettings {
+                documents,
+                ..BucketSettings::default()
+            }),
+        );
     });
     model.refresh_config().await.unwrap();
 }
@@ -54,7 +66,11 @@ async fn policies_are_enforced_as_amazon_documents() {
     }
     let gateway = cluster.gateway().await;
     let (address, serving) = serve(&gateway).await;
-    scripts::run("s3_policies.py", &[&format!("http://{address}"), "root", "secret"]).await;
+    scripts::run(
+        "s3_policies.py",
+        &[&format!("http://{address}"), "root", "secret"],
+    )
+    .await;
     serving.abort();
     gateway.shutdown().await;
 }
@@ -67,11 +83,28 @@ async fn rdma_requests_have_an_address_and_a_region() {
         let client = listener.client(provider, ALICE).await;
         for (condition, expected) in [
             (json!({"IpAddress": {"aws:SourceIp": "127.0.0.0/8"}}), true),
-            (json!({"NotIpAddress": {"aws:SourceIp": "127.0.0.0/8"}}), false),
-            (json!({"StringEquals": {"aws:RequestedRegion": "us-east-1"}}), true),
+            (
+                json!({"NotIpAddress": {"aws:SourceIp": "127.0.0.0/8"}}),
+                false,
+            ),
+            (
+                json!({"StringEquals": {"aws:RequestedRegion": "us-east-1"}}),
+                true,
+            ),
         ] {
-            deny(&model, "photos", json!("*"), "s3:PutObject", condition.clone()).await;
-            assert_eq!(is_denied(&native_front::store(&client, "k", b"x").await), expected, "{condition}");
+            deny(
+                &model,
+                "photos",
+                json!("*"),
+                "s3:PutObject",
+                condition.clone(),
+            )
+            .await;
+            assert_eq!(
+                is_denied(&native_front::store(&client, "k", b"x").await),
+                expected,
+                "{condition}"
+            );
         }
     }
     listener.stop().await;
@@ -87,21 +120,58 @@ async fn rdma_requests_need_the_permissions_that_http_requests_need() {
         headers: Headers(vec![("x-amz-tagging".into(), "a=b".into())]),
         ..PutOptions::default()
     };
-    client.put_object("photos", "k", &body, &tagged).await.unwrap();
-    let head = async || client.head_object("photos", "k", &GetOptions::default()).await.unwrap().object;
+    client
+        .put_object("photos", "k", &body, &tagged)
+        .await
+        .unwrap();
+    let head = async || {
+        client
+            .head_object("photos", "k", &GetOptions::default())
+            .await
+            .unwrap()
+            .object
+    };
     let object = head().await;
     assert_eq!(object.headers.get("x-amz-tagging-count"), Some("1"));
-    deny(&model, "photos", json!("*"), "s3:GetObjectTagging", json!({})).await;
+    deny(
+        &model,
+        "photos",
+        json!("*"),
+        "s3:GetObjectTagging",
+        json!({}),
+    )
+    .await;
     assert_eq!(head().await.headers.get("x-amz-tagging-count"), None);
 
     deny(&model, "photos", json!("*"), "s3:GetObject", json!({})).await;
     let unchanged = Precondition::Match(vec![object.etag]);
-    let options = PutOptions { precondition: unchanged.clone(), ..PutOptions::default() };
-    assert!(is_denied(&client.put_object("photos", "k", &body, &options).await));
-    assert!(is_denied(&client.delete_object("photos", "k", &unchanged).await));
-    deny(&model, "photos", json!("*"), "s3:DeleteObject", json!({"Null": {"s3:if-match": "true"}})).await;
-    assert!(is_denied(&client.delete_object("photos", "k", &Precondition::None).await));
-    client.delete_object("photos", "k", &unchanged).await.unwrap();
+    let options = PutOptions {
+        precondition: unchanged.clone(),
+        ..PutOptions::default()
+    };
+    assert!(is_denied(
+        &client.put_object("photos", "k", &body, &options).await
+    ));
+    assert!(is_denied(
+        &client.delete_object("photos", "k", &unchanged).await
+    ));
+    deny(
+        &model,
+        "photos",
+        json!("*"),
+        "s3:DeleteObject",
+        json!({"Null": {"s3:if-match": "true"}}),
+    )
+    .await;
+    assert!(is_denied(
+        &client
+            .delete_object("photos", "k", &Precondition::None)
+            .await
+    ));
+    client
+        .delete_object("photos", "k", &unchanged)
+        .await
+        .unwrap();
     drop(client);
     listener.stop().await;
 }
@@ -109,21 +179,37 @@ async fn rdma_requests_need_the_permissions_that_http_requests_need() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deny_in_the_target_bucket_stops_log_delivery() {
     let put = |path: &str, body: &str| {
-        Call::new("PUT", path, ALICE).header("content-length", &body.len().to_string()).body(body.to_owned())
+        Call::new("PUT", path, ALICE)
+            .header("content-length", &body.len().to_string())
+            .body(body.to_owned())
     };
     let status = "<BucketLoggingStatus><LoggingEnabled><TargetBucket>logs</TargetBucket><TargetPrefix>p/</TargetPrefix>\
                   </LoggingEnabled></BucketLoggingStatus>";
     for (condition, objects) in [
-        (json!({"ArnLike": {"aws:SourceArn": "arn:aws:s3:::photos"}}), 0),
+        (
+            json!({"ArnLike": {"aws:SourceArn": "arn:aws:s3:::photos"}}),
+            0,
+        ),
         (json!({"Bool": {"aws:SecureTransport": "false"}}), 1),
         (json!({"Bool": {"aws:PrincipalIsAWSService": "false"}}), 1),
     ] {
         let model = native_front::model().await;
         let world = ModelServer::with_model(model.clone(), HttpConfig::default()).await;
-        for call in [put("/logs", ""), put("/photos?logging", status), Call::new("GET", "/photos", ALICE)] {
+        for call in [
+            put("/logs", ""),
+            put("/photos?logging", status),
+            Call::new("GET", "/photos", ALICE),
+        ] {
             assert!(call.send(world.address).await.status.is_success());
         }
-        deny(&model, "logs", json!("*"), "s3:PutObject", condition.clone()).await;
+        deny(
+            &model,
+            "logs",
+            json!("*"),
+            "s3:PutObject",
+            condition.clone(),
+        )
+        .await;
         // A gateway delivers its logs when it stops.
         world.stop().await;
         assert_eq!(model.counts().0, objects, "{condition}");
@@ -136,12 +222,24 @@ async fn stored_policies_with_dead_statements_load_and_are_listed() {
     let alice = json!({"AWS": "arn:aws:iam::000000000000:user/ALICE"});
     for (principal, condition, expected) in [
         (alice.clone(), json!({}), None),
-        (json!({"AWS": "arn:aws:iam::000000000000:user/alice"}), json!({}), Some("user/ALICE")),
-        (alice, json!({"Bool": {"aws:SecureTransprot": "false"}}), Some("aws:securetransprot")),
+        (
+            json!({"AWS": "arn:aws:iam::000000000000:user/alice"}),
+            json!({}),
+            Some("user/ALICE"),
+        ),
+        (
+            alice,
+            json!({"Bool": {"aws:SecureTransprot": "false"}}),
+            Some("aws:securetransprot"),
+        ),
     ] {
         deny(&model, "photos", principal, "s3:GetObject", condition).await;
         let findings = policy_check::findings(&model.config());
-        assert_eq!(findings.len(), usize::from(expected.is_some()), "{findings:?}");
+        assert_eq!(
+            findings.len(),
+            usize::from(expected.is_some()),
+            "{findings:?}"
+        );
         for ((policy, finding), expected) in findings.iter().zip(expected) {
             assert!(
                 policy.ends_with("photos") && finding.is_deny && finding.problem.contains(expected),
@@ -155,12 +253,23 @@ async fn stored_policies_with_dead_statements_load_and_are_listed() {
 async fn a_user_is_not_renamed_while_an_unbound_deny_names_it() {
     let model = native_front::model().await;
     model.add_user("ROOT", "root-secret-key", true);
-    deny(&model, "photos", json!({"AWS": "arn:aws:iam::000000000000:user/BOB"}), "s3:GetObject", json!({}))
-        .await;
+    deny(
+        &model,
+        "photos",
+        json!({"AWS": "arn:aws:iam::000000000000:user/BOB"}),
+        "s3:GetObject",
+        json!({}),
+    )
+    .await;
     let world = ModelServer::with_model(model, HttpConfig::default()).await;
     let form = "Action=UpdateUser&Version=2010-05-08&UserName=BOB&NewUserName=robert";
-    let call = Call::new("POST", "/", ("ROOT", "root-secret-key")).body(form).service("iam");
-    let response = call.header("content-type", "application/x-www-form-urlencoded").send(world.address).await;
+    let call = Call::new("POST", "/", ("ROOT", "root-secret-key"))
+        .body(form)
+        .service("iam");
+    let response = call
+        .header("content-type", "application/x-www-form-urlencoded")
+        .send(world.address)
+        .await;
     assert_eq!(response.code(), "InvalidInput", "{}", response.text());
     assert!(response.text().contains("photos"));
     world.stop().await;
@@ -168,7 +277,10 @@ async fn a_user_is_not_renamed_while_an_unbound_deny_names_it() {
 
 #[test]
 fn principal_ids_are_stored_from_level_4_on() {
-    let ids = PrincipalIds::from([("arn:aws:iam::000000000000:user/alice".to_owned(), "AIDA1".to_owned())]);
+    let ids = PrincipalIds::from([(
+        "arn:aws:iam::000000000000:user/alice".to_owned(),
+        "AIDA1".to_owned(),
+    )]);
     let policy = StoredPolicy { text: "{ }", ids };
     assert_eq!(policy.document(Level(3)), "{ }");
     let settings = BucketSettings {

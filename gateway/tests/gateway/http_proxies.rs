@@ -15,29 +15,54 @@ const RESTRICTIVE_POLICY: &str = r#"{"Version": "2012-10-17", "Statement": [
     {"Effect": "Deny", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::photos/*", "Condition": {"Bool": {"aws:SecureTransport": "false"}}},
     {"Effect": "Deny", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::photos/*", "Condition": {"NotIpAddress": {"aws:SourceIp": "203.0.113.0/24"}}}]}"#;
 
-/// Sends a GET with each set of forwarding headers, and returns the statuses and the audit log's source addresses.
+/// Sends a GET with each set of forwarding headers, and returns the statuses and the audit log's
+/// source addresses.
 async fn read(proxies: Proxies, forwarded: &[&[(&str, &str)]]) -> (Vec<StatusCode>, Vec<String>) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("audit.log");
-    let target = AuditTarget::File(FileTarget { path: path.clone(), rotate_bytes: 0, keep: 1 });
-    let audit = AuditLog::open(AuditConfig { target, on_failure: OnFailure::Drop }).unwrap();
+    let target = AuditTarget::File(FileTarget {
+        path: path.clone(),
+        rotate_bytes: 0,
+        keep: 1,
+    });
+    let audit = AuditLog::open(AuditConfig {
+        target,
+        on_failure: OnFailure::Drop,
+    })
+    .unwrap();
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    let config = HttpConfig { proxies, audit: audit.clone(), ..HttpConfig::default() };
+    let config = HttpConfig {
+        proxies,
+        audit: audit.clone(),
+        ..HttpConfig::default()
+    };
     let world = ModelServer::with_model(model, config).await;
     for path in ["/photos", "/photos/a"] {
-        let response = Call::new("PUT", path, ALICE).header("content-length", "0").send(world.address).await;
+        let response = Call::new("PUT", path, ALICE)
+            .header("content-length", "0")
+            .send(world.address)
+            .await;
         assert_eq!(response.status, StatusCode::OK, "{}", response.text());
     }
     world.model.change(|config| {
         let documents = [(POLICY.to_owned(), RESTRICTIVE_POLICY.to_owned())].into();
-        let settings = Arc::new(BucketSettings { documents, ..BucketSettings::default() });
-        config.settings = config.buckets.values().map(|bucket| (bucket.id, settings.clone())).collect();
+        let settings = Arc::new(BucketSettings {
+            documents,
+            ..BucketSettings::default()
+        });
+        config.settings = config
+            .buckets
+            .values()
+            .map(|bucket| (bucket.id, settings.clone()))
+            .collect();
     });
     let mut responses = Vec::new();
     for headers in forwarded {
         let call = Call::new("GET", "/photos/a", ALICE);
-        let call = headers.iter().fold(call, |call, (name, value)| call.header(name, value));
+        let call = headers
+            .iter()
+            .fold(call, |call, (name, value)| call.header(name, value));
         responses.push(call.send(world.address).await.status);
     }
     world.stop().await;
@@ -52,16 +77,39 @@ async fn read(proxies: Proxies, forwarded: &[&[(&str, &str)]]) -> (Vec<StatusCod
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn policies_and_audit_log_see_clients_behind_trusted_proxies() {
-    let (inside, outside) = (("x-forwarded-for", "203.0.113.9"), ("x-forwarded-for", "192.0.2.1"));
-    let forwarded: [&[_]; 4] = [&[inside], &[outside], &[], &[inside, ("x-forwarded-proto", "http")]];
+    let (inside, outside) = (
+        ("x-forwarded-for", "203.0.113.9"),
+        ("x-forwarded-for", "192.0.2.1"),
+    );
+    let forwarded: [&[_]; 4] = [
+        &[inside],
+        &[outside],
+        &[],
+        &[inside, ("x-forwarded-proto", "http")],
+    ];
     let trusted = Proxies::new(&["127.0.0.0/8"], true).unwrap();
     let (responses, sources) = read(trusted, &forwarded).await;
     assert_eq!(responses, [200_u16, 403, 403, 403]);
-    assert_eq!(sources, ["203.0.113.9", "192.0.2.1", "127.0.0.1", "203.0.113.9"]);
-    // If the proxy does not terminate TLS, or is not trusted, the connection's own properties apply.
-    let (responses, sources) = read(Proxies::new(&["127.0.0.1"], false).unwrap(), &forwarded[..1]).await;
-    assert_eq!((responses, sources), (vec![StatusCode::FORBIDDEN], vec!["203.0.113.9".to_owned()]));
+    assert_eq!(
+        sources,
+        ["203.0.113.9", "192.0.2.1", "127.0.0.1", "203.0.113.9"]
+    );
+    // If the proxy does not terminate TLS, or is not trusted, the connection's own properties
+    // apply.
+    let (responses, sources) = read(
+        Proxies::new(&["127.0.0.1"], false).unwrap(),
+        &forwarded[..1],
+    )
+    .await;
+    assert_eq!(
+        (responses, sources),
+        (vec![StatusCode::FORBIDDEN], vec!["203.0.113.9".to_owned()])
+    );
     let other_proxies = Proxies::new(&["203.0.113.0/24"], true).unwrap();
-    let (responses, sources) = read(other_proxies, &[&[inside, ("x-forwarded-proto", "https")]]).await;
-    assert_eq!((responses, sources), (vec![StatusCode::FORBIDDEN], vec!["127.0.0.1".to_owned()]));
+    let (responses, sources) =
+        read(other_proxies, &[&[inside, ("x-forwarded-proto", "https")]]).await;
+    assert_eq!(
+        (responses, sources),
+        (vec![StatusCode::FORBIDDEN], vec!["127.0.0.1".to_owned()])
+    );
 }

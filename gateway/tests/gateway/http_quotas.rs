@@ -22,11 +22,25 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
     let (address, serving) = serve(&gateway).await;
 
     let limits = [
-        ("small", Quota { bytes: Some(20 << 20), ..Quota::default() }),
-        ("few", Quota { objects: Some(3), ..Quota::default() }),
+        (
+            "small",
+            Quota {
+                bytes: Some(20 << 20),
+                ..Quota::default()
+            },
+        ),
+        (
+            "few",
+            Quota {
+                objects: Some(3),
+                ..Quota::default()
+            },
+        ),
     ];
     for (name, quota) in limits {
-        let made = Call::new("PUT", &format!("/{name}"), ROOT).send(address).await;
+        let made = Call::new("PUT", &format!("/{name}"), ROOT)
+            .send(address)
+            .await;
         assert!(made.status.is_success(), "{}", made.text());
         let config = gateway.metadata().refresh_config().await.unwrap();
         let bucket: BucketId = config.buckets[&BucketName::new(name).unwrap()].id;
@@ -37,11 +51,19 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
         };
         timeout(Duration::from_secs(60), counted()).await.unwrap();
         // Gateways distribute the quota's shares on first use.
-        let change =
-            BucketChange::Document { name: Quota::BUCKET_DOCUMENT.to_owned(), text: Some(quota.to_string()) };
-        cluster.command(ClusterCommand::ChangeBucket { bucket, change }).await;
+        let change = BucketChange::Document {
+            name: Quota::BUCKET_DOCUMENT.to_owned(),
+            text: Some(quota.to_string()),
+        };
+        cluster
+            .command(ClusterCommand::ChangeBucket { bucket, change })
+            .await;
     }
-    scripts::run("s3_quotas.py", &[&format!("http://{address}"), "small", "few", ROOT.0, ROOT.1]).await;
+    scripts::run(
+        "s3_quotas.py",
+        &[&format!("http://{address}"), "small", "few", ROOT.0, ROOT.1],
+    )
+    .await;
     serving.abort();
     gateway.shutdown().await;
 }

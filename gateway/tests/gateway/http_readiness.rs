@@ -1,4 +1,5 @@
-//! Health and readiness probes, over a real gateway, nodes and metadata replicas, all in this process.
+//! Health and readiness probes, over a real gateway, nodes and metadata replicas, all in this
+//! process.
 
 use crate::support::client::send;
 use crate::support::front::open_http;
@@ -15,25 +16,40 @@ use tokio::time::{Instant, sleep};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn loopback() -> HttpConfig {
-    HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..HttpConfig::default() }
+    HttpConfig {
+        listen: "127.0.0.1:0".parse().unwrap(),
+        ..HttpConfig::default()
+    }
 }
 
 async fn probe(address: SocketAddr, path: &str) -> (StatusCode, String) {
-    let request = Request::get(path).header("host", "x").body(Full::new(Bytes::new())).unwrap();
+    let request = Request::get(path)
+        .header("host", "x")
+        .body(Full::new(Bytes::new()))
+        .unwrap();
     let response = send(address, request).await;
     (response.status, response.text())
 }
 
-/// Waits until the gateway is not ready for `reason`, or is ready if that is `None`. The health probe must succeed throughout.
+/// Waits until the gateway is not ready for `reason`, or is ready if that is `None`. The health
+/// probe must succeed throughout.
 async fn wait_for_readiness(address: SocketAddr, reason: Option<&str>) {
     let started = Instant::now();
     loop {
-        assert_eq!(probe(address, HEALTH_PATH).await, (StatusCode::OK, "ok\n".to_owned()));
+        assert_eq!(
+            probe(address, HEALTH_PATH).await,
+            (StatusCode::OK, "ok\n".to_owned())
+        );
         let (status, text) = probe(address, READY_PATH).await;
         match reason {
             None if status == StatusCode::OK => return,
-            Some(reason) if status == StatusCode::SERVICE_UNAVAILABLE && text.contains(reason) => return,
-            _ => assert!(started.elapsed() < TIMEOUT, "got {status} {text}, expected {reason:?}"),
+            Some(reason) if status == StatusCode::SERVICE_UNAVAILABLE && text.contains(reason) => {
+                return;
+            }
+            _ => assert!(
+                started.elapsed() < TIMEOUT,
+                "got {status} {text}, expected {reason:?}"
+            ),
         }
         sleep(Duration::from_millis(50)).await;
     }

@@ -15,7 +15,12 @@ const HOUR_MS: u64 = 3_600_000;
 
 async fn ok(call: Call, address: SocketAddr) -> TestResponse {
     let response = call.send(address).await;
-    assert!(response.status.is_success(), "{} {}", response.status, response.text());
+    assert!(
+        response.status.is_success(),
+        "{} {}",
+        response.status,
+        response.text()
+    );
     response
 }
 
@@ -25,8 +30,14 @@ async fn retention_ends_by_cluster_time_and_locks_match_s3() {
     let gateway = cluster.gateway().await;
     let (address, serving) = serve(&gateway).await;
 
-    ok(Call::new("PUT", "/locked", ROOT).header("x-amz-bucket-object-lock-enabled", "true"), address).await;
-    cluster.command(ClusterCommand::SetTime { now_ms: now_ms() }).await;
+    ok(
+        Call::new("PUT", "/locked", ROOT).header("x-amz-bucket-object-lock-enabled", "true"),
+        address,
+    )
+    .await;
+    cluster
+        .command(ClusterCommand::SetTime { now_ms: now_ms() })
+        .await;
     boto3(address).await;
 
     let until_ms = now_ms() + HOUR_MS;
@@ -36,17 +47,25 @@ async fn retention_ends_by_cluster_time_and_locks_match_s3() {
         .header("content-md5", "XUFAKrxLKna5cZ2REBfFkg==")
         .body("hello");
     let stored = ok(put, address).await;
-    let version = format!("/locked/k?versionId={}", stored.headers["x-amz-version-id"].to_str().unwrap());
+    let version = format!(
+        "/locked/k?versionId={}",
+        stored.headers["x-amz-version-id"].to_str().unwrap()
+    );
     let delete = async || Call::new("DELETE", &version, ROOT).send(address).await;
     for time_ms in [None, Some(until_ms - 1)] {
         if let Some(now_ms) = time_ms {
             cluster.command(ClusterCommand::SetTime { now_ms }).await;
         }
         let rejected = delete().await;
-        assert_eq!((rejected.status, rejected.code().as_str()), (StatusCode::FORBIDDEN, "AccessDenied"));
+        assert_eq!(
+            (rejected.status, rejected.code().as_str()),
+            (StatusCode::FORBIDDEN, "AccessDenied")
+        );
     }
 
-    cluster.command(ClusterCommand::SetTime { now_ms: until_ms }).await;
+    cluster
+        .command(ClusterCommand::SetTime { now_ms: until_ms })
+        .await;
     let deleted = delete().await;
     assert_eq!(deleted.status, StatusCode::NO_CONTENT, "{}", deleted.text());
     serving.abort();
@@ -57,5 +76,9 @@ async fn boto3(address: SocketAddr) {
     if !scripts::python_has("awscli, boto3") {
         return;
     }
-    scripts::run("s3_settings.py", &[&format!("http://{address}"), ROOT.0, ROOT.1]).await;
+    scripts::run(
+        "s3_settings.py",
+        &[&format!("http://{address}"), ROOT.0, ROOT.1],
+    )
+    .await;
 }

@@ -21,7 +21,10 @@ async fn with_bucket(config: HttpConfig) -> ModelServer {
     model.add_user(BOB.0, BOB.1, false);
     let region = config.region.clone();
     let server = ModelServer::with_model(model, config).await;
-    let created = Call::new("PUT", "/photos", ALICE).region(&region).send(server.address).await;
+    let created = Call::new("PUT", "/photos", ALICE)
+        .region(&region)
+        .send(server.address)
+        .await;
     assert_eq!(created.status, StatusCode::OK, "{}", created.text());
     server
 }
@@ -29,16 +32,28 @@ async fn with_bucket(config: HttpConfig) -> ModelServer {
 #[tokio::test]
 async fn date_header_is_accepted() {
     let server = with_bucket(HttpConfig::default()).await;
-    let put = Call::new("PUT", "/photos/k", ALICE).date_header("date").body("x").send(server.address).await;
+    let put = Call::new("PUT", "/photos/k", ALICE)
+        .date_header("date")
+        .body("x")
+        .send(server.address)
+        .await;
     assert_eq!(put.status, StatusCode::OK, "{}", put.text());
     let get = Call::new("GET", "/photos/k", ALICE).date_header("date");
     assert_eq!(get.send(server.address).await.text(), "x");
     // A changed date invalidates the signature, and a missing date is rejected.
     let mut moved = get.request(server.address);
     let later = (OffsetDateTime::now_utc() + Duration::MINUTE).unix_timestamp();
-    let later = OffsetDateTime::from_unix_timestamp(later).unwrap().format(&Rfc3339).unwrap();
-    moved.headers_mut().insert("date", later.replace(['-', ':'], "").parse().unwrap());
-    assert_eq!(send(server.address, moved).await.code(), "SignatureDoesNotMatch");
+    let later = OffsetDateTime::from_unix_timestamp(later)
+        .unwrap()
+        .format(&Rfc3339)
+        .unwrap();
+    moved
+        .headers_mut()
+        .insert("date", later.replace(['-', ':'], "").parse().unwrap());
+    assert_eq!(
+        send(server.address, moved).await.code(),
+        "SignatureDoesNotMatch"
+    );
     let mut undated = get.request(server.address);
     undated.headers_mut().remove("date");
     assert!(send(server.address, undated).await.status.is_client_error());
@@ -48,22 +63,46 @@ async fn date_header_is_accepted() {
 #[tokio::test]
 async fn wrong_region_error_names_the_right_region() {
     let region = "eu-test-1".to_owned();
-    let server = with_bucket(HttpConfig { region, ..HttpConfig::default() }).await;
-    for (method, path) in [("GET", "/photos"), ("PUT", "/photos/k"), ("HEAD", "/photos")] {
+    let server = with_bucket(HttpConfig {
+        region,
+        ..HttpConfig::default()
+    })
+    .await;
+    for (method, path) in [
+        ("GET", "/photos"),
+        ("PUT", "/photos/k"),
+        ("HEAD", "/photos"),
+    ] {
         let body = if method == "PUT" { "x" } else { "" };
-        let rejected = Call::new(method, path, ALICE).body(body).send(server.address).await;
+        let rejected = Call::new(method, path, ALICE)
+            .body(body)
+            .send(server.address)
+            .await;
         assert_eq!(rejected.status, StatusCode::BAD_REQUEST, "{method} {path}");
-        assert_eq!(rejected.headers["x-amz-bucket-region"], "eu-test-1", "{method} {path}");
+        assert_eq!(
+            rejected.headers["x-amz-bucket-region"], "eu-test-1",
+            "{method} {path}"
+        );
         if method != "HEAD" {
             assert_eq!(rejected.code(), "AuthorizationHeaderMalformed");
-            assert!(rejected.text().contains("<Region>eu-test-1</Region>"), "{}", rejected.text());
+            assert!(
+                rejected.text().contains("<Region>eu-test-1</Region>"),
+                "{}",
+                rejected.text()
+            );
         }
     }
     let presigned = "/photos/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=ALICE%2F20261122%2Fus-east-1%2Fs3%2Faws4_request\
                      &X-Amz-Date=20261122T000000Z&X-Amz-Expires=60&X-Amz-SignedHeaders=host&X-Amz-Signature=00";
-    let request = Request::get(presigned).header("host", "x").body(Full::new(Bytes::new())).unwrap();
+    let request = Request::get(presigned)
+        .header("host", "x")
+        .body(Full::new(Bytes::new()))
+        .unwrap();
     let rejected = send(server.address, request).await.text();
-    assert!(rejected.contains("<Region>eu-test-1</Region>"), "{rejected}");
+    assert!(
+        rejected.contains("<Region>eu-test-1</Region>"),
+        "{rejected}"
+    );
     server.stop().await;
 }
 
@@ -72,40 +111,74 @@ async fn recreating_bucket_succeeds_only_in_us_east_1() {
     let server = with_bucket(HttpConfig::default()).await;
     let recreate = async |user| Call::new("PUT", "/photos", user).send(server.address).await;
     let created = recreate(ALICE).await;
-    assert_eq!((created.status, &created.headers["location"]), (StatusCode::OK, &"/photos".parse().unwrap()));
+    assert_eq!(
+        (created.status, &created.headers["location"]),
+        (StatusCode::OK, &"/photos".parse().unwrap())
+    );
     assert_eq!(recreate(BOB).await.code(), "BucketAlreadyExists");
     server.model.change(|config| {
-        config.buckets.get_mut(&tenfour_types::BucketName::new("photos").unwrap()).unwrap().state =
-            BucketState::Closing;
+        config
+            .buckets
+            .get_mut(&tenfour_types::BucketName::new("photos").unwrap())
+            .unwrap()
+            .state = BucketState::Closing;
     });
-    assert_eq!(recreate(ALICE).await.code(), "OperationAborted", "the bucket is being deleted");
+    assert_eq!(
+        recreate(ALICE).await.code(),
+        "OperationAborted",
+        "the bucket is being deleted"
+    );
     server.stop().await;
     let region = "eu-test-1".to_owned();
-    let server = with_bucket(HttpConfig { region, ..HttpConfig::default() }).await;
-    let rejected = Call::new("PUT", "/photos", ALICE).region("eu-test-1").send(server.address).await;
+    let server = with_bucket(HttpConfig {
+        region,
+        ..HttpConfig::default()
+    })
+    .await;
+    let rejected = Call::new("PUT", "/photos", ALICE)
+        .region("eu-test-1")
+        .send(server.address)
+        .await;
     assert_eq!(rejected.code(), "BucketAlreadyOwnedByYou");
     server.stop().await;
 }
 
 /// Builds a SigV2-signed POST form that stores `a b/ä`.
-fn form_v2(user: (&str, &str), until: OffsetDateTime, extra_fields: &[(&str, &str)]) -> Request<Full<Bytes>> {
+fn form_v2(
+    user: (&str, &str),
+    until: OffsetDateTime,
+    extra_fields: &[(&str, &str)],
+) -> Request<Full<Bytes>> {
     let fields = [&[("key", "a b/ä")], extra_fields].concat();
-    let conditions: Vec<String> =
-        fields.iter().map(|(name, value)| format!("{{\"{name}\":\"{value}\"}}")).collect();
+    let conditions: Vec<String> = fields
+        .iter()
+        .map(|(name, value)| format!("{{\"{name}\":\"{value}\"}}"))
+        .collect();
     let until = until.format(&Rfc3339).unwrap();
-    let policy = format!("{{\"expiration\":\"{until}\",\"conditions\":[{}]}}", conditions.join(","));
+    let policy = format!(
+        "{{\"expiration\":\"{until}\",\"conditions\":[{}]}}",
+        conditions.join(",")
+    );
     let policy = STANDARD.encode(policy);
     let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, user.1.as_bytes());
     let mac = hmac::sign(&secret, policy.as_bytes());
     let signature = STANDARD.encode(mac);
-    let signed = [("AWSAccessKeyId", user.0), ("policy", &policy), ("signature", &signature)];
+    let signed = [
+        ("AWSAccessKeyId", user.0),
+        ("policy", &policy),
+        ("signature", &signature),
+    ];
     let mut body = String::new();
     for (name, value) in fields.iter().chain(&signed) {
-        body += &format!("--x\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n");
+        body +=
+            &format!("--x\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n");
     }
     body += "--x\r\nContent-Disposition: form-data; name=\"file\"; filename=\"f\"\r\n\r\nhello\r\n--x--\r\n";
     let request = Request::post("/photos").header("host", "s3.example.com:81");
-    request.header("content-type", "multipart/form-data; boundary=x").body(Full::new(body.into())).unwrap()
+    request
+        .header("content-type", "multipart/form-data; boundary=x")
+        .body(Full::new(body.into()))
+        .unwrap()
 }
 
 #[tokio::test]
@@ -113,16 +186,34 @@ async fn forms_accept_sigv2() {
     let server = with_bucket(HttpConfig::default()).await;
     let later = OffsetDateTime::now_utc() + Duration::HOUR;
     let code = async |user, until| send(server.address, form_v2(user, until, &[])).await.code();
-    assert_eq!(code((ALICE.0, "wrong"), later).await, "SignatureDoesNotMatch");
-    assert_eq!(code(("NOBODY", "secret"), later).await, "InvalidAccessKeyId");
+    assert_eq!(
+        code((ALICE.0, "wrong"), later).await,
+        "SignatureDoesNotMatch"
+    );
+    assert_eq!(
+        code(("NOBODY", "secret"), later).await,
+        "InvalidAccessKeyId"
+    );
     assert_eq!(code(BOB, later).await, "AccessDenied");
-    assert_eq!(code(ALICE, later - Duration::HOUR * 2).await, "AccessDenied");
+    assert_eq!(
+        code(ALICE, later - Duration::HOUR * 2).await,
+        "AccessDenied"
+    );
     assert_eq!(server.model.counts(), (0, 0));
     assert_eq!(code(ALICE, later).await, "");
     assert_eq!(server.model.counts(), (1, 0));
     server.stop().await;
-    let server = with_bucket(HttpConfig { sigv2: SigV2::Off, ..HttpConfig::default() }).await;
-    assert_eq!(send(server.address, form_v2(ALICE, later, &[])).await.code(), "AccessDenied");
+    let server = with_bucket(HttpConfig {
+        sigv2: SigV2::Off,
+        ..HttpConfig::default()
+    })
+    .await;
+    assert_eq!(
+        send(server.address, form_v2(ALICE, later, &[]))
+            .await
+            .code(),
+        "AccessDenied"
+    );
     assert_eq!(server.model.counts(), (0, 0));
     server.stop().await;
 }
@@ -133,13 +224,33 @@ async fn form_violating_its_policy_is_denied() {
     let later = OffsetDateTime::now_utc() + Duration::HOUR;
     let (parts, body) = form_v2(ALICE, later, &[]).into_parts();
     let body = body.collect().await.unwrap().to_bytes();
-    let other = String::from_utf8(body.to_vec()).unwrap().replace("a b/ä", "other");
-    let rejected = send(server.address, Request::from_parts(parts, Full::new(other.into()))).await;
-    assert_eq!((rejected.status, rejected.code().as_str()), (StatusCode::FORBIDDEN, "AccessDenied"));
+    let other = String::from_utf8(body.to_vec())
+        .unwrap()
+        .replace("a b/ä", "other");
+    let rejected = send(
+        server.address,
+        Request::from_parts(parts, Full::new(other.into())),
+    )
+    .await;
+    assert_eq!(
+        (rejected.status, rejected.code().as_str()),
+        (StatusCode::FORBIDDEN, "AccessDenied")
+    );
     let text = rejected.text();
-    assert!(text.contains("Invalid according to Policy: Policy Condition failed: "), "{text}");
-    let ended = send(server.address, form_v2(ALICE, later - Duration::HOUR * 2, &[])).await.text();
-    assert!(ended.contains("<Message>Invalid according to Policy: Policy expired.</Message>"), "{ended}");
+    assert!(
+        text.contains("Invalid according to Policy: Policy Condition failed: "),
+        "{text}"
+    );
+    let ended = send(
+        server.address,
+        form_v2(ALICE, later - Duration::HOUR * 2, &[]),
+    )
+    .await
+    .text();
+    assert!(
+        ended.contains("<Message>Invalid according to Policy: Policy expired.</Message>"),
+        "{ended}"
+    );
     assert_eq!(server.model.counts(), (0, 0));
     server.stop().await;
 }
@@ -175,7 +286,10 @@ async fn form_response_has_object_location() {
     let response = send(server.address, form_v2(ALICE, later, &redirect)).await;
     assert_eq!(response.status, StatusCode::SEE_OTHER);
     assert!(
-        response.headers["location"].to_str().unwrap().starts_with("http://example.com/done?bucket=photos&")
+        response.headers["location"]
+            .to_str()
+            .unwrap()
+            .starts_with("http://example.com/done?bucket=photos&")
     );
     assert_eq!(response.headers["etag"], etag);
     server.stop().await;
@@ -186,8 +300,15 @@ fn write_certificate(dir: &std::path::Path) -> TlsFiles {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut parameters = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
     parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let files = TlsFiles { certificate: dir.join("cert.pem"), key: dir.join("key.pem") };
-    std::fs::write(&files.certificate, parameters.self_signed(&key).unwrap().pem()).unwrap();
+    let files = TlsFiles {
+        certificate: dir.join("cert.pem"),
+        key: dir.join("key.pem"),
+    };
+    std::fs::write(
+        &files.certificate,
+        parameters.self_signed(&key).unwrap().pem(),
+    )
+    .unwrap();
     std::fs::write(&files.key, key.serialize_pem()).unwrap();
     files
 }
@@ -198,27 +319,56 @@ async fn benchmark_client_supports_tls() {
     let files = write_certificate(dir.path());
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    let server =
-        ModelServer::with_model(model, HttpConfig { tls: Some(files.clone()), ..HttpConfig::default() })
-            .await;
+    let server = ModelServer::with_model(
+        model,
+        HttpConfig {
+            tls: Some(files.clone()),
+            ..HttpConfig::default()
+        },
+    )
+    .await;
     let client = |host: &str, trusted: &std::path::Path| {
         let endpoint = format!("https://{host}:{}", server.address.port());
-        S3::with_ca_bundle(&endpoint, "us-east-1", "photos", ALICE.0, ALICE.1, Some(trusted))
+        S3::with_ca_bundle(
+            &endpoint,
+            "us-east-1",
+            "photos",
+            ALICE.0,
+            ALICE.1,
+            Some(trusted),
+        )
     };
     let trusting = client("127.0.0.1", &files.certificate).unwrap();
     trusting.create_bucket().await.unwrap();
     trusting.put("k", Bytes::from("hello")).await.unwrap();
     assert_eq!(trusting.get_bytes("k", None).await.unwrap(), "hello");
     let untrusting = client("127.0.0.1", &write_certificate(other.path()).certificate).unwrap();
-    assert!(untrusting.create_bucket().await.unwrap_err().to_string().contains("certificate"));
+    assert!(
+        untrusting
+            .create_bucket()
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("certificate")
+    );
     let misnamed = client("localhost", &files.certificate).unwrap();
-    assert!(misnamed.create_bucket().await.unwrap_err().to_string().contains("certificate"));
+    assert!(
+        misnamed
+            .create_bucket()
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("certificate")
+    );
     assert!(
         client("127.0.0.1", &files.key)
             .err()
             .unwrap()
             .to_string()
-            .contains(&format!("no trusted certificates found in {}", files.key.display()))
+            .contains(&format!(
+                "no trusted certificates found in {}",
+                files.key.display()
+            ))
     );
     server.stop().await;
 }

@@ -1,4 +1,5 @@
-//! Tests of temporary credentials against a real cluster, with boto3 and the AWS CLI, and over RDMA.
+//! Tests of temporary credentials against a real cluster, with boto3 and the AWS CLI, and over
+//! RDMA.
 
 use crate::support::client::Call;
 use crate::support::front::serve;
@@ -32,16 +33,31 @@ fn alice(enabled: bool) -> ClusterCommand {
 
 fn alice_with(secret_key: &str, enabled: bool) -> ClusterCommand {
     let (access_key, secret_key) = (ALICE.0.to_owned(), secret_key.to_owned());
-    let user = User { access_key, secret_key, display_name: "alice".to_owned(), enabled, root: false };
+    let user = User {
+        access_key,
+        secret_key,
+        display_name: "alice".to_owned(),
+        enabled,
+        root: false,
+    };
     ClusterCommand::PutUser { user }
 }
 
 /// Replaces the secret from which session credentials are derived.
 async fn rotate_session_secret(cluster: &Cluster, config: &Config, secret: u8) {
-    let document = (KEY_DOCUMENT.to_owned(), Some(new_key_document([secret; 32])));
+    let document = (
+        KEY_DOCUMENT.to_owned(),
+        Some(new_key_document([secret; 32])),
+    );
     let revision = config.identities.revision;
-    let change = IdentityChange { revision, documents: vec![document], ..IdentityChange::default() };
-    cluster.command(ClusterCommand::ChangeIdentities { change }).await;
+    let change = IdentityChange {
+        revision,
+        documents: vec![document],
+        ..IdentityChange::default()
+    };
+    cluster
+        .command(ClusterCommand::ChangeIdentities { change })
+        .await;
 }
 
 /// Issues temporary credentials for Alice: access key, secret key and token.
@@ -50,7 +66,10 @@ fn issue(config: &Config, name: &str, lifetime: Duration) -> (String, String, St
     let now_s = now_ms() / 1000;
     let session = Session {
         access_key: format!("ASIA{name}"),
-        of: SessionSubject::User { access_key: ALICE.0.to_owned(), secret_digest: keys.digest(ALICE.1) },
+        of: SessionSubject::User {
+            access_key: ALICE.0.to_owned(),
+            secret_digest: keys.digest(ALICE.1),
+        },
         policies: Vec::new(),
         context: Vec::new(),
         issued_s: now_s,
@@ -75,15 +94,23 @@ fn session_config(
 async fn probe(client: &Client) -> Result<(), Error> {
     let mut buffer = client.buffer(3).await?;
     buffer.copy_from_slice(b"abc");
-    client.put_object("data", "k", &buffer.freeze(), &PutOptions::default()).await?;
-    client.head_object("data", "k", &GetOptions::default()).await.map(drop)
+    client
+        .put_object("data", "k", &buffer.freeze(), &PutOptions::default())
+        .await?;
+    client
+        .head_object("data", "k", &GetOptions::default())
+        .await
+        .map(drop)
 }
 
 /// Sends requests until one is rejected. Returns the elapsed time and the error code.
 async fn wait_for_termination(client: &Client) -> (Duration, String) {
     let started = Instant::now();
     loop {
-        match client.head_object("data", "k", &GetOptions::default()).await {
+        match client
+            .head_object("data", "k", &GetOptions::default())
+            .await
+        {
             Ok(_) => sleep(Duration::from_millis(20)).await,
             Err(Error::Refused(rejection)) => return (started.elapsed(), rejection.code),
             Err(Error::Broken) => {}
@@ -108,22 +135,33 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
 
     let hour = Duration::from_secs(3600);
     for provider in [Provider::Shm, Provider::Tcp] {
-        let connect = async |issued: &_| Client::connect(session_config(&listener, provider, issued)).await;
+        let connect =
+            async |issued: &_| Client::connect(session_config(&listener, provider, issued)).await;
         let short = issue(&config, "SHORT", LIFETIME);
         let client = connect(&short).await.unwrap();
         probe(&client).await.unwrap();
         let (elapsed, code) = wait_for_termination(&client).await;
         assert_eq!(code, "ExpiredToken");
-        assert!(elapsed < LIFETIME + rdma_front::scaled(REVOCATION_DEADLINE), "{elapsed:?}");
-        let rejected =
-            Call::new("GET", "/data", (&short.0, &short.1)).header("x-amz-security-token", &short.2);
+        assert!(
+            elapsed < LIFETIME + rdma_front::scaled(REVOCATION_DEADLINE),
+            "{elapsed:?}"
+        );
+        let rejected = Call::new("GET", "/data", (&short.0, &short.1))
+            .header("x-amz-security-token", &short.2);
         assert_eq!(rejected.send(address).await.code(), "ExpiredToken");
 
         let good = issue(&config, "GOOD", hour);
         let other = issue(&config, "OTHER", hour).2;
-        for token in [Some(other), Some("nonsense".to_owned()), Some(String::new()), None] {
-            let config =
-                ClientConfig { session_token: token.clone(), ..session_config(&listener, provider, &good) };
+        for token in [
+            Some(other),
+            Some("nonsense".to_owned()),
+            Some(String::new()),
+            None,
+        ] {
+            let config = ClientConfig {
+                session_token: token.clone(),
+                ..session_config(&listener, provider, &good)
+            };
             let rejected = Client::connect(config).await.err();
             assert!(
                 matches!(&rejected, Some(Error::Refused(reported)) if reported.code == "AccessDenied"),
@@ -136,12 +174,17 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
         cluster.command(alice(false)).await;
         let (elapsed, code) = wait_for_termination(&client).await;
         assert_eq!(code, "AccessDenied");
-        assert!(elapsed < rdma_front::scaled(REVOCATION_DEADLINE), "{elapsed:?}");
+        assert!(
+            elapsed < rdma_front::scaled(REVOCATION_DEADLINE),
+            "{elapsed:?}"
+        );
         cluster.command(alice(true)).await;
 
         let client = connect(&good).await.unwrap();
         probe(&client).await.unwrap();
-        cluster.command(alice_with("renewed-secret-key", true)).await;
+        cluster
+            .command(alice_with("renewed-secret-key", true))
+            .await;
         let (elapsed, code) = wait_for_termination(&client).await;
         assert!(
             code == "AccessDenied" && elapsed < rdma_front::scaled(REVOCATION_DEADLINE),
@@ -154,9 +197,13 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
         cluster.command(alice(true)).await;
     }
 
-    let client = Client::connect(session_config(&listener, Provider::Tcp, &issue(&config, "LAST", hour)))
-        .await
-        .unwrap();
+    let client = Client::connect(session_config(
+        &listener,
+        Provider::Tcp,
+        &issue(&config, "LAST", hour),
+    ))
+    .await
+    .unwrap();
     probe(&client).await.unwrap();
     rotate_session_secret(&cluster, &*refreshed().await, 2).await;
     let (elapsed, code) = wait_for_termination(&client).await;

@@ -9,23 +9,33 @@ const NAME: &str = "attachment; filename=\"résumé 名.pdf\"";
 
 async fn with_bucket() -> ModelServer {
     let server = ModelServer::start().await;
-    Call::new("PUT", "/photos", ALICE).send(server.address).await;
+    Call::new("PUT", "/photos", ALICE)
+        .send(server.address)
+        .await;
     server
 }
 
-/// Starts a server with a bucket-wide lifecycle rule, whose id has characters that are invalid in headers.
+/// Starts a server with a bucket-wide lifecycle rule, whose id has characters that are invalid in
+/// headers.
 async fn with_rule(action: &str) -> ModelServer {
     let server = with_bucket().await;
     let rule = format!("<ID>a \"b\"\nä</ID><Filter/><Status>Enabled</Status>{action}");
     let rules = format!("<LifecycleConfiguration><Rule>{rule}</Rule></LifecycleConfiguration>");
-    let set = Call::new("PUT", "/photos?lifecycle", ALICE).body(rules).send(server.address).await;
+    let set = Call::new("PUT", "/photos?lifecycle", ALICE)
+        .body(rules)
+        .send(server.address)
+        .await;
     assert_eq!(set.status, StatusCode::OK, "{}", set.text());
     server.model.refresh_config().await.unwrap();
     server
 }
 
 fn assert_header(response: &TestResponse, name: &str, value: &str) {
-    assert_eq!(response.headers[name].as_bytes(), value.as_bytes(), "{name}");
+    assert_eq!(
+        response.headers[name].as_bytes(),
+        value.as_bytes(),
+        "{name}"
+    );
 }
 
 #[tokio::test]
@@ -39,31 +49,61 @@ async fn non_ascii_file_names_round_trip() {
         ("content-encoding", "é"),
         ("expires", "jamais, déjà"),
     ];
-    let with_headers = |call: Call| texts.iter().fold(call, |call, (name, value)| call.header(name, value));
+    let with_headers = |call: Call| {
+        texts
+            .iter()
+            .fold(call, |call, (name, value)| call.header(name, value))
+    };
     let send_ok = async |call: Call| {
         let response = call.send(server.address).await;
         assert_eq!(response.status, StatusCode::OK, "{}", response.text());
         response
     };
     send_ok(with_headers(Call::new("PUT", "/photos/put", ALICE)).body("x")).await;
-    let copy =
-        with_headers(Call::new("PUT", "/photos/copied", ALICE)).header("x-amz-copy-source", "/photos/put");
+    let copy = with_headers(Call::new("PUT", "/photos/copied", ALICE))
+        .header("x-amz-copy-source", "/photos/put");
     send_ok(copy.header("x-amz-metadata-directive", "REPLACE")).await;
-    let started = send_ok(with_headers(Call::new("POST", "/photos/parts?uploads", ALICE))).await.text();
-    let id = started.split_once("<UploadId>").unwrap().1.split_once("</UploadId>").unwrap().0;
-    let part = Call::new("PUT", &format!("/photos/parts?partNumber=1&uploadId={id}"), ALICE).body("x");
-    let tag = send_ok(part).await.headers["etag"].to_str().unwrap().to_owned();
+    let started = send_ok(with_headers(Call::new(
+        "POST",
+        "/photos/parts?uploads",
+        ALICE,
+    )))
+    .await
+    .text();
+    let id = started
+        .split_once("<UploadId>")
+        .unwrap()
+        .1
+        .split_once("</UploadId>")
+        .unwrap()
+        .0;
+    let part = Call::new(
+        "PUT",
+        &format!("/photos/parts?partNumber=1&uploadId={id}"),
+        ALICE,
+    )
+    .body("x");
+    let tag = send_ok(part).await.headers["etag"]
+        .to_str()
+        .unwrap()
+        .to_owned();
     let list = format!(
         "<CompleteMultipartUpload><Part><ETag>{tag}</ETag><PartNumber>1</PartNumber></Part></CompleteMultipartUpload>"
     );
     send_ok(Call::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE).body(list)).await;
     for key in ["put", "copied", "parts"] {
         let fetched = send_ok(Call::new("GET", &format!("/photos/{key}"), ALICE)).await;
-        texts.iter().for_each(|(name, value)| assert_header(&fetched, name, value));
+        texts
+            .iter()
+            .for_each(|(name, value)| assert_header(&fetched, name, value));
     }
     // Normalisation must not bypass signature verification.
-    let unsigned = Call::new("PUT", "/photos/k", (ALICE.0, "wrong")).header("content-disposition", NAME);
-    assert_eq!(unsigned.body("x").send(server.address).await.code(), "SignatureDoesNotMatch");
+    let unsigned =
+        Call::new("PUT", "/photos/k", (ALICE.0, "wrong")).header("content-disposition", NAME);
+    assert_eq!(
+        unsigned.body("x").send(server.address).await.code(),
+        "SignatureDoesNotMatch"
+    );
     server.stop().await;
 }
 
@@ -72,16 +112,23 @@ async fn non_ascii_metadata_is_returned_as_encoded_words() {
     let server = with_bucket().await;
     let sent = [
         ("x-amz-meta-bytes", "résumé 名"),
-        ("x-amz-meta-words", "=?UTF-8?Q?r=C3=A9sum=C3=A9?= =?UTF-8?B?IOWQjQ==?="),
+        (
+            "x-amz-meta-words",
+            "=?UTF-8?Q?r=C3=A9sum=C3=A9?= =?UTF-8?B?IOWQjQ==?=",
+        ),
         ("x-amz-meta-ascii", "=?UTF-8?B?cGxhaW4=?="),
         ("x-amz-meta-no-word", "=?UTF-8?B?w6?="),
     ];
     let put = Call::new("PUT", "/photos/k", ALICE).body("x");
-    let put = sent.iter().fold(put, |call, (name, value)| call.header(name, value));
+    let put = sent
+        .iter()
+        .fold(put, |call, (name, value)| call.header(name, value));
     let put = put.send(server.address).await;
     assert_eq!(put.status, StatusCode::OK, "{}", put.text());
     for method in ["GET", "HEAD"] {
-        let fetched = Call::new(method, "/photos/k", ALICE).send(server.address).await;
+        let fetched = Call::new(method, "/photos/k", ALICE)
+            .send(server.address)
+            .await;
         assert_header(&fetched, "x-amz-meta-bytes", "=?UTF-8?B?csOpc3Vtw6kg5ZCN?=");
         assert_header(&fetched, "x-amz-meta-words", "=?UTF-8?B?csOpc3Vtw6kg5ZCN?=");
         assert_header(&fetched, "x-amz-meta-ascii", "plain");
@@ -96,16 +143,28 @@ async fn metadata_is_limited_only_by_size() {
     let put = |entries: usize, value: &str| {
         let call = Call::new("PUT", "/photos/k", ALICE).body("x");
         let numbers = 0..entries;
-        let call = numbers.fold(call, |call, number| call.header(&format!("x-amz-meta-{number:03}"), value));
+        let call = numbers.fold(call, |call, number| {
+            call.header(&format!("x-amz-meta-{number:03}"), value)
+        });
         let address = server.address;
         async move { call.send(address).await }
     };
     for entries in [125, 500] {
         let stored = put(entries, "v").await;
-        assert_eq!(stored.status, StatusCode::OK, "{entries}: {}", stored.text());
-        let fetched = Call::new("GET", "/photos/k", ALICE).send(server.address).await;
-        let stored_count =
-            fetched.headers.keys().filter(|name| name.as_str().starts_with("x-amz-meta-")).count();
+        assert_eq!(
+            stored.status,
+            StatusCode::OK,
+            "{entries}: {}",
+            stored.text()
+        );
+        let fetched = Call::new("GET", "/photos/k", ALICE)
+            .send(server.address)
+            .await;
+        let stored_count = fetched
+            .headers
+            .keys()
+            .filter(|name| name.as_str().starts_with("x-amz-meta-"))
+            .count();
         assert_eq!(stored_count, entries);
     }
     assert_eq!(put(500, "vv").await.code(), "MetadataTooLarge");
@@ -117,10 +176,16 @@ async fn metadata_is_limited_only_by_size() {
 #[tokio::test]
 async fn expiration_header_works_with_any_rule_id() {
     let server = with_rule("<Expiration><Days>1</Days></Expiration>").await;
-    for call in [Call::new("PUT", "/photos/k", ALICE).body("x"), Call::new("HEAD", "/photos/k", ALICE)] {
+    for call in [
+        Call::new("PUT", "/photos/k", ALICE).body("x"),
+        Call::new("HEAD", "/photos/k", ALICE),
+    ] {
         let response = call.send(server.address).await;
         let expires = response.headers["x-amz-expiration"].to_str().unwrap();
-        assert!(expires.ends_with(" GMT\", rule-id=\"a%20%22b%22%0A%C3%A4\""), "{expires}");
+        assert!(
+            expires.ends_with(" GMT\", rule-id=\"a%20%22b%22%0A%C3%A4\""),
+            "{expires}"
+        );
     }
     server.stop().await;
 }
@@ -129,7 +194,9 @@ async fn expiration_header_works_with_any_rule_id() {
 async fn upload_starts_with_any_abort_rule_id() {
     let action = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>";
     let server = with_rule(action).await;
-    let started = Call::new("POST", "/photos/k?uploads", ALICE).send(server.address).await;
+    let started = Call::new("POST", "/photos/k?uploads", ALICE)
+        .send(server.address)
+        .await;
     assert_eq!(started.status, StatusCode::OK, "{}", started.text());
     assert!(started.headers.contains_key("x-amz-abort-date"));
     assert!(!started.headers.contains_key("x-amz-abort-rule-id"));

@@ -26,18 +26,29 @@ struct HttpFront {
 impl HttpFront {
     async fn open(cluster: &Cluster) -> Self {
         let gateway = cluster.gateway().await;
-        let config = HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..HttpConfig::default() };
+        let config = HttpConfig {
+            listen: "127.0.0.1:0".parse().unwrap(),
+            ..HttpConfig::default()
+        };
         let server = open_http(gateway.clone(), config).await.unwrap();
         let at = server.local_addr();
         let (stop, stopped) = oneshot::channel::<()>();
         let running = tokio::spawn(server.run(async move {
             let _ = stopped.await;
         }));
-        Self { gateway, address: at, stop, running }
+        Self {
+            gateway,
+            address: at,
+            stop,
+            running,
+        }
     }
 
     async fn request(&self, method: &'static str, path: &str, body: &str) -> TestResponse {
-        Call::new(method, path, ROOT).body(body.to_owned()).send(self.address).await
+        Call::new(method, path, ROOT)
+            .body(body.to_owned())
+            .send(self.address)
+            .await
     }
 
     async fn close(self) {
@@ -49,11 +60,18 @@ impl HttpFront {
 
 /// Returns whether boto3 is installed. `./check` installs it; without it, the test is skipped.
 fn has_boto3() -> bool {
-    Command::new("python3").args(["-c", "import boto3"]).output().is_ok_and(|output| output.status.success())
+    Command::new("python3")
+        .args(["-c", "import boto3"])
+        .output()
+        .is_ok_and(|output| output.status.success())
 }
 
 fn text(output: &Output) -> String {
-    format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
+    format!(
+        "{}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    )
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -70,7 +88,11 @@ async fn versioning_matches_s3_for_boto3() {
     if let Ok(filter) = std::env::var("ONLY") {
         command.args(["--only", &filter]);
     }
-    let output = timeout(Duration::from_secs(110), command.kill_on_drop(true).output()).await;
+    let output = timeout(
+        Duration::from_secs(110),
+        command.kill_on_drop(true).output(),
+    )
+    .await;
     let output = output.expect("the boto3 script timed out").unwrap();
     println!("{}", text(&output));
     assert!(output.status.success(), "{}", text(&output));
@@ -81,7 +103,10 @@ async fn versioning_matches_s3_for_boto3() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_with_stale_settings_serves_versions() {
     let cluster = Cluster::start(14, 1).await;
-    let (one, other) = (HttpFront::open(&cluster).await, HttpFront::open(&cluster).await);
+    let (one, other) = (
+        HttpFront::open(&cluster).await,
+        HttpFront::open(&cluster).await,
+    );
     let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     let mut bucket = 0;
     let mut fresh = async || {
@@ -89,28 +114,65 @@ async fn gateway_with_stale_settings_serves_versions() {
         let path = format!("/bucket-{bucket}");
         assert_eq!(one.request("PUT", &path, "").await.status, StatusCode::OK);
         // The other gateway now has the bucket cached as unversioned.
-        assert_eq!(other.request("PUT", &format!("{path}/k"), "0").await.status, StatusCode::OK);
-        assert_eq!(one.request("PUT", &format!("{path}?versioning"), enabled).await.status, StatusCode::OK);
+        assert_eq!(
+            other.request("PUT", &format!("{path}/k"), "0").await.status,
+            StatusCode::OK
+        );
+        assert_eq!(
+            one.request("PUT", &format!("{path}?versioning"), enabled)
+                .await
+                .status,
+            StatusCode::OK
+        );
         let stored = one.request("PUT", &format!("{path}/k"), "1").await;
-        let id = stored.headers["x-amz-version-id"].to_str().unwrap().to_owned();
+        let id = stored.headers["x-amz-version-id"]
+            .to_str()
+            .unwrap()
+            .to_owned();
         one.request("PUT", &format!("{path}/k"), "2").await;
         (path, id)
     };
     let (path, id) = fresh().await;
-    assert_eq!(other.request("GET", &format!("{path}/k?versionId={id}"), "").await.text(), "1");
+    assert_eq!(
+        other
+            .request("GET", &format!("{path}/k?versionId={id}"), "")
+            .await
+            .text(),
+        "1"
+    );
     let (path, _) = fresh().await;
-    assert_eq!(other.request("GET", &format!("{path}/k?versionId=null"), "").await.text(), "0");
+    assert_eq!(
+        other
+            .request("GET", &format!("{path}/k?versionId=null"), "")
+            .await
+            .text(),
+        "0"
+    );
     let (path, _) = fresh().await;
-    let listed = other.request("GET", &format!("{path}?versions"), "").await.text();
+    let listed = other
+        .request("GET", &format!("{path}?versions"), "")
+        .await
+        .text();
     assert_eq!(listed.matches("<Version>").count(), 3, "{listed}");
     let (path, id) = fresh().await;
     assert_eq!(
-        other.request("DELETE", &format!("{path}/k"), "").await.headers["x-amz-delete-marker"],
+        other
+            .request("DELETE", &format!("{path}/k"), "")
+            .await
+            .headers["x-amz-delete-marker"],
         "true"
     );
-    assert_eq!(one.request("GET", &format!("{path}/k?versionId={id}"), "").await.text(), "1");
+    assert_eq!(
+        one.request("GET", &format!("{path}/k?versionId={id}"), "")
+            .await
+            .text(),
+        "1"
+    );
     let (path, _) = fresh().await;
-    assert_eq!(other.request("DELETE", &path, "").await.code(), "BucketNotEmpty");
+    assert_eq!(
+        other.request("DELETE", &path, "").await.code(),
+        "BucketNotEmpty"
+    );
     one.close().await;
     other.close().await;
 }

@@ -1,4 +1,5 @@
-//! Tests that XML requests and responses, copy sources and client checksums are never misinterpreted.
+//! Tests that XML requests and responses, copy sources and client checksums are never
+//! misinterpreted.
 
 use crate::support::client::{Call, TestResponse};
 use crate::support::{ALICE, ModelServer};
@@ -22,7 +23,11 @@ async fn with_bucket() -> ModelServer {
 async fn send_ok(server: &ModelServer, call: Call) -> TestResponse {
     let description = format!("{} {}", call.method, call.path);
     let response = call.send(server.address).await;
-    assert!(response.status.is_success(), "{description}: {}", response.text());
+    assert!(
+        response.status.is_success(),
+        "{description}: {}",
+        response.text()
+    );
     response
 }
 
@@ -46,7 +51,8 @@ fn decoded(text: &str) -> String {
     String::from_utf8(bytes).unwrap()
 }
 
-/// Extracts the keys from a response as an XML 1.0 parser would, or returns its error. A `lenient` parser accepts references to any character.
+/// Extracts the keys from a response as an XML 1.0 parser would, or returns its error. A `lenient`
+/// parser accepts references to any character.
 fn keys(xml: &str, lenient: bool) -> Result<Vec<String>, String> {
     let check = |character: char| match character {
         '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'.. => Ok(character),
@@ -56,7 +62,9 @@ fn keys(xml: &str, lenient: bool) -> Result<Vec<String>, String> {
     loop {
         match reader.read_event().map_err(|error| error.to_string())? {
             Event::Start(_) => text.clear(),
-            Event::End(tag) if tag.name().as_ref() == b"Key" => keys.push(std::mem::take(&mut text)),
+            Event::End(tag) if tag.name().as_ref() == b"Key" => {
+                keys.push(std::mem::take(&mut text))
+            }
             Event::Text(chunk) => {
                 for character in chunk.xml10_content().unwrap().chars() {
                     text.push(check(character)?);
@@ -64,8 +72,13 @@ fn keys(xml: &str, lenient: bool) -> Result<Vec<String>, String> {
             }
             Event::GeneralRef(name) => match name.decode().unwrap().strip_prefix("#x") {
                 Some(digits) => {
-                    let character = char::from_u32(u32::from_str_radix(digits, 16).unwrap()).unwrap();
-                    text.push(if lenient { character } else { check(character)? });
+                    let character =
+                        char::from_u32(u32::from_str_radix(digits, 16).unwrap()).unwrap();
+                    text.push(if lenient {
+                        character
+                    } else {
+                        check(character)?
+                    });
                 }
                 None => text.push_str(resolve_xml_entity(&name.decode().unwrap()).unwrap()),
             },
@@ -77,27 +90,47 @@ fn keys(xml: &str, lenient: bool) -> Result<Vec<String>, String> {
 
 /// Returns the first key of a listing, still XML-escaped.
 fn written_key(xml: &str) -> &str {
-    xml.split_once("<Key>").unwrap().1.split_once("</Key>").unwrap().0
+    xml.split_once("<Key>")
+        .unwrap()
+        .1
+        .split_once("</Key>")
+        .unwrap()
+        .0
 }
 
 /// Stores a key, lists it, and deletes it using the listed form.
 async fn round_trip(server: &ModelServer, key: &str) -> Result<(), String> {
     let path = format!("/photos/{}", encoded(key));
     send_ok(server, Call::new("PUT", &path, ALICE).body("x")).await;
-    let strict =
-        send_ok(server, Call::new("GET", "/photos?encoding-type=url&list-type=2", ALICE)).await.text();
+    let strict = send_ok(
+        server,
+        Call::new("GET", "/photos?encoding-type=url&list-type=2", ALICE),
+    )
+    .await
+    .text();
     let found = keys(&strict, false)?;
     if found.len() != 1 || decoded(&found[0]) != key {
         return Err(format!("{found:?} is listed, encoded"));
     }
-    let plain = send_ok(server, Call::new("GET", "/photos?list-type=2", ALICE)).await.text();
+    let plain = send_ok(server, Call::new("GET", "/photos?list-type=2", ALICE))
+        .await
+        .text();
     if keys(&plain, true)? != [key] {
         return Err(format!("{plain} is listed"));
     }
-    let delete = format!("<Delete><Object><Key>{}</Key></Object></Delete>", written_key(&plain));
-    let deleted = send_ok(server, Call::new("POST", "/photos?delete", ALICE).body(delete)).await.text();
+    let delete = format!(
+        "<Delete><Object><Key>{}</Key></Object></Delete>",
+        written_key(&plain)
+    );
+    let deleted = send_ok(
+        server,
+        Call::new("POST", "/photos?delete", ALICE).body(delete),
+    )
+    .await
+    .text();
     let deleted_keys = keys(&deleted, false)?;
-    if !deleted.contains("<Deleted>") || deleted_keys.iter().any(|deleted_keys| deleted_keys != key) {
+    if !deleted.contains("<Deleted>") || deleted_keys.iter().any(|deleted_keys| deleted_keys != key)
+    {
         return Err(format!("{deleted} answers the deletion"));
     }
     match server.model.counts() {
@@ -123,13 +156,24 @@ fn every_key_that_can_be_stored_can_be_listed_and_deleted() {
         "a+b c%20d",
         "😀",
     ] {
-        assert_eq!(runtime.block_on(round_trip(&server, key)), Ok(()), "{key:?}");
+        assert_eq!(
+            runtime.block_on(round_trip(&server, key)),
+            Ok(()),
+            "{key:?}"
+        );
     }
     let strategy = "(\\PC|\\p{Cc}|[<&>\"'\\]+%/\u{fffe}\u{ffff}]){1,40}"
         .prop_filter("a key is not empty", |key| !key.is_empty());
-    let mut runner = TestRunner::new(Config { cases: 128, failure_persistence: None, ..Config::default() });
-    let ran =
-        runner.run(&strategy, |key| runtime.block_on(round_trip(&server, &key)).map_err(TestCaseError::fail));
+    let mut runner = TestRunner::new(Config {
+        cases: 128,
+        failure_persistence: None,
+        ..Config::default()
+    });
+    let ran = runner.run(&strategy, |key| {
+        runtime
+            .block_on(round_trip(&server, &key))
+            .map_err(TestCaseError::fail)
+    });
     ran.unwrap();
     runtime.block_on(server.stop());
 }
@@ -145,11 +189,21 @@ async fn all_xml_encodings_of_a_key_are_equivalent() {
         ("<![CDATA[plain]]>", "plain"),
     ] {
         for key in ["a&b", "a<b", "ab", "plain"] {
-            send_ok(&server, Call::new("PUT", &format!("/photos/{}", encoded(key)), ALICE).body("x")).await;
+            send_ok(
+                &server,
+                Call::new("PUT", &format!("/photos/{}", encoded(key)), ALICE).body("x"),
+            )
+            .await;
         }
         let delete = format!("<Delete><Object><Key>{written}</Key></Object></Delete>");
-        send_ok(&server, Call::new("POST", "/photos?delete", ALICE).body(delete)).await;
-        let left = send_ok(&server, Call::new("GET", "/photos", ALICE)).await.text();
+        send_ok(
+            &server,
+            Call::new("POST", "/photos?delete", ALICE).body(delete),
+        )
+        .await;
+        let left = send_ok(&server, Call::new("GET", "/photos", ALICE))
+            .await
+            .text();
         let mut expected = vec!["a&b", "a<b", "ab", "plain"];
         expected.retain(|known| *known != key);
         assert_eq!(keys(&left, false).unwrap(), expected, "{written}");
@@ -163,28 +217,56 @@ async fn xml_is_parsed_like_s3() {
     send_ok(&server, Call::new("PUT", "/photos/k", ALICE).body("x")).await;
     let delete = "\u{feff}<?xml version=\"1.0\"?>\r\n<s3:Delete xmlns:s3=\"http://s3.amazonaws.com/doc/2006-03-01/\">\r\n\
                   \t<s3:Quiet>1</s3:Quiet>\r\n\t<s3:Object><s3:Key>k</s3:Key></s3:Object>\r\n</s3:Delete>\r\n";
-    let quiet = send_ok(&server, Call::new("POST", "/photos?delete", ALICE).body(delete)).await;
+    let quiet = send_ok(
+        &server,
+        Call::new("POST", "/photos?delete", ALICE).body(delete),
+    )
+    .await;
     assert!(!quiet.text().contains("<Deleted>"), "{}", quiet.text());
     assert_eq!(server.model.counts(), (0, 0));
 
     // With a key that XML 1.0 cannot represent, all responses are still well-formed.
-    let started = send_ok(&server, Call::new("POST", "/photos/a%01?uploads", ALICE)).await.text();
+    let started = send_ok(&server, Call::new("POST", "/photos/a%01?uploads", ALICE))
+        .await
+        .text();
     assert_eq!(keys(&started, false), Ok(Vec::new()));
-    let id = started.split_once("<UploadId>").unwrap().1.split_once('<').unwrap().0;
-    let part = Call::new("PUT", &format!("/photos/a%01?partNumber=1&uploadId={id}"), ALICE).body("hello");
-    let etag = send_ok(&server, part).await.headers["etag"].to_str().unwrap().to_owned();
-    let listed =
-        send_ok(&server, Call::new("GET", &format!("/photos/a%01?uploadId={id}"), ALICE)).await.text();
+    let id = started
+        .split_once("<UploadId>")
+        .unwrap()
+        .1
+        .split_once('<')
+        .unwrap()
+        .0;
+    let part = Call::new(
+        "PUT",
+        &format!("/photos/a%01?partNumber=1&uploadId={id}"),
+        ALICE,
+    )
+    .body("hello");
+    let etag = send_ok(&server, part).await.headers["etag"]
+        .to_str()
+        .unwrap()
+        .to_owned();
+    let listed = send_ok(
+        &server,
+        Call::new("GET", &format!("/photos/a%01?uploadId={id}"), ALICE),
+    )
+    .await
+    .text();
     assert_eq!(keys(&listed, false), Ok(Vec::new()));
     let complete = |part: &str| {
-        let list = format!("<CompletedMultipartUpload><Part>{part}</Part></CompletedMultipartUpload>");
+        let list =
+            format!("<CompletedMultipartUpload><Part>{part}</Part></CompletedMultipartUpload>");
         Call::new("POST", &format!("/photos/a%01?uploadId={id}"), ALICE).body(list)
     };
     let number = |number: &str| format!("<PartNumber>{number}</PartNumber><ETag>{etag}</ETag>");
     for (rejected, code) in [
         (number("1,5"), "MalformedXML"),
         (number("1") + "<Unknown/>", "MalformedXML"),
-        (number("1") + "<ChecksumSHA512>a</ChecksumSHA512>", "InvalidRequest"),
+        (
+            number("1") + "<ChecksumSHA512>a</ChecksumSHA512>",
+            "InvalidRequest",
+        ),
     ] {
         let response = complete(&rejected).send(server.address).await;
         assert_eq!(
@@ -196,7 +278,12 @@ async fn xml_is_parsed_like_s3() {
     }
     let done = send_ok(&server, complete(&number("\n1\n"))).await.text();
     assert_eq!(keys(&done, false), Ok(Vec::new()));
-    assert_eq!(send_ok(&server, Call::new("GET", "/photos/a%01", ALICE)).await.text(), "hello");
+    assert_eq!(
+        send_ok(&server, Call::new("GET", "/photos/a%01", ALICE))
+            .await
+            .text(),
+        "hello"
+    );
     server.stop().await;
 }
 
@@ -205,7 +292,12 @@ async fn xml_objects_are_returned_unchanged() {
     let server = with_bucket().await;
     let put = Call::new("PUT", "/photos/k", ALICE).header("content-type", "application/xml");
     send_ok(&server, put.body("<a>\u{1}\r\u{fffe}</a>")).await;
-    assert_eq!(send_ok(&server, Call::new("GET", "/photos/k", ALICE)).await.text(), "<a>\u{1}\r\u{fffe}</a>");
+    assert_eq!(
+        send_ok(&server, Call::new("GET", "/photos/k", ALICE))
+            .await
+            .text(),
+        "<a>\u{1}\r\u{fffe}</a>"
+    );
     server.stop().await;
 }
 
@@ -213,19 +305,44 @@ async fn xml_objects_are_returned_unchanged() {
 async fn plus_in_copy_source_is_a_space() {
     let server = with_bucket().await;
     for (path, body) in [("a%20b", "space"), ("a%2Bb", "plus"), ("%C3%A4", "letter")] {
-        send_ok(&server, Call::new("PUT", &format!("/photos/{path}"), ALICE).body(body)).await;
+        send_ok(
+            &server,
+            Call::new("PUT", &format!("/photos/{path}"), ALICE).body(body),
+        )
+        .await;
     }
-    let started = send_ok(&server, Call::new("POST", "/photos/parts?uploads", ALICE)).await.text();
-    let id = started.split_once("<UploadId>").unwrap().1.split_once('<').unwrap().0;
-    for (source, body) in [("a+b", "space"), ("a%20b", "space"), ("a%2Bb", "plus"), ("%C3%A4", "letter")] {
+    let started = send_ok(&server, Call::new("POST", "/photos/parts?uploads", ALICE))
+        .await
+        .text();
+    let id = started
+        .split_once("<UploadId>")
+        .unwrap()
+        .1
+        .split_once('<')
+        .unwrap()
+        .0;
+    for (source, body) in [
+        ("a+b", "space"),
+        ("a%20b", "space"),
+        ("a%2Bb", "plus"),
+        ("%C3%A4", "letter"),
+    ] {
         let source = format!("/photos/{source}");
         let copy = |to: &str| Call::new("PUT", to, ALICE).header("x-amz-copy-source", &source);
         send_ok(&server, copy("/photos/copy")).await;
         let copied = send_ok(&server, Call::new("GET", "/photos/copy", ALICE)).await;
         assert_eq!(copied.text(), body, "{source}");
-        let part = send_ok(&server, copy(&format!("/photos/parts?partNumber=1&uploadId={id}"))).await.text();
+        let part = send_ok(
+            &server,
+            copy(&format!("/photos/parts?partNumber=1&uploadId={id}")),
+        )
+        .await
+        .text();
         let etag = copied.headers["etag"].to_str().unwrap();
-        assert!(part.replace("&quot;", "\"").contains(etag), "{source}: {part}");
+        assert!(
+            part.replace("&quot;", "\"").contains(etag),
+            "{source}: {part}"
+        );
     }
     server.stop().await;
 }
@@ -233,24 +350,40 @@ async fn plus_in_copy_source_is_a_space() {
 #[tokio::test]
 async fn checksums_of_all_kinds_are_verified() {
     let server = with_bucket().await;
-    let started = send_ok(&server, Call::new("POST", "/photos/parts?uploads", ALICE)).await.text();
-    let id = started.split_once("<UploadId>").unwrap().1.split_once('<').unwrap().0;
+    let started = send_ok(&server, Call::new("POST", "/photos/parts?uploads", ALICE))
+        .await
+        .text();
+    let id = started
+        .split_once("<UploadId>")
+        .unwrap()
+        .1
+        .split_once('<')
+        .unwrap()
+        .0;
     let part = format!("/photos/parts?partNumber=1&uploadId={id}");
     let code = async |call: Call| call.send(server.address).await.code();
     // Checksums of `hello world`, computed with `awscrt.checksums` and Python's hashlib.
     for (kind, correct) in [
         ("md5", "XrY7u+Ae7tCTyyK7j1rNww==".to_owned()),
-        ("sha512", STANDARD.encode(aws_lc_rs::digest::digest(&SHA512, b"hello world"))),
+        (
+            "sha512",
+            STANDARD.encode(aws_lc_rs::digest::digest(&SHA512, b"hello world")),
+        ),
         ("xxhash64", "RatnNLIeaWg=".to_owned()),
         ("xxhash3", "1Eex6kDmmIs=".to_owned()),
         ("xxhash128", "340J6T+HSQCpm4d1zBW2xw==".to_owned()),
     ] {
         let name = format!("x-amz-checksum-{kind}");
         for path in ["/photos/k", &part] {
-            let put = |body: &'static str| Call::new("PUT", path, ALICE).header(&name, &correct).body(body);
+            let put = |body: &'static str| {
+                Call::new("PUT", path, ALICE)
+                    .header(&name, &correct)
+                    .body(body)
+            };
             send_ok(&server, put("hello world")).await;
             assert_eq!(code(put("hello worlds")).await, "BadDigest", "{kind}");
-            let algorithm = put("hello world").header("x-amz-sdk-checksum-algorithm", &kind.to_uppercase());
+            let algorithm =
+                put("hello world").header("x-amz-sdk-checksum-algorithm", &kind.to_uppercase());
             send_ok(&server, algorithm).await;
         }
         let delete = Call::new("POST", "/photos?delete", ALICE).header(&name, &correct);
@@ -258,10 +391,15 @@ async fn checksums_of_all_kinds_are_verified() {
         assert_eq!(code(delete.body(list)).await, "BadDigest", "{kind}");
         // These requests carry no object data to verify the checksum against.
         let copy = Call::new("PUT", "/photos/copy", ALICE).header("x-amz-copy-source", "/photos/k");
-        let complete = Call::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE).body("<a/>");
+        let complete =
+            Call::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE).body("<a/>");
         let create = Call::new("POST", "/photos/other?uploads", ALICE);
         for call in [copy.clone(), complete, create.clone()] {
-            assert_eq!(code(call.header(&name, &correct)).await, "InvalidRequest", "{kind}");
+            assert_eq!(
+                code(call.header(&name, &correct)).await,
+                "InvalidRequest",
+                "{kind}"
+            );
         }
         for call in [copy, create] {
             assert_eq!(
@@ -270,7 +408,9 @@ async fn checksums_of_all_kinds_are_verified() {
             );
         }
     }
-    let unknown = Call::new("PUT", "/photos/other", ALICE).header("x-amz-checksum-blake3", "AAAA").body("a");
+    let unknown = Call::new("PUT", "/photos/other", ALICE)
+        .header("x-amz-checksum-blake3", "AAAA")
+        .body("a");
     assert_eq!(code(unknown).await, "InvalidRequest");
     assert_eq!(server.model.counts(), (1, 1));
     server.stop().await;
@@ -283,14 +423,20 @@ async fn chunked_document_is_verified_against_trailer() {
     let list = "<Delete><Object><Key>k</Key></Object></Delete>";
     let delete = |digest: &[u8]| {
         let trailer = STANDARD.encode(aws_lc_rs::digest::digest(&SHA512, digest));
-        let body = format!("{:x}\r\n{list}\r\n0\r\nx-amz-checksum-sha512:{trailer}\r\n\r\n", list.len());
+        let body = format!(
+            "{:x}\r\n{list}\r\n0\r\nx-amz-checksum-sha512:{trailer}\r\n\r\n",
+            list.len()
+        );
         Call::new("POST", "/photos?delete", ALICE)
             .header("x-amz-decoded-content-length", &list.len().to_string())
             .header("x-amz-trailer", "x-amz-checksum-sha512")
             .payload("STREAMING-UNSIGNED-PAYLOAD-TRAILER")
             .body(body)
     };
-    assert_eq!(delete(b"other").send(server.address).await.code(), "BadDigest");
+    assert_eq!(
+        delete(b"other").send(server.address).await.code(),
+        "BadDigest"
+    );
     assert_eq!(server.model.counts(), (1, 0));
     send_ok(&server, delete(list.as_bytes())).await;
     assert_eq!(server.model.counts(), (0, 0));

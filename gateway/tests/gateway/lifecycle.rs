@@ -1,4 +1,5 @@
-//! Tests of lifecycle expiration against a real gateway, nodes and metadata replicas, with days that last a few seconds.
+//! Tests of lifecycle expiration against a real gateway, nodes and metadata replicas, with days
+//! that last a few seconds.
 
 use crate::http_front::{has_boto3, text};
 use crate::support::front::open_http;
@@ -8,11 +9,15 @@ use std::time::{Duration, Instant};
 use tenfour_gateway::Gateway;
 use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, ObjectLock};
 use tenfour_metadata_client::api::index::LifecycleRound;
-use tenfour_metadata_client::api::{ClusterCommand, Envelope, IndexCommand, IndexQuery, IndexResponse};
+use tenfour_metadata_client::api::{
+    ClusterCommand, Envelope, IndexCommand, IndexQuery, IndexResponse,
+};
 use tenfour_ops::lifecycle::{DOCUMENT, Expiration, Lifecycle, Rule};
 use tenfour_ops::transfer::ReadRange;
 use tenfour_s3::HttpConfig;
-use tenfour_types::{BucketName, CommandId, ConfigVersion, LeaseId, MetaGroupId, ObjectKey, Versioning};
+use tenfour_types::{
+    BucketName, CommandId, ConfigVersion, LeaseId, MetaGroupId, ObjectKey, Versioning,
+};
 use tokio::time::{sleep, timeout};
 
 const DAY: Duration = Duration::from_secs(5);
@@ -25,7 +30,11 @@ async fn gateway_with_short_days(cluster: &Cluster) -> Gateway {
 
 async fn advance_cluster_time(cluster: &Cluster) {
     loop {
-        cluster.command(ClusterCommand::SetTime { now_ms: tenfour_ops::now_ms() }).await;
+        cluster
+            .command(ClusterCommand::SetTime {
+                now_ms: tenfour_ops::now_ms(),
+            })
+            .await;
         sleep(Duration::from_millis(200)).await;
     }
 }
@@ -44,14 +53,25 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
     };
     let (name, owner) = (BucketName::new("locked").unwrap(), "root".to_owned());
     cluster
-        .command(ClusterCommand::CreateBucketWithSettings { name, owner, created_ms: 1, settings: lock })
+        .command(ClusterCommand::CreateBucketWithSettings {
+            name,
+            owner,
+            created_ms: 1,
+            settings: lock,
+        })
         .await;
     let gateway = gateway_with_short_days(&cluster).await;
     let lifecycle_task = gateway.start_lifecycle();
-    let config = HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..HttpConfig::default() };
+    let config = HttpConfig {
+        listen: "127.0.0.1:0".parse().unwrap(),
+        ..HttpConfig::default()
+    };
     let server = open_http(gateway.clone(), config).await.unwrap();
     let mut command = tokio::process::Command::new("python3");
-    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/s3_lifecycle.py"));
+    command.arg(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/s3_lifecycle.py"
+    ));
     command.args([
         &format!("http://{}", server.local_addr()),
         "root",
@@ -74,7 +94,10 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
         ("markers", &counters.lifecycle_markers),
         ("uploads", &counters.lifecycle_uploads),
     ] {
-        assert!(counter.load(Ordering::Relaxed) > 0, "no {name} were counted");
+        assert!(
+            counter.load(Ordering::Relaxed) > 0,
+            "no {name} were counted"
+        );
     }
     drop(lifecycle_task);
     serving.abort();
@@ -82,7 +105,13 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
 }
 
 async fn round_of(gateway: &Gateway, group: MetaGroupId) -> LifecycleRound {
-    match gateway.metadata().query(group, IndexQuery::Lifecycle).await.unwrap().response {
+    match gateway
+        .metadata()
+        .query(group, IndexQuery::Lifecycle)
+        .await
+        .unwrap()
+        .response
+    {
         IndexResponse::Lifecycle(round) => round,
         other => panic!("{other:?}"),
     }
@@ -107,38 +136,96 @@ async fn round_resumes_from_another_gateways_checkpoint() {
     let config = gateway.metadata().refresh_config().await.unwrap();
     let bucket = config.buckets[&BucketName::new("bucket").unwrap()].id;
     let group = gateway.metadata().index_groups()[0];
-    let is_in_group =
-        |key: &String| gateway.metadata().group_of(bucket, &ObjectKey::new(key).unwrap()) == group;
-    let keys: Vec<String> = (10..99).map(|number| format!("k{number}")).filter(is_in_group).take(3).collect();
+    let is_in_group = |key: &String| {
+        gateway
+            .metadata()
+            .group_of(bucket, &ObjectKey::new(key).unwrap())
+            == group
+    };
+    let keys: Vec<String> = (10..99)
+        .map(|number| format!("k{number}"))
+        .filter(is_in_group)
+        .take(3)
+        .collect();
     for key in &keys {
         put(&gateway, key, vec![1]).await.unwrap();
     }
     let remaining = async || {
-        let found = keys.iter().map(|key| async { read(&gateway, key, ReadRange::All).await.is_ok() });
+        let found = keys
+            .iter()
+            .map(|key| async { read(&gateway, key, ReadRange::All).await.is_ok() });
         futures::future::join_all(found).await
     };
-    let expiration = Some(Expiration { days: Some(1), ..Expiration::default() });
-    let rules = vec![Rule { id: "a".into(), is_enabled: true, expiration, ..Rule::default() }];
-    let text = Some(Lifecycle { rules, transition_minimum: None }.to_text());
-    let change = BucketChange::Document { name: DOCUMENT.to_owned(), text };
-    cluster.command(ClusterCommand::ChangeBucket { bucket, change }).await;
+    let expiration = Some(Expiration {
+        days: Some(1),
+        ..Expiration::default()
+    });
+    let rules = vec![Rule {
+        id: "a".into(),
+        is_enabled: true,
+        expiration,
+        ..Rule::default()
+    }];
+    let text = Some(
+        Lifecycle {
+            rules,
+            transition_minimum: None,
+        }
+        .to_text(),
+    );
+    let change = BucketChange::Document {
+        name: DOCUMENT.to_owned(),
+        text,
+    };
+    cluster
+        .command(ClusterCommand::ChangeBucket { bucket, change })
+        .await;
 
     // Jump a year ahead, so that cluster time advances only when the test sets it.
     let day_ms = DAY.as_millis() as u64;
     let midnight_ms = (tenfour_ops::now_ms() + 31_536_000_000) / day_ms * day_ms;
-    cluster.command(ClusterCommand::SetTime { now_ms: midnight_ms + 1 }).await;
+    cluster
+        .command(ClusterCommand::SetTime {
+            now_ms: midnight_ms + 1,
+        })
+        .await;
     let after = Some(ObjectKey::new(&keys[1]).unwrap());
-    let started = LifecycleRound { midnight_ms, bucket, after, rows: 2, ..LifecycleRound::default() };
-    let id = CommandId { lease: LeaseId(0), sequence: 0 };
-    let envelope =
-        Envelope { id, config: ConfigVersion(u64::MAX), command: IndexCommand::RecordLifecycle(started) };
-    gateway.metadata().commit(group, envelope).await.unwrap().unwrap();
+    let started = LifecycleRound {
+        midnight_ms,
+        bucket,
+        after,
+        rows: 2,
+        ..LifecycleRound::default()
+    };
+    let id = CommandId {
+        lease: LeaseId(0),
+        sequence: 0,
+    };
+    let envelope = Envelope {
+        id,
+        config: ConfigVersion(u64::MAX),
+        command: IndexCommand::RecordLifecycle(started),
+    };
+    gateway
+        .metadata()
+        .commit(group, envelope)
+        .await
+        .unwrap()
+        .unwrap();
     let lifecycle_task = gateway.start_lifecycle();
     let round = until_done(&gateway, group, midnight_ms).await;
     assert_eq!((round.rows, round.removed), (3, 1));
-    assert_eq!(remaining().await, [true, true, false], "the checkpoint should skip the first two keys");
+    assert_eq!(
+        remaining().await,
+        [true, true, false],
+        "the checkpoint should skip the first two keys"
+    );
 
-    cluster.command(ClusterCommand::SetTime { now_ms: midnight_ms + day_ms }).await;
+    cluster
+        .command(ClusterCommand::SetTime {
+            now_ms: midnight_ms + day_ms,
+        })
+        .await;
     let round = until_done(&gateway, group, midnight_ms + day_ms).await;
     assert_eq!((round.rows, round.removed), (2, 2));
     assert_eq!(remaining().await, [false; 3]);

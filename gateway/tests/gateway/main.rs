@@ -1,4 +1,5 @@
-//! Integration tests of the gateway: its pipelines against real nodes and metadata replicas, and its HTTP and RDMA front ends against both those and a reference model.
+//! Integration tests of the gateway: its pipelines against real nodes and metadata replicas, and
+//! its HTTP and RDMA front ends against both those and a reference model.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 

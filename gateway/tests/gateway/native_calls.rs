@@ -1,4 +1,5 @@
-//! Tests SDK calls over RDMA against the reference model: connection loss, gateway shutdown and unknown outcomes.
+//! Tests SDK calls over RDMA against the reference model: connection loss, gateway shutdown and
+//! unknown outcomes.
 
 use crate::native_front::{ALICE, PROVIDERS, model, store};
 use crate::support::rdma_front::{self, RdmaFront, eventually};
@@ -20,7 +21,9 @@ async fn concurrent_calls_share_one_connection() {
                 let key = format!("{number:03}");
                 store(&client, &key, &bytes).await.unwrap();
                 let into = client.buffer(bytes.len() + 5).await.unwrap();
-                let (buffer, result) = client.get_object("photos", &key, into, &GetOptions::default()).await;
+                let (buffer, result) = client
+                    .get_object("photos", &key, into, &GetOptions::default())
+                    .await;
                 let result = result.unwrap();
                 assert_eq!(&buffer.unwrap()[..result.bytes], &bytes[..]);
                 assert_eq!(
@@ -42,16 +45,23 @@ async fn buckets_are_created_listed_and_removed() {
     let listener = RdmaFront::open(model().await, |_| {}).await;
     for provider in PROVIDERS {
         let client = listener.client(provider, ALICE).await;
-        let code = |result: Result<(), Error>| result.unwrap_err().code().unwrap_or_default().to_owned();
+        let code =
+            |result: Result<(), Error>| result.unwrap_err().code().unwrap_or_default().to_owned();
         client.create_bucket("made").await.unwrap();
-        client.create_bucket("made").await.expect("recreating an owned bucket should succeed");
+        client
+            .create_bucket("made")
+            .await
+            .expect("recreating an owned bucket should succeed");
         let listed = client.list_buckets().await.unwrap();
         let names: Vec<_> = listed.iter().map(|bucket| bucket.name.as_str()).collect();
         assert_eq!(names, ["made", "photos"]);
         assert!(listed.iter().all(|bucket| bucket.created_ms > 0));
         client.delete_bucket("made").await.unwrap();
         assert_eq!(code(client.delete_bucket("made").await), "NoSuchBucket");
-        assert_eq!(code(client.create_bucket("No_Bucket").await), "InvalidBucketName");
+        assert_eq!(
+            code(client.create_bucket("No_Bucket").await),
+            "InvalidBucketName"
+        );
         store(&client, "k", &[7; 10]).await.unwrap();
         assert_eq!(code(client.delete_bucket("photos").await), "BucketNotEmpty");
         drop(client);
@@ -71,7 +81,9 @@ async fn reads_survive_connection_loss() {
             let client = client.clone();
             async move {
                 let into = client.buffer(1000).await.unwrap();
-                let (buffer, result) = client.get_object("photos", "k", into, &GetOptions::default()).await;
+                let (buffer, result) = client
+                    .get_object("photos", "k", into, &GetOptions::default())
+                    .await;
                 let buffer = buffer.expect("the buffer should be returned");
                 assert_eq!((result.unwrap().bytes, &buffer[..]), (1000, &[7; 1000][..]));
             }
@@ -81,7 +93,10 @@ async fn reads_survive_connection_loss() {
             tokio::time::sleep(Duration::from_millis(2)).await;
             client.disconnect().await;
         }
-        timeout(Duration::from_secs(30), reads).await.unwrap().unwrap();
+        timeout(Duration::from_secs(30), reads)
+            .await
+            .unwrap()
+            .unwrap();
         drop(client);
         listener.wait_until_empty().await;
     }
@@ -93,14 +108,19 @@ async fn reads_survive_connection_loss() {
 async fn client_fails_over_from_stopping_gateway() {
     use std::sync::atomic::Ordering::Relaxed;
     let model = model().await;
-    let first =
-        RdmaFront::open(model.clone(), |config| config.shutdown_timeout = Duration::from_secs(3600)).await;
+    let first = RdmaFront::open(model.clone(), |config| {
+        config.shutdown_timeout = Duration::from_secs(3600)
+    })
+    .await;
     let second = RdmaFront::open(model.clone(), |_| {}).await;
     let mut config = first.config(Provider::Tcp, ALICE);
     config.endpoints.push(second.endpoint(Provider::Tcp));
     config.retry.attempts_max = u32::MAX;
     let client = Client::connect(config).await.unwrap();
-    let (body, options) = (client.buffer(100).await.unwrap().freeze(), PutOptions::default());
+    let (body, options) = (
+        client.buffer(100).await.unwrap().freeze(),
+        PutOptions::default(),
+    );
     model.hangs_next.store(true, Relaxed);
     let mut long = Box::pin(client.put_object("photos", "long", &body, &options));
     tokio::select! {
@@ -111,14 +131,21 @@ async fn client_fails_over_from_stopping_gateway() {
     let stopping = tokio::spawn(first.stop());
     let moving = async {
         while second.status.connections() == 0 {
-            client.head_object("photos", "long", &GetOptions::default()).await.unwrap();
+            client
+                .head_object("photos", "long", &GetOptions::default())
+                .await
+                .unwrap();
         }
     };
     tokio::select! {
         ended = &mut long => panic!("{ended:?}"),
         moved = timeout(rdma_front::scaled(Duration::from_secs(30)), moving) => moved.expect("the client should fail over to the second gateway"),
     }
-    assert_eq!(status.connections(), 1, "the request in progress should continue");
+    assert_eq!(
+        status.connections(),
+        1,
+        "the request in progress should continue"
+    );
     client.disconnect().await;
     let ended = long.await;
     assert!(matches!(ended, Err(Error::OutcomeUnknown)), "{ended:?}");
@@ -140,18 +167,34 @@ async fn unknown_outcome_is_retried_only_when_safe() {
     config.answer_deadline = Duration::from_millis(300);
     let client = Client::connect(config.clone()).await.unwrap();
     let body = client.buffer(100).await.unwrap().freeze();
-    let with = |precondition| PutOptions { precondition, ..PutOptions::default() };
+    let with = |precondition| PutOptions {
+        precondition,
+        ..PutOptions::default()
+    };
     // An unconditional PUT is not retried, and reports an unknown outcome.
     model.hangs_next.store(true, Relaxed);
-    let unknown = client.put_object("photos", "a", &body, &with(Precondition::None)).await;
+    let unknown = client
+        .put_object("photos", "a", &body, &with(Precondition::None))
+        .await;
     assert!(matches!(unknown, Err(Error::OutcomeUnknown)), "{unknown:?}");
     assert_eq!(model.puts.load(Relaxed), 1);
-    // A conditional PUT is retried, but the object that it then finds could be its own or another client's.
+    // A conditional PUT is retried, but the object that it then finds could be its own or another
+    // client's.
     model.hangs_next.store(true, Relaxed);
-    let unknown = client.put_object("photos", "b", &body, &with(Precondition::Absent)).await;
+    let unknown = client
+        .put_object("photos", "b", &body, &with(Precondition::Absent))
+        .await;
     assert!(matches!(unknown, Err(Error::OutcomeUnknown)), "{unknown:?}");
-    assert_eq!(model.puts.load(Relaxed), 2, "the retry should not store the object again");
-    let stored = client.head_object("photos", "b", &GetOptions::default()).await.unwrap().object;
+    assert_eq!(
+        model.puts.load(Relaxed),
+        2,
+        "the retry should not store the object again"
+    );
+    let stored = client
+        .head_object("photos", "b", &GetOptions::default())
+        .await
+        .unwrap()
+        .object;
     let newer = client.buffer(50).await.unwrap().freeze();
     model.hangs_next.store(true, Relaxed);
     let replaced = with(Precondition::Match(vec![stored.etag]));
@@ -159,20 +202,29 @@ async fn unknown_outcome_is_retried_only_when_safe() {
     assert!(matches!(unknown, Err(Error::OutcomeUnknown)), "{unknown:?}");
     assert_eq!(model.puts.load(Relaxed), 3);
     // A conflict on the first attempt is a definite failure.
-    let conflict = client.put_object("photos", "b", &body, &with(Precondition::Absent)).await.unwrap_err();
+    let conflict = client
+        .put_object("photos", "b", &body, &with(Precondition::Absent))
+        .await
+        .unwrap_err();
     assert_eq!(conflict.code(), Some("PreconditionFailed"));
     // An unconditional delete is not retried either.
     model.hangs_next.store(true, Relaxed);
-    let unknown = client.delete_object("photos", "a", &Precondition::None).await;
+    let unknown = client
+        .delete_object("photos", "a", &Precondition::None)
+        .await;
     assert!(matches!(unknown, Err(Error::OutcomeUnknown)), "{unknown:?}");
     // With `retry.overwrite`, an unconditional PUT is retried.
     config.retry.overwrite = true;
     let overwriting = Client::connect(config).await.unwrap();
     let body = overwriting.buffer(100).await.unwrap().freeze();
     model.hangs_next.store(true, Relaxed);
-    overwriting.put_object("photos", "a", &body, &with(Precondition::None)).await.unwrap();
+    overwriting
+        .put_object("photos", "a", &body, &with(Precondition::None))
+        .await
+        .unwrap();
     assert_eq!(model.puts.load(Relaxed), 5);
-    // A push that fails before its last byte has no effect, and is retried regardless of its condition.
+    // A push that fails before its last byte has no effect, and is retried regardless of its
+    // condition.
     drop((overwriting, client));
     listener.wait_until_empty().await;
     listener.stop().await;
@@ -195,7 +247,10 @@ async fn rejected_retry_leaves_outcome_unknown() {
     };
     let (stored, ()) = tokio::join!(client.put_object("photos", "a", &body, &options), disabled);
     assert!(matches!(stored, Err(Error::OutcomeUnknown)), "{stored:?}");
-    let rejected = client.put_object("photos", "a", &body, &options).await.unwrap_err();
+    let rejected = client
+        .put_object("photos", "a", &body, &options)
+        .await
+        .unwrap_err();
     assert_eq!(
         rejected.code(),
         Some("AccessDenied"),
@@ -214,12 +269,21 @@ async fn push_waits_for_client_memory_until_request_timeout() {
     config.retry.attempts_max = 1;
     let client = Client::connect(config).await.unwrap();
     let all = client.buffer(1 << 20).await.unwrap();
-    let source = client.adopt_bytes(vec![7; 3 << 20].into_boxed_slice()).freeze();
+    let source = client
+        .adopt_bytes(vec![7; 3 << 20].into_boxed_slice())
+        .freeze();
     let options = PutOptions::default();
-    let put = timeout(Duration::from_secs(20), client.put_object("photos", "k", &source, &options)).await;
+    let put = timeout(
+        Duration::from_secs(20),
+        client.put_object("photos", "k", &source, &options),
+    )
+    .await;
     assert!(matches!(put, Ok(Err(Error::Memory(_)))), "{put:?}");
     drop(all);
-    client.put_object("photos", "k", &source, &options).await.unwrap();
+    client
+        .put_object("photos", "k", &source, &options)
+        .await
+        .unwrap();
     drop((client, source));
     listener.wait_until_empty().await;
     listener.stop().await;

@@ -1,4 +1,5 @@
-//! Tests the SDK over RDMA against an in-process gateway, nodes and metadata replicas, and reads the same objects over HTTP.
+//! Tests the SDK over RDMA against an in-process gateway, nodes and metadata replicas, and reads
+//! the same objects over HTTP.
 
 use crate::support::client::Call;
 use crate::support::front::open_http;
@@ -7,8 +8,9 @@ use crate::support::rdma_front::{self, RdmaFront};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tenfour_client::native::{
-    Checksum, ChecksumKind, Client, ClientConfig, CompleteOptions, Conditions, Entry, Error, From, Frozen,
-    GetOptions, Headers, ListOptions, NamedPart, Precondition, PutMode, PutOptions, Range, Tag,
+    Checksum, ChecksumKind, Client, ClientConfig, CompleteOptions, Conditions, Entry, Error, From,
+    Frozen, GetOptions, Headers, ListOptions, NamedPart, Precondition, PutMode, PutOptions, Range,
+    Tag,
 };
 use tenfour_gateway::Gateway;
 use tenfour_metadata_client::api::{ClusterCommand, User};
@@ -40,7 +42,10 @@ impl ClusterFixture {
         rdma_front::scale_times();
         let cluster = Cluster::start(nodes, 1).await;
         let gateway = cluster.gateway().await;
-        let config = HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..HttpConfig::default() };
+        let config = HttpConfig {
+            listen: "127.0.0.1:0".parse().unwrap(),
+            ..HttpConfig::default()
+        };
         let server = open_http(gateway.clone(), config).await.unwrap();
         let http = server.local_addr();
         let (stop, stopped) = oneshot::channel::<()>();
@@ -48,7 +53,14 @@ impl ClusterFixture {
             let _ = stopped.await;
         }));
         let listener = RdmaFront::for_gateway(gateway.clone()).await;
-        Self { cluster, gateway, http, listener, stop, running }
+        Self {
+            cluster,
+            gateway,
+            http,
+            listener,
+            stop,
+            running,
+        }
     }
 
     pub async fn client(&self, provider: Provider) -> Client {
@@ -58,8 +70,15 @@ impl ClusterFixture {
     }
 
     async fn read_over_http(&self, key: &str) -> Vec<u8> {
-        let response = Call::new("GET", &format!("/bucket/{key}"), ROOT).send(self.http).await;
-        assert!(response.status.is_success(), "{} {}", response.status, response.text());
+        let response = Call::new("GET", &format!("/bucket/{key}"), ROOT)
+            .send(self.http)
+            .await;
+        assert!(
+            response.status.is_success(),
+            "{} {}",
+            response.status,
+            response.text()
+        );
         response.body.unwrap().to_vec()
     }
 
@@ -80,7 +99,10 @@ pub async fn body(client: &Client, bytes: &[u8]) -> Frozen {
 
 async fn read(client: &Client, key: &str, capacity: usize, range: Range) -> Result<Vec<u8>, Error> {
     let into = client.buffer(capacity).await.unwrap();
-    let options = GetOptions { range, ..GetOptions::default() };
+    let options = GetOptions {
+        range,
+        ..GetOptions::default()
+    };
     let (buffer, result) = client.get_object("bucket", key, into, &options).await;
     let result = result?;
     assert_eq!(result.range.1 - result.range.0, result.bytes as u64);
@@ -100,45 +122,81 @@ async fn objects_of_every_size_round_trip_in_all_modes() {
                     continue;
                 }
                 let key = format!("{provider}-{size}-{mode:?}");
-                let options = PutOptions { mode, ..PutOptions::default() };
-                let stored = client.put_object("bucket", &key, &body(&client, &bytes).await, &options).await;
+                let options = PutOptions {
+                    mode,
+                    ..PutOptions::default()
+                };
+                let stored = client
+                    .put_object("bucket", &key, &body(&client, &bytes).await, &options)
+                    .await;
                 let stored = stored.unwrap_or_else(|error| panic!("{key}: {error}"));
                 assert_eq!(stored.checksums[0].kind, ChecksumKind::Crc64Nvme);
                 assert_eq!(
-                    (stored.served.carrier.as_str(), stored.served.fabric.as_str()),
+                    (
+                        stored.served.carrier.as_str(),
+                        stored.served.fabric.as_str()
+                    ),
                     (&*provider.to_string(), if size == 0 { "" } else { "shm" })
                 );
-                assert!(read(&client, &key, size + 7, Range::All).await.unwrap() == bytes, "{key}");
+                assert!(
+                    read(&client, &key, size + 7, Range::All).await.unwrap() == bytes,
+                    "{key}"
+                );
                 let end = read(&client, &key, 5, Range::Last(5)).await.unwrap();
                 assert_eq!(end, bytes[size.saturating_sub(5)..], "{key}");
-                assert!(fixture.read_over_http(&key).await == bytes, "{key} over HTTP");
-                let head = client.head_object("bucket", &key, &GetOptions::default()).await.unwrap();
-                assert_eq!((head.object.size, head.object.etag), (size as u64, stored.etag));
+                assert!(
+                    fixture.read_over_http(&key).await == bytes,
+                    "{key} over HTTP"
+                );
+                let head = client
+                    .head_object("bucket", &key, &GetOptions::default())
+                    .await
+                    .unwrap();
+                assert_eq!(
+                    (head.object.size, head.object.etag),
+                    (size as u64, stored.etag)
+                );
             }
         }
         // Read an object that was stored over HTTP.
         let bytes = pattern(77, 3_000_000);
-        let call =
-            Call::new("PUT", "/bucket/by-http", ROOT).header("content-length", "3000000").body(bytes.clone());
+        let call = Call::new("PUT", "/bucket/by-http", ROOT)
+            .header("content-length", "3000000")
+            .body(bytes.clone());
         assert!(call.send(fixture.http).await.status.is_success());
-        assert!(read(&client, "by-http", 3_000_000, Range::All).await.unwrap() == bytes);
+        assert!(
+            read(&client, "by-http", 3_000_000, Range::All)
+                .await
+                .unwrap()
+                == bytes
+        );
         for (range, expected) in [
             (Range::From(10, Some(20)), 10..20),
             (Range::From(2_999_990, None), 2_999_990..3_000_000),
             (Range::Last(700_000), 2_300_000..3_000_000),
-            (Range::From(1_000_000, Some(2_500_000)), 1_000_000..2_500_000),
+            (
+                Range::From(1_000_000, Some(2_500_000)),
+                1_000_000..2_500_000,
+            ),
         ] {
             let part = read(&client, "by-http", 1_500_000, range).await.unwrap();
             assert!(part == bytes[expected.clone()], "{range:?}");
         }
-        let rejected =
-            |error: Result<Vec<u8>, Error>| error.unwrap_err().code().unwrap_or_default().to_owned();
-        assert_eq!(rejected(read(&client, "by-http", 100, Range::All).await), "InvalidRequest");
+        let rejected = |error: Result<Vec<u8>, Error>| {
+            error.unwrap_err().code().unwrap_or_default().to_owned()
+        };
+        assert_eq!(
+            rejected(read(&client, "by-http", 100, Range::All).await),
+            "InvalidRequest"
+        );
         assert_eq!(
             rejected(read(&client, "by-http", 100, Range::From(3_000_000, None)).await),
             "InvalidRange"
         );
-        assert_eq!(rejected(read(&client, "absent", 100, Range::All).await), "NoSuchKey");
+        assert_eq!(
+            rejected(read(&client, "absent", 100, Range::All).await),
+            "NoSuchKey"
+        );
     }
     assert_eq!(
         fixture.gateway.free_bytes(),
@@ -158,15 +216,28 @@ async fn caller_memory_is_used_in_place() {
         let mut moved = 0;
         for size in [0, 1, 4 << 10, 64 << 10, 5 << 20] {
             let bytes = pattern(size as u64 + 3, size);
-            let source = client.adopt_bytes(bytes.clone().into_boxed_slice()).freeze();
+            let source = client
+                .adopt_bytes(bytes.clone().into_boxed_slice())
+                .freeze();
             for mode in MODES {
                 let key = format!("own-{provider}-{size}-{mode:?}");
-                let options = PutOptions { mode, ..PutOptions::default() };
-                client.put_object("bucket", &key, &source, &options).await.unwrap();
-                assert!(fixture.read_over_http(&key).await == bytes, "{key} over HTTP");
+                let options = PutOptions {
+                    mode,
+                    ..PutOptions::default()
+                };
+                client
+                    .put_object("bucket", &key, &source, &options)
+                    .await
+                    .unwrap();
+                assert!(
+                    fixture.read_over_http(&key).await == bytes,
+                    "{key} over HTTP"
+                );
                 let into = client.adopt_bytes(vec![0xee; size + 9].into_boxed_slice());
                 let at = into.as_ptr();
-                let (into, result) = client.get_object("bucket", &key, into, &GetOptions::default()).await;
+                let (into, result) = client
+                    .get_object("bucket", &key, into, &GetOptions::default())
+                    .await;
                 let (into, result) = (into.unwrap(), result.unwrap());
                 assert!(
                     result.bytes == size && into[..size] == bytes[..] && into[size..] == [0xee; 9],
@@ -177,9 +248,15 @@ async fn caller_memory_is_used_in_place() {
             }
         }
         let counters = client.host_memory_counters();
-        assert_eq!((counters.zero_copy_bytes, counters.copied_bytes), (0, moved));
-        // A cancelled call must not free memory that the gateway may still access, and all memory is freed eventually.
-        let source = client.adopt_bytes(pattern(1, 5 << 20).into_boxed_slice()).freeze();
+        assert_eq!(
+            (counters.zero_copy_bytes, counters.copied_bytes),
+            (0, moved)
+        );
+        // A cancelled call must not free memory that the gateway may still access, and all memory
+        // is freed eventually.
+        let source = client
+            .adopt_bytes(pattern(1, 5 << 20).into_boxed_slice())
+            .freeze();
         for wait_ms in [0, 1, 3, 10] {
             let wait = Duration::from_millis(wait_ms);
             let options = PutOptions::default();
@@ -194,10 +271,19 @@ async fn caller_memory_is_used_in_place() {
         drop(source);
         let started = Instant::now();
         while client.host_memory_counters().held_bytes > 0 {
-            assert!(started.elapsed() < Duration::from_secs(30), "memory was not released");
+            assert!(
+                started.elapsed() < Duration::from_secs(30),
+                "memory was not released"
+            );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        assert!(read(&client, &format!("own-{provider}-1-Push"), 5, Range::All).await.unwrap().len() == 1);
+        assert!(
+            read(&client, &format!("own-{provider}-1-Push"), 5, Range::All)
+                .await
+                .unwrap()
+                .len()
+                == 1
+        );
     }
     fixture.stop().await;
 }
@@ -215,7 +301,11 @@ async fn conditions_checksums_and_headers_match_s3() {
     let fixture = ClusterFixture::start().await;
     let client = fixture.client(Provider::Shm).await;
     let text = body(&client, b"hello world").await;
-    let crc = Checksum { kind: ChecksumKind::Crc32, value: vec![0x0d, 0x4a, 0x11, 0x85], parts: None };
+    let crc = Checksum {
+        kind: ChecksumKind::Crc32,
+        value: vec![0x0d, 0x4a, 0x11, 0x85],
+        parts: None,
+    };
     let options = PutOptions {
         headers: Headers(vec![
             ("content-type".into(), "text/plain".into()),
@@ -225,14 +315,27 @@ async fn conditions_checksums_and_headers_match_s3() {
         checksum: Some(crc.clone()),
         ..PutOptions::default()
     };
-    let stored = client.put_object("bucket", "k", &text, &options).await.unwrap();
+    let stored = client
+        .put_object("bucket", "k", &text, &options)
+        .await
+        .unwrap();
     assert_eq!(stored.etag.to_string(), "5eb63bbbe01eeed093cb22bb8f5acdc3");
     assert_eq!(stored.checksums, std::slice::from_ref(&crc));
-    let head = client.head_object("bucket", "k", &GetOptions::default()).await.unwrap().object;
-    assert_eq!((head.headers, head.checksums), (options.headers.clone(), vec![crc.clone()]));
+    let head = client
+        .head_object("bucket", "k", &GetOptions::default())
+        .await
+        .unwrap()
+        .object;
+    assert_eq!(
+        (head.headers, head.checksums),
+        (options.headers.clone(), vec![crc.clone()])
+    );
     let code = |error: Error| error.code().unwrap_or("none").to_owned();
     // The same PUT now fails, because the object exists.
-    let conflict = client.put_object("bucket", "k", &text, &options).await.unwrap_err();
+    let conflict = client
+        .put_object("bucket", "k", &text, &options)
+        .await
+        .unwrap_err();
     assert_eq!(code(conflict), "PreconditionFailed");
     let with = |change: fn(&mut PutOptions)| {
         let mut options = PutOptions::default();
@@ -242,28 +345,48 @@ async fn conditions_checksums_and_headers_match_s3() {
     for (options, expected) in [
         (
             with(|options| {
-                options.checksum =
-                    Some(Checksum { kind: ChecksumKind::Crc32, value: vec![0; 4], parts: None });
+                options.checksum = Some(Checksum {
+                    kind: ChecksumKind::Crc32,
+                    value: vec![0; 4],
+                    parts: None,
+                });
             }),
             "BadDigest",
         ),
         (
             with(|options| {
-                options.checksum =
-                    Some(Checksum { kind: ChecksumKind::Sha1, value: vec![0; 4], parts: None });
+                options.checksum = Some(Checksum {
+                    kind: ChecksumKind::Sha1,
+                    value: vec![0; 4],
+                    parts: None,
+                });
             }),
             "InvalidRequest",
         ),
         (with(|options| options.md5 = Some([0; 16])), "BadDigest"),
-        (with(|options| options.headers.0.push(("host".into(), "x".into()))), "InvalidArgument"),
         (
-            with(|options| options.headers.0.push(("x-amz-meta-a".into(), "x".repeat(3000)))),
+            with(|options| options.headers.0.push(("host".into(), "x".into()))),
+            "InvalidArgument",
+        ),
+        (
+            with(|options| {
+                options
+                    .headers
+                    .0
+                    .push(("x-amz-meta-a".into(), "x".repeat(3000)))
+            }),
             "MetadataTooLarge",
         ),
     ] {
         for mode in MODES {
-            let options = PutOptions { mode, ..options.clone() };
-            let error = client.put_object("bucket", "other", &text, &options).await.unwrap_err();
+            let options = PutOptions {
+                mode,
+                ..options.clone()
+            };
+            let error = client
+                .put_object("bucket", "other", &text, &options)
+                .await
+                .unwrap_err();
             assert_eq!(code(error), expected, "{mode:?}");
         }
     }
@@ -274,30 +397,70 @@ async fn conditions_checksums_and_headers_match_s3() {
         ChecksumKind::Sha1,
         ChecksumKind::Sha256,
     ] {
-        let options = PutOptions { keep: Some(kind), ..PutOptions::default() };
-        let kept = client.put_object("bucket", "kept", &text, &options).await.unwrap().checksums;
+        let options = PutOptions {
+            keep: Some(kind),
+            ..PutOptions::default()
+        };
+        let kept = client
+            .put_object("bucket", "kept", &text, &options)
+            .await
+            .unwrap()
+            .checksums;
         assert_eq!((kept[0].kind, kept[0].value.len()), (kind, kind.bytes()));
-        let options = PutOptions { checksum: Some(kept[0].clone()), ..PutOptions::default() };
-        assert_eq!(client.put_object("bucket", "kept", &text, &options).await.unwrap().checksums, kept);
+        let options = PutOptions {
+            checksum: Some(kept[0].clone()),
+            ..PutOptions::default()
+        };
+        assert_eq!(
+            client
+                .put_object("bucket", "kept", &text, &options)
+                .await
+                .unwrap()
+                .checksums,
+            kept
+        );
     }
     let conditions = |matches, none_matches| GetOptions {
-        conditions: Conditions { matches, none_matches, ..Conditions::default() },
+        conditions: Conditions {
+            matches,
+            none_matches,
+            ..Conditions::default()
+        },
         ..GetOptions::default()
     };
     let into = client.buffer(100).await.unwrap();
     let known = conditions(None, Some(Tag::OneOf(vec![stored.etag])));
     let (into, result) = client.get_object("bucket", "k", into, &known).await;
     assert!(matches!(result, Err(Error::NotModified)));
-    let other = tenfour_client::native::ETag { md5: [0; 16], parts: None };
+    let other = tenfour_client::native::ETag {
+        md5: [0; 16],
+        parts: None,
+    };
     let (_, result) = client
-        .get_object("bucket", "k", into.unwrap(), &conditions(Some(Tag::OneOf(vec![other])), None))
+        .get_object(
+            "bucket",
+            "k",
+            into.unwrap(),
+            &conditions(Some(Tag::OneOf(vec![other])), None),
+        )
         .await;
     assert_eq!(code(result.unwrap_err()), "PreconditionFailed");
-    let mismatch = client.delete_object("bucket", "k", &Precondition::Match(vec![other])).await.unwrap_err();
+    let mismatch = client
+        .delete_object("bucket", "k", &Precondition::Match(vec![other]))
+        .await
+        .unwrap_err();
     assert_eq!(code(mismatch), "PreconditionFailed");
-    client.delete_object("bucket", "k", &Precondition::Match(vec![stored.etag])).await.unwrap();
+    client
+        .delete_object("bucket", "k", &Precondition::Match(vec![stored.etag]))
+        .await
+        .unwrap();
     assert_eq!(
-        code(client.head_object("bucket", "k", &GetOptions::default()).await.unwrap_err()),
+        code(
+            client
+                .head_object("bucket", "k", &GetOptions::default())
+                .await
+                .unwrap_err()
+        ),
         "NoSuchKey"
     );
     drop((client, text));
@@ -307,17 +470,28 @@ async fn conditions_checksums_and_headers_match_s3() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn listings_stream_and_uploads_complete() {
     let fixture = ClusterFixture::start().await;
-    let clients = [fixture.client(Provider::Shm).await, fixture.client(Provider::Tcp).await];
+    let clients = [
+        fixture.client(Provider::Shm).await,
+        fixture.client(Provider::Tcp).await,
+    ];
     let [client, other] = &clients;
     let empty = body(client, b"").await;
     // Use long keys, so that a listing spans many messages.
-    let keys: Vec<String> = (0..300).map(|number| format!("list/{number:04}/{}", "k".repeat(700))).collect();
+    let keys: Vec<String> = (0..300)
+        .map(|number| format!("list/{number:04}/{}", "k".repeat(700)))
+        .collect();
     let options = PutOptions::default();
-    let puts = keys.iter().map(|key| client.put_object("bucket", key, &empty, &options));
+    let puts = keys
+        .iter()
+        .map(|key| client.put_object("bucket", key, &empty, &options));
     for put in futures::future::join_all(puts).await {
         put.unwrap();
     }
-    let all = ListOptions { prefix: "list/".into(), most: u64::MAX, ..ListOptions::default() };
+    let all = ListOptions {
+        prefix: "list/".into(),
+        most: u64::MAX,
+        ..ListOptions::default()
+    };
     let key_of = |entry: &Entry| match entry {
         Entry::Object { key, .. } => key.clone(),
         Entry::CommonPrefix(prefix) => prefix.clone(),
@@ -326,61 +500,148 @@ async fn listings_stream_and_uploads_complete() {
         let listed = client.list("bucket", &all).await.unwrap();
         assert_eq!(listed.entries.iter().map(key_of).collect::<Vec<_>>(), keys);
         assert_eq!(listed.next, None);
-        let rolled = ListOptions { delimiter: "/".into(), most: 3, ..all.clone() };
+        let rolled = ListOptions {
+            delimiter: "/".into(),
+            most: 3,
+            ..all.clone()
+        };
         let first = client.list("bucket", &rolled).await.unwrap();
         assert_eq!(
             first.entries.iter().map(key_of).collect::<Vec<_>>(),
             ["list/0000/", "list/0001/", "list/0002/"]
         );
-        let rest = ListOptions { from: From::Token(first.next.unwrap()), most: u64::MAX, ..rolled };
-        assert_eq!(client.list("bucket", &rest).await.unwrap().entries.len(), 297);
-        let after = ListOptions { from: From::After(keys[297].clone()), ..all.clone() };
-        assert_eq!(client.list("bucket", &after).await.unwrap().entries.len(), 2);
-        let bad = ListOptions { from: From::Token("?".into()), ..all.clone() };
-        assert_eq!(client.list("bucket", &bad).await.unwrap_err().code(), Some("InvalidArgument"));
+        let rest = ListOptions {
+            from: From::Token(first.next.unwrap()),
+            most: u64::MAX,
+            ..rolled
+        };
+        assert_eq!(
+            client.list("bucket", &rest).await.unwrap().entries.len(),
+            297
+        );
+        let after = ListOptions {
+            from: From::After(keys[297].clone()),
+            ..all.clone()
+        };
+        assert_eq!(
+            client.list("bucket", &after).await.unwrap().entries.len(),
+            2
+        );
+        let bad = ListOptions {
+            from: From::Token("?".into()),
+            ..all.clone()
+        };
+        assert_eq!(
+            client.list("bucket", &bad).await.unwrap_err().code(),
+            Some("InvalidArgument")
+        );
     }
-    // A multipart upload using push and pull, both providers, and a part list too long for one message.
-    let upload = client.create_upload("bucket", "big", &Headers::default(), None).await.unwrap();
+    // A multipart upload using push and pull, both providers, and a part list too long for one
+    // message.
+    let upload = client
+        .create_upload("bucket", "big", &Headers::default(), None)
+        .await
+        .unwrap();
     let large = pattern(5, 5 << 20);
     let small = pattern(6, 1000);
     let mut parts = Vec::new();
-    for (number, (client, mode)) in
-        [(client, PutMode::Push), (other, PutMode::Pull), (client, PutMode::Auto)].into_iter().enumerate()
+    for (number, (client, mode)) in [
+        (client, PutMode::Push),
+        (other, PutMode::Pull),
+        (client, PutMode::Auto),
+    ]
+    .into_iter()
+    .enumerate()
     {
         let bytes = if number == 2 { &small } else { &large };
-        let options = PutOptions { mode, ..PutOptions::default() };
+        let options = PutOptions {
+            mode,
+            ..PutOptions::default()
+        };
         let number = number as u32 + 1;
         let stored = client
-            .upload_part("bucket", "big", &upload, number, &body(client, bytes).await, &options)
+            .upload_part(
+                "bucket",
+                "big",
+                &upload,
+                number,
+                &body(client, bytes).await,
+                &options,
+            )
             .await
             .unwrap();
-        parts.push(NamedPart { number, etag: stored.etag, checksum: stored.checksums.first().cloned() });
+        parts.push(NamedPart {
+            number,
+            etag: stored.etag,
+            checksum: stored.checksums.first().cloned(),
+        });
     }
     let wrong = [parts[1].clone(), parts[0].clone()];
-    let rejected =
-        client.complete_upload("bucket", "big", &upload, &wrong, &CompleteOptions::default()).await;
+    let rejected = client
+        .complete_upload(
+            "bucket",
+            "big",
+            &upload,
+            &wrong,
+            &CompleteOptions::default(),
+        )
+        .await;
     assert_eq!(rejected.unwrap_err().code(), Some("InvalidPartOrder"));
-    let many: Vec<NamedPart> = (1..=1000).map(|number| NamedPart { number, ..parts[0].clone() }).collect();
-    let rejected = client.complete_upload("bucket", "big", &upload, &many, &CompleteOptions::default()).await;
+    let many: Vec<NamedPart> = (1..=1000)
+        .map(|number| NamedPart {
+            number,
+            ..parts[0].clone()
+        })
+        .collect();
+    let rejected = client
+        .complete_upload("bucket", "big", &upload, &many, &CompleteOptions::default())
+        .await;
     assert_eq!(
         rejected.unwrap_err().code(),
         Some("InvalidPart"),
         "a list of 1,000 parts should arrive across several messages"
     );
-    let options = CompleteOptions { size: Some((10 << 20) + 1000), ..CompleteOptions::default() };
-    let done = other.complete_upload("bucket", "big", &upload, &parts, &options).await.unwrap();
+    let options = CompleteOptions {
+        size: Some((10 << 20) + 1000),
+        ..CompleteOptions::default()
+    };
+    let done = other
+        .complete_upload("bucket", "big", &upload, &parts, &options)
+        .await
+        .unwrap();
     assert_eq!(done.etag.parts, Some(3));
-    let repeated =
-        client.complete_upload("bucket", "big", &upload, &parts, &CompleteOptions::default()).await.unwrap();
-    assert_eq!(repeated.etag, done.etag, "a repeated completion should return the same ETag");
+    let repeated = client
+        .complete_upload(
+            "bucket",
+            "big",
+            &upload,
+            &parts,
+            &CompleteOptions::default(),
+        )
+        .await
+        .unwrap();
+    assert_eq!(
+        repeated.etag, done.etag,
+        "a repeated completion should return the same ETag"
+    );
     let whole = [&large[..], &large, &small].concat();
     assert!(fixture.read_over_http("big").await == whole);
     assert!(read(client, "big", whole.len(), Range::All).await.unwrap() == whole);
     assert!(read(other, "big", 1000, Range::Part(3)).await.unwrap() == small);
-    let upload = client.create_upload("bucket", "gone", &Headers::default(), None).await.unwrap();
-    client.abort_upload("bucket", "gone", &upload).await.unwrap();
+    let upload = client
+        .create_upload("bucket", "gone", &Headers::default(), None)
+        .await
+        .unwrap();
+    client
+        .abort_upload("bucket", "gone", &upload)
+        .await
+        .unwrap();
     assert_eq!(
-        client.abort_upload("bucket", "gone", &upload).await.unwrap_err().code(),
+        client
+            .abort_upload("bucket", "gone", &upload)
+            .await
+            .unwrap_err()
+            .code(),
         Some("NoSuchUpload")
     );
     drop((clients, empty));
@@ -393,7 +654,10 @@ async fn calls_fall_back_to_http_without_rdma() {
     let mut config = ClientConfig::new(ROOT.0, ROOT.1);
     config.endpoints = vec!["tcp:127.0.0.1:1".parse().unwrap()];
     assert!(
-        matches!(Client::connect(config.clone()).await, Err(Error::Connect(_))),
+        matches!(
+            Client::connect(config.clone()).await,
+            Err(Error::Connect(_))
+        ),
         "the client must not fall back to HTTP unless configured to"
     );
     config.fallback_http = Some(format!("http://{}", fixture.http));
@@ -407,47 +671,127 @@ async fn calls_fall_back_to_http_without_rdma() {
         ..PutOptions::default()
     };
     let content = body(&client, &bytes).await;
-    let stored = client.put_object("bucket", "http", &content, &options).await.unwrap();
-    assert_eq!((stored.served.carrier.as_str(), stored.checksums[0].kind), ("http", ChecksumKind::Sha256));
-    let conflict = client.put_object("bucket", "http", &content, &options).await.unwrap_err();
+    let stored = client
+        .put_object("bucket", "http", &content, &options)
+        .await
+        .unwrap();
+    assert_eq!(
+        (stored.served.carrier.as_str(), stored.checksums[0].kind),
+        ("http", ChecksumKind::Sha256)
+    );
+    let conflict = client
+        .put_object("bucket", "http", &content, &options)
+        .await
+        .unwrap_err();
     assert_eq!(conflict.code(), Some("PreconditionFailed"));
     assert!(read(&client, "http", 300_000, Range::All).await.unwrap() == bytes);
     assert!(read(&client, "http", 10, Range::Last(10)).await.unwrap() == bytes[299_990..]);
     let native = fixture.client(Provider::Tcp).await;
-    let native_head = native.head_object("bucket", "http", &GetOptions::default()).await.unwrap();
-    let http_head = client.head_object("bucket", "http", &GetOptions::default()).await.unwrap();
+    let native_head = native
+        .head_object("bucket", "http", &GetOptions::default())
+        .await
+        .unwrap();
+    let http_head = client
+        .head_object("bucket", "http", &GetOptions::default())
+        .await
+        .unwrap();
     assert_eq!(http_head.object.headers.get("x-amz-meta-of"), Some("me"));
     assert_eq!(
-        (http_head.object.etag, http_head.object.size, http_head.object.modified_ms / 1000),
-        (native_head.object.etag, native_head.object.size, native_head.object.modified_ms / 1000)
+        (
+            http_head.object.etag,
+            http_head.object.size,
+            http_head.object.modified_ms / 1000
+        ),
+        (
+            native_head.object.etag,
+            native_head.object.size,
+            native_head.object.modified_ms / 1000
+        )
     );
-    let listed = client.list("bucket", &ListOptions::default()).await.unwrap();
+    let listed = client
+        .list("bucket", &ListOptions::default())
+        .await
+        .unwrap();
     assert_eq!(listed.entries.len(), 1);
     assert_same_rejections(&client, &native).await;
-    for key in ["http/../http", "x/..", "..", "./http", "/http", "//", "%2e%2e/http", "a b+c?d#e&f=g"] {
+    for key in [
+        "http/../http",
+        "x/..",
+        "..",
+        "./http",
+        "/http",
+        "//",
+        "%2e%2e/http",
+        "a b+c?d#e&f=g",
+    ] {
         let (text, options) = (body(&client, key.as_bytes()).await, PutOptions::default());
-        client.put_object("bucket", key, &text, &options).await.unwrap();
+        client
+            .put_object("bucket", key, &text, &options)
+            .await
+            .unwrap();
         for reader in [&client, &native] {
-            assert_eq!(read(reader, key, 100, Range::All).await.unwrap(), key.as_bytes(), "{key}");
+            assert_eq!(
+                read(reader, key, 100, Range::All).await.unwrap(),
+                key.as_bytes(),
+                "{key}"
+            );
         }
-        client.delete_object("bucket", key, &Precondition::None).await.unwrap();
-        let missing = native.head_object("bucket", key, &GetOptions::default()).await.unwrap_err();
+        client
+            .delete_object("bucket", key, &Precondition::None)
+            .await
+            .unwrap();
+        let missing = native
+            .head_object("bucket", key, &GetOptions::default())
+            .await
+            .unwrap_err();
         assert_eq!(missing.code(), Some("NoSuchKey"), "{key}");
-        assert!(read(&client, "http", 300_000, Range::All).await.unwrap() == bytes, "{key}");
+        assert!(
+            read(&client, "http", 300_000, Range::All).await.unwrap() == bytes,
+            "{key}"
+        );
     }
-    let upload = client.create_upload("bucket", "parts", &Headers::default(), None).await.unwrap();
-    let part =
-        client.upload_part("bucket", "parts", &upload, 7, &content, &PutOptions::default()).await.unwrap();
-    let parts = [NamedPart { number: 7, etag: part.etag, checksum: None }];
+    let upload = client
+        .create_upload("bucket", "parts", &Headers::default(), None)
+        .await
+        .unwrap();
+    let part = client
+        .upload_part(
+            "bucket",
+            "parts",
+            &upload,
+            7,
+            &content,
+            &PutOptions::default(),
+        )
+        .await
+        .unwrap();
+    let parts = [NamedPart {
+        number: 7,
+        etag: part.etag,
+        checksum: None,
+    }];
     let done = client
-        .complete_upload("bucket", "parts", &upload, &parts, &CompleteOptions::default())
+        .complete_upload(
+            "bucket",
+            "parts",
+            &upload,
+            &parts,
+            &CompleteOptions::default(),
+        )
         .await
         .unwrap();
     assert_eq!(done.etag.parts, Some(1));
     assert!(read(&native, "parts", 300_000, Range::All).await.unwrap() == bytes);
-    client.delete_object("bucket", "parts", &Precondition::None).await.unwrap();
+    client
+        .delete_object("bucket", "parts", &Precondition::None)
+        .await
+        .unwrap();
     assert_eq!(
-        client.head_object("bucket", "parts", &GetOptions::default()).await.unwrap_err().code(),
+        client
+            .head_object("bucket", "parts", &GetOptions::default())
+            .await
+            .unwrap_err()
+            .code(),
         Some("NoSuchKey")
     );
     drop((client, native, content));
@@ -460,33 +804,59 @@ async fn assert_same_rejections(client: &Client, native: &Client) {
     for client in [client, native] {
         for (first, end) in [(0, 0), (5, 5), (5, 2)] {
             let range = Range::From(first, Some(end));
-            assert_eq!(code(read(client, "http", 300_000, range).await.unwrap_err()), "InvalidArgument");
-            let options = GetOptions { range, ..GetOptions::default() };
+            assert_eq!(
+                code(read(client, "http", 300_000, range).await.unwrap_err()),
+                "InvalidArgument"
+            );
+            let options = GetOptions {
+                range,
+                ..GetOptions::default()
+            };
             let head = client.head_object("bucket", "http", &options).await;
             assert_eq!(code(head.unwrap_err()), "InvalidArgument");
         }
         let text = body(client, b"x").await;
         for (bucket, key, header, expected) in [
             ("..", "k", ("x-amz-meta-a", "v"), "InvalidBucketName"),
-            ("bucket/http", "k", ("x-amz-meta-a", "v"), "InvalidBucketName"),
+            (
+                "bucket/http",
+                "k",
+                ("x-amz-meta-a", "v"),
+                "InvalidBucketName",
+            ),
             ("bucket", "", ("x-amz-meta-a", "v"), "KeyTooLongError"),
             ("bucket", "k", ("x-amz-meta-a b", "v"), "InvalidArgument"),
-            ("bucket", "k", ("x-amz-meta-a", "two\nlines"), "InvalidArgument"),
+            (
+                "bucket",
+                "k",
+                ("x-amz-meta-a", "two\nlines"),
+                "InvalidArgument",
+            ),
         ] {
             let headers = Headers(vec![(header.0.into(), header.1.into())]);
-            let options = PutOptions { headers, ..PutOptions::default() };
-            let rejected = client.put_object(bucket, key, &text, &options).await.unwrap_err();
+            let options = PutOptions {
+                headers,
+                ..PutOptions::default()
+            };
+            let rejected = client
+                .put_object(bucket, key, &text, &options)
+                .await
+                .unwrap_err();
             assert_eq!(code(rejected), expected, "{bucket} {key} {header:?}");
         }
     }
 }
 
-/// Starts a proxy that corrupts 0xee bytes in both directions. That value does not occur in HTTP headers.
+/// Starts a proxy that corrupts 0xee bytes in both directions. That value does not occur in HTTP
+/// headers.
 async fn tampering_proxy(to: SocketAddr) -> SocketAddr {
     async fn tamper(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
         let mut bytes = vec![0; 1 << 16];
         while let Ok(read @ 1..) = from.read(&mut bytes).await {
-            bytes[..read].iter_mut().filter(|byte| **byte == 0xee).for_each(|byte| *byte = 0xef);
+            bytes[..read]
+                .iter_mut()
+                .filter(|byte| **byte == 0xee)
+                .for_each(|byte| *byte = 0xef);
             if to.write_all(&bytes[..read]).await.is_err() {
                 break;
             }
@@ -512,17 +882,33 @@ async fn corruption_in_transit_over_http_is_detected() {
     config.fallback_http = Some(format!("http://{}", tampering_proxy(fixture.http).await));
     let client = Client::connect(config).await.unwrap();
     let text = body(&client, &[0xee; 1000]).await;
-    let stored = client.put_object("bucket", "k", &text, &PutOptions::default()).await;
-    assert_eq!(stored.unwrap_err().code(), Some("XAmzContentSHA256Mismatch"));
+    let stored = client
+        .put_object("bucket", "k", &text, &PutOptions::default())
+        .await;
+    assert_eq!(
+        stored.unwrap_err().code(),
+        Some("XAmzContentSHA256Mismatch")
+    );
     let native = fixture.client(Provider::Tcp).await;
-    let head = native.head_object("bucket", "k", &GetOptions::default()).await;
+    let head = native
+        .head_object("bucket", "k", &GetOptions::default())
+        .await;
     assert_eq!(head.unwrap_err().code(), Some("NoSuchKey"));
     native
-        .put_object("bucket", "k", &body(&native, &[0xee; 1000]).await, &PutOptions::default())
+        .put_object(
+            "bucket",
+            "k",
+            &body(&native, &[0xee; 1000]).await,
+            &PutOptions::default(),
+        )
         .await
         .unwrap();
     let result = read(&client, "k", 1000, Range::All).await;
-    assert!(matches!(result, Err(Error::Corrupt)), "{:?}", result.map(|bytes| bytes.len()));
+    assert!(
+        matches!(result, Err(Error::Corrupt)),
+        "{:?}",
+        result.map(|bytes| bytes.len())
+    );
     drop((client, native, text));
     fixture.stop().await;
 }
@@ -538,22 +924,44 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
         root: false,
     };
     let metadata = fixture.gateway.metadata();
-    metadata.cluster(ClusterCommand::PutUser { user: user(true) }).await.unwrap().unwrap();
-    let mut raw =
-        rdma_front::RawClient::log_in(&fixture.listener.tcp, ("alice", "alice-secret")).await.unwrap();
-    let client = fixture.listener.client(Provider::Shm, ("alice", "alice-secret")).await;
-    metadata.cluster(ClusterCommand::PutUser { user: user(false) }).await.unwrap().unwrap();
+    metadata
+        .cluster(ClusterCommand::PutUser { user: user(true) })
+        .await
+        .unwrap()
+        .unwrap();
+    let mut raw = rdma_front::RawClient::log_in(&fixture.listener.tcp, ("alice", "alice-secret"))
+        .await
+        .unwrap();
+    let client = fixture
+        .listener
+        .client(Provider::Shm, ("alice", "alice-secret"))
+        .await;
+    metadata
+        .cluster(ClusterCommand::PutUser { user: user(false) })
+        .await
+        .unwrap()
+        .unwrap();
     let started = Instant::now();
     tokio::time::timeout(Duration::from_secs(1), raw.receive())
         .await
         .expect("the connection should close within a second");
     assert!(started.elapsed() < Duration::from_secs(1));
     raw.assert_disconnected().await;
-    let rejected = client.head_object("bucket", "k", &GetOptions::default()).await.unwrap_err();
+    let rejected = client
+        .head_object("bucket", "k", &GetOptions::default())
+        .await
+        .unwrap_err();
     assert_eq!(rejected.code(), Some("AccessDenied"));
     // Once the user is enabled again, the same client reconnects automatically.
-    metadata.cluster(ClusterCommand::PutUser { user: user(true) }).await.unwrap().unwrap();
-    let denied = client.head_object("bucket", "k", &GetOptions::default()).await.unwrap_err();
+    metadata
+        .cluster(ClusterCommand::PutUser { user: user(true) })
+        .await
+        .unwrap()
+        .unwrap();
+    let denied = client
+        .head_object("bucket", "k", &GetOptions::default())
+        .await
+        .unwrap_err();
     assert_eq!(
         denied.code(),
         Some("AccessDenied"),
@@ -561,14 +969,17 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
     );
     let root = fixture.client(Provider::Tcp).await;
     let text = body(&root, b"hello").await;
-    root.put_object("bucket", "k", &text, &PutOptions::default()).await.unwrap();
+    root.put_object("bucket", "k", &text, &PutOptions::default())
+        .await
+        .unwrap();
     root.disconnect().await;
     assert_eq!(read(&root, "k", 5, Range::All).await.unwrap(), b"hello");
     drop((raw, client, root, text));
     fixture.stop().await;
 }
 
-/// Run in a virtual machine with an RDMA device: `tools/with-rxe -- target/release/deps/native_cluster-… --ignored verbs::`.
+/// Run in a virtual machine with an RDMA device: `tools/with-rxe --
+/// target/release/deps/native_cluster-… --ignored verbs::`.
 #[cfg(feature = "verbs")]
 mod verbs {
     use super::*;
@@ -584,13 +995,30 @@ mod verbs {
             for mode in [PutMode::Push, PutMode::Pull] {
                 let key = format!("{size}-{mode:?}");
                 let started = Instant::now();
-                let options = PutOptions { mode, ..PutOptions::default() };
-                let stored = client.put_object("bucket", &key, &body(&client, &bytes).await, &options).await;
+                let options = PutOptions {
+                    mode,
+                    ..PutOptions::default()
+                };
+                let stored = client
+                    .put_object("bucket", &key, &body(&client, &bytes).await, &options)
+                    .await;
                 let stored = stored.unwrap_or_else(|error| panic!("{key}: {error}"));
-                assert_eq!((&*stored.served.carrier, &*stored.served.fabric), ("verbs", "shm"));
-                assert!(read(&client, &key, size, Range::All).await.unwrap() == bytes, "{key}");
-                assert!(fixture.read_over_http(&key).await == bytes, "{key} over HTTP");
-                println!("{key}: the same over verbs and HTTP, {:?}", started.elapsed());
+                assert_eq!(
+                    (&*stored.served.carrier, &*stored.served.fabric),
+                    ("verbs", "shm")
+                );
+                assert!(
+                    read(&client, &key, size, Range::All).await.unwrap() == bytes,
+                    "{key}"
+                );
+                assert!(
+                    fixture.read_over_http(&key).await == bytes,
+                    "{key} over HTTP"
+                );
+                println!(
+                    "{key}: the same over verbs and HTTP, {:?}",
+                    started.elapsed()
+                );
             }
         }
         drop(client);

@@ -1,4 +1,5 @@
-//! Tests SSE-C over RDMA: objects are interchangeable with HTTP, and keys are never sent over an unencrypted connection.
+//! Tests SSE-C over RDMA: objects are interchangeable with HTTP, and keys are never sent over an
+//! unencrypted connection.
 
 use crate::native_cluster::body;
 use crate::native_front::{ALICE, PROVIDERS, model, store};
@@ -10,8 +11,8 @@ use crate::support::rdma_front::{RawClient, RdmaFront};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use tenfour_client::native::{
-    Client, ClientConfig, CompleteOptions, CustomerKey, Error, GetOptions, Headers, NamedPart, Precondition,
-    PutOptions, Range, WireEncryption,
+    Client, ClientConfig, CompleteOptions, CustomerKey, Error, GetOptions, Headers, NamedPart,
+    Precondition, PutOptions, Range, WireEncryption,
 };
 use tenfour_gateway::GatewayConfig;
 use tenfour_metadata_client::api::cluster::BucketSettings;
@@ -26,77 +27,151 @@ const KEY: CustomerKey = CustomerKey([0; 32]);
 const ALGORITHM: &str = "x-amz-server-side-encryption-customer-algorithm";
 
 async fn with_key(config: ClientConfig, key: CustomerKey) -> Result<Client, Error> {
-    Client::connect(ClientConfig { customer_key: Some(key), ..config }).await
+    Client::connect(ClientConfig {
+        customer_key: Some(key),
+        ..config
+    })
+    .await
 }
 
 /// Builds an HTTP request with the SSE-C headers for `KEY`.
 fn http_call(method: &'static str, key: &str) -> Call {
     Call::new(method, &format!("/bucket/{key}"), ROOT)
         .header(ALGORITHM, "AES256")
-        .header("x-amz-server-side-encryption-customer-key", "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=")
-        .header("x-amz-server-side-encryption-customer-key-md5", "cLyPS3KoaSFGi/joRB3OUQ==")
+        .header(
+            "x-amz-server-side-encryption-customer-key",
+            "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=",
+        )
+        .header(
+            "x-amz-server-side-encryption-customer-key-md5",
+            "cLyPS3KoaSFGi/joRB3OUQ==",
+        )
 }
 
-async fn read(client: &Client, (bucket, key): (&str, &str), range: Range) -> Result<Vec<u8>, Error> {
-    let (into, options) = (client.buffer(6 << 20).await?, GetOptions { range, ..GetOptions::default() });
+async fn read(
+    client: &Client,
+    (bucket, key): (&str, &str),
+    range: Range,
+) -> Result<Vec<u8>, Error> {
+    let (into, options) = (
+        client.buffer(6 << 20).await?,
+        GetOptions {
+            range,
+            ..GetOptions::default()
+        },
+    );
     let (buffer, result) = client.get_object(bucket, key, into, &options).await;
     Ok(buffer.unwrap()[..result?.bytes].to_vec())
 }
 
 fn code<T>(result: Result<T, Error>) -> String {
-    result
-        .err()
-        .map_or("none".to_owned(), |error| error.code().map_or_else(|| error.to_string(), str::to_owned))
+    result.err().map_or("none".to_owned(), |error| {
+        error
+            .code()
+            .map_or_else(|| error.to_string(), str::to_owned)
+    })
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn objects_and_parts_need_their_key_over_rdma_and_http() {
     let cluster = Cluster::start(14, 1).await;
-    let encryption = EncryptionRules { customer_keys_in_plain: true, ..EncryptionRules::default() };
-    let gateway = cluster.gateway_with(GatewayConfig { encryption, ..cluster.gateway_config() }).await;
-    let ((http, serving), listener) = (serve(&gateway).await, RdmaFront::for_gateway(gateway.clone()).await);
+    let encryption = EncryptionRules {
+        customer_keys_in_plain: true,
+        ..EncryptionRules::default()
+    };
+    let gateway = cluster
+        .gateway_with(GatewayConfig {
+            encryption,
+            ..cluster.gateway_config()
+        })
+        .await;
+    let ((http, serving), listener) = (
+        serve(&gateway).await,
+        RdmaFront::for_gateway(gateway.clone()).await,
+    );
     let (bytes, plain) = (pattern(1, (5 << 20) + 70_000), PutOptions::default());
     let stored = http_call("PUT", "theirs").body("hello").send(http).await;
     assert!(stored.status.is_success(), "{}", stored.text());
     for provider in PROVIDERS {
-        let client = with_key(listener.config(provider, ROOT), KEY).await.unwrap();
-        let other = with_key(listener.config(provider, ROOT), CustomerKey([1; 32])).await.unwrap();
+        let client = with_key(listener.config(provider, ROOT), KEY)
+            .await
+            .unwrap();
+        let other = with_key(listener.config(provider, ROOT), CustomerKey([1; 32]))
+            .await
+            .unwrap();
         let without = listener.client(provider, ROOT).await;
-        assert_eq!(read(&client, ("bucket", "theirs"), Range::All).await.unwrap(), b"hello");
+        assert_eq!(
+            read(&client, ("bucket", "theirs"), Range::All)
+                .await
+                .unwrap(),
+            b"hello"
+        );
 
-        // Cover objects that fit in a slot, share a stripe or have their own stripe, and then a multipart object.
+        // Cover objects that fit in a slot, share a stripe or have their own stripe, and then a
+        // multipart object.
         for length in [0, 1000, 70_000, 1 << 20] {
             let content = body(&client, &bytes[..length]).await;
-            client.put_object("bucket", &length.to_string(), &content, &plain).await.unwrap();
+            client
+                .put_object("bucket", &length.to_string(), &content, &plain)
+                .await
+                .unwrap();
         }
         let key = &bytes.len().to_string();
-        let upload = client.create_upload("bucket", key, &Headers::default(), None).await.unwrap();
+        let upload = client
+            .create_upload("bucket", key, &Headers::default(), None)
+            .await
+            .unwrap();
         let mut parts = Vec::new();
         for (number, part) in (1..).zip(bytes.chunks(5 << 20)) {
             for wrong_client in [&other, &without] {
                 let content = body(wrong_client, b"x").await;
-                let rejected =
-                    wrong_client.upload_part("bucket", key, &upload, number, &content, &plain).await;
+                let rejected = wrong_client
+                    .upload_part("bucket", key, &upload, number, &content, &plain)
+                    .await;
                 assert_eq!(code(rejected), "InvalidRequest");
             }
             let content = body(&client, part).await;
-            let stored = client.upload_part("bucket", key, &upload, number, &content, &plain).await;
-            parts.push(NamedPart { number, etag: stored.unwrap().etag, checksum: None });
+            let stored = client
+                .upload_part("bucket", key, &upload, number, &content, &plain)
+                .await;
+            parts.push(NamedPart {
+                number,
+                etag: stored.unwrap().etag,
+                checksum: None,
+            });
         }
-        client.complete_upload("bucket", key, &upload, &parts, &CompleteOptions::default()).await.unwrap();
+        client
+            .complete_upload("bucket", key, &upload, &parts, &CompleteOptions::default())
+            .await
+            .unwrap();
 
         for length in [0, 1000, 70_000, 1 << 20, bytes.len()] {
             let (key, all) = (&*length.to_string(), GetOptions::default());
-            assert!(read(&client, ("bucket", key), Range::All).await.unwrap() == bytes[..length], "{key}");
-            assert!(http_call("GET", key).send(http).await.body.unwrap() == bytes[..length], "{key}");
+            assert!(
+                read(&client, ("bucket", key), Range::All).await.unwrap() == bytes[..length],
+                "{key}"
+            );
+            assert!(
+                http_call("GET", key).send(http).await.body.unwrap() == bytes[..length],
+                "{key}"
+            );
             let head = client.head_object("bucket", key, &all).await.unwrap();
             assert_eq!(
                 (head.object.size, head.object.headers.get(ALGORITHM)),
                 (length as u64, Some("AES256"))
             );
-            for (wrong_client, rejected) in [(&other, "AccessDenied"), (&without, "InvalidRequest")] {
-                assert_eq!(code(read(wrong_client, ("bucket", key), Range::All).await), rejected, "{key}");
-                assert_eq!(code(wrong_client.head_object("bucket", key, &all).await), rejected, "{key}");
+            for (wrong_client, rejected) in [(&other, "AccessDenied"), (&without, "InvalidRequest")]
+            {
+                assert_eq!(
+                    code(read(wrong_client, ("bucket", key), Range::All).await),
+                    rejected,
+                    "{key}"
+                );
+                assert_eq!(
+                    code(wrong_client.head_object("bucket", key, &all).await),
+                    rejected,
+                    "{key}"
+                );
             }
         }
         let boundary = Range::From((5 << 20) - 2, Some((5 << 20) + 2));
@@ -105,19 +180,41 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
             bytes[(5 << 20) - 2..(5 << 20) + 2]
         );
 
-        without.put_object("bucket", "plain", &body(&without, b"x").await, &plain).await.unwrap();
-        assert_eq!(code(read(&client, ("bucket", "plain"), Range::All).await), "InvalidRequest");
-        for (header, rejected) in
-            [("x-amz-server-side-encryption", "InvalidArgument"), (ALGORITHM, "InvalidRequest")]
-        {
+        without
+            .put_object("bucket", "plain", &body(&without, b"x").await, &plain)
+            .await
+            .unwrap();
+        assert_eq!(
+            code(read(&client, ("bucket", "plain"), Range::All).await),
+            "InvalidRequest"
+        );
+        for (header, rejected) in [
+            ("x-amz-server-side-encryption", "InvalidArgument"),
+            (ALGORITHM, "InvalidRequest"),
+        ] {
             let headers = Headers(vec![(header.to_owned(), "AES256".to_owned())]);
-            let (content, options) =
-                (body(&client, b"x").await, PutOptions { headers, ..PutOptions::default() });
-            assert_eq!(code(client.put_object("bucket", "both", &content, &options).await), rejected);
+            let (content, options) = (
+                body(&client, b"x").await,
+                PutOptions {
+                    headers,
+                    ..PutOptions::default()
+                },
+            );
+            assert_eq!(
+                code(
+                    client
+                        .put_object("bucket", "both", &content, &options)
+                        .await
+                ),
+                rejected
+            );
         }
         // Operations that need no key are unaffected by it.
         client.create_bucket("another").await.unwrap();
-        client.delete_object("bucket", "plain", &Precondition::None).await.unwrap();
+        client
+            .delete_object("bucket", "plain", &Precondition::None)
+            .await
+            .unwrap();
     }
     listener.wait_until_empty().await;
     listener.stop().await;
@@ -127,23 +224,59 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn customer_key_requires_encrypted_connection() {
-    let listener = RdmaFront::open(model().await, |config| config.encryption = WireEncryption::Never).await;
+    let listener = RdmaFront::open(model().await, |config| {
+        config.encryption = WireEncryption::Never
+    })
+    .await;
     for provider in PROVIDERS {
         let config = || listener.config(provider, ALICE);
         for (config, reason) in [
             (config(), "supports only plain text"),
-            (ClientConfig { encryption: WireEncryption::Never, ..config() }, "`never`"),
-            (ClientConfig { fallback_http: Some("http://127.0.0.1:9".into()), ..config() }, "is unencrypted"),
+            (
+                ClientConfig {
+                    encryption: WireEncryption::Never,
+                    ..config()
+                },
+                "`never`",
+            ),
+            (
+                ClientConfig {
+                    fallback_http: Some("http://127.0.0.1:9".into()),
+                    ..config()
+                },
+                "is unencrypted",
+            ),
         ] {
             let rejected = code(with_key(config, KEY).await);
             assert!(rejected.contains(reason), "{rejected}");
         }
-        let mut raw = RawClient::log_in(&listener.endpoint(provider), ALICE).await.ok().unwrap();
+        let mut raw = RawClient::log_in(&listener.endpoint(provider), ALICE)
+            .await
+            .ok()
+            .unwrap();
         let operation = Operation::Head(Read::default());
-        let request = Request { bucket: "photos".into(), key: "k".into(), expected_owner: None, operation };
-        raw.send(&ToGateway::RequestWithKey { id: 1, request, key: KEY }).await;
-        let Some(ToClient::Reply { result: Err(error), .. }) = raw.receive().await else { panic!("taken") };
-        assert!(error.code == "InvalidRequest" && error.message.contains("encrypted connection"), "{error}");
+        let request = Request {
+            bucket: "photos".into(),
+            key: "k".into(),
+            expected_owner: None,
+            operation,
+        };
+        raw.send(&ToGateway::RequestWithKey {
+            id: 1,
+            request,
+            key: KEY,
+        })
+        .await;
+        let Some(ToClient::Reply {
+            result: Err(error), ..
+        }) = raw.receive().await
+        else {
+            panic!("taken")
+        };
+        assert!(
+            error.code == "InvalidRequest" && error.message.contains("encrypted connection"),
+            "{error}"
+        );
     }
     listener.stop().await;
 }
@@ -156,8 +289,15 @@ async fn deny(model: &Model, condition: Value) {
     let policy = json!({ "Version": "2012-10-17", "Statement": [statement] }).to_string();
     model.change(|config| {
         let documents = [(POLICY.to_owned(), policy)].into();
-        let settings = Arc::new(BucketSettings { documents, ..BucketSettings::default() });
-        config.settings = config.buckets.values().map(|bucket| (bucket.id, settings.clone())).collect();
+        let settings = Arc::new(BucketSettings {
+            documents,
+            ..BucketSettings::default()
+        });
+        config.settings = config
+            .buckets
+            .values()
+            .map(|bucket| (bucket.id, settings.clone()))
+            .collect();
     });
     model.refresh_config().await.unwrap();
 }
@@ -169,11 +309,19 @@ async fn policies_can_demand_an_encrypted_connection_and_a_key() {
     let config = || listener.config(Provider::Tcp, ALICE);
     let clients = [
         Client::connect(config()).await.unwrap(),
-        Client::connect(ClientConfig { encryption: WireEncryption::Always, ..config() }).await.unwrap(),
+        Client::connect(ClientConfig {
+            encryption: WireEncryption::Always,
+            ..config()
+        })
+        .await
+        .unwrap(),
         with_key(config(), KEY).await.unwrap(),
     ];
     for (condition, expected) in [
-        (json!({ "Bool": { "aws:SecureTransport": "false" } }), ["AccessDenied", "none", "none"]),
+        (
+            json!({ "Bool": { "aws:SecureTransport": "false" } }),
+            ["AccessDenied", "none", "none"],
+        ),
         (
             json!({ "StringNotEquals": { format!("s3:{ALGORITHM}"): "AES256" } }),
             ["AccessDenied", "AccessDenied", "none"],
@@ -181,9 +329,19 @@ async fn policies_can_demand_an_encrypted_connection_and_a_key() {
     ] {
         deny(&model, condition.clone()).await;
         for (client, expected) in clients.iter().zip(expected) {
-            assert_eq!(code(store(client, "k", b"hello").await), expected, "{condition}");
-            assert_eq!(code(read(client, ("photos", "k"), Range::All).await), expected, "{condition}");
-            let started = client.create_upload("photos", "k", &Headers::default(), None).await;
+            assert_eq!(
+                code(store(client, "k", b"hello").await),
+                expected,
+                "{condition}"
+            );
+            assert_eq!(
+                code(read(client, ("photos", "k"), Range::All).await),
+                expected,
+                "{condition}"
+            );
+            let started = client
+                .create_upload("photos", "k", &Headers::default(), None)
+                .await;
             assert_eq!(code(started), expected, "{condition}");
         }
     }

@@ -1,4 +1,5 @@
-//! Tests S3 over RDMA on an untrusted network: what an attacker between client and gateway can read or do over TCP.
+//! Tests S3 over RDMA on an untrusted network: what an attacker between client and gateway can read
+//! or do over TCP.
 
 #[path = "../../../rdma/tests/rdma/recorder.rs"]
 mod recorder;
@@ -8,7 +9,8 @@ use crate::support::rdma_front::{RdmaFront, connect_unauthenticated, domain};
 use recorder::Recorder;
 use tenfour_client::native::{Client, ClientConfig, CustomerKey, Error, GetOptions};
 use tenfour_rdma::{
-    ClusterKey, ConnectError, ConnectOptions, Connection, Domain, DomainConfig, Endpoint, Provider, Received,
+    ClusterKey, ConnectError, ConnectOptions, Connection, Domain, DomainConfig, Endpoint, Provider,
+    Received,
 };
 use tenfour_types::WireEncryption::{self, Always, Auto, Never};
 use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
@@ -24,22 +26,38 @@ fn config(at: Endpoint, encryption: WireEncryption) -> ClientConfig {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_and_keys_are_encrypted_on_the_wire() {
     let listener = RdmaFront::open(model().await, |_| {}).await;
-    let Endpoint::Tcp(address) = listener.endpoint(Provider::Tcp) else { panic!("expected a TCP endpoint") };
-    let text: Vec<u8> = (0..100_000_u32).flat_map(|at| at.wrapping_mul(0x9e37_79b9).to_le_bytes()).collect();
+    let Endpoint::Tcp(address) = listener.endpoint(Provider::Tcp) else {
+        panic!("expected a TCP endpoint")
+    };
+    let text: Vec<u8> = (0..100_000_u32)
+        .flat_map(|at| at.wrapping_mul(0x9e37_79b9).to_le_bytes())
+        .collect();
     let key = "a name of sixty-four bytes, so that pieces of it would be noticed";
     for (encryption, is_readable) in [(Always, false), (Never, true)] {
         let recorder = Recorder::in_front_of(address).await;
-        let client = Client::connect(config(Endpoint::Tcp(recorder.address), encryption)).await.unwrap();
+        let client = Client::connect(config(Endpoint::Tcp(recorder.address), encryption))
+            .await
+            .unwrap();
         // Cover an inline PUT in a slot, and one that the gateway READs from the client's memory.
         for bytes in [2_000, text.len()] {
             store(&client, key, &text[..bytes]).await.unwrap();
             let into = client.buffer(bytes).await.unwrap();
-            let (buffer, result) = client.get_object("photos", key, into, &GetOptions::default()).await;
+            let (buffer, result) = client
+                .get_object("photos", key, into, &GetOptions::default())
+                .await;
             assert_eq!(result.unwrap().bytes, bytes);
             assert!(buffer.unwrap()[..] == text[..bytes]);
         }
-        assert_eq!(recorder.count_leaked_chunks(&text) > 0, is_readable, "{encryption}");
-        assert_eq!(recorder.count_leaked_chunks(key.as_bytes()) > 0, is_readable, "{encryption}");
+        assert_eq!(
+            recorder.count_leaked_chunks(&text) > 0,
+            is_readable,
+            "{encryption}"
+        );
+        assert_eq!(
+            recorder.count_leaked_chunks(key.as_bytes()) > 0,
+            is_readable,
+            "{encryption}"
+        );
     }
     listener.stop().await;
 }
@@ -47,40 +65,64 @@ async fn data_and_keys_are_encrypted_on_the_wire() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn customer_key_forces_encryption_on_loopback() {
     let listener = RdmaFront::open(model().await, |_| {}).await;
-    let Endpoint::Tcp(address) = listener.endpoint(Provider::Tcp) else { panic!("expected a TCP endpoint") };
-    let (recorder, key) = (Recorder::in_front_of(address).await, *blake3::hash(b"a key").as_bytes());
+    let Endpoint::Tcp(address) = listener.endpoint(Provider::Tcp) else {
+        panic!("expected a TCP endpoint")
+    };
+    let (recorder, key) = (
+        Recorder::in_front_of(address).await,
+        *blake3::hash(b"a key").as_bytes(),
+    );
     let customer_key = Some(CustomerKey(key));
-    let client =
-        Client::connect(ClientConfig { customer_key, ..config(Endpoint::Tcp(recorder.address), Auto) });
+    let client = Client::connect(ClientConfig {
+        customer_key,
+        ..config(Endpoint::Tcp(recorder.address), Auto)
+    });
     let client = client.await.unwrap();
     // The key is sent once in a slot and once in a message.
     store(&client, "k", b"hello").await.unwrap();
-    client.head_object("photos", "k", &GetOptions::default()).await.unwrap();
+    client
+        .head_object("photos", "k", &GetOptions::default())
+        .await
+        .unwrap();
     assert_eq!(recorder.count_leaked_chunks(&key), 0);
     listener.stop().await;
 }
 
-/// Data is encrypted before the gateway writes it into the client's memory. Also runs over verbs if a device is present.
+/// Data is encrypted before the gateway writes it into the client's memory. Also runs over verbs if
+/// a device is present.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_sided_writes_arrive_decrypted() {
     let listener = RdmaFront::open(model().await, |_| {}).await;
-    let bytes: Vec<u8> = (0..3_000_000_u32).map(|at| (at ^ (at >> 9)) as u8).collect();
+    let bytes: Vec<u8> = (0..3_000_000_u32)
+        .map(|at| (at ^ (at >> 9)) as u8)
+        .collect();
     let device = listener.verbs.as_ref().map(|_| Provider::Verbs);
     for provider in [Provider::Shm].into_iter().chain(device) {
-        let client = Client::connect(config(listener.endpoint(provider), Always)).await.unwrap();
+        let client = Client::connect(config(listener.endpoint(provider), Always))
+            .await
+            .unwrap();
         // Cover inline and chunked transfers.
         for length in [0, 1, 10_000, 70_000, bytes.len()] {
             let key = format!("{provider}-{length}");
             store(&client, &key, &bytes[..length]).await.unwrap();
             let into = client.buffer(length + 9).await.unwrap();
-            let (buffer, result) = client.get_object("photos", &key, into, &GetOptions::default()).await;
-            assert!(buffer.unwrap()[..result.unwrap().bytes] == bytes[..length], "{key}");
+            let (buffer, result) = client
+                .get_object("photos", &key, into, &GetOptions::default())
+                .await;
+            assert!(
+                buffer.unwrap()[..result.unwrap().bytes] == bytes[..length],
+                "{key}"
+            );
         }
         // A client without encryption reads the same data.
-        let plain = Client::connect(config(listener.endpoint(provider), Never)).await.unwrap();
+        let plain = Client::connect(config(listener.endpoint(provider), Never))
+            .await
+            .unwrap();
         let into = plain.buffer(70_000).await.unwrap();
         let key = format!("{provider}-70000");
-        let (buffer, result) = plain.get_object("photos", &key, into, &GetOptions::default()).await;
+        let (buffer, result) = plain
+            .get_object("photos", &key, into, &GetOptions::default())
+            .await;
         assert!(buffer.unwrap()[..result.unwrap().bytes] == bytes[..70_000]);
         drop((client, plain));
     }
@@ -88,41 +130,79 @@ async fn one_sided_writes_arrive_decrypted() {
     listener.stop().await;
 }
 
-/// Clients without encryption are served unless the operator forbids it, and a client that requires encryption cannot be downgraded.
+/// Clients without encryption are served unless the operator forbids it, and a client that requires
+/// encryption cannot be downgraded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn either_side_can_require_encryption() {
     let listener = RdmaFront::open(model().await, |config| config.encryption = Always).await;
     let at = listener.endpoint(Provider::Tcp);
-    store(&Client::connect(config(at.clone(), Auto)).await.unwrap(), "k", b"said in private").await.unwrap();
-    let rejected = Client::connect(config(at.clone(), Never)).await.err().unwrap();
-    assert!(rejected.to_string().contains("supports only plain text"), "{rejected}");
-    store(&listener.client(Provider::Shm, ALICE).await, "k", b"said in private").await.unwrap();
-    let rejected = Client::connect(config(listener.endpoint(Provider::Shm), Never)).await.err().unwrap();
-    assert!(rejected.to_string().contains("supports only plain text"), "{rejected}");
+    store(
+        &Client::connect(config(at.clone(), Auto)).await.unwrap(),
+        "k",
+        b"said in private",
+    )
+    .await
+    .unwrap();
+    let rejected = Client::connect(config(at.clone(), Never))
+        .await
+        .err()
+        .unwrap();
+    assert!(
+        rejected.to_string().contains("supports only plain text"),
+        "{rejected}"
+    );
+    store(
+        &listener.client(Provider::Shm, ALICE).await,
+        "k",
+        b"said in private",
+    )
+    .await
+    .unwrap();
+    let rejected = Client::connect(config(listener.endpoint(Provider::Shm), Never))
+        .await
+        .err()
+        .unwrap();
+    assert!(
+        rejected.to_string().contains("supports only plain text"),
+        "{rejected}"
+    );
     listener.stop().await;
 
     let listener = RdmaFront::open(model().await, |config| config.encryption = Never).await;
     let at = listener.endpoint(Provider::Tcp);
     drop(connect_unauthenticated(&domain(Provider::Tcp), &at).await);
     let rejected = Client::connect(config(at, Always)).await.err().unwrap();
-    assert!(rejected.to_string().contains("supports only plain text"), "{rejected}");
+    assert!(
+        rejected.to_string().contains("supports only plain text"),
+        "{rejected}"
+    );
     listener.stop().await;
 }
 
-/// Starts a man-in-the-middle proxy. The handshake key for gateway connections is public, so anyone can encrypt to both sides and relay their messages.
+/// Starts a man-in-the-middle proxy. The handshake key for gateway connections is public, so anyone
+/// can encrypt to both sides and relay their messages.
 async fn reencrypting_proxy(frontend: Endpoint, encryption: WireEncryption) -> Endpoint {
     let key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
     let mut config = DomainConfig::new(Provider::Tcp, "in-between", key, 4 << 20);
     config.encryption = encryption;
     let domain = Domain::open(config).unwrap();
-    let mut listener = domain.listen(&"tcp:127.0.0.1:0".parse().unwrap()).await.unwrap();
+    let mut listener = domain
+        .listen(&"tcp:127.0.0.1:0".parse().unwrap())
+        .await
+        .unwrap();
     let at = listener.local_endpoint();
     tokio::spawn(async move {
         while let Ok(incoming) = listener.accept().await {
             let private_data = incoming.private_data().to_vec();
-            let options = ConnectOptions { private_data, ..ConnectOptions::default() };
+            let options = ConnectOptions {
+                private_data,
+                ..ConnectOptions::default()
+            };
             let upstream = domain.connect(&frontend, options).await.unwrap();
-            let downstream = incoming.accept(upstream.peer_private_data().to_vec()).await.unwrap();
+            let downstream = incoming
+                .accept(upstream.peer_private_data().to_vec())
+                .await
+                .unwrap();
             tokio::spawn(relay(downstream.clone(), upstream.clone()));
             tokio::spawn(relay(upstream, downstream));
         }
@@ -144,8 +224,12 @@ async fn login_detects_man_in_the_middle() {
     let listener = RdmaFront::open(model().await, |_| {}).await;
     let at = reencrypting_proxy(listener.endpoint(Provider::Tcp), Always).await;
     let rejected = Client::connect(config(at, Auto)).await.err().unwrap();
-    assert!(matches!(&rejected, Error::Refused(rejection) if rejection.code == "AccessDenied"), "{rejected}");
-    // Without encryption the proxy goes undetected: it can read the messages, although they are signed.
+    assert!(
+        matches!(&rejected, Error::Refused(rejection) if rejection.code == "AccessDenied"),
+        "{rejected}"
+    );
+    // Without encryption the proxy goes undetected: it can read the messages, although they are
+    // signed.
     let at = reencrypting_proxy(listener.endpoint(Provider::Tcp), Never).await;
     drop(Client::connect(config(at.clone(), Auto)).await.unwrap());
     let rejected = Client::connect(config(at, Always)).await.err().unwrap();

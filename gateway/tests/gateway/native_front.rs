@@ -1,8 +1,10 @@
-//! Tests logins, framing and memory safety of S3 over RDMA against the reference model, with raw clients that violate the protocol.
+//! Tests logins, framing and memory safety of S3 over RDMA against the reference model, with raw
+//! clients that violate the protocol.
 
 use crate::support::model::{IMPATIENT_SUFFIX, Model};
 use crate::support::rdma_front::{
-    self, RawClient, RdmaFront, connect_unauthenticated, eventually, login, secrets, send_login, today,
+    self, RawClient, RdmaFront, connect_unauthenticated, eventually, login, secrets, send_login,
+    today,
 };
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -11,8 +13,8 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_ops::Backend as _;
 use tenfour_rdma::{Endpoint, OperationError, Provider, Remote};
 use tenfour_types::native::{
-    Content, HEADER_BYTES, LoginResponse, Operation, Precondition, REQUESTS_MAX, Read, Request, Response,
-    SLOT_BYTES, ToClient, ToGateway, TransferMode, slot_body_offset,
+    Content, HEADER_BYTES, LoginResponse, Operation, Precondition, REQUESTS_MAX, Read, Request,
+    Response, SLOT_BYTES, ToClient, ToGateway, TransferMode, slot_body_offset,
 };
 use tenfour_types::{BucketName, Headers, Wire as _};
 use tokio::io::AsyncReadExt as _;
@@ -31,19 +33,42 @@ pub async fn model() -> Model {
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
     let name = BucketName::new("photos").unwrap();
-    model.cluster(ClusterCommand::CreateBucket { name, owner: ALICE.0.into(), created_ms: 1 }).await.unwrap();
+    model
+        .cluster(ClusterCommand::CreateBucket {
+            name,
+            owner: ALICE.0.into(),
+            created_ms: 1,
+        })
+        .await
+        .unwrap();
     model.refresh_config().await.unwrap();
     model
 }
 
 fn request(key: &str, operation: Operation) -> Request {
-    Request { bucket: "photos".into(), key: key.into(), expected_owner: None, operation }
+    Request {
+        bucket: "photos".into(),
+        key: key.into(),
+        expected_owner: None,
+        operation,
+    }
 }
 
 fn put(bytes: &[u8], size: u64, mode: TransferMode) -> Operation {
     let digest = *blake3::hash(bytes).as_bytes();
-    let content = Content { size, digest, md5: None, checksum: None, checksum_kind: None, mode };
-    Operation::Put { headers: Headers::default(), precondition: Precondition::None, content }
+    let content = Content {
+        size,
+        digest,
+        md5: None,
+        checksum: None,
+        checksum_kind: None,
+        mode,
+    };
+    Operation::Put {
+        headers: Headers::default(),
+        precondition: Precondition::None,
+        content,
+    }
 }
 
 fn head() -> Operation {
@@ -62,39 +87,74 @@ fn in_slot(raw: &mut RawClient, id: u32, request: Request, bytes: &[u8]) -> Vec<
 pub async fn store(client: &Client, key: &str, bytes: &[u8]) -> Result<(), Error> {
     let mut buffer = client.buffer(bytes.len()).await?;
     buffer.copy_from_slice(bytes);
-    client.put_object("photos", key, &buffer.freeze(), &PutOptions::default()).await.map(drop)
+    client
+        .put_object("photos", key, &buffer.freeze(), &PutOptions::default())
+        .await
+        .map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn login_needs_secret_and_failures_are_indistinguishable() {
     let listener = RdmaFront::open(model().await, |_| {}).await;
     for provider in PROVIDERS {
-        assert!(RawClient::log_in(&listener.endpoint(provider), ALICE).await.is_ok());
+        assert!(
+            RawClient::log_in(&listener.endpoint(provider), ALICE)
+                .await
+                .is_ok()
+        );
         let mut texts = Vec::new();
-        for user in
-            [("ALICE", "another secret"), ("NOBODY", "alice-secret-key"), ("", "x"), (&"A".repeat(500), "x")]
-        {
-            let error = RawClient::log_in(&listener.endpoint(provider), user).await.err().unwrap();
+        for user in [
+            ("ALICE", "another secret"),
+            ("NOBODY", "alice-secret-key"),
+            ("", "x"),
+            (&"A".repeat(500), "x"),
+        ] {
+            let error = RawClient::log_in(&listener.endpoint(provider), user)
+                .await
+                .err()
+                .unwrap();
             texts.push(error);
         }
-        assert!(texts.iter().all(|text| text.code == "AccessDenied" && *text == texts[0]), "{texts:?}");
+        assert!(
+            texts
+                .iter()
+                .all(|text| text.code == "AccessDenied" && *text == texts[0]),
+            "{texts:?}"
+        );
         let domain = rdma_front::domain(provider);
         for date in ["19700101", "nonsense", "99999999"] {
             let (connection, client_greeting, server_greeting) =
                 connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
-            let secrets = secrets(&connection, (&client_greeting, &server_greeting), ALICE, date);
+            let secrets = secrets(
+                &connection,
+                (&client_greeting, &server_greeting),
+                ALICE,
+                date,
+            );
             let response = send_login(&connection, &login(&secrets, ALICE.0, date)).await;
-            assert!(matches!(response, Some(LoginResponse::Rejected(_))), "{date}");
+            assert!(
+                matches!(response, Some(LoginResponse::Rejected(_))),
+                "{date}"
+            );
         }
         // A recorded login cannot be replayed on another connection or transport.
         let date = today();
         let (first, client_greeting, server_greeting) =
             connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
-        let recorded =
-            login(&secrets(&first, (&client_greeting, &server_greeting), ALICE, &date), ALICE.0, &date);
+        let recorded = login(
+            &secrets(&first, (&client_greeting, &server_greeting), ALICE, &date),
+            ALICE.0,
+            &date,
+        );
         let (second, ..) = connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
-        assert!(matches!(send_login(&second, &recorded).await, Some(LoginResponse::Rejected(_))));
-        assert!(matches!(send_login(&first, &recorded).await, Some(LoginResponse::Accepted(_))));
+        assert!(matches!(
+            send_login(&second, &recorded).await,
+            Some(LoginResponse::Rejected(_))
+        ));
+        assert!(matches!(
+            send_login(&first, &recorded).await,
+            Some(LoginResponse::Accepted(_))
+        ));
     }
     assert!(matches!(
         Client::connect(listener.config(Provider::Tcp, ("ALICE", "wrong"))).await,
@@ -104,7 +164,8 @@ async fn login_needs_secret_and_failures_are_indistinguishable() {
     listener.stop().await;
 }
 
-/// Compares the median times to reject an unknown user and a wrong proof, which should differ only by noise.
+/// Compares the median times to reject an unknown user and a wrong proof, which should differ only
+/// by noise.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unknown_user_costs_the_same_time_as_a_wrong_proof() {
     let listener = RdmaFront::open(model().await, |_| {}).await;
@@ -116,10 +177,21 @@ async fn an_unknown_user_costs_the_same_time_as_a_wrong_proof() {
         let (connection, client_greeting, server_greeting) =
             connect_unauthenticated(&domain, &listener.tcp).await;
         let date = today();
-        let login =
-            login(&secrets(&connection, (&client_greeting, &server_greeting), user, &date), user.0, &date);
+        let login = login(
+            &secrets(
+                &connection,
+                (&client_greeting, &server_greeting),
+                user,
+                &date,
+            ),
+            user.0,
+            &date,
+        );
         let started = Instant::now();
-        assert!(matches!(send_login(&connection, &login).await, Some(LoginResponse::Rejected(_))));
+        assert!(matches!(
+            send_login(&connection, &login).await,
+            Some(LoginResponse::Rejected(_))
+        ));
         times[case].push(started.elapsed());
     }
     let [wrong, unknown] = times.map(|mut times| {
@@ -127,7 +199,10 @@ async fn an_unknown_user_costs_the_same_time_as_a_wrong_proof() {
         times[times.len() / 2]
     });
     let ratio = wrong.as_secs_f64() / unknown.as_secs_f64();
-    assert!((0.25..4.0).contains(&ratio), "wrong proof: {wrong:?}, unknown user: {unknown:?}");
+    assert!(
+        (0.25..4.0).contains(&ratio),
+        "wrong proof: {wrong:?}, unknown user: {unknown:?}"
+    );
     listener.stop().await;
 }
 
@@ -139,12 +214,20 @@ async fn silent_or_malformed_client_is_disconnected() {
         // Garbage instead of a login.
         let (connection, ..) = connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
         let _ = connection.send(vec![7; 5000].into()).await;
-        timeout(Duration::from_secs(5), connection.closed()).await.unwrap();
+        timeout(Duration::from_secs(5), connection.closed())
+            .await
+            .unwrap();
         // A request before the login.
         let (connection, ..) = connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
-        let message = ToGateway::Request { id: 1, request: request("k", head()) }.to_bytes();
+        let message = ToGateway::Request {
+            id: 1,
+            request: request("k", head()),
+        }
+        .to_bytes();
         let _ = connection.send(message.into()).await;
-        timeout(Duration::from_secs(5), connection.closed()).await.unwrap();
+        timeout(Duration::from_secs(5), connection.closed())
+            .await
+            .unwrap();
     }
     listener.wait_until_empty().await;
     // The number of unauthenticated connections is limited; new ones evict the longest-silent one.
@@ -155,7 +238,9 @@ async fn silent_or_malformed_client_is_disconnected() {
     }
     let raw = RawClient::log_in(&listener.tcp, ALICE).await.unwrap();
     for (connection, ..) in &silent {
-        timeout(Duration::from_secs(60), connection.closed()).await.unwrap();
+        timeout(Duration::from_secs(60), connection.closed())
+            .await
+            .unwrap();
     }
     drop(raw);
     eventually("there is room again", || listener.status.connections() == 0).await;
@@ -171,41 +256,64 @@ async fn out_of_sequence_frame_ends_session() {
         // Tampered: one flipped bit, at various positions.
         for flipped in [0, 5, 9, 20, HEADER_BYTES, HEADER_BYTES + 3] {
             let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
-            let mut frame = raw.frame(&ToGateway::Request { id: 1, request: request("k", head()) });
+            let mut frame = raw.frame(&ToGateway::Request {
+                id: 1,
+                request: request("k", head()),
+            });
             frame[flipped] ^= 1;
             raw.assert_disconnected_by(frame).await;
         }
         // Replayed.
         let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
-        let frame = raw.frame(&ToGateway::Request { id: 1, request: request("k", head()) });
+        let frame = raw.frame(&ToGateway::Request {
+            id: 1,
+            request: request("k", head()),
+        });
         raw.connection.send(frame.clone().into()).await.unwrap();
-        assert!(matches!(raw.receive().await, Some(ToClient::Reply { id: 1, .. })));
+        assert!(matches!(
+            raw.receive().await,
+            Some(ToClient::Reply { id: 1, .. })
+        ));
         raw.assert_disconnected_by(frame).await;
         // Reordered.
         let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
-        let _first = raw.frame(&ToGateway::Request { id: 1, request: request("k", head()) });
-        let second = raw.frame(&ToGateway::Request { id: 2, request: request("k", head()) });
+        let _first = raw.frame(&ToGateway::Request {
+            id: 1,
+            request: request("k", head()),
+        });
+        let second = raw.frame(&ToGateway::Request {
+            id: 2,
+            request: request("k", head()),
+        });
         raw.assert_disconnected_by(second).await;
         // Reflected: a frame that the gateway sent.
         let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
         let mut mirrored = RawClient::log_in(&at, ALICE).await.unwrap();
         mirrored.send_request(1, request("k", head())).await;
-        let tenfour_rdma::Received::Message(reply) = mirrored.connection.recv().await.unwrap() else {
+        let tenfour_rdma::Received::Message(reply) = mirrored.connection.recv().await.unwrap()
+        else {
             panic!()
         };
         mirrored.assert_disconnected_by(reply).await;
         // A frame from another session of the same user.
         let mut other = RawClient::log_in(&at, ALICE).await.unwrap();
-        let frame = other.frame(&ToGateway::Request { id: 1, request: request("k", head()) });
+        let frame = other.frame(&ToGateway::Request {
+            id: 1,
+            request: request("k", head()),
+        });
         raw.assert_disconnected_by(frame).await;
         // A message with trailing bytes, and an undecodable one.
         let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
-        let mut frame = raw.frame(&ToGateway::Request { id: 1, request: request("k", head()) });
+        let mut frame = raw.frame(&ToGateway::Request {
+            id: 1,
+            request: request("k", head()),
+        });
         frame.push(0);
         raw.assert_disconnected_by(frame).await;
         let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
         let head = raw.sealer.header(&[1, 200, 200]).unwrap();
-        raw.assert_disconnected_by([&head[..], &[1, 200, 200]].concat()).await;
+        raw.assert_disconnected_by([&head[..], &[1, 200, 200]].concat())
+            .await;
     }
     listener.wait_until_empty().await;
     listener.stop().await;
@@ -214,15 +322,19 @@ async fn out_of_sequence_frame_ends_session() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn limits_are_enforced_and_rejected_puts_store_nothing() {
     let model = model().await;
-    let listener =
-        RdmaFront::open(model.clone(), |config| config.idle_timeout = Duration::from_millis(300)).await;
+    let listener = RdmaFront::open(model.clone(), |config| {
+        config.idle_timeout = Duration::from_millis(300)
+    })
+    .await;
     for provider in PROVIDERS {
         let at = listener.endpoint(provider);
         // Too many concurrent requests: pushes that are never written stay outstanding.
         let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
         for id in 0..=REQUESTS_MAX as u32 {
-            let frame = raw
-                .frame(&ToGateway::Request { id, request: request("k", put(b"x", 1, TransferMode::Push)) });
+            let frame = raw.frame(&ToGateway::Request {
+                id,
+                request: request("k", put(b"x", 1, TransferMode::Push)),
+            });
             if raw.connection.send(frame.into()).await.is_err() {
                 break;
             }
@@ -241,15 +353,29 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         // A second write to a slot, whose grant ended with the first.
         let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
         let slot = raw.welcome.slots[0];
-        let bytes = in_slot(&mut raw, 1, request("slot", put(b"hello", 5, TransferMode::Inline)), b"hello");
+        let bytes = in_slot(
+            &mut raw,
+            1,
+            request("slot", put(b"hello", 5, TransferMode::Inline)),
+            b"hello",
+        );
         let source = raw.frozen(&bytes).await;
-        raw.connection.write(source.clone(), slot.remote, Some(0)).await.unwrap();
-        let Some(ToClient::Reply { slot: Some(next), result: Ok(Response::Stored { .. }), .. }) =
-            raw.receive().await
+        raw.connection
+            .write(source.clone(), slot.remote, Some(0))
+            .await
+            .unwrap();
+        let Some(ToClient::Reply {
+            slot: Some(next),
+            result: Ok(Response::Stored { .. }),
+            ..
+        }) = raw.receive().await
         else {
             panic!("stored")
         };
-        assert_ne!(next.remote.key, slot.remote.key, "each grant should have a new key");
+        assert_ne!(
+            next.remote.key, slot.remote.key,
+            "each grant should have a new key"
+        );
         assert_eq!(
             raw.connection.write(source, slot.remote, Some(0)).await,
             Err(OperationError::RemoteAccess),
@@ -259,13 +385,26 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         // An immediate value that names a nonexistent slot, and then a truncated slot.
         let raw = RawClient::log_in(&at, ALICE).await.unwrap();
         let zeros = raw.frozen(&[0; 64]).await;
-        let _ = raw.connection.write(zeros, raw.welcome.slots[1].remote, Some(99)).await;
-        timeout(Duration::from_secs(5), raw.connection.closed()).await.unwrap();
+        let _ = raw
+            .connection
+            .write(zeros, raw.welcome.slots[1].remote, Some(99))
+            .await;
+        timeout(Duration::from_secs(5), raw.connection.closed())
+            .await
+            .unwrap();
         let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
         let slot = raw.welcome.slots[0];
-        let bytes = in_slot(&mut raw, 1, request("cut", put(b"hello", 5, TransferMode::Inline)), b"hell");
+        let bytes = in_slot(
+            &mut raw,
+            1,
+            request("cut", put(b"hello", 5, TransferMode::Inline)),
+            b"hell",
+        );
         let source = raw.frozen(&bytes).await;
-        raw.connection.write(source, slot.remote, Some(0)).await.unwrap();
+        raw.connection
+            .write(source, slot.remote, Some(0))
+            .await
+            .unwrap();
         let reply = raw.receive().await;
         assert!(
             matches!(&reply, Some(ToClient::Reply { result: Err(error), .. }) if error.code == "IncompleteBody"),
@@ -273,20 +412,38 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         );
         // A body that does not match the digest in the message.
         let next = match reply {
-            Some(ToClient::Reply { slot: Some(next), .. }) => next,
+            Some(ToClient::Reply {
+                slot: Some(next), ..
+            }) => next,
             other => panic!("{other:?}"),
         };
-        let bytes = in_slot(&mut raw, 2, request("forged", put(b"hello", 5, TransferMode::Inline)), b"hallo");
+        let bytes = in_slot(
+            &mut raw,
+            2,
+            request("forged", put(b"hello", 5, TransferMode::Inline)),
+            b"hallo",
+        );
         let source = raw.frozen(&bytes).await;
-        raw.connection.write(source, next.remote, Some(0)).await.unwrap();
+        raw.connection
+            .write(source, next.remote, Some(0))
+            .await
+            .unwrap();
         let reply = raw.receive().await;
         assert!(
             matches!(&reply, Some(ToClient::Reply { result: Err(error), .. }) if error.code == "XAmzContentSHA256Mismatch"),
             "{reply:?}"
         );
         // A push whose client never writes the data.
-        raw.send_request(3, request("slow", put(b"x", 1, TransferMode::Push))).await;
-        assert!(matches!(raw.receive().await, Some(ToClient::WriteHere { id: 3, chunk: 0, .. })));
+        raw.send_request(3, request("slow", put(b"x", 1, TransferMode::Push)))
+            .await;
+        assert!(matches!(
+            raw.receive().await,
+            Some(ToClient::WriteHere {
+                id: 3,
+                chunk: 0,
+                ..
+            })
+        ));
         let started = Instant::now();
         let reply = raw.receive().await;
         assert!(
@@ -295,7 +452,14 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         );
         assert!(started.elapsed() < Duration::from_secs(5));
         // The connection stays open, and invalid requests get error replies.
-        raw.send_request(4, Request { bucket: "BAD".into(), ..request("k", head()) }).await;
+        raw.send_request(
+            4,
+            Request {
+                bucket: "BAD".into(),
+                ..request("k", head())
+            },
+        )
+        .await;
         assert!(
             matches!(raw.receive().await, Some(ToClient::Reply { id: 4, result: Err(error), .. }) if error.code == "InvalidBucketName")
         );
@@ -304,7 +468,11 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             matches!(raw.receive().await, Some(ToClient::Reply { id: 5, result: Err(error), .. }) if error.code == "NoSuchKey")
         );
     }
-    assert_eq!(model.counts().0, 1, "only the inline PUT should have stored an object");
+    assert_eq!(
+        model.counts().0,
+        1,
+        "only the inline PUT should have stored an object"
+    );
     listener.wait_until_empty().await;
     listener.stop().await;
 }
@@ -316,20 +484,40 @@ async fn assert_isolation(providers: &[Provider]) {
         store(&alice, "mine", &[1; 1000]).await.unwrap();
         let bob = listener.client(provider, BOB).await;
         let into = bob.buffer(1000).await.unwrap();
-        let (_, result) = bob.get_object("photos", "mine", into, &GetOptions::default()).await;
+        let (_, result) = bob
+            .get_object("photos", "mine", into, &GetOptions::default())
+            .await;
         assert_eq!(result.unwrap_err().code(), Some("AccessDenied"));
-        assert_eq!(store(&bob, "his", b"x").await.unwrap_err().code(), Some("AccessDenied"));
+        assert_eq!(
+            store(&bob, "his", b"x").await.unwrap_err().code(),
+            Some("AccessDenied")
+        );
         // A slot's key is invalid on any other connection, even of the same user.
-        let victim = RawClient::log_in(&listener.endpoint(provider), ALICE).await.unwrap();
+        let victim = RawClient::log_in(&listener.endpoint(provider), ALICE)
+            .await
+            .unwrap();
         let slot = victim.welcome.slots[0].remote;
         for user in [ALICE, BOB] {
-            let raw = RawClient::log_in(&listener.endpoint(provider), user).await.unwrap();
+            let raw = RawClient::log_in(&listener.endpoint(provider), user)
+                .await
+                .unwrap();
             let source = raw.frozen(&[9; 64]).await;
-            assert_eq!(raw.connection.write(source, slot, None).await, Err(OperationError::RemoteAccess));
-            let raw = RawClient::log_in(&listener.endpoint(provider), user).await.unwrap();
+            assert_eq!(
+                raw.connection.write(source, slot, None).await,
+                Err(OperationError::RemoteAccess)
+            );
+            let raw = RawClient::log_in(&listener.endpoint(provider), user)
+                .await
+                .unwrap();
             let into = raw.domain.pool().lease(64).await.unwrap();
-            let read = raw.connection.read(into, Remote { bytes: 64, ..slot }).await;
-            assert!(matches!(read, Err(OperationError::RemoteAccess)), "a slot must never be readable");
+            let read = raw
+                .connection
+                .read(into, Remote { bytes: 64, ..slot })
+                .await;
+            assert!(
+                matches!(read, Err(OperationError::RemoteAccess)),
+                "a slot must never be readable"
+            );
         }
         assert!(victim.connection.is_connected());
     }
@@ -353,19 +541,31 @@ async fn random_keys(providers: &[Provider], attempts: usize) {
         };
         let mut opened = 0;
         for _ in 0..attempts {
-            let raw =
-                RawClient::log_in_with(domain.clone(), &listener.endpoint(provider), ALICE).await.unwrap();
-            let slot = raw
-                .welcome
-                .slots
-                .first()
-                .map_or(Remote { address: 1 << 32, bytes: 64, key: 0 }, |slot| slot.remote);
-            let to = Remote { key: rand::random(), bytes: 64, ..slot };
+            let raw = RawClient::log_in_with(domain.clone(), &listener.endpoint(provider), ALICE)
+                .await
+                .unwrap();
+            let slot = raw.welcome.slots.first().map_or(
+                Remote {
+                    address: 1 << 32,
+                    bytes: 64,
+                    key: 0,
+                },
+                |slot| slot.remote,
+            );
+            let to = Remote {
+                key: rand::random(),
+                bytes: 64,
+                ..slot
+            };
             opened += usize::from(
-                raw.connection.write(source.clone(), to, None).await != Err(OperationError::RemoteAccess),
+                raw.connection.write(source.clone(), to, None).await
+                    != Err(OperationError::RemoteAccess),
             );
         }
-        assert_eq!(opened, 0, "{provider}: some of {attempts} random keys granted access");
+        assert_eq!(
+            opened, 0,
+            "{provider}: some of {attempts} random keys granted access"
+        );
         println!("{provider}: {attempts} random keys, {opened} opened anything");
     }
     listener.wait_until_empty().await;
@@ -377,7 +577,8 @@ async fn random_keys_open_nothing() {
     random_keys(&PROVIDERS, 500).await;
 }
 
-/// 100,000 attempts per provider take minutes: `cargo test -p tenfour-gateway --test native_front -- --ignored hundred`.
+/// 100,000 attempts per provider take minutes: `cargo test -p tenfour-gateway --test native_front
+/// -- --ignored hundred`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes minutes"]
 async fn a_hundred_thousand_random_keys_open_nothing() {
@@ -392,13 +593,19 @@ async fn time_to_termination(change: Change) -> Duration {
     let listener = RdmaFront::open(model.clone(), |_| {}).await;
     let mut clients = Vec::new();
     for provider in PROVIDERS {
-        clients.push(RawClient::log_in(&listener.endpoint(provider), ALICE).await.unwrap());
+        clients.push(
+            RawClient::log_in(&listener.endpoint(provider), ALICE)
+                .await
+                .unwrap(),
+        );
     }
     let bob = RawClient::log_in(&listener.tcp, BOB).await.unwrap();
     model.change(change);
     let started = Instant::now();
     for raw in &mut clients {
-        let notice = timeout(Duration::from_secs(60), raw.receive()).await.expect("told");
+        let notice = timeout(Duration::from_secs(60), raw.receive())
+            .await
+            .expect("told");
         assert!(matches!(notice, Some(ToClient::Closing(error)) if error.code == "AccessDenied"));
     }
     let elapsed = started.elapsed();
@@ -422,12 +629,16 @@ async fn revoked_user_is_disconnected_within_a_second() {
         // Other tests may be using the CPUs, so one fast round is enough.
         let started = Instant::now();
         while time_to_termination(change).await >= Duration::from_secs(1) {
-            assert!(started.elapsed() < Duration::from_secs(60), "no round finished within a second");
+            assert!(
+                started.elapsed() < Duration::from_secs(60),
+                "no round finished within a second"
+            );
         }
     }
 }
 
-/// Asserts that a client cannot read or store an earlier client's data in shared memory by writing less than it declared.
+/// Asserts that a client cannot read or store an earlier client's data in shared memory by writing
+/// less than it declared.
 async fn assert_granted_memory_zeroed(providers: &[Provider]) {
     let listener = RdmaFront::open(model().await, |_| {}).await;
     for &provider in providers {
@@ -436,22 +647,39 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
         futures::future::join_all((0..16).map(|_| store(&earlier, "secret", &secret))).await;
         let mut large = earlier.buffer(6 << 20).await.unwrap();
         large.fill(0xa5);
-        let push = PutOptions { mode: PutMode::Push, ..PutOptions::default() };
-        earlier.put_object("photos", "secret", &large.freeze(), &push).await.unwrap();
+        let push = PutOptions {
+            mode: PutMode::Push,
+            ..PutOptions::default()
+        };
+        earlier
+            .put_object("photos", "secret", &large.freeze(), &push)
+            .await
+            .unwrap();
         drop(earlier);
         listener.wait_until_empty().await;
         // A push of which only the first bytes are written.
-        let mut raw = RawClient::log_in(&listener.endpoint(provider), ALICE).await.unwrap();
+        let mut raw = RawClient::log_in(&listener.endpoint(provider), ALICE)
+            .await
+            .unwrap();
         let mut expected = vec![0; 1_300_000];
         expected[..5].copy_from_slice(b"hello");
-        raw.send_request(1, request("pushed", put(&expected, expected.len() as u64, TransferMode::Push)))
-            .await;
+        raw.send_request(
+            1,
+            request(
+                "pushed",
+                put(&expected, expected.len() as u64, TransferMode::Push),
+            ),
+        )
+        .await;
         let hello = raw.frozen(b"hello").await;
         let reply = loop {
             match raw.receive().await {
                 Some(ToClient::WriteHere { chunk, remote, .. }) => {
                     if chunk == 0 {
-                        raw.connection.write(hello.clone(), remote.sub(0, 5).unwrap(), None).await.unwrap();
+                        raw.connection
+                            .write(hello.clone(), remote.sub(0, 5).unwrap(), None)
+                            .await
+                            .unwrap();
                     }
                     raw.send(&ToGateway::Written { id: 1, chunk }).await;
                 }
@@ -459,29 +687,53 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
             }
         };
         assert!(
-            matches!(&reply, Some(ToClient::Reply { result: Ok(Response::Stored { .. }), .. })),
+            matches!(
+                &reply,
+                Some(ToClient::Reply {
+                    result: Ok(Response::Stored { .. }),
+                    ..
+                })
+            ),
             "{reply:?}"
         );
-        // A slot whose declared body was never written: the notifying WRITE targets the end of the slot.
+        // A slot whose declared body was never written: the notifying WRITE targets the end of the
+        // slot.
         let slot = raw.welcome.slots[0].remote;
-        let whole =
-            in_slot(&mut raw, 2, request("in-slot", put(&[0; 1000], 1000, TransferMode::Inline)), &[0; 1000]);
+        let whole = in_slot(
+            &mut raw,
+            2,
+            request("in-slot", put(&[0; 1000], 1000, TransferMode::Inline)),
+            &[0; 1000],
+        );
         let head = raw.frozen(&whole[..whole.len() - 1000]).await;
         raw.connection.write(head, slot, None).await.unwrap();
         let rest = raw.frozen(&vec![9; whole.len()]).await;
-        let end = slot.sub((SLOT_BYTES - whole.len()) as u32, whole.len() as u32).unwrap();
+        let end = slot
+            .sub((SLOT_BYTES - whole.len()) as u32, whole.len() as u32)
+            .unwrap();
         raw.connection.write(rest, end, Some(0)).await.unwrap();
         let reply = raw.receive().await;
         assert!(
-            matches!(&reply, Some(ToClient::Reply { result: Ok(Response::Stored { .. }), .. })),
+            matches!(
+                &reply,
+                Some(ToClient::Reply {
+                    result: Ok(Response::Stored { .. }),
+                    ..
+                })
+            ),
             "{reply:?}"
         );
         drop(raw);
         let client = listener.client(provider, ALICE).await;
         for (key, expected) in [("pushed", &expected[..]), ("in-slot", &[0; 1000][..])] {
             let into = client.buffer(expected.len()).await.unwrap();
-            let (buffer, result) = client.get_object("photos", key, into, &GetOptions::default()).await;
-            assert!(&buffer.unwrap()[..result.unwrap().bytes] == expected, "{provider} {key}");
+            let (buffer, result) = client
+                .get_object("photos", key, into, &GetOptions::default())
+                .await;
+            assert!(
+                &buffer.unwrap()[..result.unwrap().bytes] == expected,
+                "{provider} {key}"
+            );
         }
         drop(client);
         listener.wait_until_empty().await;
@@ -494,17 +746,23 @@ async fn granted_memory_is_zeroed() {
     assert_granted_memory_zeroed(&PROVIDERS).await;
 }
 
-/// Starts a proxy that forwards only the first `bytes` bytes from the client until the returned sender is triggered.
+/// Starts a proxy that forwards only the first `bytes` bytes from the client until the returned
+/// sender is triggered.
 async fn gated_proxy(frontend: &Endpoint, bytes: u64) -> (Endpoint, oneshot::Sender<()>) {
-    let Endpoint::Tcp(to) = *frontend else { panic!("{frontend}") };
+    let Endpoint::Tcp(to) = *frontend else {
+        panic!("{frontend}")
+    };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = Endpoint::Tcp(listener.local_addr().unwrap());
     let (open, opened) = oneshot::channel();
     tokio::spawn(async move {
         let (mut from_client, mut to_client) = listener.accept().await.unwrap().0.into_split();
-        let (mut from_listener, mut to_listener) = TcpStream::connect(to).await.unwrap().into_split();
+        let (mut from_listener, mut to_listener) =
+            TcpStream::connect(to).await.unwrap().into_split();
         tokio::spawn(async move { tokio::io::copy(&mut from_listener, &mut to_client).await });
-        tokio::io::copy(&mut (&mut from_client).take(bytes), &mut to_listener).await.unwrap();
+        tokio::io::copy(&mut (&mut from_client).take(bytes), &mut to_listener)
+            .await
+            .unwrap();
         opened.await.unwrap();
         tokio::io::copy(&mut from_client, &mut to_listener).await
     });
@@ -518,10 +776,19 @@ async fn pull_rejection_waits_for_pending_reads() {
     let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
     let bytes = vec![3; 2 << 20];
     let source = raw.frozen(&bytes).await;
-    let grant = raw.connection.grant_read(source, 0..bytes.len(), Duration::from_secs(60)).unwrap();
+    let grant = raw
+        .connection
+        .grant_read(source, 0..bytes.len(), Duration::from_secs(60))
+        .unwrap();
     let mode = TransferMode::Pull(vec![grant.remote()]);
-    raw.send_request(1, request(&format!("k{IMPATIENT_SUFFIX}"), put(&bytes, bytes.len() as u64, mode)))
-        .await;
+    raw.send_request(
+        1,
+        request(
+            &format!("k{IMPATIENT_SUFFIX}"),
+            put(&bytes, bytes.len() as u64, mode),
+        ),
+    )
+    .await;
     tokio::select! {
         biased;
         () = tokio::time::sleep(Duration::from_millis(200)) => {}
@@ -529,7 +796,10 @@ async fn pull_rejection_waits_for_pending_reads() {
     }
     open.send(()).unwrap();
     let reply = raw.receive().await;
-    assert!(matches!(&reply, Some(ToClient::Reply { result: Err(_), .. })), "{reply:?}");
+    assert!(
+        matches!(&reply, Some(ToClient::Reply { result: Err(_), .. })),
+        "{reply:?}"
+    );
     drop((grant, raw));
     listener.wait_until_empty().await;
     listener.stop().await;
@@ -538,22 +808,37 @@ async fn pull_rejection_waits_for_pending_reads() {
 /// Entry point of the child process that is killed mid-PUT; not a test by itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn victim() {
-    let Ok(at) = std::env::var(VICTIM) else { return };
+    let Ok(at) = std::env::var(VICTIM) else {
+        return;
+    };
     rdma_front::scale_times();
     let at: Endpoint = at.parse().unwrap();
     let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
-    raw.send_request(1, request("half", put(b"?", 40 << 20, TransferMode::Push))).await;
-    let Some(ToClient::WriteHere { chunk, remote, .. }) = raw.receive().await else { panic!() };
+    raw.send_request(1, request("half", put(b"?", 40 << 20, TransferMode::Push)))
+        .await;
+    let Some(ToClient::WriteHere { chunk, remote, .. }) = raw.receive().await else {
+        panic!()
+    };
     let source = raw.frozen(&vec![5; remote.bytes as usize]).await;
     let written = raw.frame(&ToGateway::Written { id: 1, chunk });
-    raw.connection.post_write_then_send(source, remote, written.into()).await.unwrap().await.unwrap();
+    raw.connection
+        .post_write_then_send(source, remote, written.into())
+        .await
+        .unwrap()
+        .await
+        .unwrap();
     println!("half way");
     std::future::pending::<()>().await;
 }
 
 async fn kill_one(listener: &RdmaFront, provider: Provider) {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "native_front::victim", "--nocapture", "--test-threads=1"])
+        .args([
+            "--exact",
+            "native_front::victim",
+            "--nocapture",
+            "--test-threads=1",
+        ])
         .env(VICTIM, listener.endpoint(provider).to_string())
         .stdout(Stdio::piped())
         .spawn()
@@ -561,9 +846,17 @@ async fn kill_one(listener: &RdmaFront, provider: Provider) {
     let stdout = child.stdout.take().unwrap();
     let half_way = tokio::task::spawn_blocking(move || {
         use std::io::BufRead as _;
-        std::io::BufReader::new(stdout).lines().map_while(Result::ok).any(|line| line.contains("half way"))
+        std::io::BufReader::new(stdout)
+            .lines()
+            .map_while(Result::ok)
+            .any(|line| line.contains("half way"))
     });
-    assert!(timeout(rdma_front::scaled(Duration::from_secs(20)), half_way).await.unwrap().unwrap());
+    assert!(
+        timeout(rdma_front::scaled(Duration::from_secs(20)), half_way)
+            .await
+            .unwrap()
+            .unwrap()
+    );
     assert!(listener.status.used_bytes() > 0);
     child.kill().unwrap();
     child.wait().unwrap();
@@ -581,30 +874,49 @@ async fn killed_client_leaks_nothing() {
     listener.stop().await;
 }
 
-/// Opens `connections` connections per provider and ends them in various ways, killing a client process after every hundred.
+/// Opens `connections` connections per provider and ends them in various ways, killing a client
+/// process after every hundred.
 async fn memory_is_at_its_baseline(providers: &[Provider], connections: usize) {
     let model = model().await;
     let listener = RdmaFront::open(model.clone(), |_| {}).await;
-    assert_eq!((listener.status.used_bytes(), listener.status.connections()), (0, 0));
+    assert_eq!(
+        (listener.status.used_bytes(), listener.status.connections()),
+        (0, 0)
+    );
     for &provider in providers {
         for round in 0..connections {
-            let mut raw = RawClient::log_in(&listener.endpoint(provider), ALICE).await.unwrap();
+            let mut raw = RawClient::log_in(&listener.endpoint(provider), ALICE)
+                .await
+                .unwrap();
             match round % 5 {
                 // Clean close.
                 0 => raw.connection.close().await,
                 // In the middle of a PUT.
-                1 => raw.send_request(1, request("half", put(b"?", 4 << 20, TransferMode::Push))).await,
+                1 => {
+                    raw.send_request(1, request("half", put(b"?", 4 << 20, TransferMode::Push)))
+                        .await
+                }
                 // With a request in flight.
                 2 => raw.send_request(1, request("k", head())).await,
                 // After a complete PUT.
                 3 => {
                     let slot = raw.welcome.slots[0];
-                    let bytes =
-                        in_slot(&mut raw, 1, request("k", put(b"hello", 5, TransferMode::Inline)), b"hello");
+                    let bytes = in_slot(
+                        &mut raw,
+                        1,
+                        request("k", put(b"hello", 5, TransferMode::Inline)),
+                        b"hello",
+                    );
                     assert!(bytes.len() < SLOT_BYTES);
                     let source = raw.frozen(&bytes).await;
-                    raw.connection.write(source, slot.remote, Some(0)).await.unwrap();
-                    assert!(matches!(raw.receive().await, Some(ToClient::Reply { result: Ok(_), .. })));
+                    raw.connection
+                        .write(source, slot.remote, Some(0))
+                        .await
+                        .unwrap();
+                    assert!(matches!(
+                        raw.receive().await,
+                        Some(ToClient::Reply { result: Ok(_), .. })
+                    ));
                 }
                 // Dropped without sending anything.
                 _ => {}
@@ -619,9 +931,15 @@ async fn memory_is_at_its_baseline(providers: &[Provider], connections: usize) {
     // The gateway still serves requests.
     let client = listener.client(providers[0], ALICE).await;
     store(&client, "after", &[1; 100_000]).await.unwrap();
-    let options = PutOptions { mode: PutMode::Push, ..PutOptions::default() };
+    let options = PutOptions {
+        mode: PutMode::Push,
+        ..PutOptions::default()
+    };
     let body = client.buffer(3 << 20).await.unwrap().freeze();
-    client.put_object("photos", "after", &body, &options).await.unwrap();
+    client
+        .put_object("photos", "after", &body, &options)
+        .await
+        .unwrap();
     drop((client, body));
     listener.wait_until_empty().await;
     listener.stop().await;
@@ -632,7 +950,8 @@ async fn memory_is_at_its_baseline_after_a_thousand_connections() {
     memory_is_at_its_baseline(&PROVIDERS, 500).await;
 }
 
-/// Run in a virtual machine with an RDMA device: `tools/with-rxe -- target/release/deps/native_front-… --ignored verbs::`.
+/// Run in a virtual machine with an RDMA device: `tools/with-rxe --
+/// target/release/deps/native_front-… --ignored verbs::`.
 #[cfg(feature = "verbs")]
 mod verbs {
     use super::*;

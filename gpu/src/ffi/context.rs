@@ -1,6 +1,7 @@
 //! A device's primary context, shared by the whole process, and the kernels loaded into it.
 //!
-//! The bundled PTX supports sm_80 and later. If the driver does not support its PTX version, the source is compiled at run time, provided that NVRTC is installed.
+//! The bundled PTX supports sm_80 and later. If the driver does not support its PTX version, the
+//! source is compiled at run time, provided that NVRTC is installed.
 //!
 //! Invariant: a context outlives everything that was created in it.
 
@@ -32,7 +33,8 @@ impl Context {
         result::init().in_call("cuInit")?;
         let device = result::device::get(ordinal).in_call("cuDeviceGet")?;
         // SAFETY: the driver has just returned the device.
-        let context = unsafe { result::primary_ctx::retain(device) }.in_call("cuDevicePrimaryCtxRetain")?;
+        let context =
+            unsafe { result::primary_ctx::retain(device) }.in_call("cuDevicePrimaryCtxRetain")?;
         Ok(Arc::new(Self { device, context }))
     }
 
@@ -42,7 +44,8 @@ impl Context {
         unsafe { result::ctx::set_current(self.context) }.in_call("cuCtxSetCurrent")
     }
 
-    /// Makes the context current until the guard is dropped. For threads that this crate does not own.
+    /// Makes the context current until the guard is dropped. For threads that this crate does not
+    /// own.
     pub(super) fn enter_scoped(&self) -> Result<ContextGuard, DeviceError> {
         let before = result::ctx::get_current().in_call("cuCtxGetCurrent")?;
         self.make_current()?;
@@ -51,7 +54,8 @@ impl Context {
 
     pub(super) fn attribute(&self, attribute: sys::CUdevice_attribute) -> Result<i32, DeviceError> {
         // SAFETY: the device handle came from the driver.
-        unsafe { result::device::get_attribute(self.device, attribute) }.in_call("cuDeviceGetAttribute")
+        unsafe { result::device::get_attribute(self.device, attribute) }
+            .in_call("cuDeviceGetAttribute")
     }
 
     /// Whether a pointer's context is compatible with this one. Pool memory has no context.
@@ -98,19 +102,25 @@ unsafe impl Sync for LoadedModule {}
 impl LoadedModule {
     /// Loads the kernels. `context` must be current on the calling thread.
     pub(super) fn new(context: &Arc<Context>, source: &KernelSource) -> Result<Self, DeviceError> {
-        Ok(Self { module: load(context.device, source)?, context: context.clone() })
+        Ok(Self {
+            module: load(context.device, source)?,
+            context: context.clone(),
+        })
     }
 
     pub(super) fn function(&self, name: &str) -> Result<sys::CUfunction, DeviceError> {
         // SAFETY: the module is loaded.
-        unsafe { result::module::get_function(self.module, c_string(name)) }.in_call("cuModuleGetFunction")
+        unsafe { result::module::get_function(self.module, c_string(name)) }
+            .in_call("cuModuleGetFunction")
     }
 }
 
 impl Drop for LoadedModule {
     fn drop(&mut self) {
         // Driver errors during cleanup are ignored.
-        let Ok(_entered) = self.context.enter_scoped() else { return };
+        let Ok(_entered) = self.context.enter_scoped() else {
+            return;
+        };
         // SAFETY: loaded in `new`, and every holder of its functions also holds this module.
         let _ = unsafe { result::module::unload(self.module) };
     }
@@ -123,7 +133,8 @@ fn c_string(text: &str) -> CString {
 fn load(device: sys::CUdevice, source: &KernelSource) -> Result<sys::CUmodule, DeviceError> {
     let image = |ptx: &str| {
         let image = c_string(ptx);
-        // SAFETY: the PTX is NUL-terminated, and the driver has compiled it by the time the call returns.
+        // SAFETY: the PTX is NUL-terminated, and the driver has compiled it by the time the call
+        // returns.
         unsafe { result::module::load_data(image.as_ptr().cast()) }.in_call("cuModuleLoadData")
     };
     let err = match image(source.ptx) {
@@ -137,7 +148,10 @@ fn load(device: sys::CUdevice, source: &KernelSource) -> Result<sys::CUmodule, D
         options: vec![format!("--gpu-architecture=compute_{major}{minor}")],
         ..CompileOptions::default()
     };
-    let compiled = compile_ptx_with_opts(source.text, options)
-        .map_err(|error| DeviceError::Driver { call: "nvrtcCompileProgram", reason: error.to_string() })?;
+    let compiled =
+        compile_ptx_with_opts(source.text, options).map_err(|error| DeviceError::Driver {
+            call: "nvrtcCompileProgram",
+            reason: error.to_string(),
+        })?;
     image(&compiled.to_src())
 }

@@ -32,8 +32,14 @@ impl Cuda {
     /// Must be called on the thread that will use the device.
     pub(crate) fn new(module: &Arc<Module>) -> Result<Self, DeviceError> {
         module.make_current()?;
-        let lanes = (0..LANES).map(|_| Stream::new(module.context())).collect::<Result<_, _>>()?;
-        Ok(Self { module: module.clone(), lanes, registrations: Registrations::default() })
+        let lanes = (0..LANES)
+            .map(|_| Stream::new(module.context()))
+            .collect::<Result<_, _>>()?;
+        Ok(Self {
+            module: module.clone(),
+            lanes,
+            registrations: Registrations::default(),
+        })
     }
 }
 
@@ -44,7 +50,9 @@ impl Slot for CudaSlot {
 
     fn outputs(&self) -> &[u8] {
         let start = DATA_SHARDS * self.shard_bytes;
-        self.host.get(start..start + self.rows * self.shard_bytes).unwrap_or_default()
+        self.host
+            .get(start..start + self.rows * self.shard_bytes)
+            .unwrap_or_default()
     }
 }
 
@@ -68,7 +76,13 @@ impl Device for Cuda {
         let host = Pinned::new(self.module.context(), bytes)?;
         // SAFETY: the context is current.
         let device = unsafe { result::malloc_sync(bytes) }.in_call("cuMemAlloc")?;
-        Ok(CudaSlot { host, device, module: self.module.clone(), shard_bytes: 0, rows: 0 })
+        Ok(CudaSlot {
+            host,
+            device,
+            module: self.module.clone(),
+            shard_bytes: 0,
+            rows: 0,
+        })
     }
 
     fn registrations(&self) -> Registrations {
@@ -85,10 +99,17 @@ impl Device for Cuda {
             unsafe { stream.launch(&self.module, &work, &stripes)? };
         }
         for job in jobs.iter_mut() {
-            let CudaSlot { host, device, shard_bytes, rows, .. } = &mut job.slot;
+            let CudaSlot {
+                host,
+                device,
+                shard_bytes,
+                rows,
+                ..
+            } = &mut job.slot;
             let start = DATA_SHARDS * *shard_bytes;
             let to = &mut host[start..start + *rows * *shard_bytes];
-            // SAFETY: `to` belongs to the slot, which the batch holds until the copy has completed, or forever.
+            // SAFETY: `to` belongs to the slot, which the batch holds until the copy has completed,
+            // or forever.
             unsafe { stream.copy_out(to.as_mut_ptr(), *device + start as u64, to.len())? };
         }
         stream.record_event()
@@ -99,9 +120,15 @@ impl Device for Cuda {
     }
 }
 
-/// Copies a job's sources to the device: adjacent staged shards in one transfer, registered ones individually.
+/// Copies a job's sources to the device: adjacent staged shards in one transfer, registered ones
+/// individually.
 fn copy_in(stream: &Stream, job: &mut Job<CudaSlot>) -> Result<(), DeviceError> {
-    let Job { work, shard_bytes, inputs, slot } = job;
+    let Job {
+        work,
+        shard_bytes,
+        inputs,
+        slot,
+    } = job;
     (slot.shard_bytes, slot.rows) = (*shard_bytes, work.requested().len());
     let mut index = 0;
     while index < DATA_SHARDS {
@@ -109,11 +136,15 @@ fn copy_in(stream: &Stream, job: &mut Job<CudaSlot>) -> Result<(), DeviceError> 
         let (from, shard_count) = match inputs[index] {
             Input::Registered(source) => (source.address as *const u8, 1),
             Input::Staged => {
-                let staged = inputs[index..].iter().take_while(|input| matches!(input, Input::Staged));
+                let staged = inputs[index..]
+                    .iter()
+                    .take_while(|input| matches!(input, Input::Staged));
                 (slot.host[index * *shard_bytes..].as_ptr(), staged.count())
             }
         };
-        // SAFETY: `from` is valid for this length, by the slot's size or because a whole shard is registered. Both are pinned, so the driver can read them even if their owner has stopped waiting.
+        // SAFETY: `from` is valid for this length, by the slot's size or because a whole shard is
+        // registered. Both are pinned, so the driver can read them even if their owner has stopped
+        // waiting.
         unsafe { stream.copy_in(to, from, shard_count * *shard_bytes)? };
         index += shard_count;
     }

@@ -1,6 +1,7 @@
 //! Memory known to the driver: pinned, registered and device memory.
 //!
-//! Invariant: each allocation is freed once, after all its users. Memory that a hung device may still use is leaked instead.
+//! Invariant: each allocation is freed once, after all its users. Memory that a hung device may
+//! still use is leaked instead.
 
 use std::any::Any;
 use std::fmt;
@@ -38,14 +39,20 @@ impl Pinned {
     pub(crate) fn new(context: &Arc<Context>, bytes: usize) -> Result<Self, DeviceError> {
         let _entered = context.enter_scoped()?;
         // SAFETY: a context is current; the flag makes the memory usable from all contexts.
-        let start =
-            unsafe { result::malloc_host(bytes, sys::CU_MEMHOSTALLOC_PORTABLE) }.in_call("cuMemHostAlloc")?;
-        let allocation_error =
-            DeviceError::Driver { call: "cuMemHostAlloc", reason: "out of memory".to_owned() };
+        let start = unsafe { result::malloc_host(bytes, sys::CU_MEMHOSTALLOC_PORTABLE) }
+            .in_call("cuMemHostAlloc")?;
+        let allocation_error = DeviceError::Driver {
+            call: "cuMemHostAlloc",
+            reason: "out of memory".to_owned(),
+        };
         let start = NonNull::new(start.cast::<u8>()).ok_or(allocation_error)?;
         // SAFETY: the allocation is `bytes` long, and exclusively ours.
         unsafe { start.write_bytes(0, bytes) };
-        Ok(Self { context: context.clone(), start, bytes })
+        Ok(Self {
+            context: context.clone(),
+            start,
+            bytes,
+        })
     }
 }
 
@@ -53,7 +60,8 @@ impl Deref for Pinned {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: `bytes` initialised bytes live as long as `self`; a device writes to them only while it owns the value.
+        // SAFETY: `bytes` initialised bytes live as long as `self`; a device writes to them only
+        // while it owns the value.
         unsafe { slice::from_raw_parts(self.start.as_ptr(), self.bytes) }
     }
 }
@@ -67,7 +75,9 @@ impl DerefMut for Pinned {
 
 impl Drop for Pinned {
     fn drop(&mut self) {
-        let Ok(_entered) = self.context.enter_scoped() else { return };
+        let Ok(_entered) = self.context.enter_scoped() else {
+            return;
+        };
         // SAFETY: allocated in `new`.
         let _ = unsafe { result::free_host(self.start.as_ptr().cast()) };
     }
@@ -94,7 +104,10 @@ impl Drop for Registered {
     }
 }
 
-/// Pins a range of this process's memory for as long as it is in `list`, so that the device can read it without a staging copy. `owner` must keep it mapped. The driver rejects an unmapped range. A range that is unmapped too early stays pinned, so the device would read stale pages, and its output would fail verification.
+/// Pins a range of this process's memory for as long as it is in `list`, so that the device can
+/// read it without a staging copy. `owner` must keep it mapped. The driver rejects an unmapped
+/// range. A range that is unmapped too early stays pinned, so the device would read stale pages,
+/// and its output would fail verification.
 pub(crate) fn register(
     module: &Arc<Module>,
     list: &Registrations,
@@ -107,7 +120,15 @@ pub(crate) fn register(
     unsafe { sys::cuMemHostRegister_v2(start as *mut _, bytes, sys::CU_MEMHOSTREGISTER_PORTABLE) }
         .result()
         .in_call("cuMemHostRegister")?;
-    list.add(start, bytes, Registered { module: module.clone(), start, _owner: owner });
+    list.add(
+        start,
+        bytes,
+        Registered {
+            module: module.clone(),
+            start,
+            _owner: owner,
+        },
+    );
     Ok(())
 }
 
@@ -128,14 +149,25 @@ impl DeviceMemory {
         let stream = Stream::new(module.context())?;
         // SAFETY: a context is current.
         let start = unsafe { result::malloc_sync(bytes) }.in_call("cuMemAlloc")?;
-        Ok(Self { stream, module: module.clone(), start, bytes, is_owned: true })
+        Ok(Self {
+            stream,
+            module: module.clone(),
+            start,
+            bytes,
+            is_owned: true,
+        })
     }
 
     /// Wraps device memory that was allocated elsewhere, such as a network card's receive buffer.
     ///
     /// # Safety
-    /// `start` must be a multiple of 16, and point to `bytes` bytes of device memory that outlive the returned value. Nothing else may use them while a method runs.
-    pub unsafe fn adopt(module: &Arc<Module>, start: u64, bytes: usize) -> Result<Self, DeviceError> {
+    /// `start` must be a multiple of 16, and point to `bytes` bytes of device memory that outlive
+    /// the returned value. Nothing else may use them while a method runs.
+    pub unsafe fn adopt(
+        module: &Arc<Module>,
+        start: u64,
+        bytes: usize,
+    ) -> Result<Self, DeviceError> {
         catch_driver_panic(|| {
             module.make_current()?;
             Ok(Self {
@@ -163,7 +195,9 @@ impl DeviceMemory {
     /// Copies `from` to the start of the memory.
     pub fn write(&mut self, from: &[u8]) -> Result<(), DeviceError> {
         self.check_capacity(from.len())?;
-        // SAFETY: both ranges are valid for `from.len()` until `finish` returns, which succeeds only after the copy has completed. After a failure, the driver can only read the caller's memory, which is harmless.
+        // SAFETY: both ranges are valid for `from.len()` until `finish` returns, which succeeds
+        // only after the copy has completed. After a failure, the driver can only read the caller's
+        // memory, which is harmless.
         unsafe { self.stream.copy_in(self.start, from.as_ptr(), from.len())? };
         self.finish()
     }
@@ -183,13 +217,16 @@ impl DeviceMemory {
         }
     }
 
-    /// Computes the parity of the first `stripes` stripes. Blocks the calling thread, with a timeout.
+    /// Computes the parity of the first `stripes` stripes. Blocks the calling thread, with a
+    /// timeout.
     pub fn encode(&mut self, stripes: usize, shard_bytes: usize) -> Result<(), DeviceError> {
         self.launch(stripes, shard_bytes, &Work::encode())?;
         self.finish()
     }
 
-    /// Reconstructs the `requested` shards of the first `stripes` stripes from those that are `present`. Returns `false` unless one to four missing shards are requested, and at least ten are present.
+    /// Reconstructs the `requested` shards of the first `stripes` stripes from those that are
+    /// `present`. Returns `false` unless one to four missing shards are requested, and at least ten
+    /// are present.
     pub fn rebuild(
         &mut self,
         stripes: usize,
@@ -198,9 +235,11 @@ impl DeviceMemory {
         requested: &[usize],
     ) -> Result<bool, DeviceError> {
         let is_lost = |shard: &usize| present.get(*shard).is_some_and(|is_present| !is_present);
-        let is_enough = present.iter().filter(|is_present| **is_present).count() >= TOTAL_SHARDS - 4;
-        let Some(work) =
-            (is_enough && requested.iter().all(is_lost)).then(|| Work::rebuild(present, requested)).flatten()
+        let is_enough =
+            present.iter().filter(|is_present| **is_present).count() >= TOTAL_SHARDS - 4;
+        let Some(work) = (is_enough && requested.iter().all(is_lost))
+            .then(|| Work::rebuild(present, requested))
+            .flatten()
         else {
             return Ok(false);
         };
@@ -216,12 +255,18 @@ impl DeviceMemory {
         shard_bytes: usize,
         work: &Work,
     ) -> Result<(), DeviceError> {
-        let needed = stripes.checked_mul(shard_bytes).and_then(|bytes| bytes.checked_mul(TOTAL_SHARDS));
+        let needed = stripes
+            .checked_mul(shard_bytes)
+            .and_then(|bytes| bytes.checked_mul(TOTAL_SHARDS));
         if shard_bytes == 0
             || needed.is_none_or(|needed| needed > self.bytes)
             || !shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES)
         {
-            return Err(DeviceError::Memory { stripes, shard_bytes, bytes: self.bytes });
+            return Err(DeviceError::Memory {
+                stripes,
+                shard_bytes,
+                bytes: self.bytes,
+            });
         }
         self.module.make_current()?;
         let stripe_bytes = (shard_bytes * TOTAL_SHARDS) as u64;
@@ -232,17 +277,22 @@ impl DeviceMemory {
         unsafe { self.stream.launch(&self.module, work, &stripes) }
     }
 
-    /// Launches a copy of the first `bytes` bytes to the range after them, to measure peak memory bandwidth.
+    /// Launches a copy of the first `bytes` bytes to the range after them, to measure peak memory
+    /// bandwidth.
     pub(crate) fn launch_copy(&mut self, bytes: usize) -> Result<(), DeviceError> {
         self.check_capacity(bytes.saturating_mul(2))?;
         // SAFETY: both ranges are within this memory.
-        unsafe { self.stream.copy_within(self.start + bytes as u64, self.start, bytes) }
+        unsafe {
+            self.stream
+                .copy_within(self.start + bytes as u64, self.start, bytes)
+        }
     }
 
     /// Waits for all launched work.
     pub(crate) fn finish(&mut self) -> Result<(), DeviceError> {
         let finished = self.stream.finish(BATCH_TIMEOUT.scaled());
-        // Leak the memory after a failure: freeing it would block while the device may still use it.
+        // Leak the memory after a failure: freeing it would block while the device may still use
+        // it.
         self.is_owned &= finished.is_ok();
         finished
     }

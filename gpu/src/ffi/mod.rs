@@ -1,8 +1,10 @@
 //! Safe wrappers for the CUDA driver, and a host build of the kernels for tests without one.
 //!
-//! `unsafe` is allowed here because the driver is a C library, loaded at run time, that takes host and device addresses.
+//! `unsafe` is allowed here because the driver is a C library, loaded at run time, that takes host
+//! and device addresses.
 //!
-//! Invariant: memory passed to the driver is freed only after the driver has finished with it, or never.
+//! Invariant: memory passed to the driver is freed only after the driver has finished with it, or
+//! never.
 #![allow(unsafe_code)]
 
 mod context;
@@ -33,6 +35,9 @@ trait DriverResultExt<T> {
 
 impl<T> DriverResultExt<T> for Result<T, DriverError> {
     fn in_call(self, call: &'static str) -> Result<T, DeviceError> {
-        self.map_err(|error| DeviceError::Driver { call, reason: error.to_string() })
+        self.map_err(|error| DeviceError::Driver {
+            call,
+            reason: error.to_string(),
+        })
     }
 }

@@ -12,8 +12,10 @@ use super::context::{Context, KernelSource, LoadedModule};
 use crate::device::DeviceError;
 use crate::work::{Kernel, Launch, Stripe, THREADS, Work, launches};
 
-const CODE: KernelSource =
-    KernelSource { text: include_str!("../kernel/code.cu"), ptx: include_str!("../kernel/code.ptx") };
+const CODE: KernelSource = KernelSource {
+    text: include_str!("../kernel/code.cu"),
+    ptx: include_str!("../kernel/code.ptx"),
+};
 
 /// The erasure coding kernels, loaded into a device's primary context.
 #[derive(Debug)]
@@ -39,7 +41,11 @@ impl Module {
         for (kernel, function) in Kernel::ALL.into_iter().zip(&mut functions) {
             *function = loaded.function(kernel.name())?;
         }
-        Ok(Arc::new(Self { loaded, functions, name }))
+        Ok(Arc::new(Self {
+            loaded,
+            functions,
+            name,
+        }))
     }
 
     /// The device's name.
@@ -72,17 +78,28 @@ unsafe impl Send for Stream {}
 impl Stream {
     /// Creates a stream. `context` must be current on the calling thread.
     pub(crate) fn new(context: &Arc<Context>) -> Result<Self, DeviceError> {
-        let stream =
-            result::stream::create(result::stream::StreamKind::NonBlocking).in_call("cuStreamCreate")?;
-        let mut created = Self { context: context.clone(), stream, end: ptr::null_mut() };
-        created.end =
-            result::event::create(sys::CUevent_flags::CU_EVENT_DISABLE_TIMING).in_call("cuEventCreate")?;
+        let stream = result::stream::create(result::stream::StreamKind::NonBlocking)
+            .in_call("cuStreamCreate")?;
+        let mut created = Self {
+            context: context.clone(),
+            stream,
+            end: ptr::null_mut(),
+        };
+        created.end = result::event::create(sys::CUevent_flags::CU_EVENT_DISABLE_TIMING)
+            .in_call("cuEventCreate")?;
         Ok(created)
     }
 
     /// # Safety
-    /// `from` must point to `bytes` bytes of host memory that stay readable until the copy completes. `to` must point to `bytes` bytes of device memory that nothing else uses meanwhile.
-    pub(crate) unsafe fn copy_in(&self, to: u64, from: *const u8, bytes: usize) -> Result<(), DeviceError> {
+    /// `from` must point to `bytes` bytes of host memory that stay readable until the copy
+    /// completes. `to` must point to `bytes` bytes of device memory that nothing else uses
+    /// meanwhile.
+    pub(crate) unsafe fn copy_in(
+        &self,
+        to: u64,
+        from: *const u8,
+        bytes: usize,
+    ) -> Result<(), DeviceError> {
         // SAFETY: guaranteed by the caller.
         unsafe { sys::cuMemcpyHtoDAsync_v2(to, from.cast(), bytes, self.stream) }
             .result()
@@ -90,8 +107,14 @@ impl Stream {
     }
 
     /// # Safety
-    /// As for [`Stream::copy_in`], in the other direction: the driver may write to `to` until the copy completes.
-    pub(crate) unsafe fn copy_out(&self, to: *mut u8, from: u64, bytes: usize) -> Result<(), DeviceError> {
+    /// As for [`Stream::copy_in`], in the other direction: the driver may write to `to` until the
+    /// copy completes.
+    pub(crate) unsafe fn copy_out(
+        &self,
+        to: *mut u8,
+        from: u64,
+        bytes: usize,
+    ) -> Result<(), DeviceError> {
         // SAFETY: guaranteed by the caller.
         unsafe { sys::cuMemcpyDtoHAsync_v2(to.cast(), from, bytes, self.stream) }
             .result()
@@ -100,15 +123,22 @@ impl Stream {
 
     /// # Safety
     /// Both ranges must be device memory, and must not overlap.
-    pub(crate) unsafe fn copy_within(&self, to: u64, from: u64, bytes: usize) -> Result<(), DeviceError> {
+    pub(crate) unsafe fn copy_within(
+        &self,
+        to: u64,
+        from: u64,
+        bytes: usize,
+    ) -> Result<(), DeviceError> {
         // SAFETY: guaranteed by the caller.
-        unsafe { result::memcpy_dtod_async(to, from, bytes, self.stream) }.in_call("cuMemcpyDtoDAsync")
+        unsafe { result::memcpy_dtod_async(to, from, bytes, self.stream) }
+            .in_call("cuMemcpyDtoDAsync")
     }
 
     /// Launches the same work on several stripes. `module` must belong to this stream's context.
     ///
     /// # Safety
-    /// All 14 shards of every stripe must be in device memory, and nothing else may use them until the work completes.
+    /// All 14 shards of every stripe must be in device memory, and nothing else may use them until
+    /// the work completes.
     pub(crate) unsafe fn launch(
         &self,
         module: &Module,
@@ -117,10 +147,19 @@ impl Stream {
     ) -> Result<(), DeviceError> {
         let plan = work.plan();
         let function = module.functions[work.kernel as usize];
-        for Launch { blocks, stripes, batch } in launches(stripes) {
+        for Launch {
+            blocks,
+            stripes,
+            batch,
+        } in launches(stripes)
+        {
             let batch = (&raw const *batch).cast_mut().cast::<c_void>();
             let mut arguments = [batch, plan.as_ptr().cast_mut().cast::<c_void>()];
-            let parameters = if plan.is_empty() { &mut arguments[..1] } else { &mut arguments[..] };
+            let parameters = if plan.is_empty() {
+                &mut arguments[..1]
+            } else {
+                &mut arguments[..]
+            };
             // SAFETY: the parameters match the kernel; the caller guarantees the rest.
             unsafe { self.run(function, (blocks, stripes), parameters)? };
         }
@@ -130,7 +169,9 @@ impl Stream {
     /// Launches a kernel on a grid of blocks.
     ///
     /// # Safety
-    /// `function` must belong to this stream's context and take these parameters, which are read before the call returns. They must point to device memory that nothing else uses until the kernel completes.
+    /// `function` must belong to this stream's context and take these parameters, which are read
+    /// before the call returns. They must point to device memory that nothing else uses until the
+    /// kernel completes.
     pub(super) unsafe fn run(
         &self,
         function: sys::CUfunction,
@@ -174,7 +215,9 @@ impl Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        let Ok(_entered) = self.context.enter_scoped() else { return };
+        let Ok(_entered) = self.context.enter_scoped() else {
+            return;
+        };
         // SAFETY: created in `new`; the driver keeps a stream until its work has completed.
         unsafe {
             if !self.end.is_null() {

@@ -1,6 +1,8 @@
-//! A [`Device`] for tests that runs `kernel/code.cu` on the CPU, compiled by the local C++ compiler.
+//! A [`Device`] for tests that runs `kernel/code.cu` on the CPU, compiled by the local C++
+//! compiler.
 //!
-//! The compiler runs on first use, so that builds do not need one. Without a compiler, the tests fail if `CI` is set, and are otherwise skipped with a message.
+//! The compiler runs on first use, so that builds do not need one. Without a compiler, the tests
+//! fail if `CI` is set, and are otherwise skipped with a message.
 
 use std::ffi::c_void;
 use std::path::Path;
@@ -26,7 +28,8 @@ pub(crate) fn compiled() -> Option<HostKernels> {
     *COMPILED.get_or_init(|| compile("src/kernel/on_host.cpp", "code.so").map(load))
 }
 
-/// Compiles a source file of this crate into a shared library in a temporary directory. Returns `None` without a compiler.
+/// Compiles a source file of this crate into a shared library in a temporary directory. Returns
+/// `None` without a compiler.
 pub(crate) fn compile(source: &str, library: &str) -> Option<tempfile::TempDir> {
     let dir = tempfile::tempdir().unwrap();
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(source);
@@ -43,13 +46,25 @@ pub(crate) fn compile(source: &str, library: &str) -> Option<tempfile::TempDir> 
             "-shared",
             "-fPIC",
         ]);
-        let Ok(done) = command.arg("-o").arg(dir.path().join(library)).arg(&source).output() else {
+        let Ok(done) = command
+            .arg("-o")
+            .arg(dir.path().join(library))
+            .arg(&source)
+            .output()
+        else {
             continue;
         };
-        assert!(done.status.success(), "{compiler}: {}", String::from_utf8_lossy(&done.stderr));
+        assert!(
+            done.status.success(),
+            "{compiler}: {}",
+            String::from_utf8_lossy(&done.stderr)
+        );
         return Some(dir);
     }
-    assert!(std::env::var_os("CI").is_none(), "no C++ compiler found: install g++ or clang++, or set CXX");
+    assert!(
+        std::env::var_os("CI").is_none(),
+        "no C++ compiler found: install g++ or clang++, or set CXX"
+    );
     eprintln!("skipped: no C++ compiler (g++, clang++ or $CXX) to compile the CUDA kernels");
     None
 }
@@ -87,7 +102,10 @@ pub(crate) struct HostSlot {
 
 impl HostSlot {
     pub(crate) fn new() -> Self {
-        Self { memory: vec![0; TOTAL_SHARDS * SHARD_BYTES_MAX], outputs: 0..0 }
+        Self {
+            memory: vec![0; TOTAL_SHARDS * SHARD_BYTES_MAX],
+            outputs: 0..0,
+        }
     }
 
     /// Sets the output range for the next job.
@@ -129,16 +147,34 @@ impl Device for HostDevice {
     fn launch(&mut self, _lane: usize, jobs: &mut [Job<HostSlot>]) -> Result<(), DeviceError> {
         let mut bases = Vec::new();
         for job in jobs.iter_mut() {
-            assert!(job.inputs.iter().all(|input| matches!(input, Input::Staged)), "nothing is registered");
+            assert!(
+                job.inputs
+                    .iter()
+                    .all(|input| matches!(input, Input::Staged)),
+                "nothing is registered"
+            );
             job.slot.prepare(&job.work, job.shard_bytes);
             bases.push(job.slot.memory.as_mut_ptr().expose_provenance() as u64);
         }
         for (work, stripes) in group_by_work(jobs, |number, _| bases[number]) {
             let plan = work.plan();
-            for Launch { blocks, stripes, batch } in launches(&stripes) {
+            for Launch {
+                blocks,
+                stripes,
+                batch,
+            } in launches(&stripes)
+            {
                 let kernel = self.kernels.0[work.kernel as usize];
-                // SAFETY: every stripe is in a slot that this batch owns, and the parameters match the kernel.
-                unsafe { kernel(blocks, stripes, (&raw const *batch).cast(), plan.as_ptr().cast()) };
+                // SAFETY: every stripe is in a slot that this batch owns, and the parameters match
+                // the kernel.
+                unsafe {
+                    kernel(
+                        blocks,
+                        stripes,
+                        (&raw const *batch).cast(),
+                        plan.as_ptr().cast(),
+                    )
+                };
             }
         }
         Ok(())

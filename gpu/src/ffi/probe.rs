@@ -1,6 +1,8 @@
 //! Detects the driver, its version and its devices, without creating a context.
 //!
-//! Invariant: apart from the two `is_present` functions, call these only after [`driver_is_present`] has returned `true`. The bindings panic without the library; the caller catches that.
+//! Invariant: apart from the two `is_present` functions, call these only after
+//! [`driver_is_present`] has returned `true`. The bindings panic without the library; the caller
+//! catches that.
 
 use cudarc::driver::{result, sys};
 
@@ -22,7 +24,8 @@ pub struct FoundDevice {
 
 /// Whether the driver's library can be loaded.
 pub(crate) fn driver_is_present() -> bool {
-    // SAFETY: loads libcuda if there is one; its initialisers are the driver's own and may run at any time.
+    // SAFETY: loads libcuda if there is one; its initialisers are the driver's own and may run at
+    // any time.
     unsafe { sys::is_culib_present() }
 }
 
@@ -37,7 +40,9 @@ pub(crate) fn driver_version() -> Result<(i32, i32), DeviceError> {
     result::init().in_call("cuInit")?;
     let mut version = 0;
     // SAFETY: the library is loaded and initialised; the pointer is to a live integer.
-    unsafe { sys::cuDriverGetVersion(&raw mut version) }.result().in_call("cuDriverGetVersion")?;
+    unsafe { sys::cuDriverGetVersion(&raw mut version) }
+        .result()
+        .in_call("cuDriverGetVersion")?;
     Ok((version / 1000, version % 1000 / 10))
 }
 

@@ -1,8 +1,11 @@
 //! CUDA device memory that is allocated by the application, such as a training job's tensors.
 //!
-//! Addresses are validated with the driver: memory that is not on a device, was freed, or is shorter than claimed is rejected. This module never accesses such memory from the CPU.
+//! Addresses are validated with the driver: memory that is not on a device, was freed, or is
+//! shorter than claimed is rejected. This module never accesses such memory from the CPU.
 //!
-//! Invariant: an owner is dropped only after the last region made from it, and a region never accesses anything outside its memory. Memory that a hung device may still write to is never released.
+//! Invariant: an owner is dropped only after the last region made from it, and a region never
+//! accesses anything outside its memory. Memory that a hung device may still write to is never
+//! released.
 
 use std::fmt;
 use std::ops::Range;
@@ -30,12 +33,15 @@ const VECTOR_BYTES: u64 = 16;
 
 /// Owns memory on a CUDA device, and keeps it allocated.
 ///
-/// Dropping the owner releases the memory. This can happen on any thread while a transfer completes, so it must not block.
+/// Dropping the owner releases the memory. This can happen on any thread while a transfer
+/// completes, so it must not block.
 ///
 /// # Safety
 ///
-/// - If the `bytes` bytes at `address` are device memory, they must stay allocated until the owner is dropped.
-/// - `filled_by` must return `None`, or the handle of a stream that exists when the region is created.
+/// - If the `bytes` bytes at `address` are device memory, they must stay allocated until the owner
+///   is dropped.
+/// - `filled_by` must return `None`, or the handle of a stream that exists when the region is
+///   created.
 /// - The methods must always return the same values.
 pub unsafe trait CudaMemory: Send + Sync + 'static {
     /// Returns the device address of the first byte.
@@ -47,7 +53,8 @@ pub unsafe trait CudaMemory: Send + Sync + 'static {
     /// Whether the memory may be written to.
     fn is_writable(&self) -> bool;
 
-    /// Returns a stream (`CUstream`) whose pending work still reads or writes the memory. It is waited for before the memory is used. 1 and 2 are the default streams.
+    /// Returns a stream (`CUstream`) whose pending work still reads or writes the memory. It is
+    /// waited for before the memory is used. 1 and 2 are the default streams.
     fn filled_by(&self) -> Option<u64> {
         None
     }
@@ -57,7 +64,9 @@ pub unsafe trait CudaMemory: Send + Sync + 'static {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PointerError {
     /// The driver does not know the address.
-    #[error("{0:#x} is not CUDA device memory: it is host memory, was freed, or was never allocated")]
+    #[error(
+        "{0:#x} is not CUDA device memory: it is host memory, was freed, or was never allocated"
+    )]
     Unknown(u64),
     /// The address is host memory that is known to the driver.
     #[error("the memory at {0:#x} is host memory: pass it as a host buffer")]
@@ -91,14 +100,16 @@ impl From<DeviceError> for NotShared {
     }
 }
 
-/// Caches per-device state for regions. A device is released once this and all its regions are dropped.
+/// Caches per-device state for regions. A device is released once this and all its regions are
+/// dropped.
 #[derive(Default)]
 pub struct CudaDevices {
     workers: Mutex<Vec<(i32, Arc<Worker>)>>,
 }
 
 impl CudaDevices {
-    /// Validates `memory` with the driver, waits for the stream that fills it, and returns it as a region.
+    /// Validates `memory` with the driver, waits for the stream that fills it, and returns it as a
+    /// region.
     pub fn region(&self, memory: impl CudaMemory) -> Result<CudaRegion, PointerError> {
         let (address, bytes) = (memory.address(), memory.bytes());
         let info = call_with_timeout(STARTUP_TIMEOUT.scaled(), move || {
@@ -116,7 +127,11 @@ impl CudaDevices {
             Ok(locate_range(address, bytes))
         })??;
         let worker = self.worker(info.ordinal)?;
-        let region = CudaRegion { worker, info, memory: Arc::new(memory) };
+        let region = CudaRegion {
+            worker,
+            info,
+            memory: Arc::new(memory),
+        };
         catch_driver_panic(|| region.wait_until_filled())?;
         Ok(region)
     }
@@ -126,7 +141,9 @@ impl CudaDevices {
         if let Some((_, worker)) = workers.iter().find(|(info, _)| *info == ordinal) {
             return Ok(worker.clone());
         }
-        let worker = Arc::new(call_with_timeout(STARTUP_TIMEOUT.scaled(), move || Worker::new(ordinal))?);
+        let worker = Arc::new(call_with_timeout(STARTUP_TIMEOUT.scaled(), move || {
+            Worker::new(ordinal)
+        })?);
         workers.push((ordinal, worker.clone()));
         Ok(worker)
     }
@@ -171,7 +188,9 @@ impl CudaRegion {
     pub fn read(&self, offset: usize, into: &mut [u8]) -> Result<(), PointerError> {
         let from = self.range_address(offset..offset.saturating_add(into.len()))?;
         // SAFETY: the range is within the region, whose owner keeps it allocated.
-        Ok(catch_driver_panic(|| unsafe { self.worker.read(from, into) })?)
+        Ok(catch_driver_panic(|| unsafe {
+            self.worker.read(from, into)
+        })?)
     }
 
     /// Copies `from` into the region at `offset`.
@@ -189,13 +208,18 @@ impl CudaRegion {
         Ok(written?)
     }
 
-    /// Exports the memory to other drivers, such as a network card's. Fails unless it can also be hashed on the device.
+    /// Exports the memory to other drivers, such as a network card's. Fails unless it can also be
+    /// hashed on the device.
     pub fn share(&self) -> Result<DmaBuf, NotShared> {
         let not_shared = |reason: &str| Err(NotShared(reason.to_owned()));
         if self.info.is_managed {
             return not_shared("managed memory can migrate between device and host");
         }
-        if !self.worker.context.matches(self.info.context as sys::CUcontext) {
+        if !self
+            .worker
+            .context
+            .matches(self.info.context as sys::CUcontext)
+        {
             return not_shared("the memory does not belong to the device's primary context");
         }
         if !self.address().is_multiple_of(VECTOR_BYTES) {
@@ -204,7 +228,8 @@ impl CudaRegion {
         let is_supported = Attribute::CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED;
         if catch_driver_panic(|| self.worker.context.attribute(is_supported))? == 0 {
             return not_shared(
-                "the driver does not support DMA-BUF, which requires Linux 5.12 and NVIDIA's open kernel modules",
+                "the driver does not support DMA-BUF, which requires Linux 5.12 and NVIDIA's open \
+                 kernel modules",
             );
         }
         self.order_writes()?;
@@ -219,15 +244,16 @@ impl CudaRegion {
         use sys::CUGPUDirectRDMAWritesOrdering::CU_GPU_DIRECT_RDMA_WRITES_ORDERING_OWNER as OWNER;
         catch_driver_panic(|| {
             let context = &self.worker.context;
-            let ordering =
-                context.attribute(Attribute::CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WRITES_ORDERING)?;
+            let ordering = context
+                .attribute(Attribute::CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WRITES_ORDERING)?;
             if ordering >= OWNER as i32 {
                 return Ok(());
             }
             let _entered = context.enter_scoped()?;
             let target =
                 sys::CUflushGPUDirectRDMAWritesTarget::CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TARGET_CURRENT_CTX;
-            let scope = sys::CUflushGPUDirectRDMAWritesScope::CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TO_OWNER;
+            let scope =
+                sys::CUflushGPUDirectRDMAWritesScope::CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TO_OWNER;
             // SAFETY: a context is current.
             unsafe { sys::cuFlushGPUDirectRDMAWrites(target, scope) }
                 .result()
@@ -250,19 +276,27 @@ impl CudaRegion {
     fn range_address(&self, range: Range<usize>) -> Result<u64, PointerError> {
         let (address, space) = (self.address(), self.bytes() as u64);
         if range.start > range.end || range.end > self.bytes() {
-            return Err(PointerError::TooLong { address, bytes: range.end, room: space });
+            return Err(PointerError::TooLong {
+                address,
+                bytes: range.end,
+                room: space,
+            });
         }
         Ok(address + range.start as u64)
     }
 
     fn wait_until_filled(&self) -> Result<(), DeviceError> {
-        let Some(stream) = self.memory.filled_by() else { return Ok(()) };
+        let Some(stream) = self.memory.filled_by() else {
+            return Ok(());
+        };
         let _entered = self.worker.context.enter_scoped()?;
         let since = Instant::now();
         loop {
             // SAFETY: the owner guarantees that the handle is valid.
             match unsafe { sys::cuStreamQuery(stream as sys::CUstream) } {
-                sys::CUresult::CUDA_ERROR_NOT_READY if since.elapsed() > STARTUP_TIMEOUT.scaled() => {
+                sys::CUresult::CUDA_ERROR_NOT_READY
+                    if since.elapsed() > STARTUP_TIMEOUT.scaled() =>
+                {
                     return Err(DeviceError::Hung(since.elapsed()));
                 }
                 sys::CUresult::CUDA_ERROR_NOT_READY => std::thread::sleep(POLL_INTERVAL),
@@ -274,7 +308,12 @@ impl CudaRegion {
 
 impl fmt::Debug for CudaRegion {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "CudaRegion({} bytes at {:#x})", self.bytes(), self.address())
+        write!(
+            out,
+            "CudaRegion({} bytes at {:#x})",
+            self.bytes(),
+            self.address()
+        )
     }
 }
 
@@ -291,14 +330,22 @@ struct PointerInfo {
 
 /// Looks up an address range, which must be entirely on one device.
 fn locate_range(address: u64, bytes: usize) -> Result<PointerInfo, PointerError> {
-    let end = address.checked_add(bytes as u64).ok_or(PointerError::Unknown(address))?;
+    let end = address
+        .checked_add(bytes as u64)
+        .ok_or(PointerError::Unknown(address))?;
     let first = query_pointer(address)?;
     let mut reached = first.end;
     // Contiguous mappings count as one allocation.
     while reached < end {
         match query_pointer(reached) {
             Ok(next) if next.ordinal == first.ordinal && next.end > reached => reached = next.end,
-            _ => return Err(PointerError::TooLong { address, bytes, room: reached - address }),
+            _ => {
+                return Err(PointerError::TooLong {
+                    address,
+                    bytes,
+                    room: reached - address,
+                });
+            }
         }
     }
     Ok(first)
@@ -308,14 +355,35 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
     let (mut kind, mut is_managed, mut ordinal) = (0_u32, 0_u32, -1_i32);
     let (mut context, mut start, mut size) = (ptr::null_mut::<u8>(), 0_u64, 0_usize);
     let attributes = [
-        (Pointer::CU_POINTER_ATTRIBUTE_MEMORY_TYPE, (&raw mut kind).cast()),
-        (Pointer::CU_POINTER_ATTRIBUTE_IS_MANAGED, (&raw mut is_managed).cast()),
-        (Pointer::CU_POINTER_ATTRIBUTE_DEVICE_ORDINAL, (&raw mut ordinal).cast()),
-        (Pointer::CU_POINTER_ATTRIBUTE_CONTEXT, (&raw mut context).cast()),
-        (Pointer::CU_POINTER_ATTRIBUTE_RANGE_START_ADDR, (&raw mut start).cast()),
-        (Pointer::CU_POINTER_ATTRIBUTE_RANGE_SIZE, (&raw mut size).cast()),
+        (
+            Pointer::CU_POINTER_ATTRIBUTE_MEMORY_TYPE,
+            (&raw mut kind).cast(),
+        ),
+        (
+            Pointer::CU_POINTER_ATTRIBUTE_IS_MANAGED,
+            (&raw mut is_managed).cast(),
+        ),
+        (
+            Pointer::CU_POINTER_ATTRIBUTE_DEVICE_ORDINAL,
+            (&raw mut ordinal).cast(),
+        ),
+        (
+            Pointer::CU_POINTER_ATTRIBUTE_CONTEXT,
+            (&raw mut context).cast(),
+        ),
+        (
+            Pointer::CU_POINTER_ATTRIBUTE_RANGE_START_ADDR,
+            (&raw mut start).cast(),
+        ),
+        (
+            Pointer::CU_POINTER_ATTRIBUTE_RANGE_SIZE,
+            (&raw mut size).cast(),
+        ),
     ];
-    let (mut names, mut outputs) = (attributes.map(|(name, _)| name), attributes.map(|(_, place)| place));
+    let (mut names, mut outputs) = (
+        attributes.map(|(name, _)| name),
+        attributes.map(|(_, place)| place),
+    );
     // SAFETY: each output has the size of its attribute, and the driver accepts any address.
     let response = unsafe {
         sys::cuPointerGetAttributes(
@@ -328,12 +396,21 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
     let end = start.saturating_add(size as u64);
     let is_device = kind == sys::CUmemorytype::CU_MEMORYTYPE_DEVICE as u32 || is_managed != 0;
     match response.result() {
-        Ok(()) if is_device && ordinal >= 0 && end > address => {
-            Ok(PointerInfo { ordinal, is_managed: is_managed != 0, context: context as usize, end })
+        Ok(()) if is_device && ordinal >= 0 && end > address => Ok(PointerInfo {
+            ordinal,
+            is_managed: is_managed != 0,
+            context: context as usize,
+            end,
+        }),
+        Ok(()) if kind == sys::CUmemorytype::CU_MEMORYTYPE_HOST as u32 => {
+            Err(PointerError::Host(address))
         }
-        Ok(()) if kind == sys::CUmemorytype::CU_MEMORYTYPE_HOST as u32 => Err(PointerError::Host(address)),
         Err(error) if error.0 != sys::CUresult::CUDA_ERROR_INVALID_VALUE => {
-            Err(DeviceError::Driver { call: "cuPointerGetAttributes", reason: error.to_string() }.into())
+            Err(DeviceError::Driver {
+                call: "cuPointerGetAttributes",
+                reason: error.to_string(),
+            }
+            .into())
         }
         _ => Err(PointerError::Unknown(address)),
     }
@@ -353,7 +430,10 @@ fn dma_buf(worker: &Worker, address: u64, bytes: usize) -> Result<DmaBuf, Device
             .result()
             .in_call("cuMemGetHandleForAddressRange")?;
         // The descriptor is new, so we own it.
-        Ok(DmaBuf { file: OwnedFd::from_raw_fd(file), offset: address - start })
+        Ok(DmaBuf {
+            file: OwnedFd::from_raw_fd(file),
+            offset: address - start,
+        })
     }
 }
 

@@ -1,6 +1,8 @@
-//! Copies between device and host memory, and hashes device memory. Each concurrent caller gets a lane: a stream with its own host and device buffers.
+//! Copies between device and host memory, and hashes device memory. Each concurrent caller gets a
+//! lane: a stream with its own host and device buffers.
 //!
-//! Invariant: a caller's slice is never passed to the driver, so a hung device cannot write to the caller's host memory.
+//! Invariant: a caller's slice is never passed to the driver, so a hung device cannot write to the
+//! caller's host memory.
 
 use std::ffi::c_void;
 use std::sync::{Arc, OnceLock};
@@ -19,8 +21,10 @@ use crate::device::DeviceError;
 use crate::digest::{LEVELS, SUBTREE_BYTES};
 use crate::work::THREADS;
 
-const DIGEST: KernelSource =
-    KernelSource { text: include_str!("../kernel/digest.cu"), ptx: include_str!("../kernel/digest.ptx") };
+const DIGEST: KernelSource = KernelSource {
+    text: include_str!("../kernel/digest.cu"),
+    ptx: include_str!("../kernel/digest.ptx"),
+};
 
 /// Size of the staging buffer, and so of each copy.
 const STAGED_BYTES: usize = 4 << 20;
@@ -64,17 +68,23 @@ struct ChainingValueBuffer {
 impl ChainingValueBuffer {
     /// `context` must be current on the calling thread.
     fn new(context: &Arc<Context>) -> Result<Self, DeviceError> {
-        // Space for the chunks' values, followed by their parents'. Higher levels alternate between the two.
+        // Space for the chunks' values, followed by their parents'. Higher levels alternate between
+        // the two.
         let bytes = (CHUNKS_PER_BATCH + CHUNKS_PER_BATCH / 2) * VALUE_BYTES;
         // SAFETY: a context is current.
         let start = unsafe { result::malloc_sync(bytes) }.in_call("cuMemAlloc")?;
-        Ok(Self { start, context: context.clone() })
+        Ok(Self {
+            start,
+            context: context.clone(),
+        })
     }
 }
 
 impl Drop for ChainingValueBuffer {
     fn drop(&mut self) {
-        let Ok(_entered) = self.context.enter_scoped() else { return };
+        let Ok(_entered) = self.context.enter_scoped() else {
+            return;
+        };
         // SAFETY: allocated in `new`; the stream has finished using it.
         let _ = unsafe { result::free_sync(self.start) };
     }
@@ -113,7 +123,11 @@ pub(super) struct Worker {
 impl Worker {
     pub(super) fn new(ordinal: i32) -> Result<Self, DeviceError> {
         let context = Context::open(ordinal)?;
-        Ok(Self { context, lanes: Mutex::default(), kernels: OnceLock::new() })
+        Ok(Self {
+            context,
+            lanes: Mutex::default(),
+            kernels: OnceLock::new(),
+        })
     }
 
     /// Copies device memory to the host.
@@ -124,8 +138,12 @@ impl Worker {
         self.with_lane(|lane| {
             for (number, chunk) in into.chunks_mut(STAGED_BYTES).enumerate() {
                 let from = from + (number * STAGED_BYTES) as u64;
-                // SAFETY: the staging buffer fits the largest chunk, and lives until the copy completes.
-                unsafe { lane.stream.copy_out(lane.staged.as_mut_ptr(), from, chunk.len())? };
+                // SAFETY: the staging buffer fits the largest chunk, and lives until the copy
+                // completes.
+                unsafe {
+                    lane.stream
+                        .copy_out(lane.staged.as_mut_ptr(), from, chunk.len())?
+                };
                 lane.finish()?;
                 chunk.copy_from_slice(&lane.staged[..chunk.len()]);
             }
@@ -155,7 +173,8 @@ impl Worker {
         self.kernels().map(drop)
     }
 
-    /// Returns the chaining values of `subtrees` whole subtrees at `from`, which must be a multiple of 16.
+    /// Returns the chaining values of `subtrees` whole subtrees at `from`, which must be a multiple
+    /// of 16.
     ///
     /// # Safety
     /// `from` must point to that many subtrees of device memory.
@@ -177,10 +196,14 @@ impl Worker {
             for first in (0..subtrees).step_by(SUBTREES_PER_BATCH) {
                 let count = SUBTREES_PER_BATCH.min(subtrees - first);
                 // SAFETY: the caller guarantees the input; the lane owns the rest.
-                let values = unsafe { launch_levels(lane, kernels, from, scratch, (first, count))? };
+                let values =
+                    unsafe { launch_levels(lane, kernels, from, scratch, (first, count))? };
                 let bytes = count * VALUE_BYTES;
                 // SAFETY: the lane owns both buffers, and they are large enough.
-                unsafe { lane.stream.copy_out(lane.staged.as_mut_ptr(), values, bytes)? };
+                unsafe {
+                    lane.stream
+                        .copy_out(lane.staged.as_mut_ptr(), values, bytes)?
+                };
                 lane.finish()?;
                 found.extend(lane.staged[..bytes].as_chunks::<VALUE_BYTES>().0);
             }
@@ -193,13 +216,23 @@ impl Worker {
             let _entered = self.context.enter_scoped()?;
             let loaded = LoadedModule::new(&self.context, &DIGEST)?;
             let (chunks, parents) = (loaded.function("chunks")?, loaded.function("parents")?);
-            Ok(Kernels { chunks, parents, _loaded: loaded })
+            Ok(Kernels {
+                chunks,
+                parents,
+                _loaded: loaded,
+            })
         };
-        self.kernels.get_or_init(load).as_ref().map_err(Clone::clone)
+        self.kernels
+            .get_or_init(load)
+            .as_ref()
+            .map_err(Clone::clone)
     }
 
     /// Runs `work` with a lane. A lane whose work does not complete is leaked.
-    fn with_lane<T>(&self, work: impl FnOnce(&mut Lane) -> Result<T, DeviceError>) -> Result<T, DeviceError> {
+    fn with_lane<T>(
+        &self,
+        work: impl FnOnce(&mut Lane) -> Result<T, DeviceError>,
+    ) -> Result<T, DeviceError> {
         let _entered = self.context.enter_scoped()?;
         let free = self.lanes.lock().pop();
         let mut lane = match free {
@@ -220,10 +253,12 @@ impl Worker {
     }
 }
 
-/// Launches the hashing of `subtrees` subtrees from number `first`, and returns the address of their chaining values.
+/// Launches the hashing of `subtrees` subtrees from number `first`, and returns the address of
+/// their chaining values.
 ///
 /// # Safety
-/// The input at `from` must contain those subtrees, and `scratch` must be a [`ChainingValueBuffer`].
+/// The input at `from` must contain those subtrees, and `scratch` must be a
+/// [`ChainingValueBuffer`].
 unsafe fn launch_levels(
     lane: &Lane,
     kernels: &Kernels,
@@ -243,8 +278,20 @@ unsafe fn launch_levels(
     unsafe { run(lane, kernels.chunks, chunks)? };
     for _ in 0..LEVELS {
         count /= 2;
-        // SAFETY: each level is written to the other part of the scratch buffer than its input, and both fit.
-        unsafe { run(lane, kernels.parents, TreeLevel { from: done, to: next, first: 0, count })? };
+        // SAFETY: each level is written to the other part of the scratch buffer than its input, and
+        // both fit.
+        unsafe {
+            run(
+                lane,
+                kernels.parents,
+                TreeLevel {
+                    from: done,
+                    to: next,
+                    first: 0,
+                    count,
+                },
+            )?
+        };
         (done, next) = (next, done);
     }
     Ok(done)
@@ -252,7 +299,11 @@ unsafe fn launch_levels(
 
 /// # Safety
 /// The level must point to device memory, and `function` must be one of [`Kernels`].
-unsafe fn run(lane: &Lane, function: sys::CUfunction, mut level: TreeLevel) -> Result<(), DeviceError> {
+unsafe fn run(
+    lane: &Lane,
+    function: sys::CUfunction,
+    mut level: TreeLevel,
+) -> Result<(), DeviceError> {
     let blocks = level.count.div_ceil(u64::from(THREADS)) as u32;
     let mut parameters = [(&raw mut level).cast::<c_void>()];
     // SAFETY: guaranteed by the caller; both kernels take a `TreeLevel`.

@@ -27,15 +27,31 @@ fn run(program: &Program, level: [u64; 4], memory: &mut Bytes) {
 
 #[test]
 fn ptx_chaining_values_match_blake3() {
-    let (chunks, parents) = (Program::parse(PTX, "chunks"), Program::parse(PTX, "parents"));
-    let bytes: Vec<u8> = (0..3 * SUBTREE_BYTES).map(|index| ((index * 31) >> 3) as u8).collect();
+    let (chunks, parents) = (
+        Program::parse(PTX, "chunks"),
+        Program::parse(PTX, "parents"),
+    );
+    let bytes: Vec<u8> = (0..3 * SUBTREE_BYTES)
+        .map(|index| ((index * 31) >> 3) as u8)
+        .collect();
     let mut memory = Bytes(bytes.clone());
-    let (first, second) = (BASE + bytes.len() as u64, BASE + bytes.len() as u64 + (SUBTREE_BYTES / 8) as u64);
+    let (first, second) = (
+        BASE + bytes.len() as u64,
+        BASE + bytes.len() as u64 + (SUBTREE_BYTES / 8) as u64,
+    );
     memory.0.resize(bytes.len() + SUBTREE_BYTES / 4, 0);
     // Hash the second of three subtrees, so that the chunk counter is not zero.
-    let mut values = vec![blake3::Hasher::new().update(&bytes[..SUBTREE_BYTES]).finalize_non_root()];
+    let mut values = vec![
+        blake3::Hasher::new()
+            .update(&bytes[..SUBTREE_BYTES])
+            .finalize_non_root(),
+    ];
     let mut count = 1 << LEVELS;
-    run(&chunks, [BASE + SUBTREE_BYTES as u64, first, count, count], &mut memory);
+    run(
+        &chunks,
+        [BASE + SUBTREE_BYTES as u64, first, count, count],
+        &mut memory,
+    );
     let (mut done, mut next) = (first, second);
     for _ in 0..LEVELS {
         count /= 2;
@@ -44,5 +60,8 @@ fn ptx_chaining_values_match_blake3() {
     }
     let place = (done - BASE) as usize;
     values.push(memory.0[place..place + 32].try_into().unwrap());
-    assert_eq!(digest(values, &bytes[2 * SUBTREE_BYTES..]), *blake3::hash(&bytes).as_bytes());
+    assert_eq!(
+        digest(values, &bytes[2 * SUBTREE_BYTES..]),
+        *blake3::hash(&bytes).as_bytes()
+    );
 }

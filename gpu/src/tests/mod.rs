@@ -16,7 +16,9 @@ pub(crate) type Shards = [Vec<u8>; 14];
 
 /// Returns `reed-solomon-erasure`, or the portable kernel if that is unavailable.
 fn reference() -> Arc<dyn Codec> {
-    by_name("reed-solomon-erasure").or_else(|| by_name("scalar")).unwrap()
+    by_name("reed-solomon-erasure")
+        .or_else(|| by_name("scalar"))
+        .unwrap()
 }
 
 /// Returns a stripe of random data, with parity from the reference codec.

@@ -1,6 +1,8 @@
-//! A [`Device`] that interprets the bundled PTX, one thread at a time. This tests the compiler's output, including inline assembly and parameter layout.
+//! A [`Device`] that interprets the bundled PTX, one thread at a time. This tests the compiler's
+//! output, including inline assembly and parameter layout.
 //!
-//! It implements the instructions used in `kernel/code.ptx` and `kernel/digest.ptx`, as defined by NVIDIA's "PTX ISA" 8.1, and panics on any other.
+//! It implements the instructions used in `kernel/code.ptx` and `kernel/digest.ptx`, as defined by
+//! NVIDIA's "PTX ISA" 8.1, and panics on any other.
 
 use std::collections::HashMap;
 
@@ -56,7 +58,11 @@ impl Program {
         let (body, _) = body.split_once("\n}").unwrap();
         let parameters = head.matches(".param").count() as u64;
         let mut names: HashMap<&str, Operand> = HashMap::new();
-        for (name, number) in [("%ctaid.x", BLOCK), ("%ctaid.y", STRIPE), ("%tid.x", THREAD)] {
+        for (name, number) in [
+            ("%ctaid.x", BLOCK),
+            ("%ctaid.y", STRIPE),
+            ("%tid.x", THREAD),
+        ] {
             names.insert(name, Operand::Register(number));
         }
         let lines = || {
@@ -73,7 +79,11 @@ impl Program {
             }
         }
         let parameter = |name: &str| {
-            let number: u64 = name.strip_prefix(kernel)?.strip_prefix("_param_")?.parse().ok()?;
+            let number: u64 = name
+                .strip_prefix(kernel)?
+                .strip_prefix("_param_")?
+                .parse()
+                .ok()?;
             (number < parameters).then_some(Operand::Value(number * SECOND_PARAMETER))
         };
         let mut registers = 3;
@@ -81,13 +91,17 @@ impl Program {
             if let Some(known) = names.get(text) {
                 return *known;
             }
-            if let Some(value) =
-                text.strip_prefix("0x").map(|digits| u64::from_str_radix(digits, 16).unwrap())
+            if let Some(value) = text
+                .strip_prefix("0x")
+                .map(|digits| u64::from_str_radix(digits, 16).unwrap())
             {
                 return Operand::Value(value);
             }
-            if let Some(value) =
-                text.parse::<i64>().ok().map(|value| Operand::Value(value as u64)).or(parameter(text))
+            if let Some(value) = text
+                .parse::<i64>()
+                .ok()
+                .map(|value| Operand::Value(value as u64))
+                .or(parameter(text))
             {
                 return value;
             }
@@ -99,7 +113,10 @@ impl Program {
         let mut instructions = Vec::new();
         for line in lines().filter(|line| !line.starts_with('.') && !line.ends_with(':')) {
             let line = line.strip_suffix(';').unwrap();
-            let (guard, line) = match line.strip_prefix('@').map(|line| line.split_once(' ').unwrap()) {
+            let (guard, line) = match line
+                .strip_prefix('@')
+                .map(|line| line.split_once(' ').unwrap())
+            {
                 Some((predicate, line)) => (Some(operand(predicate)), line.trim()),
                 None => (None, line),
             };
@@ -113,22 +130,36 @@ impl Program {
                 .map(|word| word.trim_matches(['{', '}', ' ', '\t']))
                 .filter(|word| !word.is_empty());
             let operands = words
-                .map(|word| match word.strip_prefix('[').and_then(|word| word.strip_suffix(']')) {
-                    Some(place) => {
-                        let (base, offset) = place.split_once('+').unwrap_or((place, "0"));
-                        let offset = offset.parse().unwrap();
-                        match operand(base) {
-                            Operand::Register(base) => Operand::Memory(base, offset),
-                            Operand::Value(value) => Operand::Value(value.wrapping_add_signed(offset)),
-                            other => panic!("invalid address {place} with base {other:?}"),
+                .map(|word| {
+                    match word
+                        .strip_prefix('[')
+                        .and_then(|word| word.strip_suffix(']'))
+                    {
+                        Some(place) => {
+                            let (base, offset) = place.split_once('+').unwrap_or((place, "0"));
+                            let offset = offset.parse().unwrap();
+                            match operand(base) {
+                                Operand::Register(base) => Operand::Memory(base, offset),
+                                Operand::Value(value) => {
+                                    Operand::Value(value.wrapping_add_signed(offset))
+                                }
+                                other => panic!("invalid address {place} with base {other:?}"),
+                            }
                         }
+                        None => operand(word),
                     }
-                    None => operand(word),
                 })
                 .collect();
-            instructions.push(Instruction { guard, opcode, operands });
+            instructions.push(Instruction {
+                guard,
+                opcode,
+                operands,
+            });
         }
-        Self { instructions, registers }
+        Self {
+            instructions,
+            registers,
+        }
     }
 
     /// Runs all threads of a grid sequentially.
@@ -139,7 +170,9 @@ impl Program {
         memory: &mut (impl Memory + ?Sized),
     ) {
         let mut registers = vec![0; self.registers];
-        for (stripe, block) in (0..stripes).flat_map(|stripe| (0..blocks).map(move |block| (stripe, block))) {
+        for (stripe, block) in
+            (0..stripes).flat_map(|stripe| (0..blocks).map(move |block| (stripe, block)))
+        {
             for thread in 0..THREADS {
                 (registers[BLOCK], registers[STRIPE]) = (u64::from(block), u64::from(stripe));
                 registers[THREAD] = u64::from(thread);
@@ -149,9 +182,19 @@ impl Program {
     }
 
     /// Runs one thread.
-    fn run(&self, registers: &mut [u64], parameters: &[&[u8]; 2], memory: &mut (impl Memory + ?Sized)) {
+    fn run(
+        &self,
+        registers: &mut [u64],
+        parameters: &[&[u8]; 2],
+        memory: &mut (impl Memory + ?Sized),
+    ) {
         let mut at = 0;
-        while let Some(Instruction { guard, opcode, operands }) = self.instructions.get(at) {
+        while let Some(Instruction {
+            guard,
+            opcode,
+            operands,
+        }) = self.instructions.get(at)
+        {
             at += 1;
             if guard.is_some_and(|predicate| registers[predicate] == 0) {
                 continue;
@@ -168,9 +211,8 @@ impl Program {
                     at = value(0) as usize;
                     continue;
                 }
-                "mov.b64" | "mov.u64" | "mov.u32" | "mov.pred" | "cvt.u64.u32" | "cvta.to.global.u64" => {
-                    value(1)
-                }
+                "mov.b64" | "mov.u64" | "mov.u32" | "mov.pred" | "cvt.u64.u32"
+                | "cvta.to.global.u64" => value(1),
                 "cvt.u32.u64" => u64::from(word(1)),
                 "cvt.s64.s32" => i64::from(word(1) as i32) as u64,
                 "and.b32" => u64::from(word(1) & word(2)),
@@ -201,45 +243,67 @@ impl Program {
                 "ld.global.cs.v4.u32" | "ld.global.v4.u32" => {
                     let vector = *memory.vector(value(4));
                     for (target, bytes) in operands.iter().zip(vector.chunks_exact(4)) {
-                        let Operand::Register(target) = *target else { panic!("loads into {target:?}") };
-                        registers[target] = u64::from(u32::from_le_bytes(bytes.try_into().unwrap()));
+                        let Operand::Register(target) = *target else {
+                            panic!("loads into {target:?}")
+                        };
+                        registers[target] =
+                            u64::from(u32::from_le_bytes(bytes.try_into().unwrap()));
                     }
                     continue;
                 }
                 "st.global.cs.v4.u32" | "st.global.v4.u32" => {
-                    let words: Vec<u8> = (1..=4).flat_map(|number| word(number).to_le_bytes()).collect();
+                    let words: Vec<u8> = (1..=4)
+                        .flat_map(|number| word(number).to_le_bytes())
+                        .collect();
                     memory.vector(value(0)).copy_from_slice(&words);
                     continue;
                 }
                 other => panic!("unknown instruction {other}"),
             };
-            let Operand::Register(target) = operands[0] else { panic!("{opcode} into {:?}", operands[0]) };
+            let Operand::Register(target) = operands[0] else {
+                panic!("{opcode} into {:?}", operands[0])
+            };
             registers[target] = result;
         }
         panic!("the kernel ended without ret");
     }
 }
 
-/// Implements `prmt`: each selector nibble picks one of eight bytes, or replicates its sign if the nibble's top bit is set.
+/// Implements `prmt`: each selector nibble picks one of eight bytes, or replicates its sign if the
+/// nibble's top bit is set.
 fn permuted(low: u32, high: u32, selector: u32) -> u32 {
     let bytes = (u64::from(high) << 32 | u64::from(low)).to_le_bytes();
     u32::from_le_bytes(std::array::from_fn(|position| {
         let nibble = selector >> (4 * position);
         let byte = bytes[(nibble & 7) as usize];
-        if nibble & 8 == 0 { byte } else { 0_u8.wrapping_sub(byte >> 7) }
+        if nibble & 8 == 0 {
+            byte
+        } else {
+            0_u8.wrapping_sub(byte >> 7)
+        }
     }))
 }
 
 fn parameter<const BYTES: usize>(parameters: &[&[u8]; 2], address: u64) -> [u8; BYTES] {
-    let (number, offset) = ((address / SECOND_PARAMETER) as usize, (address % SECOND_PARAMETER) as usize);
-    parameters[number][offset..offset + BYTES].try_into().unwrap()
+    let (number, offset) = (
+        (address / SECOND_PARAMETER) as usize,
+        (address % SECOND_PARAMETER) as usize,
+    );
+    parameters[number][offset..offset + BYTES]
+        .try_into()
+        .unwrap()
 }
 
 impl Memory for [Job<HostSlot>] {
     fn vector(&mut self, address: u64) -> &mut [u8; 16] {
-        let (slot, offset) = (address / SLOT_ADDRESSES - 1, (address % SLOT_ADDRESSES) as usize);
+        let (slot, offset) = (
+            address / SLOT_ADDRESSES - 1,
+            (address % SLOT_ADDRESSES) as usize,
+        );
         assert!(offset.is_multiple_of(16), "unaligned vector at {offset}");
-        (&mut self[slot as usize].slot.memory[offset..offset + 16]).try_into().unwrap()
+        (&mut self[slot as usize].slot.memory[offset..offset + 16])
+            .try_into()
+            .unwrap()
     }
 }
 
@@ -269,11 +333,22 @@ impl Device for PtxDevice {
     }
 
     fn launch(&mut self, _lane: usize, jobs: &mut [Job<HostSlot>]) -> Result<(), DeviceError> {
-        jobs.iter_mut().for_each(|job| job.slot.prepare(&job.work, job.shard_bytes));
-        for (work, stripes) in group_by_work(jobs, |number, _| (number as u64 + 1) * SLOT_ADDRESSES) {
+        jobs.iter_mut()
+            .for_each(|job| job.slot.prepare(&job.work, job.shard_bytes));
+        for (work, stripes) in group_by_work(jobs, |number, _| (number as u64 + 1) * SLOT_ADDRESSES)
+        {
             let program = &self.0[work.kernel as usize];
-            let plan: Vec<u8> = work.plan().iter().flat_map(|word| word.to_le_bytes()).collect();
-            for Launch { blocks, stripes, batch } in launches(&stripes) {
+            let plan: Vec<u8> = work
+                .plan()
+                .iter()
+                .flat_map(|word| word.to_le_bytes())
+                .collect();
+            for Launch {
+                blocks,
+                stripes,
+                batch,
+            } in launches(&stripes)
+            {
                 program.run_grid((blocks, stripes), &[&batch.bytes(), &plan], jobs);
             }
         }

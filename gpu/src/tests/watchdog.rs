@@ -75,13 +75,21 @@ impl Device for FaultyDevice {
     }
 
     fn launch(&mut self, lane: usize, jobs: &mut [Job<HostSlot>]) -> Result<(), DeviceError> {
-        let failed = || DeviceError::Driver { call: "cuLaunchKernel", reason: "an error".to_owned() };
+        let failed = || DeviceError::Driver {
+            call: "cuLaunchKernel",
+            reason: "an error".to_owned(),
+        };
         match self.switch.get() {
             Fault::LaunchFails => return Err(failed()),
             Fault::Panics => std::panic::panic_any("no cuFoo"),
             Fault::LaunchHangs => {
                 let stuck = self.switch.0.lock().unwrap();
-                drop(self.switch.1.wait_while(stuck, |fault| *fault == Fault::LaunchHangs).unwrap());
+                drop(
+                    self.switch
+                        .1
+                        .wait_while(stuck, |fault| *fault == Fault::LaunchHangs)
+                        .unwrap(),
+                );
                 return Err(failed());
             }
             _ => {}
@@ -100,9 +108,10 @@ impl Device for FaultyDevice {
 
     fn is_done(&mut self, lane: usize) -> Result<bool, DeviceError> {
         match self.switch.get() {
-            Fault::PollFails => {
-                Err(DeviceError::Driver { call: "cuEventQuery", reason: "the device is lost".to_owned() })
-            }
+            Fault::PollFails => Err(DeviceError::Driver {
+                call: "cuEventQuery",
+                reason: "the device is lost".to_owned(),
+            }),
             Fault::NeverDone => Ok(false),
             Fault::Slow => {
                 (0..20).for_each(|_| thread::sleep(Duration::from_millis(5)));
@@ -122,35 +131,63 @@ fn faulty(
     let switch = Arc::new(FaultSwitch(Mutex::new(fault), Condvar::new()));
     let device_switch = switch.clone();
     let open = move || {
-        Ok(FaultyDevice { device: HostDevice::new(kernels), switch: device_switch, started: Instant::now() })
+        Ok(FaultyDevice {
+            device: HostDevice::new(kernels),
+            switch: device_switch,
+            started: Instant::now(),
+        })
     };
     let counters = Arc::<Counters>::default();
     let engine = Engine::start(open, timeout, Duration::from_secs(60)).unwrap();
-    Some((DeviceCodec::new(engine, best(), counters.clone()), counters, switch))
+    Some((
+        DeviceCodec::new(engine, best(), counters.clone()),
+        counters,
+        switch,
+    ))
 }
 
 fn check_encode(codec: &dyn Codec, shards: &Shards) -> Result<(), CodecError> {
     let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; shards[0].len()]);
     let mut sums = [const { BlockSums::new() }; 14];
-    codec.encode(&data(shards), &mut parity.each_mut().map(|shard| &mut shard[..]), Some(&mut sums))?;
+    codec.encode(
+        &data(shards),
+        &mut parity.each_mut().map(|shard| &mut shard[..]),
+        Some(&mut sums),
+    )?;
     assert!(parity[..] == shards[10..]);
-    assert!(sums.iter().zip(shards).all(|(sums, shard)| *sums == block_sums(shard)));
+    assert!(
+        sums.iter()
+            .zip(shards)
+            .all(|(sums, shard)| *sums == block_sums(shard))
+    );
     Ok(())
 }
 
 fn check_rebuild(codec: &dyn Codec, shards: &Shards, lost: &[usize]) {
-    let present = std::array::from_fn(|shard| (!lost.contains(&shard)).then_some(&shards[shard][..]));
+    let present =
+        std::array::from_fn(|shard| (!lost.contains(&shard)).then_some(&shards[shard][..]));
     let mut buffers: Vec<Vec<u8>> = lost.iter().map(|_| vec![0; shards[0].len()]).collect();
-    let mut rebuild: Vec<(usize, &mut [u8])> =
-        lost.iter().copied().zip(buffers.iter_mut().map(|buffer| &mut buffer[..])).collect();
+    let mut rebuild: Vec<(usize, &mut [u8])> = lost
+        .iter()
+        .copied()
+        .zip(buffers.iter_mut().map(|buffer| &mut buffer[..]))
+        .collect();
     codec.reconstruct(&present, &mut rebuild).unwrap();
-    assert!(buffers.iter().zip(lost).all(|(buffer, shard)| *buffer == shards[*shard]));
+    assert!(
+        buffers
+            .iter()
+            .zip(lost)
+            .all(|(buffer, shard)| *buffer == shards[*shard])
+    );
 }
 
 fn wait_until(condition: impl Fn() -> bool) {
     let since = Instant::now();
     while !condition() {
-        assert!(since.elapsed() < Duration::from_secs(20), "timed out waiting for the condition");
+        assert!(
+            since.elapsed() < Duration::from_secs(20),
+            "timed out waiting for the condition"
+        );
         thread::sleep(Duration::from_millis(1));
     }
 }
@@ -161,16 +198,28 @@ fn load(counter: &std::sync::atomic::AtomicU64) -> u64 {
 
 #[test]
 fn healthy_device_is_used() {
-    let Some((codec, counters, _switch)) = faulty(Fault::None, TIMEOUT) else { return };
+    let Some((codec, counters, _switch)) = faulty(Fault::None, TIMEOUT) else {
+        return;
+    };
     for number in 1..=66 {
         check_encode(&codec, &stripe(64 * number as usize, number)).unwrap();
     }
     let shards = stripe(40_000 / 64 * 64, 5);
-    for lost in [&[3][..], &[13], &[3, 11], &[0, 4, 9], &[10, 11, 12, 13], &[1, 2, 3, 10]] {
+    for lost in [
+        &[3][..],
+        &[13],
+        &[3, 11],
+        &[0, 4, 9],
+        &[10, 11, 12, 13],
+        &[1, 2, 3, 10],
+    ] {
         check_rebuild(&codec, &shards, lost);
     }
     assert_eq!(codec.engine().failure(), None);
-    assert_eq!((load(&counters.stripes), load(&counters.cpu_fallbacks)), (72, 0));
+    assert_eq!(
+        (load(&counters.stripes), load(&counters.cpu_fallbacks)),
+        (72, 0)
+    );
 }
 
 /// Tests each fault with concurrent callers, both on the first stripe and after some successes.
@@ -188,14 +237,18 @@ fn device_faults_are_invisible_to_callers() {
         (Fault::PollFails, "cuEventQuery: the device is lost"),
         (Fault::NeverDone, "timed out after"),
         (Fault::LaunchHangs, "timed out after"),
-        (Fault::Panics, "the CUDA driver is missing or too old: no cuFoo"),
+        (
+            Fault::Panics,
+            "the CUDA driver is missing or too old: no cuFoo",
+        ),
         (Fault::WrongBit, "kernel encode returned incorrect data"),
         (Fault::NoOutput, "kernel encode returned incorrect data"),
     ];
     let shards = stripe(20_480, 7);
     for (fault, reason) in faults {
         for healthy_first in [0, 3] {
-            let Some((codec, counters, switch)) = faulty(Fault::None, Duration::from_millis(300)) else {
+            let Some((codec, counters, switch)) = faulty(Fault::None, Duration::from_millis(300))
+            else {
                 return;
             };
             for _ in 0..healthy_first {
@@ -209,7 +262,10 @@ fn device_faults_are_invisible_to_callers() {
             });
             let lost = codec.engine().failure().unwrap().to_string();
             assert!(lost.starts_with(reason), "{fault:?}: {lost}");
-            assert!((1..=4).contains(&load(&counters.cpu_fallbacks)), "{fault:?}");
+            assert!(
+                (1..=4).contains(&load(&counters.cpu_fallbacks)),
+                "{fault:?}"
+            );
             // The device stays disabled even if it would work again.
             switch.set(Fault::None);
             check_encode(&codec, &shards).unwrap();
@@ -221,10 +277,13 @@ fn device_faults_are_invisible_to_callers() {
     drop(std::panic::take_hook());
 }
 
-/// Stripes are launched alone while a lane is idle, batched when none is, and run on the CPU when no slot is free.
+/// Stripes are launched alone while a lane is idle, batched when none is, and run on the CPU when
+/// no slot is free.
 #[test]
 fn batches_form_under_load_only() {
-    let Some((codec, counters, switch)) = faulty(Fault::NeverDone, Duration::from_secs(60)) else { return };
+    let Some((codec, counters, switch)) = faulty(Fault::NeverDone, Duration::from_secs(60)) else {
+        return;
+    };
     let shards = stripe(4096, 9);
     let (engine, lanes) = (codec.engine(), crate::device::LANES as u64);
     thread::scope(|scope| {
@@ -243,45 +302,78 @@ fn batches_form_under_load_only() {
         thread::sleep(Duration::from_millis(100));
         switch.set(Fault::None);
     });
-    assert_eq!((engine.batches(), load(&counters.stripes)), (lanes + 1, SLOTS as u64));
+    assert_eq!(
+        (engine.batches(), load(&counters.stripes)),
+        (lanes + 1, SLOTS as u64)
+    );
     assert_eq!(engine.failure(), None);
 }
 
 #[test]
 fn invalid_arguments_fail_as_on_the_cpu() {
-    let Some((codec, counters, _switch)) = faulty(Fault::None, TIMEOUT) else { return };
+    let Some((codec, counters, _switch)) = faulty(Fault::None, TIMEOUT) else {
+        return;
+    };
     let shards = stripe(128, 3);
     let mut parity = [[0; 128]; 4];
     let mut short = data(&shards);
     short[7] = &short[7][..64];
-    let result = codec.encode(&short, &mut parity.each_mut().map(|shard| &mut shard[..]), None);
-    assert_eq!(result, Err(CodecError::UnequalShards { index: 7, expected_bytes: 128, found_bytes: 64 }));
+    let result = codec.encode(
+        &short,
+        &mut parity.each_mut().map(|shard| &mut shard[..]),
+        None,
+    );
+    assert_eq!(
+        result,
+        Err(CodecError::UnequalShards {
+            index: 7,
+            expected_bytes: 128,
+            found_bytes: 64
+        })
+    );
     let present = std::array::from_fn(|shard| (shard != 4).then_some(&shards[shard][..]));
     let mut buffers = [[0; 128]; 2];
     let [first, second] = &mut buffers;
     let mut rebuild = |one: usize, other: usize| {
-        codec.reconstruct(&present, &mut [(one, &mut first[..]), (other, &mut second[..])])
+        codec.reconstruct(
+            &present,
+            &mut [(one, &mut first[..]), (other, &mut second[..])],
+        )
     };
     assert_eq!(rebuild(4, 4), Err(CodecError::AskedTwice { index: 4 }));
     assert_eq!(rebuild(4, 5), Err(CodecError::NotMissing { index: 5 }));
     assert_eq!(rebuild(4, 14), Err(CodecError::NoSuchShard { index: 14 }));
-    assert_eq!(codec.reconstruct(&[None; 14], &mut []), Err(CodecError::TooFewShards { present: 0 }));
+    assert_eq!(
+        codec.reconstruct(&[None; 14], &mut []),
+        Err(CodecError::TooFewShards { present: 0 })
+    );
     assert_eq!(codec.reconstruct(&present, &mut []), Ok(()));
     let long = stripe((1 << 20) + 64, 4);
     let mut buffer = vec![0; (1 << 20) + 64];
     let present = std::array::from_fn(|shard| (shard != 4).then_some(&long[shard][..]));
-    codec.reconstruct(&present, &mut [(4, &mut buffer)]).unwrap();
+    codec
+        .reconstruct(&present, &mut [(4, &mut buffer)])
+        .unwrap();
     assert!(buffer == long[4]);
-    assert_eq!((load(&counters.stripes), codec.engine().failure()), (0, None));
+    assert_eq!(
+        (load(&counters.stripes), codec.engine().failure()),
+        (0, None)
+    );
 }
 
 #[test]
 fn selection_follows_measured_costs() {
-    let Some((codec, counters, switch)) = faulty(Fault::None, TIMEOUT) else { return };
+    let Some((codec, counters, switch)) = faulty(Fault::None, TIMEOUT) else {
+        return;
+    };
     let choice = CodecSelector::new(codec, When::Measured, 2, counters.clone());
     let shards = stripe(8192, 6);
     check_encode(&choice, &shards).unwrap();
-    assert_eq!((load(&counters.stripes), load(&counters.on_cpu)), (0, 1), "nothing was measured yet");
+    assert_eq!(
+        (load(&counters.stripes), load(&counters.on_cpu)),
+        (0, 1),
+        "nothing was measured yet"
+    );
     assert!(!choice.takes_whole_stripes());
     let cost = Cost {
         operation: Operation::Encode,
@@ -292,7 +384,10 @@ fn selection_follows_measured_costs() {
         device_busy: Duration::from_micros(10),
     };
     choice.set_costs(Costs(vec![cost]));
-    assert!(choice.takes_whole_stripes(), "partial stripes would be too short for the device");
+    assert!(
+        choice.takes_whole_stripes(),
+        "partial stripes would be too short for the device"
+    );
     check_encode(&choice, &shards).unwrap();
     check_encode(&choice, &stripe(4096, 6)).unwrap();
     check_rebuild(&choice, &shards, &[2]);
@@ -300,13 +395,22 @@ fn selection_follows_measured_costs() {
     switch.set(Fault::LaunchFails);
     check_encode(&choice, &shards).unwrap();
     check_encode(&choice, &shards).unwrap();
-    assert_eq!((load(&counters.stripes), load(&counters.cpu_fallbacks), load(&counters.on_cpu)), (1, 1, 4));
+    assert_eq!(
+        (
+            load(&counters.stripes),
+            load(&counters.cpu_fallbacks),
+            load(&counters.on_cpu)
+        ),
+        (1, 1, 4)
+    );
 }
 
 #[test]
 fn machine_is_busy_when_all_cpus_encode() {
     for (processors, on_device) in [(1, 1), (2, 0)] {
-        let Some((codec, counters, _switch)) = faulty(Fault::None, TIMEOUT) else { return };
+        let Some((codec, counters, _switch)) = faulty(Fault::None, TIMEOUT) else {
+            return;
+        };
         let choice = CodecSelector::new(codec, When::Measured, processors, counters.clone());
         choice.set_costs(Costs(vec![Cost {
             operation: Operation::Encode,
@@ -317,7 +421,11 @@ fn machine_is_busy_when_all_cpus_encode() {
             device_busy: Duration::from_micros(8),
         }]));
         check_encode(&choice, &stripe(8192, 6)).unwrap();
-        assert_eq!(load(&counters.stripes), on_device, "{processors} processors");
+        assert_eq!(
+            load(&counters.stripes),
+            on_device,
+            "{processors} processors"
+        );
     }
 }
 
@@ -326,33 +434,58 @@ fn machine_is_busy_when_all_cpus_encode() {
 fn stopped_with_a_stripe_under_way() {
     // Long enough for the threads to be scheduled after the process resumes.
     let timeout = Duration::from_secs(6);
-    let Some((codec, counters, _switch)) = faulty(Fault::Slow, timeout) else { return };
+    let Some((codec, counters, _switch)) = faulty(Fault::Slow, timeout) else {
+        return;
+    };
     thread::scope(|scope| {
         scope.spawn(|| check_encode(&codec, &stripe(4096, 2)).unwrap());
         wait_until(|| codec.engine().batches() == 1);
         // Suspend the process for longer than a caller waits for the device.
-        let stop = format!("kill -STOP $PPID; sleep {}; kill -CONT $PPID", 3 * timeout.as_secs() + 1);
-        assert!(Command::new("sh").args(["-c", &stop]).status().unwrap().success());
+        let stop = format!(
+            "kill -STOP $PPID; sleep {}; kill -CONT $PPID",
+            3 * timeout.as_secs() + 1
+        );
+        assert!(
+            Command::new("sh")
+                .args(["-c", &stop])
+                .status()
+                .unwrap()
+                .success()
+        );
     });
-    assert_eq!((codec.engine().failure(), load(&counters.stripes)), (None, 1));
+    assert_eq!(
+        (codec.engine().failure(), load(&counters.stripes)),
+        (None, 1)
+    );
 }
 
 /// A process can be suspended by SIGSTOP, or together with its virtual machine.
 #[test]
 fn suspended_process_keeps_its_device() {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    let done = command.args(["--ignored", "stopped_with_a_stripe_under_way"]).output().unwrap();
+    let done = command
+        .args(["--ignored", "stopped_with_a_stripe_under_way"])
+        .output()
+        .unwrap();
     let output = String::from_utf8_lossy(&done.stdout);
-    assert!(output.contains("1 passed; 0 failed"), "{output}{}", String::from_utf8_lossy(&done.stderr));
+    assert!(
+        output.contains("1 passed; 0 failed"),
+        "{output}{}",
+        String::from_utf8_lossy(&done.stderr)
+    );
 }
 
 #[test]
 fn both_sides_are_measured() {
-    let Some((codec, counters, _switch)) = faulty(Fault::None, TIMEOUT) else { return };
+    let Some((codec, counters, _switch)) = faulty(Fault::None, TIMEOUT) else {
+        return;
+    };
     let Costs(costs) = measure::costs(&codec, &mut vec![0x5a; measure::STRIPE_BYTES]).unwrap();
     assert_eq!(costs.len(), 10);
     assert!(
-        costs.iter().all(|cost| !cost.in_place && cost.cpu > Duration::ZERO && cost.device > Duration::ZERO)
+        costs.iter().all(|cost| !cost.in_place
+            && cost.cpu > Duration::ZERO
+            && cost.device > Duration::ZERO)
     );
     assert!(load(&counters.stripes) >= 50 && codec.engine().failure().is_none());
     let mut memories = vec![vec![1; measure::STRIPE_BYTES]; 2];

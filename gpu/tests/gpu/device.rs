@@ -1,4 +1,5 @@
-//! Tests on a real CUDA device (feature `gpu-tests`): the device is used, and its output matches the reference.
+//! Tests on a real CUDA device (feature `gpu-tests`): the device is used, and its output matches
+//! the reference.
 
 use crate::on_device;
 

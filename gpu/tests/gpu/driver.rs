@@ -1,4 +1,5 @@
-//! Tests the driver calls in `src/ffi` without a GPU, against a strict mock `libcuda.so` compiled from `driver/cuda.cpp`.
+//! Tests the driver calls in `src/ffi` without a GPU, against a strict mock `libcuda.so` compiled
+//! from `driver/cuda.cpp`.
 //!
 //! The loader's search path is fixed at process start, so the tests run in a child process.
 
@@ -52,7 +53,9 @@ mod with_another_driver {
     fn must_return<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
         let (sender, response) = channel();
         thread::spawn(move || sender.send(call()));
-        response.recv_timeout(Duration::from_secs(120)).expect("the call is blocked on the driver")
+        response
+            .recv_timeout(Duration::from_secs(120))
+            .expect("the call is blocked on the driver")
     }
 
     /// Scales timeouts down, since these drivers hang forever.
@@ -75,10 +78,10 @@ mod with_another_driver {
     fn hung_driver_counts_as_absent() {
         shorten_timeouts();
         for when in [When::Measured, When::Always] {
-            let OpenError { reason, .. } =
-                must_return(move || Gpu::open(best(), when, 1)).expect_err("a hung driver must not open");
-            let is_reported =
-                reason.starts_with("timed out after 6000 ms") && reason.contains("nvidia-persistenced");
+            let OpenError { reason, .. } = must_return(move || Gpu::open(best(), when, 1))
+                .expect_err("a hung driver must not open");
+            let is_reported = reason.starts_with("timed out after 6000 ms")
+                && reason.contains("nvidia-persistenced");
             assert!(is_reported, "{reason}");
         }
     }
@@ -91,7 +94,10 @@ mod with_another_driver {
             let gpu = gpu.clone();
             move || gpu.measure()
         });
-        assert!(matches!(measured, Err(DeviceError::Hung(_))), "{measured:?}");
+        assert!(
+            matches!(measured, Err(DeviceError::Hung(_))),
+            "{measured:?}"
+        );
         assert_eq!(gpu.lost(), measured.err());
     }
 
@@ -106,7 +112,10 @@ mod with_another_driver {
         });
         // The timeout grows with the amount of memory.
         assert_eq!(registered, Err(DeviceError::Hung(Duration::from_secs(10))));
-        assert_eq!((measured.err(), gpu.lost()), (registered.clone().err(), registered.err()));
+        assert_eq!(
+            (measured.err(), gpu.lost()),
+            (registered.clone().err(), registered.err())
+        );
     }
 
     #[test]
@@ -121,14 +130,19 @@ mod with_another_driver {
         let released = PathBuf::from(std::env::var_os("TENFOUR_TEST_RELEASED").unwrap());
         let since = Instant::now();
         while !released.exists() {
-            assert!(since.elapsed() < Duration::from_secs(120), "the context was not released");
+            assert!(
+                since.elapsed() < Duration::from_secs(120),
+                "the context was not released"
+            );
             thread::sleep(Duration::from_millis(5));
         }
         let data = [const { [7; 64] }; 10];
         let mut parity = [const { [[0; 64]; 4] }; 2];
         for (codec, parity) in [codec, best()].iter().zip(&mut parity) {
             let mut parity = parity.each_mut().map(|shard| &mut shard[..]);
-            codec.encode(&data.each_ref().map(|shard| &shard[..]), &mut parity, None).unwrap();
+            codec
+                .encode(&data.each_ref().map(|shard| &shard[..]), &mut parity, None)
+                .unwrap();
         }
         assert_eq!(parity[0], parity[1]);
     }
@@ -141,19 +155,45 @@ fn driver() -> Option<tempfile::TempDir> {
     let cxx = std::env::var("CXX").ok();
     for compiler in cxx.as_deref().into_iter().chain(["c++", "g++", "clang++"]) {
         let mut command = Command::new(compiler);
-        command.args(["-std=c++17", "-O2", "-Wall", "-Wno-unknown-pragmas", "-shared", "-fPIC", "-o"]);
-        let Ok(done) = command.arg(dir.path().join("libcuda.so")).arg(&source).output() else { continue };
-        assert!(done.status.success(), "{compiler}: {}", String::from_utf8_lossy(&done.stderr));
+        command.args([
+            "-std=c++17",
+            "-O2",
+            "-Wall",
+            "-Wno-unknown-pragmas",
+            "-shared",
+            "-fPIC",
+            "-o",
+        ]);
+        let Ok(done) = command
+            .arg(dir.path().join("libcuda.so"))
+            .arg(&source)
+            .output()
+        else {
+            continue;
+        };
+        assert!(
+            done.status.success(),
+            "{compiler}: {}",
+            String::from_utf8_lossy(&done.stderr)
+        );
         return Some(dir);
     }
-    assert!(std::env::var_os("CI").is_none(), "no C++ compiler: install g++ or clang++, or name it in CXX");
-    eprintln!("skipped: no C++ compiler (g++, clang++, or what CXX names) to compile a driver with");
+    assert!(
+        std::env::var_os("CI").is_none(),
+        "no C++ compiler: install g++ or clang++, or name it in CXX"
+    );
+    eprintln!(
+        "skipped: no C++ compiler (g++, clang++, or what CXX names) to compile a driver with"
+    );
     None
 }
 
 fn run(driver: &Path, tests: &str, (name, value): (&str, &str)) -> Output {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--ignored", tests]).env("LD_LIBRARY_PATH", driver).env(name, value);
+    command
+        .args(["--ignored", tests])
+        .env("LD_LIBRARY_PATH", driver)
+        .env(name, value);
     command.output().unwrap()
 }
 
@@ -163,15 +203,36 @@ fn runs_against_mock_driver() {
     let released = dir.path().join("released");
     for (tests, variable, passed) in [
         ("without_a_gpu::", ("TENFOUR_TEST_HANGS", "never"), 5),
-        ("old_driver_is_reported", ("TENFOUR_TEST_OLD_DRIVER", "1"), 1),
-        ("hung_driver_counts_as_absent", ("TENFOUR_TEST_HANGS", "cuInit"), 1),
-        ("hang_during_measurement_disables_device", ("TENFOUR_TEST_HANGS", "cuEventQuery"), 1),
-        ("hang_during_registration_disables_device", ("TENFOUR_TEST_HANGS", "cuMemHostRegister"), 1),
-        ("release_frees_all_resources", ("TENFOUR_TEST_RELEASED", released.to_str().unwrap()), 1),
+        (
+            "old_driver_is_reported",
+            ("TENFOUR_TEST_OLD_DRIVER", "1"),
+            1,
+        ),
+        (
+            "hung_driver_counts_as_absent",
+            ("TENFOUR_TEST_HANGS", "cuInit"),
+            1,
+        ),
+        (
+            "hang_during_measurement_disables_device",
+            ("TENFOUR_TEST_HANGS", "cuEventQuery"),
+            1,
+        ),
+        (
+            "hang_during_registration_disables_device",
+            ("TENFOUR_TEST_HANGS", "cuMemHostRegister"),
+            1,
+        ),
+        (
+            "release_frees_all_resources",
+            ("TENFOUR_TEST_RELEASED", released.to_str().unwrap()),
+            1,
+        ),
     ] {
         let done = run(dir.path(), tests, variable);
         let stdout = String::from_utf8_lossy(&done.stdout);
-        let is_good = done.status.success() && stdout.contains(&format!("{passed} passed; 0 failed"));
+        let is_good =
+            done.status.success() && stdout.contains(&format!("{passed} passed; 0 failed"));
         assert!(is_good, "{stdout}{}", String::from_utf8_lossy(&done.stderr));
     }
 }

@@ -14,6 +14,8 @@ fn probe_is_repeatable_on_any_machine() {
             assert!(!reason.is_empty() && text.contains(reason.as_str()));
         }
     }
-    assert!(text.contains(LOOKED_FOR[1]) && text.contains(&format!("devices: {}", first.devices.len())));
+    assert!(
+        text.contains(LOOKED_FOR[1]) && text.contains(&format!("devices: {}", first.devices.len()))
+    );
     assert_eq!(probe(), first);
 }

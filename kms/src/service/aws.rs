@@ -45,7 +45,11 @@ struct KmsResponse<'a> {
 
 impl Aws {
     pub fn new(region: &str, credentials_file: &Path, profile: Option<String>) -> Self {
-        Self { region: region.to_owned(), credentials: SecretFile::new(credentials_file), profile }
+        Self {
+            region: region.to_owned(),
+            credentials: SecretFile::new(credentials_file),
+            profile,
+        }
     }
 
     /// Has the service generate a key, and returns it in plain and wrapped form.
@@ -55,8 +59,7 @@ impl Aws {
         key: &str,
         context: Option<&str>,
     ) -> Result<GeneratedKey, KeyError> {
-        let body =
-            json!({ "KeyId": key, "KeySpec": "AES_256", "EncryptionContext": parse_context(context)? });
+        let body = json!({ "KeyId": key, "KeySpec": "AES_256", "EncryptionContext": parse_context(context)? });
         let response = self.call(client, "GenerateDataKey", &body).await?;
         let parsed = parse_response(&response, key)?;
         Ok(GeneratedKey {
@@ -65,7 +68,8 @@ impl Aws {
         })
     }
 
-    /// Has the service unwrap a key. The request omits `key`, because the ciphertext identifies its own key and an alias may have been reassigned since.
+    /// Has the service unwrap a key. The request omits `key`, because the ciphertext identifies its
+    /// own key and an alias may have been reassigned since.
     pub async fn decrypt(
         &self,
         client: &Client,
@@ -91,7 +95,13 @@ impl Aws {
         let body = body.to_string();
         let headers = self.headers(client.url(), &credentials, operation, &body);
         let headers = headers.map_err(|error| KeyError::Unavailable(error.to_string()))?;
-        client.send(&ServiceRequest { path: "/".to_owned(), headers, body: body.into() }).await
+        client
+            .send(&ServiceRequest {
+                path: "/".to_owned(),
+                headers,
+                body: body.into(),
+            })
+            .await
     }
 
     fn headers(
@@ -104,7 +114,9 @@ impl Aws {
         let form = format_description!("[year][month][day]T[hour][minute][second]Z");
         let at = OffsetDateTime::now_utc().format(&form).unwrap_or_default();
         let url: Uri = url.parse().unwrap_or_default();
-        let host = url.authority().map_or("", hyper::http::uri::Authority::as_str);
+        let host = url
+            .authority()
+            .map_or("", hyper::http::uri::Authority::as_str);
         let target = format!("TrentService.{operation}");
         let mut signed = vec![
             ("content-type", "application/x-amz-json-1.1"),
@@ -112,14 +124,27 @@ impl Aws {
             ("x-amz-date", at.as_str()),
             ("x-amz-target", target.as_str()),
         ];
-        signed.extend(credentials.session_token.map(|token| ("x-amz-security-token", token.trim())));
+        signed.extend(
+            credentials
+                .session_token
+                .map(|token| ("x-amz-security-token", token.trim())),
+        );
         signed.sort_unstable();
         let mut headers = HeaderMap::new();
         for (name, value) in &signed {
             headers.insert(*name, HeaderValue::from_str(value)?);
         }
-        let Credentials { access_key, secret_key, .. } = *credentials;
-        let signer = Signer { access_key, secret_key, region: &self.region, service: "kms" };
+        let Credentials {
+            access_key,
+            secret_key,
+            ..
+        } = *credentials;
+        let signer = Signer {
+            access_key,
+            secret_key,
+            region: &self.region,
+            service: "kms",
+        };
         let request = CanonicalRequest {
             method: "POST",
             path: "/",
@@ -135,12 +160,14 @@ impl Aws {
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "profile {0:?} in the credentials file lacks `access_key` or `secret_key`: check the file and the `profile` option"
+    "profile {0:?} in the credentials file lacks `access_key` or `secret_key`: check the file and \
+     the `profile` option"
 )]
 struct IncompleteProfile(String);
 
 impl<'a> Credentials<'a> {
-    /// Reads one profile: the named one, else `default`, else the only one. Lines before the first section belong to `default`.
+    /// Reads one profile: the named one, else `default`, else the only one. Lines before the first
+    /// section belong to `default`.
     fn parse(text: &'a str, profile: Option<&str>) -> Result<Self, IncompleteProfile> {
         let (mut profiles, mut section) = (BTreeMap::<&str, Self>::new(), DEFAULT_PROFILE);
         for line in text.lines().map(str::trim) {
@@ -148,10 +175,14 @@ impl<'a> Credentials<'a> {
                 section = name.trim().strip_prefix("profile ").unwrap_or(name).trim();
                 continue;
             }
-            let Some((name, value)) = line.split_once('=') else { continue };
+            let Some((name, value)) = line.split_once('=') else {
+                continue;
+            };
             let value = value.trim().trim_matches('"');
             match name.trim() {
-                "access_key" | "aws_access_key_id" => profiles.entry(section).or_default().access_key = value,
+                "access_key" | "aws_access_key_id" => {
+                    profiles.entry(section).or_default().access_key = value
+                }
                 "secret_key" | "aws_secret_access_key" => {
                     profiles.entry(section).or_default().secret_key = value;
                 }
@@ -161,31 +192,52 @@ impl<'a> Credentials<'a> {
                 _ => {}
             }
         }
-        let only = profiles.keys().next().copied().filter(|_| profiles.len() == 1);
+        let only = profiles
+            .keys()
+            .next()
+            .copied()
+            .filter(|_| profiles.len() == 1);
         let name = profile.or(only).unwrap_or(DEFAULT_PROFILE);
-        let found =
-            profiles.get(name).filter(|found| !found.access_key.is_empty() && !found.secret_key.is_empty());
-        found.copied().ok_or_else(|| IncompleteProfile(name.to_owned()))
+        let found = profiles
+            .get(name)
+            .filter(|found| !found.access_key.is_empty() && !found.secret_key.is_empty());
+        found
+            .copied()
+            .ok_or_else(|| IncompleteProfile(name.to_owned()))
     }
 }
 
 /// Parses the client's encryption context, which must be a JSON object with string values.
 fn parse_context(context: Option<&str>) -> Result<BTreeMap<String, String>, KeyError> {
-    let invalid =
-        |_| KeyError::Rejected("the encryption context must be a JSON object with string values".to_owned());
-    context.map_or_else(|| Ok(BTreeMap::new()), |context| serde_json::from_str(context).map_err(invalid))
+    let invalid = |_| {
+        KeyError::Rejected(
+            "the encryption context must be a JSON object with string values".to_owned(),
+        )
+    };
+    context.map_or_else(
+        || Ok(BTreeMap::new()),
+        |context| serde_json::from_str(context).map_err(invalid),
+    )
 }
 
-fn parse_response<'a>(response: &'a ServiceResponse, key: &str) -> Result<KmsResponse<'a>, KeyError> {
+fn parse_response<'a>(
+    response: &'a ServiceResponse,
+    key: &str,
+) -> Result<KmsResponse<'a>, KeyError> {
     if response.status.is_success() {
         let malformed = |_| {
-            KeyError::Unavailable("the key service's response is not a valid AWS KMS response".to_owned())
+            KeyError::Unavailable(
+                "the key service's response is not a valid AWS KMS response".to_owned(),
+            )
         };
         return serde_json::from_slice(&response.body).map_err(malformed);
     }
     let error: Value = serde_json::from_slice(&response.body).unwrap_or_default();
     // Implementations use either capitalisation, or both.
-    let message = error["message"].as_str().or(error["Message"].as_str()).unwrap_or_default();
+    let message = error["message"]
+        .as_str()
+        .or(error["Message"].as_str())
+        .unwrap_or_default();
     let kind = error["__type"].as_str().unwrap_or_default();
     // Some implementations prefix the error type with a service name.
     Err(match kind.rsplit('#').next().unwrap_or_default() {
@@ -206,16 +258,25 @@ mod tests {
 
     #[test]
     fn credentials_parse_in_both_formats() {
-        let short_form = Credentials::parse("access_key = \"AK\"\nsecret_key = \"a=b\"\n", None).unwrap();
+        let short_form =
+            Credentials::parse("access_key = \"AK\"\nsecret_key = \"a=b\"\n", None).unwrap();
         assert_eq!(
-            (short_form.access_key, short_form.secret_key, short_form.session_token),
+            (
+                short_form.access_key,
+                short_form.secret_key,
+                short_form.session_token
+            ),
             ("AK", "a=b", None)
         );
-        let aws_form =
-            "[default]\naws_access_key_id = AK\naws_secret_access_key=s\naws_session_token = t\nregion = x\n";
+        let aws_form = "[default]\naws_access_key_id = AK\naws_secret_access_key=s\naws_session_token = \
+             t\nregion = x\n";
         let aws_form = Credentials::parse(aws_form, None).unwrap();
         assert_eq!(
-            (aws_form.access_key, aws_form.secret_key, aws_form.session_token),
+            (
+                aws_form.access_key,
+                aws_form.secret_key,
+                aws_form.session_token
+            ),
             ("AK", "s", Some("t"))
         );
         assert!(Credentials::parse("access_key = \"AK\"", None).is_err());
@@ -224,11 +285,18 @@ mod tests {
     #[test]
     fn profiles_are_not_mixed() {
         let default = "[default]\naws_access_key_id = D\naws_secret_access_key = d\n";
-        let other =
-            "[profile kms]\naws_access_key_id = K\naws_secret_access_key = k\naws_session_token = t\n";
+        let other = "[profile kms]\naws_access_key_id = K\naws_secret_access_key = k\naws_session_token = \
+             t\n";
         let parse_profile = |text: &str, profile| {
             let found = Credentials::parse(text, profile).ok()?;
-            Some([found.access_key, found.secret_key, found.session_token.unwrap_or("-")].concat())
+            Some(
+                [
+                    found.access_key,
+                    found.secret_key,
+                    found.session_token.unwrap_or("-"),
+                ]
+                .concat(),
+            )
         };
         for text in [format!("{default}{other}"), format!("{other}{default}")] {
             assert_eq!(parse_profile(&text, None).as_deref(), Some("Dd-"));
@@ -236,7 +304,13 @@ mod tests {
             assert_eq!(parse_profile(&text, Some("missing")), None);
         }
         assert_eq!(parse_profile(other, None).as_deref(), Some("Kkt"));
-        assert_eq!(parse_profile(&format!("{other}{}", default.replace("default", "second")), None), None);
+        assert_eq!(
+            parse_profile(
+                &format!("{other}{}", default.replace("default", "second")),
+                None
+            ),
+            None
+        );
     }
 
     #[test]

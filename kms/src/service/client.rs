@@ -1,4 +1,5 @@
-//! HTTP client for key services, with bounded retries, a timeout per attempt, and a short cooldown after all attempts have failed.
+//! HTTP client for key services, with bounded retries, a timeout per attempt, and a short cooldown
+//! after all attempts have failed.
 
 use super::super::KeyError;
 use bytes::Bytes;
@@ -78,13 +79,21 @@ pub struct Client {
 
 impl Client {
     /// Creates a client that trusts the certificates in `ca_file`, or else the system's.
-    pub fn new(url: &str, ca_file: Option<&Path>, attempt_timeout: Duration) -> Result<Self, ClientError> {
+    pub fn new(
+        url: &str,
+        ca_file: Option<&Path>,
+        attempt_timeout: Duration,
+    ) -> Result<Self, ClientError> {
         let url = url.trim_end_matches('/').to_owned();
-        let is_url = |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
+        let is_url =
+            |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
         if !url.parse().is_ok_and(|uri| is_url(&uri)) {
             return Err(ClientError::Url(url));
         }
-        let pool = HttpClient::new(Options { ca_file, ..Options::default() })?;
+        let pool = HttpClient::new(Options {
+            ca_file,
+            ..Options::default()
+        })?;
         Ok(Self {
             url,
             pool,
@@ -118,7 +127,10 @@ impl Client {
                 }
                 Ok(Err(error)) => reason = error.to_string(),
                 Err(_) => {
-                    reason = format!("no response within {} s", self.attempt_timeout.scaled().as_secs_f32())
+                    reason = format!(
+                        "no response within {} s",
+                        self.attempt_timeout.scaled().as_secs_f32()
+                    )
                 }
             }
             if attempt < ATTEMPTS_MAX {
@@ -126,7 +138,10 @@ impl Client {
                 backoff *= 2;
             }
         }
-        tracing::warn!(url = self.url, "request to the key service failed: {reason}");
+        tracing::warn!(
+            url = self.url,
+            "request to the key service failed: {reason}"
+        );
         *self.last_failure.lock() = Some((Instant::now(), reason.clone()));
         Err(KeyError::Unavailable(reason))
     }
@@ -139,7 +154,9 @@ impl Client {
         *request.headers_mut() = call.headers.clone();
         let response = self.pool.send(request).await?;
         let status = response.status();
-        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
+        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
+            .collect()
+            .await;
         let body = Zeroizing::new(body.map_err(AttemptError::Body)?.to_bytes().to_vec());
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
             return Err(AttemptError::Status(status));

@@ -1,6 +1,9 @@
-//! External key services named in the gateway's configuration: HashiCorp Vault, OpenBao, or an endpoint with the AWS KMS API.
+//! External key services named in the gateway's configuration: HashiCorp Vault, OpenBao, or an
+//! endpoint with the AWS KMS API.
 //!
-//! A service generates a key and returns it in plain and wrapped form. That key wraps the data key of one object. With `BucketKeyEnabled`, it instead wraps those of all objects stored with the same context within a few minutes, which takes only one request to the service.
+//! A service generates a key and returns it in plain and wrapped form. That key wraps the data key
+//! of one object. With `BucketKeyEnabled`, it instead wraps those of all objects stored with the
+//! same context within a few minutes, which takes only one request to the service.
 
 mod aws;
 mod client;
@@ -132,12 +135,15 @@ impl Services {
             if config.keys.is_empty() {
                 return Err(ServiceConfigError::NoKeys(config.url.clone()));
             }
-            let is_known = |key: &&String| services.iter().any(|service| service.keys.contains(key));
+            let is_known =
+                |key: &&String| services.iter().any(|service| service.keys.contains(key));
             if let Some(duplicate) = config.keys.iter().find(is_known) {
                 return Err(ServiceConfigError::DuplicateKey(duplicate.clone()));
             }
             if let Some(default) = &config.default_key {
-                if !config.keys.contains(default) && !config.keys.iter().any(|key| key == WILDCARD_KEY) {
+                if !config.keys.contains(default)
+                    && !config.keys.iter().any(|key| key == WILDCARD_KEY)
+                {
                     return Err(ServiceConfigError::UnlistedDefault(default.clone()));
                 }
                 if services.iter().any(|service| service.default_key.is_some()) {
@@ -149,34 +155,58 @@ impl Services {
         Ok(Self(services))
     }
 
-    /// Finds the service that lists a key, either by `key_name` or by `by_id`, the id extracted from an ARN.
+    /// Finds the service that lists a key, either by `key_name` or by `by_id`, the id extracted
+    /// from an ARN.
     pub fn find<'a>(&'a self, key_name: &'a str, by_id: &'a str) -> Option<ServiceKey<'a>> {
         let held = |service: &'a Service| {
-            let key =
-                service.keys.iter().find(|key| *key != WILDCARD_KEY && (*key == key_name || *key == by_id));
+            let key = service
+                .keys
+                .iter()
+                .find(|key| *key != WILDCARD_KEY && (*key == key_name || *key == by_id));
             key.map(|id| ServiceKey { id, service })
         };
         self.0.iter().find_map(held)
     }
 
     /// Finds the service that lists the wildcard key.
-    pub fn find_wildcard<'a>(&'a self, key_name: &'a str, by_id: &'a str) -> Option<ServiceKey<'a>> {
-        let service = self.0.iter().find(|service| service.keys.iter().any(|key| key == WILDCARD_KEY))?;
+    pub fn find_wildcard<'a>(
+        &'a self,
+        key_name: &'a str,
+        by_id: &'a str,
+    ) -> Option<ServiceKey<'a>> {
+        let service = self
+            .0
+            .iter()
+            .find(|service| service.keys.iter().any(|key| key == WILDCARD_KEY))?;
         // Pass the full name to AWS KMS, which accepts ARNs, including those of other accounts.
-        let id = if matches!(service.engine, Engine::Aws(_)) { key_name } else { by_id };
+        let id = if matches!(service.engine, Engine::Aws(_)) {
+            key_name
+        } else {
+            by_id
+        };
         Some(ServiceKey { id, service })
     }
 
     /// Returns the configured default key, if any.
     pub fn default_key(&self) -> Option<ServiceKey<'_>> {
-        self.0.iter().find_map(|service| Some(ServiceKey { id: service.default_key.as_deref()?, service }))
+        self.0.iter().find_map(|service| {
+            Some(ServiceKey {
+                id: service.default_key.as_deref()?,
+                service,
+            })
+        })
     }
 
-    /// Generates and unwraps a test key with each listed key of each service. Returns the duration or error for each, labelled by URL and key.
+    /// Generates and unwraps a test key with each listed key of each service. Returns the duration
+    /// or error for each, labelled by URL and key.
     pub async fn check(&self) -> Vec<(String, Result<Duration, KeyError>)> {
         let mut responses = Vec::new();
         for service in &self.0 {
-            let ids = service.keys.iter().filter(|key| *key != WILDCARD_KEY).chain(&service.default_key);
+            let ids = service
+                .keys
+                .iter()
+                .filter(|key| *key != WILDCARD_KEY)
+                .chain(&service.default_key);
             let ids: BTreeSet<&String> = ids.collect();
             for id in ids {
                 let (service_key, started) = (ServiceKey { id, service }, Instant::now());
@@ -205,13 +235,21 @@ impl Services {
 impl Service {
     fn new(config: &ServiceConfig) -> Result<Self, ServiceConfigError> {
         let engine = match &config.engine {
-            EngineConfig::Vault { mount, namespace, token_file } => {
+            EngineConfig::Vault {
+                mount,
+                namespace,
+                token_file,
+            } => {
                 let vault = Vault::new(mount, namespace.as_deref(), token_file);
-                Engine::Vault(vault.ok_or_else(|| ServiceConfigError::InvalidMount(config.url.clone()))?)
+                Engine::Vault(
+                    vault.ok_or_else(|| ServiceConfigError::InvalidMount(config.url.clone()))?,
+                )
             }
-            EngineConfig::Aws { region, credentials_file, profile } => {
-                Engine::Aws(Aws::new(region, credentials_file, profile.clone()))
-            }
+            EngineConfig::Aws {
+                region,
+                credentials_file,
+                profile,
+            } => Engine::Aws(Aws::new(region, credentials_file, profile.clone())),
         };
         Ok(Self {
             keys: config.keys.clone(),
@@ -225,7 +263,8 @@ impl Service {
 }
 
 impl ServiceKey<'_> {
-    /// Wraps a data key with a key generated by the service. With `is_shared`, reuses a cached key of the same context.
+    /// Wraps a data key with a key generated by the service. With `is_shared`, reuses a cached key
+    /// of the same context.
     pub async fn wrap(
         &self,
         key: &DataKey,
@@ -239,16 +278,21 @@ impl ServiceKey<'_> {
             Some(generated) => generated,
             None => {
                 let generated = self.generate(associated_data, client_context).await?;
-                self.service
-                    .unwrapped
-                    .put(digest(&[&generated.wrapped, associated_data]), generated.key.clone());
+                self.service.unwrapped.put(
+                    digest(&[&generated.wrapped, associated_data]),
+                    generated.key.clone(),
+                );
                 if is_shared {
                     self.service.shared.put(name, generated.clone());
                 }
                 generated
             }
         };
-        Ok([WrappingKey::from_data_key(generated.key).wrap(key, associated_data), generated.wrapped].concat())
+        Ok([
+            WrappingKey::from_data_key(generated.key).wrap(key, associated_data),
+            generated.wrapped,
+        ]
+        .concat())
     }
 
     /// Unwraps a data key that `wrap` produced.
@@ -258,17 +302,23 @@ impl ServiceKey<'_> {
         associated_data: &[u8],
         client_context: Option<&str>,
     ) -> Result<DataKey, KeyError> {
-        let (wrapped, wrapped_key) = wrapped.split_at_checked(WRAPPED_BYTES).ok_or(KeyError::Damaged)?;
+        let (wrapped, wrapped_key) = wrapped
+            .split_at_checked(WRAPPED_BYTES)
+            .ok_or(KeyError::Damaged)?;
         let name = digest(&[wrapped_key, associated_data]);
         let key = match self.service.unwrapped.get(&name) {
             Some(key) => key,
             None => {
-                let key = self.decrypt(wrapped_key, associated_data, client_context).await?;
+                let key = self
+                    .decrypt(wrapped_key, associated_data, client_context)
+                    .await?;
                 self.service.unwrapped.put(name, key.clone());
                 key
             }
         };
-        WrappingKey::from_data_key(key).unwrap(wrapped, associated_data).map_err(|_| KeyError::Damaged)
+        WrappingKey::from_data_key(key)
+            .unwrap(wrapped, associated_data)
+            .map_err(|_| KeyError::Damaged)
     }
 
     async fn generate(
@@ -278,7 +328,11 @@ impl ServiceKey<'_> {
     ) -> Result<GeneratedKey, KeyError> {
         let client = &self.service.client;
         match &self.service.engine {
-            Engine::Vault(vault) => vault.generate_data_key(client, self.id, associated_data).await,
+            Engine::Vault(vault) => {
+                vault
+                    .generate_data_key(client, self.id, associated_data)
+                    .await
+            }
             Engine::Aws(aws) => aws.generate_data_key(client, self.id, client_context).await,
         }
     }
@@ -291,20 +345,33 @@ impl ServiceKey<'_> {
     ) -> Result<DataKey, KeyError> {
         let client = &self.service.client;
         match &self.service.engine {
-            Engine::Vault(vault) => vault.decrypt(client, self.id, wrapped_key, associated_data).await,
-            Engine::Aws(aws) => aws.decrypt(client, self.id, wrapped_key, client_context).await,
+            Engine::Vault(vault) => {
+                vault
+                    .decrypt(client, self.id, wrapped_key, associated_data)
+                    .await
+            }
+            Engine::Aws(aws) => {
+                aws.decrypt(client, self.id, wrapped_key, client_context)
+                    .await
+            }
         }
     }
 }
 
 /// Decodes Base64 from a service's response.
 fn decode_base64(text: &str) -> Result<Zeroizing<Vec<u8>>, KeyError> {
-    let malformed = |_| KeyError::Unavailable("the key service's response is not valid Base64".to_owned());
+    let malformed =
+        |_| KeyError::Unavailable("the key service's response is not valid Base64".to_owned());
     STANDARD.decode(text).map(Zeroizing::new).map_err(malformed)
 }
 
 fn parse_key(bytes: &[u8]) -> Result<DataKey, KeyError> {
-    let malformed =
-        |_| KeyError::Unavailable("the key service's response does not contain a 256-bit key".to_owned());
-    <[u8; KEY_BYTES]>::try_from(bytes).map(DataKey::new).map_err(malformed)
+    let malformed = |_| {
+        KeyError::Unavailable(
+            "the key service's response does not contain a 256-bit key".to_owned(),
+        )
+    };
+    <[u8; KEY_BYTES]>::try_from(bytes)
+        .map(DataKey::new)
+        .map_err(malformed)
 }

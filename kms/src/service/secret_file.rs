@@ -1,4 +1,5 @@
-//! A credentials file for a key service. It is re-read periodically, because tools such as Vault Agent renew it.
+//! A credentials file for a key service. It is re-read periodically, because tools such as Vault
+//! Agent renew it.
 
 use super::super::KeyError;
 use parking_lot::Mutex;
@@ -24,7 +25,10 @@ pub struct SecretFile {
 impl SecretFile {
     /// Does not read the file yet.
     pub fn new(path: &Path) -> Self {
-        Self { path: path.to_owned(), cached: Mutex::default() }
+        Self {
+            path: path.to_owned(),
+            cached: Mutex::default(),
+        }
     }
 
     /// Returns the file's contents, which may be a few seconds stale.
@@ -44,15 +48,20 @@ impl SecretFile {
     async fn read(&self) -> Result<SecretText, KeyError> {
         let path = self.path.clone();
         // Read on a blocking thread, since the file may be on a hung network file system.
-        let read = tokio::task::spawn_blocking(move || std::fs::read_to_string(path).map(Zeroizing::new));
+        let read =
+            tokio::task::spawn_blocking(move || std::fs::read_to_string(path).map(Zeroizing::new));
         let display_path = self.path.display();
         let text = match read.await {
             Ok(Ok(text)) if text.len() <= BYTES_MAX => text,
             Ok(Ok(_)) => {
-                return Err(KeyError::Unavailable(format!("{display_path} is too large for a secret file")));
+                return Err(KeyError::Unavailable(format!(
+                    "{display_path} is too large for a secret file"
+                )));
             }
             Ok(Err(error)) => {
-                return Err(KeyError::Unavailable(format!("failed to read {display_path}: {error}")));
+                return Err(KeyError::Unavailable(format!(
+                    "failed to read {display_path}: {error}"
+                )));
             }
             Err(error) => return Err(KeyError::Unavailable(error.to_string())),
         };

@@ -1,4 +1,5 @@
-//! A bounded cache for keys that a key service has generated or unwrapped. Expired entries are cleared from memory.
+//! A bounded cache for keys that a key service has generated or unwrapped. Expired entries are
+//! cleared from memory.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -19,7 +20,10 @@ pub struct TtlCache<V> {
 impl<V: Clone> TtlCache<V> {
     /// Creates an empty cache. A zero `ttl` disables caching.
     pub fn new(ttl: Duration) -> Self {
-        Self { entries: Mutex::default(), ttl }
+        Self {
+            entries: Mutex::default(),
+            ttl,
+        }
     }
 
     /// Returns the entry's value, unless it has expired.
@@ -58,7 +62,9 @@ impl<V: Clone> TtlCache<V> {
 pub fn digest(parts: &[&[u8]]) -> Digest {
     let mut hasher = blake3::Hasher::new();
     for part in parts {
-        hasher.update(&(part.len() as u64).to_le_bytes()).update(part);
+        hasher
+            .update(&(part.len() as u64).to_le_bytes())
+            .update(part);
     }
     *hasher.finalize().as_bytes()
 }
@@ -74,7 +80,10 @@ mod tests {
             cache.put(digest(&[&number.to_le_bytes()]), number);
         }
         assert_eq!(cache.entries.lock().len(), ENTRIES_MAX);
-        assert_eq!(cache.get(&digest(&[&(ENTRIES_MAX + 4).to_le_bytes()])), Some(ENTRIES_MAX + 4));
+        assert_eq!(
+            cache.get(&digest(&[&(ENTRIES_MAX + 4).to_le_bytes()])),
+            Some(ENTRIES_MAX + 4)
+        );
         let short = TtlCache::new(Duration::from_millis(1));
         short.put([0; 32], ());
         std::thread::sleep(Duration::from_millis(5));

@@ -1,4 +1,5 @@
-//! Client for the transit engine of HashiCorp Vault and OpenBao. The wrapping key never leaves the engine.
+//! Client for the transit engine of HashiCorp Vault and OpenBao. The wrapping key never leaves the
+//! engine.
 
 use super::super::KeyError;
 use super::client::{Client, ServiceRequest, ServiceResponse};
@@ -46,7 +47,11 @@ impl Vault {
             .ok()
             .filter(|uri| uri.query().is_none() && !mount.is_empty())?;
         let namespace = namespace.map(HeaderValue::from_str).transpose().ok()?;
-        Some(Self { mount: mount.to_owned(), namespace, token: SecretFile::new(token_file) })
+        Some(Self {
+            mount: mount.to_owned(),
+            namespace,
+            token: SecretFile::new(token_file),
+        })
     }
 
     /// Has the engine generate a key, and returns it in plain and wrapped form.
@@ -57,7 +62,9 @@ impl Vault {
         context: &[u8],
     ) -> Result<GeneratedKey, KeyError> {
         let body = json!({ "bits": 256, "context": STANDARD.encode(context) });
-        let response = self.call(client, "datakey/plaintext", key, &body.to_string()).await?;
+        let response = self
+            .call(client, "datakey/plaintext", key, &body.to_string())
+            .await?;
         let data = self.parse_response(&response, key)?;
         Ok(GeneratedKey {
             key: parse_key(&decode_base64(&data.plaintext)?)?,
@@ -76,7 +83,9 @@ impl Vault {
         let wrapped = std::str::from_utf8(wrapped).map_err(|_| KeyError::Damaged)?;
         let body = json!({ "ciphertext": wrapped, "context": STANDARD.encode(context) });
         let response = self.call(client, "decrypt", key, &body.to_string()).await?;
-        parse_key(&decode_base64(&self.parse_response(&response, key)?.plaintext)?)
+        parse_key(&decode_base64(
+            &self.parse_response(&response, key)?.plaintext,
+        )?)
     }
 
     /// Sends a request. On a 403, retries once if the token file has been renewed.
@@ -128,7 +137,11 @@ impl Vault {
         Ok(headers)
     }
 
-    fn parse_response<'a>(&self, response: &'a ServiceResponse, key: &str) -> Result<Data<'a>, KeyError> {
+    fn parse_response<'a>(
+        &self,
+        response: &'a ServiceResponse,
+        key: &str,
+    ) -> Result<Data<'a>, KeyError> {
         let data: Option<VaultResponse<'_>> = serde_json::from_slice(&response.body).ok();
         if response.status.is_success() {
             let malformed = || {
@@ -141,23 +154,29 @@ impl Vault {
         let errors = data.map(|data| data.errors.join("; ")).unwrap_or_default();
         let mentions = |words: &str| errors.contains(words);
         Err(match response.status {
-            StatusCode::BAD_REQUEST if mentions("key not found") => KeyError::NoSuchKey(key.to_owned()),
-            StatusCode::BAD_REQUEST if mentions("disallowed by policy") => KeyError::Disabled(key.to_owned()),
+            StatusCode::BAD_REQUEST if mentions("key not found") => {
+                KeyError::NoSuchKey(key.to_owned())
+            }
+            StatusCode::BAD_REQUEST if mentions("disallowed by policy") => {
+                KeyError::Disabled(key.to_owned())
+            }
             StatusCode::BAD_REQUEST
                 if mentions("authentication failed") || mentions("invalid ciphertext") =>
             {
                 KeyError::Damaged
             }
-            // An expired token is the gateway's problem and clears on renewal, so it is reported as unavailable rather than denied.
+            // An expired token is the gateway's problem and clears on renewal, so it is reported as
+            // unavailable rather than denied.
             StatusCode::FORBIDDEN if !mentions("invalid token") => {
                 KeyError::Denied(format!("{}: {}", response.status, errors.trim()))
             }
             StatusCode::NOT_FOUND => {
                 KeyError::Unavailable(format!("no secrets engine is mounted at {:?}", self.mount))
             }
-            status => {
-                KeyError::Unavailable(format!("the key service responded with {status}: {}", errors.trim()))
-            }
+            status => KeyError::Unavailable(format!(
+                "the key service responded with {status}: {}",
+                errors.trim()
+            )),
         })
     }
 }

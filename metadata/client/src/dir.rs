@@ -1,6 +1,8 @@
 //! Crash-safe creation of directories.
 //!
-//! A directory's entry is durable only after its parent has been synced. Otherwise a power failure can lose all files in it, however often they were synced, and the empty location would look like a new cluster.
+//! A directory's entry is durable only after its parent has been synced. Otherwise a power failure
+//! can lose all files in it, however often they were synced, and the empty location would look like
+//! a new cluster.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
@@ -15,7 +17,8 @@ pub fn with_path(dir: &Path) -> impl FnOnce(io::Error) -> io::Error + use<> {
 
 /// Creates a directory and any missing ancestors, and makes all their entries durable. Blocking.
 ///
-/// Existing ancestors are synced too, up to the root of the file system, because their creator may have crashed before syncing them.
+/// Existing ancestors are synced too, up to the root of the file system, because their creator may
+/// have crashed before syncing them.
 pub fn create(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir).map_err(with_path(dir))?;
     let mut below = dir.canonicalize().map_err(with_path(dir))?;
@@ -35,7 +38,8 @@ pub fn create(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates a directory with mode 0700, or restricts an existing one. Fails if it belongs to another user and its parent is world-writable.
+/// Creates a directory with mode 0700, or restricts an existing one. Fails if it belongs to another
+/// user and its parent is world-writable.
 pub fn create_private(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir).map_err(with_path(dir))?;
     // Check a symlink itself rather than its target, which the link's owner can change.
@@ -50,18 +54,25 @@ pub fn create_private(dir: &Path) -> io::Result<()> {
         return Err(io::Error::new(ErrorKind::PermissionDenied, text));
     }
     let private = Permissions::from_mode(0o700);
-    File::open(dir).and_then(|opened| opened.set_permissions(private)).map_err(with_path(dir))
+    File::open(dir)
+        .and_then(|opened| opened.set_permissions(private))
+        .map_err(with_path(dir))
 }
 
 /// Whether the parent of `dir` is world-writable.
 fn is_in_world_writable_dir(dir: &Path) -> io::Result<bool> {
-    let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let parent = dir
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+        .unwrap_or(Path::new("."));
     Ok(parent.metadata()?.mode() & 0o002 != 0)
 }
 
-/// Syncs the directory entries of a fjall database's keyspaces. Call it before writing to them. Blocking.
+/// Syncs the directory entries of a fjall database's keyspaces. Call it before writing to them.
+/// Blocking.
 ///
-/// fjall 3 does not do this. After a power failure it treats a keyspace with a missing directory as deleted, and silently omits its rows from recovery.
+/// fjall 3 does not do this. After a power failure it treats a keyspace with a missing directory as
+/// deleted, and silently omits its rows from recovery.
 pub fn sync_keyspaces(database: &Path) -> io::Result<()> {
     File::open(database.join("keyspaces"))?.sync_all()
 }
@@ -78,8 +89,11 @@ mod tests {
             return;
         }
         let parent = tempfile::tempdir().unwrap();
-        let (ours, theirs, link) =
-            (parent.path().join("a"), parent.path().join("b"), parent.path().join("c"));
+        let (ours, theirs, link) = (
+            parent.path().join("a"),
+            parent.path().join("b"),
+            parent.path().join("c"),
+        );
         create_private(&ours).unwrap();
         fs::create_dir(&theirs).unwrap();
         symlink(&ours, &link).unwrap();
@@ -90,7 +104,13 @@ mod tests {
         }
         fs::set_permissions(parent.path(), Permissions::from_mode(0o1777)).unwrap();
         for path in [&theirs, &link] {
-            assert!(create_private(path).unwrap_err().to_string().contains("another user"), "{path:?}");
+            assert!(
+                create_private(path)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("another user"),
+                "{path:?}"
+            );
         }
         create_private(&ours).unwrap();
     }

@@ -1,7 +1,8 @@
 //! The client of the metadata service, and the formats that it shares with the service.
 //!
-//! Start at [`Metadata`], which sends the commands and queries of [`api`] to the leader of the right Raft group. [`net`] is the wire protocol and
-//! [`backup`] the backup format. [`dir`] and [`integrity`] protect the fjall databases of both metadata replicas and storage nodes.
+//! Start at [`Metadata`], which sends the commands and queries of [`api`] to the leader of the
+//! right Raft group. [`net`] is the wire protocol and [`backup`] the backup format. [`dir`] and
+//! [`integrity`] protect the fjall databases of both metadata replicas and storage nodes.
 
 pub mod api;
 pub mod backup;
@@ -11,8 +12,8 @@ pub mod integrity;
 pub mod net;
 
 pub use client::{
-    CommandTicket, ConfigScope, Export, FlushWait, GroupStatus, JoinError, JoinResponse, Lease, LogPositions,
-    Metadata, MetadataConfig, MetadataError, MetadataStatus, QuotaCheck, ReadTicket, ReplicaStatus, Replicas,
-    StripeTicket, request_join,
+    CommandTicket, ConfigScope, Export, FlushWait, GroupStatus, JoinError, JoinResponse, Lease,
+    LogPositions, Metadata, MetadataConfig, MetadataError, MetadataStatus, QuotaCheck, ReadTicket,
+    ReplicaStatus, Replicas, StripeTicket, request_join,
 };
 pub use net::{JoinToken, TokenError};

@@ -1,6 +1,8 @@
 //! Retains the leader's log for replicas that are catching up after a snapshot.
 //!
-//! openraft retains only the entries in flight. A large snapshot takes minutes. If the log were purged past it meanwhile, the replica would need another snapshot as soon as it finished, for as long as the cluster stayed busy.
+//! openraft retains only the entries in flight. A large snapshot takes minutes. If the log were
+//! purged past it meanwhile, the replica would need another snapshot as soon as it finished, for as
+//! long as the cluster stayed busy.
 
 use crate::raft_types::LogId;
 use parking_lot::Mutex;
@@ -10,12 +12,14 @@ use tenfour_types::Scaled;
 
 /// A replica that lags by at most this many entries has caught up.
 pub(super) const LAG_ENTRIES: u64 = 100;
-/// The log is no longer retained for a replica that has its snapshot but makes no progress for this long.
+/// The log is no longer retained for a replica that has its snapshot but makes no progress for this
+/// long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// An interrupted snapshot can be resumed within this time. Afterwards a newer one is sent.
 pub(crate) const RESUME_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Maximum bytes of log retained for these replicas, further limited by free disk space. A replica that needs more gets another snapshot.
+/// Maximum bytes of log retained for these replicas, further limited by free disk space. A replica
+/// that needs more gets another snapshot.
 const RETAINED_BYTES_MAX: u64 = 4 << 30;
 
 /// Progress of the replicas that are catching up, by id. Shared by a group's core and its network.
@@ -36,7 +40,11 @@ impl CatchUpTracker {
     pub(super) fn begin(&self, replica: u64, snapshot: u64) {
         self.0.lock().insert(
             replica,
-            CatchUpProgress { snapshot, matched: (0, Instant::now()), interrupted_at: None },
+            CatchUpProgress {
+                snapshot,
+                matched: (0, Instant::now()),
+                interrupted_at: None,
+            },
         );
     }
 
@@ -47,7 +55,10 @@ impl CatchUpTracker {
         }
     }
 
-    /// Returns the lowest index that a catching-up replica has, or `None` if there is no such replica. `matching` is the leader's replication progress, and is empty on other replicas; `last` is the end of its log. Replicas that need entries below `retained_from` are dropped, and need another snapshot.
+    /// Returns the lowest index that a catching-up replica has, or `None` if there is no such
+    /// replica. `matching` is the leader's replication progress, and is empty on other replicas;
+    /// `last` is the end of its log. Replicas that need entries below `retained_from` are dropped,
+    /// and need another snapshot.
     pub(super) fn min_matched(
         &self,
         matching: &BTreeMap<u64, Option<LogId>>,
@@ -57,12 +68,16 @@ impl CatchUpTracker {
     ) -> Option<u64> {
         let mut replicas = self.0.lock();
         replicas.retain(|replica, progress| {
-            let Some(matching) = matching.get(replica) else { return false };
+            let Some(matching) = matching.get(replica) else {
+                return false;
+            };
             let index = matching.map_or(0, |id| id.index);
             if index != progress.matched.0 {
                 progress.matched = (index, now);
             }
-            let is_abandoned = progress.interrupted_at.is_some_and(|since| now - since > RESUME_TIMEOUT.scaled());
+            let is_abandoned = progress
+                .interrupted_at
+                .is_some_and(|since| now - since > RESUME_TIMEOUT.scaled());
             let is_in_transfer = index < progress.snapshot && !is_abandoned;
             let is_behind = index >= progress.snapshot
                 && index + LAG_ENTRIES < last
@@ -72,12 +87,16 @@ impl CatchUpTracker {
             if is_catching_up && !is_retained {
                 tracing::warn!(
                     replica,
-                    "a lagging replica needs more log than is retained (4 GiB, or the free disk space if less); sending it another snapshot"
+                    "a lagging replica needs more log than is retained (4 GiB, or the free disk \
+                     space if less); sending it another snapshot"
                 );
             }
             is_catching_up && is_retained
         });
-        replicas.values().map(|progress| progress.matched.0.max(progress.snapshot)).min()
+        replicas
+            .values()
+            .map(|progress| progress.matched.0.max(progress.snapshot))
+            .min()
     }
 }
 
@@ -95,7 +114,8 @@ impl LogRetention {
         self.ends.push_back((last, appended));
     }
 
-    /// Returns the oldest index to retain. The retained log is limited to `free_disk` bytes, so that it never takes more space than remains for everything else.
+    /// Returns the oldest index to retain. The retained log is limited to `free_disk` bytes, so
+    /// that it never takes more space than remains for everything else.
     pub(super) fn retained_from(&mut self, appended: u64, free_disk: u64) -> u64 {
         let bytes_max = free_disk.min(RETAINED_BYTES_MAX);
         while let Some((end, then)) = self.ends.front()
@@ -115,7 +135,10 @@ mod tests {
 
     fn matching(indexes: &[(u64, u64)]) -> BTreeMap<u64, Option<LogId>> {
         let id = |index| Some(LogId::new(CommittedLeaderId::new(1, 1), index));
-        indexes.iter().map(|(replica, index)| (*replica, id(*index))).collect()
+        indexes
+            .iter()
+            .map(|(replica, index)| (*replica, id(*index)))
+            .collect()
     }
 
     #[test]
@@ -129,11 +152,19 @@ mod tests {
         assert_eq!(min_matched(5_000, 90_000), Some(5_000), "arrived");
         assert_eq!(min_matched(70_000, 90_000), Some(70_000));
         assert_eq!(min_matched(90_000, 90_001), None);
-        assert_eq!(min_matched(90_000, 200_000), None, "a caught-up replica is no longer tracked");
+        assert_eq!(
+            min_matched(90_000, 200_000),
+            None,
+            "a caught-up replica is no longer tracked"
+        );
         replicas.begin(3, 200_000);
         replicas.begin(3, 300_000);
         assert_eq!(min_matched(90_000, 300_000), Some(300_000));
-        assert_eq!(replicas.min_matched(&BTreeMap::new(), 300_000, 0, Instant::now()), None, "another leads");
+        assert_eq!(
+            replicas.min_matched(&BTreeMap::new(), 300_000, 0, Instant::now()),
+            None,
+            "another leads"
+        );
         assert_eq!(min_matched(90_000, 300_000), None);
     }
 
@@ -149,8 +180,15 @@ mod tests {
             let members = matching(&[(3, indexes[0]), (4, indexes[1]), (5, indexes[2])]);
             replicas.min_matched(&members, 90_000, retained_from, now)
         };
-        assert_eq!(min_matched([10, 10, 10], 0, start + hour), Some(5_000), "a snapshot may take long");
-        assert_eq!(min_matched([5_000, 10, 10], 0, start + 2 * hour), Some(5_000));
+        assert_eq!(
+            min_matched([10, 10, 10], 0, start + hour),
+            Some(5_000),
+            "a snapshot may take long"
+        );
+        assert_eq!(
+            min_matched([5_000, 10, 10], 0, start + 2 * hour),
+            Some(5_000)
+        );
         assert_eq!(
             min_matched([5_000, 10, 10], 0, start + 3 * hour),
             Some(6_000),
@@ -172,7 +210,11 @@ mod tests {
         replicas.mark_interrupted(3, start + RESUME_TIMEOUT.scaled());
         assert_eq!(min_matched(start + RESUME_TIMEOUT.scaled()), Some(5_000));
         replicas.begin(3, 5_000);
-        assert_eq!(min_matched(start + 2 * RESUME_TIMEOUT.scaled()), Some(5_000), "the transfer has resumed");
+        assert_eq!(
+            min_matched(start + 2 * RESUME_TIMEOUT.scaled()),
+            Some(5_000),
+            "the transfer has resumed"
+        );
         replicas.mark_interrupted(3, start);
         assert_eq!(min_matched(start + 2 * RESUME_TIMEOUT.scaled()), None);
     }
@@ -195,6 +237,9 @@ mod tests {
         );
         retention.record(1_100, 12_500 + RETAINED_BYTES_MAX);
         retention.record(1_200, 12_501 + RETAINED_BYTES_MAX);
-        assert_eq!(retention.retained_from(12_501 + 2 * RETAINED_BYTES_MAX, u64::MAX), 1_100);
+        assert_eq!(
+            retention.retained_from(12_501 + 2 * RETAINED_BYTES_MAX, u64::MAX),
+            1_100
+        );
     }
 }

@@ -1,6 +1,11 @@
 //! Triggers elections to avoid openraft's extra election delays.
 //!
-//! openraft 0.9 delays a replica's next election by two seconds if another replica had a longer log, and keeps that penalty while it follows the next leader. Also, of two survivors, the one with the shorter log cannot win, but its vote blocks the other's if its id is greater. A second failure would thus leave no leader for four to six seconds instead of two. Here a replica campaigns whenever it is overdue, and retries soon after being blocked by a vote that cannot win.
+//! openraft 0.9 delays a replica's next election by two seconds if another replica had a longer
+//! log, and keeps that penalty while it follows the next leader. Also, of two survivors, the one
+//! with the shorter log cannot win, but its vote blocks the other's if its id is greater. A second
+//! failure would thus leave no leader for four to six seconds instead of two. Here a replica
+//! campaigns whenever it is overdue, and retries soon after being blocked by a vote that cannot
+//! win.
 
 use crate::raft::network::GroupLiveness;
 use crate::raft::timing::RaftTiming;
@@ -11,17 +16,30 @@ use std::sync::Arc;
 use tenfour_types::Scaled;
 use tokio::sync::Notify;
 
-/// Returns the current leader. Ignores a former leader that has left the group but still reports itself.
+/// Returns the current leader. Ignores a former leader that has left the group but still reports
+/// itself.
 pub(super) fn leader(metrics: &RaftServerMetrics<u64, Replica>) -> Option<u64> {
-    metrics.current_leader.filter(|leader| *leader != metrics.id || metrics.state == ServerState::Leader)
+    metrics
+        .current_leader
+        .filter(|leader| *leader != metrics.id || metrics.state == ServerState::Leader)
 }
 
-/// Whether a replica that left the group at log index `left_at` has rejoined. It has forgotten everything that it acknowledged except its vote, so it must not vote or campaign until its log has the later entry that re-added it, and thus all earlier ones.
+/// Whether a replica that left the group at log index `left_at` has rejoined. It has forgotten
+/// everything that it acknowledged except its vote, so it must not vote or campaign until its log
+/// has the later entry that re-added it, and thus all earlier ones.
 pub(super) fn has_rejoined(raft: &Raft, left_at: u64) -> bool {
     let metrics = raft.metrics();
     let metrics = metrics.borrow();
-    let is_later = metrics.membership_config.log_id().is_some_and(|entry| entry.index > left_at);
-    is_later && metrics.membership_config.membership().get_node(&metrics.id).is_some()
+    let is_later = metrics
+        .membership_config
+        .log_id()
+        .is_some_and(|entry| entry.index > left_at);
+    is_later
+        && metrics
+            .membership_config
+            .membership()
+            .get_node(&metrics.id)
+            .is_some()
 }
 
 /// Starts an election whenever this replica is outvoted or overdue. Runs until the group stops.
@@ -34,9 +52,12 @@ pub(super) async fn run_elections(
 ) {
     let (heartbeat, timeout) = (timing.heartbeat.scaled(), timing.election_max.scaled());
     loop {
-        let was_outvoted = tokio::time::timeout(heartbeat, outvoted.notified()).await.is_ok();
+        let was_outvoted = tokio::time::timeout(heartbeat, outvoted.notified())
+            .await
+            .is_ok();
         if was_outvoted {
-            // The others may have elected one of the two meanwhile; if so, its heartbeat arrives promptly.
+            // The others may have elected one of the two meanwhile; if so, its heartbeat arrives
+            // promptly.
             tokio::time::sleep(heartbeat / 2).await;
         }
         if liveness.failure().is_some() {
@@ -61,10 +82,15 @@ pub(super) async fn run_elections(
         if leader_silence.is_some_and(|silence| !liveness.is_overdue(silence)) {
             continue;
         }
-        // Combined heartbeats do not update openraft's own timer; only the leader's other messages do.
+        // Combined heartbeats do not update openraft's own timer; only the leader's other messages
+        // do.
         liveness.reset();
-        let Ok(last_heard) = raft.with_raft_state(RaftState::vote_last_modified).await else { return };
-        let silence = last_heard.map(|last_heard| last_heard.elapsed()).unwrap_or_default();
+        let Ok(last_heard) = raft.with_raft_state(RaftState::vote_last_modified).await else {
+            return;
+        };
+        let silence = last_heard
+            .map(|last_heard| last_heard.elapsed())
+            .unwrap_or_default();
         let is_due = match leader_silence {
             Some(_) => liveness.is_overdue(silence),
             None if has_leader => silence > 2 * timeout,

@@ -1,6 +1,8 @@
 //! One Raft group in this process: its core, its command and read queues, and its checkpoints.
 //!
-//! A lone command is proposed immediately. Commands and reads that arrive while another is in flight share the next entry or confirmation round. The queues are bounded, and overflow is rejected at once. Replies are written directly to the requesting connection.
+//! A lone command is proposed immediately. Commands and reads that arrive while another is in
+//! flight share the next entry or confirmation round. The queues are bounded, and overflow is
+//! rejected at once. Replies are written directly to the requesting connection.
 
 use crate::raft::catching_up::{LAG_ENTRIES, LogRetention};
 use crate::raft::election::{self, has_rejoined, leader};
@@ -10,7 +12,8 @@ use crate::raft::reader::Reader;
 use crate::raft::reply::respond_and_flush;
 use crate::raft::timing::RaftTiming;
 use crate::raft::{
-    ClusterQueryHandler, Outcome, PeerLinks, ReadQuery, ReadReply, ReplyTo, RequestError, StateMachine,
+    ClusterQueryHandler, Outcome, PeerLinks, ReadQuery, ReadReply, ReplyTo, RequestError,
+    StateMachine,
 };
 use crate::raft_types::{ENVELOPE_BYTES_MAX, LogId, Raft, Replica, TypeConfig, Vote};
 use crate::store::{GroupArchive, LogStore, REJOIN_HELP};
@@ -46,9 +49,11 @@ pub(crate) enum GroupError {
     #[error(transparent)]
     Raft(Box<RaftError<u64>>),
     #[error(
-        "the leader's log lacks entries that this replica has applied, up to index {applied}: a majority has lost acknowledged writes, probably because a \
-                 replica was restored from a snapshot. This replica's directory may hold the only copy. To go back to its state, stop all replicas and run \
-                 `tenfour admin restore-metadata --from-replica` on it; to accept the loss, move the directory aside and {REJOIN_HELP}"
+        "the leader's log lacks entries that this replica has applied, up to index {applied}: a \
+         majority has lost acknowledged writes, probably because a replica was restored from a \
+         snapshot. This replica's directory may hold the only copy. To go back to its state, stop \
+         all replicas and run `tenfour admin restore-metadata --from-replica` on it; to accept \
+         the loss, move the directory aside and {REJOIN_HELP}"
     )]
     Diverged { applied: u64 },
 }
@@ -105,19 +110,33 @@ impl Group {
         let network = factory.shared();
         let left = log.left_at();
         let raft_config = raft_config(group, timing, left.is_none())?;
-        let starting =
-            Box::pin(Raft::new(replica, Arc::new(raft_config), factory, log.clone(), machine.clone()));
+        let starting = Box::pin(Raft::new(
+            replica,
+            Arc::new(raft_config),
+            factory,
+            log.clone(),
+            machine.clone(),
+        ));
         let raft = network
             .supervisor
             .clone()
             .run(starting)
             .await
             .map_err(|error| GroupError::Start(error.into()))?;
-        let liveness = GroupLiveness::start(raft.clone(), Arc::clone(&network), machine.applied(), timing);
+        let liveness = GroupLiveness::start(
+            raft.clone(),
+            Arc::clone(&network),
+            machine.applied(),
+            timing,
+        );
         let (commands, waiting_commands) = mpsc::channel(QUEUE_MAX);
         let (reads, waiting_reads) = mpsc::channel(QUEUE_MAX);
         let commits = Arc::<Histogram>::default();
-        let proposer = Proposer { group, raft: raft.clone(), commit_latency: Arc::clone(&commits) };
+        let proposer = Proposer {
+            group,
+            raft: raft.clone(),
+            commit_latency: Arc::clone(&commits),
+        };
         let reader = Reader {
             group,
             raft: raft.clone(),
@@ -201,29 +220,48 @@ impl Group {
 
     /// A member of the group as this replica knows it.
     pub(crate) fn member(&self, id: u64) -> Option<Replica> {
-        self.raft.metrics().borrow().membership_config.membership().get_node(&id).cloned()
+        self.raft
+            .metrics()
+            .borrow()
+            .membership_config
+            .membership()
+            .get_node(&id)
+            .cloned()
     }
 
-    /// Whether this replica is the leader and a majority has acknowledged it recently. openraft lets a partitioned leader remain leader.
+    /// Whether this replica is the leader and a majority has acknowledged it recently. openraft
+    /// lets a partitioned leader remain leader.
     pub(crate) fn has_quorum(&self) -> bool {
-        self.liveness.has_quorum(self.quorum_timeout).unwrap_or_else(|| {
-            let silent_ms = self.raft.metrics().borrow().millis_since_quorum_ack;
-            silent_ms.is_some_and(|ms| Duration::from_millis(ms) <= self.quorum_timeout)
-        })
+        self.liveness
+            .has_quorum(self.quorum_timeout)
+            .unwrap_or_else(|| {
+                let silent_ms = self.raft.metrics().borrow().millis_since_quorum_ack;
+                silent_ms.is_some_and(|ms| Duration::from_millis(ms) <= self.quorum_timeout)
+            })
     }
 
     /// Handles a candidate's request for this replica's vote.
-    pub(crate) async fn vote(&self, request: VoteRequest<u64>) -> Result<VoteResponse<u64>, GroupError> {
+    pub(crate) async fn vote(
+        &self,
+        request: VoteRequest<u64>,
+    ) -> Result<VoteResponse<u64>, GroupError> {
         if let Some(rejection) = self.liveness.lease_rejection() {
             return Ok(rejection);
         }
-        // A peer's survey is not a real vote request, and must learn where this replica's own log ends.
+        // A peer's survey is not a real vote request, and must learn where this replica's own log
+        // ends.
         if request.vote != Vote::default()
-            && let Some(rejection) = self.network.vote_guard.rejection(&request, self.stored_vote())
+            && let Some(rejection) = self
+                .network
+                .vote_guard
+                .rejection(&request, self.stored_vote())
         {
             return Ok(rejection);
         }
-        self.raft.vote(request).await.map_err(|error| GroupError::Raft(error.into()))
+        self.raft
+            .vote(request)
+            .await
+            .map_err(|error| GroupError::Raft(error.into()))
     }
 
     /// Handles a leader's entries or heartbeat.
@@ -232,18 +270,31 @@ impl Group {
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendEntriesResponse<u64>, GroupError> {
         if let Some(applied) = self.conflicting_applied_entry(&request) {
-            let error = GroupError::Diverged { applied: applied.index };
+            let error = GroupError::Diverged {
+                applied: applied.index,
+            };
             self.network.supervisor.fail(error.to_string());
             return Err(error);
         }
         self.network.vote_guard.record_commit(request.leader_commit);
-        self.raft.append_entries(request).await.map_err(|error| GroupError::Raft(error.into()))
+        self.raft
+            .append_entries(request)
+            .await
+            .map_err(|error| GroupError::Raft(error.into()))
     }
 
-    /// Returns the last applied entry if a current leader has an entry of a later term at or before its index. Raft rules that out unless voters lost acknowledged entries. openraft would follow such a leader, and the replicas' tables would diverge.
-    fn conflicting_applied_entry(&self, request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
+    /// Returns the last applied entry if a current leader has an entry of a later term at or before
+    /// its index. Raft rules that out unless voters lost acknowledged entries. openraft would
+    /// follow such a leader, and the replicas' tables would diverge.
+    fn conflicting_applied_entry(
+        &self,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> Option<LogId> {
         let applied = self.raft.data_metrics().borrow().last_applied?;
-        let mut ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
+        let mut ids = request
+            .prev_log_id
+            .into_iter()
+            .chain(request.entries.iter().map(|entry| entry.log_id));
         let contradicts = ids.any(|id| id.index <= applied.index && id > applied);
         (contradicts && request.vote >= self.stored_vote()).then_some(applied)
     }
@@ -252,9 +303,12 @@ impl Group {
         self.log.vote().lock().unwrap_or_default()
     }
 
-    /// Whether this replica may vote. After rejoining a group, it must first recover what it had acknowledged before it left.
+    /// Whether this replica may vote. After rejoining a group, it must first recover what it had
+    /// acknowledged before it left.
     pub(crate) fn may_vote(&self) -> bool {
-        self.log.left_at().is_none_or(|left| has_rejoined(&self.raft, left))
+        self.log
+            .left_at()
+            .is_none_or(|left| has_rejoined(&self.raft, left))
     }
 
     pub(crate) fn is_paused(&self) -> bool {
@@ -302,7 +356,9 @@ impl Group {
         let has_ended =
             || self.tasks.iter().any(JoinHandle::is_finished) && !is_planted(Bug::DeadCoreIgnored);
         let ended = || has_ended().then(|| "a task exited unexpectedly".to_owned());
-        failed.or_else(ended).map(|error| format!("Raft group {}: {error}", self.id.0))
+        failed
+            .or_else(ended)
+            .map(|error| format!("Raft group {}: {error}", self.id.0))
     }
 
     /// Fault injection: makes openraft's core panic.
@@ -310,16 +366,21 @@ impl Group {
         self.raft.external_request(|_| panic!("{RAFT_PANIC_FILE}"));
     }
 
-    /// Checkpoints the table if enough has been appended, and purges the log below the checkpoint. Entries after `needed` are kept.
+    /// Checkpoints the table if enough has been appended, and purges the log below the checkpoint.
+    /// Entries after `needed` are kept.
     pub(crate) async fn checkpoint_if_due(&self, needed: Option<u64>) {
         let mut checkpoint = self.last_checkpoint.lock().await;
         let (applied, last_checkpoint) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
-            (metrics.last_applied.map_or(0, |id| id.index), metrics.snapshot.map_or(0, |id| id.index))
+            (
+                metrics.last_applied.map_or(0, |id| id.index),
+                metrics.snapshot.map_or(0, |id| id.index),
+            )
         };
         let bytes = self.log.appended_bytes();
-        let due = applied.saturating_sub(last_checkpoint.max(checkpoint.applied)) >= CHECKPOINT_ENTRIES
+        let due = applied.saturating_sub(last_checkpoint.max(checkpoint.applied))
+            >= CHECKPOINT_ENTRIES
             || (bytes - checkpoint.bytes >= CHECKPOINT_BYTES && applied > last_checkpoint);
         if due && self.raft.trigger().snapshot().await.is_ok() {
             (checkpoint.applied, checkpoint.bytes) = (applied, bytes);
@@ -328,7 +389,8 @@ impl Group {
         self.purge(bytes, &mut checkpoint, needed).await;
     }
 
-    /// Purges the log below the last checkpoint, except for the newest entries and those that catching-up replicas need.
+    /// Purges the log below the last checkpoint, except for the newest entries and those that
+    /// catching-up replicas need.
     async fn purge(&self, bytes: u64, checkpoint: &mut LastCheckpoint, needed: Option<u64>) {
         let (purged, upto, min_matched) = {
             let metrics = self.raft.metrics();
@@ -337,11 +399,17 @@ impl Group {
             let empty = BTreeMap::new();
             let members = metrics.replication.as_ref().unwrap_or(&empty);
             let last = metrics.last_log_index.unwrap_or(0);
-            let retained_from = checkpoint.retention.retained_from(bytes, self.log.free_disk_bytes());
+            let retained_from = checkpoint
+                .retention
+                .retained_from(bytes, self.log.free_disk_bytes());
             let min_matched =
-                self.network.catching_up.min_matched(members, last, retained_from, Instant::now());
+                self.network
+                    .catching_up
+                    .min_matched(members, last, retained_from, Instant::now());
             self.archive.pin_from(min_matched);
-            // Do not retain the log for replicas that the archive can serve, because sled's file never shrinks. The archive must also have the replica's last entry, which precedes those sent.
+            // Do not retain the log for replicas that the archive can serve, because sled's file
+            // never shrinks. The archive must also have the replica's last entry, which precedes
+            // those sent.
             let min_matched = min_matched.filter(|min_matched| !self.archive.covers(*min_matched));
             (
                 index(metrics.purged),
@@ -349,7 +417,9 @@ impl Group {
                 min_matched,
             )
         };
-        let upto = upto.min(min_matched.unwrap_or(u64::MAX)).min(needed.unwrap_or(u64::MAX));
+        let upto = upto
+            .min(min_matched.unwrap_or(u64::MAX))
+            .min(needed.unwrap_or(u64::MAX));
         if upto > purged {
             let _ = self.raft.trigger().purge_log(upto).await;
         }

@@ -1,6 +1,10 @@
-//! A group's state machine for openraft. The pure `apply` function writes entries into a table, together with their log id.
+//! A group's state machine for openraft. The pure `apply` function writes entries into a table,
+//! together with their log id.
 //!
-//! Table writes are not flushed. A checkpoint makes them durable before openraft may purge the log, and later entries are replayed from the log. Building a snapshot is therefore a checkpoint, with no copy; data is streamed from a frozen view only when a replica needs it. All of this runs on blocking threads.
+//! Table writes are not flushed. A checkpoint makes them durable before openraft may purge the log,
+//! and later entries are replayed from the log. Building a snapshot is therefore a checkpoint, with
+//! no copy; data is streamed from a frozen view only when a replica needs it. All of this runs on
+//! blocking threads.
 
 use crate::raft::tables::{APPLIED, MEMBERSHIP, Tables, raft_row};
 use crate::raft_types::{
@@ -32,10 +36,13 @@ pub(crate) struct StateMachine {
 }
 
 impl StateMachine {
-    /// Wraps newly opened tables. Blocks until their contents are durable, because openraft purges the log based on them.
+    /// Wraps newly opened tables. Blocks until their contents are durable, because openraft purges
+    /// the log based on them.
     pub(crate) fn open(group: MetaGroupId, tables: Tables, dir: &Path) -> Result<Self, TableError> {
         if matches!(tables, Tables::Index(_))
-            && tables.read(|table| raft_row::<LogId>(table, APPLIED))?.is_none()
+            && tables
+                .read(|table| raft_row::<LogId>(table, APPLIED))?
+                .is_none()
         {
             let changes = tables.read(|table| {
                 let mut overlay = Overlay::new(table);
@@ -50,12 +57,21 @@ impl StateMachine {
         let applied = tables.read(|table| raft_row::<LogId>(table, APPLIED))?;
         let applied = watch::Sender::new(applied.map_or(0, |log_id| log_id.index));
         let incoming = dir.join(format!("incoming-{}.snapshot", group.0));
-        Ok(Self { group, tables: Arc::new(tables), incoming, applied: Arc::new(applied), archive: None })
+        Ok(Self {
+            group,
+            tables: Arc::new(tables),
+            incoming,
+            applied: Arc::new(applied),
+            archive: None,
+        })
     }
 
     /// Enables archiving of applied entries.
     pub(crate) fn with_archive(self, archive: GroupArchive) -> Self {
-        Self { archive: Some(archive), ..self }
+        Self {
+            archive: Some(archive),
+            ..self
+        }
     }
 
     /// Reads a consistent view, together with the index of the last entry applied to it. Blocks.
@@ -69,7 +85,8 @@ impl StateMachine {
         })
     }
 
-    /// Returns the last applied index and the digest of all rows at that index, which is the same on every replica. Blocks while it scans a frozen view.
+    /// Returns the last applied index and the digest of all rows at that index, which is the same
+    /// on every replica. Blocks while it scans a frozen view.
     pub(crate) fn digest(&self) -> Result<(u64, [u8; 16]), TableError> {
         let table = self.tables.freeze()?;
         let applied = raft_row::<LogId>(&*table, APPLIED)?;
@@ -100,7 +117,9 @@ impl StateMachine {
 
     /// Whether the group has other voters, which may respond when this replica cannot. Blocks.
     pub(crate) fn has_other_voters(&self) -> bool {
-        let membership = self.tables.read(|table| raft_row::<StoredMembership>(table, MEMBERSHIP));
+        let membership = self
+            .tables
+            .read(|table| raft_row::<StoredMembership>(table, MEMBERSHIP));
         membership.is_ok_and(|known| known.is_some_and(|known| known.voter_ids().count() > 1))
     }
 
@@ -127,9 +146,15 @@ impl StateMachine {
         let last_log_id: Option<LogId> = raft_row(&*table, APPLIED)?;
         let last_membership: StoredMembership = raft_row(&*table, MEMBERSHIP)?.unwrap_or_default();
         let last = last_log_id.map_or_else(String::new, |last| last.to_string());
-        let meta =
-            SnapshotMeta { last_log_id, last_membership, snapshot_id: format!("{}-{last}", self.group.0) };
-        Ok(Snapshot { meta, snapshot: Box::new(SnapshotStream::outgoing(table)) })
+        let meta = SnapshotMeta {
+            last_log_id,
+            last_membership,
+            snapshot_id: format!("{}-{last}", self.group.0),
+        };
+        Ok(Snapshot {
+            meta,
+            snapshot: Box::new(SnapshotStream::outgoing(table)),
+        })
     }
 
     fn current_snapshot(&self) -> Result<Option<Snapshot<TypeConfig>>, TableError> {
@@ -146,8 +171,11 @@ impl StateMachine {
     fn install(&self, snapshot: SnapshotStream) -> Result<(), TableError> {
         self.tables.install(&mut *snapshot.into_reader()?)?;
         self.tables.checkpoint()?;
-        let applied = self.tables.read(|table| raft_row::<LogId>(table, APPLIED))?;
-        self.applied.send_replace(applied.map_or(0, |log_id| log_id.index));
+        let applied = self
+            .tables
+            .read(|table| raft_row::<LogId>(table, APPLIED))?;
+        self.applied
+            .send_replace(applied.map_or(0, |log_id| log_id.index));
         Ok(())
     }
 
@@ -174,7 +202,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
         self.blocking(ErrorVerb::Read, |this| {
             this.tables.read(|table| {
-                Ok((raft_row(table, APPLIED)?, raft_row(table, MEMBERSHIP)?.unwrap_or_default()))
+                Ok((
+                    raft_row(table, APPLIED)?,
+                    raft_row(table, MEMBERSHIP)?.unwrap_or_default(),
+                ))
             })
         })
         .await
@@ -186,7 +217,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        self.blocking(ErrorVerb::Write, move |this| this.apply_all(entries)).await
+        self.blocking(ErrorVerb::Write, move |this| this.apply_all(entries))
+            .await
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
@@ -194,7 +226,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotStream>, StorageError> {
-        self.blocking(ErrorVerb::Write, |this| Ok(Box::new(this.create_snapshot_file()?))).await
+        self.blocking(ErrorVerb::Write, |this| {
+            Ok(Box::new(this.create_snapshot_file()?))
+        })
+        .await
     }
 
     async fn install_snapshot(
@@ -202,11 +237,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         _: &SnapshotMeta,
         snapshot: Box<SnapshotStream>,
     ) -> Result<(), StorageError> {
-        self.blocking(ErrorVerb::Write, move |this| this.install(*snapshot)).await
+        self.blocking(ErrorVerb::Write, move |this| this.install(*snapshot))
+            .await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
-        self.blocking(ErrorVerb::Read, |this| this.current_snapshot()).await
+        self.blocking(ErrorVerb::Read, |this| this.current_snapshot())
+            .await
     }
 }
 

@@ -1,6 +1,8 @@
 //! The Raft groups: one openraft 0.9 instance per group in each replica process.
 //!
-//! A group batches the commands that arrive while its last entry is in flight into one entry. Waiting reads share one round of leadership confirmation (`ReadIndex`), and are served from the local table. Only elections depend on clocks, and commands are opaque to this module.
+//! A group batches the commands that arrive while its last entry is in flight into one entry.
+//! Waiting reads share one round of leadership confirmation (`ReadIndex`), and are served from the
+//! local table. Only elections depend on clocks, and commands are opaque to this module.
 
 mod catching_up;
 mod election;
@@ -16,7 +18,9 @@ mod timing;
 pub(crate) use catching_up::{CatchUpTracker, RESUME_TIMEOUT};
 pub(crate) use group::{Group, GroupConfig, GroupError};
 pub(crate) use machine::StateMachine;
-pub(crate) use network::{GroupHeartbeat, InvalidAddress, PeerLinks, SnapshotBegin, send_heartbeats};
+pub(crate) use network::{
+    GroupHeartbeat, InvalidAddress, PeerLinks, SnapshotBegin, send_heartbeats,
+};
 pub(crate) use reader::{ClusterQueryHandler, ReadQuery};
 pub(crate) use reply::{CommandReply, Outcome, ReadReply, ReplyTo, RequestError, enqueue_response};
 pub use tables::index_groups;

@@ -1,6 +1,9 @@
-//! openraft's network over the metadata service's TCP transport. All groups share the connections to each peer process.
+//! openraft's network over the metadata service's TCP transport. All groups share the connections
+//! to each peer process.
 //!
-//! A peer is accepted as a member only with the store incarnation recorded in the membership. Its address comes from this process's configuration if listed there, and otherwise from the membership, so that a replica can move.
+//! A peer is accepted as a member only with the store incarnation recorded in the membership. Its
+//! address comes from this process's configuration if listed there, and otherwise from the
+//! membership, so that a replica can move.
 
 mod append;
 mod catch_up;
@@ -31,7 +34,9 @@ use std::future::Future;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::net::{Connection, ExpectedPeer, Frame, Identity, Kind, Link, LinkError};
+use tenfour_metadata_client::net::{
+    Connection, ExpectedPeer, Frame, Identity, Kind, Link, LinkError,
+};
 use tenfour_types::{HostPort, Scaled};
 use thiserror::Error;
 use tokio::sync::Notify;
@@ -55,7 +60,11 @@ struct Peer {
 impl Peer {
     fn new(address: HostPort, identity: &Identity, expect: ExpectedPeer) -> Arc<Self> {
         let link = || Link::new(address.clone(), identity.clone(), expect);
-        Arc::new(Self { link: Arc::new(link()), bulk: link(), limit: SizeLimit::default() })
+        Arc::new(Self {
+            link: Arc::new(link()),
+            bulk: link(),
+            limit: SizeLimit::default(),
+        })
     }
 }
 
@@ -70,8 +79,18 @@ pub(crate) struct PeerLinks {
 
 impl PeerLinks {
     pub(crate) fn new(identity: Identity, configured: BTreeMap<u64, HostPort>) -> Self {
-        let (peers, transfers, liveness) = (Mutex::default(), Arc::default(), LivenessRegistry::default());
-        Self { identity, configured, peers, transfers, liveness }
+        let (peers, transfers, liveness) = (
+            Mutex::default(),
+            Arc::default(),
+            LivenessRegistry::default(),
+        );
+        Self {
+            identity,
+            configured,
+            peers,
+            transfers,
+            liveness,
+        }
     }
 
     /// The connection to a member.
@@ -80,10 +99,14 @@ impl PeerLinks {
     }
 
     fn peer(&self, id: u64, replica: &Replica) -> Result<Arc<Peer>, InvalidAddress> {
-        // Groups may temporarily record different addresses. A configured address lets one connection serve them all.
+        // Groups may temporarily record different addresses. A configured address lets one
+        // connection serve them all.
         let address: HostPort = match self.configured.get(&id) {
             Some(address) => address.clone(),
-            None => replica.address.parse().map_err(|_| InvalidAddress(replica.address.clone()))?,
+            None => replica
+                .address
+                .parse()
+                .map_err(|_| InvalidAddress(replica.address.clone()))?,
         };
         let incarnation = replica.incarnation;
         let mut peers = self.peers.lock();
@@ -126,7 +149,12 @@ pub(super) struct GroupNetwork {
 }
 
 impl NetworkFactory {
-    pub(super) fn new(group: u16, links: Arc<PeerLinks>, log: LogStore, archive: GroupArchive) -> Self {
+    pub(super) fn new(
+        group: u16,
+        links: Arc<PeerLinks>,
+        log: LogStore,
+        archive: GroupArchive,
+    ) -> Self {
         let (outvoted, catching_up, vote) = (Arc::default(), CatchUpTracker::default(), log.vote());
         let (supervisor, vote_guard) = (Supervisor::default(), VoteGuard::default());
         Self(Arc::new(GroupNetwork {
@@ -192,19 +220,32 @@ enum CallError {
 }
 
 impl Client {
-    fn new(peer: u64, connections: Result<Arc<Peer>, InvalidAddress>, shared: Arc<GroupNetwork>) -> Self {
-        Self { peer, connections, shared, in_flight: None, acknowledged: None }
+    fn new(
+        peer: u64,
+        connections: Result<Arc<Peer>, InvalidAddress>,
+        shared: Arc<GroupNetwork>,
+    ) -> Self {
+        Self {
+            peer,
+            connections,
+            shared,
+            in_flight: None,
+            acknowledged: None,
+        }
     }
 
     fn connections(&self) -> Result<&Arc<Peer>, CallError> {
-        self.connections.as_ref().map_err(|error| CallError::Address(error.clone()))
+        self.connections
+            .as_ref()
+            .map_err(|error| CallError::Address(error.clone()))
     }
 
     fn link(&self) -> Result<&Link, CallError> {
         Ok(&self.connections()?.link)
     }
 
-    /// Logs a peer that no longer has entries which it acknowledged. openraft resets its progress on the same response, and replicates to it again.
+    /// Logs a peer that no longer has entries which it acknowledged. openraft resets its progress
+    /// on the same response, and replicates to it again.
     fn detect_rollback(
         &mut self,
         prev: Option<LogId>,
@@ -213,21 +254,29 @@ impl Client {
     ) {
         match response {
             AppendEntriesResponse::Success => self.acknowledged = self.acknowledged.max(last),
-            AppendEntriesResponse::PartialSuccess(upto) => self.acknowledged = self.acknowledged.max(*upto),
+            AppendEntriesResponse::PartialSuccess(upto) => {
+                self.acknowledged = self.acknowledged.max(*upto)
+            }
             AppendEntriesResponse::Conflict if prev <= self.acknowledged => tracing::warn!(
                 group = self.shared.group,
                 replica = self.peer,
                 acknowledged = self.acknowledged.take().map(|entry| entry.index),
-                "a metadata replica has lost log entries that it acknowledged; replicating them again. Was its directory restored from a snapshot?"
+                "a metadata replica has lost log entries that it acknowledged; replicating them \
+                 again. Was its directory restored from a snapshot?"
             ),
             AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => {}
         }
     }
 
-    /// Fails if this replica has been deposed. openraft would otherwise continue its sends, from a log that the new leader may have changed.
+    /// Fails if this replica has been deposed. openraft would otherwise continue its sends, from a
+    /// log that the new leader may have changed.
     fn ensure_leader(&self, vote: Vote) -> Result<(), CallError> {
         let is_replaced = self.shared.vote.lock().is_some_and(|newer| newer > vote);
-        if is_replaced { Err(CallError::Deposed) } else { Ok(()) }
+        if is_replaced {
+            Err(CallError::Deposed)
+        } else {
+            Ok(())
+        }
     }
 
     async fn call<A: serde::de::DeserializeOwned>(
@@ -237,9 +286,11 @@ impl Client {
         encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> Result<A, CallError> {
         let link = self.link()?;
-        // openraft drops the call after `timeout`, and logs that several times a second. Use our rate-limited message instead.
+        // openraft drops the call after `timeout`, and logs that several times a second. Use our
+        // rate-limited message instead.
         let _timeout_logger = TimeoutLogger::new(link.address(), timeout);
-        self.call_on(&*link.connection().await?, timeout, kind, encode).await
+        self.call_on(&*link.connection().await?, timeout, kind, encode)
+            .await
     }
 
     async fn call_on<A: serde::de::DeserializeOwned>(
@@ -249,7 +300,11 @@ impl Client {
         kind: Kind,
         encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> Result<A, CallError> {
-        response(&connection.request_with_timeout(timeout, kind, self.shared.group, encode).await?)
+        response(
+            &connection
+                .request_with_timeout(timeout, kind, self.shared.group, encode)
+                .await?,
+        )
     }
 }
 
@@ -268,7 +323,10 @@ struct TimeoutLogger {
 
 impl TimeoutLogger {
     fn new(address: &HostPort, timeout: Duration) -> Self {
-        Self { address: address.clone(), deadline: Instant::now() + timeout.mul_f64(0.9) }
+        Self {
+            address: address.clone(),
+            deadline: Instant::now() + timeout.mul_f64(0.9),
+        }
     }
 }
 
@@ -276,18 +334,27 @@ impl Drop for TimeoutLogger {
     fn drop(&mut self) {
         let now = Instant::now();
         if now >= self.deadline {
-            LinkError::Unreachable(self.address.clone(), "timed out waiting for a response".to_owned())
-                .log(now);
+            LinkError::Unreachable(
+                self.address.clone(),
+                "timed out waiting for a response".to_owned(),
+            )
+            .log(now);
         }
     }
 }
 
 fn refusal(response: &Frame) -> String {
-    response.decode().unwrap_or_else(|| format!("{:?}", response.kind))
+    response
+        .decode()
+        .unwrap_or_else(|| format!("{:?}", response.kind))
 }
 
 fn encode<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io::Result<()> {
-    move |out| postcard::to_io(value, out).map(drop).map_err(|_| io::ErrorKind::InvalidInput.into())
+    move |out| {
+        postcard::to_io(value, out)
+            .map(drop)
+            .map_err(|_| io::ErrorKind::InvalidInput.into())
+    }
 }
 
 /// Whether a candidate was rejected only because of the vote of a replica with a shorter log.
@@ -301,7 +368,8 @@ fn is_outvoted(request: &VoteRequest<u64>, response: &VoteResponse<u64>) -> bool
 type RpcError = RPCError<u64, Replica, RaftError<u64>>;
 
 fn rpc_error(error: CallError) -> RpcError {
-    if let CallError::Link(error @ (LinkError::Unreachable(..) | LinkError::WrongPeer(..))) = &error {
+    if let CallError::Link(error @ (LinkError::Unreachable(..) | LinkError::WrongPeer(..))) = &error
+    {
         error.log(Instant::now());
     }
     match &error {
@@ -351,7 +419,10 @@ impl RaftNetwork<TypeConfig> for Client {
         if let Some(rejection) = self.shared.vote_guard.rejection(&rpc, rpc.vote) {
             return Ok(rejection);
         }
-        let response = self.call(option.hard_ttl(), Kind::Vote, encode(&rpc)).await.map_err(rpc_error)?;
+        let response = self
+            .call(option.hard_ttl(), Kind::Vote, encode(&rpc))
+            .await
+            .map_err(rpc_error)?;
         if is_outvoted(&rpc, &response) {
             self.shared.outvoted.notify_one();
         }
@@ -371,7 +442,12 @@ impl RaftNetwork<TypeConfig> for Client {
             result = self.catch_up_peer(vote, snapshot, &mut copy) => result,
         };
         if result.is_err() {
-            let GroupNetwork { group, links, catching_up, .. } = &*self.shared;
+            let GroupNetwork {
+                group,
+                links,
+                catching_up,
+                ..
+            } = &*self.shared;
             catching_up.mark_interrupted(self.peer, Instant::now());
             if let Some(copy) = copy.filter(|copy| !copy.is_fully_sent) {
                 links.transfers.suspend(*group, self.peer, copy);
@@ -405,7 +481,13 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(60);
 
     fn identity() -> Identity {
-        let hello = Hello::new(ClusterId([1; 16]), Role::Replica { id: 2, incarnation: 2 });
+        let hello = Hello::new(
+            ClusterId([1; 16]),
+            Role::Replica {
+                id: 2,
+                incarnation: 2,
+            },
+        );
         Identity::new(ClusterKey::from_bytes([7; 32]), hello)
     }
 
@@ -416,7 +498,13 @@ mod tests {
         let writer = Writer::start(Arc::clone(&database)).unwrap();
         let log = LogStore::new(1, database, writer, loaded);
         let archive = log.archive(1 << 30);
-        NetworkFactory::new(1, Arc::new(PeerLinks::new(identity(), BTreeMap::new())), log, archive).shared()
+        NetworkFactory::new(
+            1,
+            Arc::new(PeerLinks::new(identity(), BTreeMap::new())),
+            log,
+            archive,
+        )
+        .shared()
     }
 
     fn status(applied_index: u64) -> ReplicaStatus {
@@ -430,7 +518,10 @@ mod tests {
             applied_index,
             purged_index: 0,
         };
-        ReplicaStatus { replica: 2, groups: vec![group] }
+        ReplicaStatus {
+            replica: 2,
+            groups: vec![group],
+        }
     }
 
     /// The part of a snapshot that the mock has received.
@@ -442,15 +533,24 @@ mod tests {
         is_installed: bool,
     }
 
-    /// A mock replica that receives a 30-byte snapshot. It drops the connection once, instead of storing the third chunk.
+    /// A mock replica that receives a 30-byte snapshot. It drops the connection once, instead of
+    /// storing the third chunk.
     async fn mock_snapshot_receiver(listener: TcpListener, received: Arc<Mutex<ReceivedSnapshot>>) {
         while let Ok((mut stream, _)) = listener.accept().await {
             let (identity, received) = (identity(), Arc::clone(&received));
             tokio::spawn(async move {
-                handshake::accept(&mut stream, &identity.key, &identity.hello.to_bytes()).await.unwrap();
+                handshake::accept(&mut stream, &identity.key, &identity.hello.to_bytes())
+                    .await
+                    .unwrap();
                 let (read, mut write) = stream.into_split();
                 let mut frames = FrameReader::new(read, None);
-                while let Ok(Some(Frame { id, kind, group, body })) = frames.next().await {
+                while let Ok(Some(Frame {
+                    id,
+                    kind,
+                    group,
+                    body,
+                })) = frames.next().await
+                {
                     let (mut out, done) = (Vec::new(), Kind::Done);
                     {
                         let mut received = received.lock();
@@ -494,7 +594,11 @@ mod tests {
     #[tokio::test]
     async fn interrupted_snapshot_resumes() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let peer = Peer::new(listener.local_addr().unwrap().into(), &identity(), ExpectedPeer::AnyReplica);
+        let peer = Peer::new(
+            listener.local_addr().unwrap().into(),
+            &identity(),
+            ExpectedPeer::AnyReplica,
+        );
         let received = Arc::<Mutex<ReceivedSnapshot>>::default();
         let replica = tokio::spawn(mock_snapshot_receiver(listener, Arc::clone(&received)));
         let dir = tempfile::tempdir().unwrap();
@@ -502,22 +606,38 @@ mod tests {
         let mut send = async |number: u8| {
             let (chunks, arriving) = tokio::sync::mpsc::channel(3);
             for part in 0..3 {
-                chunks.send(Ok(Bytes::from(vec![number + part; 10]))).await.unwrap();
+                chunks
+                    .send(Ok(Bytes::from(vec![number + part; 10])))
+                    .await
+                    .unwrap();
             }
             let last_log_id = Some(LogId::new(CommittedLeaderId::new(1, 1), 9));
-            let meta = SnapshotMeta { last_log_id, ..SnapshotMeta::default() };
-            let snapshot = Snapshot { meta, snapshot: Box::new(SnapshotStream::from_chunks(arriving)) };
+            let meta = SnapshotMeta {
+                last_log_id,
+                ..SnapshotMeta::default()
+            };
+            let snapshot = Snapshot {
+                meta,
+                snapshot: Box::new(SnapshotStream::from_chunks(arriving)),
+            };
             let option = RPCOption::new(TIMEOUT);
-            client.full_snapshot(Vote::new(1, 1), snapshot, std::future::pending(), option).await.is_ok()
+            client
+                .full_snapshot(Vote::new(1, 1), snapshot, std::future::pending(), option)
+                .await
+                .is_ok()
         };
         assert!(!send(1).await, "the interrupted transfer must fail");
         assert!(send(100).await);
         let received = received.lock();
-        assert_eq!((received.started, &received.bytes), (1, &[[1; 10], [2; 10], [3; 10]].concat()));
+        assert_eq!(
+            (received.started, &received.bytes),
+            (1, &[[1; 10], [2; 10], [3; 10]].concat())
+        );
         replica.abort();
     }
 
-    /// A mock replica that ignores heartbeats, and finishes installing a snapshot only after its third connection.
+    /// A mock replica that ignores heartbeats, and finishes installing a snapshot only after its
+    /// third connection.
     async fn mock_unresponsive_installer(listener: TcpListener, identity: Identity) {
         let connections = Arc::new(watch::Sender::new(0));
         loop {
@@ -525,18 +645,32 @@ mod tests {
             let (identity, connections) = (identity.clone(), Arc::clone(&connections));
             tokio::spawn(async move {
                 let hello = identity.hello.to_bytes();
-                handshake::accept(&mut stream, &identity.key, &hello).await.unwrap();
+                handshake::accept(&mut stream, &identity.key, &hello)
+                    .await
+                    .unwrap();
                 connections.send_modify(|count| *count += 1);
                 let (read, mut write) = stream.into_split();
                 let mut frames = FrameReader::new(read, None);
-                while let Ok(Some(Frame { id, kind, group, .. })) = frames.next().await {
+                while let Ok(Some(Frame {
+                    id, kind, group, ..
+                })) = frames.next().await
+                {
                     let mut out = Vec::new();
                     match kind {
-                        Kind::Status => Frame::write(&mut out, id, Kind::Done, group, &status(0)).unwrap(),
-                        Kind::SnapshotBegin => Frame::write(&mut out, id, Kind::Done, group, &7u64).unwrap(),
+                        Kind::Status => {
+                            Frame::write(&mut out, id, Kind::Done, group, &status(0)).unwrap()
+                        }
+                        Kind::SnapshotBegin => {
+                            Frame::write(&mut out, id, Kind::Done, group, &7u64).unwrap()
+                        }
                         Kind::SnapshotEnd => {
-                            connections.subscribe().wait_for(|count| *count >= 3).await.unwrap();
-                            Frame::write(&mut out, id, Kind::Done, group, &Vote::new(1, 1)).unwrap();
+                            connections
+                                .subscribe()
+                                .wait_for(|count| *count >= 3)
+                                .await
+                                .unwrap();
+                            Frame::write(&mut out, id, Kind::Done, group, &Vote::new(1, 1))
+                                .unwrap();
                         }
                         _ => {}
                     }
@@ -559,14 +693,21 @@ mod tests {
         let heartbeats = async {
             loop {
                 let (vote, entries) = (Vote::new(1, 1), Vec::new());
-                let heartbeat =
-                    AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };
+                let heartbeat = AppendEntriesRequest {
+                    vote,
+                    prev_log_id: None,
+                    entries,
+                    leader_commit: None,
+                };
                 let wait = RPCOption::new(Duration::from_millis(100));
                 client().append_entries(heartbeat, wait).await.unwrap_err();
             }
         };
         let stream = SnapshotStream::incoming(&dir.path().join("snapshot")).unwrap();
-        let snapshot = Snapshot { meta: SnapshotMeta::default(), snapshot: Box::new(stream) };
+        let snapshot = Snapshot {
+            meta: SnapshotMeta::default(),
+            snapshot: Box::new(stream),
+        };
         let (sender, mut copy) = (client(), None);
         let sent = sender.catch_up_peer(Vote::new(1, 1), snapshot, &mut copy);
         tokio::select! {
@@ -580,7 +721,10 @@ mod tests {
     fn groups_with_different_peer_addresses_keep_their_connections() {
         let links = PeerLinks::new(identity(), BTreeMap::new());
         let at = |port: u16| {
-            let replica = Replica { address: format!("127.0.0.1:{port}"), incarnation: 1 };
+            let replica = Replica {
+                address: format!("127.0.0.1:{port}"),
+                incarnation: 1,
+            };
             links.link(3, &replica).unwrap()
         };
         let (one, other) = (at(1), at(2));
@@ -595,9 +739,16 @@ mod tests {
         *shared.vote.lock() = Some(Vote::new(2, 3));
         let mut client = Client::new(2, Err(InvalidAddress("nowhere".to_owned())), shared);
         let mut sent = async |vote| {
-            let rpc =
-                AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-            let error = client.append_entries(rpc, RPCOption::new(TIMEOUT)).await.unwrap_err();
+            let rpc = AppendEntriesRequest {
+                vote,
+                prev_log_id: None,
+                entries: Vec::new(),
+                leader_commit: None,
+            };
+            let error = client
+                .append_entries(rpc, RPCOption::new(TIMEOUT))
+                .await
+                .unwrap_err();
             !error.to_string().contains("another leader")
         };
         assert!(!sent(Vote::new_committed(1, 1)).await);

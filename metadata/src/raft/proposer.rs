@@ -1,4 +1,5 @@
-//! Group commit: commands that arrive while the previous entry is in flight are proposed as one entry.
+//! Group commit: commands that arrive while the previous entry is in flight are proposed as one
+//! entry.
 //!
 //! Commands are opaque here, except that undecodable ones are never proposed.
 
@@ -68,9 +69,15 @@ impl Proposer {
     /// An undecodable command must not be proposed, because every replica would stop at it.
     fn is_decodable(&self, envelope: &[u8]) -> bool {
         if self.group.0 == 0 {
-            matches!(postcard::take_from_bytes::<ClusterEnvelope>(envelope), Ok((_, [])))
+            matches!(
+                postcard::take_from_bytes::<ClusterEnvelope>(envelope),
+                Ok((_, []))
+            )
         } else {
-            matches!(postcard::take_from_bytes::<Envelope<IndexCommand>>(envelope), Ok((_, [])))
+            matches!(
+                postcard::take_from_bytes::<Envelope<IndexCommand>>(envelope),
+                Ok((_, []))
+            )
         }
     }
 
@@ -92,7 +99,8 @@ impl Proposer {
         let written = tokio::select! {
             biased;
             written = self.raft.client_write(batch.build()) => written.ok(),
-            // openraft may never respond after a leader change: a snapshot may replace the entry, or this replica may have left the group.
+            // openraft may never respond after a leader change: a snapshot may replace the entry,
+            // or this replica may have left the group.
             _ = metrics.wait_for(|now| now.vote != vote || now.state != ServerState::Leader) => None,
         };
         if written.is_some() {
@@ -101,18 +109,32 @@ impl Proposer {
         match written.map(|written| written.data) {
             Some(Replies::Index(replies)) => {
                 for (sender, reply) in senders.into_iter().zip(replies) {
-                    respond(self.group.0, sender, Ok(CommandReply::Index(reply)), &mut touched);
+                    respond(
+                        self.group.0,
+                        sender,
+                        Ok(CommandReply::Index(reply)),
+                        &mut touched,
+                    );
                 }
             }
             Some(Replies::Cluster(replies)) => {
                 for (sender, (reply, fence)) in senders.into_iter().zip(replies) {
-                    respond(self.group.0, sender, Ok(CommandReply::Cluster(reply, fence)), &mut touched);
+                    respond(
+                        self.group.0,
+                        sender,
+                        Ok(CommandReply::Cluster(reply, fence)),
+                        &mut touched,
+                    );
                 }
             }
-            // The outcome is unknown even if openraft reports another leader: an entry truncated from this log may survive in another, and be committed later.
-            Some(Replies::None) | None => {
-                fail(self.group.0, senders, &RequestError::OutcomeUnknown, &mut touched)
-            }
+            // The outcome is unknown even if openraft reports another leader: an entry truncated
+            // from this log may survive in another, and be committed later.
+            Some(Replies::None) | None => fail(
+                self.group.0,
+                senders,
+                &RequestError::OutcomeUnknown,
+                &mut touched,
+            ),
         }
         for outbox in touched {
             outbox.try_flush();
@@ -127,6 +149,11 @@ fn not_leader_error(metrics: &RaftServerMetrics<u64, Replica>) -> Option<Request
         return None;
     }
     let membership = metrics.membership_config.membership();
-    let address = |id: u64| membership.get_node(&id).map(|node| node.address.clone()).unwrap_or_default();
+    let address = |id: u64| {
+        membership
+            .get_node(&id)
+            .map(|node| node.address.clone())
+            .unwrap_or_default()
+    };
     Some(RequestError::NotLeader(leader.map(|id| (id, address(id)))))
 }

@@ -1,6 +1,9 @@
-//! Linearizable reads. Those that arrive during a `ReadIndex` round share the next one, and no round waits for a disk ([`GroupLiveness::confirm_leadership`]).
+//! Linearizable reads. Those that arrive during a `ReadIndex` round share the next one, and no
+//! round waits for a disk ([`GroupLiveness::confirm_leadership`]).
 //!
-//! Reads are served from the local table on a blocking thread, after the round has confirmed leadership. The nodes' background queries read hundreds of rows each and arrive constantly, so a few separate threads serve them and clients never wait behind them.
+//! Reads are served from the local table on a blocking thread, after the round has confirmed
+//! leadership. The nodes' background queries read hundreds of rows each and arrive constantly, so a
+//! few separate threads serve them and clients never wait behind them.
 
 use crate::raft::network::GroupLiveness;
 use crate::raft::reply::{enqueue_read_response, enqueue_response, touch};
@@ -26,7 +29,8 @@ const ROUND_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Maximum number of queued background reads. Further ones are rejected as busy.
 const BACKGROUND_QUEUE_MAX: usize = 4096;
-/// Threads for background reads: enough to keep a disk busy, and few enough to leave CPUs for clients.
+/// Threads for background reads: enough to keep a disk busy, and few enough to leave CPUs for
+/// clients.
 const BACKGROUND_THREADS: usize = 8;
 
 /// A linearizable read.
@@ -37,7 +41,8 @@ pub(crate) enum ReadQuery {
 }
 
 impl ReadQuery {
-    /// Whether this is a node's query for repair, scrub or garbage collection, which no client waits for.
+    /// Whether this is a node's query for repair, scrub or garbage collection, which no client
+    /// waits for.
     fn is_background(&self) -> bool {
         use IndexQuery::{StripeIds, StripeStates, Stripes, StripesAt, StripesWithOverrides};
         matches!(
@@ -72,9 +77,19 @@ pub(super) struct Reader {
 impl Reader {
     /// Runs until the group stops.
     pub(super) async fn run(self, queue: mpsc::Receiver<PendingRead>) {
-        let Self { group, raft, liveness, machine, cluster_query_handler } = self;
+        let Self {
+            group,
+            raft,
+            liveness,
+            machine,
+            cluster_query_handler,
+        } = self;
         let (background, waiting) = mpsc::channel(BACKGROUND_QUEUE_MAX);
-        let executor = ReadExecutor { group: group.0, machine, cluster_query_handler };
+        let executor = ReadExecutor {
+            group: group.0,
+            machine,
+            cluster_query_handler,
+        };
         tokio::select! {
             () = confirm((&raft, &liveness), queue, &executor, &background) => {}
             () = executor.serve_background(waiting) => {}
@@ -127,8 +142,8 @@ impl ReadExecutor {
     fn dispatch(&self, mut round: Vec<PendingRead>, background: &mpsc::Sender<QueuedRead>) {
         let now = Instant::now();
         let background_reads = round.extract_if(.., |(query, _)| query.is_background());
-        let overflow =
-            background_reads.filter_map(|read| Some(background.try_send((now, read)).err()?.into_inner().1));
+        let overflow = background_reads
+            .filter_map(|read| Some(background.try_send((now, read)).err()?.into_inner().1));
         self.reject(overflow.collect(), &RequestError::Busy);
         if !round.is_empty() {
             let this = self.clone();
@@ -136,11 +151,14 @@ impl ReadExecutor {
         }
     }
 
-    /// Executes each read separately, so that no response waits for another. Reads whose callers have timed out are rejected, since they will be retried.
+    /// Executes each read separately, so that no response waits for another. Reads whose callers
+    /// have timed out are rejected, since they will be retried.
     async fn serve_background(&self, mut waiting: mpsc::Receiver<QueuedRead>) {
         let threads = Arc::new(Semaphore::new(BACKGROUND_THREADS));
         while let Some((since, read)) = waiting.recv().await {
-            let Ok(thread) = Arc::clone(&threads).acquire_owned().await else { return };
+            let Ok(thread) = Arc::clone(&threads).acquire_owned().await else {
+                return;
+            };
             if since.elapsed() > ATTEMPT_TIMEOUT.scaled() {
                 self.reject(vec![read], &RequestError::Busy);
                 continue;
@@ -156,21 +174,43 @@ impl ReadExecutor {
     /// Executes the reads and sends their responses. Blocks.
     fn respond(&self, round: Vec<PendingRead>) {
         let mut touched: Vec<Arc<Outbox>> = Vec::new();
-        for (query, ReadReply { outbox, id, max_level }) in round {
+        for (
+            query,
+            ReadReply {
+                outbox,
+                id,
+                max_level,
+            },
+        ) in round
+        {
             match self.read(query) {
                 Ok(ReadResponse::Index(response)) => {
-                    enqueue_response(&outbox, id, self.group, &response, &RequestError::too_large());
+                    enqueue_response(
+                        &outbox,
+                        id,
+                        self.group,
+                        &response,
+                        &RequestError::too_large(),
+                    );
                 }
                 Ok(ReadResponse::Cluster(response)) => {
-                    enqueue_read_response(&outbox, id, self.group, max_level, &AtLevel(max_level, &response));
+                    enqueue_read_response(
+                        &outbox,
+                        id,
+                        self.group,
+                        max_level,
+                        &AtLevel(max_level, &response),
+                    );
                 }
-                // This replica will soon stop and refetch its tables. `NotLeader` makes the client retry until there is a new leader.
+                // This replica will soon stop and refetch its tables. `NotLeader` makes the client
+                // retry until there is a new leader.
                 Err(TableError::Damaged(_)) if self.machine.has_other_voters() => {
                     outbox.enqueue(|out| RequestError::NotLeader(None).write(out, id, self.group));
                 }
                 Err(error) => {
-                    outbox
-                        .enqueue(|out| RequestError::Rejected(error.to_string()).write(out, id, self.group));
+                    outbox.enqueue(|out| {
+                        RequestError::Rejected(error.to_string()).write(out, id, self.group)
+                    });
                 }
             }
             touch(&mut touched, outbox);
@@ -203,7 +243,10 @@ enum ReadResponse {
 }
 
 fn not_leader(forward: ForwardToLeader<u64, Replica>) -> RequestError {
-    let address = forward.leader_node.map(|node| node.address).unwrap_or_default();
+    let address = forward
+        .leader_node
+        .map(|node| node.address)
+        .unwrap_or_default();
     RequestError::NotLeader(forward.leader_id.map(|id| (id, address)))
 }
 
@@ -219,8 +262,13 @@ mod tests {
     #[tokio::test]
     async fn client_reads_overtake_background_reads() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let outbox = Arc::new(Outbox::new(listener.accept().await.unwrap().0.into_split().1, None));
+        let client = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        let outbox = Arc::new(Outbox::new(
+            listener.accept().await.unwrap().0.into_split().1,
+            None,
+        ));
         let sent = Arc::clone(&outbox);
         tokio::spawn(async move { sent.run().await });
         let mut frames = FrameReader::new(client.into_split().0, None);
@@ -230,17 +278,48 @@ mod tests {
         let machine = StateMachine::open(MetaGroupId(1), tables, dir.path()).unwrap();
         let cluster_query_handler: ClusterQueryHandler =
             Arc::new(|_, _, _| Err(TableError::Corrupt("not asked".into())));
-        let executor = ReadExecutor { group: 1, machine, cluster_query_handler };
+        let executor = ReadExecutor {
+            group: 1,
+            machine,
+            cluster_query_handler,
+        };
 
         let read = |id, query| {
-            let reply = ReadReply { outbox: Arc::clone(&outbox), id, max_level: Level::NEWEST };
+            let reply = ReadReply {
+                outbox: Arc::clone(&outbox),
+                id,
+                max_level: Level::NEWEST,
+            };
             (ReadQuery::Index(query), reply)
         };
-        let outcomes = |id| read(id, IndexQuery::StripeStates { stripes: Vec::new() });
+        let outcomes = |id| {
+            read(
+                id,
+                IndexQuery::StripeStates {
+                    stripes: Vec::new(),
+                },
+            )
+        };
         let (background, waiting) = mpsc::channel(1);
-        let round = vec![outcomes(1), read(2, IndexQuery::IsEmpty { bucket: BucketId(1) }), outcomes(3)];
+        let round = vec![
+            outcomes(1),
+            read(
+                2,
+                IndexQuery::IsEmpty {
+                    bucket: BucketId(1),
+                },
+            ),
+            outcomes(3),
+        ];
         executor.dispatch(round, &background);
-        let mut next = async || frames.next().await.unwrap().map(|frame| (frame.id, frame.kind)).unwrap();
+        let mut next = async || {
+            frames
+                .next()
+                .await
+                .unwrap()
+                .map(|frame| (frame.id, frame.kind))
+                .unwrap()
+        };
         let mut first = [next().await, next().await];
         first.sort_by_key(|(id, _)| *id);
         assert_eq!(
@@ -253,12 +332,24 @@ mod tests {
         assert_eq!(next().await, (1, Kind::Done));
 
         let (background, waiting) = mpsc::channel(2);
-        let long_ago = Instant::now().checked_sub(2 * ATTEMPT_TIMEOUT.scaled()).unwrap();
-        background.try_send((long_ago, outcomes(4))).map_err(drop).unwrap();
-        background.try_send((Instant::now(), outcomes(5))).map_err(drop).unwrap();
+        let long_ago = Instant::now()
+            .checked_sub(2 * ATTEMPT_TIMEOUT.scaled())
+            .unwrap();
+        background
+            .try_send((long_ago, outcomes(4)))
+            .map_err(drop)
+            .unwrap();
+        background
+            .try_send((Instant::now(), outcomes(5)))
+            .map_err(drop)
+            .unwrap();
         drop(background);
         executor.serve_background(waiting).await;
-        assert_eq!(next().await, (4, Kind::Busy), "an expired read must be rejected");
+        assert_eq!(
+            next().await,
+            (4, Kind::Busy),
+            "an expired read must be rejected"
+        );
         assert_eq!(next().await, (5, Kind::Done));
     }
 }

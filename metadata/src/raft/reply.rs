@@ -1,6 +1,7 @@
 //! Request outcomes, and their delivery to a connection's outbox or to a local caller.
 //!
-//! Responses are queued, so that the caller can flush each connection once for many of them. Every accepted request gets exactly one response while its connection is open.
+//! Responses are queued, so that the caller can flush each connection once for many of them. Every
+//! accepted request gets exactly one response while its connection is open.
 
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -63,7 +64,8 @@ pub(crate) struct ReadReply {
     pub(crate) max_level: Level,
 }
 
-/// Queues a response, or `too_large` if it does not fit in a message, so that the client does not wait in vain.
+/// Queues a response, or `too_large` if it does not fit in a message, so that the client does not
+/// wait in vain.
 pub(crate) fn enqueue_response<T: Serialize>(
     outbox: &Outbox,
     id: u64,
@@ -76,7 +78,8 @@ pub(crate) fn enqueue_response<T: Serialize>(
     }
 }
 
-/// Queues the response to a read of group 0. The map and status grow with the cluster, so clients at `LARGE_RESPONSES` or above accept more than one message holds.
+/// Queues the response to a read of group 0. The map and status grow with the cluster, so clients
+/// at `LARGE_RESPONSES` or above accept more than one message holds.
 pub(crate) fn enqueue_read_response<T: Serialize>(
     outbox: &Outbox,
     id: u64,
@@ -110,8 +113,14 @@ pub(super) fn respond_and_flush(group: u16, reply: ReplyTo, outcome: Outcome) {
     }
 }
 
-/// Delivers an outcome. A connection that it was queued on is added to `touched`, for the caller to flush.
-pub(super) fn respond(group: u16, reply: ReplyTo, outcome: Outcome, touched: &mut Vec<Arc<Outbox>>) {
+/// Delivers an outcome. A connection that it was queued on is added to `touched`, for the caller to
+/// flush.
+pub(super) fn respond(
+    group: u16,
+    reply: ReplyTo,
+    outcome: Outcome,
+    touched: &mut Vec<Arc<Outbox>>,
+) {
     match reply {
         ReplyTo::Local(sender) => {
             let _ = sender.send(outcome);
@@ -149,13 +158,28 @@ mod tests {
     #[tokio::test]
     async fn oversized_response_fails_immediately() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         let outbox = Outbox::new(listener.accept().await.unwrap().0.into_split().1, None);
-        enqueue_response(&outbox, 1, 0, &vec![7u8; MESSAGE_BYTES_MAX], &RequestError::too_large());
+        enqueue_response(
+            &outbox,
+            1,
+            0,
+            &vec![7u8; MESSAGE_BYTES_MAX],
+            &RequestError::too_large(),
+        );
         enqueue_response(&outbox, 2, 0, &7u8, &RequestError::too_large());
         outbox.try_flush();
         let mut frames = FrameReader::new(client.into_split().0, None);
-        let mut next = async || frames.next().await.unwrap().map(|frame| (frame.id, frame.kind)).unwrap();
+        let mut next = async || {
+            frames
+                .next()
+                .await
+                .unwrap()
+                .map(|frame| (frame.id, frame.kind))
+                .unwrap()
+        };
         assert_eq!(next().await, (1, Kind::Rejected));
         assert_eq!(next().await, (2, Kind::Done));
     }
@@ -163,8 +187,13 @@ mod tests {
     #[tokio::test]
     async fn large_map_is_sent_to_clients_that_support_it() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let outbox = Arc::new(Outbox::new(listener.accept().await.unwrap().0.into_split().1, None));
+        let client = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        let outbox = Arc::new(Outbox::new(
+            listener.accept().await.unwrap().0.into_split().1,
+            None,
+        ));
         let map = vec![7u8; 2 * MESSAGE_BYTES_MAX];
         enqueue_read_response(&outbox, 1, 0, Level(2), &map);
         enqueue_read_response(&outbox, 2, 0, Level(3), &map);

@@ -4,8 +4,8 @@ use crate::raft_types::{Batch, Entry, LogId, MalformedBatch, Replica, Replies, S
 use crate::state::{apply_cluster, apply_index};
 use crate::store::Database;
 use crate::table::{
-    Changes, CompactionThresholds, FjallStore, Overlay, SledStore, SnapshotSummary, Space, Store, Table,
-    TableError, TableMut,
+    Changes, CompactionThresholds, FjallStore, Overlay, SledStore, SnapshotSummary, Space, Store,
+    Table, TableError, TableMut,
 };
 use openraft::Membership;
 use openraft::entry::EntryPayload;
@@ -31,7 +31,11 @@ pub(crate) enum Tables {
 
 impl Tables {
     /// Opens a group's tables in a replica's directory, creating them if needed. Blocks.
-    pub(crate) fn open(group: u16, database: &Arc<Database>, dir: &Path) -> Result<Self, TableError> {
+    pub(crate) fn open(
+        group: u16,
+        database: &Arc<Database>,
+        dir: &Path,
+    ) -> Result<Self, TableError> {
         Ok(if group == 0 {
             let (sled, sync) = database.shared();
             Self::Cluster(SledStore::open(sled, "cluster", sync)?)
@@ -55,7 +59,11 @@ impl Tables {
         }
     }
     /// Like `commit`, for the changes made by the given log entries.
-    fn commit_entries(&self, entries: &RangeInclusive<u64>, changes: Changes) -> Result<(), TableError> {
+    fn commit_entries(
+        &self,
+        entries: &RangeInclusive<u64>,
+        changes: Changes,
+    ) -> Result<(), TableError> {
         match self {
             Self::Cluster(store) => store.commit(changes),
             Self::Index(store) => store.commit_entries(entries, changes),
@@ -144,18 +152,22 @@ impl Tables {
             Self::Index(store) => store.install(snapshot),
         }
     }
-    /// Describes any damage that a copy from another replica can repair. Group 0's tables share the log's store, so they are as intact as the log.
+    /// Describes any damage that a copy from another replica can repair. Group 0's tables share the
+    /// log's store, so they are as intact as the log.
     pub(crate) fn damage(&self) -> Option<String> {
         match self {
             Self::Cluster(_) => None,
             Self::Index(store) => store.damage(),
         }
     }
-    /// Reclaims some of the space of deleted rows, given `free_bytes` of free disk space. Returns whether more work may remain. Blocks.
+    /// Reclaims some of the space of deleted rows, given `free_bytes` of free disk space. Returns
+    /// whether more work may remain. Blocks.
     pub(crate) fn compact_deleted(&self, free_bytes: u64) -> Result<bool, TableError> {
         match self {
             Self::Cluster(_) => Ok(false),
-            Self::Index(store) => store.compact_deleted(&CompactionThresholds::with_free_space(free_bytes)),
+            Self::Index(store) => {
+                store.compact_deleted(&CompactionThresholds::with_free_space(free_bytes))
+            }
         }
     }
     /// Returns how long pending data has waited without any flush.
@@ -172,11 +184,18 @@ pub(crate) fn tables_dir(replica: &Path, group: u16) -> PathBuf {
     replica.join(format!("group-{group}"))
 }
 
-/// Returns the number of index groups that have tables in a replica's directory, including those created by splits.
+/// Returns the number of index groups that have tables in a replica's directory, including those
+/// created by splits.
 pub fn index_groups(replica: &Path) -> usize {
     let entries = fs::read_dir(replica).into_iter().flatten().flatten();
-    let number =
-        |entry: fs::DirEntry| entry.file_name().to_str()?.strip_prefix("group-")?.parse::<u16>().ok();
+    let number = |entry: fs::DirEntry| {
+        entry
+            .file_name()
+            .to_str()?
+            .strip_prefix("group-")?
+            .parse::<u16>()
+            .ok()
+    };
     entries.filter_map(number).count()
 }
 
@@ -189,8 +208,10 @@ fn apply_each<C: DeserializeOwned, R>(
         .envelopes()
         .map(|envelope| {
             apply(
-                postcard::from_bytes(&envelope.map_err(|error| TableError::Corrupt(error.to_string()))?)
-                    .map_err(corrupt)?,
+                postcard::from_bytes(
+                    &envelope.map_err(|error| TableError::Corrupt(error.to_string()))?,
+                )
+                .map_err(corrupt)?,
             )
         })
         .collect()
@@ -204,18 +225,23 @@ pub(crate) fn applied(table: &(impl Table + ?Sized)) -> Result<Option<LogId>, Ta
 /// Returns the members and their addresses, as of the last applied entry.
 pub(crate) fn members(table: &(impl Table + ?Sized)) -> Result<BTreeMap<u64, String>, TableError> {
     let stored = raft_row::<StoredMembership>(table, MEMBERSHIP)?.unwrap_or_default();
-    Ok(stored.membership().nodes().map(|(id, replica)| (*id, replica.address.clone())).collect())
+    Ok(stored
+        .membership()
+        .nodes()
+        .map(|(id, replica)| (*id, replica.address.clone()))
+        .collect())
 }
 
-/// Replaces the membership in restored tables, as of their last applied entry, and returns that entry's id. Members not in `voters` are learners.
+/// Replaces the membership in restored tables, as of their last applied entry, and returns that
+/// entry's id. Members not in `voters` are learners.
 pub(crate) fn change_members(
     table: &mut impl TableMut,
     voters: BTreeSet<u64>,
     members: &BTreeMap<u64, Replica>,
 ) -> Result<LogId, TableError> {
     let applied = raft_row::<LogId>(table, APPLIED)?;
-    let applied =
-        applied.ok_or_else(|| TableError::Corrupt("the tables have no applied log entry".into()))?;
+    let applied = applied
+        .ok_or_else(|| TableError::Corrupt("the tables have no applied log entry".into()))?;
     let membership = Membership::new(vec![voters], members.clone());
     let stored = StoredMembership::new(Some(applied), membership);
     table.put(Space::Raft, MEMBERSHIP.to_vec(), encode(&Some(stored))?);
@@ -231,8 +257,11 @@ pub(super) fn raft_row<T: DeserializeOwned>(
     table: &(impl Table + ?Sized),
     key: &[u8],
 ) -> Result<Option<T>, TableError> {
-    let Some(bytes) = table.get(Space::Raft, key)? else { return Ok(None) };
-    postcard::from_bytes::<Option<T>>(&bytes).map_err(|error| TableError::Corrupt(error.to_string()))
+    let Some(bytes) = table.get(Space::Raft, key)? else {
+        return Ok(None);
+    };
+    postcard::from_bytes::<Option<T>>(&bytes)
+        .map_err(|error| TableError::Corrupt(error.to_string()))
 }
 
 #[cfg(test)]

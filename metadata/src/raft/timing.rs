@@ -6,7 +6,8 @@ use std::time::Duration;
 pub struct RaftTiming {
     /// The heartbeat interval. The actual gap can be up to 1.5 times as long.
     pub heartbeat: Duration,
-    /// A follower campaigns after `election_max` without hearing from the leader, plus a random time between `election_min` and `election_max`.
+    /// A follower campaigns after `election_max` without hearing from the leader, plus a random
+    /// time between `election_min` and `election_max`.
     pub election_min: Duration,
     /// See `election_min`.
     pub election_max: Duration,

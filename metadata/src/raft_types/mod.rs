@@ -1,7 +1,7 @@
 //! The types that openraft is instantiated with.
 //!
-//! A log entry carries a batch of encoded envelopes. The leader checks that each decodes before it proposes it; followers and
-//! the log store only pass the bytes on, and apply decodes them.
+//! A log entry carries a batch of encoded envelopes. The leader checks that each decodes before it
+//! proposes it; followers and the log store only pass the bytes on, and apply decodes them.
 
 mod runtime;
 mod snapshot;
@@ -42,7 +42,8 @@ pub(crate) type SnapshotMeta = openraft::SnapshotMeta<u64, Replica>;
 pub struct Replica {
     /// Address and port.
     pub address: String,
-    /// Identifies the store. A lost and recreated store has a new incarnation, and is not accepted as this member.
+    /// Identifies the store. A lost and recreated store has a new incarnation, and is not accepted
+    /// as this member.
     pub incarnation: u128,
 }
 

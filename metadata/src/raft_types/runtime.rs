@@ -1,7 +1,9 @@
 //! Tokio as openraft's runtime, with supervision of the tasks that openraft spawns.
 //!
-//! openraft does not notice when one of its tasks panics: a group without its core goes on reporting that it leads, and a follower whose
-//! replication task is gone is sent nothing more. Here each task inherits the [`Supervisor`] of the task that spawned it, and reports its panic there.
+//! openraft does not notice when one of its tasks panics: a group without its core goes on
+//! reporting that it leads, and a follower whose replication task is gone is sent nothing more.
+//! Here each task inherits the [`Supervisor`] of the task that spawned it, and reports its panic
+//! there.
 
 use futures::FutureExt;
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
@@ -18,13 +20,19 @@ tokio::task_local! {
 pub(crate) struct Supervisor(Arc<OnceLock<String>>);
 
 impl Supervisor {
-    /// Runs a future. A panic in it, or in any task that openraft spawns from it, is recorded and then propagates as usual.
+    /// Runs a future. A panic in it, or in any task that openraft spawns from it, is recorded and
+    /// then propagates as usual.
     pub(crate) async fn run<F: Future>(self, future: F) -> F::Output {
-        let outcome = SUPERVISOR.scope(self.clone(), AssertUnwindSafe(future).catch_unwind()).await;
+        let outcome = SUPERVISOR
+            .scope(self.clone(), AssertUnwindSafe(future).catch_unwind())
+            .await;
         outcome.unwrap_or_else(|panic| {
             let formatted = panic.downcast_ref::<String>().map(String::as_str);
             let message = formatted.or_else(|| panic.downcast_ref::<&str>().copied());
-            self.fail(format!("a task panicked: {}", message.unwrap_or("no message")));
+            self.fail(format!(
+                "a task panicked: {}",
+                message.unwrap_or("no message")
+            ));
             resume_unwind(panic)
         })
     }

@@ -1,6 +1,10 @@
-//! Snapshots and increments in transit: streamed in chunks from a frozen table, and received into a file. Memory use is a few chunks, whatever the size.
+//! Snapshots and increments in transit: streamed in chunks from a frozen table, and received into a
+//! file. Memory use is a few chunks, whatever the size.
 //!
-//! openraft requires `AsyncRead`, `AsyncWrite` and `AsyncSeek` for its own transport, which is not used here, so they return errors. Data moves through [`SnapshotStream::next_chunk`] and [`SnapshotStream::append`]. The table's snapshot format has its own integrity check, so none is added.
+//! openraft requires `AsyncRead`, `AsyncWrite` and `AsyncSeek` for its own transport, which is not
+//! used here, so they return errors. Data moves through [`SnapshotStream::next_chunk`] and
+//! [`SnapshotStream::append`]. The table's snapshot format has its own integrity check, so none is
+//! added.
 
 use crate::table::{Table, TableError, write_snapshot};
 use bytes::Bytes;
@@ -50,10 +54,15 @@ impl SnapshotStream {
         Self(Inner::Streaming(chunks))
     }
 
-    /// Creates a file for an incoming snapshot and unlinks it at once, so that a concurrent transfer gets its own file and none is left behind. Blocks.
+    /// Creates a file for an incoming snapshot and unlinks it at once, so that a concurrent
+    /// transfer gets its own file and none is left behind. Blocks.
     pub(crate) fn incoming(path: &Path) -> io::Result<Self> {
         remove(path)?;
-        let file = File::options().read(true).write(true).create_new(true).open(path)?;
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .open(path)?;
         remove(path)?;
         Ok(Self(Inner::File(file)))
     }
@@ -66,7 +75,8 @@ impl SnapshotStream {
         }
     }
 
-    /// Returns the next chunk to send, or `None` at the end. The table is read on the blocking pool.
+    /// Returns the next chunk to send, or `None` at the end. The table is read on the blocking
+    /// pool.
     pub(crate) async fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
         self.start();
         match &mut self.0 {
@@ -79,7 +89,10 @@ impl SnapshotStream {
     pub(crate) fn into_reader(mut self) -> io::Result<Box<dyn Read + Send>> {
         self.start();
         Ok(match self.0 {
-            Inner::Streaming(chunks) => Box::new(ChunkReader { chunks, current: Bytes::new() }),
+            Inner::Streaming(chunks) => Box::new(ChunkReader {
+                chunks,
+                current: Bytes::new(),
+            }),
             Inner::File(mut file) => {
                 file.rewind()?;
                 Box::new(io::BufReader::with_capacity(CHUNK_BYTES, file))
@@ -94,9 +107,14 @@ impl SnapshotStream {
         {
             let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
             tokio::task::spawn_blocking(move || {
-                let mut out = ChunkWriter { sender, buffer: Vec::with_capacity(CHUNK_BYTES) };
+                let mut out = ChunkWriter {
+                    sender,
+                    buffer: Vec::with_capacity(CHUNK_BYTES),
+                };
                 if let Err(error) = write(&mut out) {
-                    let _ = out.sender.blocking_send(Err(io::Error::other(error.to_string())));
+                    let _ = out
+                        .sender
+                        .blocking_send(Err(io::Error::other(error.to_string())));
                 }
             });
             self.0 = Inner::Streaming(receiver);
@@ -122,7 +140,9 @@ impl ChunkWriter {
             return Ok(());
         }
         let chunk = std::mem::replace(&mut self.buffer, Vec::with_capacity(CHUNK_BYTES));
-        self.sender.blocking_send(Ok(chunk.into())).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        self.sender
+            .blocking_send(Ok(chunk.into()))
+            .map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 
@@ -160,7 +180,11 @@ impl Read for ChunkReader {
 }
 
 impl AsyncRead for SnapshotStream {
-    fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        _: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Poll::Ready(Err(io::ErrorKind::Unsupported.into()))
     }
 }
@@ -199,7 +223,10 @@ mod tests {
         let mut reader = first.into_reader().unwrap();
         let mut second = SnapshotStream::incoming(&path).unwrap();
         second.append(b"no").unwrap();
-        for (reader, bytes) in [(&mut reader, "whole"), (&mut second.into_reader().unwrap(), "no")] {
+        for (reader, bytes) in [
+            (&mut reader, "whole"),
+            (&mut second.into_reader().unwrap(), "no"),
+        ] {
             assert_eq!(io::read_to_string(reader).unwrap(), bytes);
         }
         assert!(!path.exists());

@@ -1,6 +1,8 @@
-//! Compares a restored stripe table with the shards on the disks, by a merge in stripe order that uses bounded memory.
+//! Compares a restored stripe table with the shards on the disks, by a merge in stripe order that
+//! uses bounded memory.
 //!
-//! Rows are corrected if their shards are not where the restored map expects them. Stripes without a row are counted and reported, but never modified.
+//! Rows are corrected if their shards are not where the restored map expects them. Stripes without
+//! a row are counted and reported, but never modified.
 
 use super::{RestoreError, group_error};
 use crate::raft::Tables;
@@ -102,7 +104,9 @@ pub(super) fn compare(
     loop {
         let mut next: Option<StripeId> = None;
         for rows in &mut all {
-            let stripe = rows.peek().map_err(|error| group_error(rows.group.0, error))?;
+            let stripe = rows
+                .peek()
+                .map_err(|error| group_error(rows.group.0, error))?;
             next = next.into_iter().chain(stripe).min();
         }
         report_unknown_stripes(groups, next, inventory, on_mismatch, totals)?;
@@ -113,9 +117,15 @@ pub(super) fn compare(
         }
         let mut is_counted = false;
         for rows in &mut all {
-            let Some(row) = rows.buffered.pop_front_if(|row| row.id == stripe) else { continue };
+            let Some(row) = rows.buffered.pop_front_if(|row| row.id == stripe) else {
+                continue;
+            };
             let mut discarded = Comparison::default();
-            let counts = if is_counted { &mut discarded } else { &mut *totals };
+            let counts = if is_counted {
+                &mut discarded
+            } else {
+                &mut *totals
+            };
             let (overrides, readable) = locate_shards(map, &row, &shards, counts);
             counts.stripes += 1;
             if readable < DATA_SHARDS && !is_counted {
@@ -130,7 +140,8 @@ pub(super) fn compare(
     }
 }
 
-/// Returns the row's corrected overrides and its number of readable shards. A shard that was not found keeps its override, since its disk may only be temporarily absent.
+/// Returns the row's corrected overrides and its number of readable shards. A shard that was not
+/// found keeps its override, since its disk may only be temporarily absent.
 fn locate_shards(
     map: &ClusterMap,
     row: &StripeRow,
@@ -141,11 +152,14 @@ fn locate_shards(
     for index in ShardIndex::all() {
         let holds = |target: TargetId| {
             let digest = row.digests.get(index.get());
-            shards
-                .iter()
-                .any(|shard| (shard.index, shard.target) == (index, target) && Some(&shard.digest) == digest)
+            shards.iter().any(|shard| {
+                (shard.index, shard.target) == (index, target) && Some(&shard.digest) == digest
+            })
         };
-        let found = shards.iter().map(|shard| shard.target).find(|target| holds(*target));
+        let found = shards
+            .iter()
+            .map(|shard| shard.target)
+            .find(|target| holds(*target));
         readable += usize::from(found.is_some());
         let known = row.override_for(index);
         let target = match found {
@@ -171,7 +185,10 @@ fn report_unknown_stripes(
     totals: &mut Comparison,
 ) -> Result<(), RestoreError> {
     while let Some(first) = inventory.next_if(|shard| upto.is_none_or(|upto| shard.stripe < upto)) {
-        while inventory.next_if(|shard| shard.stripe == first.stripe).is_some() {}
+        while inventory
+            .next_if(|shard| shard.stripe == first.stripe)
+            .is_some()
+        {}
         let origin_group = first.stripe.meta_group;
         // Stripes of metadata backups are in no table.
         let is_of_group = (1..=groups.len()).contains(&usize::from(origin_group.0));
@@ -184,22 +201,34 @@ fn report_unknown_stripes(
         }
         if !is_decided {
             totals.newer += 1;
-            totals.newer_bytes += DATA_SHARDS as u64 * u64::from(first.bytes.min(SHARD_BYTES_MAX as u32));
+            totals.newer_bytes +=
+                DATA_SHARDS as u64 * u64::from(first.bytes.min(SHARD_BYTES_MAX as u32));
             on_mismatch(Mismatch::Newer(first.stripe));
         }
     }
     Ok(())
 }
 
-fn page(table: &dyn crate::table::Table, after: Option<StripeId>) -> Result<Vec<StripeRow>, TableError> {
-    let mut start = after.map(|after| after.to_bytes().to_vec()).unwrap_or_default();
+fn page(
+    table: &dyn crate::table::Table,
+    after: Option<StripeId>,
+) -> Result<Vec<StripeRow>, TableError> {
+    let mut start = after
+        .map(|after| after.to_bytes().to_vec())
+        .unwrap_or_default();
     if after.is_some() {
         start.push(0);
     }
     let mut rows = Vec::new();
     table.scan(Space::Stripes, &start, &mut |_, value| {
-        rows.push(StripeRow::from_bytes(value).map_err(|error| TableError::Corrupt(error.to_string()))?);
-        Ok(if rows.len() == BATCH_ROWS { Scan::Stop } else { Scan::Continue })
+        rows.push(
+            StripeRow::from_bytes(value).map_err(|error| TableError::Corrupt(error.to_string()))?,
+        );
+        Ok(if rows.len() == BATCH_ROWS {
+            Scan::Stop
+        } else {
+            Scan::Continue
+        })
     })?;
     Ok(rows)
 }
@@ -214,15 +243,27 @@ mod tests {
 
     #[test]
     fn row_overrides_are_updated_to_actual_shard_locations() {
-        let slot = |id: usize| Slot { target: TargetId(id as u32), sources: Vec::new() };
+        let slot = |id: usize| Slot {
+            target: TargetId(id as u32),
+            sources: Vec::new(),
+        };
         let map = ClusterMap {
-            groups: vec![PlacementGroup { slots: std::array::from_fn(slot) }],
+            groups: vec![PlacementGroup {
+                slots: std::array::from_fn(slot),
+            }],
             ..ClusterMap::default()
         };
         let at = |index| ShardIndex::new(index).unwrap();
-        let override_at = |index, target| Override { index: at(index), target: TargetId(target) };
+        let override_at = |index, target| Override {
+            index: at(index),
+            target: TargetId(target),
+        };
         let row = StripeRow {
-            id: StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 1 },
+            id: StripeId {
+                meta_group: MetaGroupId(1),
+                lease: LeaseId(1),
+                counter: 1,
+            },
             group: GroupId(0),
             epoch: Epoch(1),
             data_bytes: 1,
@@ -237,9 +278,11 @@ mod tests {
             target: TargetId(target),
             bytes: 64,
         };
-        let mut shards: Vec<StoredShard> =
-            (0..TOTAL_SHARDS).map(|index| inventory(index, index as u32, index)).collect();
-        // Shard 1 has moved, 2 is missing, 3 has the wrong digest, 4 is at its override, 5 is back home, and 6 is on an absent disk.
+        let mut shards: Vec<StoredShard> = (0..TOTAL_SHARDS)
+            .map(|index| inventory(index, index as u32, index))
+            .collect();
+        // Shard 1 has moved, 2 is missing, 3 has the wrong digest, 4 is at its override, 5 is back
+        // home, and 6 is on an absent disk.
         shards[1] = inventory(1, 91, 1);
         shards[2] = inventory(2, 92, 77);
         shards[3] = inventory(3, 3, 77);
@@ -247,7 +290,10 @@ mod tests {
         shards.remove(6);
         let mut totals = Comparison::default();
         let (overrides, readable) = locate_shards(&map, &row, &shards, &mut totals);
-        assert_eq!(overrides, [override_at(1, 91), override_at(4, 40), override_at(6, 60)]);
+        assert_eq!(
+            overrides,
+            [override_at(1, 91), override_at(4, 40), override_at(6, 60)]
+        );
         assert_eq!((readable, totals.moved_shards), (TOTAL_SHARDS - 3, 2));
     }
 }

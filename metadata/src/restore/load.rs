@@ -1,4 +1,5 @@
-//! Loads empty tables from backups: the group's last full snapshot, followed by each later increment.
+//! Loads empty tables from backups: the group's last full snapshot, followed by each later
+//! increment.
 
 use super::RestoreError;
 use super::group_error;
@@ -21,7 +22,11 @@ pub(super) fn load_tables(
     let failed = |error| group_error(group.0, error);
     let mut parts = Vec::new();
     for backup in chain.backups().rev() {
-        let found = backup.catalogue.parts.iter().find(|part| part.group == group);
+        let found = backup
+            .catalogue
+            .parts
+            .iter()
+            .find(|part| part.group == group);
         let Some(part) = found else { continue };
         let since = backup.since(group);
         parts.push((backup.catalogue.number, part, since));
@@ -30,17 +35,24 @@ pub(super) fn load_tables(
         }
     }
     for (number, part, since) in parts.into_iter().rev() {
-        let at =
-            || tables.read(|table| applied(table)).map(|applied| applied.map_or(0, |applied| applied.index));
-        let filled = open(number, part).map_err(TableError::Io).and_then(|mut stream| match since {
-            None => tables.install(&mut *stream).map(drop),
-            Some(since) if (since..=part.applied).contains(&at()?) => {
-                read_increment(&mut *stream, &mut |changes| tables.commit(changes)).map(drop)
-            }
-            Some(_) => Err(TableError::Corrupt(format!(
-                "backup {number} does not continue from the state restored so far"
-            ))),
-        });
+        let at = || {
+            tables
+                .read(|table| applied(table))
+                .map(|applied| applied.map_or(0, |applied| applied.index))
+        };
+        let filled =
+            open(number, part)
+                .map_err(TableError::Io)
+                .and_then(|mut stream| match since {
+                    None => tables.install(&mut *stream).map(drop),
+                    Some(since) if (since..=part.applied).contains(&at()?) => {
+                        read_increment(&mut *stream, &mut |changes| tables.commit(changes))
+                            .map(drop)
+                    }
+                    Some(_) => Err(TableError::Corrupt(format!(
+                        "backup {number} does not continue from the state restored so far"
+                    ))),
+                });
         filled.map_err(failed)?;
         if at().map_err(failed)? != part.applied {
             let reason = format!("backup {number} does not end at its recorded log index");

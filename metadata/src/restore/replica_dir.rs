@@ -1,6 +1,9 @@
 //! Staging and installation of a restored replica's directory.
 //!
-//! The replica is normally built next to its directory and installed by one rename. A mount point cannot be renamed, so there it is built in a subdirectory and its entries are moved up one at a time, ending with the identity and then the marker. A directory without an identity is not a replica, so a start in between changes nothing.
+//! The replica is normally built next to its directory and installed by one rename. A mount point
+//! cannot be renamed, so there it is built in a subdirectory and its entries are moved up one at a
+//! time, ending with the identity and then the marker. A directory without an identity is not a
+//! replica, so a start in between changes nothing.
 
 use super::{RestoreError, dir_error};
 use crate::store::Identity;
@@ -29,8 +32,12 @@ pub(super) struct ReplicaDir<'a> {
 impl<'a> ReplicaDir<'a> {
     pub(super) fn new(dir: &'a Path) -> Self {
         let found = statx(CWD, dir, AtFlags::empty(), StatxFlags::empty());
-        let is_root = |attributes: StatxAttributes| attributes.contains(StatxAttributes::MOUNT_ROOT);
-        Self { dir, is_mount_point: found.is_ok_and(|found| is_root(found.stx_attributes)) }
+        let is_root =
+            |attributes: StatxAttributes| attributes.contains(StatxAttributes::MOUNT_ROOT);
+        Self {
+            dir,
+            is_mount_point: found.is_ok_and(|found| is_root(found.stx_attributes)),
+        }
     }
 
     pub(super) fn staging_dir(&self) -> PathBuf {
@@ -104,7 +111,9 @@ fn names_in(dir: &Path) -> Result<Vec<OsString>, RestoreError> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.map_err(|error| dir_error(dir, error))?,
     };
-    let names = entries.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>();
+    let names = entries
+        .map(|entry| Ok(entry?.file_name()))
+        .collect::<io::Result<Vec<_>>>();
     let mut names = names.map_err(|error| dir_error(dir, error))?;
     names.sort_by_key(|name| (name == MARKER_FILE, Identity::is_identity_file(name)));
     Ok(names)
@@ -112,7 +121,8 @@ fn names_in(dir: &Path) -> Result<Vec<OsString>, RestoreError> {
 
 fn move_all(names: Vec<OsString>, from: &Path, to: &Path) -> Result<(), RestoreError> {
     for name in names {
-        fs::rename(from.join(&name), to.join(&name)).map_err(|error| dir_error(&from.join(&name), error))?;
+        fs::rename(from.join(&name), to.join(&name))
+            .map_err(|error| dir_error(&from.join(&name), error))?;
         sync(to)?;
     }
     sync(from)
@@ -130,7 +140,9 @@ pub(super) fn write_marker(dir: &Path, marker: &str) -> Result<(), RestoreError>
 pub(super) fn read_marker(dir: &Path) -> Result<Option<String>, RestoreError> {
     match fs::read_to_string(dir.join(MARKER_FILE)) {
         Ok(marker) => Ok(Some(marker)),
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            Ok(None)
+        }
         Err(error) => Err(dir_error(dir, error)),
     }
 }
@@ -139,11 +151,15 @@ pub(super) fn read_marker(dir: &Path) -> Result<Option<String>, RestoreError> {
 pub(super) fn marker_time_ms(dir: &Path) -> Result<u64, RestoreError> {
     let written = fs::metadata(dir.join(MARKER_FILE)).and_then(|marker| marker.modified());
     let written = written.map_err(|error| dir_error(dir, error))?;
-    Ok(written.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64))
+    Ok(written
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |since| since.as_millis() as u64))
 }
 
 fn sync(dir: &Path) -> Result<(), RestoreError> {
-    File::open(dir).and_then(|file| file.sync_all()).map_err(|error| dir_error(dir, error))
+    File::open(dir)
+        .and_then(|file| file.sync_all())
+        .map_err(|error| dir_error(dir, error))
 }
 
 #[cfg(test)]
@@ -163,7 +179,10 @@ mod tests {
         for is_mount_point in [false, true] {
             let parent = tempfile::tempdir().unwrap();
             let dir = parent.path().join("meta");
-            let replica_dir = ReplicaDir { dir: &dir, is_mount_point };
+            let replica_dir = ReplicaDir {
+                dir: &dir,
+                is_mount_point,
+            };
             fill(&dir, "old");
             fs::write(dir.join("configured-id"), "2").unwrap();
             if is_mount_point {
@@ -172,7 +191,10 @@ mod tests {
             fill(&replica_dir.staging_dir(), "new");
             write_marker(&replica_dir.staging_dir(), "all are whole").unwrap();
             assert!(!replica_dir.is_vacant().unwrap() && replica_dir.is_occupied().unwrap());
-            assert!(matches!(replica_dir.install(), Err(RestoreError::Occupied(_))));
+            assert!(matches!(
+                replica_dir.install(),
+                Err(RestoreError::Occupied(_))
+            ));
             let aside = replica_dir.move_aside(7).unwrap();
             assert_eq!(fs::read_to_string(aside.join("log/db")).unwrap(), "old");
             assert!(replica_dir.is_vacant().unwrap() && !dir.join("configured-id").exists());
@@ -186,7 +208,8 @@ mod tests {
             }
             assert_eq!(read_marker(&dir).unwrap().unwrap(), "all are whole");
             assert!(
-                UNIX_EPOCH.elapsed().unwrap().as_millis() as u64 - marker_time_ms(&dir).unwrap() < 60_000
+                UNIX_EPOCH.elapsed().unwrap().as_millis() as u64 - marker_time_ms(&dir).unwrap()
+                    < 60_000
             );
             assert!(!replica_dir.staging_dir().exists());
         }

@@ -1,6 +1,9 @@
-//! Builds one restored replica: loads its tables, prepares them for restart, and initializes the logs after them.
+//! Builds one restored replica: loads its tables, prepares them for restart, and initializes the
+//! logs after them.
 //!
-//! A group created by a split starts as on any replica: from its own tables, or from a copy of its parent as of the split. If the survivor had not yet seen the split in the parent group, the child starts later, when that happens (`metadata/src/server/splits/follow.rs`).
+//! A group created by a split starts as on any replica: from its own tables, or from a copy of its
+//! parent as of the split. If the survivor had not yet seen the split in the parent group, the
+//! child starts later, when that happens (`metadata/src/server/splits/follow.rs`).
 
 use super::survivor::copy_tables;
 use super::{Comparison, Mismatch, ReplicaLocation, RestoreError, RestoreFrom, Survivor};
@@ -48,7 +51,12 @@ impl StagedReplica {
         };
         identity.create(dir, &database)?;
         let (dir, groups, pending_splits) = (dir.to_owned(), Vec::new(), BTreeMap::new());
-        let mut staged = Self { dir, database, groups, pending_splits };
+        let mut staged = Self {
+            dir,
+            database,
+            groups,
+            pending_splits,
+        };
         staged.open_up_to(identity.index_groups)?;
         Ok(staged)
     }
@@ -56,7 +64,8 @@ impl StagedReplica {
     fn open_up_to(&mut self, last: u16) -> Result<(), RestoreError> {
         for group in self.groups.len() as u16..=last {
             let tables = Tables::open(group, &self.database, &self.dir);
-            self.groups.push(tables.map_err(|error| group_error(group, error))?);
+            self.groups
+                .push(tables.map_err(|error| group_error(group, error))?);
         }
         Ok(())
     }
@@ -79,8 +88,12 @@ impl StagedReplica {
 
     /// Loads the groups created by splits, as listed in the restored group 0.
     fn load_split_groups(&mut self, survivor: &Survivor) -> Result<(), RestoreError> {
-        let Some(group_0) = self.groups.first() else { return Ok(()) };
-        let config = group_0.read(|table| cluster_config(table)).map_err(|error| group_error(0, error))?;
+        let Some(group_0) = self.groups.first() else {
+            return Ok(());
+        };
+        let config = group_0
+            .read(|table| cluster_config(table))
+            .map_err(|error| group_error(0, error))?;
         for (child, parent) in &config.grouping.parents {
             if usize::from(child.0) < self.groups.len() {
                 continue;
@@ -116,20 +129,27 @@ impl StagedReplica {
         members: &BTreeMap<u64, Replica>,
     ) -> Result<(), RestoreError> {
         let (backup, needed) = match state {
-            RestoreFrom::Backup { chain, .. } => {
-                (Some(backup_info(chain.newest())), chain.earlier().iter().map(backup_info).collect())
-            }
+            RestoreFrom::Backup { chain, .. } => (
+                Some(backup_info(chain.newest())),
+                chain.earlier().iter().map(backup_info).collect(),
+            ),
             RestoreFrom::Replica(_) => (None, Vec::new()),
         };
         // A backup's groups are all at the same fence, but a survivor's may not be.
         let mut fenced = Vec::new();
-        let started =
-            (0..).zip(&self.groups).skip(1).filter(|(group, _)| !self.pending_splits.contains_key(group));
+        let started = (0..)
+            .zip(&self.groups)
+            .skip(1)
+            .filter(|(group, _)| !self.pending_splits.contains_key(group));
         for (group, tables) in started.filter(|_| backup.is_none()) {
-            let number = tables.read(|table| last_fence(table)).map_err(|error| group_error(group, error))?;
+            let number = tables
+                .read(|table| last_fence(table))
+                .map_err(|error| group_error(group, error))?;
             fenced.push((MetaGroupId(group), number));
         }
-        let now_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_secs());
+        let now_s = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .map_or(0, |now| now.as_secs());
         let mut behind = None;
         for (group, tables) in (0..).zip(&self.groups) {
             let changed = tables.read(|table| {
@@ -153,14 +173,16 @@ impl StagedReplica {
             if let Some(group) = behind {
                 return Err(RestoreError::Behind(group));
             }
-            let committed =
-                changed.and_then(|changes| tables.commit(changes)).and_then(|()| tables.checkpoint());
+            let committed = changed
+                .and_then(|changes| tables.commit(changes))
+                .and_then(|()| tables.checkpoint());
             committed.map_err(|error| group_error(group, error))?;
         }
         Ok(())
     }
 
-    /// Sets each pending child group to start after its split fence, which the parent has yet to receive. Returns the first group for which that is impossible.
+    /// Sets each pending child group to start after its split fence, which the parent has yet to
+    /// receive. Returns the first group for which that is impossible.
     fn resume_splits(&self, group_0: &mut dyn TableMut) -> Result<Option<MetaGroupId>, TableError> {
         for (child, parent) in &self.pending_splits {
             let child = MetaGroupId(*child);
@@ -183,28 +205,49 @@ impl StagedReplica {
         on_mismatch: &mut dyn FnMut(Mismatch),
     ) -> Result<Comparison, RestoreError> {
         let mut comparison = Comparison::default();
-        let Some((group_0, index_groups)) = self.groups.split_first() else { return Ok(comparison) };
-        let map = group_0.read(|table| cluster_map(table)).map_err(|error| group_error(0, error))?;
-        comparison.config =
-            group_0.read(|table| cluster_config(table)).map_err(|error| group_error(0, error))?;
-        let Some(shards) = shards else { return Ok(comparison) };
+        let Some((group_0, index_groups)) = self.groups.split_first() else {
+            return Ok(comparison);
+        };
+        let map = group_0
+            .read(|table| cluster_map(table))
+            .map_err(|error| group_error(0, error))?;
+        comparison.config = group_0
+            .read(|table| cluster_config(table))
+            .map_err(|error| group_error(0, error))?;
+        let Some(shards) = shards else {
+            return Ok(comparison);
+        };
         let mut shards = shards.peekable();
-        compare::compare(index_groups, &map, &mut shards, on_mismatch, &mut comparison)?;
+        compare::compare(
+            index_groups,
+            &map,
+            &mut shards,
+            on_mismatch,
+            &mut comparison,
+        )?;
         Ok(comparison)
     }
 
-    /// Starts each log after the tables' last applied entry, in that entry's term. Pending child groups get no log, which marks them as not started.
+    /// Starts each log after the tables' last applied entry, in that entry's term. Pending child
+    /// groups get no log, which marks them as not started.
     pub(super) fn init_logs(&self) -> Result<(), RestoreError> {
         for (group, tables) in (0..).zip(&self.groups) {
-            tables.checkpoint().map_err(|error| group_error(group, error))?;
+            tables
+                .checkpoint()
+                .map_err(|error| group_error(group, error))?;
             if self.pending_splits.contains_key(&group) {
                 continue;
             }
-            let found = tables.read(|table| applied(table)).map_err(|error| group_error(group, error))?;
+            let found = tables
+                .read(|table| applied(table))
+                .map_err(|error| group_error(group, error))?;
             let empty_error = || TableError::Corrupt("no log entry was ever applied".into());
             let applied = found.ok_or_else(|| group_error(group, empty_error()))?;
             self.database.put_purged(group, &applied)?;
-            self.database.put_vote(group, &Vote::new(applied.leader_id.term, applied.leader_id.node_id))?;
+            self.database.put_vote(
+                group,
+                &Vote::new(applied.leader_id.term, applied.leader_id.node_id),
+            )?;
         }
         Ok(self.database.persist()?)
     }
@@ -217,6 +260,10 @@ fn backup_info(backup: &Backup) -> BackupInfo {
         number: catalogue.number,
         taken_ms: catalogue.taken_ms,
         bytes: catalogue.bytes(),
-        applied: catalogue.parts.iter().map(|part| (part.group, part.applied)).collect(),
+        applied: catalogue
+            .parts
+            .iter()
+            .map(|part| (part.group, part.applied))
+            .collect(),
     }
 }

@@ -1,6 +1,8 @@
 //! Reads the only surviving replica after the others are permanently lost.
 //!
-//! Its log may end with entries that it never learned were committed. Some of them were committed and acknowledged, so all are applied. Entries that only the other replicas had are lost. Its directory is changed no more than by a normal start.
+//! Its log may end with entries that it never learned were committed. Some of them were committed
+//! and acknowledged, so all are applied. Entries that only the other replicas had are lost. Its
+//! directory is changed no more than by a normal start.
 
 use super::RestoreError;
 use crate::raft::{Tables, applied, members, tables_dir};
@@ -18,7 +20,8 @@ use tenfour_types::{ClusterId, HostPort, MetaGroupId};
 /// Number of log entries read and applied per batch.
 const BATCH_ENTRIES: u64 = 256;
 
-/// Returns the status of the replicas that respond at the configured addresses, without needing a leader. Returns `None` if none responds.
+/// Returns the status of the replicas that respond at the configured addresses, without needing a
+/// leader. Returns `None` if none responds.
 pub async fn running_replicas(config: &MetadataConfig) -> Option<MetadataStatus> {
     Metadata::unconnected(config).status().await.ok()
 }
@@ -49,8 +52,11 @@ impl Survivor {
         identity.check_store(dir, &database)?;
         let logs = database.load()?;
         let has_vote = |group: &&u16| logs.get(*group).is_some_and(|log| log.vote.is_some());
-        let split_groups =
-            logs.keys().filter(|group| **group > identity.index_groups).filter(has_vote).copied();
+        let split_groups = logs
+            .keys()
+            .filter(|group| **group > identity.index_groups)
+            .filter(has_vote)
+            .copied();
         let mut groups = BTreeMap::new();
         for group in (0..=identity.index_groups).chain(split_groups) {
             let failed = |error| RestoreError::Survivor { group, error };
@@ -67,7 +73,9 @@ impl Survivor {
                 return Err(failed(TableError::Damaged(reason)));
             }
             let last_applied = tables.read(|table| applied(table)).map_err(failed)?;
-            let (last, purged) = logs.get(&group).map_or((None, None), |log| (log.last, log.purged));
+            let (last, purged) = logs
+                .get(&group)
+                .map_or((None, None), |log| (log.last, log.purged));
             if last_applied.map(|id| id.index) < purged.map(|id| id.index) {
                 return Err(failed(TableError::Damaged(
                     "the tables are older than the start of the retained log".to_owned(),
@@ -82,34 +90,54 @@ impl Survivor {
                 None => {}
             }
         }
-        Ok(Self { identity, dir: dir.to_owned(), database, groups })
+        Ok(Self {
+            identity,
+            dir: dir.to_owned(),
+            database,
+            groups,
+        })
     }
 
     /// Returns the last log index of each group.
     pub fn log_ends(&self) -> impl Iterator<Item = (MetaGroupId, u64)> + '_ {
-        self.groups.iter().map(|(group, started)| (MetaGroupId(*group), started.last.index))
+        self.groups
+            .iter()
+            .map(|(group, started)| (MetaGroupId(*group), started.last.index))
     }
 
-    /// Returns the backups known to the replica, including those only in its unapplied log, since the tables may lag after a kill. Blocks.
+    /// Returns the backups known to the replica, including those only in its unapplied log, since
+    /// the tables may lag after a kill. Blocks.
     pub fn backups(&self) -> Result<Backups, RestoreError> {
         let failed = |error| RestoreError::Survivor { group: 0, error };
-        let Some(tables) = self.tables(0) else { return Ok(Backups::default()) };
+        let Some(tables) = self.tables(0) else {
+            return Ok(Backups::default());
+        };
         let last_applied = tables.read(|table| applied(table)).map_err(failed)?;
         let mut rest = Vec::new();
         self.for_each_unapplied_batch(0, last_applied, u64::MAX, &mut |entries| {
             rest.extend(entries);
             Ok(())
         })?;
-        tables.read_with_entries(&rest, |table| backups(table)).map_err(failed)
+        tables
+            .read_with_entries(&rest, |table| backups(table))
+            .map_err(failed)
     }
 
     /// Returns the other members' last known addresses, by id. Blocks.
     pub fn other_members(&self) -> Result<BTreeMap<u64, HostPort>, RestoreError> {
         let failed = |error| RestoreError::Survivor { group: 0, error };
-        let known = self.tables(0).map(|tables| tables.read(|table| members(table)));
-        let known = known.transpose().map_err(failed)?.unwrap_or_default().into_iter();
+        let known = self
+            .tables(0)
+            .map(|tables| tables.read(|table| members(table)));
+        let known = known
+            .transpose()
+            .map_err(failed)?
+            .unwrap_or_default()
+            .into_iter();
         let others = known.filter(|(id, _)| *id != self.identity.replica);
-        Ok(others.filter_map(|(id, address)| Some((id, address.parse().ok()?))).collect())
+        Ok(others
+            .filter_map(|(id, address)| Some((id, address.parse().ok()?)))
+            .collect())
     }
 
     pub(super) fn cluster(&self) -> ClusterId {
@@ -127,12 +155,17 @@ impl Survivor {
 
     /// Copies a group into empty `tables`, and replays the rest of its log. Blocks.
     pub(super) fn copy_to(&self, group: u16, tables: &Tables) -> Result<(), RestoreError> {
-        let Some(from) = self.tables(group) else { return Ok(()) };
+        let Some(from) = self.tables(group) else {
+            return Ok(());
+        };
         copy_tables(from, tables).map_err(|error| RestoreError::Survivor { group, error })?;
         self.replay(group, tables, u64::MAX)
     }
 
-    /// Like `copy_to`, for a group created by a split. If the child has not started here, it is derived from the parent's tables and log; `parent_tables` holds the parent's fully replayed state. Returns `false` if that state is before the split point, in which case `tables` is a copy that can follow the parent. Blocks.
+    /// Like `copy_to`, for a group created by a split. If the child has not started here, it is
+    /// derived from the parent's tables and log; `parent_tables` holds the parent's fully replayed
+    /// state. Returns `false` if that state is before the split point, in which case `tables` is a
+    /// copy that can follow the parent. Blocks.
     pub(super) fn split_to(
         &self,
         child: MetaGroupId,
@@ -142,7 +175,10 @@ impl Survivor {
         if self.groups.contains_key(&child.0) {
             return self.copy_to(child.0, tables).map(|()| true);
         }
-        let failed = |error| RestoreError::Survivor { group: child.0, error };
+        let failed = |error| RestoreError::Survivor {
+            group: child.0,
+            error,
+        };
         let (group, divided) = parent_tables
             .read(|table| Ok((group_of_tables(table)?, split_at(table, child)?)))
             .map_err(failed)?;
@@ -150,7 +186,9 @@ impl Survivor {
             return Err(RestoreError::Behind(child));
         }
         let Some(divided) = divided else {
-            return copy_tables(parent_tables, tables).map(|()| false).map_err(failed);
+            return copy_tables(parent_tables, tables)
+                .map(|()| false)
+                .map_err(failed);
         };
         let is_before = |from: &&Tables| {
             let last_applied = from.read(|table| Ok((group_of_tables(table)?, applied(table)?)));
@@ -159,9 +197,14 @@ impl Survivor {
                     && last_applied.is_some_and(|last_applied| last_applied.index <= divided)
             })
         };
-        // Use the copy that was following the parent, or the parent's own tables, whichever is not past the split point on disk.
+        // Use the copy that was following the parent, or the parent's own tables, whichever is not
+        // past the split point on disk.
         let followed = self.open_split_copy(child).map_err(failed)?;
-        for from in followed.iter().chain(self.tables(parent.0)).filter(is_before) {
+        for from in followed
+            .iter()
+            .chain(self.tables(parent.0))
+            .filter(is_before)
+        {
             copy_tables(from, tables).map_err(failed)?;
             self.replay(parent.0, tables, divided)?;
             let last_applied = tables.read(|table| applied(table)).map_err(failed)?;
@@ -171,7 +214,10 @@ impl Survivor {
                     split_off(&mut overlay, child)?;
                     Ok(overlay.into_changes())
                 });
-                return changes.and_then(|changes| tables.commit(changes)).map(|()| true).map_err(failed);
+                return changes
+                    .and_then(|changes| tables.commit(changes))
+                    .map(|()| true)
+                    .map_err(failed);
             }
         }
         Err(RestoreError::Behind(child))
@@ -206,14 +252,21 @@ impl Survivor {
         visit: &mut dyn FnMut(Vec<Entry>) -> Result<(), RestoreError>,
     ) -> Result<(), RestoreError> {
         let mut next = applied.map_or(0, |applied| applied.index);
-        // Tables received from another replica may supersede a divergent log. Then none of the log applies.
+        // Tables received from another replica may supersede a divergent log. Then none of the log
+        // applies.
         let same = self.database.read_entries(group, next, next + 1)?;
-        if same.first().is_some_and(|(entry, _)| Some(entry.log_id) != applied) && applied.is_some() {
+        if same
+            .first()
+            .is_some_and(|(entry, _)| Some(entry.log_id) != applied)
+            && applied.is_some()
+        {
             return Ok(());
         }
         next += u64::from(applied.is_some());
         while next <= upto {
-            let end = next.saturating_add(BATCH_ENTRIES).min(upto.saturating_add(1));
+            let end = next
+                .saturating_add(BATCH_ENTRIES)
+                .min(upto.saturating_add(1));
             let entries = self.database.read_entries(group, next, end)?;
             let (Some((first, _)), Some((last, _))) = (entries.first(), entries.last()) else {
                 return Ok(());

@@ -1,4 +1,5 @@
-//! Restores from a survivor whose log is ahead of its tables, with unapplied backups or a split whose child has not started.
+//! Restores from a survivor whose log is ahead of its tables, with unapplied backups or a split
+//! whose child has not started.
 
 use super::*;
 use crate::raft::{Tables, tables_dir};
@@ -64,7 +65,10 @@ async fn write(metadata: &Metadata, bucket: &Bucket) {
         let manifest = Manifest {
             version: ticket.id(),
             size: 0,
-            etag: ETag { md5: [number; 16], parts: None },
+            etag: ETag {
+                md5: [number; 16],
+                parts: None,
+            },
             modified_ms: 1,
             checksums: Vec::new(),
             headers: Headers::default(),
@@ -73,8 +77,18 @@ async fn write(metadata: &Metadata, bucket: &Bucket) {
         let (key, precondition) = (key(number), Precondition::None);
         let group = metadata.group_of(bucket.id, &key);
         let stripes = Vec::new();
-        let command = IndexCommand::PutObject { bucket: bucket.id, key, precondition, manifest, stripes };
-        let envelope = Envelope { id: ticket.id(), config: metadata.config().version, command };
+        let command = IndexCommand::PutObject {
+            bucket: bucket.id,
+            key,
+            precondition,
+            manifest,
+            stripes,
+        };
+        let envelope = Envelope {
+            id: ticket.id(),
+            config: metadata.config().version,
+            command,
+        };
         metadata.commit(group, envelope).await.unwrap().unwrap();
         ticket.decided();
     }
@@ -84,7 +98,17 @@ async fn check(metadata: &Metadata, bucket: &Bucket) {
     for number in 0..KEYS {
         let key = key(number);
         let (group, bucket) = (metadata.group_of(bucket.id, &key), bucket.id);
-        let response = metadata.query(group, IndexQuery::Object { bucket, key, range: None }).await.unwrap();
+        let response = metadata
+            .query(
+                group,
+                IndexQuery::Object {
+                    bucket,
+                    key,
+                    range: None,
+                },
+            )
+            .await
+            .unwrap();
         let IndexResponse::Object(Some(object)) = response.response else {
             panic!("key {number} of {group}")
         };
@@ -110,9 +134,14 @@ impl StoppedReplica {
             last = LogId::new(last.leader_id, last.index + 1);
             let mut batch = BatchBuilder::new();
             assert!(batch.push(&postcard::to_stdvec(envelope).unwrap()));
-            let entry = Entry { log_id: last, payload: EntryPayload::Normal(batch.build()) };
+            let entry = Entry {
+                log_id: last,
+                payload: EntryPayload::Normal(batch.build()),
+            };
             let bytes = postcard::to_stdvec(&entry).unwrap();
-            self.database.put_entry(group.0, last.index, &bytes).unwrap();
+            self.database
+                .put_entry(group.0, last.index, &bytes)
+                .unwrap();
             entry
         };
         envelopes.iter().map(entry).collect()
@@ -123,21 +152,36 @@ impl StoppedReplica {
         let voters = [1].into();
         let commands = [
             ClusterCommand::SplitGroup { group: PARENT },
-            ClusterCommand::GroupCopied { group: CHILD, replica: 1, has_copy: true },
-            ClusterCommand::DivideGroup { group: CHILD, voters },
+            ClusterCommand::GroupCopied {
+                group: CHILD,
+                replica: 1,
+                has_copy: true,
+            },
+            ClusterCommand::DivideGroup {
+                group: CHILD,
+                voters,
+            },
         ];
         let commands = commands.map(|command| ClusterEnvelope { id: None, command });
         let entries = self.append(MetaGroupId(0), &commands);
         let zero = self.tables(MetaGroupId(0));
         zero.apply(entries).unwrap();
-        let fences = zero.read(|table| pending_fences(table, PARENT, 100)).unwrap();
+        let fences = zero
+            .read(|table| pending_fences(table, PARENT, 100))
+            .unwrap();
         let fence = |(number, fence)| Envelope {
-            id: CommandId { lease: LeaseId(0), sequence: number },
+            id: CommandId {
+                lease: LeaseId(0),
+                sequence: number,
+            },
             config: ConfigVersion(u64::MAX),
             command: IndexCommand::Fence { number, fence },
         };
         let fences: Vec<_> = fences.into_iter().map(fence).collect();
-        assert!(fences.len() >= 2, "expected fences for the start of the split and for the division of keys");
+        assert!(
+            fences.len() >= 2,
+            "expected fences for the start of the split and for the division of keys"
+        );
         if progress == SplitProgress::Nothing {
             return self.database.persist().unwrap();
         }
@@ -158,7 +202,13 @@ impl StoppedReplica {
 /// Restores the replica in `from` into the directory `to`.
 fn restore_from_survivor(from: &Path, to: &Path, address: SocketAddr) -> Result<(), RestoreError> {
     let survivor = Survivor::open(from, CLUSTER)?;
-    let locations = BTreeMap::from([(1, ReplicaLocation { address: address.into(), dir: to.to_owned() })]);
+    let locations = BTreeMap::from([(
+        1,
+        ReplicaLocation {
+            address: address.into(),
+            dir: to.to_owned(),
+        },
+    )]);
     let source = RestoreInput {
         state: RestoreFrom::Replica(&survivor),
         others: &BTreeMap::new(),
@@ -171,14 +221,23 @@ fn restore_from_survivor(from: &Path, to: &Path, address: SocketAddr) -> Result<
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unstarted_split_group_is_restored_from_survivor() {
-    for progress in [SplitProgress::Nothing, SplitProgress::Log, SplitProgress::Copy, SplitProgress::Tables] {
+    for progress in [
+        SplitProgress::Nothing,
+        SplitProgress::Log,
+        SplitProgress::Copy,
+        SplitProgress::Tables,
+    ] {
         let dir = tempfile::tempdir().unwrap();
         let (old, new) = (dir.path().join("old"), dir.path().join("new"));
         let peers = BTreeMap::from([(1, free_address())]);
         let server = start(1, &peers, &old).await;
         let metadata = connect(peers[&1]).await;
         let name = BucketName::new("bucket").unwrap();
-        let command = ClusterCommand::CreateBucket { name, owner: "root".to_owned(), created_ms: 1 };
+        let command = ClusterCommand::CreateBucket {
+            name,
+            owner: "root".to_owned(),
+            created_ms: 1,
+        };
         let Ok(ClusterDone::Bucket(bucket)) = metadata.cluster(command).await.unwrap() else {
             panic!("no bucket")
         };
@@ -192,13 +251,23 @@ async fn unstarted_split_group_is_restored_from_survivor() {
         let (from, to) = (old.join("1"), new.join("1"));
         let restored = tokio::task::spawn_blocking(move || {
             let database = Arc::new(Database::open(&from.join("log")).unwrap());
-            StoppedReplica { dir: from.clone(), database }.split(progress);
-            assert_eq!(tables_dir(&from, CHILD.0).exists(), progress == SplitProgress::Copy);
+            StoppedReplica {
+                dir: from.clone(),
+                database,
+            }
+            .split(progress);
+            assert_eq!(
+                tables_dir(&from, CHILD.0).exists(),
+                progress == SplitProgress::Copy
+            );
             restore_from_survivor(&from, &to, address)
         });
         let restored = restored.await.unwrap();
         if progress == SplitProgress::Tables {
-            assert!(matches!(restored, Err(RestoreError::Behind(CHILD))), "{restored:?}");
+            assert!(
+                matches!(restored, Err(RestoreError::Behind(CHILD))),
+                "{restored:?}"
+            );
             continue;
         }
         restored.unwrap_or_else(|error| panic!("{progress:?}: {error}"));
@@ -235,8 +304,14 @@ async fn survivor_reports_backups_recorded_only_in_its_log() {
     let place = dir.path().join("1");
     let known = tokio::task::spawn_blocking(move || {
         let database = Arc::new(Database::open(&place.join("log")).unwrap());
-        let stopped = StoppedReplica { dir: place.clone(), database };
-        let begin = |after| ClusterEnvelope { id: None, command: ClusterCommand::BeginBackup { after } };
+        let stopped = StoppedReplica {
+            dir: place.clone(),
+            database,
+        };
+        let begin = |after| ClusterEnvelope {
+            id: None,
+            command: ClusterCommand::BeginBackup { after },
+        };
         stopped.append(MetaGroupId(0), &[begin(0), begin(1)]);
         stopped.database.persist().unwrap();
         drop(stopped);
@@ -249,9 +324,14 @@ async fn survivor_reports_backups_recorded_only_in_its_log() {
 fn publish_fails_if_staging_directory_is_missing() {
     let parent = tempfile::tempdir().unwrap();
     let (dir, hidden) = (parent.path().join("meta"), parent.path().join("hidden"));
-    let place = ReplicaLocation { address: free_address().into(), dir: dir.clone() };
-    let restored =
-        || Restored { locations: BTreeMap::from([(1, place.clone())]), marker: "all are whole".to_owned() };
+    let place = ReplicaLocation {
+        address: free_address().into(),
+        dir: dir.clone(),
+    };
+    let restored = || Restored {
+        locations: BTreeMap::from([(1, place.clone())]),
+        marker: "all are whole".to_owned(),
+    };
     fs::create_dir(staging_dir(&dir)).unwrap();
     write_marker(&staging_dir(&dir), "all are whole").unwrap();
     // Simulate a disk being mounted there, which hides the staging directory from the restore.

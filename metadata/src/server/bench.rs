@@ -1,6 +1,9 @@
-//! On-disk metadata groups without the rest of a replica. `tenfour bench scale` fills them to measure the cost of their size. `tenfour-chaos split` fills those of stopped replicas, which then continue after the entries applied here.
+//! On-disk metadata groups without the rest of a replica. `tenfour bench scale` fills them to
+//! measure the cost of their size. `tenfour-chaos split` fills those of stopped replicas, which
+//! then continue after the entries applied here.
 //!
-//! The state machines, tables and failure detector are the production ones. There is no Raft, log or network, so millions of entries can be applied in minutes.
+//! The state machines, tables and failure detector are the production ones. There is no Raft, log
+//! or network, so millions of entries can be applied in minutes.
 
 use crate::raft::{StateMachine, Tables, tables_dir};
 use crate::raft_types::{BatchBuilder, Entry, LogId, Replies};
@@ -19,8 +22,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::Heartbeat;
 use tenfour_metadata_client::api::{
-    ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterResponse, Envelope, IndexCommand, IndexQuery,
-    IndexResponse,
+    ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterResponse, Envelope, IndexCommand,
+    IndexQuery, IndexResponse,
 };
 use tenfour_types::limits::{NODE_DOWN_AFTER_MS, NODE_OUT_AFTER_MS, NODE_SUSPECT_AFTER_MS};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId};
@@ -46,10 +49,21 @@ impl<A: Serialize> Measured<A> {
         table: &dyn Table,
         run_query: impl FnOnce(&dyn Table) -> Result<A, TableError>,
     ) -> Result<Self, TableError> {
-        let (started, counted) = (Instant::now(), CountingTable { table, rows: Cell::new(0) });
+        let (started, counted) = (
+            Instant::now(),
+            CountingTable {
+                table,
+                rows: Cell::new(0),
+            },
+        );
         let response = run_query(&counted)?;
         let bytes = encode(&response)?.len() as u64;
-        Ok(Self { response, elapsed: started.elapsed(), rows: counted.rows.get(), bytes })
+        Ok(Self {
+            response,
+            elapsed: started.elapsed(),
+            rows: counted.rows.get(),
+            bytes,
+        })
     }
 }
 
@@ -66,7 +80,9 @@ impl Table for CountingTable<'_> {
     }
 
     fn scan(&self, space: Space, start: &[u8], visit: &mut Visit<'_>) -> Result<(), TableError> {
-        self.table.scan(space, start, &mut |key, value| -> Result<Scan, TableError> {
+        self.table.scan(space, start, &mut |key,
+                                            value|
+         -> Result<Scan, TableError> {
             self.rows.set(self.rows.get() + 1);
             visit(key, value)
         })
@@ -100,7 +116,11 @@ impl IndexGroup {
 
     /// Makes everything durable.
     pub fn checkpoint(&self) -> io::Result<()> {
-        self.0.machine.tables().checkpoint().map_err(io::Error::other)
+        self.0
+            .machine
+            .tables()
+            .checkpoint()
+            .map_err(io::Error::other)
     }
 
     /// Runs a query as a replica would, and measures it.
@@ -118,7 +138,12 @@ impl IndexGroup {
         let started = Instant::now();
         let (table, _) = self.0.machine.freeze().map_err(io::Error::other)?;
         let written = write_snapshot(&*table, &mut io::sink()).map_err(io::Error::other)?;
-        Ok(Measured { response: (), elapsed: started.elapsed(), rows: written.rows, bytes: written.bytes })
+        Ok(Measured {
+            response: (),
+            elapsed: started.elapsed(),
+            rows: written.rows,
+            bytes: written.bytes,
+        })
     }
 }
 
@@ -136,33 +161,60 @@ impl ClusterGroup {
         let log = Arc::new(Database::open(&dir.join("log")).map_err(StoreError::into_io)?);
         let tables = Tables::open(0, &log, dir).map_err(io::Error::other)?;
         let group = Group::open(MetaGroupId(0), tables, dir)?;
-        let cluster = Cluster::new(group.machine.clone(), Duration::from_millis(NODE_SUSPECT_AFTER_MS));
-        Ok(Self { group, cluster, leader_since: Instant::now() })
+        let cluster = Cluster::new(
+            group.machine.clone(),
+            Duration::from_millis(NODE_SUSPECT_AFTER_MS),
+        );
+        Ok(Self {
+            group,
+            cluster,
+            leader_since: Instant::now(),
+        })
     }
 
     /// Applies commands and returns the time taken. Fails if any is rejected.
     pub fn apply(&mut self, commands: &[ClusterCommand]) -> io::Result<Duration> {
-        let envelope = |command: &ClusterCommand| ClusterEnvelope { id: None, command: command.clone() };
-        self.group.apply(&commands.iter().map(envelope).collect::<Vec<_>>())
+        let envelope = |command: &ClusterCommand| ClusterEnvelope {
+            id: None,
+            command: command.clone(),
+        };
+        self.group
+            .apply(&commands.iter().map(envelope).collect::<Vec<_>>())
     }
 
     /// Applies the pending fences to the cluster's only index group, as the leader would.
     pub fn apply_fences(&mut self, index: &mut IndexGroup) -> io::Result<()> {
-        let pending = self.group.machine.read(|table, _| pending_fences(table, INDEX_GROUP, usize::MAX));
+        let pending = self
+            .group
+            .machine
+            .read(|table, _| pending_fences(table, INDEX_GROUP, usize::MAX));
         let pending = pending.map_err(io::Error::other)?;
-        let Some(&(last, _)) = pending.last() else { return Ok(()) };
+        let Some(&(last, _)) = pending.last() else {
+            return Ok(());
+        };
         let envelope = |(number, fence)| Envelope {
-            id: CommandId { lease: LeaseId(0), sequence: number },
+            id: CommandId {
+                lease: LeaseId(0),
+                sequence: number,
+            },
             config: ConfigVersion(u64::MAX),
             command: IndexCommand::Fence { number, fence },
         };
         index.apply(&pending.into_iter().map(envelope).collect::<Vec<_>>())?;
-        self.apply(&[ClusterCommand::FenceDone { group: INDEX_GROUP, number: last }]).map(drop)
+        self.apply(&[ClusterCommand::FenceDone {
+            group: INDEX_GROUP,
+            number: last,
+        }])
+        .map(drop)
     }
 
     /// Makes everything durable.
     pub fn checkpoint(&self) -> io::Result<()> {
-        self.group.machine.tables().checkpoint().map_err(io::Error::other)
+        self.group
+            .machine
+            .tables()
+            .checkpoint()
+            .map_err(io::Error::other)
     }
 
     /// Measures decoding the changed state, which each replica does after every entry of group 0.
@@ -180,7 +232,8 @@ impl ClusterGroup {
         self.group.machine.read(run_query).map_err(io::Error::other)
     }
 
-    /// Records a heartbeat as arriving `after` the start of leadership, and returns its encoded size.
+    /// Records a heartbeat as arriving `after` the start of leadership, and returns its encoded
+    /// size.
     pub fn record_heartbeat(&self, heartbeat: Heartbeat, after: Duration) -> io::Result<u64> {
         let bytes = encode(&heartbeat).map_err(io::Error::other)?.len() as u64;
         let at = self.leader_since + after;
@@ -196,11 +249,15 @@ impl ClusterGroup {
             metrics: heartbeat.metrics,
             clock: Some((heartbeat.clock_ms, at)),
         };
-        self.cluster.heartbeats.lock().insert(heartbeat.node, last_heartbeat);
+        self.cluster
+            .heartbeats
+            .lock()
+            .insert(heartbeat.node, last_heartbeat);
         Ok(bytes)
     }
 
-    /// Runs the failure detector once, `after` the start of leadership. Returns its commands and the time taken.
+    /// Runs the failure detector once, `after` the start of leadership. Returns its commands and
+    /// the time taken.
     pub fn detect(&self, after: Duration) -> io::Result<(Vec<ClusterCommand>, Duration)> {
         let limits = SilenceLimits {
             down: Duration::from_millis(NODE_DOWN_AFTER_MS),
@@ -209,7 +266,12 @@ impl ClusterGroup {
         };
         let view = self.cluster.local_view().map_err(io::Error::other)?;
         let (started, heartbeats) = (Instant::now(), self.cluster.heartbeats.lock());
-        let decided = detect(&view.map, &heartbeats, (self.leader_since, self.leader_since + after), limits);
+        let decided = detect(
+            &view.map,
+            &heartbeats,
+            (self.leader_since, self.leader_since + after),
+            limits,
+        );
         Ok((decided, started.elapsed()))
     }
 }
@@ -228,24 +290,37 @@ impl Group {
         Ok(Self { machine, applied })
     }
 
-    /// Continues in the last leader's term, so that any existing log ends before these entries and in no later term.
+    /// Continues in the last leader's term, so that any existing log ends before these entries and
+    /// in no later term.
     fn apply(&mut self, envelopes: &[impl Serialize]) -> io::Result<Duration> {
         let entries = envelopes.chunks(COMMANDS_PER_ENTRY).map(|commands| {
             let mut batch = BatchBuilder::new();
             for envelope in commands {
                 if !batch.push(&encode(envelope).map_err(io::Error::other)?) {
-                    return Err(io::Error::other("the commands exceed the maximum log entry size"));
+                    return Err(io::Error::other(
+                        "the commands exceed the maximum log entry size",
+                    ));
                 }
             }
-            let (leader, last) =
-                self.applied.map_or((CommittedLeaderId::new(1, 1), 0), |last| (last.leader_id, last.index));
+            let (leader, last) = self
+                .applied
+                .map_or((CommittedLeaderId::new(1, 1), 0), |last| {
+                    (last.leader_id, last.index)
+                });
             let log_id = LogId::new(leader, last + 1);
             self.applied = Some(log_id);
-            Ok(Entry { log_id, payload: EntryPayload::Normal(batch.build()) })
+            Ok(Entry {
+                log_id,
+                payload: EntryPayload::Normal(batch.build()),
+            })
         });
         let entries = entries.collect::<io::Result<Vec<_>>>()?;
         let started = Instant::now();
-        let replies = self.machine.tables().apply(entries).map_err(io::Error::other)?;
+        let replies = self
+            .machine
+            .tables()
+            .apply(entries)
+            .map_err(io::Error::other)?;
         let elapsed = started.elapsed();
         replies.into_iter().try_for_each(check_replies)?;
         Ok(elapsed)
@@ -256,12 +331,14 @@ impl Group {
 fn check_replies(replies: Replies) -> io::Result<()> {
     match replies {
         Replies::None => Ok(()),
-        Replies::Index(replies) => {
-            replies.into_iter().try_for_each(|reply| reply.map(drop)).map_err(io::Error::other)
-        }
-        Replies::Cluster(replies) => {
-            replies.into_iter().try_for_each(|(reply, _)| reply.map(drop)).map_err(io::Error::other)
-        }
+        Replies::Index(replies) => replies
+            .into_iter()
+            .try_for_each(|reply| reply.map(drop))
+            .map_err(io::Error::other),
+        Replies::Cluster(replies) => replies
+            .into_iter()
+            .try_for_each(|(reply, _)| reply.map(drop))
+            .map_err(io::Error::other),
     }
 }
 

@@ -1,6 +1,8 @@
-//! Determines which parts of group 0 must be decoded again after an entry. The map and the config can be large, and most entries change neither.
+//! Determines which parts of group 0 must be decoded again after an entry. The map and the config
+//! can be large, and most entries change neither.
 //!
-//! Every new map or config is announced to the index groups by a fence, so the recent fences show what has changed.
+//! Every new map or config is announced to the index groups by a fence, so the recent fences show
+//! what has changed.
 
 use crate::state::{ClusterOverview, pending_fences};
 use crate::table::{Table, TableError};
@@ -17,8 +19,14 @@ pub(super) struct Changed {
 }
 
 impl Changed {
-    const NOTHING: Self = Self { map: false, config: false };
-    pub(super) const ALL: Self = Self { map: true, config: true };
+    const NOTHING: Self = Self {
+        map: false,
+        config: false,
+    };
+    pub(super) const ALL: Self = Self {
+        map: true,
+        config: true,
+    };
 
     /// Compares the `known` state with that of `table`, whose overview is `now`.
     pub(super) fn between(
@@ -36,7 +44,9 @@ impl Changed {
         }
         // Fences are retained until every group has committed them, so use a group that has not.
         let behind = now.fences_done.iter().filter(|(_, done)| *done <= first);
-        let Some((group, _)) = behind.max_by_key(|(_, done)| *done) else { return Ok(Self::ALL) };
+        let Some((group, _)) = behind.max_by_key(|(_, done)| *done) else {
+            return Ok(Self::ALL);
+        };
         let fences = pending_fences(table, *group, FENCES_MAX)?;
         if fences.last().is_none_or(|(number, _)| *number < last) {
             return Ok(Self::ALL);
@@ -73,15 +83,44 @@ mod tests {
             owner: "root".to_owned(),
             created_ms: 1,
         };
-        let lease = ClusterCommand::GrantLease { holder: "gateway".to_owned() };
-        let done = |number: u64| ClusterCommand::FenceDone { group: MetaGroupId(1), number };
+        let lease = ClusterCommand::GrantLease {
+            holder: "gateway".to_owned(),
+        };
+        let done = |number: u64| ClusterCommand::FenceDone {
+            group: MetaGroupId(1),
+            number,
+        };
         let [access_key, secret_key, display_name] = ["root", "secret", "root"].map(str::to_owned);
-        let root = Some(User { access_key, secret_key, display_name, enabled: true, root: true });
-        let bootstrap = ClusterCommand::Bootstrap { cluster: ClusterId([1; 16]), index_groups: 1, root };
+        let root = Some(User {
+            access_key,
+            secret_key,
+            display_name,
+            enabled: true,
+            root: true,
+        });
+        let bootstrap = ClusterCommand::Bootstrap {
+            cluster: ClusterId([1; 16]),
+            index_groups: 1,
+            root,
+        };
         let (nothing, all) = (Changed::NOTHING, Changed::ALL);
-        let (map, config) = (Changed { map: true, ..nothing }, Changed { config: true, ..nothing });
+        let (map, config) = (
+            Changed {
+                map: true,
+                ..nothing
+            },
+            Changed {
+                config: true,
+                ..nothing
+            },
+        );
         let steps = [
-            (ClusterCommand::RaiseLevel { level: Level::NEWEST }, nothing),
+            (
+                ClusterCommand::RaiseLevel {
+                    level: Level::NEWEST,
+                },
+                nothing,
+            ),
             (bootstrap, config),
             (register(1), map),
             (bucket, config),
@@ -94,13 +133,26 @@ mod tests {
             (ClusterCommand::BuildGroups { count: Some(4) }, map),
         ];
         for (command, expected) in steps {
-            let before = (cluster_map(&table).unwrap(), cluster_config(&table).unwrap());
+            let before = (
+                cluster_map(&table).unwrap(),
+                cluster_config(&table).unwrap(),
+            );
             let known = query_cluster(&table).unwrap();
-            apply_cluster(&mut table, None, &command).unwrap().reply.unwrap();
-            let changed = Changed::between(&known, &query_cluster(&table).unwrap(), &table).unwrap();
+            apply_cluster(&mut table, None, &command)
+                .unwrap()
+                .reply
+                .unwrap();
+            let changed =
+                Changed::between(&known, &query_cluster(&table).unwrap(), &table).unwrap();
             assert_eq!(changed, expected, "{command:?}");
-            assert!(changed.map || before.0 == cluster_map(&table).unwrap(), "{command:?}");
-            assert!(changed.config || before.1 == cluster_config(&table).unwrap(), "{command:?}");
+            assert!(
+                changed.map || before.0 == cluster_map(&table).unwrap(),
+                "{command:?}"
+            );
+            assert!(
+                changed.config || before.1 == cluster_config(&table).unwrap(),
+                "{command:?}"
+            );
         }
         let known = query_cluster(&table).unwrap();
         apply_cluster(&mut table, None, &register(3)).unwrap();

@@ -1,6 +1,7 @@
 //! This replica's view of group 0: the cached decoded state, and the latest heartbeats.
 //!
-//! Only reads through [`Cluster::respond`] are linearizable, since they follow a `ReadIndex` round. Everything else reflects what this replica has applied so far, and is only a hint.
+//! Only reads through [`Cluster::respond`] are linearizable, since they follow a `ReadIndex` round.
+//! Everything else reflects what this replica has applied so far, and is only a hint.
 
 use crate::raft::StateMachine;
 use crate::server::changed::Changed;
@@ -8,9 +9,9 @@ use crate::server::history::History;
 use crate::server::levels::Levels;
 use crate::server::repair_rate::RepairRate;
 use crate::state::{
-    ClusterOverview, backup_series, backups, cluster_config, cluster_config_after, cluster_map, config_page,
-    config_slots, config_updates, last_backup_before_restore, locations, query_cluster, rebalance_rate,
-    removed_ids, splits, was_removed,
+    ClusterOverview, backup_series, backups, cluster_config, cluster_config_after, cluster_map,
+    config_page, config_slots, config_updates, last_backup_before_restore, locations,
+    query_cluster, rebalance_rate, removed_ids, splits, was_removed,
 };
 use crate::table::{Table, TableError};
 use parking_lot::Mutex;
@@ -56,7 +57,8 @@ pub(super) struct Versions {
 #[derive(Clone)]
 pub(super) struct LastHeartbeat {
     pub(super) at: Instant,
-    /// When the node last reported that it is serving. `None` if it has been opening its targets ever since this replica became leader.
+    /// When the node last reported that it is serving. `None` if it has been opening its targets
+    /// ever since this replica became leader.
     pub(super) last_serving: Option<Instant>,
     pub(super) poisoned: Vec<TargetId>,
     pub(super) repair: RepairProgress,
@@ -90,7 +92,8 @@ pub(super) struct Cluster {
 impl Cluster {
     pub(super) fn new(machine: StateMachine, suspect_after: Duration) -> Self {
         let (versions, heartbeats) = (watch::Sender::default(), Mutex::default());
-        let (lease_heartbeats, repair_rate, levels) = (Mutex::default(), Mutex::default(), Levels::default());
+        let (lease_heartbeats, repair_rate, levels) =
+            (Mutex::default(), Mutex::default(), Levels::default());
         let (view, history) = (Mutex::new(None), Mutex::default());
         Self {
             machine,
@@ -141,27 +144,39 @@ impl Cluster {
             ClusterQuery::Map { known } => {
                 ClusterResponse::Map((view.map.epoch > known).then(|| Arc::clone(&view.map)))
             }
-            ClusterQuery::MapSince { known } if view.map.epoch <= known => ClusterResponse::Map(None),
+            ClusterQuery::MapSince { known } if view.map.epoch <= known => {
+                ClusterResponse::Map(None)
+            }
             ClusterQuery::MapSince { known } => match self.history.lock().map_since(known) {
                 Some(steps) => ClusterResponse::MapChanges(steps),
                 None => ClusterResponse::Map(Some(Arc::clone(&view.map))),
             },
-            ClusterQuery::ConfigChangesSince { known } => match self.history.lock().config_since(known) {
-                Some(steps) => ClusterResponse::ConfigChanges(steps),
-                None => ClusterResponse::Config(Arc::clone(&view.config)),
-            },
+            ClusterQuery::ConfigChangesSince { known } => {
+                match self.history.lock().config_since(known) {
+                    Some(steps) => ClusterResponse::ConfigChanges(steps),
+                    None => ClusterResponse::Config(Arc::clone(&view.config)),
+                }
+            }
             ClusterQuery::Targets => {
                 let heartbeats = self.heartbeats.lock();
-                let known = heartbeats.iter().filter(|(node, _)| view.map.nodes.contains_key(node));
+                let known = heartbeats
+                    .iter()
+                    .filter(|(node, _)| view.map.nodes.contains_key(node));
                 ClusterResponse::Targets(
-                    known.flat_map(|(_, heartbeats)| heartbeats.targets.clone()).collect(),
+                    known
+                        .flat_map(|(_, heartbeats)| heartbeats.targets.clone())
+                        .collect(),
                 )
             }
             ClusterQuery::Level => ClusterResponse::Level(self.levels.status(view.overview.level)),
             ClusterQuery::Backups => ClusterResponse::Backups(backups(table)?),
             ClusterQuery::BackupSeries => ClusterResponse::BackupSeries(backup_series(table)?),
-            ClusterQuery::BackupsBefore => ClusterResponse::BackupsBefore(last_backup_before_restore(table)?),
-            ClusterQuery::WasRemoved { node } => ClusterResponse::WasRemoved(was_removed(table, node, &[])?),
+            ClusterQuery::BackupsBefore => {
+                ClusterResponse::BackupsBefore(last_backup_before_restore(table)?)
+            }
+            ClusterQuery::WasRemoved { node } => {
+                ClusterResponse::WasRemoved(was_removed(table, node, &[])?)
+            }
             ClusterQuery::Removed => {
                 let (nodes, targets) = removed_ids(table)?;
                 ClusterResponse::Removed { nodes, targets }
@@ -174,10 +189,17 @@ impl Cluster {
             }
             ClusterQuery::Rebalancing => {
                 let bytes_per_second = self.repair_rate.lock().per_second();
-                ClusterResponse::Rebalancing(Rebalancing { pace: view.pace, bytes_per_second })
+                ClusterResponse::Rebalancing(Rebalancing {
+                    pace: view.pace,
+                    bytes_per_second,
+                })
             }
             ClusterQuery::LeaseAlive { lease } => {
-                let is_alive = view.overview.leases.iter().any(|(known, _)| *known == lease);
+                let is_alive = view
+                    .overview
+                    .leases
+                    .iter()
+                    .any(|(known, _)| *known == lease);
                 if is_alive {
                     self.lease_heartbeats.lock().insert(lease, Instant::now());
                 }
@@ -185,15 +207,25 @@ impl Cluster {
             }
             ClusterQuery::Status => {
                 let Some(cluster) = view.overview.cluster else {
-                    return Err(TableError::Store("the cluster has not been bootstrapped".to_owned()));
+                    return Err(TableError::Store(
+                        "the cluster has not been bootstrapped".to_owned(),
+                    ));
                 };
                 let heartbeats = self.heartbeats.lock();
                 // Omit removed nodes.
-                let heartbeats = || heartbeats.iter().filter(|(node, _)| view.map.nodes.contains_key(node));
+                let heartbeats = || {
+                    heartbeats
+                        .iter()
+                        .filter(|(node, _)| view.map.nodes.contains_key(node))
+                };
                 let silent_ms = heartbeats()
                     .map(|(node, heartbeats)| (*node, heartbeats.at.elapsed().as_millis() as u64));
                 let is_suspect = |(node, heartbeats): &(&NodeId, &LastHeartbeat)| {
-                    let is_up = view.map.nodes.get(*node).is_some_and(|node| node.state == NodeState::Up);
+                    let is_up = view
+                        .map
+                        .nodes
+                        .get(*node)
+                        .is_some_and(|node| node.state == NodeState::Up);
                     is_up && heartbeats.at.elapsed() > self.suspect_after
                 };
                 ClusterResponse::Status(ClusterStatus {
@@ -202,10 +234,19 @@ impl Cluster {
                     leases: view.overview.leases.clone(),
                     fences_pending: view.overview.fences_pending.clone(),
                     silent_ms: silent_ms.collect(),
-                    suspected: heartbeats().filter(is_suspect).map(|(node, _)| *node).collect(),
-                    repair: heartbeats().map(|(node, heartbeats)| (*node, heartbeats.repair)).collect(),
-                    collect: heartbeats().map(|(node, heartbeats)| (*node, heartbeats.gc)).collect(),
-                    scrub: heartbeats().map(|(node, heartbeats)| (*node, heartbeats.scrub)).collect(),
+                    suspected: heartbeats()
+                        .filter(is_suspect)
+                        .map(|(node, _)| *node)
+                        .collect(),
+                    repair: heartbeats()
+                        .map(|(node, heartbeats)| (*node, heartbeats.repair))
+                        .collect(),
+                    collect: heartbeats()
+                        .map(|(node, heartbeats)| (*node, heartbeats.gc))
+                        .collect(),
+                    scrub: heartbeats()
+                        .map(|(node, heartbeats)| (*node, heartbeats.scrub))
+                        .collect(),
                     holders_silent_ms: self.lease_idle_ms(),
                     targets: heartbeats()
                         .map(|(node, heartbeats)| (*node, heartbeats.targets.clone()))
@@ -231,7 +272,8 @@ impl Cluster {
 
     /// Returns the state that this replica has applied. Blocks only for decoding.
     pub(super) fn local_view(&self) -> Result<Arc<ClusterView>, TableError> {
-        self.machine.read(|table, applied| self.decode(table, applied))
+        self.machine
+            .read(|table, applied| self.decode(table, applied))
     }
 
     fn decode(&self, table: &dyn Table, applied: u64) -> Result<Arc<ClusterView>, TableError> {
@@ -254,11 +296,23 @@ impl Cluster {
             None => cluster_config(table)?,
         };
         let (pace, splits, locations) = (rebalance_rate(table)?, splits(table)?, locations(table)?);
-        let view = Arc::new(ClusterView { applied, map, config, overview, pace, splits, locations });
-        // Update the history before publishing the view, since watchers request the changes immediately.
+        let view = Arc::new(ClusterView {
+            applied,
+            map,
+            config,
+            overview,
+            pace,
+            splits,
+            locations,
+        });
+        // Update the history before publishing the view, since watchers request the changes
+        // immediately.
         let mut history = self.history.lock();
         let cached: Option<Arc<ClusterView>> = self.view.lock().clone();
-        if cached.as_ref().is_none_or(|cached| cached.applied < applied) {
+        if cached
+            .as_ref()
+            .is_none_or(|cached| cached.applied < applied)
+        {
             if let Some(cached) = cached {
                 history.add_map(&cached.map, &view.map);
                 if view.overview.level < CONFIG_ENTRIES {
@@ -285,14 +339,20 @@ impl Cluster {
                 view => view,
             };
             if let Ok(Ok(view)) = view {
-                let done = view.overview.fences_done.iter().map(|(_, number)| *number).min();
+                let done = view
+                    .overview
+                    .fences_done
+                    .iter()
+                    .map(|(_, number)| *number)
+                    .min();
                 let versions = Versions {
                     epoch: view.map.epoch,
                     config: view.config.version,
                     fences_done: done.unwrap_or(0),
                     scrub: view.overview.scrub,
                 };
-                self.versions.send_if_modified(|known| std::mem::replace(known, versions) != versions);
+                self.versions
+                    .send_if_modified(|known| std::mem::replace(known, versions) != versions);
             }
             if applied.changed().await.is_err() {
                 return;

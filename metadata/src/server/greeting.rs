@@ -1,4 +1,5 @@
-//! The greeting that replicas exchange before there is a leader: their identities and known members.
+//! The greeting that replicas exchange before there is a leader: their identities and known
+//! members.
 
 use crate::server::Core;
 use serde::{Deserialize, Serialize};
@@ -28,7 +29,10 @@ pub(super) fn greeting(core: &Core) -> Greeting {
     Greeting {
         is_bootstrapped: metrics.last_log_index.is_some(),
         index_groups: core.index_groups().count() as u16,
-        members: membership.nodes().map(|(id, replica)| (*id, replica.incarnation)).collect(),
+        members: membership
+            .nodes()
+            .map(|(id, replica)| (*id, replica.incarnation))
+            .collect(),
     }
 }
 
@@ -39,18 +43,35 @@ pub(super) struct GreetedPeer {
     pub(super) greeting: Greeting,
 }
 
-pub(super) async fn greet(identity: &Introduction, address: &HostPort) -> Result<GreetedPeer, LinkError> {
-    greet_over(&Link::new(address.clone(), identity.clone(), ExpectedPeer::AnyReplica)).await
+pub(super) async fn greet(
+    identity: &Introduction,
+    address: &HostPort,
+) -> Result<GreetedPeer, LinkError> {
+    greet_over(&Link::new(
+        address.clone(),
+        identity.clone(),
+        ExpectedPeer::AnyReplica,
+    ))
+    .await
 }
 
 async fn greet_over(link: &Link) -> Result<GreetedPeer, LinkError> {
     let connection = link.connection().await?;
-    let response =
-        connection.request_with_timeout(GREET_TIMEOUT.scaled(), Kind::Greet, 0, |_| Ok(())).await?;
-    let unreadable =
-        || LinkError::WrongPeer(link.address().clone(), "failed to decode the peer's greeting".to_owned());
+    let response = connection
+        .request_with_timeout(GREET_TIMEOUT.scaled(), Kind::Greet, 0, |_| Ok(()))
+        .await?;
+    let unreadable = || {
+        LinkError::WrongPeer(
+            link.address().clone(),
+            "failed to decode the peer's greeting".to_owned(),
+        )
+    };
     let greeting = response.decode().ok_or_else(unreadable)?;
-    Ok(GreetedPeer { id: connection.replica, incarnation: connection.incarnation, greeting })
+    Ok(GreetedPeer {
+        id: connection.replica,
+        incarnation: connection.incarnation,
+        greeting,
+    })
 }
 
 /// Retries until the peer responds and, if it is bootstrapped, knows its members.
@@ -59,7 +80,9 @@ pub(super) async fn wait_for_greeting(identity: &Introduction, address: &HostPor
     let link = Link::new(address.clone(), identity.clone(), ExpectedPeer::AnyReplica);
     loop {
         match greet_over(&link).await {
-            Ok(GreetedPeer { greeting, .. }) if !greeting.is_bootstrapped || !greeting.members.is_empty() => {
+            Ok(GreetedPeer { greeting, .. })
+                if !greeting.is_bootstrapped || !greeting.members.is_empty() =>
+            {
                 return greeting;
             }
             _ => tokio::time::sleep(RETRY_INTERVAL).await,

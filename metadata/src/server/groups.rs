@@ -1,4 +1,5 @@
-//! The Raft groups on this replica: group 0 and the index groups that it hosts. Index groups are added by splits and moves, and removed by moves.
+//! The Raft groups on this replica: group 0 and the index groups that it hosts. Index groups are
+//! added by splits and moves, and removed by moves.
 
 use crate::raft::Group;
 use parking_lot::{Mutex, RwLock};
@@ -29,8 +30,14 @@ struct AbsentGroups {
 
 impl Groups {
     pub(super) fn new(cluster_group: Group, others: Vec<Group>, departed: BTreeSet<u16>) -> Self {
-        let others = others.into_iter().map(|group| (group.id.0, Arc::new(group))).collect();
-        let absent = AbsentGroups { departed, ..AbsentGroups::default() };
+        let others = others
+            .into_iter()
+            .map(|group| (group.id.0, Arc::new(group)))
+            .collect();
+        let absent = AbsentGroups {
+            departed,
+            ..AbsentGroups::default()
+        };
         Self {
             cluster_group: Arc::new(cluster_group),
             index_groups: RwLock::new(others),
@@ -57,7 +64,10 @@ impl Groups {
     }
 
     /// Takes the start lock. Returns `None` if the group is already running or awaits cleanup.
-    pub(super) async fn lock_for_start(&self, number: u16) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+    pub(super) async fn lock_for_start(
+        &self,
+        number: u16,
+    ) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         let guard = self.start_lock.lock().await;
         let is_free = {
             let absent = self.absent.lock();
@@ -91,7 +101,11 @@ impl Groups {
     /// Returns the departed groups that still have data here.
     pub(super) fn pending_cleanup(&self) -> Vec<MetaGroupId> {
         let absent = self.absent.lock();
-        absent.departed.difference(&absent.cleaned_up).map(|group| MetaGroupId(*group)).collect()
+        absent
+            .departed
+            .difference(&absent.cleaned_up)
+            .map(|group| MetaGroupId(*group))
+            .collect()
     }
 
     /// Whether this replica used to host the group.
@@ -109,7 +123,12 @@ impl Groups {
         let absent = self.absent.lock();
         let can_start =
             |group: &&u16| !absent.departed.contains(*group) || absent.cleaned_up.contains(*group);
-        absent.requested.iter().filter(can_start).map(|group| MetaGroupId(*group)).collect()
+        absent
+            .requested
+            .iter()
+            .filter(can_start)
+            .map(|group| MetaGroupId(*group))
+            .collect()
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = Arc<Group>> {

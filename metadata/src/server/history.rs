@@ -1,4 +1,5 @@
-//! Recent changes to the map and the config, so that clients can receive deltas instead of full copies.
+//! Recent changes to the map and the config, so that clients can receive deltas instead of full
+//! copies.
 //!
 //! Invariant: the steps are contiguous, and together are at most half the size of the full value.
 
@@ -39,21 +40,25 @@ impl History {
     pub(super) fn add_map(&mut self, old: &ClusterMap, new: &ClusterMap) {
         if old.epoch != new.epoch {
             let change = MapDelta::between(old, new);
-            self.map.add((old.epoch.0, new.epoch.0), change, new.to_bytes().len());
+            self.map
+                .add((old.epoch.0, new.epoch.0), change, new.to_bytes().len());
         }
     }
 
     /// Records a config change. Does nothing if the version is unchanged.
     pub(super) fn add_config(&mut self, old: &Config, new: &Config) {
         if old.version != new.version
-            && let (Ok(old_bytes), Ok(new_bytes)) = (postcard::to_stdvec(old), postcard::to_stdvec(new))
+            && let (Ok(old_bytes), Ok(new_bytes)) =
+                (postcard::to_stdvec(old), postcard::to_stdvec(new))
         {
             let change = Delta::between(&old_bytes, &new_bytes);
-            self.config.add((old.version.0, new.version.0), change, new_bytes.len());
+            self.config
+                .add((old.version.0, new.version.0), change, new_bytes.len());
         }
     }
 
-    /// Returns the deltas from epoch `known` to the newest, or `None` if the history has no step from that epoch.
+    /// Returns the deltas from epoch `known` to the newest, or `None` if the history has no step
+    /// from that epoch.
     pub(super) fn map_since(&self, known: Epoch) -> Option<Vec<Arc<MapDelta>>> {
         self.map.since(known.0)
     }
@@ -72,9 +77,16 @@ impl<T: Serialize> Steps<T> {
             steps.clear();
         }
         let bytes: usize = postcard::to_stdvec(&change).map_or(usize::MAX, |bytes| bytes.len());
-        steps.push_back(Step { from, to, bytes, change: Arc::new(change) });
+        steps.push_back(Step {
+            from,
+            to,
+            bytes,
+            change: Arc::new(change),
+        });
         let sum = |steps: &VecDeque<Step<T>>| {
-            steps.iter().fold(0, |sum: usize, step| sum.saturating_add(step.bytes))
+            steps
+                .iter()
+                .fold(0, |sum: usize, step| sum.saturating_add(step.bytes))
         };
         while steps.len() > STEPS_MAX || sum(steps) > full_bytes / 2 {
             steps.pop_front();
@@ -83,7 +95,13 @@ impl<T: Serialize> Steps<T> {
 
     fn since(&self, known: u64) -> Option<Vec<Arc<T>>> {
         let first: usize = self.0.iter().position(|step| step.from == known)?;
-        Some(self.0.iter().skip(first).map(|step| Arc::clone(&step.change)).collect())
+        Some(
+            self.0
+                .iter()
+                .skip(first)
+                .map(|step| Arc::clone(&step.change))
+                .collect(),
+        )
     }
 }
 
@@ -96,11 +114,26 @@ mod tests {
 
     fn map(epoch: u64) -> ClusterMap {
         let node = |id: u32| {
-            let state = if u64::from(id) == epoch % 200 { NodeState::Down } else { NodeState::Up };
+            let state = if u64::from(id) == epoch % 200 {
+                NodeState::Down
+            } else {
+                NodeState::Up
+            };
             let endpoints = vec!["tcp:10.0.0.1:7000".to_owned()];
-            (NodeId(id), Node { endpoints, rack: "r".to_owned(), state })
+            (
+                NodeId(id),
+                Node {
+                    endpoints,
+                    rack: "r".to_owned(),
+                    state,
+                },
+            )
         };
-        ClusterMap { epoch: Epoch(epoch), nodes: (0..200).map(node).collect(), ..ClusterMap::default() }
+        ClusterMap {
+            epoch: Epoch(epoch),
+            nodes: (0..200).map(node).collect(),
+            ..ClusterMap::default()
+        }
     }
 
     #[test]
@@ -111,12 +144,22 @@ mod tests {
             history.add_map(&map(epoch), &map(epoch));
         }
         for known in [40, 45, 49] {
-            let steps = history.map_since(Epoch(known)).expect("a recent epoch must be in the history");
+            let steps = history
+                .map_since(Epoch(known))
+                .expect("a recent epoch must be in the history");
             let steps = steps.iter().map(AsRef::as_ref);
             assert_eq!(MapDelta::apply_all(steps, &map(known)), Ok(map(50)));
         }
-        assert_eq!(history.map_since(Epoch(50)), None, "nothing has changed since");
-        assert_eq!(history.map_since(Epoch(0)), None, "the steps would be as large as the map");
+        assert_eq!(
+            history.map_since(Epoch(50)),
+            None,
+            "nothing has changed since"
+        );
+        assert_eq!(
+            history.map_since(Epoch(0)),
+            None,
+            "the steps would be as large as the map"
+        );
         history.add_map(&map(60), &map(61));
         assert_eq!(history.map_since(Epoch(49)), None, "steps are missing");
         assert!(history.map_since(Epoch(60)).is_some());
@@ -129,17 +172,31 @@ mod tests {
                 let name = BucketName::new(&format!("bucket-{number:04}")).unwrap();
                 let (owner, state) = ("alice".to_owned(), BucketState::Open);
                 let id = BucketId(number);
-                (name.clone(), Bucket { id, name, owner, created_ms: 1_766_000_000_000 + number, state })
+                (
+                    name.clone(),
+                    Bucket {
+                        id,
+                        name,
+                        owner,
+                        created_ms: 1_766_000_000_000 + number,
+                        state,
+                    },
+                )
             };
             let buckets_by_name = (0..buckets).map(bucket).collect();
-            Config { version: ConfigVersion(buckets), buckets: buckets_by_name, ..Config::default() }
+            Config {
+                version: ConfigVersion(buckets),
+                buckets: buckets_by_name,
+                ..Config::default()
+            }
         };
         let mut history = History::default();
         for buckets in 500..510 {
             history.add_config(&config(buckets), &config(buckets + 1));
         }
-        let steps =
-            history.config_since(ConfigVersion(505)).expect("a recent version must be in the history");
+        let steps = history
+            .config_since(ConfigVersion(505))
+            .expect("a recent version must be in the history");
         let sent = postcard::to_stdvec(&steps).unwrap().len();
         assert!(sent < 5 * 200, "{sent} bytes for five buckets");
         let mut bytes = postcard::to_stdvec(&config(505)).unwrap();

@@ -1,6 +1,10 @@
-//! The cluster's feature level. The leader of group 0 raises it once all processes support a newer one.
+//! The cluster's feature level. The leader of group 0 raises it once all processes support a newer
+//! one.
 //!
-//! The leader queries the replicas, reads the heartbeats of all nodes that are not out, and checks the other clients connected to it: mainly gateways, which connect to every replica in turn. A down node blocks the upgrade, since it may return with its old version. An older process that connects afterwards gets a version error instead of responses that it might not understand.
+//! The leader queries the replicas, reads the heartbeats of all nodes that are not out, and checks
+//! the other clients connected to it: mainly gateways, which connect to every replica in turn. A
+//! down node blocks the upgrade, since it may return with its old version. An older process that
+//! connects afterwards gets a version error instead of responses that it might not understand.
 
 use crate::raft_types::Replica;
 use crate::server::Core;
@@ -15,7 +19,8 @@ use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_types::{Level, NodeId, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long no older process may have been seen before the level is raised automatically. Every gateway connects within this period.
+/// How long no older process may have been seen before the level is raised automatically. Every
+/// gateway connects within this period.
 const QUIET_PERIOD: Duration = Duration::from_secs(60);
 
 /// The levels that other processes support, as known to this replica.
@@ -33,14 +38,22 @@ pub(super) struct Levels {
 impl Levels {
     pub(super) fn status(&self, level: Level) -> LevelStatus {
         let newest = Level::process_max();
-        let not_checked_yet =
-            || vec!["the metadata leader has not finished checking versions: try again shortly".to_owned()];
+        let not_checked_yet = || {
+            vec![
+                "the metadata leader has not finished checking versions: try again shortly"
+                    .to_owned(),
+            ]
+        };
         let blockers = if level >= newest {
             Vec::new()
         } else {
             self.blockers.lock().clone().unwrap_or_else(not_checked_yet)
         };
-        LevelStatus { level, newest, behind: blockers }
+        LevelStatus {
+            level,
+            newest,
+            behind: blockers,
+        }
     }
 
     pub(super) fn set_cluster_level(&self, level: Level) {
@@ -51,7 +64,10 @@ impl Levels {
     pub(super) fn refusal(&self, max_level: Level) -> Option<String> {
         let cluster = Level(self.cluster.load(Ordering::Relaxed));
         (max_level < cluster).then(|| {
-            format!("this process supports only level {max_level}, but the cluster is at level {cluster}: run a newer version of tenfour")
+            format!(
+                "this process supports only level {max_level}, but the cluster is at level \
+                 {cluster}: run a newer version of tenfour"
+            )
         })
     }
 
@@ -67,7 +83,10 @@ impl ClientGuard {
     pub(super) fn new(core: &Arc<Core>, max_level: Level) -> Self {
         let older = (max_level < Level::process_max()).then(|| Arc::clone(core));
         if let Some(core) = &older {
-            core.cluster.levels.older_clients.fetch_add(1, Ordering::Relaxed);
+            core.cluster
+                .levels
+                .older_clients
+                .fetch_add(1, Ordering::Relaxed);
         }
         Self(older)
     }
@@ -76,7 +95,10 @@ impl ClientGuard {
 impl Drop for ClientGuard {
     fn drop(&mut self) {
         if let Some(core) = &self.0 {
-            core.cluster.levels.older_clients.fetch_sub(1, Ordering::Relaxed);
+            core.cluster
+                .levels
+                .older_clients
+                .fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
@@ -87,7 +109,9 @@ pub(super) async fn run(core: Arc<Core>) {
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let Ok(view) = core.cluster.local_view() else { continue };
+        let Ok(view) = core.cluster.local_view() else {
+            continue;
+        };
         core.cluster.levels.set_cluster_level(view.overview.level);
         if !core.is_leader(0) {
             quiet_since = Instant::now();
@@ -98,10 +122,22 @@ pub(super) async fn run(core: Arc<Core>) {
         if view.overview.cluster.is_none() || view.overview.level >= Level::process_max() {
             continue;
         }
-        let membership = core.cluster_group().raft.metrics().borrow().membership_config.membership().clone();
+        let membership = core
+            .cluster_group()
+            .raft
+            .metrics()
+            .borrow()
+            .membership_config
+            .membership()
+            .clone();
         let replicas = replica_levels(&core, membership.nodes()).await;
         let older_clients = core.cluster.levels.older_clients.load(Ordering::Relaxed);
-        let behind = upgrade_blockers(&view.map, &core.cluster.levels.nodes.lock(), &replicas, older_clients);
+        let behind = upgrade_blockers(
+            &view.map,
+            &core.cluster.levels.nodes.lock(),
+            &replicas,
+            older_clients,
+        );
         if !behind.is_empty() {
             quiet_since = Instant::now();
         }
@@ -115,8 +151,15 @@ pub(super) async fn run(core: Arc<Core>) {
 async fn raise(core: &Core) {
     let level = Level::process_max();
     let command = ClusterCommand::RaiseLevel { level };
-    let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else { return };
-    if core.cluster_group().commit_local(Bytes::from(envelope)).await.is_ok() {
+    let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
+        return;
+    };
+    if core
+        .cluster_group()
+        .commit_local(Bytes::from(envelope))
+        .await
+        .is_ok()
+    {
         tracing::info!(%level, "raised the cluster level: all processes support the new level");
     }
 }
@@ -157,12 +200,18 @@ fn upgrade_blockers(
         Some(level) => Some(format!("{name} supports only level {level}")),
         None => Some(format!("{name} has not reported its level")),
     };
-    let replicas =
-        replicas.iter().filter_map(|(id, max_level)| describe(format!("metadata replica {id}"), *max_level));
-    let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Out);
-    let nodes = members.filter_map(|(id, _)| describe(format!("node {}", id.0), nodes.get(id).copied()));
-    let clients = (older_clients > 0)
-        .then(|| format!("{older_clients} connections from gateways or commands running an older version"));
+    let replicas = replicas
+        .iter()
+        .filter_map(|(id, max_level)| describe(format!("metadata replica {id}"), *max_level));
+    let members = map
+        .nodes
+        .iter()
+        .filter(|(_, node)| node.state != NodeState::Out);
+    let nodes =
+        members.filter_map(|(id, _)| describe(format!("node {}", id.0), nodes.get(id).copied()));
+    let clients = (older_clients > 0).then(|| {
+        format!("{older_clients} connections from gateways or commands running an older version")
+    });
     replicas.chain(nodes).chain(clients).collect()
 }
 
@@ -173,10 +222,17 @@ mod tests {
 
     #[test]
     fn raise_waits_for_all_but_out_nodes() {
-        let node = |state| Node { endpoints: Vec::new(), rack: "r".to_owned(), state };
+        let node = |state| Node {
+            endpoints: Vec::new(),
+            rack: "r".to_owned(),
+            state,
+        };
         let states = [NodeState::Up, NodeState::Down, NodeState::Out];
         let nodes = (1..).map(NodeId).zip(states.map(node)).collect();
-        let map = ClusterMap { nodes, ..ClusterMap::default() };
+        let map = ClusterMap {
+            nodes,
+            ..ClusterMap::default()
+        };
         let (old, new) = (Level::FIRST, Level::NEWEST);
         let replicas = BTreeMap::from([(1, Some(new)), (2, Some(old)), (4, None)]);
         let reported = BTreeMap::from([(NodeId(1), old)]);

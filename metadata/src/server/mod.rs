@@ -1,6 +1,9 @@
-//! One replica process of the metadata service: its stores, its Raft groups, and the listener for clients and peers.
+//! One replica process of the metadata service: its stores, its Raft groups, and the listener for
+//! clients and peers.
 //!
-//! The server runs only the metadata service, makes no decisions on its own, and never exits the process. If a Raft core or a store fails, [`MetadataServer::fatal`] resolves and the caller must exit.
+//! The server runs only the metadata service, makes no decisions on its own, and never exits the
+//! process. If a Raft core or a store fails, [`MetadataServer::fatal`] resolves and the caller must
+//! exit.
 
 #[cfg(feature = "bench")]
 pub mod bench;
@@ -51,7 +54,8 @@ use tenfour_types::{ClusterId, HostPort, MetaGroupId};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 
-/// Default size limit of the log archive. The archive also never uses more than a sixteenth of its disk's free space.
+/// Default size limit of the log archive. The archive also never uses more than a sixteenth of its
+/// disk's free space.
 pub const LOG_ARCHIVE_BYTES_DEFAULT: u64 = 4 << 30;
 /// Interval between checks for failed groups and for logs that need a checkpoint.
 const MONITOR_INTERVAL: Duration = Duration::from_millis(500);
@@ -76,11 +80,14 @@ pub struct MetadataServerConfig {
     pub dir: PathBuf,
     /// Number of index groups at bootstrap. Splits add more later.
     pub index_groups: u16,
-    /// Allows this replica to bootstrap a new cluster of all `peers`, if neither they nor its data directory know of an existing one.
+    /// Allows this replica to bootstrap a new cluster of all `peers`, if neither they nor its data
+    /// directory know of an existing one.
     pub bootstrap: bool,
-    /// Marker files outside `dir`, which each replica creates once the cluster is bootstrapped. A replica never bootstraps again while one of them exists.
+    /// Marker files outside `dir`, which each replica creates once the cluster is bootstrapped. A
+    /// replica never bootstraps again while one of them exists.
     pub bootstrap_markers: Vec<PathBuf>,
-    /// If the store is lost or damaged, rejoin automatically under a newly chosen id and replace the old member. `id` is then only the initial id.
+    /// If the store is lost or damaged, rejoin automatically under a newly chosen id and replace
+    /// the old member. `id` is then only the initial id.
     pub replace_lost: bool,
     /// The first user of a new cluster. Required for bootstrap.
     pub root_user: Option<User>,
@@ -88,22 +95,28 @@ pub struct MetadataServerConfig {
     pub node_suspect_after: Duration,
     /// Silence after which a node is marked down.
     pub node_down_after: Duration,
-    /// Silence after which a down node is marked out and its shards are rebuilt elsewhere. `None` leaves this to the operator.
+    /// Silence after which a down node is marked out and its shards are rebuilt elsewhere. `None`
+    /// leaves this to the operator.
     pub node_out_after: Option<Duration>,
-    /// Silence after which a gateway's lease is ended, so that it no longer blocks garbage collection. `None` leaves this to the operator.
+    /// Silence after which a gateway's lease is ended, so that it no longer blocks garbage
+    /// collection. `None` leaves this to the operator.
     pub gateway_out_after: Option<Duration>,
     /// Raft timeouts and intervals.
     pub timing: RaftTiming,
-    /// Number of log entries that a group keeps below its last checkpoint, for slightly lagging replicas.
+    /// Number of log entries that a group keeps below its last checkpoint, for slightly lagging
+    /// replicas.
     pub log_retained_entries: u64,
-    /// Maximum bytes of purged log entries archived across all groups, disk space permitting. A returning replica that lags by less needs no snapshot.
+    /// Maximum bytes of purged log entries archived across all groups, disk space permitting. A
+    /// returning replica that lags by less needs no snapshot.
     pub log_archive_bytes: u64,
-    /// Builds the response for machines that present a join token. With `None`, they receive nothing.
+    /// Builds the response for machines that present a join token. With `None`, they receive
+    /// nothing.
     pub join_handler: Option<JoinHandler>,
 }
 
 impl MetadataServerConfig {
-    /// Returns a configuration with the default index group count and timeouts, and with bootstrap disabled.
+    /// Returns a configuration with the default index group count and timeouts, and with bootstrap
+    /// disabled.
     pub fn new(
         id: u64,
         cluster: ClusterId,
@@ -117,7 +130,10 @@ impl MetadataServerConfig {
             cluster,
             cluster_key,
             listen,
-            peers: peers.into_iter().map(|(id, address)| (id, address.into())).collect(),
+            peers: peers
+                .into_iter()
+                .map(|(id, address)| (id, address.into()))
+                .collect(),
             discovered_peers: Vec::new(),
             dir,
             index_groups: 2,
@@ -138,7 +154,11 @@ impl MetadataServerConfig {
 
     /// Returns the configured and discovered addresses of the other replicas.
     fn other_peers(&self) -> Vec<HostPort> {
-        let configured = self.peers.iter().filter(|(id, _)| **id != self.id).map(|(_, address)| address);
+        let configured = self
+            .peers
+            .iter()
+            .filter(|(id, _)| **id != self.id)
+            .map(|(_, address)| address);
         let discovered_peers = self
             .discovered_peers
             .iter()
@@ -208,18 +228,30 @@ impl Core {
     /// Returns the id and address of a group's last known leader.
     fn leader_of(&self, group: u16) -> Option<(u64, String)> {
         let leader = self.group(group)?.leader()?;
-        Some((leader, self.member(leader).map(|replica| replica.address).unwrap_or_default()))
+        Some((
+            leader,
+            self.member(leader)
+                .map(|replica| replica.address)
+                .unwrap_or_default(),
+        ))
     }
 
-    /// Returns whether a missing group will be created here by a split, rather than copied from other replicas.
+    /// Returns whether a missing group will be created here by a split, rather than copied from
+    /// other replicas.
     fn is_created_by_split(&self, view: &ClusterView, group: MetaGroupId) -> bool {
         let may_have = |all: &Locations| all.may_host(group, self.id);
         !self.groups.has_departed(group.0) && view.locations.as_ref().is_none_or(may_have)
     }
 
     /// Initializes a group that has no log yet. Does nothing if it has one.
-    async fn initialise(&self, group: u16, plan: BTreeMap<u64, Replica>) -> Result<(), InitialiseError> {
-        let Some(group) = self.group(group) else { return Err(InitialiseError::NoSuchGroup) };
+    async fn initialise(
+        &self,
+        group: u16,
+        plan: BTreeMap<u64, Replica>,
+    ) -> Result<(), InitialiseError> {
+        let Some(group) = self.group(group) else {
+            return Err(InitialiseError::NoSuchGroup);
+        };
         match group.raft.initialize(plan).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(InitialiseError::Raft(error.into())),
@@ -227,7 +259,8 @@ impl Core {
     }
 
     fn is_leader(&self, group: u16) -> bool {
-        self.group(group).is_some_and(|group| group.leader() == Some(self.id))
+        self.group(group)
+            .is_some_and(|group| group.leader() == Some(self.id))
     }
 
     /// Runs `task` and treats a panic as fatal, since its work would otherwise stop unnoticed.
@@ -247,7 +280,9 @@ impl Core {
 
 fn addresses_of(metrics: &RaftMetrics<u64, Replica>) -> Vec<HostPort> {
     let members = metrics.membership_config.membership().nodes();
-    members.filter_map(|(_, replica)| replica.address.parse().ok()).collect()
+    members
+        .filter_map(|(_, replica)| replica.address.parse().ok())
+        .collect()
 }
 
 /// Reports a fatal error if dropped during a panic.
@@ -274,7 +309,8 @@ pub struct MetadataServer {
 }
 
 impl MetadataServer {
-    /// Opens the data directory, starts the groups and the listener, and bootstraps the cluster if that is configured and safe.
+    /// Opens the data directory, starts the groups and the listener, and bootstraps the cluster if
+    /// that is configured and safe.
     pub fn start(config: MetadataServerConfig) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(start::start(config))
     }
@@ -283,7 +319,8 @@ impl MetadataServer {
         self.local_addr
     }
 
-    /// Resolves with the reason when a Raft core, store or task has failed. The process must then exit, and may be restarted.
+    /// Resolves with the reason when a Raft core, store or task has failed. The process must then
+    /// exit, and may be restarted.
     pub async fn fatal(&self) -> String {
         let mut fatal = self.core.fatal.subscribe();
         match fatal.wait_for(Option::is_some).await {
@@ -292,12 +329,15 @@ impl MetadataServer {
         }
     }
 
-    /// Waits until the list of replica addresses is non-empty and differs from `known`, and returns it.
+    /// Waits until the list of replica addresses is non-empty and differs from `known`, and returns
+    /// it.
     pub async fn wait_for_replica_change(&self, known: &[HostPort]) -> Vec<HostPort> {
         let mut metrics = self.core.cluster_group().raft.metrics();
         let has_changed = |found: &Vec<HostPort>| !found.is_empty() && found != known;
-        let changed =
-            metrics.wait_for(|now| has_changed(&addresses_of(now))).await.map(|now| addresses_of(&now));
+        let changed = metrics
+            .wait_for(|now| has_changed(&addresses_of(now)))
+            .await
+            .map(|now| addresses_of(&now));
         match changed {
             Ok(replicas) => replicas,
             // The replica has stopped.
@@ -312,21 +352,33 @@ impl MetadataServer {
         }
     }
 
-    /// Closes connections, stops the groups and releases the store. All acknowledged writes are already durable.
+    /// Closes connections, stops the groups and releases the store. All acknowledged writes are
+    /// already durable.
     pub fn shutdown(self) -> BoxFuture<'static, ()> {
         Box::pin(self.stop())
     }
 
     async fn stop(self) {
-        let Self { core, database, writer, mut tasks, .. } = self;
+        let Self {
+            core,
+            database,
+            writer,
+            mut tasks,
+            ..
+        } = self;
         tasks.shutdown().await;
         for group in core.groups.iter() {
             group.stop().await;
         }
         core.links.close();
-        let tables: Vec<_> = core.groups.iter().map(|group| group.machine.tables()).collect();
+        let tables: Vec<_> = core
+            .groups
+            .iter()
+            .map(|group| group.machine.tables())
+            .collect();
         drop(core);
-        // Blocking tasks that have started run to completion, and the last reference to a store closes it. Wait for that, since the caller may reopen the directory immediately.
+        // Blocking tasks that have started run to completion, and the last reference to a store
+        // closes it. Wait for that, since the caller may reopen the directory immediately.
         let released = async {
             while tables.iter().any(Tables::is_in_use) {
                 tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
@@ -337,7 +389,10 @@ impl MetadataServer {
             }
             let _ = tokio::task::spawn_blocking(move || drop(database)).await;
         };
-        if tokio::time::timeout(RELEASE_TIMEOUT.scaled(), released).await.is_err() {
+        if tokio::time::timeout(RELEASE_TIMEOUT.scaled(), released)
+            .await
+            .is_err()
+        {
             tracing::warn!("the replica stopped, but its store is still in use");
         }
     }
@@ -355,9 +410,13 @@ mod tests {
     async fn leader_reports_its_failure_and_is_replaced(fail: impl Fn(&Group)) {
         let dir = tempfile::tempdir().unwrap();
         let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
-        let servers = futures::future::join_all((1..=3).map(|id| start(id, &peers, dir.path()))).await;
+        let servers =
+            futures::future::join_all((1..=3).map(|id| start(id, &peers, dir.path()))).await;
         let leader_except = async |id: u64| loop {
-            match servers.iter().find(|server| server.core.id != id && server.core.is_leader(1)) {
+            match servers
+                .iter()
+                .find(|server| server.core.id != id && server.core.is_leader(1))
+            {
                 Some(leader) => break leader,
                 None => sleep(POLL_INTERVAL).await,
             }
@@ -382,7 +441,9 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn panic_of_a_task_spawned_by_the_raft_core_takes_the_replica_out_of_service() {
         leader_reports_its_failure_and_is_replaced(|group| {
-            group.raft.external_request(|_| drop(SupervisedRuntime::spawn(async { panic!("injected") })));
+            group
+                .raft
+                .external_request(|_| drop(SupervisedRuntime::spawn(async { panic!("injected") })));
         })
         .await;
     }

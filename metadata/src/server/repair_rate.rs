@@ -1,6 +1,7 @@
 //! Repair throughput over the last minute, computed from the progress that nodes report.
 //!
-//! Bytes repaired before a node's first report do not count. After a restart, a node's counter starts from zero.
+//! Bytes repaired before a node's first report do not count. After a restart, a node's counter
+//! starts from zero.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -21,8 +22,16 @@ pub(super) struct RepairRate {
 
 impl RepairRate {
     /// `rebuilt`: the bytes that each node has repaired since it started.
-    pub(super) fn sample(&mut self, now: Instant, rebuilt: impl IntoIterator<Item = (NodeId, u64)>) {
-        if self.samples.back().is_some_and(|(at, _)| now.saturating_duration_since(*at) < SAMPLE_INTERVAL) {
+    pub(super) fn sample(
+        &mut self,
+        now: Instant,
+        rebuilt: impl IntoIterator<Item = (NodeId, u64)>,
+    ) {
+        if self
+            .samples
+            .back()
+            .is_some_and(|(at, _)| now.saturating_duration_since(*at) < SAMPLE_INTERVAL)
+        {
             return;
         }
         for (node, bytes) in rebuilt {
@@ -30,7 +39,11 @@ impl RepairRate {
             self.total += bytes.checked_sub(before).unwrap_or(bytes);
         }
         self.samples.push_back((now, self.total));
-        while self.samples.front().is_some_and(|(at, _)| now.saturating_duration_since(*at) > WINDOW) {
+        while self
+            .samples
+            .front()
+            .is_some_and(|(at, _)| now.saturating_duration_since(*at) > WINDOW)
+        {
             self.samples.pop_front();
         }
     }
@@ -39,7 +52,11 @@ impl RepairRate {
     pub(super) fn per_second(&self) -> Option<u64> {
         // Exclude the idle time before repair started.
         let (last, first) = (self.samples.back()?, self.samples.front()?.1);
-        let started = self.samples.iter().rev().find(|(_, total)| *total == first)?;
+        let started = self
+            .samples
+            .iter()
+            .rev()
+            .find(|(_, total)| *total == first)?;
         let took = last.0.saturating_duration_since(started.0);
         let bytes = last.1 - started.1;
         (took >= WINDOW_MIN)
@@ -65,9 +82,17 @@ mod tests {
         rate.sample(at(12), rebuilt(&[5_002_000, 7_000_000]));
         assert_eq!(rate.per_second(), None, "too short");
         rate.sample(at(14), rebuilt(&[5_002_000, 7_002_000]));
-        assert_eq!(rate.per_second(), Some(1000), "initial idle time is excluded");
+        assert_eq!(
+            rate.per_second(),
+            Some(1000),
+            "initial idle time is excluded"
+        );
         rate.sample(at(15), rebuilt(&[1000, 7_002_000]));
-        assert_eq!(rate.per_second(), Some(1000), "a restarted node counts from zero");
+        assert_eq!(
+            rate.per_second(),
+            Some(1000),
+            "a restarted node counts from zero"
+        );
         rate.sample(at(90), rebuilt(&[1000, 7_002_000]));
         assert_eq!(rate.per_second(), None, "long ago");
     }

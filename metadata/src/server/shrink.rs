@@ -1,4 +1,5 @@
-//! Reclaims the disk space of deleted rows, such as after a split or after a large bucket was emptied.
+//! Reclaims the disk space of deleted rows, such as after a split or after a large bucket was
+//! emptied.
 
 use crate::server::Core;
 use crate::store::Database;
@@ -7,7 +8,8 @@ use std::time::{Duration, Instant};
 use tenfour_types::{MetaGroupId, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Free disk space that compaction must leave. Copies for a split need half of this, and the replica exits if it cannot write its log.
+/// Free disk space that compaction must leave. Copies for a split need half of this, and the
+/// replica exits if it cannot write its log.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
 /// Runs until the replica stops.
@@ -21,10 +23,14 @@ pub(super) async fn run(core: Arc<Core>, database: Arc<Database>) {
     }
 }
 
-/// Compacts a group's tables in steps, for as long as that is worthwhile. The group is not held between steps, since it may have to leave this replica.
+/// Compacts a group's tables in steps, for as long as that is worthwhile. The group is not held
+/// between steps, since it may have to leave this replica.
 async fn shrink(core: &Core, database: &Database, id: MetaGroupId) {
     while let Some(tables) = core.group(id.0).map(|group| group.machine.tables()) {
-        let free_bytes = database.free_disk_bytes().unwrap_or_default().saturating_sub(FREE_BYTES_MIN);
+        let free_bytes = database
+            .free_disk_bytes()
+            .unwrap_or_default()
+            .saturating_sub(FREE_BYTES_MIN);
         let started = Instant::now();
         match tokio::task::spawn_blocking(move || tables.compact_deleted(free_bytes)).await {
             // Leave half of the time to clients.

@@ -15,7 +15,8 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 static PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
-/// Returns a port not returned before, on a loopback address specific to this process, so that other processes do not take it.
+/// Returns a port not returned before, on a loopback address specific to this process, so that
+/// other processes do not take it.
 pub(crate) fn free_address() -> SocketAddr {
     let [.., high, middle, low] = std::process::id().to_be_bytes();
     let host = Ipv4Addr::new(127, 1 + high % 250, middle, low.max(1));
@@ -28,10 +29,15 @@ pub(crate) fn free_address() -> SocketAddr {
 }
 
 /// Starts a replica. Replica 1 bootstraps a cluster of all its peers.
-pub(crate) async fn start(id: u64, peers: &BTreeMap<u64, SocketAddr>, dir: &Path) -> MetadataServer {
+pub(crate) async fn start(
+    id: u64,
+    peers: &BTreeMap<u64, SocketAddr>,
+    dir: &Path,
+) -> MetadataServer {
     let (cluster, key) = (ClusterId([1; 16]), ClusterKey::from_bytes([7; 32]));
     let replica_dir = dir.join(format!("{id}"));
-    let config = MetadataServerConfig::new(id, cluster, key, peers.clone(), peers[&id], replica_dir);
+    let config =
+        MetadataServerConfig::new(id, cluster, key, peers.clone(), peers[&id], replica_dir);
     let root = User {
         access_key: "root".to_owned(),
         display_name: "root".to_owned(),
@@ -39,6 +45,10 @@ pub(crate) async fn start(id: u64, peers: &BTreeMap<u64, SocketAddr>, dir: &Path
         enabled: true,
         root: true,
     };
-    let config = MetadataServerConfig { bootstrap: id == 1, root_user: Some(root), ..config };
+    let config = MetadataServerConfig {
+        bootstrap: id == 1,
+        root_user: Some(root),
+        ..config
+    };
     MetadataServer::start(config).await.unwrap()
 }

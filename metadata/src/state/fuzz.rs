@@ -1,19 +1,26 @@
-//! Fuzz targets for the state machine's commands and rows. Ordinary tests replay them over `fuzz/corpus`.
+//! Fuzz targets for the state machine's commands and rows. Ordinary tests replay them over
+//! `fuzz/corpus`.
 //!
-//! A command that panics or corrupts a table stops every replica at the same log entry, permanently, so any sequence of commands that a client can send must get replies. Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether any of the input could be decoded.
+//! A command that panics or corrupts a table stops every replica at the same log entry,
+//! permanently, so any sequence of commands that a client can send must get replies. Each function
+//! takes arbitrary bytes, panics if an invariant is violated, and returns whether any of the input
+//! could be decoded.
 
 use super::rows::{
-    self, BucketFence, CompletedRow, CompletedVersionRow, GroupHead, LeaseRow, ManifestHead, PartHead,
-    ReleasedRow, ReplacedRow, UploadRow, VersionRow,
+    self, BucketFence, CompletedRow, CompletedVersionRow, GroupHead, LeaseRow, ManifestHead,
+    PartHead, ReleasedRow, ReplacedRow, UploadRow, VersionRow,
 };
 use super::{
-    apply_cluster, apply_index, cluster_config, cluster_map, init_index, is_stripe_index_consistent,
-    is_usage_consistent, keys, pending_fences, query_cluster, query_index,
+    apply_cluster, apply_index, cluster_config, cluster_map, init_index,
+    is_stripe_index_consistent, is_usage_consistent, keys, pending_fences, query_cluster,
+    query_index,
 };
 use crate::table::{MemoryTable, Overlay};
 use serde::{Serialize, de::DeserializeOwned};
 use tenfour_metadata_client::api::cluster::ClusterCommand;
-use tenfour_metadata_client::api::index::{Event, Fence, IndexCommand, IndexQuery, IndexReply, Part};
+use tenfour_metadata_client::api::index::{
+    Event, Fence, IndexCommand, IndexQuery, IndexReply, Part,
+};
 use tenfour_metadata_client::api::{ClusterEnvelope, Envelope, User};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, Manifest, MetaGroupId, StripeRow};
 
@@ -70,7 +77,9 @@ pub fn cluster_commands(mut bytes: &[u8]) -> bool {
             continue;
         }
         let applied = apply_cluster(&mut group_0, id, &command);
-        let Ok(applied) = applied else { panic!("{command:?} corrupted the table: {applied:?}") };
+        let Ok(applied) = applied else {
+            panic!("{command:?} corrupted the table: {applied:?}")
+        };
         if id.is_some() {
             let again = apply_cluster(&mut group_0, id, &command);
             assert!(
@@ -103,11 +112,16 @@ fn takes_too_long(command: &ClusterCommand, group_0: &MemoryTable) -> bool {
 /// Applies the group's pending fences to its tables, as the driver does.
 fn apply_fences(group_0: &mut MemoryTable, replica: &mut Replica) {
     let pending = pending_fences(group_0, GROUP, usize::MAX).unwrap_or_default();
-    let Some(last) = pending.last().map(|(number, _)| *number) else { return };
+    let Some(last) = pending.last().map(|(number, _)| *number) else {
+        return;
+    };
     for (number, fence) in pending {
         replica.fence(number, fence);
     }
-    let done = ClusterCommand::FenceDone { group: GROUP, number: last };
+    let done = ClusterCommand::FenceDone {
+        group: GROUP,
+        number: last,
+    };
     assert!(apply_cluster(group_0, None, &done).is_ok_and(|applied| applied.reply.is_ok()));
 }
 
@@ -126,9 +140,18 @@ impl Replica {
 
     /// Applies a fence from group 0, which must never be rejected.
     fn fence(&mut self, number: u64, fence: Fence) {
-        let id = CommandId { lease: LeaseId(0), sequence: 0 };
+        let id = CommandId {
+            lease: LeaseId(0),
+            sequence: 0,
+        };
         let command = IndexCommand::Fence { number, fence };
-        let reply = self.send(&Envelope { id, config: ConfigVersion(0), command }).0;
+        let reply = self
+            .send(&Envelope {
+                id,
+                config: ConfigVersion(0),
+                command,
+            })
+            .0;
         assert!(reply.is_ok(), "fence {number} was rejected: {reply:?}");
     }
 
@@ -154,7 +177,9 @@ impl Replica {
         self.index += 1;
         let mut overlay = Overlay::new(&self.table);
         let reply = apply_index(&mut overlay, self.index, envelope);
-        let Ok(reply) = reply else { panic!("{envelope:?} corrupted the table: {reply:?}") };
+        let Ok(reply) = reply else {
+            panic!("{envelope:?} corrupted the table: {reply:?}")
+        };
         let changes = overlay.into_changes();
         let is_key = |key: &[u8]| (1..=KEY_BYTES_MAX).contains(&key.len());
         assert!(
@@ -189,16 +214,25 @@ pub fn rows(bytes: &[u8]) -> bool {
         round_trips::<Event>,
         noncurrent_key,
     ];
-    let Some((kind, body)) = bytes.split_first() else { return false };
-    kinds.get(usize::from(*kind)).is_some_and(|check| check(body))
+    let Some((kind, body)) = bytes.split_first() else {
+        return false;
+    };
+    kinds
+        .get(usize::from(*kind))
+        .is_some_and(|check| check(body))
 }
 
 fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
-    let Ok(row) = rows::decode::<T>(bytes) else { return false };
+    let Ok(row) = rows::decode::<T>(bytes) else {
+        return false;
+    };
     let encode = |row: &T| rows::encode(row).unwrap_or_default();
     let encoded = encode(&row);
     assert!((1..=bytes.len()).contains(&encoded.len()));
-    assert_eq!(rows::decode::<T>(&encoded).map(|row| encode(&row)).ok(), Some(encoded));
+    assert_eq!(
+        rows::decode::<T>(&encoded).map(|row| encode(&row)).ok(),
+        Some(encoded)
+    );
     true
 }
 
@@ -221,11 +255,16 @@ fn upload_key(key: &[u8]) -> bool {
 
 /// Checks a version row. A row stored with fewer attributes may grow when re-encoded.
 fn version(bytes: &[u8]) -> bool {
-    let Ok(row) = VersionRow::decode(bytes) else { return false };
+    let Ok(row) = VersionRow::decode(bytes) else {
+        return false;
+    };
     let encoded = row.encode().unwrap_or_default();
     assert_eq!(VersionRow::decode(&encoded).ok().as_ref(), Some(&row));
     let head = VersionRow::decode_head(bytes).ok();
-    assert_eq!(head, Some((row.attributes, ManifestHead::from_manifest(&row.manifest))));
+    assert_eq!(
+        head,
+        Some((row.attributes, ManifestHead::from_manifest(&row.manifest)))
+    );
     true
 }
 
@@ -250,8 +289,8 @@ fn command_key(key: &[u8]) -> bool {
 mod tests {
     use super::super::keys::upload_tag;
     use super::super::tests::{
-        BUCKET, MIB, complete_command, create_command, delete_command, envelope, etag, id, key, manifest,
-        part_command, put_command, put_envelope, stripe,
+        BUCKET, MIB, complete_command, create_command, delete_command, envelope, etag, id, key,
+        manifest, part_command, put_command, put_envelope, stripe,
     };
     use super::*;
     use crate::fuzz::replay::replay;
@@ -268,17 +307,26 @@ mod tests {
     };
     use tenfour_placement::NodeState;
     use tenfour_types::{
-        Attributes, Body, BucketId, BucketName, ClusterId, ETag, Epoch, GroupId, Headers, Level, NodeId,
-        Retention, RetentionMode, ShardIndex, StripeId, TargetId, UploadId, VersionId, VersionRef,
-        Versioning,
+        Attributes, Body, BucketId, BucketName, ClusterId, ETag, Epoch, GroupId, Headers, Level,
+        NodeId, Retention, RetentionMode, ShardIndex, StripeId, TargetId, UploadId, VersionId,
+        VersionRef, Versioning,
     };
 
     /// A new version in a versioned bucket, with an event notification.
     fn new_version(attributes: Attributes, kind: EventKind) -> NewVersion {
         let [user, address, request, bucket, owner, rule, target] =
             ["root", "::1", "R1", "b", "root", "all", "queue"].map(str::to_owned);
-        let notice =
-            Some(EventNotification { kind, user, address, request, at_ms: 9, bucket, owner, rule, target });
+        let notice = Some(EventNotification {
+            kind,
+            user,
+            address,
+            request,
+            at_ms: 9,
+            bucket,
+            owner,
+            rule,
+            target,
+        });
         NewVersion {
             versioning: Versioning::Enabled,
             nonce: 1 << 40,
@@ -292,20 +340,46 @@ mod tests {
     fn versions() -> Vec<u8> {
         let locked = Attributes {
             tags: vec![("a".into(), "b".into())],
-            retention: Some(Retention { mode: RetentionMode::Governance, until_ms: 50 }),
+            retention: Some(Retention {
+                mode: RetentionMode::Governance,
+                until_ms: 50,
+            }),
             ..Attributes::default()
         };
         let put_version = |sequence, attributes: Attributes, versioning| {
             let put = put_command(id(1, sequence), "k", 5, etag(sequence), Precondition::None);
-            let IndexCommand::PutObject { bucket, key, precondition, manifest, stripes } = put else {
+            let IndexCommand::PutObject {
+                bucket,
+                key,
+                precondition,
+                manifest,
+                stripes,
+            } = put
+            else {
                 unreachable!()
             };
-            let new = NewVersion { versioning, ..new_version(attributes, EventKind::Put) };
-            command(sequence, IndexCommand::PutVersion { bucket, key, precondition, manifest, stripes, new })
+            let new = NewVersion {
+                versioning,
+                ..new_version(attributes, EventKind::Put)
+            };
+            command(
+                sequence,
+                IndexCommand::PutVersion {
+                    bucket,
+                    key,
+                    precondition,
+                    manifest,
+                    stripes,
+                    new,
+                },
+            )
         };
         let delete = |sequence, version: Option<VersionRef>, bypass_governance| {
             let marker = new_version(Attributes::default(), EventKind::Deleted);
-            let conditions = Conditions { size: version.map(|_| 5), ..Conditions::default() };
+            let conditions = Conditions {
+                size: version.map(|_| 5),
+                ..Conditions::default()
+            };
             let (bucket, key, deleted_ms) = (BUCKET, key("k"), 7);
             let delete = IndexCommand::DeleteVersion {
                 bucket,
@@ -320,27 +394,66 @@ mod tests {
         };
         let change = |sequence, change| {
             let (bucket, key, version, notice) = (BUCKET, key("k"), Some(VersionRef::Null), None);
-            command(sequence, IndexCommand::ChangeAttributes { bucket, key, version, change, notice })
+            command(
+                sequence,
+                IndexCommand::ChangeAttributes {
+                    bucket,
+                    key,
+                    version,
+                    change,
+                    notice,
+                },
+            )
         };
         // The id accounts for two fences and the first PUT, which is sent twice.
-        let (first, bucket) = (VersionId { order: 5, nonce: 1 << 40 }, BUCKET);
+        let (first, bucket) = (
+            VersionId {
+                order: 5,
+                nonce: 1 << 40,
+            },
+            BUCKET,
+        );
         let request = |bucket, delimiter: Option<&str>, after| {
             let delimiter = delimiter.map(str::to_owned);
-            VersionsRequest { bucket, prefix: String::new(), delimiter, after, limit: 2, with_tags: true }
+            VersionsRequest {
+                bucket,
+                prefix: String::new(),
+                delimiter,
+                after,
+                limit: 2,
+                with_tags: true,
+            }
         };
         let kept = BucketId(BUCKET.0 | 1 << 62);
-        let list =
-            ListRequest { bucket: kept, prefix: String::new(), delimiter: None, after: None, limit: 9 };
+        let list = ListRequest {
+            bucket: kept,
+            prefix: String::new(),
+            delimiter: None,
+            after: None,
+            limit: 9,
+        };
         sequence_of(&[
             put(1, "k", 5),
             put_version(2, locked, Versioning::Enabled),
             put_version(3, Attributes::default(), Versioning::Enabled),
             delete(4, None, false),
-            command(0, IndexCommand::Fence { number: 3, fence: Fence::Time(40) }),
+            command(
+                0,
+                IndexCommand::Fence {
+                    number: 3,
+                    fence: Fence::Time(40),
+                },
+            ),
             delete(5, Some(VersionRef::Id(first)), false),
             change(6, AttributeChange::Tags(vec![("c".into(), "d".into())])),
             change(7, AttributeChange::LegalHold(true)),
-            change(8, AttributeChange::Retention { retention: None, bypass_governance: true }),
+            change(
+                8,
+                AttributeChange::Retention {
+                    retention: None,
+                    bypass_governance: true,
+                },
+            ),
             put_version(9, Attributes::default(), Versioning::Suspended),
             query(&IndexQuery::Versions(request(bucket, None, None))),
             query(&IndexQuery::Versions(request(
@@ -348,7 +461,11 @@ mod tests {
                 Some("/"),
                 Some(("k".into(), Some(VersionRef::Id(first)))),
             ))),
-            query(&IndexQuery::Versions(request(kept, None, Some(("j".into(), Some(VersionRef::Null)))))),
+            query(&IndexQuery::Versions(request(
+                kept,
+                None,
+                Some(("j".into(), Some(VersionRef::Null))),
+            ))),
             query(&IndexQuery::List(list)),
             query(&IndexQuery::Version {
                 bucket,
@@ -357,7 +474,13 @@ mod tests {
                 range: Some((0, 9)),
                 part: None,
             }),
-            query(&IndexQuery::Version { bucket, key: key("k"), version: None, range: None, part: Some(1) }),
+            query(&IndexQuery::Version {
+                bucket,
+                key: key("k"),
+                version: None,
+                range: None,
+                part: Some(1),
+            }),
             query(&IndexQuery::VersionSegments {
                 bucket,
                 key: key("k"),
@@ -366,7 +489,10 @@ mod tests {
                 range: (0, 9),
             }),
             query(&IndexQuery::Time),
-            query(&IndexQuery::Events { target: "queue".into(), limit: 3 }),
+            query(&IndexQuery::Events {
+                target: "queue".into(),
+                limit: 3,
+            }),
             delete(10, Some(VersionRef::Id(first)), true),
             command(
                 11,
@@ -387,14 +513,27 @@ mod tests {
         let complete = |sequence| {
             let parts = [(1, id(1, 2), 5 * MIB), (7, id(1, 3), 1)];
             let complete = complete_command(id(1, sequence), "big", upload, &parts);
-            let IndexCommand::CompleteUpload { bucket, key, upload, precondition, manifest } = complete
+            let IndexCommand::CompleteUpload {
+                bucket,
+                key,
+                upload,
+                precondition,
+                manifest,
+            } = complete
             else {
                 unreachable!()
             };
             let new = new_version(Attributes::default(), EventKind::Complete);
             command(
                 sequence,
-                IndexCommand::CompleteVersion { bucket, key, upload, precondition, manifest, new },
+                IndexCommand::CompleteVersion {
+                    bucket,
+                    key,
+                    upload,
+                    precondition,
+                    manifest,
+                    new,
+                },
             )
         };
         sequence_of(&[
@@ -419,8 +558,11 @@ mod tests {
     }
 
     fn put(sequence: u64, name: &str, size: u64) -> Vec<u8> {
-        postcard::to_extend(&put_envelope(id(1, sequence), name, size, etag(sequence)), vec![COMMAND])
-            .unwrap()
+        postcard::to_extend(
+            &put_envelope(id(1, sequence), name, size, etag(sequence)),
+            vec![COMMAND],
+        )
+        .unwrap()
     }
 
     #[test]
@@ -432,9 +574,18 @@ mod tests {
             after: Some("a/1".into()),
             limit: 5,
         };
-        let object = IndexQuery::Object { bucket: BUCKET, key: key("a/b"), range: Some((3, u64::MAX)) };
+        let object = IndexQuery::Object {
+            bucket: BUCKET,
+            key: key("a/b"),
+            range: Some((3, u64::MAX)),
+        };
         let (version, range) = (id(1, 1), (0, 1));
-        let past = IndexQuery::Segments { bucket: BUCKET, key: key("a/b"), version, range };
+        let past = IndexQuery::Segments {
+            bucket: BUCKET,
+            key: key("a/b"),
+            version,
+            range,
+        };
         let objects = sequence_of(&[
             put(1, "a/b", 5),
             put(2, "a/b", MIB),
@@ -443,7 +594,10 @@ mod tests {
             query(&IndexQuery::List(list)),
             command(3, delete_command("a/b")),
             query(&IndexQuery::IsEmpty { bucket: BUCKET }),
-            query(&IndexQuery::Stripes { after: None, limit: 9 }),
+            query(&IndexQuery::Stripes {
+                after: None,
+                limit: 9,
+            }),
         ]);
         let upload = UploadId(id(1, 1));
         let parts = [(1, id(1, 2), 5 * MIB), (7, id(1, 3), 1)];
@@ -451,7 +605,13 @@ mod tests {
             command(1, create_command("big")),
             command(2, part_command(id(1, 2), "big", upload, 1, 5 * MIB)),
             command(3, part_command(id(1, 3), "big", upload, 7, 1)),
-            query(&IndexQuery::Parts { bucket: BUCKET, key: key("big"), upload, after: 0, limit: 5 }),
+            query(&IndexQuery::Parts {
+                bucket: BUCKET,
+                key: key("big"),
+                upload,
+                after: 0,
+                limit: 5,
+            }),
             query(&IndexQuery::Uploads {
                 bucket: BUCKET,
                 prefix: "b".into(),
@@ -459,16 +619,28 @@ mod tests {
                 limit: 5,
             }),
             command(4, complete_command(id(1, 4), "big", upload, &parts)),
-            query(&IndexQuery::ObjectPart { bucket: BUCKET, key: key("big"), number: 2 }),
+            query(&IndexQuery::ObjectPart {
+                bucket: BUCKET,
+                key: key("big"),
+                number: 2,
+            }),
             command(5, create_command("other")),
             command(6, part_command(id(1, 6), "other", UploadId(id(1, 5)), 1, 3)),
             command(7, part_command(id(1, 7), "other", UploadId(id(1, 5)), 1, 4)),
             command(
                 8,
-                IndexCommand::AbortUpload { bucket: BUCKET, key: key("other"), upload: UploadId(id(1, 5)) },
+                IndexCommand::AbortUpload {
+                    bucket: BUCKET,
+                    key: key("other"),
+                    upload: UploadId(id(1, 5)),
+                },
             ),
         ]);
-        let watermark = Watermark { commands_below: 3, stripes_below: 3, reads_below: 4 };
+        let watermark = Watermark {
+            commands_below: 3,
+            stripes_below: 3,
+            reads_below: 4,
+        };
         let moved = SlotMove {
             group: GroupId(0),
             index: ShardIndex::new(3).unwrap(),
@@ -478,10 +650,22 @@ mod tests {
         let fence = |number, fence| command(0, IndexCommand::Fence { number, fence });
         let fences = sequence_of(&[
             put(1, "k", 5),
-            fence(3, Fence::Moves { epoch: Epoch(2), moves: vec![moved] }),
+            fence(
+                3,
+                Fence::Moves {
+                    epoch: Epoch(2),
+                    moves: vec![moved],
+                },
+            ),
             fence(4, Fence::Epoch(Epoch(2))),
             put(2, "k", 6),
-            command(0, IndexCommand::Watermark { lease: LeaseId(1), watermark }),
+            command(
+                0,
+                IndexCommand::Watermark {
+                    lease: LeaseId(1),
+                    watermark,
+                },
+            ),
             fence(5, Fence::BucketClosed(BUCKET)),
             put(9, "k", 7),
             fence(6, Fence::BucketReopened(BUCKET)),
@@ -491,45 +675,107 @@ mod tests {
             fence(9, Fence::BucketRemoved(BucketId(3))),
         ]);
         let displaced = DisplacedShard {
-            stripe: StripeId { meta_group: GROUP, lease: LeaseId(1), counter: 1000 },
+            stripe: StripeId {
+                meta_group: GROUP,
+                lease: LeaseId(1),
+                counter: 1000,
+            },
             index: moved.index,
             target: moved.from,
         };
         let home = sequence_of(&[
-            fence(3, Fence::Moves { epoch: Epoch(2), moves: vec![moved] }),
+            fence(
+                3,
+                Fence::Moves {
+                    epoch: Epoch(2),
+                    moves: vec![moved],
+                },
+            ),
             fence(4, Fence::Epoch(Epoch(2))),
             put(1, "k", 5),
-            query(&IndexQuery::StripesWithOverrides { after: None, limit: 9 }),
-            command(0, IndexCommand::BringHome { epoch: Epoch(2), shards: vec![displaced] }),
-            query(&IndexQuery::StripesWithOverrides { after: None, limit: 9 }),
+            query(&IndexQuery::StripesWithOverrides {
+                after: None,
+                limit: 9,
+            }),
+            command(
+                0,
+                IndexCommand::BringHome {
+                    epoch: Epoch(2),
+                    shards: vec![displaced],
+                },
+            ),
+            query(&IndexQuery::StripesWithOverrides {
+                after: None,
+                limit: 9,
+            }),
         ]);
         let spread = sequence_of(&[
-            fence(3, Fence::Moves { epoch: Epoch(2), moves: vec![moved] }),
+            fence(
+                3,
+                Fence::Moves {
+                    epoch: Epoch(2),
+                    moves: vec![moved],
+                },
+            ),
             fence(4, Fence::Epoch(Epoch(2))),
             put(1, "k", 5),
-            command(0, IndexCommand::SpreadShards { shards: vec![(displaced, TargetId(9))] }),
-            query(&IndexQuery::StripesWithOverrides { after: None, limit: 9 }),
+            command(
+                0,
+                IndexCommand::SpreadShards {
+                    shards: vec![(displaced, TargetId(9))],
+                },
+            ),
+            query(&IndexQuery::StripesWithOverrides {
+                after: None,
+                limit: 9,
+            }),
         ]);
-        let selectors =
-            vec![StripeSelector::Group(GroupId(0)), StripeSelector::OverrideFrom(GroupId(0), moved.index)];
+        let selectors = vec![
+            StripeSelector::Group(GroupId(0)),
+            StripeSelector::OverrideFrom(GroupId(0), moved.index),
+        ];
         let listed = sequence_of(&[
-            fence(3, Fence::Moves { epoch: Epoch(2), moves: vec![moved] }),
+            fence(
+                3,
+                Fence::Moves {
+                    epoch: Epoch(2),
+                    moves: vec![moved],
+                },
+            ),
             fence(4, Fence::Epoch(Epoch(2))),
             put(1, "k", 5),
             command(0, IndexCommand::ListStripes { limit: 1 }),
             put(2, "l", 5),
             command(0, IndexCommand::ListStripes { limit: 9 }),
-            query(&IndexQuery::StripesAt { selectors, after: None, limit: 9 }),
-            query(&IndexQuery::StripeIds { groups: vec![GroupId(0)], after: None, up_to: None, limit: 1 }),
+            query(&IndexQuery::StripesAt {
+                selectors,
+                after: None,
+                limit: 9,
+            }),
+            query(&IndexQuery::StripeIds {
+                groups: vec![GroupId(0)],
+                after: None,
+                up_to: None,
+                limit: 1,
+            }),
             command(3, delete_command("k")),
         ]);
         let outcomes = sequence_of(&[
             put(1, "k", 5),
             query(&IndexQuery::StripeStates {
-                stripes: vec![displaced.stripe, StripeId { lease: LeaseId(9), ..displaced.stripe }],
+                stripes: vec![
+                    displaced.stripe,
+                    StripeId {
+                        lease: LeaseId(9),
+                        ..displaced.stripe
+                    },
+                ],
             }),
         ]);
-        let share = QuotaShare { objects: Some(2), bytes: Some(20) };
+        let share = QuotaShare {
+            objects: Some(2),
+            bytes: Some(20),
+        };
         let usage = sequence_of(&[
             put(1, "k", 5),
             command(2, create_command("u")),
@@ -537,9 +783,18 @@ mod tests {
             command(0, IndexCommand::CountUsage { limit: 1 }),
             put(4, "a", 9),
             command(0, IndexCommand::CountUsage { limit: 9 }),
-            fence(3, Fence::QuotaShares { bucket: BUCKET, revision: 1, shares: vec![(GROUP, share)] }),
+            fence(
+                3,
+                Fence::QuotaShares {
+                    bucket: BUCKET,
+                    revision: 1,
+                    shares: vec![(GROUP, share)],
+                },
+            ),
             command(0, IndexCommand::CountUsage { limit: 9 }),
-            query(&IndexQuery::Usage { buckets: vec![BUCKET, BucketId(9)] }),
+            query(&IndexQuery::Usage {
+                buckets: vec![BUCKET, BucketId(9)],
+            }),
             put(5, "b", 1),
             command(6, delete_command("k")),
         ]);
@@ -547,7 +802,11 @@ mod tests {
         let from = vec![stripe(id(1, 1), 0, 5).1];
         let repacked = sequence_of(&[
             put(1, "k", 5),
-            query(&IndexQuery::Repackable { after: None, limit: 9, bytes_max: 9 }),
+            query(&IndexQuery::Repackable {
+                after: None,
+                limit: 9,
+                bytes_max: 9,
+            }),
             command(
                 2,
                 IndexCommand::Repack {
@@ -562,11 +821,18 @@ mod tests {
         ]);
         // Regression: a client can send any fence, and this one used to stop every replica.
         let short_slots = sequence_of(&[fence(3, Fence::Slots(vec![GROUP])), put(1, "k", 5)]);
-        let conditions = [Precondition::Absent, Precondition::Present, Precondition::Match(vec![etag(1)])];
+        let conditions = [
+            Precondition::Absent,
+            Precondition::Present,
+            Precondition::Match(vec![etag(1)]),
+        ];
         let conditions: Vec<_> = (1..)
             .zip(conditions)
             .map(|(sequence, precondition)| {
-                command(sequence, put_command(id(1, sequence), "k", 1, etag(sequence), precondition))
+                command(
+                    sequence,
+                    put_command(id(1, sequence), "k", 1, etag(sequence), precondition),
+                )
             })
             .collect();
         let seeds = [
@@ -592,7 +858,11 @@ mod tests {
         let mut sequence = 0;
         let mut encode = |command: ClusterCommand| {
             sequence += 1;
-            postcard::to_stdvec(&ClusterEnvelope { id: Some(id(1 << 40, sequence)), command }).unwrap()
+            postcard::to_stdvec(&ClusterEnvelope {
+                id: Some(id(1 << 40, sequence)),
+                command,
+            })
+            .unwrap()
         };
         let user = |name: &str| User {
             access_key: name.into(),
@@ -615,15 +885,34 @@ mod tests {
         let name = BucketName::new("photos").unwrap();
         let buckets = sequence_of(&[
             encode(bootstrap.clone()),
-            encode(ClusterCommand::CreateBucket { name, owner: "root".into(), created_ms: 5 }),
-            encode(ClusterCommand::CloseBucket { bucket: BucketId(1) }),
-            encode(ClusterCommand::FinishCloseBucket { bucket: BucketId(1), round: 1, empty: true }),
+            encode(ClusterCommand::CreateBucket {
+                name,
+                owner: "root".into(),
+                created_ms: 5,
+            }),
+            encode(ClusterCommand::CloseBucket {
+                bucket: BucketId(1),
+            }),
+            encode(ClusterCommand::FinishCloseBucket {
+                bucket: BucketId(1),
+                round: 1,
+                empty: true,
+            }),
             encode(ClusterCommand::PutUser { user: user("eve") }),
-            encode(ClusterCommand::RemoveUser { access_key: "eve".into() }),
-            encode(ClusterCommand::GrantLease { holder: "gateway".into() }),
-            encode(ClusterCommand::GrantLease { holder: "gateway".into() }),
+            encode(ClusterCommand::RemoveUser {
+                access_key: "eve".into(),
+            }),
+            encode(ClusterCommand::GrantLease {
+                holder: "gateway".into(),
+            }),
+            encode(ClusterCommand::GrantLease {
+                holder: "gateway".into(),
+            }),
             encode(ClusterCommand::EndLease { lease: LeaseId(2) }),
-            encode(ClusterCommand::FenceDone { group: MetaGroupId(2), number: 3 }),
+            encode(ClusterCommand::FenceDone {
+                group: MetaGroupId(2),
+                number: 3,
+            }),
         ]);
         let nodes = sequence_of(&[
             encode(bootstrap.clone()),
@@ -631,9 +920,17 @@ mod tests {
             encode(register(2)),
             encode(ClusterCommand::BuildGroups { count: Some(2) }),
             encode(register(3)),
-            encode(ClusterCommand::PoisonTarget { target: TargetId(1) }),
-            encode(ClusterCommand::SetNodeState { node: NodeId(2), state: NodeState::Out }),
-            encode(ClusterCommand::SetNodeState { node: NodeId(3), state: NodeState::Down }),
+            encode(ClusterCommand::PoisonTarget {
+                target: TargetId(1),
+            }),
+            encode(ClusterCommand::SetNodeState {
+                node: NodeId(2),
+                state: NodeState::Out,
+            }),
+            encode(ClusterCommand::SetNodeState {
+                node: NodeId(3),
+                state: NodeState::Down,
+            }),
             encode(register(3)),
         ]);
         let successor = TargetId(1_000_000);
@@ -654,7 +951,10 @@ mod tests {
             encode(register(1)),
             encode(register(2)),
             encode(ClusterCommand::BuildGroups { count: Some(2) }),
-            encode(ClusterCommand::ReplaceTarget { node: NodeId(2), target: TargetId(2) }),
+            encode(ClusterCommand::ReplaceTarget {
+                node: NodeId(2),
+                target: TargetId(2),
+            }),
             encode(again),
             encode(ClusterCommand::SlotsRepaired {
                 target: successor,
@@ -662,12 +962,21 @@ mod tests {
                 slots: slots.collect(),
             }),
         ]);
-        let state_mark = StateMark { mark: 1 << 100, adopts_all: false };
+        let state_mark = StateMark {
+            mark: 1 << 100,
+            adopts_all: false,
+        };
         let set_marks = sequence_of(&[
-            encode(ClusterCommand::SetStateMark { replaces: None, state_mark }),
+            encode(ClusterCommand::SetStateMark {
+                replaces: None,
+                state_mark,
+            }),
             encode(ClusterCommand::SetStateMark {
                 replaces: Some(1 << 100),
-                state_mark: StateMark { adopts_all: true, ..state_mark },
+                state_mark: StateMark {
+                    adopts_all: true,
+                    ..state_mark
+                },
             }),
         ]);
         let slot_move = |index| SlotMove {
@@ -685,20 +994,37 @@ mod tests {
             encode(ClusterCommand::BuildGroups { count: Some(1) }),
             encode(register(3)),
             encode(register(4)),
-            encode(ClusterCommand::AdmitNodes { nodes: vec![NodeId(3)] }),
-            encode(ClusterCommand::SetRebalanceRate {
-                rate: RebalanceRate { slots: Some(9), bytes_per_second: None },
+            encode(ClusterCommand::AdmitNodes {
+                nodes: vec![NodeId(3)],
             }),
-            encode(ClusterCommand::MoveSlots { epoch: Epoch(6), moves }),
-            encode(ClusterCommand::ReplaceNode { from: NodeId(2), to: NodeId(4) }),
+            encode(ClusterCommand::SetRebalanceRate {
+                rate: RebalanceRate {
+                    slots: Some(9),
+                    bytes_per_second: None,
+                },
+            }),
+            encode(ClusterCommand::MoveSlots {
+                epoch: Epoch(6),
+                moves,
+            }),
+            encode(ClusterCommand::ReplaceNode {
+                from: NodeId(2),
+                to: NodeId(4),
+            }),
             encode(ClusterCommand::DrainNode { node: NodeId(1) }),
             encode(ClusterCommand::CloseNode { node: NodeId(2) }),
             encode(ClusterCommand::RemoveNode { node: NodeId(2) }),
         ]);
         let name = BucketName::new("vault").unwrap();
         let lock = ObjectLock::default();
-        let settings = BucketSettings { versioning: Versioning::Enabled, ..BucketSettings::default() };
-        let change = |change| ClusterCommand::ChangeBucket { bucket: BucketId(1), change };
+        let settings = BucketSettings {
+            versioning: Versioning::Enabled,
+            ..BucketSettings::default()
+        };
+        let change = |change| ClusterCommand::ChangeBucket {
+            bucket: BucketId(1),
+            change,
+        };
         let (rules, text) = ("lifecycle".to_owned(), Some("<rules/>".to_owned()));
         let settings = sequence_of(&[
             encode(bootstrap_once_more),
@@ -710,27 +1036,60 @@ mod tests {
             }),
             encode(change(BucketChange::ObjectLock(lock))),
             encode(change(BucketChange::Versioning(Versioning::Suspended))),
-            encode(change(BucketChange::Document { name: rules.clone(), text })),
+            encode(change(BucketChange::Document {
+                name: rules.clone(),
+                text,
+            })),
             encode(ClusterCommand::SetTime { now_ms: 1 << 40 }),
-            encode(change(BucketChange::Document { name: rules, text: None })),
-            encode(ClusterCommand::CloseBucket { bucket: BucketId(1) }),
-            encode(ClusterCommand::FinishCloseBucket { bucket: BucketId(1), round: 1, empty: true }),
+            encode(change(BucketChange::Document {
+                name: rules,
+                text: None,
+            })),
+            encode(ClusterCommand::CloseBucket {
+                bucket: BucketId(1),
+            }),
+            encode(ClusterCommand::FinishCloseBucket {
+                bucket: BucketId(1),
+                round: 1,
+                empty: true,
+            }),
         ]);
-        let quota = Some(Quota { buckets: Some(1), ..Quota::default() }.to_string());
+        let quota = Some(
+            Quota {
+                buckets: Some(1),
+                ..Quota::default()
+            }
+            .to_string(),
+        );
         let documents = vec![(Quota::user_document("root"), quota)];
         let create = |name| {
             let name = BucketName::new(name).unwrap();
-            ClusterCommand::CreateBucket { name, owner: "root".into(), created_ms: 5 }
+            ClusterCommand::CreateBucket {
+                name,
+                owner: "root".into(),
+                created_ms: 5,
+            }
         };
         let allocate = |revision| {
-            let share = QuotaShare { objects: None, bytes: Some(7) };
+            let share = QuotaShare {
+                objects: None,
+                bytes: Some(7),
+            };
             let (bucket, quota) = (BucketId(1), Quota::default());
-            ClusterCommand::DistributeQuota { bucket, quota, revision, shares: vec![(MetaGroupId(1), share)] }
+            ClusterCommand::DistributeQuota {
+                bucket,
+                quota,
+                revision,
+                shares: vec![(MetaGroupId(1), share)],
+            }
         };
         let quotas = sequence_of(&[
             encode(bootstrap_for_quotas),
             encode(ClusterCommand::ChangeIdentities {
-                change: IdentityChange { documents, ..IdentityChange::default() },
+                change: IdentityChange {
+                    documents,
+                    ..IdentityChange::default()
+                },
             }),
             encode(create("one")),
             encode(create("two")),
@@ -757,21 +1116,54 @@ mod tests {
         }
         let with = |kind: u8, key: Vec<u8>| [vec![kind], key].concat();
         let version = id(70_000, 12);
-        let manifest = manifest(version, 5, ETag { parts: Some(2), ..etag(7) }, Body::Extents(Vec::new()));
-        let IndexCommand::PutPart { part, stripes, .. } = part_command(version, "k", UploadId(version), 3, 9)
+        let manifest = manifest(
+            version,
+            5,
+            ETag {
+                parts: Some(2),
+                ..etag(7)
+            },
+            Body::Extents(Vec::new()),
+        );
+        let IndexCommand::PutPart { part, stripes, .. } =
+            part_command(version, "k", UploadId(version), 3, 9)
         else {
             unreachable!()
         };
-        let replaced =
-            ReplacedRow { replaced_at: 5, bucket: BUCKET, key: "k".into(), manifest: manifest.clone() };
-        let released = rows::Released::Parts { upload: UploadId(version), numbers: vec![1, 300] };
-        let lease = LeaseRow { ended: Some(3), watermark: Watermark::default(), pruned_below: 4 };
-        let upload = UploadRow { created_ms: 5, checksum: None, headers: Headers::default() };
-        let completed = CompletedRow { version, etag: etag(7) };
+        let replaced = ReplacedRow {
+            replaced_at: 5,
+            bucket: BUCKET,
+            key: "k".into(),
+            manifest: manifest.clone(),
+        };
+        let released = rows::Released::Parts {
+            upload: UploadId(version),
+            numbers: vec![1, 300],
+        };
+        let lease = LeaseRow {
+            ended: Some(3),
+            watermark: Watermark::default(),
+            pruned_below: 4,
+        };
+        let upload = UploadRow {
+            created_ms: 5,
+            checksum: None,
+            headers: Headers::default(),
+        };
+        let completed = CompletedRow {
+            version,
+            etag: etag(7),
+        };
         let attributes = Attributes {
-            id: VersionId { order: 300, nonce: 1 << 40 },
+            id: VersionId {
+                order: 300,
+                nonce: 1 << 40,
+            },
             tags: vec![("a".into(), "b".into())],
-            retention: Some(Retention { mode: RetentionMode::Compliance, until_ms: 1 << 40 }),
+            retention: Some(Retention {
+                mode: RetentionMode::Compliance,
+                until_ms: 1 << 40,
+            }),
             legal_hold: true,
             storage_class: Some("GLACIER".into()),
             ..Attributes::default()
@@ -783,31 +1175,82 @@ mod tests {
             version: attributes.id,
             size: 5,
             etag: Some(etag(7)),
-            notification: new_version(Attributes::default(), EventKind::Put).notification.unwrap(),
+            notification: new_version(Attributes::default(), EventKind::Put)
+                .notification
+                .unwrap(),
         };
-        let version_row = VersionRow { attributes, manifest: manifest.clone() };
+        let version_row = VersionRow {
+            attributes,
+            manifest: manifest.clone(),
+        };
         let seeds = [
-            ("head", encode_with_kind(0, &GroupHead { group: GROUP, floor: 300, ..GroupHead::default() })),
+            (
+                "head",
+                encode_with_kind(
+                    0,
+                    &GroupHead {
+                        group: GROUP,
+                        floor: 300,
+                        ..GroupHead::default()
+                    },
+                ),
+            ),
             ("lease", encode_with_kind(1, &lease)),
             ("bucket-fence", encode_with_kind(2, &BucketFence::Removed)),
             ("upload", encode_with_kind(3, &upload)),
             ("completed", encode_with_kind(4, &completed)),
             ("past", encode_with_kind(5, &replaced)),
-            ("released", encode_with_kind(6, &ReleasedRow { what: released, done: 1 })),
+            (
+                "released",
+                encode_with_kind(
+                    6,
+                    &ReleasedRow {
+                        what: released,
+                        done: 1,
+                    },
+                ),
+            ),
             ("manifest", encode_with_kind(7, &manifest)),
             ("part", encode_with_kind(8, &part)),
             ("stripe", encode_with_kind(9, &stripes[0])),
-            ("move-key", with(11, keys::moves(Epoch(4), Some(GroupId(5)), ShardIndex::new(13)))),
-            ("upload-key", with(12, keys::upload(upload_tag::OPEN, BUCKET, "a\0b", UploadId(version)))),
+            (
+                "move-key",
+                with(
+                    11,
+                    keys::moves(Epoch(4), Some(GroupId(5)), ShardIndex::new(13)),
+                ),
+            ),
+            (
+                "upload-key",
+                with(
+                    12,
+                    keys::upload(upload_tag::OPEN, BUCKET, "a\0b", UploadId(version)),
+                ),
+            ),
             ("command-key", with(13, keys::command(version))),
-            ("version", [vec![14], version_row.encode().unwrap()].concat()),
+            (
+                "version",
+                [vec![14], version_row.encode().unwrap()].concat(),
+            ),
             ("plain-version", encode_with_kind(14, &version_row.manifest)),
             (
                 "completed-version",
-                encode_with_kind(15, &CompletedVersionRow { completed, id: version_row.attributes.id }),
+                encode_with_kind(
+                    15,
+                    &CompletedVersionRow {
+                        completed,
+                        id: version_row.attributes.id,
+                    },
+                ),
             ),
             ("event", encode_with_kind(16, &event)),
-            ("kept-key", with(17, keys::noncurrent(BUCKET, "a\0b", version_row.attributes.id))),
+            (
+                "kept-key",
+                with(
+                    17,
+                    keys::noncurrent(BUCKET, "a\0b", version_row.attributes.id),
+                ),
+            ),
         ];
         replay("metadata_rows", rows, &seeds);
     }

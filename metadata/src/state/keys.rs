@@ -1,11 +1,12 @@
 //! Row keys of each space. All numbers are big-endian, so that byte order matches numeric order.
 //!
-//! An object key followed by other fields is escaped in an order-preserving way: 0x00 becomes 0x00 0xff, and 0x00 0x00 terminates it.
+//! An object key followed by other fields is escaped in an order-preserving way: 0x00 becomes 0x00
+//! 0xff, and 0x00 0x00 terminates it.
 
 use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_types::{
-    BucketId, CommandId, Epoch, GroupId, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId, TargetId,
-    UploadId, VersionId,
+    BucketId, CommandId, Epoch, GroupId, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId,
+    TargetId, UploadId, VersionId,
 };
 
 /// First key byte of the rows in `Space::State`.
@@ -48,7 +49,8 @@ pub(super) mod tag {
     pub(in crate::state) const LEAVING_USAGE: u8 = 18;
     /// Index group: the `CountProgress` of the leaving keys.
     pub(in crate::state) const LEAVING_COUNTED: u8 = 19;
-    /// Index group: the config version of the current slot assignment; absent before the first split.
+    /// Index group: the config version of the current slot assignment; absent before the first
+    /// split.
     pub(in crate::state) const GROUPING_VERSION: u8 = 20;
     /// Index group: the groups it was split from, whose stripes it may reference.
     pub(in crate::state) const ANCESTORS: u8 = 21;
@@ -77,7 +79,8 @@ pub(super) mod tag {
     pub(in crate::state) const REPLY_ORDER: u8 = 40;
     /// Cluster group: lost target → id of its replacement.
     pub(in crate::state) const REPLACED: u8 = 41;
-    /// Cluster group: placement group, shard → the epoch of the slot's last move, until it is repaired.
+    /// Cluster group: placement group, shard → the epoch of the slot's last move, until it is
+    /// repaired.
     pub(in crate::state) const SLOT_MOVED: u8 = 42;
     /// Cluster group: the `StateMark`.
     pub(in crate::state) const BOOTSTRAP_MARK: u8 = 43;
@@ -200,11 +203,14 @@ pub(super) fn overridden(stripe: StripeId) -> Vec<u8> {
 
 /// The inverse of [`overridden`].
 pub(super) fn parse_overridden(key: &[u8]) -> Option<StripeId> {
-    let (&tag::OVERRIDDEN, id) = key.split_first()? else { return None };
+    let (&tag::OVERRIDDEN, id) = key.split_first()? else {
+        return None;
+    };
     Some(StripeId::from_bytes(id.try_into().ok()?))
 }
 
-/// Key of a secondary index entry. Without a stripe, the prefix of the selector's entries. Sorts by selector, then by stripe.
+/// Key of a secondary index entry. Without a stripe, the prefix of the selector's entries. Sorts by
+/// selector, then by stripe.
 pub(super) fn stripe_index(selector: StripeSelector, stripe: Option<StripeId>) -> Vec<u8> {
     let (kind, number, index) = match selector {
         StripeSelector::Group(group) => (0, group.0, None),
@@ -220,14 +226,19 @@ pub(super) fn stripe_index(selector: StripeSelector, stripe: Option<StripeId>) -
 
 /// The inverse of [`stripe_index`], for a complete key.
 pub(super) fn parse_stripe_index(key: &[u8]) -> Option<(StripeSelector, StripeId)> {
-    let (&[tag::STRIPE_INDEX, kind], rest) = key.split_first_chunk()? else { return None };
+    let (&[tag::STRIPE_INDEX, kind], rest) = key.split_first_chunk()? else {
+        return None;
+    };
     let (&number, rest) = rest.split_first_chunk()?;
     let number = u32::from_be_bytes(number);
     let (selector, stripe) = match kind {
         0 => (StripeSelector::Group(GroupId(number)), rest),
         1 => {
             let (&index, rest) = rest.split_first()?;
-            (StripeSelector::OverrideFrom(GroupId(number), ShardIndex::try_from(index).ok()?), rest)
+            (
+                StripeSelector::OverrideFrom(GroupId(number), ShardIndex::try_from(index).ok()?),
+                rest,
+            )
         }
         2 => (StripeSelector::OverrideOn(TargetId(number)), rest),
         _ => return None,
@@ -235,7 +246,8 @@ pub(super) fn parse_stripe_index(key: &[u8]) -> Option<(StripeSelector, StripeId
     Some((selector, StripeId::from_bytes(stripe.try_into().ok()?)))
 }
 
-/// Key prefix of an epoch's moves, optionally narrowed to a placement group, and further to one shard.
+/// Key prefix of an epoch's moves, optionally narrowed to a placement group, and further to one
+/// shard.
 pub(super) fn moves(epoch: Epoch, group: Option<GroupId>, index: Option<ShardIndex>) -> Vec<u8> {
     let mut key = state_number(tag::MOVE, epoch.0);
     key.extend(group.into_iter().flat_map(|group| group.0.to_be_bytes()));
@@ -245,11 +257,17 @@ pub(super) fn moves(epoch: Epoch, group: Option<GroupId>, index: Option<ShardInd
 
 /// The inverse of [`moves`], for a complete key.
 pub(super) fn parse_move(key: &[u8]) -> Option<(Epoch, GroupId, ShardIndex)> {
-    let (&tag::MOVE, rest) = key.split_first()? else { return None };
+    let (&tag::MOVE, rest) = key.split_first()? else {
+        return None;
+    };
     let (&epoch, rest) = rest.split_first_chunk::<8>()?;
     let (&group, rest) = rest.split_first_chunk::<4>()?;
     let index = ShardIndex::try_from(*rest.first()?).ok()?;
-    Some((Epoch(u64::from_be_bytes(epoch)), GroupId(u32::from_be_bytes(group)), index))
+    Some((
+        Epoch(u64::from_be_bytes(epoch)),
+        GroupId(u32::from_be_bytes(group)),
+        index,
+    ))
 }
 
 pub(super) fn command(id: CommandId) -> Vec<u8> {
@@ -263,7 +281,10 @@ pub(super) fn command(id: CommandId) -> Vec<u8> {
 pub(super) fn parse_command(key: &[u8]) -> Option<CommandId> {
     let (&lease, sequence) = key.split_first_chunk::<8>()?;
     let sequence = u64::from_be_bytes(sequence.try_into().ok()?);
-    Some(CommandId { lease: LeaseId(u64::from_be_bytes(lease)), sequence })
+    Some(CommandId {
+        lease: LeaseId(u64::from_be_bytes(lease)),
+        sequence,
+    })
 }
 
 /// Key of a current object. With an empty or partial `key`, a prefix for scans.
@@ -327,11 +348,16 @@ pub(super) fn bucket_of_version(row: &[u8]) -> Option<BucketId> {
 pub(super) fn parse_version(row: &[u8]) -> Option<(BucketId, String)> {
     let (bucket, (number, key)) = (bucket_of_version(row)?, row.split_first_chunk()?);
     let is_noncurrent = u64::from_be_bytes(*number) & NONCURRENT_BIT != 0;
-    let key = if is_noncurrent { parse_noncurrent(row)? } else { String::from_utf8(key.to_vec()).ok()? };
+    let key = if is_noncurrent {
+        parse_noncurrent(row)?
+    } else {
+        String::from_utf8(key.to_vec()).ok()?
+    };
     Some((bucket, key))
 }
 
-/// Returns the bucket and object key of any row in `Space::Objects`, including null-version pointers.
+/// Returns the bucket and object key of any row in `Space::Objects`, including null-version
+/// pointers.
 pub(super) fn parse_bucket_and_key(row: &[u8]) -> Option<(BucketId, String)> {
     let (number, key) = row.split_first_chunk()?;
     let number = u64::from_be_bytes(*number);
@@ -344,10 +370,15 @@ pub(super) fn parse_bucket_and_key(row: &[u8]) -> Option<(BucketId, String)> {
 }
 
 pub(super) fn bucket_of_upload(row: &[u8]) -> Option<BucketId> {
-    row.get(1..)?.first_chunk().copied().map(u64::from_be_bytes).map(BucketId)
+    row.get(1..)?
+        .first_chunk()
+        .copied()
+        .map(u64::from_be_bytes)
+        .map(BucketId)
 }
 
-/// Returns the first key above all keys with this prefix. (In practice the last byte is never 0xff: it is UTF-8 or a tag.)
+/// Returns the first key above all keys with this prefix. (In practice the last byte is never 0xff:
+/// it is UTF-8 or a tag.)
 pub(super) fn prefix_end(mut key: Vec<u8>) -> Vec<u8> {
     while let Some(last) = key.pop() {
         if last < u8::MAX {
@@ -421,7 +452,8 @@ pub(super) fn part(upload: UploadId, number: u32) -> Vec<u8> {
     out
 }
 
-/// Key of an item queued for release by command `id` at `at_index`. `ordinal` distinguishes several items of one command.
+/// Key of an item queued for release by command `id` at `at_index`. `ordinal` distinguishes several
+/// items of one command.
 pub(super) fn released(at_index: u64, id: CommandId, ordinal: u8) -> Vec<u8> {
     let mut out = Vec::with_capacity(25);
     out.extend_from_slice(&at_index.to_be_bytes());
@@ -432,7 +464,8 @@ pub(super) fn released(at_index: u64, id: CommandId, ordinal: u8) -> Vec<u8> {
 
 /// Extracts the log index from a [`released`] key.
 pub(super) fn released_index(key: &[u8]) -> Option<u64> {
-    key.first_chunk::<8>().map(|index| u64::from_be_bytes(*index))
+    key.first_chunk::<8>()
+        .map(|index| u64::from_be_bytes(*index))
 }
 
 fn tagged(tag: u8, rest: &[u8]) -> Vec<u8> {
@@ -465,7 +498,9 @@ mod tests {
             .map(|(key, order)| noncurrent(BucketId(7), key, id(order)));
         assert!(
             rows.is_sorted()
-                && rows.iter().all(|row| row.starts_with(&noncurrent_of_prefix(BucketId(7), "a")))
+                && rows
+                    .iter()
+                    .all(|row| row.starts_with(&noncurrent_of_prefix(BucketId(7), "a")))
         );
         assert_eq!(parse_noncurrent(&rows[2]).as_deref(), Some("a\0"));
     }

@@ -1,21 +1,24 @@
-//! Row types and their encoding: one format version byte followed by postcard, like all stored data.
+//! Row types and their encoding: one format version byte followed by postcard, like all stored
+//! data.
 
 use super::keys;
 use crate::table::{Scan, Space, Table, TableError, TableMut, Visit};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
 use tenfour_types::{
-    Attributes, BucketId, Checksum, ChecksumKind, CommandId, ConfigVersion, ETag, Epoch, Extent, Headers,
-    LeaseId, Manifest, MetaGroupId, StripeId, StripeRow, UploadId, VersionId,
+    Attributes, BucketId, Checksum, ChecksumKind, CommandId, ConfigVersion, ETag, Epoch, Extent,
+    Headers, LeaseId, Manifest, MetaGroupId, StripeId, StripeRow, UploadId, VersionId,
 };
 
 use tenfour_metadata_client::api::index::{STRIPES_MAX, Watermark};
 
-/// Format version of all rows (*stored*). `Manifest` and `StripeRow` rows are encoded exactly as by their own codecs.
+/// Format version of all rows (*stored*). `Manifest` and `StripeRow` rows are encoded exactly as by
+/// their own codecs.
 const ROW_VERSION: u8 = 1;
 /// Format version of a manifest row that is preceded by attributes (*stored*, from level 3 on).
 const ATTRIBUTES_VERSION: u8 = 2;
-/// Zero bytes appended to attributes that were stored before their last fields existed, so that those decode as empty.
+/// Zero bytes appended to attributes that were stored before their last fields existed, so that
+/// those decode as empty.
 const ATTRIBUTES_PADDING_MAX: usize = 64;
 
 /// An index group's own state. Every command reads it, so it is kept small.
@@ -71,7 +74,8 @@ pub(super) struct CompletedRow {
     pub(super) etag: ETag,
 }
 
-/// The result of an upload that became a version with an id (*stored* from level 3 on). Its encoding starts with a `CompletedRow`.
+/// The result of an upload that became a version with an id (*stored* from level 3 on). Its
+/// encoding starts with a `CompletedRow`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct CompletedVersionRow {
     pub(super) completed: CompletedRow,
@@ -81,7 +85,8 @@ pub(super) struct CompletedVersionRow {
 /// A version that was replaced or deleted.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct ReplacedRow {
-    /// Log index of the replacement. Once the floor reaches it, the row counts as deleted, because it may be partly freed.
+    /// Log index of the replacement. Once the floor reaches it, the row counts as deleted, because
+    /// it may be partly freed.
     pub(super) replaced_at: u64,
     pub(super) bucket: BucketId,
     pub(super) key: String,
@@ -113,7 +118,8 @@ pub(super) enum Released {
     Moves(Epoch),
 }
 
-/// The leading fields of a manifest row, which listings and preconditions can read without decoding the rest.
+/// The leading fields of a manifest row, which listings and preconditions can read without decoding
+/// the rest.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct ManifestHead {
     pub(super) version: CommandId,
@@ -125,8 +131,21 @@ pub(super) struct ManifestHead {
 
 impl ManifestHead {
     pub(super) fn from_manifest(manifest: &Manifest) -> Self {
-        let Manifest { version, size, etag, modified_ms, ref checksums, .. } = *manifest;
-        Self { version, size, etag, modified_ms, checksums: checksums.clone() }
+        let Manifest {
+            version,
+            size,
+            etag,
+            modified_ms,
+            ref checksums,
+            ..
+        } = *manifest;
+        Self {
+            version,
+            size,
+            etag,
+            modified_ms,
+            checksums: checksums.clone(),
+        }
     }
 }
 
@@ -146,19 +165,24 @@ pub(super) struct VersionRow {
 }
 
 impl VersionRow {
-    /// A version with default attributes is encoded as a plain manifest, which level 2 processes can read.
+    /// A version with default attributes is encoded as a plain manifest, which level 2 processes
+    /// can read.
     pub(super) fn encode(&self) -> Result<Vec<u8>, TableError> {
         if self.attributes == Attributes::default() {
             return encode(&self.manifest);
         }
         let attributes = postcard::to_stdvec(&self.attributes).map_err(unencodable)?;
-        postcard::to_extend(&(attributes, &self.manifest), vec![ATTRIBUTES_VERSION]).map_err(unencodable)
+        postcard::to_extend(&(attributes, &self.manifest), vec![ATTRIBUTES_VERSION])
+            .map_err(unencodable)
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, TableError> {
         let (attributes, manifest) = split_version(bytes)?;
         match postcard::take_from_bytes(manifest) {
-            Ok((manifest, [])) => Ok(Self { attributes, manifest }),
+            Ok((manifest, [])) => Ok(Self {
+                attributes,
+                manifest,
+            }),
             _ => Err(corrupt::<Self>()),
         }
     }
@@ -166,12 +190,17 @@ impl VersionRow {
     /// Decodes the attributes and only the leading fields of the manifest.
     pub(super) fn decode_head(bytes: &[u8]) -> Result<(Attributes, ManifestHead), TableError> {
         let (attributes, manifest) = split_version(bytes)?;
-        let head = postcard::take_from_bytes(manifest).map_err(|_| corrupt::<ManifestHead>())?.0;
+        let head = postcard::take_from_bytes(manifest)
+            .map_err(|_| corrupt::<ManifestHead>())?
+            .0;
         Ok((attributes, head))
     }
 
     pub(super) fn get(table: &dyn Table, key: &[u8]) -> Result<Option<Self>, TableError> {
-        table.get(Space::Objects, key)?.map(|bytes| Self::decode(&bytes)).transpose()
+        table
+            .get(Space::Objects, key)?
+            .map(|bytes| Self::decode(&bytes))
+            .transpose()
     }
 
     pub(super) fn put(&self, table: &mut dyn TableMut, key: Vec<u8>) -> Result<(), TableError> {
@@ -222,15 +251,18 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TableError>
 /// Decodes only the leading fields of a row.
 pub(super) fn decode_head<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TableError> {
     match bytes.split_first() {
-        Some((&ROW_VERSION, body)) => {
-            postcard::take_from_bytes(body).map(|(value, _)| value).map_err(|_| corrupt::<T>())
-        }
+        Some((&ROW_VERSION, body)) => postcard::take_from_bytes(body)
+            .map(|(value, _)| value)
+            .map_err(|_| corrupt::<T>()),
         _ => Err(corrupt::<T>()),
     }
 }
 
 fn corrupt<T>() -> TableError {
-    TableError::Corrupt(format!("failed to decode a row as {}", std::any::type_name::<T>()))
+    TableError::Corrupt(format!(
+        "failed to decode a row as {}",
+        std::any::type_name::<T>()
+    ))
 }
 
 pub(super) fn get<T: DeserializeOwned>(
@@ -238,7 +270,10 @@ pub(super) fn get<T: DeserializeOwned>(
     space: Space,
     key: &[u8],
 ) -> Result<Option<T>, TableError> {
-    table.get(space, key)?.map(|bytes| decode(&bytes)).transpose()
+    table
+        .get(space, key)?
+        .map(|bytes| decode(&bytes))
+        .transpose()
 }
 
 pub(super) fn put<T: Serialize>(
@@ -260,7 +295,11 @@ pub(super) fn scan_prefix(
     visit: &mut Visit<'_>,
 ) -> Result<(), TableError> {
     table.scan(space, start, &mut |key, value| {
-        if key.starts_with(prefix) { visit(key, value) } else { Ok(Scan::Stop) }
+        if key.starts_with(prefix) {
+            visit(key, value)
+        } else {
+            Ok(Scan::Stop)
+        }
     })
 }
 
@@ -278,7 +317,10 @@ pub(super) fn leases(table: &dyn Table) -> Result<BTreeMap<LeaseId, LeaseRow>, T
     let prefix = keys::state(keys::tag::LEASE);
     let mut found = BTreeMap::new();
     scan_prefix(table, Space::State, &prefix, &prefix, &mut |key, value| {
-        let number = key.get(1..).and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
+        let number = key
+            .get(1..)
+            .and_then(|bytes| bytes.try_into().ok())
+            .map(u64::from_be_bytes);
         found.insert(
             LeaseId(number.ok_or_else(|| TableError::Corrupt("invalid lease key".into()))?),
             decode(value)?,

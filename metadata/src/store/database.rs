@@ -1,6 +1,9 @@
 //! The sled database, with the extra syncs and checks that make acknowledged writes durable.
 //!
-//! On-disk layout: tree `log` maps (group, index, chunk) to a chunk of an entry, and tree `records` maps (group, name) to a small record. Numbers in keys are big-endian. Each value starts with the CRC-32C of the key and the rest of the value. In an entry's first chunk, the chunk count follows the CRC.
+//! On-disk layout: tree `log` maps (group, index, chunk) to a chunk of an entry, and tree `records`
+//! maps (group, name) to a small record. Numbers in keys are big-endian. Each value starts with the
+//! CRC-32C of the key and the rest of the value. In an entry's first chunk, the chunk count follows
+//! the CRC.
 
 use crate::raft_types::{Entry, LogId, Vote};
 use crate::store::StoreError;
@@ -43,10 +46,17 @@ pub(crate) struct Database {
 }
 
 impl Database {
-    /// Opens or creates the database in `dir`. A new database and its directory are durable on return. Blocking; also waits for the previous owner to release the lock.
+    /// Opens or creates the database in `dir`. A new database and its directory are durable on
+    /// return. Blocking; also waits for the previous owner to release the lock.
     pub(crate) fn open(dir: &Path) -> Result<Self, StoreError> {
-        let failed = |what: String| StoreError::Failed { dir: dir.to_owned(), what };
-        let damaged = |what: String| StoreError::Damaged { dir: dir.to_owned(), what };
+        let failed = |what: String| StoreError::Failed {
+            dir: dir.to_owned(),
+            what,
+        };
+        let damaged = |what: String| StoreError::Damaged {
+            dir: dir.to_owned(),
+            what,
+        };
         tenfour_metadata_client::dir::create(dir).map_err(|error| failed(error.to_string()))?;
         wait_until_free(&dir.join("db"));
         let config = sled::Config::default()
@@ -68,10 +78,18 @@ impl Database {
         };
         let file = File::open(dir.join("db")).map_err(|error| failed(error.to_string()))?;
         let archive = Arc::new(Segments::open(dir));
-        let this = Self { db, log, records, file, dir: dir.to_owned(), archive };
+        let this = Self {
+            db,
+            log,
+            records,
+            file,
+            dir: dir.to_owned(),
+            archive,
+        };
         this.persist()?;
         this.check_blobs()?;
-        // sled does not sync its configuration file, without which the database is unreadable after a power failure.
+        // sled does not sync its configuration file, without which the database is unreadable after
+        // a power failure.
         let settings = dir.join("conf");
         for synced in [settings.as_path(), dir] {
             File::open(synced)
@@ -102,8 +120,11 @@ impl Database {
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
     }
 
-    /// Returns the sled handle and a function that makes its flushes durable, for the tables of group 0, which share this database.
-    pub(crate) fn shared(self: &Arc<Self>) -> (sled::Db, Arc<dyn Fn() -> io::Result<()> + Send + Sync>) {
+    /// Returns the sled handle and a function that makes its flushes durable, for the tables of
+    /// group 0, which share this database.
+    pub(crate) fn shared(
+        self: &Arc<Self>,
+    ) -> (sled::Db, Arc<dyn Fn() -> io::Result<()> + Send + Sync>) {
         let this = Arc::clone(self);
         (self.db.clone(), Arc::new(move || this.file.sync_data()))
     }
@@ -144,7 +165,9 @@ impl Database {
                 rest.extend_from_slice(&(chunks as u16).to_le_bytes());
             }
             rest.extend_from_slice(parts.next().unwrap_or_default());
-            self.log.insert(key, seal(&key, &rest)).map_err(|error| self.sled_error(&error))?;
+            self.log
+                .insert(key, seal(&key, &rest))
+                .map_err(|error| self.sled_error(&error))?;
         }
         Ok(())
     }
@@ -152,14 +175,21 @@ impl Database {
     /// Removes a group's entries `from..to` in one batch.
     pub(crate) fn remove_entries(&self, group: u16, from: u64, to: u64) -> Result<(), StoreError> {
         let mut removed = sled::Batch::default();
-        for item in self.log.range(entry_key(group, from, 0)..entry_key(group, to, 0)).rev() {
+        for item in self
+            .log
+            .range(entry_key(group, from, 0)..entry_key(group, to, 0))
+            .rev()
+        {
             let (key, _) = item.map_err(|error| self.sled_error(&error))?;
             removed.remove(key);
         }
-        self.log.apply_batch(removed).map_err(|error| self.sled_error(&error))
+        self.log
+            .apply_batch(removed)
+            .map_err(|error| self.sled_error(&error))
     }
 
-    /// Removes at most `limit` chunks of the entries `from..to`, oldest first. Returns whether any remain.
+    /// Removes at most `limit` chunks of the entries `from..to`, oldest first. Returns whether any
+    /// remain.
     pub(crate) fn purge_some(
         &self,
         group: u16,
@@ -167,13 +197,17 @@ impl Database {
         to: u64,
         limit: usize,
     ) -> Result<bool, StoreError> {
-        let purged = self.log.range(entry_key(group, from, 0)..entry_key(group, to, 0));
+        let purged = self
+            .log
+            .range(entry_key(group, from, 0)..entry_key(group, to, 0));
         for (count, item) in purged.enumerate() {
             let (key, _) = item.map_err(|error| self.sled_error(&error))?;
             if count == limit {
                 return Ok(true);
             }
-            self.log.remove(key).map_err(|error| self.sled_error(&error))?;
+            self.log
+                .remove(key)
+                .map_err(|error| self.sled_error(&error))?;
         }
         Ok(false)
     }
@@ -198,13 +232,17 @@ impl Database {
         to: u64,
         mut visit: impl FnMut(Entry, usize),
     ) -> Result<(), StoreError> {
-        let mut chunks = self.log.range(entry_key(group, from, 0)..entry_key(group, to, 0));
+        let mut chunks = self
+            .log
+            .range(entry_key(group, from, 0)..entry_key(group, to, 0));
         let mut expected = None;
         while let Some(item) = chunks.next() {
             let (key, value) = item.map_err(|error| self.sled_error(&error))?;
             let (_, index, chunk) = self.parse_key(&key)?;
             if chunk != 0 || expected.is_some_and(|expected| expected != index) {
-                return Err(self.damaged(format!("group {group}: a chunk of entry {index} is missing")));
+                return Err(self.damaged(format!(
+                    "group {group}: a chunk of entry {index} is missing"
+                )));
             }
             let rest = self.unseal(&key, &value)?;
             let Some((count, head)) = rest.split_first_chunk::<2>() else {
@@ -212,20 +250,25 @@ impl Database {
             };
             let mut bytes = head.to_vec();
             for number in 1..u16::from_le_bytes(*count) {
-                let Some(item) = chunks.next() else { return Ok(()) };
+                let Some(item) = chunks.next() else {
+                    return Ok(());
+                };
                 let (key, value) = item.map_err(|error| self.sled_error(&error))?;
                 if self.parse_key(&key)? != (group, index, number) {
-                    return Err(
-                        self.damaged(format!("group {group}: chunk {number} of entry {index} is missing"))
-                    );
+                    return Err(self.damaged(format!(
+                        "group {group}: chunk {number} of entry {index} is missing"
+                    )));
                 }
                 bytes.extend_from_slice(self.unseal(&key, &value)?);
             }
-            let entry: Entry = postcard::from_bytes(&bytes)
-                .map_err(|_| self.damaged(format!("group {group}: failed to decode entry {index}")))?;
+            let entry: Entry = postcard::from_bytes(&bytes).map_err(|_| {
+                self.damaged(format!("group {group}: failed to decode entry {index}"))
+            })?;
             if entry.log_id.index != index {
-                return Err(self
-                    .damaged(format!("group {group}: entry {index} has log index {}", entry.log_id.index)));
+                return Err(self.damaged(format!(
+                    "group {group}: entry {index} has log index {}",
+                    entry.log_id.index
+                )));
             }
             expected = Some(index + 1);
             visit(entry, bytes.len());
@@ -233,7 +276,8 @@ impl Database {
         Ok(())
     }
 
-    /// Loads and verifies all groups. Removes partial, unacknowledged entries left by a power failure.
+    /// Loads and verifies all groups. Removes partial, unacknowledged entries left by a power
+    /// failure.
     pub(crate) fn load(&self) -> Result<BTreeMap<u16, LoadedLog>, StoreError> {
         let mut groups: BTreeMap<u16, LoadedLog> = BTreeMap::new();
         for item in &self.records {
@@ -250,8 +294,12 @@ impl Database {
             let loaded = groups.entry(group).or_default();
             match *name {
                 VOTE => loaded.vote = Some(postcard::from_bytes(rest).map_err(|_| malformed())?),
-                PURGED => loaded.purged = Some(postcard::from_bytes(rest).map_err(|_| malformed())?),
-                LEFT => loaded.departure = Some(postcard::from_bytes(rest).map_err(|_| malformed())?),
+                PURGED => {
+                    loaded.purged = Some(postcard::from_bytes(rest).map_err(|_| malformed())?)
+                }
+                LEFT => {
+                    loaded.departure = Some(postcard::from_bytes(rest).map_err(|_| malformed())?)
+                }
                 _ => return Err(malformed()),
             }
         }
@@ -274,12 +322,16 @@ impl Database {
             if let (Some(purged), Some(first_found)) = (loaded.purged, first_found)
                 && first_found != purged.index + 1
             {
-                return Err(self.damaged(format!("group {group}: the entries after {purged} are missing")));
+                return Err(self.damaged(format!(
+                    "group {group}: the entries after {purged} are missing"
+                )));
             }
             let end = last.map_or(first, |last| last.index + 1);
             self.remove_entries(group, end, u64::MAX)?;
         }
-        Marks::open(&self.dir).map_err(|error| self.failed(&error))?.check(&self.dir, &groups)?;
+        Marks::open(&self.dir)
+            .map_err(|error| self.failed(&error))?
+            .check(&self.dir, &groups)?;
         self.persist()?;
         Ok(groups)
     }
@@ -290,7 +342,9 @@ impl Database {
             Some(u16::MAX) => return Ok(None),
             Some(group) => group + 1,
         };
-        let Some(item) = self.log.range(entry_key(from, 0, 0)..).next() else { return Ok(None) };
+        let Some(item) = self.log.range(entry_key(from, 0, 0)..).next() else {
+            return Ok(None);
+        };
         let (key, _) = item.map_err(|error| self.sled_error(&error))?;
         Ok(Some(self.parse_key(&key)?.0))
     }
@@ -310,12 +364,18 @@ impl Database {
     /// Loads what remains of a group that the replica has left: its vote and departure record.
     pub(crate) fn load_departed(&self, group: u16) -> Result<LoadedLog, StoreError> {
         let (vote, left) = (self.get_record(group, VOTE)?, self.get_record(group, LEFT)?);
-        Ok(LoadedLog { vote, departure: left, ..LoadedLog::default() })
+        Ok(LoadedLog {
+            vote,
+            departure: left,
+            ..LoadedLog::default()
+        })
     }
 
     /// Removes a group's log but keeps its vote.
     pub(crate) fn remove_log(&self, group: u16) -> Result<(), StoreError> {
-        self.records.remove(record_key(group, PURGED)).map_err(|error| self.sled_error(&error))?;
+        self.records
+            .remove(record_key(group, PURGED))
+            .map_err(|error| self.sled_error(&error))?;
         self.remove_entries(group, 0, u64::MAX)
     }
 
@@ -327,7 +387,10 @@ impl Database {
     ) -> Result<(), StoreError> {
         let key = record_key(group, name);
         let rest = postcard::to_stdvec(value).map_err(|error| self.failed(&error))?;
-        self.records.insert(key, seal(&key, &rest)).map(drop).map_err(|error| self.sled_error(&error))
+        self.records
+            .insert(key, seal(&key, &rest))
+            .map(drop)
+            .map_err(|error| self.sled_error(&error))
     }
 
     pub(crate) fn get_record<T: serde::de::DeserializeOwned>(
@@ -336,11 +399,17 @@ impl Database {
         name: u8,
     ) -> Result<Option<T>, StoreError> {
         let key = record_key(group, name);
-        let Some(value) = self.records.get(key).map_err(|error| self.sled_error(&error))? else {
+        let Some(value) = self
+            .records
+            .get(key)
+            .map_err(|error| self.sled_error(&error))?
+        else {
             return Ok(None);
         };
         let rest = self.unseal(&key, &value)?;
-        postcard::from_bytes(rest).map(Some).map_err(|_| self.damaged("failed to decode a record".to_owned()))
+        postcard::from_bytes(rest)
+            .map(Some)
+            .map_err(|_| self.damaged("failed to decode a record".to_owned()))
     }
 
     /// Returns `true` if no group has a vote or an entry.
@@ -359,10 +428,15 @@ impl Database {
     }
 
     fn parse_key(&self, key: &[u8]) -> Result<(u16, u64, u16), StoreError> {
-        let bytes: [u8; KEY_BYTES] =
-            key.try_into().map_err(|_| self.damaged("invalid key length".to_owned()))?;
+        let bytes: [u8; KEY_BYTES] = key
+            .try_into()
+            .map_err(|_| self.damaged("invalid key length".to_owned()))?;
         let [a, b, index @ .., y, z] = bytes;
-        Ok((u16::from_be_bytes([a, b]), u64::from_be_bytes(index), u16::from_be_bytes([y, z])))
+        Ok((
+            u16::from_be_bytes([a, b]),
+            u64::from_be_bytes(index),
+            u16::from_be_bytes([y, z]),
+        ))
     }
 
     fn unseal<'a>(&self, key: &[u8], value: &'a [u8]) -> Result<&'a [u8], StoreError> {
@@ -384,11 +458,17 @@ impl Database {
     }
 
     fn failed(&self, error: &dyn std::fmt::Display) -> StoreError {
-        StoreError::Failed { dir: self.dir.clone(), what: error.to_string() }
+        StoreError::Failed {
+            dir: self.dir.clone(),
+            what: error.to_string(),
+        }
     }
 
     fn damaged(&self, what: String) -> StoreError {
-        StoreError::Damaged { dir: self.dir.clone(), what }
+        StoreError::Damaged {
+            dir: self.dir.clone(),
+            what,
+        }
     }
 }
 

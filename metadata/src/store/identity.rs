@@ -1,6 +1,10 @@
-//! A replica's permanent identity, stored in a small file next to its stores and duplicated in the log store.
+//! A replica's permanent identity, stored in a small file next to its stores and duplicated in the
+//! log store.
 //!
-//! The file is written once, before the replica contacts any peer. The log store's copy of the incarnation detects a log that was removed or swapped for another replica's. A directory without the file is a new replica with a new incarnation; its peers must check that its id is not already in use.
+//! The file is written once, before the replica contacts any peer. The log store's copy of the
+//! incarnation detects a log that was removed or swapped for another replica's. A directory without
+//! the file is a new replica with a new incarnation; its peers must check that its id is not
+//! already in use.
 
 use crate::store::{Database, REJOIN_HELP, StoreError, database::PROCESS};
 use serde::{Deserialize, Serialize};
@@ -32,7 +36,8 @@ impl Wire for Identity {
 #[derive(Debug, Error)]
 pub enum IdentityError {
     /// The directory belongs to another replica or cluster.
-    #[error("{} belongs to replica {found_replica} of cluster {found_cluster}, not to replica {replica} of cluster {cluster}: check the configured directory", dir.display())]
+    #[error("{} belongs to replica {found_replica} of cluster {found_cluster}, not to replica \
+         {replica} of cluster {cluster}: check the configured directory", dir.display())]
     Foreign {
         dir: PathBuf,
         /// Replica id stored in the directory.
@@ -46,7 +51,8 @@ pub enum IdentityError {
     },
     /// The configured number of index groups conflicts with the stored one.
     #[error(
-        "the cluster was created with {found} metadata groups for objects, but {expected} are configured: restore the original setting"
+        "the cluster was created with {found} metadata groups for objects, but {expected} are \
+         configured: restore the original setting"
     )]
     IndexGroups {
         /// Number at cluster creation.
@@ -56,7 +62,8 @@ pub enum IdentityError {
     },
     /// The identity file exists, but the matching log store does not.
     #[error(
-        "the log store in {} is missing. This replica must not rejoin under its old identity: {REJOIN_HELP}",
+        "the log store in {} is missing. This replica must not rejoin under its old identity: \
+         {REJOIN_HELP}",
         dir.display()
     )]
     LostStore { dir: PathBuf },
@@ -77,9 +84,13 @@ impl Identity {
         name == FILE
     }
 
-    /// Reads the identity in `dir` and checks it against the configuration. Returns `None` for a new directory.
+    /// Reads the identity in `dir` and checks it against the configuration. Returns `None` for a
+    /// new directory.
     pub(crate) fn read(dir: &Path, expected: &Self) -> Result<Option<Self>, IdentityError> {
-        let failed = |error| IdentityError::Io { dir: dir.to_owned(), error };
+        let failed = |error| IdentityError::Io {
+            dir: dir.to_owned(),
+            error,
+        };
         let bytes = match fs::read(dir.join(FILE)) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -105,13 +116,22 @@ impl Identity {
         Ok(Some(found))
     }
 
-    /// Durably assigns a new directory to this replica. Writes the log store first, so that the identity file never exists without it. Resumes if a crash came between the two writes. Rejects a used log store that has no identity file.
+    /// Durably assigns a new directory to this replica. Writes the log store first, so that the
+    /// identity file never exists without it. Resumes if a crash came between the two writes.
+    /// Rejects a used log store that has no identity file.
     pub(crate) fn create(self, dir: &Path, database: &Database) -> Result<Self, IdentityError> {
-        let failed = |error| IdentityError::Io { dir: dir.to_owned(), error };
+        let failed = |error| IdentityError::Io {
+            dir: dir.to_owned(),
+            error,
+        };
         let identity = match database.get_record::<Self>(PROCESS, NAME)? {
             None => self,
             Some(started)
-                if database.is_unused()? && Self { incarnation: self.incarnation, ..started } == self =>
+                if database.is_unused()?
+                    && Self {
+                        incarnation: self.incarnation,
+                        ..started
+                    } == self =>
             {
                 started
             }
@@ -127,9 +147,13 @@ impl Identity {
         database.archive().set_limit(0);
         let new = dir.join("identity.new");
         let mut file = File::create(&new).map_err(failed)?;
-        file.write_all(&identity.to_bytes()).and_then(|()| file.sync_all()).map_err(failed)?;
+        file.write_all(&identity.to_bytes())
+            .and_then(|()| file.sync_all())
+            .map_err(failed)?;
         fs::rename(&new, dir.join(FILE)).map_err(failed)?;
-        File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
+        File::open(dir)
+            .and_then(|dir| dir.sync_all())
+            .map_err(failed)?;
         Ok(identity)
     }
 
@@ -137,7 +161,9 @@ impl Identity {
     pub(crate) fn check_store(self, dir: &Path, database: &Database) -> Result<(), IdentityError> {
         match database.get_record::<Self>(PROCESS, NAME)? {
             Some(found) if found == self => Ok(()),
-            _ => Err(IdentityError::LostStore { dir: dir.to_owned() }),
+            _ => Err(IdentityError::LostStore {
+                dir: dir.to_owned(),
+            }),
         }
     }
 }
@@ -147,7 +173,12 @@ mod tests {
     use super::*;
 
     fn identity(incarnation: u128) -> Identity {
-        Identity { cluster: ClusterId([1; 16]), replica: 2, incarnation, index_groups: 3 }
+        Identity {
+            cluster: ClusterId([1; 16]),
+            replica: 2,
+            incarnation,
+            index_groups: 3,
+        }
     }
 
     #[test]
@@ -157,8 +188,14 @@ mod tests {
         identity(7).create(dir.path(), &database).unwrap();
         fs::remove_file(dir.path().join(FILE)).unwrap();
         assert_eq!(Identity::read(dir.path(), &identity(8)).unwrap(), None);
-        assert_eq!(identity(8).create(dir.path(), &database).unwrap(), identity(7));
-        assert_eq!(Identity::read(dir.path(), &identity(9)).unwrap(), Some(identity(7)));
+        assert_eq!(
+            identity(8).create(dir.path(), &database).unwrap(),
+            identity(7)
+        );
+        assert_eq!(
+            Identity::read(dir.path(), &identity(9)).unwrap(),
+            Some(identity(7))
+        );
         identity(7).check_store(dir.path(), &database).unwrap();
     }
 
@@ -188,10 +225,22 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let database = Database::open(&dir.path().join("log")).unwrap();
         identity(7).create(dir.path(), &database).unwrap();
-        let other = Identity { replica: 3, ..identity(8) };
-        assert!(matches!(Identity::read(dir.path(), &other), Err(IdentityError::Foreign { .. })));
-        let more = Identity { index_groups: 4, ..identity(8) };
-        assert!(matches!(Identity::read(dir.path(), &more), Err(IdentityError::IndexGroups { .. })));
+        let other = Identity {
+            replica: 3,
+            ..identity(8)
+        };
+        assert!(matches!(
+            Identity::read(dir.path(), &other),
+            Err(IdentityError::Foreign { .. })
+        ));
+        let more = Identity {
+            index_groups: 4,
+            ..identity(8)
+        };
+        assert!(matches!(
+            Identity::read(dir.path(), &more),
+            Err(IdentityError::IndexGroups { .. })
+        ));
         assert!(matches!(
             identity(8).check_store(dir.path(), &database),
             Err(IdentityError::LostStore { .. })

@@ -4,7 +4,8 @@ use crate::raft_types::{LogId, Vote};
 use crate::store::recent_entries::RecentEntries;
 use serde::{Deserialize, Serialize};
 
-/// Persistent record of a group that this replica has left. Everything it had acknowledged is discarded, except its vote.
+/// Persistent record of a group that this replica has left. Everything it had acknowledged is
+/// discarded, except its vote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Departure {
     /// Index in the group's log as of which the replica was no longer a member.

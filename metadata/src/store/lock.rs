@@ -6,15 +6,18 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 use tenfour_types::Scaled;
 
-/// Time allowed for the previous owner to release the lock. sled's threads outlive its last handle, and a killed process takes a while to exit.
+/// Time allowed for the previous owner to release the lock. sled's threads outlive its last handle,
+/// and a killed process takes a while to exit.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Waits for the file lock, which sled itself tries only once. If it is still held after the timeout, sled reports the error.
+/// Waits for the file lock, which sled itself tries only once. If it is still held after the
+/// timeout, sled reports the error.
 pub(super) fn wait_until_free(file: &Path) {
     let until = Instant::now() + RELEASE_TIMEOUT.scaled();
-    let is_held =
-        || File::open(file).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)));
+    let is_held = || {
+        File::open(file).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
+    };
     while is_held() && Instant::now() < until {
         sleep(POLL_INTERVAL);
     }

@@ -1,6 +1,8 @@
 //! openraft's log storage for one group: a cache of the newest entries on top of the database.
 //!
-//! Invariant: appended entries are readable immediately, but only the writer acknowledges them, after the flush. The cache holds a contiguous tail of the log, so that a healthy group replicates and applies entries without reading from sled.
+//! Invariant: appended entries are readable immediately, but only the writer acknowledges them,
+//! after the flush. The cache holds a contiguous tail of the log, so that a healthy group
+//! replicates and applies entries without reading from sled.
 
 use crate::raft_types::{Entry, LogId, Replica, StorageError, TypeConfig, Vote};
 use crate::store::loaded::{Departure, LoadedLog};
@@ -19,14 +21,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tenfour_types::metrics::HistogramSnapshot;
 
-/// Byte limit for the entries in one message to a follower. The last entry may exceed it and still fit in the message.
+/// Byte limit for the entries in one message to a follower. The last entry may exceed it and still
+/// fit in the message.
 const READ_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of entries per disk read.
 const READ_BATCH_ENTRIES: u64 = 64;
 /// Size of an entry excluding its batch.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 
-/// A group's log and vote. A clone can read the log only until the next truncation. A leader never truncates its own log, but openraft keeps replication readers running after a leader change, and the replacement entries would not follow those already sent.
+/// A group's log and vote. A clone can read the log only until the next truncation. A leader never
+/// truncates its own log, but openraft keeps replication readers running after a leader change, and
+/// the replacement entries would not follow those already sent.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     group: u16,
@@ -73,10 +78,26 @@ impl Log {
 }
 
 impl LogStore {
-    /// Keeps the vote but marks it uncommitted, so that a restarted leader does not resume leadership. openraft would otherwise resume in the old term, treating only what its table holds as committed, and linearizable reads would miss writes acknowledged after that.
-    pub(crate) fn new(group: u16, database: Arc<Database>, writer: Writer, loaded: LoadedLog) -> Self {
-        let LoadedLog { vote, purged, last, departure, recent: newest } = loaded;
-        let vote = vote.map(|vote| Vote { committed: false, ..vote });
+    /// Keeps the vote but marks it uncommitted, so that a restarted leader does not resume
+    /// leadership. openraft would otherwise resume in the old term, treating only what its table
+    /// holds as committed, and linearizable reads would miss writes acknowledged after that.
+    pub(crate) fn new(
+        group: u16,
+        database: Arc<Database>,
+        writer: Writer,
+        loaded: LoadedLog,
+    ) -> Self {
+        let LoadedLog {
+            vote,
+            purged,
+            last,
+            departure,
+            recent: newest,
+        } = loaded;
+        let vote = vote.map(|vote| Vote {
+            committed: false,
+            ..vote
+        });
         let log = Log {
             first: purged.map_or(0, |purged| purged.index + 1),
             purged,
@@ -99,18 +120,37 @@ impl LogStore {
         }
     }
 
-    /// Truncates entries that conflict with tables copied from another replica. Applied entries are committed, so `applied` takes precedence.
-    pub(crate) async fn truncate_conflicts(&mut self, applied: Option<LogId>) -> Result<(), StorageError> {
-        let Some(applied) = applied else { return Ok(()) };
-        let existing = self.try_get_log_entries(applied.index..=applied.index).await?;
-        if let Some(other) =
-            existing.first().map(|entry| entry.log_id).filter(|existing| *existing != applied)
+    /// Truncates entries that conflict with tables copied from another replica. Applied entries are
+    /// committed, so `applied` takes precedence.
+    pub(crate) async fn truncate_conflicts(
+        &mut self,
+        applied: Option<LogId>,
+    ) -> Result<(), StorageError> {
+        let Some(applied) = applied else {
+            return Ok(());
+        };
+        let existing = self
+            .try_get_log_entries(applied.index..=applied.index)
+            .await?;
+        if let Some(other) = existing
+            .first()
+            .map(|entry| entry.log_id)
+            .filter(|existing| *existing != applied)
         {
             self.truncate(other).await?;
         }
-        // openraft closes the gap between the log and `applied` only if the last entry's term is not later than the applied term.
-        let ends_before = self.log.lock().last.is_some_and(|last| last.index < applied.index);
-        if ends_before { self.purge(applied).await } else { Ok(()) }
+        // openraft closes the gap between the log and `applied` only if the last entry's term is
+        // not later than the applied term.
+        let ends_before = self
+            .log
+            .lock()
+            .last
+            .is_some_and(|last| last.index < applied.index);
+        if ends_before {
+            self.purge(applied).await
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns whether the group has ever been started on this replica.
@@ -138,7 +178,8 @@ impl LogStore {
         self.writer.flush_latency.snapshot()
     }
 
-    /// Returns how long openraft has been blocked on this log. It does no other work for the group meanwhile.
+    /// Returns how long openraft has been blocked on this log. It does no other work for the group
+    /// meanwhile.
     pub(crate) fn stall_duration(&self) -> Duration {
         self.stalls.duration()
     }
@@ -148,7 +189,8 @@ impl LogStore {
         self.appended_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the group's archive of applied entries. `bytes_max` is the limit shared by all groups of the process.
+    /// Returns the group's archive of applied entries. `bytes_max` is the limit shared by all
+    /// groups of the process.
     pub(crate) fn archive(&self, bytes_max: u64) -> GroupArchive {
         self.database.archive().set_limit(bytes_max);
         GroupArchive::new(self.group, Arc::clone(self.database.archive()))
@@ -157,7 +199,10 @@ impl LogStore {
     /// Returns a reader that is valid until the next truncation.
     pub(crate) fn reader(&self) -> Self {
         let truncations = self.log.lock().truncations;
-        Self { truncations, ..self.clone() }
+        Self {
+            truncations,
+            ..self.clone()
+        }
     }
 
     /// Returns the free space on the log's disk, or `u64::MAX` if unknown.
@@ -170,9 +215,13 @@ impl LogStore {
         let mut run = EntryRun::new(from, to, bytes_max);
         while let Some(missing) = self.read_memory(&mut run) {
             // Read in batches, so that a long log need not fit in memory.
-            let (start, end) = (missing.start, missing.end.min(missing.start + READ_BATCH_ENTRIES));
+            let (start, end) = (
+                missing.start,
+                missing.end.min(missing.start + READ_BATCH_ENTRIES),
+            );
             let (database, group) = (Arc::clone(&self.database), self.group);
-            let batch = tokio::task::spawn_blocking(move || database.read_entries(group, start, end)).await;
+            let batch =
+                tokio::task::spawn_blocking(move || database.read_entries(group, start, end)).await;
             // A concurrent purge or truncation may have caused a partial read.
             if !self.log.lock().has(start, self.truncations) {
                 break;
@@ -186,22 +235,35 @@ impl LogStore {
         Ok(run.entries)
     }
 
-    /// Extends `run` from the cache and returns the range that must first be read from disk, if any. Holds the lock throughout, because appends evict cached entries.
+    /// Extends `run` from the cache and returns the range that must first be read from disk, if
+    /// any. Holds the lock throughout, because appends evict cached entries.
     fn read_memory(&self, run: &mut EntryRun) -> Option<Range<u64>> {
         let log = self.log.lock();
-        if run.is_complete() || !log.has(run.next, self.truncations) { None } else { log.cached.add_to(run) }
+        if run.is_complete() || !log.has(run.next, self.truncations) {
+            None
+        } else {
+            log.cached.add_to(run)
+        }
     }
 
-    /// Persists a pending purge. Must precede every other write. During snapshot installation openraft purges early but issues no other write, so a crash then leaves the old tables with their log. After a crash just after installation, the next start purges again.
+    /// Persists a pending purge. Must precede every other write. During snapshot installation
+    /// openraft purges early but issues no other write, so a crash then leaves the old tables with
+    /// their log. After a crash just after installation, the next start purges again.
     async fn write_purge(&self) -> Result<(), StorageError> {
         let group = self.group;
-        let Some(upto) = self.log.lock().unwritten_purge.take() else { return Ok(()) };
-        self.write(|done| Request::Purge { group, upto, done }).await
+        let Some(upto) = self.log.lock().unwritten_purge.take() else {
+            return Ok(());
+        };
+        self.write(|done| Request::Purge { group, upto, done })
+            .await
     }
 
     async fn write(&self, request: impl FnOnce(DoneSender) -> Request) -> Result<(), StorageError> {
         let _stall_guard = self.stalls.begin();
-        self.writer.write(request).await.map_err(|error| self.write_error(&error))
+        self.writer
+            .write(request)
+            .await
+            .map_err(|error| self.write_error(&error))
     }
 
     fn failed(&self, verb: ErrorVerb, what: String) -> StorageError {
@@ -233,7 +295,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read(from.max(first), to, usize::MAX).await
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<Entry>, StorageError> {
         self.read(start, end, READ_BYTES_MAX).await
     }
 }
@@ -243,7 +309,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
         let log = self.log.lock();
-        Ok(LogState { last_purged_log_id: log.purged, last_log_id: log.last })
+        Ok(LogState {
+            last_purged_log_id: log.purged,
+            last_log_id: log.last,
+        })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -253,7 +322,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         self.write_purge().await?;
         let (group, vote) = (self.group, *vote);
-        self.write(|done| Request::Vote { group, vote, done }).await?;
+        self.write(|done| Request::Vote { group, vote, done })
+            .await?;
         *self.vote.lock() = Some(vote);
         Ok(())
     }
@@ -267,7 +337,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> Result<(), StorageError>
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: LogFlushed<TypeConfig>,
+    ) -> Result<(), StorageError>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -277,7 +351,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut total_bytes = 0;
         {
             let mut log = self.log.lock();
-            // Evicted entries are already acknowledged: openraft waits for each append before issuing the next.
+            // Evicted entries are already acknowledged: openraft waits for each append before
+            // issuing the next.
             log.cached.shrink();
             for entry in &entries {
                 let bytes = entry_bytes(entry);
@@ -285,9 +360,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 log.push(entry.clone(), bytes);
             }
         }
-        self.appended_bytes.fetch_add(total_bytes, Ordering::Relaxed);
+        self.appended_bytes
+            .fetch_add(total_bytes, Ordering::Relaxed);
         let (group, stall_guard) = (self.group, self.stalls.begin());
-        if self.writer.queue(Request::Append { group, entries, done: callback, stall_guard }) {
+        if self.writer.queue(Request::Append {
+            group,
+            entries,
+            done: callback,
+            stall_guard,
+        }) {
             Ok(())
         } else {
             Err(self.write_error(&self.writer.error()))
@@ -303,10 +384,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             log.truncations += 1;
             self.truncations = log.truncations;
         }
-        self.write(|done| Request::Truncate { group, from, done }).await?;
+        self.write(|done| Request::Truncate { group, from, done })
+            .await?;
         let before = from.checked_sub(1);
         let last = match before {
-            Some(before) => self.read(before, from, usize::MAX).await?.pop().map(|entry| entry.log_id),
+            Some(before) => self
+                .read(before, from, usize::MAX)
+                .await?
+                .pop()
+                .map(|entry| entry.log_id),
             None => None,
         };
         let mut log = self.log.lock();
@@ -320,7 +406,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         log.cached.drop_before(upto.index + 1);
         (log.first, log.purged, log.unwritten_purge) = (upto.index + 1, Some(upto), Some(upto));
         // Compare by index, because a conflicting entry may have a later term.
-        log.last = log.last.filter(|last| last.index > upto.index).or(Some(upto));
+        log.last = log
+            .last
+            .filter(|last| last.index > upto.index)
+            .or(Some(upto));
         Ok(())
     }
 }
@@ -331,6 +420,8 @@ pub(crate) fn entry_bytes(entry: &Entry) -> usize {
         + match &entry.payload {
             EntryPayload::Normal(batch) => batch.bytes(),
             EntryPayload::Blank => 0,
-            EntryPayload::Membership(membership) => membership.nodes().count() * size_of::<Replica>() * 2,
+            EntryPayload::Membership(membership) => {
+                membership.nodes().count() * size_of::<Replica>() * 2
+            }
         }
 }

@@ -1,6 +1,11 @@
-//! Durability marks: a file next to the log store that records how far it was durable, so that data lost by sled is detected.
+//! Durability marks: a file next to the log store that records how far it was durable, so that data
+//! lost by sled is detected.
 //!
-//! sled treats a message with a bad checksum as the end of its log, and silently drops everything after it. A voter that forgets what it acknowledged breaks Raft, so each group's last index and vote are recorded here after every flush. Invariant: the marks never claim more than the log store holds. They are written without a sync (a power cut may leave older, lower marks), except before a truncation, when they must be lowered durably first.
+//! sled treats a message with a bad checksum as the end of its log, and silently drops everything
+//! after it. A voter that forgets what it acknowledged breaks Raft, so each group's last index and
+//! vote are recorded here after every flush. Invariant: the marks never claim more than the log
+//! store holds. They are written without a sync (a power cut may leave older, lower marks), except
+//! before a truncation, when they must be lowered durably first.
 
 use crate::raft_types::Vote;
 use crate::store::StoreError;
@@ -16,7 +21,8 @@ use std::path::Path;
 const FILE: &str = "mark";
 /// Unit of writing. No mark spans two blocks.
 const BLOCK_BYTES: usize = 4096;
-/// Number of consecutive groups whose marks share a block. At worst they fill a little over half of it.
+/// Number of consecutive groups whose marks share a block. At worst they fill a little over half of
+/// it.
 const GROUPS_PER_BLOCK: u16 = 64;
 
 /// The minimum state that a group's log must have.
@@ -35,8 +41,12 @@ pub(super) struct Marks {
 impl Marks {
     /// Opens or creates the file. Unreadable blocks are ignored, which only loses their protection.
     pub(super) fn open(dir: &Path) -> io::Result<Self> {
-        let file =
-            File::options().read(true).write(true).create(true).truncate(false).open(dir.join(FILE))?;
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(dir.join(FILE))?;
         let mut blocks = Vec::new();
         loop {
             let mut block = vec![0; BLOCK_BYTES];
@@ -46,24 +56,38 @@ impl Marks {
                 Err(error) => return Err(error),
             }
         }
-        // Earlier versions put all groups in the first block. If it has groups of a later block, it is the newer copy, and wins.
-        let groups = blocks.iter().rev().filter_map(|block| decode(block)).flatten().collect();
+        // Earlier versions put all groups in the first block. If it has groups of a later block, it
+        // is the newer copy, and wins.
+        let groups = blocks
+            .iter()
+            .rev()
+            .filter_map(|block| decode(block))
+            .flatten()
+            .collect();
         Ok(Self { file, groups })
     }
 
     /// Writes `groups`, all of which must already be durable in the log store.
     pub(super) fn write(&self) -> io::Result<()> {
-        let blocks = self.groups.keys().next_back().map_or(0, |last| last / GROUPS_PER_BLOCK);
+        let blocks = self
+            .groups
+            .keys()
+            .next_back()
+            .map_or(0, |last| last / GROUPS_PER_BLOCK);
         for number in 0..=blocks {
             let first = number * GROUPS_PER_BLOCK;
             let groups = self.groups.range(first..=first + (GROUPS_PER_BLOCK - 1));
             let groups: BTreeMap<u16, Mark> = groups.map(|(group, mark)| (*group, *mark)).collect();
-            let mut block = postcard::to_extend(&groups, vec![0; CRC_BYTES]).map_err(io::Error::other)?;
+            let mut block =
+                postcard::to_extend(&groups, vec![0; CRC_BYTES]).map_err(io::Error::other)?;
             if block.len() > BLOCK_BYTES {
                 return Err(io::Error::other("the durability marks exceed a block"));
             }
             block.resize(BLOCK_BYTES, 0);
-            self.file.write_all_at(&with_checksum(&block), u64::from(number) * BLOCK_BYTES as u64)?;
+            self.file.write_all_at(
+                &with_checksum(&block),
+                u64::from(number) * BLOCK_BYTES as u64,
+            )?;
         }
         Ok(())
     }
@@ -77,7 +101,11 @@ impl Marks {
     }
 
     /// Fails if the loaded log store has less than the marks record.
-    pub(super) fn check(&self, dir: &Path, loaded: &BTreeMap<u16, LoadedLog>) -> Result<(), StoreError> {
+    pub(super) fn check(
+        &self,
+        dir: &Path,
+        loaded: &BTreeMap<u16, LoadedLog>,
+    ) -> Result<(), StoreError> {
         for (group, mark) in &self.groups {
             let (vote, last) = loaded.get(group).map_or((None, None), |loaded| {
                 let purged = loaded.purged.map(|purged| purged.index);
@@ -85,10 +113,14 @@ impl Marks {
             });
             if last < mark.last || vote < mark.vote {
                 let what = format!(
-                    "group {group} had entries up to {:?} and vote {:?}, but only entries up to {last:?} and vote {vote:?} remain",
+                    "group {group} had entries up to {:?} and vote {:?}, but only entries up to \
+                     {last:?} and vote {vote:?} remain",
                     mark.last, mark.vote
                 );
-                return Err(StoreError::Damaged { dir: dir.to_owned(), what });
+                return Err(StoreError::Damaged {
+                    dir: dir.to_owned(),
+                    what,
+                });
             }
         }
         Ok(())
@@ -106,7 +138,9 @@ pub(crate) fn decode(block: &[u8]) -> Option<BTreeMap<u16, Mark>> {
     if *crc != checksum(&[], rest) {
         return None;
     }
-    postcard::take_from_bytes(rest).ok().map(|(groups, _)| groups)
+    postcard::take_from_bytes(rest)
+        .ok()
+        .map(|(groups, _)| groups)
 }
 
 #[cfg(test)]
@@ -115,7 +149,15 @@ mod tests {
 
     fn marks(groups: impl Iterator<Item = u16>, last: u64) -> BTreeMap<u16, Mark> {
         groups
-            .map(|group| (group, Mark { vote: Some(Vote::new(u64::MAX, u64::MAX)), last: Some(last) }))
+            .map(|group| {
+                (
+                    group,
+                    Mark {
+                        vote: Some(Vote::new(u64::MAX, u64::MAX)),
+                        last: Some(last),
+                    },
+                )
+            })
             .collect()
     }
 
@@ -131,8 +173,14 @@ mod tests {
         // Simulate an earlier version that rewrote the first block with all its groups.
         let mut block = postcard::to_extend(&marks(0..70, 7), vec![0; CRC_BYTES]).unwrap();
         block.resize(BLOCK_BYTES, 0);
-        written.file.write_all_at(&with_checksum(&block), 0).unwrap();
+        written
+            .file
+            .write_all_at(&with_checksum(&block), 0)
+            .unwrap();
         let found = Marks::open(dir.path()).unwrap().groups;
-        assert_eq!((found[&69].last, found[&70].last), (Some(7), Some(u64::MAX)));
+        assert_eq!(
+            (found[&69].last, found[&70].last),
+            (Some(7), Some(u64::MAX))
+        );
     }
 }

@@ -1,8 +1,15 @@
 //! Durable Raft logs and votes, in one sled database per replica process.
 //!
-//! All groups share the database and its single writer thread, which writes, flushes and syncs all pending requests as one group commit. sled's flush does not reach the disk on Linux, so an acknowledgement waits for `flush` *and* for `fdatasync` on its file. No value exceeds `SLED_VALUE_BYTES_MAX`, because sled stores larger ones in separate files that are never synced. Every value has a CRC, and all are verified when the store is opened.
+//! All groups share the database and its single writer thread, which writes, flushes and syncs all
+//! pending requests as one group commit. sled's flush does not reach the disk on Linux, so an
+//! acknowledgement waits for `flush` *and* for `fdatasync` on its file. No value exceeds
+//! `SLED_VALUE_BYTES_MAX`, because sled stores larger ones in separate files that are never synced.
+//! Every value has a CRC, and all are verified when the store is opened.
 //!
-//! Damage is never repaired: a replica that lost any of its log must not vote, so it rejoins as a learner under a new id. Because sled treats damage as the end of its log, [`mark`] separately records how far the log was durable. Applied entries stay in the [`archive`] for a while, for replicas that need to catch up.
+//! Damage is never repaired: a replica that lost any of its log must not vote, so it rejoins as a
+//! learner under a new id. Because sled treats damage as the end of its log, [`mark`] separately
+//! records how far the log was durable. Applied entries stay in the [`archive`] for a while, for
+//! replicas that need to catch up.
 
 mod archive;
 mod checksum;
@@ -31,7 +38,8 @@ use std::path::PathBuf;
 use thiserror::Error;
 
 /// Advice for a replica whose store is lost or damaged.
-pub(crate) const REJOIN_HELP: &str = "restart the replica with `replace_lost = true` in its configuration, so that it rejoins automatically under a new id";
+pub(crate) const REJOIN_HELP: &str = "restart the replica with `replace_lost = true` in its configuration, so that it rejoins \
+     automatically under a new id";
 
 /// Why the log store cannot be used.
 #[derive(Debug, Clone, Error)]
@@ -42,7 +50,8 @@ pub enum StoreError {
         dir.display()
     )]
     Damaged { dir: PathBuf, what: String },
-    /// An I/O error occurred. Nothing is retried, and unacknowledged writes may or may not be durable.
+    /// An I/O error occurred. Nothing is retried, and unacknowledged writes may or may not be
+    /// durable.
     #[error("the log store in {} failed: {what}", dir.display())]
     Failed { dir: PathBuf, what: String },
 }

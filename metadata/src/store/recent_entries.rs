@@ -1,6 +1,7 @@
 //! In-memory cache of the newest entries of a group's log.
 //!
-//! Invariant: the entries are contiguous. After [`RecentEntries::shrink`] they fit the size limit, unless only the newest one is left.
+//! Invariant: the entries are contiguous. After [`RecentEntries::shrink`] they fit the size limit,
+//! unless only the newest one is left.
 
 use crate::raft_types::Entry;
 use std::collections::VecDeque;
@@ -22,10 +23,13 @@ impl RecentEntries {
         self.entries.front().map(|(entry, _)| entry.log_id.index)
     }
 
-    /// Extends `run` from the cache. If it first needs entries that are only on disk, adds nothing and returns their range.
+    /// Extends `run` from the cache. If it first needs entries that are only on disk, adds nothing
+    /// and returns their range.
     pub(super) fn add_to(&self, run: &mut EntryRun) -> Option<Range<u64>> {
         let from = self.first().unwrap_or(u64::MAX);
-        let Some(skip) = run.next.checked_sub(from) else { return Some(run.next..run.to.min(from)) };
+        let Some(skip) = run.next.checked_sub(from) else {
+            return Some(run.next..run.to.min(from));
+        };
         run.extend(self.entries.iter().skip(skip as usize).cloned());
         None
     }
@@ -48,7 +52,11 @@ impl RecentEntries {
     }
 
     pub(super) fn drop_from(&mut self, index: u64) {
-        while self.entries.back().is_some_and(|(entry, _)| entry.log_id.index >= index) {
+        while self
+            .entries
+            .back()
+            .is_some_and(|(entry, _)| entry.log_id.index >= index)
+        {
             self.bytes -= self.entries.pop_back().map_or(0, |(_, bytes)| bytes);
         }
     }
@@ -65,7 +73,12 @@ pub(super) struct EntryRun {
 impl EntryRun {
     /// Starts a run for `from..to`. Its last entry may exceed `bytes_max`.
     pub(super) fn new(from: u64, to: u64, bytes_max: usize) -> Self {
-        Self { entries: Vec::new(), next: from, to, bytes_left: bytes_max }
+        Self {
+            entries: Vec::new(),
+            next: from,
+            to,
+            bytes_left: bytes_max,
+        }
     }
 
     pub(super) fn is_complete(&self) -> bool {
@@ -93,13 +106,21 @@ mod tests {
 
     fn entry(index: u64) -> (Entry, usize) {
         let log_id = LogId::new(CommittedLeaderId::new(1, 1), index);
-        (Entry { log_id, payload: EntryPayload::Blank }, 10)
+        (
+            Entry {
+                log_id,
+                payload: EntryPayload::Blank,
+            },
+            10,
+        )
     }
 
     #[test]
     fn read_never_skips_evicted_entries() {
         let mut newest = RecentEntries::default();
-        (5..10).map(entry).for_each(|(entry, bytes)| newest.push(entry, bytes));
+        (5..10)
+            .map(entry)
+            .for_each(|(entry, bytes)| newest.push(entry, bytes));
         let mut run = EntryRun::new(3, 9, usize::MAX);
         assert_eq!(newest.add_to(&mut run), Some(3..5));
         assert!(run.entries.is_empty());

@@ -1,4 +1,5 @@
-//! Tracks how long a group's Raft core has been blocked on its log. It does nothing else meanwhile, so a leader with a hung disk must be replaced.
+//! Tracks how long a group's Raft core has been blocked on its log. It does nothing else meanwhile,
+//! so a leader with a hung disk must be replaced.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -27,7 +28,10 @@ impl StallTracker {
 
     /// Returns how long the group has been waiting without progress.
     pub(super) fn duration(&self) -> Duration {
-        self.0.lock().since.map_or(Duration::ZERO, |since| since.elapsed())
+        self.0
+            .lock()
+            .since
+            .map_or(Duration::ZERO, |since| since.elapsed())
     }
 }
 

@@ -1,6 +1,8 @@
 //! The database's single writer thread, which does group commit for all groups of the process.
 //!
-//! It writes all pending requests, flushes and syncs once, and only then acknowledges them. Purged entries are deleted in small batches in between. After an error or a panic in sled, it acknowledges nothing more: waiters get the error, and the process must exit.
+//! It writes all pending requests, flushes and syncs once, and only then acknowledges them. Purged
+//! entries are deleted in small batches in between. After an error or a panic in sled, it
+//! acknowledges nothing more: waiters get the error, and the process must exit.
 
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::store::loaded::Departure;
@@ -49,7 +51,8 @@ pub(crate) enum Request {
         upto: LogId,
         done: DoneSender,
     },
-    /// The replica has left the group. Once the departure is cleaned up, only the vote remains of its log.
+    /// The replica has left the group. Once the departure is cleaned up, only the vote remains of
+    /// its log.
     Leave {
         group: u16,
         departure: Departure,
@@ -57,7 +60,8 @@ pub(crate) enum Request {
     },
 }
 
-/// Handle for the writer thread. When the last clone is dropped, the thread writes the pending requests and exits.
+/// Handle for the writer thread. When the last clone is dropped, the thread writes the pending
+/// requests and exits.
 #[derive(Clone)]
 pub(crate) struct Writer {
     requests: mpsc::Sender<Request>,
@@ -100,9 +104,15 @@ impl Writer {
             flushes: 0,
             flush_latency: Arc::clone(&flush_latency),
         };
-        let thread =
-            std::thread::Builder::new().name("raft-log".to_owned()).spawn(move || state.run(&receiver))?;
-        Ok(Self { requests, failure, flush_latency, thread: Arc::new(OnceLock::from(thread)) })
+        let thread = std::thread::Builder::new()
+            .name("raft-log".to_owned())
+            .spawn(move || state.run(&receiver))?;
+        Ok(Self {
+            requests,
+            failure,
+            flush_latency,
+            thread: Arc::new(OnceLock::from(thread)),
+        })
     }
 
     pub(crate) fn failure(&self) -> Arc<WriterFailure> {
@@ -115,7 +125,10 @@ impl Writer {
     }
 
     /// Queues a request and waits until it is durable.
-    pub(crate) async fn write(&self, request: impl FnOnce(DoneSender) -> Request) -> Result<(), StoreError> {
+    pub(crate) async fn write(
+        &self,
+        request: impl FnOnce(DoneSender) -> Request,
+    ) -> Result<(), StoreError> {
         let (done, written) = oneshot::channel();
         self.queue(request(done));
         match written.await {
@@ -124,22 +137,34 @@ impl Writer {
         }
     }
 
-    /// Records that the replica has left a group. Once the departure is cleaned up, only the vote remains of the group's log.
+    /// Records that the replica has left a group. Once the departure is cleaned up, only the vote
+    /// remains of the group's log.
     pub(crate) async fn leave(&self, group: u16, departure: Departure) -> Result<(), StoreError> {
-        self.write(|done| Request::Leave { group, departure, done }).await
+        self.write(|done| Request::Leave {
+            group,
+            departure,
+            done,
+        })
+        .await
     }
 
     /// Returns the error that stopped the writer.
     pub(crate) fn error(&self) -> StoreError {
-        self.failure.error.get().cloned().unwrap_or_else(|| StoreError::Failed {
-            dir: Default::default(),
-            what: "the writer thread has stopped".to_owned(),
-        })
+        self.failure
+            .error
+            .get()
+            .cloned()
+            .unwrap_or_else(|| StoreError::Failed {
+                dir: Default::default(),
+                what: "the writer thread has stopped".to_owned(),
+            })
     }
 
     /// Drops this handle and, if it was the last, blocks until the thread exits.
     pub(crate) fn stop(self) {
-        let Self { requests, thread, .. } = self;
+        let Self {
+            requests, thread, ..
+        } = self;
         drop(requests);
         if let Some(thread) = Arc::into_inner(thread).and_then(OnceLock::into_inner) {
             let _ = thread.join();
@@ -162,7 +187,9 @@ impl State {
         let mut batch = Vec::new();
         loop {
             let first = if self.purging.is_empty() {
-                requests.recv().map_err(|_| mpsc::RecvTimeoutError::Disconnected)
+                requests
+                    .recv()
+                    .map_err(|_| mpsc::RecvTimeoutError::Disconnected)
             } else {
                 requests.recv_timeout(PURGE_INTERVAL)
             };
@@ -180,7 +207,10 @@ impl State {
                 self.flush_latency.record(started.elapsed());
             }
             let written = written.unwrap_or_else(|_| {
-                Err(StoreError::Failed { dir: Default::default(), what: "sled panicked".to_owned() })
+                Err(StoreError::Failed {
+                    dir: Default::default(),
+                    what: "sled panicked".to_owned(),
+                })
             });
             if let Err(error) = &written {
                 tracing::error!(%error, "the log store failed");
@@ -201,11 +231,13 @@ impl State {
             match request {
                 Request::Append { group, entries, .. } => {
                     for entry in entries {
-                        let bytes = postcard::to_stdvec(entry).map_err(|error| StoreError::Failed {
-                            dir: Default::default(),
-                            what: format!("failed to encode an entry: {error}"),
-                        })?;
-                        self.database.put_entry(*group, entry.log_id.index, &bytes)?;
+                        let bytes =
+                            postcard::to_stdvec(entry).map_err(|error| StoreError::Failed {
+                                dir: Default::default(),
+                                what: format!("failed to encode an entry: {error}"),
+                            })?;
+                        self.database
+                            .put_entry(*group, entry.log_id.index, &bytes)?;
                     }
                 }
                 Request::Vote { group, vote, .. } => self.database.put_vote(*group, vote)?,
@@ -217,7 +249,9 @@ impl State {
                     self.database.put_purged(*group, upto)?;
                     self.purging.push_back((*group, upto.index + 1));
                 }
-                Request::Leave { group, departure, .. } => {
+                Request::Leave {
+                    group, departure, ..
+                } => {
                     if departure.is_cleaned_up {
                         self.marks.lower(*group, 0).map_err(failed)?;
                         // If the replica rejoins, its new log may start below the purged index.
@@ -275,12 +309,17 @@ impl State {
 }
 
 fn failed(error: std::io::Error) -> StoreError {
-    StoreError::Failed { dir: Default::default(), what: error.to_string() }
+    StoreError::Failed {
+        dir: Default::default(),
+        what: error.to_string(),
+    }
 }
 
 fn acknowledge(request: Request, written: &Result<(), StoreError>) {
     match request {
-        Request::Append { done, stall_guard, .. } => {
+        Request::Append {
+            done, stall_guard, ..
+        } => {
             drop(stall_guard);
             done.log_io_completed(written.clone().map_err(StoreError::into_io));
         }

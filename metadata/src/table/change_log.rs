@@ -1,6 +1,11 @@
-//! Records which rows each Raft log entry changes, so that an incremental backup knows what to read.
+//! Records which rows each Raft log entry changes, so that an incremental backup knows what to
+//! read.
 //!
-//! The change log is stored next to the tables, and a commit records its keys here first. Nothing is flushed, and a record that cannot be written is skipped. This is safe because each record names its entries, and [`ChangeLog::since`] succeeds only if every entry is covered. After a crash, the Raft log replays entries, which are recorded again. The size is bounded by deleting the oldest files.
+//! The change log is stored next to the tables, and a commit records its keys here first. Nothing
+//! is flushed, and a record that cannot be written is skipped. This is safe because each record
+//! names its entries, and [`ChangeLog::since`] succeeds only if every entry is covered. After a
+//! crash, the Raft log replays entries, which are recorded again. The size is bounded by deleting
+//! the oldest files.
 //!
 //! ```text
 //! FOLDER/<its first entry, 16 hexadecimal digits>
@@ -45,7 +50,11 @@ struct CurrentFile {
 impl ChangeLog {
     /// Does no I/O; files are created on first use.
     pub(super) fn new(dir: PathBuf) -> Self {
-        Self { dir, current: Mutex::default(), file_bytes: FILE_BYTES }
+        Self {
+            dir,
+            current: Mutex::default(),
+            file_bytes: FILE_BYTES,
+        }
     }
 
     /// Records the keys that these Raft log entries are about to change.
@@ -57,7 +66,8 @@ impl ChangeLog {
                 // Start a new file, since nothing after a torn record would be read.
                 current.file = None;
                 if !std::mem::replace(&mut current.has_failed, true) {
-                    tracing::warn!(folder = %self.dir.display(), %error, "failed to record changed keys; the next metadata backup will be a full one");
+                    tracing::warn!(folder = %self.dir.display(), %error, "failed to record changed keys; the next metadata backup will be a full \
+                         one");
                 }
             }
         }
@@ -70,7 +80,11 @@ impl ChangeLog {
         changes: &Changes,
     ) -> io::Result<()> {
         let record = encode(entries, changes)?;
-        if current.file.as_ref().is_some_and(|(_, bytes)| *bytes >= self.file_bytes) {
+        if current
+            .file
+            .as_ref()
+            .is_some_and(|(_, bytes)| *bytes >= self.file_bytes)
+        {
             current.file = None;
         }
         let (file, bytes) = match &mut current.file {
@@ -87,21 +101,32 @@ impl ChangeLog {
         fs::create_dir_all(&self.dir)?;
         let files = self.files()?;
         // Files for later entries predate a crash, and their contents will be recorded again.
-        let earlier = files.iter().take_while(|(number, _)| *number < first).count();
+        let earlier = files
+            .iter()
+            .take_while(|(number, _)| *number < first)
+            .count();
         let surplus = (earlier + 1).saturating_sub(FILES_MAX);
-        files.iter().take(surplus).chain(files.iter().skip(earlier)).try_for_each(remove)?;
+        files
+            .iter()
+            .take(surplus)
+            .chain(files.iter().skip(earlier))
+            .try_for_each(remove)?;
         let mut file = File::create(self.dir.join(format!("{first:016x}")))?;
         file.write_all(&header())?;
         Ok(file)
     }
 
-    /// Returns the keys changed by the entries after `since`, up to `until` and possibly beyond. Returns `None` unless all those entries were recorded.
+    /// Returns the keys changed by the entries after `since`, up to `until` and possibly beyond.
+    /// Returns `None` unless all those entries were recorded.
     pub(super) fn since(&self, since: u64, until: u64) -> io::Result<Option<ChangedKeys>> {
         if since > until {
             return Ok(None);
         }
         let files = self.files()?;
-        let first = files.iter().rposition(|(first, _)| *first <= since.saturating_add(1)).unwrap_or(0);
+        let first = files
+            .iter()
+            .rposition(|(first, _)| *first <= since.saturating_add(1))
+            .unwrap_or(0);
         let (mut known, mut opened) = (since, Vec::new());
         for (_, path) in files.iter().skip(first) {
             if known >= until {
@@ -120,13 +145,20 @@ impl ChangeLog {
             }
             opened.push(file);
         }
-        Ok((known >= until).then_some(ChangedKeys { files: opened, since, until }))
+        Ok((known >= until).then_some(ChangedKeys {
+            files: opened,
+            since,
+            until,
+        }))
     }
 
     /// Deletes files that cover only entries up to `upto`.
     pub(super) fn trim(&self, upto: u64) -> io::Result<()> {
         let files = self.files()?;
-        let has_successor = files.iter().skip(1).take_while(|(first, _)| *first <= upto.saturating_add(1));
+        let has_successor = files
+            .iter()
+            .skip(1)
+            .take_while(|(first, _)| *first <= upto.saturating_add(1));
         let unneeded = has_successor.count();
         files.iter().take(unneeded).try_for_each(remove)
     }
@@ -137,9 +169,14 @@ impl ChangeLog {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?,
         };
-        let paths = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+        let paths = entries
+            .map(|entry| Ok(entry?.path()))
+            .collect::<io::Result<Vec<_>>>()?;
         let number = |path: &Path| u64::from_str_radix(path.file_name()?.to_str()?, 16).ok();
-        let mut files: Vec<_> = paths.into_iter().filter_map(|path| Some((number(&path)?, path))).collect();
+        let mut files: Vec<_> = paths
+            .into_iter()
+            .filter_map(|path| Some((number(&path)?, path)))
+            .collect();
         files.sort();
         Ok(files)
     }
@@ -164,10 +201,15 @@ fn encode(entries: &RangeInclusive<u64>, changes: &Changes) -> io::Result<Vec<u8
     let mut record = vec![0; RECORD_HEADER_BYTES];
     let mut before: &[u8] = &[];
     for (space, key, _) in changes.iter() {
-        let shared = before.iter().zip(key).take_while(|(ours, theirs)| ours == theirs).count();
+        let shared = before
+            .iter()
+            .zip(key)
+            .take_while(|(ours, theirs)| ours == theirs)
+            .count();
         let rest = key.get(shared..).unwrap_or_default();
-        let length =
-            |bytes: usize| u16::try_from(bytes).map_err(|_| io::Error::from(ErrorKind::InvalidInput));
+        let length = |bytes: usize| {
+            u16::try_from(bytes).map_err(|_| io::Error::from(ErrorKind::InvalidInput))
+        };
         record.push(space as u8);
         record.extend_from_slice(&length(shared)?.to_le_bytes());
         record.extend_from_slice(&length(rest.len())?.to_le_bytes());
@@ -186,7 +228,11 @@ fn encode(entries: &RangeInclusive<u64>, changes: &Changes) -> io::Result<Vec<u8
 
 fn hash_of(header: &[u8], keys: &[u8]) -> [u8; HASH_BYTES] {
     let mut hash = [0; HASH_BYTES];
-    blake3::Hasher::new().update(header).update(keys).finalize_xof().fill(&mut hash);
+    blake3::Hasher::new()
+        .update(header)
+        .update(keys)
+        .finalize_xof()
+        .fill(&mut hash);
     hash
 }
 
@@ -196,13 +242,15 @@ struct Record {
 }
 
 impl Record {
-    /// Passes each key to `visitor`. Returns `None` if the record is malformed, which after the hash check means a bug.
+    /// Passes each key to `visitor`. Returns `None` if the record is malformed, which after the
+    /// hash check means a bug.
     fn visit(&self, visitor: &mut KeyVisitor<'_>) -> Option<Result<(), TableError>> {
         let (mut rest, mut key) = (&*self.keys, Vec::new());
         while !rest.is_empty() {
             let ([space, s0, s1, r0, r1], tail) = rest.split_first_chunk::<KEY_HEADER_BYTES>()?;
             let shared = usize::from(u16::from_le_bytes([*s0, *s1]));
-            let (suffix, tail) = tail.split_at_checked(usize::from(u16::from_le_bytes([*r0, *r1])))?;
+            let (suffix, tail) =
+                tail.split_at_checked(usize::from(u16::from_le_bytes([*r0, *r1])))?;
             if shared > key.len() {
                 return None;
             }
@@ -237,7 +285,9 @@ impl<R: Read> RecordReader<R> {
     }
 
     fn next(&mut self) -> io::Result<Option<Record>> {
-        let Some(input) = &mut self.0 else { return Ok(None) };
+        let Some(input) = &mut self.0 else {
+            return Ok(None);
+        };
         let mut header = [0; RECORD_HEADER_BYTES];
         if !fill(input, &mut header)? {
             return Ok(None);
@@ -247,8 +297,12 @@ impl<R: Read> RecordReader<R> {
         // Allocate only as data arrives, because the length is not verified yet.
         let mut keys = Vec::new();
         input.take(length).read_to_end(&mut keys)?;
-        let is_intact = keys.len() as u64 == length && hash_of(&header[..20], &keys)[..] == header[20..];
-        Ok(is_intact.then_some(Record { entries: number(4)..=number(12), keys }))
+        let is_intact =
+            keys.len() as u64 == length && hash_of(&header[..20], &keys)[..] == header[20..];
+        Ok(is_intact.then_some(Record {
+            entries: number(4)..=number(12),
+            keys,
+        }))
     }
 }
 
@@ -271,13 +325,18 @@ pub struct ChangedKeys {
 }
 
 impl ChangedKeys {
-    /// Visits the keys in no particular order. A key that changed several times is visited several times.
+    /// Visits the keys in no particular order. A key that changed several times is visited several
+    /// times.
     pub(super) fn visit(&self, visitor: &mut KeyVisitor<'_>) -> Result<(), TableError> {
         for file in &self.files {
             let mut records = RecordReader::from_file(file)?;
             while let Some(record) = records.next()? {
                 if *record.entries.end() > self.since && *record.entries.start() <= self.until {
-                    let corrupt = || Err(TableError::Corrupt("invalid record in the change log".to_owned()));
+                    let corrupt = || {
+                        Err(TableError::Corrupt(
+                            "invalid record in the change log".to_owned(),
+                        ))
+                    };
                     record.visit(visitor).unwrap_or_else(corrupt)?;
                 }
             }
@@ -290,7 +349,9 @@ impl ChangedKeys {
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn read_records(bytes: &[u8]) -> (usize, usize) {
     let (mut records, mut keys) = (0, 0);
-    let Ok(mut reader) = RecordReader::from(bytes) else { return (0, 0) };
+    let Ok(mut reader) = RecordReader::from(bytes) else {
+        return (0, 0);
+    };
     while let Ok(Some(record)) = reader.next() {
         records += 1;
         let _ = record.visit(&mut |_, _| {
@@ -332,13 +393,19 @@ mod tests {
     #[test]
     fn changes_are_available_only_from_recorded_entries() {
         let dir = tempfile::tempdir().unwrap();
-        let log = ChangeLog { file_bytes: 40, ..ChangeLog::new(dir.path().join("changed")) };
+        let log = ChangeLog {
+            file_bytes: 40,
+            ..ChangeLog::new(dir.path().join("changed"))
+        };
         assert_eq!(keys_since(&log, 4, 4), names(&[]), "nothing was committed");
         assert_eq!(keys_since(&log, 4, 5), None);
         log.record(&(5..=6), &changes(&["a", "photos/1", "photos/2"]));
         log.record(&(7..=7), &changes(&["a", "b"]));
         log.record(&(8..=12), &changes(&["c"]));
-        assert_eq!(keys_since(&log, 4, 12), names(&["a", "b", "c", "photos/1", "photos/2"]));
+        assert_eq!(
+            keys_since(&log, 4, 12),
+            names(&["a", "b", "c", "photos/1", "photos/2"])
+        );
         assert_eq!(keys_since(&log, 3, 12), None, "entry 4 was never recorded");
         assert_eq!(keys_since(&log, 6, 7), names(&["a", "b"]));
         assert_eq!(keys_since(&log, 9, 12), names(&["c"]));
@@ -348,7 +415,10 @@ mod tests {
         assert_eq!(keys_since(&log, 12, 20), None);
         assert_eq!(keys_since(&log, 19, 20), names(&["d"]));
         log.trim(19).unwrap();
-        assert_eq!((keys_since(&log, 9, 12), keys_since(&log, 19, 20)), (None, names(&["d"])));
+        assert_eq!(
+            (keys_since(&log, 9, 12), keys_since(&log, 19, 20)),
+            (None, names(&["d"]))
+        );
     }
 
     #[test]
@@ -365,7 +435,11 @@ mod tests {
             let log = ChangeLog::new(dir.path().to_owned());
             log.record(&(applied + 1..=applied + 1), &changes(&["c"]));
             let keys = keys_since(&log, 2, applied + 1);
-            assert_eq!(keys, names(&["a", "c"]).filter(|_| known), "the tables were at {applied}");
+            assert_eq!(
+                keys,
+                names(&["a", "c"]).filter(|_| known),
+                "the tables were at {applied}"
+            );
             assert_eq!(keys_since(&log, applied, applied + 1), names(&["c"]));
         }
         for at in 0..whole.len() {
@@ -379,13 +453,19 @@ mod tests {
     #[test]
     fn oldest_files_are_removed_at_limit() {
         let dir = tempfile::tempdir().unwrap();
-        let log = ChangeLog { file_bytes: 1, ..ChangeLog::new(dir.path().to_owned()) };
+        let log = ChangeLog {
+            file_bytes: 1,
+            ..ChangeLog::new(dir.path().to_owned())
+        };
         let last = 3 * FILES_MAX as u64;
         for entry in 1..=last {
             log.record(&(entry..=entry), &changes(&["a"]));
         }
         assert_eq!(log.files().unwrap().len(), FILES_MAX);
-        assert_eq!(keys_since(&log, last - FILES_MAX as u64, last), names(&["a"]));
+        assert_eq!(
+            keys_since(&log, last - FILES_MAX as u64, last),
+            names(&["a"])
+        );
         assert_eq!(keys_since(&log, last - FILES_MAX as u64 - 1, last), None);
     }
 }

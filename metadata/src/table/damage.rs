@@ -1,6 +1,8 @@
 //! Detects corrupt tables on any read, and records the damage in marker files for the next start.
 //!
-//! fjall verifies every block that it reads. If a compaction hits a bad one, its worker exits, and every later commit fails without the cause. The next start then reads the tables in full before trusting them.
+//! fjall verifies every block that it reads. If a compaction hits a bad one, its worker exits, and
+//! every later commit fails without the cause. The next start then reads the tables in full before
+//! trusting them.
 
 use super::TableError;
 use fjall::LsmError;
@@ -38,8 +40,12 @@ impl DamageTracker {
         self.reason.get().map(String::as_str)
     }
 
-    /// Runs `read`, and records any damage that it reveals. A panic counts as damage: fjall panics on corruption that its checks miss.
-    pub(super) fn guard_read<T>(&self, read: impl FnOnce() -> fjall::Result<T>) -> Result<T, TableError> {
+    /// Runs `read`, and records any damage that it reveals. A panic counts as damage: fjall panics
+    /// on corruption that its checks miss.
+    pub(super) fn guard_read<T>(
+        &self,
+        read: impl FnOnce() -> fjall::Result<T>,
+    ) -> Result<T, TableError> {
         let reason = match catch_unwind(AssertUnwindSafe(read)) {
             Ok(Ok(value)) => return Ok(value),
             Ok(Err(error)) if !is_damage(&error) => return Err(failed(error)),
@@ -58,7 +64,8 @@ impl DamageTracker {
         });
     }
 
-    /// Handles a write error. A poisoned database hides the original cause, so the tables are marked suspect.
+    /// Handles a write error. A poisoned database hides the original cause, so the tables are
+    /// marked suspect.
     pub(super) fn write_failed(&self, error: fjall::Error) -> TableError {
         if matches!(error, fjall::Error::Poisoned) {
             write_marker(&self.suspect_marker, "");
@@ -96,16 +103,22 @@ pub(super) fn failed(error: fjall::Error) -> TableError {
     TableError::Store(error.to_string())
 }
 
-/// Whether an error means that stored data is lost or corrupt, so that a retry cannot help but another copy can.
+/// Whether an error means that stored data is lost or corrupt, so that a retry cannot help but
+/// another copy can.
 pub(super) fn is_damage(error: &fjall::Error) -> bool {
     use fjall::Error;
     let is_io_damage = |error: &io::Error| {
-        matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof | ErrorKind::InvalidData)
-            || error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
+        matches!(
+            error.kind(),
+            ErrorKind::NotFound | ErrorKind::UnexpectedEof | ErrorKind::InvalidData
+        ) || error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
     };
     match error {
         Error::Io(error) | Error::Storage(LsmError::Io(error)) => is_io_damage(error),
-        Error::Poisoned | Error::Locked | Error::KeyspaceDeleted | Error::InvalidVersion(Some(_)) => false,
+        Error::Poisoned
+        | Error::Locked
+        | Error::KeyspaceDeleted
+        | Error::InvalidVersion(Some(_)) => false,
         _ => true,
     }
 }

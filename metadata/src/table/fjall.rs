@@ -1,10 +1,19 @@
 //! The store of an index group: one fjall database, with a keyspace per space.
 //!
-//! Each commit is one batch in fjall's journal, without a flush. After a crash, the tables reflect some commit no older than the last checkpoint, and the Raft log replays the rest. The journal is synced by a checkpoint, and before a memtable is flushed. If a keyspace's tables are newer than the end of the journal, the journal is therefore damaged, and rows of other keyspaces are missing.
+//! Each commit is one batch in fjall's journal, without a flush. After a crash, the tables reflect
+//! some commit no older than the last checkpoint, and the Raft log replays the rest. The journal is
+//! synced by a checkpoint, and before a memtable is flushed. If a keyspace's tables are newer than
+//! the end of the journal, the journal is therefore damaged, and rows of other keyspaces are
+//! missing.
 //!
-//! The database is in a generation directory, `gen-<n>`, named by the file `CURRENT`. A snapshot is installed into the next generation and synced, and then `CURRENT` is replaced by a rename, so a crash leaves either the old state or the new one. The old directory is removed when its last reader has finished, or at the next start.
+//! The database is in a generation directory, `gen-<n>`, named by the file `CURRENT`. A snapshot is
+//! installed into the next generation and synced, and then `CURRENT` is replaced by a rename, so a
+//! crash leaves either the old state or the new one. The old directory is removed when its last
+//! reader has finished, or at the next start.
 //!
-//! Next to a generation's directory there may be `gen-<n>.damaged` and `gen-<n>.doubted` ([`DamageTracker`]), and `changed/`, which records the keys changed by each Raft log entry ([`ChangeLog`]).
+//! Next to a generation's directory there may be `gen-<n>.damaged` and `gen-<n>.doubted`
+//! ([`DamageTracker`]), and `changed/`, which records the keys changed by each Raft log entry
+//! ([`ChangeLog`]).
 
 use super::change_log::{ChangeLog, ChangedKeys};
 use super::damage::{DamageTracker, failed, is_damage};
@@ -16,8 +25,8 @@ use super::{Changes, Scan, Space, Store, Table, TableError, Visit};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use fjall::config::{BlockSizePolicy, CompressionPolicy, FilterPolicy};
 use fjall::{
-    AbstractTree, CompressionType, Database, Guard, Keyspace, KeyspaceCreateOptions, PersistMode, Readable,
-    Snapshot,
+    AbstractTree, CompressionType, Database, Guard, Keyspace, KeyspaceCreateOptions, PersistMode,
+    Readable, Snapshot,
 };
 use parking_lot::Mutex;
 use std::io::Read;
@@ -38,7 +47,14 @@ const MEMTABLE_BYTES: u64 = 8 << 20;
 const JOURNALS_BYTES: u64 = 64 << 20;
 /// Number of flush and compaction threads per group.
 ///
-/// fjall 3 requests a memtable rotation through a queue of 1,000 messages, and repeats the request on every commit while the memtable is too large. A rotating worker sends to the same queue and blocks while it is full, which deadlocks if no other worker drains it. A compaction, or a flush of another keyspace, that lasts 1,000 commits is enough to cause this. More workers only make it rarer, since all of them can be rotating, and with two or more, one spins while another compacts. The committing thread therefore rotates memtables itself ([`Generation::rotate_full`]). That sends one message per memtable, of which at most four wait, so the queue never fills and one worker is enough.
+/// fjall 3 requests a memtable rotation through a queue of 1,000 messages, and repeats the request
+/// on every commit while the memtable is too large. A rotating worker sends to the same queue and
+/// blocks while it is full, which deadlocks if no other worker drains it. A compaction, or a flush
+/// of another keyspace, that lasts 1,000 commits is enough to cause this. More workers only make it
+/// rarer, since all of them can be rotating, and with two or more, one spins while another
+/// compacts. The committing thread therefore rotates memtables itself
+/// ([`Generation::rotate_full`]). That sends one message per memtable, of which at most four wait,
+/// so the queue never fills and one worker is enough.
 const WORKERS: usize = 1;
 
 /// The tables of one index group on disk.
@@ -88,8 +104,13 @@ impl FjallStore {
         self.commit(changes)
     }
 
-    /// Returns the keys changed by the entries after `since`, up to `until`, or `None` unless this replica recorded all those entries.
-    pub(crate) fn changed(&self, since: u64, until: u64) -> Result<Option<ChangedKeys>, TableError> {
+    /// Returns the keys changed by the entries after `since`, up to `until`, or `None` unless this
+    /// replica recorded all those entries.
+    pub(crate) fn changed(
+        &self,
+        since: u64,
+        until: u64,
+    ) -> Result<Option<ChangedKeys>, TableError> {
         Ok(self.changed.since(since, until)?)
     }
 
@@ -98,7 +119,8 @@ impl FjallStore {
         Ok(self.changed.trim(upto)?)
     }
 
-    /// Replaces the tables in `dir`, which may be unreadable, with a snapshot. The old tables stay until the new ones are complete.
+    /// Replaces the tables in `dir`, which may be unreadable, with a snapshot. The old tables stay
+    /// until the new ones are complete.
     pub fn replace(dir: &Path, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
         tenfour_metadata_client::dir::create(dir)?;
         let old = generations::all(dir)?.into_iter().max().unwrap_or(0);
@@ -119,30 +141,43 @@ impl FjallStore {
         self.current.load().damage.reason().map(str::to_owned)
     }
 
-    /// Returns how long full memtables have been observed waiting for a flush. If polled regularly, this is about zero unless flushing has stalled.
+    /// Returns how long full memtables have been observed waiting for a flush. If polled regularly,
+    /// this is about zero unless flushing has stalled.
     pub fn flush_wait(&self, now: Instant) -> Duration {
         let (generation, mut watch) = (self.current.load(), self.flushes.lock());
         let waits = Space::ALL.map(|space| {
             let tree = &generation.keyspace(space).tree;
-            let written = (tree.sealed_memtable_count() > 0).then(|| tree.get_highest_persisted_seqno());
+            let written =
+                (tree.sealed_memtable_count() > 0).then(|| tree.get_highest_persisted_seqno());
             watch.observe(space, written, now)
         });
         waits.into_iter().max().unwrap_or_default()
     }
 
-    /// Reclaims some of the disk space of deleted rows, if worthwhile. Returns whether there may be more to do. Blocks.
-    pub(crate) fn compact_deleted(&self, thresholds: &CompactionThresholds) -> Result<bool, TableError> {
+    /// Reclaims some of the disk space of deleted rows, if worthwhile. Returns whether there may be
+    /// more to do. Blocks.
+    pub(crate) fn compact_deleted(
+        &self,
+        thresholds: &CompactionThresholds,
+    ) -> Result<bool, TableError> {
         let (generation, mut removed, mut has_merged) =
             (self.current.load_full(), self.tombstones.lock(), false);
         for space in Space::ALL {
-            let merged = removed.compact(&generation.database, space, generation.keyspace(space), thresholds);
+            let merged = removed.compact(
+                &generation.database,
+                space,
+                generation.keyspace(space),
+                thresholds,
+            );
             has_merged |= merged.map_err(|error| generation.damage.merge_failed(error))?;
         }
         if !has_merged && removed.take_old_files() {
-            // fjall deletes old files only when it starts a memtable, which an idle group never does: see `rotate_full`.
+            // fjall deletes old files only when it starts a memtable, which an idle group never
+            // does: see `rotate_full`.
             let _write_guard = self.write_lock.lock();
             let persisted = generation.database.persist(PersistMode::SyncAll);
-            let started = persisted.and_then(|()| generation.keyspace(Space::Raft).rotate_memtable());
+            let started =
+                persisted.and_then(|()| generation.keyspace(Space::Raft).rotate_memtable());
             started.map_err(|error| generation.damage.write_failed(error))?;
         }
         Ok(has_merged)
@@ -162,22 +197,30 @@ impl FjallStore {
 
     fn view(&self) -> View {
         let generation = self.current.load_full();
-        // The order matters: if a commit ends between the two loads, the newest snapshot has all of it.
+        // The order matters: if a commit ends between the two loads, the newest snapshot has all of
+        // it.
         let newest = generation.database.snapshot();
         let before = generation.pre_commit.load_full();
-        View { snapshot: before.map_or(newest, Arc::unwrap_or_clone), generation }
+        View {
+            snapshot: before.map_or(newest, Arc::unwrap_or_clone),
+            generation,
+        }
     }
 }
 
 impl Store for FjallStore {
-    fn read<R>(&self, read: impl FnOnce(&dyn Table) -> Result<R, TableError>) -> Result<R, TableError> {
+    fn read<R>(
+        &self,
+        read: impl FnOnce(&dyn Table) -> Result<R, TableError>,
+    ) -> Result<R, TableError> {
         read(&self.view())
     }
 
     fn commit(&self, changes: Changes) -> Result<(), TableError> {
         let _write_guard = self.write_lock.lock();
         let generation = self.current.load();
-        let mut batch = fjall::OwnedWriteBatch::with_capacity(generation.database.clone(), changes.len());
+        let mut batch =
+            fjall::OwnedWriteBatch::with_capacity(generation.database.clone(), changes.len());
         for (space, key, value) in changes.iter() {
             let keyspace = generation.keyspace(space);
             match value {
@@ -185,7 +228,9 @@ impl Store for FjallStore {
                 None => batch.remove(keyspace, key),
             }
         }
-        generation.pre_commit.store(Some(Arc::new(generation.database.snapshot())));
+        generation
+            .pre_commit
+            .store(Some(Arc::new(generation.database.snapshot())));
         let committed = batch.commit();
         generation.pre_commit.store(None);
         let written = committed.and_then(|()| generation.rotate_full());
@@ -208,7 +253,8 @@ impl Store for FjallStore {
         let _write_guard = self.write_lock.lock();
         let old = self.current.load_full();
         let number = old.number + 1;
-        // Remove leftovers of a failed attempt. Earlier generations may still be in use, and are removed after their last reader.
+        // Remove leftovers of a failed attempt. Earlier generations may still be in use, and are
+        // removed after their last reader.
         generations::remove(&self.dir, number)?;
         let new = Generation::open(&self.dir, number)?;
         let filled = new.load_snapshot(snapshot).and_then(|summary| {
@@ -231,7 +277,8 @@ struct Generation {
     number: u64,
     is_obsolete: AtomicBool,
     damage: Arc<DamageTracker>,
-    /// The state before a commit in progress, which readers use until it ends. A concurrent flush or compaction would otherwise expose part of the commit.
+    /// The state before a commit in progress, which readers use until it ends. A concurrent flush
+    /// or compaction would otherwise expose part of the commit.
     pre_commit: ArcSwapOption<Snapshot>,
     keyspaces: Vec<Keyspace>,
     database: Database,
@@ -242,8 +289,11 @@ struct Generation {
 impl Generation {
     /// Catches panics, which damaged tables can cause in fjall.
     fn open(dir: &Path, number: u64) -> Result<Self, TableError> {
-        catch_unwind(AssertUnwindSafe(|| Self::open_checked(dir, number)))
-            .unwrap_or_else(|_| Err(TableError::Damaged("panicked while opening them".to_owned())))
+        catch_unwind(AssertUnwindSafe(|| Self::open_checked(dir, number))).unwrap_or_else(|_| {
+            Err(TableError::Damaged(
+                "panicked while opening them".to_owned(),
+            ))
+        })
     }
 
     fn open_checked(dir: &Path, number: u64) -> Result<Self, TableError> {
@@ -267,21 +317,45 @@ impl Generation {
             opened => opened,
         }
         .map_err(opening_failed)?;
-        let open = |space: Space| database.keyspace(space.name(), options).map_err(opening_failed);
-        let keyspaces = Space::ALL.into_iter().map(open).collect::<Result<Vec<_>, _>>()?;
+        let open = |space: Space| {
+            database
+                .keyspace(space.name(), options)
+                .map_err(opening_failed)
+        };
+        let keyspaces = Space::ALL
+            .into_iter()
+            .map(open)
+            .collect::<Result<Vec<_>, _>>()?;
         tenfour_metadata_client::dir::sync_keyspaces(&path)?;
         let damage = Arc::new(DamageTracker::for_generation(&path));
-        let newest =
-            keyspaces.iter().filter_map(|keyspace| keyspace.tree.get_highest_persisted_seqno()).max();
+        let newest = keyspaces
+            .iter()
+            .filter_map(|keyspace| keyspace.tree.get_highest_persisted_seqno())
+            .max();
         if missing_from.is_some_and(|from| newest >= Some(from)) {
-            damage.found("the journal ends before data that was flushed from it, so rows are missing");
+            damage.found(
+                "the journal ends before data that was flushed from it, so rows are missing",
+            );
         }
-        let remover = Remover { path, damage: Arc::clone(&damage), remove: AtomicBool::new(false) };
+        let remover = Remover {
+            path,
+            damage: Arc::clone(&damage),
+            remove: AtomicBool::new(false),
+        };
         let (is_obsolete, before) = (AtomicBool::new(false), ArcSwapOption::empty());
-        Ok(Self { number, is_obsolete, damage, pre_commit: before, keyspaces, database, remover })
+        Ok(Self {
+            number,
+            is_obsolete,
+            damage,
+            pre_commit: before,
+            keyspaces,
+            database,
+            remover,
+        })
     }
 
-    /// Reads all rows if fjall stopped earlier for an unknown reason, so that any damage is detected and recorded.
+    /// Reads all rows if fjall stopped earlier for an unknown reason, so that any damage is
+    /// detected and recorded.
     fn verify_if_suspect(&self) -> Result<(), TableError> {
         if !self.damage.is_suspect() {
             return Ok(());
@@ -290,7 +364,10 @@ impl Generation {
         for space in Space::ALL {
             let mut rows = self.keyspace(space).iter();
             loop {
-                match self.damage.guard_read(|| rows.next().map(Guard::into_inner).transpose()) {
+                match self
+                    .damage
+                    .guard_read(|| rows.next().map(Guard::into_inner).transpose())
+                {
                     Ok(Some(_)) => {}
                     Ok(None) | Err(TableError::Damaged(_)) => break,
                     Err(error) => return Err(error),
@@ -301,9 +378,11 @@ impl Generation {
         Ok(())
     }
 
-    /// Starts flushing full memtables; see [`WORKERS`]. The journal is synced first, so after a power cut the tables may lack the last commits, but are never ahead of the journal.
+    /// Starts flushing full memtables; see [`WORKERS`]. The journal is synced first, so after a
+    /// power cut the tables may lack the last commits, but are never ahead of the journal.
     fn rotate_full(&self) -> fjall::Result<()> {
-        let is_full = |keyspace: &&Keyspace| keyspace.tree.active_memtable().size() > MEMTABLE_BYTES;
+        let is_full =
+            |keyspace: &&Keyspace| keyspace.tree.active_memtable().size() > MEMTABLE_BYTES;
         let mut full = self.keyspaces.iter().filter(is_full).peekable();
         if full.peek().is_some() {
             self.database.persist(PersistMode::SyncAll)?;
@@ -326,19 +405,24 @@ impl Generation {
             if open.is_none() {
                 open = Some((space, begin(space)?));
             }
-            open.as_mut().map_or(Ok(()), |(_, rows)| rows.write(key, value).map_err(failed))
+            open.as_mut()
+                .map_or(Ok(()), |(_, rows)| rows.write(key, value).map_err(failed))
         })?;
         if let Some((_, finished)) = open.take() {
             finished.finish().map_err(failed)?;
         }
-        self.database.persist(PersistMode::SyncAll).map_err(failed)?;
+        self.database
+            .persist(PersistMode::SyncAll)
+            .map_err(failed)?;
         Ok(summary)
     }
 }
 
 impl Drop for Generation {
     fn drop(&mut self) {
-        self.remover.remove.store(self.is_obsolete.load(Ordering::Acquire), Ordering::Release);
+        self.remover
+            .remove
+            .store(self.is_obsolete.load(Ordering::Acquire), Ordering::Release);
     }
 }
 
@@ -371,14 +455,22 @@ struct View {
 impl Table for View {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, TableError> {
         let keyspace = self.generation.keyspace(space);
-        let found = self.generation.damage.guard_read(|| self.snapshot.get(keyspace, key))?;
+        let found = self
+            .generation
+            .damage
+            .guard_read(|| self.snapshot.get(keyspace, key))?;
         Ok(found.map(|value| value.to_vec()))
     }
 
     fn scan(&self, space: Space, start: &[u8], visit: &mut Visit<'_>) -> Result<(), TableError> {
-        let mut rows = self.snapshot.range(self.generation.keyspace(space), start..);
-        let mut next =
-            || self.generation.damage.guard_read(|| rows.next().map(Guard::into_inner).transpose());
+        let mut rows = self
+            .snapshot
+            .range(self.generation.keyspace(space), start..);
+        let mut next = || {
+            self.generation
+                .damage
+                .guard_read(|| rows.next().map(Guard::into_inner).transpose())
+        };
         while let Some((key, value)) = next()? {
             if visit(&key, &value)? == Scan::Stop {
                 break;

@@ -1,17 +1,25 @@
-//! Measures how long full memtables wait to be flushed. If the flush worker has stopped, memory and journals grow until the process dies.
+//! Measures how long full memtables wait to be flushed. If the flush worker has stopped, memory and
+//! journals grow until the process dies.
 
 use super::Space;
 use fjall::SeqNo;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// For each keyspace with waiting memtables: its flushed sequence number, and when that was first seen.
+/// For each keyspace with waiting memtables: its flushed sequence number, and when that was first
+/// seen.
 #[derive(Default)]
 pub(super) struct FlushWatch(BTreeMap<Space, (Option<SeqNo>, Instant)>);
 
 impl FlushWatch {
-    /// Returns how long a keyspace has had full memtables without flushing any. `written` is `None` if it has none, and otherwise its flushed sequence number.
-    pub(super) fn observe(&mut self, space: Space, written: Option<Option<SeqNo>>, now: Instant) -> Duration {
+    /// Returns how long a keyspace has had full memtables without flushing any. `written` is `None`
+    /// if it has none, and otherwise its flushed sequence number.
+    pub(super) fn observe(
+        &mut self,
+        space: Space,
+        written: Option<Option<SeqNo>>,
+        now: Instant,
+    ) -> Duration {
         let Some(written) = written else {
             self.0.remove(&space);
             return Duration::ZERO;
@@ -38,7 +46,11 @@ mod tests {
         assert_eq!(waits(None, 0), 0);
         assert_eq!(waits(Some(None), 10), 0);
         assert_eq!(waits(Some(None), 70), 60);
-        assert_eq!(waits(Some(Some(7)), 80), 0, "one was flushed, and another is waiting");
+        assert_eq!(
+            waits(Some(Some(7)), 80),
+            0,
+            "one was flushed, and another is waiting"
+        );
         assert_eq!(waits(Some(Some(7)), 380), 300);
         assert_eq!(waits(None, 381), 0);
         assert_eq!(waits(Some(Some(7)), 400), 0);

@@ -19,9 +19,11 @@ pub(super) fn path_of(dir: &Path, number: u64) -> PathBuf {
 /// Returns the current generation, or `None` for a new store.
 pub(super) fn current(dir: &Path) -> Result<Option<u64>, TableError> {
     match fs::read_to_string(dir.join(CURRENT)) {
-        Ok(text) => {
-            text.trim().parse().map(Some).map_err(|_| TableError::Corrupt(format!("{CURRENT}: {text:?}")))
-        }
+        Ok(text) => text
+            .trim()
+            .parse()
+            .map(Some)
+            .map_err(|_| TableError::Corrupt(format!("{CURRENT}: {text:?}"))),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error.into()),
     }

@@ -1,6 +1,10 @@
-//! Streams the changes to a table between two log entries: changed rows with their later values, and the keys of deleted rows.
+//! Streams the changes to a table between two log entries: changed rows with their later values,
+//! and the keys of deleted rows.
 //!
-//! The stream is framed and hashed like a snapshot (`snapshot.rs`), but starts with `10-4incr`. A deleted row has no value, and the length 0xffffffff. Keys come in sorted runs. A key that changed several times may appear in several runs, always with the same value, since all are read from one frozen view. Only one run's keys are held in memory.
+//! The stream is framed and hashed like a snapshot (`snapshot.rs`), but starts with `10-4incr`. A
+//! deleted row has no value, and the length 0xffffffff. Keys come in sorted runs. A key that
+//! changed several times may appear in several runs, always with the same value, since all are read
+//! from one frozen view. Only one run's keys are held in memory.
 
 use super::change_log::ChangedKeys;
 use super::snapshot::{Row, SnapshotError, SnapshotSummary, Writer, read_chunks, split_row};
@@ -32,10 +36,12 @@ fn write_runs(
     let mut writer = Writer::begin(out, MAGIC)?;
     let (mut run, mut bytes) = (BTreeSet::new(), 0);
     let mut write = |run: &mut BTreeSet<(Space, Vec<u8>)>| {
-        std::mem::take(run).into_iter().try_for_each(|(space, key)| {
-            let value = table.get(space, &key)?;
-            writer.row(space, &key, value.as_deref())
-        })
+        std::mem::take(run)
+            .into_iter()
+            .try_for_each(|(space, key)| {
+                let value = table.get(space, &key)?;
+                writer.row(space, &key, value.as_deref())
+            })
     };
     changed.visit(&mut |space, key| {
         if run.insert((space, key.to_vec())) {
@@ -51,7 +57,8 @@ fn write_runs(
     writer.finish()
 }
 
-/// Reads an increment, passing each chunk's changes to `visit` once the chunk is verified. The whole stream is intact only if this returns `Ok`.
+/// Reads an increment, passing each chunk's changes to `visit` once the chunk is verified. The
+/// whole stream is intact only if this returns `Ok`.
 pub fn read_increment(
     input: &mut dyn Read,
     visit: &mut dyn FnMut(Changes) -> Result<(), TableError>,
@@ -59,7 +66,8 @@ pub fn read_increment(
     read_chunks(input, MAGIC, &mut |mut chunk| {
         let (mut changes, mut rows) = (Changes::default(), 0);
         while !chunk.is_empty() {
-            let (Row { space, key, value }, rest) = split_row(chunk).ok_or(SnapshotError::Corrupt)?;
+            let (Row { space, key, value }, rest) =
+                split_row(chunk).ok_or(SnapshotError::Corrupt)?;
             changes.set(space, key.to_vec(), value.map(<[u8]>::to_vec));
             rows += 1;
             chunk = rest;
@@ -138,8 +146,12 @@ mod tests {
         changes.set(Space::Objects, b"gone".to_vec(), None);
         store.commit_entries(&(1..=1), changes.clone()).unwrap();
         let mut stream = Vec::new();
-        write_increment(&*store.freeze().unwrap(), &store.changed(0, 1).unwrap().unwrap(), &mut stream)
-            .unwrap();
+        write_increment(
+            &*store.freeze().unwrap(),
+            &store.changed(0, 1).unwrap().unwrap(),
+            &mut stream,
+        )
+        .unwrap();
         let read = |bytes: &[u8]| {
             let mut taken = None;
             read_increment(&mut &*bytes, &mut |changes| {
@@ -155,7 +167,10 @@ mod tests {
             altered[at] ^= 0x10;
             assert!(read(&altered).is_err(), "altered at {at}");
         }
-        assert!(matches!(read(&rows_of(&store)), Err(TableError::Snapshot(SnapshotError::UnknownFormat))));
+        assert!(matches!(
+            read(&rows_of(&store)),
+            Err(TableError::Snapshot(SnapshotError::UnknownFormat))
+        ));
         assert!(matches!(
             store.install(&mut &*stream),
             Err(TableError::Snapshot(SnapshotError::UnknownFormat))

@@ -1,6 +1,9 @@
 //! Ordered byte tables, which the state machine reads and writes and the stores persist.
 //!
-//! A [`Table`] is a read-only view, and a [`TableMut`] is writable. The state machine writes into an [`Overlay`], whose [`Changes`] a [`Store`] commits atomically with their log id, so a command that fails halfway leaves nothing. There are three equivalent stores: `MemoryStore` (the reference, for tests), [`FjallStore`] (index groups) and [`SledStore`] (group 0).
+//! A [`Table`] is a read-only view, and a [`TableMut`] is writable. The state machine writes into
+//! an [`Overlay`], whose [`Changes`] a [`Store`] commits atomically with their log id, so a command
+//! that fails halfway leaves nothing. There are three equivalent stores: `MemoryStore` (the
+//! reference, for tests), [`FjallStore`] (index groups) and [`SledStore`] (group 0).
 //!
 //! This module does not interpret rows or read clocks.
 
@@ -37,9 +40,11 @@ use thiserror::Error;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum Space {
-    /// Raft's own rows: the last applied log id and the membership. The state machine never accesses them.
+    /// Raft's own rows: the last applied log id and the membership. The state machine never
+    /// accesses them.
     Raft = 0,
-    /// Small rows: identity, versions, leases, fences, closed buckets and stripe locations. Also all of group 0's state.
+    /// Small rows: identity, versions, leases, fences, closed buckets and stripe locations. Also
+    /// all of group 0's state.
     State = 1,
     /// Cached command replies, kept until their lease's watermark passes them.
     Replies = 2,
@@ -86,7 +91,8 @@ impl Space {
     }
 }
 
-/// A table is unreadable, unwritable or corrupt. Unlike a rejected command, this is fatal for the replica.
+/// A table is unreadable, unwritable or corrupt. Unlike a rejected command, this is fatal for the
+/// replica.
 #[derive(Debug, Error)]
 pub enum TableError {
     #[error("the store failed: {0}")]
@@ -147,12 +153,19 @@ impl<T: Table + ?Sized> Table for &T {
     }
 }
 
-/// Stores the tables of one Raft group. Methods may be called from any thread, but commits must not be concurrent.
+/// Stores the tables of one Raft group. Methods may be called from any thread, but commits must not
+/// be concurrent.
 pub trait Store: Send + Sync + 'static {
-    /// Runs `read` on the consistent state after some commit. `read` must not call this method again, or commit.
-    fn read<R>(&self, read: impl FnOnce(&dyn Table) -> Result<R, TableError>) -> Result<R, TableError>;
+    /// Runs `read` on the consistent state after some commit. `read` must not call this method
+    /// again, or commit.
+    fn read<R>(
+        &self,
+        read: impl FnOnce(&dyn Table) -> Result<R, TableError>,
+    ) -> Result<R, TableError>;
 
-    /// Applies changes atomically, but not durably: after a crash, the store reflects some commit between the last checkpoint and the last commit. The caller includes the applied log id in the changes ([`Space::Raft`]), so that it knows where to resume replay.
+    /// Applies changes atomically, but not durably: after a crash, the store reflects some commit
+    /// between the last checkpoint and the last commit. The caller includes the applied log id in
+    /// the changes ([`Space::Raft`]), so that it knows where to resume replay.
     fn commit(&self, changes: Changes) -> Result<(), TableError>;
 
     /// Makes all earlier commits durable. The log may be purged only up to those commits.
@@ -161,6 +174,7 @@ pub trait Store: Send + Sync + 'static {
     /// Returns a consistent view that stays valid while commits continue, for [`write_snapshot`].
     fn freeze(&self) -> Result<Box<dyn Table + Send>, TableError>;
 
-    /// Durably and atomically replaces all data with a snapshot; a crash leaves the old state or the new one. A truncated, altered or unrecognised stream is rejected without changes.
+    /// Durably and atomically replaces all data with a snapshot; a crash leaves the old state or
+    /// the new one. A truncated, altered or unrecognised stream is rejected without changes.
     fn install(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError>;
 }

@@ -17,9 +17,13 @@ pub struct Changes {
 
 impl Changes {
     pub fn iter(&self) -> impl Iterator<Item = (Space, &[u8], Option<&[u8]>)> {
-        Space::ALL.into_iter().zip(&self.spaces).flat_map(|(space, rows)| {
-            rows.iter().map(move |(key, value)| (space, key.as_slice(), value.as_deref()))
-        })
+        Space::ALL
+            .into_iter()
+            .zip(&self.spaces)
+            .flat_map(|(space, rows)| {
+                rows.iter()
+                    .map(move |(key, value)| (space, key.as_slice(), value.as_deref()))
+            })
     }
     pub fn len(&self) -> usize {
         self.spaces.iter().map(BTreeMap::len).sum()
@@ -39,9 +43,10 @@ impl IntoIterator for Changes {
 
     fn into_iter(self) -> Self::IntoIter {
         let spaces = Space::ALL.into_iter().zip(self.spaces);
-        Box::new(
-            spaces.flat_map(|(space, rows)| rows.into_iter().map(move |(key, value)| (space, key, value))),
-        )
+        Box::new(spaces.flat_map(|(space, rows)| {
+            rows.into_iter()
+                .map(move |(key, value)| (space, key, value))
+        }))
     }
 }
 
@@ -49,13 +54,18 @@ impl IntoIterator for Changes {
 pub struct Overlay<'a, T: Table + ?Sized> {
     base: &'a T,
     changes: Changes,
-    /// Cache of the base table's [`Space::State`] rows, since every command of a batch reads the same few.
+    /// Cache of the base table's [`Space::State`] rows, since every command of a batch reads the
+    /// same few.
     state: RefCell<Rows>,
 }
 
 impl<'a, T: Table + ?Sized> Overlay<'a, T> {
     pub fn new(base: &'a T) -> Self {
-        Self { base, changes: Changes::default(), state: RefCell::default() }
+        Self {
+            base,
+            changes: Changes::default(),
+            state: RefCell::default(),
+        }
     }
     pub fn into_changes(self) -> Changes {
         self.changes
@@ -88,8 +98,11 @@ impl<T: Table + ?Sized> Table for Overlay<'_, T> {
     }
 
     fn scan(&self, space: Space, start: &[u8], visit: &mut Visit<'_>) -> Result<(), TableError> {
-        let mut changed =
-            self.changes.rows(space).range::<[u8], _>((Bound::Included(start), Bound::Unbounded)).peekable();
+        let mut changed = self
+            .changes
+            .rows(space)
+            .range::<[u8], _>((Bound::Included(start), Bound::Unbounded))
+            .peekable();
         let mut stopped = false;
         self.base.scan(space, start, &mut |key, value| {
             while let Some((ours, new)) = changed.next_if(|(ours, _)| ours.as_slice() < key) {

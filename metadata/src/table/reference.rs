@@ -19,7 +19,10 @@ impl MemoryStore {
 }
 
 impl Store for MemoryStore {
-    fn read<R>(&self, read: impl FnOnce(&dyn Table) -> Result<R, TableError>) -> Result<R, TableError> {
+    fn read<R>(
+        &self,
+        read: impl FnOnce(&dyn Table) -> Result<R, TableError>,
+    ) -> Result<R, TableError> {
         read(&**self.table.read())
     }
     fn commit(&self, changes: Changes) -> Result<(), TableError> {

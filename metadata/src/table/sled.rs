@@ -1,6 +1,9 @@
 //! The store of group 0: one sled tree, mirrored in memory.
 //!
-//! The cluster's state (map, buckets and users) fits in memory, so reads never touch the disk, and a view is consistent because it holds a lock. A row's key in the tree is its space's number, its key and a chunk number. Values above `SLED_VALUE_BYTES_MAX` are split into chunks, because sled would store them in files that are never synced.
+//! The cluster's state (map, buckets and users) fits in memory, so reads never touch the disk, and
+//! a view is consistent because it holds a lock. A row's key in the tree is its space's number, its
+//! key and a chunk number. Values above `SLED_VALUE_BYTES_MAX` are split into chunks, because sled
+//! would store them in files that are never synced.
 //!
 //! sled's own flush does not reach the disk, so the caller supplies a `sync` function that does.
 
@@ -14,7 +17,8 @@ use tenfour_types::limits::SLED_VALUE_BYTES_MAX;
 
 /// Maximum chunk size. With its key and sled's header, it stays below `SLED_VALUE_BYTES_MAX`.
 const CHUNK_BYTES: usize = SLED_VALUE_BYTES_MAX - 2048;
-/// Size of the chunk number at the end of each key, and of the chunk count at the start of each chunk.
+/// Size of the chunk number at the end of each key, and of the chunk count at the start of each
+/// chunk.
 const CHUNK_NUMBER_BYTES: usize = 2;
 /// Chunks per batch when installing a snapshot.
 const INSTALL_BATCH: usize = 256;
@@ -40,15 +44,26 @@ struct CurrentTree {
 impl SledStore {
     /// Opens the tables called `name` in the database, or creates empty ones.
     pub fn open(database: sled::Db, name: &str, sync: Sync) -> Result<Self, TableError> {
-        // On a process's first batch, sled spins until no other operation is running. Do that now, while there is none.
-        database.apply_batch(sled::Batch::default()).map_err(failed)?;
+        // On a process's first batch, sled spins until no other operation is running. Do that now,
+        // while there is none.
+        database
+            .apply_batch(sled::Batch::default())
+            .map_err(failed)?;
         let number = match database.get(current_key(name)).map_err(failed)?.as_deref() {
             None => 0,
             Some(&[number @ 0..=1]) => number,
-            Some(_) => return Err(TableError::Corrupt(format!("{name}: invalid current tree number"))),
+            Some(_) => {
+                return Err(TableError::Corrupt(format!(
+                    "{name}: invalid current tree number"
+                )));
+            }
         };
-        let tree = database.open_tree(tree_name(name, number)).map_err(failed)?;
-        database.drop_tree(tree_name(name, 1 - number)).map_err(failed)?;
+        let tree = database
+            .open_tree(tree_name(name, number))
+            .map_err(failed)?;
+        database
+            .drop_tree(tree_name(name, 1 - number))
+            .map_err(failed)?;
         let mirror = RwLock::new(Arc::new(load(&tree)?));
         Ok(Self {
             database,
@@ -66,7 +81,10 @@ impl SledStore {
 }
 
 impl Store for SledStore {
-    fn read<R>(&self, read: impl FnOnce(&dyn Table) -> Result<R, TableError>) -> Result<R, TableError> {
+    fn read<R>(
+        &self,
+        read: impl FnOnce(&dyn Table) -> Result<R, TableError>,
+    ) -> Result<R, TableError> {
         // Read under the lock: cloning the `Arc` would make the next commit copy the whole mirror.
         read(&**self.mirror.read())
     }
@@ -76,7 +94,9 @@ impl Store for SledStore {
         let mut batch = sled::Batch::default();
         let before = self.mirror.read();
         for (space, key, value) in changes.iter() {
-            let old_chunks = before.get(space, key)?.map_or(0, |old| chunk_count(old.len()));
+            let old_chunks = before
+                .get(space, key)?
+                .map_or(0, |old| chunk_count(old.len()));
             let chunks = value.map_or(0, |value| chunk_count(value.len()));
             for number in chunks..old_chunks {
                 batch.remove(chunk_key(space, key, number));
@@ -102,8 +122,13 @@ impl Store for SledStore {
     fn install(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
         let mut current = self.current.lock();
         let number = 1 - current.number;
-        self.database.drop_tree(tree_name(&self.name, number)).map_err(failed)?;
-        let tree = self.database.open_tree(tree_name(&self.name, number)).map_err(failed)?;
+        self.database
+            .drop_tree(tree_name(&self.name, number))
+            .map_err(failed)?;
+        let tree = self
+            .database
+            .open_tree(tree_name(&self.name, number))
+            .map_err(failed)?;
         let mut mirror = MemoryTable::default();
         let (mut batch, mut chunks) = (sled::Batch::default(), 0);
         let summary = snapshot::read_snapshot(snapshot, &mut |space, key, value| {
@@ -112,7 +137,8 @@ impl Store for SledStore {
                 chunks += 1;
             }
             if chunks >= INSTALL_BATCH {
-                tree.apply_batch(std::mem::take(&mut batch)).map_err(failed)?;
+                tree.apply_batch(std::mem::take(&mut batch))
+                    .map_err(failed)?;
                 chunks = 0;
             }
             mirror.put(space, key.to_vec(), value.to_vec());
@@ -120,11 +146,15 @@ impl Store for SledStore {
         })?;
         tree.apply_batch(batch).map_err(failed)?;
         self.flush()?;
-        self.database.insert(current_key(&self.name), &[number]).map_err(failed)?;
+        self.database
+            .insert(current_key(&self.name), &[number])
+            .map_err(failed)?;
         self.flush()?;
         *self.mirror.write() = Arc::new(mirror);
         *current = CurrentTree { number, tree };
-        self.database.drop_tree(tree_name(&self.name, 1 - number)).map_err(failed)?;
+        self.database
+            .drop_tree(tree_name(&self.name, 1 - number))
+            .map_err(failed)?;
         Ok(summary)
     }
 }
@@ -176,22 +206,35 @@ fn load(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
     let mut counts: BTreeMap<(Space, Vec<u8>), usize> = BTreeMap::new();
     for row in tree {
         let (key, chunk) = row.map_err(failed)?;
-        let corrupt =
-            || TableError::Corrupt(format!("invalid row with a key of {} bytes in sled", key.len()));
+        let corrupt = || {
+            TableError::Corrupt(format!(
+                "invalid row with a key of {} bytes in sled",
+                key.len()
+            ))
+        };
         let (&space, rest) = key.split_first().ok_or_else(corrupt)?;
         let space = *Space::ALL.get(usize::from(space)).ok_or_else(corrupt)?;
-        let (key, &number) = rest.split_last_chunk::<CHUNK_NUMBER_BYTES>().ok_or_else(corrupt)?;
-        let (&count, chunk) = chunk.split_first_chunk::<CHUNK_NUMBER_BYTES>().ok_or_else(corrupt)?;
+        let (key, &number) = rest
+            .split_last_chunk::<CHUNK_NUMBER_BYTES>()
+            .ok_or_else(corrupt)?;
+        let (&count, chunk) = chunk
+            .split_first_chunk::<CHUNK_NUMBER_BYTES>()
+            .ok_or_else(corrupt)?;
         let name = (space, key.to_vec());
         counts.insert(name.clone(), usize::from(u16::from_be_bytes(count)));
-        rows.entry(name).or_default().insert(u16::from_be_bytes(number), chunk.to_vec());
+        rows.entry(name)
+            .or_default()
+            .insert(u16::from_be_bytes(number), chunk.to_vec());
     }
     let mut table = MemoryTable::default();
     for ((space, key), chunks) in rows {
         let is_complete = chunks.keys().copied().map(usize::from).eq(0..chunks.len());
         let name = (space, key);
         if !is_complete || counts.get(&name) != Some(&chunks.len()) {
-            return Err(TableError::Corrupt(format!("chunks of a row are missing in {}", space.name())));
+            return Err(TableError::Corrupt(format!(
+                "chunks of a row are missing in {}",
+                space.name()
+            )));
         }
         table.put(space, name.1, chunks.into_values().flatten().collect());
     }

@@ -1,4 +1,5 @@
-//! The snapshot stream format: all rows of all spaces in order, in chunks that are each followed by a running hash.
+//! The snapshot stream format: all rows of all spaces in order, in chunks that are each followed by
+//! a running hash.
 //!
 //! ```text
 //! header   "10-4snap", version (u16), 0 (6 bytes)
@@ -6,7 +7,9 @@
 //! row      space (u8), key length (u32), value length (u32), key, value
 //! end      0 (u32), number of rows (u64), running hash (16)
 //! ```
-//! Numbers are little-endian. The running hash is BLAKE3 over all preceding bytes except the running hashes, truncated to 16 bytes. It detects altered, missing, repeated and reordered chunks. The same rows give the same bytes from every store. Only one chunk is held in memory.
+//! Numbers are little-endian. The running hash is BLAKE3 over all preceding bytes except the
+//! running hashes, truncated to 16 bytes. It detects altered, missing, repeated and reordered
+//! chunks. The same rows give the same bytes from every store. Only one chunk is held in memory.
 
 use super::{Scan, Space, Table, TableError};
 use std::io::{Read, Write};
@@ -23,7 +26,8 @@ const TOMBSTONE: u32 = u32::MAX;
 const KEY_BYTES_MAX: usize = u16::MAX as usize;
 /// A chunk is closed when it reaches this size.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Maximum chunk size accepted. A large row can push a chunk beyond `CHUNK_BYTES`, by at most a multiple of a Raft entry's size.
+/// Maximum chunk size accepted. A large row can push a chunk beyond `CHUNK_BYTES`, by at most a
+/// multiple of a Raft entry's size.
 const CHUNK_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, Error, PartialEq, Eq)]
@@ -77,16 +81,32 @@ pub(super) struct Writer<'a> {
 impl<'a> Writer<'a> {
     /// Starts a stream with this magic number.
     pub(super) fn begin(out: &'a mut dyn Write, magic: &[u8; 8]) -> Result<Self, TableError> {
-        let mut writer = Writer { out, hasher: blake3::Hasher::new(), chunk: Vec::new(), rows: 0, bytes: 0 };
+        let mut writer = Writer {
+            out,
+            hasher: blake3::Hasher::new(),
+            chunk: Vec::new(),
+            rows: 0,
+            bytes: 0,
+        };
         writer.emit(&header(magic))?;
         Ok(writer)
     }
 
     /// Writes a row, or a deletion if `value` is `None`.
-    pub(super) fn row(&mut self, space: Space, key: &[u8], value: Option<&[u8]>) -> Result<(), TableError> {
+    pub(super) fn row(
+        &mut self,
+        space: Space,
+        key: &[u8],
+        value: Option<&[u8]>,
+    ) -> Result<(), TableError> {
         self.chunk.push(space as u8);
-        self.chunk.extend_from_slice(&(key.len() as u32).to_le_bytes());
-        self.chunk.extend_from_slice(&value.map_or(TOMBSTONE, |value| value.len() as u32).to_le_bytes());
+        self.chunk
+            .extend_from_slice(&(key.len() as u32).to_le_bytes());
+        self.chunk.extend_from_slice(
+            &value
+                .map_or(TOMBSTONE, |value| value.len() as u32)
+                .to_le_bytes(),
+        );
         self.chunk.extend_from_slice(key);
         self.chunk.extend_from_slice(value.unwrap_or_default());
         self.rows += 1;
@@ -115,7 +135,11 @@ impl<'a> Writer<'a> {
         self.emit(&self.rows.to_le_bytes())?;
         let digest = self.emit_hash()?;
         self.out.flush()?;
-        Ok(SnapshotSummary { rows: self.rows, bytes: self.bytes, digest })
+        Ok(SnapshotSummary {
+            rows: self.rows,
+            bytes: self.bytes,
+            digest,
+        })
     }
 
     fn emit(&mut self, bytes: &[u8]) -> Result<(), TableError> {
@@ -148,22 +172,30 @@ fn running_hash(hasher: &blake3::Hasher) -> [u8; HASH_BYTES] {
 /// Callback for each row of a snapshot: space, key and value.
 pub(super) type RowVisitor<'a> = dyn FnMut(Space, &[u8], &[u8]) -> Result<(), TableError> + 'a;
 
-/// Reads a snapshot, visiting each chunk's rows once the chunk is verified. The whole stream is intact only if this returns `Ok`, so the caller must be able to discard everything.
+/// Reads a snapshot, visiting each chunk's rows once the chunk is verified. The whole stream is
+/// intact only if this returns `Ok`, so the caller must be able to discard everything.
 pub(super) fn read_snapshot(
     input: &mut dyn Read,
     visit: &mut RowVisitor<'_>,
 ) -> Result<SnapshotSummary, TableError> {
     let mut last = None;
-    read_chunks(input, MAGIC, &mut |chunk| visit_chunk(chunk, &mut last, visit))
+    read_chunks(input, MAGIC, &mut |chunk| {
+        visit_chunk(chunk, &mut last, visit)
+    })
 }
 
-/// Reads a stream with this magic number, passing each verified chunk to `visit`, which returns its row count.
+/// Reads a stream with this magic number, passing each verified chunk to `visit`, which returns its
+/// row count.
 pub(super) fn read_chunks(
     input: &mut dyn Read,
     magic: &[u8; 8],
     visit: &mut dyn FnMut(&[u8]) -> Result<u64, TableError>,
 ) -> Result<SnapshotSummary, TableError> {
-    let mut reader = Reader { input, hasher: blake3::Hasher::new(), bytes: 0 };
+    let mut reader = Reader {
+        input,
+        hasher: blake3::Hasher::new(),
+        bytes: 0,
+    };
     let mut found = [0; HEADER_BYTES];
     reader.fill(&mut found)?;
     if found[..10] != header(magic)[..10] {
@@ -190,7 +222,11 @@ pub(super) fn read_chunks(
     if u64::from_le_bytes(count) != rows {
         return Err(SnapshotError::Corrupt.into());
     }
-    Ok(SnapshotSummary { rows, bytes: reader.bytes, digest })
+    Ok(SnapshotSummary {
+        rows,
+        bytes: reader.bytes,
+        digest,
+    })
 }
 
 struct Reader<'a> {
@@ -206,7 +242,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Reads `length` bytes. Allocates only as data arrives, because the length is not verified yet.
+    /// Reads `length` bytes. Allocates only as data arrives, because the length is not verified
+    /// yet.
     fn chunk(&mut self, length: usize, chunk: &mut Vec<u8>) -> Result<(), TableError> {
         chunk.clear();
         let read = Read::take(&mut self.input, length as u64).read_to_end(chunk)?;
@@ -220,16 +257,22 @@ impl Reader<'_> {
 
     fn fill_unhashed(&mut self, bytes: &mut [u8]) -> Result<(), TableError> {
         self.bytes += bytes.len() as u64;
-        self.input.read_exact(bytes).map_err(|error| match error.kind() {
-            std::io::ErrorKind::UnexpectedEof => SnapshotError::Corrupt.into(),
-            _ => TableError::Io(error),
-        })
+        self.input
+            .read_exact(bytes)
+            .map_err(|error| match error.kind() {
+                std::io::ErrorKind::UnexpectedEof => SnapshotError::Corrupt.into(),
+                _ => TableError::Io(error),
+            })
     }
 
     fn check_hash(&mut self) -> Result<[u8; HASH_BYTES], TableError> {
         let mut found = [0; HASH_BYTES];
         self.fill_unhashed(&mut found)?;
-        if found == running_hash(&self.hasher) { Ok(found) } else { Err(SnapshotError::Corrupt.into()) }
+        if found == running_hash(&self.hasher) {
+            Ok(found)
+        } else {
+            Err(SnapshotError::Corrupt.into())
+        }
     }
 }
 
@@ -243,7 +286,10 @@ fn visit_chunk(
     while !chunk.is_empty() {
         let (Row { space, key, value }, rest) = split_row(chunk).ok_or(SnapshotError::Corrupt)?;
         let value = value.ok_or(SnapshotError::Corrupt)?;
-        if last.as_ref().is_some_and(|(at, before)| (*at, before.as_slice()) >= (space, key)) {
+        if last
+            .as_ref()
+            .is_some_and(|(at, before)| (*at, before.as_slice()) >= (space, key))
+        {
             return Err(SnapshotError::Corrupt.into());
         }
         let previous = last.get_or_insert_with(|| (space, Vec::new()));
@@ -268,7 +314,9 @@ pub(super) fn split_row(chunk: &[u8]) -> Option<(Row<'_>, &[u8])> {
     }
     let (value, rest) = match u32::from_le_bytes([v0, v1, v2, v3]) {
         TOMBSTONE => (None, rest),
-        length => rest.split_at_checked(length as usize).map(|(value, rest)| (Some(value), rest))?,
+        length => rest
+            .split_at_checked(length as usize)
+            .map(|(value, rest)| (Some(value), rest))?,
     };
     Some((Row { space, key, value }, rest))
 }

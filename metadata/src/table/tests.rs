@@ -83,13 +83,22 @@ fn truncated_or_altered_snapshot_is_rejected_without_changes() {
     let rejected = |bytes: &[u8]| {
         let error = store.install(&mut &*bytes).unwrap_err();
         assert!(matches!(error, TableError::Snapshot(_)), "{error}");
-        store.read(|table| Ok(rows(table, Space::Raft, &[]).is_empty())).unwrap()
+        store
+            .read(|table| Ok(rows(table, Space::Raft, &[]).is_empty()))
+            .unwrap()
     };
-    for cut in (0..bytes.len()).step_by(4099).chain(bytes.len() - 40..bytes.len()) {
+    for cut in (0..bytes.len())
+        .step_by(4099)
+        .chain(bytes.len() - 40..bytes.len())
+    {
         assert!(rejected(&bytes[..cut]), "cut at {cut}");
     }
     let mut altered = bytes.clone();
-    for at in (0..bytes.len()).step_by(5003).chain(0..16).chain(bytes.len() - 40..bytes.len()) {
+    for at in (0..bytes.len())
+        .step_by(5003)
+        .chain(0..16)
+        .chain(bytes.len() - 40..bytes.len())
+    {
         altered[at] ^= 0x10;
         assert!(rejected(&altered), "altered at {at}");
         altered[at] ^= 0x10;
@@ -123,9 +132,15 @@ fn rejected_snapshot_leaves_fjall_unchanged() {
     store.install(&mut &bytes[..bytes.len() / 2]).unwrap_err();
     assert_eq!(store.read(|table| Ok(bytes_of(table))).unwrap(), bytes);
     // A view taken before an install keeps its contents.
-    store.install(&mut bytes_of(&MemoryTable::default()).as_slice()).unwrap();
+    store
+        .install(&mut bytes_of(&MemoryTable::default()).as_slice())
+        .unwrap();
     assert_eq!(bytes_of(&*old), bytes);
-    assert!(store.read(|table| Ok(rows(table, Space::Objects, &[]).is_empty())).unwrap());
+    assert!(
+        store
+            .read(|table| Ok(rows(table, Space::Objects, &[]).is_empty()))
+            .unwrap()
+    );
     drop(old);
     let generations = std::fs::read_dir(dir.path()).unwrap().count();
     assert_eq!(generations, 2, "CURRENT and one generation");
@@ -145,7 +160,11 @@ fn view_stays_readable_across_snapshot_installs() {
     assert!(dir.path().join("gen-2").exists());
     assert!(bytes_of(&*view) == bytes);
     drop(view);
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "CURRENT and one generation");
+    assert_eq!(
+        std::fs::read_dir(dir.path()).unwrap().count(),
+        2,
+        "CURRENT and one generation"
+    );
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -161,7 +180,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Builds commit `number`, which inserts, replaces and removes rows in several spaces, and records its own number.
+/// Builds commit `number`, which inserts, replaces and removes rows in several spaces, and records
+/// its own number.
 fn commit(number: u64) -> Changes {
     let base = MemoryTable::default();
     let mut overlay = Overlay::new(&base);
@@ -198,9 +218,14 @@ fn killed_fjall_store_recovers_to_commit_since_checkpoint() {
             let image = dir.path().join(format!("image-{number}"));
             copy(&live, &image);
             let reopened = FjallStore::open(&image).unwrap();
-            let applied = reopened.read(|table| table.get(Space::Raft, b"applied")).unwrap();
+            let applied = reopened
+                .read(|table| table.get(Space::Raft, b"applied"))
+                .unwrap();
             let applied = applied.map_or(0, |bytes| u64::from_be_bytes(bytes.try_into().unwrap()));
-            assert!((checkpoint..=number).contains(&applied), "{applied} after {checkpoint}");
+            assert!(
+                (checkpoint..=number).contains(&applied),
+                "{applied} after {checkpoint}"
+            );
             assert!(
                 reopened.read(|table| Ok(bytes_of(table))).unwrap() == states[&applied],
                 "the state is exactly that of commit {applied}"
@@ -214,7 +239,10 @@ fn killed_fjall_store_recovers_to_commit_since_checkpoint() {
         }
     }
     assert_eq!(seen.len(), 8);
-    assert!(seen.iter().any(|&lost| lost > 0), "the test needs at least one lost commit: {seen:?}");
+    assert!(
+        seen.iter().any(|&lost| lost > 0),
+        "the test needs at least one lost commit: {seen:?}"
+    );
 }
 
 #[test]
@@ -246,7 +274,10 @@ fn lost_pages_lose_only_commits_since_checkpoint() {
         torn[hole..end.min(hole + 700)].fill(0);
         std::fs::write(image.join("gen-1/0.jnl"), torn).unwrap();
         let reopened = FjallStore::open(&image).unwrap();
-        let applied = reopened.read(|table| table.get(Space::Raft, b"applied")).unwrap().unwrap();
+        let applied = reopened
+            .read(|table| table.get(Space::Raft, b"applied"))
+            .unwrap()
+            .unwrap();
         let applied = u64::from_be_bytes(applied.try_into().unwrap());
         assert!((40..60).contains(&applied), "{applied}");
         assert!(reopened.read(|table| Ok(bytes_of(table))).unwrap() == states[applied as usize]);
@@ -257,21 +288,32 @@ fn lost_pages_lose_only_commits_since_checkpoint() {
         std::fs::remove_dir_all(&image).unwrap();
         applied_after.push(applied);
     }
-    assert!(applied_after.len() > 5 && applied_after.is_sorted(), "{applied_after:?}");
+    assert!(
+        applied_after.len() > 5 && applied_after.is_sorted(),
+        "{applied_after:?}"
+    );
 }
 
 #[test]
 fn large_values_survive_sled_and_shrink_again() {
     let dir = tempfile::tempdir().unwrap();
     let open = || {
-        let database = ::sled::Config::default().path(dir.path()).segment_size(16 << 20).open().unwrap();
+        let database = ::sled::Config::default()
+            .path(dir.path())
+            .segment_size(16 << 20)
+            .open()
+            .unwrap();
         SledStore::open(database, "cluster", std::sync::Arc::new(|| Ok(()))).unwrap()
     };
     let store = open();
     let put = |store: &SledStore, bytes: usize| {
         let base = MemoryTable::default();
         let mut overlay = Overlay::new(&base);
-        overlay.put(Space::State, vec![1], (0..bytes).map(|at| at as u8).collect());
+        overlay.put(
+            Space::State,
+            vec![1],
+            (0..bytes).map(|at| at as u8).collect(),
+        );
         overlay.put(Space::State, vec![1, 0, 0], vec![3]);
         store.commit(overlay.into_changes()).unwrap();
     };
@@ -309,7 +351,8 @@ fn memtables_are_flushed_despite_busy_worker() {
         let store = std::sync::Arc::clone(&store);
         move || {
             store.commit(row_in_each(others, 0, 7_900_000)).unwrap();
-            // While this memtable is flushed, all others are full, and each small commit finds them full.
+            // While this memtable is flushed, all others are full, and each small commit finds them
+            // full.
             store.commit(row_in_each(first, 0, 9_000_000)).unwrap();
             store.commit(row_in_each(others, 1, 600_000)).unwrap();
             for number in 2..5_000 {
@@ -318,11 +361,16 @@ fn memtables_are_flushed_despite_busy_worker() {
             let _ = done.send(());
         }
     });
-    is_done.recv_timeout(Duration::from_secs(100)).expect("the commits should not block");
+    is_done
+        .recv_timeout(Duration::from_secs(100))
+        .expect("the commits should not block");
     writer.join().unwrap();
     let (started, mut waits) = (Instant::now(), Duration::MAX);
     while waits > Duration::ZERO || store.unwritten_bytes() > 9 << 20 {
-        assert!(started.elapsed() < Duration::from_secs(100), "not flushed for {waits:?}");
+        assert!(
+            started.elapsed() < Duration::from_secs(100),
+            "not flushed for {waits:?}"
+        );
         waits = store.flush_wait(Instant::now());
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -340,7 +388,11 @@ fn commits_are_atomic_to_readers_during_flush() {
             overlay.put(first, vec![0], vec![number]);
             // More than a memtable holds, so it is flushed during the next commits.
             for row in 0..10_000u64 {
-                overlay.put(Space::Objects, row.to_be_bytes().to_vec(), vec![number; 1000]);
+                overlay.put(
+                    Space::Objects,
+                    row.to_be_bytes().to_vec(),
+                    vec![number; 1000],
+                );
             }
             overlay.put(last, vec![0], vec![number]);
             store.commit(overlay.into_changes()).unwrap();
@@ -380,11 +432,24 @@ fn a_damaged_table_is_noticed_remembered_and_replaced() {
     drop(store);
     damage(dir.path(), Space::Stripes);
     let store = FjallStore::open(dir.path()).unwrap();
-    assert_eq!(store.damage(), None, "the damaged table has not been read yet");
-    assert_eq!(store.read(|table| Ok(rows(table, Space::Objects, &[]).len())).unwrap(), 200);
+    assert_eq!(
+        store.damage(),
+        None,
+        "the damaged table has not been read yet"
+    );
+    assert_eq!(
+        store
+            .read(|table| Ok(rows(table, Space::Objects, &[]).len()))
+            .unwrap(),
+        200
+    );
     let key = [6u32.to_be_bytes(), 0u32.to_be_bytes()].concat();
     let read = |store: &FjallStore| store.read(|table| table.get(Space::Stripes, &key));
-    assert!(matches!(read(&store), Err(TableError::Damaged(_))), "{:?}", read(&store));
+    assert!(
+        matches!(read(&store), Err(TableError::Damaged(_))),
+        "{:?}",
+        read(&store)
+    );
     let reason = store.damage().unwrap();
     drop(store);
     assert_eq!(
@@ -394,20 +459,32 @@ fn a_damaged_table_is_noticed_remembered_and_replaced() {
     );
 
     FjallStore::replace(dir.path(), &mut &bytes[..bytes.len() / 2]).unwrap_err();
-    assert!(FjallStore::open(dir.path()).unwrap().damage().is_some(), "a truncated snapshot changes nothing");
+    assert!(
+        FjallStore::open(dir.path()).unwrap().damage().is_some(),
+        "a truncated snapshot changes nothing"
+    );
     FjallStore::replace(dir.path(), &mut bytes.as_slice()).unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
     assert_eq!(store.damage(), None);
     assert!(store.read(|table| Ok(bytes_of(table))).unwrap() == bytes);
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "CURRENT and one generation");
+    assert_eq!(
+        std::fs::read_dir(dir.path()).unwrap().count(),
+        2,
+        "CURRENT and one generation"
+    );
 }
 
 #[test]
 fn damaged_table_list_deletes_no_tables() {
     let dir = tempfile::tempdir().unwrap();
     let bytes = bytes_of(&sample());
-    FjallStore::open(dir.path()).unwrap().install(&mut bytes.as_slice()).unwrap();
-    let keyspace = dir.path().join(format!("gen-2/keyspaces/{}", Space::Objects as usize + 1));
+    FjallStore::open(dir.path())
+        .unwrap()
+        .install(&mut bytes.as_slice())
+        .unwrap();
+    let keyspace = dir
+        .path()
+        .join(format!("gen-2/keyspaces/{}", Space::Objects as usize + 1));
     let tables = || std::fs::read_dir(keyspace.join("tables")).unwrap().count();
     let current = std::fs::read(keyspace.join("current")).unwrap();
     let list = keyspace.join(format!("v{}", current[0]));
@@ -417,11 +494,20 @@ fn damaged_table_list_deletes_no_tables() {
         flipped[at] ^= 1;
         std::fs::write(&list, flipped).unwrap();
         let opened = FjallStore::open(dir.path()).map(drop);
-        assert!(matches!(opened, Err(TableError::Damaged(_))), "{at}: {opened:?}");
+        assert!(
+            matches!(opened, Err(TableError::Damaged(_))),
+            "{at}: {opened:?}"
+        );
         assert_eq!(tables(), before);
     }
     std::fs::write(&list, intact).unwrap();
-    assert!(FjallStore::open(dir.path()).unwrap().read(|table| Ok(bytes_of(table))).unwrap() == bytes);
+    assert!(
+        FjallStore::open(dir.path())
+            .unwrap()
+            .read(|table| Ok(bytes_of(table)))
+            .unwrap()
+            == bytes
+    );
 }
 
 #[test]
@@ -431,10 +517,15 @@ fn journal_damage_before_flushed_data_is_not_treated_as_torn() {
     for number in 0..9 {
         store.commit(row_in_each(&Space::ALL, number, 100)).unwrap();
     }
-    store.commit(row_in_each(&[Space::State], 9, 9_000_000)).unwrap();
+    store
+        .commit(row_in_each(&[Space::State], 9, 9_000_000))
+        .unwrap();
     let started = Instant::now();
     while store.unwritten_bytes() > 1 << 20 {
-        assert!(started.elapsed() < Duration::from_secs(100), "the memtable was not flushed");
+        assert!(
+            started.elapsed() < Duration::from_secs(100),
+            "the memtable was not flushed"
+        );
         std::thread::sleep(Duration::from_millis(10));
     }
     drop(store);
@@ -453,7 +544,10 @@ fn journal_damage_before_flushed_data_is_not_treated_as_torn() {
         rotten[at] ^= 0x40;
         std::fs::write(image.join("gen-1/0.jnl"), rotten).unwrap();
         let reason = FjallStore::open(&image).unwrap().damage();
-        assert!(reason.is_some_and(|reason| reason.contains("rows are missing")), "at {at}");
+        assert!(
+            reason.is_some_and(|reason| reason.contains("rows are missing")),
+            "at {at}"
+        );
         assert!(
             FjallStore::open(&image).unwrap().damage().is_some(),
             "the damage is remembered after a restart"
@@ -484,7 +578,10 @@ fn table_shrinks_after_half_is_deleted() {
     let wait_for_flush = || {
         let started = Instant::now();
         while store.unwritten_bytes() > 1 << 20 {
-            assert!(started.elapsed() < Duration::from_secs(100), "the memtable was not flushed");
+            assert!(
+                started.elapsed() < Duration::from_secs(100),
+                "the memtable was not flushed"
+            );
             std::thread::sleep(Duration::from_millis(10));
         }
     };
@@ -506,16 +603,28 @@ fn table_shrinks_after_half_is_deleted() {
             }
             store.commit(overlay.into_changes()).unwrap();
         }
-        store.commit(row_in_each(&[Space::Objects], last, 9_000_000)).unwrap();
+        store
+            .commit(row_in_each(&[Space::Objects], last, 9_000_000))
+            .unwrap();
         wait_for_flush();
     }
     let view = store.freeze().unwrap();
     let before = rows(&*view, Space::Objects, &[]);
     assert_eq!(before.len() as u64, 15 * rows_each + 1);
     drop(view);
-    let thresholds = CompactionThresholds { tombstones: 1000, level_bytes: 1 << 20, free_bytes: 1 << 30 };
-    let full = CompactionThresholds { free_bytes: 1 << 20, ..thresholds };
-    assert!(!store.compact_deleted(&full).unwrap(), "not enough free space for the merge");
+    let thresholds = CompactionThresholds {
+        tombstones: 1000,
+        level_bytes: 1 << 20,
+        free_bytes: 1 << 30,
+    };
+    let full = CompactionThresholds {
+        free_bytes: 1 << 20,
+        ..thresholds
+    };
+    assert!(
+        !store.compact_deleted(&full).unwrap(),
+        "not enough free space for the merge"
+    );
     let (started, mut merged, mut idle_rounds) = (Instant::now(), 0, 0);
     // Keep trying for a while, since nothing is merged during fjall's own compactions.
     while idle_rounds < 20 {
@@ -525,16 +634,37 @@ fn table_shrinks_after_half_is_deleted() {
             idle_rounds += 1;
             std::thread::sleep(Duration::from_millis(20));
         }
-        assert!(started.elapsed() < Duration::from_secs(100), "compaction does not finish");
+        assert!(
+            started.elapsed() < Duration::from_secs(100),
+            "compaction does not finish"
+        );
     }
     assert!(merged > 0);
-    assert!(store.read(|table| Ok(rows(table, Space::Objects, &[]))).unwrap() == before);
+    assert!(
+        store
+            .read(|table| Ok(rows(table, Space::Objects, &[])))
+            .unwrap()
+            == before
+    );
     drop(store);
     // Reopening deletes the obsolete files.
     let store = FjallStore::open(dir.path()).unwrap();
-    assert!(store.read(|table| Ok(rows(table, Space::Objects, &[]))).unwrap() == before);
-    let tables = dir.path().join(format!("gen-1/keyspaces/{}/tables", Space::Objects as usize + 1));
-    let bytes: u64 =
-        std::fs::read_dir(tables).unwrap().map(|table| table.unwrap().metadata().unwrap().len()).sum();
-    assert!(bytes < 30_000_000, "{bytes} bytes for 15 MB of rows, and 9 MB of another");
+    assert!(
+        store
+            .read(|table| Ok(rows(table, Space::Objects, &[])))
+            .unwrap()
+            == before
+    );
+    let tables = dir.path().join(format!(
+        "gen-1/keyspaces/{}/tables",
+        Space::Objects as usize + 1
+    ));
+    let bytes: u64 = std::fs::read_dir(tables)
+        .unwrap()
+        .map(|table| table.unwrap().metadata().unwrap().len())
+        .sum();
+    assert!(
+        bytes < 30_000_000,
+        "{bytes} bytes for 15 MB of rows, and 9 MB of another"
+    );
 }

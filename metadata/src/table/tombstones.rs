@@ -1,6 +1,9 @@
 //! Compacts keyspaces to reclaim the disk space of deleted rows.
 //!
-//! fjall records a deletion as a small tombstone, and merges it with the row only when a level grows too large. If half of a large table is deleted, as after a split, the tombstones are too small to trigger that: the table would never shrink, and every listing would skip over both. This module forces the merge a part at a time, using fjall's own strategy with small levels.
+//! fjall records a deletion as a small tombstone, and merges it with the row only when a level
+//! grows too large. If half of a large table is deleted, as after a split, the tombstones are too
+//! small to trigger that: the table would never shrink, and every listing would skip over both.
+//! This module forces the merge a part at a time, using fjall's own strategy with small levels.
 
 use super::Space;
 use fjall::compaction::Leveled;
@@ -19,7 +22,9 @@ const LEVEL_RATIO: f32 = 0.01;
 pub(crate) struct CompactionThresholds {
     /// Minimum number of tombstones, beyond those that could not be compacted before.
     pub(super) tombstones: u64,
-    /// Maximum size of each level above the last. At most [`MERGE_TABLES_MAX`] times this is merged at once, because flushed tables pile up in the first level meanwhile, and commits stall when it has 20.
+    /// Maximum size of each level above the last. At most [`MERGE_TABLES_MAX`] times this is merged
+    /// at once, because flushed tables pile up in the first level meanwhile, and commits stall when
+    /// it has 20.
     pub(super) level_bytes: u64,
     /// Free disk space. A merge temporarily needs space for both its input and its output.
     pub(super) free_bytes: u64,
@@ -28,7 +33,11 @@ pub(crate) struct CompactionThresholds {
 impl CompactionThresholds {
     /// Returns the default thresholds for a disk with `free_bytes` free.
     pub(crate) fn with_free_space(free_bytes: u64) -> Self {
-        Self { tombstones: 1_000_000, level_bytes: 8 << 20, free_bytes }
+        Self {
+            tombstones: 1_000_000,
+            level_bytes: 8 << 20,
+            free_bytes,
+        }
     }
 }
 
@@ -42,12 +51,14 @@ pub(super) struct TombstoneCompactor {
 }
 
 impl TombstoneCompactor {
-    /// Whether merges since the last call left files that can be deleted once the open views are dropped.
+    /// Whether merges since the last call left files that can be deleted once the open views are
+    /// dropped.
     pub(super) fn take_old_files(&mut self) -> bool {
         std::mem::take(&mut self.has_old_files)
     }
 
-    /// Compacts part of a keyspace that has many tombstones. Returns whether there may be more to do. Blocks.
+    /// Compacts part of a keyspace that has many tombstones. Returns whether there may be more to
+    /// do. Blocks.
     pub(super) fn compact(
         &mut self,
         database: &Database,
@@ -56,14 +67,20 @@ impl TombstoneCompactor {
         thresholds: &CompactionThresholds,
     ) -> fjall::Result<bool> {
         let (tree, tombstones) = (&keyspace.tree, keyspace.tree.tombstone_count());
-        let Some(remaining) = self.remaining.get_mut(space as usize) else { return Ok(false) };
+        let Some(remaining) = self.remaining.get_mut(space as usize) else {
+            return Ok(false);
+        };
         *remaining = tombstones.min(*remaining);
         if tombstones < *remaining + thresholds.tombstones
             || tombstones * TOMBSTONE_RATIO_DIVISOR < keyspace.approximate_len() as u64
         {
             return Ok(false);
         }
-        if thresholds.free_bytes < tree.disk_space().min(MERGE_TABLES_MAX * thresholds.level_bytes) {
+        if thresholds.free_bytes
+            < tree
+                .disk_space()
+                .min(MERGE_TABLES_MAX * thresholds.level_bytes)
+        {
             return Ok(false);
         }
         let strategy = Leveled::default()
@@ -72,10 +89,15 @@ impl TombstoneCompactor {
             .with_level_ratio_policy(vec![LEVEL_RATIO]);
         // Keep the rows that open views can still see.
         let gc_seqno = database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
-        let (before, was_busy) = (tree.current_version().id(), database.active_compactions() > 0);
+        let (before, was_busy) = (
+            tree.current_version().id(),
+            database.active_compactions() > 0,
+        );
         let merged = tree.compact(Arc::new(strategy), gc_seqno);
         let has_merged = merged.is_ok() && tree.current_version().id() != before;
-        // fjall's own compactions lock their tables, so no progress then does not mean that we are done. Do not retry after an error: it would fail again, and leave its partial output on disk until the next start.
+        // fjall's own compactions lock their tables, so no progress then does not mean that we are
+        // done. Do not retry after an error: it would fail again, and leave its partial output on
+        // disk until the next start.
         let is_busy = was_busy || database.active_compactions() > 0;
         if merged.is_err() || (!has_merged && !is_busy) {
             *remaining = tombstones;

@@ -24,9 +24,18 @@ async fn replica_with_lost_store_cannot_reuse_its_id() {
     let error = cluster.start_one(3).await.unwrap_err();
     assert!(matches!(error, StartError::LostStore { id: 3 }), "{error}");
     assert!(error.to_string().contains("replace_lost = true"), "{error}");
-    let begin = MetadataServerConfig { bootstrap: true, ..cluster.config(3) };
+    let begin = MetadataServerConfig {
+        bootstrap: true,
+        ..cluster.config(3)
+    };
     let error = MetadataServer::start(begin).await.err().unwrap();
-    assert!(matches!(error, StartError::LostStore { .. } | StartError::ClusterExists { .. }), "{error}");
+    assert!(
+        matches!(
+            error,
+            StartError::LostStore { .. } | StartError::ClusterExists { .. }
+        ),
+        "{error}"
+    );
     writer.write("key", 2).await;
     assert_eq!(writer.tag("key").await, Some(2));
 }
@@ -36,20 +45,36 @@ async fn bootstrap_rejects_existing_cluster_and_foreign_directory() {
     let mut cluster = Cluster::start().await;
     cluster.connect().await;
     let newcomer = |cluster: &Cluster, id| {
-        let mut config =
-            MetadataServerConfig { bootstrap: true, id, dir: cluster.dir(id), ..cluster.config(1) };
+        let mut config = MetadataServerConfig {
+            bootstrap: true,
+            id,
+            dir: cluster.dir(id),
+            ..cluster.config(1)
+        };
         config.listen = free_address();
         config.peers.insert(id, config.listen.into());
         config
     };
-    let error = MetadataServer::start(newcomer(&cluster, 4)).await.err().unwrap();
+    let error = MetadataServer::start(newcomer(&cluster, 4))
+        .await
+        .err()
+        .unwrap();
     assert!(matches!(error, StartError::ClusterExists { .. }), "{error}");
 
     cluster.stop(2).await;
-    let foreign = MetadataServerConfig { dir: cluster.dir(2), ..newcomer(&cluster, 5) };
+    let foreign = MetadataServerConfig {
+        dir: cluster.dir(2),
+        ..newcomer(&cluster, 5)
+    };
     let error = MetadataServer::start(foreign).await.err().unwrap();
-    assert!(error.to_string().contains("belongs to replica 2"), "{error}");
-    let port_in_use = MetadataServerConfig { listen: cluster.addresses[&1], ..cluster.config(2) };
+    assert!(
+        error.to_string().contains("belongs to replica 2"),
+        "{error}"
+    );
+    let port_in_use = MetadataServerConfig {
+        listen: cluster.addresses[&1],
+        ..cluster.config(2)
+    };
     let error = MetadataServer::start(port_in_use).await.err().unwrap();
     assert!(matches!(error, StartError::Listen { .. }), "{error}");
 }
@@ -58,10 +83,17 @@ async fn bootstrap_rejects_existing_cluster_and_foreign_directory() {
 async fn lost_cluster_is_not_bootstrapped_again_automatically() {
     let mut cluster = Cluster::start().await;
     cluster.connect().await;
-    let (markers, started) = ([1, 2, 3].map(|id| cluster.bootstrap_markers(id)), Instant::now());
-    let is_complete = |marker| std::fs::read_to_string(marker).is_ok_and(|text| text.ends_with('\n'));
+    let (markers, started) = (
+        [1, 2, 3].map(|id| cluster.bootstrap_markers(id)),
+        Instant::now(),
+    );
+    let is_complete =
+        |marker| std::fs::read_to_string(marker).is_ok_and(|text| text.ends_with('\n'));
     while !markers.iter().flatten().all(is_complete) {
-        assert!(started.elapsed() < TIMEOUT, "not all bootstrap markers were written");
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "not all bootstrap markers were written"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.stop_all().await;
@@ -72,18 +104,31 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
     // Without `bootstrap`, every replica reports the loss, and none becomes ready.
     let all = [1, 2, 3].map(|id| MetadataServer::start(cluster.config(id)));
     for rejected in futures::future::join_all(all).await {
-        let error = rejected.err().expect("a replica started although it lost all its data");
-        assert!(matches!(&error, StartError::AlreadyBootstrapped { .. }), "{error}");
+        let error = rejected
+            .err()
+            .expect("a replica started although it lost all its data");
+        assert!(
+            matches!(&error, StartError::AlreadyBootstrapped { .. }),
+            "{error}"
+        );
     }
 
     // Now set `bootstrap` on a different replica.
     let others = [1, 3].map(|id| tokio::spawn(start_with_retries(cluster.config(id))));
-    let config = MetadataServerConfig { bootstrap: true, ..cluster.config(2) };
+    let config = MetadataServerConfig {
+        bootstrap: true,
+        ..cluster.config(2)
+    };
     let markers = cluster.bootstrap_markers(2);
     let rejected = async |expected: &[PathBuf]| {
         let error = MetadataServer::start(config.clone()).await.err().unwrap();
-        assert!(!error.is_retryable() && error.to_string().contains("restore-metadata"), "{error}");
-        let StartError::AlreadyBootstrapped { markers } = error else { panic!("{error}") };
+        assert!(
+            !error.is_retryable() && error.to_string().contains("restore-metadata"),
+            "{error}"
+        );
+        let StartError::AlreadyBootstrapped { markers } = error else {
+            panic!("{error}")
+        };
         assert_eq!(markers, expected);
     };
     rejected(&markers).await;
@@ -93,7 +138,9 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
     std::fs::create_dir(&markers[1]).unwrap();
     rejected(&markers[1..]).await;
     std::fs::remove_dir(&markers[1]).unwrap();
-    cluster.servers.insert(2, MetadataServer::start(config).await.unwrap());
+    cluster
+        .servers
+        .insert(2, MetadataServer::start(config).await.unwrap());
     for (id, other) in [1, 3].into_iter().zip(others) {
         cluster.servers.insert(id, other.await.unwrap());
     }
@@ -105,7 +152,10 @@ async fn start_with_retries(config: MetadataServerConfig) -> MetadataServer {
     loop {
         match MetadataServer::start(config.clone()).await {
             Ok(server) => return server,
-            Err(error) => assert!(matches!(error, StartError::AlreadyBootstrapped { .. }), "{error}"),
+            Err(error) => assert!(
+                matches!(error, StartError::AlreadyBootstrapped { .. }),
+                "{error}"
+            ),
         }
     }
 }
@@ -114,13 +164,18 @@ async fn start_with_retries(config: MetadataServerConfig) -> MetadataServer {
 async fn only_bootstrap_requires_root_user() {
     let mut cluster = Cluster::prepare(2_000).await;
     cluster.start_together(&[2, 3], false).await;
-    let rootless = MetadataServerConfig { bootstrap: true, root_user: None, ..cluster.config(1) };
+    let rootless = MetadataServerConfig {
+        bootstrap: true,
+        root_user: None,
+        ..cluster.config(1)
+    };
     let marker = &rootless.bootstrap_markers[0];
     std::fs::write(marker, "another cluster\n").unwrap();
     let error = MetadataServer::start(rootless.clone()).await.err().unwrap();
     assert!(matches!(error, StartError::NoRootUser), "{error}");
 
-    // Interrupt the bootstrap, usually before it completes. Resuming it also requires the root user.
+    // Interrupt the bootstrap, usually before it completes. Resuming it also requires the root
+    // user.
     cluster.start_one(1).await.unwrap();
     cluster.stop(1).await;
     match MetadataServer::start(rootless.clone()).await {
@@ -132,13 +187,21 @@ async fn only_bootstrap_requires_root_user() {
 
     let started = Instant::now();
     while std::fs::read_to_string(marker).unwrap() != format!("{CLUSTER}\n") {
-        assert!(started.elapsed() < TIMEOUT, "replica 1 does not know of the cluster");
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "replica 1 does not know of the cluster"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.stop(1).await;
     // Without markers, the store is enough to show that the cluster exists.
-    let without_markers = MetadataServerConfig { bootstrap_markers: Vec::new(), ..rootless };
-    cluster.servers.insert(1, MetadataServer::start(without_markers).await.unwrap());
+    let without_markers = MetadataServerConfig {
+        bootstrap_markers: Vec::new(),
+        ..rootless
+    };
+    cluster
+        .servers
+        .insert(1, MetadataServer::start(without_markers).await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -151,7 +214,10 @@ async fn flipped_bit_in_log_is_detected() {
     cluster.stop(2).await;
     let file = cluster.dir(2).join("log/db");
     let mut bytes = std::fs::read(&file).unwrap();
-    let at = bytes.windows(6).position(|window| window == b"key-20").expect("the entry is in the log");
+    let at = bytes
+        .windows(6)
+        .position(|window| window == b"key-20")
+        .expect("the entry is in the log");
     bytes[at + 4] ^= 1;
     std::fs::write(&file, bytes).unwrap();
     let error = cluster.start_one(2).await.unwrap_err();

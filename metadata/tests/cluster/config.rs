@@ -9,12 +9,20 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, ClusterRepl
 use tenfour_metadata_client::{ConfigScope, Metadata};
 
 async fn set(metadata: &Metadata, documents: &[(&str, &str)]) -> ClusterReply {
-    let documents: Vec<_> =
-        documents.iter().map(|(name, text)| ((*name).to_owned(), Some((*text).to_owned()))).collect();
+    let documents: Vec<_> = documents
+        .iter()
+        .map(|(name, text)| ((*name).to_owned(), Some((*text).to_owned())))
+        .collect();
     retry_until_decided(async || {
         let revision = metadata.refresh_config().await?.identities.revision;
-        let change = IdentityChange { revision, documents: documents.clone(), ..IdentityChange::default() };
-        metadata.cluster(ClusterCommand::ChangeIdentities { change }).await
+        let change = IdentityChange {
+            revision,
+            documents: documents.clone(),
+            ..IdentityChange::default()
+        };
+        metadata
+            .cluster(ClusterCommand::ChangeIdentities { change })
+            .await
     })
     .await
 }
@@ -22,7 +30,12 @@ async fn set(metadata: &Metadata, documents: &[(&str, &str)]) -> ClusterReply {
 /// Writes 5 MiB, which takes several pages.
 async fn fill(metadata: &Metadata) {
     for number in 0..25 {
-        set(metadata, &[(&format!("m/{number}"), &"x".repeat(205 << 10))]).await.unwrap();
+        set(
+            metadata,
+            &[(&format!("m/{number}"), &"x".repeat(205 << 10))],
+        )
+        .await
+        .unwrap();
     }
 }
 
@@ -33,11 +46,19 @@ async fn paged_config_load_is_consistent_under_changes() {
     let metadata = cluster.connect().await;
     fill(&metadata).await;
     let too_large = "x".repeat(IDENTITY_BYTES_MAX);
-    assert_eq!(set(&metadata, &[("m/0", &too_large)]).await, Err(ClusterRejection::IdentityTooLarge));
+    assert_eq!(
+        set(&metadata, &[("m/0", &too_large)]).await,
+        Err(ClusterRejection::IdentityTooLarge)
+    );
 
     // These two are on the first and the last page, and always change together.
     let write = async |number: u32| {
-        set(&metadata, &[("a", &number.to_string()), ("z", &number.to_string())]).await.unwrap()
+        set(
+            &metadata,
+            &[("a", &number.to_string()), ("z", &number.to_string())],
+        )
+        .await
+        .unwrap()
     };
     write(0).await;
     let (acknowledged, is_done) = (Cell::new(0), Cell::new(false));
@@ -53,7 +74,10 @@ async fn paged_config_load_is_consistent_under_changes() {
             let config = cluster.connect().await.config();
             let documents = &config.identities.documents;
             assert_eq!((documents.len(), &documents["a"]), (27, &documents["z"]));
-            assert!(documents["a"].parse::<u32>().unwrap() >= before, "an acknowledged change is missing");
+            assert!(
+                documents["a"].parse::<u32>().unwrap() >= before,
+                "an acknowledged change is missing"
+            );
         }
         is_done.set(true);
     };
@@ -87,7 +111,10 @@ async fn returning_replica_catches_up_and_clients_keep_entries() {
     set(&metadata, &[("a", "new")]).await.unwrap();
     let after = retry_until_decided(async || metadata.refresh_config().await).await;
     assert!(
-        std::ptr::eq(&before.identities.documents["m/7"], &after.identities.documents["m/7"]),
+        std::ptr::eq(
+            &before.identities.documents["m/7"],
+            &after.identities.documents["m/7"]
+        ),
         "an unchanged entry was sent again"
     );
     assert!(after == cluster.connect().await.config() && after.identities.documents.len() == 26);

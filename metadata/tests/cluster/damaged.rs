@@ -11,12 +11,16 @@ use tenfour_types::MetaGroupId;
 /// Directory of the objects keyspace. Keyspaces are numbered in order of creation.
 const OBJECTS: &str = "4";
 
-/// Returns a cluster whose stopped third replica has its tables in files, from installing snapshots, and the writer of their data.
+/// Returns a cluster whose stopped third replica has its tables in files, from installing
+/// snapshots, and the writer of their data.
 async fn with_tables() -> (Cluster, Writer) {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
     cluster.connect().await;
-    let config = MetadataConfig { deadline: TIMEOUT, ..cluster.client_config() };
+    let config = MetadataConfig {
+        deadline: TIMEOUT,
+        ..cluster.client_config()
+    };
     let writer = Writer::new(Metadata::connect(config).await.unwrap()).await;
     cluster.stop(3).await;
     for number in 0..60u8 {
@@ -31,11 +35,18 @@ async fn with_tables() -> (Cluster, Writer) {
 
 /// Flips eight bytes in each table file of a group's keyspace, or of all of them.
 fn damage(replica: &Path, group: MetaGroupId, keyspace: Option<&str>) {
-    let files = |dir: PathBuf| std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let files = |dir: PathBuf| {
+        std::fs::read_dir(dir)
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
+    };
     let store = replica.join(format!("group-{}", group.0));
-    let generation = files(store).find(|path| path.join("keyspaces").is_dir()).unwrap();
-    let keyspaces = files(generation.join("keyspaces"))
-        .filter(|path| keyspace.is_none_or(|requested| path.ends_with(requested)) && !path.ends_with("0"));
+    let generation = files(store)
+        .find(|path| path.join("keyspaces").is_dir())
+        .unwrap();
+    let keyspaces = files(generation.join("keyspaces")).filter(|path| {
+        keyspace.is_none_or(|requested| path.ends_with(requested)) && !path.ends_with("0")
+    });
     let mut damaged = 0;
     for table in keyspaces.flat_map(|keyspace| files(keyspace.join("tables"))) {
         let mut bytes = std::fs::read(&table).unwrap();
@@ -56,16 +67,25 @@ async fn wait_until_identical(cluster: &mut Cluster, metadata: &Metadata) {
             let digests = metadata.digests(group).await;
             let of = |address: &std::net::SocketAddr| {
                 let at = tenfour_types::HostPort::from(*address);
-                digests.iter().find(|(from, ..)| *from == at).map(|(_, index, rows)| (index, rows))
+                digests
+                    .iter()
+                    .find(|(from, ..)| *from == at)
+                    .map(|(_, index, rows)| (index, rows))
             };
             let all: Vec<_> = cluster.addresses.values().map(of).collect();
-            if all.iter().all(|digest| digest.is_some() && *digest == all[0]) {
+            if all
+                .iter()
+                .all(|digest| digest.is_some() && *digest == all[0])
+            {
                 break;
             }
             assert!(Instant::now() < deadline, "{group}: {digests:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        assert_eq!(status_of(metadata).await.group(group).unwrap().voters, [1, 2, 3]);
+        assert_eq!(
+            status_of(metadata).await.group(group).unwrap().voters,
+            [1, 2, 3]
+        );
     }
 }
 
@@ -78,7 +98,11 @@ async fn damaged_table_is_fetched_from_peers_after_failed_apply() {
     wait_until_identical(&mut cluster, &writer.metadata).await;
     // If nothing is readable, the damage is detected at startup.
     cluster.stop(3).await;
-    writer.metadata.index_groups().into_iter().for_each(|group| damage(&cluster.dir(3), group, None));
+    writer
+        .metadata
+        .index_groups()
+        .into_iter()
+        .for_each(|group| damage(&cluster.dir(3), group, None));
     writer.write("key-8", 98).await;
     cluster.start_one(3).await.unwrap();
     wait_until_identical(&mut cluster, &writer.metadata).await;
@@ -101,7 +125,10 @@ async fn leader_with_damaged_table_steps_down() {
         if leader == 3 {
             break;
         }
-        assert!(Instant::now() < deadline, "replica 3 did not become the leader");
+        assert!(
+            Instant::now() < deadline,
+            "replica 3 did not become the leader"
+        );
         cluster.stop(leader).await;
         while leader_of(&writer.metadata, group).await == leader {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -123,7 +150,10 @@ async fn leader_with_damaged_table_steps_down() {
 async fn replica_with_damaged_split_copy_still_gets_new_group() {
     let mut cluster = Cluster::start().await;
     cluster.connect().await;
-    let config = MetadataConfig { deadline: TIMEOUT, ..cluster.client_config() };
+    let config = MetadataConfig {
+        deadline: TIMEOUT,
+        ..cluster.client_config()
+    };
     let writer = Writer::new(Metadata::connect(config).await.unwrap()).await;
     for number in 0..60u8 {
         writer.write(&format!("key-{number}"), number).await;

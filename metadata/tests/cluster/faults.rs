@@ -1,4 +1,5 @@
-//! Tests leader loss, partitions and full restarts: no acknowledged write is lost or applied twice, and no read is stale.
+//! Tests leader loss, partitions and full restarts: no acknowledged write is lost or applied twice,
+//! and no read is stale.
 
 use crate::harness::{Cluster, TIMEOUT, Writer, group_with_cluster_leader, leader_of, status_of};
 use crate::members::wait_until_caught_up;
@@ -17,7 +18,10 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
     let group = writer.group("0/0");
     let stop = Arc::new(AtomicBool::new(false));
     // Each task's write count, and the longest write in milliseconds.
-    let (done, longest) = (Arc::<[AtomicU64; 4]>::default(), Arc::new(AtomicU64::new(0)));
+    let (done, longest) = (
+        Arc::<[AtomicU64; 4]>::default(),
+        Arc::new(AtomicU64::new(0)),
+    );
     let tasks: Vec<_> = (0..4u8)
         .map(|task| {
             let (writer, stop, done) = (Arc::clone(&writer), Arc::clone(&stop), Arc::clone(&done));
@@ -37,10 +41,14 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
     let ticket = writer.lease.command();
     let envelope = writer.put(ticket.id(), "twice", 1, Precondition::Absent);
     let at = writer.group("twice");
-    assert_eq!(writer.metadata.commit(at, envelope.clone()).await.unwrap(), Ok(IndexDone::Done));
+    assert_eq!(
+        writer.metadata.commit(at, envelope.clone()).await.unwrap(),
+        Ok(IndexDone::Done)
+    );
     writer.write("twice", 2).await;
 
-    // Require two fast failovers in a row, since one election must not delay the next. A busy machine may miss the bound, so allow retries.
+    // Require two fast failovers in a row, since one election must not delay the next. A busy
+    // machine may miss the bound, so allow retries.
     let mut in_time = 0;
     for round in 1.. {
         longest.store(0, Ordering::Relaxed);
@@ -48,7 +56,11 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
         cluster.stop(lost).await;
         let before = done.each_ref().map(|done| done.load(Ordering::Relaxed));
         // Wait for the write that was in flight, and one more.
-        while done.iter().zip(before).any(|(done, before)| done.load(Ordering::Relaxed) < before + 2) {
+        while done
+            .iter()
+            .zip(before)
+            .any(|(done, before)| done.load(Ordering::Relaxed) < before + 2)
+        {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let took_ms = longest.load(Ordering::Relaxed);
@@ -60,14 +72,24 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
         cluster.start_one(lost).await.unwrap();
     }
     stop.store(true, Ordering::Relaxed);
-    for (task, result) in futures::future::join_all(tasks).await.into_iter().enumerate() {
+    for (task, result) in futures::future::join_all(tasks)
+        .await
+        .into_iter()
+        .enumerate()
+    {
         result.unwrap();
         let last = done[task].load(Ordering::Relaxed) - 1;
         assert_eq!(writer.tag(&format!("{task}/0")).await, Some(last as u8));
     }
-    assert_eq!(writer.metadata.commit(at, envelope).await.unwrap(), Ok(IndexDone::Done));
+    assert_eq!(
+        writer.metadata.commit(at, envelope).await.unwrap(),
+        Ok(IndexDone::Done)
+    );
     assert_eq!(writer.tag("twice").await, Some(2));
-    assert_eq!(status_of(&writer.metadata).await.tolerated_failures(), Some(0));
+    assert_eq!(
+        status_of(&writer.metadata).await.tolerated_failures(),
+        Some(0)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -81,13 +103,23 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
         // Leaders have moved on a busy machine, so start again.
         cluster.stop_all().await;
     };
-    let key = (0..).map(|number| format!("key-{number}")).find(|key| writer.group(key) == group).unwrap();
+    let key = (0..)
+        .map(|number| format!("key-{number}"))
+        .find(|key| writer.group(key) == group)
+        .unwrap();
     let key = key.as_str();
     writer.write(key, 1).await;
     // A client that knows only the old leader.
-    let only_old = MetadataConfig { peers: vec![cluster.addresses[&old].into()], ..cluster.client_config() };
-    let only_old =
-        Metadata::connect(MetadataConfig { deadline: Duration::from_secs(2), ..only_old }).await.unwrap();
+    let only_old = MetadataConfig {
+        peers: vec![cluster.addresses[&old].into()],
+        ..cluster.client_config()
+    };
+    let only_old = Metadata::connect(MetadataConfig {
+        deadline: Duration::from_secs(2),
+        ..only_old
+    })
+    .await
+    .unwrap();
 
     cluster.set_partitioned(old, true);
     let ticket = writer.lease.command();
@@ -96,8 +128,15 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
         let (only_old, lost) = (only_old.clone(), lost.clone());
         async move { only_old.commit(group, lost).await }
     });
-    let others = cluster.addresses.iter().filter(|(id, _)| **id != old).map(|(_, address)| (*address).into());
-    let others = MetadataConfig { peers: others.collect(), ..cluster.client_config() };
+    let others = cluster
+        .addresses
+        .iter()
+        .filter(|(id, _)| **id != old)
+        .map(|(_, address)| (*address).into());
+    let others = MetadataConfig {
+        peers: others.collect(),
+        ..cluster.client_config()
+    };
     let deadline = Instant::now() + TIMEOUT;
     let majority = loop {
         match Metadata::connect(others.clone()).await {
@@ -105,24 +144,39 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
             Err(error) => assert!(Instant::now() < deadline, "{error}"),
         }
     };
-    let majority = Writer { metadata: majority, lease: writer.lease.clone(), bucket: writer.bucket.clone() };
+    let majority = Writer {
+        metadata: majority,
+        lease: writer.lease.clone(),
+        bucket: writer.bucket.clone(),
+    };
     majority.write(key, 2).await;
     assert_eq!(majority.tag(key).await, Some(2));
-    let query = IndexQuery::IsEmpty { bucket: writer.bucket.id };
+    let query = IndexQuery::IsEmpty {
+        bucket: writer.bucket.id,
+    };
     let read = only_old.query(group, query.clone()).await;
-    assert!(matches!(read, Err(MetadataError::Unavailable(_))), "{read:?}");
+    assert!(
+        matches!(read, Err(MetadataError::Unavailable(_))),
+        "{read:?}"
+    );
     let written = to_old.await.unwrap();
     assert_eq!(written, Err(MetadataError::OutcomeUnknown));
 
     // It must stop accepting heartbeats, or the new leader would mark its nodes down.
     while only_old.heartbeat(Heartbeat::default()).await.is_ok() {
-        assert!(Instant::now() < deadline, "the old leader still accepts heartbeats");
+        assert!(
+            Instant::now() < deadline,
+            "the old leader still accepts heartbeats"
+        );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 
     cluster.set_partitioned(old, false);
     // An unacknowledged command can be resent, and then takes effect exactly once.
-    assert_eq!(majority.metadata.commit(group, lost).await.unwrap(), Ok(IndexDone::Done));
+    assert_eq!(
+        majority.metadata.commit(group, lost).await.unwrap(),
+        Ok(IndexDone::Done)
+    );
     assert_eq!(majority.tag(key).await, Some(66));
     ticket.decided();
 }
@@ -132,10 +186,15 @@ async fn leader_partitioned_past_log_purge_can_lead_again() {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
     cluster.connect().await;
-    let config = MetadataConfig { deadline: TIMEOUT, ..cluster.client_config() };
+    let config = MetadataConfig {
+        deadline: TIMEOUT,
+        ..cluster.client_config()
+    };
     let writer = Writer::new(Metadata::connect(config).await.unwrap()).await;
     let group = writer.group("0");
-    let mut keys = (0..).map(|number: u32| number.to_string()).filter(|key| writer.group(key) == group);
+    let mut keys = (0..)
+        .map(|number: u32| number.to_string())
+        .filter(|key| writer.group(key) == group);
     let mut write = async |tag| writer.write(&keys.next().unwrap(), tag).await;
     write(1).await;
     let old = leader_of(&writer.metadata, group).await;
@@ -152,14 +211,23 @@ async fn leader_partitioned_past_log_purge_can_lead_again() {
     loop {
         let status = status_of(&writer.metadata).await;
         let views = status.replicas.iter().flat_map(|(_, replica)| {
-            replica.groups.iter().filter(|view| view.group == group).map(|view| (replica.replica, view))
+            replica
+                .groups
+                .iter()
+                .filter(|view| view.group == group)
+                .map(|view| (replica.replica, view))
         });
         let (old_leader_views, others): (Vec<_>, Vec<_>) = views.partition(|(id, _)| *id == old);
-        let end = old_leader_views.first().map_or(u64::MAX, |(_, view)| view.last_log_index);
+        let end = old_leader_views
+            .first()
+            .map_or(u64::MAX, |(_, view)| view.last_log_index);
         if others.len() == 2 && others.iter().all(|(_, view)| view.purged_index > end) {
             break;
         }
-        assert!(Instant::now() < deadline, "the log is not purged: {status:?}");
+        assert!(
+            Instant::now() < deadline,
+            "the log is not purged: {status:?}"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.break_connections(old);
@@ -205,19 +273,30 @@ async fn returning_replica_catches_up_from_log_archive() {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let status = status_of(&writer.metadata).await;
-        let views = status.replicas.iter().flat_map(|(_, replica)| &replica.groups);
+        let views = status
+            .replicas
+            .iter()
+            .flat_map(|(_, replica)| &replica.groups);
         let mut index_groups = views.filter(|view| view.group.0 > 0);
         if index_groups.all(|view| view.purged_index + 10 > before[usize::from(view.group.0) - 1]) {
             break;
         }
-        assert!(Instant::now() < deadline, "the log is not purged: {status:?}");
+        assert!(
+            Instant::now() < deadline,
+            "the log is not purged: {status:?}"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.start_one(3).await.unwrap();
     wait_until_caught_up(&writer.metadata, 3).await;
-    assert_eq!(*cluster.snapshots.started.borrow(), 0, "no table was copied");
+    assert_eq!(
+        *cluster.snapshots.started.borrow(),
+        0,
+        "no table was copied"
+    );
 
-    // It has caught up. With another replica stopped, it is needed for every write, and may become leader.
+    // It has caught up. With another replica stopped, it is needed for every write, and may become
+    // leader.
     cluster.stop(1).await;
     for number in 0..90 {
         assert_eq!(writer.tag(&key(number)).await, Some(2));
@@ -257,7 +336,9 @@ async fn removing_log_directory_is_fatal() {
     writer.write("key", 1).await;
     while std::fs::remove_dir_all(cluster.dir(3).join("log")).is_err() {}
     writer.write("key", 2).await;
-    let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&3].fatal()).await.unwrap();
+    let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&3].fatal())
+        .await
+        .unwrap();
     assert!(reason.contains("directory was removed"), "{reason}");
     writer.write("key", 3).await;
     assert_eq!(writer.tag("key").await, Some(3));

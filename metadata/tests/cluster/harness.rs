@@ -1,4 +1,5 @@
-//! A test cluster: replicas in temporary directories, with a proxy between each pair to simulate partitions.
+//! A test cluster: replicas in temporary directories, with a proxy between each pair to simulate
+//! partitions.
 
 use futures::FutureExt;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,12 +38,16 @@ pub const NODE_DOWN_AFTER: Duration = Duration::from_secs(1);
 
 static PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
-/// Returns an address that stays free while nothing listens on it: a loopback IP unique to this process, with a port not handed out before.
+/// Returns an address that stays free while nothing listens on it: a loopback IP unique to this
+/// process, with a port not handed out before.
 pub fn free_address() -> SocketAddr {
     let [.., high, middle, low] = std::process::id().to_be_bytes();
     let host = Ipv4Addr::new(127, 1 + high % 250, middle, low.max(1));
     loop {
-        let address = std::net::TcpListener::bind((host, 0)).unwrap().local_addr().unwrap();
+        let address = std::net::TcpListener::bind((host, 0))
+            .unwrap()
+            .local_addr()
+            .unwrap();
         if PORTS.lock().unwrap().insert(address.port()) {
             return address;
         }
@@ -70,22 +75,31 @@ impl Cluster {
         cluster
     }
 
-    /// Prepares three replicas without starting them. A small `log_retained_entries` also disables the log archive, so that snapshots are sent.
+    /// Prepares three replicas without starting them. A small `log_retained_entries` also disables
+    /// the log archive, so that snapshots are sent.
     pub async fn prepare(log_retained_entries: u64) -> Self {
         Self::prepare_replicas(3, log_retained_entries).await
     }
 
     pub async fn prepare_replicas(replicas: u64, log_retained_entries: u64) -> Self {
-        let addresses: BTreeMap<u64, SocketAddr> = (1..=replicas).map(|id| (id, free_address())).collect();
+        let addresses: BTreeMap<u64, SocketAddr> =
+            (1..=replicas).map(|id| (id, free_address())).collect();
         let (mut proxies, snapshots) = (BTreeMap::new(), Arc::<SnapshotGate>::default());
         for from in 1..=replicas {
             for to in (1..=replicas).filter(|to| *to != from) {
-                proxies.insert((from, to), Proxy::start(addresses[&to], Arc::clone(&snapshots)).await);
+                proxies.insert(
+                    (from, to),
+                    Proxy::start(addresses[&to], Arc::clone(&snapshots)).await,
+                );
             }
         }
         let dir = tempfile::tempdir().unwrap();
         let (servers, replace_lost) = (BTreeMap::new(), false);
-        let log_archive_bytes = if log_retained_entries < 2_000 { 0 } else { 1 << 30 };
+        let log_archive_bytes = if log_retained_entries < 2_000 {
+            0
+        } else {
+            1 << 30
+        };
         Self {
             dir,
             addresses,
@@ -103,15 +117,28 @@ impl Cluster {
     }
 
     pub fn bootstrap_markers(&self, id: u64) -> Vec<PathBuf> {
-        ["one", "other"].map(|name| self.dir.path().join(format!("founded-{id}-{name}"))).into()
+        ["one", "other"]
+            .map(|name| self.dir.path().join(format!("founded-{id}-{name}")))
+            .into()
     }
 
     pub fn config(&self, id: u64) -> MetadataServerConfig {
         let peers = (self.addresses.iter()).map(|(&peer, &address)| {
-            (peer, self.proxies.get(&(id, peer)).map_or(address, |proxy| proxy.address))
+            (
+                peer,
+                self.proxies
+                    .get(&(id, peer))
+                    .map_or(address, |proxy| proxy.address),
+            )
         });
-        let mut config =
-            MetadataServerConfig::new(id, CLUSTER, key(), peers.collect(), self.addresses[&id], self.dir(id));
+        let mut config = MetadataServerConfig::new(
+            id,
+            CLUSTER,
+            key(),
+            peers.collect(),
+            self.addresses[&id],
+            self.dir(id),
+        );
         config.node_suspect_after = Duration::from_millis(500);
         config.node_down_after = NODE_DOWN_AFTER;
         config.log_retained_entries = self.log_retained_entries;
@@ -136,15 +163,22 @@ impl Cluster {
 
     pub async fn start_together(&mut self, ids: &[u64], bootstrap: bool) {
         let started = futures::future::join_all(ids.iter().map(|&id| {
-            let config = MetadataServerConfig { bootstrap: bootstrap && id == 1, ..self.config(id) };
+            let config = MetadataServerConfig {
+                bootstrap: bootstrap && id == 1,
+                ..self.config(id)
+            };
             async move { (id, MetadataServer::start(config).await.unwrap()) }
         }));
         self.servers.extend(started.await);
     }
 
-    /// Starts a replica with its usual configuration, in which replica 1 always has `bootstrap` set.
+    /// Starts a replica with its usual configuration, in which replica 1 always has `bootstrap`
+    /// set.
     pub async fn start_one(&mut self, id: u64) -> Result<(), StartError> {
-        let config = MetadataServerConfig { bootstrap: id == 1, ..self.config(id) };
+        let config = MetadataServerConfig {
+            bootstrap: id == 1,
+            ..self.config(id)
+        };
         let server = MetadataServer::start(config).await?;
         self.servers.insert(id, server);
         Ok(())
@@ -154,11 +188,16 @@ impl Cluster {
         self.servers.remove(&id).unwrap().shutdown().await;
     }
 
-    /// Restarts replicas that have reported a fatal error, as a supervisor would. Call it while waiting.
+    /// Restarts replicas that have reported a fatal error, as a supervisor would. Call it while
+    /// waiting.
     pub async fn supervise(&mut self) {
         let has_failed = |server: &MetadataServer| server.fatal().now_or_never().is_some();
-        let failed: Vec<u64> =
-            self.servers.iter().filter(|(_, server)| has_failed(server)).map(|(id, _)| *id).collect();
+        let failed: Vec<u64> = self
+            .servers
+            .iter()
+            .filter(|(_, server)| has_failed(server))
+            .map(|(id, _)| *id)
+            .collect();
         for id in failed {
             self.stop(id).await;
             while let Err(error) = self.start_one(id).await {
@@ -173,7 +212,8 @@ impl Cluster {
         }
     }
 
-    /// Partitions a replica from its peers, or heals the partition, which delivers the held data. Clients can still reach it.
+    /// Partitions a replica from its peers, or heals the partition, which delivers the held data.
+    /// Clients can still reach it.
     pub fn set_partitioned(&self, id: u64, partitioned: bool) {
         for ((from, to), proxy) in &self.proxies {
             if *from == id || *to == id {
@@ -184,27 +224,40 @@ impl Cluster {
 
     /// Resets a replica's connections with its peers, dropping any held data.
     pub fn break_connections(&self, id: u64) {
-        let proxies = self.proxies.iter().filter(|((from, to), _)| *from == id || *to == id);
+        let proxies = self
+            .proxies
+            .iter()
+            .filter(|((from, to), _)| *from == id || *to == id);
         proxies.for_each(|(_, proxy)| proxy.reset.notify_waiters());
     }
 
     /// Limits what each peer sends to a replica, over all its connections together.
     pub fn throttle(&self, id: u64, bytes_per_second: u64) {
-        self.wires_to(id).for_each(|wire| wire.bytes_per_second.store(bytes_per_second, Ordering::Relaxed));
+        self.wires_to(id).for_each(|wire| {
+            wire.bytes_per_second
+                .store(bytes_per_second, Ordering::Relaxed)
+        });
     }
 
     /// Bytes that its peers have sent to a replica.
     pub fn bytes_sent_to(&self, id: u64) -> u64 {
-        self.wires_to(id).map(|wire| wire.bytes.load(Ordering::Relaxed)).sum()
+        self.wires_to(id)
+            .map(|wire| wire.bytes.load(Ordering::Relaxed))
+            .sum()
     }
 
     fn wires_to(&self, id: u64) -> impl Iterator<Item = &Wire> {
-        self.proxies.iter().filter(move |((_, to), _)| *to == id).map(|(_, proxy)| &*proxy.wire)
+        self.proxies
+            .iter()
+            .filter(move |((_, to), _)| *to == id)
+            .map(|(_, proxy)| &*proxy.wire)
     }
 
     /// Starts a proxy for a replica that was added later, so that its snapshots can be held back.
     pub async fn proxy_for(&self, address: SocketAddr) -> SocketAddr {
-        Proxy::start(address, Arc::clone(&self.snapshots)).await.address
+        Proxy::start(address, Arc::clone(&self.snapshots))
+            .await
+            .address
     }
 
     pub fn client_config(&self) -> MetadataConfig {
@@ -248,7 +301,11 @@ pub async fn status_of(metadata: &Metadata) -> MetadataStatus {
 pub async fn leader_of(metadata: &Metadata, group: MetaGroupId) -> u64 {
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
-        if let Some(leader) = status_of(metadata).await.group(group).and_then(|view| view.leader) {
+        if let Some(leader) = status_of(metadata)
+            .await
+            .group(group)
+            .and_then(|view| view.leader)
+        {
             return leader;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -269,18 +326,27 @@ impl Writer {
     pub async fn new(metadata: Metadata) -> Self {
         let name = format!("bucket-{}", BUCKETS.fetch_add(1, Ordering::Relaxed));
         let name = BucketName::new(&name).unwrap();
-        let command = ClusterCommand::CreateBucket { name, owner: ROOT.to_owned(), created_ms: 1 };
+        let command = ClusterCommand::CreateBucket {
+            name,
+            owner: ROOT.to_owned(),
+            created_ms: 1,
+        };
         let bucket = match metadata.cluster(command).await.unwrap().unwrap() {
             ClusterDone::Bucket(bucket) => bucket,
             other => panic!("{other:?}"),
         };
         metadata.refresh_config().await.unwrap();
         let lease = metadata.lease(&bucket.name.to_string()).await.unwrap();
-        Self { metadata, lease, bucket }
+        Self {
+            metadata,
+            lease,
+            bucket,
+        }
     }
 
     pub fn group(&self, key: &str) -> MetaGroupId {
-        self.metadata.group_of(self.bucket.id, &ObjectKey::new(key).unwrap())
+        self.metadata
+            .group_of(self.bucket.id, &ObjectKey::new(key).unwrap())
     }
 
     /// Builds a command that makes `key` an empty object with `tag` as its ETag bytes.
@@ -294,7 +360,10 @@ impl Writer {
         let manifest = Manifest {
             version: id,
             size: 0,
-            etag: ETag { md5: [tag; 16], parts: None },
+            etag: ETag {
+                md5: [tag; 16],
+                parts: None,
+            },
             modified_ms: 1,
             checksums: Vec::new(),
             headers: Headers::default(),
@@ -308,13 +377,21 @@ impl Writer {
             manifest,
             stripes: Vec::new(),
         };
-        Envelope { id, config: self.metadata.config().version, command }
+        Envelope {
+            id,
+            config: self.metadata.config().version,
+            command,
+        }
     }
 
     pub async fn write(&self, key: &str, tag: u8) {
         let ticket = self.lease.command();
         let envelope = self.put(ticket.id(), key, tag, Precondition::None);
-        self.metadata.commit(self.group(key), envelope).await.unwrap().unwrap();
+        self.metadata
+            .commit(self.group(key), envelope)
+            .await
+            .unwrap()
+            .unwrap();
         ticket.decided();
     }
 
@@ -330,7 +407,11 @@ impl Writer {
 pub async fn read(metadata: &Metadata, bucket: &Bucket, key: &str) -> Option<ObjectView> {
     let key = ObjectKey::new(key).unwrap();
     let group = metadata.group_of(bucket.id, &key);
-    let query = IndexQuery::Object { bucket: bucket.id, key, range: None };
+    let query = IndexQuery::Object {
+        bucket: bucket.id,
+        key,
+        range: None,
+    };
     match metadata.query(group, query).await.unwrap().response {
         IndexResponse::Object(view) => view,
         other => panic!("{other:?}"),
@@ -346,7 +427,10 @@ pub struct SnapshotGate {
 
 impl Default for SnapshotGate {
     fn default() -> Self {
-        Self { started: watch::Sender::new(0), allowed: watch::Sender::new(u64::MAX) }
+        Self {
+            started: watch::Sender::new(0),
+            allowed: watch::Sender::new(u64::MAX),
+        }
     }
 }
 
@@ -359,7 +443,11 @@ impl SnapshotGate {
                 *started += 1;
                 number = *started;
             });
-            let _ = self.allowed.subscribe().wait_for(|allowed_count| *allowed_count >= number).await;
+            let _ = self
+                .allowed
+                .subscribe()
+                .wait_for(|allowed_count| *allowed_count >= number)
+                .await;
         }
     }
 }
@@ -399,13 +487,20 @@ impl Proxy {
         let partitioned = Arc::new(watch::Sender::new(false));
         let reset = Arc::new(Notify::new());
         let wire = Arc::<Wire>::default();
-        let (switch, end, outbound) = (Arc::clone(&partitioned), Arc::clone(&reset), Arc::clone(&wire));
+        let (switch, end, outbound) = (
+            Arc::clone(&partitioned),
+            Arc::clone(&reset),
+            Arc::clone(&wire),
+        );
         tokio::spawn(async move {
             while let Ok((from, _)) = listener.accept().await {
-                let (switch, end, snapshots) = (switch.subscribe(), Arc::clone(&end), Arc::clone(&snapshots));
+                let (switch, end, snapshots) =
+                    (switch.subscribe(), Arc::clone(&end), Arc::clone(&snapshots));
                 let (outbound, inbound) = (Arc::clone(&outbound), Wire::default());
                 tokio::spawn(async move {
-                    let Ok(to) = TcpStream::connect(to).await else { return };
+                    let Ok(to) = TcpStream::connect(to).await else {
+                        return;
+                    };
                     let ((a, b), (c, d)) = (from.into_split(), to.into_split());
                     tokio::select! {
                         () = forward(a, d, switch.clone(), &snapshots, &outbound) => {}
@@ -415,7 +510,12 @@ impl Proxy {
                 });
             }
         });
-        Self { address, partitioned, reset, wire }
+        Self {
+            address,
+            partitioned,
+            reset,
+            wire,
+        }
     }
 }
 
@@ -432,7 +532,10 @@ async fn forward(
         // Send small packets, so that connections share a slow link.
         for packet in buffer[..count].chunks(8 << 10) {
             wire.transmit(packet.len()).await;
-            if partitioned.wait_for(|partitioned| !partitioned).await.is_err()
+            if partitioned
+                .wait_for(|partitioned| !partitioned)
+                .await
+                .is_err()
                 || to.write_all(packet).await.is_err()
             {
                 return;

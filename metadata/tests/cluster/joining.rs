@@ -14,19 +14,35 @@ async fn valid_token_receives_join_handler_payload() {
     let payload = vec![7; 3 << 20];
     let expected = payload.clone();
     let handler: JoinHandler =
-        Arc::new(move |joiner: &JoinRequest| match (joiner.token, &joiner.request[..]) {
-            (7, b"node") if !joiner.config.users.is_empty() => Ok(payload.clone()),
-            _ => Err("it was revoked".into()),
-        });
-    let config = MetadataServerConfig { bootstrap: true, join_handler: Some(handler), ..cluster.config(1) };
-    cluster.servers.insert(1, MetadataServer::start(config).await.unwrap());
+        Arc::new(
+            move |joiner: &JoinRequest| match (joiner.token, &joiner.request[..]) {
+                (7, b"node") if !joiner.config.users.is_empty() => Ok(payload.clone()),
+                _ => Err("it was revoked".into()),
+            },
+        );
+    let config = MetadataServerConfig {
+        bootstrap: true,
+        join_handler: Some(handler),
+        ..cluster.config(1)
+    };
+    cluster
+        .servers
+        .insert(1, MetadataServer::start(config).await.unwrap());
     cluster.connect().await;
 
     let at = HostPort::from(cluster.addresses[&1]);
-    let join = async |key: ClusterKey, token| request_join(&at, &JoinToken::new(&key, token), b"node").await;
+    let join = async |key: ClusterKey, token| {
+        request_join(&at, &JoinToken::new(&key, token), b"node").await
+    };
     let welcome = join(key(), 7).await.expect("it may join");
     assert!(welcome.payload == expected && welcome.local_address.is_loopback());
-    assert_eq!(join(key(), 8).await.err(), Some(JoinError::Rejected("it was revoked".to_owned())));
+    assert_eq!(
+        join(key(), 8).await.err(),
+        Some(JoinError::Rejected("it was revoked".to_owned()))
+    );
     let foreign = ClusterKey::from_bytes([8; 32]);
-    assert_eq!(join(foreign, 7).await.err(), Some(JoinError::UnknownToken(at.clone())));
+    assert_eq!(
+        join(foreign, 7).await.err(),
+        Some(JoinError::UnknownToken(at.clone()))
+    );
 }

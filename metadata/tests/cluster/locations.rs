@@ -13,13 +13,19 @@ use tenfour_types::MetaGroupId;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Starts three voters and a fourth replica that is a learner of group 0. Automatic moves are disabled.
+/// Starts three voters and a fourth replica that is a learner of group 0. Automatic moves are
+/// disabled.
 async fn with_host() -> (Cluster, MetadataServer, Arc<Writer>) {
     let cluster = Cluster::start().await;
     let writer = Arc::new(Writer::new(cluster.connect().await).await);
     let (host, listen) = start_new_replica(&cluster, 4).await;
     writer.metadata.add_host(4, listen).await.unwrap();
-    writer.metadata.cluster(ClusterCommand::SpreadGroups { is_enabled: false }).await.unwrap().unwrap();
+    writer
+        .metadata
+        .cluster(ClusterCommand::SpreadGroups { is_enabled: false })
+        .await
+        .unwrap()
+        .unwrap();
     (cluster, host, writer)
 }
 
@@ -38,7 +44,10 @@ async fn wait_for_moves(metadata: &Metadata) {
 
 /// Waits until exactly `replicas` run the group and are its voters.
 async fn wait_until_hosted_on(metadata: &Metadata, group: MetaGroupId, replicas: &[u64]) {
-    let (started, expected) = (Instant::now(), BTreeSet::from_iter(replicas.iter().copied()));
+    let (started, expected) = (
+        Instant::now(),
+        BTreeSet::from_iter(replicas.iter().copied()),
+    );
     loop {
         let status = status_of(metadata).await;
         let runs = status
@@ -46,11 +55,17 @@ async fn wait_until_hosted_on(metadata: &Metadata, group: MetaGroupId, replicas:
             .iter()
             .filter(|(_, replica)| replica.groups.iter().any(|view| view.group == group));
         let runs: BTreeSet<u64> = runs.map(|(_, replica)| replica.replica).collect();
-        let voters = status.group(group).map(|view| view.voters.clone()).unwrap_or_default();
+        let voters = status
+            .group(group)
+            .map(|view| view.voters.clone())
+            .unwrap_or_default();
         if runs == expected && BTreeSet::from_iter(voters.iter().copied()) == expected {
             return;
         }
-        assert!(started.elapsed() < TIMEOUT, "{group} runs on {runs:?}, and {voters:?} vote");
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "{group} runs on {runs:?}, and {voters:?} vote"
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -63,13 +78,20 @@ async fn group_moves_and_returns_under_load_without_leftovers() {
     // Move the group off its current leader.
     let leader = leader_of(&metadata, group).await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-    metadata.cluster(move_command(group, leader, 4)).await.unwrap().unwrap();
+    metadata
+        .cluster(move_command(group, leader, 4))
+        .await
+        .unwrap()
+        .unwrap();
     wait_for_moves(&metadata).await;
     wait_until_hosted_on(&metadata, group, &[others[0], others[1], 4]).await;
     let tables = cluster.dir(leader).join("group-2");
     let started = Instant::now();
     while tables.exists() {
-        assert!(started.elapsed() < TIMEOUT, "the group's directory was not removed");
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "the group's directory was not removed"
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     // A replica remembers across a restart that it has left a group.
@@ -78,9 +100,16 @@ async fn group_moves_and_returns_under_load_without_leftovers() {
     assert!(!tables.exists());
     wait_until_hosted_on(&metadata, group, &[others[0], others[1], 4]).await;
 
-    let again = metadata.cluster(move_command(group, leader, 4)).await.unwrap();
+    let again = metadata
+        .cluster(move_command(group, leader, 4))
+        .await
+        .unwrap();
     assert_eq!(again, Err(ClusterRejection::CannotMove(group)));
-    metadata.cluster(move_command(group, others[0], leader)).await.unwrap().unwrap();
+    metadata
+        .cluster(move_command(group, others[0], leader))
+        .await
+        .unwrap()
+        .unwrap();
     wait_for_moves(&metadata).await;
     wait_until_hosted_on(&metadata, group, &[others[1], leader, 4]).await;
     // The returned replica is a voter again: a majority now requires it.
@@ -96,9 +125,14 @@ async fn move_resumes_after_replica_restarts() {
     let (mut cluster, host, writer) = with_host().await;
     let (metadata, group) = (writer.metadata.clone(), MetaGroupId(1));
     let load = Load::start(&writer);
-    metadata.cluster(move_command(group, 1, 4)).await.unwrap().unwrap();
+    metadata
+        .cluster(move_command(group, 1, 4))
+        .await
+        .unwrap()
+        .unwrap();
     for round in 0..4 {
-        // Alternately restart the leader of group 0, which drives the move, and the group's own leader.
+        // Alternately restart the leader of group 0, which drives the move, and the group's own
+        // leader.
         let id = leader_of(&metadata, MetaGroupId(round % 2)).await;
         if cluster.servers.contains_key(&id) {
             cluster.stop(id).await;
@@ -112,14 +146,26 @@ async fn move_resumes_after_replica_restarts() {
     let child = begin_split(&metadata, group).await;
     wait_for_split(&mut cluster, &metadata).await;
     wait_until_hosted_on(&metadata, child, &[2, 3, 4]).await;
-    metadata.cluster(ClusterCommand::SpreadGroups { is_enabled: true }).await.unwrap().unwrap();
+    metadata
+        .cluster(ClusterCommand::SpreadGroups { is_enabled: true })
+        .await
+        .unwrap()
+        .unwrap();
     let started = Instant::now();
     let hosted_count = async |replica| {
         let locations = metadata.locations().await.unwrap().unwrap();
-        locations.groups.values().filter(|location| location.replicas.contains(&replica)).count()
+        locations
+            .groups
+            .values()
+            .filter(|location| location.replicas.contains(&replica))
+            .count()
     };
     while hosted_count(4).await != 3 {
-        assert!(started.elapsed() < TIMEOUT, "{:?}", metadata.locations().await);
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "{:?}",
+            metadata.locations().await
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let written = load.stop().await;
@@ -145,7 +191,11 @@ async fn group_moved_away_before_starting_leaves_no_data() {
     // Wait for a majority.
     drop(cluster.connect().await);
     wait_for_split(&mut cluster, &metadata).await;
-    metadata.cluster(move_command(child, 2, 4)).await.unwrap().unwrap();
+    metadata
+        .cluster(move_command(child, 2, 4))
+        .await
+        .unwrap()
+        .unwrap();
     wait_for_moves(&metadata).await;
     wait_until_hosted_on(&metadata, child, &[1, 3, 4]).await;
     let tables = cluster.dir(2).join(format!("group-{}", child.0));
@@ -168,11 +218,27 @@ async fn move_to_dead_replica_can_be_cancelled() {
     let (mut cluster, host, writer) = with_host().await;
     let (metadata, group) = (writer.metadata.clone(), MetaGroupId(3));
     host.shutdown().await;
-    metadata.cluster(move_command(group, 2, 4)).await.unwrap().unwrap();
+    metadata
+        .cluster(move_command(group, 2, 4))
+        .await
+        .unwrap()
+        .unwrap();
     writer.write("meanwhile", 1).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert!(metadata.locations().await.unwrap().unwrap().current.is_some());
-    metadata.cluster(ClusterCommand::CancelMove).await.unwrap().unwrap();
+    assert!(
+        metadata
+            .locations()
+            .await
+            .unwrap()
+            .unwrap()
+            .current
+            .is_some()
+    );
+    metadata
+        .cluster(ClusterCommand::CancelMove)
+        .await
+        .unwrap()
+        .unwrap();
     wait_for_moves(&metadata).await;
     wait_until_hosted_on(&metadata, group, &[1, 2, 3]).await;
     assert_eq!(writer.tag("meanwhile").await, Some(1));
@@ -190,19 +256,36 @@ async fn new_group_survives_replica_loss_while_learner_is_empty() {
     }
     purge(&cluster, &metadata).await;
     let (host, listen) = start_new_replica(&cluster, 4).await;
-    metadata.cluster(ClusterCommand::SpreadGroups { is_enabled: false }).await.unwrap().unwrap();
-    metadata.add_host(4, cluster.proxy_for(listen).await).await.unwrap();
+    metadata
+        .cluster(ClusterCommand::SpreadGroups { is_enabled: false })
+        .await
+        .unwrap()
+        .unwrap();
+    metadata
+        .add_host(4, cluster.proxy_for(listen).await)
+        .await
+        .unwrap();
 
     // The learner needs a snapshot, which is held back.
     let started = *cluster.snapshots.started.borrow();
     cluster.snapshots.allowed.send_replace(started);
     let leader = leader_of(&metadata, group).await;
     let from = leader % 3 + 1;
-    metadata.cluster(move_command(group, from, 4)).await.unwrap().unwrap();
+    metadata
+        .cluster(move_command(group, from, 4))
+        .await
+        .unwrap()
+        .unwrap();
     let mut snapshots = cluster.snapshots.started.subscribe();
-    tokio::time::timeout(TIMEOUT, snapshots.wait_for(|now| *now > started)).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, snapshots.wait_for(|now| *now > started))
+        .await
+        .unwrap()
+        .unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(status_of(&metadata).await.group(group).unwrap().voters, [1, 2, 3]);
+    assert_eq!(
+        status_of(&metadata).await.group(group).unwrap().voters,
+        [1, 2, 3]
+    );
     cluster.stop(leader).await;
     writer.write("key", 1).await;
 

@@ -46,7 +46,10 @@ async fn replica_catches_up_despite_purge_during_snapshot() {
     cluster.start_one(3).await.unwrap();
     let deadline = Instant::now() + TIMEOUT;
     while !has_caught_up(&status_of(&writer.metadata).await, 3) {
-        assert!(Instant::now() < deadline, "the replica keeps needing new snapshots");
+        assert!(
+            Instant::now() < deadline,
+            "the replica keeps needing new snapshots"
+        );
         let started = *cluster.snapshots.started.borrow();
         if started > *cluster.snapshots.allowed.borrow() {
             let before = status_of(&writer.metadata).await;
@@ -72,7 +75,11 @@ async fn a_lost_replica_is_replaced_by_a_new_one() {
     let (fourth, listen) = start_new_replica(&cluster, 4).await;
     writer.metadata.add_replica(4, listen).await.unwrap();
     assert_repeat_is_noop(&writer.metadata, 4, listen).await;
-    writer.metadata.change_voters(Some(4), Some(3)).await.unwrap();
+    writer
+        .metadata
+        .change_voters(Some(4), Some(3))
+        .await
+        .unwrap();
     let status = status_of(&writer.metadata).await;
     for group in writer.metadata.index_groups() {
         assert_eq!(status.group(group).unwrap().voters, [1, 2, 4]);
@@ -80,9 +87,16 @@ async fn a_lost_replica_is_replaced_by_a_new_one() {
     // Lose another original replica. The new one is a voter, and has all data.
     cluster.stop(1).await;
     let peers = vec![cluster.addresses[&2].into(), listen.into()];
-    let config = MetadataConfig { peers, ..cluster.client_config() };
+    let config = MetadataConfig {
+        peers,
+        ..cluster.client_config()
+    };
     let metadata = Metadata::connect(config).await.unwrap();
-    let after = Writer { metadata, lease: writer.lease.clone(), bucket: writer.bucket.clone() };
+    let after = Writer {
+        metadata,
+        lease: writer.lease.clone(),
+        bucket: writer.bucket.clone(),
+    };
     for number in 0..40u8 {
         assert_eq!(after.tag(&format!("key-{number}")).await, Some(number));
     }
@@ -97,17 +111,27 @@ async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
 
     // Remove the directory under the running replica, retrying since it may be creating files.
     while std::fs::remove_dir_all(cluster.dir(3)).is_err() {}
-    let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&3].fatal()).await.unwrap();
+    let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&3].fatal())
+        .await
+        .unwrap();
     assert!(reason.contains("directory was removed"), "{reason}");
     wait_for_voters(&mut cluster, &writer.metadata, &[1, 2, 4]).await;
 
     // Bit rot in the log of another.
     writer.write("the newest", 7).await;
     let file = cluster.dir(2).join("log/db");
-    let find = || std::fs::read(&file).unwrap().windows(10).position(|window| window == b"the newest");
+    let find = || {
+        std::fs::read(&file)
+            .unwrap()
+            .windows(10)
+            .position(|window| window == b"the newest")
+    };
     let deadline = Instant::now() + TIMEOUT;
     while find().is_none() {
-        assert!(Instant::now() < deadline, "the entry did not reach the replica's log");
+        assert!(
+            Instant::now() < deadline,
+            "the entry did not reach the replica's log"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.stop(2).await;
@@ -116,7 +140,10 @@ async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
     std::fs::write(&file, bytes).unwrap();
     cluster.start_one(2).await.unwrap();
     wait_for_voters(&mut cluster, &writer.metadata, &[1, 4, 5]).await;
-    assert!(cluster.dir(2).join("lost/log/db").exists(), "the damaged store is kept");
+    assert!(
+        cluster.dir(2).join("lost/log/db").exists(),
+        "the damaged store is kept"
+    );
 
     // After a restart, it keeps its new id.
     cluster.stop(2).await;
@@ -130,7 +157,8 @@ async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
     writer.write("after", 1).await;
     assert_eq!(writer.tag("after").await, Some(1));
 
-    // It also keeps that id without `replace_lost`. A directory that belongs to another configured replica is still rejected.
+    // It also keeps that id without `replace_lost`. A directory that belongs to another configured
+    // replica is still rejected.
     cluster.stop(2).await;
     cluster.replace_lost = false;
     cluster.start_one(2).await.unwrap();
@@ -139,13 +167,20 @@ async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
     let mut config = cluster.config(2);
     config.peers.insert(5, free_address().into());
     let error = MetadataServer::start(config).await.err().unwrap();
-    assert!(error.to_string().contains("belongs to replica 5"), "{error}");
-    // A copy of the directory cannot be used for a new replica either, since two would vote under one id.
+    assert!(
+        error.to_string().contains("belongs to replica 5"),
+        "{error}"
+    );
+    // A copy of the directory cannot be used for a new replica either, since two would vote under
+    // one id.
     let mut config = cluster.config(2);
     let address = config.peers.remove(&2).unwrap();
     (config.id, config.peers) = (9, config.peers.into_iter().chain([(9, address)]).collect());
     let error = MetadataServer::start(config).await.err().unwrap();
-    assert!(error.to_string().contains("belongs to replica 5"), "{error}");
+    assert!(
+        error.to_string().contains("belongs to replica 5"),
+        "{error}"
+    );
     cluster.replace_lost = true;
     cluster.start_one(2).await.unwrap();
     wait_until_caught_up(&writer.metadata, 5).await;
@@ -184,28 +219,49 @@ async fn client_survives_migration_of_all_replicas() {
         let (new, listen) = (old + 3, free_address());
         members.insert(new, listen.into());
         let dir = cluster.dir(new);
-        let config =
-            MetadataServerConfig { id: new, listen, dir, peers: members.clone(), ..cluster.config(old) };
+        let config = MetadataServerConfig {
+            id: new,
+            listen,
+            dir,
+            peers: members.clone(),
+            ..cluster.config(old)
+        };
         moved.push(MetadataServer::start(config).await.unwrap());
         assert_eq!(writer.metadata.replica_at(listen).await.unwrap(), new);
         writer.metadata.add_replica(new, listen).await.unwrap();
         members.remove(&old);
-        writer.metadata.change_voters(Some(new), Some(old)).await.unwrap();
+        writer
+            .metadata
+            .change_voters(Some(new), Some(old))
+            .await
+            .unwrap();
         writer.write(&format!("moved-{old}"), 1).await;
         // A client that has seen a later change has also learned the new membership.
         let access_key = format!("user-{old}");
-        let user = User { access_key: access_key.clone(), ..cluster.config(1).root_user.unwrap() };
-        let change = ClusterCommand::PutUser { user: User { root: false, ..user } };
+        let user = User {
+            access_key: access_key.clone(),
+            ..cluster.config(1).root_user.unwrap()
+        };
+        let change = ClusterCommand::PutUser {
+            user: User {
+                root: false,
+                ..user
+            },
+        };
         writer.metadata.cluster(change).await.unwrap().unwrap();
         let deadline = Instant::now() + TIMEOUT;
         while !writer.metadata.config().users.contains_key(&access_key) {
-            assert!(Instant::now() < deadline, "the client did not see the change");
+            assert!(
+                Instant::now() < deadline,
+                "the client did not see the change"
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         cluster.stop(old).await;
         writer.write(&format!("stopped-{old}"), 1).await;
     }
-    // No replica is left at the client's initial addresses, and it survives losing one of those that it learned.
+    // No replica is left at the client's initial addresses, and it survives losing one of those
+    // that it learned.
     moved.remove(0).shutdown().await;
     writer.write("after", 1).await;
     for key in ["before", "moved-1", "stopped-3", "after"] {
@@ -227,13 +283,22 @@ async fn rejoining_replica_finds_moved_peers() {
     }
     let mut known = metadata.replicas();
     let updated = known.wait_for(|now| now.addresses.keys().copied().eq([3, 4, 5]));
-    tokio::time::timeout(TIMEOUT, updated).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, updated)
+        .await
+        .unwrap()
+        .unwrap();
 
     cluster.stop(3).await;
     std::fs::remove_dir_all(cluster.dir(3)).unwrap();
     let learned = moved.iter().map(|(_, listen)| (*listen).into()).collect();
-    let config = MetadataServerConfig { replace_lost: true, discovered_peers: learned, ..cluster.config(3) };
-    cluster.servers.insert(3, MetadataServer::start(config).await.unwrap());
+    let config = MetadataServerConfig {
+        replace_lost: true,
+        discovered_peers: learned,
+        ..cluster.config(3)
+    };
+    cluster
+        .servers
+        .insert(3, MetadataServer::start(config).await.unwrap());
     wait_for_voters(&mut cluster, &metadata, &[4, 5, 6]).await;
 }
 
@@ -267,10 +332,16 @@ async fn rejoin_succeeds_if_lost_member_is_removed_meanwhile() {
     loop {
         let started = *cluster.snapshots.started.borrow();
         let status = status_of(&writer.metadata).await;
-        if status.group(MetaGroupId(0)).is_some_and(|view| view.voters == [1, 2, 4]) {
+        if status
+            .group(MetaGroupId(0))
+            .is_some_and(|view| view.voters == [1, 2, 4])
+        {
             break;
         }
-        assert!(Instant::now() < deadline, "it did not become a voter of group 0: {status:?}");
+        assert!(
+            Instant::now() < deadline,
+            "it did not become a voter of group 0: {status:?}"
+        );
         cluster.snapshots.allowed.send_replace(started);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -291,12 +362,23 @@ async fn concurrent_joins_succeed_when_removed_replica_is_contacted_first() {
     metadata.add_replica(5, listen).await.unwrap();
     let (_sixth, listen) = start_new_replica(&cluster, 6).await;
     metadata.add_replica(6, listen).await.unwrap();
-    cluster.connect().await.change_voters(Some(5), Some(2)).await.unwrap();
-    cluster.connect().await.change_voters(Some(6), None).await.unwrap();
+    cluster
+        .connect()
+        .await
+        .change_voters(Some(5), Some(2))
+        .await
+        .unwrap();
+    cluster
+        .connect()
+        .await
+        .change_voters(Some(6), None)
+        .await
+        .unwrap();
     wait_for_voters(&mut cluster, &metadata, &[3, 4, 5, 6]).await;
 }
 
-/// Starts a cluster with `replace_lost`, and purges its logs so that a rejoining replica needs a snapshot.
+/// Starts a cluster with `replace_lost`, and purges its logs so that a rejoining replica needs a
+/// snapshot.
 async fn replaceable_cluster() -> (Cluster, Writer) {
     let mut cluster = Cluster::prepare(5).await;
     cluster.replace_lost = true;
@@ -312,18 +394,33 @@ async fn replaceable_cluster() -> (Cluster, Writer) {
 /// Starts a replica with an empty directory, without adding it. Returns it and its address.
 pub async fn start_new_replica(cluster: &Cluster, id: u64) -> (MetadataServer, SocketAddr) {
     let listen = free_address();
-    let mut config = MetadataServerConfig { id, listen, dir: cluster.dir(id), ..cluster.config(1) };
-    config.peers = cluster.addresses.iter().map(|(id, address)| (*id, (*address).into())).collect();
+    let mut config = MetadataServerConfig {
+        id,
+        listen,
+        dir: cluster.dir(id),
+        ..cluster.config(1)
+    };
+    config.peers = cluster
+        .addresses
+        .iter()
+        .map(|(id, address)| (*id, (*address).into()))
+        .collect();
     config.peers.insert(id, listen.into());
     (MetadataServer::start(config).await.unwrap(), listen)
 }
 
-/// Asserts that adding a replica again writes nothing. A new membership would restart replication, so a snapshot slower than the client's timeout would never finish.
+/// Asserts that adding a replica again writes nothing. A new membership would restart replication,
+/// so a snapshot slower than the client's timeout would never finish.
 async fn assert_repeat_is_noop(metadata: &Metadata, id: u64, address: SocketAddr) {
     let logs = async || {
         let status = status_of(metadata).await;
-        let groups = metadata.index_groups().into_iter().map(|group| status.group(group).cloned().unwrap());
-        groups.map(|view| (view.term, view.last_log_index)).collect::<Vec<_>>()
+        let groups = metadata
+            .index_groups()
+            .into_iter()
+            .map(|group| status.group(group).cloned().unwrap());
+        groups
+            .map(|view| (view.term, view.last_log_index))
+            .collect::<Vec<_>>()
     };
     // Retry, since other writes may interfere.
     for _ in 0..100 {
@@ -343,8 +440,12 @@ pub async fn wait_for_voters(cluster: &mut Cluster, metadata: &Metadata, voters:
         cluster.supervise().await;
         let status = status_of(metadata).await;
         let groups = metadata.index_groups().into_iter().chain([MetaGroupId(0)]);
-        let has_exact_voters = |view: &GroupStatus| view.voters == voters && view.learners.is_empty();
-        if groups.map(|group| status.group(group)).all(|view| view.is_some_and(has_exact_voters)) {
+        let has_exact_voters =
+            |view: &GroupStatus| view.voters == voters && view.learners.is_empty();
+        if groups
+            .map(|group| status.group(group))
+            .all(|view| view.is_some_and(has_exact_voters))
+        {
             return;
         }
         assert!(Instant::now() < deadline, "not {voters:?}: {status:?}");
@@ -360,7 +461,11 @@ pub async fn purge(cluster: &Cluster, metadata: &Metadata) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let status = status_of(metadata).await;
-        if status.replicas.iter().flat_map(|(_, replica)| &replica.groups).all(|group| group.purged_index > 0)
+        if status
+            .replicas
+            .iter()
+            .flat_map(|(_, replica)| &replica.groups)
+            .all(|group| group.purged_index > 0)
         {
             return;
         }
@@ -380,8 +485,9 @@ async fn purge_past(cluster: &Cluster, metadata: &Metadata, before: &MetadataSta
         let is_past = |group: MetaGroupId| {
             let end = before.group(group).unwrap().last_log_index;
             let mut views = status.replicas.iter().flat_map(|(_, replica)| {
-                let follows =
-                    |view: &&GroupStatus| view.group == group && view.leader != Some(replica.replica);
+                let follows = |view: &&GroupStatus| {
+                    view.group == group && view.leader != Some(replica.replica)
+                };
                 replica.groups.iter().filter(follows)
             });
             views.any(|view| view.purged_index > end)
@@ -389,7 +495,10 @@ async fn purge_past(cluster: &Cluster, metadata: &Metadata, before: &MetadataSta
         if metadata.index_groups().into_iter().all(is_past) {
             return;
         }
-        assert!(Instant::now() < deadline, "the logs are not purged: {status:?}");
+        assert!(
+            Instant::now() < deadline,
+            "the logs are not purged: {status:?}"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -401,17 +510,30 @@ pub async fn wait_until_caught_up(metadata: &Metadata, id: u64) {
         if has_caught_up(&status, id) {
             return;
         }
-        assert!(Instant::now() < deadline, "replica {id} does not catch up: {status:?}");
+        assert!(
+            Instant::now() < deadline,
+            "replica {id} does not catch up: {status:?}"
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 fn has_caught_up(status: &MetadataStatus, id: u64) -> bool {
-    let replica = status.replicas.iter().find(|(_, replica)| replica.replica == id);
+    let replica = status
+        .replicas
+        .iter()
+        .find(|(_, replica)| replica.replica == id);
     // A group's position is known only if its leader has responded.
-    let is_reachable = |leader| status.replicas.iter().any(|(_, replica)| Some(replica.replica) == leader);
+    let is_reachable = |leader| {
+        status
+            .replicas
+            .iter()
+            .any(|(_, replica)| Some(replica.replica) == leader)
+    };
     let level = |group: &GroupStatus| {
-        let leader_view = status.group(group.group).filter(|view| is_reachable(view.leader));
+        let leader_view = status
+            .group(group.group)
+            .filter(|view| is_reachable(view.leader));
         leader_view.is_some_and(|leader| leader.applied_index <= group.applied_index)
     };
     replica.is_some_and(|(_, replica)| replica.groups.iter().all(level))

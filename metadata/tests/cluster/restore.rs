@@ -1,4 +1,5 @@
-//! Tests taking a consistent snapshot of all groups while they change, and restoring a cluster from it.
+//! Tests taking a consistent snapshot of all groups while they change, and restoring a cluster from
+//! it.
 
 use crate::harness::{CLUSTER, Cluster, ROOT, TIMEOUT, Writer, read, status_of};
 use crate::members::{wait_for_voters, wait_until_caught_up};
@@ -11,13 +12,14 @@ use tenfour_metadata::restore::{
 use tenfour_metadata_client::api::cluster::{BucketChange, ClusterDone, ObjectLock};
 use tenfour_metadata_client::api::index::{Conditions, IndexDone, IndexResponse, NewVersion};
 use tenfour_metadata_client::api::{
-    ClusterCommand, ClusterQuery, ClusterResponse, IndexCommand, IndexQuery, IndexRejection, Precondition,
+    ClusterCommand, ClusterQuery, ClusterResponse, IndexCommand, IndexQuery, IndexRejection,
+    Precondition,
 };
 use tenfour_metadata_client::backup::{Backup, Catalogue, Chain, Chains, GroupSnapshot, UsedIds};
 use tenfour_metadata_client::{Export, LogPositions, Metadata};
 use tenfour_types::{
-    Attributes, BucketName, HostPort, LeaseId, ObjectKey, Retention, RetentionMode, VersionId, VersionRef,
-    Versioning,
+    Attributes, BucketName, HostPort, LeaseId, ObjectKey, Retention, RetentionMode, VersionId,
+    VersionRef, Versioning,
 };
 
 /// Takes a full backup, and returns its catalogue and snapshots.
@@ -42,36 +44,97 @@ async fn store(exports: Vec<Export>, number: u64) -> (Catalogue, Vec<Vec<u8>>) {
         });
         snapshots.push(snapshot);
     }
-    (Catalogue { cluster: CLUSTER, number, taken_ms: 1, parts }, snapshots)
+    (
+        Catalogue {
+            cluster: CLUSTER,
+            number,
+            taken_ms: 1,
+            parts,
+        },
+        snapshots,
+    )
 }
 
 /// Returns a backup's log position in each index group.
 fn log_positions(catalogue: &Catalogue) -> LogPositions {
-    catalogue.parts.iter().skip(1).map(|part| (part.group, part.applied)).collect()
+    catalogue
+        .parts
+        .iter()
+        .skip(1)
+        .map(|part| (part.group, part.applied))
+        .collect()
 }
 
-const FOREVER: Retention = Retention { mode: RetentionMode::Compliance, until_ms: u64::MAX };
+const FOREVER: Retention = Retention {
+    mode: RetentionMode::Compliance,
+    until_ms: u64::MAX,
+};
 
 /// Adds a version that is retained for ever.
 async fn put_retained(writer: &Writer, key: &str, tag: u8) -> VersionId {
     let ticket = writer.lease.command();
     let mut envelope = writer.put(ticket.id(), key, tag, Precondition::None);
-    let attributes = Attributes { retention: Some(FOREVER), ..Attributes::default() };
-    let new = NewVersion { versioning: Versioning::Enabled, nonce: 7, attributes, ..NewVersion::default() };
-    if let IndexCommand::PutObject { bucket, key, precondition, manifest, stripes } = envelope.command {
-        envelope.command = IndexCommand::PutVersion { bucket, key, precondition, manifest, stripes, new };
+    let attributes = Attributes {
+        retention: Some(FOREVER),
+        ..Attributes::default()
+    };
+    let new = NewVersion {
+        versioning: Versioning::Enabled,
+        nonce: 7,
+        attributes,
+        ..NewVersion::default()
+    };
+    if let IndexCommand::PutObject {
+        bucket,
+        key,
+        precondition,
+        manifest,
+        stripes,
+    } = envelope.command
+    {
+        envelope.command = IndexCommand::PutVersion {
+            bucket,
+            key,
+            precondition,
+            manifest,
+            stripes,
+            new,
+        };
     }
-    let done = writer.metadata.commit(writer.group(key), envelope).await.unwrap().unwrap();
+    let done = writer
+        .metadata
+        .commit(writer.group(key), envelope)
+        .await
+        .unwrap()
+        .unwrap();
     ticket.decided();
-    let IndexDone::Version(version) = done else { panic!("{done:?}") };
+    let IndexDone::Version(version) = done else {
+        panic!("{done:?}")
+    };
     version
 }
 
 /// Returns a version's ETag tag and attributes.
 async fn read_version(writer: &Writer, key: &str, version: VersionId) -> (u8, Attributes) {
-    let (bucket, name, version) = (writer.bucket.id, ObjectKey::new(key).unwrap(), VersionRef::Id(version));
-    let query = IndexQuery::Version { bucket, key: name, version: Some(version), range: None, part: None };
-    match writer.metadata.query(writer.group(key), query).await.unwrap().response {
+    let (bucket, name, version) = (
+        writer.bucket.id,
+        ObjectKey::new(key).unwrap(),
+        VersionRef::Id(version),
+    );
+    let query = IndexQuery::Version {
+        bucket,
+        key: name,
+        version: Some(version),
+        range: None,
+        part: None,
+    };
+    match writer
+        .metadata
+        .query(writer.group(key), query)
+        .await
+        .unwrap()
+        .response
+    {
         IndexResponse::Object(Some(view)) => (view.manifest.etag.md5[0], view.attributes),
         other => panic!("{other:?}"),
     }
@@ -82,14 +145,21 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     let mut cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     let vault = Writer::new(writer.metadata.clone()).await;
-    for change in
-        [BucketChange::Versioning(Versioning::Enabled), BucketChange::ObjectLock(ObjectLock::default())]
-    {
-        let change = ClusterCommand::ChangeBucket { bucket: vault.bucket.id, change };
+    for change in [
+        BucketChange::Versioning(Versioning::Enabled),
+        BucketChange::ObjectLock(ObjectLock::default()),
+    ] {
+        let change = ClusterCommand::ChangeBucket {
+            bucket: vault.bucket.id,
+            change,
+        };
         vault.metadata.cluster(change).await.unwrap().unwrap();
     }
     vault.metadata.refresh_config().await.unwrap();
-    let retained = [put_retained(&vault, "kept", 1).await, put_retained(&vault, "kept", 2).await];
+    let retained = [
+        put_retained(&vault, "kept", 1).await,
+        put_retained(&vault, "kept", 2).await,
+    ];
     for key in 0..40u8 {
         writer.write(&format!("key-{key}"), key).await;
     }
@@ -100,7 +170,11 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         async move {
             for number in 0.. {
                 let name = BucketName::new(&format!("busy-{number}")).unwrap();
-                let command = ClusterCommand::CreateBucket { name, owner: ROOT.to_owned(), created_ms: 1 };
+                let command = ClusterCommand::CreateBucket {
+                    name,
+                    owner: ROOT.to_owned(),
+                    created_ms: 1,
+                };
                 metadata.cluster(command).await.unwrap().unwrap();
                 if *stopped.borrow() {
                     return;
@@ -118,10 +192,22 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     cluster.stop_all().await;
 
     let locations: BTreeMap<u64, ReplicaLocation> = (1..=3)
-        .map(|id| (id, ReplicaLocation { address: cluster.addresses[&id].into(), dir: cluster.dir(id) }))
+        .map(|id| {
+            (
+                id,
+                ReplicaLocation {
+                    address: cluster.addresses[&id].into(),
+                    dir: cluster.dir(id),
+                },
+            )
+        })
         .collect();
     let in_place = locations.clone();
-    let in_use = UsedIds { lease: late_lease, backup: 6, targets: Vec::new() };
+    let in_use = UsedIds {
+        lease: late_lease,
+        backup: 6,
+        targets: Vec::new(),
+    };
     let run_restore = move |truncate: bool| {
         let (locations, catalogue) = (locations.clone(), catalogue.clone());
         let (snapshots, in_use) = (snapshots.clone(), in_use.clone());
@@ -135,7 +221,10 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
                 Ok(Box::new(Cursor::new(snapshot)) as Box<dyn Read + Send>)
             };
             let source = RestoreInput {
-                state: RestoreFrom::Backup { chain: &Chain::from(Backup::from(catalogue)), open: &mut open },
+                state: RestoreFrom::Backup {
+                    chain: &Chain::from(Backup::from(catalogue)),
+                    open: &mut open,
+                },
                 others: &BTreeMap::new(),
                 in_use: &in_use,
                 shards: Some(&mut std::iter::empty()),
@@ -146,33 +235,60 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         })
     };
     assert!(
-        matches!(run_restore(false).await.unwrap(), Err(RestoreError::Occupied(_))),
+        matches!(
+            run_restore(false).await.unwrap(),
+            Err(RestoreError::Occupied(_))
+        ),
         "the directories are occupied"
     );
-    let staged = resume(&in_place).unwrap().expect("the restored replicas are staged next to them");
+    let staged = resume(&in_place)
+        .unwrap()
+        .expect("the restored replicas are staged next to them");
     assert_eq!(staged.occupied_dirs().unwrap().len(), 3);
     drop(staged);
     for id in 1..=3 {
         std::fs::remove_dir_all(cluster.dir(id)).unwrap();
     }
-    assert!(matches!(run_restore(true).await.unwrap(), Err(RestoreError::Backup { group: 2, .. })));
-    assert!(!cluster.dir(1).exists(), "a failed restore publishes nothing");
+    assert!(matches!(
+        run_restore(true).await.unwrap(),
+        Err(RestoreError::Backup { group: 2, .. })
+    ));
+    assert!(
+        !cluster.dir(1).exists(),
+        "a failed restore publishes nothing"
+    );
     run_restore(false).await.unwrap().unwrap();
 
     cluster.start_all(true).await;
     let metadata = cluster.connect().await;
     for key in 0..40u8 {
-        let view = read(&metadata, &writer.bucket, &format!("key-{key}")).await.unwrap();
+        let view = read(&metadata, &writer.bucket, &format!("key-{key}"))
+            .await
+            .unwrap();
         assert_eq!(view.manifest.etag.md5[0], key);
     }
     assert!(read(&metadata, &writer.bucket, "late").await.is_none());
     // Versions, settings and object locks are restored.
-    let vault = Writer { metadata: metadata.clone(), lease: metadata.lease("vault").await.unwrap(), ..vault };
-    let settings = metadata.refresh_config().await.unwrap().settings_of(vault.bucket.id);
-    assert_eq!((settings.versioning, settings.object_lock.is_some()), (Versioning::Enabled, true));
+    let vault = Writer {
+        metadata: metadata.clone(),
+        lease: metadata.lease("vault").await.unwrap(),
+        ..vault
+    };
+    let settings = metadata
+        .refresh_config()
+        .await
+        .unwrap()
+        .settings_of(vault.bucket.id);
+    assert_eq!(
+        (settings.versioning, settings.object_lock.is_some()),
+        (Versioning::Enabled, true)
+    );
     for (version, tag) in retained.into_iter().zip(1..) {
         let (reported, attributes) = read_version(&vault, "kept", version).await;
-        assert_eq!((reported, attributes.id, attributes.retention), (tag, version, Some(FOREVER)));
+        assert_eq!(
+            (reported, attributes.id, attributes.retention),
+            (tag, version, Some(FOREVER))
+        );
         let ticket = vault.lease.command();
         let mut delete = vault.put(ticket.id(), "kept", 9, Precondition::None);
         delete.command = IndexCommand::DeleteVersion {
@@ -180,7 +296,10 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
             key: ObjectKey::new("kept").unwrap(),
             version: Some(VersionRef::Id(version)),
             conditions: Conditions::default(),
-            marker: NewVersion { versioning: Versioning::Enabled, ..NewVersion::default() },
+            marker: NewVersion {
+                versioning: Versioning::Enabled,
+                ..NewVersion::default()
+            },
             deleted_ms: 1,
             bypass_governance: true,
         };
@@ -188,7 +307,8 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         assert_eq!(rejected, Err(IndexRejection::Locked));
         ticket.decided();
     }
-    // An old lease is rejected once the group has seen its end, and new leases get ids that were never used.
+    // An old lease is rejected once the group has seen its end, and new leases get ids that were
+    // never used.
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let old = writer.put(writer.lease.command().id(), "key-1", 7, Precondition::None);
@@ -202,7 +322,10 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     writer.write("after", 3).await;
     assert_eq!(writer.tag("after").await, Some(3));
     assert_eq!(
-        metadata.cluster(ClusterCommand::BeginBackup { after: 6 }).await.unwrap(),
+        metadata
+            .cluster(ClusterCommand::BeginBackup { after: 6 })
+            .await
+            .unwrap(),
         Ok(ClusterDone::Backup(7)),
         "backup numbers are never reused"
     );
@@ -222,10 +345,15 @@ async fn incremental_chain_restores_any_point_across_failovers() {
     }
     let (first, snapshots) = store(writer.metadata.export_all().await.unwrap(), 1).await;
     let mut stored = BTreeMap::from([(1, snapshots)]);
-    let mut backups = vec![Backup { series: 7, ..Backup::from(first) }];
+    let mut backups = vec![Backup {
+        series: 7,
+        ..Backup::from(first)
+    }];
     for number in 2..=4u64 {
         for key in 0..10u8 {
-            writer.write(&format!("key-{key}"), number as u8 * 50 + key).await;
+            writer
+                .write(&format!("key-{key}"), number as u8 * 50 + key)
+                .await;
         }
         writer.write(&format!("new-{number}"), number as u8).await;
         // Restart each replica in turn, including the leader.
@@ -236,18 +364,38 @@ async fn incremental_chain_restores_any_point_across_failovers() {
         wait_until_caught_up(&writer.metadata, 3).await;
         let before = backups.last().unwrap();
         let since = log_positions(&before.catalogue);
-        let exports =
-            writer.metadata.export_since(&since).await.unwrap().expect("a replica has the change log");
+        let exports = writer
+            .metadata
+            .export_since(&since)
+            .await
+            .unwrap()
+            .expect("a replica has the change log");
         let (catalogue, increments) = store(exports, number).await;
         let length = |snapshots: &[Vec<u8>]| snapshots.iter().skip(1).map(Vec::len).sum::<usize>();
-        assert!(length(&increments) < length(&stored[&1]), "an increment has only the changes");
+        assert!(
+            length(&increments) < length(&stored[&1]),
+            "an increment has only the changes"
+        );
         stored.insert(number, increments);
         let after = before.catalogue.number;
-        backups.push(Backup { catalogue, series: 7, parent: after, since: since.into_iter().collect() });
+        backups.push(Backup {
+            catalogue,
+            series: 7,
+            parent: after,
+            since: since.into_iter().collect(),
+        });
     }
-    writer.metadata.trim_change_logs(&log_positions(&backups[3].catalogue)).await;
+    writer
+        .metadata
+        .trim_change_logs(&log_positions(&backups[3].catalogue))
+        .await;
     assert!(
-        writer.metadata.export_since(&LogPositions::new()).await.unwrap().is_none(),
+        writer
+            .metadata
+            .export_since(&LogPositions::new())
+            .await
+            .unwrap()
+            .is_none(),
         "no increment without a position for every group"
     );
     cluster.stop_all().await;
@@ -257,7 +405,13 @@ async fn incremental_chain_restores_any_point_across_failovers() {
         for id in 1..=3 {
             let dir = cluster.dir(id);
             std::fs::remove_dir_all(&dir).unwrap();
-            locations.insert(id, ReplicaLocation { address: cluster.addresses[&id].into(), dir });
+            locations.insert(
+                id,
+                ReplicaLocation {
+                    address: cluster.addresses[&id].into(),
+                    dir,
+                },
+            );
         }
         let chain = Chains::new(&backups).chain_to(number).unwrap();
         let stored = stored.clone();
@@ -267,7 +421,10 @@ async fn incremental_chain_restores_any_point_across_failovers() {
                 Ok(Box::new(Cursor::new(snapshot)) as Box<dyn Read + Send>)
             };
             let source = RestoreInput {
-                state: RestoreFrom::Backup { chain: &chain, open: &mut open },
+                state: RestoreFrom::Backup {
+                    chain: &chain,
+                    open: &mut open,
+                },
                 others: &BTreeMap::new(),
                 in_use: &UsedIds::default(),
                 shards: None,
@@ -283,18 +440,36 @@ async fn incremental_chain_restores_any_point_across_failovers() {
             view.map(|view| view.manifest.etag.md5[0])
         };
         for key in 0..40u8 {
-            let expected = if key < 10 { number as u8 * 50 + key } else { key };
-            assert_eq!(tag(format!("key-{key}")).await, Some(expected), "key {key} at {number}");
+            let expected = if key < 10 {
+                number as u8 * 50 + key
+            } else {
+                key
+            };
+            assert_eq!(
+                tag(format!("key-{key}")).await,
+                Some(expected),
+                "key {key} at {number}"
+            );
         }
         assert_eq!(tag("meanwhile".to_owned()).await, Some(number as u8));
         assert_eq!(tag("new-4".to_owned()).await.is_some(), number == 4);
         // A restore ends the series, so that no increment builds on the lost state.
-        let series = match metadata.cluster_query(ClusterQuery::BackupSeries).await.unwrap() {
+        let series = match metadata
+            .cluster_query(ClusterQuery::BackupSeries)
+            .await
+            .unwrap()
+        {
             ClusterResponse::BackupSeries(series) => series,
             other => panic!("{other:?}"),
         };
-        assert_eq!((series.full.series, series.backups.newest().unwrap().number), (0, number));
-        assert!((1..=number).all(|needed| !series.is_obsolete(needed)), "{series:?}");
+        assert_eq!(
+            (series.full.series, series.backups.newest().unwrap().number),
+            (0, number)
+        );
+        assert!(
+            (1..=number).all(|needed| !series.is_obsolete(needed)),
+            "{series:?}"
+        );
         cluster.stop_all().await;
     }
 }
@@ -313,15 +488,31 @@ async fn cluster_is_restored_from_last_replica_and_others_rejoin() {
         std::fs::remove_dir_all(cluster.dir(id)).unwrap();
     }
     let address = |id: u64| -> HostPort { cluster.addresses[&id].into() };
-    let locations = BTreeMap::from([(3, ReplicaLocation { address: address(3), dir: cluster.dir(3) })]);
+    let locations = BTreeMap::from([(
+        3,
+        ReplicaLocation {
+            address: address(3),
+            dir: cluster.dir(3),
+        },
+    )]);
     let others = BTreeMap::from([1, 2].map(|id| (id, address(id))));
     let (dir, lost) = (cluster.dir(3), cluster.dir(1));
     let restored_task = tokio::task::spawn_blocking(move || {
-        assert!(matches!(Survivor::open(&lost, CLUSTER), Err(RestoreError::NoReplica(_))));
+        assert!(matches!(
+            Survivor::open(&lost, CLUSTER),
+            Err(RestoreError::NoReplica(_))
+        ));
         let survivor = Survivor::open(&dir, CLUSTER)?;
-        let (_, own) = ends.replicas.iter().find(|(_, replica)| replica.replica == 3).unwrap();
+        let (_, own) = ends
+            .replicas
+            .iter()
+            .find(|(_, replica)| replica.replica == 3)
+            .unwrap();
         for ((group, end), known) in survivor.log_ends().zip(&own.groups) {
-            assert!(group == known.group && end >= known.applied_index, "{known:?}");
+            assert!(
+                group == known.group && end >= known.applied_index,
+                "{known:?}"
+            );
         }
         assert!(survivor.other_members()?.keys().eq(&[1, 2]));
         let source = RestoreInput {
@@ -345,7 +536,9 @@ async fn cluster_is_restored_from_last_replica_and_others_rejoin() {
     cluster.start_one(3).await.unwrap();
     let metadata = cluster.connect().await;
     for key in 0..40u8 {
-        let view = read(&metadata, &writer.bucket, &format!("key-{key}")).await.unwrap();
+        let view = read(&metadata, &writer.bucket, &format!("key-{key}"))
+            .await
+            .unwrap();
         assert_eq!(view.manifest.etag.md5[0], key);
     }
     let writer = Writer::new(metadata.clone()).await;

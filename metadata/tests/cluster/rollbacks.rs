@@ -10,14 +10,22 @@ use tenfour_metadata::{MetadataServer, MetadataServerConfig, RaftTiming};
 
 const OBJECTS: u8 = 50;
 
-/// Leaves replica 1 running as the only one that has the acknowledged objects: 3 was down when they were written, and 2 is rolled back. Both are stopped.
+/// Leaves replica 1 running as the only one that has the acknowledged objects: 3 was down when they
+/// were written, and 2 is rolled back. Both are stopped.
 async fn roll_back_replica_2() -> (Cluster, Writer) {
     let mut cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     let (directory, copy) = (cluster.dir(2), cluster.dir(2).with_extension("copy"));
     wait_until_caught_up(&writer.metadata, 2).await;
     cluster.stop(2).await;
-    assert!(Command::new("cp").arg("-a").args([&directory, &copy]).status().unwrap().success());
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .args([&directory, &copy])
+            .status()
+            .unwrap()
+            .success()
+    );
     cluster.start_one(2).await.unwrap();
     wait_until_caught_up(&writer.metadata, 3).await;
     cluster.stop(3).await;
@@ -67,8 +75,13 @@ async fn rolled_back_and_lagging_replicas_do_not_outvote_the_complete_one() {
             election_min: Duration::from_millis(election_ms),
             election_max: Duration::from_millis(election_ms + 500),
         };
-        let config = MetadataServerConfig { timing, ..cluster.config(id) };
-        cluster.servers.insert(id, MetadataServer::start(config).await.unwrap());
+        let config = MetadataServerConfig {
+            timing,
+            ..cluster.config(id)
+        };
+        cluster
+            .servers
+            .insert(id, MetadataServer::start(config).await.unwrap());
     }
     assert_nothing_lost(&cluster, &writer).await;
     cluster.stop_all().await;
@@ -81,9 +94,18 @@ async fn replica_with_writes_that_the_majority_lost_stops_instead_of_diverging()
     cluster.stop(1).await;
     cluster.start_together(&[2, 3], false).await;
     drop(cluster.connect().await);
-    assert_eq!(writer.tag("key-49").await, None, "no running replica has the write");
+    assert_eq!(
+        writer.tag("key-49").await,
+        None,
+        "no running replica has the write"
+    );
     cluster.start_one(1).await.unwrap();
-    let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&1].fatal()).await.unwrap();
-    assert!(reason.contains("restore-metadata --from-replica"), "{reason}");
+    let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&1].fatal())
+        .await
+        .unwrap();
+    assert!(
+        reason.contains("restore-metadata --from-replica"),
+        "{reason}"
+    );
     cluster.stop_all().await;
 }

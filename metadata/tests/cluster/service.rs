@@ -9,8 +9,8 @@ use tenfour_metadata_client::api::cluster::{
 };
 use tenfour_metadata_client::api::index::{IndexDone, IndexResponse, StripeSelector};
 use tenfour_metadata_client::api::{
-    ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse, IndexQuery, IndexRejection, ListEntry,
-    ListRequest, Precondition,
+    ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse, IndexQuery, IndexRejection,
+    ListEntry, ListRequest, Precondition,
 };
 use tenfour_metadata_client::{GroupStatus, Metadata, MetadataConfig, MetadataError};
 use tenfour_placement::NodeState;
@@ -36,7 +36,13 @@ async fn commit_is_immediately_visible_to_other_client() {
         limit: 3,
     };
     let (_, page) = other.list(request).await.unwrap();
-    assert_eq!(page.entries.iter().map(ListEntry::sort_key).collect::<Vec<_>>(), ["key-1", "key-2", "key-3"]);
+    assert_eq!(
+        page.entries
+            .iter()
+            .map(ListEntry::sort_key)
+            .collect::<Vec<_>>(),
+        ["key-1", "key-2", "key-3"]
+    );
     assert!(page.has_more);
 }
 
@@ -47,10 +53,17 @@ async fn duplicate_command_applies_once() {
     let ticket = writer.lease.command();
     let envelope = writer.put(ticket.id(), "key", 1, Precondition::Absent);
     let group = writer.group("key");
-    let first = writer.metadata.commit(group, envelope.clone()).await.unwrap();
+    let first = writer
+        .metadata
+        .commit(group, envelope.clone())
+        .await
+        .unwrap();
     assert_eq!(first, Ok(IndexDone::Done));
     writer.write("key", 2).await;
-    assert_eq!(writer.metadata.commit(group, envelope).await.unwrap(), first);
+    assert_eq!(
+        writer.metadata.commit(group, envelope).await.unwrap(),
+        first
+    );
     assert_eq!(writer.tag("key").await, Some(2));
     let rejected = writer.put(writer.lease.command().id(), "key", 3, Precondition::Absent);
     assert_eq!(
@@ -91,13 +104,23 @@ async fn secondary_index_is_built_automatically() {
     }
     for group in writer.metadata.index_groups() {
         let query_group = async |query| writer.metadata.query(group, query).await.unwrap().response;
-        let IndexResponse::Stripes(rows) = query_group(IndexQuery::Stripes { after: None, limit: 99 }).await
+        let IndexResponse::Stripes(rows) = query_group(IndexQuery::Stripes {
+            after: None,
+            limit: 99,
+        })
+        .await
         else {
             panic!()
         };
-        let selectors: Vec<StripeSelector> =
-            rows.iter().map(|row| StripeSelector::Group(row.group)).collect();
-        let query = IndexQuery::StripesAt { selectors, after: None, limit: 99 };
+        let selectors: Vec<StripeSelector> = rows
+            .iter()
+            .map(|row| StripeSelector::Group(row.group))
+            .collect();
+        let query = IndexQuery::StripesAt {
+            selectors,
+            after: None,
+            limit: 99,
+        };
         let started = Instant::now();
         let listed = loop {
             match query_group(query.clone()).await {
@@ -113,7 +136,11 @@ async fn secondary_index_is_built_automatically() {
 
 async fn applied(metadata: &Metadata) -> u64 {
     let status = status_of(metadata).await;
-    metadata.index_groups().iter().map(|group| status.group(*group).unwrap().applied_index).sum()
+    metadata
+        .index_groups()
+        .iter()
+        .map(|group| status.group(*group).unwrap().applied_index)
+        .sum()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -121,23 +148,42 @@ async fn bucket_command_returns_after_all_fences_commit() {
     let cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
     let name = BucketName::new("fenced").unwrap();
-    let create = ClusterCommand::CreateBucket { name, owner: "root".to_owned(), created_ms: 1 };
-    let Ok(ClusterDone::Bucket(bucket)) = metadata.cluster(create.clone()).await.unwrap() else { panic!() };
-    let ClusterResponse::Status(status) = metadata.cluster_query(ClusterQuery::Status).await.unwrap() else {
+    let create = ClusterCommand::CreateBucket {
+        name,
+        owner: "root".to_owned(),
+        created_ms: 1,
+    };
+    let Ok(ClusterDone::Bucket(bucket)) = metadata.cluster(create.clone()).await.unwrap() else {
+        panic!()
+    };
+    let ClusterResponse::Status(status) =
+        metadata.cluster_query(ClusterQuery::Status).await.unwrap()
+    else {
         panic!()
     };
     assert_eq!(status.fences_pending, []);
     let config = metadata.refresh_config().await.unwrap();
     assert_eq!(config.buckets.values().next(), Some(&bucket));
     // An unchanged configuration is not sent again.
-    let since = async |known| metadata.cluster_query(ClusterQuery::ConfigSince { known }).await.unwrap();
+    let since = async |known| {
+        metadata
+            .cluster_query(ClusterQuery::ConfigSince { known })
+            .await
+            .unwrap()
+    };
     assert_eq!(since(config.version).await, ClusterResponse::ConfigUpToDate);
     let older = ConfigVersion(config.version.0 - 1);
     assert_eq!(since(older).await, ClusterResponse::ConfigIsPaged);
-    assert!(std::sync::Arc::ptr_eq(&metadata.refresh_config().await.unwrap(), &metadata.config()));
+    assert!(std::sync::Arc::ptr_eq(
+        &metadata.refresh_config().await.unwrap(),
+        &metadata.config()
+    ));
     let query = tenfour_metadata_client::api::IndexQuery::IsEmpty { bucket: bucket.id };
     for group in metadata.index_groups() {
-        assert_eq!(metadata.query(group, query.clone()).await.unwrap().config, config.version);
+        assert_eq!(
+            metadata.query(group, query.clone()).await.unwrap().config,
+            config.version
+        );
     }
     let again = ClusterRejection::BucketOwnedByYou;
     assert_eq!(metadata.cluster(create).await.unwrap(), Err(again));
@@ -148,13 +194,29 @@ async fn wrong_key_and_wrong_cluster_are_rejected() {
     let cluster = Cluster::start().await;
     cluster.connect().await;
     let good = cluster.client_config();
-    let other_key = MetadataConfig { cluster_key: ClusterKey::from_bytes([8; 32]), ..good.clone() };
-    let other_cluster = MetadataConfig { cluster: ClusterId([9; 16]), ..good.clone() };
+    let other_key = MetadataConfig {
+        cluster_key: ClusterKey::from_bytes([8; 32]),
+        ..good.clone()
+    };
+    let other_cluster = MetadataConfig {
+        cluster: ClusterId([9; 16]),
+        ..good.clone()
+    };
     for wrong in [other_key, other_cluster] {
         let error = Metadata::connect(wrong).await.err();
-        assert!(matches!(error, Some(MetadataError::ClusterMismatch(_))), "{error:?}");
+        assert!(
+            matches!(error, Some(MetadataError::ClusterMismatch(_))),
+            "{error:?}"
+        );
     }
-    assert!(Metadata::connect(MetadataConfig { cluster_key: key(), ..good }).await.is_ok());
+    assert!(
+        Metadata::connect(MetadataConfig {
+            cluster_key: key(),
+            ..good
+        })
+        .await
+        .is_ok()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -169,10 +231,21 @@ async fn silent_node_is_marked_down_and_up_on_heartbeat() {
         targets: vec![(TargetId(1), 1)],
     };
     metadata.cluster(register.clone()).await.unwrap().unwrap();
-    let repair = RepairProgress { shards_left: 3, ..RepairProgress::default() };
-    let collect = GcProgress { copies_buried: 7, ..GcProgress::default() };
-    let heartbeat =
-        || Heartbeat { node, epoch: metadata.map().epoch, repair, collect, ..Heartbeat::default() };
+    let repair = RepairProgress {
+        shards_left: 3,
+        ..RepairProgress::default()
+    };
+    let collect = GcProgress {
+        copies_buried: 7,
+        ..GcProgress::default()
+    };
+    let heartbeat = || Heartbeat {
+        node,
+        epoch: metadata.map().epoch,
+        repair,
+        collect,
+        ..Heartbeat::default()
+    };
     // The client learns the state from its background map updates.
     let becomes = async |state: NodeState, beating: bool| {
         let deadline = Instant::now() + TIMEOUT;
@@ -180,7 +253,12 @@ async fn silent_node_is_marked_down_and_up_on_heartbeat() {
             if beating {
                 let _ = metadata.heartbeat(heartbeat()).await;
             }
-            if metadata.map().nodes.get(&node).is_some_and(|known| known.state == state) {
+            if metadata
+                .map()
+                .nodes
+                .get(&node)
+                .is_some_and(|known| known.state == state)
+            {
                 return true;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -188,8 +266,14 @@ async fn silent_node_is_marked_down_and_up_on_heartbeat() {
         false
     };
     assert!(becomes(NodeState::Up, true).await);
-    assert!(becomes(NodeState::Down, false).await, "a silent node was not marked down");
-    assert!(becomes(NodeState::Up, true).await, "a node with heartbeats was not marked up");
+    assert!(
+        becomes(NodeState::Down, false).await,
+        "a silent node was not marked down"
+    );
+    assert!(
+        becomes(NodeState::Up, true).await,
+        "a node with heartbeats was not marked up"
+    );
     // A node that registers again is up immediately, regardless of its last heartbeat.
     assert!(becomes(NodeState::Down, false).await);
     loop {
@@ -199,7 +283,10 @@ async fn silent_node_is_marked_down_and_up_on_heartbeat() {
         let map = metadata.refresh_map().await.unwrap();
         // On a busy machine, it may already have been marked down again.
         if started.elapsed() < NODE_DOWN_AFTER {
-            assert_eq!((map.nodes[&node].state, ClusterDone::Epoch(map.epoch)), (NodeState::Up, up));
+            assert_eq!(
+                (map.nodes[&node].state, ClusterDone::Epoch(map.epoch)),
+                (NodeState::Up, up)
+            );
             return;
         }
     }
@@ -211,18 +298,34 @@ async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
     let metadata = cluster.connect().await;
     for node in 1..=3 {
         let (endpoints, rack, targets) = (Vec::new(), "r".to_owned(), vec![(TargetId(node), 1)]);
-        let register = ClusterCommand::RegisterNode { node: NodeId(node), endpoints, rack, targets };
+        let register = ClusterCommand::RegisterNode {
+            node: NodeId(node),
+            endpoints,
+            rack,
+            targets,
+        };
         metadata.cluster(register).await.unwrap().unwrap();
     }
     // One node's clock is ten years ahead.
     let (right_ms, ahead_ms) = (1_800_000_000_000, 2_100_000_000_000);
     let heartbeat = async || {
         for (node, clock_ms) in (1..).map(NodeId).zip([right_ms, ahead_ms, right_ms]) {
-            let _ = metadata.heartbeat(Heartbeat { node, clock_ms, ..Heartbeat::default() }).await;
+            let _ = metadata
+                .heartbeat(Heartbeat {
+                    node,
+                    clock_ms,
+                    ..Heartbeat::default()
+                })
+                .await;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     };
-    let time = async |group| match metadata.query(group, IndexQuery::Time).await.unwrap().response {
+    let time = async |group| match metadata
+        .query(group, IndexQuery::Time)
+        .await
+        .unwrap()
+        .response
+    {
         IndexResponse::Time(time) => time,
         other => panic!("{other:?}"),
     };
@@ -233,15 +336,25 @@ async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
     assert_eq!(time(groups[0]).await, 0, "no bucket needs it");
     let name = BucketName::new("vault").unwrap();
     let object_lock = Some(ObjectLock::default());
-    let settings =
-        BucketSettings { versioning: Versioning::Enabled, object_lock, ..BucketSettings::default() };
-    let create =
-        ClusterCommand::CreateBucketWithSettings { name, owner: ROOT.to_owned(), created_ms: 1, settings };
+    let settings = BucketSettings {
+        versioning: Versioning::Enabled,
+        object_lock,
+        ..BucketSettings::default()
+    };
+    let create = ClusterCommand::CreateBucketWithSettings {
+        name,
+        owner: ROOT.to_owned(),
+        created_ms: 1,
+        settings,
+    };
     metadata.cluster(create).await.unwrap().unwrap();
     let deadline = Instant::now() + TIMEOUT;
     for group in groups {
         while time(group).await == 0 {
-            assert!(Instant::now() < deadline, "the cluster time was not committed");
+            assert!(
+                Instant::now() < deadline,
+                "the cluster time was not committed"
+            );
             heartbeat().await;
         }
         assert!((right_ms..right_ms + 120_000).contains(&time(group).await));
@@ -253,16 +366,31 @@ async fn opening_node_is_down_but_not_silent() {
     let cluster = Cluster::start().await;
     let (metadata, node) = (cluster.connect().await, NodeId(1));
     let (endpoints, rack, targets) = (Vec::new(), "r".to_owned(), vec![(TargetId(1), 1)]);
-    let register = ClusterCommand::RegisterNode { node, endpoints, rack, targets };
+    let register = ClusterCommand::RegisterNode {
+        node,
+        endpoints,
+        rack,
+        targets,
+    };
     metadata.cluster(register).await.unwrap().unwrap();
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let opening = Heartbeat { node, is_opening: true, ..Heartbeat::default() };
+        let opening = Heartbeat {
+            node,
+            is_opening: true,
+            ..Heartbeat::default()
+        };
         let _ = metadata.heartbeat(opening).await;
         let response = metadata.cluster_query(ClusterQuery::Status).await.unwrap();
-        let ClusterResponse::Status(status) = response else { panic!("{response:?}") };
-        // A recent heartbeat shows that it is down because it is opening, and not because it is silent.
-        let silent = status.silent_ms.get(&node).map(|silent| Duration::from_millis(*silent));
+        let ClusterResponse::Status(status) = response else {
+            panic!("{response:?}")
+        };
+        // A recent heartbeat shows that it is down because it is opening, and not because it is
+        // silent.
+        let silent = status
+            .silent_ms
+            .get(&node)
+            .map(|silent| Duration::from_millis(*silent));
         let is_heard = silent.is_some_and(|silent| silent < NODE_DOWN_AFTER);
         if status.map.nodes[&node].state == NodeState::Down && is_heard {
             return;
@@ -278,12 +406,22 @@ async fn readmitted_node_gets_full_timeout() {
     let started = futures::future::join_all((1..=3).map(async |id| {
         let mut config = cluster.config(id);
         (config.bootstrap, config.node_out_after) = (id == 1, Some(out_after));
-        (id, tenfour_metadata::MetadataServer::start(config).await.unwrap())
+        (
+            id,
+            tenfour_metadata::MetadataServer::start(config)
+                .await
+                .unwrap(),
+        )
     }));
     cluster.servers = started.await.into_iter().collect();
     let (metadata, node) = (cluster.connect().await, NodeId(1));
     let (endpoints, rack, targets) = (Vec::new(), "r".to_owned(), vec![(TargetId(1), 1)]);
-    let register = ClusterCommand::RegisterNode { node, endpoints, rack, targets };
+    let register = ClusterCommand::RegisterNode {
+        node,
+        endpoints,
+        rack,
+        targets,
+    };
     metadata.cluster(register).await.unwrap().unwrap();
     let wait_until_out = async || {
         let deadline = Instant::now() + TIMEOUT;
@@ -294,10 +432,17 @@ async fn readmitted_node_gets_full_timeout() {
     };
     wait_until_out().await;
     let returned = Instant::now();
-    let readmit = ClusterCommand::SetNodeState { node, state: NodeState::Up };
+    let readmit = ClusterCommand::SetNodeState {
+        node,
+        state: NodeState::Up,
+    };
     metadata.cluster(readmit).await.unwrap().unwrap();
     wait_until_out().await;
-    assert!(returned.elapsed() > out_after, "out again after {:?}", returned.elapsed());
+    assert!(
+        returned.elapsed() > out_after,
+        "out again after {:?}",
+        returned.elapsed()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -307,16 +452,36 @@ async fn watermarks_prune_replies_and_stop_at_undecided_commands() {
     let group = writer.group("key");
     let first = writer.lease.command();
     let envelope = writer.put(first.id(), "key", 1, Precondition::None);
-    assert_eq!(writer.metadata.commit(group, envelope.clone()).await.unwrap(), Ok(IndexDone::Done));
+    assert_eq!(
+        writer
+            .metadata
+            .commit(group, envelope.clone())
+            .await
+            .unwrap(),
+        Ok(IndexDone::Done)
+    );
     writer.write("other", 2).await;
     writer.lease.publish().await.unwrap();
-    assert_eq!(writer.metadata.commit(group, envelope.clone()).await.unwrap(), Ok(IndexDone::Done));
+    assert_eq!(
+        writer
+            .metadata
+            .commit(group, envelope.clone())
+            .await
+            .unwrap(),
+        Ok(IndexDone::Done)
+    );
     first.decided();
     writer.lease.publish().await.unwrap();
-    assert_eq!(writer.metadata.commit(group, envelope).await.unwrap(), Err(IndexRejection::BelowWatermark));
+    assert_eq!(
+        writer.metadata.commit(group, envelope).await.unwrap(),
+        Err(IndexRejection::BelowWatermark)
+    );
     let late = writer.put(writer.lease.command().id(), "key", 3, Precondition::None);
     writer.lease.clone().end().await.unwrap();
-    assert_eq!(writer.metadata.commit(group, late).await.unwrap(), Err(IndexRejection::LeaseEnded));
+    assert_eq!(
+        writer.metadata.commit(group, late).await.unwrap(),
+        Err(IndexRejection::LeaseEnded)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -324,10 +489,26 @@ async fn large_backlog_is_released_after_reader_ends() {
     let cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     let group = writer.group("key");
-    let waiting = async || writer.metadata.query(group, IndexQuery::PendingRelease).await.unwrap().response;
-    let (_, reader) = writer.lease.query(group, IndexQuery::PendingRelease).await.unwrap();
-    futures::stream::iter(0..4_000).for_each_concurrent(256, |_| writer.write("key", 1)).await;
-    assert!(matches!(waiting().await, IndexResponse::PendingRelease(Some(_))));
+    let waiting = async || {
+        writer
+            .metadata
+            .query(group, IndexQuery::PendingRelease)
+            .await
+            .unwrap()
+            .response
+    };
+    let (_, reader) = writer
+        .lease
+        .query(group, IndexQuery::PendingRelease)
+        .await
+        .unwrap();
+    futures::stream::iter(0..4_000)
+        .for_each_concurrent(256, |_| writer.write("key", 1))
+        .await;
+    assert!(matches!(
+        waiting().await,
+        IndexResponse::PendingRelease(Some(_))
+    ));
     drop(reader);
     // The number of rounds needed depends on the group's load.
     let deadline = Instant::now() + TIMEOUT;
@@ -337,13 +518,17 @@ async fn large_backlog_is_released_after_reader_ends() {
     }
 }
 
-/// Retries an idempotent command until it has an outcome. On a busy machine, a large entry can time out.
+/// Retries an idempotent command until it has an outcome. On a busy machine, a large entry can time
+/// out.
 pub async fn retry_until_decided<T>(attempt: impl AsyncFn() -> Result<T, MetadataError>) -> T {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match attempt().await {
             Ok(done) => return done,
-            Err(error) => assert!(error.is_retryable() && Instant::now() < deadline, "{error:?}"),
+            Err(error) => assert!(
+                error.is_retryable() && Instant::now() < deadline,
+                "{error:?}"
+            ),
         }
     }
 }
@@ -354,27 +539,46 @@ async fn command_size_is_limited_to_entry_size() {
     let writer = Writer::new(cluster.connect().await).await;
     let group = writer.group("large");
     let with_etags = |count: usize| {
-        let etag = ETag { md5: [9; 16], parts: Some(1) };
-        writer.put(writer.lease.command().id(), "large", 1, Precondition::Match(vec![etag; count]))
+        let etag = ETag {
+            md5: [9; 16],
+            parts: Some(1),
+        };
+        writer.put(
+            writer.lease.command().id(),
+            "large",
+            1,
+            Precondition::Match(vec![etag; count]),
+        )
     };
     // Commands of the maximum size take one log entry each, and replicate to all replicas.
     for _ in 0..6 {
         let reply =
-            retry_until_decided(async || writer.metadata.commit(group, with_etags(57_000)).await).await;
+            retry_until_decided(async || writer.metadata.commit(group, with_etags(57_000)).await)
+                .await;
         assert_eq!(reply, Err(IndexRejection::NoSuchKey));
     }
     let error = writer.metadata.commit(group, with_etags(60_000)).await;
-    assert!(matches!(error, Err(MetadataError::Rejected(_))), "{error:?}");
+    assert!(
+        matches!(error, Err(MetadataError::Rejected(_))),
+        "{error:?}"
+    );
     writer.write("large", 2).await;
     assert_eq!(writer.tag("large").await, Some(2));
     let has_all = |view: &GroupStatus| view.group == group && view.last_log_index >= 7;
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let status = status_of(&writer.metadata).await;
-        if status.replicas.iter().all(|(_, replica)| replica.groups.iter().any(has_all)) {
+        if status
+            .replicas
+            .iter()
+            .all(|(_, replica)| replica.groups.iter().any(has_all))
+        {
             return;
         }
-        assert!(Instant::now() < deadline, "the entries did not reach all replicas: {status:?}");
+        assert!(
+            Instant::now() < deadline,
+            "the entries did not reach all replicas: {status:?}"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -387,7 +591,9 @@ async fn lease_holder_sends_keepalives_and_learns_of_expiry() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     let before = Instant::now();
     lease.publish().await.unwrap();
-    let ClusterResponse::Status(status) = metadata.cluster_query(ClusterQuery::Status).await.unwrap() else {
+    let ClusterResponse::Status(status) =
+        metadata.cluster_query(ClusterQuery::Status).await.unwrap()
+    else {
         panic!()
     };
     let silent = Duration::from_millis(status.holders_silent_ms[&lease.id()]);
@@ -404,15 +610,25 @@ async fn lease_holder_sends_keepalives_and_learns_of_expiry() {
 async fn vanished_client_is_probed() {
     let cluster = Cluster::start().await;
     let _metadata = cluster.connect().await;
-    let SocketAddr::V4(address) = cluster.addresses[&1] else { panic!() };
-    let address = format!("{:08X}:{:04X}", u32::from_ne_bytes(address.ip().octets()), address.port());
+    let SocketAddr::V4(address) = cluster.addresses[&1] else {
+        panic!()
+    };
+    let address = format!(
+        "{:08X}:{:04X}",
+        u32::from_ne_bytes(address.ip().octets()),
+        address.port()
+    );
     let deadline = Instant::now() + TIMEOUT;
     loop {
         // Local and remote address, state (01: established), queues, timer (02: keep-alive).
         let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
-        let rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-        let timers: Vec<&str> =
-            rows.filter(|row| row[1] == address && row[3] == "01").map(|row| &row[5][..2]).collect();
+        let rows = table
+            .lines()
+            .map(|line| line.split_whitespace().collect::<Vec<_>>());
+        let timers: Vec<&str> = rows
+            .filter(|row| row[1] == address && row[3] == "01")
+            .map(|row| &row[5][..2])
+            .collect();
         if !timers.is_empty() && !timers.contains(&"00") {
             return;
         }

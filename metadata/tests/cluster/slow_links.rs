@@ -13,16 +13,30 @@ const HEADER_BYTES: u64 = 7_000;
 async fn write_large_manifest(writer: &Writer, key: String) {
     let ticket = writer.lease.command();
     let mut envelope = writer.put(ticket.id(), &key, 1, Precondition::None);
-    let IndexCommand::PutObject { manifest, .. } = &mut envelope.command else { unreachable!() };
-    manifest.headers = Headers(vec![("x-amz-meta-filler".to_owned(), "x".repeat(HEADER_BYTES as usize))]);
-    writer.metadata.commit(writer.group(&key), envelope).await.unwrap().unwrap();
+    let IndexCommand::PutObject { manifest, .. } = &mut envelope.command else {
+        unreachable!()
+    };
+    manifest.headers = Headers(vec![(
+        "x-amz-meta-filler".to_owned(),
+        "x".repeat(HEADER_BYTES as usize),
+    )]);
+    writer
+        .metadata
+        .commit(writer.group(&key), envelope)
+        .await
+        .unwrap()
+        .unwrap();
     ticket.decided();
 }
 
 async fn wait_until_losses_survived(writer: &Writer, losses: usize) {
     let deadline = Instant::now() + TIMEOUT;
     while status_of(&writer.metadata).await.tolerated_failures() != Some(losses) {
-        assert!(Instant::now() < deadline, "{:?}", status_of(&writer.metadata).await);
+        assert!(
+            Instant::now() < deadline,
+            "{:?}",
+            status_of(&writer.metadata).await
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -33,15 +47,22 @@ async fn replica_catches_up_over_a_slow_link_without_being_sent_copies() {
     let writer = Writer::new(cluster.connect().await).await;
     cluster.stop(3).await;
     drop(cluster.connect().await);
-    // Concurrent commands share log entries, so that single entries take longer than openraft waits.
+    // Concurrent commands share log entries, so that single entries take longer than openraft
+    // waits.
     let writes = (0..OBJECTS).map(|number| write_large_manifest(&writer, format!("key-{number}")));
-    futures::stream::iter(writes).buffer_unordered(100).count().await;
+    futures::stream::iter(writes)
+        .buffer_unordered(100)
+        .count()
+        .await;
     cluster.throttle(3, 300_000);
     let before = cluster.bytes_sent_to(3);
     cluster.start_one(3).await.unwrap();
     wait_until_caught_up(&writer.metadata, 3).await;
     let (sent, backlog) = (cluster.bytes_sent_to(3) - before, OBJECTS * HEADER_BYTES);
-    assert!((backlog..2 * backlog).contains(&sent), "{sent} bytes were sent for a backlog of {backlog}");
+    assert!(
+        (backlog..2 * backlog).contains(&sent),
+        "{sent} bytes were sent for a backlog of {backlog}"
+    );
     wait_until_losses_survived(&writer, 1).await;
     cluster.stop(2).await;
     drop(cluster.connect().await);
@@ -61,7 +82,10 @@ async fn voter_that_makes_no_progress_counts_as_behind() {
         // Clients still reach it, so it is behind and not silent.
         let status = status_of(&writer.metadata).await;
         assert_ne!(status.tolerated_failures(), Some(1), "{status:?}");
-        if status.group(writer.group("key")).is_some_and(|group| status.voters(group) == (2, 1)) {
+        if status
+            .group(writer.group("key"))
+            .is_some_and(|group| status.voters(group) == (2, 1))
+        {
             break;
         }
         assert!(Instant::now() < deadline, "{status:?}");

@@ -7,7 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::{ClusterDone, SplitPhase, Splits};
-use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse, ListEntry, ListRequest};
+use tenfour_metadata_client::api::{
+    ClusterCommand, ClusterQuery, ClusterResponse, ListEntry, ListRequest,
+};
 use tenfour_types::MetaGroupId;
 
 const WRITERS: u64 = 4;
@@ -21,7 +23,12 @@ pub async fn splits(metadata: &Metadata) -> Splits {
 
 /// Starts splitting a group, and returns the new group's id.
 pub async fn begin_split(metadata: &Metadata, group: MetaGroupId) -> MetaGroupId {
-    match metadata.cluster(ClusterCommand::SplitGroup { group }).await.unwrap().unwrap() {
+    match metadata
+        .cluster(ClusterCommand::SplitGroup { group })
+        .await
+        .unwrap()
+        .unwrap()
+    {
         ClusterDone::Group(child) => child,
         other => panic!("{other:?}"),
     }
@@ -47,7 +54,12 @@ pub async fn listed(writer: &Writer) -> Vec<String> {
             limit: 100,
         };
         let (_, page) = writer.metadata.list(request).await.unwrap();
-        all.extend(page.entries.iter().map(ListEntry::sort_key).map(str::to_owned));
+        all.extend(
+            page.entries
+                .iter()
+                .map(ListEntry::sort_key)
+                .map(str::to_owned),
+        );
         if !page.has_more {
             return all;
         }
@@ -67,7 +79,8 @@ impl Load {
         let stop = Arc::new(AtomicBool::new(false));
         let written: Vec<Arc<AtomicU64>> = (0..WRITERS).map(|_| Arc::default()).collect();
         let tasks = (0..).zip(&written).map(|(number, written)| {
-            let (writer, stop, written) = (Arc::clone(writer), Arc::clone(&stop), Arc::clone(written));
+            let (writer, stop, written) =
+                (Arc::clone(writer), Arc::clone(&stop), Arc::clone(written));
             tokio::spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
                     let next = written.load(Ordering::Relaxed);
@@ -79,7 +92,11 @@ impl Load {
             })
         });
         let tasks = tasks.collect();
-        Self { stop, written, tasks }
+        Self {
+            stop,
+            written,
+            tasks,
+        }
     }
 
     /// Stops the writers, and returns all keys written.
@@ -88,14 +105,17 @@ impl Load {
         for task in self.tasks {
             task.await.unwrap();
         }
-        let keys = (0..WRITERS).zip(&self.written).flat_map(|(number, written)| {
-            (0..written.load(Ordering::Relaxed)).map(move |next| format!("{number}/{next:06}"))
-        });
+        let keys = (0..WRITERS)
+            .zip(&self.written)
+            .flat_map(|(number, written)| {
+                (0..written.load(Ordering::Relaxed)).map(move |next| format!("{number}/{next:06}"))
+            });
         keys.collect()
     }
 }
 
-/// Writes as a gateway does: after a rejection, refreshes the configuration and retries with a new command id.
+/// Writes as a gateway does: after a rejection, refreshes the configuration and retries with a new
+/// command id.
 async fn write(writer: &Writer, key: &str, tag: u8) {
     let started = Instant::now();
     loop {
@@ -109,7 +129,10 @@ async fn write(writer: &Writer, key: &str, tag: u8) {
                 writer.metadata.refresh_config().await.unwrap();
             }
             // Repeating the write is harmless.
-            Err(error) => assert!(error.is_retryable() && started.elapsed() < TIMEOUT, "{error}"),
+            Err(error) => assert!(
+                error.is_retryable() && started.elapsed() < TIMEOUT,
+                "{error}"
+            ),
         }
     }
 }
@@ -124,13 +147,17 @@ async fn split_under_load_loses_and_duplicates_nothing() {
         let written = load.written.clone();
         tokio::spawn(async move {
             while !stop.load(Ordering::Relaxed) {
-                let before: Vec<u64> =
-                    written.iter().map(|written| written.load(Ordering::Relaxed)).collect();
+                let before: Vec<u64> = written
+                    .iter()
+                    .map(|written| written.load(Ordering::Relaxed))
+                    .collect();
                 let listed = listed(&writer).await;
                 let all: BTreeSet<&String> = listed.iter().collect();
                 assert_eq!(all.len(), listed.len(), "a key is listed twice");
                 for (number, count) in before.into_iter().enumerate() {
-                    let listed_count = all.range(format!("{number}/")..format!("{number}0")).count();
+                    let listed_count = all
+                        .range(format!("{number}/")..format!("{number}0"))
+                        .count();
                     assert!(
                         listed_count as u64 >= count,
                         "{listed_count} of {count} keys of writer {number} are listed"
@@ -168,13 +195,22 @@ async fn split_under_load_loses_and_duplicates_nothing() {
     cluster.stop_all().await;
 }
 
-/// Waits until all replicas have applied the same entry of a group, and compares their rows. A replica with two addresses is queried twice.
+/// Waits until all replicas have applied the same entry of a group, and compares their rows. A
+/// replica with two addresses is queried twice.
 async fn assert_replicas_match(metadata: &Metadata, group: MetaGroupId) {
     let started = Instant::now();
     loop {
         let found = metadata.digests(group).await;
-        let all: BTreeSet<_> = found.iter().map(|(_, index, digest)| (*index, *digest)).collect();
-        let is_one_entry = found.iter().map(|(_, index, _)| index).collect::<BTreeSet<_>>().len() == 1;
+        let all: BTreeSet<_> = found
+            .iter()
+            .map(|(_, index, digest)| (*index, *digest))
+            .collect();
+        let is_one_entry = found
+            .iter()
+            .map(|(_, index, _)| index)
+            .collect::<BTreeSet<_>>()
+            .len()
+            == 1;
         if found.len() >= 3 && is_one_entry {
             return assert_eq!(all.len(), 1, "{group}: the replicas differ");
         }
@@ -216,7 +252,12 @@ async fn returning_replica_gets_new_group_and_splits_are_serial() {
     cluster.stop(3).await;
     let metadata = &writer.metadata;
     begin_split(metadata, MetaGroupId(2)).await;
-    let rejected = metadata.cluster(ClusterCommand::SplitGroup { group: MetaGroupId(1) }).await.unwrap();
+    let rejected = metadata
+        .cluster(ClusterCommand::SplitGroup {
+            group: MetaGroupId(1),
+        })
+        .await
+        .unwrap();
     assert!(rejected.is_err(), "{rejected:?}");
     let started = Instant::now();
     while splits(metadata).await.current.unwrap().copied != [1, 2].into() {
@@ -225,8 +266,15 @@ async fn returning_replica_gets_new_group_and_splits_are_serial() {
     }
     // The keys are not divided until every voter has a copy.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(splits(metadata).await.current.unwrap().phase, SplitPhase::Copying);
-    metadata.cluster(ClusterCommand::CancelSplit).await.unwrap().unwrap();
+    assert_eq!(
+        splits(metadata).await.current.unwrap().phase,
+        SplitPhase::Copying
+    );
+    metadata
+        .cluster(ClusterCommand::CancelSplit)
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(splits(metadata).await.current, None);
     let rejected = metadata.cluster(ClusterCommand::CancelSplit).await.unwrap();
     assert!(rejected.is_err(), "{rejected:?}");

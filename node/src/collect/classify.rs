@@ -1,6 +1,8 @@
 //! Classifies shard copies as garbage or needed, from their stripes' states and the cluster map.
 //!
-//! Invariant: a copy is tombstoned only on the basis of a map fetched after the rows. A slot is complete in that map only once every index group has committed its move, so this holds for every row: one written under an older map has an override.
+//! Invariant: a copy is tombstoned only on the basis of a map fetched after the rows. A slot is
+//! complete in that map only once every index group has committed its move, so this holds for every
+//! row: one written under an older map has an override.
 
 use super::{CollectError, Worker};
 use crate::store::StoredCopy;
@@ -46,12 +48,21 @@ impl Worker {
         let mut outcomes = BTreeMap::new();
         for group in stripes.chunk_by(|one, next| one.meta_group == next.meta_group) {
             for batch in group.chunks(STRIPE_STATES_MAX) {
-                let Some(group) = batch.first().map(|stripe| stripe.meta_group) else { continue };
+                let Some(group) = batch.first().map(|stripe| stripe.meta_group) else {
+                    continue;
+                };
                 if !self.metadata.index_groups().contains(&group) {
                     continue;
                 }
-                let response =
-                    self.metadata.query(group, IndexQuery::StripeStates { stripes: batch.to_vec() }).await?;
+                let response = self
+                    .metadata
+                    .query(
+                        group,
+                        IndexQuery::StripeStates {
+                            stripes: batch.to_vec(),
+                        },
+                    )
+                    .await?;
                 let IndexResponse::StripeStates(reported) = response.response else {
                     return Err(CollectError::UnexpectedResponse);
                 };
@@ -69,7 +80,9 @@ impl Worker {
         };
         // Metadata backups have no rows; backup retention removes them.
         for copy in copies.iter().filter(|copy| !copy.key.stripe.is_backup()) {
-            let outcome = outcomes.get(&copy.key.stripe).unwrap_or(&StripeState::Unknown);
+            let outcome = outcomes
+                .get(&copy.key.stripe)
+                .unwrap_or(&StripeState::Unknown);
             match outcome {
                 #[cfg(feature = "planted-bugs")]
                 StripeState::Undecided if by_clock::is_expired(copy.key.stripe) => {
@@ -85,13 +98,17 @@ impl Worker {
     }
 }
 
-/// Returns whether a reader may need the copy on this target, now or after a repair command in flight: an override references it, or the shard's slot is on this target or is still moving away from it.
+/// Returns whether a reader may need the copy on this target, now or after a repair command in
+/// flight: an override references it, or the shard's slot is on this target or is still moving away
+/// from it.
 fn is_needed(map: &ClusterMap, outcome: &StripeState, index: ShardIndex, target: TargetId) -> bool {
     match outcome {
         StripeState::Garbage => false,
         StripeState::Undecided | StripeState::Unknown => true,
         StripeState::Referenced { group, overrides } => {
-            let is_override = overrides.iter().any(|entry| (entry.index, entry.target) == (index, target));
+            let is_override = overrides
+                .iter()
+                .any(|entry| (entry.index, entry.target) == (index, target));
             is_override
                 || map.row(*group).is_none_or(|row| {
                     let slot = row.slot(index);
@@ -118,7 +135,12 @@ mod by_clock {
     pub(super) fn is_expired(stripe: StripeId) -> bool {
         let since = |seen: &SystemTime| seen.elapsed().unwrap_or_default();
         is_planted(Bug::CollectByClock)
-            && since(FIRST_SEEN.lock().entry(stripe).or_insert_with(SystemTime::now)) > TIMEOUT
+            && since(
+                FIRST_SEEN
+                    .lock()
+                    .entry(stripe)
+                    .or_insert_with(SystemTime::now),
+            ) > TIMEOUT
     }
 }
 
@@ -130,17 +152,29 @@ mod tests {
 
     #[test]
     fn copy_is_needed_wherever_a_reader_may_look() {
-        let slot = |id: usize| Slot { target: TargetId(id as u32), sources: Vec::new() };
+        let slot = |id: usize| Slot {
+            target: TargetId(id as u32),
+            sources: Vec::new(),
+        };
         let mut map = ClusterMap {
-            groups: vec![PlacementGroup { slots: std::array::from_fn(slot) }],
+            groups: vec![PlacementGroup {
+                slots: std::array::from_fn(slot),
+            }],
             ..ClusterMap::default()
         };
         map.groups[0].slots[3].sources = vec![TargetId(40), TargetId(41)];
         let at = |index| ShardIndex::new(index).unwrap();
-        let entry = vec![Override { index: at(5), target: TargetId(50) }];
-        let referenced = |group| StripeState::Referenced { group: GroupId(group), overrides: entry.clone() };
-        let is_needed =
-            |outcome: &StripeState, index, target| is_needed(&map, outcome, at(index), TargetId(target));
+        let entry = vec![Override {
+            index: at(5),
+            target: TargetId(50),
+        }];
+        let referenced = |group| StripeState::Referenced {
+            group: GroupId(group),
+            overrides: entry.clone(),
+        };
+        let is_needed = |outcome: &StripeState, index, target| {
+            is_needed(&map, outcome, at(index), TargetId(target))
+        };
         let row = referenced(0);
         for (index, target, needed) in [
             (3, 3, true),
@@ -151,10 +185,19 @@ mod tests {
             (5, 5, true), // Repair may have found the copy at its home, and be about to clear the override.
             (6, 50, false),
         ] {
-            assert_eq!(is_needed(&row, index, target), needed, "{index} on {target}");
+            assert_eq!(
+                is_needed(&row, index, target),
+                needed,
+                "{index} on {target}"
+            );
         }
-        assert!(is_needed(&referenced(9), 3, 77), "a row of a placement group that the map does not know");
-        assert!(is_needed(&StripeState::Undecided, 3, 77) && is_needed(&StripeState::Unknown, 3, 77));
+        assert!(
+            is_needed(&referenced(9), 3, 77),
+            "a row of a placement group that the map does not know"
+        );
+        assert!(
+            is_needed(&StripeState::Undecided, 3, 77) && is_needed(&StripeState::Unknown, 3, 77)
+        );
         assert!(!is_needed(&StripeState::Garbage, 3, 3));
     }
 }

@@ -1,6 +1,9 @@
-//! Filters out copies that are at their home, which is nearly all of them. One metadata query lists the stripes of a target's placement groups for thousands of copies, so that only the rest need individual lookups.
+//! Filters out copies that are at their home, which is nearly all of them. One metadata query lists
+//! the stripes of a target's placement groups for thousands of copies, so that only the rest need
+//! individual lookups.
 //!
-//! Invariant: a copy is filtered out only if [`Worker::classify`] would not treat it as garbage either.
+//! Invariant: a copy is filtered out only if [`Worker::classify`] would not treat it as garbage
+//! either.
 
 use super::{CollectError, Worker};
 use crate::store::StoredCopy;
@@ -16,10 +19,20 @@ pub(super) struct TargetSlots(BTreeSet<(GroupId, ShardIndex)>);
 
 impl TargetSlots {
     pub(super) fn new(map: &ClusterMap, target: TargetId) -> Self {
-        let slots = (0..).map(GroupId).zip(&map.groups).flat_map(|(group, row)| {
-            ShardIndex::all().zip(&row.slots).map(move |(index, slot)| ((group, index), slot.target))
-        });
-        Self(slots.filter(|(_, home)| *home == target).map(|(slot, _)| slot).collect())
+        let slots = (0..)
+            .map(GroupId)
+            .zip(&map.groups)
+            .flat_map(|(group, row)| {
+                ShardIndex::all()
+                    .zip(&row.slots)
+                    .map(move |(index, slot)| ((group, index), slot.target))
+            });
+        Self(
+            slots
+                .filter(|(_, home)| *home == target)
+                .map(|(slot, _)| slot)
+                .collect(),
+        )
     }
 
     fn groups(&self) -> Vec<GroupId> {
@@ -30,26 +43,37 @@ impl TargetSlots {
 }
 
 impl Worker {
-    /// Returns the copies that are not at their home or have no stripe row. `copies` must be sorted by stripe.
+    /// Returns the copies that are not at their home or have no stripe row. `copies` must be sorted
+    /// by stripe.
     pub(super) async fn misplaced(
         &self,
         slots: &TargetSlots,
         copies: Vec<StoredCopy>,
     ) -> Result<Vec<StoredCopy>, CollectError> {
-        // Older replicas do not support this query, and the planted bug affects only the per-stripe lookup.
+        // Older replicas do not support this query, and the planted bug affects only the per-stripe
+        // lookup.
         if self.metadata.level() == Level::FIRST || is_planted(Bug::NoPin) {
             return Ok(copies);
         }
         let (groups, mut referenced) = (slots.groups(), HashMap::<StripeId, GroupId>::new());
-        for batch in copies.chunk_by(|one, next| one.key.stripe.meta_group == next.key.stripe.meta_group) {
-            let (Some(first), Some(last)) = (batch.first(), batch.last()) else { continue };
+        for batch in
+            copies.chunk_by(|one, next| one.key.stripe.meta_group == next.key.stripe.meta_group)
+        {
+            let (Some(first), Some(last)) = (batch.first(), batch.last()) else {
+                continue;
+            };
             let (group, upto) = (first.key.stripe.meta_group, Some(last.key.stripe));
             if !self.metadata.index_groups().contains(&group) {
                 continue;
             }
             let (after, limit) = (predecessor(first.key.stripe), 2 * batch.len() as u32);
             for group in self.metadata.groups_of_stripes(group) {
-                let query = IndexQuery::StripeIds { groups: groups.clone(), after, up_to: upto, limit };
+                let query = IndexQuery::StripeIds {
+                    groups: groups.clone(),
+                    after,
+                    up_to: upto,
+                    limit,
+                };
                 match self.metadata.query(group, query).await?.response {
                     IndexResponse::StripeIds(reported) => {
                         referenced.extend(reported.into_iter().flat_map(|reported| reported.items));
@@ -59,7 +83,9 @@ impl Worker {
             }
         }
         let is_home = |copy: &StoredCopy| {
-            referenced.get(&copy.key.stripe).is_some_and(|group| slots.0.contains(&(*group, copy.key.index)))
+            referenced
+                .get(&copy.key.stripe)
+                .is_some_and(|group| slots.0.contains(&(*group, copy.key.index)))
         };
         Ok(copies.into_iter().filter(|copy| !is_home(copy)).collect())
     }

@@ -1,16 +1,20 @@
 //! Garbage collection: the copies on this node's targets that nobody needs are buried.
 //!
-//! **What is garbage.** A copy whose stripe has no row and never gets one: its object was deleted or replaced and nobody reads it any
-//! more, or its commit never came. And a copy beside the one that a row names: of a hedged write, of a shard that repair has brought
-//! home, of a slot that moved and is whole elsewhere. Metadata decides all that ([`StripeState`] and the map), never a clock.
+//! **What is garbage.** A copy whose stripe has no row and never gets one: its object was deleted
+//! or replaced and nobody reads it any more, or its commit never came. And a copy beside the one
+//! that a row names: of a hedged write, of a shard that repair has brought home, of a slot that
+//! moved and is whole elsewhere. Metadata decides all that ([`StripeState`] and the map), never a
+//! clock.
 //!
-//! **Why it is safe** beside everything else is told in `docs/adr/0006-garbage-collection.md`. In short: what was found to be garbage
-//! is asked about again while nobody on this node may call a copy good ([`Target::lock_for_tombstoning`]), by a map that is fetched after that; a
-//! copy on the home of its shard is kept while a row exists, whatever the row's overrides say; and a metadata service that is not in
-//! the state that the target knows, or in a later one of it, is not believed (`trust`).
+//! **Why it is safe** beside everything else is told in `docs/adr/0006-garbage-collection.md`. In
+//! short: what was found to be garbage is asked about again while nobody on this node may call a
+//! copy good ([`Target::lock_for_tombstoning`]), by a map that is fetched after that; a copy on the
+//! home of its shard is kept while a row exists, whatever the row's overrides say; and a metadata
+//! service that is not in the state that the target knows, or in a later one of it, is not believed
+//! (`trust`).
 //!
-//! It keeps no state but which incarnation of the metadata a target knows: after a restart it looks again. A round over all copies begins only when something has
-//! changed since the last one.
+//! It keeps no state but which incarnation of the metadata a target knows: after a restart it looks
+//! again. A round over all copies begins only when something has changed since the last one.
 //!
 //! [`StripeState`]: tenfour_metadata_client::api::index::StripeFate
 
@@ -50,19 +54,34 @@ pub struct Collector {
 }
 
 impl Collector {
-    pub(crate) fn start(config: &NodeConfig, opened: watch::Receiver<Targets>, metadata: Metadata) -> Self {
+    pub(crate) fn start(
+        config: &NodeConfig,
+        opened: watch::Receiver<Targets>,
+        metadata: Metadata,
+    ) -> Self {
         let counters = Arc::<Counters>::default();
         let limiter = RateLimiter::new(config.collect.copies_per_second);
         let (pause, worker_counters) = (config.collect.pause, Arc::clone(&counters));
-        let worker = Arc::new(Worker { metadata, limiter, pause, counters: worker_counters });
+        let worker = Arc::new(Worker {
+            metadata,
+            limiter,
+            pause,
+            counters: worker_counters,
+        });
         let _task = BackgroundTask::spawn(worker.run(opened.clone()));
-        Self { counters, opened, _task }
+        Self {
+            counters,
+            opened,
+            _task,
+        }
     }
 
     /// Returns the progress counters.
     pub fn progress(&self) -> GcProgress {
         let targets = self.opened.borrow().clone();
-        let sum = |metric: fn(&Target<Buffer>) -> u64| targets.values().map(|target| metric(target)).sum();
+        let sum = |metric: fn(&Target<Buffer>) -> u64| {
+            targets.values().map(|target| metric(target)).sum()
+        };
         GcProgress {
             bytes_dead: sum(Target::dead_bytes),
             bytes_moved: sum(Target::moved_bytes),
@@ -98,7 +117,8 @@ enum CollectError {
 
 /// The targets of a round: open when it started, and with no earlier sweep still running.
 type DueTargets = BTreeMap<TargetId, Arc<Target<Buffer>>>;
-/// Sweeps of unresponsive disks. They are not cancelled, since a copy with a pending tombstone must not be confirmed as good.
+/// Sweeps of unresponsive disks. They are not cancelled, since a copy with a pending tombstone must
+/// not be confirmed as good.
 type StalledSweeps = BTreeMap<TargetId, BackgroundTask<Result<RoundStats, CollectError>>>;
 
 /// The inputs of a round. While they are unchanged, another round would find nothing new.
@@ -121,7 +141,10 @@ impl Worker {
                 .filter(|(id, _)| !stalled.contains_key(*id))
                 .map(|(id, target)| (*id, Arc::clone(target)))
                 .collect();
-            match self.round_if_due(&targets, last_inputs.as_ref(), &mut stalled).await {
+            match self
+                .round_if_due(&targets, last_inputs.as_ref(), &mut stalled)
+                .await
+            {
                 Ok(round_inputs) => last_inputs = Some(round_inputs),
                 Err(error) => {
                     tracing::warn!(%error, "garbage collection round failed; will retry");
@@ -132,7 +155,8 @@ impl Worker {
         }
     }
 
-    /// Sweeps all targets, unless nothing has changed since the last round. Returns the inputs from before the sweep.
+    /// Sweeps all targets, unless nothing has changed since the last round. Returns the inputs from
+    /// before the sweep.
     async fn round_if_due(
         self: &Arc<Self>,
         targets: &DueTargets,
@@ -149,8 +173,9 @@ impl Worker {
         // Sweep targets one at a time. A failed or hung target does not block the others.
         for (id, target) in targets.iter().filter(|(_, target)| target.is_in_service()) {
             let stall_signal = Arc::<Notify>::default();
-            let mut sweep =
-                BackgroundTask::spawn(Arc::clone(self).sweep(Arc::clone(target), Arc::clone(&stall_signal)));
+            let mut sweep = BackgroundTask::spawn(
+                Arc::clone(self).sweep(Arc::clone(target), Arc::clone(&stall_signal)),
+            );
             let swept = tokio::select! {
                 swept = sweep.join() => Some(swept),
                 () = stall_signal.notified() => None,
@@ -180,14 +205,27 @@ impl Worker {
         target: Arc<Target<Buffer>>,
         stall_signal: Arc<Notify>,
     ) -> Result<RoundStats, CollectError> {
-        Sweep { worker: &self, target: &target, stall_signal: &stall_signal }.run().await
+        Sweep {
+            worker: &self,
+            target: &target,
+            stall_signal: &stall_signal,
+        }
+        .run()
+        .await
     }
 
     async fn round_inputs(&self, targets: &DueTargets) -> Result<RoundInputs, CollectError> {
         let mut applied = BTreeMap::new();
         for group in self.metadata.index_groups() {
-            let response =
-                self.metadata.query(group, IndexQuery::StripeStates { stripes: Vec::new() }).await?;
+            let response = self
+                .metadata
+                .query(
+                    group,
+                    IndexQuery::StripeStates {
+                        stripes: Vec::new(),
+                    },
+                )
+                .await?;
             if !matches!(response.response, IndexResponse::StripeStates(_)) {
                 return Err(CollectError::UnexpectedResponse);
             }
@@ -195,8 +233,15 @@ impl Worker {
         }
         // Only targets in service are swept.
         let in_service = targets.iter().filter(|(_, target)| target.is_in_service());
-        let shards = in_service.map(|(id, target)| (*id, target.status().shards)).collect();
+        let shards = in_service
+            .map(|(id, target)| (*id, target.status().shards))
+            .collect();
         let mark = self.bootstrap_mark().await?;
-        Ok(RoundInputs { mark, epoch: self.metadata.map().epoch, applied, shards })
+        Ok(RoundInputs {
+            mark,
+            epoch: self.metadata.map().epoch,
+            applied,
+            shards,
+        })
     }
 }

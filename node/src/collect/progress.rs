@@ -31,7 +31,8 @@ pub(super) struct Counters {
 
 impl Counters {
     pub(super) fn record_tombstones(&self, copies: usize, bytes: u64) {
-        self.copies_tombstoned.fetch_add(copies as u64, Ordering::Relaxed);
+        self.copies_tombstoned
+            .fetch_add(copies as u64, Ordering::Relaxed);
         self.bytes_tombstoned.fetch_add(bytes, Ordering::Relaxed);
     }
 
@@ -42,8 +43,10 @@ impl Counters {
 
     pub(super) fn record_round(&self, round: RoundStats) {
         self.copies_open.store(round.copies_open, Ordering::Relaxed);
-        self.copies_unknown.store(round.copies_unknown, Ordering::Relaxed);
-        self.targets_blocked.store(round.targets_blocked, Ordering::Relaxed);
+        self.copies_unknown
+            .store(round.copies_unknown, Ordering::Relaxed);
+        self.targets_blocked
+            .store(round.targets_blocked, Ordering::Relaxed);
         self.rounds.fetch_add(1, Ordering::Release);
     }
 

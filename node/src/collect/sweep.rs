@@ -1,6 +1,7 @@
 //! Sweeps all copies on a target, and tombstones the garbage.
 //!
-//! Invariant: between the final metadata query and the durable tombstones, this node confirms no copy on the target as good.
+//! Invariant: between the final metadata query and the durable tombstones, this node confirms no
+//! copy on the target as good.
 
 use super::classify::MapSource;
 use super::misplaced::TargetSlots;
@@ -15,7 +16,8 @@ use tenfour_types::Scaled;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// Copies per page. Larger pages make it cheaper for the metadata service to identify those at their home.
+/// Copies per page. Larger pages make it cheaper for the metadata service to identify those at
+/// their home.
 const PAGE_COPIES: usize = 4096;
 /// Copies per tombstone batch.
 const TOMBSTONE_BATCH: usize = 512;
@@ -41,15 +43,20 @@ impl Sweep<'_> {
             let page = self.page(after).await?;
             self.worker.limiter.acquire(page.copies.len()).await;
             let misplaced = self.worker.misplaced(&slots, page.copies).await?;
-            let classified = self.worker.classify(self.target.id(), &misplaced, MapSource::Cached).await?;
+            let classified = self
+                .worker
+                .classify(self.target.id(), &misplaced, MapSource::Cached)
+                .await?;
             round.copies_open += classified.open;
             round.copies_unknown += classified.unknown;
             candidates.extend(classified.garbage);
             after = page.next;
             // Batch them: a tombstone for one copy takes as much space as one for seventy.
-            while candidates.len() >= TOMBSTONE_BATCH || (after.is_none() && !candidates.is_empty()) {
+            while candidates.len() >= TOMBSTONE_BATCH || (after.is_none() && !candidates.is_empty())
+            {
                 let rest = candidates.split_off(candidates.len().min(TOMBSTONE_BATCH));
-                self.tombstone_garbage(&std::mem::replace(&mut candidates, rest), &mut incarnation).await?;
+                self.tombstone_garbage(&std::mem::replace(&mut candidates, rest), &mut incarnation)
+                    .await?;
             }
             if after.is_none() {
                 break;
@@ -61,7 +68,8 @@ impl Sweep<'_> {
         Ok(round)
     }
 
-    /// Waits for a disk operation however long it takes, since it may still take effect. Signals a stall after the timeout.
+    /// Waits for a disk operation however long it takes, since it may still take effect. Signals a
+    /// stall after the timeout.
     pub(super) async fn await_disk<T>(&self, operation: impl Future<Output = T>) -> T {
         let mut operation = pin!(operation);
         match timeout(RESPONSE_TIMEOUT.scaled(), operation.as_mut()).await {
@@ -80,20 +88,33 @@ impl Sweep<'_> {
         incarnation: &mut MetadataIncarnation,
     ) -> Result<(), CollectError> {
         let tombstone_guard = self.await_disk(self.target.lock_for_tombstoning()).await;
-        let classified = self.worker.classify(self.target.id(), candidates, MapSource::Latest).await?;
-        // Check after the queries, which proves that their responses came from the known metadata state.
+        let classified = self
+            .worker
+            .classify(self.target.id(), candidates, MapSource::Latest)
+            .await?;
+        // Check after the queries, which proves that their responses came from the known metadata
+        // state.
         self.check(&classified.applied, incarnation).await?;
         let keys: Vec<ShardKey> = classified.garbage.iter().map(|copy| copy.key).collect();
         self.await_disk(self.target.delete_async(keys)).await?;
         drop(tombstone_guard);
-        let bytes = classified.garbage.iter().map(|copy| copy.record_bytes).sum();
-        self.worker.counters.record_tombstones(classified.garbage.len(), bytes);
+        let bytes = classified
+            .garbage
+            .iter()
+            .map(|copy| copy.record_bytes)
+            .sum();
+        self.worker
+            .counters
+            .record_tombstones(classified.garbage.len(), bytes);
         Ok(())
     }
 
     async fn page(&self, after: Option<ShardKey>) -> Result<Page, CollectError> {
         Ok(self
-            .await_disk(self.target.run_blocking(move |target| target.copies(after, PAGE_COPIES)))
+            .await_disk(
+                self.target
+                    .run_blocking(move |target| target.copies(after, PAGE_COPIES)),
+            )
             .await??)
     }
 }

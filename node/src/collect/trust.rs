@@ -1,6 +1,11 @@
 //! Decides whether to trust the metadata service when it says that a shard is not needed.
 //!
-//! A service that lost everything and started over knows no stripes, and would call every copy garbage; one that was rolled back would do so for everything written later. So each target remembers the mark of the state that it first saw ([`StateMark`]), and each group's applied index. It collects nothing if the mark differs or a group has regressed, until an operator confirms that the new state covers all shards. That assigns a new mark, so the confirmation applies only once.
+//! A service that lost everything and started over knows no stripes, and would call every copy
+//! garbage; one that was rolled back would do so for everything written later. So each target
+//! remembers the mark of the state that it first saw ([`StateMark`]), and each group's applied
+//! index. It collects nothing if the mark differs or a group has regressed, until an operator
+//! confirms that the new state covers all shards. That assigns a new mark, so the confirmation
+//! applies only once.
 //!
 //! Invariant: a state that was once distrusted does not become trusted merely by advancing.
 
@@ -15,17 +20,26 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{Epoch, MetaGroupId, TargetId};
 
-/// Returns a target that served the cluster before, but that the metadata does not know because it started over. Returns `None` if the metadata was restored from a backup, which may predate the target, or if an operator has confirmed this state.
+/// Returns a target that served the cluster before, but that the metadata does not know because it
+/// started over. Returns `None` if the metadata was restored from a backup, which may predate the
+/// target, or if an operator has confirmed this state.
 pub(crate) async fn unknown_to_metadata(
     targets: &Targets,
     metadata: &Metadata,
 ) -> Result<Option<TargetId>, MetadataError> {
-    // Bypass the cached map: if it came from the lost service, its epoch may be higher than any of the new one's.
-    let map = match metadata.cluster_query(ClusterQuery::Map { known: Epoch(0) }).await? {
+    // Bypass the cached map: if it came from the lost service, its epoch may be higher than any of
+    // the new one's.
+    let map = match metadata
+        .cluster_query(ClusterQuery::Map { known: Epoch(0) })
+        .await?
+    {
         ClusterResponse::Map(Some(map)) => map,
         _ => Arc::default(),
     };
-    let unknown: Vec<_> = targets.values().filter(|target| !map.targets.contains_key(&target.id())).collect();
+    let unknown: Vec<_> = targets
+        .values()
+        .filter(|target| !map.targets.contains_key(&target.id()))
+        .collect();
     if unknown.is_empty() {
         return Ok(None);
     }
@@ -64,10 +78,16 @@ impl Worker {
             ClusterResponse::StateMark(None) => {}
             _ => return Err(CollectError::UnexpectedResponse),
         }
-        let bootstrap_mark = StateMark { mark: rand::random(), adopts_all: false };
+        let bootstrap_mark = StateMark {
+            mark: rand::random(),
+            adopts_all: false,
+        };
         match self
             .metadata
-            .cluster(ClusterCommand::SetStateMark { replaces: None, state_mark: bootstrap_mark })
+            .cluster(ClusterCommand::SetStateMark {
+                replaces: None,
+                state_mark: bootstrap_mark,
+            })
             .await?
         {
             Ok(ClusterDone::StateMark(bootstrap_mark)) => Ok(bootstrap_mark),
@@ -77,10 +97,16 @@ impl Worker {
 }
 
 impl Sweep<'_> {
-    /// Returns the target's metadata incarnation if it matches the current one. A target that has none adopts the current one.
-    pub(super) async fn trusted_incarnation(&self) -> Result<Option<MetadataIncarnation>, CollectError> {
+    /// Returns the target's metadata incarnation if it matches the current one. A target that has
+    /// none adopts the current one.
+    pub(super) async fn trusted_incarnation(
+        &self,
+    ) -> Result<Option<MetadataIncarnation>, CollectError> {
         let bootstrap_mark = self.worker.bootstrap_mark().await?;
-        match self.await_disk(self.target.run_blocking(Target::metadata_incarnation)).await? {
+        match self
+            .await_disk(self.target.run_blocking(Target::metadata_incarnation))
+            .await?
+        {
             Ok(Some(known)) if known.mark == bootstrap_mark.mark => return Ok(Some(known)),
             Ok(None) => {}
             // The bitwise complement marks a state that regressed.
@@ -92,7 +118,10 @@ impl Sweep<'_> {
             }
             _ => return Ok(self.block_collection(&bootstrap_mark)),
         }
-        let known = MetadataIncarnation { mark: bootstrap_mark.mark, applied: BTreeMap::new() };
+        let known = MetadataIncarnation {
+            mark: bootstrap_mark.mark,
+            applied: BTreeMap::new(),
+        };
         self.save_incarnation(known.clone()).await?;
         Ok(Some(known))
     }
@@ -101,12 +130,15 @@ impl Sweep<'_> {
         let (target_id, mark) = (self.target.id(), format!("{:032x}", bootstrap_mark.mark));
         tracing::error!(
             %target_id, mark,
-            "garbage collection is suspended: metadata lost its state or was rolled back, and may not know which shards are needed. If its current state is correct, run `tenfour admin collect resume`"
+            "garbage collection is suspended: metadata lost its state or was rolled back, and may \
+             not know which shards are needed. If its current state is correct, run `tenfour \
+             admin collect resume`"
         );
         None
     }
 
-    /// Checks that the responses came from the known metadata state, and that no group has regressed.
+    /// Checks that the responses came from the known metadata state, and that no group has
+    /// regressed.
     pub(super) async fn check(
         &self,
         applied: &BTreeMap<MetaGroupId, u64>,
@@ -115,18 +147,30 @@ impl Sweep<'_> {
         if self.worker.bootstrap_mark().await?.mark != known.mark {
             return Err(CollectError::MetadataChanged);
         }
-        let has_regressed =
-            applied.iter().any(|(group, now)| known.applied.get(group).is_some_and(|then| now < then));
+        let has_regressed = applied
+            .iter()
+            .any(|(group, now)| known.applied.get(group).is_some_and(|then| now < then));
         if has_regressed {
-            self.save_incarnation(MetadataIncarnation { mark: !known.mark, applied: BTreeMap::new() })
-                .await?;
+            self.save_incarnation(MetadataIncarnation {
+                mark: !known.mark,
+                applied: BTreeMap::new(),
+            })
+            .await?;
             return Err(CollectError::MetadataChanged);
         }
         known.applied.extend(applied);
         Ok(())
     }
 
-    pub(super) async fn save_incarnation(&self, known: MetadataIncarnation) -> Result<(), CollectError> {
-        Ok(self.await_disk(self.target.run_blocking(move |target| target.save_incarnation(&known))).await??)
+    pub(super) async fn save_incarnation(
+        &self,
+        known: MetadataIncarnation,
+    ) -> Result<(), CollectError> {
+        Ok(self
+            .await_disk(
+                self.target
+                    .run_blocking(move |target| target.save_incarnation(&known)),
+            )
+            .await??)
     }
 }

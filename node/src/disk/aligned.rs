@@ -1,4 +1,5 @@
-//! A block-aligned heap buffer, for the node's own small reads and for zero fill. Shard data stays in registered memory instead.
+//! A block-aligned heap buffer, for the node's own small reads and for zero fill. Shard data stays
+//! in registered memory instead.
 
 use super::BLOCK_BYTES;
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
@@ -19,10 +20,13 @@ impl AlignedBuffer {
     pub fn zeroed(bytes: usize) -> Self {
         let bytes = bytes.max(1).next_multiple_of(BLOCK_BYTES);
         #[allow(clippy::expect_used)]
-        let layout = Layout::from_size_align(bytes, BLOCK_BYTES).expect("the length fits the address space");
+        let layout =
+            Layout::from_size_align(bytes, BLOCK_BYTES).expect("the length fits the address space");
         // SAFETY: the layout's size is at least one block, never zero.
         let start = unsafe { alloc_zeroed(layout) };
-        let Some(start) = NonNull::new(start) else { handle_alloc_error(layout) };
+        let Some(start) = NonNull::new(start) else {
+            handle_alloc_error(layout)
+        };
         Self { start, layout }
     }
 }
@@ -30,7 +34,8 @@ impl AlignedBuffer {
 impl Deref for AlignedBuffer {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
-        // SAFETY: `start` is this buffer's own zero-initialised allocation of that size, borrowed along with `self`.
+        // SAFETY: `start` is this buffer's own zero-initialised allocation of that size, borrowed
+        // along with `self`.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.layout.size()) }
     }
 }
@@ -49,7 +54,8 @@ impl Drop for AlignedBuffer {
     }
 }
 
-// SAFETY: this value owns the allocation exclusively, with no thread affinity and no interior mutability.
+// SAFETY: this value owns the allocation exclusively, with no thread affinity and no interior
+// mutability.
 unsafe impl Send for AlignedBuffer {}
 // SAFETY: as above: shared access only reads.
 unsafe impl Sync for AlignedBuffer {}

@@ -1,6 +1,9 @@
 //! An in-memory disk with fault injection, for tests.
 //!
-//! It tracks flushed and unflushed data separately. [`FaultyDisk::after_power_cut`] returns the disk as a power cut would leave it: flushed data and names survive, and the seed decides for each unflushed block. As on Linux, a failed flush loses the data that it should have flushed, and the next flush succeeds.
+//! It tracks flushed and unflushed data separately. [`FaultyDisk::after_power_cut`] returns the
+//! disk as a power cut would leave it: flushed data and names survive, and the seed decides for
+//! each unflushed block. As on Linux, a failed flush loses the data that it should have flushed,
+//! and the next flush succeeds.
 
 use super::{BLOCK_BYTES, Disk, Engine, FileIdentity, IoMode, Read};
 use parking_lot::Mutex;
@@ -32,13 +35,15 @@ pub struct Faults {
     pub fail_writes_after: Option<u32>,
     /// After this many more writes, one is half written and then fails with `EIO`.
     pub tear_write_after: Option<u32>,
-    /// After this many more writes, one is acknowledged but dropped, so that stale data survives the next flush.
+    /// After this many more writes, one is acknowledged but dropped, so that stale data survives
+    /// the next flush.
     pub lose_write_after: Option<u32>,
     /// Every read fails with `EIO`.
     pub fail_reads: bool,
     /// Reads that touch this offset, in any file, fail with `EIO`.
     pub unreadable_at: Option<u64>,
-    /// `(segments, count)`: the next `count` reads from the first `segments` segments fail with `EIO`.
+    /// `(segments, count)`: the next `count` reads from the first `segments` segments fail with
+    /// `EIO`.
     pub fail_segment_reads: (u32, u32),
     /// The next call of this kind panics, as a bug would.
     pub panic_at: Option<DiskOp>,
@@ -85,7 +90,10 @@ struct Contents {
 impl FaultyDisk {
     /// An empty disk; the index keeps its files in `index_dir`.
     pub fn new(index_dir: &Path) -> Self {
-        Self { state: Arc::default(), index_dir: index_dir.to_owned() }
+        Self {
+            state: Arc::default(),
+            index_dir: index_dir.to_owned(),
+        }
     }
 
     /// Replaces the injected faults.
@@ -104,7 +112,8 @@ impl FaultyDisk {
         self.state.lock().reads
     }
 
-    /// Returns a copy of this disk as a power cut would leave it. `seed` decides which unflushed blocks survive; with seed 0, none does.
+    /// Returns a copy of this disk as a power cut would leave it. `seed` decides which unflushed
+    /// blocks survive; with seed 0, none does.
     pub fn after_power_cut(&self, seed: u64, index_dir: &Path) -> Self {
         let state = self.state.lock();
         let mut rng_state = seed;
@@ -122,11 +131,21 @@ impl FaultyDisk {
         }
         let names = state.durable_names.clone();
         let (next_inode, durable_names) = (state.next_inode, names.clone());
-        let found = State { names, durable_names, files, next_inode, ..State::default() };
-        Self { state: Arc::new(Mutex::new(found)), index_dir: index_dir.to_owned() }
+        let found = State {
+            names,
+            durable_names,
+            files,
+            next_inode,
+            ..State::default()
+        };
+        Self {
+            state: Arc::new(Mutex::new(found)),
+            index_dir: index_dir.to_owned(),
+        }
     }
 
-    /// Returns a copy of this disk as a process crash would leave it: all writes are visible, and unflushed ones are still not durable.
+    /// Returns a copy of this disk as a process crash would leave it: all writes are visible, and
+    /// unflushed ones are still not durable.
     pub fn after_process_death(&self, index_dir: &Path) -> Self {
         let state = self.state.lock();
         let found = State {
@@ -136,7 +155,10 @@ impl FaultyDisk {
             next_inode: state.next_inode,
             ..State::default()
         };
-        Self { state: Arc::new(Mutex::new(found)), index_dir: index_dir.to_owned() }
+        Self {
+            state: Arc::new(Mutex::new(found)),
+            index_dir: index_dir.to_owned(),
+        }
     }
 
     /// Removes the directory, like `rm -r` or a lost mount; open files stay open.
@@ -169,7 +191,10 @@ impl Contents {
         if self.durable.len() < end {
             self.durable.resize(end, 0);
         }
-        if let (Some(to), Some(from)) = (self.durable.get_mut(offset..end), self.written.get(offset..end)) {
+        if let (Some(to), Some(from)) = (
+            self.durable.get_mut(offset..end),
+            self.written.get(offset..end),
+        ) {
             to.copy_from_slice(from);
         }
     }
@@ -195,7 +220,10 @@ impl State {
     }
 
     fn find(&self, name: &str) -> io::Result<u64> {
-        self.names.get(name).copied().ok_or_else(|| ErrorKind::NotFound.into())
+        self.names
+            .get(name)
+            .copied()
+            .ok_or_else(|| ErrorKind::NotFound.into())
     }
 }
 
@@ -242,7 +270,11 @@ impl Disk for FaultyDisk {
     }
     fn length(&self, file: &FaultyFile) -> io::Result<u64> {
         let state = self.state.lock();
-        state.files.get(&file.0).map(|file| file.written.len() as u64).ok_or_else(eio)
+        state
+            .files
+            .get(&file.0)
+            .map(|file| file.written.len() as u64)
+            .ok_or_else(eio)
     }
     fn lock(&self, _file: &FaultyFile) -> io::Result<()> {
         Ok(())
@@ -269,7 +301,11 @@ impl Disk for FaultyDisk {
         Ok(())
     }
     fn identity(&self, name: &str) -> io::Result<FileIdentity> {
-        Ok(FileIdentity { device: 1, inode: self.state.lock().find(name)?, links: 1 })
+        Ok(FileIdentity {
+            device: 1,
+            inode: self.state.lock().find(name)?,
+            links: 1,
+        })
     }
     fn free_bytes(&self) -> io::Result<u64> {
         let state = self.state.lock();
@@ -279,7 +315,11 @@ impl Disk for FaultyDisk {
             .filter_map(|inode| state.files.get(inode))
             .map(|f| f.written.len() as u64)
             .sum();
-        Ok(state.faults.space_bytes.unwrap_or(1 << 50).saturating_sub(used))
+        Ok(state
+            .faults
+            .space_bytes
+            .unwrap_or(1 << 50)
+            .saturating_sub(used))
     }
     fn index_dir(&self) -> PathBuf {
         self.index_dir.clone()
@@ -288,7 +328,10 @@ impl Disk for FaultyDisk {
         Ok(self.clone())
     }
     fn kind(&self) -> IoMode {
-        IoMode { direct: true, ring: false }
+        IoMode {
+            direct: true,
+            ring: false,
+        }
     }
 }
 
@@ -339,10 +382,15 @@ impl Engine for FaultyDisk {
             let file = state.files.get(&read.file.0);
             let start = read.offset as usize;
             let range = read.offset..read.offset + read.into.len() as u64;
-            let mut is_bad = state.faults.unreadable_at.is_some_and(|offset| range.contains(&offset));
+            let mut is_bad = state
+                .faults
+                .unreadable_at
+                .is_some_and(|offset| range.contains(&offset));
             let (segments, left) = &mut state.faults.fail_segment_reads;
             let is_failing_segment = |(name, inode): (&String, &u64)| {
-                let number = name.strip_prefix("segment-").and_then(|number| number.parse().ok());
+                let number = name
+                    .strip_prefix("segment-")
+                    .and_then(|number| number.parse().ok());
                 *inode == read.file.0 && number.is_some_and(|number: u32| number < *segments)
             };
             if *left > 0 && state.names.iter().any(is_failing_segment) {
@@ -365,7 +413,10 @@ impl Engine for FaultyDisk {
         let started = Instant::now();
         loop {
             let delay = self.state.lock().faults.flush_delay;
-            let Some(left) = delay.checked_sub(started.elapsed()).filter(|left| !left.is_zero()) else {
+            let Some(left) = delay
+                .checked_sub(started.elapsed())
+                .filter(|left| !left.is_zero())
+            else {
                 break;
             };
             std::thread::sleep(left.min(FAULT_POLL_INTERVAL));

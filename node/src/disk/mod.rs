@@ -1,8 +1,13 @@
-//! The disk abstraction under a target: a directory of files, written in whole blocks and flushed explicitly.
+//! The disk abstraction under a target: a directory of files, written in whole blocks and flushed
+//! explicitly.
 //!
-//! A [`Disk`] knows nothing of shards or segments, never retries, and hides no errors. Data from [`Engine::write`] is durable only after a later [`Engine::flush`] of that file has returned, and a new file's name only after [`Disk::flush_dir`]. [`RealDisk`] uses a file system; [`FaultyDisk`] is in memory, and loses, tears, delays and fails operations on demand.
+//! A [`Disk`] knows nothing of shards or segments, never retries, and hides no errors. Data from
+//! [`Engine::write`] is durable only after a later [`Engine::flush`] of that file has returned, and
+//! a new file's name only after [`Disk::flush_dir`]. [`RealDisk`] uses a file system;
+//! [`FaultyDisk`] is in memory, and loses, tears, delays and fails operations on demand.
 
-// Unsafe: io_uring uses raw addresses until their completion is reaped (`ring`), and block-aligned buffers are allocated manually (`aligned`). Each unsafe block gives its justification.
+// Unsafe: io_uring uses raw addresses until their completion is reaped (`ring`), and block-aligned
+// buffers are allocated manually (`aligned`). Each unsafe block gives its justification.
 #![allow(unsafe_code)]
 
 mod aligned;
@@ -51,7 +56,10 @@ pub trait Disk: Send + Sync + 'static {
     fn index_dir(&self) -> PathBuf;
     /// Returns the disk's directory, for messages.
     fn dir(&self) -> PathBuf {
-        self.index_dir().parent().map(Path::to_owned).unwrap_or_default()
+        self.index_dir()
+            .parent()
+            .map(Path::to_owned)
+            .unwrap_or_default()
     }
     /// An engine for the calling thread.
     fn engine(&self) -> io::Result<Self::Engine>;
@@ -63,7 +71,8 @@ pub trait Disk: Send + Sync + 'static {
 pub trait Engine: Send {
     /// An open file of the engine's disk.
     type File;
-    /// Writes `parts` contiguously at `offset`. After an error, the range's contents are undefined. Lengths, offset and addresses must be multiples of [`BLOCK_BYTES`].
+    /// Writes `parts` contiguously at `offset`. After an error, the range's contents are undefined.
+    /// Lengths, offset and addresses must be multiples of [`BLOCK_BYTES`].
     fn write(&mut self, file: &Self::File, offset: u64, parts: &[&[u8]]) -> io::Result<()>;
     /// Reads each range completely, or sets its error; a short file gives `UnexpectedEof`.
     fn read(&mut self, reads: &mut [Read<'_, Self::File>]);
@@ -125,7 +134,12 @@ pub(crate) fn read_one<E: Engine>(
     offset: u64,
     into: &mut [u8],
 ) -> io::Result<()> {
-    let mut reads = [Read { file, offset, into, result: Ok(()) }];
+    let mut reads = [Read {
+        file,
+        offset,
+        into,
+        result: Ok(()),
+    }];
     engine.read(&mut reads);
     let [Read { result, .. }] = reads;
     result

@@ -1,6 +1,9 @@
-//! The real disk: files in one directory, with `O_DIRECT` if the file system supports it, and `io_uring` reads if the kernel does.
+//! The real disk: files in one directory, with `O_DIRECT` if the file system supports it, and
+//! `io_uring` reads if the kernel does.
 //!
-//! Both are probed when the directory is opened, and stay fixed while it is open. Invariant: no error is swallowed, and a failed flush is never retried (the kernel drops the pages that it could not write, so a second flush would falsely succeed).
+//! Both are probed when the directory is opened, and stay fixed while it is open. Invariant: no
+//! error is swallowed, and a failed flush is never retried (the kernel drops the pages that it
+//! could not write, so a second flush would falsely succeed).
 
 use super::ring::Ring;
 use super::{BLOCK_BYTES, Disk, Engine, FileIdentity, IoMode, Read};
@@ -33,18 +36,34 @@ pub struct RealEngine {
 impl RealDisk {
     /// Opens the directory, and probes its I/O mode.
     pub fn open(dir: &Path) -> io::Result<Self> {
-        let kind = IoMode { direct: probe_direct_io(dir)?, ring: Ring::new().is_some() };
-        Ok(Self { dir: dir.to_owned(), kind })
+        let kind = IoMode {
+            direct: probe_direct_io(dir)?,
+            ring: Ring::new().is_some(),
+        };
+        Ok(Self {
+            dir: dir.to_owned(),
+            kind,
+        })
     }
 
     /// Opens the directory without `O_DIRECT` or `io_uring`, even if they are supported.
     pub fn open_plain(dir: &Path) -> io::Result<Self> {
         dir.read_dir().map_err(|error| with_path(dir, error))?;
-        Ok(Self { dir: dir.to_owned(), kind: IoMode { direct: false, ring: false } })
+        Ok(Self {
+            dir: dir.to_owned(),
+            kind: IoMode {
+                direct: false,
+                ring: false,
+            },
+        })
     }
 
     fn open_file(&self, name: &str, flags: OFlags) -> io::Result<RealFile> {
-        let direct = if self.kind.direct { OFlags::DIRECT } else { OFlags::empty() };
+        let direct = if self.kind.direct {
+            OFlags::DIRECT
+        } else {
+            OFlags::empty()
+        };
         open_at(&self.dir.join(name), flags | direct).map(RealFile)
     }
 }
@@ -66,9 +85,14 @@ impl Disk for RealDisk {
         file.0.try_lock().map_err(io::Error::from)
     }
     fn list(&self) -> io::Result<Vec<String>> {
-        let name =
-            |entry: io::Result<std::fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
-        self.dir.read_dir().map_err(|error| with_path(&self.dir, error))?.map(name).collect()
+        let name = |entry: io::Result<std::fs::DirEntry>| {
+            Ok(entry?.file_name().to_string_lossy().into_owned())
+        };
+        self.dir
+            .read_dir()
+            .map_err(|error| with_path(&self.dir, error))?
+            .map(name)
+            .collect()
     }
     fn remove(&self, name: &str) -> io::Result<()> {
         std::fs::remove_file(self.dir.join(name))
@@ -82,7 +106,11 @@ impl Disk for RealDisk {
     fn identity(&self, name: &str) -> io::Result<FileIdentity> {
         let path = self.dir.join(name);
         let found = std::fs::metadata(&path).map_err(|error| with_path(&path, error))?;
-        Ok(FileIdentity { device: found.dev(), inode: found.ino(), links: found.nlink() })
+        Ok(FileIdentity {
+            device: found.dev(),
+            inode: found.ino(),
+            links: found.nlink(),
+        })
     }
     fn free_bytes(&self) -> io::Result<u64> {
         let system = rustix::fs::statvfs(&self.dir)?;
@@ -93,7 +121,10 @@ impl Disk for RealDisk {
     }
     fn engine(&self) -> io::Result<RealEngine> {
         let ring = if self.kind.ring { Ring::new() } else { None };
-        Ok(RealEngine { ring, direct: self.kind.direct })
+        Ok(RealEngine {
+            ring,
+            direct: self.kind.direct,
+        })
     }
     fn kind(&self) -> IoMode {
         self.kind
@@ -105,10 +136,15 @@ impl Engine for RealEngine {
 
     fn write(&mut self, file: &RealFile, offset: u64, parts: &[&[u8]]) -> io::Result<()> {
         let aligned = |part: &&[u8]| {
-            part.len().is_multiple_of(BLOCK_BYTES) && part.as_ptr().addr().is_multiple_of(BLOCK_BYTES)
+            part.len().is_multiple_of(BLOCK_BYTES)
+                && part.as_ptr().addr().is_multiple_of(BLOCK_BYTES)
         };
-        if self.direct && !(offset.is_multiple_of(BLOCK_BYTES as u64) && parts.iter().all(aligned)) {
-            return Err(io::Error::new(ErrorKind::InvalidInput, "direct write is not block-aligned"));
+        if self.direct && !(offset.is_multiple_of(BLOCK_BYTES as u64) && parts.iter().all(aligned))
+        {
+            return Err(io::Error::new(
+                ErrorKind::InvalidInput,
+                "direct write is not block-aligned",
+            ));
         }
         write_all_at(&file.0, offset, parts)
     }
@@ -145,7 +181,13 @@ fn write_all_at(file: &File, mut offset: u64, mut parts: &[&[u8]]) -> io::Result
     let mut skip = 0;
     while let Some(first) = parts.first() {
         let mut slices = vec![IoSlice::new(first.get(skip..).unwrap_or_default())];
-        slices.extend(parts.iter().skip(1).take(PARTS_PER_CALL_MAX - 1).map(|part| IoSlice::new(part)));
+        slices.extend(
+            parts
+                .iter()
+                .skip(1)
+                .take(PARTS_PER_CALL_MAX - 1)
+                .map(|part| IoSlice::new(part)),
+        );
         let mut written = match rustix::io::pwritev(file, &slices, offset) {
             Ok(0) => return Err(ErrorKind::WriteZero.into()),
             Ok(written) => written,
@@ -170,15 +212,18 @@ fn write_all_at(file: &File, mut offset: u64, mut parts: &[&[u8]]) -> io::Result
 fn open_at(path: &Path, flags: OFlags) -> io::Result<File> {
     let mode = Mode::RUSR | Mode::WUSR;
     let opened = rustix::fs::open(path, flags | OFlags::RDWR | OFlags::CLOEXEC, mode);
-    opened.map(File::from).map_err(|error| with_path(path, error.into()))
+    opened
+        .map(File::from)
+        .map_err(|error| with_path(path, error.into()))
 }
 
 /// Adds the path to permission errors, so that the operator knows which file to fix.
 fn with_path(path: &Path, error: io::Error) -> io::Error {
     match error.kind() {
-        ErrorKind::PermissionDenied => {
-            io::Error::new(ErrorKind::PermissionDenied, format!("{}: {error}", path.display()))
-        }
+        ErrorKind::PermissionDenied => io::Error::new(
+            ErrorKind::PermissionDenied,
+            format!("{}: {error}", path.display()),
+        ),
         _ => error,
     }
 }
@@ -195,13 +240,16 @@ fn probe_direct_io(dir: &Path) -> io::Result<bool> {
     is_direct(result)
 }
 
-/// Interprets the probe's result. On a full disk it is inconclusive, so buffered I/O is used until the disk is reopened.
+/// Interprets the probe's result. On a full disk it is inconclusive, so buffered I/O is used until
+/// the disk is reopened.
 fn is_direct(result: io::Result<()>) -> io::Result<bool> {
     match result {
         Ok(()) => Ok(true),
         Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(false),
         Err(error) => match error.kind() {
-            ErrorKind::InvalidInput | ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Ok(false),
+            ErrorKind::InvalidInput | ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
+                Ok(false)
+            }
             _ => Err(error),
         },
     }
@@ -214,7 +262,13 @@ mod tests {
     #[test]
     fn full_disk_can_be_opened() {
         let tried = |code| is_direct(Err(io::Error::from_raw_os_error(code))).ok();
-        assert_eq!([libc::ENOSPC, libc::EDQUOT, libc::EINVAL].map(tried), [Some(false); 3]);
-        assert_eq!((tried(libc::EIO), is_direct(Ok(())).ok()), (None, Some(true)));
+        assert_eq!(
+            [libc::ENOSPC, libc::EDQUOT, libc::EINVAL].map(tried),
+            [Some(false); 3]
+        );
+        assert_eq!(
+            (tried(libc::EIO), is_direct(Ok(())).ok()),
+            (None, Some(true))
+        );
     }
 }

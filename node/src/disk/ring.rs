@@ -1,6 +1,9 @@
 //! A per-thread `io_uring` that runs a batch of reads concurrently, and waits for all of them.
 //!
-//! It is not an event loop, and is not used for writes: a group commit is one contiguous range, which a single vectored write submits with the same parallelism for half the CPU (the kernel hands large direct writes on a ring to worker threads). Invariant: `read` does not return, or release its buffers, until every submitted transfer has completed.
+//! It is not an event loop, and is not used for writes: a group commit is one contiguous range,
+//! which a single vectored write submits with the same parallelism for half the CPU (the kernel
+//! hands large direct writes on a ring to worker threads). Invariant: `read` does not return, or
+//! release its buffers, until every submitted transfer has completed.
 
 use io_uring::{IoUring, Probe, opcode, types};
 use std::fs::File;
@@ -22,7 +25,9 @@ pub(super) struct Range<'a> {
 }
 
 impl Ring {
-    /// Returns a ring if the kernel permits one and supports reads on it. Rings appeared in Linux 5.1, but `IORING_OP_READ` and probing only in 5.6 (io_uring_enter(2)); before that every read fails with `EINVAL`, which would be mistaken for a damaged disk.
+    /// Returns a ring if the kernel permits one and supports reads on it. Rings appeared in Linux
+    /// 5.1, but `IORING_OP_READ` and probing only in 5.6 (io_uring_enter(2)); before that every
+    /// read fails with `EINVAL`, which would be mistaken for a damaged disk.
     pub(super) fn new() -> Option<Self> {
         let (ring, mut probe) = (IoUring::new(DEPTH).ok()?, Probe::new());
         ring.submitter().register_probe(&mut probe).ok()?;
@@ -41,14 +46,17 @@ impl Ring {
                     .build()
             })
             .collect();
-        // SAFETY: the ranges' memory is borrowed exclusively until `run` returns, which is after the last completion.
+        // SAFETY: the ranges' memory is borrowed exclusively until `run` returns, which is after
+        // the last completion.
         unsafe { self.run(entries.into_iter(), &mut results) };
         for (range, result) in ranges.iter_mut().zip(results) {
             *range.result = match usize::try_from(result) {
                 Ok(read) if read == range.into.len() => Ok(()),
                 Ok(0) => Err(ErrorKind::UnexpectedEof.into()),
                 Ok(_) => range.file.read_exact_at(range.into, range.offset),
-                Err(_) if is_transient(result) => range.file.read_exact_at(range.into, range.offset),
+                Err(_) if is_transient(result) => {
+                    range.file.read_exact_at(range.into, range.offset)
+                }
                 Err(_) => Err(io::Error::from_raw_os_error(-result)),
             };
         }
@@ -57,7 +65,8 @@ impl Ring {
     /// Submits all entries and waits for them; `results[i]` is the result of entry *i*.
     ///
     /// # Safety
-    /// Until this returns, the memory that the entries point to must stay valid, and nothing else may access the memory that they write.
+    /// Until this returns, the memory that the entries point to must stay valid, and nothing else
+    /// may access the memory that they write.
     unsafe fn run(
         &mut self,
         mut entries: impl Iterator<Item = io_uring::squeue::Entry>,
@@ -68,8 +77,10 @@ impl Ring {
         while done < total {
             while submitted < total && submitted - done < DEPTH as usize {
                 let Some(entry) = entries.next() else { break };
-                // SAFETY: the caller guarantees that the entry's memory is valid. The queue has space, since at most `DEPTH` entries are in flight.
-                if unsafe { self.0.submission().push(&entry.user_data(submitted as u64)) }.is_err() {
+                // SAFETY: the caller guarantees that the entry's memory is valid. The queue has
+                // space, since at most `DEPTH` entries are in flight.
+                if unsafe { self.0.submission().push(&entry.user_data(submitted as u64)) }.is_err()
+                {
                     abort_process("the submission queue is full");
                 }
                 submitted += 1;
@@ -77,7 +88,10 @@ impl Ring {
             match self.0.submit_and_wait(1) {
                 Ok(_) => {}
                 Err(error)
-                    if matches!(error.raw_os_error(), Some(libc::EINTR | libc::EAGAIN | libc::EBUSY)) => {}
+                    if matches!(
+                        error.raw_os_error(),
+                        Some(libc::EINTR | libc::EAGAIN | libc::EBUSY)
+                    ) => {}
                 Err(error) => abort_process(&error.to_string()),
             }
             for completion in self.0.completion() {
@@ -110,7 +124,10 @@ mod tests {
 
     #[test]
     fn ring_is_disabled_without_read_opcode() {
-        assert!(!can_read(&Probe::new()), "an empty probe supports no operation");
+        assert!(
+            !can_read(&Probe::new()),
+            "an empty probe supports no operation"
+        );
         // A sandbox may forbid rings entirely.
         if let Ok(ring) = IoUring::new(1) {
             let mut probe = Probe::new();

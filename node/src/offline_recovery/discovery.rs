@@ -1,4 +1,5 @@
-//! Finds all nodes and metadata replicas of a cluster that has no metadata, starting from any of its nodes.
+//! Finds all nodes and metadata replicas of a cluster that has no metadata, starting from any of
+//! its nodes.
 
 use super::nodes::{NodeAddress, domain_for};
 use crate::peer::{Peer, RESPONSE_TIMEOUT};
@@ -12,14 +13,16 @@ use tenfour_types::{ClusterId, NodeId, Wire};
 /// The result of [`discover`].
 #[derive(Debug, Default)]
 pub struct Discovered {
-    /// The seeds, followed by the nodes that were learned from them. Includes those that did not respond.
+    /// The seeds, followed by the nodes that were learned from them. Includes those that did not
+    /// respond.
     pub nodes: Vec<NodeAddress>,
     /// The newest topology that any node reported.
     pub topology: Option<Topology>,
 }
 
-/// Queries the seeds for their topology, then the nodes that the newest one names, and so on until no new address turns up. A seed that was down for
-/// a long time is therefore enough, if it knows one node that is still there.
+/// Queries the seeds for their topology, then the nodes that the newest one names, and so on until
+/// no new address turns up. A seed that was down for a long time is therefore enough, if it knows
+/// one node that is still there.
 pub async fn discover(
     cluster: ClusterId,
     key: &ClusterKey,
@@ -28,16 +31,30 @@ pub async fn discover(
     let (mut found, mut responded, mut pending) = (Discovered::default(), BTreeSet::new(), seeds);
     while pending.iter().any(|address| !address.endpoints.is_empty()) {
         let domain = domain_for(key, &pending)?;
-        let responses = join_all(pending.iter().map(|address| query(&domain, cluster, address))).await;
+        let responses = join_all(
+            pending
+                .iter()
+                .map(|address| query(&domain, cluster, address)),
+        )
+        .await;
         for (node, topology) in responses.into_iter().flatten() {
             responded.insert(node);
-            found.topology =
-                found.topology.take().into_iter().chain(topology).max_by_key(|one| one.changed_ms);
+            found.topology = found
+                .topology
+                .take()
+                .into_iter()
+                .chain(topology)
+                .max_by_key(|one| one.changed_ms);
         }
         found.nodes.append(&mut pending);
         let was_tried = |address: &NodeAddress| {
             let mut endpoints = address.endpoints.iter();
-            endpoints.all(|endpoint| found.nodes.iter().any(|known| known.endpoints.contains(endpoint)))
+            endpoints.all(|endpoint| {
+                found
+                    .nodes
+                    .iter()
+                    .any(|known| known.endpoints.contains(endpoint))
+            })
         };
         let listed = found.topology.iter().flat_map(|topology| &topology.nodes);
         let new = listed
@@ -50,8 +67,13 @@ pub async fn discover(
 }
 
 fn address_of(id: NodeId, advertised: &[String]) -> NodeAddress {
-    let parsed = advertised.iter().filter_map(|text| text.parse::<Advertised>().ok());
-    NodeAddress::new(format!("node {}", id.0), parsed.map(|advertised| advertised.endpoint))
+    let parsed = advertised
+        .iter()
+        .filter_map(|text| text.parse::<Advertised>().ok());
+    NodeAddress::new(
+        format!("node {}", id.0),
+        parsed.map(|advertised| advertised.endpoint),
+    )
 }
 
 /// Returns the id of the node that responds at `address`, and its topology if it has one.
@@ -61,9 +83,15 @@ async fn query(
     address: &NodeAddress,
 ) -> Option<(NodeId, Option<Topology>)> {
     let hello = Hello::to_any_node(cluster);
-    for endpoint in address.endpoints.iter().filter(|endpoint| domain.supports(endpoint.provider())) {
+    for endpoint in address
+        .endpoints
+        .iter()
+        .filter(|endpoint| domain.supports(endpoint.provider()))
+    {
         // Unreachable nodes are reported when their disks are listed.
-        let Ok(peer) = Peer::connect(domain, endpoint, &hello).await else { continue };
+        let Ok(peer) = Peer::connect(domain, endpoint, &hello).await else {
+            continue;
+        };
         let topology = topology_of(&peer).await;
         peer.close().await;
         return Some((peer.node(), topology));
@@ -75,8 +103,15 @@ async fn topology_of(peer: &Peer) -> Option<Topology> {
     let mut encoded = Vec::new();
     while encoded.len() < TOPOLOGY_BYTES_MAX {
         let offset = encoded.len() as u32;
-        let response = peer.request(RESPONSE_TIMEOUT, |request| ToNode::Topology { request, offset }).await;
-        let Ok(FromNode::Topology { chunk, .. }) = response else { return None };
+        let response = peer
+            .request(RESPONSE_TIMEOUT, |request| ToNode::Topology {
+                request,
+                offset,
+            })
+            .await;
+        let Ok(FromNode::Topology { chunk, .. }) = response else {
+            return None;
+        };
         encoded.extend_from_slice(&chunk);
         if chunk.len() < TOPOLOGY_CHUNK_BYTES {
             break;
@@ -101,10 +136,16 @@ mod tests {
     }
 
     async fn start(id: u32, dir: &Path) -> Node {
-        let target =
-            TargetConfig { id: TargetId(id), dir: dir.to_owned(), capacity_bytes: 64 << 20, create: true };
+        let target = TargetConfig {
+            id: TargetId(id),
+            dir: dir.to_owned(),
+            capacity_bytes: 64 << 20,
+            create: true,
+        };
         let config = NodeConfig {
-            fabric: Fabric::Auto.endpoints(&["tcp:127.0.0.1:0".to_owned()]).unwrap(),
+            fabric: Fabric::Auto
+                .endpoints(&["tcp:127.0.0.1:0".to_owned()])
+                .unwrap(),
             targets: vec![target],
             staging_bytes: STAGING_BYTES_MIN,
             segment_bytes: 8 << 20,
@@ -124,7 +165,11 @@ mod tests {
             changed_ms,
             nodes: (1..)
                 .map(NodeId)
-                .zip(nodes.iter().map(|node| vec![node.endpoints()[0].to_string()]))
+                .zip(
+                    nodes
+                        .iter()
+                        .map(|node| vec![node.endpoints()[0].to_string()]),
+                )
                 .take(count)
                 .collect(),
             replicas: (1..=replicas)
@@ -134,11 +179,19 @@ mod tests {
         let (stale, newest) = (topology(10, 2, 3), topology(20, 3, 1500));
         assert!(newest.to_bytes().len() > 2 * TOPOLOGY_CHUNK_BYTES);
         nodes[0].inner.set_topology(Arc::new(stale));
-        nodes[1].target(TargetId(2)).unwrap().store_topology(Arc::new(newest.clone())).unwrap();
+        nodes[1]
+            .target(TargetId(2))
+            .unwrap()
+            .store_topology(Arc::new(newest.clone()))
+            .unwrap();
 
         let seed = NodeAddress::new("seed".to_owned(), nodes[0].endpoints().to_vec());
         let found = discover(CLUSTER, &key(), vec![seed]).await.unwrap();
-        let names: Vec<&str> = found.nodes.iter().map(|address| address.name.as_str()).collect();
+        let names: Vec<&str> = found
+            .nodes
+            .iter()
+            .map(|address| address.name.as_str())
+            .collect();
         assert_eq!(names, ["seed", "node 2", "node 3"]);
         assert_eq!(found.topology, Some(newest));
         for node in nodes {

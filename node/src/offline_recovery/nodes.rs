@@ -1,6 +1,7 @@
 //! Reads targets through their nodes, which may be waiting for metadata or running without it.
 //!
-//! Transient failures are retried: a disk that is busy or still opening, or a broken connection. A node that stays unreachable is abandoned, and its disks then appear empty.
+//! Transient failures are retried: a disk that is busy or still opening, or a broken connection. A
+//! node that stays unreachable is abandoned, and its disks then appear empty.
 
 use super::{RecoveryDisks, RecoverySource, TargetError};
 use crate::peer::{FetchError, Peer, PeerError, RESPONSE_TIMEOUT};
@@ -38,25 +39,36 @@ pub struct NodeAddress {
 }
 
 impl NodeAddress {
-    /// A node that listens at these endpoints. Sockets are used only if there is nothing else, since they work only on the node's own host.
+    /// A node that listens at these endpoints. Sockets are used only if there is nothing else,
+    /// since they work only on the node's own host.
     pub fn new(name: String, endpoints: impl IntoIterator<Item = Endpoint>) -> Self {
-        let (sockets, mut network): (Vec<_>, Vec<_>) =
-            endpoints.into_iter().partition(|endpoint| endpoint.provider() == Provider::Shm);
+        let (sockets, mut network): (Vec<_>, Vec<_>) = endpoints
+            .into_iter()
+            .partition(|endpoint| endpoint.provider() == Provider::Shm);
         // TCP needs no special hardware on either end.
         network.sort_by_key(|endpoint| endpoint.provider() != Provider::Tcp);
-        Self { name, endpoints: if network.is_empty() { sockets } else { network } }
+        Self {
+            name,
+            endpoints: if network.is_empty() { sockets } else { network },
+        }
     }
 }
 
 impl RecoveryDisks {
-    /// Finds the targets of these nodes; also returns the nodes and disks that failed, with the reasons. Later reads block, and need the runtime on which this was called.
+    /// Finds the targets of these nodes; also returns the nodes and disks that failed, with the
+    /// reasons. Later reads block, and need the runtime on which this was called.
     pub async fn from_nodes(
         cluster: ClusterId,
         key: ClusterKey,
         addresses: &[NodeAddress],
     ) -> Result<(Self, Vec<(String, String)>), OpenError> {
         let domain = domain_for(&key, addresses)?;
-        let found = join_all(addresses.iter().map(|address| targets_of(&domain, cluster, address))).await;
+        let found = join_all(
+            addresses
+                .iter()
+                .map(|address| targets_of(&domain, cluster, address)),
+        )
+        .await;
         let (mut targets, mut failed) = (Vec::<Box<dyn RecoverySource>>::new(), Vec::new());
         let mut known = BTreeSet::new();
         for (address, found) in addresses.iter().zip(found) {
@@ -65,12 +77,23 @@ impl RecoveryDisks {
                     // Deduplicate nodes that were listed twice.
                     let new = open.into_iter().filter(|target| known.insert(target.id()));
                     targets.extend(new.map(|target| Box::new(target) as Box<dyn RecoverySource>));
-                    failed.extend(closed.into_iter().map(|reason| (address.name.clone(), reason)));
+                    failed.extend(
+                        closed
+                            .into_iter()
+                            .map(|reason| (address.name.clone(), reason)),
+                    );
                 }
                 Err(error) => failed.push((address.name.clone(), error.to_string())),
             }
         }
-        Ok((Self { cluster, key, targets }, failed))
+        Ok((
+            Self {
+                cluster,
+                key,
+                targets,
+            },
+            failed,
+        ))
     }
 }
 
@@ -84,8 +107,11 @@ pub(super) fn domain_for(key: &ClusterKey, addresses: &[NodeAddress]) -> Result<
         }
     }
     // RDMA is optional, since the nodes may be reachable over TCP.
-    let optional: Vec<_> =
-        providers.iter().copied().filter(|provider| *provider == Provider::Verbs).collect();
+    let optional: Vec<_> = providers
+        .iter()
+        .copied()
+        .filter(|provider| *provider == Provider::Verbs)
+        .collect();
     let config = DomainConfig::with_providers(providers, "restore", key.clone(), POOL_BYTES);
     Domain::open_with_fallback(config, &optional)
 }
@@ -96,7 +122,8 @@ enum NodeError {
     #[error("none of its endpoints is usable from this host")]
     NoRoute,
     #[error(
-        "{endpoint}: {error}; a node serves its backups only after running for 10 s without metadata, and only if it runs this version"
+        "{endpoint}: {error}; a node serves its backups only after running for 10 s without \
+         metadata, and only if it runs this version"
     )]
     Connect { endpoint: String, error: PeerError },
     #[error(transparent)]
@@ -110,11 +137,18 @@ async fn targets_of(
     address: &NodeAddress,
 ) -> Result<(Vec<RemoteTarget>, Vec<String>), NodeError> {
     let (hello, mut reason) = (Hello::to_any_node(cluster), NodeError::NoRoute);
-    for endpoint in address.endpoints.iter().filter(|endpoint| domain.supports(endpoint.provider())) {
+    for endpoint in address
+        .endpoints
+        .iter()
+        .filter(|endpoint| domain.supports(endpoint.provider()))
+    {
         let peer = match Peer::connect(domain, endpoint, &hello).await {
             Ok(peer) => peer,
             Err(error) => {
-                reason = NodeError::Connect { endpoint: endpoint.to_string(), error };
+                reason = NodeError::Connect {
+                    endpoint: endpoint.to_string(),
+                    error,
+                };
                 continue;
             }
         };
@@ -129,14 +163,20 @@ async fn targets_of(
             runtime: Handle::current(),
         });
         let req = node.with_retries(async |peer| {
-            match peer.request(RESPONSE_TIMEOUT, |request| ToNode::Status { request }).await? {
+            match peer
+                .request(RESPONSE_TIMEOUT, |request| ToNode::Status { request })
+                .await?
+            {
                 FromNode::Status { targets, .. } => Ok(targets),
                 _ => Err(FetchError::WrongShard),
             }
         });
         let statuses = req.await?.into_iter();
         let statuses = statuses.map(|TargetStatus { target, .. }| {
-            let target = RemoteTarget { node: Arc::clone(&node), id: target };
+            let target = RemoteTarget {
+                node: Arc::clone(&node),
+                id: target,
+            };
             async move {
                 match target.page(None, 1).await {
                     Ok(_) => Ok(target),
@@ -144,7 +184,10 @@ async fn targets_of(
                 }
             }
         });
-        let (open, closed): (Vec<_>, Vec<_>) = join_all(statuses).await.into_iter().partition(Result::is_ok);
+        let (open, closed): (Vec<_>, Vec<_>) = join_all(statuses)
+            .await
+            .into_iter()
+            .partition(Result::is_ok);
         return Ok((
             open.into_iter().flatten().collect(),
             closed.into_iter().filter_map(Result::err).collect(),
@@ -172,7 +215,10 @@ impl RemoteNode {
             return Ok(Arc::clone(peer));
         }
         let connected = Peer::connect(&self.domain, &self.endpoint, &self.hello).await;
-        let new = connected.ok().filter(|new| new.node() == self.id).map(Arc::new);
+        let new = connected
+            .ok()
+            .filter(|new| new.node() == self.id)
+            .map(Arc::new);
         peer.clone_from(&new);
         new.ok_or(FetchError::ConnectionLost)
     }
@@ -198,7 +244,10 @@ impl RemoteNode {
                 if matches!(response, Err(FetchError::ConnectionLost))
                     && !self.is_abandoned.swap(true, Ordering::Relaxed)
                 {
-                    tracing::error!(node = self.name, "the node stopped responding; skipping its disks");
+                    tracing::error!(
+                        node = self.name,
+                        "the node stopped responding; skipping its disks"
+                    );
                 }
                 return response;
             }
@@ -219,7 +268,12 @@ impl RemoteTarget {
         let limit = limit.min(usize::from(COPIES_MAX)) as u16;
         let response = self.node.with_retries(async |peer| {
             match peer
-                .request(RESPONSE_TIMEOUT, |request| ToNode::ListCopies { request, target, after, limit })
+                .request(RESPONSE_TIMEOUT, |request| ToNode::ListCopies {
+                    request,
+                    target,
+                    after,
+                    limit,
+                })
                 .await?
             {
                 FromNode::Copies { result, .. } => Ok(result?),
@@ -240,20 +294,53 @@ impl RemoteTarget {
     }
 
     async fn payload(&self, copy: &StoredCopy) -> Result<Vec<u8>, FetchError> {
-        let StoredCopy { key: ShardKey { stripe, index, digest }, payload_bytes, .. } = *copy;
-        let (shard, bytes) = (ShardRef { stripe, index, target: self.id, digest }, payload_bytes as usize);
+        let StoredCopy {
+            key:
+                ShardKey {
+                    stripe,
+                    index,
+                    digest,
+                },
+            payload_bytes,
+            ..
+        } = *copy;
+        let (shard, bytes) = (
+            ShardRef {
+                stripe,
+                index,
+                target: self.id,
+                digest,
+            },
+            payload_bytes as usize,
+        );
         if bytes > SHARD_BYTES_MAX {
             return Err(FetchError::WrongShard);
         }
         let response = self.node.with_retries(async |peer| {
-            let memory = self.node.domain.pool().lease(bytes).await.map_err(|_| FetchError::MemoryTimeout)?;
-            let req = |request, into| ToNode::Fetch { request, shard, offset: 0, bytes: payload_bytes, into };
+            let memory = self
+                .node
+                .domain
+                .pool()
+                .lease(bytes)
+                .await
+                .map_err(|_| FetchError::MemoryTimeout)?;
+            let req = |request, into| ToNode::Fetch {
+                request,
+                shard,
+                offset: 0,
+                bytes: payload_bytes,
+                into,
+            };
             let (memory, table) = peer.fetch(memory, 0..bytes, RESPONSE_TIMEOUT, req).await?;
             let payload = memory.get(..bytes).ok_or(FetchError::WrongShard)?;
             let is_expected = table.payload_bytes == payload_bytes
                 && shard_digest(stripe, index, payload_bytes, &table.block_sums) == digest
                 && verify_blocks(payload, 0, &table.block_sums).is_ok();
-            if is_expected { Ok(payload.to_vec()) } else { Err(FetchError::WrongShard) }
+            if is_expected {
+                Ok(payload.to_vec())
+            } else {
+                Err(FetchError::WrongShard)
+            }
         });
         response.await
     }
@@ -271,6 +358,9 @@ impl RecoverySource for RemoteTarget {
         }
     }
     fn read(&self, copy: &StoredCopy) -> Result<Vec<u8>, TargetError> {
-        self.node.runtime.block_on(self.payload(copy)).map_err(TargetError::Remote)
+        self.node
+            .runtime
+            .block_on(self.payload(copy))
+            .map_err(TargetError::Remote)
     }
 }

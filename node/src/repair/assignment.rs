@@ -38,7 +38,12 @@ impl<'a> Assignment<'a> {
                 }
             }
         }
-        Self { map, local_targets, moving, skipped: None }
+        Self {
+            map,
+            local_targets,
+            moving,
+            skipped: None,
+        }
     }
 
     /// Excludes postponed shards and their slots.
@@ -53,51 +58,84 @@ impl<'a> Assignment<'a> {
         &self.moving
     }
 
-    /// Returns whether `newer` assigns this node slots with lost shards that this assignment does not cover.
+    /// Returns whether `newer` assigns this node slots with lost shards that this assignment does
+    /// not cover.
     pub(super) fn misses_losses_in(&self, newer: &ClusterMap) -> bool {
         let is_gone = |source: &TargetId| {
-            let node = newer.node_of(*source).and_then(|node| newer.nodes.get(&node));
+            let node = newer
+                .node_of(*source)
+                .and_then(|node| newer.nodes.get(&node));
             newer.is_lost(*source) || node.is_none_or(|node| node.state == NodeState::Out)
         };
         let is_lost = |(group, index): &(GroupId, ShardIndex)| {
-            newer.row(*group).is_some_and(|row| row.slot(*index).sources.iter().any(is_gone))
+            newer
+                .row(*group)
+                .is_some_and(|row| row.slot(*index).sources.iter().any(is_gone))
         };
         let is_known = |slot: &(GroupId, ShardIndex)| {
-            self.moving.contains_key(slot) || self.skipped.is_some_and(|skipped| skipped.slots.contains(slot))
+            self.moving.contains_key(slot)
+                || self
+                    .skipped
+                    .is_some_and(|skipped| skipped.slots.contains(slot))
         };
         let newer = Assignment::new(newer, self.local_targets.iter().copied());
-        newer.moving.keys().any(|slot| !is_known(slot) && is_lost(slot))
+        newer
+            .moving
+            .keys()
+            .any(|slot| !is_known(slot) && is_lost(slot))
     }
 
     /// Returns selectors for the rows that have [`Assignment::needed`] shards.
     fn selectors(&self) -> Vec<StripeSelector> {
-        let slots = (0..).map(GroupId).zip(&self.map.groups).flat_map(|(group, row)| {
-            ShardIndex::all().zip(&row.slots).map(move |(index, slot)| (group, index, slot))
-        });
+        let slots = (0..)
+            .map(GroupId)
+            .zip(&self.map.groups)
+            .flat_map(|(group, row)| {
+                ShardIndex::all()
+                    .zip(&row.slots)
+                    .map(move |(index, slot)| (group, index, slot))
+            });
         let is_moving = |slot: (GroupId, ShardIndex)| self.moving.contains_key(&slot);
-        let selector = |(group, index, _): (GroupId, ShardIndex, &Slot)| match is_moving((group, index)) {
-            true => StripeSelector::Group(group),
-            false => StripeSelector::OverrideFrom(group, index),
-        };
-        slots.filter(|(_, _, slot)| self.local_targets.contains(&slot.target)).map(selector).collect()
+        let selector =
+            |(group, index, _): (GroupId, ShardIndex, &Slot)| match is_moving((group, index)) {
+                true => StripeSelector::Group(group),
+                false => StripeSelector::OverrideFrom(group, index),
+            };
+        slots
+            .filter(|(_, _, slot)| self.local_targets.contains(&slot.target))
+            .map(selector)
+            .collect()
     }
 
     /// Scans the rows that have [`Assignment::needed`] shards; the scan may include others.
     pub(super) fn rows(&self, metadata: &Metadata) -> RowScan {
-        let fallback = if self.moving.is_empty() { Fallback::Overridden } else { Fallback::All };
+        let fallback = if self.moving.is_empty() {
+            Fallback::Overridden
+        } else {
+            Fallback::All
+        };
         RowScan::new(metadata, self.selectors(), fallback)
     }
 
     /// Returns the shards of a stripe that this node must check or repair.
     pub(super) fn needed(&self, row: &StripeRow) -> Vec<NeededShard> {
         let needed = |index| {
-            let target = self.map.home(row, index).filter(|home| self.local_targets.contains(home))?;
+            let target = self
+                .map
+                .home(row, index)
+                .filter(|home| self.local_targets.contains(home))?;
             let override_target = row.override_for(index);
-            let is_tried = self.skipped.is_none_or(|skipped| !skipped.contains(row.id, index));
+            let is_tried = self
+                .skipped
+                .is_none_or(|skipped| !skipped.contains(row.id, index));
             let is_moving = self.moving.contains_key(&(row.group, index));
             let is_needed = ((override_target.is_some() && is_tried) || is_moving)
                 && !self.map.should_stay_misplaced(row, index);
-            is_needed.then_some(NeededShard { index, target, override_target })
+            is_needed.then_some(NeededShard {
+                index,
+                target,
+                override_target,
+            })
         };
         ShardIndex::all().filter_map(needed).collect()
     }
@@ -117,17 +155,40 @@ mod tests {
     fn map() -> ClusterMap {
         let mut map = ClusterMap::default();
         for id in 0..15 {
-            let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
+            let node = Node {
+                endpoints: Vec::new(),
+                rack: "r".to_owned(),
+                state: NodeState::Up,
+            };
             map.nodes.insert(NodeId(id), node);
-            map.targets.insert(TargetId(id), Target { node: NodeId(id), weight: 1, state: TargetState::Up });
+            map.targets.insert(
+                TargetId(id),
+                Target {
+                    node: NodeId(id),
+                    weight: 1,
+                    state: TargetState::Up,
+                },
+            );
         }
-        let slot = |id: usize| Slot { target: TargetId(id as u32), sources: Vec::new() };
-        map.groups = vec![PlacementGroup { slots: std::array::from_fn(slot) }; 2];
+        let slot = |id: usize| Slot {
+            target: TargetId(id as u32),
+            sources: Vec::new(),
+        };
+        map.groups = vec![
+            PlacementGroup {
+                slots: std::array::from_fn(slot)
+            };
+            2
+        ];
         map
     }
 
     fn stripe(group: u32, overrides: &[(usize, u32)]) -> StripeRow {
-        let id = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 1 };
+        let id = StripeId {
+            meta_group: MetaGroupId(1),
+            lease: LeaseId(1),
+            counter: 1,
+        };
         let overrides = overrides
             .iter()
             .map(|(index, target)| Override {
@@ -155,7 +216,11 @@ mod tests {
         let assignment = Assignment::new(&map, [TargetId(3), TargetId(5)].into_iter());
         let three = ShardIndex::new(3).unwrap();
         assert_eq!(
-            assignment.moving().iter().map(|(slot, target)| (*slot, *target)).collect::<Vec<_>>(),
+            assignment
+                .moving()
+                .iter()
+                .map(|(slot, target)| (*slot, *target))
+                .collect::<Vec<_>>(),
             [((GroupId(0), three), TargetId(3))]
         );
         let needed = |row: &StripeRow| {
@@ -163,7 +228,11 @@ mod tests {
                 .needed(row)
                 .into_iter()
                 .map(|needed| {
-                    (needed.index.get(), needed.target.0, needed.override_target.map(|target| target.0))
+                    (
+                        needed.index.get(),
+                        needed.target.0,
+                        needed.override_target.map(|target| target.0),
+                    )
                 })
                 .collect::<Vec<_>>()
         };
@@ -175,9 +244,15 @@ mod tests {
             "a shard stored here whose home is elsewhere is not needed"
         );
         assert_eq!(needed(&stripe(0, &[(3, 9)])), [(3, 3, Some(9))]);
-        assert_eq!(needed(&stripe(9, &[(3, 9)])), [], "a row that the map does not know");
+        assert_eq!(
+            needed(&stripe(9, &[(3, 9)])),
+            [],
+            "a row that the map does not know"
+        );
         let mut narrow = map.clone();
-        narrow.groups[1].slots[..5].iter_mut().for_each(|slot| slot.target = TargetId(5));
+        narrow.groups[1].slots[..5]
+            .iter_mut()
+            .for_each(|slot| slot.target = TargetId(5));
         let spread: Vec<_> = (0..5).map(|index| (index, index as u32)).collect();
         let of_narrow = Assignment::new(&narrow, std::iter::once(TargetId(5)));
         assert_eq!(
@@ -207,8 +282,14 @@ mod tests {
         later.id.counter += 1;
         failed.add(&lost, three);
         let assignment = Assignment::new(&map, std::iter::once(TargetId(3))).skipping(&failed);
-        assert_eq!([&lost, &later].map(|row| assignment.needed(row).len()), [0, 1]);
-        assert!(assignment.moving().is_empty(), "a skipped slot is not reported as complete");
+        assert_eq!(
+            [&lost, &later].map(|row| assignment.needed(row).len()),
+            [0, 1]
+        );
+        assert!(
+            assignment.moving().is_empty(),
+            "a skipped slot is not reported as complete"
+        );
         let override_target = |group| StripeSelector::OverrideFrom(GroupId(group), three);
         assert_eq!(
             assignment.selectors(),
@@ -217,7 +298,10 @@ mod tests {
         );
         let mut newer = map.clone();
         newer.targets.get_mut(&TargetId(14)).unwrap().state = TargetState::Poisoned;
-        assert!(!assignment.misses_losses_in(&newer), "the loss is already known");
+        assert!(
+            !assignment.misses_losses_in(&newer),
+            "the loss is already known"
+        );
     }
 
     #[test]

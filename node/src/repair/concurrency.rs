@@ -1,6 +1,9 @@
 //! Adapts the number of concurrent stripe repairs to the disk and link capacity that clients leave.
 //!
-//! The load on the disks, links and CPUs involved is unknown here, so repair latency is the signal. Concurrency grows while most stripes take little longer than the fastest, and shrinks, down to a minimum, when most take several times as long. Stripes that survive few further losses are not throttled, and a bandwidth set by an operator disables the adaptation.
+//! The load on the disks, links and CPUs involved is unknown here, so repair latency is the signal.
+//! Concurrency grows while most stripes take little longer than the fastest, and shrinks, down to a
+//! minimum, when most take several times as long. Stripes that survive few further losses are not
+//! throttled, and a bandwidth set by an operator disables the adaptation.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,7 +14,10 @@ const MAX_STRIPES_FLOOR: usize = 32;
 /// Initial and maximum concurrency per disk.
 const INITIAL_STRIPES_PER_DISK: usize = 4;
 const MAX_STRIPES_PER_DISK: usize = 24;
-/// Maximum bytes of shards being rebuilt per disk. Ten times as much is read for them, so in a small cluster each disk has about eight large shards queued, as many as its thread reads at once. More would not be faster, but would make all nodes touch fresh memory, which costs more than the computation.
+/// Maximum bytes of shards being rebuilt per disk. Ten times as much is read for them, so in a
+/// small cluster each disk has about eight large shards queued, as many as its thread reads at
+/// once. More would not be faster, but would make all nodes touch fresh memory, which costs more
+/// than the computation.
 const BYTES_PER_DISK: usize = 8 << 20;
 /// A stripe is slow if it takes this many times as long as the fastest, plus `SLOW_MARGIN`.
 const SLOW_FACTOR: u32 = 4;
@@ -61,7 +67,8 @@ impl ConcurrencyLimit {
         }
     }
 
-    /// Returns whether a stripe of this rank may start while `stripes` others are running. `bytes` is the total including it.
+    /// Returns whether a stripe of this rank may start while `stripes` others are running. `bytes`
+    /// is the total including it.
     pub(super) fn can_start(&self, rank: usize, stripes: usize, bytes: usize) -> bool {
         stripes == 0 || (stripes < self.limit_for(rank) && bytes <= self.max_bytes)
     }
@@ -91,7 +98,11 @@ impl ConcurrencyLimit {
         let kind = (method, bytes.next_power_of_two().ilog2());
         let baseline = self.baseline.entry(kind).or_insert(time);
         *baseline = time.min(*baseline);
-        let before = self.previous_baseline.get(&kind).copied().unwrap_or(Duration::MAX);
+        let before = self
+            .previous_baseline
+            .get(&kind)
+            .copied()
+            .unwrap_or(Duration::MAX);
         let baseline = before.min(*baseline);
         self.samples.0 += 1;
         self.samples.1 += usize::from(time > baseline * SLOW_FACTOR + SLOW_MARGIN);
@@ -99,7 +110,11 @@ impl ConcurrencyLimit {
             return;
         }
         let is_congested = 2 * self.samples.1 > self.samples.0;
-        let next = if is_congested { self.current * 3 / 4 } else { self.current + self.current.div_ceil(4) };
+        let next = if is_congested {
+            self.current * 3 / 4
+        } else {
+            self.current + self.current.div_ceil(4)
+        };
         (self.current, self.samples) = (next.clamp(self.min, self.max), (0, 0));
     }
 }
@@ -128,10 +143,21 @@ mod tests {
         rebuild(&mut concurrency, 1, 50);
         assert_eq!(concurrency.limit_for(5), 60);
         rebuild(&mut concurrency, 12, 150);
-        assert_eq!(concurrency.limit_for(5), 12 * MAX_STRIPES_PER_DISK, "the disks are otherwise idle");
+        assert_eq!(
+            concurrency.limit_for(5),
+            12 * MAX_STRIPES_PER_DISK,
+            "the disks are otherwise idle"
+        );
         rebuild(&mut concurrency, 20, 400);
-        assert_eq!(concurrency.limit_for(5), 12, "under client load, one stripe per disk remains");
-        assert_eq!([3, 2, 1, 0].map(|rank| concurrency.limit_for(rank)), [24, 288, 288, 288]);
+        assert_eq!(
+            concurrency.limit_for(5),
+            12,
+            "under client load, one stripe per disk remains"
+        );
+        assert_eq!(
+            [3, 2, 1, 0].map(|rank| concurrency.limit_for(rank)),
+            [24, 288, 288, 288]
+        );
         rebuild(&mut concurrency, 1, 60);
         assert_eq!(concurrency.limit_for(5), 15);
     }

@@ -1,11 +1,18 @@
-//! Remote reconstruction: a node with another shard of the stripe reconstructs a lost shard, and sends it to its home.
+//! Remote reconstruction: a node with another shard of the stripe reconstructs a lost shard, and
+//! sends it to its home.
 //!
-//! In a cluster of 14 nodes, all shards of a lost disk belong on the other disks of its node. Reconstructing them locally would pull ten times that data over one node's links. So the node spreads the work over as many helpers as it can keep busy, and reconstructs only what they have no memory for.
+//! In a cluster of 14 nodes, all shards of a lost disk belong on the other disks of its node.
+//! Reconstructing them locally would pull ten times that data over one node's links. So the node
+//! spreads the work over as many helpers as it can keep busy, and reconstructs only what they have
+//! no memory for.
 //!
-//! Invariants: a helper stores nothing, and the home accepts only a shard that matches the digest in the stripe's row.
+//! Invariants: a helper stores nothing, and the home accepts only a shard that matches the digest
+//! in the stripe's row.
 
 use super::resources::RepairResources;
-use super::sources::{FetchedShard, ShardSources, VerifyMode, matches_digest, reconstruct, ten_shards_bytes};
+use super::sources::{
+    FetchedShard, ShardSources, VerifyMode, matches_digest, reconstruct, ten_shards_bytes,
+};
 use crate::Targets;
 use crate::peer::FetchError;
 use crate::store::Fetched;
@@ -24,7 +31,8 @@ use tenfour_types::{Level, NodeId, Scaled, ShardIndex, StripeRow, TargetId};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Time limit for one reconstruction. If the response is late, the home abandons the connection, with all its other requests.
+/// Time limit for one reconstruction. If the response is late, the home abandons the connection,
+/// with all its other requests.
 const COMPUTE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a helper that rejected a request is tried last.
@@ -38,7 +46,8 @@ pub(crate) struct Helper {
 }
 
 impl Helper {
-    /// Reconstructs a shard into `memory`, which must fit its payload. Fails immediately if there is no memory for the ten inputs.
+    /// Reconstructs a shard into `memory`, which must fit its payload. Fails immediately if there
+    /// is no memory for the ten inputs.
     pub(crate) async fn compute(
         &self,
         row: StripeRow,
@@ -49,9 +58,15 @@ impl Helper {
             tracing::warn!(%error, "failed to allocate memory to reconstruct shards for other nodes");
             ShardError::Overloaded
         })?;
-        let _reserved = pool.try_reserve(ten_shards_bytes(&row)).ok_or(ShardError::Overloaded)?;
+        let _reserved = pool
+            .try_reserve(ten_shards_bytes(&row))
+            .ok_or(ShardError::Overloaded)?;
         let within = COMPUTE_TIMEOUT.scaled();
-        if !self.resources.limiter.can_finish_within(DATA_SHARDS * row.shard_bytes(), within / 2) {
+        if !self
+            .resources
+            .limiter
+            .can_finish_within(DATA_SHARDS * row.shard_bytes(), within / 2)
+        {
             return Err(ShardError::Overloaded);
         }
         let sources = ShardSources {
@@ -68,7 +83,10 @@ impl Helper {
                 let inputs = sources.gather(&row, &others, check).await?;
                 let (codec, row) = (Arc::clone(&self.resources.codec), row.clone());
                 let computed = move || self::compute(&*codec, &row, index, &inputs, memory);
-                match tokio::task::spawn_blocking(computed).await.map_err(|_| FetchError::MemoryTimeout)?? {
+                match tokio::task::spawn_blocking(computed)
+                    .await
+                    .map_err(|_| FetchError::MemoryTimeout)??
+                {
                     Ok(fetched) => return Ok(fetched),
                     Err(returned) => memory = returned,
                 }
@@ -76,11 +94,15 @@ impl Helper {
             // One of the ten inputs was already wrong when it was stored; the home will try others.
             Err(FetchError::WrongShard)
         });
-        computed.await.map_err(|_| ShardError::Overloaded)?.map_err(to_shard_error)
+        computed
+            .await
+            .map_err(|_| ShardError::Overloaded)?
+            .map_err(to_shard_error)
     }
 }
 
-/// Reconstructs a shard from ten inputs into `memory`. Returns the memory as the inner error if the result does not match its digest.
+/// Reconstructs a shard from ten inputs into `memory`. Returns the memory as the inner error if the
+/// result does not match its digest.
 fn compute(
     codec: &dyn Codec,
     row: &StripeRow,
@@ -89,11 +111,24 @@ fn compute(
     mut memory: Buffer,
 ) -> Result<Result<Fetched<Buffer>, Buffer>, FetchError> {
     let bytes = row.shard_bytes();
-    let payload = memory.get_mut(..bytes).ok_or(FetchError::Rejected(ShardError::Malformed))?;
+    let payload = memory
+        .get_mut(..bytes)
+        .ok_or(FetchError::Rejected(ShardError::Malformed))?;
     reconstruct(codec, row, inputs, &mut [(index.get(), &mut *payload)])?;
-    let table = ShardTable { payload_bytes: bytes as u32, block_sums: block_sums(payload).to_vec() };
+    let table = ShardTable {
+        payload_bytes: bytes as u32,
+        block_sums: block_sums(payload).to_vec(),
+    };
     let is_right = matches_digest(row, index, &table);
-    Ok(if is_right { Ok(Fetched { memory, range: 0..bytes, table }) } else { Err(memory) })
+    Ok(if is_right {
+        Ok(Fetched {
+            memory,
+            range: 0..bytes,
+            table,
+        })
+    } else {
+        Err(memory)
+    })
 }
 
 /// The load on each helper that has been used.
@@ -115,16 +150,33 @@ pub(super) struct HelperGuard<'a> {
 }
 
 impl HelperLoads {
-    /// Removes and returns the least busy of `nodes`. Ties go to a helper that was used before, then to the first. Each helper needs memory for ten shards and connections to all other nodes, so this uses no more helpers than can be kept busy.
-    pub(super) fn least_busy(&self, nodes: &mut Vec<NodeId>, now: Instant) -> Option<HelperGuard<'_>> {
+    /// Removes and returns the least busy of `nodes`. Ties go to a helper that was used before,
+    /// then to the first. Each helper needs memory for ten shards and connections to all other
+    /// nodes, so this uses no more helpers than can be kept busy.
+    pub(super) fn least_busy(
+        &self,
+        nodes: &mut Vec<NodeId>,
+        now: Instant,
+    ) -> Option<HelperGuard<'_>> {
         let mut loads = self.0.lock();
         let busy = |node: &NodeId| {
-            let Some(HelperLoad { shards, rejected_at: rejected }) = loads.get(node) else {
+            let Some(HelperLoad {
+                shards,
+                rejected_at: rejected,
+            }) = loads.get(node)
+            else {
                 return (false, 0, true);
             };
-            (rejected.is_some_and(|at| now.duration_since(at) < REJECTION_BACKOFF), *shards, false)
+            (
+                rejected.is_some_and(|at| now.duration_since(at) < REJECTION_BACKOFF),
+                *shards,
+                false,
+            )
         };
-        let (position, _) = nodes.iter().enumerate().min_by_key(|(_, node)| busy(node))?;
+        let (position, _) = nodes
+            .iter()
+            .enumerate()
+            .min_by_key(|(_, node)| busy(node))?;
         let node = nodes.remove(position);
         loads.entry(node).or_default().shards += 1;
         Some(HelperGuard { loads: self, node })
@@ -134,7 +186,12 @@ impl HelperLoads {
 impl HelperGuard<'_> {
     /// Records a rejection, so that other helpers are briefly preferred.
     pub(super) fn mark_rejected(self, now: Instant) {
-        self.loads.0.lock().entry(self.node).or_default().rejected_at = Some(now);
+        self.loads
+            .0
+            .lock()
+            .entry(self.node)
+            .or_default()
+            .rejected_at = Some(now);
     }
 }
 
@@ -146,7 +203,8 @@ impl Drop for HelperGuard<'_> {
     }
 }
 
-/// Returns the nodes that hold the stripe's other shards, rotated per stripe. Empty until the cluster's level supports remote reconstruction.
+/// Returns the nodes that hold the stripe's other shards, rotated per stripe. Empty until the
+/// cluster's level supports remote reconstruction.
 pub(super) fn helpers(
     level: Level,
     map: &ClusterMap,
@@ -188,18 +246,38 @@ mod tests {
     fn map() -> ClusterMap {
         let mut map = ClusterMap::default();
         for id in 0..TOTAL_SHARDS as u32 {
-            let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
+            let node = Node {
+                endpoints: Vec::new(),
+                rack: "r".to_owned(),
+                state: NodeState::Up,
+            };
             map.nodes.insert(NodeId(id), node);
-            map.targets.insert(TargetId(id), Target { node: NodeId(id), weight: 1, state: TargetState::Up });
+            map.targets.insert(
+                TargetId(id),
+                Target {
+                    node: NodeId(id),
+                    weight: 1,
+                    state: TargetState::Up,
+                },
+            );
         }
-        let slot = |id: usize| Slot { target: TargetId(id as u32), sources: Vec::new() };
-        map.groups = vec![PlacementGroup { slots: std::array::from_fn(slot) }];
+        let slot = |id: usize| Slot {
+            target: TargetId(id as u32),
+            sources: Vec::new(),
+        };
+        map.groups = vec![PlacementGroup {
+            slots: std::array::from_fn(slot),
+        }];
         map
     }
 
     fn stripe(counter: u64) -> StripeRow {
         StripeRow {
-            id: StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter },
+            id: StripeId {
+                meta_group: MetaGroupId(1),
+                lease: LeaseId(1),
+                counter,
+            },
             group: GroupId(0),
             epoch: Epoch(1),
             data_bytes: 1,
@@ -214,7 +292,9 @@ mod tests {
         let (mut map, lost) = (map(), ShardIndex::new(4).unwrap());
         map.nodes.get_mut(&NodeId(9)).unwrap().state = NodeState::Down;
         let loads = |level, counter| {
-            let nodes = helpers(level, &map, &stripe(counter), lost, |target| *target == TargetId(4));
+            let nodes = helpers(level, &map, &stripe(counter), lost, |target| {
+                *target == TargetId(4)
+            });
             nodes.into_iter().map(|node| node.0).collect::<Vec<_>>()
         };
         assert_eq!(loads(Level(3), 0), [0, 1, 2, 3, 5, 6, 7, 8, 10, 11, 12, 13]);
@@ -237,12 +317,27 @@ mod tests {
         let guard = |nodes: &[u32]| pick_at(nodes, started);
         let (first, second) = (guard(&[4, 5, 6]), guard(&[4, 5, 6]));
         assert_eq!((first.node, second.node), (NodeId(4), NodeId(5)));
-        assert_eq!(guard(&[5, 4]).node, NodeId(5), "equal load: the first is chosen");
+        assert_eq!(
+            guard(&[5, 4]).node,
+            NodeId(5),
+            "equal load: the first is chosen"
+        );
         drop(first);
-        assert_eq!(guard(&[5, 6, 4]).node, NodeId(4), "a known helper already has memory and connections");
+        assert_eq!(
+            guard(&[5, 6, 4]).node,
+            NodeId(4),
+            "a known helper already has memory and connections"
+        );
         guard(&[4]).mark_rejected(started);
-        assert_eq!(guard(&[4, 5]).node, NodeId(5), "a busy helper is preferred to one that rejected");
-        assert_eq!(pick_at(&[5, 4], started + REJECTION_BACKOFF).node, NodeId(4));
+        assert_eq!(
+            guard(&[4, 5]).node,
+            NodeId(5),
+            "a busy helper is preferred to one that rejected"
+        );
+        assert_eq!(
+            pick_at(&[5, 4], started + REJECTION_BACKOFF).node,
+            NodeId(4)
+        );
         assert!(loads.least_busy(&mut Vec::new(), started).is_none());
     }
 }

@@ -1,4 +1,5 @@
-//! Tracks recent fetch latency per target, so that repair reads from the fastest ten of the thirteen candidates. This spares disks that many stripes need, or that clients keep busy.
+//! Tracks recent fetch latency per target, so that repair reads from the fastest ten of the
+//! thirteen candidates. This spares disks that many stripes need, or that clients keep busy.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -18,11 +19,16 @@ impl TargetLatencies {
         let mut speeds = self.0.lock();
         let (since, mean) = speeds.entry(target).or_insert((now, time));
         let is_known = now.duration_since(*since) < SAMPLE_TTL;
-        *mean = if is_known { (*mean * (EWMA_DIVISOR - 1) + time) / EWMA_DIVISOR } else { time };
+        *mean = if is_known {
+            (*mean * (EWMA_DIVISOR - 1) + time) / EWMA_DIVISOR
+        } else {
+            time
+        };
         *since = now;
     }
 
-    /// Returns the latency on a log2 scale, so that similarly fast targets share the work; 0 without a recent sample.
+    /// Returns the latency on a log2 scale, so that similarly fast targets share the work; 0
+    /// without a recent sample.
     pub(super) fn slowness(&self, target: TargetId, now: Instant) -> u32 {
         let known = self.0.lock().get(&target).copied();
         let recent = known.filter(|(since, _)| now.duration_since(*since) < SAMPLE_TTL);
@@ -43,8 +49,20 @@ mod tests {
             speeds.record(slow, Duration::from_millis(90), started);
         }
         let slowness = |target, after| speeds.slowness(target, started + after);
-        assert_eq!((slowness(quick, Duration::ZERO), slowness(slow, Duration::ZERO)), (5, 7));
-        assert_eq!((slowness(slow, SAMPLE_TTL), slowness(TargetId(3), Duration::ZERO)), (0, 0));
+        assert_eq!(
+            (
+                slowness(quick, Duration::ZERO),
+                slowness(slow, Duration::ZERO)
+            ),
+            (5, 7)
+        );
+        assert_eq!(
+            (
+                slowness(slow, SAMPLE_TTL),
+                slowness(TargetId(3), Duration::ZERO)
+            ),
+            (0, 0)
+        );
         speeds.record(slow, Duration::from_millis(20), started + SAMPLE_TTL);
         assert_eq!(slowness(slow, SAMPLE_TTL), slowness(quick, Duration::ZERO));
     }

@@ -1,12 +1,26 @@
 //! Repair: ensures that every shard whose home is on this node is present there.
 //!
-//! **Division of work.** Each shard has one home, the target of its slot, and that target's node repairs it, so no two nodes store the same shard and no coordinator is needed. A lost target is repaired in parallel by all nodes that its slots moved to. Repair looks for three kinds of shards: those of slots that are moving here, those that were written elsewhere ([`tenfour_types::Override`]), and local copies that a read found damaged. Stripes that survive the fewest further losses come first. Shards whose homes are full stay elsewhere, spread over other nodes ([`spread`]).
+//! **Division of work.** Each shard has one home, the target of its slot, and that target's node
+//! repairs it, so no two nodes store the same shard and no coordinator is needed. A lost target is
+//! repaired in parallel by all nodes that its slots moved to. Repair looks for three kinds of
+//! shards: those of slots that are moving here, those that were written elsewhere
+//! ([`tenfour_types::Override`]), and local copies that a read found damaged. Stripes that survive
+//! the fewest further losses come first. Shards whose homes are full stay elsewhere, spread over
+//! other nodes ([`spread`]).
 //!
-//! **Why it is safe** with concurrent PUTs, overwrites, DELETEs and map changes is explained in `docs/adr/0005-repair.md`. In short: a scan of the stripe table counts only if every index group had committed the map's fences before it started; shards are immutable and identified by digest, so storing one twice is idempotent; and both of repair's metadata commands (slots are complete, shards are home) are checked against the current state, and against the epoch of the slot's last move, before they apply.
+//! **Why it is safe** with concurrent PUTs, overwrites, DELETEs and map changes is explained in
+//! `docs/adr/0005-repair.md`. In short: a scan of the stripe table counts only if every index group
+//! had committed the map's fences before it started; shards are immutable and identified by digest,
+//! so storing one twice is idempotent; and both of repair's metadata commands (slots are complete,
+//! shards are home) are checked against the current state, and against the epoch of the slot's last
+//! move, before they apply.
 //!
 //! A lost shard is usually reconstructed by a node that has another shard of its stripe ([`help`]).
 //!
-//! Repair keeps no persistent state: after a restart it scans again, and finds the shards that it already stored. It uses the disk and link capacity that clients leave ([`concurrency`]), and a bounded amount of memory. It deletes nothing and does not search for damage, which readers and `scrub` detect.
+//! Repair keeps no persistent state: after a restart it scans again, and finds the shards that it
+//! already stored. It uses the disk and link capacity that clients leave ([`concurrency`]), and a
+//! bounded amount of memory. It deletes nothing and does not search for damage, which readers and
+//! `scrub` detect.
 
 mod assignment;
 mod concurrency;
@@ -43,7 +57,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Interval between scans for stripes with overrides. A new map triggers a round immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Intervals between scans for shards that cannot go home: after a scan that found some, and after one that found none.
+/// Intervals between scans for shards that cannot go home: after a scan that found some, and after
+/// one that found none.
 const SPREAD_INTERVALS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
 /// Retry interval while a new map's fences are being committed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -56,11 +71,18 @@ pub struct Repair {
 }
 
 impl Repair {
-    pub(crate) fn start(config: &NodeConfig, opened: watch::Receiver<Targets>, metadata: Metadata) -> Self {
+    pub(crate) fn start(
+        config: &NodeConfig,
+        opened: watch::Receiver<Targets>,
+        metadata: Metadata,
+    ) -> Self {
         let counters = Arc::<Counters>::default();
         let resources = Arc::new(RepairResources::new(config, &counters));
-        let helper =
-            Helper { resources: Arc::clone(&resources), opened: opened.clone(), metadata: metadata.clone() };
+        let helper = Helper {
+            resources: Arc::clone(&resources),
+            opened: opened.clone(),
+            metadata: metadata.clone(),
+        };
         let worker = Worker {
             config: config.clone(),
             targets: Targets::default(),
@@ -70,7 +92,11 @@ impl Repair {
             deferred_slots: DeferredSlots::default(),
             postponed: Postponed::default(),
         };
-        Self { counters, helper: Arc::new(helper), _task: BackgroundTask::spawn(worker.run(opened)) }
+        Self {
+            counters,
+            helper: Arc::new(helper),
+            _task: BackgroundTask::spawn(worker.run(opened)),
+        }
     }
 
     /// Returns the handler that reconstructs shards for other nodes.
@@ -82,7 +108,8 @@ impl Repair {
         self.counters.progress()
     }
 
-    /// Returns the number of targets that the last complete round covered; they have all shards that were obtainable then. 0 before the first round.
+    /// Returns the number of targets that the last complete round covered; they have all shards
+    /// that were obtainable then. 0 before the first round.
     pub fn targets_checked(&self) -> usize {
         self.counters.targets_checked.load(Ordering::Relaxed)
     }
@@ -120,7 +147,11 @@ impl Worker {
         let mut next_spread = Instant::now();
         loop {
             self.targets.clone_from(&opened.borrow());
-            let in_service = self.targets.values().filter(|target| target.is_in_service()).count();
+            let in_service = self
+                .targets
+                .values()
+                .filter(|target| target.is_in_service())
+                .count();
             let epoch = self.metadata.map().epoch;
             let outcome = Round::new(&self).run().await;
             self.counters.end_round();
@@ -130,7 +161,9 @@ impl Worker {
                     continue;
                 }
                 Ok(Outcome::Done | Outcome::Incomplete) => {
-                    self.counters.targets_checked.store(in_service, Ordering::Relaxed);
+                    self.counters
+                        .targets_checked
+                        .store(in_service, Ordering::Relaxed);
                 }
                 Err(error) => tracing::warn!(%error, "repair round failed; will retry"),
             }
@@ -139,7 +172,11 @@ impl Worker {
                     tracing::warn!(%error, "failed to spread shards whose home disks are full; will retry");
                     0
                 });
-                let pause = if spread > 0 { SPREAD_INTERVALS.0 } else { SPREAD_INTERVALS.1 };
+                let pause = if spread > 0 {
+                    SPREAD_INTERVALS.0
+                } else {
+                    SPREAD_INTERVALS.1
+                };
                 next_spread = Instant::now() + pause.scaled();
             }
             self.resources.release_if_idle().await;

@@ -17,7 +17,8 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(10);
 pub(super) struct Peers {
     domain: Domain,
     hello: Hello,
-    /// Each connection with its creation time. A failed one is replaced after [`RECONNECT_DELAY`], since a round may take hours.
+    /// Each connection with its creation time. A failed one is replaced after [`RECONNECT_DELAY`],
+    /// since a round may take hours.
     links: tokio::sync::Mutex<HashMap<NodeId, (Instant, Link)>>,
 }
 
@@ -25,16 +26,28 @@ type Link = Arc<tokio::sync::OnceCell<Option<Peer>>>;
 
 impl Peers {
     pub(super) fn new(config: &NodeConfig, domain: Domain) -> Self {
-        let hello = Hello { cluster: config.cluster, node: config.node, will_store: false };
-        Self { domain, hello, links: tokio::sync::Mutex::default() }
+        let hello = Hello {
+            cluster: config.cluster,
+            node: config.node,
+            will_store: false,
+        };
+        Self {
+            domain,
+            hello,
+            links: tokio::sync::Mutex::default(),
+        }
     }
 
     /// Returns a live connection to `node`, connecting if necessary.
     pub(super) async fn get(&self, node: NodeId, map: &ClusterMap) -> Option<Link> {
         let (link, failed) = {
             let mut links = self.links.lock().await;
-            let (since, link) = links.entry(node).or_insert_with(|| (Instant::now(), Link::default()));
-            let has_failed = link.get().is_some_and(|peer| !peer.as_ref().is_some_and(Peer::is_alive));
+            let (since, link) = links
+                .entry(node)
+                .or_insert_with(|| (Instant::now(), Link::default()));
+            let has_failed = link
+                .get()
+                .is_some_and(|peer| !peer.as_ref().is_some_and(Peer::is_alive));
             let should_reconnect = has_failed && since.elapsed() >= RECONNECT_DELAY.scaled();
             let failed = should_reconnect.then(|| {
                 *since = Instant::now();
@@ -45,12 +58,18 @@ impl Peers {
         if let Some(Some(peer)) = failed.as_ref().and_then(|link| link.get()) {
             peer.close().await;
         }
-        link.get_or_init(|| self.connect(node, map)).await.as_ref().filter(|peer| peer.is_alive())?;
+        link.get_or_init(|| self.connect(node, map))
+            .await
+            .as_ref()
+            .filter(|peer| peer.is_alive())?;
         Some(link)
     }
 
     async fn connect(&self, node: NodeId, map: &ClusterMap) -> Option<Peer> {
-        let hello = Hello { node, ..self.hello.clone() };
+        let hello = Hello {
+            node,
+            ..self.hello.clone()
+        };
         let advertised = &map.nodes.get(&node)?.endpoints;
         // Rotate the endpoints, so that different nodes use different links to the same peer.
         let rotation = self.hello.node.0.wrapping_add(node.0) as usize;

@@ -1,6 +1,9 @@
-//! Postpones shards that a round failed to repair. Retrying means rereading all copies of a slot, or nine shards of a stripe that needs ten, and usually fails again.
+//! Postpones shards that a round failed to repair. Retrying means rereading all copies of a slot,
+//! or nine shards of a stripe that needs ten, and usually fails again.
 //!
-//! They are all retried when the map changes or a local disk has space again, and otherwise with exponential backoff. Shards that become damaged or misplaced meanwhile are not postponed. Invariant: a skipped slot is never reported as complete.
+//! They are all retried when the map changes or a local disk has space again, and otherwise with
+//! exponential backoff. Shards that become damaged or misplaced meanwhile are not postponed.
+//! Invariant: a skipped slot is never reported as complete.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet};
@@ -62,23 +65,35 @@ impl Postponed {
     pub(super) fn skipped(&self, conditions: &RetryConditions, now: Instant) -> Arc<FailedShards> {
         let state = self.0.lock();
         let is_unchanged = conditions.epoch == state.conditions.epoch
-            && conditions.writable_targets.is_subset(&state.conditions.writable_targets);
+            && conditions
+                .writable_targets
+                .is_subset(&state.conditions.writable_targets);
         match state.until {
             Some(until) if is_unchanged && now < until => Arc::clone(&state.failed),
             _ => Arc::default(),
         }
     }
 
-    /// Records the failures of a round that skipped nothing. Failures of other rounds are retried in the next round.
+    /// Records the failures of a round that skipped nothing. Failures of other rounds are retried
+    /// in the next round.
     pub(super) fn record(&self, conditions: RetryConditions, failed: FailedShards, now: Instant) {
         let mut state = self.0.lock();
         if failed.count == 0 {
             *state = State::default();
             return;
         }
-        let before = if conditions.epoch == state.conditions.epoch { state.backoff } else { Duration::ZERO };
+        let before = if conditions.epoch == state.conditions.epoch {
+            state.backoff
+        } else {
+            Duration::ZERO
+        };
         let backoff = (2 * before).clamp(BACKOFF_RANGE.0, BACKOFF_RANGE.1);
-        *state = State { failed: Arc::new(failed), conditions, backoff, until: Some(now + backoff.scaled()) };
+        *state = State {
+            failed: Arc::new(failed),
+            conditions,
+            backoff,
+            until: Some(now + backoff.scaled()),
+        };
     }
 }
 
@@ -95,21 +110,39 @@ mod tests {
             writable_targets: writable_targets.iter().copied().map(TargetId).collect(),
         };
         let fails = |conditions: RetryConditions, seconds| {
-            let failed = FailedShards { count: 1, ..FailedShards::default() };
+            let failed = FailedShards {
+                count: 1,
+                ..FailedShards::default()
+            };
             postponed.record(conditions, failed, after(seconds));
         };
-        let skipped =
-            |conditions: &RetryConditions, seconds| postponed.skipped(conditions, after(seconds)).count;
+        let skipped = |conditions: &RetryConditions, seconds| {
+            postponed.skipped(conditions, after(seconds)).count
+        };
         let (same, mut now) = (conditions(1, &[7]), 0);
         for backoff in [5, 10, 20, 40, 80, 160, 300, 300] {
             assert_eq!(skipped(&same, now), 0);
             fails(same.clone(), now);
-            assert_eq!((skipped(&same, now + backoff - 1), skipped(&same, now + backoff)), (1, 0));
+            assert_eq!(
+                (
+                    skipped(&same, now + backoff - 1),
+                    skipped(&same, now + backoff)
+                ),
+                (1, 0)
+            );
             now += backoff;
         }
         fails(same.clone(), now);
-        assert_eq!(skipped(&conditions(1, &[]), now), 1, "another disk filling up does not trigger a retry");
-        assert_eq!(skipped(&conditions(1, &[7, 8]), now), 0, "a disk with free space triggers a retry");
+        assert_eq!(
+            skipped(&conditions(1, &[]), now),
+            1,
+            "another disk filling up does not trigger a retry"
+        );
+        assert_eq!(
+            skipped(&conditions(1, &[7, 8]), now),
+            0,
+            "a disk with free space triggers a retry"
+        );
         let newer = conditions(2, &[7]);
         assert_eq!(skipped(&newer, now), 0);
         fails(newer.clone(), now);

@@ -37,12 +37,15 @@ impl Counters {
     pub(super) fn record_in_place(&self, shards: usize) {
         let less = |remaining: u64| Some(remaining.saturating_sub(shards as u64));
         // Cannot fail: the closure always returns `Some`.
-        let _ = self.remaining.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+        let _ = self
+            .remaining
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
     }
 
     pub(super) fn record_rebuilt(&self, bytes: usize) {
         self.shards_rebuilt.fetch_add(1, Ordering::Relaxed);
-        self.bytes_rebuilt.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.bytes_rebuilt
+            .fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     pub(super) fn record_read(&self, bytes: usize) {

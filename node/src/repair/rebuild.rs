@@ -1,11 +1,16 @@
-//! Repairs one stripe: each shard that belongs here is found locally, copied, or reconstructed from ten others, and stored.
+//! Repairs one stripe: each shard that belongs here is found locally, copied, or reconstructed from
+//! ten others, and stored.
 //!
-//! Invariants: a shard counts as repaired only when the target has read an intact copy or made one durable. An intact copy is never overwritten, and data that does not match the digest in the stripe's row is never stored.
+//! Invariants: a shard counts as repaired only when the target has read an intact copy or made one
+//! durable. An intact copy is never overwritten, and data that does not match the digest in the
+//! stripe's row is never stored.
 
 use super::assignment::NeededShard;
 use super::concurrency::RepairMethod;
 use super::help::{HelperLoads, helpers};
-use super::sources::{FetchedShard, ShardSources, VerifyMode, matches_digest, reconstruct, ten_shards_bytes};
+use super::sources::{
+    FetchedShard, ShardSources, VerifyMode, matches_digest, reconstruct, ten_shards_bytes,
+};
 use crate::peer::{FetchError, RESPONSE_TIMEOUT};
 use crate::rate_limiter::RateLimiter;
 use crate::store::{ShardKey, Verified};
@@ -43,7 +48,8 @@ enum LocalCopy {
     Unknown,
 }
 
-/// Which holders to copy a shard from. Poisoned disks may hang, so they are tried only if reconstruction fails.
+/// Which holders to copy a shard from. Poisoned disks may hang, so they are tried only if
+/// reconstruction fails.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SourceDisks {
     Healthy,
@@ -72,7 +78,12 @@ impl Job {
         for shard_to_repair in needed {
             match context.local_copy(&row, shard_to_repair).await {
                 LocalCopy::Intact => repaired.push(shard_to_repair),
-                LocalCopy::Missing if !context.rejecting_targets.lock().contains(&shard_to_repair.target) => {
+                LocalCopy::Missing
+                    if !context
+                        .rejecting_targets
+                        .lock()
+                        .contains(&shard_to_repair.target) =>
+                {
                     missing.push(shard_to_repair)
                 }
                 LocalCopy::Missing | LocalCopy::Unknown => failed.push(shard_to_repair),
@@ -85,10 +96,16 @@ impl Job {
             let _reserved = context.sources.pool.reserve(record).await;
             for shard_to_repair in missing {
                 let started = Instant::now();
-                match context.copy(&row, shard_to_repair, SourceDisks::Healthy).await {
+                match context
+                    .copy(&row, shard_to_repair, SourceDisks::Healthy)
+                    .await
+                {
                     Some(record) => {
-                        context.store(shard_to_repair, record, &mut repaired, &mut failed).await;
-                        // Plain moves have their own rate limit, so their latency is not a load signal.
+                        context
+                            .store(shard_to_repair, record, &mut repaired, &mut failed)
+                            .await;
+                        // Plain moves have their own rate limit, so their latency is not a load
+                        // signal.
                         latency = shard_to_repair
                             .override_target
                             .map(|_| (RepairMethod::Copied, started.elapsed()));
@@ -96,26 +113,41 @@ impl Job {
                     None => lost.push(shard_to_repair),
                 }
             }
-            // Only a single lost shard goes to a helper; several are reconstructed locally from one read.
+            // Only a single lost shard goes to a helper; several are reconstructed locally from one
+            // read.
             if let [only] = lost[..] {
                 let started = Instant::now();
                 if let Some(record) = context.compute_on_helper(&row, only).await {
-                    context.store(only, record, &mut repaired, &mut failed).await;
+                    context
+                        .store(only, record, &mut repaired, &mut failed)
+                        .await;
                     latency = Some((RepairMethod::Computed, started.elapsed()));
                     lost.clear();
                 }
             }
         }
         if !lost.is_empty() {
-            let _reserved = context.sources.pool.reserve(ten_shards_bytes(&row) + lost.len() * record).await;
+            let _reserved = context
+                .sources
+                .pool
+                .reserve(ten_shards_bytes(&row) + lost.len() * record)
+                .await;
             let started = Instant::now();
-            match context.compute(&row, &mut lost, &mut repaired, &mut failed).await {
+            match context
+                .compute(&row, &mut lost, &mut repaired, &mut failed)
+                .await
+            {
                 Ok(()) => latency = Some((RepairMethod::Computed, started.elapsed())),
                 Err(error) => {
                     for shard_to_repair in lost {
-                        match context.copy(&row, shard_to_repair, SourceDisks::Poisoned).await {
+                        match context
+                            .copy(&row, shard_to_repair, SourceDisks::Poisoned)
+                            .await
+                        {
                             Some(record) => {
-                                context.store(shard_to_repair, record, &mut repaired, &mut failed).await
+                                context
+                                    .store(shard_to_repair, record, &mut repaired, &mut failed)
+                                    .await
                             }
                             None => {
                                 tracing::warn!(stripe = %row.id, %error, shard = ?shard_to_repair, "failed to repair a stripe; will retry");
@@ -126,28 +158,50 @@ impl Job {
                 }
             }
         }
-        context.sources.resources.counters.record_in_place(repaired.len());
-        JobResult { row, repaired, failed, latency }
+        context
+            .sources
+            .resources
+            .counters
+            .record_in_place(repaired.len());
+        JobResult {
+            row,
+            repaired,
+            failed,
+            latency,
+        }
     }
 }
 
 impl RepairContext {
-    /// Checks whether the target already has an intact copy. Such a copy is not tombstoned afterwards while a row needs it there (ADR 6).
+    /// Checks whether the target already has an intact copy. Such a copy is not tombstoned
+    /// afterwards while a row needs it there (ADR 6).
     async fn local_copy(&self, row: &StripeRow, needed: NeededShard) -> LocalCopy {
-        let Some(target) = self.sources.targets.get(&needed.target) else { return LocalCopy::Unknown };
-        let key = ShardKey { stripe: row.id, index: needed.index, digest: row.digests[needed.index.get()] };
+        let Some(target) = self.sources.targets.get(&needed.target) else {
+            return LocalCopy::Unknown;
+        };
+        let key = ShardKey {
+            stripe: row.id,
+            index: needed.index,
+            digest: row.digests[needed.index.get()],
+        };
         let verified = async {
             let _pin = target.pin().await;
             target.verify_async(key).await
         };
-        match target.with_stall_timeout(RESPONSE_TIMEOUT.scaled(), verified).await {
+        match target
+            .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), verified)
+            .await
+        {
             Ok(()) => LocalCopy::Intact,
-            Err(ShardError::NotFound | ShardError::Damaged | ShardError::Disk) => LocalCopy::Missing,
+            Err(ShardError::NotFound | ShardError::Damaged | ShardError::Disk) => {
+                LocalCopy::Missing
+            }
             Err(_) => LocalCopy::Unknown,
         }
     }
 
-    /// Copies a shard from its override target or the slot's previous targets, and returns its record.
+    /// Copies a shard from its override target or the slot's previous targets, and returns its
+    /// record.
     async fn copy(
         &self,
         row: &StripeRow,
@@ -158,13 +212,28 @@ impl RepairContext {
         let is_eligible = |holder: &TargetId| {
             *holder != needed.target && map.is_lost(*holder) == (from == SourceDisks::Poisoned)
         };
-        for holder in map.holders(row, needed.index).filter(is_eligible).collect::<Vec<_>>() {
-            let memory = self.sources.pool.lease(record_bytes(row.shard_bytes())).await.ok()?;
+        for holder in map
+            .holders(row, needed.index)
+            .filter(is_eligible)
+            .collect::<Vec<_>>()
+        {
+            let memory = self
+                .sources
+                .pool
+                .lease(record_bytes(row.shard_bytes()))
+                .await
+                .ok()?;
             let is_urgent = needed.override_target.is_some() || from == SourceDisks::Poisoned;
-            let limiter = if is_urgent { &self.sources.resources.limiter } else { &self.move_limiter };
+            let limiter = if is_urgent {
+                &self.sources.resources.limiter
+            } else {
+                &self.move_limiter
+            };
             let shard = (row, needed.index);
-            let fetched =
-                self.sources.fetch(shard, holder, memory, start, limiter, VerifyMode::EachShard).await;
+            let fetched = self
+                .sources
+                .fetch(shard, holder, memory, start, limiter, VerifyMode::EachShard)
+                .await;
             if let Ok(FetchedShard { memory, table, .. }) = fetched {
                 return build_record(map, row, needed, memory, &table);
             }
@@ -173,15 +242,30 @@ impl RepairContext {
     }
 
     /// Has a helper reconstruct the lost shard, and returns its record.
-    async fn compute_on_helper(&self, row: &StripeRow, needed: NeededShard) -> Option<Verified<Buffer>> {
+    async fn compute_on_helper(
+        &self,
+        row: &StripeRow,
+        needed: NeededShard,
+    ) -> Option<Verified<Buffer>> {
         let (start, bytes) = (header_bytes(row.shard_bytes()), row.shard_bytes());
-        let ShardSources { map, targets, level, .. } = &self.sources;
-        let mut helpers = helpers(*level, map, row, needed.index, |target| targets.contains_key(target));
+        let ShardSources {
+            map,
+            targets,
+            level,
+            ..
+        } = &self.sources;
+        let mut helpers = helpers(*level, map, row, needed.index, |target| {
+            targets.contains_key(target)
+        });
         for _ in 0..HELPER_ATTEMPTS {
             let guard = self.helper_loads.least_busy(&mut helpers, Instant::now())?;
             let memory = self.sources.pool.lease(record_bytes(bytes)).await.ok()?;
             let range = start..start + bytes;
-            match self.sources.compute_on(guard.node, row, needed.index, memory, range).await {
+            match self
+                .sources
+                .compute_on(guard.node, row, needed.index, memory, range)
+                .await
+            {
                 Ok(memory) => return verify_and_build_record(map, row, needed, memory),
                 Err(_) => guard.mark_rejected(Instant::now()),
             }
@@ -189,7 +273,10 @@ impl RepairContext {
         None
     }
 
-    /// Reconstructs the lost shards from ten others, and stores those that match their digests; the rest stay in `lost`. A mismatch from ten verified inputs means that one was already wrong when it was checksummed. That is most likely parity, so retries use all data shards and different parity each time.
+    /// Reconstructs the lost shards from ten others, and stores those that match their digests; the
+    /// rest stay in `lost`. A mismatch from ten verified inputs means that one was already wrong
+    /// when it was checksummed. That is most likely parity, so retries use all data shards and
+    /// different parity each time.
     async fn compute(
         &self,
         row: &StripeRow,
@@ -230,7 +317,11 @@ impl RepairContext {
                 break;
             }
         }
-        if lost.is_empty() { Ok(()) } else { Err(FetchError::WrongShard) }
+        if lost.is_empty() {
+            Ok(())
+        } else {
+            Err(FetchError::WrongShard)
+        }
     }
 
     /// Reconstructs the records of the lost shards; `None` for any that does not match its digest.
@@ -242,15 +333,26 @@ impl RepairContext {
     ) -> Result<Vec<Option<Verified<Buffer>>>, FetchError> {
         let mut records = Vec::with_capacity(lost.len());
         for _ in lost {
-            records.push(self.sources.pool.lease(record_bytes(row.shard_bytes())).await?);
+            records.push(
+                self.sources
+                    .pool
+                    .lease(record_bytes(row.shard_bytes()))
+                    .await?,
+            );
         }
-        let (map, codec) = (Arc::clone(&self.sources.map), Arc::clone(&self.sources.resources.codec));
+        let (map, codec) = (
+            Arc::clone(&self.sources.map),
+            Arc::clone(&self.sources.resources.codec),
+        );
         let (row, lost) = (row.clone(), lost.to_vec());
         let computed = tokio::task::spawn_blocking(move || {
-            let range = header_bytes(row.shard_bytes())..header_bytes(row.shard_bytes()) + row.shard_bytes();
+            let range = header_bytes(row.shard_bytes())
+                ..header_bytes(row.shard_bytes()) + row.shard_bytes();
             let outputs = lost.iter().zip(&mut records);
             let mut outputs: Vec<(usize, &mut [u8])> = outputs
-                .filter_map(|(needed, record)| Some((needed.index.get(), record.get_mut(range.clone())?)))
+                .filter_map(|(needed, record)| {
+                    Some((needed.index.get(), record.get_mut(range.clone())?))
+                })
                 .collect();
             reconstruct(&*codec, &row, &inputs, &mut outputs)?;
             let addressed = lost
@@ -270,8 +372,13 @@ impl RepairContext {
         failed: &mut Vec<NeededShard>,
     ) {
         let bytes = record.header().payload_bytes as usize;
-        let Some(target) = self.sources.targets.get(&needed.target) else { return failed.push(needed) };
-        match target.with_stall_timeout(RESPONSE_TIMEOUT.scaled(), target.store_async(record)).await {
+        let Some(target) = self.sources.targets.get(&needed.target) else {
+            return failed.push(needed);
+        };
+        match target
+            .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), target.store_async(record))
+            .await
+        {
             Ok(_durable) => {
                 self.sources.resources.counters.record_rebuilt(bytes);
                 repaired.push(needed);
@@ -287,7 +394,8 @@ impl RepairContext {
     }
 }
 
-/// Like [`build_record`], for a reconstructed payload; `None` if it does not match the row's digest.
+/// Like [`build_record`], for a reconstructed payload; `None` if it does not match the row's
+/// digest.
 fn verify_and_build_record(
     map: &ClusterMap,
     row: &StripeRow,
@@ -296,7 +404,10 @@ fn verify_and_build_record(
 ) -> Option<Verified<Buffer>> {
     let (start, bytes) = (header_bytes(row.shard_bytes()), row.shard_bytes());
     let sums = block_sums(memory.get(start..start + bytes)?);
-    let table = ShardTable { payload_bytes: bytes as u32, block_sums: sums.to_vec() };
+    let table = ShardTable {
+        payload_bytes: bytes as u32,
+        block_sums: sums.to_vec(),
+    };
     if !matches_digest(row, needed.index, &table) {
         tracing::warn!(stripe = %row.id, index = %needed.index, "discarding a reconstructed shard: it does not match its digest");
         return None;
@@ -304,7 +415,8 @@ fn verify_and_build_record(
     build_record(map, row, needed, memory, &table)
 }
 
-/// Builds the record for a shard's home. `memory` holds the payload after space for the header, already verified against `table`.
+/// Builds the record for a shard's home. `memory` holds the payload after space for the header,
+/// already verified against `table`.
 fn build_record(
     map: &ClusterMap,
     row: &StripeRow,

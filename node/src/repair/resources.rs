@@ -1,4 +1,6 @@
-//! Repair's resources: registered memory, peer connections and latency statistics. Local repair shares them with reconstruction for other nodes, so `repair_memory` and `repair_bandwidth` limit both together.
+//! Repair's resources: registered memory, peer connections and latency statistics. Local repair
+//! shares them with reconstruction for other nodes, so `repair_memory` and `repair_bandwidth` limit
+//! both together.
 //!
 //! Memory and connections are held only while they are needed.
 
@@ -83,7 +85,10 @@ impl RepairResources {
             let is_needed = open
                 .last_helped
                 .is_some_and(|last_helped| last_helped.elapsed() < HELPER_IDLE_TIMEOUT.scaled())
-                || open.pool.as_ref().is_some_and(|pool| Arc::strong_count(pool) > 1);
+                || open
+                    .pool
+                    .as_ref()
+                    .is_some_and(|pool| Arc::strong_count(pool) > 1);
             if is_needed { None } else { open.pool.take() }
         };
         if let Some(pool) = left {
@@ -95,7 +100,10 @@ impl RepairResources {
 impl RepairPool {
     fn new(config: &NodeConfig) -> Result<Self, OpenError> {
         let (providers, optional) = providers_of(&config.fabric);
-        let (name, key) = (format!("repair-{}", config.node.0), config.cluster_key.clone());
+        let (name, key) = (
+            format!("repair-{}", config.node.0),
+            config.cluster_key.clone(),
+        );
         let bytes = config.repair.memory_for(config.targets.len());
         let mut settings = DomainConfig::with_providers(providers, &name, key, bytes);
         settings.tunables = config.tunables.clone();
@@ -104,17 +112,28 @@ impl RepairPool {
         // Leave an eighth unreserved, to absorb fragmentation.
         let pages = pool.capacity_bytes() / PAGE_BYTES / 8 * 7;
         let memory = Arc::new(Semaphore::new(pages));
-        Ok(Self { peers: Peers::new(config, domain), pool, memory, pages })
+        Ok(Self {
+            peers: Peers::new(config, domain),
+            pool,
+            memory,
+            pages,
+        })
     }
 
-    /// Waits for a memory reservation. A holder must not reserve more before releasing it, or all could deadlock.
+    /// Waits for a memory reservation. A holder must not reserve more before releasing it, or all
+    /// could deadlock.
     pub(super) async fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.memory).acquire_many_owned(self.pages_of(bytes)).await.ok()
+        Arc::clone(&self.memory)
+            .acquire_many_owned(self.pages_of(bytes))
+            .await
+            .ok()
     }
 
     /// Reserves memory if it is available now.
     pub(super) fn try_reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.memory).try_acquire_many_owned(self.pages_of(bytes)).ok()
+        Arc::clone(&self.memory)
+            .try_acquire_many_owned(self.pages_of(bytes))
+            .ok()
     }
 
     fn pages_of(&self, bytes: usize) -> u32 {
@@ -124,6 +143,9 @@ impl RepairPool {
     /// Leases a buffer. The caller must hold a reservation.
     pub(super) async fn lease(&self, bytes: usize) -> Result<Buffer, FetchError> {
         let leased = timeout(MEMORY_TIMEOUT.scaled(), self.pool.lease(bytes)).await;
-        leased.ok().and_then(Result::ok).ok_or(FetchError::MemoryTimeout)
+        leased
+            .ok()
+            .and_then(Result::ok)
+            .ok_or(FetchError::MemoryTimeout)
     }
 }

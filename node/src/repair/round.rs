@@ -1,6 +1,9 @@
-//! A repair round: scans this node's part of the stripe table under one map, and repairs what it finds.
+//! A repair round: scans this node's part of the stripe table under one map, and repairs what it
+//! finds.
 //!
-//! Invariant: a slot is reported as complete only if every row of the last scan has its shard on the slot's target, and that scan started after every index group had committed the map's fences. Rows added meanwhile were written under this map, to that target.
+//! Invariant: a slot is reported as complete only if every row of the last scan has its shard on
+//! the slot's target, and that scan started after every index group had committed the map's fences.
+//! Rows added meanwhile were written under this map, to that target.
 
 mod complete;
 
@@ -41,7 +44,10 @@ pub(super) struct Round<'a> {
 impl<'a> Round<'a> {
     pub(super) fn new(worker: &'a Worker) -> Self {
         let conditions = retry_conditions(worker, worker.metadata.map().epoch);
-        Self { worker, skipped: worker.postponed.skipped(&conditions, Instant::now()) }
+        Self {
+            worker,
+            skipped: worker.postponed.skipped(&conditions, Instant::now()),
+        }
     }
 
     pub(super) async fn run(self) -> Result<Outcome, RoundError> {
@@ -55,21 +61,30 @@ impl<'a> Round<'a> {
         if is_quiet && self.has_no_overrides().await? {
             return Ok(self.finish(worker.metadata.map().epoch, FailedShards::default()));
         }
-        let ClusterResponse::Status(status) = worker.metadata.cluster_query(ClusterQuery::Status).await?
+        let ClusterResponse::Status(status) =
+            worker.metadata.cluster_query(ClusterQuery::Status).await?
         else {
             return Err(RoundError::UnexpectedResponse);
         };
         let full = full_targets(&status);
-        let ClusterStatus { map, fences_pending, .. } = status;
+        let ClusterStatus {
+            map,
+            fences_pending,
+            ..
+        } = status;
         if !fences_pending.is_empty() || worker.metadata.index_groups().is_empty() {
             return Ok(Outcome::Retry);
         }
         let assignment = self.assignment(&map);
         let (mut shards, ranks) = self.survey(&assignment).await?;
-        shards += damaged.iter().map(|job| job.needed.len() as u64).sum::<u64>();
+        shards += damaged
+            .iter()
+            .map(|job| job.needed.len() as u64)
+            .sum::<u64>();
         if shards == 0 {
             // The survey was a full scan, and found no row with a possibly missing shard.
-            self.complete_slots(&assignment, &HashSet::new(), map.epoch, &full).await?;
+            self.complete_slots(&assignment, &HashSet::new(), map.epoch, &full)
+                .await?;
             return Ok(self.finish(map.epoch, FailedShards::default()));
         }
         worker.counters.start_round(shards + self.skipped.count);
@@ -85,7 +100,8 @@ impl<'a> Round<'a> {
             tracing::info!("restarting repair: more shards were lost");
             return Ok(Outcome::Retry);
         }
-        self.complete_slots(&assignment, &work.failed.slots, map.epoch, &full).await?;
+        self.complete_slots(&assignment, &work.failed.slots, map.epoch, &full)
+            .await?;
         tracing::info!(left = work.failed.count, "repair round finished");
         Ok(self.finish(map.epoch, std::mem::take(&mut work.failed)))
     }
@@ -95,9 +111,17 @@ impl<'a> Round<'a> {
         let left = self.skipped.count + failed.count;
         self.worker.counters.set_remaining(left);
         if self.skipped.count == 0 {
-            self.worker.postponed.record(retry_conditions(self.worker, epoch), failed, Instant::now());
+            self.worker.postponed.record(
+                retry_conditions(self.worker, epoch),
+                failed,
+                Instant::now(),
+            );
         }
-        if left == 0 { Outcome::Done } else { Outcome::Incomplete }
+        if left == 0 {
+            Outcome::Done
+        } else {
+            Outcome::Incomplete
+        }
     }
 
     fn assignment<'m>(&'m self, map: &'m ClusterMap) -> Assignment<'m> {
@@ -105,15 +129,27 @@ impl<'a> Round<'a> {
     }
 
     fn healthy(&self) -> impl Iterator<Item = TargetId> + '_ {
-        self.worker.targets.iter().filter(|(_, target)| target.is_in_service()).map(|(id, _)| *id)
+        self.worker
+            .targets
+            .iter()
+            .filter(|(_, target)| target.is_in_service())
+            .map(|(id, _)| *id)
     }
 
-    /// Returns jobs for local copies that were found damaged, and that their stripes still reference.
+    /// Returns jobs for local copies that were found damaged, and that their stripes still
+    /// reference.
     async fn damaged(&self) -> Result<Vec<Job>, RoundError> {
         let mut found: BTreeMap<StripeId, Vec<(TargetId, ShardKey)>> = BTreeMap::new();
         for target in self.healthy() {
-            let keys = self.worker.targets.get(&target).map(|open| open.damaged()).unwrap_or_default();
-            let keys = keys.into_iter().filter(|key| !self.skipped.contains(key.stripe, key.index));
+            let keys = self
+                .worker
+                .targets
+                .get(&target)
+                .map(|open| open.damaged())
+                .unwrap_or_default();
+            let keys = keys
+                .into_iter()
+                .filter(|key| !self.skipped.contains(key.stripe, key.index));
             keys.for_each(|key| found.entry(key.stripe).or_default().push((target, key)));
         }
         if found.is_empty() {
@@ -122,22 +158,39 @@ impl<'a> Round<'a> {
         let map = self.worker.metadata.refresh_map().await?;
         let mut jobs = Vec::new();
         for (stripe, copies) in found {
-            // Shards of a metadata backup have no row, and are not repaired: the next backup replaces them.
-            let has_row = self.worker.metadata.index_groups().contains(&stripe.meta_group);
-            let row = if has_row { row_of(&self.worker.metadata, stripe).await? } else { None };
-            let is_referenced = |(target, key): &(TargetId, ShardKey)| {
-                row.as_ref().is_some_and(|row| references(&map, row, *target, key))
+            // Shards of a metadata backup have no row, and are not repaired: the next backup
+            // replaces them.
+            let has_row = self
+                .worker
+                .metadata
+                .index_groups()
+                .contains(&stripe.meta_group);
+            let row = if has_row {
+                row_of(&self.worker.metadata, stripe).await?
+            } else {
+                None
             };
-            let (referenced, garbage): (Vec<_>, Vec<_>) = copies.into_iter().partition(is_referenced);
+            let is_referenced = |(target, key): &(TargetId, ShardKey)| {
+                row.as_ref()
+                    .is_some_and(|row| references(&map, row, *target, key))
+            };
+            let (referenced, garbage): (Vec<_>, Vec<_>) =
+                copies.into_iter().partition(is_referenced);
             for (target, key) in garbage {
                 if let Some(open) = self.worker.targets.get(&target) {
                     // A failing target reports its own errors.
-                    let _ = open.run_blocking(move |open| open.mark_unreferenced(&key)).await;
+                    let _ = open
+                        .run_blocking(move |open| open.mark_unreferenced(&key))
+                        .await;
                 }
             }
             let needed: Vec<NeededShard> = referenced
                 .into_iter()
-                .map(|(target, key)| NeededShard { index: key.index, target, override_target: None })
+                .map(|(target, key)| NeededShard {
+                    index: key.index,
+                    target,
+                    override_target: None,
+                })
                 .collect();
             if let Some(row) = row.filter(|_| !needed.is_empty()) {
                 jobs.push(Job { row, needed });
@@ -164,7 +217,10 @@ impl<'a> Round<'a> {
     }
 
     /// Counts the shards to check or repair, and collects the ranks of their stripes.
-    async fn survey(&self, assignment: &Assignment<'_>) -> Result<(u64, BTreeSet<usize>), RoundError> {
+    async fn survey(
+        &self,
+        assignment: &Assignment<'_>,
+    ) -> Result<(u64, BTreeSet<usize>), RoundError> {
         let (mut shards, mut ranks) = (0, BTreeSet::new());
         let mut rows = assignment.rows(&self.worker.metadata);
         while let Some(page) = rows.next().await? {
@@ -181,8 +237,14 @@ impl<'a> Round<'a> {
 }
 
 fn retry_conditions(worker: &Worker, epoch: Epoch) -> RetryConditions {
-    let writable_targets = worker.targets.iter().filter(|(_, target)| has_space(&target.status()));
-    RetryConditions { epoch, writable_targets: writable_targets.map(|(id, _)| *id).collect() }
+    let writable_targets = worker
+        .targets
+        .iter()
+        .filter(|(_, target)| has_space(&target.status()));
+    RetryConditions {
+        epoch,
+        writable_targets: writable_targets.map(|(id, _)| *id).collect(),
+    }
 }
 
 /// Returns whether the row lists `target` as a possible holder of this copy.

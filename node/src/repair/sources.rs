@@ -1,12 +1,16 @@
 //! Fetches a stripe's shards from local and remote targets, for copying and reconstruction.
 //!
-//! Invariant: remote data is verified against the digest in the stripe's row before use. The exception is input to a reconstruction, where verifying the result detects a wrong byte in any of the ten inputs just as reliably, for a tenth of the work ([`VerifyMode`]).
+//! Invariant: remote data is verified against the digest in the stripe's row before use. The
+//! exception is input to a reconstruction, where verifying the result detects a wrong byte in any
+//! of the ten inputs just as reliably, for a tenth of the work ([`VerifyMode`]).
 
 use super::resources::{RepairPool, RepairResources};
 use crate::Targets;
 use crate::peer::{FetchError, RESPONSE_TIMEOUT};
 use crate::rate_limiter::RateLimiter;
-use crate::store::{FetchRange as Range, Fetched, ReadOptions, ShardKey, Target, fetch_buffer_bytes};
+use crate::store::{
+    FetchRange as Range, Fetched, ReadOptions, ShardKey, Target, fetch_buffer_bytes,
+};
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,7 +23,8 @@ use tenfour_types::record::shard_digest;
 use tenfour_types::shard_service::{ShardRef, ShardTable, ToNode};
 use tenfour_types::{Level, NodeId, Scaled, ShardIndex, StripeRow, TargetId};
 
-/// Timeout for remote reconstruction; longer than for a fetch, since the helper may wait for an unresponsive node.
+/// Timeout for remote reconstruction; longer than for a fetch, since the helper may wait for an
+/// unresponsive node.
 const COMPUTE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reads shards according to one map.
@@ -43,7 +48,8 @@ pub(super) struct FetchedShard {
 /// When a fetched shard is verified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum VerifyMode {
-    /// Verify only the reconstructed result. On a mismatch, the ten inputs are read again and each is verified.
+    /// Verify only the reconstructed result. On a mismatch, the ten inputs are read again and each
+    /// is verified.
     ResultOnly,
     /// Verify each shard before use.
     EachShard,
@@ -56,7 +62,8 @@ pub(super) fn ten_shards_bytes(row: &StripeRow) -> usize {
 
 pub(super) fn matches_digest(row: &StripeRow, index: ShardIndex, table: &ShardTable) -> bool {
     table.payload_bytes as usize == row.shard_bytes()
-        && shard_digest(row.id, index, table.payload_bytes, &table.block_sums) == row.digests[index.get()]
+        && shard_digest(row.id, index, table.payload_bytes, &table.block_sums)
+            == row.digests[index.get()]
 }
 
 /// Reconstructs `outputs` from ten input shards.
@@ -77,7 +84,10 @@ pub(super) fn reconstruct(
 }
 
 impl ShardSources {
-    /// Returns the other reachable shards in order of preference: local and fast ones first, disks that may hang last. Ties are rotated per stripe, to spread the reads. With `first_parity`, the order is the data shards, then parity starting there. Fails without reading anything if fewer than ten are reachable.
+    /// Returns the other reachable shards in order of preference: local and fast ones first, disks
+    /// that may hang last. Ties are rotated per stripe, to spread the reads. With `first_parity`,
+    /// the order is the data shards, then parity starting there. Fails without reading anything if
+    /// fewer than ten are reachable.
     pub(super) async fn candidates(
         &self,
         row: &StripeRow,
@@ -88,8 +98,9 @@ impl ShardSources {
         let candidates = (0..TOTAL_SHARDS)
             .filter_map(|step| ShardIndex::new((first.wrapping_add(step)) % TOTAL_SHARDS))
             .filter(|index| !lost.contains(index));
-        let reachable =
-            join_all(candidates.map(async |index| self.is_reachable(row, index).await.then_some(index)));
+        let reachable = join_all(
+            candidates.map(async |index| self.is_reachable(row, index).await.then_some(index)),
+        );
         let mut left: Vec<ShardIndex> = reachable.await.into_iter().flatten().collect();
         let rotation = |index: ShardIndex| {
             let parity = index.get().checked_sub(DATA_SHARDS)?;
@@ -97,13 +108,22 @@ impl ShardSources {
         };
         let now = Instant::now();
         let slowness = |index: ShardIndex| {
-            let holder = self.map.holders(row, index).next().filter(|_| first_parity.is_none());
+            let holder = self
+                .map
+                .holders(row, index)
+                .next()
+                .filter(|_| first_parity.is_none());
             let holder = holder.filter(|holder| !self.targets.contains_key(holder));
             // Order: local targets, then those with no recent sample, then by latency.
-            holder.map_or(0, |holder| 1 + self.resources.latencies.slowness(holder, now))
+            holder.map_or(0, |holder| {
+                1 + self.resources.latencies.slowness(holder, now)
+            })
         };
         left.sort_by_cached_key(|index| {
-            let may_hang = self.map.holders(row, *index).any(|holder| self.map.is_lost(holder));
+            let may_hang = self
+                .map
+                .holders(row, *index)
+                .any(|holder| self.map.is_lost(holder));
             (may_hang, rotation(*index), slowness(*index))
         });
         if left.len() < DATA_SHARDS {
@@ -126,8 +146,12 @@ impl ShardSources {
             if batch.is_empty() {
                 return Err(last);
             }
-            for fetched in
-                join_all(batch.into_iter().map(|index| self.fetch_from_any(row, index, check))).await
+            for fetched in join_all(
+                batch
+                    .into_iter()
+                    .map(|index| self.fetch_from_any(row, index, check)),
+            )
+            .await
             {
                 match fetched {
                     Ok(chunk) => inputs.push(chunk),
@@ -143,7 +167,8 @@ impl ShardSources {
         for holder in self.map.holders(row, index).collect::<Vec<_>>() {
             let is_local = self.targets.contains_key(&holder);
             let node = self.map.node_of(holder);
-            if is_local || matches!(node, Some(node) if self.pool.peers.get(node, &self.map).await.is_some())
+            if is_local
+                || matches!(node, Some(node) if self.pool.peers.get(node, &self.map).await.is_some())
             {
                 return true;
             }
@@ -160,10 +185,23 @@ impl ShardSources {
     ) -> Result<FetchedShard, FetchError> {
         let mut last = FetchError::ConnectionLost;
         for holder in self.map.holders(row, index).collect::<Vec<_>>() {
-            let memory = self.pool.lease(fetch_buffer_bytes(row.shard_bytes())).await?;
+            let memory = self
+                .pool
+                .lease(fetch_buffer_bytes(row.shard_bytes()))
+                .await?;
             let fetched = match self.targets.get(&holder) {
                 Some(target) => read_local(target, row, index, memory, check).await,
-                None => self.fetch((row, index), holder, memory, 0, &self.resources.limiter, check).await,
+                None => {
+                    self.fetch(
+                        (row, index),
+                        holder,
+                        memory,
+                        0,
+                        &self.resources.limiter,
+                        check,
+                    )
+                    .await
+                }
             };
             match fetched {
                 Ok(chunk) => return Ok(chunk),
@@ -186,35 +224,73 @@ impl ShardSources {
         let bytes = row.shard_bytes();
         let digest = row.digests[index.get()];
         let node = self.map.node_of(holder).ok_or(FetchError::ConnectionLost)?;
-        let link = self.pool.peers.get(node, &self.map).await.ok_or(FetchError::ConnectionLost)?;
-        let peer = link.get().and_then(Option::as_ref).ok_or(FetchError::ConnectionLost)?;
+        let link = self
+            .pool
+            .peers
+            .get(node, &self.map)
+            .await
+            .ok_or(FetchError::ConnectionLost)?;
+        let peer = link
+            .get()
+            .and_then(Option::as_ref)
+            .ok_or(FetchError::ConnectionLost)?;
         limiter.acquire(bytes).await;
-        let shard = ShardRef { stripe: row.id, index, target: holder, digest };
+        let shard = ShardRef {
+            stripe: row.id,
+            index,
+            target: holder,
+            digest,
+        };
         let (range, started) = (start..start + bytes, Instant::now());
         let mut is_unverified = self.level >= VERIFY_AT_READER;
         loop {
             let (epoch, bytes) = (self.map.epoch, bytes as u32);
             let make_request = |request, into| match is_unverified {
-                true => ToNode::FetchUnverified { epoch, request, shard, offset: 0, bytes, into },
-                false => ToNode::Fetch { request, shard, offset: 0, bytes, into },
+                true => ToNode::FetchUnverified {
+                    epoch,
+                    request,
+                    shard,
+                    offset: 0,
+                    bytes,
+                    into,
+                },
+                false => ToNode::Fetch {
+                    request,
+                    shard,
+                    offset: 0,
+                    bytes,
+                    into,
+                },
             };
-            let (buffer, table) = peer.fetch(memory, range.clone(), RESPONSE_TIMEOUT, make_request).await?;
+            let (buffer, table) = peer
+                .fetch(memory, range.clone(), RESPONSE_TIMEOUT, make_request)
+                .await?;
             self.resources.counters.record_read(range.len());
             let payload = buffer.get(range.clone()).ok_or(FetchError::WrongShard)?;
             let is_right = || verify_blocks(payload, 0, &table.block_sums).is_ok();
-            if matches_digest(row, index, &table) && (check == VerifyMode::ResultOnly || is_right()) {
-                self.resources.latencies.record(holder, started.elapsed(), Instant::now());
-                return Ok(FetchedShard { index, memory: buffer, range, table });
+            if matches_digest(row, index, &table) && (check == VerifyMode::ResultOnly || is_right())
+            {
+                self.resources
+                    .latencies
+                    .record(holder, started.elapsed(), Instant::now());
+                return Ok(FetchedShard {
+                    index,
+                    memory: buffer,
+                    range,
+                    table,
+                });
             }
             if !is_unverified {
                 return Err(FetchError::WrongShard);
             }
-            // Fetch again with verification on the node, so that it detects and repairs a damaged copy.
+            // Fetch again with verification on the node, so that it detects and repairs a damaged
+            // copy.
             (memory, is_unverified) = (buffer, false);
         }
     }
 
-    /// Has `node` reconstruct a lost shard into `range` of `memory`. The caller must verify the result.
+    /// Has `node` reconstruct a lost shard into `range` of `memory`. The caller must verify the
+    /// result.
     pub(super) async fn compute_on(
         &self,
         node: NodeId,
@@ -223,13 +299,27 @@ impl ShardSources {
         memory: Buffer,
         range: std::ops::Range<usize>,
     ) -> Result<Buffer, FetchError> {
-        let link = self.pool.peers.get(node, &self.map).await.ok_or(FetchError::ConnectionLost)?;
-        let peer = link.get().and_then(Option::as_ref).ok_or(FetchError::ConnectionLost)?;
+        let link = self
+            .pool
+            .peers
+            .get(node, &self.map)
+            .await
+            .ok_or(FetchError::ConnectionLost)?;
+        let peer = link
+            .get()
+            .and_then(Option::as_ref)
+            .ok_or(FetchError::ConnectionLost)?;
         let bytes = range.len();
         self.resources.limiter.acquire(bytes).await;
-        let make_request =
-            |request, into| ToNode::Reconstruct { request, row: Box::new(row.clone()), index, into };
-        let (memory, _) = peer.fetch(memory, range, COMPUTE_TIMEOUT, make_request).await?;
+        let make_request = |request, into| ToNode::Reconstruct {
+            request,
+            row: Box::new(row.clone()),
+            index,
+            into,
+        };
+        let (memory, _) = peer
+            .fetch(memory, range, COMPUTE_TIMEOUT, make_request)
+            .await?;
         self.resources.counters.record_read(bytes);
         Ok(memory)
     }
@@ -243,11 +333,32 @@ async fn read_local(
     memory: Buffer,
     check: VerifyMode,
 ) -> Result<FetchedShard, FetchError> {
-    let key = ShardKey { stripe: row.id, index, digest: row.digests[index.get()] };
-    let whole = Range { key, offset: 0, bytes: row.shard_bytes() as u32 };
-    let reading = ReadOptions { unverified: check == VerifyMode::ResultOnly, background: true };
+    let key = ShardKey {
+        stripe: row.id,
+        index,
+        digest: row.digests[index.get()],
+    };
+    let whole = Range {
+        key,
+        offset: 0,
+        bytes: row.shard_bytes() as u32,
+    };
+    let reading = ReadOptions {
+        unverified: check == VerifyMode::ResultOnly,
+        background: true,
+    };
     let fetched = target.fetch_async(reading, whole, memory);
-    let Fetched { memory, range, table } =
-        target.with_stall_timeout(RESPONSE_TIMEOUT.scaled(), fetched).await?;
-    Ok(FetchedShard { index, memory, range, table })
+    let Fetched {
+        memory,
+        range,
+        table,
+    } = target
+        .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), fetched)
+        .await?;
+    Ok(FetchedShard {
+        index,
+        memory,
+        range,
+        table,
+    })
 }

@@ -1,8 +1,14 @@
-//! Spreads misplaced shards whose home disks are full, and of which one node holds too many, to other nodes with free space, least redundant stripes first.
+//! Spreads misplaced shards whose home disks are full, and of which one node holds too many, to
+//! other nodes with free space, least redundant stripes first.
 //!
-//! As in all repair, the receiving node creates the copy, with no coordinator: the moves follow from the stripe's row and the nodes' reported disk usage ([`ClusterMap::respread_misplaced`]). If two nodes disagree, both make a copy; the first commit wins, and the other copy is garbage.
+//! As in all repair, the receiving node creates the copy, with no coordinator: the moves follow
+//! from the stripe's row and the nodes' reported disk usage ([`ClusterMap::respread_misplaced`]).
+//! If two nodes disagree, both make a copy; the first commit wins, and the other copy is garbage.
 //!
-//! A copy that no row references yet is garbage too. So it is verified again with tombstoning paused ([`Target::pin`](crate::store::Target::pin)) until the commit returns. A commit that arrives after its node died may reference a copy that was tombstoned meanwhile; scrub then finds it missing, and has it rebuilt.
+//! A copy that no row references yet is garbage too. So it is verified again with tombstoning
+//! paused ([`Target::pin`](crate::store::Target::pin)) until the commit returns. A commit that
+//! arrives after its node died may reference a copy that was tombstoned meanwhile; scrub then finds
+//! it missing, and has it rebuilt.
 
 use super::assignment::NeededShard;
 use super::rebuild::{Job, JobResult, RepairContext};
@@ -24,20 +30,25 @@ use tenfour_types::{CommandId, ConfigVersion, LeaseId, Scaled, StripeRow, Target
 
 /// Maximum number of stripes spread per scan.
 const BATCH_STRIPES: usize = 1024;
-/// A disk has space if more than 1/N of it, plus `FREE_SHARDS_MIN` shards, is free. The rest is reserved for shards whose home it is.
+/// A disk has space if more than 1/N of it, plus `FREE_SHARDS_MIN` shards, is free. The rest is
+/// reserved for shards whose home it is.
 const FREE_SPACE_DIVISOR: u64 = 16;
 const FREE_SHARDS_MIN: u64 = 4;
 
 pub(super) fn has_space(target: &TargetStatus) -> bool {
     let free = target.capacity_bytes.saturating_sub(target.used_bytes);
     target.healthy
-        && free > target.capacity_bytes / FREE_SPACE_DIVISOR + FREE_SHARDS_MIN * RECORD_BYTES_MAX as u64
+        && free
+            > target.capacity_bytes / FREE_SPACE_DIVISOR + FREE_SHARDS_MIN * RECORD_BYTES_MAX as u64
 }
 
 /// Returns the targets that their nodes report as full or unhealthy.
 pub(super) fn full_targets(status: &ClusterStatus) -> BTreeSet<TargetId> {
     let reported = status.targets.values().flatten();
-    reported.filter(|target| !has_space(target)).map(|target| target.target).collect()
+    reported
+        .filter(|target| !has_space(target))
+        .map(|target| target.target)
+        .collect()
 }
 
 /// Scans the stripes with overrides once. Returns the number of shards spread to this node.
@@ -45,13 +56,22 @@ pub(super) async fn run(worker: &Worker) -> Result<usize, RoundError> {
     if worker.metadata.level() < INDEX_COMMANDS.level_of(&spread_command(Vec::new())) {
         return Ok(0);
     }
-    let ClusterResponse::Status(status) = worker.metadata.cluster_query(ClusterQuery::Status).await? else {
+    let ClusterResponse::Status(status) =
+        worker.metadata.cluster_query(ClusterQuery::Status).await?
+    else {
         return Err(RoundError::UnexpectedResponse);
     };
     let reported = || status.targets.values().flatten();
-    let writable_targets: BTreeSet<TargetId> =
-        reported().filter(|target| has_space(target)).map(|target| target.target).collect();
-    let is_local = |target: &TargetId| worker.targets.get(target).is_some_and(|open| !open.is_poisoned());
+    let writable_targets: BTreeSet<TargetId> = reported()
+        .filter(|target| has_space(target))
+        .map(|target| target.target)
+        .collect();
+    let is_local = |target: &TargetId| {
+        worker
+            .targets
+            .get(target)
+            .is_some_and(|open| !open.is_poisoned())
+    };
     // If all disks have space, shards go to their homes instead.
     if reported().all(has_space) || !writable_targets.iter().any(is_local) {
         return Ok(0);
@@ -60,7 +80,10 @@ pub(super) async fn run(worker: &Worker) -> Result<usize, RoundError> {
     if jobs.is_empty() {
         return Ok(0);
     }
-    tracing::info!(stripes = jobs.len(), "spreading shards whose home disks are full over more nodes");
+    tracing::info!(
+        stripes = jobs.len(),
+        "spreading shards whose home disks are full over more nodes"
+    );
     let mut work = RoundScheduler::new(worker, &status.map)?;
     let mut spread = 0;
     for job in jobs {
@@ -84,14 +107,19 @@ async fn jobs_to_spread(
     for group in worker.metadata.index_groups() {
         let mut after = None;
         loop {
-            let query = IndexQuery::StripesWithOverrides { after, limit: STRIPES_MAX as u32 };
-            let IndexResponse::Stripes(rows) = worker.metadata.query(group, query).await?.response else {
+            let query = IndexQuery::StripesWithOverrides {
+                after,
+                limit: STRIPES_MAX as u32,
+            };
+            let IndexResponse::Stripes(rows) = worker.metadata.query(group, query).await?.response
+            else {
                 return Err(RoundError::UnexpectedResponse);
             };
             let Some(last) = rows.last() else { break };
             after = Some(last.id);
             for row in rows {
-                let moves = map.respread_misplaced(&row, |target| writable_targets.contains(&target));
+                let moves =
+                    map.respread_misplaced(&row, |target| writable_targets.contains(&target));
                 let moves = moves.into_iter().filter(|(_, to)| is_local(to));
                 let needed: Vec<NeededShard> = moves
                     .map(|(index, target)| NeededShard {
@@ -122,18 +150,47 @@ async fn commit_override(
     row: &StripeRow,
     shard: NeededShard,
 ) -> Result<bool, RoundError> {
-    let NeededShard { index, target, override_target: Some(previous) } = shard else { return Ok(false) };
-    let Some(open) = context.sources.targets.get(&target) else { return Ok(false) };
-    let key = ShardKey { stripe: row.id, index, digest: row.digests[index.get()] };
+    let NeededShard {
+        index,
+        target,
+        override_target: Some(previous),
+    } = shard
+    else {
+        return Ok(false);
+    };
+    let Some(open) = context.sources.targets.get(&target) else {
+        return Ok(false);
+    };
+    let key = ShardKey {
+        stripe: row.id,
+        index,
+        digest: row.digests[index.get()],
+    };
     let verified = async {
         let pin = open.pin().await;
         open.verify_async(key).await.map(|()| pin)
     };
-    let verified = open.with_stall_timeout(RESPONSE_TIMEOUT.scaled(), verified).await;
+    let verified = open
+        .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), verified)
+        .await;
     let Ok(_pin) = verified else { return Ok(false) };
-    let command = spread_command(vec![(DisplacedShard { stripe: row.id, index, target: previous }, target)]);
-    let id = CommandId { lease: LeaseId(0), sequence: 0 };
-    let envelope = Envelope { id, config: ConfigVersion(u64::MAX), command };
+    let command = spread_command(vec![(
+        DisplacedShard {
+            stripe: row.id,
+            index,
+            target: previous,
+        },
+        target,
+    )]);
+    let id = CommandId {
+        lease: LeaseId(0),
+        sequence: 0,
+    };
+    let envelope = Envelope {
+        id,
+        config: ConfigVersion(u64::MAX),
+        command,
+    };
     let reply = worker.metadata.commit(row.id.meta_group, envelope).await?;
     Ok(reply
         .inspect_err(|error| tracing::warn!(stripe = %row.id, refusal = %error, "failed to record the new location of a spread shard"))

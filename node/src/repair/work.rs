@@ -63,7 +63,10 @@ impl<'a> RoundScheduler<'a> {
         Ok(Self {
             worker,
             context: Arc::new(context),
-            concurrency: ConcurrencyLimit::new(config.targets.len(), config.repair.bytes_per_second > 0),
+            concurrency: ConcurrencyLimit::new(
+                config.targets.len(),
+                config.repair.bytes_per_second > 0,
+            ),
             jobs: JoinSet::new(),
             bytes_in_flight: 0,
             overrides_to_clear: BTreeMap::new(),
@@ -78,7 +81,8 @@ impl<'a> RoundScheduler<'a> {
         &self.context
     }
 
-    /// Scans once per rank except the last, most urgent first. A final scan covers all ranks, since a row's rank may have changed.
+    /// Scans once per rank except the last, most urgent first. A final scan covers all ranks, since
+    /// a row's rank may have changed.
     pub(super) async fn walk_all(
         &mut self,
         assignment: &Assignment<'_>,
@@ -104,7 +108,8 @@ impl<'a> RoundScheduler<'a> {
             self.refresh_pace().await;
             for row in page {
                 let needed = assignment.needed(&row);
-                let is_due = rank.is_none_or(|rank| assignment.rank(&row) == rank) && !seen.contains(&row.id);
+                let is_due = rank.is_none_or(|rank| assignment.rank(&row) == rank)
+                    && !seen.contains(&row.id);
                 if needed.is_empty() || !is_due {
                     continue;
                 }
@@ -118,7 +123,8 @@ impl<'a> RoundScheduler<'a> {
         self.drain().await
     }
 
-    /// Returns whether the newest map has lost shards for this node that the round does not cover. They must not wait for its end, which may be hours away.
+    /// Returns whether the newest map has lost shards for this node that the round does not cover.
+    /// They must not wait for its end, which may be hours away.
     fn has_new_losses(&mut self, assignment: &Assignment<'_>) -> bool {
         let map = self.worker.metadata.map();
         if map.epoch > self.checked_epoch {
@@ -130,15 +136,23 @@ impl<'a> RoundScheduler<'a> {
 
     /// Periodically refreshes the rate limit for moving shards that are not lost.
     async fn refresh_pace(&mut self) {
-        if self.pace_refreshed_at.is_some_and(|at| at.elapsed() < PACE_REFRESH_INTERVAL.scaled()) {
+        if self
+            .pace_refreshed_at
+            .is_some_and(|at| at.elapsed() < PACE_REFRESH_INTERVAL.scaled())
+        {
             return;
         }
         self.pace_refreshed_at = Some(Instant::now());
-        if let Ok(ClusterResponse::Rebalancing(reported)) =
-            self.worker.metadata.cluster_query(ClusterQuery::Rebalancing).await
+        if let Ok(ClusterResponse::Rebalancing(reported)) = self
+            .worker
+            .metadata
+            .cluster_query(ClusterQuery::Rebalancing)
+            .await
         {
             let configured = self.worker.config.repair.moving_bytes_per_second;
-            self.context.move_limiter.set_rate(reported.pace.bytes_per_second.unwrap_or(configured));
+            self.context
+                .move_limiter
+                .set_rate(reported.pace.bytes_per_second.unwrap_or(configured));
         }
     }
 
@@ -161,7 +175,10 @@ impl<'a> RoundScheduler<'a> {
     /// Starts a job once the concurrency limit for its rank allows.
     async fn start_job(&mut self, job: Job, rank: usize) -> Result<(), RoundError> {
         let bytes = job.row.shard_bytes();
-        while !self.concurrency.can_start(rank, self.jobs.len(), self.bytes_in_flight + bytes) {
+        while !self
+            .concurrency
+            .can_start(rank, self.jobs.len(), self.bytes_in_flight + bytes)
+        {
             let done = self.jobs.join_next().await.and_then(Result::ok);
             self.finish(done).await?;
         }
@@ -173,12 +190,19 @@ impl<'a> RoundScheduler<'a> {
 
     async fn finish(&mut self, done: Option<JobResult>) -> Result<(), RoundError> {
         // After a panic the affected slots are unknown, so the round must complete none.
-        let Some(JobResult { row, repaired, failed, latency }) = done else {
+        let Some(JobResult {
+            row,
+            repaired,
+            failed,
+            latency,
+        }) = done
+        else {
             return Err(RoundError::JobPanicked);
         };
         self.bytes_in_flight = self.bytes_in_flight.saturating_sub(row.shard_bytes());
         if let Some((method, time)) = latency {
-            self.concurrency.record_latency(method, row.shard_bytes(), time, Instant::now());
+            self.concurrency
+                .record_latency(method, row.shard_bytes(), time, Instant::now());
         }
         if !failed.is_empty() && row_of(&self.worker.metadata, row.id).await?.is_none() {
             // The object was deleted meanwhile, along with its shards.
@@ -211,8 +235,15 @@ impl<'a> RoundScheduler<'a> {
                 epoch: self.context.sources.map.epoch,
                 shards: std::mem::take(shards),
             };
-            let id = CommandId { lease: LeaseId(0), sequence: 0 };
-            let envelope = Envelope { id, config: ConfigVersion(u64::MAX), command };
+            let id = CommandId {
+                lease: LeaseId(0),
+                sequence: 0,
+            };
+            let envelope = Envelope {
+                id,
+                config: ConfigVersion(u64::MAX),
+                command,
+            };
             if let Err(error) = self.worker.metadata.commit(group, envelope).await? {
                 tracing::warn!(%group, refusal = %error, "failed to clear overrides; will retry");
             }

@@ -1,8 +1,15 @@
-//! Scrub: periodically reads and verifies every shard on this node's targets, to find damage before a stripe needs the shard.
+//! Scrub: periodically reads and verifies every shard on this node's targets, to find damage before
+//! a stripe needs the shard.
 //!
-//! Each target has its own scrubber. A cycle first compares the stripe table with the target's index, to find missing shards, and then reads every indexed copy, to find damaged ones. Findings are marked in the target ([`Target::damaged`]) for repair. A scheduled cycle is spread over most of [`ScrubConfig::cycle`]; one that an operator requested runs as fast as [`ScrubConfig::bytes_per_second`] allows. While a target serves requests, scrub takes at most a quarter of its time.
+//! Each target has its own scrubber. A cycle first compares the stripe table with the target's
+//! index, to find missing shards, and then reads every indexed copy, to find damaged ones. Findings
+//! are marked in the target ([`Target::damaged`]) for repair. A scheduled cycle is spread over most
+//! of [`ScrubConfig::cycle`]; one that an operator requested runs as fast as
+//! [`ScrubConfig::bytes_per_second`] allows. While a target serves requests, scrub takes at most a
+//! quarter of its time.
 //!
-//! Scrub writes only a checkpoint, from which a restart resumes. Invariant: the checkpoint is never past a finding that has not been repaired.
+//! Scrub writes only a checkpoint, from which a restart resumes. Invariant: the checkpoint is never
+//! past a finding that has not been repaired.
 
 mod progress;
 mod scrubber;
@@ -33,7 +40,11 @@ pub struct Scrub {
 }
 
 impl Scrub {
-    pub(crate) fn start(config: &NodeConfig, opened: watch::Receiver<Targets>, metadata: &Metadata) -> Self {
+    pub(crate) fn start(
+        config: &NodeConfig,
+        opened: watch::Receiver<Targets>,
+        metadata: &Metadata,
+    ) -> Self {
         let (counters, requested) = (Arc::<Counters>::default(), watch::Sender::new(0));
         let all = ScrubberSpawner {
             config: config.scrub,
@@ -42,22 +53,38 @@ impl Scrub {
             requested: requested.subscribe(),
         };
         // Register the targets now, so that they count as not having completed any request.
-        opened.borrow().keys().for_each(|target| counters.set_state(*target, ScrubState::default(), 0));
-        Self { _scrubbers: BackgroundTask::spawn(all.run(opened.clone())), opened, counters, requested }
+        opened
+            .borrow()
+            .keys()
+            .for_each(|target| counters.set_state(*target, ScrubState::default(), 0));
+        Self {
+            _scrubbers: BackgroundTask::spawn(all.run(opened.clone())),
+            opened,
+            counters,
+            requested,
+        }
     }
 
-    /// Sets the number of the latest scrub request. A target that has not seen it starts a cycle immediately.
+    /// Sets the number of the latest scrub request. A target that has not seen it starts a cycle
+    /// immediately.
     pub fn request_cycle(&self, number: u64) {
-        self.requested.send_if_modified(|known| std::mem::replace(known, number.max(*known)) < number);
+        self.requested
+            .send_if_modified(|known| std::mem::replace(known, number.max(*known)) < number);
     }
 
     pub fn progress(&self) -> ScrubProgress {
         let targets = self.opened.borrow().clone();
-        let is_serving =
-            |id| targets.get(&id).is_some_and(|target: &Arc<Target<Buffer>>| !target.is_poisoned());
+        let is_serving = |id| {
+            targets
+                .get(&id)
+                .is_some_and(|target: &Arc<Target<Buffer>>| !target.is_poisoned())
+        };
         let in_service = targets.values().filter(|target| !target.is_poisoned());
         let left = in_service.map(|target| target.damaged().len() as u64).sum();
-        ScrubProgress { left, ..self.counters.progress(*self.requested.borrow(), is_serving) }
+        ScrubProgress {
+            left,
+            ..self.counters.progress(*self.requested.borrow(), is_serving)
+        }
     }
 }
 
@@ -77,8 +104,13 @@ impl ScrubberSpawner {
             for (id, target) in targets {
                 scrubbers.entry(id).or_insert_with(|| {
                     let (metadata, counters) = (self.metadata.clone(), Arc::clone(&self.counters));
-                    let scrubber =
-                        Scrubber::new(target, metadata, self.config, counters, self.requested.clone());
+                    let scrubber = Scrubber::new(
+                        target,
+                        metadata,
+                        self.config,
+                        counters,
+                        self.requested.clone(),
+                    );
                     BackgroundTask::spawn(scrubber.run())
                 });
             }

@@ -52,11 +52,19 @@ impl Counters {
         }
     }
 
-    /// Sums all targets. Only those in service count towards completing a request. The caller fills in `left`.
-    pub(super) fn progress(&self, requested: u64, is_serving: impl Fn(TargetId) -> bool) -> ScrubProgress {
+    /// Sums all targets. Only those in service count towards completing a request. The caller fills
+    /// in `left`.
+    pub(super) fn progress(
+        &self,
+        requested: u64,
+        is_serving: impl Fn(TargetId) -> bool,
+    ) -> ScrubProgress {
         let all = self.0.lock();
-        let mut sum =
-            ScrubProgress { fulfilled: requested, ended_seconds_ago: Some(0), ..ScrubProgress::default() };
+        let mut sum = ScrubProgress {
+            fulfilled: requested,
+            ended_seconds_ago: Some(0),
+            ..ScrubProgress::default()
+        };
         for (target, counted) in all.iter() {
             sum.whole += counted.intact;
             sum.damaged += counted.damaged;
@@ -67,8 +75,13 @@ impl Counters {
             }
             let state = &counted.state;
             sum.fulfilled = sum.fulfilled.min(state.completed_request);
-            let ago = state.ended.map(|ended| state.uptime_s.saturating_sub(ended));
-            sum.ended_seconds_ago = sum.ended_seconds_ago.zip(ago).map(|(longest, ago)| longest.max(ago));
+            let ago = state
+                .ended
+                .map(|ended| state.uptime_s.saturating_sub(ended));
+            sum.ended_seconds_ago = sum
+                .ended_seconds_ago
+                .zip(ago)
+                .map(|(longest, ago)| longest.max(ago));
             if state.phase != Phase::Idle {
                 sum.running += 1;
                 sum.bytes_to_read += counted.to_read.max(state.read);
@@ -86,20 +99,47 @@ mod tests {
     #[test]
     fn request_completes_when_last_serving_target_finishes() {
         let counters = Counters::default();
-        let mut first = ScrubState { uptime_s: 100, ..ScrubState::default() };
+        let mut first = ScrubState {
+            uptime_s: 100,
+            ..ScrubState::default()
+        };
         first.begin(3, 1);
         first.end();
-        let mut second = ScrubState { uptime_s: 50, ..ScrubState::default() };
+        let mut second = ScrubState {
+            uptime_s: 50,
+            ..ScrubState::default()
+        };
         second.begin(3, 1);
         second.read = 10;
         counters.set_state(TargetId(1), first, 70);
         counters.set_state(TargetId(2), second, 40);
         counters.record_finding(TargetId(2), Finding::Missing);
         let progress = counters.progress(3, |_| true);
-        assert_eq!((progress.fulfilled, progress.running, progress.ended_seconds_ago), (0, 1, None));
-        assert_eq!((progress.bytes_read, progress.bytes_to_read, progress.missing), (10, 40, 1));
+        assert_eq!(
+            (
+                progress.fulfilled,
+                progress.running,
+                progress.ended_seconds_ago
+            ),
+            (0, 1, None)
+        );
+        assert_eq!(
+            (
+                progress.bytes_read,
+                progress.bytes_to_read,
+                progress.missing
+            ),
+            (10, 40, 1)
+        );
         let without = counters.progress(3, |target| target == TargetId(1));
-        assert_eq!((without.fulfilled, without.running, without.ended_seconds_ago), (3, 0, Some(0)));
+        assert_eq!(
+            (
+                without.fulfilled,
+                without.running,
+                without.ended_seconds_ago
+            ),
+            (3, 0, Some(0))
+        );
         assert_eq!(without.missing, 1, "findings on a lost target still count");
     }
 }

@@ -1,6 +1,7 @@
 //! A target's scrub state, which is checkpointed in its index.
 //!
-//! Time is measured as the target's uptime, so that wall-clock changes do not affect the schedule. Losing the checkpoint costs one extra pass over the disk.
+//! Time is measured as the target's uptime, so that wall-clock changes do not affect the schedule.
+//! Losing the checkpoint costs one extra pass over the disk.
 
 use crate::store::ShardKey;
 use std::time::Duration;
@@ -38,13 +39,15 @@ pub(super) struct ScrubState {
     pub(super) completed_request: u64,
     /// Bytes that the cycle has read.
     pub(super) read: u64,
-    /// The cycle reads only copies with a lower sequence, which existed when it started. Otherwise it would never finish if writes outpace it.
+    /// The cycle reads only copies with a lower sequence, which existed when it started. Otherwise
+    /// it would never finish if writes outpace it.
     pub(super) sequence_limit: u64,
 }
 
 /// Delay before a target's first cycle, so as not to compete with startup.
 const FIRST_CYCLE_DELAY: Duration = Duration::from_secs(600);
-/// The first cycle is staggered by up to 1/N of the period. Otherwise targets that start together would scan the metadata together in every cycle.
+/// The first cycle is staggered by up to 1/N of the period. Otherwise targets that start together
+/// would scan the metadata together in every cycle.
 const FIRST_CYCLE_SPREAD: u32 = 5;
 
 impl ScrubState {
@@ -63,7 +66,8 @@ impl ScrubState {
     }
 
     pub(super) fn end(&mut self) {
-        (self.phase, self.ended, self.completed_request) = (Phase::Idle, Some(self.uptime_s), self.request);
+        (self.phase, self.ended, self.completed_request) =
+            (Phase::Idle, Some(self.uptime_s), self.request);
     }
 
     /// Returns whether the running cycle was requested by an operator.
@@ -98,14 +102,17 @@ impl ScrubState {
 
     /// Returns `None` unless `bytes` is a valid checkpoint of this version.
     pub(super) fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let (&VERSION, mut rest) = bytes.split_first()? else { return None };
+        let (&VERSION, mut rest) = bytes.split_first()? else {
+            return None;
+        };
         let mut number = || {
             let (number, tail) = rest.split_first_chunk()?;
             rest = tail;
             Some(u64::from_le_bytes(*number))
         };
         let (uptime_s, started, ended) = (number()?, number()?, number()?);
-        let (request, completed_request, read, sequence_limit) = (number()?, number()?, number()?, number()?);
+        let (request, completed_request, read, sequence_limit) =
+            (number()?, number()?, number()?, number()?);
         let phase = match rest.split_first()? {
             (0, []) => Phase::Idle,
             (1, []) => Phase::Table,
@@ -114,11 +121,21 @@ impl ScrubState {
             _ => return None,
         };
         let ended = Some(ended).filter(|ended| *ended != u64::MAX);
-        Some(Self { phase, uptime_s, started, ended, request, completed_request, read, sequence_limit })
+        Some(Self {
+            phase,
+            uptime_s,
+            started,
+            ended,
+            request,
+            completed_request,
+            read,
+            sequence_limit,
+        })
     }
 }
 
-/// Uses multiples of the golden ratio, whose fractional parts are evenly spread for any number of targets.
+/// Uses multiples of the golden ratio, whose fractional parts are evenly spread for any number of
+/// targets.
 fn first_cycle_delay(target: TargetId, cycle: Duration) -> Duration {
     let share = target.0.wrapping_mul(0x9e37_79b9);
     FIRST_CYCLE_DELAY.min(cycle)
@@ -134,9 +151,22 @@ mod tests {
 
     #[test]
     fn state_round_trips_and_truncation_is_rejected() {
-        let stripe = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(2), counter: 3 };
-        let key = ShardKey { stripe, index: ShardIndex::new(13).unwrap(), digest: Digest([4; 16]) };
-        for phase in [Phase::Idle, Phase::Table, Phase::Copies(None), Phase::Copies(Some(key))] {
+        let stripe = StripeId {
+            meta_group: MetaGroupId(1),
+            lease: LeaseId(2),
+            counter: 3,
+        };
+        let key = ShardKey {
+            stripe,
+            index: ShardIndex::new(13).unwrap(),
+            digest: Digest([4; 16]),
+        };
+        for phase in [
+            Phase::Idle,
+            Phase::Table,
+            Phase::Copies(None),
+            Phase::Copies(Some(key)),
+        ] {
             let state = ScrubState {
                 phase,
                 uptime_s: 9,
@@ -155,14 +185,20 @@ mod tests {
     #[test]
     fn cycle_is_due_on_schedule_or_on_request() {
         let day = Some(Duration::from_secs(86_400));
-        let mut state = ScrubState { uptime_s: 10, ..ScrubState::default() };
+        let mut state = ScrubState {
+            uptime_s: 10,
+            ..ScrubState::default()
+        };
         assert!(!state.is_due(FIRST, 0, day), "it has just started");
         state.uptime_s = 600;
         assert!(state.is_due(FIRST, 0, day) && !state.is_due(FIRST, 0, None));
         state.begin(0, 1);
         state.uptime_s = 90_000;
         assert!(!state.is_due(FIRST, 0, day), "it is still running");
-        assert!(state.is_due(FIRST, 1, None), "a request covers all current data, so the cycle restarts");
+        assert!(
+            state.is_due(FIRST, 1, None),
+            "a request covers all current data, so the cycle restarts"
+        );
         state.begin(1, 1);
         assert!(state.is_requested() && !state.is_due(FIRST, 1, day));
         state.end();
@@ -176,11 +212,15 @@ mod tests {
     #[test]
     fn first_cycles_are_staggered_and_finish_in_time() {
         let cycle = Duration::from_secs(14 * 86_400);
-        let mut begin: Vec<_> =
-            (0..2400).map(|id| first_cycle_delay(TargetId(id), cycle).as_secs()).collect();
+        let mut begin: Vec<_> = (0..2400)
+            .map(|id| first_cycle_delay(TargetId(id), cycle).as_secs())
+            .collect();
         begin.sort_unstable();
         assert!(begin[0] >= 600 && begin[2399] <= 600 + cycle.as_secs() / 5);
         let min_spread = begin.windows(50).map(|window| window[49] - window[0]).min();
-        assert!(min_spread > Some(3600), "50 of them within {min_spread:?} s");
+        assert!(
+            min_spread > Some(3600),
+            "50 of them within {min_spread:?} s"
+        );
     }
 }

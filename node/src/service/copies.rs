@@ -17,16 +17,27 @@ pub(super) fn list_page(
     request: u32,
     pending: PendingResponse,
 ) {
-    let (after, limit) = (after.map(ShardKey::from), usize::from(limit.clamp(1, COPIES_MAX)));
+    let (after, limit) = (
+        after.map(ShardKey::from),
+        usize::from(limit.clamp(1, COPIES_MAX)),
+    );
     tokio::spawn(async move {
-        let page = target.run_blocking(move |target| target.copies(after, limit)).await;
+        let page = target
+            .run_blocking(move |target| target.copies(after, limit))
+            .await;
         let result = page.and_then(|page| page).map(to_response);
         pending.send(StorageResponse::Copies { request, result });
     });
 }
 
 fn to_response(Page { copies, next }: Page) -> Copies {
-    let entries =
-        copies.iter().map(|StoredCopy { key, payload_bytes, .. }| (CopyKey::from(key), *payload_bytes));
-    Copies { entries: entries.collect(), next: next.as_ref().map(CopyKey::from) }
+    let entries = copies.iter().map(
+        |StoredCopy {
+             key, payload_bytes, ..
+         }| (CopyKey::from(key), *payload_bytes),
+    );
+    Copies {
+        entries: entries.collect(),
+        next: next.as_ref().map(CopyKey::from),
+    }
 }

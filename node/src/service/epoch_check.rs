@@ -1,14 +1,22 @@
 //! Rejects requests that were made with an outdated cluster map.
 //!
-//! This does not protect data: shards are found by name and digest, and the index groups' fences correct commits made with an old map. It only saves work, since repair would have to move a shard stored at a slot's former target. So few requests are rejected, and most epochs (a node went down or returned, a slot completed, other nodes' slots moved) reject none:
+//! This does not protect data: shards are found by name and digest, and the index groups' fences
+//! correct commits made with an old map. It only saves work, since repair would have to move a
+//! shard stored at a slot's former target. So few requests are rejected, and most epochs (a node
+//! went down or returned, a slot completed, other nodes' slots moved) reject none:
 //!
-//! - a *store* is rejected if its target has lost a slot, or stopped accepting new shards, since the sender's epoch;
-//! - a *fetch* of an existing shard never is. For an absent one, the error distinguishes a missing shard from a moved slot;
-//! - any request for an unknown target is rejected if the sender's map is older than this node's, since the target was replaced.
+//! - a *store* is rejected if its target has lost a slot, or stopped accepting new shards, since
+//!   the sender's epoch;
+//! - a *fetch* of an existing shard never is. For an absent one, the error distinguishes a missing
+//!   shard from a moved slot;
+//! - any request for an unknown target is rejected if the sender's map is older than this node's,
+//!   since the target was replaced.
 //!
-//! Invariant: a sender whose map is as new as this node's is never rejected as stale, so one map refresh and retry suffices.
+//! Invariant: a sender whose map is as new as this node's is never rejected as stale, so one map
+//! refresh and retry suffices.
 //!
-//! A target that is out, or whose node is, serves no requests. A poisoned target accepts no writes; what can still be read from it is verified like any other shard, and may be the last copy.
+//! A target that is out, or whose node is, serves no requests. A poisoned target accepts no writes;
+//! what can still be read from it is verified like any other shard, and may be the last copy.
 
 use parking_lot::RwLock;
 use std::collections::HashMap;
@@ -32,7 +40,10 @@ struct LatestMap {
 
 impl EpochCheck {
     pub(super) fn new(node: NodeId) -> Self {
-        Self { node, latest: RwLock::default() }
+        Self {
+            node,
+            latest: RwLock::default(),
+        }
     }
 
     /// Whether a record may be stored on a target by a sender of this epoch.
@@ -60,7 +71,11 @@ impl EpochCheck {
             ShardError::NotFound => latest.is_stale_sender(target, sender),
             _ => false,
         };
-        if is_stale { ShardError::StaleEpoch } else { error }
+        if is_stale {
+            ShardError::StaleEpoch
+        } else {
+            error
+        }
     }
 
     pub(super) fn epoch(&self) -> Epoch {
@@ -82,7 +97,8 @@ impl EpochCheck {
         latest.map = Arc::clone(map);
     }
 
-    /// Returns the local targets that lost a slot, or stopped accepting new shards, between two maps. After a restart there is no old map, so the sources of moving slots are used.
+    /// Returns the local targets that lost a slot, or stopped accepting new shards, between two
+    /// maps. After a restart there is no old map, so the sources of moving slots are used.
     fn targets_losing_slots(&self, old: &ClusterMap, new: &ClusterMap) -> Vec<TargetId> {
         let is_ours = |target: &TargetId| new.node_of(*target) == Some(self.node);
         let mut targets_losing_slots: Vec<TargetId> = match old.epoch {
@@ -90,12 +106,21 @@ impl EpochCheck {
                 let slots = new.groups.iter().flat_map(|row| &row.slots);
                 slots.flat_map(|slot| &slot.sources).copied().collect()
             }
-            _ => diff(&old.groups, &new.groups).into_iter().map(|moved| moved.from).collect(),
+            _ => diff(&old.groups, &new.groups)
+                .into_iter()
+                .map(|moved| moved.from)
+                .collect(),
         };
-        let accepts_new =
-            |map: &ClusterMap, id| map.targets.get(id).is_some_and(|target| target.state == TargetState::Up);
-        targets_losing_slots
-            .extend(new.targets.keys().filter(|id| accepts_new(old, id) && !accepts_new(new, id)));
+        let accepts_new = |map: &ClusterMap, id| {
+            map.targets
+                .get(id)
+                .is_some_and(|target| target.state == TargetState::Up)
+        };
+        targets_losing_slots.extend(
+            new.targets
+                .keys()
+                .filter(|id| accepts_new(old, id) && !accepts_new(new, id)),
+        );
         targets_losing_slots.retain(is_ours);
         targets_losing_slots
     }
@@ -103,12 +128,21 @@ impl EpochCheck {
 
 impl LatestMap {
     fn is_stale_sender(&self, target: TargetId, sender: Epoch) -> bool {
-        self.slot_lost_at.get(&target).is_some_and(|slot_lost_at| sender < *slot_lost_at)
+        self.slot_lost_at
+            .get(&target)
+            .is_some_and(|slot_lost_at| sender < *slot_lost_at)
     }
 
     fn is_out(&self, node: NodeId, target: TargetId) -> bool {
-        self.map.targets.get(&target).is_some_and(|target| target.state == TargetState::Out)
-            || self.map.nodes.get(&node).is_some_and(|node| node.state == NodeState::Out)
+        self.map
+            .targets
+            .get(&target)
+            .is_some_and(|target| target.state == TargetState::Out)
+            || self
+                .map
+                .nodes
+                .get(&node)
+                .is_some_and(|node| node.state == NodeState::Out)
     }
 }
 
@@ -121,19 +155,37 @@ mod tests {
 
     /// A cluster in which each node has one target with the same id.
     fn cluster(nodes: u32) -> ClusterMap {
-        let mut map = ClusterMap { epoch: Epoch(5), ..ClusterMap::default() };
+        let mut map = ClusterMap {
+            epoch: Epoch(5),
+            ..ClusterMap::default()
+        };
         (1..=nodes).for_each(|id| join(&mut map, id));
         map.groups = plan(&map, 16);
         map
     }
 
     fn join(map: &mut ClusterMap, id: u32) {
-        let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
+        let node = Node {
+            endpoints: Vec::new(),
+            rack: "r".to_owned(),
+            state: NodeState::Up,
+        };
         map.nodes.insert(NodeId(id), node);
-        map.targets.insert(TargetId(id), Target { node: NodeId(id), weight: 1, state: TargetState::Up });
+        map.targets.insert(
+            TargetId(id),
+            Target {
+                node: NodeId(id),
+                weight: 1,
+                state: TargetState::Up,
+            },
+        );
     }
 
-    fn advance_epoch(epoch_check: &EpochCheck, map: &mut ClusterMap, change: impl FnOnce(&mut ClusterMap)) {
+    fn advance_epoch(
+        epoch_check: &EpochCheck,
+        map: &mut ClusterMap,
+        change: impl FnOnce(&mut ClusterMap),
+    ) {
         change(map);
         map.epoch.0 += 1;
         epoch_check.set_map(&Arc::new(map.clone()));
@@ -143,27 +195,49 @@ mod tests {
     fn only_a_moved_slot_makes_older_sender_stale() {
         let (epoch_check, mut map) = (EpochCheck::new(NodeId(1)), cluster(14));
         epoch_check.set_map(&Arc::new(map.clone()));
-        assert_eq!(epoch_check.admit(OURS, Epoch(1)), Ok(()), "no slot is known to have moved");
+        assert_eq!(
+            epoch_check.admit(OURS, Epoch(1)),
+            Ok(()),
+            "no slot is known to have moved"
+        );
         advance_epoch(&epoch_check, &mut map, |map| {
             map.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down
         });
         advance_epoch(&epoch_check, &mut map, |map| {
             map.targets.get_mut(&TargetId(7)).unwrap().state = TargetState::Poisoned;
         });
-        assert_eq!(epoch_check.admit(OURS, Epoch(5)), Ok(()), "others' troubles");
-        // Doubling the cluster takes slots from every node; a single new node might take only the poisoned target's.
+        assert_eq!(
+            epoch_check.admit(OURS, Epoch(5)),
+            Ok(()),
+            "others' troubles"
+        );
+        // Doubling the cluster takes slots from every node; a single new node might take only the
+        // poisoned target's.
         advance_epoch(&epoch_check, &mut map, |map| {
             (15..=28).for_each(|id| join(map, id));
             map.groups = rebalance(&map.groups, map);
         });
         assert_eq!(map.epoch, Epoch(8));
-        assert_eq!(epoch_check.admit(OURS, Epoch(7)), Err(ShardError::StaleEpoch));
+        assert_eq!(
+            epoch_check.admit(OURS, Epoch(7)),
+            Err(ShardError::StaleEpoch)
+        );
         assert_eq!(epoch_check.admit(OURS, Epoch(8)), Ok(()));
         let explained = |sender| epoch_check.explain(ShardError::NotFound, OURS, Epoch(sender));
-        assert_eq!((explained(7), explained(8)), (ShardError::StaleEpoch, ShardError::NotFound));
-        let explained = |sender| epoch_check.explain(ShardError::UnknownTarget, TargetId(99), Epoch(sender));
-        assert_eq!((explained(7), explained(8)), (ShardError::StaleEpoch, ShardError::UnknownTarget));
-        assert_eq!(epoch_check.explain(ShardError::Damaged, OURS, Epoch(1)), ShardError::Damaged);
+        assert_eq!(
+            (explained(7), explained(8)),
+            (ShardError::StaleEpoch, ShardError::NotFound)
+        );
+        let explained =
+            |sender| epoch_check.explain(ShardError::UnknownTarget, TargetId(99), Epoch(sender));
+        assert_eq!(
+            (explained(7), explained(8)),
+            (ShardError::StaleEpoch, ShardError::UnknownTarget)
+        );
+        assert_eq!(
+            epoch_check.explain(ShardError::Damaged, OURS, Epoch(1)),
+            ShardError::Damaged
+        );
         epoch_check.set_map(&Arc::new(cluster(3)));
         assert_eq!(epoch_check.epoch(), Epoch(8), "an older map is ignored");
         // After a restart, moving slots are found in the map.
@@ -184,7 +258,10 @@ mod tests {
             (epoch_check.admit(OURS, Epoch(5)), epoch_check.serves(OURS)),
             (Err(ShardError::StaleEpoch), false)
         );
-        assert_eq!(epoch_check.admit(OURS, Epoch(6)), Err(ShardError::TargetOut));
+        assert_eq!(
+            epoch_check.admit(OURS, Epoch(6)),
+            Err(ShardError::TargetOut)
+        );
         advance_epoch(&epoch_check, &mut map, |map| {
             map.targets.get_mut(&OURS).unwrap().state = TargetState::Up;
             map.nodes.get_mut(&NodeId(1)).unwrap().state = NodeState::Out;

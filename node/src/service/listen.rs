@@ -1,4 +1,5 @@
-//! Accepts connections from peers that prove the cluster key and name this cluster and node, if memory is available.
+//! Accepts connections from peers that prove the cluster key and name this cluster and node, if
+//! memory is available.
 
 use super::NodeState;
 use super::session::{Session, wait_for_stop};
@@ -7,7 +8,8 @@ use crate::StartError;
 use crate::config::{NodeConfig, REPAIR_BYTES_MIN};
 use std::sync::Arc;
 use tenfour_rdma::{
-    AcceptError, Domain, DomainConfig, Endpoint, Incoming, Listener, MESSAGE_BYTES_MAX, providers_of,
+    AcceptError, Domain, DomainConfig, Endpoint, Incoming, Listener, MESSAGE_BYTES_MAX,
+    providers_of,
 };
 use tenfour_types::record::RECORD_BYTES_MAX;
 use tenfour_types::shard_service::{FromNode, Hello};
@@ -15,7 +17,8 @@ use tenfour_types::{Epoch, Remote, Wire};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
-/// Maximum number of connections per endpoint: all gateways and, during a large repair, most other nodes.
+/// Maximum number of connections per endpoint: all gateways and, during a large repair, most other
+/// nodes.
 const CONNECTIONS_MAX: usize = 2048;
 
 /// Validates the configuration.
@@ -30,10 +33,14 @@ pub(crate) fn check(config: &NodeConfig) -> Result<(), StartError> {
         return Err(StartError::Config("no fabric endpoint is configured"));
     }
     if config.staging_bytes < STAGING_BYTES_MIN {
-        return Err(StartError::Config("the staging memory must be at least 16 MiB"));
+        return Err(StartError::Config(
+            "the staging memory must be at least 16 MiB",
+        ));
     }
     if config.slots_per_peer == 0 {
-        return Err(StartError::Config("each peer needs at least one staging slot"));
+        return Err(StartError::Config(
+            "each peer needs at least one staging slot",
+        ));
     }
     if slots_message_bytes(config.slots_per_peer) > MESSAGE_BYTES_MAX {
         return Err(StartError::Config(
@@ -41,18 +48,31 @@ pub(crate) fn check(config: &NodeConfig) -> Result<(), StartError> {
         ));
     }
     if (1..REPAIR_BYTES_MIN).contains(&config.repair.memory_bytes) {
-        return Err(StartError::Config("the repair memory must be at least 32 MiB"));
+        return Err(StartError::Config(
+            "the repair memory must be at least 32 MiB",
+        ));
     }
     if (config.segment_bytes as usize) < 4 * RECORD_BYTES_MAX {
-        return Err(StartError::Config("the segment size must be at least 8 MiB"));
+        return Err(StartError::Config(
+            "the segment size must be at least 8 MiB",
+        ));
     }
     Ok(())
 }
 
 /// Returns the maximum size of the first message to a peer with this many slots.
 fn slots_message_bytes(slots: u16) -> usize {
-    let widest = Remote { address: u64::MAX, bytes: u32::MAX, key: u64::MAX };
-    FromNode::Slots { slots: vec![widest; usize::from(slots)], epoch: Epoch(u64::MAX) }.to_bytes().len()
+    let widest = Remote {
+        address: u64::MAX,
+        bytes: u32::MAX,
+        key: u64::MAX,
+    };
+    FromNode::Slots {
+        slots: vec![widest; usize::from(slots)],
+        epoch: Epoch(u64::MAX),
+    }
+    .to_bytes()
+    .len()
 }
 
 /// The listeners and their sessions.
@@ -63,24 +83,40 @@ pub(crate) struct Listeners {
 }
 
 impl Listeners {
-    pub(crate) async fn start(config: &NodeConfig, inner: &Arc<NodeState>) -> Result<Self, StartError> {
+    pub(crate) async fn start(
+        config: &NodeConfig,
+        inner: &Arc<NodeState>,
+    ) -> Result<Self, StartError> {
         let name = format!("node-{}", config.node.0);
         let key = config.cluster_key.clone();
         let (providers, optional) = providers_of(&config.fabric);
-        let mut settings = DomainConfig::with_providers(providers, &name, key, config.staging_bytes);
+        let mut settings =
+            DomainConfig::with_providers(providers, &name, key, config.staging_bytes);
         settings.tunables = config.tunables.clone();
         let staging = Staging::new(Domain::open_with_fallback(settings, &optional)?);
         let (stop, stopped) = watch::channel(false);
-        let mut listening = Self { endpoints: Vec::new(), tasks: Vec::new(), stop };
+        let mut listening = Self {
+            endpoints: Vec::new(),
+            tasks: Vec::new(),
+            stop,
+        };
         let listeners = staging.domain.listen_all(&config.fabric).await;
-        let listeners = listeners.map_err(|(endpoint, source)| StartError::Listen { endpoint, source })?;
+        let listeners =
+            listeners.map_err(|(endpoint, source)| StartError::Listen { endpoint, source })?;
         for listener in listeners {
             listening.endpoints.push(listener.local_endpoint());
-            let accepting = accept_all(Arc::clone(inner), staging.clone(), listener, stopped.clone());
+            let accepting = accept_all(
+                Arc::clone(inner),
+                staging.clone(),
+                listener,
+                stopped.clone(),
+            );
             listening.tasks.push(tokio::spawn(accepting));
         }
         if listening.endpoints.is_empty() {
-            return Err(StartError::Config("failed to listen on any fabric endpoint"));
+            return Err(StartError::Config(
+                "failed to listen on any fabric endpoint",
+            ));
         }
         Ok(listening)
     }
@@ -116,7 +152,12 @@ async fn accept_all(
         };
         match incoming {
             Ok(incoming) if sessions.len() < CONNECTIONS_MAX => {
-                sessions.spawn(serve(Arc::clone(&inner), staging.clone(), incoming, stopped.clone()));
+                sessions.spawn(serve(
+                    Arc::clone(&inner),
+                    staging.clone(),
+                    incoming,
+                    stopped.clone(),
+                ));
             }
             Ok(incoming) => {
                 tracing::warn!("rejected a connection: too many connections");
@@ -140,14 +181,19 @@ async fn serve(
     mut stopped: watch::Receiver<bool>,
 ) {
     let hello = match Hello::from_bytes(incoming.private_data()) {
-        Ok(hello) if hello.cluster == inner.cluster && hello.accepts_any_node() => {
-            Hello { node: inner.node, ..hello }
-        }
+        Ok(hello) if hello.cluster == inner.cluster && hello.accepts_any_node() => Hello {
+            node: inner.node,
+            ..hello
+        },
         Ok(_) if inner.backups_only => return incoming.reject().await,
         Ok(hello) if (hello.cluster, hello.node) == (inner.cluster, inner.node) => hello,
         Ok(hello) => {
             let ours = (inner.cluster, inner.node);
-            tracing::warn!(?hello, ?ours, "rejected a peer that expects a different node or cluster");
+            tracing::warn!(
+                ?hello,
+                ?ours,
+                "rejected a peer that expects a different node or cluster"
+            );
             return incoming.reject().await;
         }
         Err(error) => {
@@ -155,7 +201,11 @@ async fn serve(
             return incoming.reject().await;
         }
     };
-    let Some(reserved) = staging.reserve(if hello.will_store { inner.slots_per_peer } else { 0 }) else {
+    let Some(reserved) = staging.reserve(if hello.will_store {
+        inner.slots_per_peer
+    } else {
+        0
+    }) else {
         tracing::warn!("rejected a peer: no staging memory is left");
         return incoming.reject().await;
     };
@@ -168,7 +218,11 @@ async fn serve(
         () = wait_for_stop(&mut stopped) => return connection.close().await,
     };
     match memory {
-        Ok(memory) => Session::new(inner, connection, reserved, !hello.will_store).run(memory, stopped).await,
+        Ok(memory) => {
+            Session::new(inner, connection, reserved, !hello.will_store)
+                .run(memory, stopped)
+                .await
+        }
         Err(error) => {
             tracing::warn!(%error, "failed to allocate staging slots for a peer");
             connection.close().await;
@@ -186,21 +240,36 @@ mod tests {
     #[tokio::test]
     async fn new_peer_gets_slot_once_memory_is_free() {
         let key = ClusterKey::from_bytes([3; 32]);
-        let open =
-            |name, bytes| Domain::open(DomainConfig::new(Provider::Tcp, name, key.clone(), bytes)).unwrap();
-        let (staging, client) = (Staging::new(open("node", STAGING_BYTES_MIN)), open("client", 1 << 20));
+        let open = |name, bytes| {
+            Domain::open(DomainConfig::new(Provider::Tcp, name, key.clone(), bytes)).unwrap()
+        };
+        let (staging, client) = (
+            Staging::new(open("node", STAGING_BYTES_MIN)),
+            open("client", 1 << 20),
+        );
         let pool = staging.domain.pool().clone();
         let in_use: Vec<_> = std::iter::from_fn(|| pool.try_lease(RECORD_BYTES_MAX)).collect();
         let config = NodeConfig::new(ClusterId([1; 16]), key.clone(), NodeId(1));
         let inner = Arc::new(NodeState::new(&config));
-        let mut listener = staging.domain.listen(&"tcp:127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let mut listener = staging
+            .domain
+            .listen(&"tcp:127.0.0.1:0".parse().unwrap())
+            .await
+            .unwrap();
         let at = listener.local_endpoint();
         let (stop, stopped) = watch::channel(false);
-        let serving = async { serve(inner, staging, listener.accept().await.unwrap(), stopped).await };
+        let serving =
+            async { serve(inner, staging, listener.accept().await.unwrap(), stopped).await };
         let connecting = async {
-            let hello = Hello { cluster: config.cluster, node: config.node, will_store: true };
-            let options =
-                ConnectOptions { private_data: hello.to_bytes(), deadline: Duration::from_secs(30) };
+            let hello = Hello {
+                cluster: config.cluster,
+                node: config.node,
+                will_store: true,
+            };
+            let options = ConnectOptions {
+                private_data: hello.to_bytes(),
+                deadline: Duration::from_secs(30),
+            };
             let connection = client.connect(&at, options).await.unwrap();
             // A node that did not wait for memory would have responded by now.
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -210,8 +279,13 @@ mod tests {
             received
         };
         let ((), received) = tokio::join!(serving, connecting);
-        let Ok(Received::Message(message)) = received else { panic!("{received:?}") };
+        let Ok(Received::Message(message)) = received else {
+            panic!("{received:?}")
+        };
         let response = FromNode::from_bytes(&message).unwrap();
-        assert!(matches!(&response, FromNode::Slots { slots, .. } if !slots.is_empty()), "{response:?}");
+        assert!(
+            matches!(&response, FromNode::Slots { slots, .. } if !slots.is_empty()),
+            "{response:?}"
+        );
     }
 }

@@ -1,6 +1,8 @@
 //! The shard service, which gateways and repairing nodes use (`tenfour_types::shard_service`).
 //!
-//! Each connection has one task, to whose queue the disk threads send their results. Staging memory is divided among peers as they connect. Invariant: whatever a peer sends, and however it fails, its slots return to the pool and other peers are unaffected.
+//! Each connection has one task, to whose queue the disk threads send their results. Staging memory
+//! is divided among peers as they connect. Invariant: whatever a peer sends, and however it fails,
+//! its slots return to the pool and other peers are unaffected.
 
 mod copies;
 mod epoch_check;
@@ -57,9 +59,21 @@ impl NodeState {
             flushes: 0,
         });
         let configured = configured.collect();
-        let NodeConfig { cluster, node, slots_per_peer, backups_only, .. } = *config;
-        let opening = config.targets.iter().map(|target| (target.id, DiskState::Opening(Arc::default())));
-        let (targets, disk_states) = (watch::Sender::default(), watch::Sender::new(opening.collect()));
+        let NodeConfig {
+            cluster,
+            node,
+            slots_per_peer,
+            backups_only,
+            ..
+        } = *config;
+        let opening = config
+            .targets
+            .iter()
+            .map(|target| (target.id, DiskState::Opening(Arc::default())));
+        let (targets, disk_states) = (
+            watch::Sender::default(),
+            watch::Sender::new(opening.collect()),
+        );
         Self {
             targets,
             configured,
@@ -77,14 +91,20 @@ impl NodeState {
     /// Starts serving a target.
     pub(crate) fn add_target(&self, target: Target<Buffer>) {
         let id = target.id();
-        self.targets.send_modify(|targets| drop(targets.insert(id, Arc::new(target))));
-        self.disk_states.send_modify(|disk_states| drop(disk_states.remove(&id)));
+        self.targets
+            .send_modify(|targets| drop(targets.insert(id, Arc::new(target))));
+        self.disk_states
+            .send_modify(|disk_states| drop(disk_states.remove(&id)));
     }
 
     /// Resolves when a target is open.
     pub(crate) async fn wait_for_any_target(&self) {
         // Cannot fail: `self` holds the sender.
-        let _ = self.targets.subscribe().wait_for(|targets| !targets.is_empty()).await;
+        let _ = self
+            .targets
+            .subscribe()
+            .wait_for(|targets| !targets.is_empty())
+            .await;
     }
 
     /// Watches the set of open targets.
@@ -105,7 +125,8 @@ impl NodeState {
         *self.helper.write() = Arc::downgrade(helper);
     }
 
-    /// The last topology from the metadata service or, if there was none since the start, the newest one on the open targets.
+    /// The last topology from the metadata service or, if there was none since the start, the
+    /// newest one on the open targets.
     pub(crate) fn topology(&self) -> Option<Arc<Topology>> {
         let live = self.topology.read().clone();
         live.or_else(|| {
@@ -135,7 +156,10 @@ impl NodeState {
     pub(crate) fn statuses(&self) -> Vec<TargetStatus> {
         let targets = self.targets();
         let mut statuses: Vec<_> = targets.values().map(|target| target.status()).collect();
-        let unopened = self.configured.iter().filter(|status| !targets.contains_key(&status.target));
+        let unopened = self
+            .configured
+            .iter()
+            .filter(|status| !targets.contains_key(&status.target));
         statuses.extend(unopened.cloned());
         statuses.sort_unstable_by_key(|status| status.target);
         statuses

@@ -1,8 +1,12 @@
 //! One peer connection, from granting its slots until it closes.
 //!
-//! A single task owns all state. It handles peer messages and storage responses in sequence, and never waits for a disk. Each slot cycles: granted → written by the peer → sealed (the peer can no longer change it) → verified → passed in place to the target's thread → acknowledged together with its next grant. No data is copied.
+//! A single task owns all state. It handles peer messages and storage responses in sequence, and
+//! never waits for a disk. Each slot cycles: granted → written by the peer → sealed (the peer can
+//! no longer change it) → verified → passed in place to the target's thread → acknowledged together
+//! with its next grant. No data is copied.
 //!
-//! Invariant: a successful `Stored` is sent only with the [`Durable`] from the target's group commit.
+//! Invariant: a successful `Stored` is sent only with the [`Durable`] from the target's group
+//! commit.
 
 mod compute;
 
@@ -19,7 +23,8 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use tenfour_rdma::{
-    Buffer, Completion, Connection, Grant, LeaseError, Open, Pool, Received, Remote, WHILE_CONNECTED,
+    Buffer, Completion, Connection, Grant, LeaseError, Open, Pool, Received, Remote,
+    WHILE_CONNECTED,
 };
 use tenfour_types::Wire;
 use tenfour_types::limits::SHARD_BYTES_MAX;
@@ -27,13 +32,15 @@ use tenfour_types::record::{RECORD_BYTES_MAX, TABLE_OFFSET};
 use tenfour_types::shard_service::{FromNode, ShardError, ShardRef, TOPOLOGY_CHUNK_BYTES, ToNode};
 use tokio::sync::{mpsc, watch};
 
-/// Maximum number of fetches per peer that are waiting for memory or disk. Further ones are rejected.
+/// Maximum number of fetches per peer that are waiting for memory or disk. Further ones are
+/// rejected.
 const FETCHES_MAX: usize = 256;
 /// Maximum number of concurrent verify requests per peer. Further ones are rejected.
 const VERIFIES_MAX: usize = 4;
 /// Maximum number of shards per verify request, as set by the protocol.
 const VERIFY_SHARDS_MAX: usize = 256;
-/// Maximum number of completions held instead of awaited. The peer's next message confirms them more cheaply.
+/// Maximum number of completions held instead of awaited. The peer's next message confirms them
+/// more cheaply.
 const DEFERRED_COMPLETIONS_MAX: usize = 16;
 /// Largest fetch whose completion may be deferred, since that also holds its buffer.
 const DEFERRED_BYTES_MAX: usize = 64 << 10;
@@ -87,7 +94,8 @@ impl Session {
         reserved: SlotReservation,
         is_background: bool,
     ) -> Self {
-        // The channel is unbounded, but each entry belongs to a slot, a fetch or a verified shard, all of which are limited.
+        // The channel is unbounded, but each entry belongs to a slot, a fetch or a verified shard,
+        // all of which are limited.
         let (response_tx, response_rx) = mpsc::unbounded_channel();
         Self {
             inner,
@@ -107,7 +115,8 @@ impl Session {
         }
     }
 
-    /// Serves the peer until it disconnects or violates the protocol, or the node stops. `memory` backs its slots.
+    /// Serves the peer until it disconnects or violates the protocol, or the node stops. `memory`
+    /// backs its slots.
     pub(super) async fn run(mut self, memory: Vec<Buffer>, mut stopped: watch::Receiver<bool>) {
         let result = match self.grant_slots(memory).await {
             Ok(()) => self.serve(&mut stopped).await,
@@ -152,23 +161,33 @@ impl Session {
             self.slots.push(Some(grant));
         }
         let slots = self.slots.iter().flatten().map(Grant::remote).collect();
-        self.send(&FromNode::Slots { slots, epoch: self.inner.epoch_check.epoch() }).await
+        self.send(&FromNode::Slots {
+            slots,
+            epoch: self.inner.epoch_check.epoch(),
+        })
+        .await
     }
 
     fn grant(&self, mut buffer: Buffer) -> Result<Grant<Open>, SessionError> {
-        // Clear the header, so that a stale record is not mistaken for one that the peer claims to have written.
+        // Clear the header, so that a stale record is not mistaken for one that the peer claims to
+        // have written.
         if let Some(head) = buffer.get_mut(..TABLE_OFFSET) {
             head.fill(0);
         }
-        let granted = self.connection.grant_write(buffer, 0..RECORD_BYTES_MAX, WHILE_CONNECTED);
+        let granted = self
+            .connection
+            .grant_write(buffer, 0..RECORD_BYTES_MAX, WHILE_CONNECTED);
         Ok(granted.map_err(|rejected| rejected.error)?)
     }
 
-    /// Handles a record written to a slot: revokes the grant, verifies the record and passes it to the target.
+    /// Handles a record written to a slot: revokes the grant, verifies the record and passes it to
+    /// the target.
     async fn on_record(&mut self, value: u32, bytes: u32) -> Result<(), SessionError> {
         let slot = u16::try_from(value).map_err(|_| SessionError::Protocol("no such slot"))?;
         let grant = self.slots.get_mut(usize::from(slot)).and_then(Option::take);
-        let grant = grant.ok_or(SessionError::Protocol("write to a slot that was not granted"))?;
+        let grant = grant.ok_or(SessionError::Protocol(
+            "write to a slot that was not granted",
+        ))?;
         let memory = grant.seal().await.into_buffer();
         let record = match Verified::verify(memory, bytes as usize) {
             Ok(record) => record,
@@ -176,30 +195,40 @@ impl Session {
         };
         let (id, sender) = (record.header().target, record.header().epoch);
         let Some(target) = self.inner.target(id) else {
-            let error = self.inner.epoch_check.explain(self.inner.unavailable_error(id), id, sender);
+            let error =
+                self.inner
+                    .epoch_check
+                    .explain(self.inner.unavailable_error(id), id, sender);
             return self.on_stored(slot, record.into_memory(), Err(error)).await;
         };
         if let Err(error) = self.inner.epoch_check.admit(id, sender) {
             return self.on_stored(slot, record.into_memory(), Err(error)).await;
         }
         let pending = self.pending();
-        target
-            .store(record, Box::new(move |outcome| pending.send(StorageResponse::Stored { slot, outcome })));
+        target.store(
+            record,
+            Box::new(move |outcome| pending.send(StorageResponse::Stored { slot, outcome })),
+        );
         Ok(())
     }
 
     async fn on_response(&mut self, response: StorageResponse) -> Result<(), SessionError> {
         match response {
-            StorageResponse::Stored { slot, outcome: StoreOutcome { memory, result } } => {
-                self.on_stored(slot, memory, result).await
-            }
+            StorageResponse::Stored {
+                slot,
+                outcome: StoreOutcome { memory, result },
+            } => self.on_stored(slot, memory, result).await,
             StorageResponse::Fetched { fetch, result } => self.on_fetched(fetch, result).await,
-            StorageResponse::Computed { request, into, result } => {
-                self.on_computed(request, into, result).await
-            }
-            StorageResponse::Verified { request, position, result } => {
-                self.on_verified(request, position, result).await
-            }
+            StorageResponse::Computed {
+                request,
+                into,
+                result,
+            } => self.on_computed(request, into, result).await,
+            StorageResponse::Verified {
+                request,
+                position,
+                result,
+            } => self.on_verified(request, position, result).await,
             StorageResponse::Copies { request, result } => {
                 self.listing = self.listing.saturating_sub(1);
                 self.send(&FromNode::Copies { request, result }).await
@@ -224,37 +253,107 @@ impl Session {
         if let Some(entry) = self.slots.get_mut(usize::from(slot)) {
             *entry = Some(grant);
         }
-        self.send(&FromNode::Stored { slot, result: result.map(|_durable: Durable| ()), next }).await
+        self.send(&FromNode::Stored {
+            slot,
+            result: result.map(|_durable: Durable| ()),
+            next,
+        })
+        .await
     }
 
     async fn on_message(&mut self, message: &[u8]) -> Result<(), SessionError> {
-        match ToNode::from_bytes(message).map_err(|_| SessionError::Protocol("malformed message"))? {
-            ToNode::Fetch { request, shard, offset, bytes, into } => {
+        match ToNode::from_bytes(message)
+            .map_err(|_| SessionError::Protocol("malformed message"))?
+        {
+            ToNode::Fetch {
+                request,
+                shard,
+                offset,
+                bytes,
+                into,
+            } => {
                 let (epoch, unverified) = (None, false);
-                self.fetch(Fetch { request, shard, offset, bytes, into, epoch, unverified }).await
+                self.fetch(Fetch {
+                    request,
+                    shard,
+                    offset,
+                    bytes,
+                    into,
+                    epoch,
+                    unverified,
+                })
+                .await
             }
-            ToNode::FetchAtEpoch { epoch, request, shard, offset, bytes, into } => {
+            ToNode::FetchAtEpoch {
+                epoch,
+                request,
+                shard,
+                offset,
+                bytes,
+                into,
+            } => {
                 let (epoch, unverified) = (Some(epoch), false);
-                self.fetch(Fetch { request, shard, offset, bytes, into, epoch, unverified }).await
+                self.fetch(Fetch {
+                    request,
+                    shard,
+                    offset,
+                    bytes,
+                    into,
+                    epoch,
+                    unverified,
+                })
+                .await
             }
-            ToNode::FetchUnverified { epoch, request, shard, offset, bytes, into } => {
+            ToNode::FetchUnverified {
+                epoch,
+                request,
+                shard,
+                offset,
+                bytes,
+                into,
+            } => {
                 let (epoch, unverified) = (Some(epoch), true);
-                self.fetch(Fetch { request, shard, offset, bytes, into, epoch, unverified }).await
+                self.fetch(Fetch {
+                    request,
+                    shard,
+                    offset,
+                    bytes,
+                    into,
+                    epoch,
+                    unverified,
+                })
+                .await
             }
-            ToNode::Reconstruct { request, row, index, into } => {
-                self.compute(request, *row, index, into).await
-            }
+            ToNode::Reconstruct {
+                request,
+                row,
+                index,
+                into,
+            } => self.compute(request, *row, index, into).await,
             ToNode::Verify { request, shards } => self.verify(request, &shards).await,
             ToNode::Status { request } => {
                 let targets = self.inner.statuses();
                 self.send(&FromNode::Status { request, targets }).await
             }
             ToNode::Topology { request, offset } => {
-                let encoded = self.inner.topology().map(|topology| topology.to_bytes()).unwrap_or_default();
-                let chunk = encoded.into_iter().skip(offset as usize).take(TOPOLOGY_CHUNK_BYTES).collect();
+                let encoded = self
+                    .inner
+                    .topology()
+                    .map(|topology| topology.to_bytes())
+                    .unwrap_or_default();
+                let chunk = encoded
+                    .into_iter()
+                    .skip(offset as usize)
+                    .take(TOPOLOGY_CHUNK_BYTES)
+                    .collect();
                 self.send(&FromNode::Topology { request, chunk }).await
             }
-            ToNode::ListCopies { request, target, after, limit } => {
+            ToNode::ListCopies {
+                request,
+                target,
+                after,
+                limit,
+            } => {
                 let error = match self.inner.target(target) {
                     Some(target) if self.listing < PAGES_MAX => {
                         self.listing += 1;
@@ -264,13 +363,18 @@ impl Session {
                     Some(_) => ShardError::Overloaded,
                     None => self.inner.unavailable_error(target),
                 };
-                self.send(&FromNode::Copies { request, result: Err(error) }).await
+                self.send(&FromNode::Copies {
+                    request,
+                    result: Err(error),
+                })
+                .await
             }
         }
     }
 
     async fn fetch(&mut self, fetch: Fetch) -> Result<(), SessionError> {
-        let rejection = if fetch.into.bytes != fetch.bytes || fetch.bytes as usize > SHARD_BYTES_MAX {
+        let rejection = if fetch.into.bytes != fetch.bytes || fetch.bytes as usize > SHARD_BYTES_MAX
+        {
             Some(ShardError::Malformed)
         } else if self.inner.target(fetch.shard.target).is_none() {
             Some(self.inner.unavailable_error(fetch.shard.target))
@@ -286,7 +390,11 @@ impl Session {
         if let Some(error) = rejection {
             return self.reject(&fetch, error).await;
         }
-        let memory = if self.waiting.is_empty() { self.pool.try_lease(buffer_bytes(&fetch)) } else { None };
+        let memory = if self.waiting.is_empty() {
+            self.pool.try_lease(buffer_bytes(&fetch))
+        } else {
+            None
+        };
         match memory {
             Some(memory) => self.read(fetch, memory),
             None => {
@@ -308,7 +416,9 @@ impl Session {
 
     async fn on_leased(&mut self, memory: Result<Buffer, LeaseError>) -> Result<(), SessionError> {
         self.lease = None;
-        let Some(fetch) = self.waiting.pop_front() else { return Ok(()) };
+        let Some(fetch) = self.waiting.pop_front() else {
+            return Ok(());
+        };
         self.wait_for_memory();
         match memory {
             Ok(memory) => {
@@ -320,16 +430,24 @@ impl Session {
     }
 
     fn read(&mut self, fetch: Fetch, memory: Buffer) {
-        let Some(target) = self.inner.target(fetch.shard.target) else { return };
+        let Some(target) = self.inner.target(fetch.shard.target) else {
+            return;
+        };
         let pending = self.pending();
-        let range =
-            FetchRange { key: ShardKey::from(&fetch.shard), offset: fetch.offset, bytes: fetch.bytes };
+        let range = FetchRange {
+            key: ShardKey::from(&fetch.shard),
+            offset: fetch.offset,
+            bytes: fetch.bytes,
+        };
         self.fetching += 1;
         let on_done = move |result: Result<Fetched<Buffer>, (Buffer, ShardError)>| {
             let result = result.map_err(|(_, error)| error);
             pending.send(StorageResponse::Fetched { fetch, result });
         };
-        let options = ReadOptions { unverified: fetch.unverified, background: self.is_background };
+        let options = ReadOptions {
+            unverified: fetch.unverified,
+            background: self.is_background,
+        };
         target.fetch_with(options, range, memory, Box::new(on_done));
     }
 
@@ -352,13 +470,31 @@ impl Session {
         into: Remote,
         fetched: Fetched<Buffer>,
     ) -> Result<(), SessionError> {
-        let Fetched { memory, range, table } = fetched;
+        let Fetched {
+            memory,
+            range,
+            table,
+        } = fetched;
         let bytes = range.len();
         let Some(source) = memory.freeze().slice(range) else {
-            return self.send(&FromNode::Fetched { request, result: Err(ShardError::Disk) }).await;
+            return self
+                .send(&FromNode::Fetched {
+                    request,
+                    result: Err(ShardError::Disk),
+                })
+                .await;
         };
-        let message = Bytes::from(FromNode::Fetched { request, result: Ok(table) }.to_bytes());
-        let completion = self.connection.post_write_then_send(source, into, message).await?;
+        let message = Bytes::from(
+            FromNode::Fetched {
+                request,
+                result: Ok(table),
+            }
+            .to_bytes(),
+        );
+        let completion = self
+            .connection
+            .post_write_then_send(source, into, message)
+            .await?;
         if bytes <= DEFERRED_BYTES_MAX {
             self.defer(completion);
         }
@@ -366,29 +502,54 @@ impl Session {
     }
 
     async fn reject(&mut self, fetch: &Fetch, error: ShardError) -> Result<(), SessionError> {
-        let explained = |epoch| self.inner.epoch_check.explain(error, fetch.shard.target, epoch);
+        let explained = |epoch| {
+            self.inner
+                .epoch_check
+                .explain(error, fetch.shard.target, epoch)
+        };
         let result = Err(fetch.epoch.map_or(error, explained));
-        self.send(&FromNode::Fetched { request: fetch.request, result }).await
+        self.send(&FromNode::Fetched {
+            request: fetch.request,
+            result,
+        })
+        .await
     }
 
     async fn verify(&mut self, request: u32, shards: &[ShardRef]) -> Result<(), SessionError> {
         if shards.len() > VERIFY_SHARDS_MAX || self.verifying.contains_key(&request) {
-            return Err(SessionError::Protocol("verify request is too long or has a duplicate id"));
+            return Err(SessionError::Protocol(
+                "verify request is too long or has a duplicate id",
+            ));
         }
         if shards.is_empty() || self.verifying.len() >= VERIFIES_MAX {
             let results = vec![Err(ShardError::Overloaded); shards.len()];
             return self.send(&FromNode::Verified { request, results }).await;
         }
         let results = vec![Err(ShardError::UnknownTarget); shards.len()];
-        self.verifying.insert(request, PendingVerify { results, remaining: shards.len() });
+        self.verifying.insert(
+            request,
+            PendingVerify {
+                results,
+                remaining: shards.len(),
+            },
+        );
         for (position, shard) in shards.iter().enumerate() {
             let pending = self.pending();
-            let ShardRef { stripe, index, target: target_id, .. } = *shard;
+            let ShardRef {
+                stripe,
+                index,
+                target: target_id,
+                ..
+            } = *shard;
             let on_done = move |result| {
                 if let Err(error @ (ShardError::Damaged | ShardError::Disk)) = result {
                     tracing::warn!(%target_id, %stripe, %index, %error, "found a bad shard; queued for repair");
                 }
-                pending.send(StorageResponse::Verified { request, position, result });
+                pending.send(StorageResponse::Verified {
+                    request,
+                    position,
+                    result,
+                });
             };
             match self.inner.target(shard.target) {
                 Some(target) => target.verify(ShardKey::from(shard), Box::new(on_done)),
@@ -404,7 +565,9 @@ impl Session {
         position: usize,
         result: Result<(), ShardError>,
     ) -> Result<(), SessionError> {
-        let Some(verifying) = self.verifying.get_mut(&request) else { return Ok(()) };
+        let Some(verifying) = self.verifying.get_mut(&request) else {
+            return Ok(());
+        };
         if let Some(entry) = verifying.results.get_mut(position) {
             *entry = result;
         }
@@ -412,12 +575,19 @@ impl Session {
         if verifying.remaining > 0 {
             return Ok(());
         }
-        let results = self.verifying.remove(&request).map(|verifying| verifying.results).unwrap_or_default();
+        let results = self
+            .verifying
+            .remove(&request)
+            .map(|verifying| verifying.results)
+            .unwrap_or_default();
         self.send(&FromNode::Verified { request, results }).await
     }
 
     async fn send(&mut self, message: &FromNode) -> Result<(), SessionError> {
-        let completion = self.connection.post_send(Bytes::from(message.to_bytes())).await?;
+        let completion = self
+            .connection
+            .post_send(Bytes::from(message.to_bytes()))
+            .await?;
         self.defer(completion);
         Ok(())
     }

@@ -10,7 +10,8 @@ use tenfour_types::record::RECORD_BYTES_MAX;
 /// Minimum size of the registered memory: enough for a slot and a fetch of the largest shard.
 pub const STAGING_BYTES_MIN: usize = 4 * (RECORD_BYTES_MAX + fetch_buffer_bytes(SHARD_BYTES_MAX));
 
-/// The registered memory and its number of free staging slots. The last quarter is handed out one slot per peer, so that many more peers can connect than can get their full allowance.
+/// The registered memory and its number of free staging slots. The last quarter is handed out one
+/// slot per peer, so that many more peers can connect than can get their full allowance.
 #[derive(Clone)]
 pub(super) struct Staging {
     pub(super) domain: Domain,
@@ -21,17 +22,28 @@ pub(super) struct Staging {
 impl Staging {
     pub(super) fn new(domain: Domain) -> Self {
         let slots = domain.pool().capacity_bytes() / 4 * 3 / RECORD_BYTES_MAX;
-        Self { domain, free_slots: Arc::new(AtomicUsize::new(slots)), single_slot_threshold: slots / 4 }
+        Self {
+            domain,
+            free_slots: Arc::new(AtomicUsize::new(slots)),
+            single_slot_threshold: slots / 4,
+        }
     }
 
-    /// Reserves up to `max_slots` slots, and at least one unless `max_slots` is zero. Returns `None` if none is free.
+    /// Reserves up to `max_slots` slots, and at least one unless `max_slots` is zero. Returns
+    /// `None` if none is free.
     pub(super) fn reserve(&self, max_slots: u16) -> Option<SlotReservation> {
         let mut slots = 0;
-        let taken = self.free_slots.fetch_update(Ordering::AcqRel, Ordering::Acquire, |free_slots| {
-            slots = usize::from(max_slots).min(free_slots.saturating_sub(self.single_slot_threshold).max(1));
-            free_slots.checked_sub(slots)
-        });
-        taken.ok().map(|_| SlotReservation { staging: self.clone(), slots })
+        let taken =
+            self.free_slots
+                .fetch_update(Ordering::AcqRel, Ordering::Acquire, |free_slots| {
+                    slots = usize::from(max_slots)
+                        .min(free_slots.saturating_sub(self.single_slot_threshold).max(1));
+                    free_slots.checked_sub(slots)
+                });
+        taken.ok().map(|_| SlotReservation {
+            staging: self.clone(),
+            slots,
+        })
     }
 }
 
@@ -42,7 +54,8 @@ pub(super) struct SlotReservation {
 }
 
 impl SlotReservation {
-    /// Leases as many slot buffers as are available now. Waits for the first one: a peer gets no more for the life of its connection, and could store nothing without any.
+    /// Leases as many slot buffers as are available now. Waits for the first one: a peer gets no
+    /// more for the life of its connection, and could store nothing without any.
     pub(super) async fn memory(&self, pool: &Pool) -> Result<Vec<Buffer>, LeaseError> {
         let mut memory = Vec::with_capacity(self.slots);
         if self.slots > 0 {
@@ -59,6 +72,8 @@ impl SlotReservation {
 
 impl Drop for SlotReservation {
     fn drop(&mut self) {
-        self.staging.free_slots.fetch_add(self.slots, Ordering::AcqRel);
+        self.staging
+            .free_slots
+            .fetch_add(self.slots, Ordering::AcqRel);
     }
 }

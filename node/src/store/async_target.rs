@@ -1,4 +1,5 @@
-//! Async wrappers for a target: jobs on its storage threads, and blocking access to its index and directory.
+//! Async wrappers for a target: jobs on its storage threads, and blocking access to its index and
+//! directory.
 //!
 //! Invariant: a job that gets no response because its thread is gone was not executed.
 
@@ -17,7 +18,8 @@ use tokio::time::timeout;
 const POLLS_PER_TIMEOUT: u32 = 8;
 
 impl<M: RecordMemory> Target<M> {
-    /// Awaits `operation`, but returns [`ShardError::Overloaded`] once the disk has spent `stall_timeout` on a single I/O. Jobs that were already submitted may still complete.
+    /// Awaits `operation`, but returns [`ShardError::Overloaded`] once the disk has spent
+    /// `stall_timeout` on a single I/O. Jobs that were already submitted may still complete.
     pub async fn with_stall_timeout<T>(
         &self,
         stall_timeout: Duration,
@@ -25,7 +27,9 @@ impl<M: RecordMemory> Target<M> {
     ) -> Result<T, ShardError> {
         let mut operation = pin!(operation);
         while u128::from(self.view.health().timing.busy_ms()) < stall_timeout.as_millis() {
-            if let Ok(response) = timeout(stall_timeout / POLLS_PER_TIMEOUT, operation.as_mut()).await {
+            if let Ok(response) =
+                timeout(stall_timeout / POLLS_PER_TIMEOUT, operation.as_mut()).await
+            {
                 return response;
             }
         }
@@ -36,7 +40,10 @@ impl<M: RecordMemory> Target<M> {
     pub async fn store_async(&self, record: Verified<M>) -> Result<Durable, ShardError> {
         let (sender, receiver) = oneshot::channel();
         // A send error means that the caller has gone away.
-        self.store(record, Box::new(|StoreOutcome { result, .. }| drop(sender.send(result))));
+        self.store(
+            record,
+            Box::new(|StoreOutcome { result, .. }| drop(sender.send(result))),
+        );
         receiver.await.unwrap_or(Err(ShardError::TargetOut))
     }
 
@@ -48,8 +55,9 @@ impl<M: RecordMemory> Target<M> {
         memory: M,
     ) -> Result<Fetched<M>, ShardError> {
         let (sender, receiver) = oneshot::channel();
-        let forward =
-            |result: Result<_, (M, ShardError)>| drop(sender.send(result.map_err(|(_, error)| error)));
+        let forward = |result: Result<_, (M, ShardError)>| {
+            drop(sender.send(result.map_err(|(_, error)| error)))
+        };
         self.fetch_with(options, range, memory, Box::new(forward));
         receiver.await.unwrap_or(Err(ShardError::TargetOut))
     }

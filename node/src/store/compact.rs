@@ -1,10 +1,16 @@
 //! The compactor thread: empties segments with little live data, so that they can be reused.
 //!
-//! `space` selects victims only if fewer segments will be in use afterwards, so compaction terminates. Live records are read, verified and appended again (`moves`); tombstones that are still needed move too, and the rest are dropped. I/O is rate-limited unless the target is nearly full.
+//! `space` selects victims only if fewer segments will be in use afterwards, so compaction
+//! terminates. Live records are read, verified and appended again (`moves`); tombstones that are
+//! still needed move too, and the rest are dropped. I/O is rate-limited unless the target is nearly
+//! full.
 //!
-//! While the index is incomplete, liveness is unknown, so the thread scans segments into the index instead (`backfill`).
+//! While the index is incomplete, liveness is unknown, so the thread scans segments into the index
+//! instead (`backfill`).
 //!
-//! Invariant: a segment that could not be emptied is not retried until it has fewer live records, or half of the segments have been reused, by which time about half of its tombstones are obsolete.
+//! Invariant: a segment that could not be emptied is not retried until it has fewer live records,
+//! or half of the segments have been reused, by which time about half of its tombstones are
+//! obsolete.
 
 mod backfill;
 
@@ -33,7 +39,9 @@ pub(super) struct Compactor<D: Disk, M> {
     queue: Arc<Queue<AppendJob<M>>>,
     /// Incomplete compaction attempts, by segment generation.
     attempts: HashMap<u64, Attempt>,
-    /// Tombstones still to be written for records that moved before an error. Without them, a rebuilt index would resurrect the old copies once the new ones are deleted. The victim's own tombstones are not included, since the next scan finds them again.
+    /// Tombstones still to be written for records that moved before an error. Without them, a
+    /// rebuilt index would resurrect the old copies once the new ones are deleted. The victim's own
+    /// tombstones are not included, since the next scan finds them again.
     pending_tombstones: Vec<Tombstone>,
 }
 
@@ -57,7 +65,10 @@ fn tombstone_id(tombstone: &Tombstone) -> (u64, u64) {
 }
 
 impl<D: Disk, M: RecordMemory> Compactor<D, M> {
-    pub(super) fn new(shared: Arc<Shared<D>>, queue: Arc<Queue<AppendJob<M>>>) -> std::io::Result<Self> {
+    pub(super) fn new(
+        shared: Arc<Shared<D>>,
+        queue: Arc<Queue<AppendJob<M>>>,
+    ) -> std::io::Result<Self> {
         Ok(Self {
             engine: shared.disk.engine()?,
             shared,
@@ -95,17 +106,22 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     fn victims(&mut self) -> Vec<SegmentHeader> {
         let state = self.shared.space.lock();
         self.shared.space.publish_dead_bytes(&state);
-        self.attempts.retain(|generation, _| state.generations.contains(generation));
+        self.attempts
+            .retain(|generation, _| state.generations.contains(generation));
         let should_retry = |generation, records| {
-            let has_changed =
-                |attempt: &Attempt| records < attempt.records || state.next_order > attempt.retry_at_order;
+            let has_changed = |attempt: &Attempt| {
+                records < attempt.records || state.next_order > attempt.retry_at_order
+            };
             self.attempts.get(&generation).is_none_or(has_changed)
         };
         state.victims(&self.shared.space, should_retry)
     }
 
     fn compact_segment(&mut self, header: &SegmentHeader) -> Result<(), ShardError> {
-        let LiveContents { records, mut tombstones } = self.scan_segment(header)?;
+        let LiveContents {
+            records,
+            mut tombstones,
+        } = self.scan_segment(header)?;
         let usable = self.shared.space.segment_bytes - FIRST_RECORD;
         // If the tombstones alone would fill half a segment, wait until some become obsolete.
         if tombstones.len().div_ceil(TOMBSTONES_MAX) * BLOCK_BYTES <= usable as usize / 2 {
@@ -132,13 +148,19 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             .filter(|segment| segment.header.generation == header.generation);
         if let Some(remaining) = remaining {
             let retry_at_order = state.next_order + state.segments.len() as u64 / 2;
-            self.attempts
-                .insert(header.generation, Attempt { records: remaining.live.records, retry_at_order });
+            self.attempts.insert(
+                header.generation,
+                Attempt {
+                    records: remaining.live.records,
+                    retry_at_order,
+                },
+            );
         }
         Ok(())
     }
 
-    /// Appends the records again, and writes `tombstones` along with those for the old copies. After an error, `tombstones` holds the unwritten ones.
+    /// Appends the records again, and writes `tombstones` along with those for the old copies.
+    /// After an error, `tombstones` holds the unwritten ones.
     fn move_out(
         &mut self,
         header: &SegmentHeader,
@@ -167,12 +189,16 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             tombstones.extend(old_copies);
             self.throttle(u64::from(bytes));
         }
-        self.send(MoveBatch { records: Vec::new(), tombstones: tombstones.clone() })?;
+        self.send(MoveBatch {
+            records: Vec::new(),
+            tombstones: tombstones.clone(),
+        })?;
         tombstones.clear();
         Ok(())
     }
 
-    /// Clears the segment's tombstone references, now that its tombstones have been rewritten elsewhere.
+    /// Clears the segment's tombstone references, now that its tombstones have been rewritten
+    /// elsewhere.
     fn forget_tombstones(&self, header: &SegmentHeader) {
         let mut state = self.shared.space.lock();
         state.clear_tombstone_refs(header);
@@ -183,14 +209,27 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     /// Scans a segment's record headers for live records and needed tombstones.
     fn scan_segment(&mut self, header: &SegmentHeader) -> Result<LiveContents, ShardError> {
         let generations = self.shared.space.lock().generations.clone();
-        let (file, generation) = self.shared.open_segment(header.number).map_err(|_| ShardError::Disk)?;
-        let length = self.shared.disk.length(&file).map_err(|_| ShardError::Disk)?;
+        let (file, generation) = self
+            .shared
+            .open_segment(header.number)
+            .map_err(|_| ShardError::Disk)?;
+        let length = self
+            .shared
+            .disk
+            .length(&file)
+            .map_err(|_| ShardError::Disk)?;
         if generation != header.generation {
             return Err(ShardError::NotFound);
         }
         let mut live = LiveContents::default();
-        let mut scan =
-            SegmentScanner::new(&mut self.engine, file.as_ref(), length, *header, FIRST_RECORD, false);
+        let mut scan = SegmentScanner::new(
+            &mut self.engine,
+            file.as_ref(),
+            length,
+            *header,
+            FIRST_RECORD,
+            false,
+        );
         while let Some(found) = scan.next_record() {
             match found.entry {
                 Entry::Shard(shard) => {
@@ -198,13 +237,16 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                     let row = self.shared.find(&key)?;
                     let is_current =
                         |row: &IndexRow| (row.segment, row.offset) == (header.number, found.offset);
-                    live.records.extend(row.filter(is_current).map(|row| (key, row)));
+                    live.records
+                        .extend(row.filter(is_current).map(|row| (key, row)));
                 }
                 Entry::Tombstones(entries) => {
                     let is_needed = |entry: &Tombstone| {
-                        entry.generation != header.generation && generations.contains(&entry.generation)
+                        entry.generation != header.generation
+                            && generations.contains(&entry.generation)
                     };
-                    live.tombstones.extend(entries.into_iter().filter(is_needed));
+                    live.tombstones
+                        .extend(entries.into_iter().filter(is_needed));
                 }
                 Entry::Torn(_) => {}
             }
@@ -213,7 +255,12 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     }
 
     /// Reads and verifies a record. A damaged or unreadable one stays in place, marked for repair.
-    fn read_record(&mut self, header: &SegmentHeader, key: ShardKey, row: IndexRow) -> Option<MovedRecord> {
+    fn read_record(
+        &mut self,
+        header: &SegmentHeader,
+        key: ShardKey,
+        row: IndexRow,
+    ) -> Option<MovedRecord> {
         let bytes = record_bytes(row.payload_bytes as usize);
         let (file, _) = self.shared.open_segment(header.number).ok()?;
         let mut memory = AlignedBuffer::zeroed(bytes);
@@ -236,16 +283,21 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             return Ok(Vec::new());
         }
         let (sender, receiver) = sync_channel(1);
-        self.queue.push(AppendJob::Move(moves, sender)).map_err(|_| ShardError::Overloaded)?;
+        self.queue
+            .push(AppendJob::Move(moves, sender))
+            .map_err(|_| ShardError::Overloaded)?;
         receiver.recv().map_err(|_| ShardError::TargetOut)?
     }
 
     fn throttle(&self, bytes: u64) {
-        let (per_second, mut state) =
-            (self.shared.space.moved_per_second.load(Ordering::Relaxed), self.shared.space.lock());
+        let (per_second, mut state) = (
+            self.shared.space.moved_per_second.load(Ordering::Relaxed),
+            self.shared.space.lock(),
+        );
         let milliseconds = (bytes * 1000).checked_div(per_second).unwrap_or(0);
         let until = Instant::now() + Duration::from_millis(milliseconds);
-        while Instant::now() < until && !state.is_nearly_full(&self.shared.space) && !state.stopping {
+        while Instant::now() < until && !state.is_nearly_full(&self.shared.space) && !state.stopping
+        {
             self.shared.space.idle.wait_until(&mut state, until);
         }
     }

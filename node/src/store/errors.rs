@@ -10,7 +10,8 @@ use thiserror::Error;
 pub enum OpenError {
     /// A known target's directory has no superblock: the disk was wiped or is not mounted.
     #[error(
-        "the directory has no superblock, although the cluster knows this disk: check that it is mounted. A wiped disk needs a new target id"
+        "the directory has no superblock, although the cluster knows this disk: check that it is \
+         mounted. A wiped disk needs a new target id"
     )]
     Missing,
     /// Creation failed because the directory already holds a target.
@@ -20,14 +21,22 @@ pub enum OpenError {
     #[error("the directory contains segments but no superblock; refusing to initialise it")]
     NotEmpty,
     /// Both copies of the superblock are damaged.
-    #[error("both copies of the superblock are damaged: take the disk out and give it a new target id")]
+    #[error(
+        "both copies of the superblock are damaged: take the disk out and give it a new target id"
+    )]
     SuperblockDamaged,
     /// The directory belongs to another cluster.
     #[error("the directory belongs to cluster {found}, but this node belongs to {expected}")]
-    WrongCluster { found: ClusterId, expected: ClusterId },
+    WrongCluster {
+        found: ClusterId,
+        expected: ClusterId,
+    },
     /// The directory belongs to another target or node.
     #[error("the directory contains disk {} of node {}, expected disk {} of node {}", found.1, found.0, expected.1, expected.0)]
-    WrongTarget { found: (NodeId, TargetId), expected: (NodeId, TargetId) },
+    WrongTarget {
+        found: (NodeId, TargetId),
+        expected: (NodeId, TargetId),
+    },
     /// Another process has the target open.
     #[error("the disk is in use by another process")]
     InUse,
@@ -59,7 +68,10 @@ impl OpenError {
         matches!(self, Self::Disk(error) if error.kind() == ErrorKind::ReadOnlyFilesystem)
     }
 
-    /// Returns whether a known target's data is missing or damaged, so that its shards must be rebuilt elsewhere. A foreign directory, or a problem that an operator can fix, is not a loss. A read-only disk is, as it would be while open, since that usually follows disk errors.
+    /// Returns whether a known target's data is missing or damaged, so that its shards must be
+    /// rebuilt elsewhere. A foreign directory, or a problem that an operator can fix, is not a
+    /// loss. A read-only disk is, as it would be while open, since that usually follows disk
+    /// errors.
     pub fn is_loss(&self) -> bool {
         match self {
             Self::Missing | Self::SuperblockDamaged => true,
@@ -77,8 +89,10 @@ impl OpenError {
     }
 }
 
-/// Returns whether the process or the system ran out of file descriptors. That is transient, and says nothing about the disk.
+/// Returns whether the process or the system ran out of file descriptors. That is transient, and
+/// says nothing about the disk.
 pub(super) fn is_out_of_descriptors(error: &(dyn Error + 'static)) -> bool {
     let code = error.downcast_ref().and_then(io::Error::raw_os_error);
-    matches!(code, Some(libc::EMFILE | libc::ENFILE)) || error.source().is_some_and(is_out_of_descriptors)
+    matches!(code, Some(libc::EMFILE | libc::ENFILE))
+        || error.source().is_some_and(is_out_of_descriptors)
 }

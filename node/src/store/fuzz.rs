@@ -1,6 +1,9 @@
-//! This crate's fuzz targets, for arbitrary bytes on a disk or in a staging slot. Ordinary tests replay them over `fuzz/corpus`.
+//! This crate's fuzz targets, for arbitrary bytes on a disk or in a staging slot. Ordinary tests
+//! replay them over `fuzz/corpus`.
 //!
-//! Each function accepts any input, panics if an invariant is violated, and returns whether the input decoded. Where a checksum would reject nearly all inputs, they are also tried with corrected checksums: outsiders should not be able to produce these, but our own bugs can.
+//! Each function accepts any input, panics if an invariant is violated, and returns whether the
+//! input decoded. Where a checksum would reject nearly all inputs, they are also tried with
+//! corrected checksums: outsiders should not be able to produce these, but our own bugs can.
 
 use super::index::{Checkpoint, IndexRow, SegmentSummary};
 use super::record::{TOMBSTONES_MAX, Verified, read_tombstones, write_tombstones};
@@ -15,17 +18,24 @@ use tenfour_types::record::{STAMP_BYTES, ShardHeader, TABLE_OFFSET, header_bytes
 
 /// The scanned segment's generation, which record stamps must match.
 const GENERATION: u64 = 0x1122_3344_5566_7788;
-/// Input bytes per block of a scanned segment. The rest of each block is zero, so that one input covers many blocks.
+/// Input bytes per block of a scanned segment. The rest of each block is zero, so that one input
+/// covers many blocks.
 const INPUT_BYTES_PER_BLOCK: usize = 192;
 const BLOCKS_MAX: usize = 64;
 
 /// Fuzzes one copy of a superblock, unchanged and with a corrected checksum.
 pub fn superblock(bytes: &[u8]) -> bool {
     let read = |bytes: &[u8]| {
-        Superblock::from_bytes(bytes).ok().flatten().is_some_and(|read| {
-            assert_eq!(Superblock::from_bytes(&read.to_bytes()).ok().flatten(), Some(read));
-            true
-        })
+        Superblock::from_bytes(bytes)
+            .ok()
+            .flatten()
+            .is_some_and(|read| {
+                assert_eq!(
+                    Superblock::from_bytes(&read.to_bytes()).ok().flatten(),
+                    Some(read)
+                );
+                true
+            })
     };
     read(&with_block_crcs(bytes, &[0])) | read(bytes)
 }
@@ -53,11 +63,9 @@ pub fn index(bytes: &[u8]) -> bool {
     let checkpoint = Checkpoint::from_bytes(bytes);
     assert!(checkpoint.is_none_or(|read| Checkpoint::from_bytes(&read.to_bytes()) == Some(read)));
     let summary = SegmentSummary::from_bytes(5, bytes);
-    assert!(
-        summary.as_ref().is_none_or(
-            |summary| SegmentSummary::from_bytes(5, &summary.to_bytes()).as_ref() == Some(summary)
-        )
-    );
+    assert!(summary.as_ref().is_none_or(|summary| {
+        SegmentSummary::from_bytes(5, &summary.to_bytes()).as_ref() == Some(summary)
+    }));
     row.is_some() | checkpoint.is_some() | summary.is_some()
 }
 
@@ -89,14 +97,17 @@ pub fn record(bytes: &[u8]) -> bool {
 }
 
 fn assert_header_round_trips(header: &ShardHeader, bytes: &[u8]) {
-    let Ok(sums) = header.read_table(bytes) else { return };
+    let Ok(sums) = header.read_table(bytes) else {
+        return;
+    };
     let mut again = vec![0; header_bytes(header.payload_bytes as usize)];
     assert!(header.write(&sums, crc64, &mut again));
     assert_eq!(ShardHeader::read(&again, crc64).as_ref(), Ok(header));
     assert_eq!(header.read_table(&again), Ok(sums));
 }
 
-/// Fuzzes the segment scanner. The input supplies the start of each block, unchanged and with corrected checksums.
+/// Fuzzes the segment scanner. The input supplies the start of each block, unchanged and with
+/// corrected checksums.
 pub fn scan(bytes: &[u8]) -> bool {
     let blocks = |trust: Option<Trust>| {
         let mut file = vec![0; FIRST_RECORD as usize];
@@ -111,7 +122,11 @@ pub fn scan(bytes: &[u8]) -> bool {
         let file = blocks(trust);
         let whole = scan_and_check(&file, true);
         // Without payload verification, torn records count as intact.
-        assert!(scan_and_check(&file, false).iter().all(|found| !matches!(found.entry, Entry::Torn(_))));
+        assert!(
+            scan_and_check(&file, false)
+                .iter()
+                .all(|found| !matches!(found.entry, Entry::Torn(_)))
+        );
         whole.len()
     });
     found != [0; 3]
@@ -120,7 +135,9 @@ pub fn scan(bytes: &[u8]) -> bool {
 /// Scans a segment with these contents, checks the scanner's invariants, and returns the records.
 fn scan_and_check(file: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> {
     let disk = FaultyDisk::new(Path::new("/nowhere"));
-    let Ok(handle) = disk.create("segment") else { return Vec::new() };
+    let Ok(handle) = disk.create("segment") else {
+        return Vec::new();
+    };
     disk.damage("segment", |bytes| bytes.extend_from_slice(file));
     let (segment_bytes, file_bytes) = (file.len() as u32 - 1, file.len() as u64);
     let header = SegmentHeader {
@@ -131,14 +148,25 @@ fn scan_and_check(file: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> {
         segment_bytes,
         number: 5,
     };
-    let Ok(mut engine) = disk.engine() else { return Vec::new() };
-    let mut scan = SegmentScanner::new(&mut engine, &handle, file_bytes, header, 0, verify_payloads);
+    let Ok(mut engine) = disk.engine() else {
+        return Vec::new();
+    };
+    let mut scan =
+        SegmentScanner::new(&mut engine, &handle, file_bytes, header, 0, verify_payloads);
     let mut all: Vec<ScannedRecord> = Vec::new();
     let (mut end, mut above) = (FIRST_RECORD, None);
     while let Some(found) = scan.next_record() {
-        assert!(found.offset >= end && found.offset % BLOCK_BYTES as u32 == 0, "records overlap");
+        assert!(
+            found.offset >= end && found.offset % BLOCK_BYTES as u32 == 0,
+            "records overlap"
+        );
         let is_torn = matches!(found.entry, Entry::Torn(_));
-        end = found.offset + if is_torn { BLOCK_BYTES as u32 } else { found.record_bytes };
+        end = found.offset
+            + if is_torn {
+                BLOCK_BYTES as u32
+            } else {
+                found.record_bytes
+            };
         assert!(end <= segment_bytes, "a record extends beyond the segment");
         assert!(found.sequence >= 3 && above.is_none_or(|above| found.sequence > above));
         above = if is_torn { above } else { Some(found.sequence) };
@@ -150,16 +178,24 @@ fn scan_and_check(file: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> {
 
 fn check_entry(found: &ScannedRecord, file: &[u8], verify_payloads: bool) {
     let start = found.offset as usize;
-    let record = file.get(start..start + found.record_bytes as usize).unwrap_or_default();
+    let record = file
+        .get(start..start + found.record_bytes as usize)
+        .unwrap_or_default();
     match &found.entry {
         Entry::Tombstones(entries) => {
             assert!(entries.len() <= TOMBSTONES_MAX);
-            assert_eq!(read_tombstones(&write_tombstones(entries)).as_ref(), Some(entries));
+            assert_eq!(
+                read_tombstones(&write_tombstones(entries)).as_ref(),
+                Some(entries)
+            );
         }
         Entry::Shard(shard) => {
             assert_eq!(shard.record_bytes(), record.len());
             let is_intact = Verified::verify(record.to_vec(), record.len()).is_ok();
-            assert!(is_intact || !verify_payloads, "a torn record was accepted as intact");
+            assert!(
+                is_intact || !verify_payloads,
+                "a torn record was accepted as intact"
+            );
         }
         Entry::Torn(_) => assert!(Verified::verify(record.to_vec(), record.len()).is_err()),
     }
@@ -169,7 +205,9 @@ fn check_entry(found: &ScannedRecord, file: &[u8], verify_payloads: bool) {
 fn with_block_crcs(bytes: &[u8], blocks: &[usize]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     for start in blocks {
-        let Some(block) = bytes.get_mut(*start..start + 64) else { continue };
+        let Some(block) = bytes.get_mut(*start..start + 64) else {
+            continue;
+        };
         let (body, crc) = block.split_at_mut(56);
         crc.copy_from_slice(&crc64(body).to_le_bytes());
     }
@@ -183,27 +221,54 @@ enum Trust {
     Payload,
 }
 
-/// Corrects the checksums of a record's stamp, header, digest and tombstones, and also its block table unless that is trusted.
+/// Corrects the checksums of a record's stamp, header, digest and tombstones, and also its block
+/// table unless that is trusted.
 fn with_good_checksums(bytes: &[u8], trust: Trust) -> Vec<u8> {
     let mut record = with_block_crcs(bytes, &[0, STAMP_BYTES]);
     if record.get(64..72) == Some(b"10-4gone") {
-        let count = record.get(74..76).map_or(0, |count| usize::from(count[0]) | usize::from(count[1]) << 8);
-        let crc = record.get(TABLE_OFFSET..TABLE_OFFSET + count * 56).map(crc64);
+        let count = record.get(74..76).map_or(0, |count| {
+            usize::from(count[0]) | usize::from(count[1]) << 8
+        });
+        let crc = record
+            .get(TABLE_OFFSET..TABLE_OFFSET + count * 56)
+            .map(crc64);
         if let (Some(crc), Some(dest)) = (crc, record.get_mut(88..96)) {
             dest.copy_from_slice(&crc.to_le_bytes());
         }
     } else if let Ok(header) = ShardHeader::read(&record, crc64) {
-        let (payload_bytes, start) =
-            (header.payload_bytes as usize, header_bytes(header.payload_bytes as usize));
-        let payload = record.get(start..start + payload_bytes).filter(|_| trust == Trust::Payload);
+        let (payload_bytes, start) = (
+            header.payload_bytes as usize,
+            header_bytes(header.payload_bytes as usize),
+        );
+        let payload = record
+            .get(start..start + payload_bytes)
+            .filter(|_| trust == Trust::Payload);
         let sums = payload.map(tenfour_erasure::block_sums);
-        let sums = sums.iter().flat_map(|sums| sums.iter()).flat_map(|sum| sum.to_le_bytes());
-        record.iter_mut().skip(TABLE_OFFSET).zip(sums).for_each(|(dest, byte)| *dest = byte);
+        let sums = sums
+            .iter()
+            .flat_map(|sums| sums.iter())
+            .flat_map(|sum| sum.to_le_bytes());
+        record
+            .iter_mut()
+            .skip(TABLE_OFFSET)
+            .zip(sums)
+            .for_each(|(dest, byte)| *dest = byte);
         let blocks = payload_bytes.div_ceil(CRC_BLOCK_BYTES);
-        let table = record.get(TABLE_OFFSET..TABLE_OFFSET + 8 * blocks).unwrap_or_default();
-        let sums: Vec<u64> = table.as_chunks::<8>().0.iter().map(|sum| u64::from_le_bytes(*sum)).collect();
+        let table = record
+            .get(TABLE_OFFSET..TABLE_OFFSET + 8 * blocks)
+            .unwrap_or_default();
+        let sums: Vec<u64> = table
+            .as_chunks::<8>()
+            .0
+            .iter()
+            .map(|sum| u64::from_le_bytes(*sum))
+            .collect();
         let digest = shard_digest(header.stripe, header.index, header.payload_bytes, &sums);
-        record.iter_mut().skip(STAMP_BYTES + 40).zip(digest.0).for_each(|(dest, byte)| *dest = byte);
+        record
+            .iter_mut()
+            .skip(STAMP_BYTES + 40)
+            .zip(digest.0)
+            .for_each(|(dest, byte)| *dest = byte);
     }
     with_block_crcs(&record, &[STAMP_BYTES])
 }
@@ -225,7 +290,11 @@ mod tests {
     };
 
     fn stripe() -> StripeId {
-        StripeId { meta_group: MetaGroupId(3), lease: LeaseId(70_000), counter: 9 }
+        StripeId {
+            meta_group: MetaGroupId(3),
+            lease: LeaseId(70_000),
+            counter: 9,
+        }
     }
 
     /// A record of the smallest shard, whose payload repeats one byte.
@@ -249,16 +318,30 @@ mod tests {
     }
 
     fn stamped(mut record: Vec<u8>, sequence: u64) -> Vec<u8> {
-        let stamp = Stamp { segment: GENERATION, sequence, record_bytes: record.len() as u32, offset: 0 };
+        let stamp = Stamp {
+            segment: GENERATION,
+            sequence,
+            record_bytes: record.len() as u32,
+            offset: 0,
+        };
         assert!(stamp.write(crc64, &mut record));
         record
     }
 
     fn tombstones(count: u64, sequence: u64) -> Vec<u8> {
         let index = ShardIndex::new(13).unwrap();
-        let key = ShardKey { stripe: stripe(), index, digest: Digest([5; 16]) };
-        let entries: Vec<_> =
-            (0..count).map(|number| Tombstone { key, generation: number, sequence: number }).collect();
+        let key = ShardKey {
+            stripe: stripe(),
+            index,
+            digest: Digest([5; 16]),
+        };
+        let entries: Vec<_> = (0..count)
+            .map(|number| Tombstone {
+                key,
+                generation: number,
+                sequence: number,
+            })
+            .collect();
         stamped(write_tombstones(&entries).to_vec(), sequence)
     }
 
@@ -291,27 +374,64 @@ mod tests {
 
     #[test]
     fn segment_corpus_passes() {
-        let seeds = [("header", header().to_bytes().to_vec()), ("name", file_name(42).into_bytes())];
+        let seeds = [
+            ("header", header().to_bytes().to_vec()),
+            ("name", file_name(42).into_bytes()),
+        ];
         replay("node_segment", segment, &seeds);
     }
 
     #[test]
     fn index_row_corpus_passes() {
-        let row = IndexRow { segment: 5, offset: 8192, payload_bytes: 3904, sequence: 77 };
-        let position = Position { order: 4, offset: 8192, next_sequence: 78 };
-        let checkpoint = |generations_below, gap| {
-            Checkpoint { target_generation: 9, position, generations_below, gap }.to_bytes()
+        let row = IndexRow {
+            segment: 5,
+            offset: 8192,
+            payload_bytes: 3904,
+            sequence: 77,
         };
-        let live = LiveStats { order: 4, records: 5, bytes: 6 };
+        let position = Position {
+            order: 4,
+            offset: 8192,
+            next_sequence: 78,
+        };
+        let checkpoint = |generations_below, gap| {
+            Checkpoint {
+                target_generation: 9,
+                position,
+                generations_below,
+                gap,
+            }
+            .to_bytes()
+        };
+        let live = LiveStats {
+            order: 4,
+            records: 5,
+            bytes: 6,
+        };
         let summary = |header| {
-            SegmentSummary { segment: 5, live, header, tombstoned_generations: vec![GENERATION, 3] }
-                .to_bytes()
+            SegmentSummary {
+                segment: 5,
+                live,
+                header,
+                tombstoned_generations: vec![GENERATION, 3],
+            }
+            .to_bytes()
         };
         let seeds = [
             ("row", row.to_bytes()),
             ("position", checkpoint(None, None)),
             ("position-with-headers", checkpoint(Some(7), None)),
-            ("position-with-gap", checkpoint(Some(7), Some(Gap { from: 1, to: 3, end: 8192 }))),
+            (
+                "position-with-gap",
+                checkpoint(
+                    Some(7),
+                    Some(Gap {
+                        from: 1,
+                        to: 3,
+                        end: 8192,
+                    }),
+                ),
+            ),
             ("noted", summary(None)),
             ("noted-with-header", summary(Some(header()))),
         ];
@@ -322,13 +442,20 @@ mod tests {
     fn only_intact_records_verify() {
         let seeds = [("first", shard(0, 0, 3)), ("last", shard(13, 7, u64::MAX))];
         replay("node_record", record, &seeds);
-        assert!(!record(&tombstones(2, 3)), "a tombstone must not verify as a shard");
+        assert!(
+            !record(&tombstones(2, 3)),
+            "a tombstone must not verify as a shard"
+        );
     }
 
     #[test]
     fn segments_are_scanned_without_overlap() {
         let input = |blocks: &[Vec<u8>]| -> Vec<u8> {
-            blocks.iter().flat_map(|block| block.get(..INPUT_BYTES_PER_BLOCK).unwrap()).copied().collect()
+            blocks
+                .iter()
+                .flat_map(|block| block.get(..INPUT_BYTES_PER_BLOCK).unwrap())
+                .copied()
+                .collect()
         };
         // Add one extra block, since the last one lies beyond the segment's end.
         let (empty_block, last) = (vec![0; BLOCK_BYTES], shard(1, 0, 90));

@@ -1,11 +1,15 @@
-//! A journal of recently started segment generations. Startup reads only these segments' headers, and takes all others from the last checkpoint.
+//! A journal of recently started segment generations. Startup reads only these segments' headers,
+//! and takes all others from the last checkpoint.
 //!
 //! ```text
 //!     0  a ring of 1024 segment headers, 64 bytes each: order N is at position N % 1024; unused entries are zero
 //! 65536  a second copy
 //! ```
 //!
-//! Each generation is recorded here durably before its segment header is written. Invariant: while the file exists, every new generation is recorded in it, and a recreated file starts with the newest generation. So if it contains a checkpoint's last generation and all later orders, it lists every generation started since.
+//! Each generation is recorded here durably before its segment header is written. Invariant: while
+//! the file exists, every new generation is recorded in it, and a recreated file starts with the
+//! newest generation. So if it contains a checkpoint's last generation and all later orders, it
+//! lists every generation started since.
 
 use super::errors::is_out_of_descriptors;
 use super::segment::SegmentHeader;
@@ -28,14 +32,18 @@ pub(super) struct GenerationJournal<F> {
 
 impl<F> GenerationJournal<F> {
     /// Reads the journal. Returns `None` if it is missing, damaged, or belongs to another target.
-    pub(super) fn read<D: Disk<File = F>>(disk: &D, target_generation: u64) -> io::Result<Option<Self>> {
+    pub(super) fn read<D: Disk<File = F>>(
+        disk: &D,
+        target_generation: u64,
+    ) -> io::Result<Option<Self>> {
         match try_read(disk, target_generation) {
             Err(error) if is_out_of_descriptors(&error) => Err(error),
             read => Ok(read.unwrap_or(None)),
         }
     }
 
-    /// Opens the journal for writing, recreating it if it lacks the `newest` generation. If that fails, the file is removed.
+    /// Opens the journal for writing, recreating it if it lacks the `newest` generation. If that
+    /// fails, the file is removed.
     pub(super) fn open<D: Disk<File = F>>(
         disk: &D,
         engine: &mut D::Engine,
@@ -54,8 +62,15 @@ impl<F> GenerationJournal<F> {
         engine: &mut D::Engine,
         newest: &SegmentHeader,
     ) -> io::Result<Self> {
-        let mut journal = Self { file: disk.create(FILE)?, ring: vec![None; RING_ENTRIES] };
-        engine.write(&journal.file, 0, &[&AlignedBuffer::zeroed(COPIES * RING_BYTES)])?;
+        let mut journal = Self {
+            file: disk.create(FILE)?,
+            ring: vec![None; RING_ENTRIES],
+        };
+        engine.write(
+            &journal.file,
+            0,
+            &[&AlignedBuffer::zeroed(COPIES * RING_BYTES)],
+        )?;
         disk.flush_dir()?;
         journal.record(engine, newest)?;
         Ok(journal)
@@ -73,26 +88,44 @@ impl<F> GenerationJournal<F> {
         }
         let first = position / HEADERS_PER_BLOCK * HEADERS_PER_BLOCK;
         let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
-        for (bytes, entry) in block.chunks_exact_mut(HEADER_BYTES).zip(self.ring.iter().skip(first)) {
+        for (bytes, entry) in block
+            .chunks_exact_mut(HEADER_BYTES)
+            .zip(self.ring.iter().skip(first))
+        {
             if let Some(entry) = entry {
                 bytes.copy_from_slice(&entry.to_bytes());
             }
         }
         for copy in 0..COPIES {
-            engine.write(&self.file, (copy * RING_BYTES + first * HEADER_BYTES) as u64, &[&block])?;
+            engine.write(
+                &self.file,
+                (copy * RING_BYTES + first * HEADER_BYTES) as u64,
+                &[&block],
+            )?;
         }
         engine.flush(&self.file)
     }
 
-    /// Returns the segments in which generation `order - 1` or a later one may have started, or `None` if the journal does not cover them all.
+    /// Returns the segments in which generation `order - 1` or a later one may have started, or
+    /// `None` if the journal does not cover them all.
     pub(super) fn segments_since(&self, order: u64) -> Option<BTreeSet<u32>> {
-        let newest = self.ring.iter().flatten().map(|header| header.order).max()?;
+        let newest = self
+            .ring
+            .iter()
+            .flatten()
+            .map(|header| header.order)
+            .max()?;
         let before = order.checked_sub(1).filter(|before| *before <= newest)?;
-        (before..=newest).map(|order| self.header_of(order).map(|header| header.number)).collect()
+        (before..=newest)
+            .map(|order| self.header_of(order).map(|header| header.number))
+            .collect()
     }
 
     fn header_of(&self, order: u64) -> Option<&SegmentHeader> {
-        self.ring.get(ring_position(order))?.as_ref().filter(|header| header.order == order)
+        self.ring
+            .get(ring_position(order))?
+            .as_ref()
+            .filter(|header| header.order == order)
     }
 }
 
@@ -102,7 +135,9 @@ fn ring_position(order: u64) -> usize {
 
 /// Returns whether a journal may exist.
 pub(super) fn exists<D: Disk>(disk: &D) -> bool {
-    !disk.identity(FILE).is_err_and(|error| error.kind() == ErrorKind::NotFound)
+    !disk
+        .identity(FILE)
+        .is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
 /// Durably removes the journal, so that generations may start without being recorded.
@@ -113,7 +148,10 @@ fn remove<D: Disk>(disk: &D) -> io::Result<()> {
     disk.flush_dir()
 }
 
-fn try_read<D: Disk>(disk: &D, target_generation: u64) -> io::Result<Option<GenerationJournal<D::File>>> {
+fn try_read<D: Disk>(
+    disk: &D,
+    target_generation: u64,
+) -> io::Result<Option<GenerationJournal<D::File>>> {
     let (file, mut engine) = (disk.open(FILE)?, disk.engine()?);
     let mut read = |copy: usize| {
         let mut ring = AlignedBuffer::zeroed(RING_BYTES);
@@ -130,7 +168,9 @@ fn try_read<D: Disk>(disk: &D, target_generation: u64) -> io::Result<Option<Gene
         });
         // If the copies differ, a write was interrupted: take the newer one.
         let newest = valid.max_by_key(|header| header.map(|header| header.order));
-        let Some(newest) = newest else { return Ok(None) };
+        let Some(newest) = newest else {
+            return Ok(None);
+        };
         ring.push(newest);
     }
     Ok(Some(GenerationJournal { file, ring }))
@@ -167,9 +207,17 @@ mod tests {
         let mut engine = disk.engine().unwrap();
         assert_eq!(segments_since(&disk, 1), None, "no journal exists");
         let mut journal = GenerationJournal::open(&disk, &mut engine, &header(40)).unwrap();
-        assert_eq!(segments_since(&disk, 40), None, "generations before the journal's creation are unknown");
+        assert_eq!(
+            segments_since(&disk, 40),
+            None,
+            "generations before the journal's creation are unknown"
+        );
         assert_eq!(segments_since(&disk, 41), Some(vec![0]));
-        assert_eq!(segments_since(&disk, 42), None, "a checkpoint ahead of the journal is not covered");
+        assert_eq!(
+            segments_since(&disk, 42),
+            None,
+            "a checkpoint ahead of the journal is not covered"
+        );
         (41..=44).for_each(|order| journal.record(&mut engine, &header(order)).unwrap());
         let disk = disk.after_power_cut(0, dir.path());
         let mut engine = disk.engine().unwrap();
@@ -183,12 +231,20 @@ mod tests {
             Some(vec![0, 1, 2, 3, 4]),
             "the journal continues after reopening"
         );
-        (45..45 + RING_ENTRIES as u64).for_each(|order| journal.record(&mut engine, &header(order)).unwrap());
-        assert_eq!(segments_since(&disk, 45), None, "the ring has wrapped around");
+        (45..45 + RING_ENTRIES as u64)
+            .for_each(|order| journal.record(&mut engine, &header(order)).unwrap());
+        assert_eq!(
+            segments_since(&disk, 45),
+            None,
+            "the ring has wrapped around"
+        );
         assert_eq!(segments_since(&disk, 46).map(|all| all.len()), Some(10));
         // Simulate an earlier version that started a generation without recording it.
         drop(GenerationJournal::open(&disk, &mut engine, &header(2000)).unwrap());
-        assert_eq!((segments_since(&disk, 1069), segments_since(&disk, 2001)), (None, Some(vec![0])));
+        assert_eq!(
+            (segments_since(&disk, 1069), segments_since(&disk, 2001)),
+            (None, Some(vec![0]))
+        );
     }
 
     #[test]
@@ -206,12 +262,27 @@ mod tests {
             damaged.damage(FILE, |bytes| bytes[(1 - copy) * RING_BYTES + offset] ^= 1);
             assert_eq!(segments_since(&damaged, 6), None, "both");
         }
-        disk.set_faults(Faults { unreadable_at: Some(0), ..Faults::default() });
-        assert_eq!(segments_since(&disk, 6), Some(vec![5, 6]), "the first copy cannot be read");
-        disk.set_faults(Faults { fail_reads: true, ..Faults::default() });
+        disk.set_faults(Faults {
+            unreadable_at: Some(0),
+            ..Faults::default()
+        });
+        assert_eq!(
+            segments_since(&disk, 6),
+            Some(vec![5, 6]),
+            "the first copy cannot be read"
+        );
+        disk.set_faults(Faults {
+            fail_reads: true,
+            ..Faults::default()
+        });
         assert_eq!(segments_since(&disk, 6), None);
         disk.set_faults(Faults::default());
-        assert!(GenerationJournal::read(&disk, GENERATION + 1).unwrap().is_none(), "another target's");
+        assert!(
+            GenerationJournal::read(&disk, GENERATION + 1)
+                .unwrap()
+                .is_none(),
+            "another target's"
+        );
     }
 
     #[test]
@@ -220,7 +291,10 @@ mod tests {
         let disk = FaultyDisk::new(dir.path());
         let mut engine = disk.engine().unwrap();
         drop(GenerationJournal::open(&disk, &mut engine, &header(5)).unwrap());
-        disk.set_faults(Faults { space_bytes: Some(4096), ..Faults::default() });
+        disk.set_faults(Faults {
+            space_bytes: Some(4096),
+            ..Faults::default()
+        });
         assert!(GenerationJournal::open(&disk, &mut engine, &header(9)).is_err());
         let disk = disk.after_power_cut(0, dir.path());
         assert!(!exists(&disk));

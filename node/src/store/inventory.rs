@@ -1,6 +1,8 @@
-//! A target's inventory for scrub and repair: missing shards, copies that must be rebuilt, and small values that the scrubber keeps across restarts.
+//! A target's inventory for scrub and repair: missing shards, copies that must be rebuilt, and
+//! small values that the scrubber keeps across restarts.
 //!
-//! Nothing here reads records. Calls may block on index I/O, so make them only where blocking is allowed. Invariant: as everywhere, an unreadable index takes the target out of service.
+//! Nothing here reads records. Calls may block on index I/O, so make them only where blocking is
+//! allowed. Invariant: as everywhere, an unreadable index takes the target out of service.
 
 use super::Target;
 use super::record::ShardKey;
@@ -32,7 +34,8 @@ impl<D: Disk> Inventory for Arc<Shared<D>> {
         self.index.mark_damaged(key);
     }
     fn mark_unreferenced(&self, key: &ShardKey) {
-        self.index.mark_unreferenced(key, self.is_missing(key) != Ok(true));
+        self.index
+            .mark_unreferenced(key, self.is_missing(key) != Ok(true));
     }
     fn load_value(&self, name: &str) -> Option<Vec<u8>> {
         self.index.load_value(name).unwrap_or_else(|error| {
@@ -76,7 +79,8 @@ impl<M> Target<M> {
         self.view.mark_unreferenced(key);
     }
 
-    /// Returns the value last passed to [`Target::save_value`]. It may be older after a power loss, and is gone if the index was lost.
+    /// Returns the value last passed to [`Target::save_value`]. It may be older after a power loss,
+    /// and is gone if the index was lost.
     pub fn load_value(&self, name: &str) -> Option<Vec<u8>> {
         self.view.load_value(name)
     }
@@ -86,12 +90,14 @@ impl<M> Target<M> {
         self.view.save_value(name, value);
     }
 
-    /// Returns a sequence number that separates existing copies, whose [`super::StoredCopy::sequence`] is lower, from those stored or moved later.
+    /// Returns a sequence number that separates existing copies, whose
+    /// [`super::StoredCopy::sequence`] is lower, from those stored or moved later.
     pub fn next_sequence(&self) -> u64 {
         self.view.next_sequence()
     }
 
-    /// Returns the number of stores and fetches since the target was opened. Background tasks use it to detect foreground load.
+    /// Returns the number of stores and fetches since the target was opened. Background tasks use
+    /// it to detect foreground load.
     pub fn requests(&self) -> u64 {
         self.view.health().requests.load(Ordering::Relaxed)
     }

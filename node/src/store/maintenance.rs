@@ -1,6 +1,8 @@
-//! A target's maintenance thread: zeroes space ahead of the appender, creates and recycles segments, writes index checkpoints, and checks the directory when idle.
+//! A target's maintenance thread: zeroes space ahead of the appender, creates and recycles
+//! segments, writes index checkpoints, and checks the directory when idle.
 //!
-//! Invariants: space is written and flushed, both file and directory, before the appender gets it; and no segment generation starts that a checkpoint could miss (`generation_journal`).
+//! Invariants: space is written and flushed, both file and directory, before the appender gets it;
+//! and no segment generation starts that a checkpoint could miss (`generation_journal`).
 
 use super::errors::is_out_of_descriptors;
 use super::generation_journal::{self, GenerationJournal};
@@ -20,14 +22,17 @@ const ZEROES_BYTES: usize = 256 << 10;
 const ZERO_STEP_BYTES_MIN: u32 = 1 << 20;
 /// Interval between directory checks, and between a full target's checks for free space.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the index may fail writes without a stated cause, despite being reopened, before it counts as corrupt.
+/// How long the index may fail writes without a stated cause, despite being reopened, before it
+/// counts as corrupt.
 const INDEX_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct Maintenance<D: Disk> {
     pub(super) shared: Arc<Shared<D>>,
     pub(super) engine: D::Engine,
     zeroes: AlignedBuffer,
-    /// Separate descriptors for the active and the next segment. The kernel reports a write-back error once per descriptor, so zeroing must not consume the error that the appender's flush should see.
+    /// Separate descriptors for the active and the next segment. The kernel reports a write-back
+    /// error once per descriptor, so zeroing must not consume the error that the appender's flush
+    /// should see.
     files: Vec<(u32, D::File)>,
     /// Time of the last directory and free space check.
     last_check: Instant,
@@ -52,7 +57,11 @@ enum Task {
 impl<D: Disk> Maintenance<D> {
     pub(super) fn new(shared: Arc<Shared<D>>) -> io::Result<Self> {
         let engine = shared.disk.engine()?;
-        let (zeroes, files, last_check) = (AlignedBuffer::zeroed(ZEROES_BYTES), Vec::new(), Instant::now());
+        let (zeroes, files, last_check) = (
+            AlignedBuffer::zeroed(ZEROES_BYTES),
+            Vec::new(),
+            Instant::now(),
+        );
         let rebuilds = RebuildLimiter::default();
         let (index_failing_since, journal, next_header_check) = (None, None, 0);
         Ok(Self {
@@ -112,8 +121,15 @@ impl<D: Disk> Maintenance<D> {
                 if let Some(work) = urgent {
                     return work;
                 }
-                let runs_out = state.active.as_ref().is_none_or(|head| head.needs_next_segment(0));
-                let is_full = if state.needs_spare { state.completely_full } else { state.full };
+                let runs_out = state
+                    .active
+                    .as_ref()
+                    .is_none_or(|head| head.needs_next_segment(0));
+                let is_full = if state.needs_spare {
+                    state.completely_full
+                } else {
+                    state.full
+                };
                 if state.next.is_none() && runs_out && !is_full {
                     return Task::Prepare;
                 }
@@ -137,7 +153,9 @@ impl<D: Disk> Maintenance<D> {
                 state.is_checkpoint_blocked = false;
                 return Task::Check;
             }
-            space.work.wait_until(&mut state, self.last_check + CHECK_INTERVAL);
+            space
+                .work
+                .wait_until(&mut state, self.last_check + CHECK_INTERVAL);
         }
     }
 
@@ -147,12 +165,18 @@ impl<D: Disk> Maintenance<D> {
         self.shared.update_free_segments()
     }
 
-    /// Checks the next segment's header if startup no longer reads them all. Rewrites it if both copies are bad, since an index rebuild would miss the segment.
+    /// Checks the next segment's header if startup no longer reads them all. Rewrites it if both
+    /// copies are bad, since an index rebuild would miss the segment.
     fn check_header(&mut self) -> io::Result<()> {
         let header = {
             let state = self.shared.space.lock();
-            let mut next = state.segments.range(self.next_header_check..).chain(&state.segments);
-            next.next().filter(|_| state.checkpoints_headers).map(|(_, segment)| segment.header)
+            let mut next = state
+                .segments
+                .range(self.next_header_check..)
+                .chain(&state.segments);
+            next.next()
+                .filter(|_| state.checkpoints_headers)
+                .map(|(_, segment)| segment.header)
         };
         let Some(header) = header else { return Ok(()) };
         self.next_header_check = header.number.saturating_add(1);
@@ -163,11 +187,22 @@ impl<D: Disk> Maintenance<D> {
             Ok(file) => [file],
         };
         let found = SegmentHeader::read(&mut self.engine, &files);
-        if !found.iter().any(|found| matches!(found, Ok(Some(found)) if *found == header)) {
+        if !found
+            .iter()
+            .any(|found| matches!(found, Ok(Some(found)) if *found == header))
+        {
             tracing::warn!(target_id = %self.shared.health.target, segment = header.number, "rewriting a damaged segment header");
-            let written = files.iter().try_for_each(|file| header.write(&mut self.engine, file));
+            let written = files
+                .iter()
+                .try_for_each(|file| header.write(&mut self.engine, file));
             // Some filesystems need free space to overwrite data. The next cycle retries.
-            return written.or_else(|error| if is_no_space(&error) { Ok(()) } else { Err(error) });
+            return written.or_else(|error| {
+                if is_no_space(&error) {
+                    Ok(())
+                } else {
+                    Err(error)
+                }
+            });
         }
         Ok(())
     }
@@ -186,11 +221,20 @@ impl<D: Disk> Maintenance<D> {
     }
 
     fn zero(&mut self, number: u32, from: u32, to: u32) -> io::Result<()> {
-        if self.files.iter().all(|(open_number, _)| *open_number != number) {
+        if self
+            .files
+            .iter()
+            .all(|(open_number, _)| *open_number != number)
+        {
             self.files.truncate(1);
-            self.files.insert(0, (number, self.shared.disk.open(&file_name(number))?));
+            self.files
+                .insert(0, (number, self.shared.disk.open(&file_name(number))?));
         }
-        let Some((_, file)) = self.files.iter().find(|(open_number, _)| *open_number == number) else {
+        let Some((_, file)) = self
+            .files
+            .iter()
+            .find(|(open_number, _)| *open_number == number)
+        else {
             return Ok(());
         };
         let written = write_zeroes(&mut self.engine, file, &self.zeroes, from.into(), to.into())
@@ -202,7 +246,11 @@ impl<D: Disk> Maintenance<D> {
         };
         let mut state = self.shared.space.lock();
         let State { active, next, .. } = &mut *state;
-        for head in [active, next].into_iter().flatten().filter(|head| head.number == number) {
+        for head in [active, next]
+            .into_iter()
+            .flatten()
+            .filter(|head| head.number == number)
+        {
             match zeroed {
                 Ok(to) => head.zeroed = head.zeroed.max(to),
                 Err(()) => head.limit = head.zeroed,
@@ -212,7 +260,8 @@ impl<D: Disk> Maintenance<D> {
         Ok(())
     }
 
-    /// Prepares the next segment, by recycling a dead one or creating a file. A crash here leaves a file with no valid header and no records, which the next start removes.
+    /// Prepares the next segment, by recycling a dead one or creating a file. A crash here leaves a
+    /// file with no valid header and no records, which the next start removes.
     fn prepare(&mut self) -> io::Result<()> {
         let shared = Arc::clone(&self.shared);
         shared.update_file_capacity()?;
@@ -220,7 +269,11 @@ impl<D: Disk> Maintenance<D> {
         let (recycled, number, order, min_sequence, free, wants_spare) = {
             let mut state = shared.space.lock();
             let wants_spare = std::mem::take(&mut state.needs_spare);
-            let spare = if wants_spare { 0 } else { shared.space.spare_segments() };
+            let spare = if wants_spare {
+                0
+            } else {
+                shared.space.spare_segments()
+            };
             let recyclable = state.recyclable();
             let free = state.free_segments_given(&shared.space, &recyclable);
             state.free = state.free.max(free);
@@ -230,8 +283,17 @@ impl<D: Disk> Maintenance<D> {
                 return Ok(());
             }
             let recycled = recyclable.first().copied();
-            let unused = (0..).find(|number| !state.segments.contains_key(number)).unwrap_or(u32::MAX);
-            (recycled, recycled.unwrap_or(unused), state.next_order, state.next_sequence, free, wants_spare)
+            let unused = (0..)
+                .find(|number| !state.segments.contains_key(number))
+                .unwrap_or(u32::MAX);
+            (
+                recycled,
+                recycled.unwrap_or(unused),
+                state.next_order,
+                state.next_sequence,
+                free,
+                wants_spare,
+            )
         };
         let header = SegmentHeader {
             generation: rand::random(),
@@ -241,14 +303,17 @@ impl<D: Disk> Maintenance<D> {
             segment_bytes: shared.space.segment_bytes,
             number,
         };
-        let recorded =
-            self.journal.as_mut().map_or(Ok(()), |journal| journal.record(&mut self.engine, &header));
+        let recorded = self
+            .journal
+            .as_mut()
+            .map_or(Ok(()), |journal| journal.record(&mut self.engine, &header));
         let prepared = recorded.and_then(|()| match recycled {
             Some(_) => self.recycle(&header),
             None => self.create(&header),
         });
         if prepared.is_err() {
-            // Skip this order, which may be journalled. Until now, a checkpoint would have reported it as not yet started.
+            // Skip this order, which may be journalled. Until now, a checkpoint would have reported
+            // it as not yet started.
             shared.space.lock().next_order += 1;
         }
         match prepared {
@@ -268,7 +333,8 @@ impl<D: Disk> Maintenance<D> {
         Ok(())
     }
 
-    /// Opens the generation journal if checkpoints rely on it, or it already exists. Without space for it, the next start reads all headers.
+    /// Opens the generation journal if checkpoints rely on it, or it already exists. Without space
+    /// for it, the next start reads all headers.
     fn open_journal(&mut self) -> io::Result<()> {
         if self.journal.is_some() {
             return Ok(());
@@ -304,7 +370,13 @@ impl<D: Disk> Maintenance<D> {
             return Err(error);
         }
         let (start, limit) = (FIRST_RECORD, header.segment_bytes);
-        Ok(WriteHead { number: header.number, file: Arc::new(file), end: start, zeroed: start, limit })
+        Ok(WriteHead {
+            number: header.number,
+            file: Arc::new(file),
+            end: start,
+            zeroed: start,
+            limit,
+        })
     }
 
     fn recycle(&mut self, header: &SegmentHeader) -> io::Result<WriteHead<D::File>> {
@@ -312,7 +384,13 @@ impl<D: Disk> Maintenance<D> {
         let length = u32::try_from(self.shared.disk.length(&file)?).unwrap_or(u32::MAX);
         header.write(&mut self.engine, &file)?;
         let zeroed = length.min(header.segment_bytes).max(FIRST_RECORD);
-        Ok(WriteHead { number: header.number, file, end: FIRST_RECORD, zeroed, limit: header.segment_bytes })
+        Ok(WriteHead {
+            number: header.number,
+            file,
+            end: FIRST_RECORD,
+            zeroed,
+            limit: header.segment_bytes,
+        })
     }
 
     /// Hands a prepared segment to the appender. `free` is the number of other free segments.
@@ -336,16 +414,19 @@ impl<D: Disk> Maintenance<D> {
         self.shared.space.ready.notify_all();
     }
 
-    /// Writes rows to the index. If the disk is full they stay in memory, which is safe since they can be recovered from the segments.
+    /// Writes rows to the index. If the disk is full they stay in memory, which is safe since they
+    /// can be recovered from the segments.
     fn checkpoint(&mut self, frozen: FrozenRows) -> io::Result<()> {
         let has_space = self.shared.has_space_for_index();
         if has_space && let Err(error) = self.open_journal() {
-            tracing::warn!(target_id = %self.shared.health.target, %error, "failed to open the segment generation journal; the next start will read all segment headers");
+            tracing::warn!(target_id = %self.shared.health.target, %error, "failed to open the segment generation journal; the next start will read all \
+                 segment headers");
         }
         let is_written = has_space && self.write_index(&frozen);
         let mut state = self.shared.space.lock();
         if is_written {
-            (state.checkpointed_order, state.checkpointed_gap) = (frozen.position.order, frozen.meta.gap);
+            (state.checkpointed_order, state.checkpointed_gap) =
+                (frozen.position.order, frozen.meta.gap);
             state.update_free(&self.shared.space);
         } else {
             (state.checkpoint, state.is_checkpoint_blocked) = (Some(frozen), true);
@@ -354,15 +435,23 @@ impl<D: Disk> Maintenance<D> {
         Ok(())
     }
 
-    /// Returns whether the rows were written. fjall does not recover from errors such as a full disk, so it is reopened for the next attempt.
+    /// Returns whether the rows were written. fjall does not recover from errors such as a full
+    /// disk, so it is reopened for the next attempt.
     fn write_index(&mut self, frozen: &FrozenRows) -> bool {
         let index = &self.shared.index;
-        let opened = if self.index_failing_since.is_some() { index.reopen() } else { Ok(()) };
+        let opened = if self.index_failing_since.is_some() {
+            index.reopen()
+        } else {
+            Ok(())
+        };
         let Err(error) = opened.and_then(|()| index.write(frozen)) else {
             self.index_failing_since = None;
             return true;
         };
-        if self.index_failing_since.is_some_and(|since| !is_transient(&error, since.elapsed())) {
+        if self
+            .index_failing_since
+            .is_some_and(|since| !is_transient(&error, since.elapsed()))
+        {
             self.shared.mark_index_broken(&error);
             return false;
         }
@@ -374,13 +463,15 @@ impl<D: Disk> Maintenance<D> {
     }
 }
 
-/// Returns whether an index that still fails after reopening may recover. fjall does not report its threads' errors, which may have been a lack of file descriptors.
+/// Returns whether an index that still fails after reopening may recover. fjall does not report its
+/// threads' errors, which may have been a lack of file descriptors.
 fn is_transient(error: &fjall::Error, failing: Duration) -> bool {
     let is_unexplained = matches!(error, fjall::Error::Poisoned | fjall::Error::Locked);
     is_out_of_descriptors(error) || (is_unexplained && failing < INDEX_RECOVERY_TIMEOUT)
 }
 
-/// Returns the next range to zero, if fewer than `ahead` bytes are ready. The first step is small, since the appender may be waiting for it.
+/// Returns the next range to zero, if fewer than `ahead` bytes are ready. The first step is small,
+/// since the appender may be waiting for it.
 fn zero_step<F>(head: &Option<WriteHead<F>>, ahead: u32) -> Option<Task> {
     let head = head.as_ref()?;
     let goal = head.end.saturating_add(ahead).min(head.limit);
@@ -388,13 +479,26 @@ fn zero_step<F>(head: &Option<WriteHead<F>>, ahead: u32) -> Option<Task> {
         return None;
     }
     let step_max = ZERO_STEP_BYTES_MIN.max(ahead / 4);
-    let step = head.zeroed.saturating_sub(head.end).clamp(ZERO_STEP_BYTES_MIN, step_max);
-    let (from, to) = (head.zeroed, head.zeroed.saturating_add(step).min(head.limit));
-    Some(Task::Zero { number: head.number, from, to })
+    let step = head
+        .zeroed
+        .saturating_sub(head.end)
+        .clamp(ZERO_STEP_BYTES_MIN, step_max);
+    let (from, to) = (
+        head.zeroed,
+        head.zeroed.saturating_add(step).min(head.limit),
+    );
+    Some(Task::Zero {
+        number: head.number,
+        from,
+        to,
+    })
 }
 
 fn is_no_space(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+    matches!(
+        error.kind(),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+    )
 }
 
 #[cfg(test)]
@@ -406,7 +510,10 @@ mod tests {
         let (soon, late) = (Duration::from_secs(2), Duration::from_secs(61));
         let without_descriptors = fjall::Error::Io(io::Error::from_raw_os_error(libc::EMFILE));
         assert!(is_transient(&without_descriptors, late));
-        assert!(is_transient(&fjall::Error::Poisoned, soon) && !is_transient(&fjall::Error::Poisoned, late));
+        assert!(
+            is_transient(&fjall::Error::Poisoned, soon)
+                && !is_transient(&fjall::Error::Poisoned, late)
+        );
         assert!(!is_transient(&fjall::Error::Unrecoverable, soon));
     }
 }

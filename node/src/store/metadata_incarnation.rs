@@ -1,4 +1,5 @@
-//! A target's record of its metadata service: the state mark, and each index group's applied index at the last query.
+//! A target's record of its metadata service: the state mark, and each index group's applied index
+//! at the last query.
 //!
 //! ```text
 //!      0  magic "10-4meta" | 8 version u16 | 10 groups u16 | 12 zero [4] | 16 mark u128 |
@@ -6,7 +7,9 @@
 //!         then crc64 of everything before it, zeros up to 4096
 //! ```
 //!
-//! Nothing is deleted on the authority of a service that does not match this record: one that lost its state or was rolled back does not know which shards are needed. Invariant: the file is replaced atomically, by a rename.
+//! Nothing is deleted on the authority of a service that does not match this record: one that lost
+//! its state or was rolled back does not know which shards are needed. Invariant: the file is
+//! replaced atomically, by a rename.
 
 use super::fields::Fields;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, read_one};
@@ -75,7 +78,9 @@ impl MetadataIncarnation {
         };
         let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
         read_one(&mut disk.engine()?, &file, 0, &mut block)?;
-        Self::from_bytes(&block).map(Some).ok_or_else(|| ErrorKind::InvalidData.into())
+        Self::from_bytes(&block)
+            .map(Some)
+            .ok_or_else(|| ErrorKind::InvalidData.into())
     }
 
     /// Writes the record durably.
@@ -108,7 +113,14 @@ mod tests {
         many.write(&disk).unwrap();
         let found = MetadataIncarnation::read(&disk).unwrap().unwrap();
         assert_eq!((found.mark, found.applied.len()), (8, GROUPS_MAX));
-        for at in [0, 9, 10, 20, 100, HEADER_BYTES + GROUPS_MAX * GROUP_BYTES + 7] {
+        for at in [
+            0,
+            9,
+            10,
+            20,
+            100,
+            HEADER_BYTES + GROUPS_MAX * GROUP_BYTES + 7,
+        ] {
             let disk = disk.after_power_cut(0, dir.path());
             disk.damage(FILE, |bytes| bytes[at] ^= 1);
             assert!(MetadataIncarnation::read(&disk).is_err(), "{at}");

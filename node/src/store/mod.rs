@@ -1,8 +1,12 @@
 //! A target: one disk's shards, stored as a log of segments with a rebuildable index.
 //!
-//! Five threads do a target's work: `appender` (group commit), `reader` (two, so that long reads do not delay short ones), `maintenance` (zeroing ahead, checkpoints) and `compact` (space reclamation). [`Target`] is the handle that submits jobs to them without waiting. It knows nothing about connections. Formats: `docs/ON_DISK.md`.
+//! Five threads do a target's work: `appender` (group commit), `reader` (two, so that long reads do
+//! not delay short ones), `maintenance` (zeroing ahead, checkpoints) and `compact` (space
+//! reclamation). [`Target`] is the handle that submits jobs to them without waiting. It knows
+//! nothing about connections. Formats: `docs/ON_DISK.md`.
 //!
-//! Invariant: a store succeeds only with a [`Durable`], which only a completed group commit creates.
+//! Invariant: a store succeeds only with a [`Durable`], which only a completed group commit
+//! creates.
 
 mod appender;
 mod async_target;
@@ -70,7 +74,8 @@ use view::TargetView;
 
 /// Maximum number of queued jobs for a target's appender, and for its readers.
 const QUEUE_JOBS_MAX: usize = 4096;
-/// Maximum segment size. A segment's record count must stay below the gap that a restart leaves in the sequence numbers.
+/// Maximum segment size. A segment's record count must stay below the gap that a restart leaves in
+/// the sequence numbers.
 const SEGMENT_BYTES_MAX: u32 = 1 << 30;
 
 /// A target's identity and size limits.
@@ -88,7 +93,9 @@ pub struct TargetSettings {
 /// Options for reading a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReadOptions {
-    /// The caller verifies the blocks against the returned table. They are verified here only if the copy is known to be damaged; a caller that finds damage reports it with [`Target::verify`].
+    /// The caller verifies the blocks against the returned table. They are verified here only if
+    /// the copy is known to be damaged; a caller that finds damage reports it with
+    /// [`Target::verify`].
     pub unverified: bool,
     /// Gives client reads priority over this one, without starving it.
     pub background: bool,
@@ -116,7 +123,8 @@ struct Threads {
 }
 
 impl<M: RecordMemory> Target<M> {
-    /// Initialises an empty directory as a target. The caller must ensure that the id was never used: an empty directory cannot stand in for a known target.
+    /// Initialises an empty directory as a target. The caller must ensure that the id was never
+    /// used: an empty directory cannot stand in for a known target.
     pub fn create<D: Disk>(
         disk: D,
         settings: TargetSettings,
@@ -131,15 +139,27 @@ impl<M: RecordMemory> Target<M> {
             segment_bytes: settings.segment_bytes,
         };
         let superblock_file = superblock::create(&disk, superblock)?;
-        Self::start(disk, superblock_file, settings, on_poison, &Progress::default(), usize::MAX)
+        Self::start(
+            disk,
+            superblock_file,
+            settings,
+            on_poison,
+            &Progress::default(),
+            usize::MAX,
+        )
     }
 
     /// Opens an existing target, and scans all unindexed segments.
-    pub fn open<D: Disk>(disk: D, settings: TargetSettings, on_poison: OnPoison) -> Result<Self, OpenError> {
+    pub fn open<D: Disk>(
+        disk: D,
+        settings: TargetSettings,
+        on_poison: OnPoison,
+    ) -> Result<Self, OpenError> {
         Self::open_with_progress(disk, settings, on_poison, &Progress::default(), usize::MAX)
     }
 
-    /// Like `open`, but reports progress. If more than `segments_max` segments need scanning, they are scanned in the background while the target serves ([`Target::rebuild_progress`]).
+    /// Like `open`, but reports progress. If more than `segments_max` segments need scanning, they
+    /// are scanned in the background while the target serves ([`Target::rebuild_progress`]).
     pub fn open_with_progress<D: Disk>(
         disk: D,
         settings: TargetSettings,
@@ -148,8 +168,16 @@ impl<M: RecordMemory> Target<M> {
         segments_max: usize,
     ) -> Result<Self, OpenError> {
         check(&settings)?;
-        let superblock_file = superblock::open(&disk, (settings.cluster, settings.node, settings.target))?;
-        Self::start(disk, superblock_file, settings, on_poison, progress, segments_max)
+        let superblock_file =
+            superblock::open(&disk, (settings.cluster, settings.node, settings.target))?;
+        Self::start(
+            disk,
+            superblock_file,
+            settings,
+            on_poison,
+            progress,
+            segments_max,
+        )
     }
 
     fn start<D: Disk>(
@@ -195,35 +223,76 @@ impl<M: RecordMemory> Target<M> {
         let compactor = Compactor::new(Arc::clone(&shared), Arc::clone(&append))?;
         let appender = Appender::new(Arc::clone(&shared), append, torn)?;
         let reader = |queue: &Arc<Queue<Job<M>>>| {
-            let (shared, queue, unreadable) =
-                (Arc::clone(&shared), Arc::clone(queue), ReadFailures::default());
+            let (shared, queue, unreadable) = (
+                Arc::clone(&shared),
+                Arc::clone(queue),
+                ReadFailures::default(),
+            );
             let engine = shared.disk.engine()?;
-            io::Result::Ok(Reader { engine, shared, queue, target: settings.target, unreadable })
+            io::Result::Ok(Reader {
+                engine,
+                shared,
+                queue,
+                target: settings.target,
+                unreadable,
+            })
         };
-        let readers = [("read", reader(&read.long)?), ("read-short", reader(&read.short)?)];
+        let readers = [
+            ("read", reader(&read.long)?),
+            ("read-short", reader(&read.short)?),
+        ];
         let health = target.view.health();
         let mut threads = target.threads.lock();
         let on_panic = |name| target.panic_handler(name);
-        threads.maintenance = Some(spawn("zero", health, move || maintenance.run(), on_panic("zero"))?);
-        threads.appender = Some(spawn("append", health, move || appender.run(), on_panic("append"))?);
+        threads.maintenance = Some(spawn(
+            "zero",
+            health,
+            move || maintenance.run(),
+            on_panic("zero"),
+        )?);
+        threads.appender = Some(spawn(
+            "append",
+            health,
+            move || appender.run(),
+            on_panic("append"),
+        )?);
         for (name, reader) in readers {
-            threads.readers.push(spawn(name, health, move || reader.run(), on_panic(name))?);
+            threads
+                .readers
+                .push(spawn(name, health, move || reader.run(), on_panic(name))?);
         }
-        threads.compactor = Some(spawn("compact", health, move || compactor.run(), on_panic("compact"))?);
+        threads.compactor = Some(spawn(
+            "compact",
+            health,
+            move || compactor.run(),
+            on_panic("compact"),
+        )?);
         drop(threads);
         Ok(target)
     }
 
-    /// Returns the handler for a storage thread's panic. It rejects all queued and future jobs, so that none waits for the dead thread.
+    /// Returns the handler for a storage thread's panic. It rejects all queued and future jobs, so
+    /// that none waits for the dead thread.
     fn panic_handler(&self, thread: &'static str) -> impl FnOnce(&str) + Send + 'static {
-        let (view, append, read) = (Arc::clone(&self.view), Arc::clone(&self.append), Arc::clone(&self.read));
+        let (view, append, read) = (
+            Arc::clone(&self.view),
+            Arc::clone(&self.append),
+            Arc::clone(&self.read),
+        );
         move |reason| {
-            view.health().poison("a storage thread panicked", &format_args!("{thread}: {reason}"));
+            view.health().poison(
+                "a storage thread panicked",
+                &format_args!("{thread}: {reason}"),
+            );
             view.stop();
             append.close();
             read.close();
-            append.drain().into_iter().for_each(|job| job.reject(ShardError::TargetOut));
-            read.drain().for_each(|job| job.reject(ShardError::TargetOut));
+            append
+                .drain()
+                .into_iter()
+                .for_each(|job| job.reject(ShardError::TargetOut));
+            read.drain()
+                .for_each(|job| job.reject(ShardError::TargetOut));
         }
     }
 
@@ -231,12 +300,16 @@ impl<M: RecordMemory> Target<M> {
         self.settings.target
     }
 
-    /// Appends a record in the next group commit. A shard that is already durable is acknowledged without being written again.
+    /// Appends a record in the next group commit. A shard that is already durable is acknowledged
+    /// without being written again.
     pub fn store(&self, record: Verified<M>, callback: StoreCallback<M>) {
         self.view.health().requests.fetch_add(1, Ordering::Relaxed);
         let rejection = self.check_target(record.header().target);
         if let Some(error) = rejection {
-            return callback(StoreOutcome { memory: record.into_memory(), result: Err(error) });
+            return callback(StoreOutcome {
+                memory: record.into_memory(),
+                result: Err(error),
+            });
         }
         let (job, error) = match self.append.push(AppendJob::Store(record, callback)) {
             Ok(()) => return,
@@ -246,7 +319,8 @@ impl<M: RecordMemory> Target<M> {
         job.reject(error);
     }
 
-    /// Tombstones copies. On success, the tombstones are durable and the index rows are removed. Missing copies count as deleted.
+    /// Tombstones copies. On success, the tombstones are durable and the index rows are removed.
+    /// Missing copies count as deleted.
     pub fn delete(&self, keys: Vec<ShardKey>, callback: DeleteCallback) {
         let (job, error) = match self.append.push(AppendJob::Delete(keys, callback)) {
             Ok(()) => return,
@@ -256,16 +330,34 @@ impl<M: RecordMemory> Target<M> {
         job.reject(error);
     }
 
-    /// Reads and verifies blocks of a shard into `memory`, which must be at least [`fetch_buffer_bytes`] long.
+    /// Reads and verifies blocks of a shard into `memory`, which must be at least
+    /// [`fetch_buffer_bytes`] long.
     pub fn fetch(&self, range: FetchRange, memory: M, callback: FetchCallback<M>) {
         self.fetch_with(ReadOptions::default(), range, memory, callback);
     }
 
     /// Like [`Target::fetch`], with options.
-    pub fn fetch_with(&self, options: ReadOptions, range: FetchRange, memory: M, callback: FetchCallback<M>) {
+    pub fn fetch_with(
+        &self,
+        options: ReadOptions,
+        range: FetchRange,
+        memory: M,
+        callback: FetchCallback<M>,
+    ) {
         self.view.health().requests.fetch_add(1, Ordering::Relaxed);
-        let ReadOptions { unverified, background } = options;
-        self.read(Job::Fetch { request: range, unverified, memory, callback }, background);
+        let ReadOptions {
+            unverified,
+            background,
+        } = options;
+        self.read(
+            Job::Fetch {
+                request: range,
+                unverified,
+                memory,
+                callback,
+            },
+            background,
+        );
     }
 
     /// Reads and verifies a whole record, at background priority.
@@ -306,22 +398,27 @@ impl<M> Target<M> {
         self.view.kind()
     }
 
-    /// Returns the shards that must be rebuilt: those whose copies are damaged, unreadable or missing, and have not been stored again.
+    /// Returns the shards that must be rebuilt: those whose copies are damaged, unreadable or
+    /// missing, and have not been stored again.
     pub fn damaged(&self) -> Vec<ShardKey> {
         self.view.damaged()
     }
 
-    /// Blocks tombstoning while held. Repair holds it while it confirms a copy. A deleter rechecks the map after it gets the exclusive lock, so it sees a map at least as new as the one by which repair needed the copy.
+    /// Blocks tombstoning while held. Repair holds it while it confirms a copy. A deleter rechecks
+    /// the map after it gets the exclusive lock, so it sees a map at least as new as the one by
+    /// which repair needed the copy.
     pub async fn pin(&self) -> RwLockReadGuard<'_, ()> {
         self.lock_for_tombstoning.read().await
     }
 
-    /// Must be held from before the deleter's final metadata query until the tombstones are written.
+    /// Must be held from before the deleter's final metadata query until the tombstones are
+    /// written.
     pub async fn lock_for_tombstoning(&self) -> RwLockWriteGuard<'_, ()> {
         self.lock_for_tombstoning.write().await
     }
 
-    /// Reads the record of the metadata service from disk. Returns `None` if there is none, and an error if it is damaged.
+    /// Reads the record of the metadata service from disk. Returns `None` if there is none, and an
+    /// error if it is damaged.
     pub fn metadata_incarnation(&self) -> io::Result<Option<MetadataIncarnation>> {
         self.view.metadata_incarnation()
     }
@@ -343,7 +440,8 @@ impl<M> Target<M> {
         Ok(())
     }
 
-    /// Returns about `limit` copies with keys greater than `after`, in stripe order. Blocks on disk reads.
+    /// Returns about `limit` copies with keys greater than `after`, in stripe order. Blocks on disk
+    /// reads.
     pub fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, ShardError> {
         if self.is_poisoned() {
             return Err(ShardError::TargetOut);
@@ -351,7 +449,8 @@ impl<M> Target<M> {
         self.view.copies(after, limit.max(1))
     }
 
-    /// Returns the bytes of tombstoned copies in sealed segments that have not been reclaimed yet. Updated every half second, and after a segment is compacted.
+    /// Returns the bytes of tombstoned copies in sealed segments that have not been reclaimed yet.
+    /// Updated every half second, and after a segment is compacted.
     pub fn dead_bytes(&self) -> u64 {
         self.view.dead_bytes()
     }
@@ -361,12 +460,17 @@ impl<M> Target<M> {
         self.view.compaction_counters().1.load(Ordering::Relaxed)
     }
 
-    /// Sets the compaction rate limit, which applies unless the target is nearly full. 0 means unlimited.
+    /// Sets the compaction rate limit, which applies unless the target is nearly full. 0 means
+    /// unlimited.
     pub fn set_compaction_rate(&self, bytes_per_second: u64) {
-        self.view.compaction_counters().0.store(bytes_per_second, Ordering::Relaxed);
+        self.view
+            .compaction_counters()
+            .0
+            .store(bytes_per_second, Ordering::Relaxed);
     }
 
-    /// Sets the cluster level. From [`CHECKPOINTED_HEADERS`] on, checkpoints use a format that earlier versions cannot read.
+    /// Sets the cluster level. From [`CHECKPOINTED_HEADERS`] on, checkpoints use a format that
+    /// earlier versions cannot read.
     pub fn set_level(&self, level: Level) {
         if level >= CHECKPOINTED_HEADERS {
             self.view.enable_header_checkpoints();
@@ -404,7 +508,12 @@ impl<M> Target<M> {
 
     /// Completes the queued jobs, rejects new ones, writes a checkpoint and joins the threads.
     pub fn close(&self) {
-        let Threads { appender, readers, maintenance, compactor } = std::mem::take(&mut *self.threads.lock());
+        let Threads {
+            appender,
+            readers,
+            maintenance,
+            compactor,
+        } = std::mem::take(&mut *self.threads.lock());
         self.append.close();
         self.read.close();
         for thread in appender.into_iter().chain(readers) {
@@ -430,15 +539,25 @@ fn join(thread: JoinHandle<()>) {
 }
 
 fn check(settings: &TargetSettings) -> Result<(), OpenError> {
-    let TargetSettings { segment_bytes, capacity_bytes, .. } = *settings;
+    let TargetSettings {
+        segment_bytes,
+        capacity_bytes,
+        ..
+    } = *settings;
     if !(segment_bytes as usize).is_multiple_of(BLOCK_BYTES) {
-        return Err(OpenError::Settings("the segment size must be a multiple of 4096 bytes"));
+        return Err(OpenError::Settings(
+            "the segment size must be a multiple of 4096 bytes",
+        ));
     }
     if segment_bytes <= FIRST_RECORD || segment_bytes > SEGMENT_BYTES_MAX {
-        return Err(OpenError::Settings("the segment size must be more than 8 KiB and at most 1 GiB"));
+        return Err(OpenError::Settings(
+            "the segment size must be more than 8 KiB and at most 1 GiB",
+        ));
     }
     if capacity_bytes < 2 * u64::from(segment_bytes) {
-        return Err(OpenError::Settings("the capacity must be at least two segments"));
+        return Err(OpenError::Settings(
+            "the capacity must be at least two segments",
+        ));
     }
     Ok(())
 }

@@ -1,6 +1,8 @@
 //! Read-only access to a target while its node is not running.
 //!
-//! The target is opened as its node would open it (locked, log replayed, index rebuilt if lost), but accepts no records. Invariant: returned data always matches its key: the header, the digest and every block's CRC are verified.
+//! The target is opened as its node would open it (locked, log replayed, index rebuilt if lost),
+//! but accepts no records. Invariant: returned data always matches its key: the header, the digest
+//! and every block's CRC are verified.
 
 use super::errors::OpenError;
 use super::index::{Index, Page, REBUILD_MESSAGE};
@@ -32,17 +34,38 @@ impl OfflineTarget {
         let disk = RealDisk::open(dir)?;
         let superblock_file = superblock::open(&disk, (cluster, found.node, found.target))?;
         // The capacity is irrelevant, since nothing is appended.
-        let recovered = || recover(&disk, &superblock_file.superblock, 0, &Progress::default(), usize::MAX);
-        let Recovered { mut index, mut space, .. } = recovered()?;
+        let recovered = || {
+            recover(
+                &disk,
+                &superblock_file.superblock,
+                0,
+                &Progress::default(),
+                usize::MAX,
+            )
+        };
+        let Recovered {
+            mut index,
+            mut space,
+            ..
+        } = recovered()?;
         // Check the index now, since there is no thread to rebuild it later.
         if let Err(error) = index.read_all() {
             tracing::warn!(folder = %dir.display(), %error, "{REBUILD_MESSAGE}");
             drop(index.recreate()?);
             Recovered { index, space, .. } = recovered()?;
         }
-        let segments =
-            space.lock().segments.iter().map(|(number, segment)| (*number, segment.header)).collect();
-        Ok(Self { disk, superblock_file, index, segments })
+        let segments = space
+            .lock()
+            .segments
+            .iter()
+            .map(|(number, segment)| (*number, segment.header))
+            .collect();
+        Ok(Self {
+            disk,
+            superblock_file,
+            index,
+            segments,
+        })
     }
 
     pub fn superblock(&self) -> &Superblock {
@@ -56,25 +79,41 @@ impl OfflineTarget {
 
     /// Reads and verifies a shard's payload. Blocks.
     pub fn read(&self, key: &ShardKey) -> Result<Vec<u8>, ShardError> {
-        let row = self.index.get(key).map_err(|_| ShardError::Disk)?.ok_or(ShardError::NotFound)?;
+        let row = self
+            .index
+            .get(key)
+            .map_err(|_| ShardError::Disk)?
+            .ok_or(ShardError::NotFound)?;
         let segment = self.segments.get(&row.segment).ok_or(ShardError::Damaged)?;
         if row.sequence < segment.min_sequence {
             return Err(ShardError::NotFound);
         }
         let mut record = AlignedBuffer::zeroed(record_bytes(row.payload_bytes as usize));
-        let read = self
-            .disk
-            .open(&file_name(row.segment))
-            .and_then(|file| read_one(&mut self.disk.engine()?, &file, u64::from(row.offset), &mut record));
+        let read = self.disk.open(&file_name(row.segment)).and_then(|file| {
+            read_one(
+                &mut self.disk.engine()?,
+                &file,
+                u64::from(row.offset),
+                &mut record,
+            )
+        });
         read.map_err(|_| ShardError::Disk)?;
         let stamp = Stamp::read(&record, crc64).map_err(|_| ShardError::Damaged)?;
         let header = ShardHeader::read(&record, crc64).map_err(|_| ShardError::Damaged)?;
         let is_expected = (stamp.segment, stamp.sequence) == (segment.generation, row.sequence)
             && ShardKey::from(&header) == *key
             && header.target == self.superblock_file.superblock.target;
-        let sums = header.read_table(&record).map_err(|_| ShardError::Damaged)?;
-        let (start, bytes) = (header_bytes(header.payload_bytes as usize), header.payload_bytes as usize);
-        let payload = record.get(start..start + bytes).filter(|_| is_expected).ok_or(ShardError::Damaged)?;
+        let sums = header
+            .read_table(&record)
+            .map_err(|_| ShardError::Damaged)?;
+        let (start, bytes) = (
+            header_bytes(header.payload_bytes as usize),
+            header.payload_bytes as usize,
+        );
+        let payload = record
+            .get(start..start + bytes)
+            .filter(|_| is_expected)
+            .ok_or(ShardError::Damaged)?;
         verify_blocks(payload, 0, &sums).map_err(|_| ShardError::Damaged)?;
         Ok(payload.to_vec())
     }

@@ -1,8 +1,13 @@
 //! Target recovery: finds the segments, their contents and the end of the log.
 //!
-//! It reads the superblock, the index up to its checkpoint, and the segment headers that the checkpoint lacks, and then replays what was written since. A crash at any point changes nothing that the next start relies on.
+//! It reads the superblock, the index up to its checkpoint, and the segment headers that the
+//! checkpoint lacks, and then replays what was written since. A crash at any point changes nothing
+//! that the next start relies on.
 //!
-//! Invariants: a segment that may hold a record is never removed or overwritten. One whose two headers are both damaged or unreadable is quarantined under another name, unless there are so many that the disk must be failing. Replayed records are made durable first: a crash before a flush, or a failed flush, leaves readable records that a power loss could still drop.
+//! Invariants: a segment that may hold a record is never removed or overwritten. One whose two
+//! headers are both damaged or unreadable is quarantined under another name, unless there are so
+//! many that the disk must be failing. Replayed records are made durable first: a crash before a
+//! flush, or a failed flush, leaves readable records that a power loss could still drop.
 
 use super::errors::{OpenError, is_out_of_descriptors};
 use super::generation_journal::GenerationJournal;
@@ -20,26 +25,31 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_types::Scaled;
 
-/// Added to the highest sequence number found, so that unacknowledged records that a crash left past the end stay below all later ones.
+/// Added to the highest sequence number found, so that unacknowledged records that a crash left
+/// past the end stay below all later ones.
 const SEQUENCE_GAP: u64 = 1 << 20;
 
 /// A target's recovered state.
 pub(super) struct Recovered<D: Disk> {
     pub(super) index: Index,
     pub(super) space: Space<D::File>,
-    /// Offsets of unacknowledged or corrupt records in the active segment. They must be erased before anything is appended.
+    /// Offsets of unacknowledged or corrupt records in the active segment. They must be erased
+    /// before anything is appended.
     pub(super) torn: Vec<u32>,
 }
 
 /// Number of segment headers read concurrently.
 const HEADER_BATCH: usize = 32;
-/// Number of retries for unreadable headers. Kept low, since a drive may take seconds to give up on a block.
+/// Number of retries for unreadable headers. Kept low, since a drive may take seconds to give up on
+/// a block.
 const HEADER_ATTEMPTS: u32 = 2;
 const HEADER_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// With more unreadable segment headers than this, the disk is considered failed. Matches the daily limit on unreadable copies.
+/// With more unreadable segment headers than this, the disk is considered failed. Matches the daily
+/// limit on unreadable copies.
 const UNREADABLE_SEGMENTS_MAX: usize = 8;
 
-/// Recovers an opened target. If more than `segments_max` segments follow the last checkpoint, they are left for backfill.
+/// Recovers an opened target. If more than `segments_max` segments follow the last checkpoint, they
+/// are left for backfill.
 pub(super) fn recover<D: Disk>(
     disk: &D,
     superblock: &Superblock,
@@ -50,7 +60,8 @@ pub(super) fn recover<D: Disk>(
     let _span = target_span(superblock.target, &disk.dir()).entered();
     let dir = disk.index_dir();
     let found = Index::open(&dir, superblock.generation)?;
-    // Keep a damaged index until the segment headers have been read, since the disk itself may be failing.
+    // Keep a damaged index until the segment headers have been read, since the disk itself may be
+    // failing.
     let segments = segments(disk, superblock, found.as_ref().ok(), progress)?;
     let index = found.or_else(|reason| {
         tracing::warn!(folder = %dir.display(), why = reason.to_string(), "{REBUILD_MESSAGE}");
@@ -68,14 +79,24 @@ pub(super) fn recover<D: Disk>(
         }
         replayed => replayed?,
     };
-    let Replay { index, mut state, torn, .. } = replay;
+    let Replay {
+        index,
+        mut state,
+        torn,
+        ..
+    } = replay;
     state.next_sequence += SEQUENCE_GAP;
     if let Some(LogEnd { number, offset }) = end {
         let file = Arc::new(disk.open(&file_name(number))?);
         state.cache_file(number, Arc::clone(&file));
         // Zero again from here, since the space past the end may never have been flushed.
-        state.active =
-            Some(WriteHead { number, file, end: offset, zeroed: offset, limit: superblock.segment_bytes });
+        state.active = Some(WriteHead {
+            number,
+            file,
+            end: offset,
+            zeroed: offset,
+            limit: superblock.segment_bytes,
+        });
     }
     let space = Space::new(superblock.segment_bytes, capacity_bytes, state);
     Ok(Recovered { index, space, torn })
@@ -101,27 +122,36 @@ fn segments<D: Disk>(
         None => BTreeMap::new(),
     };
     checkpointed.retain(|number, _| numbers.binary_search(number).is_ok());
-    let others: Vec<u32> =
-        numbers.iter().copied().filter(|number| !checkpointed.contains_key(number)).collect();
+    let others: Vec<u32> = numbers
+        .iter()
+        .copied()
+        .filter(|number| !checkpointed.contains_key(number))
+        .collect();
     let mut read = read_headers(disk, &mut engine, &others, progress);
-    if !checkpointed.is_empty() && !read.as_ref().is_ok_and(|(_, unreadable)| unreadable.is_empty()) {
+    if !checkpointed.is_empty()
+        && !read
+            .as_ref()
+            .is_ok_and(|(_, unreadable)| unreadable.is_empty())
+    {
         // A few segments are not enough to tell whether the disk is failing.
         tracing::warn!("failed to read recently written segment headers; reading all headers");
         checkpointed.clear();
         read = read_headers(disk, &mut engine, &numbers, progress);
     }
     let (found, unreadable) = read?;
-    let mut segments: BTreeMap<u32, Segment> =
-        checkpointed.into_iter().map(|(number, header)| (number, Segment::new(header))).collect();
+    let mut segments: BTreeMap<u32, Segment> = checkpointed
+        .into_iter()
+        .map(|(number, header)| (number, Segment::new(header)))
+        .collect();
     for (number, error) in unreadable {
         tracing::error!(segment = number, %error, "failed to read a segment header; quarantining the segment");
         quarantine(disk, &mut names, number)?;
         changed = true;
     }
     for (number, header) in found {
-        match header
-            .filter(|header| header.number == number && header.target_generation == superblock.generation)
-        {
+        match header.filter(|header| {
+            header.number == number && header.target_generation == superblock.generation
+        }) {
             Some(header) => {
                 segments.insert(number, Segment::new(header));
             }
@@ -133,7 +163,8 @@ fn segments<D: Disk>(
                 } else {
                     tracing::error!(
                         name,
-                        "a segment header is damaged or belongs to another disk; quarantining the segment"
+                        "a segment header is damaged or belongs to another disk; quarantining the \
+                         segment"
                     );
                     quarantine(disk, &mut names, number)?;
                 }
@@ -146,7 +177,8 @@ fn segments<D: Disk>(
     Ok(segments)
 }
 
-/// Returns the checkpointed headers of the segments that have not been reused since, and so need not be read.
+/// Returns the checkpointed headers of the segments that have not been reused since, and so need
+/// not be read.
 fn checkpointed_headers<D: Disk>(
     disk: &D,
     superblock: &Superblock,
@@ -154,7 +186,9 @@ fn checkpointed_headers<D: Disk>(
 ) -> Result<BTreeMap<u32, SegmentHeader>, OpenError> {
     let checkpointed = index.checkpoint().and_then(|checkpoint| {
         let below = checkpoint.and_then(|checkpoint| checkpoint.generations_below);
-        below.map(|below| Ok((below, index.segment_summaries()?))).transpose()
+        below
+            .map(|below| Ok((below, index.segment_summaries()?)))
+            .transpose()
     });
     let (below, summaries) = match checkpointed {
         Ok(Some(checkpointed)) => checkpointed,
@@ -165,15 +199,18 @@ fn checkpointed_headers<D: Disk>(
     let journal = GenerationJournal::read(disk, superblock.generation)?;
     let Some(recent) = journal.and_then(|journal| journal.segments_since(below)) else {
         tracing::warn!(
-            "cannot tell which segments were reused since the last checkpoint; reading all segment headers"
+            "cannot tell which segments were reused since the last checkpoint; reading all \
+             segment headers"
         );
         return Ok(BTreeMap::new());
     };
     let is_ours = |header: &SegmentHeader| {
-        (header.target_generation, header.segment_bytes) == (superblock.generation, superblock.segment_bytes)
+        (header.target_generation, header.segment_bytes)
+            == (superblock.generation, superblock.segment_bytes)
     };
-    let headers =
-        summaries.into_iter().filter_map(|(number, checkpointed)| Some((number, checkpointed.header?)));
+    let headers = summaries
+        .into_iter()
+        .filter_map(|(number, checkpointed)| Some((number, checkpointed.header?)));
     let is_trusted = |(number, header): &(u32, SegmentHeader)| {
         header.number == *number && is_ours(header) && !recent.contains(number)
     };
@@ -196,7 +233,8 @@ fn read_headers<D: Disk>(
                 Err(error) => unreadable.push((number, error)),
             }
         }
-        let is_failing = unreadable.len() > UNREADABLE_SEGMENTS_MAX || unreadable.len() == numbers.len();
+        let is_failing =
+            unreadable.len() > UNREADABLE_SEGMENTS_MAX || unreadable.len() == numbers.len();
         if is_failing && let Some((_, error)) = unreadable.pop() {
             return Err(error.into());
         }
@@ -204,21 +242,33 @@ fn read_headers<D: Disk>(
     Ok((found, unreadable))
 }
 
-/// Reads these segments' headers, retrying after a pause so that a transient fault does not cost an intact segment.
+/// Reads these segments' headers, retrying after a pause so that a transient fault does not cost an
+/// intact segment.
 fn read_with_retries<D: Disk>(
     disk: &D,
     engine: &mut D::Engine,
     numbers: &[u32],
 ) -> io::Result<BTreeMap<u32, io::Result<Option<SegmentHeader>>>> {
     let mut read = |numbers: &[u32]| {
-        let files =
-            numbers.iter().map(|number| disk.open(&file_name(*number))).collect::<io::Result<Vec<_>>>()?;
-        io::Result::Ok(numbers.iter().copied().zip(SegmentHeader::read(engine, &files)).collect::<Vec<_>>())
+        let files = numbers
+            .iter()
+            .map(|number| disk.open(&file_name(*number)))
+            .collect::<io::Result<Vec<_>>>()?;
+        io::Result::Ok(
+            numbers
+                .iter()
+                .copied()
+                .zip(SegmentHeader::read(engine, &files))
+                .collect::<Vec<_>>(),
+        )
     };
     let mut found: BTreeMap<_, _> = read(numbers)?.into_iter().collect();
     for _ in 0..HEADER_ATTEMPTS {
-        let unreadable: Vec<u32> =
-            found.iter().filter(|(_, header)| header.is_err()).map(|(number, _)| *number).collect();
+        let unreadable: Vec<u32> = found
+            .iter()
+            .filter(|(_, header)| header.is_err())
+            .map(|(number, _)| *number)
+            .collect();
         if unreadable.is_empty() {
             break;
         }

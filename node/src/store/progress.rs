@@ -1,4 +1,5 @@
-//! Progress of a segment scan while a target is opened or its index is rebuilt. Used for status reports and to detect a hung disk.
+//! Progress of a segment scan while a target is opened or its index is rebuilt. Used for status
+//! reports and to detect a hung disk.
 
 use std::io::{self, ErrorKind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,7 +16,10 @@ pub struct Progress {
 impl Progress {
     /// Returns the number of segments scanned, and the total, which is zero until known.
     pub fn segments(&self) -> (u64, u64) {
-        (self.read.load(Ordering::Relaxed), self.total.load(Ordering::Relaxed))
+        (
+            self.read.load(Ordering::Relaxed),
+            self.total.load(Ordering::Relaxed),
+        )
     }
 
     /// Returns the number of segments left to scan.

@@ -1,6 +1,10 @@
-//! A bounded job queue for a storage thread, with many producers and one consumer that takes jobs in batches.
+//! A bounded job queue for a storage thread, with many producers and one consumer that takes jobs
+//! in batches.
 //!
-//! Background jobs (repair and scrub) get the time that foreground jobs leave, and always a small share. That share grows with the number waiting, so urgent background work can get more by submitting more at once. Foreground jobs include those of a sibling queue, whose thread uses the same disk.
+//! Background jobs (repair and scrub) get the time that foreground jobs leave, and always a small
+//! share. That share grows with the number waiting, so urgent background work can get more by
+//! submitting more at once. Foreground jobs include those of a sibling queue, whose thread uses the
+//! same disk.
 
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
@@ -9,7 +13,8 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of background jobs per batch, which bounds the delay for the next foreground job.
 const BACKGROUND_BATCH_MAX: usize = 8;
-/// Under foreground load, a batch takes one in this many of the waiting background jobs, and at least one.
+/// Under foreground load, a batch takes one in this many of the waiting background jobs, and at
+/// least one.
 const BACKGROUND_DIVISOR: usize = 8;
 /// How long the queue counts as busy after a foreground job, since more tend to follow.
 const BUSY_WINDOW: Duration = Duration::from_millis(100);
@@ -39,12 +44,21 @@ impl<T> Queue<T> {
             last_foreground: None,
             closed: false,
         };
-        Self { state: Mutex::new(state), arrived: Condvar::new(), capacity, sibling: None }
+        Self {
+            state: Mutex::new(state),
+            arrived: Condvar::new(),
+            capacity,
+            sibling: None,
+        }
     }
 
-    /// Creates a queue with the same capacity as `other`, whose background jobs also yield to `other`.
+    /// Creates a queue with the same capacity as `other`, whose background jobs also yield to
+    /// `other`.
     pub(super) fn sibling(other: &Arc<Self>) -> Self {
-        Self { sibling: Some(Arc::clone(other)), ..Self::new(other.capacity) }
+        Self {
+            sibling: Some(Arc::clone(other)),
+            ..Self::new(other.capacity)
+        }
     }
 
     /// Adds a job, or returns it if the queue is full or closed.
@@ -57,7 +71,11 @@ impl<T> Queue<T> {
         self.add(job, |state| &mut state.background)
     }
 
-    fn add(&self, job: T, lane: impl FnOnce(&mut State<T>) -> &mut VecDeque<T>) -> Result<(), PushError<T>> {
+    fn add(
+        &self,
+        job: T,
+        lane: impl FnOnce(&mut State<T>) -> &mut VecDeque<T>,
+    ) -> Result<(), PushError<T>> {
         let mut state = self.state.lock();
         if state.closed {
             return Err(PushError::Closed(job));
@@ -72,7 +90,8 @@ impl<T> Queue<T> {
         Ok(())
     }
 
-    /// Waits for jobs, then moves up to `limit` foreground jobs and a few background jobs to `into`. Returns false if the queue is closed and empty.
+    /// Waits for jobs, then moves up to `limit` foreground jobs and a few background jobs to
+    /// `into`. Returns false if the queue is closed and empty.
     pub(super) fn take(&self, into: &mut Vec<T>, limit: usize) -> bool {
         let mut state = self.state.lock();
         while state.jobs.is_empty() && state.background.is_empty() {
@@ -81,26 +100,37 @@ impl<T> Queue<T> {
             }
             self.arrived.wait(&mut state);
         }
-        state.take_batch(into, limit, Instant::now(), self.is_sibling_busy(BUSY_WINDOW));
+        state.take_batch(
+            into,
+            limit,
+            Instant::now(),
+            self.is_sibling_busy(BUSY_WINDOW),
+        );
         true
     }
 
     /// Like `take`, but does not wait.
     pub(super) fn try_take(&self, into: &mut Vec<T>, limit: usize) {
         let is_sibling_active = self.is_sibling_busy(BUSY_WINDOW);
-        self.state.lock().take_batch(into, limit, Instant::now(), is_sibling_active);
+        self.state
+            .lock()
+            .take_batch(into, limit, Instant::now(), is_sibling_active);
     }
 
     /// Returns whether the sibling queue, if any, had a foreground job within this time.
     pub(super) fn is_sibling_busy(&self, within: Duration) -> bool {
-        self.sibling.as_ref().is_some_and(|other| other.was_used(within))
+        self.sibling
+            .as_ref()
+            .is_some_and(|other| other.was_used(within))
     }
 
     /// Returns whether this queue had a foreground job within this time.
     fn was_used(&self, within: Duration) -> bool {
         let state = self.state.lock();
         !state.jobs.is_empty()
-            || state.last_foreground.is_some_and(|last_foreground| last_foreground.elapsed() < within)
+            || state
+                .last_foreground
+                .is_some_and(|last_foreground| last_foreground.elapsed() < within)
     }
 
     pub(super) fn len(&self) -> usize {
@@ -135,7 +165,11 @@ impl<T> State<T> {
                 .last_foreground
                 .is_some_and(|last_foreground| now.duration_since(last_foreground) < BUSY_WINDOW);
         let part = if is_busy { BACKGROUND_DIVISOR } else { 1 };
-        let background = self.background.len().div_ceil(part).min(BACKGROUND_BATCH_MAX);
+        let background = self
+            .background
+            .len()
+            .div_ceil(part)
+            .min(BACKGROUND_BATCH_MAX);
         into.extend(self.background.drain(..background));
     }
 }
@@ -213,6 +247,9 @@ mod tests {
             "queued jobs are still taken after close"
         );
         taken.sort_unstable();
-        assert_eq!((taken, queue.take(&mut Vec::new(), 32)), (vec![0, 1, 3], false));
+        assert_eq!(
+            (taken, queue.take(&mut Vec::new(), 32)),
+            (vec![0, 1, 3], false)
+        );
     }
 }

@@ -1,6 +1,8 @@
 //! Replaces a damaged index with an empty one while the target keeps running.
 //!
-//! Appends are paused during the swap, so that the end of the unindexed log is known exactly. A crash leaves an index with no checkpoint, or with one that records its gap. Invariant: every lookup in the new index knows that it may be incomplete.
+//! Appends are paused during the swap, so that the end of the unindexed log is known exactly. A
+//! crash leaves an index with no checkpoint, or with one that records its gap. Invariant: every
+//! lookup in the new index knows that it may be incomplete.
 
 use super::Target;
 use super::errors::{OpenError, is_out_of_descriptors};
@@ -33,9 +35,12 @@ impl RebuildLimiter {
     /// Starts a rebuild. An error means that the disk must be taken out of service.
     pub(super) fn run<D: Disk>(&mut self, shared: &Shared<D>) -> Result<(), OpenError> {
         let now = Instant::now();
-        self.started.retain(|started| now.saturating_duration_since(*started) < WINDOW);
+        self.started
+            .retain(|started| now.saturating_duration_since(*started) < WINDOW);
         if self.started.len() >= REBUILDS_MAX {
-            return Err(io::Error::other("the index was damaged too many times within a day").into());
+            return Err(
+                io::Error::other("the index was damaged too many times within a day").into(),
+            );
         }
         self.started.push(now);
         let target_id = shared.health.target;
@@ -68,15 +73,23 @@ fn is_transient(error: &OpenError) -> bool {
         }
         _ => None,
     };
-    let is_full = io_error
-        .is_some_and(|error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded));
+    let is_full = io_error.is_some_and(|error| {
+        matches!(
+            error.kind(),
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+        )
+    });
     is_full || is_out_of_descriptors(error)
 }
 
-/// Creates an empty index, into which the segments are scanned while the target serves (`compact/backfill.rs`).
+/// Creates an empty index, into which the segments are scanned while the target serves
+/// (`compact/backfill.rs`).
 fn start_rebuild<D: Disk>(shared: &Shared<D>) -> Result<(), OpenError> {
     shared.index.close();
-    let fresh = Index::create(&shared.disk.index_dir(), shared.superblock_file.superblock.generation)?;
+    let fresh = Index::create(
+        &shared.disk.index_dir(),
+        shared.superblock_file.superblock.generation,
+    )?;
     let mut state = shared.space.lock();
     state.mark_all_unindexed();
     shared.index.begin_gap();
@@ -86,12 +99,15 @@ fn start_rebuild<D: Disk>(shared: &Shared<D>) -> Result<(), OpenError> {
 }
 
 impl<M> Target<M> {
-    /// Returns the progress of an index rebuild, if one is running. Meanwhile the target stores and reads shards, but returns a retryable error for those that are not indexed, deletes nothing and lists no copies.
+    /// Returns the progress of an index rebuild, if one is running. Meanwhile the target stores and
+    /// reads shards, but returns a retryable error for those that are not indexed, deletes nothing
+    /// and lists no copies.
     pub fn rebuild_progress(&self) -> Option<&Progress> {
         self.view.rebuild_progress()
     }
 
-    /// Returns whether the target accepts requests. It briefly does not while a damaged index is being replaced.
+    /// Returns whether the target accepts requests. It briefly does not while a damaged index is
+    /// being replaced.
     pub fn is_available(&self) -> bool {
         self.view.is_available()
     }

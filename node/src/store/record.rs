@@ -1,4 +1,5 @@
-//! The records in a segment: shard records (`tenfour_types::record`), which are verified before they are written, and tombstones.
+//! The records in a segment: shard records (`tenfour_types::record`), which are verified before
+//! they are written, and tombstones.
 //!
 //! ```text
 //! a tombstone record, 4096 bytes
@@ -8,7 +9,9 @@
 //!    128  entries of 56 bytes: stripe [16] | index u8 | zero [7] | digest [16] | copy's segment generation u64 | copy's sequence u64
 //! ```
 //!
-//! A tombstone identifies its copy by segment generation and sequence, so that it does not delete a later copy of the same shard, and can be dropped once that generation has ended. Invariant: a [`Verified`] holds a record whose header, table and payload are consistent.
+//! A tombstone identifies its copy by segment generation and sequence, so that it does not delete a
+//! later copy of the same shard, and can be dropped once that generation has ended. Invariant: a
+//! [`Verified`] holds a record whose header, table and payload are consistent.
 
 use super::fields::Fields;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES};
@@ -51,29 +54,61 @@ impl ShardKey {
         let mut fields = Fields(bytes);
         let stripe = StripeId::from_bytes(fields.take()?);
         let [index] = fields.take()?;
-        Some(Self { stripe, index: ShardIndex::new(usize::from(index))?, digest: Digest(fields.take()?) })
+        Some(Self {
+            stripe,
+            index: ShardIndex::new(usize::from(index))?,
+            digest: Digest(fields.take()?),
+        })
     }
 }
 
 impl From<&ShardHeader> for ShardKey {
     fn from(header: &ShardHeader) -> Self {
-        Self { stripe: header.stripe, index: header.index, digest: header.digest }
+        Self {
+            stripe: header.stripe,
+            index: header.index,
+            digest: header.digest,
+        }
     }
 }
 impl From<&ShardRef> for ShardKey {
     fn from(shard: &ShardRef) -> Self {
-        Self { stripe: shard.stripe, index: shard.index, digest: shard.digest }
+        Self {
+            stripe: shard.stripe,
+            index: shard.index,
+            digest: shard.digest,
+        }
     }
 }
 
 impl From<CopyKey> for ShardKey {
-    fn from(CopyKey { stripe, index, digest }: CopyKey) -> Self {
-        Self { stripe, index, digest }
+    fn from(
+        CopyKey {
+            stripe,
+            index,
+            digest,
+        }: CopyKey,
+    ) -> Self {
+        Self {
+            stripe,
+            index,
+            digest,
+        }
     }
 }
 impl From<&ShardKey> for CopyKey {
-    fn from(&ShardKey { stripe, index, digest }: &ShardKey) -> Self {
-        Self { stripe, index, digest }
+    fn from(
+        &ShardKey {
+            stripe,
+            index,
+            digest,
+        }: &ShardKey,
+    ) -> Self {
+        Self {
+            stripe,
+            index,
+            digest,
+        }
     }
 }
 
@@ -84,7 +119,8 @@ pub struct Verified<M> {
 }
 
 impl<M: RecordMemory> Verified<M> {
-    /// Verifies the record at the start of `memory`, of which `bytes` were received. The caller must have exclusive access to the memory.
+    /// Verifies the record at the start of `memory`, of which `bytes` were received. The caller
+    /// must have exclusive access to the memory.
     pub fn verify(mut memory: M, bytes: usize) -> Result<Self, (M, ShardError)> {
         match check(&memory, bytes) {
             Ok(header) => {
@@ -95,7 +131,10 @@ impl<M: RecordMemory> Verified<M> {
         }
     }
 
-    /// Builds a record around a payload that is already in `memory`, after the space for the header. The caller must have verified the payload against `block_sums`, from which the header's digest derives: it is not checked again. Returns `None` if the lengths are inconsistent.
+    /// Builds a record around a payload that is already in `memory`, after the space for the
+    /// header. The caller must have verified the payload against `block_sums`, from which the
+    /// header's digest derives: it is not checked again. Returns `None` if the lengths are
+    /// inconsistent.
     pub(crate) fn from_verified_payload(
         mut memory: M,
         header: ShardHeader,
@@ -120,13 +159,16 @@ impl<M: RecordMemory> Verified<M> {
         ShardKey::from(&self.header)
     }
 
-    /// Writes the stamp. Returns false if it does not fit, in which case the record must not be written.
+    /// Writes the stamp. Returns false if it does not fit, in which case the record must not be
+    /// written.
     pub(super) fn stamp(&mut self, stamp: Stamp) -> bool {
         stamp.write(crc64, &mut self.memory)
     }
 
     pub(super) fn bytes(&self) -> &[u8] {
-        self.memory.get(..self.header.record_bytes()).unwrap_or_default()
+        self.memory
+            .get(..self.header.record_bytes())
+            .unwrap_or_default()
     }
 
     pub fn into_memory(self) -> M {
@@ -152,9 +194,12 @@ fn check(memory: &[u8], bytes: usize) -> Result<ShardHeader, ShardError> {
     if (bytes != end && bytes != header.record_bytes()) || memory.len() < header.record_bytes() {
         return Err(ShardError::Malformed);
     }
-    let sums = header.read_table(record).map_err(|_| ShardError::ChecksumMismatch)?;
-    let payload =
-        record.get(header_bytes(header.payload_bytes as usize)..end).ok_or(ShardError::Malformed)?;
+    let sums = header
+        .read_table(record)
+        .map_err(|_| ShardError::ChecksumMismatch)?;
+    let payload = record
+        .get(header_bytes(header.payload_bytes as usize)..end)
+        .ok_or(ShardError::Malformed)?;
     verify_blocks(payload, 0, &sums).map_err(|_| ShardError::ChecksumMismatch)?;
     Ok(header)
 }
@@ -190,10 +235,20 @@ impl Tombstone {
         let mut fields = Fields(entry);
         let stripe = StripeId::from_bytes(fields.take()?);
         let [index, ..] = fields.take::<8>()?;
-        let key =
-            ShardKey { stripe, index: ShardIndex::new(usize::from(index))?, digest: Digest(fields.take()?) };
-        let (generation, sequence) = (u64::from_le_bytes(fields.take()?), u64::from_le_bytes(fields.take()?));
-        Some(Self { key, generation, sequence })
+        let key = ShardKey {
+            stripe,
+            index: ShardIndex::new(usize::from(index))?,
+            digest: Digest(fields.take()?),
+        };
+        let (generation, sequence) = (
+            u64::from_le_bytes(fields.take()?),
+            u64::from_le_bytes(fields.take()?),
+        );
+        Some(Self {
+            key,
+            generation,
+            sequence,
+        })
     }
 }
 
@@ -210,7 +265,11 @@ pub fn write_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
     head.extend_from_slice(&crc64(&body).to_le_bytes());
     head.extend_from_slice(&[0; 24]);
     head.extend_from_slice(&crc64(&head).to_le_bytes());
-    for (dest, byte) in block.iter_mut().skip(HEADER.start).zip(head.into_iter().chain(body)) {
+    for (dest, byte) in block
+        .iter_mut()
+        .skip(HEADER.start)
+        .zip(head.into_iter().chain(body))
+    {
         *dest = byte;
     }
     block
@@ -228,11 +287,14 @@ pub fn read_tombstones(record: &[u8]) -> Option<Vec<Tombstone>> {
     let count = usize::from(u16::from_le_bytes(fields.take()?));
     fields.take::<12>()?;
     let entries_crc = u64::from_le_bytes(fields.take()?);
-    let body = record.get(TABLE_OFFSET..TABLE_OFFSET.checked_add(count.checked_mul(ENTRY_BYTES)?)?)?;
+    let body =
+        record.get(TABLE_OFFSET..TABLE_OFFSET.checked_add(count.checked_mul(ENTRY_BYTES)?)?)?;
     if (magic, version) != (MAGIC, VERSION) || crc64(body) != entries_crc {
         return None;
     }
-    body.chunks(ENTRY_BYTES).map(Tombstone::from_bytes).collect()
+    body.chunks(ENTRY_BYTES)
+        .map(Tombstone::from_bytes)
+        .collect()
 }
 
 #[cfg(test)]
@@ -245,10 +307,22 @@ mod tests {
     use tenfour_types::{Epoch, LeaseId, MetaGroupId, TargetId};
 
     fn tombstone(number: u64) -> Tombstone {
-        let stripe = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(2), counter: number };
+        let stripe = StripeId {
+            meta_group: MetaGroupId(1),
+            lease: LeaseId(2),
+            counter: number,
+        };
         let index = ShardIndex::new((number % 14) as usize).unwrap();
-        let key = ShardKey { stripe, index, digest: Digest([number as u8; 16]) };
-        Tombstone { key, generation: number * 3, sequence: number * 5 }
+        let key = ShardKey {
+            stripe,
+            index,
+            digest: Digest([number as u8; 16]),
+        };
+        Tombstone {
+            key,
+            generation: number * 3,
+            sequence: number * 5,
+        }
     }
 
     proptest! {

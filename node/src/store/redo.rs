@@ -1,6 +1,8 @@
-//! Applies log records to the index: a later copy of a shard supersedes an earlier one, and a tombstone removes the copy that it identifies.
+//! Applies log records to the index: a later copy of a shard supersedes an earlier one, and a
+//! tombstone removes the copy that it identifies.
 //!
-//! Records are applied in write order. Invariant: reapplying a record is harmless as long as all later records are reapplied too, so replay may start anywhere before the first unindexed record.
+//! Records are applied in write order. Invariant: reapplying a record is harmless as long as all
+//! later records are reapplied too, so replay may start anywhere before the first unindexed record.
 
 use super::index::{Index, IndexRow};
 use super::record::ShardKey;
@@ -24,23 +26,37 @@ pub(super) struct Redo {
 }
 
 impl Redo {
-    pub(super) fn new(index: &Index, segment: u32, found: &ScannedRecord) -> Result<Self, fjall::Error> {
+    pub(super) fn new(
+        index: &Index,
+        segment: u32,
+        found: &ScannedRecord,
+    ) -> Result<Self, fjall::Error> {
         let mut redo = Self::default();
         match &found.entry {
             Entry::Shard(shard) => {
                 let (key, payload_bytes) = (ShardKey::from(shard), shard.payload_bytes);
-                let row = IndexRow { segment, offset: found.offset, payload_bytes, sequence: found.sequence };
+                let row = IndexRow {
+                    segment,
+                    offset: found.offset,
+                    payload_bytes,
+                    sequence: found.sequence,
+                };
                 match index.get(&key)? {
-                    Some(newest) if newest.sequence >= row.sequence => redo.newest = Some((key, newest)),
+                    Some(newest) if newest.sequence >= row.sequence => {
+                        redo.newest = Some((key, newest))
+                    }
                     older => (redo.added, redo.replaced) = (Some((key, row)), older),
                 }
             }
             Entry::Tombstones(entries) => {
                 for entry in entries {
-                    let row = index.get(&entry.key)?.filter(|row| row.sequence == entry.sequence);
+                    let row = index
+                        .get(&entry.key)?
+                        .filter(|row| row.sequence == entry.sequence);
                     redo.tombstoned.extend(row.map(|row| (entry.key, row)));
                 }
-                redo.tombstoned_generations.extend(entries.iter().map(|entry| entry.generation));
+                redo.tombstoned_generations
+                    .extend(entries.iter().map(|entry| entry.generation));
             }
             Entry::Torn(_) => {}
         }
@@ -49,8 +65,17 @@ impl Redo {
 
     /// Applies the changes to the index and the segments' live counts.
     pub(super) fn apply<F>(self, index: &Index, state: &mut State<F>, segment: u32) {
-        let Self { added, replaced, tombstoned, tombstoned_generations, .. } = self;
-        replaced.iter().chain(tombstoned.values()).for_each(|row| state.account(row, false));
+        let Self {
+            added,
+            replaced,
+            tombstoned,
+            tombstoned_generations,
+            ..
+        } = self;
+        replaced
+            .iter()
+            .chain(tombstoned.values())
+            .for_each(|row| state.account(row, false));
         added.iter().for_each(|(_, row)| state.account(row, true));
         if !tombstoned_generations.is_empty() {
             state.add_tombstone_refs(segment, tombstoned_generations.into_iter());

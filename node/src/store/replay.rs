@@ -23,7 +23,8 @@ pub(super) struct LogEnd {
     pub(super) offset: u32,
 }
 
-/// Rewrites and flushes a range. After a failed flush, the kernel drops the dirty state, so a later flush would succeed without writing the data.
+/// Rewrites and flushes a range. After a failed flush, the kernel drops the dirty state, so a later
+/// flush would succeed without writing the data.
 fn rewrite<E: Engine>(engine: &mut E, file: &E::File, from: u32, to: u32) -> Result<(), OpenError> {
     let mut memory = AlignedBuffer::zeroed(REWRITE_CHUNK_BYTES as usize);
     for start in (from..to).step_by(REWRITE_CHUNK_BYTES as usize) {
@@ -37,7 +38,8 @@ fn rewrite<E: Engine>(engine: &mut E, file: &E::File, from: u32, to: u32) -> Res
     Ok(engine.flush(file)?)
 }
 
-/// Returns whether a segment covered by the checkpoint has no summary, and so may hold uncounted shards. Empty segments are ignored: they remain when the disk fills up during their creation.
+/// Returns whether a segment covered by the checkpoint has no summary, and so may hold uncounted
+/// shards. Empty segments are ignored: they remain when the disk fills up during their creation.
 fn lacks_summaries<D: Disk>(
     disk: &D,
     segments: &BTreeMap<u32, Segment>,
@@ -85,11 +87,19 @@ impl<'a, D: Disk> Replay<'a, D> {
         mut segments: BTreeMap<u32, Segment>,
         progress: &'a Progress,
     ) -> Result<Self, OpenError> {
-        let highest = segments.values().map(|segment| segment.header.order).max().unwrap_or(0);
+        let highest = segments
+            .values()
+            .map(|segment| segment.header.order)
+            .max()
+            .unwrap_or(0);
         let (mut checkpoint, mut summaries) = (index.checkpoint()?, index.segment_summaries()?);
-        let mut from = checkpoint.map(|checkpoint| checkpoint.position).unwrap_or_default();
+        let mut from = checkpoint
+            .map(|checkpoint| checkpoint.position)
+            .unwrap_or_default();
         if from.order > highest || lacks_summaries(disk, &segments, &summaries, from)? {
-            tracing::warn!("the index is ahead of the segments or omits one of them; rebuilding it");
+            tracing::warn!(
+                "the index is ahead of the segments or omits one of them; rebuilding it"
+            );
             index = index.recreate()?;
             (checkpoint, summaries, from) = (None, BTreeMap::new(), Position::default());
         }
@@ -97,12 +107,15 @@ impl<'a, D: Disk> Replay<'a, D> {
         for (number, segment) in &mut segments {
             let order = segment.header.order;
             // A summary of another generation of the segment does not apply.
-            let summary =
-                summaries.remove(number).filter(|summary| order <= from.order && summary.live.order == order);
+            let summary = summaries
+                .remove(number)
+                .filter(|summary| order <= from.order && summary.live.order == order);
             match summary {
                 Some(summary) => {
                     segment.live = summary.live;
-                    segment.tombstoned_generations.extend(summary.tombstoned_generations);
+                    segment
+                        .tombstoned_generations
+                        .extend(summary.tombstoned_generations);
                 }
                 None => {
                     unsummarised.insert(*number);
@@ -114,19 +127,38 @@ impl<'a, D: Disk> Replay<'a, D> {
         (state.dirty, state.checkpoints_headers) = (unsummarised, generations_below.is_some());
         let gap = checkpoint.and_then(|checkpoint| checkpoint.gap);
         (state.gap, state.checkpointed_gap) = (gap, gap);
-        // A full disk may have consumed orders for generations that never started. If one were reused, the next start would assume that the checkpoint covers it.
+        // A full disk may have consumed orders for generations that never started. If one were
+        // reused, the next start would assume that the checkpoint covers it.
         state.next_order = state.next_order.max(generations_below.unwrap_or(0));
-        Ok(Self { disk, engine: disk.engine()?, index, state, from, torn: Vec::new(), progress })
+        Ok(Self {
+            disk,
+            engine: disk.engine()?,
+            index,
+            state,
+            from,
+            torn: Vec::new(),
+            progress,
+        })
     }
 
-    /// Replays the checkpoint's gap and everything after the checkpoint, in write order. If that is more than `segments_max` segments, they are left for backfill: this only finds the end of the log, and replays what followed a checkpoint that already has a gap.
+    /// Replays the checkpoint's gap and everything after the checkpoint, in write order. If that is
+    /// more than `segments_max` segments, they are left for backfill: this only finds the end of
+    /// the log, and replays what followed a checkpoint that already has a gap.
     pub(super) fn run(&mut self, segments_max: usize) -> Result<Option<LogEnd>, OpenError> {
-        let mut headers: Vec<SegmentHeader> =
-            self.state.segments.values().map(|segment| segment.header).collect();
+        let mut headers: Vec<SegmentHeader> = self
+            .state
+            .segments
+            .values()
+            .map(|segment| segment.header)
+            .collect();
         headers.sort_unstable_by_key(|header| header.order);
         self.state.checkpointed_order = self.from.order;
-        // A preallocated segment may be empty. The one that may be torn is the last with records, or else the one that was active at the checkpoint.
-        let first = headers.iter().position(|header| header.order == self.from.order).unwrap_or(0);
+        // A preallocated segment may be empty. The one that may be torn is the last with records,
+        // or else the one that was active at the checkpoint.
+        let first = headers
+            .iter()
+            .position(|header| header.order == self.from.order)
+            .unwrap_or(0);
         let mut last = first;
         for (position, header) in headers.iter().enumerate().skip(first + 1).rev() {
             if self.holds_records(header)? {
@@ -134,13 +166,22 @@ impl<'a, D: Disk> Replay<'a, D> {
                 break;
             }
         }
-        let min_sequence = headers.iter().map(|header| header.min_sequence).max().unwrap_or(0);
+        let min_sequence = headers
+            .iter()
+            .map(|header| header.min_sequence)
+            .max()
+            .unwrap_or(0);
         self.state.next_sequence = self.state.next_sequence.max(min_sequence);
         let gap = self.state.gap;
         let is_in_gap = |order: u64| gap.is_some_and(|gap| gap.contains(order));
         headers.truncate(last + 1);
-        // If the segment that was active at the checkpoint is lost and nothing was written since, the log ends with the previous segment. Without an end, the next checkpoint would precede all segments, and the following start would count them as empty and overwrite them.
-        let before = headers.last().copied().filter(|header| header.order < self.from.order);
+        // If the segment that was active at the checkpoint is lost and nothing was written since,
+        // the log ends with the previous segment. Without an end, the next checkpoint would precede
+        // all segments, and the following start would count them as empty and overwrite them.
+        let before = headers
+            .last()
+            .copied()
+            .filter(|header| header.order < self.from.order);
         headers.retain(|header| header.order >= self.from.order || is_in_gap(header.order));
         let is_deferred = headers.len() > segments_max;
         self.progress.begin(headers.len());
@@ -159,27 +200,58 @@ impl<'a, D: Disk> Replay<'a, D> {
             if part == ReplayRange::Gap {
                 self.state.gap = self.state.gap.and_then(|gap| gap.after(header.order));
             }
-            end = Some(LogEnd { number: header.number, offset });
+            end = Some(LogEnd {
+                number: header.number,
+                offset,
+            });
         }
         // Treat that segment as full: recovery would not look for records appended to it.
-        Ok(before.map(|header| LogEnd { number: header.number, offset: header.segment_bytes }).or(end))
+        Ok(before
+            .map(|header| LogEnd {
+                number: header.number,
+                offset: header.segment_bytes,
+            })
+            .or(end))
     }
 
     /// Records a gap from the checkpoint to the end of the log in the `newest` segment.
-    fn defer_to_backfill(&mut self, newest: Option<&SegmentHeader>) -> Result<Option<LogEnd>, OpenError> {
-        let Some(newest) = newest else { return Ok(None) };
-        let from = if newest.order == self.from.order { self.from.offset } else { FIRST_RECORD };
+    fn defer_to_backfill(
+        &mut self,
+        newest: Option<&SegmentHeader>,
+    ) -> Result<Option<LogEnd>, OpenError> {
+        let Some(newest) = newest else {
+            return Ok(None);
+        };
+        let from = if newest.order == self.from.order {
+            self.from.offset
+        } else {
+            FIRST_RECORD
+        };
         let offset = self.replay_segment(newest, ReplayRange::LogEnd(from), true)?;
-        self.state.gap = Some(Gap { from: self.from.order, to: newest.order, end: offset });
+        self.state.gap = Some(Gap {
+            from: self.from.order,
+            to: newest.order,
+            end: offset,
+        });
         self.index.begin_gap();
-        Ok(Some(LogEnd { number: newest.number, offset }))
+        Ok(Some(LogEnd {
+            number: newest.number,
+            offset,
+        }))
     }
 
     fn holds_records(&mut self, header: &SegmentHeader) -> Result<bool, OpenError> {
         self.progress.step()?;
         let file = self.disk.open(&file_name(header.number))?;
         let length = self.disk.length(&file)?;
-        let mut scan = SegmentScanner::new(&mut self.engine, &file, length, *header, FIRST_RECORD, false);
+        let mut scan = SegmentScanner::new(
+            &mut self.engine,
+            &file,
+            length,
+            *header,
+            FIRST_RECORD,
+            false,
+        );
         Ok(scan.next_record().is_some())
     }
 
@@ -212,10 +284,15 @@ impl<'a, D: Disk> Replay<'a, D> {
             }
             if self.index.recent_rows() >= ROWS_BEFORE_CHECKPOINT && !may_be_torn {
                 let next_sequence = self.state.next_sequence;
-                // While replaying a gap, keep the old position: the log after the gap is already indexed up to there.
+                // While replaying a gap, keep the old position: the log after the gap is already
+                // indexed up to there.
                 let position = match part {
                     ReplayRange::Gap => self.from,
-                    _ => Position { order: header.order, offset: end, next_sequence },
+                    _ => Position {
+                        order: header.order,
+                        offset: end,
+                        next_sequence,
+                    },
                 };
                 self.checkpoint(position)?;
             }
@@ -237,12 +314,17 @@ impl<'a, D: Disk> Replay<'a, D> {
         Ok(end)
     }
 
-    fn replay_record(&mut self, segment: &SegmentHeader, found: &ScannedRecord) -> Result<(), OpenError> {
+    fn replay_record(
+        &mut self,
+        segment: &SegmentHeader,
+        found: &ScannedRecord,
+    ) -> Result<(), OpenError> {
         if let Entry::Torn(key) = &found.entry {
             let (segment, offset) = (segment.number, found.offset);
             tracing::warn!(?key, segment, offset, "erasing a torn record");
             self.torn.push(offset);
-            // Bit rot in an acknowledged record looks like a torn write. Repair rebuilds the shard if a stripe still refers to it.
+            // Bit rot in an acknowledged record looks like a torn write. Repair rebuilds the shard
+            // if a stripe still refers to it.
             if self.index.get(key)?.is_none() {
                 self.index.mark_damaged(*key);
             }
@@ -260,7 +342,8 @@ impl<'a, D: Disk> Replay<'a, D> {
         let state = &mut self.state;
         if let Some(frozen) = self.index.freeze(position, || state.checkpoint_meta()) {
             self.index.write(&frozen)?;
-            (self.state.checkpointed_order, self.state.checkpointed_gap) = (position.order, frozen.meta.gap);
+            (self.state.checkpointed_order, self.state.checkpointed_gap) =
+                (position.order, frozen.meta.gap);
         }
         Ok(())
     }
@@ -277,8 +360,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(dir.path());
         let index = Index::open(&dir.path().join("index"), 1).unwrap().unwrap();
-        let summaries = || CheckpointMeta { segments: Vec::new(), generations_below: Some(9), gap: None };
-        index.write(&index.freeze(Position::default(), summaries).unwrap()).unwrap();
+        let summaries = || CheckpointMeta {
+            segments: Vec::new(),
+            generations_below: Some(9),
+            gap: None,
+        };
+        index
+            .write(&index.freeze(Position::default(), summaries).unwrap())
+            .unwrap();
         let header = SegmentHeader {
             generation: 5,
             order: 3,

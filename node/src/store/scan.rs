@@ -1,8 +1,14 @@
 //! Scans a segment for records, from its start or from a checkpoint position.
 //!
-//! A record is valid if its stamp matches the segment's generation and its own offset, its sequence is higher than those before it, its header agrees with the stamp, and its block table matches the digest. In the last segment written, payloads are verified too: its last group commit may be torn, and the remains must be erased, or a later rebuild, for which that segment is no longer the last, would accept them as shards. An unreadable record may be intact, so it is not treated as torn.
+//! A record is valid if its stamp matches the segment's generation and its own offset, its sequence
+//! is higher than those before it, its header agrees with the stamp, and its block table matches
+//! the digest. In the last segment written, payloads are verified too: its last group commit may be
+//! torn, and the remains must be erased, or a later rebuild, for which that segment is no longer
+//! the last, would accept them as shards. An unreadable record may be intact, so it is not treated
+//! as torn.
 //!
-//! After damage, the scan continues block by block, so bit rot in one record loses only that record. A payload cannot imitate a record, since the generation is secret.
+//! After damage, the scan continues block by block, so bit rot in one record loses only that
+//! record. A payload cannot imitate a record, since the generation is secret.
 //!
 //! Invariant: the scan never panics on any input, and visits each block once.
 
@@ -62,7 +68,9 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         from: u32,
         verify_payloads: bool,
     ) -> Self {
-        let end = u32::try_from(file_bytes).unwrap_or(u32::MAX).min(segment.segment_bytes);
+        let end = u32::try_from(file_bytes)
+            .unwrap_or(u32::MAX)
+            .min(segment.segment_bytes);
         let window = AlignedBuffer::zeroed(RECORD_BYTES_MAX.max(WINDOW_BYTES as usize));
         let offset = from.max(FIRST_RECORD);
         let (window_start, window_bytes, sequence_above) = (0, 0, None);
@@ -84,7 +92,11 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
 
     /// Returns the next record, which may be torn.
     pub(super) fn next_record(&mut self) -> Option<ScannedRecord> {
-        while self.offset.checked_add(BLOCK).is_some_and(|end| end <= self.end) {
+        while self
+            .offset
+            .checked_add(BLOCK)
+            .is_some_and(|end| end <= self.end)
+        {
             match self.try_record() {
                 Some(found) if matches!(found.entry, Entry::Torn(_)) => {
                     self.offset += BLOCK;
@@ -121,12 +133,22 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         };
         let stamp = Stamp::read(first, crc64).ok()?;
         let tombstones = read_tombstones(first);
-        let shard = ShardHeader::read(first, crc64).ok().filter(|shard| shard.read_table(first).is_ok());
+        let shard = ShardHeader::read(first, crc64)
+            .ok()
+            .filter(|shard| shard.read_table(first).is_ok());
         let in_order = self
             .sequence_above
-            .map_or(stamp.sequence >= self.segment.min_sequence, |above| stamp.sequence > above);
-        let fits = offset.checked_add(stamp.record_bytes).is_some_and(|end| end <= self.end);
-        if stamp.segment != self.segment.generation || !stamp.belongs_at(offset) || !in_order || !fits {
+            .map_or(stamp.sequence >= self.segment.min_sequence, |above| {
+                stamp.sequence > above
+            });
+        let fits = offset
+            .checked_add(stamp.record_bytes)
+            .is_some_and(|end| end <= self.end);
+        if stamp.segment != self.segment.generation
+            || !stamp.belongs_at(offset)
+            || !in_order
+            || !fits
+        {
             return None;
         }
         let record_bytes = stamp.record_bytes;
@@ -134,8 +156,11 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         let entry = match (tombstones, shard) {
             (Some(tombstones), _) if record_bytes == BLOCK => Entry::Tombstones(tombstones),
             (_, Some(shard)) if shard.record_bytes() == record_bytes as usize => {
-                let is_intact =
-                    if self.verify_payloads { self.is_intact(&shard, offset) } else { Some(true) };
+                let is_intact = if self.verify_payloads {
+                    self.is_intact(&shard, offset)
+                } else {
+                    Some(true)
+                };
                 is_unreadable = is_intact.is_none();
                 if is_intact == Some(false) {
                     Entry::Torn(ShardKey::from(&shard))
@@ -145,7 +170,13 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
             }
             _ => return None,
         };
-        Some(ScannedRecord { offset, record_bytes, sequence: stamp.sequence, entry, is_unreadable })
+        Some(ScannedRecord {
+            offset,
+            record_bytes,
+            sequence: stamp.sequence,
+            entry,
+            is_unreadable,
+        })
     }
 
     /// Verifies a shard's payload. Returns `None` if it is unreadable.
@@ -153,20 +184,28 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         let record = self.bytes(offset, shard.record_bytes() as u32)?;
         let payload = shard.payload_bytes as usize;
         let start = header_bytes(payload);
-        Some(match (shard.read_table(record), record.get(start..start + payload)) {
-            (Ok(sums), Some(payload)) => verify_blocks(payload, 0, &sums).is_ok(),
-            _ => false,
-        })
+        Some(
+            match (shard.read_table(record), record.get(start..start + payload)) {
+                (Ok(sums), Some(payload)) => verify_blocks(payload, 0, &sums).is_ok(),
+                _ => false,
+            },
+        )
     }
 
     /// Returns a range of the segment through the read window, or `None` if it is unreadable.
     fn bytes(&mut self, offset: u32, bytes: u32) -> Option<&[u8]> {
-        let inside = offset >= self.window_start && offset + bytes <= self.window_start + self.window_bytes;
+        let inside =
+            offset >= self.window_start && offset + bytes <= self.window_start + self.window_bytes;
         if !inside {
-            let read_bytes = if self.verify_payloads { self.window.len() as u32 } else { WINDOW_BYTES };
+            let read_bytes = if self.verify_payloads {
+                self.window.len() as u32
+            } else {
+                WINDOW_BYTES
+            };
             let max_bytes = (self.end - offset) / BLOCK * BLOCK;
             let read_bytes = read_bytes.max(bytes).min(max_bytes);
-            self.load(offset, read_bytes).or_else(|| self.load(offset, bytes))?;
+            self.load(offset, read_bytes)
+                .or_else(|| self.load(offset, bytes))?;
         }
         let start = (offset - self.window_start) as usize;
         self.window.get(start..start + bytes as usize)

@@ -1,4 +1,5 @@
-//! Segment files and their headers. A segment is filled sequentially with records, and each use of the file is a new generation.
+//! Segment files and their headers. A segment is filled sequentially with records, and each use of
+//! the file is a new generation.
 //!
 //! ```text
 //!      0  magic "10-4segm" | 8 version u16 | 10 zero [6] | 16 generation u64 | 24 order u64 | 32 min sequence u64 | 40 target generation u64 |
@@ -7,7 +8,10 @@
 //!   8192  records, back to back
 //! ```
 //!
-//! The generation is a random number that is never disclosed, so no payload can imitate one of its records. `order` counts the generations on the target; no record of this generation has a sequence below `min_sequence`. Invariant: when a segment is recycled, its two headers are written and flushed in turn, so one of them is always intact.
+//! The generation is a random number that is never disclosed, so no payload can imitate one of its
+//! records. `order` counts the generations on the target; no record of this generation has a
+//! sequence below `min_sequence`. Invariant: when a segment is recycled, its two headers are
+//! written and flushed in turn, so one of them is always intact.
 
 use super::fields::Fields;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Engine, Read};
@@ -44,9 +48,14 @@ pub fn file_name(number: u32) -> String {
 
 /// Parses the segment number from a file name.
 pub fn number_of(name: &str) -> Option<u32> {
-    let digits = name.strip_prefix(FILE_PREFIX).filter(|digits| digits.len() == 8)?;
+    let digits = name
+        .strip_prefix(FILE_PREFIX)
+        .filter(|digits| digits.len() == 8)?;
     // `parse` alone would accept a sign.
-    digits.bytes().all(|digit| digit.is_ascii_digit()).then(|| digits.parse().ok())?
+    digits
+        .bytes()
+        .all(|digit| digit.is_ascii_digit())
+        .then(|| digits.parse().ok())?
 }
 
 /// Returns whether `name` has the segment prefix.
@@ -61,7 +70,12 @@ impl SegmentHeader {
         body.extend_from_slice(&MAGIC);
         body.extend_from_slice(&VERSION.to_le_bytes());
         body.extend_from_slice(&[0; 6]);
-        for number in [self.generation, self.order, self.min_sequence, self.target_generation] {
+        for number in [
+            self.generation,
+            self.order,
+            self.min_sequence,
+            self.target_generation,
+        ] {
             body.extend_from_slice(&number.to_le_bytes());
         }
         body.extend_from_slice(&self.segment_bytes.to_le_bytes());
@@ -70,7 +84,8 @@ impl SegmentHeader {
         body.try_into().unwrap_or([0; 64])
     }
 
-    /// Decodes one copy. Returns `None` if it is damaged, is not a header, or has an unsupported version.
+    /// Decodes one copy. Returns `None` if it is damaged, is not a header, or has an unsupported
+    /// version.
     pub fn from_bytes(block: &[u8]) -> Option<Self> {
         let (body, crc) = block.get(..64)?.split_at_checked(CRC_OFFSET)?;
         if crc64(body).to_le_bytes() != crc {
@@ -91,7 +106,8 @@ impl SegmentHeader {
         (magic == MAGIC && version == VERSION).then_some(header)
     }
 
-    /// Writes and flushes the two copies in turn, so that after a crash one of them, old or new, is intact.
+    /// Writes and flushes the two copies in turn, so that after a crash one of them, old or new, is
+    /// intact.
     pub(super) fn write<E: Engine>(&self, engine: &mut E, file: &E::File) -> io::Result<()> {
         let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
         for (dest, byte) in block.iter_mut().zip(self.to_bytes()) {
@@ -104,22 +120,38 @@ impl SegmentHeader {
         Ok(())
     }
 
-    /// Reads the files' headers concurrently, and returns the newer valid copy of each. If neither is valid and one is unreadable, returns the read error, since that copy may be intact.
-    pub(super) fn read<E: Engine>(engine: &mut E, files: &[E::File]) -> Vec<io::Result<Option<Self>>> {
+    /// Reads the files' headers concurrently, and returns the newer valid copy of each. If neither
+    /// is valid and one is unreadable, returns the read error, since that copy may be intact.
+    pub(super) fn read<E: Engine>(
+        engine: &mut E,
+        files: &[E::File],
+    ) -> Vec<io::Result<Option<Self>>> {
         let mut blocks = AlignedBuffer::zeroed(2 * files.len() * BLOCK_BYTES);
-        let copies = files.iter().flat_map(|file| [(file, 0), (file, BLOCK_BYTES as u64)]);
+        let copies = files
+            .iter()
+            .flat_map(|file| [(file, 0), (file, BLOCK_BYTES as u64)]);
         let mut reads: Vec<_> = copies
             .zip(blocks.chunks_exact_mut(BLOCK_BYTES))
-            .map(|((file, offset), into)| Read { file, offset, into, result: Ok(()) })
+            .map(|((file, offset), into)| Read {
+                file,
+                offset,
+                into,
+                result: Ok(()),
+            })
             .collect();
         engine.read(&mut reads);
         let newest = |copies: &mut [Read<'_, E::File>]| {
             let readable = copies.iter().filter(|copy| copy.result.is_ok());
-            let good =
-                readable.filter_map(|copy| Self::from_bytes(copy.into)).max_by_key(|header| header.order);
-            let failed =
-                copies.iter_mut().filter_map(|copy| std::mem::replace(&mut copy.result, Ok(())).err());
-            match failed.filter(|error| error.kind() != ErrorKind::UnexpectedEof).last() {
+            let good = readable
+                .filter_map(|copy| Self::from_bytes(copy.into))
+                .max_by_key(|header| header.order);
+            let failed = copies
+                .iter_mut()
+                .filter_map(|copy| std::mem::replace(&mut copy.result, Ok(())).err());
+            match failed
+                .filter(|error| error.kind() != ErrorKind::UnexpectedEof)
+                .last()
+            {
                 Some(error) if good.is_none() => Err(error),
                 Some(error) => {
                     tracing::warn!(%error, "failed to read one copy of a segment header");

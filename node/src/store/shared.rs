@@ -1,6 +1,7 @@
 //! State shared by a target's threads, and poisoning, the only way in which a target fails.
 //!
-//! Invariant: until it is reopened, a poisoned target acknowledges nothing, writes nothing and reports no copy as intact.
+//! Invariant: until it is reopened, a poisoned target acknowledges nothing, writes nothing and
+//! reports no copy as intact.
 
 use super::errors::{OpenError, is_out_of_descriptors};
 use super::index::{Index, IndexRow, REBUILD_MESSAGE};
@@ -49,7 +50,15 @@ impl Health {
     pub(super) fn new(target: TargetId, dir: PathBuf, on_poison: OnPoison) -> Self {
         let (flushes, requests) = (AtomicU64::new(0), AtomicU64::new(0));
         let (timing, reason) = (DiskTimers::default(), OnceLock::new());
-        Self { target, dir, flushes, timing, reason, on_poison, requests }
+        Self {
+            target,
+            dir,
+            flushes,
+            timing,
+            reason,
+            on_poison,
+            requests,
+        }
     }
 
     pub(super) fn is_poisoned(&self) -> bool {
@@ -74,19 +83,26 @@ impl Health {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SuperblockError {
     #[error("the superblock file was replaced: expected {was:?}, found {now:?}")]
-    Replaced { now: FileIdentity, was: FileIdentity },
+    Replaced {
+        now: FileIdentity,
+        was: FileIdentity,
+    },
     #[error("the superblock is missing: {0}")]
     Missing(io::Error),
 }
 
 impl<D: Disk> Shared<D> {
-    /// Checks that the directory is still the one that was opened, using the superblock's inode and link count.
+    /// Checks that the directory is still the one that was opened, using the superblock's inode and
+    /// link count.
     pub(super) fn check_dir(&self) -> Result<(), SuperblockError> {
         match self.disk.identity(SUPERBLOCK) {
-            Ok(identity) if identity == self.superblock_file.identity && identity.links == 1 => Ok(()),
-            Ok(identity) => {
-                Err(SuperblockError::Replaced { now: identity, was: self.superblock_file.identity })
+            Ok(identity) if identity == self.superblock_file.identity && identity.links == 1 => {
+                Ok(())
             }
+            Ok(identity) => Err(SuperblockError::Replaced {
+                now: identity,
+                was: self.superblock_file.identity,
+            }),
             Err(error) => Err(SuperblockError::Missing(error)),
         }
     }
@@ -102,9 +118,11 @@ impl<D: Disk> Shared<D> {
         if !is_incomplete {
             state.full_index_bytes = Some(index_bytes);
         }
-        // Reserve the full index's size. Otherwise segments could take the space for its rows, without which nothing can be deleted.
+        // Reserve the full index's size. Otherwise segments could take the space for its rows,
+        // without which nothing can be deleted.
         let expected = state.full_index_bytes;
-        let expected = expected.unwrap_or_else(|| index_bytes + state.unindexed_rows_bytes(segment_bytes));
+        let expected =
+            expected.unwrap_or_else(|| index_bytes + state.unindexed_rows_bytes(segment_bytes));
         // The index grows with the data, and needs its own size again while it merges files.
         let mut reserved = segment_bytes + index_bytes.max(expected);
         for head in [&state.active, &state.next].into_iter().flatten() {
@@ -127,7 +145,8 @@ impl<D: Disk> Shared<D> {
         self.disk.free_bytes().is_ok_and(|free| free >= needed)
     }
 
-    /// Handles an index read error. Usually returns a retryable error, since the index will become readable again or be rebuilt.
+    /// Handles an index read error. Usually returns a retryable error, since the index will become
+    /// readable again or be rebuilt.
     pub(super) fn index_failed(&self, error: &fjall::Error) -> ShardError {
         if is_out_of_descriptors(error) {
             tracing::debug!(target_id = %self.health.target, %error, "the index is temporarily unreadable");
@@ -149,7 +168,8 @@ impl<D: Disk> Shared<D> {
         }
     }
 
-    /// Returns the copy's location. A row whose segment was recycled counts as `NotFound`. While the index is incomplete, absence is uncertain, so a miss returns the retryable `Overloaded`.
+    /// Returns the copy's location. A row whose segment was recycled counts as `NotFound`. While
+    /// the index is incomplete, absence is uncertain, so a miss returns the retryable `Overloaded`.
     pub(super) fn locate(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
         let generation = self.index.generation();
         match self.locate_indexed(key) {
@@ -163,9 +183,13 @@ impl<D: Disk> Shared<D> {
     /// Like `locate`, but returns `NotFound` even if an unindexed copy may exist.
     pub(super) fn locate_indexed(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
         let row = self.health.timing.lookups.run(|| self.index.get(key));
-        let row = row.map_err(|error| self.index_failed(&error))?.ok_or(ShardError::NotFound)?;
+        let row = row
+            .map_err(|error| self.index_failed(&error))?
+            .ok_or(ShardError::NotFound)?;
         match self.space.lock().segments.get(&row.segment) {
-            Some(segment) if row.sequence < segment.header.min_sequence => Err(ShardError::NotFound),
+            Some(segment) if row.sequence < segment.header.min_sequence => {
+                Err(ShardError::NotFound)
+            }
             Some(_) => Ok(row),
             None => Err(ShardError::Damaged),
         }
@@ -180,7 +204,8 @@ impl<D: Disk> Shared<D> {
         }
     }
 
-    /// Returns whether the segment still has this generation, so that none of its records was overwritten.
+    /// Returns whether the segment still has this generation, so that none of its records was
+    /// overwritten.
     pub(super) fn is_current_generation(&self, segment: u32, generation: u64) -> bool {
         self.space
             .lock()
@@ -191,7 +216,12 @@ impl<D: Disk> Shared<D> {
 
     /// Returns the segment's file and generation.
     pub(super) fn open_segment(&self, number: u32) -> io::Result<(Arc<D::File>, u64)> {
-        let generation = self.space.lock().segments.get(&number).map(|segment| segment.header.generation);
+        let generation = self
+            .space
+            .lock()
+            .segments
+            .get(&number)
+            .map(|segment| segment.header.generation);
         let generation = generation.ok_or(io::ErrorKind::NotFound)?;
         if let Some(file) = self.space.file(number) {
             return Ok((file, generation));
@@ -217,13 +247,18 @@ pub(super) fn spawn(
     let (target, span) = (health.target, target_span(health.target, &health.dir));
     let run = move || {
         let _span = span.entered();
-        // Unwinding is safe: shared state is behind locks that it releases, and the target is taken out of service.
+        // Unwinding is safe: shared state is behind locks that it releases, and the target is taken
+        // out of service.
         if let Err(panic) = catch_unwind(AssertUnwindSafe(run)) {
             let literal = panic.downcast_ref::<&str>().copied();
             on_panic(
-                literal.or_else(|| panic.downcast_ref().map(String::as_str)).unwrap_or("no panic message"),
+                literal
+                    .or_else(|| panic.downcast_ref().map(String::as_str))
+                    .unwrap_or("no panic message"),
             );
         }
     };
-    Ok(std::thread::Builder::new().name(format!("{name}-{target}")).spawn(run)?)
+    Ok(std::thread::Builder::new()
+        .name(format!("{name}-{target}"))
+        .spawn(run)?)
 }

@@ -3,8 +3,14 @@
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine};
 use std::io;
 
-/// Writes `bytes`, zero-padded to whole blocks, to `temp_name`, and renames that to `name`. A crash leaves either the old file or the new one.
-pub(super) fn replace<D: Disk>(disk: &D, name: &str, temp_name: &str, bytes: &[u8]) -> io::Result<()> {
+/// Writes `bytes`, zero-padded to whole blocks, to `temp_name`, and renames that to `name`. A crash
+/// leaves either the old file or the new one.
+pub(super) fn replace<D: Disk>(
+    disk: &D,
+    name: &str,
+    temp_name: &str,
+    bytes: &[u8],
+) -> io::Result<()> {
     if disk.list()?.iter().any(|found| found == temp_name) {
         disk.remove(temp_name)?;
     }

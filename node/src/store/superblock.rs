@@ -1,4 +1,5 @@
-//! The superblock identifies the target that a directory belongs to. Its file holds two copies, and is written once, when the target is created.
+//! The superblock identifies the target that a directory belongs to. Its file holds two copies, and
+//! is written once, when the target is created.
 //!
 //! ```text
 //!      0  magic "tenfour!" | 8 version u16 | 10 zero [6] | 16 cluster [16] | 32 target u32 | 36 node u32 |
@@ -6,7 +7,8 @@
 //!   4096  second copy
 //! ```
 //!
-//! Invariant: a directory without a superblock is never mistaken for an existing target. Only [`create`] accepts one, and its caller guarantees that the target id has never been used.
+//! Invariant: a directory without a superblock is never mistaken for an existing target. Only
+//! [`create`] accepts one, and its caller guarantees that the target id has never been used.
 
 use super::errors::OpenError;
 use super::fields::Fields;
@@ -64,7 +66,10 @@ impl Superblock {
 
     /// Decodes one copy. Returns `Ok(None)` if it is damaged or not a superblock.
     pub fn from_bytes(block: &[u8]) -> Result<Option<Self>, OpenError> {
-        let Some((body, crc)) = block.get(..64).and_then(|copy| copy.split_at_checked(CRC_OFFSET)) else {
+        let Some((body, crc)) = block
+            .get(..64)
+            .and_then(|copy| copy.split_at_checked(CRC_OFFSET))
+        else {
             return Ok(None);
         };
         if crc64(body).to_le_bytes() != crc || !body.starts_with(&MAGIC) {
@@ -86,13 +91,17 @@ impl Superblock {
         };
         match parse() {
             Some((VERSION, superblock)) => Ok(Some(superblock)),
-            Some((found, _)) => Err(OpenError::Version { found, newest: VERSION }),
+            Some((found, _)) => Err(OpenError::Version {
+                found,
+                newest: VERSION,
+            }),
             None => Ok(None),
         }
     }
 }
 
-/// Reads the superblock in `dir`, or returns `None` if there is none. Works while the target is open.
+/// Reads the superblock in `dir`, or returns `None` if there is none. Works while the target is
+/// open.
 pub fn superblock_of(dir: &Path) -> Result<Option<Superblock>, OpenError> {
     let read = || {
         let disk = RealDisk::open_plain(dir)?;
@@ -104,7 +113,8 @@ pub fn superblock_of(dir: &Path) -> Result<Option<Superblock>, OpenError> {
     }
 }
 
-/// Initialises an empty directory as a target. A crash leaves a directory with no valid superblock and no segments, so creation can be retried.
+/// Initialises an empty directory as a target. A crash leaves a directory with no valid superblock
+/// and no segments, so creation can be retried.
 pub(super) fn create<D: Disk>(
     disk: &D,
     superblock: Superblock,
@@ -112,7 +122,9 @@ pub(super) fn create<D: Disk>(
     let names = disk.list()?;
     let exists = names.iter().any(|name| name == SUPERBLOCK);
     if exists && let Some(found) = read(disk, &disk.open(SUPERBLOCK)?)? {
-        return Err(OpenError::Exists { target: found.target });
+        return Err(OpenError::Exists {
+            target: found.target,
+        });
     }
     if names.iter().any(|name| is_segment(name)) {
         return Err(OpenError::NotEmpty);
@@ -130,7 +142,11 @@ pub(super) fn create<D: Disk>(
     engine.write(&file, 0, &[&*block; COPIES])?;
     engine.flush(&file)?;
     disk.flush_dir()?;
-    Ok(OpenSuperblock { superblock, identity: disk.identity(SUPERBLOCK)?, _file: file })
+    Ok(OpenSuperblock {
+        superblock,
+        identity: disk.identity(SUPERBLOCK)?,
+        _file: file,
+    })
 }
 
 /// Opens the superblock of an existing target, and rejects it unless it has the expected identity.
@@ -147,16 +163,27 @@ pub(super) fn open<D: Disk>(
     let superblock = read(disk, &file)?.ok_or(OpenError::SuperblockDamaged)?;
     let (cluster, node, target) = expected;
     if superblock.cluster != cluster {
-        return Err(OpenError::WrongCluster { found: superblock.cluster, expected: cluster });
+        return Err(OpenError::WrongCluster {
+            found: superblock.cluster,
+            expected: cluster,
+        });
     }
     if (superblock.node, superblock.target) != (node, target) {
         let found = (superblock.node, superblock.target);
-        return Err(OpenError::WrongTarget { found, expected: (node, target) });
+        return Err(OpenError::WrongTarget {
+            found,
+            expected: (node, target),
+        });
     }
-    Ok(OpenSuperblock { superblock, identity: disk.identity(SUPERBLOCK)?, _file: file })
+    Ok(OpenSuperblock {
+        superblock,
+        identity: disk.identity(SUPERBLOCK)?,
+        _file: file,
+    })
 }
 
-/// Returns the first valid copy. If there is none and a read failed, returns that error, since the unread copy may be intact.
+/// Returns the first valid copy. If there is none and a read failed, returns that error, since the
+/// unread copy may be intact.
 fn read<D: Disk>(disk: &D, file: &D::File) -> Result<Option<Superblock>, OpenError> {
     let mut engine = disk.engine()?;
     let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);

@@ -1,4 +1,5 @@
-//! Latency of disk operations, and the age of those in progress. A hung disk completes nothing, so latencies alone would not show it.
+//! Latency of disk operations, and the age of those in progress. A hung disk completes nothing, so
+//! latencies alone would not show it.
 
 use std::io;
 use std::sync::LazyLock;
@@ -15,7 +16,8 @@ const THREADS: usize = 2;
 #[derive(Default)]
 pub(super) struct OpTimer {
     times: Histogram,
-    /// Per thread, the start of its current operation in milliseconds after [`START`], plus one; 0 while idle.
+    /// Per thread, the start of its current operation in milliseconds after [`START`], plus one; 0
+    /// while idle.
     since: [AtomicU64; THREADS],
 }
 
@@ -26,8 +28,11 @@ fn now_ms() -> u64 {
 impl OpTimer {
     pub(super) fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         let now = now_ms();
-        let try_claim =
-            |since: &&AtomicU64| since.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed).is_ok();
+        let try_claim = |since: &&AtomicU64| {
+            since
+                .compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed)
+                .is_ok()
+        };
         let slot = self.since.iter().find(try_claim);
         let started = Instant::now();
         let result = work();
@@ -44,8 +49,14 @@ impl OpTimer {
 
     /// Returns the age of the oldest operation in progress.
     fn busy_ms(&self) -> u64 {
-        let started = self.since.iter().map(|since| since.load(Ordering::Relaxed)).filter(|since| *since > 0);
-        started.min().map_or(0, |since| now_ms().saturating_sub(since))
+        let started = self
+            .since
+            .iter()
+            .map(|since| since.load(Ordering::Relaxed))
+            .filter(|since| *since > 0);
+        started
+            .min()
+            .map_or(0, |since| now_ms().saturating_sub(since))
     }
 }
 
@@ -64,13 +75,22 @@ pub(super) struct DiskTimers {
 
 impl DiskTimers {
     pub(super) fn busy_ms(&self) -> u64 {
-        let all = [&self.writes, &self.flushes, &self.reads, &self.lookups, &self.waits];
+        let all = [
+            &self.writes,
+            &self.flushes,
+            &self.reads,
+            &self.lookups,
+            &self.waits,
+        ];
         all.map(OpTimer::busy_ms).into_iter().max().unwrap_or(0)
     }
 
     /// Returns `result`, counting it if it is a disk error. A truncated file does not count.
     pub(super) fn count_errors(&self, result: io::Result<()>) -> io::Result<()> {
-        if result.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::UnexpectedEof) {
+        if result
+            .as_ref()
+            .is_err_and(|error| error.kind() != io::ErrorKind::UnexpectedEof)
+        {
             self.errors.fetch_add(1, Ordering::Relaxed);
         }
         result
@@ -94,7 +114,11 @@ mod tests {
         });
         assert!(seen >= 19, "{seen}");
         assert_eq!((timing.busy_ms(), timing.flushes.times().count()), (0, 2));
-        assert!(timing.count_errors(Err(io::ErrorKind::UnexpectedEof.into())).is_err());
+        assert!(
+            timing
+                .count_errors(Err(io::ErrorKind::UnexpectedEof.into()))
+                .is_err()
+        );
         assert!(timing.count_errors(Err(io::Error::other("no"))).is_err());
         assert_eq!(timing.errors.into_inner(), 1);
     }

@@ -1,4 +1,5 @@
-//! The file `topology` of a target: the addresses of the cluster's nodes and metadata replicas, for restoring lost metadata.
+//! The file `topology` of a target: the addresses of the cluster's nodes and metadata replicas, for
+//! restoring lost metadata.
 //!
 //! ```text
 //!      0  magic "10-4topo" | 8 length u32 | 12 crc64 of the body u64 | 20 body: an encoded `Topology` | zeros up to a multiple of 4096
@@ -23,11 +24,14 @@ pub(crate) const TOPOLOGY_BYTES_MAX: usize = 16 << 20;
 
 /// Returns the topology stored in `dir`, if that is a target of `cluster`. Blocking.
 pub fn topology_of(dir: &Path, cluster: ClusterId) -> Option<Topology> {
-    superblock_of(dir).ok()?.filter(|superblock| superblock.cluster == cluster)?;
+    superblock_of(dir)
+        .ok()?
+        .filter(|superblock| superblock.cluster == cluster)?;
     read(&RealDisk::open_plain(dir).ok()?)
 }
 
-/// `None` if the file is missing or damaged. Either way the node writes it again, and other disks have copies.
+/// `None` if the file is missing or damaged. Either way the node writes it again, and other disks
+/// have copies.
 pub(super) fn read<D: Disk>(disk: &D) -> Option<Topology> {
     let read = || {
         let file = disk.open(FILE)?;
@@ -40,7 +44,11 @@ pub(super) fn read<D: Disk>(disk: &D) -> Option<Topology> {
         decode(&bytes).ok_or_else(|| io::Error::from(ErrorKind::InvalidData))
     };
     let result: io::Result<Topology> = read();
-    if let Some(error) = result.as_ref().err().filter(|error| error.kind() != ErrorKind::NotFound) {
+    if let Some(error) = result
+        .as_ref()
+        .err()
+        .filter(|error| error.kind() != ErrorKind::NotFound)
+    {
         tracing::warn!(folder = %disk.dir().display(), %error, "ignoring an unreadable topology file");
     }
     result.ok()
@@ -49,14 +57,26 @@ pub(super) fn read<D: Disk>(disk: &D) -> Option<Topology> {
 fn decode(bytes: &[u8]) -> Option<Topology> {
     let mut fields = Fields(bytes);
     let magic: [u8; 8] = fields.take()?;
-    let (length, crc) = (u32::from_le_bytes(fields.take()?), u64::from_le_bytes(fields.take()?));
-    let body = fields.0.get(..length as usize).filter(|body| magic == MAGIC && crc64(body) == crc)?;
+    let (length, crc) = (
+        u32::from_le_bytes(fields.take()?),
+        u64::from_le_bytes(fields.take()?),
+    );
+    let body = fields
+        .0
+        .get(..length as usize)
+        .filter(|body| magic == MAGIC && crc64(body) == crc)?;
     Topology::from_bytes(body).ok()
 }
 
 pub(super) fn write<D: Disk>(disk: &D, topology: &Topology) -> io::Result<()> {
     let body = topology.to_bytes();
-    let bytes = [&MAGIC[..], &(body.len() as u32).to_le_bytes(), &crc64(&body).to_le_bytes(), &body].concat();
+    let bytes = [
+        &MAGIC[..],
+        &(body.len() as u32).to_le_bytes(),
+        &crc64(&body).to_le_bytes(),
+        &body,
+    ]
+    .concat();
     super::small_file::replace(disk, FILE, TEMP_FILE, &bytes)
 }
 
@@ -73,7 +93,9 @@ mod tests {
         assert_eq!(read(&disk), None);
         let topology = Topology {
             changed_ms: 7,
-            nodes: (1..=999).map(|id| (NodeId(id), vec![format!("tcp:storage-{id}.example:9201")])).collect(),
+            nodes: (1..=999)
+                .map(|id| (NodeId(id), vec![format!("tcp:storage-{id}.example:9201")]))
+                .collect(),
             replicas: [(4, "meta-4:9101".parse().unwrap())].into(),
         };
         write(&disk, &topology).unwrap();

@@ -49,9 +49,17 @@ impl<D: Disk> TargetView for Arc<Shared<D>> {
     }
     fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, ShardError> {
         let generation = self.index.generation();
-        let page = self.index.page(after, limit).map_err(|error| self.index_failed(&error))?;
-        // Never return a page from an incomplete index: the caller would treat the missing copies as lost.
-        if self.index.was_complete_since(generation) { Ok(page) } else { Err(ShardError::Overloaded) }
+        let page = self
+            .index
+            .page(after, limit)
+            .map_err(|error| self.index_failed(&error))?;
+        // Never return a page from an incomplete index: the caller would treat the missing copies
+        // as lost.
+        if self.index.was_complete_since(generation) {
+            Ok(page)
+        } else {
+            Err(ShardError::Overloaded)
+        }
     }
     fn metadata_incarnation(&self) -> io::Result<Option<MetadataIncarnation>> {
         MetadataIncarnation::read(&self.disk)

@@ -12,12 +12,17 @@ use tenfour_types::shard_service::ShardError;
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Retries `operation` until the target stops returning `Overloaded`.
-pub fn retry_while_busy<T>(mut operation: impl FnMut() -> Result<T, ShardError>) -> Result<T, ShardError> {
+pub fn retry_while_busy<T>(
+    mut operation: impl FnMut() -> Result<T, ShardError>,
+) -> Result<T, ShardError> {
     let started = Instant::now();
     loop {
         match operation() {
             Err(ShardError::Overloaded) => {
-                assert!(started.elapsed() < REBUILD_TIMEOUT, "the target stayed busy")
+                assert!(
+                    started.elapsed() < REBUILD_TIMEOUT,
+                    "the target stayed busy"
+                )
             }
             response => return response,
         }
@@ -25,19 +30,29 @@ pub fn retry_while_busy<T>(mut operation: impl FnMut() -> Result<T, ShardError>)
     }
 }
 
-/// Like `retry_while_busy`, but also waits for a complete index: during a rebuild, the target may return deleted shards.
+/// Like `retry_while_busy`, but also waits for a complete index: during a rebuild, the target may
+/// return deleted shards.
 pub fn after_rebuild<T>(
     target: &TestTarget,
     mut operation: impl FnMut() -> Result<T, ShardError>,
 ) -> Result<T, ShardError> {
     retry_while_busy(|| {
         let is_complete = || target.is_poisoned() || target.rebuild_progress().is_none();
-        let response = if is_complete() { operation() } else { Err(ShardError::Overloaded) };
-        if is_complete() { response } else { Err(ShardError::Overloaded) }
+        let response = if is_complete() {
+            operation()
+        } else {
+            Err(ShardError::Overloaded)
+        };
+        if is_complete() {
+            response
+        } else {
+            Err(ShardError::Overloaded)
+        }
     })
 }
 
-/// Flushes fjall's memtables to its tables, as it would under load. Fails if they are already damaged.
+/// Flushes fjall's memtables to its tables, as it would under load. Fails if they are already
+/// damaged.
 pub fn flush(index: &Path, keyspaces: &[&str]) -> Result<(), fjall::Error> {
     let database = Database::builder(index).open()?;
     for name in keyspaces {
@@ -52,7 +67,11 @@ pub fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
-        if path.is_dir() { found.extend(files(&path)) } else { found.push(path) }
+        if path.is_dir() {
+            found.extend(files(&path))
+        } else {
+            found.push(path)
+        }
     }
     found.sort();
     found

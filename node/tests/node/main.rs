@@ -1,4 +1,5 @@
-//! Integration tests of this crate, in one binary to avoid linking the same dependencies repeatedly.
+//! Integration tests of this crate, in one binary to avoid linking the same dependencies
+//! repeatedly.
 #![allow(clippy::unwrap_used)] // Also for helper functions outside `#[test]`.
 
 mod damaged;

@@ -1,9 +1,11 @@
-//! Model test of a target against a map, with random stores, deletions, reopens, lost indexes and power cuts. Acknowledged shards must be present, unacknowledged ones intact or absent, and no others may appear.
+//! Model test of a target against a map, with random stores, deletions, reopens, lost indexes and
+//! power cuts. Acknowledged shards must be present, unacknowledged ones intact or absent, and no
+//! others may appear.
 
 use crate::damaged::{after_rebuild, files, flip, flush, retry_while_busy};
 use crate::support::{
-    Fixture, TestTarget, copy_dir, create, delete, fetch, key, open, open_early, settings, start_store,
-    verify, wait,
+    Fixture, TestTarget, copy_dir, create, delete, fetch, key, open, open_early, settings,
+    start_store, verify, wait,
 };
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -73,14 +75,27 @@ impl Model {
         let fixture = Fixture::new();
         let target = create(fixture.disk.clone(), settings(SEGMENT, SEGMENTS)).unwrap();
         target.set_level(level);
-        let shards = (0..NUMBERS).map(|number| (number, ShardState::Absent)).collect();
-        Self { fixture, target: Some(target), shards, old_index: None, copies: 0, level, foreground_segments }
+        let shards = (0..NUMBERS)
+            .map(|number| (number, ShardState::Absent))
+            .collect();
+        Self {
+            fixture,
+            target: Some(target),
+            shards,
+            old_index: None,
+            copies: 0,
+            level,
+            foreground_segments,
+        }
     }
 
     fn opened(&self) -> Option<TestTarget> {
-        let target =
-            open_early(self.fixture.disk.clone(), settings(SEGMENT, SEGMENTS), self.foreground_segments)
-                .unwrap();
+        let target = open_early(
+            self.fixture.disk.clone(),
+            settings(SEGMENT, SEGMENTS),
+            self.foreground_segments,
+        )
+        .unwrap();
         target.set_level(self.level);
         Some(target)
     }
@@ -92,7 +107,12 @@ impl Model {
     fn start(&self, numbers: &[u64]) -> Vec<(u64, Receiver<Result<(), ShardError>>)> {
         numbers
             .iter()
-            .map(|number| (*number, start_store(self.target(), *number, bytes_of(*number))))
+            .map(|number| {
+                (
+                    *number,
+                    start_store(self.target(), *number, bytes_of(*number)),
+                )
+            })
             .collect()
     }
 
@@ -112,9 +132,16 @@ impl Model {
                 }
             }
             Step::Delete(numbers) => {
-                let keys: Vec<_> = numbers.iter().map(|number| key(*number, bytes_of(*number))).collect();
-                assert_eq!(retry_while_busy(|| delete(self.target(), keys.clone())), Ok(()));
-                self.shards.extend(numbers.iter().map(|number| (*number, ShardState::Absent)));
+                let keys: Vec<_> = numbers
+                    .iter()
+                    .map(|number| key(*number, bytes_of(*number)))
+                    .collect();
+                assert_eq!(
+                    retry_while_busy(|| delete(self.target(), keys.clone())),
+                    Ok(())
+                );
+                self.shards
+                    .extend(numbers.iter().map(|number| (*number, ShardState::Absent)));
             }
             Step::Reopen { index } => {
                 self.target = None;
@@ -126,7 +153,11 @@ impl Model {
                 self.target = self.opened();
             }
             Step::Flip { file, at, open } => self.flip(*file, *at, *open),
-            Step::PowerCut { in_flight, seed, stale_index } => self.power_cut(in_flight, *seed, *stale_index),
+            Step::PowerCut {
+                in_flight,
+                seed,
+                stale_index,
+            } => self.power_cut(in_flight, *seed, *stale_index),
         }
     }
 
@@ -136,7 +167,10 @@ impl Model {
         // Fails if earlier damage has not been detected yet.
         let _ = flush(&dir, &["rows", "meta"]);
         let before = if is_open { self.opened() } else { None };
-        let files: Vec<_> = files(&dir).into_iter().filter(|path| length(path) > 0).collect();
+        let files: Vec<_> = files(&dir)
+            .into_iter()
+            .filter(|path| length(path) > 0)
+            .collect();
         let path = &files[file % files.len()];
         flip(path, at % length(path));
         self.target = before.or_else(|| self.opened());
@@ -144,15 +178,20 @@ impl Model {
 
     fn save_index_copy(&mut self) {
         self.copies += 1;
-        let copy = self.fixture.dir.path().join(format!("copy-{}", self.copies));
+        let copy = self
+            .fixture
+            .dir
+            .path()
+            .join(format!("copy-{}", self.copies));
         copy_dir(&self.fixture.index_dir(), &copy);
         self.old_index = Some(copy);
     }
 
     fn power_cut(&mut self, in_flight: &[u64], seed: u64, stale_index: bool) {
-        self.fixture
-            .disk
-            .set_faults(Faults { flush_delay: Duration::from_micros(seed % 3 * 300), ..Faults::default() });
+        self.fixture.disk.set_faults(Faults {
+            flush_delay: Duration::from_micros(seed % 3 * 300),
+            ..Faults::default()
+        });
         let started = self.start(in_flight);
         std::thread::sleep(Duration::from_micros(seed % 7 * 100));
         for (number, response) in &started {
@@ -176,13 +215,20 @@ impl Model {
             let target = self.target.as_ref().unwrap();
             let bytes = bytes_of(*number);
             let found = after_rebuild(target, || fetch(target, *number, bytes));
-            assert_eq!(after_rebuild(target, || verify(target, *number, bytes)), found);
+            assert_eq!(
+                after_rebuild(target, || verify(target, *number, bytes)),
+                found
+            );
             let expected = match (*state, found) {
                 (ShardState::Present, _) | (ShardState::Either, Ok(())) => Ok(()),
                 _ => Err(ShardError::NotFound),
             };
             assert_eq!(found, expected, "shard {number}, which is {state:?}");
-            *state = if found.is_ok() { ShardState::Present } else { ShardState::Absent };
+            *state = if found.is_ok() {
+                ShardState::Present
+            } else {
+                ShardState::Absent
+            };
             present += u64::from(found.is_ok());
         }
         assert_eq!(self.target().status().shards, present);
@@ -204,12 +250,18 @@ impl Model {
             }
         }
         let is_present = |(_, state): &(&u64, &ShardState)| matches!(state, ShardState::Present);
-        let present =
-            self.shards.iter().filter(is_present).map(|(number, _)| key(*number, bytes_of(*number)));
+        let present = self
+            .shards
+            .iter()
+            .filter(is_present)
+            .map(|(number, _)| key(*number, bytes_of(*number)));
         let mut present: Vec<_> = present.collect();
         present.sort_unstable();
         assert_eq!(listed, present);
-        assert_eq!(after_rebuild(self.target(), || self.target().missing(present.clone())), Ok(Vec::new()));
+        assert_eq!(
+            after_rebuild(self.target(), || self.target().missing(present.clone())),
+            Ok(Vec::new())
+        );
     }
 }
 

@@ -1,4 +1,5 @@
-//! Checks that a simulated power cut detects premature acknowledgements and unsynced directory entries: acknowledged shards are lost with the bugs planted, and none without.
+//! Checks that a simulated power cut detects premature acknowledgements and unsynced directory
+//! entries: acknowledged shards are lost with the bugs planted, and none without.
 
 use crate::support::{Fixture, create, fetch, open, run_in_subprocess, settings, store};
 use tenfour_types::bugs::{Bug, plant};
@@ -13,13 +14,20 @@ const LOST: &str = "acknowledged, and lost: ";
 fn a_power_cut_with_the_bug_of_this_process() {
     let (fixture, settings) = (Fixture::new(), settings(256 << 10, 16));
     let target = create(fixture.disk.clone(), settings).unwrap();
-    let stored: Vec<u64> = (0..SHARDS).filter(|number| store(&target, *number, BYTES) == Ok(())).collect();
+    let stored: Vec<u64> = (0..SHARDS)
+        .filter(|number| store(&target, *number, BYTES) == Ok(()))
+        .collect();
     assert_eq!(stored.len() as u64, SHARDS);
-    let disk = fixture.disk.after_power_cut(0, &fixture.dir.path().join("index-after"));
+    let disk = fixture
+        .disk
+        .after_power_cut(0, &fixture.dir.path().join("index-after"));
     drop(target);
     plant(None);
     let target = open(disk, settings).unwrap();
-    let count_lost = stored.into_iter().filter(|number| fetch(&target, *number, BYTES).is_err()).count();
+    let count_lost = stored
+        .into_iter()
+        .filter(|number| fetch(&target, *number, BYTES).is_err())
+        .count();
     println!("\n{LOST}{count_lost}");
 }
 

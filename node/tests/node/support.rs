@@ -7,11 +7,14 @@ use std::time::Duration;
 use tenfour_erasure::{block_sums, crc64};
 use tenfour_node::disk::{AlignedBuffer, Disk, FaultyDisk};
 use tenfour_node::store::{
-    FetchRange, Fetched, OpenError, Progress, ShardKey, Target, TargetSettings, Verified, fetch_buffer_bytes,
+    FetchRange, Fetched, OpenError, Progress, ShardKey, Target, TargetSettings, Verified,
+    fetch_buffer_bytes,
 };
 use tenfour_types::record::{ShardHeader, header_bytes, record_bytes, shard_digest};
 use tenfour_types::shard_service::ShardError;
-use tenfour_types::{ClusterId, Epoch, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId, TargetId};
+use tenfour_types::{
+    ClusterId, Epoch, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId, TargetId,
+};
 
 pub const TARGET: TargetId = TargetId(7);
 pub const CLUSTER: ClusterId = ClusterId([9; 16]);
@@ -31,14 +34,30 @@ pub fn payload(number: u64, bytes: usize) -> Vec<u8> {
 }
 
 pub fn header_for(number: u64, payload: &[u8], target: TargetId) -> ShardHeader {
-    let stripe = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(5), counter: number };
+    let stripe = StripeId {
+        meta_group: MetaGroupId(1),
+        lease: LeaseId(5),
+        counter: number,
+    };
     let index = ShardIndex::new((number % 14) as usize).unwrap();
     let digest = shard_digest(stripe, index, payload.len() as u32, &block_sums(payload));
-    ShardHeader { stripe, index, payload_bytes: payload.len() as u32, epoch: Epoch(1), target, digest }
+    ShardHeader {
+        stripe,
+        index,
+        payload_bytes: payload.len() as u32,
+        epoch: Epoch(1),
+        target,
+        digest,
+    }
 }
 
 /// Writes a record, without the padding at its end, and returns its header and its length.
-pub fn write_record(out: &mut [u8], number: u64, bytes: usize, target: TargetId) -> (ShardHeader, usize) {
+pub fn write_record(
+    out: &mut [u8],
+    number: u64,
+    bytes: usize,
+    target: TargetId,
+) -> (ShardHeader, usize) {
     let payload = payload(number, bytes);
     let header = header_for(number, &payload, target);
     let start = header_bytes(bytes);
@@ -64,7 +83,13 @@ pub fn key(number: u64, bytes: usize) -> ShardKey {
 
 pub fn settings(segment_bytes: u32, segments: u64) -> TargetSettings {
     let capacity_bytes = u64::from(segment_bytes) * segments;
-    TargetSettings { cluster: CLUSTER, node: NODE, target: TARGET, capacity_bytes, segment_bytes }
+    TargetSettings {
+        cluster: CLUSTER,
+        node: NODE,
+        target: TARGET,
+        capacity_bytes,
+        segment_bytes,
+    }
 }
 
 pub type TestTarget = Target<AlignedBuffer>;
@@ -77,20 +102,33 @@ pub fn open<D: Disk>(disk: D, settings: TargetSettings) -> Result<TestTarget, Op
     Target::open(disk, settings, Arc::new(|_| {}))
 }
 
-/// Opens a target, reading at most `foreground_segments` unindexed segments before serving. The rest are indexed in the background.
+/// Opens a target, reading at most `foreground_segments` unindexed segments before serving. The
+/// rest are indexed in the background.
 pub fn open_early<D: Disk>(
     disk: D,
     settings: TargetSettings,
     foreground_segments: usize,
 ) -> Result<TestTarget, OpenError> {
-    Target::open_with_progress(disk, settings, Arc::new(|_| {}), &Progress::default(), foreground_segments)
+    Target::open_with_progress(
+        disk,
+        settings,
+        Arc::new(|_| {}),
+        &Progress::default(),
+        foreground_segments,
+    )
 }
 
 pub fn wait<T>(receiver: &Receiver<T>) -> T {
-    receiver.recv_timeout(Duration::from_secs(15)).expect("timed out waiting for a response")
+    receiver
+        .recv_timeout(Duration::from_secs(15))
+        .expect("timed out waiting for a response")
 }
 
-pub fn start_store(target: &TestTarget, number: u64, bytes: usize) -> Receiver<Result<(), ShardError>> {
+pub fn start_store(
+    target: &TestTarget,
+    number: u64,
+    bytes: usize,
+) -> Receiver<Result<(), ShardError>> {
     let (sender, receiver) = channel();
     let (record, _) = record(number, bytes);
     target.store(
@@ -115,7 +153,9 @@ pub fn fetch_range(
     let (sender, receiver) = channel();
     let memory = AlignedBuffer::zeroed(fetch_buffer_bytes(bytes as usize));
     let done = move |result: Result<Fetched<AlignedBuffer>, (AlignedBuffer, ShardError)>| {
-        let bytes = result.map(|fetched| fetched.memory[fetched.range].to_vec()).map_err(|(_, error)| error);
+        let bytes = result
+            .map(|fetched| fetched.memory[fetched.range].to_vec())
+            .map_err(|(_, error)| error);
         drop(sender.send(bytes));
     };
     target.fetch(FetchRange { key, offset, bytes }, memory, Box::new(done));
@@ -125,7 +165,10 @@ pub fn fetch_range(
 /// Fetches a whole shard and checks its contents.
 pub fn fetch(target: &TestTarget, number: u64, bytes: usize) -> Result<(), ShardError> {
     let found = fetch_range(target, key(number, bytes), 0, bytes as u32)?;
-    assert!(found == payload(number, bytes), "shard {number} has the wrong contents");
+    assert!(
+        found == payload(number, bytes),
+        "shard {number} has the wrong contents"
+    );
     Ok(())
 }
 
@@ -133,7 +176,11 @@ pub fn verify(target: &TestTarget, number: u64, bytes: usize) -> Result<(), Shar
     wait(&start_verify(target, number, bytes))
 }
 
-pub fn start_verify(target: &TestTarget, number: u64, bytes: usize) -> Receiver<Result<(), ShardError>> {
+pub fn start_verify(
+    target: &TestTarget,
+    number: u64,
+    bytes: usize,
+) -> Receiver<Result<(), ShardError>> {
     let (sender, receiver) = channel();
     target.verify(
         key(number, bytes),
@@ -166,10 +213,15 @@ impl Fixture {
     pub fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(&dir.path().join("index-0"));
-        Self { disk, dir, index_dirs: 0 }
+        Self {
+            disk,
+            dir,
+            index_dirs: 0,
+        }
     }
 
-    /// Simulates a power cut; `seed` decides which unflushed blocks survive. The index starts empty, or as a copy of `index_from`.
+    /// Simulates a power cut; `seed` decides which unflushed blocks survive. The index starts
+    /// empty, or as a copy of `index_from`.
     pub fn cut_power(&mut self, seed: u64, index_from: Option<&Path>) {
         self.index_dirs += 1;
         let index = self.dir.path().join(format!("index-{}", self.index_dirs));
@@ -193,7 +245,8 @@ pub fn wait_until_idle(disk: &FaultyDisk) {
     wait_until_idle_for(disk, Duration::from_millis(30));
 }
 
-/// Waits until the disk has been idle for `quiet`. Use a longer period where a descheduled thread must not be mistaken for a finished one.
+/// Waits until the disk has been idle for `quiet`. Use a longer period where a descheduled thread
+/// must not be mistaken for a finished one.
 pub fn wait_until_idle_for(disk: &FaultyDisk, quiet: Duration) {
     let mut counts = disk.counts();
     loop {
@@ -207,16 +260,25 @@ pub fn wait_until_idle_for(disk: &FaultyDisk, quiet: Duration) {
 /// Removes the directory of a running target, retrying if the target creates a file meanwhile.
 pub fn remove_dir(dir: &Path) {
     while let Err(error) = std::fs::remove_dir_all(dir) {
-        assert_eq!(error.kind(), std::io::ErrorKind::DirectoryNotEmpty, "{error}");
+        assert_eq!(
+            error.kind(),
+            std::io::ErrorKind::DirectoryNotEmpty,
+            "{error}"
+        );
     }
 }
 
-/// Runs an ignored test in its own process, isolating its process-wide changes. Returns its standard output.
+/// Runs an ignored test in its own process, isolating its process-wide changes. Returns its
+/// standard output.
 pub fn run_in_subprocess(test: &str, variables: &[(&str, &str)]) -> String {
     // Ignore SIGXFSZ, so that exceeding the file size limit returns an error.
     let mut shell = std::process::Command::new("sh");
-    shell.args(["-c", "trap '' XFSZ; exec \"$@\"", "sh"]).arg(std::env::current_exe().unwrap());
-    shell.args([test, "--exact", "--ignored", "--nocapture"]).envs(variables.iter().copied());
+    shell
+        .args(["-c", "trap '' XFSZ; exec \"$@\"", "sh"])
+        .arg(std::env::current_exe().unwrap());
+    shell
+        .args([test, "--exact", "--ignored", "--nocapture"])
+        .envs(variables.iter().copied());
     String::from_utf8(shell.output().unwrap().stdout).unwrap()
 }
 

@@ -1,6 +1,7 @@
 //! A pool of connections to a message broker, each used by one message at a time.
 //!
-//! Any response from the broker therefore belongs to that message. A connection returns to the pool only after a success, so one that failed, hung or was cancelled mid-request is never reused.
+//! Any response from the broker therefore belongs to that message. A connection returns to the pool
+//! only after a success, so one that failed, hung or was cancelled mid-request is never reused.
 
 use super::{SendError, with_timeout};
 use futures::future::select_ok;
@@ -28,7 +29,8 @@ pub(super) trait Protocol: Sync {
         async {}
     }
 
-    /// Sends a message and waits for its acknowledgement. The outer error is a broken connection, the inner one the broker's rejection.
+    /// Sends a message and waits for its acknowledgement. The outer error is a broken connection,
+    /// the inner one the broker's rejection.
     fn publish(
         &self,
         connection: &mut Self::Connection,
@@ -44,21 +46,31 @@ pub(super) struct Pool<P: Protocol> {
 
 impl<P: Protocol> Pool<P> {
     pub(super) fn new(protocol: P) -> Self {
-        Self { protocol, permits: Semaphore::new(CONNECTIONS_MAX), idle: Mutex::default() }
+        Self {
+            protocol,
+            permits: Semaphore::new(CONNECTIONS_MAX),
+            idle: Mutex::default(),
+        }
     }
 
-    /// Queueing and sending have separate timeouts: a message sent just before a shared one expires would be stored, and then sent again.
+    /// Queueing and sending have separate timeouts: a message sent just before a shared one expires
+    /// would be stored, and then sent again.
     pub(super) async fn send(&self, message: &P::Message) -> Result<(), SendError> {
         let acquire = async {
             let permit = self.permits.acquire().await.map_err(SendError::new)?;
             self.protocol.ready().await;
             Ok(permit)
         };
-        let busy =
-            |_| SendError::new("timed out waiting to send: the broker is slow or is throttling this client");
+        let busy = |_| {
+            SendError::new(
+                "timed out waiting to send: the broker is slow or is throttling this client",
+            )
+        };
         let _permit = with_timeout(acquire).await.map_err(busy)?;
         // If one connection is dead, the idle ones probably are too.
-        with_timeout(self.publish(message)).await.inspect_err(|_| self.idle.lock().clear())
+        with_timeout(self.publish(message))
+            .await
+            .inspect_err(|_| self.idle.lock().clear())
     }
 
     async fn publish(&self, message: &P::Message) -> Result<(), SendError> {
@@ -79,8 +91,11 @@ impl<P: Protocol> Pool<P> {
     }
 }
 
-/// Runs one attempt per server with staggered starts, so that a hung server does not hide the others. Fails with the last error.
-pub(super) async fn first_success<T>(attempts: Vec<impl Future<Output = io::Result<T>>>) -> io::Result<T> {
+/// Runs one attempt per server with staggered starts, so that a hung server does not hide the
+/// others. Fails with the last error.
+pub(super) async fn first_success<T>(
+    attempts: Vec<impl Future<Output = io::Result<T>>>,
+) -> io::Result<T> {
     if attempts.is_empty() {
         return Err(io::Error::other("no server address is configured"));
     }

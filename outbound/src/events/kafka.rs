@@ -1,4 +1,5 @@
-//! Produces events to a Kafka topic. The events of one object go to one partition, so that they stay in order.
+//! Produces events to a Kafka topic. The events of one object go to one partition, so that they
+//! stay in order.
 
 mod wire;
 
@@ -51,19 +52,37 @@ struct Connection {
 
 impl Kafka {
     pub(super) fn new(bootstrap: Vec<String>, topic: String) -> Self {
-        Self { bootstrap, topic, routes: tokio::sync::Mutex::default(), failed: Mutex::default() }
+        Self {
+            bootstrap,
+            topic,
+            routes: tokio::sync::Mutex::default(),
+            failed: Mutex::default(),
+        }
     }
 
     pub(super) async fn send(&self, key: &str, message: Bytes) -> Result<(), SendError> {
-        self.produce(key, &message).await.inspect_err(|_| *self.failed.lock() = Some(Instant::now()))
+        self.produce(key, &message)
+            .await
+            .inspect_err(|_| *self.failed.lock() = Some(Instant::now()))
     }
 
     async fn produce(&self, key: &str, message: &[u8]) -> Result<(), SendError> {
         let (partition, leader) = with_timeout(self.route(key)).await?;
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let batch = wire::record_batch(key.as_bytes(), message, i64::try_from(now.as_millis()).unwrap_or(0));
+        let now = SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
+        let batch = wire::record_batch(
+            key.as_bytes(),
+            message,
+            i64::try_from(now.as_millis()).unwrap_or(0),
+        );
         // The broker gives up before the gateway does, so that its error code is reported.
-        let request = wire::produce_request(&self.topic, partition, &batch, SEND_TIMEOUT.scaled() * 4 / 5);
+        let request = wire::produce_request(
+            &self.topic,
+            partition,
+            &batch,
+            SEND_TIMEOUT.scaled() * 4 / 5,
+        );
         leader.send(&request).await
     }
 
@@ -71,24 +90,46 @@ impl Kafka {
     async fn route(&self, key: &str) -> Result<(i32, Arc<Pool<Broker>>), SendError> {
         let mut routes = self.routes.lock().await;
         let failed = *self.failed.lock();
-        if routes.fetched <= failed || routes.fetched.is_some_and(|at| at.elapsed() >= METADATA_MAX_AGE) {
-            let discovered = routes.brokers.keys().filter(|address| !self.bootstrap.contains(address));
+        if routes.fetched <= failed
+            || routes
+                .fetched
+                .is_some_and(|at| at.elapsed() >= METADATA_MAX_AGE)
+        {
+            let discovered = routes
+                .brokers
+                .keys()
+                .filter(|address| !self.bootstrap.contains(address));
             let addresses: Vec<String> = self.bootstrap.iter().chain(discovered).cloned().collect();
-            let lookups: Vec<_> = addresses.into_iter().map(|address| self.fetch_metadata(address)).collect();
+            let lookups: Vec<_> = addresses
+                .into_iter()
+                .map(|address| self.fetch_metadata(address))
+                .collect();
             routes.update(first_success(lookups).await.map_err(SendError::new)?);
         }
         let index = xxh3_64(key.as_bytes()) % routes.partitions.len().max(1) as u64;
         let Some((partition, leader)) = routes.partitions.get(index as usize) else {
-            return Err(SendError::new(format!("the topic {:?} has no partitions", self.topic)));
+            return Err(SendError::new(format!(
+                "the topic {:?} has no partitions",
+                self.topic
+            )));
         };
-        match leader.as_ref().and_then(|address| routes.brokers.get(address)) {
+        match leader
+            .as_ref()
+            .and_then(|address| routes.brokers.get(address))
+        {
             Some(leader) => Ok((*partition, leader.clone())),
-            None => Err(SendError::new(format!("partition {partition} of {:?} has no leader", self.topic))),
+            None => Err(SendError::new(format!(
+                "partition {partition} of {:?} has no leader",
+                self.topic
+            ))),
         }
     }
 
     async fn fetch_metadata(&self, address: String) -> io::Result<TopicMetadata> {
-        let Connection { mut stream, versions } = Connection::open(&address).await?;
+        let Connection {
+            mut stream,
+            versions,
+        } = Connection::open(&address).await?;
         let request = wire::metadata_request(versions.metadata, &self.topic);
         let response = call(&mut stream, METADATA, versions.metadata, &request).await?;
         wire::read_metadata(versions.metadata, &self.topic, response)
@@ -99,8 +140,13 @@ impl Routes {
     fn update(&mut self, TopicMetadata { brokers, leaders }: TopicMetadata) {
         let mut known = std::mem::take(&mut self.brokers);
         for address in brokers.values() {
-            let broker = Broker { address: address.clone(), throttled_until: Mutex::new(Instant::now()) };
-            let pool = known.remove(address).unwrap_or_else(|| Arc::new(Pool::new(broker)));
+            let broker = Broker {
+                address: address.clone(),
+                throttled_until: Mutex::new(Instant::now()),
+            };
+            let pool = known
+                .remove(address)
+                .unwrap_or_else(|| Arc::new(Pool::new(broker)));
             self.brokers.insert(address.clone(), pool);
         }
         let with_address = |(partition, leader)| (partition, brokers.get(&leader).cloned());
@@ -150,10 +196,14 @@ impl Connection {
 /// Sends a request, and returns the body of its response.
 async fn call(stream: &mut TcpStream, api: i16, version: i16, body: &[u8]) -> io::Result<Bytes> {
     let correlation = i32::from(rand::random::<u16>());
-    stream.write_all(&wire::frame(api, version, correlation, body)).await?;
+    stream
+        .write_all(&wire::frame(api, version, correlation, body))
+        .await?;
     let length = stream.read_u32().await? as usize;
     if !(4..=RESPONSE_BYTES_MAX).contains(&length) || stream.read_i32().await? != correlation {
-        return Err(io::Error::other("unexpected response: the server is not a plaintext Kafka listener"));
+        return Err(io::Error::other(
+            "unexpected response: the server is not a plaintext Kafka listener",
+        ));
     }
     let mut response = vec![0; length - 4];
     stream.read_exact(&mut response).await?;

@@ -1,4 +1,5 @@
-//! Event notification targets: the webhooks, NATS subjects and Kafka topics in the gateway's configuration.
+//! Event notification targets: the webhooks, NATS subjects and Kafka topics in the gateway's
+//! configuration.
 //!
 //! A message counts as delivered once its target has acknowledged it.
 
@@ -90,7 +91,9 @@ pub enum EventsConfigError {
     DuplicateName(String),
     #[error("events: invalid URL {0:?}: must start with http:// or https://")]
     Url(String),
-    #[error("events: the token for {0:?} contains characters that are not allowed in an HTTP header")]
+    #[error(
+        "events: the token for {0:?} contains characters that are not allowed in an HTTP header"
+    )]
     Token(String),
 }
 
@@ -104,14 +107,21 @@ pub struct SendError {
 
 impl SendError {
     fn new(error: impl fmt::Display) -> Self {
-        Self { reason: error.to_string(), is_rejection: false }
+        Self {
+            reason: error.to_string(),
+            is_rejection: false,
+        }
     }
 
     fn rejected(error: impl fmt::Display) -> Self {
-        Self { is_rejection: true, ..Self::new(error) }
+        Self {
+            is_rejection: true,
+            ..Self::new(error)
+        }
     }
 
-    /// Returns whether the target responded and rejected the event. Retrying will not help, unless the target is currently rejecting all events.
+    /// Returns whether the target responded and rejected the event. Retrying will not help, unless
+    /// the target is currently rejecting all events.
     pub fn is_rejection(&self) -> bool {
         self.is_rejection
     }
@@ -140,16 +150,24 @@ impl EventTargets {
             }
             let sender = match target.clone() {
                 EventTarget::Webhook { url, token } => Sender::Webhook(Webhook::new(&url, token)?),
-                EventTarget::Nats { address, subject, jetstream } => {
-                    Sender::Nats(Pool::new(Nats::new(address, subject, jetstream)))
-                }
+                EventTarget::Nats {
+                    address,
+                    subject,
+                    jetstream,
+                } => Sender::Nats(Pool::new(Nats::new(address, subject, jetstream))),
                 EventTarget::Kafka { brokers, topic } => Sender::Kafka(Kafka::new(brokers, topic)),
             };
-            if targets.insert(name.clone(), (target.kind(), sender)).is_some() {
+            if targets
+                .insert(name.clone(), (target.kind(), sender))
+                .is_some()
+            {
                 return Err(EventsConfigError::DuplicateName(name.clone()));
             }
         }
-        Ok(Self { region: config.region.clone(), targets })
+        Ok(Self {
+            region: config.region.clone(),
+            targets,
+        })
     }
 
     /// Returns the region reported in events.
@@ -164,13 +182,18 @@ impl EventTargets {
 
     /// Whether there is a target of this name and kind.
     pub fn has_kind(&self, name: &str, kind: &str) -> bool {
-        self.targets.get(name).is_some_and(|(known, _)| *known == kind)
+        self.targets
+            .get(name)
+            .is_some_and(|(known, _)| *known == kind)
     }
 
-    /// Delivers a message. Messages with the same key stay in order, provided that each is sent after the previous one was delivered.
+    /// Delivers a message. Messages with the same key stay in order, provided that each is sent
+    /// after the previous one was delivered.
     pub async fn send(&self, name: &str, key: &str, message: Bytes) -> Result<(), SendError> {
         let Some((_, sender)) = self.targets.get(name) else {
-            return Err(SendError::new(format!("the gateway's configuration has no target {name:?}")));
+            return Err(SendError::new(format!(
+                "the gateway's configuration has no target {name:?}"
+            )));
         };
         match sender {
             Sender::Webhook(webhook) => with_timeout(webhook.send(message)).await,
@@ -192,10 +215,19 @@ mod tests {
     use super::*;
 
     fn targets(names: &[&str], url: &str) -> Result<EventTargets, EventsConfigError> {
-        let target = EventTarget::Webhook { url: url.into(), token: Some(Token("secret".into())) };
+        let target = EventTarget::Webhook {
+            url: url.into(),
+            token: Some(Token("secret".into())),
+        };
         assert!(!format!("{target:?}").contains("secret"));
-        let targets = names.iter().map(|name| ((*name).to_owned(), target.clone())).collect();
-        EventTargets::new(&EventsConfig { region: "r".into(), targets })
+        let targets = names
+            .iter()
+            .map(|name| ((*name).to_owned(), target.clone()))
+            .collect();
+        EventTargets::new(&EventsConfig {
+            region: "r".into(),
+            targets,
+        })
     }
 
     #[tokio::test]
@@ -203,11 +235,22 @@ mod tests {
         let known = targets(&["a", "b-c_9"], "http://127.0.0.1:1/hook").unwrap();
         assert!(known.has_kind("a", "webhook") && !known.has_kind("a", "nats") && !known.has("c"));
         assert!(
-            known.send("c", "k", Bytes::new()).await.unwrap_err().to_string().contains("no target \"c\"")
+            known
+                .send("c", "k", Bytes::new())
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("no target \"c\"")
         );
         let error = |names, url| targets(names, url).err();
-        assert_eq!(error(&["a", "a"], "http://h/"), Some(EventsConfigError::DuplicateName("a".into())));
-        assert_eq!(error(&["a:b"], "http://h/"), Some(EventsConfigError::Name("a:b".into())));
+        assert_eq!(
+            error(&["a", "a"], "http://h/"),
+            Some(EventsConfigError::DuplicateName("a".into()))
+        );
+        assert_eq!(
+            error(&["a:b"], "http://h/"),
+            Some(EventsConfigError::Name("a:b".into()))
+        );
         for url in ["ftp://h/", "h", "/path"] {
             assert_eq!(error(&["a"], url), Some(EventsConfigError::Url(url.into())));
         }

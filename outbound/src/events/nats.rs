@@ -1,6 +1,9 @@
 //! Publishes events to NATS: <https://docs.nats.io/reference/reference-protocols/nats-protocol>.
 //!
-//! Core NATS does not acknowledge messages, but a server handles the operations of a connection in order. Each `PUB` is therefore followed by a `PING`: the message was accepted if the `PONG` arrives with no `-ERR` before it. This requires only the permission to publish to the subject. With JetStream, the stream's reply is the acknowledgement.
+//! Core NATS does not acknowledge messages, but a server handles the operations of a connection in
+//! order. Each `PUB` is therefore followed by a `PING`: the message was accepted if the `PONG`
+//! arrives with no `-ERR` before it. This requires only the permission to publish to the subject.
+//! With JetStream, the stream's reply is the acknowledgement.
 
 use super::SendError;
 use super::connections::{Protocol, dial, first_success};
@@ -86,25 +89,41 @@ enum Response {
 
 impl Nats {
     pub(super) fn new(urls: String, subject: String, jetstream: bool) -> Self {
-        Self { urls, subject, jetstream, discovered: Mutex::default() }
+        Self {
+            urls,
+            subject,
+            jetstream,
+            discovered: Mutex::default(),
+        }
     }
 
-    async fn connect_to(&self, server: &Server, credentials: Option<&str>) -> io::Result<Connection> {
+    async fn connect_to(
+        &self,
+        server: &Server,
+        credentials: Option<&str>,
+    ) -> io::Result<Connection> {
         let mut tcp = BufReader::new(dial(&server.address).await?);
         let greeting = read_line(&mut tcp).await?;
-        let info = greeting.strip_prefix("INFO").and_then(|json| serde_json::from_str(json).ok());
-        let info: ServerInfo =
-            info.ok_or_else(|| io::Error::other(format!("{} is not a NATS server", server.address)))?;
+        let info = greeting
+            .strip_prefix("INFO")
+            .and_then(|json| serde_json::from_str(json).ok());
+        let info: ServerInfo = info
+            .ok_or_else(|| io::Error::other(format!("{} is not a NATS server", server.address)))?;
         let uses_tls = server.requires_tls || info.tls_required;
         let stream: Box<dyn Stream> = if uses_tls {
             let name = ServerName::try_from(server.name.clone()).map_err(io::Error::other)?;
-            let connector = TlsConnector::from(Arc::new(tls_client::config(None).map_err(io::Error::other)?));
+            let connector = TlsConnector::from(Arc::new(
+                tls_client::config(None).map_err(io::Error::other)?,
+            ));
             Box::new(connector.connect(name, tcp.into_inner()).await?)
         } else {
             Box::new(tcp)
         };
         let inbox = format!("_INBOX.{:032x}", rand::random::<u128>());
-        let mut connection = Connection { stream: BufReader::new(stream), inbox };
+        let mut connection = Connection {
+            stream: BufReader::new(stream),
+            inbox,
+        };
 
         let mut options = json!({
             "name": "tenfour", "lang": "rust", "version": env!("CARGO_PKG_VERSION"), "protocol": 1, "verbose": false, "pedantic": false,
@@ -119,14 +138,23 @@ impl Nats {
             Some(Err(token)) => options["auth_token"] = decode(token).into(),
             None => {}
         }
-        // Subscribe before anything is published: a user who cannot receive acknowledgements would store each event again and again.
-        let subscribe =
-            if self.jetstream { format!("SUB {}.* 1\r\n", connection.inbox) } else { String::new() };
-        connection.write(format!("CONNECT {options}\r\n{subscribe}PING\r\n").as_bytes()).await?;
+        // Subscribe before anything is published: a user who cannot receive acknowledgements would
+        // store each event again and again.
+        let subscribe = if self.jetstream {
+            format!("SUB {}.* 1\r\n", connection.inbox)
+        } else {
+            String::new()
+        };
+        connection
+            .write(format!("CONNECT {options}\r\n{subscribe}PING\r\n").as_bytes())
+            .await?;
         connection.pong().await?.map_err(io::Error::other)?;
 
         // Servers advertise IP addresses, which certificates rarely name.
-        let member = |address| Server { address, ..server.clone() };
+        let member = |address| Server {
+            address,
+            ..server.clone()
+        };
         *self.discovered.lock() = info.connect_urls.into_iter().map(member).collect();
         Ok(connection)
     }
@@ -138,18 +166,33 @@ impl Protocol for Nats {
 
     async fn connect(&self) -> io::Result<Connection> {
         if self.subject.is_empty() || self.subject.contains(char::is_whitespace) {
-            return Err(io::Error::other(format!("{:?} is not a valid NATS subject", self.subject)));
+            return Err(io::Error::other(format!(
+                "{:?} is not a valid NATS subject",
+                self.subject
+            )));
         }
-        let mut servers = self.urls.split(',').map(Server::parse).collect::<io::Result<Vec<_>>>()?;
+        let mut servers = self
+            .urls
+            .split(',')
+            .map(Server::parse)
+            .collect::<io::Result<Vec<_>>>()?;
         let discovered = self.discovered.lock().clone();
         for member in discovered {
-            if servers.iter().all(|server| server.address != member.address) {
+            if servers
+                .iter()
+                .all(|server| server.address != member.address)
+            {
                 servers.push(member);
             }
         }
         // The first credentials apply to all servers.
-        let credentials = servers.iter().find_map(|server| server.credentials.as_deref());
-        let attempts: Vec<_> = servers.iter().map(|server| self.connect_to(server, credentials)).collect();
+        let credentials = servers
+            .iter()
+            .find_map(|server| server.credentials.as_deref());
+        let attempts: Vec<_> = servers
+            .iter()
+            .map(|server| self.connect_to(server, credentials))
+            .collect();
         first_success(attempts).await
     }
 
@@ -161,16 +204,24 @@ impl Protocol for Nats {
         let (subject, length) = (&self.subject, message.len());
         if !self.jetstream {
             let head = format!("PUB {subject} {length}\r\n");
-            connection.write(&[head.as_bytes(), message, b"\r\nPING\r\n"].concat()).await?;
+            connection
+                .write(&[head.as_bytes(), message, b"\r\nPING\r\n"].concat())
+                .await?;
             return connection.pong().await;
         }
         let reply_to = format!("{}.{}", connection.inbox, rand::random::<u64>());
         let head = format!("PUB {subject} {reply_to} {length}\r\n");
-        connection.write(&[head.as_bytes(), message, b"\r\n"].concat()).await?;
+        connection
+            .write(&[head.as_bytes(), message, b"\r\n"].concat())
+            .await?;
         loop {
             match connection.read().await? {
                 Response::Denied(error) => return Ok(Err(SendError::new(error))),
-                Response::Message { subject, headers, payload } if subject == reply_to => {
+                Response::Message {
+                    subject,
+                    headers,
+                    payload,
+                } if subject == reply_to => {
                     return Ok(check_ack(&headers, &payload));
                 }
                 Response::Message { .. } | Response::Pong => {}
@@ -180,10 +231,14 @@ impl Protocol for Nats {
 }
 
 impl Server {
-    /// Parses `[nats://|tls://][CREDENTIALS@]HOST[:PORT]`. Errors do not quote the URL, which may contain a password.
+    /// Parses `[nats://|tls://][CREDENTIALS@]HOST[:PORT]`. Errors do not quote the URL, which may
+    /// contain a password.
     fn parse(url: &str) -> io::Result<Self> {
-        let invalid =
-            || io::Error::other("a NATS address must have the form nats://HOST:PORT or tls://HOST:PORT");
+        let invalid = || {
+            io::Error::other(
+                "a NATS address must have the form nats://HOST:PORT or tls://HOST:PORT",
+            )
+        };
         let (scheme, rest) = url.trim().split_once("://").unwrap_or(("nats", url.trim()));
         let requires_tls = match scheme.to_ascii_lowercase().as_str() {
             "nats" => false,
@@ -193,7 +248,11 @@ impl Server {
         let (credentials, host) = rest.rsplit_once('@').unwrap_or(("", rest));
         let authority: Authority = host.trim_end_matches('/').parse().map_err(|_| invalid())?;
         Ok(Self {
-            address: format!("{}:{}", authority.host(), authority.port_u16().unwrap_or(DEFAULT_PORT)),
+            address: format!(
+                "{}:{}",
+                authority.host(),
+                authority.port_u16().unwrap_or(DEFAULT_PORT)
+            ),
             name: authority.host().trim_matches(['[', ']']).to_owned(),
             requires_tls,
             credentials: (!credentials.is_empty()).then(|| credentials.to_owned()),
@@ -221,8 +280,11 @@ impl Connection {
     async fn read(&mut self) -> io::Result<Response> {
         loop {
             let line = read_line(&mut self.stream).await?;
-            let malformed =
-                || io::Error::other(format!("unexpected response from the NATS server: {line:?}"));
+            let malformed = || {
+                io::Error::other(format!(
+                    "unexpected response from the NATS server: {line:?}"
+                ))
+            };
             let words: Vec<&str> = line.split_ascii_whitespace().collect();
             let (subject, header_bytes, total_bytes) = match words[..] {
                 ["PONG"] => return Ok(Response::Pong),
@@ -232,8 +294,10 @@ impl Connection {
                 }
                 ["+OK" | "INFO", ..] => continue,
                 ["-ERR", ..] => {
-                    let error =
-                        format!("NATS: {}", line.trim_start_matches("-ERR").trim().trim_matches('\''));
+                    let error = format!(
+                        "NATS: {}",
+                        line.trim_start_matches("-ERR").trim().trim_matches('\'')
+                    );
                     let is_denied = error.to_lowercase().contains("permissions violation");
                     return if is_denied {
                         Ok(Response::Denied(error))
@@ -245,23 +309,36 @@ impl Connection {
                 ["HMSG", subject, .., headers, total] => (subject, headers, total),
                 _ => return Err(malformed()),
             };
-            let lengths = header_bytes.parse::<usize>().ok().zip(total_bytes.parse::<usize>().ok());
-            let lengths = lengths.filter(|(headers, total)| headers <= total && *total <= RESPONSE_BYTES_MAX);
+            let lengths = header_bytes
+                .parse::<usize>()
+                .ok()
+                .zip(total_bytes.parse::<usize>().ok());
+            let lengths =
+                lengths.filter(|(headers, total)| headers <= total && *total <= RESPONSE_BYTES_MAX);
             let (header_bytes, total_bytes) = lengths.ok_or_else(malformed)?;
             let mut headers = vec![0; total_bytes + 2];
             self.stream.read_exact(&mut headers).await?;
             headers.truncate(total_bytes);
             let payload = headers.split_off(header_bytes);
-            return Ok(Response::Message { subject: subject.to_owned(), headers, payload });
+            return Ok(Response::Message {
+                subject: subject.to_owned(),
+                headers,
+                payload,
+            });
         }
     }
 }
 
 async fn read_line<S: AsyncRead + Unpin>(stream: &mut BufReader<S>) -> io::Result<String> {
     let mut line = String::new();
-    stream.take(RESPONSE_BYTES_MAX as u64).read_line(&mut line).await?;
+    stream
+        .take(RESPONSE_BYTES_MAX as u64)
+        .read_line(&mut line)
+        .await?;
     if !line.ends_with('\n') {
-        return Err(io::Error::other("the NATS server closed the connection, or sent an overlong line"));
+        return Err(io::Error::other(
+            "the NATS server closed the connection, or sent an overlong line",
+        ));
     }
     Ok(line.trim_end().to_owned())
 }
@@ -271,10 +348,18 @@ fn check_ack(headers: &[u8], payload: &[u8]) -> Result<(), SendError> {
         return Err(SendError::new("no JetStream stream stores this subject"));
     }
     match serde_json::from_slice(payload) {
-        Ok(PublishAck { seq: Some(_), error: None }) => Ok(()),
-        Ok(PublishAck { error: Some(error), .. }) => {
-            Err(SendError::new(format!("JetStream rejected the event: {}", error.description)))
-        }
-        _ => Err(SendError::new("the reply is not a JetStream acknowledgement")),
+        Ok(PublishAck {
+            seq: Some(_),
+            error: None,
+        }) => Ok(()),
+        Ok(PublishAck {
+            error: Some(error), ..
+        }) => Err(SendError::new(format!(
+            "JetStream rejected the event: {}",
+            error.description
+        ))),
+        _ => Err(SendError::new(
+            "the reply is not a JetStream acknowledgement",
+        )),
     }
 }

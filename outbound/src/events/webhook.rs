@@ -21,7 +21,8 @@ pub struct Webhook {
 impl Webhook {
     /// Validates the URL and the bearer token. Does not connect.
     pub fn new(url: &str, token: Option<Token>) -> Result<Self, EventsConfigError> {
-        let is_url = |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
+        let is_url =
+            |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
         let parsed = url.parse().ok().filter(is_url);
         let authorization = token.map(|Token(token)| {
             let mut value = HeaderValue::from_str(&format!("Bearer {token}"))?;
@@ -30,7 +31,9 @@ impl Webhook {
         });
         Ok(Self {
             url: parsed.ok_or_else(|| EventsConfigError::Url(url.to_owned()))?,
-            authorization: authorization.transpose().map_err(|_| EventsConfigError::Token(url.to_owned()))?,
+            authorization: authorization
+                .transpose()
+                .map_err(|_| EventsConfigError::Token(url.to_owned()))?,
             http: OnceLock::new(),
         })
     }
@@ -52,9 +55,16 @@ impl Webhook {
                 self.http.get_or_init(|| http)
             }
         };
-        let response = http.send(request).await.map_err(|error| SendError::new(error.with_stage()))?;
+        let response = http
+            .send(request)
+            .await
+            .map_err(|error| SendError::new(error.with_stage()))?;
         let status = response.status();
-        drop(Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await);
+        drop(
+            Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
+                .collect()
+                .await,
+        );
         let reason = format!("the webhook responded with {status}");
         match status {
             _ if status.is_success() => Ok(()),

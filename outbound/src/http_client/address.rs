@@ -5,7 +5,12 @@ use std::net::{IpAddr, Ipv6Addr};
 
 /// EC2's instance metadata service over IPv6. Its IPv4 address is link-local.
 const EC2_METADATA: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
-const LOCAL_NAMES: [&str; 4] = ["localhost", "instance-data", "metadata", "metadata.google.internal"];
+const LOCAL_NAMES: [&str; 4] = [
+    "localhost",
+    "instance-data",
+    "metadata",
+    "metadata.google.internal",
+];
 
 /// The host of a URL, without the brackets of an IPv6 address.
 pub fn host(uri: &Uri) -> &str {
@@ -14,7 +19,12 @@ pub fn host(uri: &Uri) -> &str {
 
 /// The port of a URL, or the default of its scheme.
 pub fn port(uri: &Uri) -> u16 {
-    uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 })
+    uri.port_u16()
+        .unwrap_or(if uri.scheme_str() == Some("https") {
+            443
+        } else {
+            80
+        })
 }
 
 /// Whether an address is loopback, link-local, unspecified, or EC2's instance metadata service.

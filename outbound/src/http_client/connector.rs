@@ -51,7 +51,8 @@ pub(super) struct Connector {
 impl Connector {
     pub(super) fn proxy_for(&self, uri: &Uri) -> Option<Intercept> {
         let addresses = self.addresses.as_deref().unwrap_or_default();
-        proxy_for(&self.proxies, uri).filter(|_| !addresses.iter().any(|address| is_local(address.ip())))
+        proxy_for(&self.proxies, uri)
+            .filter(|_| !addresses.iter().any(|address| is_local(address.ip())))
     }
 
     /// Plain HTTP is forwarded instead, because proxies usually allow tunnels to port 443 only.
@@ -59,11 +60,19 @@ impl Connector {
         self.addresses.is_some() || uri.scheme_str() == Some("https")
     }
 
-    pub(super) async fn connect(&self, uri: Uri, proxy: Option<&Intercept>) -> Result<Stream, BoxError> {
-        let Some(addresses) = &self.addresses else { return self.open(uri, proxy).await };
+    pub(super) async fn connect(
+        &self,
+        uri: Uri,
+        proxy: Option<&Intercept>,
+    ) -> Result<Stream, BoxError> {
+        let Some(addresses) = &self.addresses else {
+            return self.open(uri, proxy).await;
+        };
         let mut last_error = BoxError::from("the host name did not resolve to any address");
         for address in addresses.iter() {
-            let share = self.connect_timeout.map_or(Duration::MAX, |limit| limit / addresses.len() as u32);
+            let share = self
+                .connect_timeout
+                .map_or(Duration::MAX, |limit| limit / addresses.len() as u32);
             let target: Uri = format!("http://{address}").parse()?;
             match timeout(share, self.open(target, proxy)).await {
                 Ok(Ok(stream)) => return Ok(stream),
@@ -79,7 +88,10 @@ impl Connector {
         tcp.enforce_http(false);
         tcp.set_connect_timeout(self.connect_timeout);
         let Some(proxy) = proxy else {
-            return Ok(Stream { io: tcp.call(target).await?, is_forwarded: false });
+            return Ok(Stream {
+                io: tcp.call(target).await?,
+                is_forwarded: false,
+            });
         };
         if proxy.uri().scheme_str() != Some("http") {
             return Err(ProxyError::Scheme(proxy.uri().clone()).into());
@@ -94,7 +106,10 @@ impl Connector {
             }
             tunnel.call(target).await.map_err(BoxError::from)
         };
-        let io = add_target.map_err(|error| ProxyError::Failed { proxy: proxy.uri().clone(), error })?;
+        let io = add_target.map_err(|error| ProxyError::Failed {
+            proxy: proxy.uri().clone(),
+            error,
+        })?;
         Ok(Stream { io, is_forwarded })
     }
 }
@@ -137,7 +152,11 @@ impl Read for Stream {
 }
 
 impl Write for Stream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.io).poll_write(cx, bytes)
     }
 

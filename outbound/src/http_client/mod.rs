@@ -29,7 +29,8 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-static PROXIES: LazyLock<Arc<Matcher>> = LazyLock::new(|| Arc::new(proxies(|name| std::env::var(name).ok())));
+static PROXIES: LazyLock<Arc<Matcher>> =
+    LazyLock::new(|| Arc::new(proxies(|name| std::env::var(name).ok())));
 
 /// Settings of an [`HttpClient`].
 #[derive(Clone, Default)]
@@ -56,20 +57,36 @@ impl HttpClient {
     }
 
     fn with_proxies(options: Options<'_>, proxies: Arc<Matcher>) -> Result<Self, TlsClientError> {
-        let Options { ca_file, addresses, connect_timeout } = options;
-        let connector = Connector { proxies, addresses: addresses.map(Arc::from), connect_timeout };
+        let Options {
+            ca_file,
+            addresses,
+            connect_timeout,
+        } = options;
+        let connector = Connector {
+            proxies,
+            addresses: addresses.map(Arc::from),
+            connect_timeout,
+        };
         let https = HttpsConnector::from((connector.clone(), tls_client::config(ca_file)?));
-        Ok(Self { connector, pool: Client::builder(TokioExecutor::new()).build(https) })
+        Ok(Self {
+            connector,
+            pool: Client::builder(TokioExecutor::new()).build(https),
+        })
     }
 
     /// Sends a request with an absolute URL.
-    pub async fn send(&self, mut request: Request<Full<Bytes>>) -> Result<Response<Incoming>, RequestError> {
+    pub async fn send(
+        &self,
+        mut request: Request<Full<Bytes>>,
+    ) -> Result<Response<Incoming>, RequestError> {
         // Inside a tunnel, the header would reveal the proxy's password to the server.
         if !self.connector.needs_tunnel(request.uri())
             && let Some(proxy) = self.connector.proxy_for(request.uri())
             && let Some(credentials) = proxy.basic_auth()
         {
-            request.headers_mut().insert(PROXY_AUTHORIZATION, credentials.clone());
+            request
+                .headers_mut()
+                .insert(PROXY_AUTHORIZATION, credentials.clone());
         }
         self.pool.request(request).await.map_err(RequestError)
     }
@@ -84,14 +101,23 @@ pub fn is_proxied(uri: &Uri) -> bool {
 fn proxies(variable: impl Fn(&str) -> Option<String>) -> Matcher {
     let value = |name: &str| {
         let value = variable(name).filter(|value| !value.is_empty());
-        value.or_else(|| variable(&name.to_lowercase())).unwrap_or_default()
+        value
+            .or_else(|| variable(&name.to_lowercase()))
+            .unwrap_or_default()
     };
     let exceptions = value("NO_PROXY");
     // The matcher applies `*` to host names only.
-    if exceptions.split(',').any(|exception| exception.trim() == "*") {
+    if exceptions
+        .split(',')
+        .any(|exception| exception.trim() == "*")
+    {
         return Matcher::builder().build();
     }
-    Matcher::builder().https(value("HTTPS_PROXY")).http(value("HTTP_PROXY")).no(exceptions).build()
+    Matcher::builder()
+        .https(value("HTTPS_PROXY"))
+        .http(value("HTTP_PROXY"))
+        .no(exceptions)
+        .build()
 }
 
 /// A request got no response. Displays the innermost cause.
@@ -102,6 +128,10 @@ pub struct RequestError(legacy::Error);
 impl RequestError {
     /// The message, preceded by the stage that failed.
     pub fn with_stage(&self) -> String {
-        if self.0.source().is_some() { format!("{}: {self}", self.0) } else { self.to_string() }
+        if self.0.source().is_some() {
+            format!("{}: {self}", self.0)
+        } else {
+            self.to_string()
+        }
     }
 }

@@ -12,7 +12,12 @@ use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
 const CREDENTIALS: &str = "basic dxnlcjpzzwnyzxq=";
 
 fn client(options: Options<'_>, variables: &[(&str, &str)]) -> HttpClient {
-    let variable = |name: &str| variables.iter().find(|pair| pair.0 == name).map(|pair| pair.1.to_owned());
+    let variable = |name: &str| {
+        variables
+            .iter()
+            .find(|pair| pair.0 == name)
+            .map(|pair| pair.1.to_owned())
+    };
     HttpClient::with_proxies(options, Arc::new(proxies(variable))).unwrap()
 }
 
@@ -29,7 +34,10 @@ async fn respond(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), status: &st
     while !head.ends_with(b"\r\n\r\n") {
         head.push(stream.read_u8().await.unwrap());
     }
-    stream.write_all(format!("HTTP/1.1 {status}\r\n\r\n").as_bytes()).await.unwrap();
+    stream
+        .write_all(format!("HTTP/1.1 {status}\r\n\r\n").as_bytes())
+        .await
+        .unwrap();
     stream.flush().await.unwrap();
     String::from_utf8(head).unwrap().to_lowercase()
 }
@@ -39,7 +47,9 @@ async fn serve_one(listener: &TcpListener, status: &str) -> String {
 }
 
 async fn get(client: &HttpClient, url: &str) -> Result<u16, RequestError> {
-    let response = client.send(Request::get(url).body(Full::default()).unwrap()).await?;
+    let response = client
+        .send(Request::get(url).body(Full::default()).unwrap())
+        .await?;
     Ok(response.status().as_u16())
 }
 
@@ -56,8 +66,13 @@ async fn https_is_tunnelled_and_verified_end_to_end() {
         .with_single_cert(vec![identity.cert.der().clone()], key.into());
     let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
     let (proxy, url) = listen().await;
-    let client =
-        client(Options { ca_file: Some(ca_file.path()), ..Options::default() }, &[("HTTPS_PROXY", &url)]);
+    let client = client(
+        Options {
+            ca_file: Some(ca_file.path()),
+            ..Options::default()
+        },
+        &[("HTTPS_PROXY", &url)],
+    );
     // The mock also plays the server at the far end of the tunnel.
     let serve = async || {
         let (mut stream, _) = proxy.accept().await.unwrap();
@@ -73,20 +88,31 @@ async fn https_is_tunnelled_and_verified_end_to_end() {
         connect.starts_with("connect service.invalid:443 ") && connect.contains(CREDENTIALS),
         "{connect}"
     );
-    assert!(request.starts_with("get /a ") && !request.contains("proxy-authorization"), "{request}");
+    assert!(
+        request.starts_with("get /a ") && !request.contains("proxy-authorization"),
+        "{request}"
+    );
 
     let (heads, status) = tokio::join!(serve(), get(&client, "https://other.invalid/a"));
-    assert!(heads.is_none() && status.is_err(), "the certificate is for another name");
+    assert!(
+        heads.is_none() && status.is_err(),
+        "the certificate is for another name"
+    );
 }
 
 #[tokio::test]
 async fn http_is_forwarded_with_an_absolute_url() {
     let (proxy, url) = listen().await;
     let client = client(Options::default(), &[("http_proxy", &url)]);
-    let (head, status) =
-        tokio::join!(serve_one(&proxy, "204 No Content"), get(&client, "http://service.invalid/a?b"));
+    let (head, status) = tokio::join!(
+        serve_one(&proxy, "204 No Content"),
+        get(&client, "http://service.invalid/a?b")
+    );
     assert_eq!(status.unwrap(), 204);
-    assert!(head.starts_with("get http://service.invalid/a?b ") && head.contains(CREDENTIALS), "{head}");
+    assert!(
+        head.starts_with("get http://service.invalid/a?b ") && head.contains(CREDENTIALS),
+        "{head}"
+    );
 }
 
 #[tokio::test]
@@ -96,21 +122,36 @@ async fn loopback_bypasses_the_proxy_and_gets_no_credentials() {
     let target = format!("http://{}/a", server.local_addr().unwrap());
     let (head, status) = tokio::join!(serve_one(&server, "204 No Content"), get(&client, &target));
     assert_eq!(status.unwrap(), 204);
-    assert!(head.starts_with("get /a ") && !head.contains("proxy-authorization"), "{head}");
+    assert!(
+        head.starts_with("get /a ") && !head.contains("proxy-authorization"),
+        "{head}"
+    );
 }
 
 #[tokio::test]
 async fn tunnel_goes_to_the_checked_address_instead_of_the_name() {
     let ((proxy, url), (server, _)) = (listen().await, listen().await);
     let address = server.local_addr().unwrap();
-    let options = Options { addresses: Some(vec![address]), ..Options::default() };
+    let options = Options {
+        addresses: Some(vec![address]),
+        ..Options::default()
+    };
     let connector = client(options, &[("HTTPS_PROXY", &url)]).connector;
     let uri = Uri::from_static("https://service.invalid/");
-    assert!(connector.proxy_for(&uri).is_none(), "the name resolved to loopback");
+    assert!(
+        connector.proxy_for(&uri).is_none(),
+        "the name resolved to loopback"
+    );
     // The test has only loopback addresses, so it selects the proxy itself.
     let route = connector.proxies.intercept(&uri);
-    let (head, stream) = tokio::join!(serve_one(&proxy, "200 OK"), connector.connect(uri, route.as_ref()));
-    assert!(stream.is_ok() && head.starts_with(&format!("connect {address} ")), "{head}");
+    let (head, stream) = tokio::join!(
+        serve_one(&proxy, "200 OK"),
+        connector.connect(uri, route.as_ref())
+    );
+    assert!(
+        stream.is_ok() && head.starts_with(&format!("connect {address} ")),
+        "{head}"
+    );
 }
 
 #[tokio::test]
@@ -118,12 +159,20 @@ async fn proxy_errors_name_the_proxy_without_its_password() {
     let (proxy, url) = listen().await;
     let address = proxy.local_addr().unwrap().to_string();
     let denied = client(Options::default(), &[("HTTPS_PROXY", &url)]);
-    let (_, denied) =
-        tokio::join!(serve_one(&proxy, "403 Forbidden"), get(&denied, "https://service.invalid/"));
-    let socks = client(Options::default(), &[("HTTPS_PROXY", &url.replace("http:", "socks5:"))]);
+    let (_, denied) = tokio::join!(
+        serve_one(&proxy, "403 Forbidden"),
+        get(&denied, "https://service.invalid/")
+    );
+    let socks = client(
+        Options::default(),
+        &[("HTTPS_PROXY", &url.replace("http:", "socks5:"))],
+    );
     for result in [denied, get(&socks, "https://service.invalid/").await] {
         let message = result.unwrap_err().with_stage();
-        assert!(message.contains(&address) && !message.contains("secret"), "{message}");
+        assert!(
+            message.contains(&address) && !message.contains("secret"),
+            "{message}"
+        );
     }
 }
 
@@ -139,13 +188,28 @@ fn exceptions_and_local_hosts_are_not_proxied() {
         connector::proxy_for(&proxies, &format!("https://{host}/").parse().unwrap()).is_some()
     };
     let exceptions = "corp.invalid, 192.0.2.0/24";
-    for host in ["service.invalid", "notcorp.invalid", "localhost.invalid", "203.0.113.1"] {
-        assert!(is_proxied(exceptions, host) && !is_proxied("*", host), "{host}");
+    for host in [
+        "service.invalid",
+        "notcorp.invalid",
+        "localhost.invalid",
+        "203.0.113.1",
+    ] {
+        assert!(
+            is_proxied(exceptions, host) && !is_proxied("*", host),
+            "{host}"
+        );
     }
     for host in ["corp.invalid", "vault.corp.invalid", "192.0.2.7"] {
         assert!(!is_proxied(exceptions, host), "{host}");
     }
-    for host in ["LocalHost.", "a.localhost", "127.0.0.2", "[::1]", "[::ffff:127.0.0.1]", "169.254.1.1"] {
+    for host in [
+        "LocalHost.",
+        "a.localhost",
+        "127.0.0.2",
+        "[::1]",
+        "[::ffff:127.0.0.1]",
+        "169.254.1.1",
+    ] {
         assert!(!is_proxied("", host), "{host}");
     }
 }

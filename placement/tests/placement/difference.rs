@@ -1,22 +1,40 @@
-//! Property tests: applying the delta between random cluster maps reproduces the later map byte for byte.
+//! Property tests: applying the delta between random cluster maps reproduces the later map byte for
+//! byte.
 
 use proptest::prelude::*;
 use std::collections::BTreeMap;
-use tenfour_placement::{ClusterMap, MapDelta, Node, NodeState, PlacementGroup, Slot, Target, TargetState};
+use tenfour_placement::{
+    ClusterMap, MapDelta, Node, NodeState, PlacementGroup, Slot, Target, TargetState,
+};
 use tenfour_types::{Epoch, NodeId, TargetId, Wire};
 
 fn node() -> impl Strategy<Value = Node> {
     let states = [NodeState::Up, NodeState::Down, NodeState::Out];
-    (prop::collection::vec("tcp:[0-9]{1,3}", 0..3), "r[0-3]", prop::sample::select(states.to_vec()))
-        .prop_map(|(endpoints, rack, state)| Node { endpoints, rack, state })
+    (
+        prop::collection::vec("tcp:[0-9]{1,3}", 0..3),
+        "r[0-3]",
+        prop::sample::select(states.to_vec()),
+    )
+        .prop_map(|(endpoints, rack, state)| Node {
+            endpoints,
+            rack,
+            state,
+        })
 }
 
 fn target() -> impl Strategy<Value = Target> {
-    let states = [TargetState::Up, TargetState::Poisoned, TargetState::Draining, TargetState::Held];
-    (0..9_u32, 0..4_u32, prop::sample::select(states.to_vec())).prop_map(|(node, weight, state)| Target {
-        node: NodeId(node),
-        weight,
-        state,
+    let states = [
+        TargetState::Up,
+        TargetState::Poisoned,
+        TargetState::Draining,
+        TargetState::Held,
+    ];
+    (0..9_u32, 0..4_u32, prop::sample::select(states.to_vec())).prop_map(|(node, weight, state)| {
+        Target {
+            node: NodeId(node),
+            weight,
+            state,
+        }
     })
 }
 
@@ -34,18 +52,31 @@ fn row() -> impl Strategy<Value = PlacementGroup> {
 fn map() -> impl Strategy<Value = ClusterMap> {
     let nodes = prop::collection::btree_map((0..9_u32).prop_map(NodeId), node(), 0..9);
     let targets = prop::collection::btree_map((0..300_u32).prop_map(TargetId), target(), 0..20);
-    (0..400_u64, nodes, targets, prop::collection::vec(row(), 0..6)).prop_map(
-        |(epoch, nodes, targets, groups)| ClusterMap { epoch: Epoch(epoch), nodes, targets, groups },
+    (
+        0..400_u64,
+        nodes,
+        targets,
+        prop::collection::vec(row(), 0..6),
     )
+        .prop_map(|(epoch, nodes, targets, groups)| ClusterMap {
+            epoch: Epoch(epoch),
+            nodes,
+            targets,
+            groups,
+        })
 }
 
 /// Generates a map that differs slightly from `old`.
 fn changed(old: ClusterMap) -> impl Strategy<Value = ClusterMap> {
-    let nodes = prop::collection::btree_map((0..12_u32).prop_map(NodeId), prop::option::of(node()), 0..3);
+    let nodes =
+        prop::collection::btree_map((0..12_u32).prop_map(NodeId), prop::option::of(node()), 0..3);
     let slots = prop::collection::vec((any::<prop::sample::Index>(), 0..14_usize, slot()), 0..4);
     (nodes, slots, prop::collection::vec(row(), 0..2), 0..3_usize).prop_map(
         move |(nodes, slots, more, fewer): (BTreeMap<NodeId, Option<Node>>, _, _, _)| {
-            let mut new = ClusterMap { epoch: Epoch(old.epoch.0 + 1), ..old.clone() };
+            let mut new = ClusterMap {
+                epoch: Epoch(old.epoch.0 + 1),
+                ..old.clone()
+            };
             for (id, node) in nodes {
                 match node {
                     Some(node) => new.nodes.insert(id, node),

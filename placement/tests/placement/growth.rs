@@ -1,22 +1,37 @@
-//! Tests stepwise growth, shrinking and reweighting, as the balancer performs them, against independently computed counts.
+//! Tests stepwise growth, shrinking and reweighting, as the balancer performs them, against
+//! independently computed counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_placement::{
-    ClusterMap, Node, NodeState, Target, TargetState, default_group_count, diff, extra_moves, next_moves,
-    node_tolerance, plan, refill,
+    ClusterMap, Node, NodeState, Target, TargetState, default_group_count, diff, extra_moves,
+    next_moves, node_tolerance, plan, refill,
 };
 use tenfour_types::{Epoch, NodeId, TargetId};
 
 const TOTAL: usize = 14;
 
 fn add(map: &mut ClusterMap, id: u32, rack: u32, state: TargetState) {
-    let node = Node { endpoints: Vec::new(), rack: format!("rack{rack}"), state: NodeState::Up };
+    let node = Node {
+        endpoints: Vec::new(),
+        rack: format!("rack{rack}"),
+        state: NodeState::Up,
+    };
     map.nodes.insert(NodeId(id), node);
-    map.targets.insert(TargetId(id), Target { node: NodeId(id), weight: 1000, state });
+    map.targets.insert(
+        TargetId(id),
+        Target {
+            node: NodeId(id),
+            weight: 1000,
+            state,
+        },
+    );
 }
 
 fn cluster(nodes: u32, racks: u32) -> ClusterMap {
-    let mut map = ClusterMap { epoch: Epoch(1), ..ClusterMap::default() };
+    let mut map = ClusterMap {
+        epoch: Epoch(1),
+        ..ClusterMap::default()
+    };
     (0..nodes).for_each(|node| add(&mut map, node, node % racks, TargetState::Up));
     map.groups = plan(&map, default_group_count(nodes as usize));
     map
@@ -38,7 +53,8 @@ fn loads(map: &ClusterMap) -> BTreeMap<TargetId, usize> {
     loads
 }
 
-/// Applies batches of moves until none remain, repairing each before the next. Returns the number of moved slots and of batches.
+/// Applies batches of moves until none remain, repairing each before the next. Returns the number
+/// of moved slots and of batches.
 fn settle(map: &mut ClusterMap, max_concurrent: usize, may_narrow: bool) -> (usize, usize) {
     let (mut moved, mut steps) = (0, 0);
     loop {
@@ -47,25 +63,43 @@ fn settle(map: &mut ClusterMap, max_concurrent: usize, may_narrow: bool) -> (usi
             assert_eq!(rest.remaining, 0, "the remaining moves never start");
             return (moved, steps);
         }
-        assert!(rest.next.len() < max_concurrent + TOTAL, "{} at once", rest.next.len());
+        assert!(
+            rest.next.len() < max_concurrent + TOTAL,
+            "{} at once",
+            rest.next.len()
+        );
         let before = min_tolerance(map);
         for step in &rest.next {
             let slot = &map.groups[step.group.0 as usize].slots[step.index.get()];
-            assert!(slot.target == step.from && slot.sources.is_empty() && map.accepts_shards(step.to));
+            assert!(
+                slot.target == step.from && slot.sources.is_empty() && map.accepts_shards(step.to)
+            );
             let slot = slot.moved_to(step.to, map);
             assert_eq!(slot.sources, [step.from]);
             map.groups[step.group.0 as usize].slots[step.index.get()] = slot;
         }
-        assert!(may_narrow || min_tolerance(map) >= before, "a batch reduced the tolerance");
-        map.groups.iter_mut().flat_map(|row| &mut row.slots).for_each(|slot| slot.sources.clear());
+        assert!(
+            may_narrow || min_tolerance(map) >= before,
+            "a batch reduced the tolerance"
+        );
+        map.groups
+            .iter_mut()
+            .flat_map(|row| &mut row.slots)
+            .for_each(|slot| slot.sources.clear());
         (moved, steps) = (moved + rest.next.len(), steps + 1);
         assert!(steps < 1000, "rebalancing does not terminate");
     }
 }
 
 fn assert_near(moved: usize, minimum: usize, label: &str) {
-    assert!(moved >= minimum, "{label}: {moved} moves, at least {minimum} were needed");
-    assert!(moved * 10 <= minimum * 13, "{label}: {moved} moves where {minimum} would do");
+    assert!(
+        moved >= minimum,
+        "{label}: {moved} moves, at least {minimum} were needed"
+    );
+    assert!(
+        moved * 10 <= minimum * 13,
+        "{label}: {moved} moves where {minimum} would do"
+    );
 }
 
 #[test]
@@ -81,23 +115,37 @@ fn incremental_growth_is_minimal_and_keeps_tolerance() {
         (30, 33, 3, 50),
         (60, 61, 1, 30),
     ] {
-        let label = format!("{from} to {to} nodes in {racks} racks, {max_concurrent} slots at once");
+        let label =
+            format!("{from} to {to} nodes in {racks} racks, {max_concurrent} slots at once");
         let mut map = cluster(from, racks);
         (from..to).for_each(|node| add(&mut map, node, node % racks, TargetState::Up));
         let (moved, _) = settle(&mut map, max_concurrent, false);
-        let minimum = loads(&map).range(TargetId(from)..).map(|(_, load)| load).sum();
+        let minimum = loads(&map)
+            .range(TargetId(from)..)
+            .map(|(_, load)| load)
+            .sum();
         assert_near(moved, minimum, &label);
-        assert_eq!(min_tolerance(&map), min_tolerance(&cluster(to, racks)), "{label}");
+        assert_eq!(
+            min_tolerance(&map),
+            min_tolerance(&cluster(to, racks)),
+            "{label}"
+        );
         assert_eq!(settle(&mut map, max_concurrent, false), (0, 0), "{label}");
     }
 }
 
 #[test]
 fn drain_moves_little_beyond_the_nodes_slots() {
-    for (nodes, racks, max_concurrent) in
-        [(15, 1, 16), (15, 1, 1000), (40, 1, 30), (14, 1, 30), (9, 1, 30), (30, 3, 20)]
-    {
-        let label = format!("one of {nodes} nodes in {racks} racks, {max_concurrent} slots at once");
+    for (nodes, racks, max_concurrent) in [
+        (15, 1, 16),
+        (15, 1, 1000),
+        (40, 1, 30),
+        (14, 1, 30),
+        (9, 1, 30),
+        (30, 3, 20),
+    ] {
+        let label =
+            format!("one of {nodes} nodes in {racks} racks, {max_concurrent} slots at once");
         let mut map = cluster(nodes, racks);
         let held = loads(&map)[&TargetId(3)];
         map.targets.get_mut(&TargetId(3)).expect("there").state = TargetState::Draining;
@@ -124,14 +172,19 @@ fn moving_slots_count_and_are_not_moved_again() {
     add(&mut map, 14, 0, TargetState::Up);
     let first = next_moves(&map, 30).next;
     for step in &first {
-        let slot = map.groups[step.group.0 as usize].slots[step.index.get()].moved_to(step.to, &map);
+        let slot =
+            map.groups[step.group.0 as usize].slots[step.index.get()].moved_to(step.to, &map);
         map.groups[step.group.0 as usize].slots[step.index.get()] = slot;
     }
     assert_eq!(next_moves(&map, first.len()).next, []);
     let rows: BTreeSet<_> = first.iter().map(|step| (step.group, step.index)).collect();
     let second = next_moves(&map, first.len() + 30).next;
     assert!((30..44).contains(&second.len()));
-    assert!(second.iter().all(|step| !rows.contains(&(step.group, step.index))));
+    assert!(
+        second
+            .iter()
+            .all(|step| !rows.contains(&(step.group, step.index)))
+    );
 }
 
 #[test]
@@ -149,12 +202,16 @@ fn stuck_slots_do_not_block_other_moves() {
                 step.to >= TargetId(14),
                 "move to a target that already has many incoming slots: {step:?}"
             );
-            let slot = map.groups[step.group.0 as usize].slots[step.index.get()].moved_to(step.to, &map);
+            let slot =
+                map.groups[step.group.0 as usize].slots[step.index.get()].moved_to(step.to, &map);
             map.groups[step.group.0 as usize].slots[step.index.get()] = slot;
         }
     }
     let extra = map.slots_moving() - stuck;
-    assert!((2..max_concurrent / 2).contains(&extra), "{extra} moving slots in addition to the stuck ones");
+    assert!(
+        (2..max_concurrent / 2).contains(&extra),
+        "{extra} moving slots in addition to the stuck ones"
+    );
 }
 
 #[test]
@@ -169,7 +226,10 @@ fn weight_or_rack_change_moves_only_the_difference() {
     let mut map = cluster(30, 3);
     map.nodes.get_mut(&NodeId(4)).expect("there").rack = "rack0".to_owned();
     let (moved, _) = settle(&mut map, 16, false);
-    assert!(moved <= 3 * before, "{moved} moves after one node changed racks");
+    assert!(
+        moved <= 3 * before,
+        "{moved} moves after one node changed racks"
+    );
 }
 
 #[test]
@@ -184,12 +244,22 @@ fn loss_immediately_moves_only_lost_slots() {
         let rows = refill(&map.groups, &map);
         let moves = diff(&map.groups, &rows);
         assert_eq!(moves.len(), held, "{nodes} nodes");
-        assert!(moves.iter().all(|step| step.from == TargetId(3) && map.accepts_shards(step.to)));
+        assert!(
+            moves
+                .iter()
+                .all(|step| step.from == TargetId(3) && map.accepts_shards(step.to))
+        );
         map.groups = rows;
-        map.groups.iter_mut().flat_map(|row| &mut row.slots).for_each(|slot| slot.sources.clear());
+        map.groups
+            .iter_mut()
+            .flat_map(|row| &mut row.slots)
+            .for_each(|slot| slot.sources.clear());
         if draining.is_none() {
             let (moved, _) = settle(&mut map, 100, false);
-            assert!(moved * 10 <= held * 3, "{nodes} nodes: {moved} more where {held} were lost");
+            assert!(
+                moved * 10 <= held * 3,
+                "{nodes} nodes: {moved} more where {held} were lost"
+            );
         }
     }
 }

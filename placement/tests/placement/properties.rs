@@ -1,4 +1,5 @@
-//! Tests placement's guarantees on clusters of every small size and on random ones, against independently computed counts.
+//! Tests placement's guarantees on clusters of every small size and on random ones, against
+//! independently computed counts.
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -11,26 +12,49 @@ use tenfour_types::{Epoch, GroupId, Level, NodeId, ShardIndex, TargetId};
 
 const TOTAL: usize = 14;
 
-/// Returns a cluster with the given number of targets per node. Node *i* is in rack *i* mod `racks`, and all weights are 1000.
+/// Returns a cluster with the given number of targets per node. Node *i* is in rack *i* mod
+/// `racks`, and all weights are 1000.
 fn cluster(targets_of_nodes: &[u32], racks: u32) -> ClusterMap {
-    let mut map = ClusterMap { epoch: Epoch(1), ..ClusterMap::default() };
+    let mut map = ClusterMap {
+        epoch: Epoch(1),
+        ..ClusterMap::default()
+    };
     for (node, &targets) in targets_of_nodes.iter().enumerate() {
-        add_node(&mut map, node as u32, &format!("rack{}", node as u32 % racks), targets);
+        add_node(
+            &mut map,
+            node as u32,
+            &format!("rack{}", node as u32 % racks),
+            targets,
+        );
     }
     map
 }
 
 fn add_node(map: &mut ClusterMap, id: u32, rack: &str, targets: u32) {
-    let node = Node { endpoints: Vec::new(), rack: rack.to_owned(), state: NodeState::Up };
+    let node = Node {
+        endpoints: Vec::new(),
+        rack: rack.to_owned(),
+        state: NodeState::Up,
+    };
     map.nodes.insert(NodeId(id), node);
     for _ in 0..targets {
         let target = TargetId(map.targets.len() as u32);
-        map.targets.insert(target, Target { node: NodeId(id), weight: 1000, state: TargetState::Up });
+        map.targets.insert(
+            target,
+            Target {
+                node: NodeId(id),
+                weight: 1000,
+                state: TargetState::Up,
+            },
+        );
     }
 }
 
 /// Returns a row's shard count per failure domain, in descending order.
-fn shape<D: Ord>(targets: impl IntoIterator<Item = TargetId>, domain: impl Fn(TargetId) -> D) -> Vec<usize> {
+fn shape<D: Ord>(
+    targets: impl IntoIterator<Item = TargetId>,
+    domain: impl Fn(TargetId) -> D,
+) -> Vec<usize> {
     let mut counts = BTreeMap::new();
     for target in targets {
         *counts.entry(domain(target)).or_insert(0) += 1;
@@ -46,14 +70,16 @@ fn targets(row: &PlacementGroup) -> Vec<TargetId> {
 
 /// Distributes `shards` over `domains` as evenly as possible.
 fn even(shards: usize, domains: usize) -> Vec<usize> {
-    let mut shape: Vec<usize> =
-        (0..domains).map(|domain| shards / domains + usize::from(domain < shards % domains)).collect();
+    let mut shape: Vec<usize> = (0..domains)
+        .map(|domain| shards / domains + usize::from(domain < shards % domains))
+        .collect();
     shape.retain(|&count| count > 0);
     shape
 }
 
 fn loads(map: &ClusterMap, rows: &[PlacementGroup]) -> BTreeMap<TargetId, usize> {
-    let mut loads: BTreeMap<TargetId, usize> = map.targets.keys().map(|&target| (target, 0)).collect();
+    let mut loads: BTreeMap<TargetId, usize> =
+        map.targets.keys().map(|&target| (target, 0)).collect();
     for target in rows.iter().flat_map(targets) {
         *loads.get_mut(&target).expect("a target of the map") += 1;
     }
@@ -62,10 +88,15 @@ fn loads(map: &ClusterMap, rows: &[PlacementGroup]) -> BTreeMap<TargetId, usize>
 
 /// Returns the largest relative deviation of a target's load from its weighted share.
 fn imbalance(map: &ClusterMap, rows: &[PlacementGroup]) -> f64 {
-    let usable =
-        |target: &Target| target.state == TargetState::Up && map.nodes[&target.node].state != NodeState::Out;
-    let weight: f64 =
-        map.targets.values().filter(|target| usable(target)).map(|target| f64::from(target.weight)).sum();
+    let usable = |target: &Target| {
+        target.state == TargetState::Up && map.nodes[&target.node].state != NodeState::Out
+    };
+    let weight: f64 = map
+        .targets
+        .values()
+        .filter(|target| usable(target))
+        .map(|target| f64::from(target.weight))
+        .sum();
     let slots = (rows.len() * TOTAL) as f64;
     loads(map, rows)
         .iter()
@@ -85,7 +116,11 @@ fn groups_are_maximally_spread_for_any_node_count() {
             let map = cluster(&vec![targets_per_node; nodes], 3);
             for row in plan(&map, 64) {
                 let shape = shape(targets(&row), |target| map.node_of(target));
-                assert_eq!(shape, even(TOTAL, nodes), "{nodes} nodes of {targets_per_node} targets");
+                assert_eq!(
+                    shape,
+                    even(TOTAL, nodes),
+                    "{nodes} nodes of {targets_per_node} targets"
+                );
             }
         }
     }
@@ -96,7 +131,10 @@ fn targets_of_one_node_share_a_row_evenly() {
     for count in 1..=20 {
         let map = cluster(&[count], 1);
         for row in plan(&map, 64) {
-            assert_eq!(shape(targets(&row), |target| target), even(TOTAL, count as usize));
+            assert_eq!(
+                shape(targets(&row), |target| target),
+                even(TOTAL, count as usize)
+            );
         }
     }
 }
@@ -107,8 +145,16 @@ fn racks_share_a_row_evenly_when_their_nodes_allow_it() {
         let map = cluster(&[1; 60], racks);
         for row in plan(&map, 64) {
             let rack = |target| map.nodes[&map.node_of(target).expect("known")].rack.clone();
-            assert_eq!(shape(targets(&row), |target| map.node_of(target)), [1; TOTAL], "{racks} racks");
-            assert_eq!(shape(targets(&row), rack), even(TOTAL, racks as usize), "{racks} racks");
+            assert_eq!(
+                shape(targets(&row), |target| map.node_of(target)),
+                [1; TOTAL],
+                "{racks} racks"
+            );
+            assert_eq!(
+                shape(targets(&row), rack),
+                even(TOTAL, racks as usize),
+                "{racks} racks"
+            );
         }
     }
 }
@@ -119,9 +165,15 @@ fn small_rack_is_limited_by_its_nodes() {
     add_node(&mut map, 100, "small", 4);
     add_node(&mut map, 101, "small", 4);
     for row in plan(&map, 64) {
-        assert_eq!(shape(targets(&row), |target| map.node_of(target)), [1; TOTAL]);
         assert_eq!(
-            shape(targets(&row), |target| map.nodes[&map.node_of(target).expect("known")].rack.clone()),
+            shape(targets(&row), |target| map.node_of(target)),
+            [1; TOTAL]
+        );
+        assert_eq!(
+            shape(targets(&row), |target| map.nodes
+                [&map.node_of(target).expect("known")]
+                .rack
+                .clone()),
             [12, 2]
         );
     }
@@ -129,9 +181,12 @@ fn small_rack_is_limited_by_its_nodes() {
 
 #[test]
 fn a_hundred_targets_are_balanced_within_a_tenth() {
-    for (targets_of_nodes, racks) in
-        [(vec![1; 100], 1), (vec![1; 100], 10), (vec![4; 25], 5), (vec![5; 20], 20)]
-    {
+    for (targets_of_nodes, racks) in [
+        (vec![1; 100], 1),
+        (vec![1; 100], 10),
+        (vec![4; 25], 5),
+        (vec![5; 20], 20),
+    ] {
         let map = cluster(&targets_of_nodes, racks);
         let rows = plan(&map, default_group_count(map.targets.len()));
         let off = imbalance(&map, &rows);
@@ -184,7 +239,8 @@ fn every_target_shares_rows_with_nearly_every_other() {
     assert!(least(&map) > 90, "mixed weights: {}", least(&map));
 }
 
-/// Rebalances a table for `map`, and checks that the result is as good as a new plan. Returns it and the number of moved slots.
+/// Rebalances a table for `map`, and checks that the result is as good as a new plan. Returns it
+/// and the number of moved slots.
 fn rebalance_and_check(
     old: &[PlacementGroup],
     map: &ClusterMap,
@@ -192,11 +248,17 @@ fn rebalance_and_check(
 ) -> (Vec<PlacementGroup>, usize) {
     let new = rebalance(old, map);
     for (row, fresh) in new.iter().zip(plan(map, old.len())) {
-        let (nodes, fresh_nodes) =
-            (shape(targets(row), |t| map.node_of(t)), shape(targets(&fresh), |t| map.node_of(t)));
+        let (nodes, fresh_nodes) = (
+            shape(targets(row), |t| map.node_of(t)),
+            shape(targets(&fresh), |t| map.node_of(t)),
+        );
         assert_eq!(nodes, fresh_nodes, "{label}: nodes");
         let rack = |target| map.nodes[&map.node_of(target).expect("known")].rack.clone();
-        assert_eq!(shape(targets(row), rack), shape(targets(&fresh), rack), "{label}: racks");
+        assert_eq!(
+            shape(targets(row), rack),
+            shape(targets(&fresh), rack),
+            "{label}: racks"
+        );
     }
     let off = imbalance(map, &new);
     assert!(off < 0.1, "{label}: {off} off balance");
@@ -204,23 +266,40 @@ fn rebalance_and_check(
     for step in &moves {
         let slot = new[step.group.0 as usize].slot(step.index);
         let is_known = map.targets.contains_key(&step.from);
-        assert_eq!(slot.sources.contains(&step.from), is_known, "{label}: the old target must be a source");
-        assert!(!slot.sources.contains(&slot.target), "{label}: no target is its own source");
+        assert_eq!(
+            slot.sources.contains(&step.from),
+            is_known,
+            "{label}: the old target must be a source"
+        );
+        assert!(
+            !slot.sources.contains(&slot.target),
+            "{label}: no target is its own source"
+        );
     }
     let count = moves.len();
     (new, count)
 }
 
 fn assert_near(moves: usize, minimum: usize, label: &str) {
-    assert!(moves >= minimum, "{label}: {moves} moves, at least {minimum} were needed");
-    assert!(moves * 10 <= minimum * 13, "{label}: {moves} moves where {minimum} would do");
+    assert!(
+        moves >= minimum,
+        "{label}: {moves} moves, at least {minimum} were needed"
+    );
+    assert!(
+        moves * 10 <= minimum * 13,
+        "{label}: {moves} moves where {minimum} would do"
+    );
 }
 
 #[test]
 fn removing_a_target_moves_few_other_slots() {
-    for (targets_of_nodes, racks) in
-        [(vec![4; 25], 5), (vec![1; 100], 1), (vec![1; 30], 3), (vec![10; 4], 2), (vec![14], 1)]
-    {
+    for (targets_of_nodes, racks) in [
+        (vec![4; 25], 5),
+        (vec![1; 100], 1),
+        (vec![1; 30], 3),
+        (vec![10; 4], 2),
+        (vec![14], 1),
+    ] {
         let mut map = cluster(&targets_of_nodes, racks);
         let rows = plan(&map, default_group_count(map.targets.len()));
         let removed = TargetId(map.targets.len() as u32 / 2);
@@ -235,9 +314,13 @@ fn removing_a_target_moves_few_other_slots() {
 
 #[test]
 fn removing_a_node_moves_few_other_slots() {
-    for (targets_of_nodes, racks) in
-        [(vec![4; 25], 5), (vec![1; 40], 1), (vec![2; 15], 1), (vec![1; 14], 1), (vec![1; 10], 1)]
-    {
+    for (targets_of_nodes, racks) in [
+        (vec![4; 25], 5),
+        (vec![1; 40], 1),
+        (vec![2; 15], 1),
+        (vec![1; 14], 1),
+        (vec![1; 10], 1),
+    ] {
         let mut map = cluster(&targets_of_nodes, racks);
         let rows = plan(&map, default_group_count(map.targets.len()));
         let removed = NodeId(targets_of_nodes.len() as u32 / 2);
@@ -297,10 +380,15 @@ fn growth_to_twenty_nodes_stays_spread_and_balanced() {
         add_node(&mut map, node, &format!("rack{node}"), 14);
         rows = rebalance_and_check(&rows, &map, &format!("{} nodes", node + 1)).0;
         // Simulate the completion of repair.
-        rows.iter_mut().flat_map(|row| &mut row.slots).for_each(|slot| slot.sources.clear());
+        rows.iter_mut()
+            .flat_map(|row| &mut row.slots)
+            .for_each(|slot| slot.sources.clear());
     }
     for row in &rows {
-        assert_eq!(shape(targets(row), |target| map.node_of(target)), [1; TOTAL]);
+        assert_eq!(
+            shape(targets(row), |target| map.node_of(target)),
+            [1; TOTAL]
+        );
     }
 }
 
@@ -319,7 +407,11 @@ fn repeated_moves_list_each_source_once() {
     map.nodes.get_mut(&NodeId(first.0)).expect("there").state = NodeState::Up;
     let rows = rebalance(&rows, &map);
     assert_eq!(rows[0].slots[0].target, first);
-    assert_eq!(rows[0].slots[0].sources, [], "neither removed targets nor the slot's own target are sources");
+    assert_eq!(
+        rows[0].slots[0].sources,
+        [],
+        "neither removed targets nor the slot's own target are sources"
+    );
 }
 
 #[test]
@@ -329,7 +421,9 @@ fn slot_with_long_source_chain_is_not_moved() {
     add_node(&mut map, 20, "rack0", 1);
     let with_chains = |rows: &mut Vec<PlacementGroup>, length: u32| {
         let sources: Vec<TargetId> = (100..100 + length).map(TargetId).collect();
-        rows.iter_mut().flat_map(|row| &mut row.slots).for_each(|slot| slot.sources.clone_from(&sources));
+        rows.iter_mut()
+            .flat_map(|row| &mut row.slots)
+            .for_each(|slot| slot.sources.clone_from(&sources));
     };
     with_chains(&mut rows, 4);
     assert_eq!(diff(&rows, &rebalance(&rows, &map)), []);
@@ -348,18 +442,28 @@ fn slot_with_long_source_chain_is_not_moved() {
 fn no_targets_yield_no_plan() {
     let mut map = cluster(&[1; 14], 1);
     let rows = plan(&map, 64);
-    map.nodes.values_mut().for_each(|node| node.state = NodeState::Out);
+    map.nodes
+        .values_mut()
+        .for_each(|node| node.state = NodeState::Out);
     assert_eq!(plan(&map, 64), []);
     assert_eq!(rebalance(&rows, &map), rows);
 }
 
 #[test]
 fn the_default_number_of_groups_is_a_bounded_power_of_two() {
-    for (targets, groups) in [(0, 64), (1, 64), (14, 128), (100, 1024), (1000, 8192), (usize::MAX, 8192)] {
+    for (targets, groups) in [
+        (0, 64),
+        (1, 64),
+        (14, 128),
+        (100, 1024),
+        (1000, 8192),
+        (usize::MAX, 8192),
+    ] {
         assert_eq!(default_group_count(targets), groups, "{targets} targets");
     }
-    let recommended =
-        |level| [14, 1000, 1200, 2400, usize::MAX].map(|targets| recommended_group_count(targets, level));
+    let recommended = |level| {
+        [14, 1000, 1200, 2400, usize::MAX].map(|targets| recommended_group_count(targets, level))
+    };
     assert_eq!(recommended(Level(2)), [128, 8192, 16_384, 16_384, 16_384]);
     assert_eq!(recommended(Level(3)), [128, 8192, 16_384, 17_408, 131_072]);
 }
@@ -368,21 +472,58 @@ fn the_default_number_of_groups_is_a_bounded_power_of_two() {
 fn digest(rows: &[PlacementGroup]) -> u64 {
     let slots = rows.iter().flat_map(|row| &row.slots);
     let ids = slots.flat_map(|slot| std::iter::once(&slot.target).chain(&slot.sources));
-    ids.fold(0xcbf2_9ce4_8422_2325, |mixed: u64, id| (mixed ^ u64::from(id.0)).wrapping_mul(0x0100_0000_01b3))
+    ids.fold(0xcbf2_9ce4_8422_2325, |mixed: u64, id| {
+        (mixed ^ u64::from(id.0)).wrapping_mul(0x0100_0000_01b3)
+    })
 }
 
-/// Replicas of different versions plan, refill and rebalance the same cluster, and must get identical results.
+/// Replicas of different versions plan, refill and rebalance the same cluster, and must get
+/// identical results.
 #[test]
 fn plan_matches_first_release() {
     let clusters = [
-        (cluster(&[1; 3], 1), 64, [0xfce7_a1ed_3bd3_5bac, 0x3548_f8c9_2615_41f2, 0xb08b_1b9e_52eb_c52d]),
-        (cluster(&[12; 14], 1), 256, [0x9112_a91c_35c1_1a92, 0x5df8_5e54_d290_d4c4, 0x505e_9454_4d73_23b0]),
-        (cluster(&[4; 60], 7), 512, [0x7e39_157d_15f0_5350, 0xfad2_c1aa_4dda_0499, 0x60a3_fcec_166d_c00a]),
-        (cluster(&[1; 100], 20), 512, [0xcf42_2695_ec1f_5508, 0x6a6f_fcd7_addf_528c, 0xcb33_fc25_683e_d3f1]),
+        (
+            cluster(&[1; 3], 1),
+            64,
+            [
+                0xfce7_a1ed_3bd3_5bac,
+                0x3548_f8c9_2615_41f2,
+                0xb08b_1b9e_52eb_c52d,
+            ],
+        ),
+        (
+            cluster(&[12; 14], 1),
+            256,
+            [
+                0x9112_a91c_35c1_1a92,
+                0x5df8_5e54_d290_d4c4,
+                0x505e_9454_4d73_23b0,
+            ],
+        ),
+        (
+            cluster(&[4; 60], 7),
+            512,
+            [
+                0x7e39_157d_15f0_5350,
+                0xfad2_c1aa_4dda_0499,
+                0x60a3_fcec_166d_c00a,
+            ],
+        ),
+        (
+            cluster(&[1; 100], 20),
+            512,
+            [
+                0xcf42_2695_ec1f_5508,
+                0x6a6f_fcd7_addf_528c,
+                0xcb33_fc25_683e_d3f1,
+            ],
+        ),
     ];
     for (mut map, count, expected) in clusters {
         if map.nodes.len() == 100 {
-            map.targets.iter_mut().for_each(|(id, target)| target.weight += 17 * id.0);
+            map.targets
+                .iter_mut()
+                .for_each(|(id, target)| target.weight += 17 * id.0);
         }
         map.groups = plan(&map, count);
         let planned = digest(&map.groups);
@@ -411,12 +552,26 @@ fn healthy_groups_are_chosen_uniformly() {
     let mut chosen = BTreeMap::new();
     for seed in 0..6400 {
         let group = map.choose_group(seed).expect("groups");
-        assert!(map.groups[group.0 as usize].slots.iter().all(|slot| slot.target != TargetId(7)));
+        assert!(
+            map.groups[group.0 as usize]
+                .slots
+                .iter()
+                .all(|slot| slot.target != TargetId(7))
+        );
         *chosen.entry(group).or_insert(0) += 1;
     }
-    assert_eq!(chosen.len(), map.groups_at_full_width(), "every healthy group must be chosen");
+    assert_eq!(
+        chosen.len(),
+        map.groups_at_full_width(),
+        "every healthy group must be chosen"
+    );
     let expected = 6400 / chosen.len();
-    assert!(chosen.values().all(|&times| times > expected / 2 && times < expected * 2), "{chosen:?}");
+    assert!(
+        chosen
+            .values()
+            .all(|&times| times > expected / 2 && times < expected * 2),
+        "{chosen:?}"
+    );
 }
 
 #[test]
@@ -429,10 +584,14 @@ fn degraded_group_is_chosen_if_none_is_healthy() {
 }
 
 fn indexes(positions: &[usize]) -> Vec<ShardIndex> {
-    positions.iter().map(|&position| ShardIndex::new(position).expect("below 14")).collect()
+    positions
+        .iter()
+        .map(|&position| ShardIndex::new(position).expect("below 14"))
+        .collect()
 }
 
-/// Chooses substitutes for some shards of a row, using their own targets only as a last resort. Targets in `avoid` are never chosen, and their nodes count as holding one more shard.
+/// Chooses substitutes for some shards of a row, using their own targets only as a last resort.
+/// Targets in `avoid` are never chosen, and their nodes count as holding one more shard.
 fn substitutes(
     map: &ClusterMap,
     group: GroupId,
@@ -441,8 +600,9 @@ fn substitutes(
     seed: u64,
 ) -> Option<Vec<(ShardIndex, TargetId)>> {
     let row = map.row(group)?;
-    let staying =
-        ShardIndex::all().filter(|index| !absent.contains(index)).map(|index| row.slot(index).target);
+    let staying = ShardIndex::all()
+        .filter(|index| !absent.contains(index))
+        .map(|index| row.slot(index).target);
     let others: Vec<TargetId> = staying.chain(avoid.iter().copied()).collect();
     let own: Vec<TargetId> = absent.iter().map(|index| row.slot(*index).target).collect();
     let excluding = |rejected: &[&[TargetId]]| {
@@ -457,9 +617,16 @@ fn single_target_is_its_own_substitute_unless_avoided() {
     let mut map = cluster(&[1], 1);
     map.groups = plan(&map, 1);
     let two = indexes(&[2]);
-    assert_eq!(substitutes(&map, GroupId(0), &two, &[], 5), Some(vec![(two[0], TargetId(0))]));
+    assert_eq!(
+        substitutes(&map, GroupId(0), &two, &[], 5),
+        Some(vec![(two[0], TargetId(0))])
+    );
     assert_eq!(substitutes(&map, GroupId(0), &two, &[TargetId(0)], 5), None);
-    assert_eq!(substitutes(&map, GroupId(1), &two, &[], 5), None, "no such group");
+    assert_eq!(
+        substitutes(&map, GroupId(1), &two, &[], 5),
+        None,
+        "no such group"
+    );
     map.nodes.get_mut(&NodeId(0)).expect("there").state = NodeState::Down;
     assert_eq!(substitutes(&map, GroupId(0), &two, &[], 5), None);
 }
@@ -473,13 +640,17 @@ fn with_fourteen_nodes_and_four_of_them_dead_no_node_gets_three_shards() {
     }
     for group in 0..128 {
         let row = map.groups[group as usize].clone();
-        let absent: Vec<ShardIndex> =
-            ShardIndex::all().filter(|&index| !map.is_usable(row.slot(index).target)).collect();
-        let substitutes =
-            substitutes(&map, GroupId(group), &absent, &[], u64::from(group)).expect("ten are left");
-        let remaining =
-            ShardIndex::all().filter(|index| !absent.contains(index)).map(|index| row.slot(index).target);
-        let all: Vec<TargetId> = remaining.chain(substitutes.iter().map(|&(_, target)| target)).collect();
+        let absent: Vec<ShardIndex> = ShardIndex::all()
+            .filter(|&index| !map.is_usable(row.slot(index).target))
+            .collect();
+        let substitutes = substitutes(&map, GroupId(group), &absent, &[], u64::from(group))
+            .expect("ten are left");
+        let remaining = ShardIndex::all()
+            .filter(|index| !absent.contains(index))
+            .map(|index| row.slot(index).target);
+        let all: Vec<TargetId> = remaining
+            .chain(substitutes.iter().map(|&(_, target)| target))
+            .collect();
         assert_eq!(shape(all, |target| map.node_of(target)), even(TOTAL, 10));
     }
 }
@@ -491,9 +662,13 @@ fn substitute_avoids_node_of_failed_target() {
     add_node(&mut map, 14, "rack0", 2);
     add_node(&mut map, 15, "rack0", 1);
     for seed in 0..100 {
-        let chosen =
-            substitutes(&map, GroupId(0), &indexes(&[4]), &[TargetId(14)], seed).expect("two are spare");
-        assert_eq!(chosen[0].1, TargetId(16), "the substitute must not be on the failed target's node");
+        let chosen = substitutes(&map, GroupId(0), &indexes(&[4]), &[TargetId(14)], seed)
+            .expect("two are spare");
+        assert_eq!(
+            chosen[0].1,
+            TargetId(16),
+            "the substitute must not be on the failed target's node"
+        );
     }
 }
 
@@ -502,10 +677,13 @@ fn new_stripes_use_new_nodes_before_slots_move() {
     for (few, many) in [(1, 14), (3, 20), (3, 7), (5, 12), (13, 14)] {
         let mut map = cluster(&vec![2; few], 1);
         map.groups = plan(&map, 16);
-        let homes =
-            |map: &ClusterMap, group: usize| map.groups[group].slots.each_ref().map(|slot| slot.target);
+        let homes = |map: &ClusterMap, group: usize| {
+            map.groups[group].slots.each_ref().map(|slot| slot.target)
+        };
         assert!(
-            (0..16).all(|group| map.overcrowded_shards(&homes(&map, group), |_| true).is_empty()),
+            (0..16).all(|group| map
+                .overcrowded_shards(&homes(&map, group), |_| true)
+                .is_empty()),
             "the planned groups are already evenly spread"
         );
         (few..many).for_each(|node| add_node(&mut map, node as u32, "new", 1));
@@ -514,8 +692,12 @@ fn new_stripes_use_new_nodes_before_slots_move() {
             let crowded = map.overcrowded_shards(&all, |_| true);
             let staying = ShardIndex::all().filter(|index| !crowded.contains(index));
             let staying: Vec<TargetId> = staying.map(|index| all[index.get()]).collect();
-            let substitutes = map.substitutes(&staying, &crowded, |_| 1, 7).expect("substitutes exist");
-            substitutes.into_iter().for_each(|(index, target)| all[index.get()] = target);
+            let substitutes = map
+                .substitutes(&staying, &crowded, |_| 1, 7)
+                .expect("substitutes exist");
+            substitutes
+                .into_iter()
+                .for_each(|(index, target)| all[index.get()] = target);
             assert_eq!(shape(all, |target| map.node_of(target)), even(TOTAL, many));
         }
     }
@@ -525,12 +707,21 @@ fn new_stripes_use_new_nodes_before_slots_move() {
 fn substitutes_follow_the_weights() {
     let mut map = cluster(&[1; 16], 1);
     map.groups = plan(&map, 1);
-    let spare: Vec<TargetId> =
-        map.targets.keys().copied().filter(|target| !targets(&map.groups[0]).contains(target)).collect();
+    let spare: Vec<TargetId> = map
+        .targets
+        .keys()
+        .copied()
+        .filter(|target| !targets(&map.groups[0]).contains(target))
+        .collect();
     map.targets.get_mut(&spare[0]).expect("there").weight = 3000;
-    let first = |seed| substitutes(&map, GroupId(0), &indexes(&[4]), &[], seed).expect("two are spare")[0].1;
+    let first = |seed| {
+        substitutes(&map, GroupId(0), &indexes(&[4]), &[], seed).expect("two are spare")[0].1
+    };
     let heavy = (0..1000).filter(|&seed| first(seed) == spare[0]).count();
-    assert!((700..800).contains(&heavy), "{heavy} of 1000 where 750 are expected");
+    assert!(
+        (700..800).contains(&heavy),
+        "{heavy} of 1000 where 750 are expected"
+    );
 }
 
 prop_compose! {
@@ -566,7 +757,8 @@ proptest! {
 
     #[test]
     fn a_node_that_leaves_any_cluster_moves_little_more_than_its_own_slots(map in any_cluster(), which: prop::sample::Index) {
-        // Use equal weights: with mixed ones, the other shares shift too and more slots have to move.
+        // Use equal weights: with mixed ones, the other shares shift too and more slots have to
+        // move.
         let mut map = map;
         map.targets.values_mut().for_each(|target| target.weight = 1);
         let old = plan(&map, 128);
@@ -613,7 +805,8 @@ proptest! {
                     prop_assert!(map.is_usable(target));
                     all[index.get()] = target;
                 }
-                // No substitute could move to a node with two fewer shards, or to such a target on the same node.
+                // No substitute could move to a node with two fewer shards, or to such a target on
+                // the same node.
                 let on_node = |node| all.iter().filter(|&&target| map.node_of(target) == node).count();
                 let on_target = |id| all.iter().filter(|&&target| target == id).count();
                 for &(_, chosen) in &substitutes {

@@ -1,10 +1,14 @@
-//! The endpoints that a process advertises to its peers. For `shm`, they include the host's identity.
+//! The endpoints that a process advertises to its peers. For `shm`, they include the host's
+//! identity.
 //!
 //! ```text
 //! shm@41d6a3c8b2f0917e:/run/tenfour/node.sock     tcp:10.0.0.4:9201     verbs:10.0.0.4:9201
 //! ```
 //!
-//! A socket path is meaningful on one host only. The host id keeps other hosts from trying it, since an unrelated socket may exist at the same path there. It is only a hint: the peer is authenticated by the key in the handshake, and by the service's own checks before it accepts a connection.
+//! A socket path is meaningful on one host only. The host id keeps other hosts from trying it,
+//! since an unrelated socket may exist at the same path there. It is only a hint: the peer is
+//! authenticated by the key in the handshake, and by the service's own checks before it accepts a
+//! connection.
 
 use crate::{Endpoint, EndpointError};
 use std::fmt;
@@ -24,7 +28,8 @@ pub struct Advertised {
 }
 
 impl HostId {
-    /// Returns this host's id, derived from the kernel's boot id and valid until reboot. `None` if the kernel provides none.
+    /// Returns this host's id, derived from the kernel's boot id and valid until reboot. `None` if
+    /// the kernel provides none.
     pub fn current() -> Option<Self> {
         static THIS_HOST: OnceLock<Option<HostId>> = OnceLock::new();
         *THIS_HOST.get_or_init(|| {
@@ -71,14 +76,20 @@ impl FromStr for Advertised {
 
     fn from_str(text: &str) -> Result<Self, EndpointError> {
         let Some(rest) = text.strip_prefix("shm@") else {
-            return Ok(Self { endpoint: text.parse()?, host: None });
+            return Ok(Self {
+                endpoint: text.parse()?,
+                host: None,
+            });
         };
         let (host, path) = rest.split_once(':').unwrap_or_default();
         let endpoint = format!("shm:{path}").parse()?;
         let digits = host.len() == 16 && host.bytes().all(|byte| byte.is_ascii_hexdigit());
         let host = u64::from_str_radix(host, 16).ok().filter(|_| digits);
         let host = host.map(HostId).ok_or_else(|| EndpointError::new(text))?;
-        Ok(Self { endpoint, host: Some(host) })
+        Ok(Self {
+            endpoint,
+            host: Some(host),
+        })
     }
 }
 
@@ -99,9 +110,16 @@ mod tests {
 
     #[test]
     fn other_endpoints_have_no_host_id() {
-        for text in ["tcp:127.0.0.1:7001", "verbs:10.77.0.1:7001", "shm:/run/a.sock"] {
+        for text in [
+            "tcp:127.0.0.1:7001",
+            "verbs:10.77.0.1:7001",
+            "shm:/run/a.sock",
+        ] {
             let advertised: Advertised = text.parse().unwrap();
-            assert_eq!((advertised.to_string().as_str(), advertised.is_reachable()), (text, true));
+            assert_eq!(
+                (advertised.to_string().as_str(), advertised.is_reachable()),
+                (text, true)
+            );
         }
         for text in [
             "shm@:/run/a",

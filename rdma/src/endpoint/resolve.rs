@@ -1,6 +1,9 @@
-//! Host name resolution. Names are resolved for each connection, since a restarted container may have a new address.
+//! Host name resolution. Names are resolved for each connection, since a restarted container may
+//! have a new address.
 //!
-//! The system resolver may take many seconds and cannot be interrupted, so concurrent callers share one lookup per name. If it fails or is slow, the last known addresses are used. That is safe because the peer must authenticate anyway.
+//! The system resolver may take many seconds and cannot be interrupted, so concurrent callers share
+//! one lookup per name. If it fails or is slow, the last known addresses are used. That is safe
+//! because the peer must authenticate anyway.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -52,16 +55,24 @@ async fn resolve_with<F: Future<Output = LookupResult> + Send + 'static>(
         Ok(Ok(found)) => found,
         Ok(Err(_)) | Err(_) if !last.is_empty() => last,
         Ok(Err(reason)) => return Err(unresolved(name, &reason)),
-        Err(_) => wait_for_lookup(&mut lookup).await.map_err(|reason| unresolved(name, &reason))?,
+        Err(_) => wait_for_lookup(&mut lookup)
+            .await
+            .map_err(|reason| unresolved(name, &reason))?,
     };
-    Ok(found.into_iter().map(|address| SocketAddr::new(address, name.port())).collect())
+    Ok(found
+        .into_iter()
+        .map(|address| SocketAddr::new(address, name.port()))
+        .collect())
 }
 
-/// Connects to the first of a host's addresses that accepts. The timeout is split among them, so that one that drops packets cannot use all of it.
+/// Connects to the first of a host's addresses that accepts. The timeout is split among them, so
+/// that one that drops packets cannot use all of it.
 pub async fn connect_stream(to: &HostPort, timeout: Duration) -> io::Result<TcpStream> {
     match to {
         HostPort::Ip(address) => TcpStream::connect(address).await,
-        HostPort::Name(name) => connect_first(&resolve(name).await?, timeout, TcpStream::connect).await,
+        HostPort::Name(name) => {
+            connect_first(&resolve(name).await?, timeout, TcpStream::connect).await
+        }
     }
 }
 
@@ -73,8 +84,9 @@ async fn connect_first<T, F: Future<Output = io::Result<T>>>(
     let share = within / addresses.len().max(1) as u32;
     let mut connected = Err(io::ErrorKind::AddrNotAvailable.into());
     for address in addresses {
-        connected =
-            timeout(share, connect(*address)).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        connected = timeout(share, connect(*address))
+            .await
+            .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         if connected.is_ok() {
             break;
         }
@@ -82,13 +94,30 @@ async fn connect_first<T, F: Future<Output = io::Result<T>>>(
     connected
 }
 
-/// Returns the addresses to listen on for a name that peers resolve themselves. Many systems map their own name to a loopback address (127.0.1.1 in Debian's `/etc/hosts`), which other machines cannot reach. If the machine's own name has no other address, the result is the wildcard address. Any other name with only loopback addresses is rejected, because it may be meant to stay local.
+/// Returns the addresses to listen on for a name that peers resolve themselves. Many systems map
+/// their own name to a loopback address (127.0.1.1 in Debian's `/etc/hosts`), which other machines
+/// cannot reach. If the machine's own name has no other address, the result is the wildcard
+/// address. Any other name with only loopback addresses is rejected, because it may be meant to
+/// stay local.
 pub fn listen_addresses_for_name(name: &str, found: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
-    listen_addresses_on_host(&rustix::system::uname().nodename().to_string_lossy(), name, found)
+    listen_addresses_on_host(
+        &rustix::system::uname().nodename().to_string_lossy(),
+        name,
+        found,
+    )
 }
 
-fn listen_addresses_on_host(machine: &str, name: &str, found: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
-    let without_domain = |name: &str| name.split('.').next().unwrap_or_default().to_ascii_lowercase();
+fn listen_addresses_on_host(
+    machine: &str,
+    name: &str,
+    found: Vec<IpAddr>,
+) -> io::Result<Vec<IpAddr>> {
+    let without_domain = |name: &str| {
+        name.split('.')
+            .next()
+            .unwrap_or_default()
+            .to_ascii_lowercase()
+    };
     let first = found.first().copied();
     reachable_addresses(name, found).or_else(|error| {
         if without_domain(machine) != without_domain(name) {
@@ -100,22 +129,27 @@ fn listen_addresses_on_host(machine: &str, name: &str, found: Vec<IpAddr>) -> io
         };
         tracing::info!(
             name, here = ?first, listens_at = %all,
-            "this machine's host name resolves to a loopback address; listening on all addresses and advertising the name"
+            "this machine's host name resolves to a loopback address; listening on all addresses \
+             and advertising the name"
         );
         Ok(vec![all])
     })
 }
 
-/// Returns the addresses of a name that other machines can reach. Loopback addresses are accepted only for `localhost`.
+/// Returns the addresses of a name that other machines can reach. Loopback addresses are accepted
+/// only for `localhost`.
 pub fn reachable_addresses(name: &str, found: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
     let is_local = name.to_ascii_lowercase().contains("localhost");
-    let (loopback, others): (Vec<_>, Vec<_>) =
-        found.into_iter().partition(|address| !is_local && address.to_canonical().is_loopback());
+    let (loopback, others): (Vec<_>, Vec<_>) = found
+        .into_iter()
+        .partition(|address| !is_local && address.to_canonical().is_loopback());
     match (loopback.first(), others.is_empty()) {
         (Some(address), true) => Err(io::Error::new(
             io::ErrorKind::AddrNotAvailable,
             format!(
-                "{name:?} resolves to {address} on this machine, which other machines cannot reach: map it to this machine's address in /etc/hosts, or listen on a numeric address"
+                "{name:?} resolves to {address} on this machine, which other machines cannot \
+                 reach: map it to this machine's address in /etc/hosts, or listen on a numeric \
+                 address"
             ),
         )),
         _ => Ok(others),
@@ -125,7 +159,10 @@ pub fn reachable_addresses(name: &str, found: Vec<IpAddr>) -> io::Result<Vec<IpA
 fn unresolved(name: &HostName, reason: &LookupError) -> io::Error {
     io::Error::new(
         io::ErrorKind::NotFound,
-        format!("failed to resolve the host name {:?}: {reason}", name.name()),
+        format!(
+            "failed to resolve the host name {:?}: {reason}",
+            name.name()
+        ),
     )
 }
 
@@ -137,9 +174,15 @@ async fn wait_for_lookup(lookup: &mut watch::Receiver<Option<LookupResult>>) -> 
 }
 
 async fn system_lookup(name: String) -> LookupResult {
-    let found = lookup_host((&*name, 0)).await.map_err(|error| LookupError::Resolver(error.into()))?;
+    let found = lookup_host((&*name, 0))
+        .await
+        .map_err(|error| LookupError::Resolver(error.into()))?;
     let found: Vec<_> = found.map(|address| address.ip()).collect();
-    if found.is_empty() { Err(LookupError::NoAddress) } else { Ok(found) }
+    if found.is_empty() {
+        Err(LookupError::NoAddress)
+    } else {
+        Ok(found)
+    }
 }
 
 /// Joins the running lookup of a name, or starts one. Also returns the last known addresses.
@@ -151,8 +194,9 @@ fn start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
     let known = names.get(name);
     let last = known.map(|known| known.last.clone()).unwrap_or_default();
     // A lookup whose runtime has shut down will never finish.
-    let is_running =
-        |known: &&CacheEntry| known.running.borrow().is_none() && known.running.has_changed().is_ok();
+    let is_running = |known: &&CacheEntry| {
+        known.running.borrow().is_none() && known.running.has_changed().is_ok()
+    };
     if let Some(known) = known.filter(is_running) {
         return (known.running.clone(), last);
     }
@@ -160,7 +204,13 @@ fn start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
     if names.len() >= CACHE_ENTRIES_MAX {
         names.pop_first();
     }
-    names.insert(name.to_owned(), CacheEntry { running: running.clone(), last: last.clone() });
+    names.insert(
+        name.to_owned(),
+        CacheEntry {
+            running: running.clone(),
+            last: last.clone(),
+        },
+    );
     let (name, lookup) = (name.to_owned(), resolver(name.to_owned()));
     tokio::spawn(async move {
         let found = lookup.await;
@@ -189,7 +239,14 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let to = format!("localhost:{}", address.port()).parse().unwrap();
-        assert_eq!(connect_stream(&to, Duration::from_secs(60)).await.unwrap().peer_addr().unwrap(), address);
+        assert_eq!(
+            connect_stream(&to, Duration::from_secs(60))
+                .await
+                .unwrap()
+                .peer_addr()
+                .unwrap(),
+            address
+        );
     }
 
     #[tokio::test]
@@ -207,23 +264,48 @@ mod tests {
 
     #[test]
     fn loopback_is_allowed_only_for_localhost() {
-        let [loopback, own]: [IpAddr; 2] = ["127.0.1.1", "10.0.0.5"].map(|text| text.parse().unwrap());
-        assert_eq!(reachable_addresses("meta-1", vec![loopback, own]).unwrap(), [own]);
-        assert_eq!(reachable_addresses("localhost", vec![loopback]).unwrap(), [loopback]);
-        let reason = reachable_addresses("meta-1", vec![loopback]).unwrap_err().to_string();
-        assert!(reason.contains("127.0.1.1") && reason.contains("/etc/hosts"), "{reason}");
+        let [loopback, own]: [IpAddr; 2] =
+            ["127.0.1.1", "10.0.0.5"].map(|text| text.parse().unwrap());
+        assert_eq!(
+            reachable_addresses("meta-1", vec![loopback, own]).unwrap(),
+            [own]
+        );
+        assert_eq!(
+            reachable_addresses("localhost", vec![loopback]).unwrap(),
+            [loopback]
+        );
+        let reason = reachable_addresses("meta-1", vec![loopback])
+            .unwrap_err()
+            .to_string();
+        assert!(
+            reason.contains("127.0.1.1") && reason.contains("/etc/hosts"),
+            "{reason}"
+        );
     }
 
     #[test]
     fn loopback_hostname_listens_on_all_addresses() {
         let [loopback, six, own]: [IpAddr; 3] =
             ["127.0.1.1", "::1", "10.0.0.5"].map(|text| text.parse().unwrap());
-        let listen_addresses =
-            |name: &str, found: &[IpAddr]| listen_addresses_on_host("storage-1", name, found.to_vec());
-        assert_eq!(listen_addresses("Storage-1.lan", &[loopback]).unwrap(), [IpAddr::from([0, 0, 0, 0])]);
-        assert_eq!(listen_addresses("storage-1", &[six]).unwrap(), ["::".parse::<IpAddr>().unwrap()]);
-        assert_eq!(listen_addresses("storage-1", &[loopback, own]).unwrap(), [own]);
-        assert_eq!(listen_addresses("localhost", &[loopback]).unwrap(), [loopback]);
+        let listen_addresses = |name: &str, found: &[IpAddr]| {
+            listen_addresses_on_host("storage-1", name, found.to_vec())
+        };
+        assert_eq!(
+            listen_addresses("Storage-1.lan", &[loopback]).unwrap(),
+            [IpAddr::from([0, 0, 0, 0])]
+        );
+        assert_eq!(
+            listen_addresses("storage-1", &[six]).unwrap(),
+            ["::".parse::<IpAddr>().unwrap()]
+        );
+        assert_eq!(
+            listen_addresses("storage-1", &[loopback, own]).unwrap(),
+            [own]
+        );
+        assert_eq!(
+            listen_addresses("localhost", &[loopback]).unwrap(),
+            [loopback]
+        );
         assert!(
             listen_addresses("internal", &[loopback]).is_err(),
             "another loopback name must not expose the listener"
@@ -235,16 +317,34 @@ mod tests {
         let name = host("host-that-moves:9101");
         let at = |last| IpAddr::from([10, 0, 0, last]);
         let lookup = async |found: LookupResult| resolve_with(&name, |_| async { found }).await;
-        let unknown = || Err(LookupError::Resolver(io::Error::other("no such host").into()));
+        let unknown = || {
+            Err(LookupError::Resolver(
+                io::Error::other("no such host").into(),
+            ))
+        };
         let reason = lookup(unknown()).await.unwrap_err().to_string();
-        assert_eq!(reason, "failed to resolve the host name \"host-that-moves\": no such host");
+        assert_eq!(
+            reason,
+            "failed to resolve the host name \"host-that-moves\": no such host"
+        );
         for last in [1, 2] {
-            assert_eq!(lookup(Ok(vec![at(last)])).await.unwrap(), [SocketAddr::new(at(last), 9101)]);
+            assert_eq!(
+                lookup(Ok(vec![at(last)])).await.unwrap(),
+                [SocketAddr::new(at(last), 9101)]
+            );
         }
-        assert_eq!(lookup(unknown()).await.unwrap(), [SocketAddr::new(at(2), 9101)]);
+        assert_eq!(
+            lookup(unknown()).await.unwrap(),
+            [SocketAddr::new(at(2), 9101)]
+        );
         // A hung lookup causes only a short delay, and no second lookup is started.
-        let hanging = resolve_with(&name, |_| std::future::pending()).await.unwrap();
+        let hanging = resolve_with(&name, |_| std::future::pending())
+            .await
+            .unwrap();
         assert_eq!(hanging, [SocketAddr::new(at(2), 9101)]);
-        assert_eq!(lookup(Ok(vec![at(3)])).await.unwrap(), [SocketAddr::new(at(2), 9101)]);
+        assert_eq!(
+            lookup(Ok(vec![at(3)])).await.unwrap(),
+            [SocketAddr::new(at(2), 9101)]
+        );
     }
 }

@@ -1,10 +1,17 @@
-//! The responder's grant table: which local bytes the peer of one connection may access. The granting side's handles are in `handles`.
+//! The responder's grant table: which local bytes the peer of one connection may access. The
+//! granting side's handles are in `handles`.
 //!
-//! The engine *takes* a buffer out of its entry while a WRITE lands in it, and puts it back afterwards, so exactly one of the table, the engine and the owner has it at any time. A caller that revokes meanwhile gets the memory when the engine is done; until then it is in quarantine.
+//! The engine *takes* a buffer out of its entry while a WRITE lands in it, and puts it back
+//! afterwards, so exactly one of the table, the engine and the owner has it at any time. A caller
+//! that revokes meanwhile gets the memory when the engine is done; until then it is in quarantine.
 //!
-//! Where the device checks accesses itself (`verbs`), an entry also has a guard. Ending the guard makes the device reject the key, and the memory is in quarantine until it does. The engine never takes such memory out.
+//! Where the device checks accesses itself (`verbs`), an entry also has a guard. Ending the guard
+//! makes the device reject the key, and the memory is in quarantine until it does. The engine never
+//! takes such memory out.
 //!
-//! Invariant: after `seal`, `revoke` or drop returns, no new access succeeds; after `seal` returns, none is in progress either. A device may take a moment longer to reject a revoked or dropped key, and the memory is not reused before that.
+//! Invariant: after `seal`, `revoke` or drop returns, no new access succeeds; after `seal` returns,
+//! none is in progress either. A device may take a moment longer to reject a revoked or dropped
+//! key, and the memory is not reused before that.
 
 mod handles;
 
@@ -24,7 +31,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot};
 
-/// Start of registered memory in the address space that peers see. Non-zero, so that an unset field is not a valid address.
+/// Start of registered memory in the address space that peers see. Non-zero, so that an unset field
+/// is not a valid address.
 pub(crate) const ADDRESS_BASE: u64 = 1 << 32;
 
 /// Maximum number of encrypted WRITEs per grant.
@@ -61,13 +69,17 @@ impl Entry {
         self.expires.is_some_and(|expires| expires <= now)
     }
 
-    /// Returns the memory, or a receiver for it if the device must reject the key first. Must not be called with the table locked.
+    /// Returns the memory, or a receiver for it if the device must reject the key first. Must not
+    /// be called with the table locked.
     fn reclaim(self, sealing: bool) -> Result<Option<Memory>, oneshot::Receiver<Buffer>> {
         let Self { guard, memory, .. } = self;
-        let Some(guard) = guard else { return Ok(Some(memory)) };
+        let Some(guard) = guard else {
+            return Ok(Some(memory));
+        };
         let (sender, receiver) = oneshot::channel();
         guard.end(Box::new(move || match memory {
-            // If the sealer stopped waiting, the buffer is dropped with the error and returns to its pool.
+            // If the sealer stopped waiting, the buffer is dropped with the error and returns to
+            // its pool.
             Memory::Writable(buffer) if sealing => drop(sender.send(buffer)),
             memory => drop(memory),
         }));
@@ -146,8 +158,16 @@ impl GrantTable {
                             memory,
                             encrypted_writes: Vec::new(),
                         });
-                        let remote = Remote { address, bytes, key };
-                        return Ok(GrantHandle { table: self.clone(), remote, is_revoked: false });
+                        let remote = Remote {
+                            address,
+                            bytes,
+                            key,
+                        };
+                        return Ok(GrantHandle {
+                            table: self.clone(),
+                            remote,
+                            is_revoked: false,
+                        });
                     }
                     // A device never reissues a key that is in use.
                     Slot::Occupied(_) if device_key.is_some() => break GrantError::NoResources,
@@ -175,7 +195,12 @@ impl GrantTable {
             Memory::Writable(buffer) => {
                 let start = start - buffer.pool_offset() + (address - entry.address) as usize;
                 let (buffer, range) = (Some(buffer), start..start + bytes as usize);
-                Ok(IncomingWrite { table: self.clone(), key, buffer, range })
+                Ok(IncomingWrite {
+                    table: self.clone(),
+                    key,
+                    buffer,
+                    range,
+                })
             }
             other => {
                 entry.memory = other;
@@ -184,13 +209,23 @@ impl GrantTable {
         }
     }
 
-    /// Checks an incoming READ of `bytes` at `address`, and returns the bytes, which are immutable while held.
-    pub(crate) fn begin_read(&self, key: u64, address: u64, bytes: u32) -> Result<Frozen, OperationError> {
+    /// Checks an incoming READ of `bytes` at `address`, and returns the bytes, which are immutable
+    /// while held.
+    pub(crate) fn begin_read(
+        &self,
+        key: u64,
+        address: u64,
+        bytes: u32,
+    ) -> Result<Frozen, OperationError> {
         let mut state = self.state.lock();
         let entry = state.find(key, address, bytes)?;
-        let Memory::Readable(source) = &entry.memory else { return Err(OperationError::RemoteAccess) };
+        let Memory::Readable(source) = &entry.memory else {
+            return Err(OperationError::RemoteAccess);
+        };
         let start = (address - entry.address) as usize;
-        source.slice(start..start + bytes as usize).ok_or(OperationError::RemoteAccess)
+        source
+            .slice(start..start + bytes as usize)
+            .ok_or(OperationError::RemoteAccess)
     }
 
     /// Records the peer's notice of an encrypted WRITE. Ignored if the grant has ended.
@@ -200,9 +235,12 @@ impl GrantTable {
         landing: WriteKey,
     ) -> Result<(), OperationError> {
         let mut state = self.state.lock();
-        let Some(entry) = state.entries.get_mut(&written.key) else { return Ok(()) };
+        let Some(entry) = state.entries.get_mut(&written.key) else {
+            return Ok(());
+        };
         let offset = written.address.checked_sub(entry.address);
-        let offset = offset.filter(|offset| offset + u64::from(written.bytes) <= u64::from(entry.bytes));
+        let offset =
+            offset.filter(|offset| offset + u64::from(written.bytes) <= u64::from(entry.bytes));
         let offset = offset.filter(|_| entry.encrypted_writes.len() < ENCRYPTED_WRITES_MAX);
         let offset = offset.ok_or(OperationError::RemoteOperation)? as usize;
         entry.encrypted_writes.push(landing.locate(offset, written));
@@ -220,39 +258,58 @@ impl GrantTable {
     pub(crate) fn expire_guards(&self) -> Option<Instant> {
         let now = Instant::now();
         let state = self.state.lock();
-        let guarded =
-            state.entries.values().filter_map(|entry| Some((entry.expires?, entry.guard.as_ref()?)));
-        let (expired, open): (Vec<_>, Vec<_>) =
-            guarded.filter(|(_, guard)| guard.is_open()).partition(|(expires, _)| *expires <= now);
+        let guarded = state
+            .entries
+            .values()
+            .filter_map(|entry| Some((entry.expires?, entry.guard.as_ref()?)));
+        let (expired, open): (Vec<_>, Vec<_>) = guarded
+            .filter(|(_, guard)| guard.is_open())
+            .partition(|(expires, _)| *expires <= now);
         let next = open.iter().map(|(expires, _)| *expires).min();
-        let expired: Vec<_> = expired.into_iter().map(|(_, guard)| guard.share()).collect();
+        let expired: Vec<_> = expired
+            .into_iter()
+            .map(|(_, guard)| guard.share())
+            .collect();
         drop(state);
         expired.iter().for_each(|guard| guard.end(Box::new(|| {})));
         next
     }
 
-    /// Revokes all grants of a closed connection on the device. The grants' owners keep their memory.
+    /// Revokes all grants of a closed connection on the device. The grants' owners keep their
+    /// memory.
     #[cfg(feature = "verbs")]
     pub(crate) fn drop_guards(&self) {
         let state = self.state.lock();
-        let guards: Vec<_> =
-            state.entries.values().filter_map(|entry| entry.guard.as_ref()).map(Guard::share).collect();
+        let guards: Vec<_> = state
+            .entries
+            .values()
+            .filter_map(|entry| entry.guard.as_ref())
+            .map(Guard::share)
+            .collect();
         drop(state);
         guards.iter().for_each(|guard| guard.end(Box::new(|| {})));
     }
 
-    /// Ends a grant. Returns its memory as `Ok`, or as `Err` a receiver that gets it once the engine or device is done.
+    /// Ends a grant. Returns its memory as `Ok`, or as `Err` a receiver that gets it once the
+    /// engine or device is done.
     fn revoke(&self, key: u64, sealing: bool) -> Result<Option<Memory>, oneshot::Receiver<Buffer>> {
         let mut state = self.state.lock();
-        let Slot::Occupied(mut slot) = state.entries.entry(key) else { return Ok(None) };
+        let Slot::Occupied(mut slot) = state.entries.entry(key) else {
+            return Ok(None);
+        };
         if !matches!(slot.get().memory, Memory::InUse(_)) {
-            // Unlock the table first. The device must still release the memory before the caller gets it.
+            // Unlock the table first. The device must still release the memory before the caller
+            // gets it.
             let entry = slot.remove();
             drop(state);
             return entry.reclaim(sealing);
         }
         let (sender, receiver) = oneshot::channel();
-        let owner = if sealing { Owner::Sealer(sender) } else { Owner::Nobody };
+        let owner = if sealing {
+            Owner::Sealer(sender)
+        } else {
+            Owner::Nobody
+        };
         slot.get_mut().memory = Memory::InUse(owner);
         drop(state);
         self.revoked_in_use.notify_waiters();
@@ -264,15 +321,21 @@ impl GrantTable {
     fn release_without_revoking(&self, key: u64) {
         let mut state = self.state.lock();
         let memory = state.entries.get_mut(&key).map(|entry| &mut entry.memory);
-        let Some(Memory::Writable(buffer)) = memory else { return };
-        let released = buffer.duplicate_unsound().map(|alias| std::mem::replace(buffer, alias));
+        let Some(Memory::Writable(buffer)) = memory else {
+            return;
+        };
+        let released = buffer
+            .duplicate_unsound()
+            .map(|alias| std::mem::replace(buffer, alias));
         drop(state);
         drop(released);
     }
 
     fn finish_write(&self, key: u64, buffer: Buffer) {
         let mut state = self.state.lock();
-        let Slot::Occupied(mut slot) = state.entries.entry(key) else { return };
+        let Slot::Occupied(mut slot) = state.entries.entry(key) else {
+            return;
+        };
         if matches!(slot.get().memory, Memory::InUse(Owner::Grant)) {
             slot.get_mut().memory = Memory::Writable(buffer);
             return;
@@ -280,7 +343,8 @@ impl GrantTable {
         let ended = slot.remove();
         drop(state);
         if let Memory::InUse(Owner::Sealer(sender)) = ended.memory {
-            // If the sealer stopped waiting, the buffer is dropped with the error and returns to its pool.
+            // If the sealer stopped waiting, the buffer is dropped with the error and returns to
+            // its pool.
             drop(sender.send(buffer));
         }
     }
@@ -291,9 +355,16 @@ impl State {
         if self.closed {
             return Err(OperationError::Flushed);
         }
-        let entry = self.entries.get_mut(&key).ok_or(OperationError::RemoteAccess)?;
-        let offset = address.checked_sub(entry.address).ok_or(OperationError::RemoteAccess)?;
-        let end = offset.checked_add(u64::from(bytes)).ok_or(OperationError::RemoteAccess)?;
+        let entry = self
+            .entries
+            .get_mut(&key)
+            .ok_or(OperationError::RemoteAccess)?;
+        let offset = address
+            .checked_sub(entry.address)
+            .ok_or(OperationError::RemoteAccess)?;
+        let end = offset
+            .checked_add(u64::from(bytes))
+            .ok_or(OperationError::RemoteAccess)?;
         if end > u64::from(entry.bytes) || entry.has_expired(Instant::now()) {
             return Err(OperationError::RemoteAccess);
         }
@@ -323,7 +394,8 @@ impl IncomingWrite {
         let state = self.table.state.lock();
         let entry = state.entries.get(&self.key).filter(|_| !state.closed);
         entry.is_some_and(|entry| {
-            matches!(entry.memory, Memory::InUse(Owner::Grant)) && !entry.has_expired(Instant::now())
+            matches!(entry.memory, Memory::InUse(Owner::Grant))
+                && !entry.has_expired(Instant::now())
         })
     }
 }
@@ -347,8 +419,13 @@ impl GrantHandle {
     /// Takes the list of encrypted WRITEs, to be decrypted once the peer can no longer modify them.
     fn encrypted_writes(&self) -> Vec<EncryptedWrite> {
         let mut state = self.table.state.lock();
-        let entry = state.entries.get_mut(&self.remote.key).filter(|_| !self.is_revoked);
-        entry.map(|entry| std::mem::take(&mut entry.encrypted_writes)).unwrap_or_default()
+        let entry = state
+            .entries
+            .get_mut(&self.remote.key)
+            .filter(|_| !self.is_revoked);
+        entry
+            .map(|entry| std::mem::take(&mut entry.encrypted_writes))
+            .unwrap_or_default()
     }
 
     /// Ends the grant at most once, because a device may then reuse its key for a newer grant.
@@ -363,7 +440,9 @@ impl GrantHandle {
 impl Drop for GrantHandle {
     fn drop(&mut self) {
         #[cfg(feature = "planted-bugs")]
-        if !self.is_revoked && tenfour_types::bugs::is_planted(tenfour_types::bugs::Bug::BufferReuse) {
+        if !self.is_revoked
+            && tenfour_types::bugs::is_planted(tenfour_types::bugs::Bug::BufferReuse)
+        {
             return self.table.release_without_revoking(self.remote.key);
         }
         // Idle memory returns to its pool here; otherwise the engine frees it later.

@@ -10,7 +10,14 @@ const LONG: Duration = Duration::from_secs(60);
 fn new_grant(range: Range<usize>) -> (Pool, Arc<GrantTable>, Grant<Open>) {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let table = Arc::new(GrantTable::default());
-    let grant = grant_write(&table, pool.try_lease(4096).unwrap(), range, LONG, random_key).unwrap();
+    let grant = grant_write(
+        &table,
+        pool.try_lease(4096).unwrap(),
+        range,
+        LONG,
+        random_key,
+    )
+    .unwrap();
     (pool, table, grant)
 }
 
@@ -18,10 +25,16 @@ fn new_grant(range: Range<usize>) -> (Pool, Arc<GrantTable>, Grant<Open>) {
 async fn seal_waits_for_current_write_and_blocks_new_ones() {
     let (_pool, table, grant) = new_grant(100..200);
     let remote = grant.remote();
-    let mut incoming = table.begin_write(remote.key, remote.address, remote.bytes).unwrap();
+    let mut incoming = table
+        .begin_write(remote.key, remote.address, remote.bytes)
+        .unwrap();
     incoming.bytes().fill(7);
     let mut seal = Box::pin(grant.seal());
-    assert!(tokio::time::timeout(Duration::from_millis(10), &mut seal).await.is_err());
+    assert!(
+        tokio::time::timeout(Duration::from_millis(10), &mut seal)
+            .await
+            .is_err()
+    );
     assert!(!incoming.is_open());
     assert!(table.begin_write(remote.key, remote.address, 1).is_err());
     drop(incoming);
@@ -34,7 +47,9 @@ async fn seal_waits_for_current_write_and_blocks_new_ones() {
 async fn grant_dropped_in_use_is_quarantined() {
     let (pool, table, grant) = new_grant(0..4096);
     let remote = grant.remote();
-    let incoming = table.begin_write(remote.key, remote.address, remote.bytes).unwrap();
+    let incoming = table
+        .begin_write(remote.key, remote.address, remote.bytes)
+        .unwrap();
     drop(grant);
     assert_eq!(
         pool.free_bytes(),
@@ -54,7 +69,11 @@ async fn cancelled_seal_leaks_nothing() {
     let incoming = table.begin_write(remote.key, remote.address, 1).unwrap();
     {
         let seal = grant.seal();
-        assert!(tokio::time::timeout(Duration::from_millis(5), seal).await.is_err());
+        assert!(
+            tokio::time::timeout(Duration::from_millis(5), seal)
+                .await
+                .is_err()
+        );
     }
     drop(incoming);
     assert_eq!(pool.free_bytes(), pool.capacity_bytes());
@@ -66,9 +85,20 @@ fn connection_lifetime_grant_never_expires() {
     let table = Arc::new(GrantTable::default());
     let much_later = Instant::now() + Duration::from_secs(100 * 365 * 24 * 3600);
     for (expires, has_expired) in [(WHILE_CONNECTED, false), (LONG, true)] {
-        let grant = grant_write(&table, pool.try_lease(4096).unwrap(), 0..4096, expires, random_key).unwrap();
+        let grant = grant_write(
+            &table,
+            pool.try_lease(4096).unwrap(),
+            0..4096,
+            expires,
+            random_key,
+        )
+        .unwrap();
         let state = table.state.lock();
-        assert_eq!(state.entries[&grant.remote().key].has_expired(much_later), has_expired, "{expires:?}");
+        assert_eq!(
+            state.entries[&grant.remote().key].has_expired(much_later),
+            has_expired,
+            "{expires:?}"
+        );
         drop(state);
     }
 }
@@ -78,11 +108,24 @@ async fn seal_spares_newer_grant_with_same_key() {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let table = Arc::new(GrantTable::default());
     let same_key = |_, _, _| Ok(GrantKey::Fixed(7));
-    let grant = || grant_write(&table, pool.try_lease(4096).unwrap(), 0..4096, LONG, same_key).unwrap();
+    let grant = || {
+        grant_write(
+            &table,
+            pool.try_lease(4096).unwrap(),
+            0..4096,
+            LONG,
+            same_key,
+        )
+        .unwrap()
+    };
     let older = grant();
     let incoming = table.begin_write(7, older.remote().address, 1).unwrap();
     let mut seal = Box::pin(older.seal());
-    assert!(tokio::time::timeout(Duration::ZERO, &mut seal).await.is_err());
+    assert!(
+        tokio::time::timeout(Duration::ZERO, &mut seal)
+            .await
+            .is_err()
+    );
     // The key is now free, and the sealer has not run yet.
     drop(incoming);
     let newer = grant();
@@ -96,8 +139,13 @@ async fn closed_table_rejects_and_returns_memory() {
     let (pool, table, grant) = new_grant(0..10);
     let remote = grant.remote();
     table.close();
-    assert_eq!(table.begin_write(remote.key, remote.address, 1).err(), Some(OperationError::Flushed));
-    let rejected = grant_write(&table, pool.try_lease(1).unwrap(), 0..1, LONG, random_key).err().unwrap();
+    assert_eq!(
+        table.begin_write(remote.key, remote.address, 1).err(),
+        Some(OperationError::Flushed)
+    );
+    let rejected = grant_write(&table, pool.try_lease(1).unwrap(), 0..1, LONG, random_key)
+        .err()
+        .unwrap();
     assert_eq!(
         (rejected.error, rejected.buffer.len()),
         (GrantError::Disconnected, 1),
@@ -115,23 +163,41 @@ fn grants_are_capped_and_ranges_checked() {
     let source = pool.try_lease(4096).unwrap().freeze();
     let outside = Range { start: 5, end: 4 };
     for range in [0..4097, 4097..4097, outside, usize::MAX..usize::MAX] {
-        assert_eq!(grant_read(&table, &source, range, LONG, random_key).err(), Some(GrantError::OutOfRange));
+        assert_eq!(
+            grant_read(&table, &source, range, LONG, random_key).err(),
+            Some(GrantError::OutOfRange)
+        );
     }
-    let held: Vec<_> =
-        (0..GRANTS_MAX).map(|_| grant_read(&table, &source, 0..1, LONG, random_key).unwrap()).collect();
-    assert_eq!(grant_read(&table, &source, 0..1, LONG, random_key).err(), Some(GrantError::TooMany));
+    let held: Vec<_> = (0..GRANTS_MAX)
+        .map(|_| grant_read(&table, &source, 0..1, LONG, random_key).unwrap())
+        .collect();
+    assert_eq!(
+        grant_read(&table, &source, 0..1, LONG, random_key).err(),
+        Some(GrantError::TooMany)
+    );
     let mut buffer = pool.try_lease(100).unwrap();
     buffer.fill(7);
-    let rejected = grant_write(&table, buffer, 0..100, LONG, random_key).err().unwrap();
-    assert_eq!((rejected.error, &rejected.buffer[..]), (GrantError::TooMany, &[7; 100][..]));
-    let rejected = grant_write(&table, rejected.buffer, 0..101, LONG, random_key).err().unwrap();
-    assert_eq!((rejected.error, &rejected.buffer[..]), (GrantError::OutOfRange, &[7; 100][..]));
+    let rejected = grant_write(&table, buffer, 0..100, LONG, random_key)
+        .err()
+        .unwrap();
+    assert_eq!(
+        (rejected.error, &rejected.buffer[..]),
+        (GrantError::TooMany, &[7; 100][..])
+    );
+    let rejected = grant_write(&table, rejected.buffer, 0..101, LONG, random_key)
+        .err()
+        .unwrap();
+    assert_eq!(
+        (rejected.error, &rejected.buffer[..]),
+        (GrantError::OutOfRange, &[7; 100][..])
+    );
     drop(held);
     assert!(grant_read(&table, &source, 0..1, LONG, random_key).is_ok());
 }
 
 proptest! {
-    /// An access succeeds only within the range and with the granted right, and maps to the right bytes.
+    /// An access succeeds only within the range and with the granted right, and maps to the right
+    /// bytes.
     #[test]
     fn bounds_are_exact(start in 0usize..4096, length in 0usize..4096, offset in -4200i64..4200, bytes in 0u32..4200) {
         let end = (start + length).min(4096);

@@ -1,8 +1,10 @@
-//! The device's side of a grant. Where the device checks accesses itself, it must reject the key before the memory can be reused.
+//! The device's side of a grant. Where the device checks accesses itself, it must reject the key
+//! before the memory can be reused.
 //!
 //! That takes a moment, so revocation is asynchronous: a callback runs when the device confirms it.
 //!
-//! Invariant: every callback passed to [`Guard::end`] is called exactly once, after the device rejects the key, regardless of which caller started the revocation.
+//! Invariant: every callback passed to [`Guard::end`] is called exactly once, after the device
+//! rejects the key, regardless of which caller started the revocation.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -12,7 +14,8 @@ pub(crate) type OnRevoked = Box<dyn FnOnce() + Send>;
 
 /// A peer's access right on a device. Dropping it revokes the right synchronously.
 pub(crate) trait Permission: Send {
-    /// Revokes the right, and calls `on_revoked` once the device rejects the key, which may be before this returns.
+    /// Revokes the right, and calls `on_revoked` once the device rejects the key, which may be
+    /// before this returns.
     fn end(self: Box<Self>, on_revoked: OnRevoked);
 }
 
@@ -65,7 +68,9 @@ impl Guard {
     /// Whether revocation has not started.
     #[cfg(feature = "verbs")]
     pub(super) fn is_open(&self) -> bool {
-        self.0.try_lock().is_some_and(|state| matches!(*state, State::Open(_)))
+        self.0
+            .try_lock()
+            .is_some_and(|state| matches!(*state, State::Open(_)))
     }
 }
 
@@ -93,7 +98,11 @@ mod tests {
             device.lock().is_some()
         };
         assert!(revoke() && revoke());
-        assert_eq!(calls.load(Ordering::Relaxed), 0, "the device has not confirmed yet");
+        assert_eq!(
+            calls.load(Ordering::Relaxed),
+            0,
+            "the device has not confirmed yet"
+        );
         let confirm: OnRevoked = device.lock().take().unwrap();
         confirm();
         assert_eq!(calls.load(Ordering::Relaxed), 2);

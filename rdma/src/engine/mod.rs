@@ -1,6 +1,8 @@
-//! Emulates a NIC for providers without one: grants, queue pair state, ordering, receiver-not-ready and flush on error.
+//! Emulates a NIC for providers without one: grants, queue pair state, ordering, receiver-not-ready
+//! and flush on error.
 //!
-//! The engine runs at the responder, so that revocation and connection failure take effect exactly there. It does not move bytes itself.
+//! The engine runs at the responder, so that revocation and connection failure take effect exactly
+//! there. It does not move bytes itself.
 
 pub(crate) mod grants;
 pub(crate) mod guard;
@@ -51,7 +53,9 @@ impl QueuePair {
         }
     }
 
-    /// Enters the error state. The oldest outstanding operation fails with `oldest`, and all later ones are flushed. Returns the operations, whose memory the provider frees once no peer can access it, or `None` if already in the error state.
+    /// Enters the error state. The oldest outstanding operation fails with `oldest`, and all later
+    /// ones are flushed. Returns the operations, whose memory the provider frees once no peer can
+    /// access it, or `None` if already in the error state.
     pub(crate) fn fail(
         &self,
         reason: ConnectionError,

@@ -1,4 +1,5 @@
-//! The bounded, ordered queue of messages and immediates waiting for `recv`. Reports receiver-not-ready if it stays full.
+//! The bounded, ordered queue of messages and immediates waiting for `recv`. Reports
+//! receiver-not-ready if it stays full.
 //!
 //! Invariant: everything that arrived before the error state is delivered before the error.
 
@@ -59,7 +60,8 @@ impl ReceiveQueue {
         }
     }
 
-    /// Waits for space for one entry, with the configured timer and retries. Only the engine pushes, one operation at a time, so the space is still free when it does.
+    /// Waits for space for one entry, with the configured timer and retries. Only the engine
+    /// pushes, one operation at a time, so the space is still free when it does.
     pub(crate) async fn wait_for_space(&self, tunables: &Tunables) -> Result<(), OperationError> {
         for _ in 0..=tunables.receiver_not_ready_retries {
             {
@@ -129,14 +131,23 @@ mod tests {
             queue.wait_for_space(&tunables).await.unwrap();
             queue.push(Received::Immediate { value, bytes: 0 });
         }
-        assert_eq!(queue.wait_for_space(&tunables).await, Err(OperationError::ReceiverNotReady));
-        assert_eq!(queue.receive().await, Ok(Received::Immediate { value: 0, bytes: 0 }));
+        assert_eq!(
+            queue.wait_for_space(&tunables).await,
+            Err(OperationError::ReceiverNotReady)
+        );
+        assert_eq!(
+            queue.receive().await,
+            Ok(Received::Immediate { value: 0, bytes: 0 })
+        );
         queue.wait_for_space(&tunables).await.unwrap();
         queue.close(ConnectionError::PeerGone);
         for _ in 1..RECEIVE_QUEUE_ENTRIES {
             queue.receive().await.unwrap();
         }
         assert_eq!(queue.receive().await, Err(ConnectionError::PeerGone));
-        assert_eq!(queue.wait_for_space(&tunables).await, Err(OperationError::Flushed));
+        assert_eq!(
+            queue.wait_for_space(&tunables).await,
+            Err(OperationError::Flushed)
+        );
     }
 }

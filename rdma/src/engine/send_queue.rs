@@ -1,6 +1,8 @@
-//! The bounded, ordered queue of posted operations that the peer has not completed. Each entry owns its memory.
+//! The bounded, ordered queue of posted operations that the peer has not completed. Each entry owns
+//! its memory.
 //!
-//! Invariant: an entry is removed only by its completion or by `fail`, never because a caller stopped waiting.
+//! Invariant: an entry is removed only by its completion or by `fail`, never because a caller
+//! stopped waiting.
 
 use crate::config::SEND_QUEUE_OPERATIONS;
 use crate::memory::{Buffer, Frozen};
@@ -14,9 +16,18 @@ use tokio::sync::{Semaphore, oneshot};
 /// An operation, and the memory that it holds until it completes.
 #[derive(Debug)]
 pub(crate) enum Operation {
-    Write { source: Frozen, to: Remote, immediate: Option<u32> },
-    Read { into: Buffer, from: Remote },
-    Send { message: Bytes },
+    Write {
+        source: Frozen,
+        to: Remote,
+        immediate: Option<u32>,
+    },
+    Read {
+        into: Buffer,
+        from: Remote,
+    },
+    Send {
+        message: Bytes,
+    },
 }
 
 /// Where an operation's result is delivered.
@@ -38,7 +49,8 @@ pub(crate) struct PendingOperation {
 }
 
 impl PendingOperation {
-    /// Reports success, returning a READ's buffer. The operation's memory is released before the waiter is notified.
+    /// Reports success, returning a READ's buffer. The operation's memory is released before the
+    /// waiter is notified.
     pub(crate) fn succeed(self) {
         // If the waiter is gone, the buffer returns to its pool here.
         match (self.done, self.operation) {
@@ -78,8 +90,16 @@ pub(crate) struct SendState {
 
 impl Default for SendQueue {
     fn default() -> Self {
-        let state = SendState { pending: VecDeque::new(), posted: 0, failed: false, oldest: None };
-        Self { permits: Semaphore::new(SEND_QUEUE_OPERATIONS), state: Mutex::new(state) }
+        let state = SendState {
+            pending: VecDeque::new(),
+            posted: 0,
+            failed: false,
+            oldest: None,
+        };
+        Self {
+            permits: Semaphore::new(SEND_QUEUE_OPERATIONS),
+            state: Mutex::new(state),
+        }
     }
 }
 
@@ -103,8 +123,15 @@ impl SendQueue {
 
     /// Waits for queue entries, in FIFO order.
     pub(crate) async fn reserve(&self, operations: u32) -> Result<Reservation<'_>, OperationError> {
-        self.permits.acquire_many(operations).await.map_err(|_| OperationError::Flushed)?.forget();
-        Ok(Reservation { queue: self, operations: operations as usize })
+        self.permits
+            .acquire_many(operations)
+            .await
+            .map_err(|_| OperationError::Flushed)?
+            .forget();
+        Ok(Reservation {
+            queue: self,
+            operations: operations as usize,
+        })
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, SendState> {
@@ -141,12 +168,17 @@ impl SendQueue {
         Ok(())
     }
 
-    /// Completes everything up to `sequence`, including READs, whose bytes the device has already placed.
+    /// Completes everything up to `sequence`, including READs, whose bytes the device has already
+    /// placed.
     #[cfg(feature = "verbs")]
     pub(crate) fn complete_placed_through(&self, sequence: u64) {
         let completed = {
             let mut state = self.state.lock();
-            let count = state.pending.iter().take_while(|entry| entry.sequence <= sequence).count();
+            let count = state
+                .pending
+                .iter()
+                .take_while(|entry| entry.sequence <= sequence)
+                .count();
             state.pending.drain(..count).collect::<Vec<_>>()
         };
         let count = completed.len();
@@ -154,7 +186,8 @@ impl SendQueue {
         self.release(count);
     }
 
-    /// Fails the oldest operation with `oldest`, flushes the rest, and returns them all with their memory.
+    /// Fails the oldest operation with `oldest`, flushes the rest, and returns them all with their
+    /// memory.
     pub(crate) fn fail(&self, oldest: OperationError) -> Vec<Operation> {
         let pending = {
             let mut state = self.state.lock();
@@ -174,11 +207,16 @@ impl SendQueue {
         held
     }
 
-    /// Returns how long the oldest operation has been seen at the head of the queue. Time spent behind earlier operations does not count, so a slow link that keeps making progress does not time out.
+    /// Returns how long the oldest operation has been seen at the head of the queue. Time spent
+    /// behind earlier operations does not count, so a slow link that keeps making progress does not
+    /// time out.
     pub(crate) fn oldest_age(&self) -> Option<Duration> {
         let mut state = self.state.lock();
         let (oldest, now) = (state.pending.front()?.sequence, Instant::now());
-        let since = state.oldest.filter(|(known, _)| *known == oldest).map_or(now, |(_, since)| since);
+        let since = state
+            .oldest
+            .filter(|(known, _)| *known == oldest)
+            .map_or(now, |(_, since)| since);
         state.oldest = Some((oldest, since));
         Some(now - since)
     }
@@ -204,14 +242,24 @@ impl Drop for Reservation<'_> {
 }
 
 impl SendState {
-    /// Adds an operation for which an entry was reserved. The provider must send operations to the peer in this order.
-    pub(crate) fn push(&mut self, operation: Operation, done: Completer) -> Result<u64, OperationError> {
+    /// Adds an operation for which an entry was reserved. The provider must send operations to the
+    /// peer in this order.
+    pub(crate) fn push(
+        &mut self,
+        operation: Operation,
+        done: Completer,
+    ) -> Result<u64, OperationError> {
         if self.failed {
             return Err(OperationError::Flushed);
         }
         self.posted += 1;
         let sequence = self.posted;
-        self.pending.push_back(PendingOperation { sequence, operation, done, ring_end: None });
+        self.pending.push_back(PendingOperation {
+            sequence,
+            operation,
+            done,
+            ring_end: None,
+        });
         Ok(sequence)
     }
 }
@@ -226,8 +274,13 @@ mod tests {
         const DELAY: Duration = Duration::from_millis(5);
         let queue = SendQueue::default();
         for _ in 0..3 {
-            let send = Operation::Send { message: Bytes::new() };
-            queue.lock().push(send, Completer::Unit(oneshot::channel().0)).unwrap();
+            let send = Operation::Send {
+                message: Bytes::new(),
+            };
+            queue
+                .lock()
+                .push(send, Completer::Unit(oneshot::channel().0))
+                .unwrap();
         }
         for executed in 0..3 {
             queue.complete_through(executed).unwrap();

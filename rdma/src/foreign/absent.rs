@@ -1,6 +1,8 @@
 //! Stubs for builds without the `verbs` feature: the same types, but uninhabited.
 
-use super::{Admits, Arrival, DynamicTarget, ForeignConfig, ForeignError, PairAddress, RemoteAddress};
+use super::{
+    Admits, Arrival, DynamicTarget, ForeignConfig, ForeignError, PairAddress, RemoteAddress,
+};
 use crate::{Buffer, Frozen, OpenError, OperationError, Pool, Provider};
 use std::convert::Infallible;
 use std::marker::PhantomData;

@@ -1,14 +1,27 @@
-//! Manually connected queue pairs, for clients that do not speak the fabric protocol. Queue pair numbers, GIDs and packet sequence numbers are exchanged out of band (in HTTP headers, for S3 over RDMA), without connection management or the fabric's handshake.
+//! Manually connected queue pairs, for clients that do not speak the fabric protocol. Queue pair
+//! numbers, GIDs and packet sequence numbers are exchanged out of band (in HTTP headers, for S3
+//! over RDMA), without connection management or the fabric's handshake.
 //!
-//! A foreign domain has its own protection domain and pool, so foreign peers share nothing with the cluster's connections. By default it grants no access: READs and WRITEs are *posted locally* and target the peer's memory. Local memory can be exposed to a single peer ([`ForeignPair::expose_to_write`](crate::ForeignPair::expose_to_write), [`ForeignPair::expose_to_read`](crate::ForeignPair::expose_to_read)) for exactly as long as the returned value lives. A queue pair created for that has its own protection domain, so its keys are useless to other peers.
+//! A foreign domain has its own protection domain and pool, so foreign peers share nothing with the
+//! cluster's connections. By default it grants no access: READs and WRITEs are *posted locally* and
+//! target the peer's memory. Local memory can be exposed to a single peer
+//! ([`ForeignPair::expose_to_write`](crate::ForeignPair::expose_to_write),
+//! [`ForeignPair::expose_to_read`](crate::ForeignPair::expose_to_read)) for exactly as long as the
+//! returned value lives. A queue pair created for that has its own protection domain, so its keys
+//! are useless to other peers.
 //!
-//! A peer with a dynamically connected (DC) target is reached without any exchange ([`ForeignDomain::reach`](crate::ForeignDomain::reach)), on devices that support DC.
+//! A peer with a dynamically connected (DC) target is reached without any exchange
+//! ([`ForeignDomain::reach`](crate::ForeignDomain::reach)), on devices that support DC.
 //!
-//! Deliberately not provided: peer authentication (left to the out-of-band exchange), flow control, messages and retries.
+//! Deliberately not provided: peer authentication (left to the out-of-band exchange), flow control,
+//! messages and retries.
 //!
-//! Invariant: an operation owns its memory until the device can no longer access it; dropping a future stops waiting, but never cancels a transfer. The exception is a WRITE that is still being posted: dropping it closes the queue pair, since its completion could not be detected.
+//! Invariant: an operation owns its memory until the device can no longer access it; dropping a
+//! future stops waiting, but never cancels a transfer. The exception is a WRITE that is still being
+//! posted: dropping it closes the queue pair, since its completion could not be detected.
 //!
-//! Every build has these types. Without the `verbs` feature, [`ForeignDomain::open`](crate::ForeignDomain::open) fails.
+//! Every build has these types. Without the `verbs` feature,
+//! [`ForeignDomain::open`](crate::ForeignDomain::open) fails.
 
 #[cfg(not(feature = "verbs"))]
 pub(crate) mod absent;
@@ -25,7 +38,8 @@ pub struct ForeignConfig {
     pub name: String,
     /// Size of the registered memory in bytes, rounded up to 4 KiB. All of it is resident.
     pub pool_bytes: usize,
-    /// The address at which peers reach the device. Defaults to the first usable address of the first usable device.
+    /// The address at which peers reach the device. Defaults to the first usable address of the
+    /// first usable device.
     pub address: Option<IpAddr>,
     /// Timeouts; `operation_timeout` applies to each operation.
     pub tunables: Tunables,
@@ -46,7 +60,8 @@ pub struct PairAddress {
     pub lid: u16,
 }
 
-/// A peer's dynamically connected (DC) target, which a device with DC support can reach without a connection.
+/// A peer's dynamically connected (DC) target, which a device with DC support can reach without a
+/// connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DynamicTarget {
     /// Its number: 24 bits.
@@ -69,7 +84,10 @@ pub struct RemoteAddress {
 impl RemoteAddress {
     /// Returns the address advanced by `bytes`, or `None` on overflow.
     pub fn after(self, bytes: u64) -> Option<Self> {
-        Some(Self { address: self.address.checked_add(bytes)?, ..self })
+        Some(Self {
+            address: self.address.checked_add(bytes)?,
+            ..self
+        })
     }
 }
 
@@ -78,7 +96,8 @@ impl RemoteAddress {
 pub enum Admits {
     /// No access: only this end posts operations.
     None,
-    /// The peer may WRITE. The queue pair has its own protection domain, in which only receives can be posted.
+    /// The peer may WRITE. The queue pair has its own protection domain, in which only receives can
+    /// be posted.
     WriteOnly,
     /// The peer may READ and WRITE. For trusted peers.
     ReadWrite,

@@ -1,4 +1,5 @@
-//! The secret shared by a cluster's processes. It is never sent; `handshake` proves that both ends have it.
+//! The secret shared by a cluster's processes. It is never sent; `handshake` proves that both ends
+//! have it.
 
 use std::fmt;
 use std::hint::black_box;
@@ -69,7 +70,13 @@ mod tests {
         let key = ClusterKey::from_hex(&format!(" {}\n", "0a".repeat(32))).unwrap();
         assert_eq!(key.expose(), &[10; 32]);
         assert_eq!(format!("{key:?}"), "ClusterKey(hidden)");
-        for bad in ["", "0a", &"0g".repeat(32), &"+1".repeat(32), &"é".repeat(32)] {
+        for bad in [
+            "",
+            "0a",
+            &"0g".repeat(32),
+            &"+1".repeat(32),
+            &"é".repeat(32),
+        ] {
             assert!(ClusterKey::from_hex(bad).is_err(), "{bad}");
         }
     }

@@ -1,4 +1,5 @@
-//! Limits the number of unauthenticated peers, with eviction, so that silent peers cannot lock others out.
+//! Limits the number of unauthenticated peers, with eviction, so that silent peers cannot lock
+//! others out.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -30,7 +31,10 @@ pub struct UnauthenticatedPeer {
 impl UnauthenticatedPeers {
     /// Creates a registry for up to `limit` peers (at least one).
     pub fn new(limit: usize) -> Arc<Self> {
-        Arc::new(Self { limit: limit.max(1), state: Mutex::default() })
+        Arc::new(Self {
+            limit: limit.max(1),
+            state: Mutex::default(),
+        })
     }
 
     /// Admits a peer. At the limit, evicts the least recently active one.
@@ -43,7 +47,11 @@ impl UnauthenticatedPeers {
         }
         let evicted = Arc::<Notify>::default();
         let number = state.add(evicted.clone()).into();
-        UnauthenticatedPeer { registry: self.clone(), number, evicted }
+        UnauthenticatedPeer {
+            registry: self.clone(),
+            number,
+            evicted,
+        }
     }
 }
 
@@ -78,7 +86,11 @@ impl UnauthenticatedPeer {
 
 impl Drop for UnauthenticatedPeer {
     fn drop(&mut self) {
-        self.registry.state.lock().peers.remove(self.number.get_mut());
+        self.registry
+            .state
+            .lock()
+            .peers
+            .remove(self.number.get_mut());
     }
 }
 

@@ -1,8 +1,11 @@
-//! A pool's page allocator: best fit, lowest address first, with adjacent free runs merged. Every operation is O(log n).
+//! A pool's page allocator: best fit, lowest address first, with adjacent free runs merged. Every
+//! operation is O(log n).
 //!
-//! Best fit reuses pages, so that the untouched end of a pool stays out of the resident set. The allocator only counts pages, and never touches memory.
+//! Best fit reuses pages, so that the untouched end of a pool stays out of the resident set. The
+//! allocator only counts pages, and never touches memory.
 //!
-//! Invariant: `by_page` and `by_size` hold the same runs, which are non-empty, disjoint and never adjacent.
+//! Invariant: `by_page` and `by_size` hold the same runs, which are non-empty, disjoint and never
+//! adjacent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -20,7 +23,11 @@ pub(crate) struct Allocator {
 impl Allocator {
     /// Creates an allocator with all `pages` free.
     pub(crate) fn new(pages: u32) -> Self {
-        let mut this = Self { by_page: BTreeMap::new(), by_size: BTreeSet::new(), free_pages: 0 };
+        let mut this = Self {
+            by_page: BTreeMap::new(),
+            by_size: BTreeSet::new(),
+            free_pages: 0,
+        };
         this.release(0, pages);
         this
     }

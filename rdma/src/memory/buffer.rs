@@ -7,7 +7,8 @@ use std::fmt;
 use std::ops::{Deref, DerefMut, Range};
 use std::sync::Arc;
 
-/// A unique, writable buffer: either page-aligned pool memory, which is returned on drop, or a part of externally owned memory ([`super::HostRegion`]).
+/// A unique, writable buffer: either page-aligned pool memory, which is returned on drop, or a part
+/// of externally owned memory ([`super::HostRegion`]).
 ///
 /// A new pool buffer has unspecified contents: zeroes, or an earlier owner's data.
 pub struct Buffer {
@@ -33,10 +34,14 @@ enum Backing {
 impl Buffer {
     /// Creates a buffer of `bytes` that owns `pages`.
     pub(super) fn from_pool(pages: Pages, bytes: usize) -> Self {
-        Self { backing: Backing::Pool(pages), bytes }
+        Self {
+            backing: Backing::Pool(pages),
+            bytes,
+        }
     }
 
-    /// The caller must ensure that the range is in bounds and not accessed elsewhere, and must freeze the buffer immediately if it is not writable.
+    /// The caller must ensure that the range is in bounds and not accessed elsewhere, and must
+    /// freeze the buffer immediately if it is not writable.
     pub(super) fn from_host(
         host: Arc<AdoptedMemory>,
         start: usize,
@@ -44,13 +49,24 @@ impl Buffer {
         is_writable: bool,
         keepalive: Option<Keepalive>,
     ) -> Self {
-        Self { backing: Backing::Host { host, start, is_writable, _keepalive: keepalive }, bytes }
+        Self {
+            backing: Backing::Host {
+                host,
+                start,
+                is_writable,
+                _keepalive: keepalive,
+            },
+            bytes,
+        }
     }
 
     /// Makes the buffer immutable, so that it can be shared.
     pub fn freeze(self) -> Frozen {
         let range = 0..self.bytes;
-        Frozen { buffer: Arc::new(self), range }
+        Frozen {
+            buffer: Arc::new(self),
+            range,
+        }
     }
 
     /// Shortens the buffer without releasing pages. Has no effect if `bytes` exceeds its length.
@@ -87,17 +103,22 @@ impl Buffer {
         }
     }
 
-    /// Aliases the buffer's memory, for planted bugs only. The pages return to the pool with the original.
+    /// Aliases the buffer's memory, for planted bugs only. The pages return to the pool with the
+    /// original.
     #[cfg(feature = "planted-bugs")]
     pub(crate) fn duplicate_unsound(&self) -> Option<Self> {
-        let Backing::Pool(pages) = &self.backing else { return None };
+        let Backing::Pool(pages) = &self.backing else {
+            return None;
+        };
         Some(Self::from_pool(pages.duplicate_unsound(), self.bytes))
     }
 
     fn base_ptr(&self) -> *mut u8 {
         match &self.backing {
             // SAFETY: the pages are inside the pool's mapping, which the allocator covers exactly.
-            Backing::Pool(pages) => unsafe { pages.pool().mapping.base().as_ptr().add(pages.offset()) },
+            Backing::Pool(pages) => unsafe {
+                pages.pool().mapping.base().as_ptr().add(pages.offset())
+            },
             // SAFETY: the range lies inside the owner's memory.
             Backing::Host { host, start, .. } => unsafe { host.start().as_ptr().add(*start) },
         }
@@ -108,21 +129,31 @@ impl Deref for Buffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: the memory is initialised (a new memfd is zeroed, and an external owner guarantees it), stays mapped while `self.backing` lives, and belongs only to this buffer. `&self` excludes `&mut self`, and peers can only read it.
+        // SAFETY: the memory is initialised (a new memfd is zeroed, and an external owner
+        // guarantees it), stays mapped while `self.backing` lives, and belongs only to this buffer.
+        // `&self` excludes `&mut self`, and peers can only read it.
         unsafe { std::slice::from_raw_parts(self.base_ptr(), self.bytes) }
     }
 }
 
 impl DerefMut for Buffer {
     fn deref_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as in `deref`; `&mut self` makes this the only reference in this process. A peer that reads concurrently through its read-only mapping may see partial updates, and expects that. Read-only memory never leaves this module as a `Buffer` (see `try_unfreeze`).
+        // SAFETY: as in `deref`; `&mut self` makes this the only reference in this process. A peer
+        // that reads concurrently through its read-only mapping may see partial updates, and
+        // expects that. Read-only memory never leaves this module as a `Buffer` (see
+        // `try_unfreeze`).
         unsafe { std::slice::from_raw_parts_mut(self.base_ptr(), self.bytes) }
     }
 }
 
 impl fmt::Debug for Buffer {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "Buffer({} bytes at {:#x})", self.bytes, self.pool_offset())
+        write!(
+            out,
+            "Buffer({} bytes at {:#x})",
+            self.bytes,
+            self.pool_offset()
+        )
     }
 }
 
@@ -138,13 +169,22 @@ impl Frozen {
     pub fn slice(&self, range: Range<usize>) -> Option<Frozen> {
         let start = self.range.start.checked_add(range.start)?;
         let end = self.range.start.checked_add(range.end)?;
-        (start <= end && end <= self.range.end)
-            .then(|| Self { buffer: self.buffer.clone(), range: start..end })
+        (start <= end && end <= self.range.end).then(|| Self {
+            buffer: self.buffer.clone(),
+            range: start..end,
+        })
     }
 
-    /// Returns the whole original buffer, even for a slice, if no clone, operation or grant shares it. Fails for externally owned memory that was frozen read-only.
+    /// Returns the whole original buffer, even for a slice, if no clone, operation or grant shares
+    /// it. Fails for externally owned memory that was frozen read-only.
     pub fn try_unfreeze(self) -> Result<Buffer, Frozen> {
-        if matches!(self.buffer.backing, Backing::Host { is_writable: false, .. }) {
+        if matches!(
+            self.buffer.backing,
+            Backing::Host {
+                is_writable: false,
+                ..
+            }
+        ) {
             return Err(self);
         }
         let range = self.range;
@@ -153,8 +193,13 @@ impl Frozen {
 
     /// Returns whether [`Frozen::try_unfreeze`] would succeed and return exactly these bytes.
     pub(crate) fn is_unique(&self) -> bool {
-        !matches!(self.buffer.backing, Backing::Host { is_writable: false, .. })
-            && Arc::strong_count(&self.buffer) == 1
+        !matches!(
+            self.buffer.backing,
+            Backing::Host {
+                is_writable: false,
+                ..
+            }
+        ) && Arc::strong_count(&self.buffer) == 1
             && self.range == (0..self.buffer.bytes)
     }
 
@@ -194,6 +239,11 @@ impl AsRef<[u8]> for Frozen {
 
 impl fmt::Debug for Frozen {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "Frozen({} bytes at {:#x})", self.len(), self.pool_offset())
+        write!(
+            out,
+            "Frozen({} bytes at {:#x})",
+            self.len(),
+            self.pool_offset()
+        )
     }
 }

@@ -1,6 +1,8 @@
-//! Device memory, such as a GPU's, that a domain's peers can read and write. Only an RDMA device can access it, through a DMA-BUF, the kernel's mechanism for sharing memory between drivers.
+//! Device memory, such as a GPU's, that a domain's peers can read and write. Only an RDMA device
+//! can access it, through a DMA-BUF, the kernel's mechanism for sharing memory between drivers.
 //!
-//! The CPU never touches its bytes, so it has no buffers, only grants ([`crate::Connection::grant_device_read`]).
+//! The CPU never touches its bytes, so it has no buffers, only grants
+//! ([`crate::Connection::grant_device_read`]).
 //!
 //! Invariant: as in [`super::host`], the owner is dropped after the last grant and registration.
 
@@ -36,11 +38,25 @@ pub struct DeviceRegion {
 impl Pool {
     /// Makes device memory usable by this domain's connections. It is registered lazily.
     pub fn adopt_device(&self, memory: DeviceMemory) -> DeviceRegion {
-        let DeviceMemory { address, bytes, is_writable, file, offset, owner } = memory;
+        let DeviceMemory {
+            address,
+            bytes,
+            is_writable,
+            file,
+            offset,
+            owner,
+        } = memory;
         let dma_buf = DmaBuf { file, offset };
-        let host =
-            AdoptedMemory::on_device(self.shared().clone(), (address, bytes, is_writable), dma_buf, owner);
-        DeviceRegion { host, keepalive: None }
+        let host = AdoptedMemory::on_device(
+            self.shared().clone(),
+            (address, bytes, is_writable),
+            dma_buf,
+            owner,
+        );
+        DeviceRegion {
+            host,
+            keepalive: None,
+        }
     }
 
     pub(crate) fn owns_region(&self, region: &DeviceRegion) -> bool {
@@ -58,9 +74,13 @@ impl DeviceRegion {
         self.host.is_writable()
     }
 
-    /// Returns a handle to the same memory that holds `keepalive` until the handle and its grants are dropped, regardless of other handles' grants.
+    /// Returns a handle to the same memory that holds `keepalive` until the handle and its grants
+    /// are dropped, regardless of other handles' grants.
     pub fn with_keepalive(&self, keepalive: impl Send + Sync + 'static) -> Self {
-        Self { host: self.host.clone(), keepalive: Some(Arc::new(keepalive)) }
+        Self {
+            host: self.host.clone(),
+            keepalive: Some(Arc::new(keepalive)),
+        }
     }
 
     pub(crate) fn keepalive(&self) -> Option<Keepalive> {

@@ -1,15 +1,22 @@
-//! Externally owned memory that a domain's connections use directly, such as the buffers of a training job.
+//! Externally owned memory that a domain's connections use directly, such as the buffers of a
+//! training job.
 //!
-//! It is never copied into the pool. A [`HostRegion`](super::HostRegion) hands out the same [`Buffer`](super::Buffer)s and [`Frozen`](super::Frozen)s as the pool does, which can be granted and posted as usual over the providers that can reach them:
+//! It is never copied into the pool. A [`HostRegion`](super::HostRegion) hands out the same
+//! [`Buffer`](super::Buffer)s and [`Frozen`](super::Frozen)s as the pool does, which can be granted
+//! and posted as usual over the providers that can reach them:
 //!
 //! | | `shm` | `tcp` | `verbs` |
 //! |---|---|---|---|
 //! | granted for writing, target of a READ | yes | yes | yes |
 //! | granted for reading, source of a WRITE | no: a peer maps the pool and nothing else | yes | yes |
 //!
-//! It is registered with a device once, on first use, in the pool's protection domain and without remote access rights. As with the pool, a peer can access it only through a grant: an exact range, one right, one connection.
+//! It is registered with a device once, on first use, in the pool's protection domain and without
+//! remote access rights. As with the pool, a peer can access it only through a grant: an exact
+//! range, one right, one connection.
 //!
-//! Invariant: the owner is dropped after the last buffer, operation, grant, window and registration that uses its memory. So a dropped future or a caller's timeout never frees memory during a transfer.
+//! Invariant: the owner is dropped after the last buffer, operation, grant, window and registration
+//! that uses its memory. So a dropped future or a caller's timeout never frees memory during a
+//! transfer.
 #![allow(unsafe_code)] // This module describes memory by pointer and length.
 
 #[cfg(feature = "verbs")]
@@ -24,18 +31,22 @@ use std::sync::Arc;
 #[cfg(feature = "verbs")]
 use std::time::Instant;
 
-/// Base of adopted memory in the address space that peers see: beyond any pool, and not a real address. Peers tell regions apart by their grants' keys.
+/// Base of adopted memory in the address space that peers see: beyond any pool, and not a real
+/// address. Peers tell regions apart by their grants' keys.
 const OFFSET: usize = 1 << 45;
-/// Devices require an I/O address to have the same page offset as the real address, also for huge pages.
+/// Devices require an I/O address to have the same page offset as the real address, also for huge
+/// pages.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// The owner of memory that a domain may use for as long as the owner lives.
 ///
-/// Dropping the owner releases the memory. That may happen on any thread, during a transfer's completion, so it must not block.
+/// Dropping the owner releases the memory. That may happen on any thread, during a transfer's
+/// completion, so it must not block.
 ///
 /// # Safety
 ///
-/// - `bytes` bytes from `start` must be mapped and initialised until the owner is dropped, and writable if `is_writable` returns true. All three methods must always return the same values.
+/// - `bytes` bytes from `start` must be mapped and initialised until the owner is dropped, and
+///   writable if `is_writable` returns true. All three methods must always return the same values.
 pub unsafe trait HostMemory: Send + Sync + 'static {
     /// Returns the address of the first byte.
     fn start(&self) -> NonNull<u8>;
@@ -79,7 +90,8 @@ pub(crate) struct AdoptedMemory {
     _memory: Box<dyn Any + Send + Sync>,
 }
 
-// SAFETY: the pointer belongs to the owner, which is `Send` and `Sync`. Access to each byte is controlled by the buffer that covers it.
+// SAFETY: the pointer belongs to the owner, which is `Send` and `Sync`. Access to each byte is
+// controlled by the buffer that covers it.
 unsafe impl Send for AdoptedMemory {}
 // SAFETY: as above.
 unsafe impl Sync for AdoptedMemory {}

@@ -1,6 +1,8 @@
-//! A memfd that is mapped writable once and then sealed, so that it cannot be shrunk, grown or mapped writable again.
+//! A memfd that is mapped writable once and then sealed, so that it cannot be shrunk, grown or
+//! mapped writable again.
 //!
-//! Peers of the `shm` provider map the same file; the seals keep them from truncating it or writing to it.
+//! Peers of the `shm` provider map the same file; the seals keep them from truncating it or writing
+//! to it.
 #![allow(unsafe_code)] // All registered memory comes from the mmap calls here.
 
 #[cfg(feature = "verbs")]
@@ -13,8 +15,10 @@ use std::ptr::{NonNull, null_mut};
 use std::sync::Once;
 
 /// The seals that a peer requires before it maps our memory.
-pub(crate) const SEALS: SealFlags =
-    SealFlags::SHRINK.union(SealFlags::GROW).union(SealFlags::FUTURE_WRITE).union(SealFlags::SEAL);
+pub(crate) const SEALS: SealFlags = SealFlags::SHRINK
+    .union(SealFlags::GROW)
+    .union(SealFlags::FUTURE_WRITE)
+    .union(SealFlags::SEAL);
 
 /// The requested huge page size.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
@@ -27,18 +31,22 @@ pub(crate) struct Mapping {
     file: OwnedFd,
 }
 
-// SAFETY: the mapping is plain memory, valid on every thread until `drop` unmaps it. Access to each byte is controlled by the owner of that part (`Buffer`, `shm::Control`).
+// SAFETY: the mapping is plain memory, valid on every thread until `drop` unmaps it. Access to each
+// byte is controlled by the owner of that part (`Buffer`, `shm::Control`).
 unsafe impl Send for Mapping {}
 // SAFETY: as above; `Mapping` itself hands out only the base address.
 unsafe impl Sync for Mapping {}
 
 impl Mapping {
-    /// Maps `bytes` of zeroed memory (a positive multiple of the page size), shown as `name` in `/proc/PID/maps`. Pages become resident on first access.
+    /// Maps `bytes` of zeroed memory (a positive multiple of the page size), shown as `name` in
+    /// `/proc/PID/maps`. Pages become resident on first access.
     pub(crate) fn create(name: &str, bytes: usize) -> io::Result<Self> {
         Self::with_flags(name, bytes, MemfdFlags::empty())
     }
 
-    /// Like `create`, but requests transparent huge pages. By default the kernel does not use them for shared memory (see `shmem_enabled` in Linux's Documentation/admin-guide/mm/transhuge.rst).
+    /// Like `create`, but requests transparent huge pages. By default the kernel does not use them
+    /// for shared memory (see `shmem_enabled` in Linux's
+    /// Documentation/admin-guide/mm/transhuge.rst).
     pub(crate) fn create_large(name: &str, bytes: usize) -> io::Result<Self> {
         let mapping = Self::create(name, bytes)?;
         mapping.advise_huge_pages();
@@ -51,15 +59,25 @@ impl Mapping {
 
     /// Like `create_large`, with each partition preferring its NUMA node.
     #[cfg(feature = "verbs")]
-    pub(super) fn create_near(name: &str, bytes: usize, parts: &[NumaPartition]) -> io::Result<Self> {
+    pub(super) fn create_near(
+        name: &str,
+        bytes: usize,
+        parts: &[NumaPartition],
+    ) -> io::Result<Self> {
         let mapping = Self::create_large(name, bytes)?;
         parts.iter().for_each(|part| mapping.prefer_node(part));
         Ok(mapping)
     }
 
-    /// Like `create_near`, but uses reserved huge pages if there are enough, which speeds up address translation for devices and CPUs. Such memory is fully resident immediately, and `shm` peers reject it.
+    /// Like `create_near`, but uses reserved huge pages if there are enough, which speeds up
+    /// address translation for devices and CPUs. Such memory is fully resident immediately, and
+    /// `shm` peers reject it.
     #[cfg(feature = "verbs")]
-    pub(super) fn create_for_devices(name: &str, bytes: usize, parts: &[NumaPartition]) -> io::Result<Self> {
+    pub(super) fn create_for_devices(
+        name: &str,
+        bytes: usize,
+        parts: &[NumaPartition],
+    ) -> io::Result<Self> {
         Self::with_huge_pages(name, bytes, parts).or_else(|error| {
             tracing::debug!(%error, "no reserved huge pages are available");
             Self::create_near(name, bytes, parts)
@@ -81,11 +99,18 @@ impl Mapping {
         Ok(mapping)
     }
 
-    /// Faults in all pages now. Until then huge pages are only reserved, and touching one raises SIGBUS if the cgroup allows none. `fallocate` would ignore the preferred NUMA node.
+    /// Faults in all pages now. Until then huge pages are only reserved, and touching one raises
+    /// SIGBUS if the cgroup allows none. `fallocate` would ignore the preferred NUMA node.
     #[cfg(feature = "verbs")]
     fn populate(&self) -> io::Result<()> {
         // SAFETY: the range is this mapping, and the advice changes no contents.
-        unsafe { madvise(self.base.as_ptr().cast(), self.bytes, Advice::LinuxPopulateWrite)? };
+        unsafe {
+            madvise(
+                self.base.as_ptr().cast(),
+                self.bytes,
+                Advice::LinuxPopulateWrite,
+            )?
+        };
         Ok(())
     }
 
@@ -93,9 +118,18 @@ impl Mapping {
     #[cfg(any(test, feature = "verbs"))]
     fn is_sealed(&self) -> bool {
         let access = ProtFlags::READ | ProtFlags::WRITE;
-        // SAFETY: a fresh mapping at an address that the kernel chooses, if it grants one; it is never touched.
-        let Ok(writable) = (unsafe { mmap(null_mut(), self.bytes, access, MapFlags::SHARED, &self.file, 0) })
-        else {
+        // SAFETY: a fresh mapping at an address that the kernel chooses, if it grants one; it is
+        // never touched.
+        let Ok(writable) = (unsafe {
+            mmap(
+                null_mut(),
+                self.bytes,
+                access,
+                MapFlags::SHARED,
+                &self.file,
+                0,
+            )
+        }) else {
             return true;
         };
         // SAFETY: this is the mapping created above, to which there are no references.
@@ -110,7 +144,14 @@ impl Mapping {
         ftruncate(&file, bytes as u64)?;
         // SAFETY: a fresh mapping at an address that the kernel chooses; nothing is overlaid.
         let base = unsafe {
-            mmap(null_mut(), bytes, ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED, &file, 0)?
+            mmap(
+                null_mut(),
+                bytes,
+                ProtFlags::READ | ProtFlags::WRITE,
+                MapFlags::SHARED,
+                &file,
+                0,
+            )?
         };
         let base = NonNull::new(base.cast::<u8>()).ok_or(io::ErrorKind::OutOfMemory)?;
         let mapping = Self { base, bytes, file };
@@ -121,26 +162,39 @@ impl Mapping {
     /// Requests transparent huge pages. Failure only costs performance.
     fn advise_huge_pages(&self) {
         // SAFETY: the range is this mapping, and the advice changes no contents.
-        let advised = unsafe { madvise(self.base.as_ptr().cast(), self.bytes, Advice::LinuxHugepage) };
+        let advised =
+            unsafe { madvise(self.base.as_ptr().cast(), self.bytes, Advice::LinuxHugepage) };
         if let Err(error) = advised {
             tracing::debug!(%error, "failed to enable huge pages for registered memory");
         }
     }
 
-    /// Sets the preferred NUMA node for a partition, whose pages must not be resident yet. Failure only costs performance.
+    /// Sets the preferred NUMA node for a partition, whose pages must not be resident yet. Failure
+    /// only costs performance.
     #[cfg(feature = "verbs")]
     fn prefer_node(&self, part: &NumaPartition) {
         const PREFERRED: libc::c_long = 1; // MPOL_PREFERRED of linux/mempolicy.h
         let mut nodes = [0u64; 16];
         let (node, within) = (part.node, part.bytes());
-        let Some(word) = nodes.get_mut(node / 64) else { return };
+        let Some(word) = nodes.get_mut(node / 64) else {
+            return;
+        };
         *word = 1 << (node % 64);
         let bits = nodes.len() * 64 + 1;
         debug_assert!(within.end <= self.bytes);
         let start = self.base.as_ptr().wrapping_add(within.start);
-        // SAFETY: the range is inside this mapping, the mask has the stated length, and a policy changes no contents.
+        // SAFETY: the range is inside this mapping, the mask has the stated length, and a policy
+        // changes no contents.
         let set = unsafe {
-            libc::syscall(libc::SYS_mbind, start, within.len(), PREFERRED, nodes.as_ptr(), bits, 0)
+            libc::syscall(
+                libc::SYS_mbind,
+                start,
+                within.len(),
+                PREFERRED,
+                nodes.as_ptr(),
+                bits,
+                0,
+            )
         };
         if set != 0 {
             tracing::debug!(node, error = %io::Error::last_os_error(), "failed to set the preferred NUMA node");
@@ -167,14 +221,16 @@ fn log_huge_page_hint() {
     let setting = std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/shmem_enabled");
     if setting.is_ok_and(|setting| setting.contains("[never]") || setting.contains("[deny]")) {
         tracing::info!(
-            "registered memory is not using huge pages; enable them with: echo advise > /sys/kernel/mm/transparent_hugepage/shmem_enabled"
+            "registered memory is not using huge pages; enable them with: echo advise > \
+             /sys/kernel/mm/transparent_hugepage/shmem_enabled"
         );
     }
 }
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: mapped in `create` with this base and length, and unmapped only here, after all its buffers are gone.
+        // SAFETY: mapped in `create` with this base and length, and unmapped only here, after all
+        // its buffers are gone.
         if let Err(error) = unsafe { munmap(self.base.as_ptr().cast(), self.bytes) } {
             tracing::error!(%error, "failed to unmap registered memory");
         }
@@ -199,7 +255,10 @@ mod tests {
             let mapping = Mapping::create_for_devices(
                 "tenfour-test",
                 bytes,
-                &[NumaPartition { node: 0, pages: 0..pages }],
+                &[NumaPartition {
+                    node: 0,
+                    pages: 0..pages,
+                }],
             )
             .unwrap();
             assert!(mapping.is_sealed() && mapping.bytes() == bytes);
@@ -210,8 +269,20 @@ mod tests {
         let open = unsafe {
             let file = memfd_create("tenfour-open", MemfdFlags::CLOEXEC).unwrap();
             ftruncate(&file, 4096).unwrap();
-            let base = mmap(null_mut(), 4096, ProtFlags::READ, MapFlags::SHARED, &file, 0).unwrap();
-            Mapping { base: NonNull::new(base.cast()).unwrap(), bytes: 4096, file }
+            let base = mmap(
+                null_mut(),
+                4096,
+                ProtFlags::READ,
+                MapFlags::SHARED,
+                &file,
+                0,
+            )
+            .unwrap();
+            Mapping {
+                base: NonNull::new(base.cast()).unwrap(),
+                bytes: 4096,
+                file,
+            }
         };
         assert!(!open.is_sealed(), "an unsealed mapping must be detected");
     }
@@ -224,7 +295,14 @@ mod tests {
         assert!(rustix::io::pwrite(mapping.file(), b"x", 0).is_err());
         // SAFETY: a fresh mapping, if the kernel wrongly granted it; it is never touched.
         let writable = unsafe {
-            mmap(null_mut(), 8192, ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED, mapping.file(), 0)
+            mmap(
+                null_mut(),
+                8192,
+                ProtFlags::READ | ProtFlags::WRITE,
+                MapFlags::SHARED,
+                mapping.file(),
+                0,
+            )
         };
         assert!(writable.is_err());
     }

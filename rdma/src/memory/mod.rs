@@ -1,8 +1,12 @@
-//! Registered memory: one mapping, divided into buffers whose types control access. Externally owned memory ([`host`]) uses the same types.
+//! Registered memory: one mapping, divided into buffers whose types control access. Externally
+//! owned memory ([`host`]) uses the same types.
 //!
-//! A [`Buffer`] is unique and writable, and a [`Frozen`] is shared and immutable. Each returns to its [`Pool`] when its last owner drops it; operations and grants count as owners. This module knows nothing about peers.
+//! A [`Buffer`] is unique and writable, and a [`Frozen`] is shared and immutable. Each returns to
+//! its [`Pool`] when its last owner drops it; operations and grants count as owners. This module
+//! knows nothing about peers.
 //!
-//! Invariant: at any time, each byte of the mapping belongs to at most one `Buffer`, or to the `Frozen`s made from it.
+//! Invariant: at any time, each byte of the mapping belongs to at most one `Buffer`, or to the
+//! `Frozen`s made from it.
 
 mod allocator;
 mod buffer;

@@ -1,6 +1,7 @@
 //! A pool's pages, leased in FIFO order.
 //!
-//! The queue is deliberately fair: a waiting large lease is served before later, smaller ones, so that it cannot starve.
+//! The queue is deliberately fair: a waiting large lease is served before later, smaller ones, so
+//! that it cannot starve.
 //!
 //! Invariant: while a lease waits, no later one gets memory.
 
@@ -81,7 +82,11 @@ impl Pages {
     /// Aliases the pages, for planted bugs only. They return to the pool with the original.
     #[cfg(feature = "planted-bugs")]
     pub(super) fn duplicate_unsound(&self) -> Self {
-        Self { pool: Arc::clone(&self.pool), first: self.first, count: 0 }
+        Self {
+            pool: Arc::clone(&self.pool),
+            first: self.first,
+            count: 0,
+        }
     }
 }
 
@@ -92,7 +97,8 @@ impl Drop for Pages {
 }
 
 impl PagePool {
-    /// Creates a pool of at least `bytes`, partitioned over the NUMA `nodes`. `map` creates the memory.
+    /// Creates a pool of at least `bytes`, partitioned over the NUMA `nodes`. `map` creates the
+    /// memory.
     pub(super) fn create(
         bytes: usize,
         nodes: &[usize],
@@ -100,10 +106,15 @@ impl PagePool {
     ) -> io::Result<Arc<Self>> {
         let pages = bytes.div_ceil(PAGE_BYTES).max(1);
         let count = u32::try_from(pages).map_err(|_| io::ErrorKind::InvalidInput)?;
-        let bytes = pages.checked_mul(PAGE_BYTES).ok_or(io::ErrorKind::InvalidInput)?;
+        let bytes = pages
+            .checked_mul(PAGE_BYTES)
+            .ok_or(io::ErrorKind::InvalidInput)?;
         let parts = partition(count, nodes);
         let mapping = map(bytes, &parts)?;
-        let state = Mutex::new(State { allocator: Allocator::new(count), waiters: VecDeque::new() });
+        let state = Mutex::new(State {
+            allocator: Allocator::new(count),
+            waiters: VecDeque::new(),
+        });
         let (has_waiters, reclaim) = (AtomicBool::new(false), OnceLock::new());
         Ok(Arc::new(Self {
             mapping,
@@ -115,7 +126,8 @@ impl PagePool {
         }))
     }
 
-    /// Leases `count` pages if they are free and no other lease is waiting. Prefers the NUMA node `near`, or else the caller's.
+    /// Leases `count` pages if they are free and no other lease is waiting. Prefers the NUMA node
+    /// `near`, or else the caller's.
     pub(super) fn try_lease(self: &Arc<Self>, count: u32, near: Option<usize>) -> Option<Pages> {
         self.try_allocate(count, near).or_else(|| {
             self.reclaim();
@@ -129,11 +141,17 @@ impl PagePool {
             return None;
         }
         let first = self.allocate(&mut state, count, near)?;
-        Some(Pages { pool: self.clone(), first, count })
+        Some(Pages {
+            pool: self.clone(),
+            first,
+            count,
+        })
     }
 
     fn allocate(&self, state: &mut State, count: u32, near: Option<usize>) -> Option<u32> {
-        let within = self.part(near).and_then(|part| state.allocator.allocate_within(count, &part.pages));
+        let within = self
+            .part(near)
+            .and_then(|part| state.allocator.allocate_within(count, &part.pages));
         within.or_else(|| state.allocator.allocate(count))
     }
 
@@ -145,7 +163,8 @@ impl PagePool {
         self.parts.iter().find(|part| part.node == node)
     }
 
-    /// Leases `count` pages, waiting in FIFO order; dropping the future leaves the queue. A lease that has to wait ignores NUMA preferences.
+    /// Leases `count` pages, waiting in FIFO order; dropping the future leaves the queue. A lease
+    /// that has to wait ignores NUMA preferences.
     pub(super) async fn lease(
         self: &Arc<Self>,
         count: u32,
@@ -156,7 +175,11 @@ impl PagePool {
             if state.waiters.is_empty()
                 && let Some(first) = self.allocate(&mut state, count, near)
             {
-                return Ok(Pages { pool: self.clone(), first, count });
+                return Ok(Pages {
+                    pool: self.clone(),
+                    first,
+                    count,
+                });
             }
             if state.waiters.len() >= WAITERS_MAX {
                 return Err(LeaseError::Overloaded);
@@ -166,10 +189,14 @@ impl PagePool {
             self.has_waiters.store(true, Ordering::Release);
             granted
         };
-        let mut guard = WaitGuard { pool: self, granted: Some(granted) };
+        let mut guard = WaitGuard {
+            pool: self,
+            granted: Some(granted),
+        };
         self.reclaim();
         match guard.granted.as_mut() {
-            // The sender is never dropped unused: it is in the queue of a pool that `self` keeps alive.
+            // The sender is never dropped unused: it is in the queue of a pool that `self` keeps
+            // alive.
             Some(granted) => granted.await.map_err(|_| LeaseError::Overloaded),
             None => Err(LeaseError::Overloaded),
         }
@@ -185,7 +212,8 @@ impl PagePool {
         self.has_waiters.load(Ordering::Acquire)
     }
 
-    /// Sets the callback for memory shortages, which may release the buffers of completed operations. Can be set only once.
+    /// Sets the callback for memory shortages, which may release the buffers of completed
+    /// operations. Can be set only once.
     pub(super) fn on_shortage(&self, reclaim: impl Fn() + Send + Sync + 'static) {
         // Cannot fail, since a pool belongs to a single domain.
         let _ = self.reclaim.set(Box::new(reclaim));
@@ -215,7 +243,14 @@ impl PagePool {
             }
             match state.allocator.allocate(waiter.count) {
                 Some(first) => {
-                    served.push((waiter.grant, Pages { pool: self.clone(), first, count: waiter.count }));
+                    served.push((
+                        waiter.grant,
+                        Pages {
+                            pool: self.clone(),
+                            first,
+                            count: waiter.count,
+                        },
+                    ));
                 }
                 None => {
                     state.waiters.push_front(waiter);
@@ -223,12 +258,14 @@ impl PagePool {
                 }
             }
         }
-        self.has_waiters.store(!state.waiters.is_empty(), Ordering::Release);
+        self.has_waiters
+            .store(!state.waiters.is_empty(), Ordering::Release);
         served
     }
 }
 
-/// Must be called outside the lock: the pages of a cancelled waiter are dropped here, which takes the lock again.
+/// Must be called outside the lock: the pages of a cancelled waiter are dropped here, which takes
+/// the lock again.
 fn wake_waiters(served: Vec<(oneshot::Sender<Pages>, Pages)>) {
     for (grant, pages) in served {
         drop(grant.send(pages));

@@ -1,6 +1,7 @@
 //! NUMA partitions of a pool: an equal share on each node that has a device.
 //!
-//! The pool remains a single mapping, with one registration per device. With a single node there is one partition, which allocation ignores.
+//! The pool remains a single mapping, with one registration per device. With a single node there is
+//! one partition, which allocation ignores.
 
 #[cfg(feature = "verbs")]
 use super::PAGE_BYTES;
@@ -26,11 +27,16 @@ impl NumaPartition {
 
 /// Divides `pages` among `nodes`.
 pub(super) fn partition(pages: u32, nodes: &[usize]) -> Vec<NumaPartition> {
-    let each = pages.div_ceil(nodes.len().max(1) as u32).next_multiple_of(HUGE_PAGE_PAGES);
+    let each = pages
+        .div_ceil(nodes.len().max(1) as u32)
+        .next_multiple_of(HUGE_PAGE_PAGES);
     let at = |number: u32| number.saturating_mul(each).min(pages);
     (0..)
         .zip(nodes)
-        .map(|(number, node)| NumaPartition { node: *node, pages: at(number)..at(number + 1) })
+        .map(|(number, node)| NumaPartition {
+            node: *node,
+            pages: at(number)..at(number + 1),
+        })
         .collect()
 }
 
@@ -41,9 +47,21 @@ mod tests {
     #[test]
     fn partitions_are_huge_page_aligned() {
         let part = |node, pages| NumaPartition { node, pages };
-        assert_eq!(partition(4096, &[0, 2]), [part(0, 0..2048), part(2, 2048..4096)]);
-        assert_eq!(partition(1000, &[0, 1]), [part(0, 0..512), part(1, 512..1000)]);
-        assert_eq!(partition(100, &[0, 1]), [part(0, 0..100), part(1, 100..100)]);
-        assert_eq!((partition(7, &[3]), partition(7, &[])), (vec![part(3, 0..7)], Vec::new()));
+        assert_eq!(
+            partition(4096, &[0, 2]),
+            [part(0, 0..2048), part(2, 2048..4096)]
+        );
+        assert_eq!(
+            partition(1000, &[0, 1]),
+            [part(0, 0..512), part(1, 512..1000)]
+        );
+        assert_eq!(
+            partition(100, &[0, 1]),
+            [part(0, 0..100), part(1, 100..100)]
+        );
+        assert_eq!(
+            (partition(7, &[3]), partition(7, &[])),
+            (vec![part(3, 0..7)], Vec::new())
+        );
     }
 }

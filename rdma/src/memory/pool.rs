@@ -29,17 +29,22 @@ impl Pool {
         bytes: usize,
         nodes: impl IntoIterator<Item = usize>,
     ) -> io::Result<Self> {
-        Self::with_partitions(bytes, nodes, |bytes, parts| Mapping::create_near(name, bytes, parts))
+        Self::with_partitions(bytes, nodes, |bytes, parts| {
+            Mapping::create_near(name, bytes, parts)
+        })
     }
 
-    /// Like `create_near`, but uses reserved huge pages if there are enough. `shm` peers cannot map it.
+    /// Like `create_near`, but uses reserved huge pages if there are enough. `shm` peers cannot map
+    /// it.
     #[cfg(feature = "verbs")]
     pub(crate) fn create_for_devices(
         name: &str,
         bytes: usize,
         nodes: impl IntoIterator<Item = usize>,
     ) -> io::Result<Self> {
-        Self::with_partitions(bytes, nodes, |bytes, parts| Mapping::create_for_devices(name, bytes, parts))
+        Self::with_partitions(bytes, nodes, |bytes, parts| {
+            Mapping::create_for_devices(name, bytes, parts)
+        })
     }
 
     fn with_partitions(
@@ -48,26 +53,41 @@ impl Pool {
         map: impl FnOnce(usize, &[NumaPartition]) -> io::Result<Mapping>,
     ) -> io::Result<Self> {
         let nodes: Vec<usize> = nodes.into_iter().collect();
-        Ok(Self { shared: PagePool::create(bytes, &nodes, map)?, near: None })
+        Ok(Self {
+            shared: PagePool::create(bytes, &nodes, map)?,
+            near: None,
+        })
     }
 
     /// Returns a handle to the same pool that prefers the given NUMA node.
     #[cfg(feature = "verbs")]
     pub(crate) fn near(&self, node: Option<usize>) -> Self {
-        Self { shared: self.shared.clone(), near: node }
+        Self {
+            shared: self.shared.clone(),
+            near: node,
+        }
     }
 
     /// Leases a buffer of `bytes` if there is space and no other lease is waiting.
     pub fn try_lease(&self, bytes: usize) -> Option<Buffer> {
         let pages = self.pages_for(bytes)?;
-        Some(Buffer::from_pool(self.shared.try_lease(pages, self.near)?, bytes))
+        Some(Buffer::from_pool(
+            self.shared.try_lease(pages, self.near)?,
+            bytes,
+        ))
     }
 
     /// Leases a buffer of `bytes`, waiting in FIFO order. Dropping the future leaves the queue.
     pub async fn lease(&self, bytes: usize) -> Result<Buffer, LeaseError> {
-        let too_large = LeaseError::LargerThanPool { bytes, capacity_bytes: self.capacity_bytes() };
+        let too_large = LeaseError::LargerThanPool {
+            bytes,
+            capacity_bytes: self.capacity_bytes(),
+        };
         let pages = self.pages_for(bytes).ok_or(too_large)?;
-        Ok(Buffer::from_pool(self.shared.lease(pages, self.near).await?, bytes))
+        Ok(Buffer::from_pool(
+            self.shared.lease(pages, self.near).await?,
+            bytes,
+        ))
     }
 
     /// Returns the number of pages for `bytes`, or `None` if that exceeds the pool.
@@ -97,7 +117,8 @@ impl Pool {
         self.shared.has_waiters()
     }
 
-    /// Sets the callback for memory shortages, which may release the buffers of completed operations. Can be set only once.
+    /// Sets the callback for memory shortages, which may release the buffers of completed
+    /// operations. Can be set only once.
     pub(crate) fn on_shortage(&self, reclaim: impl Fn() + Send + Sync + 'static) {
         self.shared.on_shortage(reclaim);
     }
@@ -121,7 +142,12 @@ impl Pool {
 
 impl fmt::Debug for Pool {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "Pool({} of {} bytes free)", self.free_bytes(), self.capacity_bytes())
+        write!(
+            out,
+            "Pool({} of {} bytes free)",
+            self.free_bytes(),
+            self.capacity_bytes()
+        )
     }
 }
 
@@ -139,7 +165,10 @@ mod tests {
         let first = pool.lease(3 * PAGE_BYTES).await.unwrap();
         let mut large = Box::pin(pool.lease(4 * PAGE_BYTES));
         assert!(timeout(SOON, &mut large).await.is_err());
-        assert!(pool.try_lease(1).is_none(), "a free page must not bypass a waiting lease");
+        assert!(
+            pool.try_lease(1).is_none(),
+            "a free page must not bypass a waiting lease"
+        );
         let mut small = Box::pin(pool.lease(1));
         assert!(timeout(SOON, &mut small).await.is_err());
         drop(first);
@@ -215,7 +244,12 @@ mod tests {
         let base = format!("{:x}-", pool.mapping().base().as_ptr() as usize);
         let entry = maps.lines().skip_while(|line| !line.starts_with(&base));
         let rss = entry.skip(1).find(|line| line.starts_with("Rss:")).unwrap();
-        rss.split_whitespace().nth(1).unwrap().parse::<usize>().unwrap() << 10
+        rss.split_whitespace()
+            .nth(1)
+            .unwrap()
+            .parse::<usize>()
+            .unwrap()
+            << 10
     }
 
     #[tokio::test]
@@ -228,6 +262,9 @@ mod tests {
             small.fill(1);
         }
         let resident = resident_bytes(&pool);
-        assert!((8 << 20..24 << 20).contains(&resident), "{resident} bytes resident");
+        assert!(
+            (8 << 20..24 << 20).contains(&resident),
+            "{resident} bytes resident"
+        );
     }
 }

@@ -20,10 +20,14 @@ pub struct HostRegion {
 impl Pool {
     /// Makes externally owned memory usable by this domain's connections. It is registered lazily.
     pub fn adopt(&self, memory: impl HostMemory) -> HostRegion {
-        HostRegion { host: AdoptedMemory::new(self.shared().clone(), memory), keepalive: None }
+        HostRegion {
+            host: AdoptedMemory::new(self.shared().clone(), memory),
+            keepalive: None,
+        }
     }
 
-    /// Wraps a heap allocation in a buffer. When its last owner is dropped, it is freed instead of joining the pool.
+    /// Wraps a heap allocation in a buffer. When its last owner is dropped, it is freed instead of
+    /// joining the pool.
     pub fn adopt_bytes(&self, bytes: Box<[u8]>) -> Buffer {
         let count = bytes.len();
         let region = self.adopt(LeakedBox(NonNull::from(Box::leak(bytes))));
@@ -52,9 +56,13 @@ impl HostRegion {
         self.host.start()
     }
 
-    /// Returns a handle to the same memory that holds `keepalive` until the handle and its buffers are dropped, regardless of other handles' buffers.
+    /// Returns a handle to the same memory that holds `keepalive` until the handle and its buffers
+    /// are dropped, regardless of other handles' buffers.
     pub fn holding(&self, keepalive: impl Send + Sync + 'static) -> Self {
-        Self { host: self.host.clone(), keepalive: Some(Arc::new(keepalive)) }
+        Self {
+            host: self.host.clone(),
+            keepalive: Some(Arc::new(keepalive)),
+        }
     }
 
     /// Returns whether any clone, buffer, operation or grant still uses the memory.
@@ -62,28 +70,52 @@ impl HostRegion {
         Arc::strong_count(&self.host) > 1
     }
 
-    /// Returns a writable buffer for `range`, or `None` if it is out of bounds or the memory is read-only.
+    /// Returns a writable buffer for `range`, or `None` if it is out of bounds or the memory is
+    /// read-only.
     ///
     /// # Safety
     ///
-    /// Nothing else may access these bytes until the buffer, and everything made from it, is dropped. If that cannot be prevented, their contents are unspecified; no memory management decision ever depends on them.
+    /// Nothing else may access these bytes until the buffer, and everything made from it, is
+    /// dropped. If that cannot be prevented, their contents are unspecified; no memory management
+    /// decision ever depends on them.
     pub unsafe fn buffer(&self, range: Range<usize>) -> Option<Buffer> {
-        let bytes = self.checked_len(&range).filter(|_| self.host.is_writable())?;
-        Some(Buffer::from_host(self.host.clone(), range.start, bytes, true, self.keepalive.clone()))
+        let bytes = self
+            .checked_len(&range)
+            .filter(|_| self.host.is_writable())?;
+        Some(Buffer::from_host(
+            self.host.clone(),
+            range.start,
+            bytes,
+            true,
+            self.keepalive.clone(),
+        ))
     }
 
     /// Returns a read-only view of `range`, or `None` if it is out of bounds.
     ///
     /// # Safety
     ///
-    /// As for [`HostRegion::buffer`]: nothing may write to these bytes until the view and all its clones are dropped.
+    /// As for [`HostRegion::buffer`]: nothing may write to these bytes until the view and all its
+    /// clones are dropped.
     pub unsafe fn frozen(&self, range: Range<usize>) -> Option<Frozen> {
         let bytes = self.checked_len(&range)?;
-        Some(Buffer::from_host(self.host.clone(), range.start, bytes, false, self.keepalive.clone()).freeze())
+        Some(
+            Buffer::from_host(
+                self.host.clone(),
+                range.start,
+                bytes,
+                false,
+                self.keepalive.clone(),
+            )
+            .freeze(),
+        )
     }
 
     fn checked_len(&self, range: &Range<usize>) -> Option<usize> {
-        range.end.checked_sub(range.start).filter(|_| range.end <= self.host.bytes())
+        range
+            .end
+            .checked_sub(range.start)
+            .filter(|_| range.end <= self.host.bytes())
     }
 }
 
@@ -159,7 +191,14 @@ mod tests {
     fn tracked(is_writable: bool) -> (DropTracker, Arc<AtomicBool>) {
         let dropped = Arc::new(AtomicBool::new(false));
         let bytes = LeakedBox(NonNull::from(Box::leak(vec![3u8; 100].into_boxed_slice())));
-        (DropTracker { bytes, is_writable, dropped: dropped.clone() }, dropped)
+        (
+            DropTracker {
+                bytes,
+                is_writable,
+                dropped: dropped.clone(),
+            },
+            dropped,
+        )
     }
 
     #[test]
@@ -191,12 +230,21 @@ mod tests {
         let keepalive = Arc::new(());
         let borrowed = region.holding(keepalive.clone());
         // SAFETY: nothing else accesses the memory.
-        let (part, other) = unsafe { (borrowed.buffer(0..10).unwrap(), region.buffer(10..20).unwrap()) };
+        let (part, other) = unsafe {
+            (
+                borrowed.buffer(0..10).unwrap(),
+                region.buffer(10..20).unwrap(),
+            )
+        };
         drop(borrowed);
         let slice = part.freeze().slice(2..4).unwrap();
         assert_eq!(Arc::strong_count(&keepalive), 2);
         drop(slice);
-        assert_eq!(Arc::strong_count(&keepalive), 1, "the other buffer does not hold the keepalive");
+        assert_eq!(
+            Arc::strong_count(&keepalive),
+            1,
+            "the other buffer does not hold the keepalive"
+        );
         drop(other);
     }
 
@@ -210,7 +258,9 @@ mod tests {
             assert!(region.buffer(0..1).is_none());
             assert!(
                 region.frozen(90..101).is_none()
-                    && region.frozen(std::ops::Range { start: 9, end: 8 }).is_none()
+                    && region
+                        .frozen(std::ops::Range { start: 9, end: 8 })
+                        .is_none()
             );
             let frozen = region.frozen(0..100).unwrap();
             assert_eq!(&frozen[..], &[3; 100]);
@@ -220,7 +270,10 @@ mod tests {
 
     #[test]
     fn boxed_bytes_become_a_domain_buffer() {
-        let (pool, other) = (Pool::create("test", 4096).unwrap(), Pool::create("other", 4096).unwrap());
+        let (pool, other) = (
+            Pool::create("test", 4096).unwrap(),
+            Pool::create("other", 4096).unwrap(),
+        );
         let buffer = pool.adopt_bytes(Box::from(*b"hello"));
         assert_eq!(&buffer[..], b"hello");
         assert!(pool.owns(&buffer) && !other.owns(&buffer));

@@ -1,4 +1,5 @@
-//! The control block through which one end of a connection publishes its state. Only its owner writes it, and only the peer reads it.
+//! The control block through which one end of a connection publishes its state. Only its owner
+//! writes it, and only the peer reads it.
 //!
 //! ```text
 //! 0    produced    total bytes of descriptors written to the ring
@@ -11,7 +12,8 @@
 //! 4096 ring        RING_BYTES, indexed by position modulo RING_BYTES
 //! ```
 //!
-//! Each word has its own cache line. There is no consumer index: an entry is free once its operation is completed.
+//! Each word has its own cache line. There is no consumer index: an entry is free once its
+//! operation is completed.
 
 use super::peer::PeerMapping;
 use crate::memory::Mapping;
@@ -50,7 +52,9 @@ pub(super) struct OwnControl {
 
 impl OwnControl {
     pub(super) fn create() -> io::Result<Self> {
-        Ok(Self { mapping: Mapping::create("tenfour-connection", CONTROL_BYTES)? })
+        Ok(Self {
+            mapping: Mapping::create("tenfour-connection", CONTROL_BYTES)?,
+        })
     }
 
     pub(super) fn load(&self, word: ControlWord) -> u64 {
@@ -66,13 +70,15 @@ impl OwnControl {
         self.word(word).fetch_max(value, Ordering::AcqRel);
     }
 
-    /// Copies into the ring. The caller must hold the ring's lock, and have checked that the peer has consumed these bytes.
+    /// Copies into the ring. The caller must hold the ring's lock, and have checked that the peer
+    /// has consumed these bytes.
     pub(super) fn write_ring(&self, position: u64, bytes: &[u8]) {
         let start = (position % RING_BYTES) as usize;
         let (head, tail) = bytes.split_at(bytes.len().min(RING_BYTES as usize - start));
         for (start, part) in [(start, head), (0, &tail[..tail.len().min(start)])] {
-            // SAFETY: `start + part.len() <= RING_BYTES` by the split, so that the target lies in our mapping; no Rust
-            // reference to ring bytes exists anywhere (the peer copies them out with raw pointers).
+            // SAFETY: `start + part.len() <= RING_BYTES` by the split, so that the target lies in
+            // our mapping; no Rust reference to ring bytes exists anywhere (the peer copies them
+            // out with raw pointers).
             unsafe {
                 let target = self.mapping.base().as_ptr().add(RING_OFFSET + start);
                 std::ptr::copy_nonoverlapping(part.as_ptr(), target, part.len());
@@ -85,8 +91,8 @@ impl OwnControl {
     }
 
     fn word(&self, word: ControlWord) -> &AtomicU64 {
-        // SAFETY: every `ControlWord` is an 8-byte aligned offset inside the mapping, which lives as long as `self`, and these
-        // bytes are accessed as atomics only.
+        // SAFETY: every `ControlWord` is an 8-byte aligned offset inside the mapping, which lives
+        // as long as `self`, and these bytes are accessed as atomics only.
         unsafe { AtomicU64::from_ptr(self.mapping.base().as_ptr().add(word as usize).cast()) }
     }
 }
@@ -98,11 +104,14 @@ pub(super) struct PeerControl {
 
 impl PeerControl {
     pub(super) fn map(file: BorrowedFd<'_>) -> io::Result<Self> {
-        Ok(Self { mapping: PeerMapping::map(file, CONTROL_BYTES)? })
+        Ok(Self {
+            mapping: PeerMapping::map(file, CONTROL_BYTES)?,
+        })
     }
 
     pub(super) fn load(&self, word: ControlWord) -> u64 {
-        // SAFETY: as in `OwnControl::word`; the memory is mapped read-only, which an atomic load of 8 bytes allows.
+        // SAFETY: as in `OwnControl::word`; the memory is mapped read-only, which an atomic load of
+        // 8 bytes allows.
         unsafe { AtomicU64::from_ptr(self.mapping.base().as_ptr().add(word as usize).cast()) }
             .load(Ordering::Acquire)
     }

@@ -1,4 +1,5 @@
-//! Ring descriptors: 40 bytes, little-endian. A SEND's message follows its descriptor, padded to 8 bytes.
+//! Ring descriptors: 40 bytes, little-endian. A SEND's message follows its descriptor, padded to 8
+//! bytes.
 //!
 //! ```text
 //! 0 kind   1 flags (bit 0: has immediate)   2..4 zero   4..8 bytes   8..16 key
@@ -10,9 +11,21 @@ pub(crate) const DESCRIPTOR_BYTES: usize = 40;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Descriptor {
-    Write { key: u64, address: u64, bytes: u32, offset: u64, immediate: Option<u32> },
-    Read { key: u64, address: u64, bytes: u32 },
-    Send { bytes: u32 },
+    Write {
+        key: u64,
+        address: u64,
+        bytes: u32,
+        offset: u64,
+        immediate: Option<u32>,
+    },
+    Read {
+        key: u64,
+        address: u64,
+        bytes: u32,
+    },
+    Send {
+        bytes: u32,
+    },
 }
 
 impl Descriptor {
@@ -27,10 +40,26 @@ impl Descriptor {
 
     pub(crate) fn encode(self) -> [u8; DESCRIPTOR_BYTES] {
         let (kind, flags, bytes, key, address, offset, word) = match self {
-            Self::Write { key, address, bytes, offset, immediate } => {
-                (1, u8::from(immediate.is_some()), bytes, key, address, offset, immediate.unwrap_or(0))
-            }
-            Self::Read { key, address, bytes } => (2, 0, bytes, key, address, 0, 0),
+            Self::Write {
+                key,
+                address,
+                bytes,
+                offset,
+                immediate,
+            } => (
+                1,
+                u8::from(immediate.is_some()),
+                bytes,
+                key,
+                address,
+                offset,
+                immediate.unwrap_or(0),
+            ),
+            Self::Read {
+                key,
+                address,
+                bytes,
+            } => (2, 0, bytes, key, address, 0, 0),
             Self::Send { bytes } => (3, 0, bytes, 0, 0, 0, 0),
         };
         let mut encoded = [0; DESCRIPTOR_BYTES];
@@ -53,8 +82,18 @@ impl Descriptor {
         let offset = u64::from_le_bytes(*encoded.get(24..)?.first_chunk()?);
         let word = u32::from_le_bytes(*encoded.get(32..)?.first_chunk()?);
         let descriptor = match kind {
-            1 => Self::Write { key, address, bytes, offset, immediate: (flags == 1).then_some(word) },
-            2 => Self::Read { key, address, bytes },
+            1 => Self::Write {
+                key,
+                address,
+                bytes,
+                offset,
+                immediate: (flags == 1).then_some(word),
+            },
+            2 => Self::Read {
+                key,
+                address,
+                bytes,
+            },
             3 => Self::Send { bytes },
             _ => return None,
         };

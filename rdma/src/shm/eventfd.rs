@@ -16,11 +16,16 @@ pub(super) struct WakeEvent {
 impl WakeEvent {
     pub(super) fn new() -> io::Result<Self> {
         let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        // SAFETY: the `AsyncFd` owns the eventfd from here on, and nothing else closes or replaces it.
-        Ok(Self { event: unsafe { AsyncFd::register_with_interest(event, Interest::READABLE)? } })
+        // SAFETY: the `AsyncFd` owns the eventfd from here on, and nothing else closes or replaces
+        // it.
+        Ok(Self {
+            event: unsafe { AsyncFd::register_with_interest(event, Interest::READABLE)? },
+        })
     }
 
-    /// Waits for a wake-up, which may be spurious. Every write is a new edge for epoll, so the counter is never read. That saves a system call per wake-up, and the counter cannot overflow in 500 years.
+    /// Waits for a wake-up, which may be spurious. Every write is a new edge for epoll, so the
+    /// counter is never read. That saves a system call per wake-up, and the counter cannot overflow
+    /// in 500 years.
     pub(super) async fn wait(&self) {
         if let Ok(mut ready) = self.event.readable().await {
             ready.clear_ready();
@@ -42,10 +47,14 @@ pub(super) struct Doorbell {
 
 impl Doorbell {
     pub(super) fn new(event: OwnedFd) -> Self {
-        Self { event, last_sleep_rung: AtomicU64::new(0) }
+        Self {
+            event,
+            last_sleep_rung: AtomicU64::new(0),
+        }
     }
 
-    /// Wakes the peer if it is asleep, at most once per sleep. The peer always sees earlier writes, because it checks again after announcing its sleep (both sides store, fence, load).
+    /// Wakes the peer if it is asleep, at most once per sleep. The peer always sees earlier writes,
+    /// because it checks again after announcing its sleep (both sides store, fence, load).
     pub(super) fn ring(&self, peer: &PeerControl) {
         fence(Ordering::SeqCst);
         let sleep = peer.load(ControlWord::Sleeping);

@@ -1,4 +1,5 @@
-//! The initiator side: writes descriptors to our ring, and reads completions from the peer's counters. Runs on whichever thread posts or waits.
+//! The initiator side: writes descriptors to our ring, and reads completions from the peer's
+//! counters. Runs on whichever thread posts or waits.
 
 use super::ShmLink;
 use super::control::{ControlWord, RING_BYTES};
@@ -22,7 +23,8 @@ pub(super) struct Ring {
 }
 
 impl ShmLink {
-    /// Posts a chain to the ring, or to the backlog if the ring is full. Requests a completion wake-up if the ring or the pool is out of space.
+    /// Posts a chain to the ring, or to the backlog if the ring is full. Requests a completion
+    /// wake-up if the ring or the pool is out of space.
     pub(crate) fn post(
         &self,
         chain: impl Iterator<Item = (Operation, Completer)>,
@@ -45,11 +47,17 @@ impl ShmLink {
         Ok(posted)
     }
 
-    /// Asks the peer to wake us when operation `sequence` completes. `u64::MAX` means all posted operations.
+    /// Asks the peer to wake us when operation `sequence` completes. `u64::MAX` means all posted
+    /// operations.
     pub(crate) fn request_completion(&self, sequence: u64) {
-        let sequence = if sequence == u64::MAX { self.queue_pair.sends.lock().posted } else { sequence };
+        let sequence = if sequence == u64::MAX {
+            self.queue_pair.sends.lock().posted
+        } else {
+            sequence
+        };
         self.own.store_max(ControlWord::Awaited, sequence);
-        // Either the peer sees the request when it completes the operation, or we see the completion.
+        // Either the peer sees the request when it completes the operation, or we see the
+        // completion.
         fence(Ordering::SeqCst);
         if self.peer.load(ControlWord::Completed) > self.reaped.load(Ordering::Acquire) {
             self.drain();
@@ -97,7 +105,10 @@ impl ShmLink {
             return Err(OperationError::RemoteOperation);
         }
         let mut count = 0;
-        while let Some(mut front) = state.pending.pop_front_if(|front| front.sequence <= completed) {
+        while let Some(mut front) = state
+            .pending
+            .pop_front_if(|front| front.sequence <= completed)
+        {
             if let Operation::Read { into, from } = &mut front.operation {
                 let into = into.get_mut(..from.bytes as usize).unwrap_or_default();
                 let offset = from.address.wrapping_sub(ADDRESS_BASE);
@@ -125,7 +136,8 @@ impl ShmLink {
                 break;
             }
             self.own.write_ring(ring.produced, &descriptor.encode());
-            self.own.write_ring(ring.produced + DESCRIPTOR_BYTES as u64, message);
+            self.own
+                .write_ring(ring.produced + DESCRIPTOR_BYTES as u64, message);
             ring.produced = end;
             ring.newest = entry.sequence;
             ring.backlog -= 1;
@@ -137,14 +149,37 @@ impl ShmLink {
 
 fn describe(entry: &PendingOperation) -> (Descriptor, &[u8]) {
     match &entry.operation {
-        Operation::Write { source, to, immediate } => {
+        Operation::Write {
+            source,
+            to,
+            immediate,
+        } => {
             let (bytes, offset) = (source.len() as u32, source.pool_offset() as u64);
             let (key, address, immediate) = (to.key, to.address, *immediate);
-            (Descriptor::Write { key, address, bytes, offset, immediate }, &[])
+            (
+                Descriptor::Write {
+                    key,
+                    address,
+                    bytes,
+                    offset,
+                    immediate,
+                },
+                &[],
+            )
         }
-        Operation::Read { from, .. } => {
-            (Descriptor::Read { key: from.key, address: from.address, bytes: from.bytes }, &[])
-        }
-        Operation::Send { message } => (Descriptor::Send { bytes: message.len() as u32 }, message),
+        Operation::Read { from, .. } => (
+            Descriptor::Read {
+                key: from.key,
+                address: from.address,
+                bytes: from.bytes,
+            },
+            &[],
+        ),
+        Operation::Send { message } => (
+            Descriptor::Send {
+                bytes: message.len() as u32,
+            },
+            message,
+        ),
     }
 }

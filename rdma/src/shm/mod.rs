@@ -1,18 +1,33 @@
-//! The `shm` provider: connects processes on one host through shared memory that each end exports read-only.
+//! The `shm` provider: connects processes on one host through shared memory that each end exports
+//! read-only.
 //!
-//! Each end exports one **control block** ([`control`]) per connection, with a ring of its posted descriptors and counters of the peer's operations that it has executed. It also exports its **pool**, which all its connections share. The peer maps both read-only from sealed memfds, so neither end can modify or truncate memory that the other relies on. A Unix socket passes the file descriptors after both ends have authenticated with the cluster key, and closes when the peer dies for any reason.
+//! Each end exports one **control block** ([`control`]) per connection, with a ring of its posted
+//! descriptors and counters of the peer's operations that it has executed. It also exports its
+//! **pool**, which all its connections share. The peer maps both read-only from sealed memfds, so
+//! neither end can modify or truncate memory that the other relies on. A Unix socket passes the
+//! file descriptors after both ends have authenticated with the cluster key, and closes when the
+//! peer dies for any reason.
 //!
-//! - WRITE: the responder checks the grant and copies from the initiator's pool. This takes one copy, and an initiator whose grant was revoked can never touch the target, however late it runs.
-//! - READ: the responder checks the grant and pins the immutable bytes. The initiator copies them from the responder's pool and reports that it is done, which unpins them. This takes one copy; the pin also ends if the initiator dies.
+//! - WRITE: the responder checks the grant and copies from the initiator's pool. This takes one
+//!   copy, and an initiator whose grant was revoked can never touch the target, however late it
+//!   runs.
+//! - READ: the responder checks the grant and pins the immutable bytes. The initiator copies them
+//!   from the responder's pool and reports that it is done, which unpins them. This takes one copy;
+//!   the pin also ends if the initiator dies.
 //! - SEND: the message travels in the ring.
 //!
-//! Limits: a peer can *read* the rest of the pool. Peers of one pool must trust each other with its contents, so an external client gets its own domain. A hostile peer can also make the eventfd that it shares with us block.
+//! Limits: a peer can *read* the rest of the pool. Peers of one pool must trust each other with its
+//! contents, so an external client gets its own domain. A hostile peer can also make the eventfd
+//! that it shares with us block.
 //!
-//! Peer memory is never read twice: a descriptor is copied out, then validated, then used. A malicious peer harms only itself.
+//! Peer memory is never read twice: a descriptor is copied out, then validated, then used. A
+//! malicious peer harms only itself.
 //!
-//! An eventfd is signalled only if the other end has announced that it sleeps, and once per sleep; a completion signals it only if it is awaited.
+//! An eventfd is signalled only if the other end has announced that it sleeps, and once per sleep;
+//! a completion signals it only if it is awaited.
 //!
-//! Invariant: memory that the peer may be copying from is not reused until the operation completes, the peer reports that it has stopped, or the peer is dead.
+//! Invariant: memory that the peer may be copying from is not reused until the operation completes,
+//! the peer reports that it has stopped, or the peer is dead.
 #![allow(unsafe_code)] // `control` and `peer` map and copy from a peer's memory.
 
 mod control;
@@ -68,7 +83,11 @@ impl ShmLink {
         peer: setup::Peer,
         socket: UnixStream,
     ) -> Arc<Self> {
-        let setup::Peer { control, pool, doorbell } = peer;
+        let setup::Peer {
+            control,
+            pool,
+            doorbell,
+        } = peer;
         let link = Arc::new(Self {
             queue_pair,
             shutdown: ShutdownSignal::default(),
@@ -91,9 +110,12 @@ impl ShmLink {
         self.socket.as_fd()
     }
 
-    /// Enters the error state. The buffers of outstanding WRITEs are quarantined until the reactor knows that the peer has stopped.
+    /// Enters the error state. The buffers of outstanding WRITEs are quarantined until the reactor
+    /// knows that the peer has stopped.
     pub(crate) fn fail(&self, reason: ConnectionError, oldest: OperationError) {
-        let Some(mut quarantined) = self.queue_pair.fail(reason, oldest) else { return };
+        let Some(mut quarantined) = self.queue_pair.fail(reason, oldest) else {
+            return;
+        };
         quarantined.retain(|operation| matches!(operation, Operation::Write { .. }));
         self.quarantine.lock().extend(quarantined);
         self.own.store(ControlWord::Closed, control::CLOSING);
@@ -103,7 +125,8 @@ impl ShmLink {
 }
 
 impl Drop for ShmLink {
-    /// The reactor normally empties the quarantine. If the runtime shut down first, a live peer may still be copying, so the buffers are leaked.
+    /// The reactor normally empties the quarantine. If the runtime shut down first, a live peer may
+    /// still be copying, so the buffers are leaked.
     fn drop(&mut self) {
         let quarantined = std::mem::take(self.quarantine.get_mut());
         if !quarantined.is_empty() && self.peer.load(ControlWord::Closed) != control::STOPPED {

@@ -1,4 +1,5 @@
-//! A read-only mapping of a peer's memory. It is accessed by bounds-checked copies, never by reference.
+//! A read-only mapping of a peer's memory. It is accessed by bounds-checked copies, never by
+//! reference.
 
 use crate::memory::SEALS;
 use rustix::fs::{fcntl_get_seals, fstat, fstatfs};
@@ -10,7 +11,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// `f_type` of a memfd with normal pages. Other kinds can fault if huge pages run out.
 const TMPFS_MAGIC: i128 = 0x0102_1994;
-/// After this many bytes are copied, the mapping's pages are released, since they would otherwise count toward our resident set. Faulting them in again costs a few per cent of the copy.
+/// After this many bytes are copied, the mapping's pages are released, since they would otherwise
+/// count toward our resident set. Faulting them in again costs a few per cent of the copy.
 const RESIDENT_BYTES_MAX: usize = 8 << 20;
 
 pub(super) struct PeerMapping {
@@ -19,7 +21,8 @@ pub(super) struct PeerMapping {
     copied: AtomicUsize,
 }
 
-// SAFETY: the mapping is valid on every thread until `drop`; it is only read, by raw copies and atomic loads.
+// SAFETY: the mapping is valid on every thread until `drop`; it is only read, by raw copies and
+// atomic loads.
 unsafe impl Send for PeerMapping {}
 // SAFETY: as above.
 unsafe impl Sync for PeerMapping {}
@@ -29,32 +32,61 @@ impl PeerMapping {
     pub(super) fn map(file: BorrowedFd<'_>, bytes: usize) -> io::Result<Self> {
         let invalid = |reason| io::Error::new(io::ErrorKind::InvalidData, reason);
         if bytes == 0 || i128::from(fstat(file)?.st_size) != bytes as i128 {
-            return Err(invalid("shared memory size differs from the announced size"));
+            return Err(invalid(
+                "shared memory size differs from the announced size",
+            ));
         }
-        if !fcntl_get_seals(file)?.contains(SEALS) || i128::from(fstatfs(file)?.f_type) != TMPFS_MAGIC {
+        if !fcntl_get_seals(file)?.contains(SEALS)
+            || i128::from(fstatfs(file)?.f_type) != TMPFS_MAGIC
+        {
             return Err(invalid("shared memory is not sealed"));
         }
         // SAFETY: a fresh read-only mapping at an address that the kernel chooses.
-        let base = unsafe { mmap(null_mut(), bytes, ProtFlags::READ, MapFlags::SHARED, file, 0)? };
+        let base = unsafe {
+            mmap(
+                null_mut(),
+                bytes,
+                ProtFlags::READ,
+                MapFlags::SHARED,
+                file,
+                0,
+            )?
+        };
         let base = NonNull::new(base.cast::<u8>()).ok_or(io::ErrorKind::OutOfMemory)?;
-        Ok(Self { base, bytes, copied: AtomicUsize::new(0) })
+        Ok(Self {
+            base,
+            bytes,
+            copied: AtomicUsize::new(0),
+        })
     }
 
     pub(super) fn base(&self) -> NonNull<u8> {
         self.base
     }
 
-    /// Copies a range out, or returns `false` if it is out of bounds. The copy is not atomic: a peer that writes concurrently gets a mix of old and new bytes, which corrupts only its own data.
+    /// Copies a range out, or returns `false` if it is out of bounds. The copy is not atomic: a
+    /// peer that writes concurrently gets a mix of old and new bytes, which corrupts only its own
+    /// data.
     pub(super) fn copy_out(&self, offset: u64, into: &mut [u8]) -> bool {
-        let Ok(offset) = usize::try_from(offset) else { return false };
-        if offset.checked_add(into.len()).is_none_or(|end| end > self.bytes) {
+        let Ok(offset) = usize::try_from(offset) else {
+            return false;
+        };
+        if offset
+            .checked_add(into.len())
+            .is_none_or(|end| end > self.bytes)
+        {
             return false;
         }
-        // SAFETY: the source range was just checked to lie in the mapping, which is sealed against shrinking; the target is
-        // a unique reference to our own memory, which no peer's file backs, so that they do not overlap. No Rust reference
-        // to the source exists; another process may write to it, and any value it takes is acceptable.
+        // SAFETY: the source range was just checked to lie in the mapping, which is sealed against
+        // shrinking; the target is a unique reference to our own memory, which no peer's file
+        // backs, so that they do not overlap. No Rust reference to the source exists; another
+        // process may write to it, and any value it takes is acceptable.
         unsafe {
-            std::ptr::copy_nonoverlapping(self.base.as_ptr().add(offset), into.as_mut_ptr(), into.len());
+            std::ptr::copy_nonoverlapping(
+                self.base.as_ptr().add(offset),
+                into.as_mut_ptr(),
+                into.len(),
+            );
         };
         let copied = self.copied.fetch_add(into.len(), Ordering::Relaxed);
         if copied >= RESIDENT_BYTES_MAX {
@@ -65,9 +97,10 @@ impl PeerMapping {
     }
 
     fn release_pages(&self) {
-        // SAFETY: the range is this mapping. It is shared and read-only: dropping its pages loses nothing, the next access
-        // maps them again.
-        let advised = unsafe { madvise(self.base.as_ptr().cast(), self.bytes, Advice::LinuxDontNeed) };
+        // SAFETY: the range is this mapping. It is shared and read-only: dropping its pages loses
+        // nothing, the next access maps them again.
+        let advised =
+            unsafe { madvise(self.base.as_ptr().cast(), self.bytes, Advice::LinuxDontNeed) };
         if let Err(error) = advised {
             tracing::debug!(%error, "failed to release a peer's pages");
         }
@@ -101,7 +134,10 @@ mod tests {
         assert!(PeerMapping::map(open.as_fd(), 8192).is_err());
         let pool = Pool::create("test", 2 << 20).unwrap();
         let mapped = PeerMapping::map(pool.mapping().file(), 2 << 20);
-        assert!(mapped.is_ok(), "a pool must be mappable whether or not huge pages are reserved");
+        assert!(
+            mapped.is_ok(),
+            "a pool must be mappable whether or not huge pages are reserved"
+        );
         let file = std::fs::File::open("/dev/zero").unwrap();
         assert!(PeerMapping::map(file.as_fd(), 8192).is_err());
     }
@@ -129,6 +165,9 @@ mod tests {
         let mut entry = maps.lines().skip_while(|line| !line.starts_with(&base));
         let resident = entry.find(|line| line.starts_with("Rss:")).unwrap();
         let resident: usize = resident.split_whitespace().nth(1).unwrap().parse().unwrap();
-        assert!(resident << 10 <= RESIDENT_BYTES_MAX + (4 << 20), "{resident} KiB");
+        assert!(
+            resident << 10 <= RESIDENT_BYTES_MAX + (4 << 20),
+            "{resident} KiB"
+        );
     }
 }

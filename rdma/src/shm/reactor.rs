@@ -1,4 +1,5 @@
-//! The responder side, with one task per connection: executes the peer's ring, processes our completions, and sleeps when idle.
+//! The responder side, with one task per connection: executes the peer's ring, processes our
+//! completions, and sleeps when idle.
 //!
 //! Invariant: `closed` becomes STOPPED only once this end no longer copies from the peer's memory.
 
@@ -38,7 +39,8 @@ struct Reactor<'a> {
     completed: u64,
     /// The value of `completed` at the last check for whether to wake the peer.
     notified: u64,
-    /// READ sources that the peer may still be copying, oldest first. `unpinned` counts those already released.
+    /// READ sources that the peer may still be copying, oldest first. `unpinned` counts those
+    /// already released.
     pinned: VecDeque<Frozen>,
     unpinned: u64,
     sleeps: u64,
@@ -50,13 +52,24 @@ impl<'a> Reactor<'a> {
     fn new(link: &'a ShmLink) -> Self {
         let pinned = VecDeque::new();
         let (consumed, completed, notified, unpinned, sleeps, copied) = (0, 0, 0, 0, 0, 0);
-        Self { link, consumed, completed, notified, pinned, unpinned, sleeps, copied, peer_gone: false }
+        Self {
+            link,
+            consumed,
+            completed,
+            notified,
+            pinned,
+            unpinned,
+            sleeps,
+            copied,
+            peer_gone: false,
+        }
     }
 
     /// Does all pending work. Returns `true` once the connection has ended.
     async fn run_once(&mut self) -> bool {
         let link = self.link;
-        // Load this before the ring, so that everything the peer posted before it closed or died is executed.
+        // Load this before the ring, so that everything the peer posted before it closed or died is
+        // executed.
         let closed = link.peer.load(ControlWord::Closed);
         let gone = self.peer_gone;
         let incoming = self.process_ring().await;
@@ -74,7 +87,8 @@ impl<'a> Reactor<'a> {
         } else if gone {
             link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
         }
-        // Stop only once `fail` has finished, on any thread: until then a READ may still be copying.
+        // Stop only once `fail` has finished, on any thread: until then a READ may still be
+        // copying.
         link.own.load(ControlWord::Closed) >= CLOSING
     }
 
@@ -118,23 +132,41 @@ impl<'a> Reactor<'a> {
             return Err(malformed);
         }
         match descriptor {
-            Descriptor::Write { key, address, bytes, offset, immediate } => {
+            Descriptor::Write {
+                key,
+                address,
+                bytes,
+                offset,
+                immediate,
+            } => {
                 if immediate.is_some() {
                     self.wait_for_space().await?;
                 }
                 self.write((key, address, bytes), offset)?;
                 if let Some(value) = immediate {
-                    self.link.queue_pair.receives.push(Received::Immediate { value, bytes });
+                    self.link
+                        .queue_pair
+                        .receives
+                        .push(Received::Immediate { value, bytes });
                 }
             }
-            Descriptor::Read { key, address, bytes } => {
+            Descriptor::Read {
+                key,
+                address,
+                bytes,
+            } => {
                 if self.pinned.len() >= SEND_QUEUE_OPERATIONS {
                     self.unpin();
                 }
                 if self.pinned.len() >= SEND_QUEUE_OPERATIONS {
                     return Err(malformed);
                 }
-                self.pinned.push_back(self.link.queue_pair.grants.begin_read(key, address, bytes)?);
+                self.pinned.push_back(
+                    self.link
+                        .queue_pair
+                        .grants
+                        .begin_read(key, address, bytes)?,
+                );
             }
             Descriptor::Send { bytes } => self.receive_message(bytes as usize).await?,
         }
@@ -143,11 +175,19 @@ impl<'a> Reactor<'a> {
     }
 
     /// Copies from the peer's pool into the granted range.
-    fn write(&mut self, (key, address, bytes): (u64, u64, u32), offset: u64) -> Result<(), OperationError> {
+    fn write(
+        &mut self,
+        (key, address, bytes): (u64, u64, u32),
+        offset: u64,
+    ) -> Result<(), OperationError> {
         if bytes == 0 {
             return Ok(());
         }
-        let mut incoming = self.link.queue_pair.grants.begin_write(key, address, bytes)?;
+        let mut incoming = self
+            .link
+            .queue_pair
+            .grants
+            .begin_write(key, address, bytes)?;
         if !self.link.peer_pool.copy_out(offset, incoming.bytes()) {
             return Err(OperationError::RemoteOperation);
         }
@@ -161,19 +201,28 @@ impl<'a> Reactor<'a> {
         }
         self.wait_for_space().await?;
         let mut message = vec![0; bytes];
-        self.link.peer.read_ring(self.consumed + DESCRIPTOR_BYTES as u64, &mut message);
-        self.link.queue_pair.receives.push(Received::Message(message.into()));
+        self.link
+            .peer
+            .read_ring(self.consumed + DESCRIPTOR_BYTES as u64, &mut message);
+        self.link
+            .queue_pair
+            .receives
+            .push(Received::Message(message.into()));
         Ok(())
     }
 
-    /// Waits for space in the receive queue. Keeps processing our completions meanwhile, since the queue's consumer may be waiting for one.
+    /// Waits for space in the receive queue. Keeps processing our completions meanwhile, since the
+    /// queue's consumer may be waiting for one.
     async fn wait_for_space(&mut self) -> Result<(), OperationError> {
         let link = self.link;
         if link.queue_pair.receives.has_space() {
             return Ok(());
         }
         self.notify_peer();
-        let space = link.queue_pair.receives.wait_for_space(&link.queue_pair.tunables);
+        let space = link
+            .queue_pair
+            .receives
+            .wait_for_space(&link.queue_pair.tunables);
         tokio::pin!(space);
         loop {
             self.sleeps += 2;
@@ -211,7 +260,8 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Counts only work that a pass can act on; otherwise a peer whose counters decrease could keep us busy forever.
+    /// Counts only work that a pass can act on; otherwise a peer whose counters decrease could keep
+    /// us busy forever.
     fn has_work(&self) -> bool {
         let peer = &self.link.peer;
         peer.load(ControlWord::Produced) != self.consumed
@@ -258,7 +308,8 @@ impl<'a> Reactor<'a> {
         false
     }
 
-    /// After a failure, announces that we have stopped, and holds the quarantine until the peer has stopped or died.
+    /// After a failure, announces that we have stopped, and holds the quarantine until the peer has
+    /// stopped or died.
     async fn stop(&mut self) {
         let link = self.link;
         link.own.store(ControlWord::Closed, STOPPED);
@@ -275,7 +326,9 @@ impl<'a> Reactor<'a> {
     }
 }
 
-/// Resolves when the peer has died or dropped the connection. The kernel closes a dead process's socket only after its memory is gone. No data is expected after setup, and any that arrives is ignored.
+/// Resolves when the peer has died or dropped the connection. The kernel closes a dead process's
+/// socket only after its memory is gone. No data is expected after setup, and any that arrives is
+/// ignored.
 async fn wait_for_hangup(link: &ShmLink) {
     let mut byte = [0; 64];
     loop {

@@ -1,4 +1,5 @@
-//! Tests with a malicious peer, whose control block, ring and pool hold arbitrary, changing data. The link may fail, but nothing worse may happen.
+//! Tests with a malicious peer, whose control block, ring and pool hold arbitrary, changing data.
+//! The link may fail, but nothing worse may happen.
 #![cfg(test)]
 
 use super::control::{CONTROL_BYTES, ControlWord, OwnControl, RING_BYTES, STOPPED};
@@ -35,7 +36,10 @@ struct MaliciousPeer {
 
 impl MaliciousPeer {
     fn new(pool: &Pool) -> Self {
-        let (control, theirs) = (OwnControl::create().unwrap(), Mapping::create("liar", 1 << 16).unwrap());
+        let (control, theirs) = (
+            OwnControl::create().unwrap(),
+            Mapping::create("liar", 1 << 16).unwrap(),
+        );
         let peer = setup::Peer {
             control: PeerControl::map(control.file()).unwrap(),
             pool: PeerMapping::map(theirs.file(), 1 << 16).unwrap(),
@@ -43,11 +47,24 @@ impl MaliciousPeer {
         };
         let (ours, socket) = UnixStream::pair().unwrap();
         let pair = QueuePair::new(1, pool.clone(), Tunables::default());
-        let link = ShmLink::start(pair, OwnControl::create().unwrap(), WakeEvent::new().unwrap(), peer, ours);
+        let link = ShmLink::start(
+            pair,
+            OwnControl::create().unwrap(),
+            WakeEvent::new().unwrap(),
+            peer,
+            ours,
+        );
         let config = DomainConfig::new(Provider::Shm, "liar", ClusterKey::generate(), 4096);
-        let connection =
-            Connection::new(OpenLink::new(Link::Shm(link.clone()), Domain::open(config).unwrap()));
-        Self { link, connection, control, socket }
+        let connection = Connection::new(OpenLink::new(
+            Link::Shm(link.clone()),
+            Domain::open(config).unwrap(),
+        ));
+        Self {
+            link,
+            connection,
+            control,
+            socket,
+        }
     }
 
     fn wake(&self) {
@@ -56,16 +73,31 @@ impl MaliciousPeer {
 }
 
 fn descriptors() -> impl Strategy<Value = Vec<u8>> {
-    let well_formed = (any::<u64>(), any::<u64>(), any::<u32>(), any::<u64>(), 0u8..3).prop_map(
-        |(key, address, bytes, offset, kind)| {
+    let well_formed = (
+        any::<u64>(),
+        any::<u64>(),
+        any::<u32>(),
+        any::<u64>(),
+        0u8..3,
+    )
+        .prop_map(|(key, address, bytes, offset, kind)| {
             let descriptor = match kind {
-                0 => Descriptor::Write { key, address, bytes, offset, immediate: Some(1) },
-                1 => Descriptor::Read { key, address, bytes },
+                0 => Descriptor::Write {
+                    key,
+                    address,
+                    bytes,
+                    offset,
+                    immediate: Some(1),
+                },
+                1 => Descriptor::Read {
+                    key,
+                    address,
+                    bytes,
+                },
                 _ => Descriptor::Send { bytes },
             };
             descriptor.encode().to_vec()
-        },
-    );
+        });
     prop_oneof![well_formed, prop::collection::vec(any::<u8>(), 0..200)]
 }
 
@@ -119,28 +151,45 @@ async fn violation(tamper: impl FnOnce(&MaliciousPeer)) -> ConnectionError {
     let peer = MaliciousPeer::new(&pool);
     tamper(&peer);
     peer.wake();
-    tokio::time::timeout(Duration::from_secs(5), peer.connection.closed()).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(5), peer.connection.closed())
+        .await
+        .unwrap();
     let error = peer.connection.error().unwrap();
     peer.control.store(ControlWord::Closed, STOPPED);
     peer.wake();
-    tokio::time::timeout(Duration::from_secs(5), peer.link.shutdown.wait()).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(5), peer.link.shutdown.wait())
+        .await
+        .unwrap();
     error
 }
 
 #[tokio::test]
 async fn each_violation_has_its_own_error() {
     let malformed = ConnectionError::Rejected(OperationError::RemoteOperation);
-    assert_eq!(violation(|peer| peer.control.store(ControlWord::Produced, RING_BYTES + 1)).await, malformed);
-    assert_eq!(violation(|peer| peer.control.store(ControlWord::Produced, 39)).await, malformed);
-    assert_eq!(violation(|peer| peer.control.store(ControlWord::Produced, 40)).await, malformed);
+    assert_eq!(
+        violation(|peer| peer.control.store(ControlWord::Produced, RING_BYTES + 1)).await,
+        malformed
+    );
+    assert_eq!(
+        violation(|peer| peer.control.store(ControlWord::Produced, 39)).await,
+        malformed
+    );
+    assert_eq!(
+        violation(|peer| peer.control.store(ControlWord::Produced, 40)).await,
+        malformed
+    );
     let message = |bytes, produced| {
         violation(move |peer| {
-            peer.control.write_ring(0, &Descriptor::Send { bytes }.encode());
+            peer.control
+                .write_ring(0, &Descriptor::Send { bytes }.encode());
             peer.control.store(ControlWord::Produced, produced);
         })
     };
     assert_eq!(message(64, 48).await, malformed);
-    assert_eq!(message(17_000, 60_000).await, ConnectionError::Rejected(OperationError::MessageTooLong));
+    assert_eq!(
+        message(17_000, 60_000).await,
+        ConnectionError::Rejected(OperationError::MessageTooLong)
+    );
     assert_eq!(
         violation(|peer| peer.control.store(ControlWord::Completed, 1)).await,
         ConnectionError::Operation(OperationError::RemoteOperation)
@@ -160,7 +209,12 @@ async fn each_violation_has_its_own_error() {
 #[tokio::test]
 async fn a_source_beyond_the_pool_is_rejected() {
     let pool = Pool::create("test", 8192).unwrap();
-    for (offset, good) in [(0, true), ((1 << 16) - 64, true), ((1 << 16) - 63, false), (u64::MAX, false)] {
+    for (offset, good) in [
+        (0, true),
+        ((1 << 16) - 64, true),
+        ((1 << 16) - 63, false),
+        (u64::MAX, false),
+    ] {
         let peer = MaliciousPeer::new(&pool);
         let grants = &peer.link.queue_pair.grants;
         let grant = grant_write(
@@ -171,12 +225,25 @@ async fn a_source_beyond_the_pool_is_rejected() {
             crate::engine::grants::random_key,
         )
         .unwrap();
-        let Remote { key, address, bytes } = grant.remote();
-        let descriptor = Descriptor::Write { key, address, bytes, offset, immediate: Some(3) };
+        let Remote {
+            key,
+            address,
+            bytes,
+        } = grant.remote();
+        let descriptor = Descriptor::Write {
+            key,
+            address,
+            bytes,
+            offset,
+            immediate: Some(3),
+        };
         peer.control.write_ring(0, &descriptor.encode());
-        peer.control.store(ControlWord::Produced, descriptor.ring_bytes());
+        peer.control
+            .store(ControlWord::Produced, descriptor.ring_bytes());
         peer.wake();
-        let received = tokio::time::timeout(Duration::from_secs(5), peer.connection.recv()).await.unwrap();
+        let received = tokio::time::timeout(Duration::from_secs(5), peer.connection.recv())
+            .await
+            .unwrap();
         assert_eq!(received.is_ok(), good, "offset {offset}");
     }
 }
@@ -186,17 +253,28 @@ async fn a_source_beyond_the_pool_is_rejected() {
 async fn quarantine_lasts_until_the_peer_has_stopped() {
     let pool = Pool::create("test", 4096).unwrap();
     let peer = MaliciousPeer::new(&pool);
-    let invalid = Remote { address: 0, bytes: 4096, key: 0 };
+    let invalid = Remote {
+        address: 0,
+        bytes: 4096,
+        key: 0,
+    };
     let source = pool.try_lease(4096).unwrap().freeze();
-    let posted = peer.connection.post_write(source, invalid, None).await.unwrap();
-    peer.link.fail(ConnectionError::Closed, OperationError::Flushed);
+    let posted = peer
+        .connection
+        .post_write(source, invalid, None)
+        .await
+        .unwrap();
+    peer.link
+        .fail(ConnectionError::Closed, OperationError::Flushed);
     assert_eq!(posted.await, Err(OperationError::Flushed));
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert_eq!(pool.free_bytes(), 0);
     assert_eq!(peer.link.own.load(ControlWord::Closed), STOPPED);
     peer.control.store(ControlWord::Closed, STOPPED);
     peer.wake();
-    tokio::time::timeout(Duration::from_secs(5), peer.link.shutdown.wait()).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(5), peer.link.shutdown.wait())
+        .await
+        .unwrap();
     assert_eq!(pool.free_bytes(), 4096);
 }
 
@@ -205,8 +283,16 @@ async fn quarantine_lasts_until_the_peer_has_stopped() {
 async fn decreasing_counters_do_not_cause_busy_loop() {
     let pool = Pool::create("test", 8192).unwrap();
     let peer = MaliciousPeer::new(&pool);
-    let from = Remote { address: crate::engine::grants::ADDRESS_BASE, bytes: 64, key: 0 };
-    let read = peer.connection.post_read(pool.try_lease(64).unwrap(), from).await.unwrap();
+    let from = Remote {
+        address: crate::engine::grants::ADDRESS_BASE,
+        bytes: 64,
+        key: 0,
+    };
+    let read = peer
+        .connection
+        .post_read(pool.try_lease(64).unwrap(), from)
+        .await
+        .unwrap();
     let source = pool.try_lease(64).unwrap().freeze();
     let grant = grant_read(
         &peer.link.queue_pair.grants,
@@ -216,16 +302,27 @@ async fn decreasing_counters_do_not_cause_busy_loop() {
         crate::engine::grants::random_key,
     )
     .unwrap();
-    let Remote { key, address, bytes } = grant.remote();
-    let descriptor = Descriptor::Read { key, address, bytes };
+    let Remote {
+        key,
+        address,
+        bytes,
+    } = grant.remote();
+    let descriptor = Descriptor::Read {
+        key,
+        address,
+        bytes,
+    };
     peer.control.write_ring(0, &descriptor.encode());
-    peer.control.write_ring(descriptor.ring_bytes(), &descriptor.encode());
+    peer.control
+        .write_ring(descriptor.ring_bytes(), &descriptor.encode());
     peer.control.store(ControlWord::Completed, 1);
-    peer.control.store(ControlWord::Produced, descriptor.ring_bytes());
+    peer.control
+        .store(ControlWord::Produced, descriptor.ring_bytes());
     peer.wake();
     assert!(read.await.is_ok());
     peer.control.store(ControlWord::ReadsDone, 1);
-    peer.control.store(ControlWord::Produced, 2 * descriptor.ring_bytes());
+    peer.control
+        .store(ControlWord::Produced, 2 * descriptor.ring_bytes());
     peer.wake();
     while peer.link.own.load(ControlWord::Completed) < 2 {
         tokio::time::sleep(Duration::from_millis(1)).await;

@@ -14,9 +14,20 @@ pub(crate) const HEADER_BYTES: usize = 40;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Frame {
     /// Request: `bytes` of payload follow, for the granted range.
-    Write { sequence: u64, key: u64, address: u64, bytes: u32, immediate: Option<u32> },
+    Write {
+        sequence: u64,
+        key: u64,
+        address: u64,
+        bytes: u32,
+        immediate: Option<u32>,
+    },
     /// Request: respond with the bytes of the granted range.
-    Read { sequence: u64, key: u64, address: u64, bytes: u32 },
+    Read {
+        sequence: u64,
+        key: u64,
+        address: u64,
+        bytes: u32,
+    },
     /// Request: a message of `bytes` follows.
     Send { sequence: u64, bytes: u32 },
     /// Response: all requests up to this one were executed.
@@ -32,10 +43,27 @@ pub(crate) enum Frame {
 impl Frame {
     pub(crate) fn encode(self) -> [u8; HEADER_BYTES] {
         let (kind, flags, bytes, sequence, key, address, word) = match self {
-            Self::Write { sequence, key, address, bytes, immediate } => {
-                (1, u8::from(immediate.is_some()), bytes, sequence, key, address, immediate.unwrap_or(0))
-            }
-            Self::Read { sequence, key, address, bytes } => (2, 0, bytes, sequence, key, address, 0),
+            Self::Write {
+                sequence,
+                key,
+                address,
+                bytes,
+                immediate,
+            } => (
+                1,
+                u8::from(immediate.is_some()),
+                bytes,
+                sequence,
+                key,
+                address,
+                immediate.unwrap_or(0),
+            ),
+            Self::Read {
+                sequence,
+                key,
+                address,
+                bytes,
+            } => (2, 0, bytes, sequence, key, address, 0),
             Self::Send { sequence, bytes } => (3, 0, bytes, sequence, 0, 0, 0),
             Self::Ack { sequence } => (4, 0, 0, sequence, 0, 0, 0),
             Self::ReadData { sequence, bytes } => (5, 0, bytes, sequence, 0, 0, 0),
@@ -62,12 +90,26 @@ impl Frame {
         let address = u64::from_le_bytes(*header.get(24..)?.first_chunk()?);
         let word = u32::from_le_bytes(*header.get(32..)?.first_chunk()?);
         let frame = match kind {
-            1 => Self::Write { sequence, key, address, bytes, immediate: (flags == 1).then_some(word) },
-            2 => Self::Read { sequence, key, address, bytes },
+            1 => Self::Write {
+                sequence,
+                key,
+                address,
+                bytes,
+                immediate: (flags == 1).then_some(word),
+            },
+            2 => Self::Read {
+                sequence,
+                key,
+                address,
+                bytes,
+            },
             3 => Self::Send { sequence, bytes },
             4 => Self::Ack { sequence },
             5 => Self::ReadData { sequence, bytes },
-            6 => Self::Reject { sequence, code: word },
+            6 => Self::Reject {
+                sequence,
+                code: word,
+            },
             7 => Self::Bye,
             _ => return None,
         };
@@ -85,27 +127,49 @@ mod tests {
     #[test]
     fn headers_match_documented_vectors() {
         let bytes = |name| vector(name).len() as u32 / 2;
-        let login = Frame::Send { sequence: 1, bytes: bytes("Login") };
+        let login = Frame::Send {
+            sequence: 1,
+            bytes: bytes("Login"),
+        };
         let (key, address) = (0x0123_4567_89ab_cdef, (1 << 32) + 65_536);
-        let put =
-            Frame::Write { sequence: 2, key, address, bytes: bytes("bytes of the slot"), immediate: Some(1) };
-        assert_documented(&[("head before Login", &login.encode()), ("head before the slot", &put.encode())]);
+        let put = Frame::Write {
+            sequence: 2,
+            key,
+            address,
+            bytes: bytes("bytes of the slot"),
+            immediate: Some(1),
+        };
+        assert_documented(&[
+            ("head before Login", &login.encode()),
+            ("head before the slot", &put.encode()),
+        ]);
     }
 
     fn frames() -> impl Strategy<Value = Frame> {
         let (sequence, word) = (any::<u64>, any::<u32>);
         prop_oneof![
-            (sequence(), sequence(), sequence(), word(), any::<Option<u32>>()).prop_map(
-                |(sequence, key, address, bytes, immediate)| Frame::Write {
+            (
+                sequence(),
+                sequence(),
+                sequence(),
+                word(),
+                any::<Option<u32>>()
+            )
+                .prop_map(|(sequence, key, address, bytes, immediate)| Frame::Write {
                     sequence,
                     key,
                     address,
                     bytes,
                     immediate
+                }),
+            (sequence(), sequence(), sequence(), word()).prop_map(
+                |(sequence, key, address, bytes)| Frame::Read {
+                    sequence,
+                    key,
+                    address,
+                    bytes
                 }
             ),
-            (sequence(), sequence(), sequence(), word())
-                .prop_map(|(sequence, key, address, bytes)| Frame::Read { sequence, key, address, bytes }),
             (sequence(), word()).prop_map(|(sequence, bytes)| Frame::Send { sequence, bytes }),
             sequence().prop_map(|sequence| Frame::Ack { sequence }),
             (sequence(), word()).prop_map(|(sequence, bytes)| Frame::ReadData { sequence, bytes }),

@@ -1,16 +1,19 @@
 //! The fabric over a TCP stream, for hosts without a common RDMA device.
 //!
-//! A stream carries frames in both directions ([`frame`]): this end's requests and, in between, its answers to the peer's.
-//! The responder checks every request against its grants before the first payload byte lands, and receives the payload
-//! straight into the granted memory. What was executed is acknowledged in order and in batches.
+//! A stream carries frames in both directions ([`frame`]): this end's requests and, in between, its
+//! answers to the peer's. The responder checks every request against its grants before the first
+//! payload byte lands, and receives the payload straight into the granted memory. What was executed
+//! is acknowledged in order and in batches.
 //!
-//! What it cannot do: stop a write in the middle of a `read(2)`, so that `seal` waits for one system call; and notice a
-//! silent peer faster than the operation timeout and the kernel's keep-alive do.
+//! What it cannot do: stop a write in the middle of a `read(2)`, so that `seal` waits for one
+//! system call; and notice a silent peer faster than the operation timeout and the kernel's
+//! keep-alive do.
 //!
-//! Where both ends agreed to encrypt, the same bytes travel in records ([`crate::wire::stream`]): they are copied at either end, and
-//! nothing is taken out of a record that was not authenticated.
+//! Where both ends agreed to encrypt, the same bytes travel in records ([`crate::wire::stream`]):
+//! they are copied at either end, and nothing is taken out of a record that was not authenticated.
 //!
-//! Invariant: the stream is always at a frame boundary or ends: a refused frame is the last one that is read as one.
+//! Invariant: the stream is always at a frame boundary or ends: a refused frame is the last one
+//! that is read as one.
 
 pub(crate) mod frame;
 mod reader;
@@ -52,9 +55,16 @@ pub(crate) struct TcpLink {
 impl TcpLink {
     /// `channel` is set for an encrypted connection.
     fn start(queue_pair: QueuePair, stream: TcpStream, channel: Option<Channel>) -> Arc<Self> {
-        let (sealer, opener) = channel.map(|channel| (channel.sealer, channel.opener)).unzip();
+        let (sealer, opener) = channel
+            .map(|channel| (channel.sealer, channel.opener))
+            .unzip();
         let (shutdown, outbox) = (ShutdownSignal::default(), Outbox::new(sealer));
-        let link = Arc::new(Self { queue_pair, shutdown, stream, outbox });
+        let link = Arc::new(Self {
+            queue_pair,
+            shutdown,
+            stream,
+            outbox,
+        });
         let running = link.clone();
         tokio::spawn(async move {
             tokio::join!(reader::run(&running, opener), writer::run(&running));
@@ -63,7 +73,8 @@ impl TcpLink {
         link
     }
 
-    /// Queues a chain's frames in posting order, and writes as much as the socket accepts immediately.
+    /// Queues a chain's frames in posting order, and writes as much as the socket accepts
+    /// immediately.
     pub(crate) fn post(
         &self,
         chain: impl Iterator<Item = (Operation, Completer)>,
@@ -87,8 +98,14 @@ impl TcpLink {
     }
 
     /// Enters the error state, sends the peer `last` (by default `Bye`), and lets the tasks end.
-    pub(crate) fn fail(&self, reason: ConnectionError, oldest: OperationError, last: Option<Frame>) {
-        // A TCP peer never reads our memory, so the buffers are freed immediately, except for a partly written frame's.
+    pub(crate) fn fail(
+        &self,
+        reason: ConnectionError,
+        oldest: OperationError,
+        last: Option<Frame>,
+    ) {
+        // A TCP peer never reads our memory, so the buffers are freed immediately, except for a
+        // partly written frame's.
         if let Some(held) = self.queue_pair.fail(reason, oldest) {
             drop(held);
             self.outbox.finish(last.unwrap_or(Frame::Bye));
@@ -104,23 +121,44 @@ impl TcpLink {
 
 fn request_frame(sequence: u64, operation: &Operation) -> (Frame, Payload) {
     match operation {
-        Operation::Write { source, to, immediate } => {
+        Operation::Write {
+            source,
+            to,
+            immediate,
+        } => {
             let (key, address, bytes) = (to.key, to.address, source.len() as u32);
             (
-                Frame::Write { sequence, key, address, bytes, immediate: *immediate },
+                Frame::Write {
+                    sequence,
+                    key,
+                    address,
+                    bytes,
+                    immediate: *immediate,
+                },
                 Payload::Frozen(source.clone()),
             )
         }
-        Operation::Read { from, .. } => {
-            (Frame::Read { sequence, key: from.key, address: from.address, bytes: from.bytes }, Payload::None)
-        }
-        Operation::Send { message } => {
-            (Frame::Send { sequence, bytes: message.len() as u32 }, Payload::Bytes(message.clone()))
-        }
+        Operation::Read { from, .. } => (
+            Frame::Read {
+                sequence,
+                key: from.key,
+                address: from.address,
+                bytes: from.bytes,
+            },
+            Payload::None,
+        ),
+        Operation::Send { message } => (
+            Frame::Send {
+                sequence,
+                bytes: message.len() as u32,
+            },
+            Payload::Bytes(message.clone()),
+        ),
     }
 }
 
-/// Sets the socket options for all streams within the cluster: `TCP_NODELAY`, and timeouts that detect a vanished peer.
+/// Sets the socket options for all streams within the cluster: `TCP_NODELAY`, and timeouts that
+/// detect a vanished peer.
 pub fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;

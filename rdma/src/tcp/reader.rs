@@ -1,6 +1,7 @@
 //! Incoming frames: executes the peer's requests, and handles the responses to ours.
 //!
-//! Invariant: payload is written only to memory whose grant was checked beforehand and is still valid.
+//! Invariant: payload is written only to memory whose grant was checked beforehand and is still
+//! valid.
 
 use super::TcpLink;
 use super::frame::{Frame, HEADER_BYTES};
@@ -25,7 +26,8 @@ const YIELD_BYTES: usize = 2 << 20;
 const FRAME_BYTES: usize = 8 << 10;
 /// Maximum number of executed requests per acknowledgement.
 const ACK_EVERY: u64 = 16;
-/// Maximum bytes read and discarded after a failure, so that our last frame reaches a peer that is still sending.
+/// Maximum bytes read and discarded after a failure, so that our last frame reaches a peer that is
+/// still sending.
 const DRAIN_BYTES_MAX: usize = 64 << 20;
 const DRAIN_TIME: Duration = Duration::from_secs(2);
 
@@ -52,13 +54,26 @@ pub(super) async fn run(link: &TcpLink, opener: Option<Opener>) {
         }
     };
     match end {
-        StopReason::Disconnected => link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded, None),
+        StopReason::Disconnected => link.fail(
+            ConnectionError::PeerGone,
+            OperationError::RetryExceeded,
+            None,
+        ),
         StopReason::Bye => link.fail(ConnectionError::PeerClosed, OperationError::Flushed, None),
         StopReason::LocalFailure => {}
-        StopReason::RejectedByPeer(error) => link.fail(ConnectionError::Operation(error), error, None),
+        StopReason::RejectedByPeer(error) => {
+            link.fail(ConnectionError::Operation(error), error, None)
+        }
         StopReason::RejectRequest(sequence, error) => {
-            let last = Frame::Reject { sequence, code: error.code() };
-            link.fail(ConnectionError::Rejected(error), OperationError::Flushed, Some(last));
+            let last = Frame::Reject {
+                sequence,
+                code: error.code(),
+            };
+            link.fail(
+                ConnectionError::Rejected(error),
+                OperationError::Flushed,
+                Some(last),
+            );
         }
     }
     // On timeout the peer has kept the stream open, and it is closed abruptly.
@@ -80,18 +95,35 @@ struct Reader<'a> {
 impl<'a> Reader<'a> {
     fn new(link: &'a TcpLink, opener: Option<Opener>) -> Self {
         let input = vec![0; INPUT_BYTES].into_boxed_slice();
-        Self { link, opener, input, start: 0, end: 0, executed: 0, acknowledged: 0, since_yield: 0 }
+        Self {
+            link,
+            opener,
+            input,
+            start: 0,
+            end: 0,
+            executed: 0,
+            acknowledged: 0,
+            since_yield: 0,
+        }
     }
 
     /// Reads and handles one frame.
     async fn step(&mut self) -> Result<(), StopReason> {
         let head = self.read_header().await?;
         self.maybe_yield(FRAME_BYTES).await;
-        let violation = StopReason::RejectRequest(self.executed + 1, OperationError::RemoteOperation);
+        let violation =
+            StopReason::RejectRequest(self.executed + 1, OperationError::RemoteOperation);
         match Frame::decode(&head).ok_or(violation)? {
-            Frame::Write { sequence, key, address, bytes, immediate } => {
+            Frame::Write {
+                sequence,
+                key,
+                address,
+                bytes,
+                immediate,
+            } => {
                 self.check_sequence(sequence)?;
-                self.write(sequence, (key, address, bytes), immediate).await?;
+                self.write(sequence, (key, address, bytes), immediate)
+                    .await?;
                 self.executed(sequence);
             }
             Frame::Send { sequence, bytes } => {
@@ -99,18 +131,29 @@ impl<'a> Reader<'a> {
                 self.receive_message(sequence, bytes as usize).await?;
                 self.executed(sequence);
             }
-            Frame::Read { sequence, key, address, bytes } => {
+            Frame::Read {
+                sequence,
+                key,
+                address,
+                bytes,
+            } => {
                 self.check_sequence(sequence)?;
                 let source = self.link.queue_pair.grants.begin_read(key, address, bytes);
                 let source = source.map_err(|error| StopReason::RejectRequest(sequence, error))?;
                 // The response also acknowledges this request and all earlier ones.
                 (self.executed, self.acknowledged) = (sequence, sequence);
-                self.link.outbox.push(Frame::ReadData { sequence, bytes }, Payload::Frozen(source));
+                self.link
+                    .outbox
+                    .push(Frame::ReadData { sequence, bytes }, Payload::Frozen(source));
                 self.link.flush();
             }
             Frame::Ack { sequence } => {
                 self.link.outbox.wait_for_write();
-                self.link.queue_pair.sends.complete_through(sequence).map_err(StopReason::RejectedByPeer)?;
+                self.link
+                    .queue_pair
+                    .sends
+                    .complete_through(sequence)
+                    .map_err(StopReason::RejectedByPeer)?;
             }
             Frame::ReadData { sequence, bytes } => self.read_data(sequence, bytes).await?,
             Frame::Reject { sequence, code } => {
@@ -118,20 +161,30 @@ impl<'a> Reader<'a> {
                     .checked_sub(1)
                     .ok_or(StopReason::RejectedByPeer(OperationError::RemoteOperation))?;
                 self.link.outbox.wait_for_write();
-                self.link.queue_pair.sends.complete_through(before).map_err(StopReason::RejectedByPeer)?;
+                self.link
+                    .queue_pair
+                    .sends
+                    .complete_through(before)
+                    .map_err(StopReason::RejectedByPeer)?;
                 return Err(StopReason::RejectedByPeer(OperationError::from_code(code)));
             }
             Frame::Bye => return Err(StopReason::Bye),
         }
         if self.link.outbox.overflowed() {
-            return Err(StopReason::RejectRequest(self.executed + 1, OperationError::RemoteOperation));
+            return Err(StopReason::RejectRequest(
+                self.executed + 1,
+                OperationError::RemoteOperation,
+            ));
         }
         Ok(())
     }
 
     fn check_sequence(&self, sequence: u64) -> Result<(), StopReason> {
         if sequence != self.executed + 1 {
-            return Err(StopReason::RejectRequest(self.executed + 1, OperationError::RemoteOperation));
+            return Err(StopReason::RejectRequest(
+                self.executed + 1,
+                OperationError::RemoteOperation,
+            ));
         }
         Ok(())
     }
@@ -146,7 +199,12 @@ impl<'a> Reader<'a> {
     fn acknowledge(&mut self) {
         if self.executed > self.acknowledged {
             self.acknowledged = self.executed;
-            self.link.outbox.push(Frame::Ack { sequence: self.executed }, Payload::None);
+            self.link.outbox.push(
+                Frame::Ack {
+                    sequence: self.executed,
+                },
+                Payload::None,
+            );
             self.link.flush();
         }
     }
@@ -162,12 +220,19 @@ impl<'a> Reader<'a> {
             self.wait_for_space().await.map_err(reject)?;
         }
         if bytes > 0 {
-            let mut incoming =
-                self.link.queue_pair.grants.begin_write(key, address, bytes).map_err(reject)?;
+            let mut incoming = self
+                .link
+                .queue_pair
+                .grants
+                .begin_write(key, address, bytes)
+                .map_err(reject)?;
             self.receive_into_grant(sequence, &mut incoming).await?;
         }
         if let Some(value) = immediate {
-            self.link.queue_pair.receives.push(Received::Immediate { value, bytes });
+            self.link
+                .queue_pair
+                .receives
+                .push(Received::Immediate { value, bytes });
         }
         Ok(())
     }
@@ -181,7 +246,10 @@ impl<'a> Reader<'a> {
         let mut filled = self.take_buffered(incoming.bytes());
         while filled < incoming.bytes().len() {
             if !incoming.is_open() {
-                return Err(StopReason::RejectRequest(sequence, OperationError::RemoteAccess));
+                return Err(StopReason::RejectRequest(
+                    sequence,
+                    OperationError::RemoteAccess,
+                ));
             }
             let rest = incoming.bytes().get_mut(filled..).unwrap_or_default();
             match try_read(self.link, &mut self.opener, rest) {
@@ -201,10 +269,19 @@ impl<'a> Reader<'a> {
 
     async fn receive_message(&mut self, sequence: u64, bytes: usize) -> Result<(), StopReason> {
         if bytes > MESSAGE_BYTES_MAX {
-            return Err(StopReason::RejectRequest(sequence, OperationError::MessageTooLong));
+            return Err(StopReason::RejectRequest(
+                sequence,
+                OperationError::MessageTooLong,
+            ));
         }
-        self.wait_for_space().await.map_err(|error| StopReason::RejectRequest(sequence, error))?;
-        let message = match self.input.get(self.start..self.end).and_then(|ready| ready.get(..bytes)) {
+        self.wait_for_space()
+            .await
+            .map_err(|error| StopReason::RejectRequest(sequence, error))?;
+        let message = match self
+            .input
+            .get(self.start..self.end)
+            .and_then(|ready| ready.get(..bytes))
+        {
             Some(whole) => {
                 let message = Bytes::copy_from_slice(whole);
                 self.start += bytes;
@@ -216,7 +293,10 @@ impl<'a> Reader<'a> {
                 message.into()
             }
         };
-        self.link.queue_pair.receives.push(Received::Message(message));
+        self.link
+            .queue_pair
+            .receives
+            .push(Received::Message(message));
         Ok(())
     }
 
@@ -225,7 +305,11 @@ impl<'a> Reader<'a> {
         if !self.link.queue_pair.receives.has_space() {
             self.acknowledge();
         }
-        self.link.queue_pair.receives.wait_for_space(&self.link.queue_pair.tunables).await
+        self.link
+            .queue_pair
+            .receives
+            .wait_for_space(&self.link.queue_pair.tunables)
+            .await
     }
 
     /// Receives the data for our oldest outstanding operation, which must be a READ of that length.
@@ -234,11 +318,15 @@ impl<'a> Reader<'a> {
         let before = sequence.checked_sub(1).ok_or_else(violation)?;
         self.link.outbox.wait_for_write();
         let sends = &self.link.queue_pair.sends;
-        sends.complete_through(before).map_err(StopReason::RejectedByPeer)?;
+        sends
+            .complete_through(before)
+            .map_err(StopReason::RejectedByPeer)?;
         let front = {
             let mut state = sends.lock();
             let matched = state.pending.pop_front_if(|front| {
-                let Operation::Read { from, .. } = &front.operation else { return false };
+                let Operation::Read { from, .. } = &front.operation else {
+                    return false;
+                };
                 front.sequence == sequence && from.bytes == bytes
             });
             if matched.is_none() && state.failed {
@@ -317,7 +405,10 @@ impl<'a> Reader<'a> {
         if let Some((sequence, incoming)) = incoming
             && !incoming.is_open()
         {
-            return Err(StopReason::RejectRequest(sequence, OperationError::RemoteAccess));
+            return Err(StopReason::RejectRequest(
+                sequence,
+                OperationError::RemoteAccess,
+            ));
         }
         tokio::select! {
             readable = self.link.stream.readable() => readable.map_err(|_| StopReason::Disconnected),
@@ -352,7 +443,9 @@ impl<'a> Reader<'a> {
 
 /// Reads without blocking, and decrypts if the stream is encrypted.
 fn try_read(link: &TcpLink, opener: &mut Option<Opener>, into: &mut [u8]) -> io::Result<usize> {
-    let Some(opener) = opener else { return link.stream.try_read(into) };
+    let Some(opener) = opener else {
+        return link.stream.try_read(into);
+    };
     let read = opener.fetch_keys(into, |records| link.stream.try_read(records));
     if let Err(error) = &read
         && error.kind() == io::ErrorKind::InvalidData

@@ -1,4 +1,5 @@
-//! Connection setup over TCP: authentication with the cluster key, the setup messages, and encryption negotiation.
+//! Connection setup over TCP: authentication with the cluster key, the setup messages, and
+//! encryption negotiation.
 
 use super::{TcpLink, configure_socket};
 use crate::config::PRIVATE_DATA_BYTES_MAX;
@@ -22,12 +23,21 @@ pub(crate) async fn connect(
     configure_socket(&stream)?;
     let session = local.authenticate(&mut stream).await?;
     let offer = EncryptionOffer::for_stream(&stream, local.config.encryption)?;
-    let request = Setup { encryption: offer, ..local.setup(Kind::Request, Provider::Tcp, private_data) };
-    let request = request.encode(&session.key, Role::Initiator).ok_or(ConnectError::PrivateDataTooLong)?;
+    let request = Setup {
+        encryption: offer,
+        ..local.setup(Kind::Request, Provider::Tcp, private_data)
+    };
+    let request = request
+        .encode(&session.key, Role::Initiator)
+        .ok_or(ConnectError::PrivateDataTooLong)?;
     stream.write_all(&request).await?;
     let response = read_setup(&mut stream, &session.key, Role::Acceptor).await?;
     let encrypts = response.encrypts(offer)?;
-    let channel = if encrypts { Some(session.channel(&mut stream).await?) } else { None };
+    let channel = if encrypts {
+        Some(session.channel(&mut stream).await?)
+    } else {
+        None
+    };
     Ok(start(local, stream, response.private_data, offer, channel))
 }
 
@@ -38,7 +48,8 @@ pub(crate) struct PendingConnection {
     encrypts: bool,
 }
 
-/// Authenticates a peer and reads its request. Sends a rejection if the peer offers only plaintext and encryption is required.
+/// Authenticates a peer and reads its request. Sends a rejection if the peer offers only plaintext
+/// and encryption is required.
 pub(crate) async fn handshake(
     local: &LocalEnd,
     mut stream: TcpStream,
@@ -49,9 +60,22 @@ pub(crate) async fn handshake(
     let request = read_setup(&mut stream, &session.key, Role::Initiator).await?;
     let offer = EncryptionOffer::for_stream(&stream, local.config.encryption)?;
     match offer.negotiate(request.encryption) {
-        Ok(encrypts) => Ok((session, request, PendingConnection { stream, offer, encrypts })),
+        Ok(encrypts) => Ok((
+            session,
+            request,
+            PendingConnection {
+                stream,
+                offer,
+                encrypts,
+            },
+        )),
         Err(rejected) => {
-            write_setup(&mut stream, &local.reject_plain_text(Provider::Tcp), &session.key).await?;
+            write_setup(
+                &mut stream,
+                &local.reject_plain_text(Provider::Tcp),
+                &session.key,
+            )
+            .await?;
             Err(rejected.into())
         }
     }
@@ -68,11 +92,25 @@ impl PendingConnection {
         debug_assert!(private_data.len() <= PRIVATE_DATA_BYTES_MAX);
         let accept = local.accept(Provider::Tcp, self.encrypts, private_data);
         write_setup(&mut self.stream, &accept, &session.key).await?;
-        let channel = if self.encrypts { Some(session.channel(&mut self.stream).await?) } else { None };
-        Ok(start(local, self.stream, request.private_data, self.offer, channel))
+        let channel = if self.encrypts {
+            Some(session.channel(&mut self.stream).await?)
+        } else {
+            None
+        };
+        Ok(start(
+            local,
+            self.stream,
+            request.private_data,
+            self.offer,
+            channel,
+        ))
     }
 
-    pub(crate) async fn reject(mut self, setup: &Setup, key: &ClusterKey) -> Result<(), ConnectError> {
+    pub(crate) async fn reject(
+        mut self,
+        setup: &Setup,
+        key: &ClusterKey,
+    ) -> Result<(), ConnectError> {
         write_setup(&mut self.stream, setup, key).await
     }
 }
@@ -85,18 +123,35 @@ fn start(
     channel: Option<Channel>,
 ) -> Arc<TcpLink> {
     let binding = channel.as_ref().map(|channel| channel.binding);
-    let protection =
-        Protection { binding, is_preferred: offer >= EncryptionOffer::Preferred, payloads: None };
-    TcpLink::start(local.queue_pair(peer_private_data, protection), stream, channel)
+    let protection = Protection {
+        binding,
+        is_preferred: offer >= EncryptionOffer::Preferred,
+        payloads: None,
+    };
+    TcpLink::start(
+        local.queue_pair(peer_private_data, protection),
+        stream,
+        channel,
+    )
 }
 
 /// Sends the acceptor's response.
-async fn write_setup(stream: &mut TcpStream, setup: &Setup, key: &ClusterKey) -> Result<(), ConnectError> {
-    let bytes = setup.encode(key, Role::Acceptor).ok_or(ConnectError::PrivateDataTooLong)?;
+async fn write_setup(
+    stream: &mut TcpStream,
+    setup: &Setup,
+    key: &ClusterKey,
+) -> Result<(), ConnectError> {
+    let bytes = setup
+        .encode(key, Role::Acceptor)
+        .ok_or(ConnectError::PrivateDataTooLong)?;
     Ok(stream.write_all(&bytes).await?)
 }
 
-async fn read_setup(stream: &mut TcpStream, key: &ClusterKey, role: Role) -> Result<Setup, ConnectError> {
+async fn read_setup(
+    stream: &mut TcpStream,
+    key: &ClusterKey,
+    role: Role,
+) -> Result<Setup, ConnectError> {
     let mut bytes = [0; SETUP_BYTES];
     stream.read_exact(&mut bytes).await?;
     Setup::decode(&bytes, key, role).ok_or(ConnectError::Setup("malformed setup message"))

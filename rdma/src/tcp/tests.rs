@@ -1,4 +1,5 @@
-//! Tests with a malicious peer that sends arbitrary bytes after a valid setup. The link may fail, but nothing worse may happen.
+//! Tests with a malicious peer that sends arbitrary bytes after a valid setup. The link may fail,
+//! but nothing worse may happen.
 #![cfg(test)]
 
 use super::frame::{Frame, HEADER_BYTES};
@@ -9,7 +10,8 @@ use crate::engine::grants::grant_write;
 use crate::link::Link;
 use crate::memory::Pool;
 use crate::{
-    ClusterKey, Connection, ConnectionError, Domain, DomainConfig, Grant, Open, Provider, Received, Remote,
+    ClusterKey, Connection, ConnectionError, Domain, DomainConfig, Grant, Open, Provider, Received,
+    Remote,
 };
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -27,14 +29,22 @@ struct MaliciousPeer {
 impl MaliciousPeer {
     async fn new(pool: &Pool) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         let (ours, _) = listener.accept().await.unwrap();
         let pair = QueuePair::new(1, pool.clone(), Tunables::default());
         let link = TcpLink::start(pair, ours, None);
         let config = DomainConfig::new(Provider::Tcp, "liar", ClusterKey::generate(), 4096);
-        let connection =
-            Connection::new(OpenLink::new(Link::Tcp(link.clone()), Domain::open(config).unwrap()));
-        Self { link, connection, stream }
+        let connection = Connection::new(OpenLink::new(
+            Link::Tcp(link.clone()),
+            Domain::open(config).unwrap(),
+        ));
+        Self {
+            link,
+            connection,
+            stream,
+        }
     }
 
     /// Grants the peer write access to a page filled with `byte`.
@@ -53,7 +63,10 @@ impl MaliciousPeer {
 
     async fn receive(&mut self) -> Frame {
         let mut head = [0; HEADER_BYTES];
-        timeout(TIMEOUT, self.stream.read_exact(&mut head)).await.unwrap().unwrap();
+        timeout(TIMEOUT, self.stream.read_exact(&mut head))
+            .await
+            .unwrap()
+            .unwrap();
         Frame::decode(&head).unwrap()
     }
 }
@@ -69,11 +82,19 @@ fn parts() -> impl Strategy<Value = Vec<u8>> {
                     bytes,
                     immediate: (flags & 1 == 1).then_some(9),
                 },
-                2 => Frame::Read { sequence, key, address: key, bytes },
+                2 => Frame::Read {
+                    sequence,
+                    key,
+                    address: key,
+                    bytes,
+                },
                 3 => Frame::Send { sequence, bytes },
                 4 => Frame::Ack { sequence },
                 5 => Frame::ReadData { sequence, bytes },
-                6 => Frame::Reject { sequence, code: u32::from(flags) },
+                6 => Frame::Reject {
+                    sequence,
+                    code: u32::from(flags),
+                },
                 _ => Frame::Bye,
             };
             frame.encode().to_vec()
@@ -121,41 +142,86 @@ proptest! {
 #[tokio::test]
 async fn out_of_sequence_frame_is_rejected() {
     let pool = Pool::create("test", 1 << 16).unwrap();
-    let rejected = |sequence| Frame::Reject { sequence, code: OperationError::RemoteOperation.code() };
+    let rejected = |sequence| Frame::Reject {
+        sequence,
+        code: OperationError::RemoteOperation.code(),
+    };
     let mut peer = MaliciousPeer::new(&pool).await;
-    peer.send(&[Frame::Send { sequence: 2, bytes: 0 }]).await;
+    peer.send(&[Frame::Send {
+        sequence: 2,
+        bytes: 0,
+    }])
+    .await;
     assert_eq!(peer.receive().await, rejected(1));
     let mut peer = MaliciousPeer::new(&pool).await;
-    peer.send(&[Frame::Send { sequence: 1, bytes: 0 }, Frame::Send { sequence: 1, bytes: 0 }]).await;
+    peer.send(&[
+        Frame::Send {
+            sequence: 1,
+            bytes: 0,
+        },
+        Frame::Send {
+            sequence: 1,
+            bytes: 0,
+        },
+    ])
+    .await;
     assert_eq!(
         timeout(TIMEOUT, peer.connection.recv()).await.unwrap(),
         Ok(Received::Message(Default::default()))
     );
     assert_eq!(peer.receive().await, rejected(2));
     let mut peer = MaliciousPeer::new(&pool).await;
-    peer.send(&[Frame::Send { sequence: 1, bytes: u32::MAX }]).await;
-    let too_long = Frame::Reject { sequence: 1, code: OperationError::MessageTooLong.code() };
+    peer.send(&[Frame::Send {
+        sequence: 1,
+        bytes: u32::MAX,
+    }])
+    .await;
+    let too_long = Frame::Reject {
+        sequence: 1,
+        code: OperationError::MessageTooLong.code(),
+    };
     assert_eq!(peer.receive().await, too_long);
     let mut peer = MaliciousPeer::new(&pool).await;
     peer.send(&[Frame::Ack { sequence: 1 }]).await;
     assert_eq!(peer.receive().await, Frame::Bye);
-    assert_eq!(peer.connection.error(), Some(ConnectionError::Operation(OperationError::RemoteOperation)));
+    assert_eq!(
+        peer.connection.error(),
+        Some(ConnectionError::Operation(OperationError::RemoteOperation))
+    );
 }
 
-/// A grant is sealed halfway through a WRITE: the rest is never written, and sealing does not wait for the peer.
+/// A grant is sealed halfway through a WRITE: the rest is never written, and sealing does not wait
+/// for the peer.
 #[tokio::test]
 async fn seal_aborts_slow_write() {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let mut peer = MaliciousPeer::new(&pool).await;
     let grant = peer.grant_page(&pool, 0, Duration::from_secs(60));
-    let Remote { key, address, bytes } = grant.remote();
-    peer.send(&[Frame::Write { sequence: 1, key, address, bytes, immediate: Some(1) }]).await;
+    let Remote {
+        key,
+        address,
+        bytes,
+    } = grant.remote();
+    peer.send(&[Frame::Write {
+        sequence: 1,
+        key,
+        address,
+        bytes,
+        immediate: Some(1),
+    }])
+    .await;
     peer.stream.write_all(&[7; 2048]).await.unwrap();
     tokio::time::sleep(Duration::from_millis(30)).await;
     let sealed = timeout(TIMEOUT, grant.seal()).await.unwrap();
-    assert_eq!((&sealed[..2048], &sealed[2048..]), (&[7; 2048][..], &[0; 2048][..]));
+    assert_eq!(
+        (&sealed[..2048], &sealed[2048..]),
+        (&[7; 2048][..], &[0; 2048][..])
+    );
     peer.stream.write_all(&[7; 2048]).await.unwrap();
-    let rejected = Frame::Reject { sequence: 1, code: OperationError::RemoteAccess.code() };
+    let rejected = Frame::Reject {
+        sequence: 1,
+        code: OperationError::RemoteAccess.code(),
+    };
     assert_eq!(peer.receive().await, rejected);
     assert!(peer.connection.recv().await.is_err(), "no immediate");
     assert_eq!(&sealed[2048..], &[0; 2048]);
@@ -167,20 +233,38 @@ async fn expiry_aborts_slow_write() {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let mut peer = MaliciousPeer::new(&pool).await;
     let grant = peer.grant_page(&pool, 0, Duration::from_millis(50));
-    let Remote { key, address, bytes } = grant.remote();
-    peer.send(&[Frame::Write { sequence: 1, key, address, bytes, immediate: None }]).await;
+    let Remote {
+        key,
+        address,
+        bytes,
+    } = grant.remote();
+    peer.send(&[Frame::Write {
+        sequence: 1,
+        key,
+        address,
+        bytes,
+        immediate: None,
+    }])
+    .await;
     peer.stream.write_all(&[7; 100]).await.unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;
     peer.stream.write_all(&[7; 3996]).await.unwrap();
     assert_eq!(
         peer.receive().await,
-        Frame::Reject { sequence: 1, code: OperationError::RemoteAccess.code() }
+        Frame::Reject {
+            sequence: 1,
+            code: OperationError::RemoteAccess.code()
+        }
     );
     let sealed = grant.seal().await;
-    assert_eq!((&sealed[..100], &sealed[100..]), (&[7; 100][..], &[0; 3996][..]));
+    assert_eq!(
+        (&sealed[..100], &sealed[100..]),
+        (&[7; 100][..], &[0; 3996][..])
+    );
 }
 
-/// A peer that sends requests but never reads cannot grow our queue without bound, or block the close forever.
+/// A peer that sends requests but never reads cannot grow our queue without bound, or block the
+/// close forever.
 #[tokio::test]
 async fn a_peer_that_does_not_read_is_dropped() {
     let pool = Pool::create("test", 1 << 20).unwrap();
@@ -195,10 +279,23 @@ async fn a_peer_that_does_not_read_is_dropped() {
         crate::engine::grants::random_key,
     )
     .unwrap();
-    let Remote { key, address, bytes } = grant.remote();
+    let Remote {
+        key,
+        address,
+        bytes,
+    } = grant.remote();
     for sequence in 1..5000 {
-        let request = Frame::Read { sequence, key, address, bytes }.encode();
-        if timeout(Duration::from_secs(1), peer.stream.write_all(&request)).await.is_err() {
+        let request = Frame::Read {
+            sequence,
+            key,
+            address,
+            bytes,
+        }
+        .encode();
+        if timeout(Duration::from_secs(1), peer.stream.write_all(&request))
+            .await
+            .is_err()
+        {
             break;
         }
         if !peer.connection.is_connected() {

@@ -1,4 +1,5 @@
-//! Outgoing frames. The task that queues a frame also writes it if the socket accepts it. Only the remainder is left to the writer task, so the common case needs no task switch.
+//! Outgoing frames. The task that queues a frame also writes it if the socket accepts it. Only the
+//! remainder is left to the writer task, so the common case needs no task switch.
 //!
 //! Invariant: frames are sent whole and in `push` order, or the stream ends.
 
@@ -16,7 +17,8 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// Maximum number of queued frames. The send queue bounds our own requests; this bounds our responses to the peer.
+/// Maximum number of queued frames. The send queue bounds our own requests; this bounds our
+/// responses to the peer.
 const FRAMES_MAX: usize = 1024;
 /// Maximum number of slices per `writev(2)`.
 const SLICES_MAX: usize = 64;
@@ -77,8 +79,18 @@ impl Payload {
 impl Outbox {
     /// `sealer` is set for an encrypted stream.
     pub(super) fn new(sealer: Option<Sealer>) -> Self {
-        let sealed = sealer.map(|sealer| EncryptedOutput { sealer, records: Vec::new(), sent: 0 });
-        Self { state: Mutex::new(State { sealed, ..State::default() }), work: Notify::new() }
+        let sealed = sealer.map(|sealer| EncryptedOutput {
+            sealer,
+            records: Vec::new(),
+            sent: 0,
+        });
+        Self {
+            state: Mutex::new(State {
+                sealed,
+                ..State::default()
+            }),
+            work: Notify::new(),
+        }
     }
 
     pub(super) fn push(&self, frame: Frame, payload: Payload) {
@@ -100,7 +112,11 @@ impl Outbox {
             (last.header, last.frame) = (frame.encode(), frame);
             return;
         }
-        state.frames.push_back(Outgoing { header: frame.encode(), frame, payload });
+        state.frames.push_back(Outgoing {
+            header: frame.encode(),
+            frame,
+            payload,
+        });
     }
 
     /// Drops all frames that have not started sending, and queues the last frame.
@@ -111,11 +127,16 @@ impl Outbox {
         }
         let started = usize::from(state.written > 0);
         state.frames.truncate(started);
-        state.frames.push_back(Outgoing { header: last.encode(), frame: last, payload: Payload::None });
+        state.frames.push_back(Outgoing {
+            header: last.encode(),
+            frame: last,
+            payload: Payload::None,
+        });
         state.finished = true;
     }
 
-    /// Waits until a write on another thread has released the buffers that it sent. The peer can respond before `writev(2)` returns here.
+    /// Waits until a write on another thread has released the buffers that it sent. The peer can
+    /// respond before `writev(2)` returns here.
     pub(super) fn wait_for_write(&self) {
         drop(self.state.lock());
     }
@@ -144,7 +165,8 @@ impl Outbox {
 }
 
 impl Outbox {
-    /// Continues writing from the writer task. Returns true once the queue is empty and callers may write directly again.
+    /// Continues writing from the writer task. Returns true once the queue is empty and callers may
+    /// write directly again.
     fn resume(&self, stream: &TcpStream) -> bool {
         let mut state = self.state.lock();
         state.blocked = state.write(stream) == Progress::Blocked;
@@ -165,11 +187,16 @@ impl State {
         }
         while !self.frames.is_empty() {
             let mut slices = [IoSlice::new(&[]); SLICES_MAX];
-            let parts = self.frames.iter().flat_map(|frame| [&frame.header[..], frame.payload.as_slice()]);
+            let parts = self
+                .frames
+                .iter()
+                .flat_map(|frame| [&frame.header[..], frame.payload.as_slice()]);
             let mut skip = self.written;
             let mut used = 0;
             for part in parts {
-                let Some(slot) = slices.get_mut(used) else { break };
+                let Some(slot) = slices.get_mut(used) else {
+                    break;
+                };
                 let skipped = skip.min(part.len());
                 skip -= skipped;
                 if let Some(rest) = part.get(skipped..).filter(|rest| !rest.is_empty()) {
@@ -179,7 +206,9 @@ impl State {
             }
             match stream.try_write_vectored(slices.get(..used).unwrap_or_default()) {
                 Ok(written) => self.advance(written),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Progress::Blocked,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    return Progress::Blocked;
+                }
                 Err(_) => self.abort(),
             }
         }
@@ -188,11 +217,18 @@ impl State {
 
     /// Like `write`, for an encrypted stream.
     fn write_sealed(&mut self, stream: &TcpStream) -> Progress {
-        while let Some(EncryptedOutput { sealer, records, sent }) = &mut self.sealed {
+        while let Some(EncryptedOutput {
+            sealer,
+            records,
+            sent,
+        }) = &mut self.sealed
+        {
             if *sent < records.len() {
                 match stream.try_write(&records[*sent..]) {
                     Ok(written) => *sent += written,
-                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Progress::Blocked,
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                        return Progress::Blocked;
+                    }
                     Err(_) => self.abort(),
                 }
                 continue;
@@ -202,7 +238,10 @@ impl State {
             }
             records.clear();
             *sent = 0;
-            let parts = self.frames.iter().flat_map(|frame| [&frame.header[..], frame.payload.as_slice()]);
+            let parts = self
+                .frames
+                .iter()
+                .flat_map(|frame| [&frame.header[..], frame.payload.as_slice()]);
             let rest = parts.scan(self.written, |skip, part| {
                 let skipped = part.len().min(*skip);
                 *skip -= skipped;
@@ -236,10 +275,12 @@ impl State {
     }
 }
 
-/// The writer task: resumes writes after the socket was full, and shuts the stream down after the last frame.
+/// The writer task: resumes writes after the socket was full, and shuts the stream down after the
+/// last frame.
 pub(super) async fn run(link: &TcpLink) {
     let outbox = &link.outbox;
-    // Wait for the last frame to be queued, not for the error state, which is entered slightly earlier.
+    // Wait for the last frame to be queued, not for the error state, which is entered slightly
+    // earlier.
     while !outbox.is_finished() {
         outbox.work.notified().await;
         while !outbox.is_finished() && !outbox.resume(&link.stream) {

@@ -1,4 +1,5 @@
-//! The work request that binds a memory window. The objects it refers to must live until the device has executed or flushed it.
+//! The work request that binds a memory window. The objects it refers to must live until the device
+//! has executed or flushed it.
 
 use super::ffi::{MemoryWindow, Region};
 use crate::engine::grants::Right;
@@ -59,7 +60,10 @@ impl WindowBinding {
     }
 
     pub(super) fn window_pointer(&self) -> *mut ibv_mw {
-        self.window.lock().as_ref().map_or(null_mut(), MemoryWindow::as_ptr)
+        self.window
+            .lock()
+            .as_ref()
+            .map_or(null_mut(), MemoryWindow::as_ptr)
     }
 
     pub(super) fn region_pointer(&self) -> *mut ibv_mr {
@@ -82,7 +86,8 @@ impl WindowBinding {
     }
 }
 
-/// Increments the key's low eight bits, as `ibv_inc_rkey` does. The user chooses them, and they must change with each bind; an old key becomes valid again after 255 others.
+/// Increments the key's low eight bits, as `ibv_inc_rkey` does. The user chooses them, and they
+/// must change with each bind; an old key becomes valid again after 255 others.
 fn next_key(key: u32) -> u32 {
     (key & !0xff) | (key.wrapping_add(1) & 0xff)
 }
@@ -93,8 +98,9 @@ mod tests {
 
     #[test]
     fn key_repeats_only_after_all_others() {
-        let keys: Vec<u32> =
-            std::iter::successors(Some(0x1234_56fe), |key| Some(next_key(*key))).take(257).collect();
+        let keys: Vec<u32> = std::iter::successors(Some(0x1234_56fe), |key| Some(next_key(*key)))
+            .take(257)
+            .collect();
         assert_eq!(keys[1..3], [0x1234_56ff, 0x1234_5600]);
         assert!(!keys[1..256].contains(&keys[0]) && keys[256] == keys[0]);
     }

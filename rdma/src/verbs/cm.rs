@@ -1,19 +1,23 @@
-//! RDMA connection management (CM). Each id has its own event channel, so that a connection waits for its own events without a dispatcher.
+//! RDMA connection management (CM). Each id has its own event channel, so that a connection waits
+//! for its own events without a dispatcher.
 //!
-//! Events are copied and acknowledged immediately. No library-owned data outlives a call, so no pointer is held across an `.await`.
+//! Events are copied and acknowledged immediately. No library-owned data outlives a call, so no
+//! pointer is held across an `.await`.
 //!
-//! Invariant: an id is destroyed after its queue pair (`link` ensures this), and before its channel.
+//! Invariant: an id is destroyed after its queue pair (`link` ensures this), and before its
+//! channel.
 
 use super::context::{Context, claim};
 use super::ffi::set_non_blocking;
 use super::message::{GREETING_BYTES, Greeting};
 use super::return_code::check;
 use rdma_sys::{
-    rdma_accept, rdma_ack_cm_event, rdma_bind_addr, rdma_cm_event, rdma_cm_event_type as event_type,
-    rdma_cm_id, rdma_conn_param, rdma_connect, rdma_create_event_channel, rdma_create_id,
-    rdma_destroy_event_channel, rdma_destroy_id, rdma_disconnect, rdma_event_channel, rdma_get_cm_event,
-    rdma_get_src_port, rdma_listen, rdma_migrate_id, rdma_port_space, rdma_reject, rdma_resolve_addr,
-    rdma_resolve_route, rdma_set_option,
+    rdma_accept, rdma_ack_cm_event, rdma_bind_addr, rdma_cm_event,
+    rdma_cm_event_type as event_type, rdma_cm_id, rdma_conn_param, rdma_connect,
+    rdma_create_event_channel, rdma_create_id, rdma_destroy_event_channel, rdma_destroy_id,
+    rdma_disconnect, rdma_event_channel, rdma_get_cm_event, rdma_get_src_port, rdma_listen,
+    rdma_migrate_id, rdma_port_space, rdma_reject, rdma_resolve_addr, rdma_resolve_route,
+    rdma_set_option,
 };
 use std::ffi::c_int;
 use std::io;
@@ -31,7 +35,8 @@ const ACK_TIMEOUT: u8 = 16;
 const ACK_TIMEOUT_MAX: u8 = 20;
 /// Transport retry count. Never 7, which Soft-RoCE treats as infinite.
 pub(super) const RETRIES: u8 = 6;
-/// Receiver-not-ready retry count. Credits keep the receiver ready; retries cover a receive that is posted slightly late.
+/// Receiver-not-ready retry count. Credits keep the receiver ready; retries cover a receive that is
+/// posted slightly late.
 pub(super) const RNR_RETRIES: u8 = 6;
 /// `RDMA_OPTION_ID`, its `TOS` and its `ACK_TIMEOUT`.
 const OPTION_LEVEL_ID: c_int = 0;
@@ -126,7 +131,8 @@ impl CmId {
 
 impl Drop for CmId {
     fn drop(&mut self) {
-        // SAFETY: we own the id, it has no queue pair, and all its events were acknowledged on receipt.
+        // SAFETY: we own the id, it has no queue pair, and all its events were acknowledged on
+        // receipt.
         if let Err(error) = check(unsafe { rdma_destroy_id(self.as_ptr()) }) {
             tracing::error!(%error, "failed to destroy an RDMA CM id");
         }
@@ -188,7 +194,10 @@ impl Cm {
         u16::from_be(unsafe { rdma_get_src_port(self.id.as_ptr()) })
     }
 
-    /// Resolves the device and route to a peer, for the given traffic class. The peer uses the same class, since it takes its route from the request (see `cma_resolve_iboe_route` and `cma_ib_new_conn_id` in Linux). On InfiniBand, the subnet manager maps the class to a service level.
+    /// Resolves the device and route to a peer, for the given traffic class. The peer uses the same
+    /// class, since it takes its route from the request (see `cma_resolve_iboe_route` and
+    /// `cma_ib_new_conn_id` in Linux). On InfiniBand, the subnet manager maps the class to a
+    /// service level.
     pub(super) async fn resolve(&self, to: SocketAddr, traffic_class: u8) -> io::Result<()> {
         self.set_option(OPTION_TOS, traffic_class, "traffic class");
         {
@@ -203,13 +212,18 @@ impl Cm {
                 )
             })?;
         }
-        self.expect(|event| matches!(event, Event::AddressResolved)).await?;
+        self.expect(|event| matches!(event, Event::AddressResolved))
+            .await?;
         self.set_ack_timeout();
         // SAFETY: a live id with a resolved address.
         check(unsafe {
-            rdma_resolve_route(self.id.as_ptr(), RESOLVE_TIMEOUT.scaled().as_millis() as c_int)
+            rdma_resolve_route(
+                self.id.as_ptr(),
+                RESOLVE_TIMEOUT.scaled().as_millis() as c_int,
+            )
         })?;
-        self.expect(|event| matches!(event, Event::RouteResolved)).await
+        self.expect(|event| matches!(event, Event::RouteResolved))
+            .await
     }
 
     /// Best effort: an old kernel keeps its own, longer, default.
@@ -220,8 +234,15 @@ impl Cm {
     fn set_option(&self, option: c_int, mut value: u8, name: &str) {
         let pointer = (&raw mut value).cast();
         // SAFETY: a live id and one byte that is copied.
-        let set =
-            unsafe { rdma_set_option(self.id.as_ptr(), OPTION_LEVEL_ID, option, pointer, size_of::<u8>()) };
+        let set = unsafe {
+            rdma_set_option(
+                self.id.as_ptr(),
+                OPTION_LEVEL_ID,
+                option,
+                pointer,
+                size_of::<u8>(),
+            )
+        };
         if let Err(error) = check(set) {
             tracing::debug!(%error, "failed to set the {name} of a connection");
         }
@@ -231,11 +252,14 @@ impl Cm {
         match self.next_event().await? {
             Event::Rejected(error) => Err(error),
             event if predicate(&event) => Ok(()),
-            event => Err(io::Error::other(format!("unexpected RDMA CM event {event:?}"))),
+            event => Err(io::Error::other(format!(
+                "unexpected RDMA CM event {event:?}"
+            ))),
         }
     }
 
-    /// Connects the id's queue pair, allowing `reads` outstanding READs in each direction. The result is an `Established` or `Rejected` event.
+    /// Connects the id's queue pair, allowing `reads` outstanding READs in each direction. The
+    /// result is an `Established` or `Rejected` event.
     pub(super) fn connect(&self, greeting: Greeting, reads: u8) -> io::Result<()> {
         let greeting = greeting.encode();
         let mut parameters = parameters(&greeting, reads);
@@ -270,12 +294,21 @@ impl Cm {
     }
 }
 
-/// Returns the device and port of a local address. On InfiniBand, IP addresses are not among the port's GIDs, so CM finds the port through its IPoIB interface (see `rdma_bind_addr(3)`).
+/// Returns the device and port of a local address. On InfiniBand, IP addresses are not among the
+/// port's GIDs, so CM finds the port through its IPoIB interface (see `rdma_bind_addr(3)`).
 pub(super) fn port_of(address: IpAddr) -> io::Result<(Context, u8)> {
     claim()?;
     let mut id = null_mut();
-    // SAFETY: a valid output pointer. Without a channel the id is synchronous, and none of these calls has to wait.
-    check(unsafe { rdma_create_id(null_mut(), &raw mut id, null_mut(), rdma_port_space::RDMA_PS_TCP) })?;
+    // SAFETY: a valid output pointer. Without a channel the id is synchronous, and none of these
+    // calls has to wait.
+    check(unsafe {
+        rdma_create_id(
+            null_mut(),
+            &raw mut id,
+            null_mut(),
+            rdma_port_space::RDMA_PS_TCP,
+        )
+    })?;
     let id = CmId(NonNull::new(id).ok_or(io::ErrorKind::OutOfMemory)?);
     let mut at = socket_address(SocketAddr::new(address, 0));
     // SAFETY: a live id; the address is copied.
@@ -293,7 +326,8 @@ pub(super) fn ack_timeout() -> u8 {
 
 fn take_event(channel: &Channel) -> io::Result<Event> {
     let mut event: *mut rdma_cm_event = null_mut();
-    // SAFETY: a live channel; the event is valid until it is acknowledged, which happens once, after it was copied.
+    // SAFETY: a live channel; the event is valid until it is acknowledged, which happens once,
+    // after it was copied.
     unsafe {
         check(rdma_get_cm_event(channel.0.as_ptr(), &raw mut event))?;
         let copied = copy_event(&*event);
@@ -305,7 +339,8 @@ fn take_event(channel: &Channel) -> io::Result<Event> {
 /// # Safety
 /// The event must have come from the library, and not be acknowledged yet.
 unsafe fn copy_event(event: &rdma_cm_event) -> Event {
-    // SAFETY: in this port space, `conn` is the active union member, and its private data has the stated length.
+    // SAFETY: in this port space, `conn` is the active union member, and its private data has the
+    // stated length.
     let greeting = || unsafe {
         let conn = &event.param.conn;
         let length = usize::from(conn.private_data_len).min(GREETING_BYTES);
@@ -355,7 +390,9 @@ fn socket_address(address: SocketAddr) -> libc::sockaddr_storage {
             let to = libc::sockaddr_in {
                 sin_family: libc::AF_INET as libc::sa_family_t,
                 sin_port: v4.port().to_be(),
-                sin_addr: libc::in_addr { s_addr: u32::from_ne_bytes(v4.ip().octets()) },
+                sin_addr: libc::in_addr {
+                    s_addr: u32::from_ne_bytes(v4.ip().octets()),
+                },
                 sin_zero: [0; 8],
             };
             // SAFETY: `sockaddr_storage` is large enough and aligned for every kind of address.
@@ -366,7 +403,9 @@ fn socket_address(address: SocketAddr) -> libc::sockaddr_storage {
                 sin6_family: libc::AF_INET6 as libc::sa_family_t,
                 sin6_port: v6.port().to_be(),
                 sin6_flowinfo: v6.flowinfo(),
-                sin6_addr: libc::in6_addr { s6_addr: v6.ip().octets() },
+                sin6_addr: libc::in6_addr {
+                    s6_addr: v6.ip().octets(),
+                },
                 sin6_scope_id: v6.scope_id(),
             };
             // SAFETY: as above.

@@ -1,6 +1,9 @@
-//! Completion queues, with one channel per core. A task near the device ([`super::threads`]) waits on each channel, and dispatches completions to their connections.
+//! Completion queues, with one channel per core. A task near the device ([`super::threads`]) waits
+//! on each channel, and dispatches completions to their connections.
 //!
-//! A caller that waits for a completion may also poll directly (`poll_all`); a lock preserves the order. If a spin time is set, the task keeps polling for that long after the last completion before it sleeps.
+//! A caller that waits for a completion may also poll directly (`poll_all`); a lock preserves the
+//! order. If a spin time is set, the task keeps polling for that long after the last completion
+//! before it sleeps.
 //!
 //! Invariant: each queue's completions are handled sequentially, in queue order.
 
@@ -105,12 +108,26 @@ impl Poller {
         let entries = ENTRIES.min(entries_max);
         let (queues, task) = (Mutex::default(), Mutex::default());
         let context = **device;
-        Ok(Arc::new(Self { context, node, vector, entries, links, spin, queues, task, channel }))
+        Ok(Arc::new(Self {
+            context,
+            node,
+            vector,
+            entries,
+            links,
+            spin,
+            queues,
+            task,
+            channel,
+        }))
     }
 
     /// Returns the total number of reserved entries.
     pub(super) fn reserved(&self) -> u32 {
-        self.queues.lock().iter().map(|queue| *queue.reserved.lock()).sum()
+        self.queues
+            .lock()
+            .iter()
+            .map(|queue| *queue.reserved.lock())
+            .sum()
     }
 
     /// Reserves entries in an existing queue, or in a new one.
@@ -121,14 +138,29 @@ impl Poller {
             let mut reserved = queue.reserved.lock();
             if *reserved + entries <= queue.entries {
                 *reserved += entries;
-                return Ok(CqReservation { queue: queue.clone(), entries });
+                return Ok(CqReservation {
+                    queue: queue.clone(),
+                    entries,
+                });
             }
         }
         let number = queues.len();
-        let queue = CompletionQueue::create(self.context, self.entries, &self.channel, number, self.vector)?;
+        let queue = CompletionQueue::create(
+            self.context,
+            self.entries,
+            &self.channel,
+            number,
+            self.vector,
+        )?;
         queue.arm()?;
         let (order, reserved, links) = (Mutex::new(()), Mutex::new(entries), self.links.clone());
-        let queue = Arc::new(SharedQueue { queue, order, reserved, entries: self.entries, links });
+        let queue = Arc::new(SharedQueue {
+            queue,
+            order,
+            reserved,
+            entries: self.entries,
+            links,
+        });
         queues.push(queue.clone());
         Ok(CqReservation { queue, entries })
     }
@@ -147,7 +179,9 @@ impl Poller {
     }
 
     async fn handle(&self, number: usize) {
-        let Some(queue) = self.queues.lock().get(number).cloned() else { return };
+        let Some(queue) = self.queues.lock().get(number).cloned() else {
+            return;
+        };
         if let Err(error) = queue.queue.arm() {
             tracing::error!(%error, "failed to arm a completion queue");
         }
@@ -189,8 +223,12 @@ impl AsFd for ReadableChannel {
 
 async fn run(poller: Weak<Poller>, channel: AsyncFd<ReadableChannel>) {
     loop {
-        let Ok(mut ready) = channel.readable().await else { return };
-        let Some(poller) = poller.upgrade() else { return };
+        let Ok(mut ready) = channel.readable().await else {
+            return;
+        };
+        let Some(poller) = poller.upgrade() else {
+            return;
+        };
         match channel.get_ref().0.take_event() {
             Some(number) => poller.handle(number).await,
             None => ready.clear_ready(),

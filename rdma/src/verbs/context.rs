@@ -1,10 +1,12 @@
-//! Open RDMA devices. librdmacm opens each once per process, and closes a removed device when it is no longer used.
+//! Open RDMA devices. librdmacm opens each once per process, and closes a removed device when it is
+//! no longer used.
 //!
 //! Invariant: a device stays open as long as any object created from it.
 
 use super::return_code::check;
 use rdma_sys::{
-    ibv_context, ibv_device_attr, ibv_get_device_name, ibv_query_device, rdma_free_devices, rdma_get_devices,
+    ibv_context, ibv_device_attr, ibv_get_device_name, ibv_query_device, rdma_free_devices,
+    rdma_get_devices,
 };
 use std::ffi::CStr;
 use std::io;
@@ -14,7 +16,8 @@ use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// The process that uses connection management. A fork copies the list of open devices, so a child's calls would affect its parent's devices.
+/// The process that uses connection management. A fork copies the list of open devices, so a
+/// child's calls would affect its parent's devices.
 static OWNER_PID: AtomicU32 = AtomicU32::new(0);
 const FORKED_MESSAGE: &str =
     "the RDMA devices were opened before a fork: start processes with spawn or forkserver";
@@ -28,7 +31,11 @@ pub(super) fn claim() -> io::Result<()> {
 /// Fails with a one-line reason if another process owns connection management.
 pub(super) fn check_not_forked() -> Result<(), &'static str> {
     let owner = OWNER_PID.load(Ordering::Relaxed);
-    if owner == 0 || owner == std::process::id() { Ok(()) } else { Err(FORKED_MESSAGE) }
+    if owner == 0 || owner == std::process::id() {
+        Ok(())
+    } else {
+        Err(FORKED_MESSAGE)
+    }
 }
 
 /// An open device. The holder must ensure that it stays open.
@@ -77,12 +84,17 @@ impl OpenDevice {
         let mut count = 0;
         // SAFETY: the call only needs a valid output pointer.
         let list = unsafe { rdma_get_devices(&raw mut count) };
-        let list = Arc::new(DeviceList(NonNull::new(list).ok_or_else(io::Error::last_os_error)?));
+        let list = Arc::new(DeviceList(
+            NonNull::new(list).ok_or_else(io::Error::last_os_error)?,
+        ));
         // SAFETY: the list has `count` entries.
         let listed = (0..count as usize).map(|i| unsafe { *list.0.as_ptr().add(i) });
         Ok(listed
             .filter_map(NonNull::new)
-            .map(|context| Self { context: Context(context), _list: list.clone() })
+            .map(|context| Self {
+                context: Context(context),
+                _list: list.clone(),
+            })
             .collect())
     }
 }

@@ -1,6 +1,8 @@
-//! The devices that a domain uses. On each, it has its own protection domain, one registration of its pool, and memory for messages.
+//! The devices that a domain uses. On each, it has its own protection domain, one registration of
+//! its pool, and memory for messages.
 //!
-//! Devices are found by listen or connect address. With a single device, the pool is registered when the domain is opened; otherwise on each device's first use. Keys are specific to a device.
+//! Devices are found by listen or connect address. With a single device, the pool is registered
+//! when the domain is opened; otherwise on each device's first use. Keys are specific to a device.
 //!
 //! Invariant: the pool's registration alone gives peers no access; only grants do (`link::window`).
 
@@ -21,20 +23,24 @@ use std::time::Duration;
 /// Message slots per connection: first the receives, then the staged sends.
 pub(super) const RECEIVE_SLOTS: usize = 72;
 pub(super) const SEND_SLOTS: usize = 24;
-const CONNECTION_BYTES: usize = ((RECEIVE_SLOTS + SEND_SLOTS) * SLOT_BYTES).next_multiple_of(PAGE_BYTES);
+const CONNECTION_BYTES: usize =
+    ((RECEIVE_SLOTS + SEND_SLOTS) * SLOT_BYTES).next_multiple_of(PAGE_BYTES);
 /// Number of connections per registration of message memory.
 const CONNECTIONS_PER_CHUNK: usize = 8;
 /// Maximum number of outstanding READs per connection and direction.
 const READS_MAX: i32 = 16;
 pub(super) const SYSFS: &str = "/sys/class/infiniband";
 
-/// Checks that this machine has an RDMA device that this process may use. The error has a one-line reason.
+/// Checks that this machine has an RDMA device that this process may use. The error has a one-line
+/// reason.
 pub(crate) fn available() -> Result<(), Unavailable> {
     check_not_forked().map_err(Unavailable::new)?;
     match device_names() {
         Ok(names) if !names.is_empty() => Ok(()),
         Ok(_) => Err(Unavailable::new("this machine has no RDMA device")),
-        Err(error) => Err(Unavailable::new(format!("this machine has no RDMA device: {error}"))),
+        Err(error) => Err(Unavailable::new(format!(
+            "this machine has no RDMA device: {error}"
+        ))),
     }
 }
 
@@ -43,9 +49,11 @@ pub(crate) fn available() -> Result<(), Unavailable> {
 pub(super) enum GrantMethod {
     /// A window on the pool's registration. The device enforces the window's bounds.
     Window,
-    /// A window on a registration of exactly the range. Soft-RoCE checks a window's key, rights and queue pair, but only the bounds of the underlying registration.
+    /// A window on a registration of exactly the range. Soft-RoCE checks a window's key, rights and
+    /// queue pair, but only the bounds of the underlying registration.
     WindowOnRegion,
-    /// A registration of exactly the range, accessible to all the domain's queue pairs. For devices without windows.
+    /// A registration of exactly the range, accessible to all the domain's queue pairs. For devices
+    /// without windows.
     Region,
 }
 
@@ -59,7 +67,11 @@ pub(crate) struct Devices {
 impl Devices {
     /// Registers the pool immediately if there is exactly one device.
     pub(crate) fn open(pool: &Pool, spin: Duration) -> io::Result<Arc<Self>> {
-        let this = Arc::new(Self { pool: pool.clone(), spin, opened: Mutex::default() });
+        let this = Arc::new(Self {
+            pool: pool.clone(),
+            spin,
+            opened: Mutex::default(),
+        });
         if let [only] = &OpenDevice::all()?[..] {
             this.device(**only)?;
         }
@@ -72,7 +84,9 @@ impl Devices {
         if let Some(device) = opened.iter().find(|device| *device.context == context) {
             return Ok(device.clone());
         }
-        let context = OpenDevice::all()?.into_iter().find(|opened| **opened == context);
+        let context = OpenDevice::all()?
+            .into_iter()
+            .find(|opened| **opened == context);
         let context = context.ok_or(io::ErrorKind::NotConnected)?;
         let device = Device::open(context, self.pool.clone(), self.spin)?;
         opened.push(device.clone());
@@ -81,18 +95,23 @@ impl Devices {
 
     /// Forgets a removed device. It is closed with its last connection.
     pub(super) fn remove(&self, context: Context) {
-        self.opened.lock().retain(|device| *device.context != context);
+        self.opened
+            .lock()
+            .retain(|device| *device.context != context);
     }
 }
 
 /// Returns a device's NUMA node, on hosts with several.
 pub(super) fn numa_node(device: &str) -> Option<usize> {
-    let node = std::fs::read_to_string(Path::new(SYSFS).join(device).join("device/numa_node")).ok()?;
+    let node =
+        std::fs::read_to_string(Path::new(SYSFS).join(device).join("device/numa_node")).ok()?;
     // The file has -1 on hosts with a single node.
     node.trim().parse().ok()
 }
 
-/// Returns the pool's registration if windows can be bound to it. This is probed because the capability flag is unreliable: Broadcom's kernel driver reports it (`bnxt_re_query_device`), but its library does not implement it (rdma-core, `providers/bnxt_re/main.c`).
+/// Returns the pool's registration if windows can be bound to it. This is probed because the
+/// capability flag is unreliable: Broadcom's kernel driver reports it (`bnxt_re_query_device`), but
+/// its library does not implement it (rdma-core, `providers/bnxt_re/main.c`).
 fn probe_memory_windows(
     domain: &Arc<ProtectionDomain>,
     register: impl Fn(Access) -> io::Result<Region>,
@@ -106,9 +125,11 @@ fn probe_memory_windows(
 
 /// Lets tests use the hardware code path on a software device.
 #[cfg(test)]
-pub(super) static EMULATE_HARDWARE: std::sync::atomic::AtomicBool = std::sync::atomic::AtomicBool::new(false);
+pub(super) static EMULATE_HARDWARE: std::sync::atomic::AtomicBool =
+    std::sync::atomic::AtomicBool::new(false);
 
-/// One domain's resources on one device. Dependent fields are declared first, so that they are dropped first.
+/// One domain's resources on one device. Dependent fields are declared first, so that they are
+/// dropped first.
 pub(super) struct Device {
     context: OpenDevice,
     /// A poller is added only when all existing ones have connections.
@@ -133,7 +154,10 @@ pub(super) struct Device {
 impl Device {
     fn open(context: OpenDevice, pool: Pool, spin: Duration) -> io::Result<Arc<Self>> {
         let attributes = context.attributes()?;
-        let is_software = !Path::new(SYSFS).join(context.name()).join("device").exists();
+        let is_software = !Path::new(SYSFS)
+            .join(context.name())
+            .join("device")
+            .exists();
         let windows = ibv_device_cap_flags::IBV_DEVICE_MEM_WINDOW_TYPE_2A
             | ibv_device_cap_flags::IBV_DEVICE_MEM_WINDOW_TYPE_2B;
         let has_windows = attributes.device_cap_flags & windows.0 != 0;
@@ -145,8 +169,13 @@ impl Device {
         };
         let is_hardware = !is_software;
         #[cfg(test)]
-        let is_hardware = is_hardware || EMULATE_HARDWARE.load(std::sync::atomic::Ordering::Relaxed);
-        let with_windows = if has_windows { probe_memory_windows(&domain, register) } else { None };
+        let is_hardware =
+            is_hardware || EMULATE_HARDWARE.load(std::sync::atomic::Ordering::Relaxed);
+        let with_windows = if has_windows {
+            probe_memory_windows(&domain, register)
+        } else {
+            None
+        };
         let (grant_method, region) = match with_windows {
             None => (GrantMethod::Region, register(Access::Local)?),
             Some(region) if is_hardware => (GrantMethod::Window, region),
@@ -167,7 +196,10 @@ impl Device {
             domain,
             grant_method,
             is_software,
-            reads: attributes.max_qp_rd_atom.min(attributes.max_qp_init_rd_atom).clamp(1, READS_MAX) as u8,
+            reads: attributes
+                .max_qp_rd_atom
+                .min(attributes.max_qp_init_rd_atom)
+                .clamp(1, READS_MAX) as u8,
             links: Arc::default(),
             pool,
         }))
@@ -176,15 +208,25 @@ impl Device {
     /// Reserves completion queue entries for a new connection, on the least loaded poller.
     pub(super) fn reserve(&self, completions: u32) -> io::Result<CqReservation> {
         let mut pollers = self.pollers.lock();
-        let idlest =
-            pollers.iter().map(|poller| (poller.reserved(), poller)).min_by_key(|(reserved, _)| *reserved);
+        let idlest = pollers
+            .iter()
+            .map(|poller| (poller.reserved(), poller))
+            .min_by_key(|(reserved, _)| *reserved);
         let poller = match idlest {
-            Some((reserved, poller)) if reserved == 0 || pollers.len() >= self.pollers_max => poller.clone(),
+            Some((reserved, poller)) if reserved == 0 || pollers.len() >= self.pollers_max => {
+                poller.clone()
+            }
             _ => {
                 let vector = pollers.len() as u32 % self.context.vectors();
                 let (links, node) = (self.links.clone(), self.numa_node);
-                let poller =
-                    Poller::create(&self.context, node, vector, self.completions_max, links, self.spin)?;
+                let poller = Poller::create(
+                    &self.context,
+                    node,
+                    vector,
+                    self.completions_max,
+                    links,
+                    self.spin,
+                )?;
                 pollers.push(poller.clone());
                 poller
             }
@@ -202,10 +244,16 @@ impl Device {
         let mut messages = self.messages.lock();
         if messages.free.is_empty() {
             let chunk = Arc::new(MessageChunk::register(&self.domain)?);
-            messages.free.extend((0..CONNECTIONS_PER_CHUNK).map(|index| (chunk.clone(), index)));
+            messages
+                .free
+                .extend((0..CONNECTIONS_PER_CHUNK).map(|index| (chunk.clone(), index)));
         }
         let (chunk, index) = messages.free.pop().ok_or(io::ErrorKind::OutOfMemory)?;
-        Ok(MessageSlots { device: self.clone(), chunk, place: index })
+        Ok(MessageSlots {
+            device: self.clone(),
+            chunk,
+            place: index,
+        })
     }
 }
 
@@ -226,7 +274,8 @@ impl MessageChunk {
         let memory = Mapping::create("tenfour-messages", CONNECTIONS_PER_CHUNK * CONNECTION_BYTES)?;
         let base = memory.base().as_ptr();
         // SAFETY: the mapping outlives the region by the order of the fields.
-        let region = unsafe { Region::register(domain, base, memory.bytes(), base as u64, Access::Local)? };
+        let region =
+            unsafe { Region::register(domain, base, memory.bytes(), base as u64, Access::Local)? };
         Ok(Self { region, memory })
     }
 }
@@ -246,16 +295,21 @@ impl MessageSlots {
     /// Returns a slot's address. Receive slots come first, then staged sends.
     pub(super) fn address(&self, slot: usize) -> u64 {
         debug_assert!(slot < RECEIVE_SLOTS + SEND_SLOTS);
-        self.chunk.memory.base().as_ptr() as u64 + (self.place * CONNECTION_BYTES + slot * SLOT_BYTES) as u64
+        self.chunk.memory.base().as_ptr() as u64
+            + (self.place * CONNECTION_BYTES + slot * SLOT_BYTES) as u64
     }
 
     /// Returns the bytes received in a slot.
     ///
     /// # Safety
-    /// The device must not access the slot while the slice is in use: its receive has completed, and was not posted again.
+    /// The device must not access the slot while the slice is in use: its receive has completed,
+    /// and was not posted again.
     pub(super) unsafe fn received(&self, slot: usize, bytes: usize) -> &[u8] {
-        // SAFETY: the range is inside the chunk's mapping and initialised (a new memfd is zeroed); the caller guarantees the rest.
-        unsafe { std::slice::from_raw_parts(self.address(slot) as *const u8, bytes.min(SLOT_BYTES)) }
+        // SAFETY: the range is inside the chunk's mapping and initialised (a new memfd is zeroed);
+        // the caller guarantees the rest.
+        unsafe {
+            std::slice::from_raw_parts(self.address(slot) as *const u8, bytes.min(SLOT_BYTES))
+        }
     }
 
     /// Copies `parts` into a slot, and returns the number of bytes written.
@@ -267,7 +321,8 @@ impl MessageSlots {
         let mut filled = 0;
         for part in parts {
             let bytes = part.len().min(SLOT_BYTES - filled);
-            // SAFETY: inside the slot, which is the caller's; the source is ordinary memory elsewhere.
+            // SAFETY: inside the slot, which is the caller's; the source is ordinary memory
+            // elsewhere.
             unsafe {
                 std::ptr::copy_nonoverlapping(part.as_ptr(), at, bytes);
                 at = at.add(bytes);
@@ -280,6 +335,10 @@ impl MessageSlots {
 
 impl Drop for MessageSlots {
     fn drop(&mut self) {
-        self.device.messages.lock().free.push((self.chunk.clone(), self.place));
+        self.device
+            .messages
+            .lock()
+            .free
+            .push((self.chunk.clone(), self.place));
     }
 }

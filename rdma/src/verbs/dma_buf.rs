@@ -1,4 +1,5 @@
-//! Registration of device memory through DMA-BUF. The library function is resolved at run time, since rdma-core has it only from version 34.
+//! Registration of device memory through DMA-BUF. The library function is resolved at run time,
+//! since rdma-core has it only from version 34.
 
 use super::ffi::{Access, ProtectionDomain, Region};
 use crate::memory::DmaBuf;
@@ -17,7 +18,8 @@ fn resolve_register_fn() -> Option<RegisterFn> {
         // SAFETY: this only looks up a symbol in the loaded libraries.
         let found = unsafe { libc::dlsym(libc::RTLD_DEFAULT, c"ibv_reg_dmabuf_mr".as_ptr()) };
         // SAFETY: if the symbol exists, it has this type (libibverbs/verbs.h).
-        (!found.is_null()).then(|| unsafe { std::mem::transmute::<*mut libc::c_void, RegisterFn>(found) })
+        (!found.is_null())
+            .then(|| unsafe { std::mem::transmute::<*mut libc::c_void, RegisterFn>(found) })
     })
 }
 
@@ -30,12 +32,20 @@ pub(super) fn register(
     address: u64,
     access: Access,
 ) -> io::Result<Region> {
-    let call =
-        resolve_register_fn().ok_or_else(|| io::Error::other("libibverbs is older than rdma-core 34"))?;
+    let call = resolve_register_fn()
+        .ok_or_else(|| io::Error::other("libibverbs is older than rdma-core 34"))?;
     let (offset, file) = (memory.offset + from as u64, memory.file.as_raw_fd());
-    // SAFETY: a live domain and descriptor. The kernel checks the range, and keeps the memory as long as the region.
+    // SAFETY: a live domain and descriptor. The kernel checks the range, and keeps the memory as
+    // long as the region.
     unsafe {
-        let region = call(domain.as_ptr(), offset, bytes, address, file, access.flags());
+        let region = call(
+            domain.as_ptr(),
+            offset,
+            bytes,
+            address,
+            file,
+            access.flags(),
+        );
         Region::from_raw(region, domain)
     }
 }

@@ -1,17 +1,20 @@
-//! RAII wrappers for libibverbs objects. Each frees its object on drop, and keeps the objects it depends on alive.
+//! RAII wrappers for libibverbs objects. Each frees its object on drop, and keeps the objects it
+//! depends on alive.
 //!
-//! The module has no policy: it only turns return codes into `io::Error`, and pointers into `Send` types.
+//! The module has no policy: it only turns return codes into `io::Error`, and pointers into `Send`
+//! types.
 //!
-//! Invariant: an object outlives everything created from it (a CQ its queue pairs, a domain its regions and windows), through `Arc` or field order.
+//! Invariant: an object outlives everything created from it (a CQ its queue pairs, a domain its
+//! regions and windows), through `Arc` or field order.
 
 use super::context::{Context, OpenDevice};
 use super::return_code::check;
 use rdma_sys::{
     ibv_access_flags, ibv_ack_cq_events, ibv_alloc_mw, ibv_alloc_pd, ibv_comp_channel, ibv_cq,
     ibv_create_comp_channel, ibv_create_cq, ibv_dealloc_mw, ibv_dealloc_pd, ibv_dereg_mr,
-    ibv_destroy_comp_channel, ibv_destroy_cq, ibv_free_device_list, ibv_get_cq_event, ibv_get_device_list,
-    ibv_get_device_name, ibv_mr, ibv_mw, ibv_mw_type, ibv_pd, ibv_poll_cq, ibv_reg_mr_iova,
-    ibv_req_notify_cq, ibv_wc,
+    ibv_destroy_comp_channel, ibv_destroy_cq, ibv_free_device_list, ibv_get_cq_event,
+    ibv_get_device_list, ibv_get_device_name, ibv_mr, ibv_mw, ibv_mw_type, ibv_pd, ibv_poll_cq,
+    ibv_reg_mr_iova, ibv_req_notify_cq, ibv_wc,
 };
 use std::ffi::{CStr, c_int, c_void};
 use std::io;
@@ -26,7 +29,10 @@ fn not_null<T>(pointer: *mut T) -> io::Result<NonNull<T>> {
 
 pub(super) fn set_non_blocking(fd: BorrowedFd<'_>) -> io::Result<()> {
     let flags = rustix::fs::fcntl_getfl(fd)?;
-    Ok(rustix::fs::fcntl_setfl(fd, flags | rustix::fs::OFlags::NONBLOCK)?)
+    Ok(rustix::fs::fcntl_setfl(
+        fd,
+        flags | rustix::fs::OFlags::NONBLOCK,
+    )?)
 }
 
 /// Returns the names of this machine's RDMA devices.
@@ -37,7 +43,9 @@ pub(super) fn device_names() -> io::Result<Vec<String>> {
         let list = not_null(ibv_get_device_list(&raw mut count))?;
         let names = (0..count as usize)
             .map(|i| {
-                CStr::from_ptr(ibv_get_device_name(*list.as_ptr().add(i))).to_string_lossy().into_owned()
+                CStr::from_ptr(ibv_get_device_name(*list.as_ptr().add(i)))
+                    .to_string_lossy()
+                    .into_owned()
             })
             .collect();
         ibv_free_device_list(list.as_ptr());
@@ -60,7 +68,10 @@ impl ProtectionDomain {
     pub(super) fn allocate(device: &OpenDevice) -> io::Result<Self> {
         // SAFETY: an open context.
         let domain = not_null(unsafe { ibv_alloc_pd(device.0.as_ptr()) })?;
-        Ok(Self { domain, _device: device.clone() })
+        Ok(Self {
+            domain,
+            _device: device.clone(),
+        })
     }
 
     pub(super) fn as_ptr(&self) -> *mut ibv_pd {
@@ -71,13 +82,17 @@ impl ProtectionDomain {
 impl Drop for ProtectionDomain {
     fn drop(&mut self) {
         // SAFETY: we allocated it, and all objects created from it hold it by `Arc`.
-        log_failure("deallocate a protection domain", check(unsafe { ibv_dealloc_pd(self.domain.as_ptr()) }));
+        log_failure(
+            "deallocate a protection domain",
+            check(unsafe { ibv_dealloc_pd(self.domain.as_ptr()) }),
+        );
     }
 }
 
 /// Counts this process's calls that need a firmware command. Tests check that requests cause none.
 #[cfg(test)]
-pub(super) static FIRMWARE_COMMANDS: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
+pub(super) static FIRMWARE_COMMANDS: std::sync::atomic::AtomicU64 =
+    std::sync::atomic::AtomicU64::new(0);
 
 fn count_firmware_command() {
     #[cfg(test)]
@@ -143,7 +158,8 @@ impl Region {
     /// Registers `bytes` at `memory`, which the device and peers then see at `address`.
     ///
     /// # Safety
-    /// The memory must stay mapped until the region is dropped, and its owners must expect the device to access it.
+    /// The memory must stay mapped until the region is dropped, and its owners must expect the
+    /// device to access it.
     pub(super) unsafe fn register(
         domain: &Arc<ProtectionDomain>,
         memory: *mut u8,
@@ -155,7 +171,10 @@ impl Region {
         unsafe { Self::with_flags(domain, memory, bytes, address, access.flags()) }
     }
 
-    /// Like `register`, with relaxed ordering, which lets the device write bytes in any order. That is safe because pool memory is read only after a completion, which cannot overtake the data: in PCI Express the attribute applies per write, and the completion's write does not have it. Falls back to strict ordering on older kernels.
+    /// Like `register`, with relaxed ordering, which lets the device write bytes in any order. That
+    /// is safe because pool memory is read only after a completion, which cannot overtake the data:
+    /// in PCI Express the attribute applies per write, and the completion's write does not have it.
+    /// Falls back to strict ordering on older kernels.
     ///
     /// # Safety
     /// As for [`Region::register`].
@@ -185,8 +204,15 @@ impl Region {
     ) -> io::Result<Self> {
         count_firmware_command();
         // SAFETY: the domain is live, and the caller guarantees that the memory is valid.
-        let region =
-            unsafe { ibv_reg_mr_iova(domain.as_ptr(), memory.cast::<c_void>(), bytes, address, flags) };
+        let region = unsafe {
+            ibv_reg_mr_iova(
+                domain.as_ptr(),
+                memory.cast::<c_void>(),
+                bytes,
+                address,
+                flags,
+            )
+        };
         // SAFETY: a region of this domain, or null.
         unsafe { Self::from_raw(region, domain) }
     }
@@ -195,8 +221,14 @@ impl Region {
     ///
     /// # Safety
     /// `region` must be null, or a region of this domain with no other owner.
-    pub(super) unsafe fn from_raw(region: *mut ibv_mr, domain: &Arc<ProtectionDomain>) -> io::Result<Self> {
-        Ok(Self { region: not_null(region)?, domain: domain.clone() })
+    pub(super) unsafe fn from_raw(
+        region: *mut ibv_mr,
+        domain: &Arc<ProtectionDomain>,
+    ) -> io::Result<Self> {
+        Ok(Self {
+            region: not_null(region)?,
+            domain: domain.clone(),
+        })
     }
 
     pub(super) fn local_key(&self) -> u32 {
@@ -220,7 +252,8 @@ impl Region {
     /// On success, no access to the memory is in progress, and later ones fail.
     pub(super) fn deregister(self) -> Result<(), (Self, io::Error)> {
         let this = ManuallyDrop::new(self);
-        // SAFETY: registered by us, and deregistered once: this value is not dropped if that succeeds.
+        // SAFETY: registered by us, and deregistered once: this value is not dropped if that
+        // succeeds.
         match check(unsafe { ibv_dereg_mr(this.region.as_ptr()) }) {
             Ok(()) => {
                 // SAFETY: the field is read once, and the value it came from is never used again.
@@ -235,8 +268,12 @@ impl Region {
 impl Drop for Region {
     fn drop(&mut self) {
         count_firmware_command();
-        // SAFETY: we registered it. Windows bound to it are dropped first, by the field order of the types that hold both.
-        log_failure("deregister memory", check(unsafe { ibv_dereg_mr(self.region.as_ptr()) }));
+        // SAFETY: we registered it. Windows bound to it are dropped first, by the field order of
+        // the types that hold both.
+        log_failure(
+            "deregister memory",
+            check(unsafe { ibv_dereg_mr(self.region.as_ptr()) }),
+        );
     }
 }
 
@@ -257,7 +294,10 @@ impl MemoryWindow {
         // SAFETY: a live domain.
         let window = unsafe { ibv_alloc_mw(domain.as_ptr(), ibv_mw_type::IBV_MW_TYPE_2) };
         let window = window.ok_or(io::ErrorKind::Unsupported)?;
-        Ok(Self { window: not_null(window)?, _domain: domain.clone() })
+        Ok(Self {
+            window: not_null(window)?,
+            _domain: domain.clone(),
+        })
     }
 
     pub(super) fn as_ptr(&self) -> *mut ibv_mw {
@@ -270,7 +310,8 @@ impl MemoryWindow {
         unsafe { (*self.window.as_ptr()).rkey }
     }
 
-    /// Records the key of the last bind. The library leaves this to its user, and identifies the window by that key in the next bind.
+    /// Records the key of the last bind. The library leaves this to its user, and identifies the
+    /// window by that key in the next bind.
     pub(super) fn set_key(&self, key: u32) {
         // SAFETY: a live window with a single owner; no outstanding work request refers to it.
         unsafe { (*self.window.as_ptr()).rkey = key }
@@ -280,8 +321,12 @@ impl MemoryWindow {
 impl Drop for MemoryWindow {
     fn drop(&mut self) {
         count_firmware_command();
-        // SAFETY: we allocated it. Once this returns, no access through it is in progress or can succeed.
-        log_failure("deallocate a memory window", check(unsafe { ibv_dealloc_mw(self.window.as_ptr()) }));
+        // SAFETY: we allocated it. Once this returns, no access through it is in progress or can
+        // succeed.
+        log_failure(
+            "deallocate a memory window",
+            check(unsafe { ibv_dealloc_mw(self.window.as_ptr()) }),
+        );
     }
 }
 
@@ -300,7 +345,10 @@ impl CompletionChannel {
     pub(super) fn create(device: &OpenDevice) -> io::Result<Self> {
         // SAFETY: an open context.
         let channel = not_null(unsafe { ibv_create_comp_channel(device.0.as_ptr()) })?;
-        let channel = Self { channel, _device: device.clone() };
+        let channel = Self {
+            channel,
+            _device: device.clone(),
+        };
         set_non_blocking(channel.as_fd())?;
         Ok(channel)
     }
@@ -308,7 +356,8 @@ impl CompletionChannel {
     /// Takes one event, and returns its queue's number, or `None` if there is no event.
     pub(super) fn take_event(&self) -> Option<usize> {
         let (mut queue, mut number) = (null_mut(), null_mut());
-        // SAFETY: a live channel; the queue of an event lives until its events are acknowledged, which is done at once.
+        // SAFETY: a live channel; the queue of an event lives until its events are acknowledged,
+        // which is done at once.
         unsafe {
             if ibv_get_cq_event(self.channel.as_ptr(), &raw mut queue, &raw mut number) != 0 {
                 return None;
@@ -365,7 +414,10 @@ impl CompletionQueue {
                 vector as c_int,
             )
         };
-        Ok(Self { queue: not_null(queue)?, _channel: channel.clone() })
+        Ok(Self {
+            queue: not_null(queue)?,
+            _channel: channel.clone(),
+        })
     }
 
     pub(super) fn as_ptr(&self) -> *mut ibv_cq {
@@ -381,14 +433,19 @@ impl CompletionQueue {
     /// Polls completions into `into`, and returns their number.
     pub(super) fn poll(&self, into: &mut [ibv_wc]) -> usize {
         // SAFETY: a live queue, and `into` has space for the requested count.
-        let count = unsafe { ibv_poll_cq(self.queue.as_ptr(), into.len() as i32, into.as_mut_ptr()) };
+        let count =
+            unsafe { ibv_poll_cq(self.queue.as_ptr(), into.len() as i32, into.as_mut_ptr()) };
         usize::try_from(count).unwrap_or(0)
     }
 }
 
 impl Drop for CompletionQueue {
     fn drop(&mut self) {
-        // SAFETY: created by us; its queue pairs hold it by `Arc`, and every event was acknowledged when it was taken.
-        log_failure("destroy a completion queue", check(unsafe { ibv_destroy_cq(self.queue.as_ptr()) }));
+        // SAFETY: created by us; its queue pairs hold it by `Arc`, and every event was acknowledged
+        // when it was taken.
+        log_failure(
+            "destroy a completion queue",
+            check(unsafe { ibv_destroy_cq(self.queue.as_ptr()) }),
+        );
     }
 }

@@ -1,8 +1,13 @@
 //! Registration of caller-owned memory with a device.
 //!
-//! The memory is registered in full on its first use on a device, in the pool's protection domain, for local access and window binding only: this gives peers no access. If a window needs a registration of exactly its range ([`super::link::window`]), only that one is made. A failed registration is not retried immediately, since a transfer would otherwise retry it for every chunk.
+//! The memory is registered in full on its first use on a device, in the pool's protection domain,
+//! for local access and window binding only: this gives peers no access. If a window needs a
+//! registration of exactly its range ([`super::link::window`]), only that one is made. A failed
+//! registration is not retried immediately, since a transfer would otherwise retry it for every
+//! chunk.
 //!
-//! Invariant: a registration never outlives its memory: [`AdoptedMemory`] drops it first, and all its users hold the `AdoptedMemory`.
+//! Invariant: a registration never outlives its memory: [`AdoptedMemory`] drops it first, and all
+//! its users hold the `AdoptedMemory`.
 
 use super::device::{Device, GrantMethod};
 use super::ffi::{Access, Region};
@@ -26,15 +31,25 @@ impl HostRegistration {
 
 impl Device {
     /// Returns the memory's registration with this device, creating it on first use.
-    pub(super) fn host_registration(&self, host: &AdoptedMemory) -> io::Result<Arc<HostRegistration>> {
+    pub(super) fn host_registration(
+        &self,
+        host: &AdoptedMemory,
+    ) -> io::Result<Arc<HostRegistration>> {
         let mut registered = host.registered.lock();
-        let mut registrations =
-            registered.entries.iter().filter_map(|each| each.clone().downcast::<HostRegistration>().ok());
+        let mut registrations = registered
+            .entries
+            .iter()
+            .filter_map(|each| each.clone().downcast::<HostRegistration>().ok());
         if let Some(found) = registrations.find(|each| each.0.belongs_to(&self.domain)) {
             return Ok(found);
         }
-        if registered.last_failure.is_some_and(|at| at.elapsed() < RETRY_DELAY) {
-            return Err(io::Error::other("the device recently failed to register this memory"));
+        if registered
+            .last_failure
+            .is_some_and(|at| at.elapsed() < RETRY_DELAY)
+        {
+            return Err(io::Error::other(
+                "the device recently failed to register this memory",
+            ));
         }
         let access = match (self.grant_method, host.is_writable()) {
             (GrantMethod::Region, true) => Access::Local,
@@ -43,9 +58,17 @@ impl Device {
             (_, false) => Access::LocalReadAndWindows,
         };
         let address = ADDRESS_BASE + host.offset() as u64;
-        // SAFETY: the owner keeps the memory alive until `host` is dropped, and `host` drops its registrations first.
-        let region =
-            unsafe { Region::register(&self.domain, host.start().as_ptr(), host.bytes(), address, access) };
+        // SAFETY: the owner keeps the memory alive until `host` is dropped, and `host` drops its
+        // registrations first.
+        let region = unsafe {
+            Region::register(
+                &self.domain,
+                host.start().as_ptr(),
+                host.bytes(),
+                address,
+                access,
+            )
+        };
         let region = region.inspect_err(|error| {
             tracing::warn!(%error, bytes = host.bytes(), "failed to register caller-owned memory with the RDMA device");
             registered.last_failure = Some(Instant::now());
@@ -59,8 +82,12 @@ impl Device {
     /// Returns the memory's local key, if it has been registered with this device.
     pub(super) fn host_key(&self, host: &AdoptedMemory) -> Option<u32> {
         let registered = host.registered.lock();
-        let mut registrations =
-            registered.entries.iter().filter_map(|each| each.downcast_ref::<HostRegistration>());
-        registrations.find(|each| each.0.belongs_to(&self.domain)).map(|each| each.0.local_key())
+        let mut registrations = registered
+            .entries
+            .iter()
+            .filter_map(|each| each.downcast_ref::<HostRegistration>());
+        registrations
+            .find(|each| each.0.belongs_to(&self.domain))
+            .map(|each| each.0.local_key())
     }
 }

@@ -1,10 +1,14 @@
 //! One end of a verbs connection: queued operations, posted work requests and their completions.
 //!
-//! Operations wait in `outbox` for space in the device's send queue and, if they consume one of the peer's receives, for a credit. Any thread that finds these available posts them (`posting.rs`). See `inbound.rs` for receives and `lifecycle.rs` for teardown.
+//! Operations wait in `outbox` for space in the device's send queue and, if they consume one of the
+//! peer's receives, for a credit. Any thread that finds these available posts them (`posting.rs`).
+//! See `inbound.rs` for receives and `lifecycle.rs` for teardown.
 //!
-//! Only the last work request of a chain is signalled. Its completion covers the earlier ones, since a queue pair completes in order.
+//! Only the last work request of a chain is signalled. Its completion covers the earlier ones,
+//! since a queue pair completes in order.
 //!
-//! Invariant: a work request leaves `posted` only on completion or when the queue pair is destroyed, never because a caller stopped waiting.
+//! Invariant: a work request leaves `posted` only on completion or when the queue pair is
+//! destroyed, never because a caller stopped waiting.
 
 mod closing;
 mod inbound;
@@ -37,7 +41,8 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 use tokio::sync::Notify;
 
-/// Set in the low half of a work request id for a receive, whose other bits are then its slot. For a send, they are the low bits of its number.
+/// Set in the low half of a work request id for a receive, whose other bits are then its slot. For
+/// a send, they are the low bits of its number.
 const RECEIVE_FLAG: u32 = 1 << 31;
 
 /// One end of a connection over a device.
@@ -119,11 +124,14 @@ impl VerbsLink {
                 let work_requests = self.work_requests(&operation);
                 posted = sends.push(operation, done)?;
                 let count = work_requests.len();
-                let outgoing = work_requests.into_iter().enumerate().map(|(i, data)| Outgoing {
-                    sequence: posted,
-                    signalled: signalled && i + 1 == count,
-                    data,
-                });
+                let outgoing = work_requests
+                    .into_iter()
+                    .enumerate()
+                    .map(|(i, data)| Outgoing {
+                        sequence: posted,
+                        signalled: signalled && i + 1 == count,
+                        data,
+                    });
                 state.outbox.extend(outgoing);
             }
         }
@@ -138,30 +146,45 @@ impl VerbsLink {
             bytes: bytes as u32,
             key: match host {
                 None => self.device.region.local_key(),
-                // `prepare` registers the memory before posting; otherwise the device rejects the request.
+                // `prepare` registers the memory before posting; otherwise the device rejects the
+                // request.
                 Some(host) => self.device.host_key(host).unwrap_or(0),
             },
         };
         match operation {
-            Operation::Write { source, to, immediate } => {
+            Operation::Write {
+                source,
+                to,
+                immediate,
+            } => {
                 let local = local(source.pool_offset(), source.len(), source.host());
                 if let Some(host) = source.host() {
                     host.counts().record_transfer(source.len());
                 }
-                vec![Data::Write { local, to: *to, immediate: *immediate }]
+                vec![Data::Write {
+                    local,
+                    to: *to,
+                    immediate: *immediate,
+                }]
             }
             Operation::Read { into, from } => {
                 let local = local(into.pool_offset(), from.bytes as usize, into.host());
                 vec![Data::Read { local, from: *from }]
             }
             Operation::Send { message } if message.is_empty() => {
-                vec![Data::Fragment { bytes: Bytes::new(), last: true }]
+                vec![Data::Fragment {
+                    bytes: Bytes::new(),
+                    last: true,
+                }]
             }
             Operation::Send { message } => (0..message.len())
                 .step_by(FRAGMENT_BYTES)
                 .map(|start| {
                     let end = message.len().min(start + FRAGMENT_BYTES);
-                    Data::Fragment { bytes: message.slice(start..end), last: end == message.len() }
+                    Data::Fragment {
+                        bytes: message.slice(start..end),
+                        last: end == message.len(),
+                    }
                 })
                 .collect(),
         }
@@ -169,7 +192,10 @@ impl VerbsLink {
 
     /// Registers caller-owned memory with the device, for an operation that is about to be posted.
     pub(crate) fn prepare(&self, host: &Arc<AdoptedMemory>) -> Result<(), OperationError> {
-        self.device.host_registration(host).map(drop).map_err(|_| OperationError::LocalProtection)
+        self.device
+            .host_registration(host)
+            .map(drop)
+            .map_err(|_| OperationError::LocalProtection)
     }
 
     pub(super) fn post_binding(&self, binding: Arc<WindowBinding>) {
@@ -180,8 +206,7 @@ impl VerbsLink {
     /// Cancels a binding that has not been posted yet. Returns whether it was still queued.
     pub(super) fn cancel_binding(&self, binding: &Arc<WindowBinding>) -> bool {
         let mut state = self.state.lock();
-        let is_match =
-            |control: &Control| matches!(control, Control::Bind(other) if Arc::ptr_eq(other, binding));
+        let is_match = |control: &Control| matches!(control, Control::Bind(other) if Arc::ptr_eq(other, binding));
         let found = state.control.iter().position(is_match);
         found.is_some_and(|at| state.control.remove(at).is_some())
     }
@@ -197,7 +222,8 @@ impl VerbsLink {
         self.pump();
     }
 
-    /// Checks that the peer's device still responds, with a zero-length WRITE. Skipped while work requests are outstanding, as those would reveal a failure too.
+    /// Checks that the peer's device still responds, with a zero-length WRITE. Skipped while work
+    /// requests are outstanding, as those would reveal a failure too.
     pub(super) fn probe(&self) {
         {
             let mut state = self.state.lock();
@@ -209,11 +235,14 @@ impl VerbsLink {
         self.pump();
     }
 
-    /// Drops the queued work requests, and queues `bye` as the final message after those already posted.
+    /// Drops the queued work requests, and queues `bye` as the final message after those already
+    /// posted.
     pub(super) fn begin_closing(&self, held: Vec<Operation>, bye: Option<Bye>) {
         let mut state = self.state.lock();
         state.outbox.clear();
-        let State { control, closing, .. } = &mut *state;
+        let State {
+            control, closing, ..
+        } = &mut *state;
         for control in control.drain(..) {
             match control {
                 Control::Bind(binding) => binding.mark_completed(),
@@ -239,12 +268,18 @@ impl VerbsLink {
                 return;
             }
             for i in 0..=at {
-                let Some(entry) = state.posted.pop_front() else { break };
+                let Some(entry) = state.posted.pop_front() else {
+                    break;
+                };
                 state.oldest += 1;
                 let has_failed = failed && i == at;
                 let is_failing = has_failed && matches!(entry.kind, PostedKind::Data);
                 failing |= is_failing;
-                through = through.max(if is_failing { entry.sequence - 1 } else { entry.through });
+                through = through.max(if is_failing {
+                    entry.sequence - 1
+                } else {
+                    entry.through
+                });
                 closed.extend(state.retire(entry, !has_failed));
             }
         }

@@ -1,11 +1,14 @@
-//! Wire format of SENDs and of the connection manager's private data. Encoding and decoding only, without I/O.
+//! Wire format of SENDs and of the connection manager's private data. Encoding and decoding only,
+//! without I/O.
 //!
 //! ```text
 //! head of a SEND, 8 bytes   0 kind   1 flags (bit 0: last fragment)   2..4 credits given back   4..8 code (bye)   then payload
 //! greeting, 12 bytes        0..4 "10-4"   4 version   5 own length   6..8 receives   8..12 zero
 //! ```
 //!
-//! Integers are little-endian. A message longer than a slot is sent as consecutive fragments on its queue pair. A credit represents one receive that a fragment or an immediate may consume; the other kinds consume receives reserved for them.
+//! Integers are little-endian. A message longer than a slot is sent as consecutive fragments on its
+//! queue pair. A credit represents one receive that a fragment or an immediate may consume; the
+//! other kinds consume receives reserved for them.
 
 use crate::OperationError;
 
@@ -78,12 +81,15 @@ impl Header {
             (3, code) if code & RECEIVER_ERROR_FLAG == 0 => {
                 Kind::Bye(Bye::SenderError(OperationError::from_code(code)))
             }
-            (3, code) => {
-                Kind::Bye(Bye::ReceiverError(OperationError::from_code(code & !RECEIVER_ERROR_FLAG)))
-            }
+            (3, code) => Kind::Bye(Bye::ReceiverError(OperationError::from_code(
+                code & !RECEIVER_ERROR_FLAG,
+            ))),
             _ => return None,
         };
-        let decoded = Self { kind, credits: u16::from_le_bytes([low, high]) };
+        let decoded = Self {
+            kind,
+            credits: u16::from_le_bytes([low, high]),
+        };
         let is_whole = matches!(kind, Kind::Fragment { .. }) || payload.is_empty();
         (decoded.encode() == *head && is_whole).then_some((decoded, payload))
     }
@@ -105,7 +111,8 @@ impl Greeting {
         bytes
     }
 
-    /// Ignores the connection manager's zero padding; a greeting carries its own length. Returns `None` for other versions.
+    /// Ignores the connection manager's zero padding; a greeting carries its own length. Returns
+    /// `None` for other versions.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let greeting = bytes.first_chunk::<GREETING_BYTES>()?;
         let receives = u16::from_le_bytes(*greeting.get(6..)?.first_chunk()?);

@@ -1,10 +1,19 @@
-//! The fabric over RDMA devices (InfiniBand, RoCE v2, iWARP, Soft-RoCE), using libibverbs and librdmacm.
+//! The fabric over RDMA devices (InfiniBand, RoCE v2, iWARP, Soft-RoCE), using libibverbs and
+//! librdmacm.
 //!
-//! Each connection is an RC queue pair set up by the connection manager. The device executes one-sided operations, and checks every access by a peer ([`link::window`]). This module adds what the device lacks: credits, so that every SEND finds a posted receive ([`link::inbound`]); authentication with the cluster key before a new connection is handed out ([`stream`]), since RoCE has none; and grant expiry, deadlines and orderly teardown ([`link::lifecycle`]). [`message`] documents the wire format.
+//! Each connection is an RC queue pair set up by the connection manager. The device executes
+//! one-sided operations, and checks every access by a peer ([`link::window`]). This module adds
+//! what the device lacks: credits, so that every SEND finds a posted receive ([`link::inbound`]);
+//! authentication with the cluster key before a new connection is handed out ([`stream`]), since
+//! RoCE has none; and grant expiry, deadlines and orderly teardown ([`link::lifecycle`]).
+//! [`message`] documents the wire format.
 //!
-//! Limitations: one-sided operations cannot detect a paused peer, since its device executes them whether or not its process runs. Traffic is not encrypted. A connection cannot migrate to another port; its user must reconnect there.
+//! Limitations: one-sided operations cannot detect a paused peer, since its device executes them
+//! whether or not its process runs. Traffic is not encrypted. A connection cannot migrate to
+//! another port; its user must reconnect there.
 //!
-//! Invariant: a device object is destroyed after all objects created from it, and memory is released only when the device can no longer access it.
+//! Invariant: a device object is destroyed after all objects created from it, and memory is
+//! released only when the device can no longer access it.
 #![allow(unsafe_code)] // FFI to libibverbs and librdmacm.
 
 mod binding;

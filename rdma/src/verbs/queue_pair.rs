@@ -1,6 +1,8 @@
-//! A device queue pair, and work requests as plain values that are converted to libibverbs structs when posted.
+//! A device queue pair, and work requests as plain values that are converted to libibverbs structs
+//! when posted.
 //!
-//! Invariant: the queue pair is destroyed once, while no thread is posting to it (`RwLock`), and before its connection manager id and completion queues.
+//! Invariant: the queue pair is destroyed once, while no thread is posting to it (`RwLock`), and
+//! before its connection manager id and completion queues.
 
 use super::binding::WindowBinding;
 use super::cm::CmId;
@@ -10,8 +12,8 @@ use super::return_code::check;
 use parking_lot::RwLock;
 use rdma_sys::{
     bind_mw_t, ibv_modify_qp, ibv_mw_bind_info, ibv_post_recv, ibv_post_send, ibv_qp, ibv_qp_attr,
-    ibv_qp_attr_mask, ibv_qp_init_attr, ibv_qp_state, ibv_qp_type, ibv_query_qp, ibv_recv_wr, ibv_send_flags,
-    ibv_send_wr, ibv_sge, ibv_wr_opcode, rdma_create_qp, rdma_destroy_qp, rdma_t,
+    ibv_qp_attr_mask, ibv_qp_init_attr, ibv_qp_state, ibv_qp_type, ibv_query_qp, ibv_recv_wr,
+    ibv_send_flags, ibv_send_wr, ibv_sge, ibv_wr_opcode, rdma_create_qp, rdma_destroy_qp, rdma_t,
 };
 use std::io;
 use std::mem::zeroed;
@@ -20,7 +22,8 @@ use std::sync::Arc;
 
 /// Maximum number of outstanding work requests for operations.
 pub(super) const DATA_REQUESTS: usize = 160;
-/// Maximum number of outstanding control requests: window binds and invalidations, credits, probes and the `Bye`.
+/// Maximum number of outstanding control requests: window binds and invalidations, credits, probes
+/// and the `Bye`.
 pub(super) const CONTROL_REQUESTS: usize = 64;
 /// Maximum number of outstanding completions per connection.
 pub(super) const COMPLETIONS: u32 = (DATA_REQUESTS + CONTROL_REQUESTS + RECEIVE_SLOTS) as u32;
@@ -94,7 +97,11 @@ pub(super) struct DeviceQueuePair(RwLock<Option<Handle>>);
 
 impl DeviceQueuePair {
     /// Creates the queue pair for `id`, which must outlive it.
-    pub(super) fn create(device: &Device, id: &CmId, reservation: &CqReservation) -> io::Result<Self> {
+    pub(super) fn create(
+        device: &Device,
+        id: &CmId,
+        reservation: &CqReservation,
+    ) -> io::Result<Self> {
         // SAFETY: a plain struct of integers and pointers, for which all zeros is valid.
         let mut attributes = unsafe { zeroed::<ibv_qp_init_attr>() };
         attributes.send_cq = reservation.queue.queue.as_ptr();
@@ -116,8 +123,11 @@ impl DeviceQueuePair {
     /// Posts requests in order. On failure, returns the number that were posted.
     pub(super) fn post(&self, requests: &[WorkRequest]) -> Result<(), usize> {
         let handle = self.0.read();
-        let Some(handle) = handle.as_ref() else { return Err(0) };
-        // SAFETY: a live queue pair; the memory is owned by the pending operations and the connection's slots until their completions.
+        let Some(handle) = handle.as_ref() else {
+            return Err(0);
+        };
+        // SAFETY: a live queue pair; the memory is owned by the pending operations and the
+        // connection's slots until their completions.
         unsafe { post(handle.pair, requests) }
     }
 
@@ -125,8 +135,17 @@ impl DeviceQueuePair {
     pub(super) fn post_receive(&self, id: u64, slot: LocalBuffer) -> io::Result<()> {
         let handle = self.0.read();
         let handle = handle.as_ref().ok_or(io::ErrorKind::NotConnected)?;
-        let mut sge = ibv_sge { addr: slot.address, length: slot.bytes, lkey: slot.key };
-        let mut request = ibv_recv_wr { wr_id: id, next: null_mut(), sg_list: &raw mut sge, num_sge: 1 };
+        let mut sge = ibv_sge {
+            addr: slot.address,
+            length: slot.bytes,
+            lkey: slot.key,
+        };
+        let mut request = ibv_recv_wr {
+            wr_id: id,
+            next: null_mut(),
+            sg_list: &raw mut sge,
+            num_sge: 1,
+        };
         let mut bad = null_mut();
         // SAFETY: a live queue pair; the device owns the slot until the receive completes.
         check(unsafe { ibv_post_recv(handle.pair.as_ptr(), &raw mut request, &raw mut bad) })
@@ -135,21 +154,32 @@ impl DeviceQueuePair {
     /// Returns whether the queue pair is in the error state or destroyed.
     pub(super) fn is_in_error(&self) -> bool {
         let handle = self.0.read();
-        let Some(handle) = handle.as_ref() else { return true };
+        let Some(handle) = handle.as_ref() else {
+            return true;
+        };
         // SAFETY: plain structs, for which all zeros is valid; the library fills them in.
         let (mut state, mut init_attributes) =
             unsafe { (zeroed::<ibv_qp_attr>(), zeroed::<ibv_qp_init_attr>()) };
         let mask = ibv_qp_attr_mask::IBV_QP_STATE.0 as i32;
         // SAFETY: a live queue pair and structures of the right types.
-        let result =
-            unsafe { ibv_query_qp(handle.pair.as_ptr(), &raw mut state, mask, &raw mut init_attributes) };
+        let result = unsafe {
+            ibv_query_qp(
+                handle.pair.as_ptr(),
+                &raw mut state,
+                mask,
+                &raw mut init_attributes,
+            )
+        };
         result != 0 || state.qp_state == ibv_qp_state::IBV_QPS_ERR
     }
 
-    /// Moves the queue pair to the error state: no new work starts, and outstanding requests are flushed.
+    /// Moves the queue pair to the error state: no new work starts, and outstanding requests are
+    /// flushed.
     pub(super) fn fail(&self) {
         let handle = self.0.read();
-        let Some(handle) = handle.as_ref() else { return };
+        let Some(handle) = handle.as_ref() else {
+            return;
+        };
         // SAFETY: a live queue pair.
         unsafe { enter_error(handle.pair) }
     }
@@ -164,12 +194,20 @@ impl DeviceQueuePair {
             unsafe { (zeroed::<ibv_qp_attr>(), zeroed::<ibv_qp_init_attr>()) };
         let mask = ibv_qp_attr_mask::IBV_QP_AV.0 as i32;
         // SAFETY: a live queue pair and structures of the right types.
-        check(unsafe { ibv_query_qp(pair.as_ptr(), &raw mut state, mask, &raw mut init_attributes) })
-            .unwrap();
+        check(unsafe {
+            ibv_query_qp(
+                pair.as_ptr(),
+                &raw mut state,
+                mask,
+                &raw mut init_attributes,
+            )
+        })
+        .unwrap();
         state.ah_attr.grh.traffic_class
     }
 
-    /// Destroys the queue pair; idempotent. After this returns, the device accesses no memory on its behalf.
+    /// Destroys the queue pair; idempotent. After this returns, the device accesses no memory on
+    /// its behalf.
     pub(super) fn destroy(&self) {
         if let Some(handle) = self.0.write().take() {
             // SAFETY: the id is live, and its queue pair is destroyed only here.
@@ -181,12 +219,14 @@ impl DeviceQueuePair {
 /// Posts requests in order. On failure, returns the number that were posted.
 ///
 /// # Safety
-/// The queue pair must be live. The memory that the requests refer to must stay valid until they complete or the queue pair is destroyed.
+/// The queue pair must be live. The memory that the requests refer to must stay valid until they
+/// complete or the queue pair is destroyed.
 pub(super) unsafe fn post(pair: NonNull<ibv_qp>, requests: &[WorkRequest]) -> Result<(), usize> {
     let mut sges: Vec<ibv_sge> = requests.iter().map(sge).collect();
     let mut chain: Vec<ibv_send_wr> = Vec::with_capacity(requests.len());
     for (request, entry) in requests.iter().zip(&mut sges) {
-        // SAFETY: a binding's window and region stay alive until the request is executed, flushed or cancelled (see `window`).
+        // SAFETY: a binding's window and region stay alive until the request is executed, flushed
+        // or cancelled (see `window`).
         chain.push(unsafe { encode(request, entry) });
     }
     let first = chain.as_mut_ptr();
@@ -195,17 +235,23 @@ pub(super) unsafe fn post(pair: NonNull<ibv_qp>, requests: &[WorkRequest]) -> Re
         unsafe { (*first.add(i - 1)).next = first.add(i) };
     }
     let mut bad = null_mut();
-    // SAFETY: a live queue pair and a well-formed chain; the caller guarantees that the memory is valid.
+    // SAFETY: a live queue pair and a well-formed chain; the caller guarantees that the memory is
+    // valid.
     let code = unsafe { ibv_post_send(pair.as_ptr(), first, &raw mut bad) };
     if code == 0 {
         return Ok(());
     }
     tracing::warn!(error = %io::Error::from_raw_os_error(code), "failed to post a work request to the RDMA device");
     // SAFETY: `bad` points into the chain when a post has failed.
-    Err(if bad.is_null() { 0 } else { unsafe { bad.offset_from(first) }.max(0) as usize })
+    Err(if bad.is_null() {
+        0
+    } else {
+        unsafe { bad.offset_from(first) }.max(0) as usize
+    })
 }
 
-/// Moves the queue pair to the error state: no new work starts, and outstanding requests are flushed.
+/// Moves the queue pair to the error state: no new work starts, and outstanding requests are
+/// flushed.
 ///
 /// # Safety
 /// The queue pair must be live.
@@ -223,19 +269,30 @@ pub(super) unsafe fn enter_error(pair: NonNull<ibv_qp>) {
 fn sge(request: &WorkRequest) -> ibv_sge {
     match &request.work {
         WorkKind::Write { local, .. } | WorkKind::Read { local, .. } | WorkKind::Send { local } => {
-            ibv_sge { addr: local.address, length: local.bytes, lkey: local.key }
+            ibv_sge {
+                addr: local.address,
+                length: local.bytes,
+                lkey: local.key,
+            }
         }
-        WorkKind::SendInline { bytes, length } => {
-            ibv_sge { addr: bytes.as_ptr() as u64, length: *length as u32, lkey: 0 }
-        }
-        WorkKind::Bind(_) | WorkKind::Invalidate { .. } => ibv_sge { addr: 0, length: 0, lkey: 0 },
+        WorkKind::SendInline { bytes, length } => ibv_sge {
+            addr: bytes.as_ptr() as u64,
+            length: *length as u32,
+            lkey: 0,
+        },
+        WorkKind::Bind(_) | WorkKind::Invalidate { .. } => ibv_sge {
+            addr: 0,
+            length: 0,
+            lkey: 0,
+        },
     }
 }
 
 /// # Safety
 /// For a bind request, the window and region must be live.
 unsafe fn encode(request: &WorkRequest, sge: &mut ibv_sge) -> ibv_send_wr {
-    // SAFETY: a plain struct of integers, pointers and unions of them, for which all zeros is valid.
+    // SAFETY: a plain struct of integers, pointers and unions of them, for which all zeros is
+    // valid.
     let mut encoded = unsafe { zeroed::<ibv_send_wr>() };
     encoded.wr_id = request.id;
     let mut flags = ibv_send_flags(0);
@@ -247,17 +304,28 @@ unsafe fn encode(request: &WorkRequest, sge: &mut ibv_sge) -> ibv_send_wr {
         encoded.num_sge = 1;
     }
     match &request.work {
-        WorkKind::Write { address, key, immediate, .. } => {
+        WorkKind::Write {
+            address,
+            key,
+            immediate,
+            ..
+        } => {
             encoded.opcode = ibv_wr_opcode::IBV_WR_RDMA_WRITE;
             if let Some(value) = immediate {
                 encoded.opcode = ibv_wr_opcode::IBV_WR_RDMA_WRITE_WITH_IMM;
                 encoded.imm_data_invalidated_rkey_union.imm_data = value.to_be();
             }
-            encoded.wr.rdma = rdma_t { remote_addr: *address, rkey: *key };
+            encoded.wr.rdma = rdma_t {
+                remote_addr: *address,
+                rkey: *key,
+            };
         }
         WorkKind::Read { address, key, .. } => {
             encoded.opcode = ibv_wr_opcode::IBV_WR_RDMA_READ;
-            encoded.wr.rdma = rdma_t { remote_addr: *address, rkey: *key };
+            encoded.wr.rdma = rdma_t {
+                remote_addr: *address,
+                rkey: *key,
+            };
         }
         WorkKind::Send { .. } => encoded.opcode = ibv_wr_opcode::IBV_WR_SEND,
         WorkKind::SendInline { .. } => {

@@ -1,4 +1,5 @@
-//! Connection setup: connects through the connection manager, authenticates with the cluster key over the new queue pair, and exchanges `Setup` messages.
+//! Connection setup: connects through the connection manager, authenticates with the cluster key
+//! over the new queue pair, and exchanges `Setup` messages.
 
 use super::cm::{Cm, Event};
 use super::context::OpenDevice;
@@ -21,7 +22,9 @@ use tokio::time::sleep;
 
 /// Interval at which a listener whose device was removed tries to bind again.
 const RELISTEN_INTERVAL: Duration = Duration::from_secs(1);
-const GREETING: Greeting = Greeting { receives: DATA_RECEIVES as u16 };
+const GREETING: Greeting = Greeting {
+    receives: DATA_RECEIVES as u16,
+};
 
 /// A connection whose setup is not finished. Dropping it closes the connection.
 pub(crate) struct PendingConnection {
@@ -31,7 +34,10 @@ pub(crate) struct PendingConnection {
 
 impl PendingConnection {
     fn new(link: Arc<VerbsLink>) -> Self {
-        Self { stream: MessageStream::new(link.clone()), link: Some(link) }
+        Self {
+            stream: MessageStream::new(link.clone()),
+            link: Some(link),
+        }
     }
 
     /// Completes the setup after the peer's `Setup` has arrived, and returns the established link.
@@ -42,7 +48,10 @@ impl PendingConnection {
     ) -> Result<Arc<VerbsLink>, ConnectError> {
         let link = self.link.take().ok_or(ConnectError::Timeout)?;
         // These cannot fail: the cells are set only here.
-        let _ = (link.pair.peer_private_data.set(peer_private_data), link.pair.protection.set(protection));
+        let _ = (
+            link.pair.peer_private_data.set(peer_private_data),
+            link.pair.protection.set(protection),
+        );
         Ok(link)
     }
 }
@@ -62,14 +71,25 @@ fn create_link(
     cm: Cm,
     credits: u16,
 ) -> Result<Arc<VerbsLink>, ConnectError> {
-    let context = cm.id.context().ok_or(io::Error::from(io::ErrorKind::HostUnreachable))?;
+    let context = cm
+        .id
+        .context()
+        .ok_or(io::Error::from(io::ErrorKind::HostUnreachable))?;
     let device = devices.device(context)?;
     let reservation = device.reserve(COMPLETIONS)?;
     let slots = device.slots()?;
     let queue_pair = DeviceQueuePair::create(&device, &cm.id, &reservation)?;
     let mut pair = local.unconnected_queue_pair();
     pair.pool = device.local_pool();
-    let link = VerbsLink::new(pair, &device, cm, reservation, queue_pair, slots, u32::from(credits));
+    let link = VerbsLink::new(
+        pair,
+        &device,
+        cm,
+        reservation,
+        queue_pair,
+        slots,
+        u32::from(credits),
+    );
     link.post_receives()?;
     link.preallocate_windows();
     Ok(link)
@@ -82,7 +102,8 @@ pub(crate) async fn connect(
     private_data: Vec<u8>,
 ) -> Result<Arc<VerbsLink>, ConnectError> {
     let cm = Cm::create()?;
-    cm.resolve(address, local.config.tunables.traffic_class).await?;
+    cm.resolve(address, local.config.tunables.traffic_class)
+        .await?;
     let link = create_link(local, devices, cm, 0)?;
     link.cm.connect(GREETING, link.device.reads)?;
     let greeting = match link.cm.next_event().await? {
@@ -95,11 +116,18 @@ pub(crate) async fn connect(
     let mut pending = PendingConnection::new(link);
     let session = local.authenticate(&mut pending.stream).await?;
     let offer = local.offer();
-    let request = Setup { encryption: offer, ..local.setup(Kind::Request, Provider::Verbs, private_data) };
-    let request = request.encode(&session.key, Role::Initiator).ok_or(ConnectError::PrivateDataTooLong)?;
+    let request = Setup {
+        encryption: offer,
+        ..local.setup(Kind::Request, Provider::Verbs, private_data)
+    };
+    let request = request
+        .encode(&session.key, Role::Initiator)
+        .ok_or(ConnectError::PrivateDataTooLong)?;
     pending.stream.write_all(&request).await?;
     let response = read_setup(&mut pending, &session.key, Role::Acceptor).await?;
-    let protection = session.protection(&mut pending.stream, offer, response.encrypts(offer)?).await?;
+    let protection = session
+        .protection(&mut pending.stream, offer, response.encrypts(offer)?)
+        .await?;
     pending.finish(response.private_data, protection)
 }
 
@@ -113,7 +141,8 @@ pub(crate) struct VerbsListener {
 }
 
 impl VerbsListener {
-    /// Registers the pool with the address's device before listening, so that no peer has to wait for the registration.
+    /// Registers the pool with the address's device before listening, so that no peer has to wait
+    /// for the registration.
     pub(crate) fn bind(devices: Arc<Devices>, at: SocketAddr, backlog: usize) -> io::Result<Self> {
         let cm = Cm::create()?;
         cm.bind(at)?;
@@ -123,7 +152,12 @@ impl VerbsListener {
         cm.set_ack_timeout();
         cm.listen(backlog)?;
         let address = SocketAddr::new(at.ip(), cm.local_port());
-        Ok(Self { devices, cm: Some(cm), address, backlog })
+        Ok(Self {
+            devices,
+            cm: Some(cm),
+            address,
+            backlog,
+        })
     }
 
     pub(crate) fn local_address(&self) -> SocketAddr {
@@ -138,10 +172,13 @@ impl VerbsListener {
                 continue;
             };
             match cm.next_event().await? {
-                // Migrate the id to its own event channel now, while the listener's channel still exists.
+                // Migrate the id to its own event channel now, while the listener's channel still
+                // exists.
                 Event::Request(id, Some(greeting)) => match Cm::from_request(id) {
                     Ok(cm) => return Ok(ConnectRequest { cm, greeting }),
-                    Err(error) => tracing::warn!(%error, "failed to accept an RDMA connection request"),
+                    Err(error) => {
+                        tracing::warn!(%error, "failed to accept an RDMA connection request")
+                    }
                 },
                 Event::Request(id, None) => id.reject(),
                 Event::DeviceRemoved => {
@@ -156,10 +193,12 @@ impl VerbsListener {
         }
     }
 
-    /// Tries to bind again. A NIC that recovers from an error or is reconfigured removes its device and adds a new one.
+    /// Tries to bind again. A NIC that recovers from an error or is reconfigured removes its device
+    /// and adds a new one.
     async fn relisten(&mut self) {
         sleep(RELISTEN_INTERVAL).await;
-        // Make the library rescan devices and close the removed ones. Until then, Soft-RoCE cannot add a new device.
+        // Make the library rescan devices and close the removed ones. Until then, Soft-RoCE cannot
+        // add a new device.
         drop(OpenDevice::all());
         match Self::bind(self.devices.clone(), self.address, self.backlog) {
             Ok(listener) => {
@@ -213,13 +252,20 @@ pub(crate) async fn accept(
     let encrypts = match offer.negotiate(request.encryption) {
         Ok(encrypts) => encrypts,
         Err(rejected) => {
-            write_setup(&mut pending, &local.reject_plain_text(Provider::Verbs), &session.key).await?;
+            write_setup(
+                &mut pending,
+                &local.reject_plain_text(Provider::Verbs),
+                &session.key,
+            )
+            .await?;
             return Err(rejected.into());
         }
     };
     let response = local.accept(Provider::Verbs, encrypts, private_data);
     write_setup(&mut pending, &response, &session.key).await?;
-    let protection = session.protection(&mut pending.stream, offer, encrypts).await?;
+    let protection = session
+        .protection(&mut pending.stream, offer, encrypts)
+        .await?;
     pending.finish(request.private_data, protection)
 }
 
@@ -229,7 +275,9 @@ pub(crate) async fn write_setup(
     setup: &Setup,
     key: &ClusterKey,
 ) -> Result<(), ConnectError> {
-    let bytes = setup.encode(key, Role::Acceptor).ok_or(ConnectError::PrivateDataTooLong)?;
+    let bytes = setup
+        .encode(key, Role::Acceptor)
+        .ok_or(ConnectError::PrivateDataTooLong)?;
     Ok(pending.stream.write_all(&bytes).await?)
 }
 

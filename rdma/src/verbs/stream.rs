@@ -25,7 +25,11 @@ pub(super) struct MessageStream {
 
 impl MessageStream {
     pub(super) fn new(link: Arc<VerbsLink>) -> Self {
-        Self { link, rest: Bytes::new(), receiving: None }
+        Self {
+            link,
+            rest: Bytes::new(),
+            receiving: None,
+        }
     }
 }
 
@@ -44,7 +48,9 @@ impl AsyncRead for MessageStream {
             self.receiving = None;
             match received {
                 Ok(Received::Message(message)) => self.rest = message,
-                Ok(Received::Immediate { .. }) => return Poll::Ready(Err(io::ErrorKind::InvalidData.into())),
+                Ok(Received::Immediate { .. }) => {
+                    return Poll::Ready(Err(io::ErrorKind::InvalidData.into()));
+                }
                 // Report a closed connection as end of stream.
                 Err(_) => return Poll::Ready(Ok(())),
             }
@@ -57,7 +63,11 @@ impl AsyncRead for MessageStream {
 }
 
 impl AsyncWrite for MessageStream {
-    fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let bytes = bytes.get(..MESSAGE_BYTES_MAX).unwrap_or(bytes);
         let broken = |_| io::Error::from(io::ErrorKind::BrokenPipe);
         // Setup takes only a few messages, so it never fills the send queue.
@@ -66,7 +76,9 @@ impl AsyncWrite for MessageStream {
         }
         let (done, _) = oneshot::channel();
         let message = Bytes::copy_from_slice(bytes);
-        self.link.post([(Operation::Send { message }, Completer::Unit(done))].into_iter()).map_err(broken)?;
+        self.link
+            .post([(Operation::Send { message }, Completer::Unit(done))].into_iter())
+            .map_err(broken)?;
         Poll::Ready(Ok(bytes.len()))
     }
 

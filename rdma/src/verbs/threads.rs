@@ -1,6 +1,8 @@
-//! Threads that poll a NIC's completions on its own NUMA node, whose caches hold the data that the NIC has just written.
+//! Threads that poll a NIC's completions on its own NUMA node, whose caches hold the data that the
+//! NIC has just written.
 //!
-//! Each NUMA node with a NIC in use gets a runtime for the lifetime of the process. None is created if the process may run on only one node.
+//! Each NUMA node with a NIC in use gets a runtime for the lifetime of the process. None is created
+//! if the process may run on only one node.
 
 use crate::numa::Numa;
 use parking_lot::Mutex;
@@ -13,11 +15,14 @@ const THREADS_MAX: usize = 8;
 
 static RUNTIMES: Mutex<BTreeMap<usize, Runtime>> = Mutex::new(BTreeMap::new());
 
-/// Returns the runtime for tasks that serve a NIC on this NUMA node, or the caller's runtime if the node is unknown or the only one.
+/// Returns the runtime for tasks that serve a NIC on this NUMA node, or the caller's runtime if the
+/// node is unknown or the only one.
 pub(super) fn runtime_near(node: Option<usize>) -> io::Result<Handle> {
     let current = || Handle::try_current().map_err(io::Error::other);
     let processors = node.and_then(|node| Some((node, Numa::for_process().processors_of(node)?)));
-    let Some((node, processors)) = processors else { return current() };
+    let Some((node, processors)) = processors else {
+        return current();
+    };
     let mut runtimes = RUNTIMES.lock();
     if let Some(runtime) = runtimes.get(&node) {
         return Ok(runtime.handle().clone());
@@ -60,7 +65,9 @@ mod tests {
     #[test]
     fn threads_are_pinned_to_their_node() {
         let allowed = sched_getaffinity(None).unwrap();
-        let last = (0..CpuSet::MAX_CPU).rfind(|processor| allowed.is_set(*processor)).unwrap();
+        let last = (0..CpuSet::MAX_CPU)
+            .rfind(|processor| allowed.is_set(*processor))
+            .unwrap();
         let runtime = pinned_runtime(1, &[last]).unwrap();
         let found = runtime
             .block_on(async { tokio::spawn(async { sched_getaffinity(None) }).await })

@@ -9,12 +9,16 @@ pub(crate) struct Agreed(pub(super) Prk);
 
 impl Agreed {
     pub(crate) fn keys(&self, label: &str) -> Result<RecordKeys, Unspecified> {
-        Ok(RecordKeys::new(Prk::from(self.0.expand(&[label.as_bytes()], HKDF_SHA256)?)))
+        Ok(RecordKeys::new(Prk::from(
+            self.0.expand(&[label.as_bytes()], HKDF_SHA256)?,
+        )))
     }
 
     pub(crate) fn bytes(&self, label: &str) -> Result<[u8; 32], Unspecified> {
         let mut bytes = [0; 32];
-        self.0.expand(&[label.as_bytes()], Bytes32)?.fill(&mut bytes)?;
+        self.0
+            .expand(&[label.as_bytes()], Bytes32)?
+            .fill(&mut bytes)?;
         Ok(bytes)
     }
 }
@@ -40,20 +44,27 @@ pub(crate) struct RecordKeys {
 #[allow(clippy::expect_used)] // All lengths are constants or come from values created here.
 impl RecordKeys {
     pub(crate) fn new(secret: Prk) -> Self {
-        Self { key: Self::key(&secret), secret, number: 0 }
+        Self {
+            key: Self::key(&secret),
+            secret,
+            number: 0,
+        }
     }
 
     fn key(secret: &Prk) -> Arc<LessSafeKey> {
-        let key =
-            secret.expand(&[b"key"], &AES_256_GCM).expect("the key length is within HKDF's output limit");
+        let key = secret
+            .expand(&[b"key"], &AES_256_GCM)
+            .expect("the key length is within HKDF's output limit");
         Arc::new(LessSafeKey::new(UnboundKey::from(key)))
     }
 
-    /// Returns the key and nonce for the next record. Each number is used once; the 64-bit counter cannot wrap in practice.
+    /// Returns the key and nonce for the next record. Each number is used once; the 64-bit counter
+    /// cannot wrap in practice.
     pub(crate) fn next(&mut self) -> (&Arc<LessSafeKey>, Nonce) {
         if self.number > 0 && self.number.is_multiple_of(RECORDS_PER_KEY) {
             let advance_epoch = self.secret.expand(&[b"next"], HKDF_SHA256);
-            self.secret = Prk::from(advance_epoch.expect("the secret length is within HKDF's output limit"));
+            self.secret =
+                Prk::from(advance_epoch.expect("the secret length is within HKDF's output limit"));
             self.key = Self::key(&self.secret);
         }
         let mut nonce = [0; NONCE_LEN];

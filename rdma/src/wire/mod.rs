@@ -1,9 +1,10 @@
 //! What is encrypted on its way, and how two ends agree on that.
 //!
-//! Each end says under its proof of the cluster key what it can and wants ([`EncryptionOffer`]), and both come to the same decision: who is
-//! between them can make two ends that want to encrypt neither speak plain text nor read what they say, unless he has the cluster key.
-//! The keys then come from [`tls`], or from [`legacy`] if the peer does not speak TLS. They encrypt a
-//! TCP [`stream`], or the [`payload`] of one-sided writes.
+//! Each end says under its proof of the cluster key what it can and wants ([`EncryptionOffer`]),
+//! and both come to the same decision: who is between them can make two ends that want to encrypt
+//! neither speak plain text nor read what they say, unless he has the cluster key. The keys then
+//! come from [`tls`], or from [`legacy`] if the peer does not speak TLS. They encrypt a TCP
+//! [`stream`], or the [`payload`] of one-sided writes.
 
 pub(crate) mod keys;
 pub(crate) mod legacy;
@@ -25,7 +26,8 @@ pub(crate) struct Protection {
     pub(crate) binding: Option<[u8; 32]>,
     /// Whether this end wanted encryption.
     pub(crate) is_preferred: bool,
-    /// Set for encrypted connections with direct memory access, which encrypt payloads rather than a stream.
+    /// Set for encrypted connections with direct memory access, which encrypt payloads rather than
+    /// a stream.
     pub(crate) payloads: Option<PayloadCipher>,
 }
 
@@ -49,23 +51,28 @@ pub enum EncryptionOffer {
 pub struct PlainTextRejected;
 
 impl PlainTextRejected {
-    pub(crate) const TEXT: &str = "one side requires encryption, but the other supports only plain text: it runs an older version or has encryption set to never";
+    pub(crate) const TEXT: &str = "one side requires encryption, but the other supports only plain text: it runs an older \
+         version or has encryption set to never";
 }
 
 impl EncryptionOffer {
-    /// Returns the local offer for a TCP stream. `Auto` prefers encryption only if the peer is on another host.
+    /// Returns the local offer for a TCP stream. `Auto` prefers encryption only if the peer is on
+    /// another host.
     pub fn for_stream(stream: &TcpStream, encryption: WireEncryption) -> io::Result<Self> {
         Ok(match encryption {
             WireEncryption::Never => Self::PlainText,
             WireEncryption::Always => Self::Required,
-            WireEncryption::Auto if is_same_host(stream.local_addr()?.ip(), stream.peer_addr()?.ip()) => {
+            WireEncryption::Auto
+                if is_same_host(stream.local_addr()?.ip(), stream.peer_addr()?.ip()) =>
+            {
                 Self::Supported
             }
             WireEncryption::Auto => Self::Preferred,
         })
     }
 
-    /// Returns the local offer for a connection with direct memory access. `Auto` does not prefer encryption, which would cost such connections their speed advantage.
+    /// Returns the local offer for a connection with direct memory access. `Auto` does not prefer
+    /// encryption, which would cost such connections their speed advantage.
     pub(crate) fn for_payloads(encryption: WireEncryption) -> Self {
         match encryption {
             WireEncryption::Never => Self::PlainText,
@@ -113,11 +120,18 @@ mod tests {
     #[tokio::test]
     async fn both_ends_negotiate_the_same_result() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let offers = [Never, Auto, Always].map(|each| EncryptionOffer::for_stream(&stream, each).unwrap());
+        let stream = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        let offers =
+            [Never, Auto, Always].map(|each| EncryptionOffer::for_stream(&stream, each).unwrap());
         assert_eq!(
             offers,
-            [EncryptionOffer::PlainText, EncryptionOffer::Supported, EncryptionOffer::Required]
+            [
+                EncryptionOffer::PlainText,
+                EncryptionOffer::Supported,
+                EncryptionOffer::Required
+            ]
         );
         let (plain, supported, preferred, required) =
             (offers[0], offers[1], EncryptionOffer::Preferred, offers[2]);
@@ -140,10 +154,12 @@ mod tests {
         }
     }
 
-    /// Tests the address comparison directly, since a stream from another host would need network namespaces.
+    /// Tests the address comparison directly, since a stream from another host would need network
+    /// namespaces.
     #[test]
     fn same_host_is_detected_by_address() {
-        let same_host = |local: &str, peer: &str| is_same_host(local.parse().unwrap(), peer.parse().unwrap());
+        let same_host =
+            |local: &str, peer: &str| is_same_host(local.parse().unwrap(), peer.parse().unwrap());
         assert!(
             same_host("127.0.0.1", "127.0.0.2")
                 && same_host("::1", "::1")

@@ -1,13 +1,17 @@
-//! Payload encryption for connections with direct memory access (`shm` and `verbs`) whose users support it.
+//! Payload encryption for connections with direct memory access (`shm` and `verbs`) whose users
+//! support it.
 //!
-//! Data is encrypted in the sender's memory before a WRITE, and decrypted when the receiver seals the grant. That memory has no space for the tag, so it follows the WRITE in a message:
+//! Data is encrypted in the sender's memory before a WRITE, and decrypted when the receiver seals
+//! the grant. That memory has no space for the tag, so it follows the WRITE in a message:
 //!
 //! ```text
 //! 0 what: 0 a message   1 a WRITE, and a message   2 a WRITE with immediate data   3 a WRITE
 //! 1 of a WRITE: key (8), address (8), bytes (4), tag (16)      then the message, or the immediate data (4)
 //! ```
 //!
-//! The whole message is encrypted and followed by its own tag (16 bytes). Messages and WRITEs are numbered separately, each with its own [`RecordKeys`]. As a consequence, the source of a WRITE must be exclusively owned, no byte may be written twice, and read grants are not supported.
+//! The whole message is encrypted and followed by its own tag (16 bytes). Messages and WRITEs are
+//! numbered separately, each with its own [`RecordKeys`]. As a consequence, the source of a WRITE
+//! must be exclusively owned, no byte may be written twice, and read grants are not supported.
 
 use super::keys::{Agreed, RecordKeys};
 use aws_lc_rs::aead::{Aad, LessSafeKey, Nonce};
@@ -43,7 +47,12 @@ impl WriteNotice {
         let key = u64::from_le_bytes(*bytes.first_chunk()?);
         let address = u64::from_le_bytes(*bytes.get(8..)?.first_chunk()?);
         let length = u32::from_le_bytes(*bytes.get(16..)?.first_chunk()?);
-        Some(Self { key, address, bytes: length, tag: *bytes.last_chunk()? })
+        Some(Self {
+            key,
+            address,
+            bytes: length,
+            tag: *bytes.last_chunk()?,
+        })
     }
 }
 
@@ -71,10 +80,15 @@ impl EncryptedWrite {
 
     /// Decrypts the data in place. If authentication fails, zeroes it and returns false.
     pub(crate) fn open(self, range: &mut [u8]) -> bool {
-        let Some(written) = range.get_mut(self.offset..).and_then(|rest| rest.get_mut(..self.bytes)) else {
+        let Some(written) = range
+            .get_mut(self.offset..)
+            .and_then(|rest| rest.get_mut(..self.bytes))
+        else {
             return false;
         };
-        let opened = self.key.open_in_place_separate_tag(self.nonce, Aad::empty(), &self.tag, written);
+        let opened =
+            self.key
+                .open_in_place_separate_tag(self.nonce, Aad::empty(), &self.tag, written);
         let is_authentic = opened.is_ok();
         if !is_authentic {
             written.fill(0);
@@ -96,30 +110,55 @@ pub(crate) struct PayloadCipher {
     incoming: Mutex<Direction>,
 }
 
-/// Encrypts one chain of operations. Holds the lock on the outgoing keys, so that nonces are assigned in posting order.
+/// Encrypts one chain of operations. Holds the lock on the outgoing keys, so that nonces are
+/// assigned in posting order.
 pub(crate) struct SealGuard<'a>(parking_lot::MutexGuard<'a, Direction>);
 
 impl PayloadCipher {
-    /// Returns the cipher and channel binding for a connection with direct memory access (`shm` or `verbs`).
+    /// Returns the cipher and channel binding for a connection with direct memory access (`shm` or
+    /// `verbs`).
     pub(crate) fn derive(secret: &Agreed, is_initiator: bool) -> Result<Self, Unspecified> {
-        let initiators = (secret.keys("initiator to acceptor")?, secret.keys("written by the initiator")?);
-        let acceptors = (secret.keys("acceptor to initiator")?, secret.keys("written by the acceptor")?);
-        let (ours, theirs) = if is_initiator { (initiators, acceptors) } else { (acceptors, initiators) };
+        let initiators = (
+            secret.keys("initiator to acceptor")?,
+            secret.keys("written by the initiator")?,
+        );
+        let acceptors = (
+            secret.keys("acceptor to initiator")?,
+            secret.keys("written by the acceptor")?,
+        );
+        let (ours, theirs) = if is_initiator {
+            (initiators, acceptors)
+        } else {
+            (acceptors, initiators)
+        };
         Ok(Self::new(ours, theirs))
     }
 
     /// Takes the (message, WRITE) keys for the outgoing and for the incoming direction.
     pub(crate) fn new(ours: (RecordKeys, RecordKeys), theirs: (RecordKeys, RecordKeys)) -> Self {
-        let direction = |(messages, written)| Mutex::new(Direction { messages, written, is_broken: false });
-        Self { outgoing: direction(ours), incoming: direction(theirs) }
+        let direction = |(messages, written)| {
+            Mutex::new(Direction {
+                messages,
+                written,
+                is_broken: false,
+            })
+        };
+        Self {
+            outgoing: direction(ours),
+            incoming: direction(theirs),
+        }
     }
 
     pub(crate) fn seal(&self) -> SealGuard<'_> {
         SealGuard(self.outgoing.lock())
     }
 
-    /// Decrypts the peer's next message, and returns its body with the WRITE that it announces, if any. Returns `None` if the message is invalid or out of sequence.
-    pub(crate) fn open(&self, message: &[u8]) -> Option<(Option<(WriteNotice, WriteKey)>, MessageBody)> {
+    /// Decrypts the peer's next message, and returns its body with the WRITE that it announces, if
+    /// any. Returns `None` if the message is invalid or out of sequence.
+    pub(crate) fn open(
+        &self,
+        message: &[u8],
+    ) -> Option<(Option<(WriteNotice, WriteKey)>, MessageBody)> {
         let mut incoming = self.incoming.lock();
         if incoming.is_broken {
             return None;
@@ -139,7 +178,13 @@ pub(crate) struct WriteKey {
 impl WriteKey {
     pub(crate) fn locate(self, offset: usize, written: &WriteNotice) -> EncryptedWrite {
         let Self { key, nonce } = self;
-        EncryptedWrite { offset, bytes: written.bytes as usize, tag: written.tag, key, nonce }
+        EncryptedWrite {
+            offset,
+            bytes: written.bytes as usize,
+            tag: written.tag,
+            key,
+            nonce,
+        }
     }
 }
 
@@ -155,7 +200,16 @@ impl Direction {
                 let (written, rest) = rest.split_first_chunk()?;
                 let written = WriteNotice::decode(written)?;
                 let (key, nonce) = self.written.next();
-                (Some((written, WriteKey { key: key.clone(), nonce })), rest)
+                (
+                    Some((
+                        written,
+                        WriteKey {
+                            key: key.clone(),
+                            nonce,
+                        },
+                    )),
+                    rest,
+                )
             }
         };
         let body = match kind {
@@ -178,11 +232,20 @@ impl SealGuard<'_> {
             .expect("a write is within AES-GCM's length limit");
         let mut tag = [0; TAG_BYTES];
         tag.copy_from_slice(sealed.as_ref());
-        WriteNotice { key, address, bytes: plain.len() as u32, tag }
+        WriteNotice {
+            key,
+            address,
+            bytes: plain.len() as u32,
+            tag,
+        }
     }
 
     /// Builds an encrypted message that carries a WRITE notice, a body, or both.
-    pub(crate) fn seal_message(&mut self, written: Option<&WriteNotice>, body: &MessageBody) -> Vec<u8> {
+    pub(crate) fn seal_message(
+        &mut self,
+        written: Option<&WriteNotice>,
+        body: &MessageBody,
+    ) -> Vec<u8> {
         let (kind, rest) = match (written, body) {
             (None, MessageBody::Message(message)) => (0, &message[..]),
             (_, MessageBody::Message(message)) => (1, &message[..]),
@@ -191,7 +254,9 @@ impl SealGuard<'_> {
         };
         let mut bytes = Vec::with_capacity(rest.len() + OVERHEAD_BYTES);
         bytes.push(kind);
-        written.iter().for_each(|written| bytes.extend_from_slice(&written.encode()));
+        written
+            .iter()
+            .for_each(|written| bytes.extend_from_slice(&written.encode()));
         bytes.extend_from_slice(rest);
         let (cipher, nonce) = self.0.messages.next();
         cipher
@@ -210,7 +275,10 @@ mod tests {
     fn cipher_pair() -> (PayloadCipher, PayloadCipher) {
         let keys = |seed: u8| RecordKeys::new(Prk::new_less_safe(HKDF_SHA256, &[seed; 32]));
         let key_pair = |seed| (keys(seed), keys(seed + 1));
-        (PayloadCipher::new(key_pair(1), key_pair(3)), PayloadCipher::new(key_pair(3), key_pair(1)))
+        (
+            PayloadCipher::new(key_pair(1), key_pair(3)),
+            PayloadCipher::new(key_pair(3), key_pair(1)),
+        )
     }
 
     #[test]
@@ -225,13 +293,23 @@ mod tests {
             sealing.seal_message(Some(&written), &MessageBody::Immediate(9)),
         ];
         drop(sealing);
-        assert!(!memory.windows(3).any(|chunk| b"a secret".windows(3).any(|secret| secret == chunk)));
+        assert!(
+            !memory
+                .windows(3)
+                .any(|chunk| b"a secret".windows(3).any(|secret| secret == chunk))
+        );
         let (write, body) = receiver.open(&messages[0]).unwrap();
         let (notice, write_key) = write.unwrap();
-        assert_eq!((notice, body), (written, MessageBody::Message(b"and".to_vec())));
+        assert_eq!(
+            (notice, body),
+            (written, MessageBody::Message(b"and".to_vec()))
+        );
         assert!(write_key.locate(4, &notice).open(&mut memory));
         assert_eq!(&memory, b"....a secret....");
-        assert_eq!(receiver.open(&messages[1]).unwrap().1, MessageBody::Message(Vec::new()));
+        assert_eq!(
+            receiver.open(&messages[1]).unwrap().1,
+            MessageBody::Message(Vec::new())
+        );
         // The second WRITE never happened, so the memory does not match its tag.
         let (write, body) = receiver.open(&messages[2]).unwrap();
         assert_eq!(body, MessageBody::Immediate(9));
@@ -239,8 +317,13 @@ mod tests {
         assert!(!write_key.locate(4, &notice).open(&mut memory));
         assert_eq!(&memory, b"....\0\0\0\0\0\0\0\0....");
         assert!(receiver.open(&messages[1]).is_none(), "a replay");
-        let next = sender.seal().seal_message(None, &MessageBody::Message(Vec::new()));
-        assert!(receiver.open(&next).is_none(), "all messages after a replay should be rejected");
+        let next = sender
+            .seal()
+            .seal_message(None, &MessageBody::Message(Vec::new()));
+        assert!(
+            receiver.open(&next).is_none(),
+            "all messages after a replay should be rejected"
+        );
     }
 
     proptest! {
@@ -266,9 +349,19 @@ mod tests {
         let sender = cipher_pair().0;
         let mut sealing = sender.seal();
         let written = sealing.seal_write(&mut [1; 10], 1, 1);
-        for body in [MessageBody::Message(vec![7; 100]), MessageBody::Immediate(1), MessageBody::Empty] {
-            let body_bytes = if let MessageBody::Message(message) = &body { message.len() } else { 0 };
-            assert!(sealing.seal_message(Some(&written), &body).len() <= body_bytes + OVERHEAD_BYTES);
+        for body in [
+            MessageBody::Message(vec![7; 100]),
+            MessageBody::Immediate(1),
+            MessageBody::Empty,
+        ] {
+            let body_bytes = if let MessageBody::Message(message) = &body {
+                message.len()
+            } else {
+                0
+            };
+            assert!(
+                sealing.seal_message(Some(&written), &body).len() <= body_bytes + OVERHEAD_BYTES
+            );
         }
     }
 }

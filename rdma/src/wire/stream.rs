@@ -1,5 +1,5 @@
-//! The two directions of an encrypted stream. They do no I/O of their own, so that callers can batch
-//! records into large writes.
+//! The two directions of an encrypted stream. They do no I/O of their own, so that callers can
+//! batch records into large writes.
 
 use super::keys::Agreed;
 use super::legacy::{self, record};
@@ -40,7 +40,11 @@ impl KeyExchange {
                 (Protocol::Legacy(sealer), Protocol::Legacy(opener))
             }
         };
-        Ok(Channel { sealer: Sealer(sealer), opener: Opener(opener), binding })
+        Ok(Channel {
+            sealer: Sealer(sealer),
+            opener: Opener(opener),
+            binding,
+        })
     }
 }
 

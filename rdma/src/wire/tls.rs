@@ -19,8 +19,8 @@ use rustls::server::{AlwaysResolvesServerRawPublicKeys, NoServerSessionStorage};
 use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
 use rustls::{
-    ClientConfig, ClientConnection, Connection, DigitallySignedStruct, ServerConfig, ServerConnection,
-    SignatureScheme,
+    ClientConfig, ClientConnection, Connection, DigitallySignedStruct, ServerConfig,
+    ServerConnection, SignatureScheme,
 };
 use std::io::{self, BufRead, IoSlice, Read, Write};
 use std::net::Ipv4Addr;
@@ -39,14 +39,16 @@ const RECEIVE_BYTES: usize = 8 * (PLAINTEXT_BYTES + 22);
 /// An established and confirmed session.
 pub(crate) struct Tls {
     connection: Connection,
-    /// The exported secret, from which the channel binding and the keys for one-sided writes derive.
+    /// The exported secret, from which the channel binding and the keys for one-sided writes
+    /// derive.
     pub(crate) secret: Agreed,
 }
 
 impl Tls {
     /// Runs the TLS handshake, and exchanges confirmations. Returns `None` if the peer's is wrong.
     ///
-    /// Reads nothing past the peer's confirmation, so the stream can be put to other uses afterwards.
+    /// Reads nothing past the peer's confirmation, so the stream can be put to other uses
+    /// afterwards.
     pub(crate) async fn establish<S>(
         stream: &mut S,
         session_key: &[u8; 32],
@@ -55,26 +57,43 @@ impl Tls {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let mut connection = if is_initiator { client() } else { server() }.map_err(io::Error::other)?;
+        let mut connection =
+            if is_initiator { client() } else { server() }.map_err(io::Error::other)?;
         connection.set_buffer_limit(None);
         while connection.is_handshaking() {
             send_pending(&mut connection, stream).await?;
             receive_record(&mut connection, stream).await?;
         }
-        let exported =
-            connection.export_keying_material(Zeroizing::new([0; 32]), EXPORTER_LABEL, Some(session_key));
-        let secret = Agreed(Prk::new_less_safe(HKDF_SHA256, &*exported.map_err(io::Error::other)?));
+        let exported = connection.export_keying_material(
+            Zeroizing::new([0; 32]),
+            EXPORTER_LABEL,
+            Some(session_key),
+        );
+        let secret = Agreed(Prk::new_less_safe(
+            HKDF_SHA256,
+            &*exported.map_err(io::Error::other)?,
+        ));
         let confirmation = |of_initiator| {
-            let label = if of_initiator { "initiator confirms" } else { "acceptor confirms" };
-            secret.bytes(label).map(|value| blake3::keyed_hash(session_key, &value)).map_err(io::Error::other)
+            let label = if of_initiator {
+                "initiator confirms"
+            } else {
+                "acceptor confirms"
+            };
+            secret
+                .bytes(label)
+                .map(|value| blake3::keyed_hash(session_key, &value))
+                .map_err(io::Error::other)
         };
-        connection.writer().write_all(confirmation(is_initiator)?.as_bytes())?;
+        connection
+            .writer()
+            .write_all(confirmation(is_initiator)?.as_bytes())?;
         send_pending(&mut connection, stream).await?;
         receive_record(&mut connection, stream).await?;
         let mut theirs = [0; 32];
         let is_complete = connection.reader().read_exact(&mut theirs).is_ok();
         // `Hash` compares in constant time.
-        let is_confirmed = is_complete && confirmation(!is_initiator)? == blake3::Hash::from_bytes(theirs);
+        let is_confirmed =
+            is_complete && confirmation(!is_initiator)? == blake3::Hash::from_bytes(theirs);
         Ok(is_confirmed.then_some(Self { connection, secret }))
     }
 
@@ -82,11 +101,21 @@ impl Tls {
     pub(crate) fn split(self) -> (Sealer, Opener) {
         let connection = Arc::new(Mutex::new(self.connection));
         let buffer = vec![0; RECEIVE_BYTES].into_boxed_slice();
-        (Sealer(connection.clone()), Opener { connection, buffer, received: 0..0 })
+        (
+            Sealer(connection.clone()),
+            Opener {
+                connection,
+                buffer,
+                received: 0..0,
+            },
+        )
     }
 }
 
-async fn send_pending(connection: &mut Connection, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+async fn send_pending(
+    connection: &mut Connection,
+    stream: &mut (impl AsyncWrite + Unpin),
+) -> io::Result<()> {
     let mut records = Vec::new();
     take_pending(connection, &mut records);
     stream.write_all(&records).await
@@ -103,7 +132,10 @@ async fn receive_record(
 ) -> io::Result<()> {
     let mut record = vec![0; HEADER_BYTES];
     stream.read_exact(&mut record).await?;
-    record.resize(HEADER_BYTES + usize::from(u16::from_be_bytes([record[3], record[4]])), 0);
+    record.resize(
+        HEADER_BYTES + usize::from(u16::from_be_bytes([record[3], record[4]])),
+        0,
+    );
     stream.read_exact(&mut record[HEADER_BYTES..]).await?;
     let mut rest = &record[..];
     while !rest.is_empty() {
@@ -115,9 +147,15 @@ async fn receive_record(
 /// Passes a prefix of `records` to rustls, and returns its length.
 fn feed(connection: &mut Connection, mut records: &[u8]) -> io::Result<usize> {
     let bytes = connection.read_tls(&mut records)?;
-    connection.process_new_packets().map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+    connection
+        .process_new_packets()
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
     // rustls accepts nothing after a close_notify alert.
-    if bytes == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(bytes) }
+    if bytes == 0 {
+        Err(io::ErrorKind::UnexpectedEof.into())
+    } else {
+        Ok(bytes)
+    }
 }
 
 pub(crate) struct Sealer(Arc<Mutex<Connection>>);
@@ -148,8 +186,8 @@ impl Sealer {
                 break;
             }
             let mut connection = self.0.lock();
-            // Fails only after a fatal error, which the opener has reported. The data is then discarded,
-            // as on a broken socket, and the alert goes out instead.
+            // Fails only after a fatal error, which the opener has reported. The data is then
+            // discarded, as on a broken socket, and the alert goes out instead.
             let _ = connection.writer().write_vectored(&slices);
             take_pending(&mut connection, out);
             consumed += PLAINTEXT_BYTES - free;
@@ -185,13 +223,15 @@ impl Opener {
                     Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
                     Err(_) if self.received.is_empty() => break,
                     Err(_) => {
-                        self.received.start += feed(&mut connection, &self.buffer[self.received.clone()])?
+                        self.received.start +=
+                            feed(&mut connection, &self.buffer[self.received.clone()])?
                     }
                 }
             }
             drop(connection);
             self.received = 0..receive(&mut self.buffer)?;
-            // No close_notify is required: the protocols above frame their messages, and detect truncation.
+            // No close_notify is required: the protocols above frame their messages, and detect
+            // truncation.
             if self.received.is_empty() {
                 return Ok(0);
             }
@@ -201,7 +241,11 @@ impl Opener {
 
 fn provider() -> Arc<CryptoProvider> {
     let cipher_suites = vec![TLS13_AES_256_GCM_SHA384];
-    Arc::new(CryptoProvider { cipher_suites, secure_random: &KernelRandom, ..default_provider() })
+    Arc::new(CryptoProvider {
+        cipher_suites,
+        secure_random: &KernelRandom,
+        ..default_provider()
+    })
 }
 
 fn client() -> Result<Connection, rustls::Error> {
@@ -218,11 +262,14 @@ fn client() -> Result<Connection, rustls::Error> {
 }
 
 fn server() -> Result<Connection, rustls::Error> {
-    let key = throw_away_key().ok_or_else(|| rustls::Error::General("failed to generate a key".into()))?;
+    let key = throw_away_key()
+        .ok_or_else(|| rustls::Error::General("failed to generate a key".into()))?;
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
         .with_no_client_auth()
-        .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::new(key))));
+        .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::new(
+            key,
+        ))));
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(ServerConnection::new(Arc::new(config))?.into())
@@ -232,7 +279,10 @@ fn server() -> Result<Connection, rustls::Error> {
 fn throw_away_key() -> Option<CertifiedKey> {
     let mut seed = Zeroizing::new([0; 32]);
     getrandom::fill(&mut *seed).ok()?;
-    let document = Ed25519KeyPair::from_seed_unchecked(&*seed).ok()?.to_pkcs8v1().ok()?;
+    let document = Ed25519KeyPair::from_seed_unchecked(&*seed)
+        .ok()?
+        .to_pkcs8v1()
+        .ok()?;
     let key = any_eddsa_type(&document.as_ref().into()).ok()?;
     let public = CertificateDer::from(key.public_key()?.to_vec());
     Some(CertifiedKey::new(vec![public], key))
@@ -279,7 +329,12 @@ impl ServerCertVerifier for AnyRawKey {
         key: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        rustls::crypto::verify_tls13_signature_with_raw_key(message, &key.as_ref().into(), signature, &self.0)
+        rustls::crypto::verify_tls13_signature_with_raw_key(
+            message,
+            &key.as_ref().into(),
+            signature,
+            &self.0,
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -307,7 +362,11 @@ mod tests {
                 Tls::establish(&mut far, &keys.1, false)
             )
         };
-        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(both).unwrap()
+        tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap()
+            .block_on(both)
+            .unwrap()
     }
 
     fn ends() -> [(Sealer, Opener); 2] {
@@ -319,10 +378,11 @@ mod tests {
     fn open(opener: &mut Opener, mut records: &[u8], chunk: usize) -> io::Result<Vec<u8>> {
         let mut all = Vec::new();
         loop {
-            let create_snapshot_file = |into: &mut [u8]| Read::take(&mut records, chunk as u64).read(into);
-            if opener
-                .read_with(create_snapshot_file, |plaintext| Write::write(&mut all, plaintext).unwrap())?
-                == 0
+            let create_snapshot_file =
+                |into: &mut [u8]| Read::take(&mut records, chunk as u64).read(into);
+            if opener.read_with(create_snapshot_file, |plaintext| {
+                Write::write(&mut all, plaintext).unwrap()
+            })? == 0
             {
                 return Ok(all);
             }
@@ -331,8 +391,13 @@ mod tests {
 
     #[test]
     fn negotiates_tls_1_3_with_post_quantum_key_exchange() {
-        let (Some(near), Some(far)) = establish(1, 1) else { panic!("not confirmed") };
-        assert_eq!(near.connection.protocol_version(), Some(ProtocolVersion::TLSv1_3));
+        let (Some(near), Some(far)) = establish(1, 1) else {
+            panic!("not confirmed")
+        };
+        assert_eq!(
+            near.connection.protocol_version(),
+            Some(ProtocolVersion::TLSv1_3)
+        );
         let group = near.connection.negotiated_key_exchange_group().unwrap();
         assert_eq!(group.name(), NamedGroup::X25519MLKEM768);
         assert_eq!(near.secret.bytes("binding"), far.secret.bytes("binding"));
@@ -348,8 +413,10 @@ mod tests {
     async fn confirmations_cannot_be_relayed_between_two_sessions() {
         let ((mut near, relay_near), (relay_far, mut far)) = (duplex(1 << 16), duplex(1 << 16));
         let relay = async {
-            let mut sides =
-                [(server().unwrap(), relay_near, [0; 32]), (client().unwrap(), relay_far, [0; 32])];
+            let mut sides = [
+                (server().unwrap(), relay_near, [0; 32]),
+                (client().unwrap(), relay_far, [0; 32]),
+            ];
             for (connection, stream, confirmation) in &mut sides {
                 while connection.reader().read_exact(confirmation).is_err() {
                     send_pending(connection, stream).await.unwrap();
@@ -378,21 +445,34 @@ mod tests {
                 ends[0].0.0.lock().refresh_traffic_keys().unwrap();
             }
             let mut records = Vec::new();
-            ends[0].0.seal([&[round; 20_000][..]], usize::MAX, &mut records);
-            assert_eq!(open(&mut ends[1].1, &records, usize::MAX).unwrap(), [round; 20_000]);
+            ends[0]
+                .0
+                .seal([&[round; 20_000][..]], usize::MAX, &mut records);
+            assert_eq!(
+                open(&mut ends[1].1, &records, usize::MAX).unwrap(),
+                [round; 20_000]
+            );
             ends.swap(0, 1);
         }
     }
 
     #[test]
     fn sealing_after_a_fatal_error_sends_only_the_alert() {
-        let [(mut near_sealer, mut near_opener), (mut far_sealer, mut far_opener)] = ends();
+        let [
+            (mut near_sealer, mut near_opener),
+            (mut far_sealer, mut far_opener),
+        ] = ends();
         let (mut request, mut response) = (Vec::new(), Vec::new());
         near_sealer.seal([&b"request"[..]], usize::MAX, &mut request);
         assert!(open(&mut far_opener, &request.repeat(2), usize::MAX).is_err());
-        assert_eq!(far_sealer.seal([&b"response"[..]], usize::MAX, &mut response), 8);
         assert_eq!(
-            open(&mut near_opener, &response, usize::MAX).unwrap_err().kind(),
+            far_sealer.seal([&b"response"[..]], usize::MAX, &mut response),
+            8
+        );
+        assert_eq!(
+            open(&mut near_opener, &response, usize::MAX)
+                .unwrap_err()
+                .kind(),
             io::ErrorKind::InvalidData
         );
     }

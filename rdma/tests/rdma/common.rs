@@ -1,11 +1,12 @@
-//! Shared fixtures for fabric tests: two domains and connections between them, on a chosen provider.
+//! Shared fixtures for fabric tests: two domains and connections between them, on a chosen
+//! provider.
 
 use std::sync::OnceLock;
 use std::time::Duration;
 use tempfile::TempDir;
 use tenfour_rdma::{
-    ClusterKey, ConnectOptions, Connection, Domain, DomainConfig, Endpoint, Frozen, Listener, Provider,
-    Tunables,
+    ClusterKey, ConnectOptions, Connection, Domain, DomainConfig, Endpoint, Frozen, Listener,
+    Provider, Tunables,
 };
 use tenfour_types::{TimeScale, WireEncryption};
 use tokio::time::timeout;
@@ -27,7 +28,8 @@ macro_rules! on_every_provider {
                 crate::common::soon(crate::common::encrypted(super::$case(super::Provider::Tcp))).await;
             })*
         }
-        /// Run in a VM with an RDMA device: `tools/with-rxe -- target/release/deps/conformance-… --ignored`.
+        /// Run in a VM with an RDMA device: `tools/with-rxe -- target/release/deps/conformance-…
+        /// --ignored`.
         #[cfg(feature = "verbs")]
         mod verbs {
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -42,12 +44,15 @@ pub const LONG: Duration = Duration::from_secs(600);
 /// Timeout for any test step, before scaling by `slowness`.
 const DEADLINE: Duration = Duration::from_secs(300);
 
-/// Returns the machine's slowdown factor: `TENFOUR_TEST_SLOWNESS` if set, or 8 under emulation. Also scales the fabric's timeouts by it.
+/// Returns the machine's slowdown factor: `TENFOUR_TEST_SLOWNESS` if set, or 8 under emulation.
+/// Also scales the fabric's timeouts by it.
 pub fn slowness() -> u32 {
     static SLOWNESS: OnceLock<u32> = OnceLock::new();
     *SLOWNESS.get_or_init(|| {
         let slowness = match std::env::var("TENFOUR_TEST_SLOWNESS") {
-            Ok(text) => text.parse().expect("TENFOUR_TEST_SLOWNESS must be a number"),
+            Ok(text) => text
+                .parse()
+                .expect("TENFOUR_TEST_SLOWNESS must be a number"),
             Err(_) if std::env::var_os("RXE_GUEST").is_some() => 8,
             Err(_) => 1,
         };
@@ -97,7 +102,9 @@ pub fn tunables() -> Tunables {
 pub fn open(provider: Provider, key: &ClusterKey, name: &str, tunables: Tunables) -> Domain {
     let mut config = DomainConfig::new(provider, name, key.clone(), POOL_BYTES);
     config.tunables = tunables;
-    config.encryption = ENCRYPTION.try_with(|encryption| *encryption).unwrap_or_default();
+    config.encryption = ENCRYPTION
+        .try_with(|encryption| *encryption)
+        .unwrap_or_default();
     slowness();
     Domain::open(config).unwrap()
 }
@@ -121,7 +128,12 @@ impl Fabric {
         let server = open(provider, &key, "server", tunables.clone());
         let client = open(provider, &key, "client", tunables);
         let listener = server.listen(&endpoint(provider, &dir)).await.unwrap();
-        Self { server, client, listener, dir }
+        Self {
+            server,
+            client,
+            listener,
+            dir,
+        }
     }
 
     /// Returns the client's end and the server's end of a new connection.
@@ -131,7 +143,10 @@ impl Fabric {
             let incoming = self.listener.accept().await.unwrap();
             incoming.accept(b"from the server".to_vec()).await.unwrap()
         };
-        let options = ConnectOptions { private_data: b"from the client".to_vec(), ..Default::default() };
+        let options = ConnectOptions {
+            private_data: b"from the client".to_vec(),
+            ..Default::default()
+        };
         let (client, server) = tokio::join!(self.client.connect(&at, options), accepted);
         (client.unwrap(), server)
     }
@@ -159,7 +174,9 @@ pub fn pattern(seed: u64, bytes: usize) -> Vec<u8> {
 
 /// Awaits `future`, and panics if it exceeds the scaled `DEADLINE`.
 pub async fn soon<F: Future>(future: F) -> F::Output {
-    timeout(scaled(DEADLINE), future).await.expect("test step timed out")
+    timeout(scaled(DEADLINE), future)
+        .await
+        .expect("test step timed out")
 }
 
 /// Polls until `condition` holds, and panics on timeout.

@@ -1,10 +1,13 @@
 //! Conformance tests that every provider must pass: successful operations.
 //!
-//! Providers are listed in `on_every_provider!`. Rejected operations are tested in `conformance_refusals.rs`.
+//! Providers are listed in `on_every_provider!`. Rejected operations are tested in
+//! `conformance_refusals.rs`.
 
 use crate::common::{self, Fabric, LONG, frozen, pattern, rounds, slowness, soon};
 use bytes::Bytes;
-use tenfour_rdma::{Connection, Grant, GrantError, Open, OperationError, Provider, Received, Remote};
+use tenfour_rdma::{
+    Connection, Grant, GrantError, Open, OperationError, Provider, Received, Remote,
+};
 
 on_every_provider!(
     connecting_exchanges_private_data,
@@ -28,7 +31,11 @@ on_every_provider!(
     caller_memory_is_held_until_grants_end,
 );
 
-async fn new_grant(connection: &Connection, domain: &tenfour_rdma::Domain, bytes: usize) -> Grant<Open> {
+async fn new_grant(
+    connection: &Connection,
+    domain: &tenfour_rdma::Domain,
+    bytes: usize,
+) -> Grant<Open> {
     let mut buffer = domain.pool().lease(bytes).await.unwrap();
     buffer.fill(0);
     connection.grant_write(buffer, 0..bytes, LONG).unwrap()
@@ -52,22 +59,35 @@ async fn write_lands_exactly_in_granted_range(provider: Provider) {
     let grant = server.grant_write(buffer, 1000..3000, LONG).unwrap();
     assert_eq!(grant.remote().bytes, 2000);
     let data = pattern(1, 2000);
-    client.write(frozen(&fabric.client, &data), grant.remote(), None).await.unwrap();
+    client
+        .write(frozen(&fabric.client, &data), grant.remote(), None)
+        .await
+        .unwrap();
     let part = grant.remote().sub(500, 10).unwrap();
-    client.write(frozen(&fabric.client, &[5; 10]), part, None).await.unwrap();
+    client
+        .write(frozen(&fabric.client, &[5; 10]), part, None)
+        .await
+        .unwrap();
     let sealed = grant.seal().await;
     assert_eq!(&sealed[..500], &data[..500]);
     assert_eq!(&sealed[500..510], &[5; 10]);
     assert_eq!(&sealed[510..], &data[510..]);
     let buffer = sealed.into_buffer();
-    assert!(buffer[..1000].iter().chain(&buffer[3000..]).all(|byte| *byte == 0xee));
+    assert!(
+        buffer[..1000]
+            .iter()
+            .chain(&buffer[3000..])
+            .all(|byte| *byte == 0xee)
+    );
 }
 
 async fn a_read_fetches_exactly_what_was_granted(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let data = pattern(2, 10_000);
-    let grant = server.grant_read(frozen(&fabric.server, &data), 100..9000, LONG).unwrap();
+    let grant = server
+        .grant_read(frozen(&fabric.server, &data), 100..9000, LONG)
+        .unwrap();
     let mut into = fabric.client.pool().lease(9000).await.unwrap();
     into.fill(0xee);
     let got = client.read(into, grant.remote()).await.unwrap();
@@ -79,7 +99,10 @@ async fn a_read_fetches_exactly_what_was_granted(provider: Provider) {
     // The memory returns to the pool once the grant is revoked and no READ can access it.
     grant.revoke();
     let pool = fabric.server.pool().clone();
-    common::eventually("the granted memory returns", || pool.free_bytes() == pool.capacity_bytes()).await;
+    common::eventually("the granted memory returns", || {
+        pool.free_bytes() == pool.capacity_bytes()
+    })
+    .await;
 }
 
 async fn an_immediate_comes_after_its_bytes(provider: Provider) {
@@ -88,9 +111,17 @@ async fn an_immediate_comes_after_its_bytes(provider: Provider) {
     for round in 0..rounds(200) {
         let grant = new_grant(&server, &fabric.server, 6000).await;
         let data = pattern(u64::from(round), 6000);
-        let posted =
-            client.post_write(frozen(&fabric.client, &data), grant.remote(), Some(round)).await.unwrap();
-        assert_eq!(server.recv().await, Ok(Received::Immediate { value: round, bytes: 6000 }));
+        let posted = client
+            .post_write(frozen(&fabric.client, &data), grant.remote(), Some(round))
+            .await
+            .unwrap();
+        assert_eq!(
+            server.recv().await,
+            Ok(Received::Immediate {
+                value: round,
+                bytes: 6000
+            })
+        );
         assert_eq!(&grant.seal().await[..], &data[..]);
         posted.await.unwrap();
     }
@@ -99,12 +130,17 @@ async fn an_immediate_comes_after_its_bytes(provider: Provider) {
 async fn messages_arrive_whole_and_in_order(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let lengths: Vec<usize> =
-        (0..rounds(300) as usize).map(|i| (i * 7919) % 16_385).chain([16_384, 0, 1]).collect();
+    let lengths: Vec<usize> = (0..rounds(300) as usize)
+        .map(|i| (i * 7919) % 16_385)
+        .chain([16_384, 0, 1])
+        .collect();
     let send = async {
         for (i, bytes) in lengths.iter().enumerate() {
             // Await only occasionally, to keep many sends in flight.
-            let posted = client.post_send(pattern(i as u64, *bytes).into()).await.unwrap();
+            let posted = client
+                .post_send(pattern(i as u64, *bytes).into())
+                .await
+                .unwrap();
             if i % 50 == 0 {
                 posted.await.unwrap();
             }
@@ -112,7 +148,9 @@ async fn messages_arrive_whole_and_in_order(provider: Provider) {
     };
     let receive = async {
         for (i, bytes) in lengths.iter().enumerate() {
-            let Ok(Received::Message(message)) = server.recv().await else { panic!("message {i}") };
+            let Ok(Received::Message(message)) = server.recv().await else {
+                panic!("message {i}")
+            };
             assert_eq!(message, pattern(i as u64, *bytes), "message {i}");
         }
     };
@@ -126,9 +164,14 @@ async fn a_write_is_placed_before_the_message_after_it(provider: Provider) {
         let grant = new_grant(&server, &fabric.server, 100_000).await;
         let data = pattern(round, 100_000);
         let source = frozen(&fabric.client, &data);
-        let posted =
-            client.post_write_then_send(source, grant.remote(), Bytes::from_static(b"placed")).await.unwrap();
-        assert_eq!(server.recv().await, Ok(Received::Message(Bytes::from_static(b"placed"))));
+        let posted = client
+            .post_write_then_send(source, grant.remote(), Bytes::from_static(b"placed"))
+            .await
+            .unwrap();
+        assert_eq!(
+            server.recv().await,
+            Ok(Received::Message(Bytes::from_static(b"placed")))
+        );
         assert_eq!(&grant.seal().await[..], &data[..]);
         posted.await.unwrap();
     }
@@ -148,8 +191,14 @@ async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Prov
         for i in 0..32u64 {
             let grant = new_grant(&to, &remote, 5000).await;
             let source = frozen(&local, &pattern(i, 5000));
-            writes.push(from.post_write(source, grant.remote(), Some(i as u32)).await.unwrap());
-            let readable = to.grant_read(frozen(&remote, &pattern(i + 100, 3000)), 0..3000, LONG).unwrap();
+            writes.push(
+                from.post_write(source, grant.remote(), Some(i as u32))
+                    .await
+                    .unwrap(),
+            );
+            let readable = to
+                .grant_read(frozen(&remote, &pattern(i + 100, 3000)), 0..3000, LONG)
+                .unwrap();
             let into = local.pool().lease(3000).await.unwrap();
             reads.push(from.post_read(into, readable.remote()).await.unwrap());
             grants.push((grant, readable));
@@ -159,14 +208,25 @@ async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Prov
         }
         for (i, write) in writes.into_iter().enumerate() {
             write.await.unwrap();
-            assert_eq!(to.recv().await, Ok(Received::Immediate { value: i as u32, bytes: 5000 }));
+            assert_eq!(
+                to.recv().await,
+                Ok(Received::Immediate {
+                    value: i as u32,
+                    bytes: 5000
+                })
+            );
         }
         for (i, (grant, _)) in grants.into_iter().enumerate() {
             assert_eq!(&grant.seal().await[..], pattern(i as u64, 5000));
         }
     };
     tokio::join!(
-        one_way(client.clone(), fabric.client.clone(), server.clone(), fabric.server.clone()),
+        one_way(
+            client.clone(),
+            fabric.client.clone(),
+            server.clone(),
+            fabric.server.clone()
+        ),
         one_way(server, fabric.server.clone(), client, fabric.client.clone()),
     );
 }
@@ -179,13 +239,21 @@ async fn far_more_than_the_send_queue_is_posted_in_order(provider: Provider) {
     let send = async {
         let mut last = None;
         for value in 0..rounds(5000) {
-            last = Some(client.post_write(source.clone(), grant.remote(), Some(value)).await.unwrap());
+            last = Some(
+                client
+                    .post_write(source.clone(), grant.remote(), Some(value))
+                    .await
+                    .unwrap(),
+            );
         }
         last.unwrap().await.unwrap();
     };
     let receive = async {
         for value in 0..rounds(5000) {
-            assert_eq!(server.recv().await, Ok(Received::Immediate { value, bytes: 64 }));
+            assert_eq!(
+                server.recv().await,
+                Ok(Received::Immediate { value, bytes: 64 })
+            );
         }
     };
     tokio::join!(send, receive);
@@ -198,7 +266,10 @@ async fn a_mebibyte_travels_both_ways(provider: Provider) {
     let source = frozen(&fabric.client, &data);
     for _ in 0..rounds(20) {
         let grant = new_grant(&server, &fabric.server, 1 << 20).await;
-        client.write(source.clone(), grant.remote(), None).await.unwrap();
+        client
+            .write(source.clone(), grant.remote(), None)
+            .await
+            .unwrap();
         let written = grant.seal().await.into_buffer().freeze();
         assert!(written[..] == data[..]);
         let readable = server.grant_read(written, 0..1 << 20, LONG).unwrap();
@@ -211,10 +282,20 @@ async fn a_mebibyte_travels_both_ways(provider: Provider) {
 async fn empty_operations_need_no_grant(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let empty_remote = Remote { address: 0, bytes: 0, key: 0 };
+    let empty_remote = Remote {
+        address: 0,
+        bytes: 0,
+        key: 0,
+    };
     let empty = frozen(&fabric.client, &[]);
     client.write(empty, empty_remote, Some(77)).await.unwrap();
-    assert_eq!(server.recv().await, Ok(Received::Immediate { value: 77, bytes: 0 }));
+    assert_eq!(
+        server.recv().await,
+        Ok(Received::Immediate {
+            value: 77,
+            bytes: 0
+        })
+    );
     client.send(Bytes::new()).await.unwrap();
     assert_eq!(server.recv().await, Ok(Received::Message(Bytes::new())));
 }
@@ -231,8 +312,21 @@ async fn many_connections_share_a_domain(provider: Provider) {
             for round in 0..u64::from(rounds(20)) {
                 let grant = new_grant(server, &fabric.server, 4096).await;
                 let data = pattern(i as u64 * 1000 + round, 4096);
-                client.write(frozen(&fabric.client, &data), grant.remote(), Some(i as u32)).await.unwrap();
-                assert_eq!(server.recv().await, Ok(Received::Immediate { value: i as u32, bytes: 4096 }));
+                client
+                    .write(
+                        frozen(&fabric.client, &data),
+                        grant.remote(),
+                        Some(i as u32),
+                    )
+                    .await
+                    .unwrap();
+                assert_eq!(
+                    server.recv().await,
+                    Ok(Received::Immediate {
+                        value: i as u32,
+                        bytes: 4096
+                    })
+                );
                 assert_eq!(&grant.seal().await[..], &data[..]);
             }
         }
@@ -243,7 +337,10 @@ async fn many_connections_share_a_domain(provider: Provider) {
     }
     drop(ends);
     let pool = fabric.server.pool().clone();
-    common::eventually("all memory returns", || pool.free_bytes() == pool.capacity_bytes()).await;
+    common::eventually("all memory returns", || {
+        pool.free_bytes() == pool.capacity_bytes()
+    })
+    .await;
 }
 
 async fn one_frozen_buffer_fans_out_to_fourteen(provider: Provider) {
@@ -258,14 +355,22 @@ async fn one_frozen_buffer_fans_out_to_fourteen(provider: Provider) {
     for (i, (client, server)) in ends.iter().enumerate() {
         let grant = new_grant(server, &fabric.server, 4096).await;
         let shard = whole.slice(i * 4096..(i + 1) * 4096).unwrap();
-        posted.push(client.post_write(shard, grant.remote(), Some(i as u32)).await.unwrap());
+        posted.push(
+            client
+                .post_write(shard, grant.remote(), Some(i as u32))
+                .await
+                .unwrap(),
+        );
         grants.push(grant);
     }
     for ((i, grant), posted) in grants.into_iter().enumerate().zip(posted) {
         posted.await.unwrap();
         assert_eq!(&grant.seal().await[..], &data[i * 4096..(i + 1) * 4096]);
     }
-    assert!(whole.try_unfreeze().is_ok(), "every operation should have released its slice");
+    assert!(
+        whole.try_unfreeze().is_ok(),
+        "every operation should have released its slice"
+    );
 }
 
 async fn a_cancelled_wait_cancels_nothing(provider: Provider) {
@@ -274,24 +379,40 @@ async fn a_cancelled_wait_cancels_nothing(provider: Provider) {
     let data = pattern(4, 1 << 20);
     for round in 0..rounds(20) {
         let grant = new_grant(&server, &fabric.server, 1 << 20).await;
-        let posted =
-            client.post_write(frozen(&fabric.client, &data), grant.remote(), Some(round)).await.unwrap();
+        let posted = client
+            .post_write(frozen(&fabric.client, &data), grant.remote(), Some(round))
+            .await
+            .unwrap();
         drop(posted);
         // Overwrite free memory, to detect an operation that released its buffer too early.
         if let Some(mut free) = fabric.client.pool().try_lease(1 << 20) {
             free.fill(0xdd);
         }
-        assert_eq!(server.recv().await, Ok(Received::Immediate { value: round, bytes: 1 << 20 }));
+        assert_eq!(
+            server.recv().await,
+            Ok(Received::Immediate {
+                value: round,
+                bytes: 1 << 20
+            })
+        );
         assert!(grant.seal().await[..] == data[..]);
 
-        let readable = server.grant_read(frozen(&fabric.server, &data), 0..1 << 20, LONG).unwrap();
+        let readable = server
+            .grant_read(frozen(&fabric.server, &data), 0..1 << 20, LONG)
+            .unwrap();
         let into = fabric.client.pool().lease(1 << 20).await.unwrap();
         drop(client.post_read(into, readable.remote()).await.unwrap());
-        client.send(Bytes::from_static(b"after the read")).await.unwrap();
+        client
+            .send(Bytes::from_static(b"after the read"))
+            .await
+            .unwrap();
         server.recv().await.unwrap();
     }
     let pool = fabric.client.pool().clone();
-    common::eventually("the memory returns", || pool.free_bytes() == pool.capacity_bytes()).await;
+    common::eventually("the memory returns", || {
+        pool.free_bytes() == pool.capacity_bytes()
+    })
+    .await;
     assert!(client.is_connected());
 }
 
@@ -299,11 +420,20 @@ async fn dropped_completion_returns_its_memory(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let grant = new_grant(&server, &fabric.server, 4096).await;
-    let held = client.post_write(frozen(&fabric.client, &[1; 4096]), grant.remote(), None).await.unwrap();
-    let dropped = client.post_write(frozen(&fabric.client, &[2; 4096]), grant.remote(), None).await.unwrap();
+    let held = client
+        .post_write(frozen(&fabric.client, &[1; 4096]), grant.remote(), None)
+        .await
+        .unwrap();
+    let dropped = client
+        .post_write(frozen(&fabric.client, &[2; 4096]), grant.remote(), None)
+        .await
+        .unwrap();
     drop(dropped);
     let pool = fabric.client.pool().clone();
-    common::eventually("the memory returns", || pool.free_bytes() == pool.capacity_bytes()).await;
+    common::eventually("the memory returns", || {
+        pool.free_bytes() == pool.capacity_bytes()
+    })
+    .await;
     assert_eq!(soon(held).await, Ok(()));
     assert_eq!(&grant.seal().await[..], &[2; 4096]);
 }
@@ -313,7 +443,10 @@ async fn sealed_grant_returns_its_buffer(provider: Provider) {
     let (client, server) = fabric.connect().await;
     let mut grant = new_grant(&server, &fabric.server, 4096).await;
     for round in 0..rounds(50) as u8 {
-        client.write(frozen(&fabric.client, &[round; 4096]), grant.remote(), None).await.unwrap();
+        client
+            .write(frozen(&fabric.client, &[round; 4096]), grant.remote(), None)
+            .await
+            .unwrap();
         let stale = grant.remote();
         let mut buffer = grant.seal().await.into_buffer();
         assert_eq!(&buffer[..], &[round; 4096]);
@@ -323,11 +456,14 @@ async fn sealed_grant_returns_its_buffer(provider: Provider) {
     }
     let stale = grant.remote();
     drop(grant.seal().await);
-    let rejected = client.write(frozen(&fabric.client, &[0; 1]), stale, None).await;
+    let rejected = client
+        .write(frozen(&fabric.client, &[0; 1]), stale, None)
+        .await;
     assert_eq!(rejected, Err(OperationError::RemoteAccess));
 }
 
-/// Writes twenty times the pool's capacity (less on slow machines), without awaiting completions or receiving any message.
+/// Writes twenty times the pool's capacity (less on slow machines), without awaiting completions or
+/// receiving any message.
 async fn pool_pressure_reclaims_completed_operations(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
@@ -337,7 +473,12 @@ async fn pool_pressure_reclaims_completed_operations(provider: Provider) {
     for round in 1..=last {
         let mut buffer = fabric.client.pool().lease(1 << 20).await.unwrap();
         buffer.fill(round as u8);
-        drop(client.post_write(buffer.freeze(), grant.remote(), None).await.unwrap());
+        drop(
+            client
+                .post_write(buffer.freeze(), grant.remote(), None)
+                .await
+                .unwrap(),
+        );
     }
     let seconds = started.elapsed().as_secs();
     assert!(seconds < 5 * u64::from(slowness()), "took {seconds} s");
@@ -351,16 +492,29 @@ const ODD_BYTES: usize = 100_003;
 async fn caller_memory_is_accessed_in_place(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let (pool, free) = (fabric.server.pool().clone(), fabric.server.pool().free_bytes());
+    let (pool, free) = (
+        fabric.server.pool().clone(),
+        fabric.server.pool().free_bytes(),
+    );
     let mut buffer = pool.adopt_bytes(vec![0xee; ODD_BYTES].into_boxed_slice());
     let at = buffer.as_ptr();
     for round in 0..3 {
-        let grant = server.grant_write(buffer, 1000..ODD_BYTES - 1000, LONG).unwrap();
+        let grant = server
+            .grant_write(buffer, 1000..ODD_BYTES - 1000, LONG)
+            .unwrap();
         let data = pattern(round, ODD_BYTES - 2000);
-        client.write(frozen(&fabric.client, &data), grant.remote(), None).await.unwrap();
+        client
+            .write(frozen(&fabric.client, &data), grant.remote(), None)
+            .await
+            .unwrap();
         buffer = grant.seal().await.into_buffer();
         assert!(buffer.as_ptr() == at && buffer[1000..ODD_BYTES - 1000] == data[..]);
-        assert!(buffer[..1000].iter().chain(&buffer[ODD_BYTES - 1000..]).all(|byte| *byte == 0xee));
+        assert!(
+            buffer[..1000]
+                .iter()
+                .chain(&buffer[ODD_BYTES - 1000..])
+                .all(|byte| *byte == 0xee)
+        );
     }
     assert_eq!(pool.free_bytes(), free, "no pool memory should be used");
     let data = pattern(2, ODD_BYTES - 2000);
@@ -369,15 +523,24 @@ async fn caller_memory_is_accessed_in_place(provider: Provider) {
     match server.grant_read(source.clone(), 1000..ODD_BYTES - 1000, LONG) {
         Ok(grant) => {
             let into = fabric.client.pool().lease(data.len()).await.unwrap();
-            assert_eq!(&client.read(into, grant.remote()).await.unwrap()[..], &data[..]);
+            assert_eq!(
+                &client.read(into, grant.remote()).await.unwrap()[..],
+                &data[..]
+            );
         }
         Err(rejected) => assert_eq!((rejected, provider), (GrantError::NotShared, Provider::Shm)),
     }
     let counters = pool.host_counters();
     let transfers = if provider == Provider::Verbs { 4 } else { 0 };
-    assert_eq!((counters.held_bytes, counters.device_transfers), (ODD_BYTES as u64, transfers));
+    assert_eq!(
+        (counters.held_bytes, counters.device_transfers),
+        (ODD_BYTES as u64, transfers)
+    );
     drop(source);
-    common::eventually("the memory is let go", || pool.host_counters().held_bytes == 0).await;
+    common::eventually("the memory is let go", || {
+        pool.host_counters().held_bytes == 0
+    })
+    .await;
 }
 
 async fn caller_memory_works_as_source_and_target(provider: Provider) {
@@ -396,15 +559,23 @@ async fn caller_memory_works_as_source_and_target(provider: Provider) {
         );
     } else {
         written.unwrap();
-        assert_eq!(&grant.seal().await[..ODD_BYTES - 2], &data[1..ODD_BYTES - 1]);
+        assert_eq!(
+            &grant.seal().await[..ODD_BYTES - 2],
+            &data[1..ODD_BYTES - 1]
+        );
     }
-    let grant = server.grant_read(frozen(&fabric.server, &data), 0..ODD_BYTES, LONG).unwrap();
+    let grant = server
+        .grant_read(frozen(&fabric.server, &data), 0..ODD_BYTES, LONG)
+        .unwrap();
     let into = pool.adopt_bytes(vec![0; ODD_BYTES + 5].into_boxed_slice());
     let at = into.as_ptr();
     let into = client.read(into, grant.remote()).await.unwrap();
     assert!(into.as_ptr() == at && into[..ODD_BYTES] == data[..] && into[ODD_BYTES..] == [0; 5]);
     drop((source, into));
-    common::eventually("the memory is let go", || pool.host_counters().held_bytes == 0).await;
+    common::eventually("the memory is let go", || {
+        pool.host_counters().held_bytes == 0
+    })
+    .await;
 }
 
 async fn caller_memory_is_held_until_grants_end(provider: Provider) {
@@ -417,12 +588,16 @@ async fn caller_memory_is_held_until_grants_end(provider: Provider) {
         let grant = server.grant_write(buffer, 0..ODD_BYTES, LONG).unwrap();
         assert!(held(ODD_BYTES));
         let source = frozen(&fabric.client, &pattern(7, ODD_BYTES));
-        let posted = client.post_write(source, grant.remote(), None).await.unwrap();
+        let posted = client
+            .post_write(source, grant.remote(), None)
+            .await
+            .unwrap();
         if round % 2 == 0 {
             posted.await.unwrap();
             assert!(held(ODD_BYTES));
         }
-        // Whether the WRITE completed or was cut off, the memory is released once nothing can access it.
+        // Whether the WRITE completed or was cut off, the memory is released once nothing can
+        // access it.
         drop(grant);
         common::eventually("the memory is let go", || held(0)).await;
     }
@@ -430,5 +605,8 @@ async fn caller_memory_is_held_until_grants_end(provider: Provider) {
     let (_client, server) = fabric.connect().await;
     let buffer = pool.adopt_bytes(vec![4; 10].into_boxed_slice());
     let rejected = server.grant_write(buffer, 5..11, LONG).unwrap_err();
-    assert_eq!((rejected.error, &rejected.buffer[..]), (GrantError::OutOfRange, &[4; 10][..]));
+    assert_eq!(
+        (rejected.error, &rejected.buffer[..]),
+        (GrantError::OutOfRange, &[4; 10][..])
+    );
 }

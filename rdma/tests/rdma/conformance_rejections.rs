@@ -1,11 +1,14 @@
-//! Conformance tests for operations that every provider must reject, and for the resulting state of both ends.
+//! Conformance tests for operations that every provider must reject, and for the resulting state of
+//! both ends.
 
-use crate::common::{Fabric, LONG, endpoint, eventually, frozen, open, pattern, rounds, scaled, tunables};
+use crate::common::{
+    Fabric, LONG, endpoint, eventually, frozen, open, pattern, rounds, scaled, tunables,
+};
 use bytes::Bytes;
 use std::time::Duration;
 use tenfour_rdma::{
-    ClusterKey, ConnectError, ConnectOptions, Connection, ConnectionError, GrantError, HandshakeError,
-    ListenError, OperationError, Provider, Received, Remote,
+    ClusterKey, ConnectError, ConnectOptions, Connection, ConnectionError, GrantError,
+    HandshakeError, ListenError, OperationError, Provider, Received, Remote,
 };
 
 on_every_provider!(
@@ -45,14 +48,28 @@ impl ConnectedPair {
         self.client.closed().await;
         self.server.closed().await;
         assert!(!self.client.is_connected() && !self.server.is_connected());
-        assert_eq!(self.client.error(), Some(ConnectionError::Operation(OperationError::RemoteAccess)));
-        assert_eq!(self.server.error(), Some(ConnectionError::Rejected(OperationError::RemoteAccess)));
+        assert_eq!(
+            self.client.error(),
+            Some(ConnectionError::Operation(OperationError::RemoteAccess))
+        );
+        assert_eq!(
+            self.server.error(),
+            Some(ConnectionError::Rejected(OperationError::RemoteAccess))
+        );
         for end in [&self.client, &self.server] {
-            assert_eq!(end.send(Bytes::from_static(b"later")).await, Err(OperationError::Flushed));
+            assert_eq!(
+                end.send(Bytes::from_static(b"later")).await,
+                Err(OperationError::Flushed)
+            );
             assert!(end.recv().await.is_err());
         }
-        let rejected = self.server.grant_write(fabric.server.pool().try_lease(1).unwrap(), 0..1, LONG);
-        assert_eq!(rejected.err().map(|rejected| rejected.error), Some(GrantError::Disconnected));
+        let rejected =
+            self.server
+                .grant_write(fabric.server.pool().try_lease(1).unwrap(), 0..1, LONG);
+        assert_eq!(
+            rejected.err().map(|rejected| rejected.error),
+            Some(GrantError::Disconnected)
+        );
     }
 }
 
@@ -60,13 +77,34 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     type Mutation = (&'static str, fn(Remote) -> Remote);
     let mutations: [Mutation; 8] = [
-        ("another key", |it| Remote { key: it.key ^ 1, ..it }),
+        ("another key", |it| Remote {
+            key: it.key ^ 1,
+            ..it
+        }),
         ("no key", |it| Remote { key: 0, ..it }),
-        ("one byte before", |it| Remote { address: it.address - 1, bytes: 1, ..it }),
-        ("across the beginning", |it| Remote { address: it.address - 1, ..it }),
-        ("one byte after", |it| Remote { address: it.address + u64::from(it.bytes), bytes: 1, ..it }),
-        ("across the end", |it| Remote { address: it.address + 1, ..it }),
-        ("far away", |it| Remote { address: u64::MAX, bytes: 2, ..it }),
+        ("one byte before", |it| Remote {
+            address: it.address - 1,
+            bytes: 1,
+            ..it
+        }),
+        ("across the beginning", |it| Remote {
+            address: it.address - 1,
+            ..it
+        }),
+        ("one byte after", |it| Remote {
+            address: it.address + u64::from(it.bytes),
+            bytes: 1,
+            ..it
+        }),
+        ("across the end", |it| Remote {
+            address: it.address + 1,
+            ..it
+        }),
+        ("far away", |it| Remote {
+            address: u64::MAX,
+            bytes: 2,
+            ..it
+        }),
         ("the wrong right", |it| it),
     ];
     for (label, mutate) in mutations {
@@ -75,14 +113,25 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
         let mut buffer = fabric.server.pool().lease(3 * 4096).await.unwrap();
         buffer.fill(0xee);
         let frozen_victim = buffer.freeze();
-        let readable = victim.server.grant_read(frozen_victim.clone(), GRANTED, LONG).unwrap();
+        let readable = victim
+            .server
+            .grant_read(frozen_victim.clone(), GRANTED, LONG)
+            .unwrap();
         let mut buffer = fabric.server.pool().lease(3 * 4096).await.unwrap();
         buffer.fill(0xee);
         let writable = victim.server.grant_write(buffer, GRANTED, LONG).unwrap();
-        let to = if label == "the wrong right" { readable.remote() } else { mutate(writable.remote()) };
+        let to = if label == "the wrong right" {
+            readable.remote()
+        } else {
+            mutate(writable.remote())
+        };
         let source = frozen(&fabric.client, &vec![1; to.bytes as usize]);
         let rejected = victim.client.write(source, to, Some(1)).await;
-        assert_eq!(rejected, Err(OperationError::RemoteAccess), "WRITE with {label}");
+        assert_eq!(
+            rejected,
+            Err(OperationError::RemoteAccess),
+            "WRITE with {label}"
+        );
         victim.assert_failed(&fabric).await;
         assert_eq!(
             victim.server.recv().await.err(),
@@ -90,20 +139,40 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
             "a rejected WRITE should deliver no immediate"
         );
         let untouched = writable.seal().await.into_buffer();
-        assert!(untouched.iter().chain(&frozen_victim[..]).all(|byte| *byte == 0xee), "WRITE with {label}");
+        assert!(
+            untouched
+                .iter()
+                .chain(&frozen_victim[..])
+                .all(|byte| *byte == 0xee),
+            "WRITE with {label}"
+        );
 
         // READ
         let victim = ConnectedPair::new(&mut fabric).await;
-        let readable = victim.server.grant_read(frozen_victim.clone(), GRANTED, LONG).unwrap();
+        let readable = victim
+            .server
+            .grant_read(frozen_victim.clone(), GRANTED, LONG)
+            .unwrap();
         let writable = victim.server.grant_write(untouched, GRANTED, LONG).unwrap();
-        let from = if label == "the wrong right" { writable.remote() } else { mutate(readable.remote()) };
+        let from = if label == "the wrong right" {
+            writable.remote()
+        } else {
+            mutate(readable.remote())
+        };
         let into = fabric.client.pool().lease(3 * 4096).await.unwrap();
         let rejected = victim.client.read(into, from).await;
-        assert_eq!(rejected.err(), Some(OperationError::RemoteAccess), "READ with {label}");
+        assert_eq!(
+            rejected.err(),
+            Some(OperationError::RemoteAccess),
+            "READ with {label}"
+        );
         victim.assert_failed(&fabric).await;
     }
     for pool in [fabric.server.pool().clone(), fabric.client.pool().clone()] {
-        eventually("all memory returns", || pool.free_bytes() == pool.capacity_bytes()).await;
+        eventually("all memory returns", || {
+            pool.free_bytes() == pool.capacity_bytes()
+        })
+        .await;
     }
 }
 
@@ -112,10 +181,25 @@ async fn caller_memory_grants_are_equally_strict(provider: Provider) {
     let pool = fabric.server.pool().clone();
     type Mutation = (&'static str, fn(Remote) -> Remote);
     let mutations: [Mutation; 4] = [
-        ("another key", |it| Remote { key: it.key ^ 1, ..it }),
-        ("one byte before", |it| Remote { address: it.address - 1, bytes: 1, ..it }),
-        ("one byte after", |it| Remote { address: it.address + u64::from(it.bytes), bytes: 1, ..it }),
-        ("the pool's address", |it| Remote { address: 1 << 32, bytes: 1, ..it }),
+        ("another key", |it| Remote {
+            key: it.key ^ 1,
+            ..it
+        }),
+        ("one byte before", |it| Remote {
+            address: it.address - 1,
+            bytes: 1,
+            ..it
+        }),
+        ("one byte after", |it| Remote {
+            address: it.address + u64::from(it.bytes),
+            bytes: 1,
+            ..it
+        }),
+        ("the pool's address", |it| Remote {
+            address: 1 << 32,
+            bytes: 1,
+            ..it
+        }),
     ];
     for (label, mutate) in mutations {
         let victim = ConnectedPair::new(&mut fabric).await;
@@ -124,9 +208,21 @@ async fn caller_memory_grants_are_equally_strict(provider: Provider) {
         let to = mutate(grant.remote());
         let source = frozen(&fabric.client, &vec![1; to.bytes as usize]);
         let rejected = victim.client.write(source, to, None).await;
-        assert_eq!(rejected, Err(OperationError::RemoteAccess), "WRITE with {label}");
+        assert_eq!(
+            rejected,
+            Err(OperationError::RemoteAccess),
+            "WRITE with {label}"
+        );
         victim.assert_failed(&fabric).await;
-        assert!(grant.seal().await.into_buffer().iter().all(|byte| *byte == 0xee), "WRITE with {label}");
+        assert!(
+            grant
+                .seal()
+                .await
+                .into_buffer()
+                .iter()
+                .all(|byte| *byte == 0xee),
+            "WRITE with {label}"
+        );
     }
     // A READ of a write grant, and a WRITE after the grant has ended.
     let victim = ConnectedPair::new(&mut fabric).await;
@@ -134,15 +230,26 @@ async fn caller_memory_grants_are_equally_strict(provider: Provider) {
     let grant = victim.server.grant_write(buffer, 0..4096, LONG).unwrap();
     let into = fabric.client.pool().lease(4096).await.unwrap();
     let rejected = victim.client.read(into, grant.remote()).await;
-    assert_eq!(rejected.err(), Some(OperationError::RemoteAccess), "READ of a write grant");
+    assert_eq!(
+        rejected.err(),
+        Some(OperationError::RemoteAccess),
+        "READ of a write grant"
+    );
     victim.assert_failed(&fabric).await;
     let buffer = grant.seal().await.into_buffer();
     let victim = ConnectedPair::new(&mut fabric).await;
     let grant = victim.server.grant_write(buffer, 0..4096, LONG).unwrap();
     let to = grant.remote();
     let buffer = grant.seal().await.into_buffer();
-    let rejected = victim.client.write(frozen(&fabric.client, &[1]), to, None).await;
-    assert_eq!(rejected, Err(OperationError::RemoteAccess), "WRITE to a sealed grant");
+    let rejected = victim
+        .client
+        .write(frozen(&fabric.client, &[1]), to, None)
+        .await;
+    assert_eq!(
+        rejected,
+        Err(OperationError::RemoteAccess),
+        "WRITE to a sealed grant"
+    );
     victim.assert_failed(&fabric).await;
     assert!(buffer.iter().all(|byte| *byte == 0xee));
 }
@@ -151,7 +258,11 @@ async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     for end in ["dropped", "sealed", "expired"] {
         let victim = ConnectedPair::new(&mut fabric).await;
-        let expires = if end == "expired" { Duration::from_millis(1) } else { LONG };
+        let expires = if end == "expired" {
+            Duration::from_millis(1)
+        } else {
+            LONG
+        };
         let buffer = fabric.server.pool().lease(3 * 4096).await.unwrap();
         let grant = victim.server.grant_write(buffer, GRANTED, expires).unwrap();
         let to = grant.remote();
@@ -164,8 +275,15 @@ async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
                 kept = Some(grant);
             }
         }
-        let rejected = victim.client.write(frozen(&fabric.client, &[1; 10]), to, None).await;
-        assert_eq!(rejected, Err(OperationError::RemoteAccess), "WRITE to a grant that was {end}");
+        let rejected = victim
+            .client
+            .write(frozen(&fabric.client, &[1; 10]), to, None)
+            .await;
+        assert_eq!(
+            rejected,
+            Err(OperationError::RemoteAccess),
+            "WRITE to a grant that was {end}"
+        );
         victim.assert_failed(&fabric).await;
         drop(kept);
 
@@ -184,7 +302,11 @@ async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
         }
         let into = fabric.client.pool().lease(4096).await.unwrap();
         let rejected = victim.client.read(into, from).await;
-        assert_eq!(rejected.err(), Some(OperationError::RemoteAccess), "READ of a grant that was {end}");
+        assert_eq!(
+            rejected.err(),
+            Some(OperationError::RemoteAccess),
+            "READ of a grant that was {end}"
+        );
         victim.assert_failed(&fabric).await;
         drop(kept);
     }
@@ -192,14 +314,24 @@ async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
 
 async fn key_is_invalid_on_another_connection(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
-    let (owner, other) = (ConnectedPair::new(&mut fabric).await, ConnectedPair::new(&mut fabric).await);
+    let (owner, other) = (
+        ConnectedPair::new(&mut fabric).await,
+        ConnectedPair::new(&mut fabric).await,
+    );
     let buffer = fabric.server.pool().lease(4096).await.unwrap();
     let grant = owner.server.grant_write(buffer, 0..4096, LONG).unwrap();
-    let rejected = other.client.write(frozen(&fabric.client, &[1; 4096]), grant.remote(), None).await;
+    let rejected = other
+        .client
+        .write(frozen(&fabric.client, &[1; 4096]), grant.remote(), None)
+        .await;
     assert_eq!(rejected, Err(OperationError::RemoteAccess));
     other.assert_failed(&fabric).await;
     // The connection that owns the grant is unaffected.
-    owner.client.write(frozen(&fabric.client, &[7; 4096]), grant.remote(), None).await.unwrap();
+    owner
+        .client
+        .write(frozen(&fabric.client, &[7; 4096]), grant.remote(), None)
+        .await
+        .unwrap();
     assert_eq!(&grant.seal().await[..], &[7; 4096]);
 }
 
@@ -208,15 +340,23 @@ async fn random_keys_are_rejected(provider: Provider) {
     let source = frozen(&fabric.client, &[1; 64]);
     let mut accepted = 0;
     // A device checks only 32 bits of a key, and its connections take longer to set up.
-    let (tries, mask) =
-        if provider == Provider::Verbs { (500, u64::from(u32::MAX)) } else { (10_000, u64::MAX) };
+    let (tries, mask) = if provider == Provider::Verbs {
+        (500, u64::from(u32::MAX))
+    } else {
+        (10_000, u64::MAX)
+    };
     for _ in 0..tries {
         let (client, server) = fabric.connect().await;
         let local = fabric.server.pool().lease(4096).await.unwrap();
         let local = server.grant_write(local, 0..4096, LONG).unwrap();
-        let to = Remote { address: local.remote().address, bytes: 64, key: rand::random::<u64>() & mask };
-        accepted +=
-            u32::from(client.write(source.clone(), to, None).await != Err(OperationError::RemoteAccess));
+        let to = Remote {
+            address: local.remote().address,
+            bytes: 64,
+            key: rand::random::<u64>() & mask,
+        };
+        accepted += u32::from(
+            client.write(source.clone(), to, None).await != Err(OperationError::RemoteAccess),
+        );
     }
     assert_eq!(accepted, 0);
 }
@@ -247,9 +387,16 @@ async fn outstanding_operations_are_flushed_in_order(provider: Provider) {
     victim.assert_failed(&fabric).await;
     // A chain whose first operation fails reports the error once.
     let victim = ConnectedPair::new(&mut fabric).await;
-    let invalid = Remote { key: 1, ..grant.remote() };
+    let invalid = Remote {
+        key: 1,
+        ..grant.remote()
+    };
     let message = Bytes::from_static(b"never");
-    let chain = victim.client.post_write_then_send(source.clone(), invalid, message).await.unwrap();
+    let chain = victim
+        .client
+        .post_write_then_send(source.clone(), invalid, message)
+        .await
+        .unwrap();
     assert_eq!(chain.await, Err(OperationError::RemoteAccess));
     victim.assert_failed(&fabric).await;
     drop(victim);
@@ -264,7 +411,8 @@ async fn outstanding_operations_are_flushed_in_order(provider: Provider) {
     panic!("an operation still owns the source");
 }
 
-/// Grants are dropped at varying moments during a burst of writes. The next holder of their memory must see only its own bytes.
+/// Grants are dropped at varying moments during a burst of writes. The next holder of their memory
+/// must see only its own bytes.
 async fn memory_of_a_dropped_grant_is_never_written_after_its_reuse(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let source = frozen(&fabric.client, &[0xbb; 256 << 10]);
@@ -304,25 +452,42 @@ async fn local_errors_post_nothing(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let too_long = Bytes::from(vec![0; tenfour_rdma::MESSAGE_BYTES_MAX + 1]);
-    assert_eq!(client.send(too_long).await, Err(OperationError::MessageTooLong));
-    let grant = server.grant_write(fabric.server.pool().try_lease(100).unwrap(), 0..100, LONG).unwrap();
+    assert_eq!(
+        client.send(too_long).await,
+        Err(OperationError::MessageTooLong)
+    );
+    let grant = server
+        .grant_write(fabric.server.pool().try_lease(100).unwrap(), 0..100, LONG)
+        .unwrap();
     let longer = frozen(&fabric.client, &[0; 101]);
-    assert_eq!(client.write(longer, grant.remote(), None).await, Err(OperationError::LocalProtection));
+    assert_eq!(
+        client.write(longer, grant.remote(), None).await,
+        Err(OperationError::LocalProtection)
+    );
     let foreign = frozen(&fabric.server, &[0; 10]);
     assert_eq!(
         client.write(foreign.clone(), grant.remote(), None).await,
         Err(OperationError::LocalProtection)
     );
     let short = fabric.client.pool().try_lease(99).unwrap();
-    assert_eq!(client.read(short, grant.remote()).await.err(), Some(OperationError::LocalProtection));
+    assert_eq!(
+        client.read(short, grant.remote()).await.err(),
+        Some(OperationError::LocalProtection)
+    );
     let foreign_buffer = fabric.client.pool().try_lease(10).unwrap();
-    let rejected = server.grant_write(foreign_buffer, 0..10, LONG).err().unwrap();
+    let rejected = server
+        .grant_write(foreign_buffer, 0..10, LONG)
+        .err()
+        .unwrap();
     assert_eq!(rejected.error, GrantError::OtherDomain);
     assert!(
         client.grant_write(rejected.buffer, 0..10, LONG).is_ok(),
         "the rejected buffer should be usable again"
     );
-    assert_eq!(client.grant_read(foreign, 0..10, LONG).err(), Some(GrantError::OtherDomain));
+    assert_eq!(
+        client.grant_read(foreign, 0..10, LONG).err(),
+        Some(GrantError::OtherDomain)
+    );
     client.send(Bytes::from_static(b"alive")).await.unwrap();
     assert!(client.is_connected() && server.is_connected());
 }
@@ -333,9 +498,16 @@ async fn stalled_receiver_reports_not_ready(provider: Provider) {
     let mut sent = 0u32;
     for behind_a_write in [true, false] {
         let (client, server) = fabric.connect().await;
-        let grant = server.grant_write(fabric.server.pool().lease(100).await.unwrap(), 0..100, LONG).unwrap();
+        let grant = server
+            .grant_write(fabric.server.pool().lease(100).await.unwrap(), 0..100, LONG)
+            .unwrap();
         let send = async |message: Bytes| match behind_a_write {
-            true => client.post_write_then_send(source.clone(), grant.remote(), message).await?.await,
+            true => {
+                client
+                    .post_write_then_send(source.clone(), grant.remote(), message)
+                    .await?
+                    .await
+            }
             false => client.send(message).await,
         };
         sent = 0;
@@ -349,10 +521,16 @@ async fn stalled_receiver_reports_not_ready(provider: Provider) {
         assert_eq!(error, OperationError::ReceiverNotReady);
         // Whichever end times out notifies the other with a message.
         server.closed().await;
-        assert_eq!(server.error(), Some(ConnectionError::Rejected(OperationError::ReceiverNotReady)));
+        assert_eq!(
+            server.error(),
+            Some(ConnectionError::Rejected(OperationError::ReceiverNotReady))
+        );
         // Messages that arrived before the failure can still be received.
         for i in 0..sent {
-            assert_eq!(server.recv().await, Ok(Received::Message(i.to_le_bytes().to_vec().into())));
+            assert_eq!(
+                server.recv().await,
+                Ok(Received::Message(i.to_le_bytes().to_vec().into()))
+            );
         }
         assert!(server.recv().await.is_err());
     }
@@ -362,7 +540,10 @@ async fn stalled_receiver_reports_not_ready(provider: Provider) {
     let late = async {
         tokio::time::sleep(scaled(Duration::from_millis(25))).await;
         for i in 0..sent + 50 {
-            assert_eq!(server.recv().await, Ok(Received::Message(i.to_le_bytes().to_vec().into())));
+            assert_eq!(
+                server.recv().await,
+                Ok(Received::Message(i.to_le_bytes().to_vec().into()))
+            );
         }
     };
     let send = async {
@@ -376,7 +557,10 @@ async fn stalled_receiver_reports_not_ready(provider: Provider) {
 async fn close_flushes_and_notifies_peer(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    client.send(Bytes::from_static(b"last words")).await.unwrap();
+    client
+        .send(Bytes::from_static(b"last words"))
+        .await
+        .unwrap();
     let waiting = tokio::spawn({
         let client = client.clone();
         async move { client.recv().await }
@@ -386,9 +570,15 @@ async fn close_flushes_and_notifies_peer(provider: Provider) {
     assert_eq!(waiting.await.unwrap(), Err(ConnectionError::Closed));
     assert_eq!(client.error(), Some(ConnectionError::Closed));
     server.closed().await;
-    assert_eq!(server.recv().await, Ok(Received::Message(Bytes::from_static(b"last words"))));
+    assert_eq!(
+        server.recv().await,
+        Ok(Received::Message(Bytes::from_static(b"last words")))
+    );
     assert_eq!(server.recv().await, Err(ConnectionError::PeerClosed));
-    assert_eq!(server.send(Bytes::new()).await, Err(OperationError::Flushed));
+    assert_eq!(
+        server.send(Bytes::new()).await,
+        Err(OperationError::Flushed)
+    );
     server.close().await;
 }
 
@@ -408,8 +598,14 @@ async fn other_cluster_is_rejected(provider: Provider) {
     let other_cluster = open(provider, &ClusterKey::generate(), "stranger", tunables());
     let at = fabric.listener.local_endpoint();
     for _ in 0..3 {
-        let rejected = other_cluster.connect(&at, ConnectOptions::default()).await.unwrap_err();
-        assert!(matches!(rejected, ConnectError::Handshake(HandshakeError::WrongKey)), "{rejected}");
+        let rejected = other_cluster
+            .connect(&at, ConnectOptions::default())
+            .await
+            .unwrap_err();
+        assert!(
+            matches!(rejected, ConnectError::Handshake(HandshakeError::WrongKey)),
+            "{rejected}"
+        );
         assert!(!rejected.is_retryable());
     }
     // The other cluster's attempts never reach `accept`, so the next connection is ours.
@@ -420,7 +616,10 @@ async fn other_cluster_is_rejected(provider: Provider) {
 async fn connections_can_be_rejected_or_time_out(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let at = fabric.listener.local_endpoint();
-    let options = ConnectOptions { private_data: vec![1; 56], ..Default::default() };
+    let options = ConnectOptions {
+        private_data: vec![1; 56],
+        ..Default::default()
+    };
     let rejecting = async {
         let incoming = fabric.listener.accept().await.unwrap();
         assert_eq!(incoming.private_data(), [1; 56]);
@@ -429,16 +628,24 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
     let (rejected, ()) = tokio::join!(fabric.client.connect(&at, options), rejecting);
     assert!(matches!(rejected, Err(ConnectError::Rejected)));
 
-    let options = ConnectOptions { private_data: vec![1; 57], ..Default::default() };
+    let options = ConnectOptions {
+        private_data: vec![1; 57],
+        ..Default::default()
+    };
     let rejected = fabric.client.connect(&at, options).await;
     assert!(matches!(rejected, Err(ConnectError::PrivateDataTooLong)));
 
     // The listener does not accept the connection.
-    let options = ConnectOptions { deadline: Duration::from_millis(50), ..Default::default() };
+    let options = ConnectOptions {
+        deadline: Duration::from_millis(50),
+        ..Default::default()
+    };
     let rejected = fabric.client.connect(&at, options).await;
     assert!(matches!(rejected, Err(ConnectError::Timeout)));
     // The timed-out request may still be in the accept queue; discard it.
-    if let Ok(late) = tokio::time::timeout(scaled(Duration::from_secs(1)), fabric.listener.accept()).await {
+    if let Ok(late) =
+        tokio::time::timeout(scaled(Duration::from_secs(1)), fabric.listener.accept()).await
+    {
         drop(late.unwrap().accept(Vec::new()).await);
     }
 
@@ -447,14 +654,29 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
         Provider::Tcp | Provider::Verbs => Provider::Shm,
     };
     let elsewhere = endpoint(other, &fabric.dir);
-    let rejected = fabric.client.connect(&elsewhere, ConnectOptions::default()).await;
+    let rejected = fabric
+        .client
+        .connect(&elsewhere, ConnectOptions::default())
+        .await;
     assert!(matches!(rejected, Err(ConnectError::WrongProvider { .. })));
-    assert!(matches!(fabric.server.listen(&elsewhere).await, Err(ListenError::WrongProvider { .. })));
+    assert!(matches!(
+        fabric.server.listen(&elsewhere).await,
+        Err(ListenError::WrongProvider { .. })
+    ));
 
     // An endpoint is in use while its listener exists, and free after it is dropped.
     let second = fabric.server.listen(&at).await;
-    assert!(matches!(second, Err(ListenError::InUse { .. })), "{second:?}");
-    let Fabric { listener, server, client, dir: _dir, .. } = fabric;
+    assert!(
+        matches!(second, Err(ListenError::InUse { .. })),
+        "{second:?}"
+    );
+    let Fabric {
+        listener,
+        server,
+        client,
+        dir: _dir,
+        ..
+    } = fabric;
     drop(listener);
     let mut again = None;
     for _ in 0..500 {
@@ -484,23 +706,31 @@ async fn idle_unauthenticated_peers_block_nobody(provider: Provider) {
     for _ in 0..20 {
         match &at {
             tenfour_rdma::Endpoint::Shm(path) => {
-                silent.push(Box::new(std::os::unix::net::UnixStream::connect(path).unwrap()));
+                silent.push(Box::new(
+                    std::os::unix::net::UnixStream::connect(path).unwrap(),
+                ));
             }
             tenfour_rdma::Endpoint::Tcp(address) => {
                 silent.push(Box::new(std::net::TcpStream::connect(address).unwrap()));
             }
-            // The connection manager allows no silent connection, so use peers with the wrong key instead.
+            // The connection manager allows no silent connection, so use peers with the wrong key
+            // instead.
             _ => {
                 let other_cluster = open(provider, &ClusterKey::generate(), "stranger", tunables());
                 let at = at.clone();
-                let connecting = async move { other_cluster.connect(&at, ConnectOptions::default()).await };
+                let connecting =
+                    async move { other_cluster.connect(&at, ConnectOptions::default()).await };
                 silent.push(Box::new(tokio::spawn(connecting)));
             }
         }
     }
-    let (client, _server) =
-        tokio::time::timeout(scaled(Duration::from_secs(2)), fabric.connect()).await.unwrap();
-    client.send(Bytes::from_static(b"not kept waiting")).await.unwrap();
+    let (client, _server) = tokio::time::timeout(scaled(Duration::from_secs(2)), fabric.connect())
+        .await
+        .unwrap();
+    client
+        .send(Bytes::from_static(b"not kept waiting"))
+        .await
+        .unwrap();
     drop(silent);
 }
 
@@ -512,7 +742,10 @@ async fn connections_leak_nothing(provider: Provider) {
         let (client, server) = fabric.connect().await;
         let buffer = fabric.server.pool().lease(10_000).await.unwrap();
         let grant = server.grant_write(buffer, 0..10_000, LONG).unwrap();
-        let posted = client.post_write(frozen(&fabric.client, &data), grant.remote(), None).await.unwrap();
+        let posted = client
+            .post_write(frozen(&fabric.client, &data), grant.remote(), None)
+            .await
+            .unwrap();
         match i % 4 {
             0 => posted.await.unwrap(),
             1 => drop(client),
@@ -521,6 +754,9 @@ async fn connections_leak_nothing(provider: Provider) {
         }
     }
     for pool in [fabric.server.pool().clone(), fabric.client.pool().clone()] {
-        eventually("all memory returns", || pool.free_bytes() == pool.capacity_bytes()).await;
+        eventually("all memory returns", || {
+            pool.free_bytes() == pool.capacity_bytes()
+        })
+        .await;
     }
 }

@@ -1,4 +1,5 @@
-//! Tests of the host resources that verbs connections use, of multiple devices, and of device removal under a listener.
+//! Tests of the host resources that verbs connections use, of multiple devices, and of device
+//! removal under a listener.
 
 mod verbs {
     use crate::common::{Fabric, LONG, frozen, open, pattern, soon, tunables};
@@ -10,17 +11,28 @@ mod verbs {
     fn channels() -> usize {
         let files = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
         let links = files.filter_map(|file| std::fs::read_link(file.path()).ok());
-        links.filter(|link| link.to_string_lossy().contains("infinibandevent")).count()
+        links
+            .filter(|link| link.to_string_lossy().contains("infinibandevent"))
+            .count()
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn completion_channels_are_created_on_demand() {
         soon(async {
-            let first = open(Provider::Verbs, &ClusterKey::generate(), "first", tunables());
+            let first = open(
+                Provider::Verbs,
+                &ClusterKey::generate(),
+                "first",
+                tunables(),
+            );
             let before = channels();
             let mut fabric = Fabric::new(Provider::Verbs).await;
-            assert_eq!(channels(), before, "no channel should exist without a connection");
+            assert_eq!(
+                channels(),
+                before,
+                "no channel should exist without a connection"
+            );
             let ends = fabric.connect().await;
             assert_eq!(channels(), before + 2, "each end should have one channel");
             drop((first, ends));
@@ -29,35 +41,60 @@ mod verbs {
     }
 
     fn sh(line: &str) {
-        assert!(Command::new("sh").args(["-ec", line]).status().unwrap().success(), "{line}");
+        assert!(
+            Command::new("sh")
+                .args(["-ec", line])
+                .status()
+                .unwrap()
+                .success(),
+            "{line}"
+        );
     }
 
-    /// One pool is registered with both devices. Peers are spread over them, and avoid one whose port is down.
+    /// One pool is registered with both devices. Peers are spread over them, and avoid one whose
+    /// port is down.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn two_devices_serve_one_domain() {
         sh(
-            "ip link add rxe-net98 type dummy; ip link set rxe-net98 mtu 4500; ip addr add 10.98.0.1/24 dev rxe-net98",
+            "ip link add rxe-net98 type dummy; ip link set rxe-net98 mtu 4500; ip addr add \
+             10.98.0.1/24 dev rxe-net98",
         );
         sh("ip link set rxe-net98 up; rdma link add rxe98 type rxe netdev rxe-net98");
         let key = ClusterKey::generate();
-        let [server, client] = ["server", "client"].map(|name| open(Provider::Verbs, &key, name, tunables()));
+        let [server, client] =
+            ["server", "client"].map(|name| open(Provider::Verbs, &key, name, tunables()));
         let addresses = ["verbs:10.77.0.1:0", "verbs:10.98.0.1:0"];
-        let addresses = addresses.map(|place| ListenEndpoint::from(place.parse::<Endpoint>().unwrap()));
+        let addresses =
+            addresses.map(|place| ListenEndpoint::from(place.parse::<Endpoint>().unwrap()));
         let mut listeners = server.listen_all(&addresses).await.unwrap();
         let source = frozen(&client, &pattern(1, 100_000));
         for listener in &mut listeners {
             let at = listener.local_endpoint();
-            let accepted = async { listener.accept().await.unwrap().accept(Vec::new()).await.unwrap() };
-            let (local, remote) =
-                soon(async { tokio::join!(client.connect(&at, ConnectOptions::default()), accepted) }).await;
+            let accepted = async {
+                listener
+                    .accept()
+                    .await
+                    .unwrap()
+                    .accept(Vec::new())
+                    .await
+                    .unwrap()
+            };
+            let (local, remote) = soon(async {
+                tokio::join!(client.connect(&at, ConnectOptions::default()), accepted)
+            })
+            .await;
             let buffer = remote.pool().lease(source.len()).await.unwrap();
             let grant = remote.grant_write(buffer, 0..source.len(), LONG).unwrap();
-            soon(local.unwrap().write(source.clone(), grant.remote(), None)).await.unwrap();
+            soon(local.unwrap().write(source.clone(), grant.remote(), None))
+                .await
+                .unwrap();
             assert_eq!(&grant.seal().await[..], &source[..]);
         }
-        let at: Vec<String> =
-            listeners.iter().map(|listener| listener.local_endpoint().to_string()).collect();
+        let at: Vec<String> = listeners
+            .iter()
+            .map(|listener| listener.local_endpoint().to_string())
+            .collect();
         let first = |rotation| client.candidate_endpoints(&at, rotation)[0].to_string();
         assert_eq!([first(0), first(1)], [at[0].clone(), at[1].clone()]);
         sh("ip link set rxe-net98 down");
@@ -78,20 +115,32 @@ mod verbs {
     async fn a_listener_outlives_its_device() {
         const ADD: &str = "rdma link add rxe99 type rxe netdev rxe-net99";
         sh(
-            "ip link add rxe-net99 type dummy; ip link set rxe-net99 mtu 4500; ip addr add 10.99.0.1/24 dev rxe-net99",
+            "ip link add rxe-net99 type dummy; ip link set rxe-net99 mtu 4500; ip addr add \
+             10.99.0.1/24 dev rxe-net99",
         );
         sh("ip link set rxe-net99 up");
         sh(ADD);
         let key = ClusterKey::generate();
         let server = open(Provider::Verbs, &key, "server", tunables());
-        let mut listener = server.listen(&"verbs:10.99.0.1:0".parse().unwrap()).await.unwrap();
+        let mut listener = server
+            .listen(&"verbs:10.99.0.1:0".parse().unwrap())
+            .await
+            .unwrap();
         let at = listener.local_endpoint();
         // Blocks until the device is no longer open anywhere.
         let removed = tokio::task::spawn_blocking(|| sh("rdma link del rxe99"));
         soon(removed).await.unwrap();
         sh(ADD);
         let client = open(Provider::Verbs, &key, "client", tunables());
-        let accepted = async { listener.accept().await.unwrap().accept(Vec::new()).await.unwrap() };
+        let accepted = async {
+            listener
+                .accept()
+                .await
+                .unwrap()
+                .accept(Vec::new())
+                .await
+                .unwrap()
+        };
         let connecting = async {
             loop {
                 match client.connect(&at, ConnectOptions::default()).await {

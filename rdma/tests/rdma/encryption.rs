@@ -1,4 +1,5 @@
-//! Tests of fabric encryption: what a man in the middle can read on TCP, and how a connection reacts to tampering.
+//! Tests of fabric encryption: what a man in the middle can read on TCP, and how a connection
+//! reacts to tampering.
 
 use crate::common::{self, LONG, POOL_BYTES, frozen, pattern, soon};
 use crate::recorder::Recorder;
@@ -6,15 +7,16 @@ use bytes::Bytes;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tenfour_rdma::{
-    ClusterKey, ConnectError, ConnectOptions, Connection, Domain, DomainConfig, Endpoint, GrantError,
-    Listener, Provider, Received,
+    ClusterKey, ConnectError, ConnectOptions, Connection, Domain, DomainConfig, Endpoint,
+    GrantError, Listener, Provider, Received,
 };
 use tenfour_types::WireEncryption::{self, Always, Auto, Never};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 const SHORT_DELAY: Duration = Duration::from_millis(5);
-/// Bytes that the initiator sends before its first record: the opening with the hello `fabric`, the proof and the setup.
+/// Bytes that the initiator sends before its first record: the opening with the hello `fabric`, the
+/// proof and the setup.
 const PREAMBLE_BYTES: usize = 48 + 32 + 128;
 /// Offset of the encryption offer within the preamble.
 const OFFER_OFFSET: usize = 48 + 32 + 59;
@@ -36,19 +38,29 @@ impl DomainPair {
     async fn new(client: WireEncryption, server: WireEncryption) -> Self {
         let key = ClusterKey::generate();
         let (client, server) = (open(&key, client), open(&key, server));
-        let listener = server.listen(&"tcp:127.0.0.1:0".parse().unwrap()).await.unwrap();
-        Self { client, server, listener }
+        let listener = server
+            .listen(&"tcp:127.0.0.1:0".parse().unwrap())
+            .await
+            .unwrap();
+        Self {
+            client,
+            server,
+            listener,
+        }
     }
 
     fn address(&self) -> SocketAddr {
-        let Endpoint::Tcp(address) = self.listener.local_endpoint() else { panic!("not over TCP") };
+        let Endpoint::Tcp(address) = self.listener.local_endpoint() else {
+            panic!("not over TCP")
+        };
         address
     }
 
     /// Connects through `via`, and returns the client's end and the server's end.
     async fn connect(&mut self, via: SocketAddr) -> Result<(Connection, Connection), ConnectError> {
         let (client, via) = (self.client.clone(), Endpoint::Tcp(via));
-        let connecting = tokio::spawn(async move { client.connect(&via, ConnectOptions::default()).await });
+        let connecting =
+            tokio::spawn(async move { client.connect(&via, ConnectOptions::default()).await });
         tokio::select! {
             // A rejected client never reaches `accept`.
             incoming = self.listener.accept() => {
@@ -71,22 +83,36 @@ async fn exercise_all_operations(
 ) {
     let buffer = domains.server.pool().lease(text.len()).await.unwrap();
     let grant = server.grant_write(buffer, 0..text.len(), LONG).unwrap();
-    client.write(frozen(&domains.client, text), grant.remote(), Some(1)).await.unwrap();
-    assert!(matches!(server.recv().await, Ok(Received::Immediate { value: 1, .. })));
+    client
+        .write(frozen(&domains.client, text), grant.remote(), Some(1))
+        .await
+        .unwrap();
+    assert!(matches!(
+        server.recv().await,
+        Ok(Received::Immediate { value: 1, .. })
+    ));
     assert_eq!(&grant.seal().await[..], text);
-    let grant = client.grant_read(frozen(&domains.client, text), 0..text.len(), LONG).unwrap();
+    let grant = client
+        .grant_read(frozen(&domains.client, text), 0..text.len(), LONG)
+        .unwrap();
     let into = domains.server.pool().lease(text.len()).await.unwrap();
     assert_eq!(&server.read(into, grant.remote()).await.unwrap()[..], text);
     for (from, to) in [(client, server), (server, client)] {
-        from.send(Bytes::copy_from_slice(&text[..10_000])).await.unwrap();
-        assert_eq!(to.recv().await, Ok(Received::Message(Bytes::copy_from_slice(&text[..10_000]))));
+        from.send(Bytes::copy_from_slice(&text[..10_000]))
+            .await
+            .unwrap();
+        assert_eq!(
+            to.recv().await,
+            Ok(Received::Message(Bytes::copy_from_slice(&text[..10_000])))
+        );
     }
 }
 
 #[tokio::test]
 async fn encrypted_traffic_leaks_no_plaintext() {
     let text = pattern(77, 300_000);
-    // It is enough for one end to want encryption. On the wire, `never` looks like a version without encryption support.
+    // It is enough for one end to want encryption. On the wire, `never` looks like a version
+    // without encryption support.
     for (client, server, is_encrypted) in [
         (Always, Auto, true),
         (Auto, Always, true),
@@ -98,11 +124,21 @@ async fn encrypted_traffic_leaks_no_plaintext() {
         let mut domains = DomainPair::new(client, server).await;
         let recorder = Recorder::in_front_of(domains.address()).await;
         let (client_end, server_end) = soon(domains.connect(recorder.address)).await.unwrap();
-        soon(exercise_all_operations(&domains, &client_end, &server_end, &text)).await;
+        soon(exercise_all_operations(
+            &domains,
+            &client_end,
+            &server_end,
+            &text,
+        ))
+        .await;
         assert_eq!(client_end.channel_binding(), server_end.channel_binding());
         assert_eq!(client_end.channel_binding().is_some(), is_encrypted);
         let leaked = recorder.count_leaked_chunks(&text);
-        assert_eq!(leaked, if is_encrypted { 0 } else { text.len() / 8 }, "{client} to {server}");
+        assert_eq!(
+            leaked,
+            if is_encrypted { 0 } else { text.len() / 8 },
+            "{client} to {server}"
+        );
     }
 }
 
@@ -113,7 +149,10 @@ async fn always_mode_rejects_plaintext_peers_with_reason() {
         let at = domains.address();
         let rejected = soon(domains.connect(at)).await.unwrap_err();
         let message = rejected.to_string();
-        assert!(message.contains("supports only plain text") && !rejected.is_retryable(), "{message}");
+        assert!(
+            message.contains("supports only plain text") && !rejected.is_retryable(),
+            "{message}"
+        );
     }
 }
 
@@ -129,7 +168,8 @@ enum Attack {
     Downgrade,
 }
 
-/// Starts a proxy that applies `attack` to the client's third record, and forwards everything else unchanged.
+/// Starts a proxy that applies `attack` to the client's third record, and forwards everything else
+/// unchanged.
 async fn attacker(to: SocketAddr, attack: Attack) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap();
@@ -142,7 +182,10 @@ async fn attacker(to: SocketAddr, attack: Attack) -> SocketAddr {
         let mut preamble = [0; PREAMBLE_BYTES];
         // Forward in two steps, since the client waits for a response in between.
         for chunk in [0..48, 48..PREAMBLE_BYTES] {
-            client_in.read_exact(&mut preamble[chunk.clone()]).await.unwrap();
+            client_in
+                .read_exact(&mut preamble[chunk.clone()])
+                .await
+                .unwrap();
             if attack == Attack::Downgrade && chunk.start > 0 {
                 assert_eq!(
                     std::mem::take(&mut preamble[OFFER_OFFSET]),
@@ -186,21 +229,39 @@ async fn attacker(to: SocketAddr, attack: Attack) -> SocketAddr {
 #[tokio::test]
 async fn tampered_record_closes_connection_without_writing() {
     let text = pattern(78, 100_000);
-    for attack in [Attack::None, Attack::Modify, Attack::Replay, Attack::Drop, Attack::Reorder] {
+    for attack in [
+        Attack::None,
+        Attack::Modify,
+        Attack::Replay,
+        Attack::Drop,
+        Attack::Reorder,
+    ] {
         let mut domains = DomainPair::new(Always, Auto).await;
         let at = attacker(domains.address(), attack).await;
         let (client, server) = soon(domains.connect(at)).await.unwrap();
         let mut buffer = domains.server.pool().lease(text.len()).await.unwrap();
         buffer.fill(0);
         let grant = server.grant_write(buffer, 0..text.len(), LONG).unwrap();
-        let written = soon(client.write(frozen(&domains.client, &text), grant.remote(), Some(1))).await;
-        assert_eq!(written.is_ok(), attack == Attack::None, "{attack:?}: {written:?}");
+        let written =
+            soon(client.write(frozen(&domains.client, &text), grant.remote(), Some(1))).await;
+        assert_eq!(
+            written.is_ok(),
+            attack == Attack::None,
+            "{attack:?}: {written:?}"
+        );
         if attack != Attack::None {
             soon(server.closed()).await;
-            assert!(server.recv().await.is_err(), "{attack:?}: an incomplete write must not be announced");
+            assert!(
+                server.recv().await.is_err(),
+                "{attack:?}: an incomplete write must not be announced"
+            );
         }
         let sealed = grant.seal().await;
-        let landed = sealed.iter().zip(&text).take_while(|(landed, sent)| landed == sent).count();
+        let landed = sealed
+            .iter()
+            .zip(&text)
+            .take_while(|(landed, sent)| landed == sent)
+            .count();
         assert!(
             sealed[landed..].iter().all(|byte| *byte == 0),
             "{attack:?}: only a prefix of the sent data may land"
@@ -230,10 +291,14 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
         Domain::open(config).unwrap()
     };
     let (client, server) = (open(Always), open(Auto));
-    let mut listener = server.listen(&common::endpoint(provider, &dir)).await.unwrap();
+    let mut listener = server
+        .listen(&common::endpoint(provider, &dir))
+        .await
+        .unwrap();
     let at = listener.local_endpoint();
     let accepting = async { listener.accept().await.unwrap().accept(Vec::new()).await };
-    let (client_end, server_end) = tokio::join!(client.connect(&at, ConnectOptions::default()), accepting);
+    let (client_end, server_end) =
+        tokio::join!(client.connect(&at, ConnectOptions::default()), accepting);
     let (client_end, server_end) = (client_end.unwrap(), server_end.unwrap());
     assert!(
         client_end.channel_binding().is_some()
@@ -243,12 +308,26 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     let text = pattern(79, 3 << 20);
     let mut buffer = server.pool().lease(text.len() + 100).await.unwrap();
     buffer.fill(7);
-    let grant = server_end.grant_write(buffer, 100..text.len() + 100, LONG).unwrap();
+    let grant = server_end
+        .grant_write(buffer, 100..text.len() + 100, LONG)
+        .unwrap();
     let (first, rest) = text.split_at(1 << 20);
-    let subrange = |begin: usize, bytes: &[u8]| grant.remote().sub(begin as u32, bytes.len() as u32).unwrap();
-    client_end.write(frozen(&client, first), subrange(0, first), None).await.unwrap();
+    let subrange = |begin: usize, bytes: &[u8]| {
+        grant
+            .remote()
+            .sub(begin as u32, bytes.len() as u32)
+            .unwrap()
+    };
+    client_end
+        .write(frozen(&client, first), subrange(0, first), None)
+        .await
+        .unwrap();
     let written = client_end
-        .post_write_then_send(frozen(&client, rest), subrange(first.len(), rest), "all".into())
+        .post_write_then_send(
+            frozen(&client, rest),
+            subrange(first.len(), rest),
+            "all".into(),
+        )
         .await;
     assert_eq!(server_end.recv().await, Ok(Received::Message("all".into())));
     written.unwrap().await.unwrap();
@@ -256,9 +335,17 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     assert!(sealed[..] == text);
     assert!(sealed.into_buffer()[..100] == [7; 100]);
 
-    let slot = client_end.grant_write(client.pool().lease(10).await.unwrap(), 0..10, LONG).unwrap();
-    server_end.write(frozen(&server, b"slot"), slot.remote(), Some(5)).await.unwrap();
-    assert_eq!(client_end.recv().await, Ok(Received::Immediate { value: 5, bytes: 4 }));
+    let slot = client_end
+        .grant_write(client.pool().lease(10).await.unwrap(), 0..10, LONG)
+        .unwrap();
+    server_end
+        .write(frozen(&server, b"slot"), slot.remote(), Some(5))
+        .await
+        .unwrap();
+    assert_eq!(
+        client_end.recv().await,
+        Ok(Received::Immediate { value: 5, bytes: 4 })
+    );
     assert_eq!(slot.seal().await[..4], *b"slot");
     let longest = Bytes::from(pattern(80, tenfour_rdma::MESSAGE_BYTES_MAX));
     client_end.send(longest.clone()).await.unwrap();
@@ -266,8 +353,13 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
 
     // Shared buffers cannot be encrypted in place, and read grants would expose plain text.
     let shared = frozen(&client, b"shared");
-    assert!(!client_end.can_send(&shared.clone()) && client_end.can_send(&frozen(&client, b"alone")));
-    assert!(matches!(client_end.grant_read(shared, 0..6, LONG), Err(GrantError::NotShared)));
+    assert!(
+        !client_end.can_send(&shared.clone()) && client_end.can_send(&frozen(&client, b"alone"))
+    );
+    assert!(matches!(
+        client_end.grant_read(shared, 0..6, LONG),
+        Err(GrantError::NotShared)
+    ));
 }
 
 #[tokio::test]

@@ -2,7 +2,9 @@
 //!
 //! The peer is this test binary, started again with `TENFOUR_FABRIC_PEER` set.
 
-use crate::common::{self, LONG, endpoint, eventually, frozen, open, pattern, rounds, scaled, soon};
+use crate::common::{
+    self, LONG, endpoint, eventually, frozen, open, pattern, rounds, scaled, soon,
+};
 use bytes::Bytes;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -29,14 +31,27 @@ impl Parent {
         let domain = open(provider, &ClusterKey::from_bytes(KEY), "parent", tunables);
         let mut listener = domain.listen(&endpoint(provider, &dir)).await.unwrap();
         let child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "processes::peer", "--nocapture", "--test-threads=1"])
+            .args([
+                "--exact",
+                "processes::peer",
+                "--nocapture",
+                "--test-threads=1",
+            ])
             .env(PEER, format!("{role} {}", listener.local_endpoint()))
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
         let incoming = soon(listener.accept()).await.unwrap();
         let connection = incoming.accept(Vec::new()).await.unwrap();
-        (Self { domain, listener, child, _dir: dir }, connection)
+        (
+            Self {
+                domain,
+                listener,
+                child,
+                _dir: dir,
+            },
+            connection,
+        )
     }
 
     fn signal(&self, signal: rustix::process::Signal) {
@@ -46,7 +61,10 @@ impl Parent {
 
     async fn all_memory_returns(&self) {
         let pool = self.domain.pool();
-        eventually("all memory returns", || pool.free_bytes() == pool.capacity_bytes()).await;
+        eventually("all memory returns", || {
+            pool.free_bytes() == pool.capacity_bytes()
+        })
+        .await;
     }
 }
 
@@ -60,13 +78,26 @@ impl Drop for Parent {
 /// Not a real test: the entry point of the peer process. Returns immediately unless `PEER` is set.
 #[test]
 fn peer() {
-    let Ok(task) = std::env::var(PEER) else { return };
+    let Ok(task) = std::env::var(PEER) else {
+        return;
+    };
     let (role, at) = task.split_once(' ').unwrap();
     let at: Endpoint = at.parse().unwrap();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     runtime.block_on(async {
-        let domain = open(at.provider(), &ClusterKey::from_bytes(KEY), "peer", common::tunables());
-        let connection = domain.connect(&at, ConnectOptions::default()).await.unwrap();
+        let domain = open(
+            at.provider(),
+            &ClusterKey::from_bytes(KEY),
+            "peer",
+            common::tunables(),
+        );
+        let connection = domain
+            .connect(&at, ConnectOptions::default())
+            .await
+            .unwrap();
         match role {
             "grants" => run_granting_peer(&domain, &connection).await,
             "writes" => run_writing_peer(&domain, &connection).await,
@@ -95,7 +126,9 @@ fn decode(bytes: &[u8]) -> Remote {
 async fn run_granting_peer(domain: &Domain, connection: &Connection) {
     let writable = domain.pool().lease(1 << 20).await.unwrap();
     let writable = connection.grant_write(writable, 0..1 << 20, LONG).unwrap();
-    let readable = connection.grant_read(frozen(domain, &pattern(8, 4096)), 0..4096, LONG).unwrap();
+    let readable = connection
+        .grant_read(frozen(domain, &pattern(8, 4096)), 0..4096, LONG)
+        .unwrap();
     connection.send(encode(writable.remote())).await.unwrap();
     connection.send(encode(readable.remote())).await.unwrap();
     connection.closed().await;
@@ -103,9 +136,15 @@ async fn run_granting_peer(domain: &Domain, connection: &Connection) {
 
 /// Writes to the parent's grant until the connection fails.
 async fn run_writing_peer(domain: &Domain, connection: &Connection) {
-    let Ok(Received::Message(message)) = connection.recv().await else { return };
+    let Ok(Received::Message(message)) = connection.recv().await else {
+        return;
+    };
     let source = frozen(domain, &[0xbb; 1 << 20]);
-    while connection.write(source.clone(), decode(&message), Some(1)).await.is_ok() {}
+    while connection
+        .write(source.clone(), decode(&message), Some(1))
+        .await
+        .is_ok()
+    {}
 }
 
 async fn message(connection: &Connection) -> Bytes {
@@ -122,7 +161,10 @@ async fn data_transfers_and_peer_death_is_detected(provider: Provider) {
     let source = frozen(&parent.domain, &pattern(1, 1 << 20));
     connection.write(source.clone(), to, None).await.unwrap();
     let into = parent.domain.pool().lease(4096).await.unwrap();
-    assert_eq!(&connection.read(into, from).await.unwrap()[..], pattern(8, 4096));
+    assert_eq!(
+        &connection.read(into, from).await.unwrap()[..],
+        pattern(8, 4096)
+    );
 
     // Kill the peer in the middle of a burst of writes.
     let storm = tokio::spawn({
@@ -148,24 +190,39 @@ async fn data_transfers_and_peer_death_is_detected(provider: Provider) {
     parent.signal(rustix::process::Signal::KILL);
     let killed_at = Instant::now();
     let last = soon(storm).await.unwrap();
-    // The kernel may release the killed process's memory before its queue pair, which then rejects incoming writes.
+    // The kernel may release the killed process's memory before its queue pair, which then rejects
+    // incoming writes.
     let rejection = (provider == Provider::Verbs).then_some(OperationError::RemoteAccess);
     let error = last.unwrap_err();
     assert!(
-        matches!(error, OperationError::Flushed | OperationError::RetryExceeded) || Some(error) == rejection,
+        matches!(
+            error,
+            OperationError::Flushed | OperationError::RetryExceeded
+        ) || Some(error) == rejection,
         "{error:?}"
     );
     soon(connection.closed()).await;
-    assert!(killed_at.elapsed() < scaled(Duration::from_secs(2)), "noticed after {:?}", killed_at.elapsed());
+    assert!(
+        killed_at.elapsed() < scaled(Duration::from_secs(2)),
+        "noticed after {:?}",
+        killed_at.elapsed()
+    );
     let reason = connection.error().unwrap();
     assert!(
-        reason == ConnectionError::PeerGone || Some(reason) == rejection.map(ConnectionError::Operation),
+        reason == ConnectionError::PeerGone
+            || Some(reason) == rejection.map(ConnectionError::Operation),
         "{reason:?}"
     );
     assert_eq!(connection.recv().await, Err(reason));
     parent.child.wait().unwrap();
     parent.all_memory_returns().await;
-    assert!(parent.listener.local_endpoint().to_string().starts_with(&provider.to_string()));
+    assert!(
+        parent
+            .listener
+            .local_endpoint()
+            .to_string()
+            .starts_with(&provider.to_string())
+    );
 }
 
 async fn memory_granted_to_killed_peer_is_reclaimed(provider: Provider) {
@@ -177,7 +234,8 @@ async fn memory_granted_to_killed_peer_is_reclaimed(provider: Provider) {
         soon(connection.recv()).await.unwrap();
     }
     parent.signal(rustix::process::Signal::KILL);
-    // Once the peer's death is detected, new grants are rejected, but the existing one can still be sealed.
+    // Once the peer's death is detected, new grants are rejected, but the existing one can still be
+    // sealed.
     loop {
         if let Err(error) = soon(connection.recv()).await {
             assert_eq!(error, ConnectionError::PeerGone);
@@ -191,7 +249,10 @@ async fn memory_granted_to_killed_peer_is_reclaimed(provider: Provider) {
 }
 
 fn short_timeouts() -> Tunables {
-    Tunables { operation_timeout: Duration::from_millis(300), ..common::tunables() }
+    Tunables {
+        operation_timeout: Duration::from_millis(300),
+        ..common::tunables()
+    }
 }
 
 async fn a_paused_peer_times_out(provider: Provider) {
@@ -203,9 +264,13 @@ async fn a_paused_peer_times_out(provider: Provider) {
     parent.signal(rustix::process::Signal::STOP);
     tokio::time::sleep(Duration::from_millis(20)).await;
     let source: Frozen = frozen(&parent.domain, &pattern(1, 1 << 20));
-    let first = connection.post_write(source.clone(), to, None).await.unwrap();
+    let first = connection
+        .post_write(source.clone(), to, None)
+        .await
+        .unwrap();
     let second = connection.post_write(source, to, None).await.unwrap();
-    // The socket may have buffered the whole first write. It still times out, waiting for the acknowledgement.
+    // The socket may have buffered the whole first write. It still times out, waiting for the
+    // acknowledgement.
     assert_eq!(soon(first).await, Err(OperationError::RetryExceeded));
     assert_eq!(soon(second).await, Err(OperationError::Flushed));
     let pool = parent.domain.pool();
@@ -221,7 +286,8 @@ async fn a_paused_peer_times_out(provider: Provider) {
     parent.all_memory_returns().await;
 }
 
-/// A device executes one-sided operations even while its process is paused. Only operations that need the process stall.
+/// A device executes one-sided operations even while its process is paused. Only operations that
+/// need the process stall.
 #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
 async fn a_paused_peer_is_served_by_its_device() {
     let (parent, connection) = Parent::new(Provider::Verbs, "grants", common::tunables()).await;
@@ -242,7 +308,12 @@ async fn a_paused_peer_is_served_by_its_device() {
 /// File descriptors and mappings are released with their connections.
 async fn dead_peers_leak_nothing(provider: Provider) {
     let files = || std::fs::read_dir("/proc/self/fd").unwrap().count();
-    let maps = || std::fs::read_to_string("/proc/self/maps").unwrap().matches("tenfour-connection").count();
+    let maps = || {
+        std::fs::read_to_string("/proc/self/maps")
+            .unwrap()
+            .matches("tenfour-connection")
+            .count()
+    };
     let mut fabric = common::Fabric::new(provider).await;
     drop(fabric.connect().await);
     let baseline = files();

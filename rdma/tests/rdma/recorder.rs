@@ -18,7 +18,10 @@ impl Recorder {
     /// Starts a proxy that forwards to `to`.
     pub async fn in_front_of(to: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let recorder = Self { address: listener.local_addr().unwrap(), captured: Arc::default() };
+        let recorder = Self {
+            address: listener.local_addr().unwrap(),
+            captured: Arc::default(),
+        };
         let captured = recorder.captured.clone();
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
@@ -35,14 +38,20 @@ impl Recorder {
     /// Counts the distinct 8-byte chunks of `text` that appear unencrypted in the capture.
     pub fn count_leaked_chunks(&self, text: &[u8]) -> usize {
         let captured = self.captured.lock().unwrap();
-        assert!(captured.len() > text.len(), "the text should have passed through this recorder");
+        assert!(
+            captured.len() > text.len(),
+            "the text should have passed through this recorder"
+        );
         let chunks: HashSet<&[u8]> = text.chunks_exact(8).collect();
         // Filter by a 3-byte prefix, so that most windows need no hashing.
         let prefix = |chunk: &[u8]| u32::from_be_bytes([0, chunk[0], chunk[1], chunk[2]]) as usize;
         let mut prefixes = vec![false; 1 << 24];
-        chunks.iter().for_each(|chunk| prefixes[prefix(chunk)] = true);
-        let windows =
-            captured.windows(8).filter(|window| prefixes[prefix(window)] && chunks.contains(window));
+        chunks
+            .iter()
+            .for_each(|chunk| prefixes[prefix(chunk)] = true);
+        let windows = captured
+            .windows(8)
+            .filter(|window| prefixes[prefix(window)] && chunks.contains(window));
         windows.collect::<HashSet<_>>().len()
     }
 }

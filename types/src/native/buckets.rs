@@ -1,12 +1,16 @@
-//! Requests on buckets themselves. The bucket field uses a URL-like form: `photos?bucket`, or `?bucket` for all buckets visible to the user.
+//! Requests on buckets themselves. The bucket field uses a URL-like form: `photos?bucket`, or
+//! `?bucket` for all buckets visible to the user.
 //!
-//! They reuse the object operations: an empty `Put` creates a bucket, `Delete` removes it, and `List` lists all buckets.
+//! They reuse the object operations: an empty `Put` creates a bucket, `Delete` removes it, and
+//! `List` lists all buckets.
 //!
-//! This form is not a valid bucket name, so a gateway without this feature responds with `InvalidBucketName` and keeps the connection open.
+//! This form is not a valid bucket name, so a gateway without this feature responds with
+//! `InvalidBucketName` and keeps the connection open.
 
 const BUCKET_SUFFIX: &str = "?bucket";
 
-/// Returns the bucket field for a request on the bucket itself, or on all buckets if the name is empty.
+/// Returns the bucket field for a request on the bucket itself, or on all buckets if the name is
+/// empty.
 pub fn resource(bucket: &str) -> String {
     format!("{bucket}{BUCKET_SUFFIX}")
 }

@@ -1,6 +1,8 @@
-//! Reads the test vectors in docs/PROTOCOL.md, section "Test vectors". Each starts with its name, followed by hexadecimal digits on the same line and on the indented lines below.
+//! Reads the test vectors in docs/PROTOCOL.md, section "Test vectors". Each starts with its name,
+//! followed by hexadecimal digits on the same line and on the indented lines below.
 //!
-//! Invariant: the vectors exist only in that document. Tests compare the code's output with it, so neither can change without the other.
+//! Invariant: the vectors exist only in that document. Tests compare the code's output with it, so
+//! neither can change without the other.
 #![cfg(test)]
 
 use std::fmt::Write as _;
@@ -10,12 +12,26 @@ const DOCUMENT: &str = include_str!("../../../docs/PROTOCOL.md");
 
 /// Returns the hexadecimal digits of the named vector.
 pub(crate) fn vector(name: &str) -> String {
-    let section = DOCUMENT.split("\n### ").find(|section| section.starts_with("Test vectors\n"));
-    let begins = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with("  "));
-    let mut lines = section.unwrap_or_default().lines().skip_while(|line| !begins(line));
-    let first = lines.next().and_then(|line| line.strip_prefix(name)).unwrap_or_default();
+    let section = DOCUMENT
+        .split("\n### ")
+        .find(|section| section.starts_with("Test vectors\n"));
+    let begins = |line: &&str| {
+        line.strip_prefix(name)
+            .is_some_and(|rest| rest.starts_with("  "))
+    };
+    let mut lines = section
+        .unwrap_or_default()
+        .lines()
+        .skip_while(|line| !begins(line));
+    let first = lines
+        .next()
+        .and_then(|line| line.strip_prefix(name))
+        .unwrap_or_default();
     let more = lines.take_while(|line| line.starts_with("  "));
-    once(first).chain(more).flat_map(str::split_whitespace).collect()
+    once(first)
+        .chain(more)
+        .flat_map(str::split_whitespace)
+        .collect()
 }
 
 /// Formats bytes as the document does.
@@ -29,7 +45,14 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 /// Asserts that each vector matches the document.
 pub(crate) fn assert_documented(vectors: &[(&str, &[u8])]) {
     let is_wrong = |(name, bytes): &&(&str, &[u8])| vector(name) != hex(bytes);
-    let wrong: Vec<String> =
-        vectors.iter().filter(is_wrong).map(|(name, bytes)| format!("{name}  {}", hex(bytes))).collect();
-    assert!(wrong.is_empty(), "docs/PROTOCOL.md should contain\n{}", wrong.join("\n"));
+    let wrong: Vec<String> = vectors
+        .iter()
+        .filter(is_wrong)
+        .map(|(name, bytes)| format!("{name}  {}", hex(bytes)))
+        .collect();
+    assert!(
+        wrong.is_empty(),
+        "docs/PROTOCOL.md should contain\n{}",
+        wrong.join("\n")
+    );
 }

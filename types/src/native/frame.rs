@@ -4,9 +4,13 @@
 //!  0 magic "S3R1"   4 message bytes u32   8 sequence u64   16 MAC [32]   48 message
 //! ```
 //!
-//! Little-endian. The MAC is BLAKE3 keyed with the direction's key, over bytes 0..16 and the message. Sequence numbers start at 0 in each direction and increase by one. The fabric delivers in order, so any other number means that an attacker replayed, reordered or dropped a message. A reflected message fails because each direction has its own key.
+//! Little-endian. The MAC is BLAKE3 keyed with the direction's key, over bytes 0..16 and the
+//! message. Sequence numbers start at 0 in each direction and increase by one. The fabric delivers
+//! in order, so any other number means that an attacker replayed, reordered or dropped a message. A
+//! reflected message fails because each direction has its own key.
 //!
-//! In a SEND, the message is everything after the header. In a slot, object bytes may follow; the MAC covers them through the digest in the message.
+//! In a SEND, the message is everything after the header. In a slot, object bytes may follow; the
+//! MAC covers them through the digest in the message.
 
 use crate::codec::FieldReader;
 use thiserror::Error;
@@ -48,7 +52,11 @@ impl FrameHeader {
 
     fn read(mut fields: FieldReader<'_>) -> Option<Self> {
         let magic = fields.take::<4>()?;
-        let header = Self { message_bytes: fields.u32()?, sequence: fields.u64()?, mac: fields.take()? };
+        let header = Self {
+            message_bytes: fields.u32()?,
+            sequence: fields.u64()?,
+            mac: fields.take()?,
+        };
         (magic == MAGIC).then_some(header)
     }
 
@@ -62,7 +70,10 @@ impl FrameHeader {
 }
 
 fn mac(key: &[u8; 32], signed_bytes: &[u8; SIGNED_BYTES], message: &[u8]) -> blake3::Hash {
-    blake3::Hasher::new_keyed(key).update(signed_bytes).update(message).finalize()
+    blake3::Hasher::new_keyed(key)
+        .update(signed_bytes)
+        .update(message)
+        .finalize()
 }
 
 /// Numbers and authenticates the outgoing messages of one direction.
@@ -77,7 +88,8 @@ impl Sealer {
         Self { key, sequence: 0 }
     }
 
-    /// Returns the header for the next message. The sequence number is not consumed until [`Sealer::advance`], so an unsent message leaves no gap.
+    /// Returns the header for the next message. The sequence number is not consumed until
+    /// [`Sealer::advance`], so an unsent message leaves no gap.
     pub fn header(&self, message: &[u8]) -> Result<[u8; HEADER_BYTES], FrameError> {
         let bytes = u32::try_from(message.len()).map_err(|_| FrameError::Malformed)?;
         let signed_bytes = FrameHeader::signed_bytes(bytes, self.sequence);
@@ -105,7 +117,8 @@ impl Opener {
         Self { key, sequence: 0 }
     }
 
-    /// Verifies the frame at the start of `bytes`, and returns its message and the bytes after it. A rejected frame does not advance the sequence, but the caller should close the connection.
+    /// Verifies the frame at the start of `bytes`, and returns its message and the bytes after it.
+    /// A rejected frame does not advance the sequence, but the caller should close the connection.
     pub fn open<'a>(&mut self, bytes: &'a [u8]) -> Result<(&'a [u8], &'a [u8]), FrameError> {
         let opened = open(&self.key, self.sequence, bytes)?;
         self.sequence += 1;
@@ -113,18 +126,31 @@ impl Opener {
     }
 }
 
-/// Verifies a frame against a key and an expected sequence number. Returns its message and the bytes after it.
-pub fn open<'a>(key: &[u8; 32], expected: u64, bytes: &'a [u8]) -> Result<(&'a [u8], &'a [u8]), FrameError> {
+/// Verifies a frame against a key and an expected sequence number. Returns its message and the
+/// bytes after it.
+pub fn open<'a>(
+    key: &[u8; 32],
+    expected: u64,
+    bytes: &'a [u8],
+) -> Result<(&'a [u8], &'a [u8]), FrameError> {
     let header = FrameHeader::decode(bytes)?;
     let rest = bytes.get(HEADER_BYTES..).ok_or(FrameError::Malformed)?;
-    let (message, after) =
-        rest.split_at_checked(header.message_bytes as usize).ok_or(FrameError::Malformed)?;
-    let expected_mac = mac(key, &FrameHeader::signed_bytes(header.message_bytes, header.sequence), message);
+    let (message, after) = rest
+        .split_at_checked(header.message_bytes as usize)
+        .ok_or(FrameError::Malformed)?;
+    let expected_mac = mac(
+        key,
+        &FrameHeader::signed_bytes(header.message_bytes, header.sequence),
+        message,
+    );
     if expected_mac != blake3::Hash::from_bytes(header.mac) {
         return Err(FrameError::Mac);
     }
     if header.sequence != expected {
-        return Err(FrameError::Sequence { found: header.sequence, expected });
+        return Err(FrameError::Sequence {
+            found: header.sequence,
+            expected,
+        });
     }
     Ok((message, after))
 }

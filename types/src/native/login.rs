@@ -12,11 +12,18 @@
 //! secret(label) = BLAKE3 keyed with the signing key, over: transcript (32) ‖ label (ASCII)
 //! ```
 //!
-//! The labels are `client proof` and `gateway proof`, and for the session keys `client to gateway` and `gateway to client`. Fresh nonces defeat replay, the labels defeat reflection, and the transport code defeats relaying over another provider. As with any SigV4 signature, a recorded login allows offline guessing of the secret, so secrets must be long and random.
+//! The labels are `client proof` and `gateway proof`, and for the session keys `client to gateway`
+//! and `gateway to client`. Fresh nonces defeat replay, the labels defeat reflection, and the
+//! transport code defeats relaying over another provider. As with any SigV4 signature, a recorded
+//! login allows offline guessing of the secret, so secrets must be long and random.
 //!
-//! A sender that supports encryption ends its nonce with [`ENCRYPTION_MARKER`], much as TLS 1.3 marks its random values. Each side can thus detect a downgrade to plaintext. A man in the middle of an encrypted connection is detected because the two sides get different channel bindings.
+//! A sender that supports encryption ends its nonce with [`ENCRYPTION_MARKER`], much as TLS 1.3
+//! marks its random values. Each side can thus detect a downgrade to plaintext. A man in the middle
+//! of an encrypted connection is detected because the two sides get different channel bindings.
 //!
-//! The session token of temporary credentials is appended to the access key ([`with_token`]), so the transcript covers it. No user has such an access key, so a gateway without token support rejects the login as an unknown user.
+//! The session token of temporary credentials is appended to the access key ([`with_token`]), so
+//! the transcript covers it. No user has such an access key, so a gateway without token support
+//! rejects the login as an unknown user.
 
 use crate::codec::FieldReader;
 use crate::{DecodeError, Wire};
@@ -46,7 +53,10 @@ pub struct Greeting {
 impl Greeting {
     /// Creates a greeting with the current protocol version.
     pub fn new(nonce: [u8; 32]) -> Self {
-        Self { version: VERSION, nonce }
+        Self {
+            version: VERSION,
+            nonce,
+        }
     }
 
     /// Marks the greeting as supporting encryption, if `can_encrypt` is set.
@@ -74,11 +84,24 @@ impl Greeting {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const NAME: &str = "greeting";
         let mut fields = FieldReader(bytes);
-        let mut read =
-            || Some((fields.take::<3>()?, fields.u8()?, fields.take::<32>()?, fields.0.is_empty()));
+        let mut read = || {
+            Some((
+                fields.take::<3>()?,
+                fields.u8()?,
+                fields.take::<32>()?,
+                fields.0.is_empty(),
+            ))
+        };
         match read() {
-            Some((MAGIC, VERSION, nonce, true)) => Ok(Self { version: VERSION, nonce }),
-            Some((MAGIC, found, _, true)) => Err(DecodeError::Version { name: NAME, found, newest: VERSION }),
+            Some((MAGIC, VERSION, nonce, true)) => Ok(Self {
+                version: VERSION,
+                nonce,
+            }),
+            Some((MAGIC, found, _, true)) => Err(DecodeError::Version {
+                name: NAME,
+                found,
+                newest: VERSION,
+            }),
             _ => Err(DecodeError::Malformed { name: NAME }),
         }
     }
@@ -143,7 +166,8 @@ impl Login {
     }
 }
 
-/// Converts a `YYYYMMDD` date to days since the Unix epoch (Gregorian; Howard Hinnant's `days_from_civil`).
+/// Converts a `YYYYMMDD` date to days since the Unix epoch (Gregorian; Howard Hinnant's
+/// `days_from_civil`).
 pub fn day_number(date: &str) -> Option<i64> {
     if date.len() != 8 || !date.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
@@ -157,7 +181,10 @@ pub fn day_number(date: &str) -> Option<i64> {
     let era = year.div_euclid(400);
     let year_of_era = year.rem_euclid(400);
     let day_of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
-    Some(era * 146_097 + year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year - 719_468)
+    Some(
+        era * 146_097 + year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + day_of_year
+            - 719_468,
+    )
 }
 
 /// Converts days since the Unix epoch to `YYYYMMDD` (`civil_from_days`).
@@ -165,11 +192,16 @@ pub fn format_date(day_number: i64) -> String {
     let shifted = day_number + 719_468;
     let era = shifted.div_euclid(146_097);
     let day_of_era = shifted.rem_euclid(146_097);
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let year_of_era =
+        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let month_shifted = (5 * day_of_year + 2) / 153;
     let day = day_of_year - (153 * month_shifted + 2) / 5 + 1;
-    let month = if month_shifted < 10 { month_shifted + 3 } else { month_shifted - 9 };
+    let month = if month_shifted < 10 {
+        month_shifted + 3
+    } else {
+        month_shifted - 9
+    };
     let year = year_of_era + era * 400 + i64::from(month <= 2);
     format!("{year:04}{month:02}{day:02}")
 }
@@ -201,7 +233,9 @@ pub struct TransportBinding {
 }
 
 impl TransportBinding {
-    /// Creates the binding for the provider `name`, with the channel binding if the connection is encrypted. Returns `None` on a downgrade: the connection is plaintext although this end wanted encryption and `peer_greeting` supports it.
+    /// Creates the binding for the provider `name`, with the channel binding if the connection is
+    /// encrypted. Returns `None` on a downgrade: the connection is plaintext although this end
+    /// wanted encryption and `peer_greeting` supports it.
     pub fn new(
         name: &str,
         binding: Option<[u8; 32]>,
@@ -209,19 +243,26 @@ impl TransportBinding {
         peer_greeting: &Greeting,
     ) -> Option<Self> {
         let is_downgraded = binding.is_none() && wants_encryption && peer_greeting.can_encrypt();
-        (!is_downgraded).then(|| Self { code: transport_code(name), binding })
+        (!is_downgraded).then(|| Self {
+            code: transport_code(name),
+            binding,
+        })
     }
 }
 
 /// A plaintext connection with this transport code.
 impl From<u8> for TransportBinding {
     fn from(code: u8) -> Self {
-        Self { code, binding: None }
+        Self {
+            code,
+            binding: None,
+        }
     }
 }
 
 impl Secrets {
-    /// Computes the transcript from the greetings, the transport (a [`transport_code`] for a plaintext connection), and the login's access key, date and region.
+    /// Computes the transcript from the greetings, the transport (a [`transport_code`] for a
+    /// plaintext connection), and the login's access key, date and region.
     pub fn new(
         key: SigningKey,
         client: &Greeting,
@@ -231,7 +272,10 @@ impl Secrets {
     ) -> Self {
         let transport = transport.into();
         let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
-        hasher.update(&client.encode()).update(&gateway.encode()).update(&[transport.code]);
+        hasher
+            .update(&client.encode())
+            .update(&gateway.encode())
+            .update(&[transport.code]);
         for name in [names.0, names.1, names.2] {
             let length = u16::try_from(name.len()).unwrap_or(u16::MAX);
             hasher.update(&length.to_le_bytes()).update(name.as_bytes());
@@ -239,7 +283,10 @@ impl Secrets {
         if let Some(binding) = &transport.binding {
             hasher.update(binding);
         }
-        Self { key, transcript: *hasher.finalize().as_bytes() }
+        Self {
+            key,
+            transcript: *hasher.finalize().as_bytes(),
+        }
     }
 
     #[cfg(test)]
@@ -248,7 +295,10 @@ impl Secrets {
     }
 
     fn derive(&self, label: &str) -> blake3::Hash {
-        blake3::Hasher::new_keyed(&self.key.0).update(&self.transcript).update(label.as_bytes()).finalize()
+        blake3::Hasher::new_keyed(&self.key.0)
+            .update(&self.transcript)
+            .update(label.as_bytes())
+            .finalize()
     }
 
     /// Returns the proof that the client sends.

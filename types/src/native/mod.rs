@@ -1,11 +1,17 @@
-//! The native S3 over RDMA protocol between an external client and a gateway, over a fabric connection.
+//! The native S3 over RDMA protocol between an external client and a gateway, over a fabric
+//! connection.
 //!
-//! 1. **Greeting** ([`login::Greeting`]): each side sends a nonce, as the private data of the fabric's connection request and accept.
-//! 2. **Login** ([`login`]): client and gateway each prove that they have the user's SigV4 signing key, without sending it. Both derive one key per direction from it.
-//! 3. **Frames** ([`frame`]): every later message has a header with a sequence number and a keyed BLAKE3 MAC.
-//! 4. **Requests** ([`request`]) and **responses** ([`response`]). Object bytes move by one-sided operations. The control messages carry their digest, so the MAC covers them too.
+//! 1. **Greeting** ([`login::Greeting`]): each side sends a nonce, as the private data of the
+//!    fabric's connection request and accept.
+//! 2. **Login** ([`login`]): client and gateway each prove that they have the user's SigV4 signing
+//!    key, without sending it. Both derive one key per direction from it.
+//! 3. **Frames** ([`frame`]): every later message has a header with a sequence number and a keyed
+//!    BLAKE3 MAC.
+//! 4. **Requests** ([`request`]) and **responses** ([`response`]). Object bytes move by one-sided
+//!    operations. The control messages carry their digest, so the MAC covers them too.
 //!
-//! `docs/PROTOCOL.md`, section "S3 over RDMA", describes the message flow. This module does no I/O, and every decoder is a pure function of its input.
+//! `docs/PROTOCOL.md`, section "S3 over RDMA", describes the message flow. This module does no I/O,
+//! and every decoder is a pure function of its input.
 
 pub mod buckets;
 pub mod frame;
@@ -21,15 +27,20 @@ mod vectors;
 pub use frame::{FrameError, HEADER_BYTES, Opener, Sealer};
 pub use login::{Greeting, Login, LoginResponse, SessionKeys};
 pub use request::{
-    Conditions, Content, CustomerKey, From, IfRange, NamedPart, Operation, Precondition, Range, Read,
-    Request, Tag, ToGateway, TransferMode,
+    Conditions, Content, CustomerKey, From, IfRange, NamedPart, Operation, Precondition, Range,
+    Read, Request, Tag, ToGateway, TransferMode,
 };
-pub use response::{Entry, ObjectInfo, Refusal, Response, Retry, Slot, ToClient, VersionEntry, Welcome};
+pub use response::{
+    Entry, ObjectInfo, Refusal, Response, Retry, Slot, ToClient, VersionEntry, Welcome,
+};
 pub use versions::VersionSelector;
 
-/// The well-known key for the fabric handshake on the listener for external clients. It grants and proves nothing; the login that follows authenticates the client.
+/// The well-known key for the fabric handshake on the listener for external clients. It grants and
+/// proves nothing; the login that follows authenticates the client.
 pub const PUBLIC_HANDSHAKE_KEY: [u8; 32] = *b"tenfour S3 door: not a secret!!!";
-/// The `ServiceUnavailable` message with which a stopping gateway rejects new requests. Clients match it in order to switch gateways. With other messages, the same code means a failure of one request or an unhealthy gateway.
+/// The `ServiceUnavailable` message with which a stopping gateway rejects new requests. Clients
+/// match it in order to switch gateways. With other messages, the same code means a failure of one
+/// request or an unhealthy gateway.
 pub const SHUTTING_DOWN_MESSAGE: &str = "The gateway stops. Nothing was changed; ask another one.";
 /// The protocol's version, in both greetings.
 pub const VERSION: u8 = 1;
@@ -46,7 +57,8 @@ pub const SLOT_ALIGN_BYTES: usize = 64;
 pub const SLOTS_MAX: usize = 4;
 /// Maximum outstanding requests per connection.
 pub const REQUESTS_MAX: usize = 64;
-/// Maximum object bytes per gateway grant. Every chunk of a PUT except the last must fill its grant.
+/// Maximum object bytes per gateway grant. Every chunk of a PUT except the last must fill its
+/// grant.
 pub const CHUNK_BYTES: usize = 512 << 10;
 /// Maximum concurrent grants per PUT.
 pub const CHUNKS_OPEN_MAX: usize = 4;

@@ -9,7 +9,8 @@ use zeroize::Zeroize as _;
 /// A message to a gateway.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ToGateway {
-    /// A request, sent either as a SEND or at the start of a slot, followed by the bytes of a small object.
+    /// A request, sent either as a SEND or at the start of a slot, followed by the bytes of a small
+    /// object.
     Request {
         /// Unique among the connection's outstanding requests.
         id: u32,
@@ -36,7 +37,8 @@ pub enum ToGateway {
         /// Number of additional messages allowed.
         messages: u32,
     },
-    /// A [`ToGateway::Request`] for an object encrypted with a customer key (SSE-C). Sent only over encrypted connections; every gateway that supports those also knows this message.
+    /// A [`ToGateway::Request`] for an object encrypted with a customer key (SSE-C). Sent only over
+    /// encrypted connections; every gateway that supports those also knows this message.
     RequestWithKey {
         /// Unique among the connection's outstanding requests.
         id: u32,
@@ -46,7 +48,8 @@ pub enum ToGateway {
     },
 }
 
-/// A customer-provided AES-256 key (SSE-C), which the cluster never stores. Hidden from `Debug`, and zeroed on drop.
+/// A customer-provided AES-256 key (SSE-C), which the cluster never stores. Hidden from `Debug`,
+/// and zeroed on drop.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CustomerKey(pub [u8; 32]);
 
@@ -91,7 +94,9 @@ impl Request {
             | Operation::Get { .. }
             | Operation::Put { .. }
             | Operation::CreateUpload { .. }
-            | Operation::UploadPart { .. } => super::buckets::parse_resource(&self.bucket).is_none(),
+            | Operation::UploadPart { .. } => {
+                super::buckets::parse_resource(&self.bucket).is_none()
+            }
             Operation::Delete { .. }
             | Operation::List { .. }
             | Operation::CompleteUpload { .. }
@@ -108,7 +113,8 @@ pub enum Operation {
     /// Writes an object's bytes into the client's memory.
     Get {
         read: Read,
-        /// The destination, filled from its start. `None` if no bytes are expected, as for an empty object.
+        /// The destination, filled from its start. `None` if no bytes are expected, as for an empty
+        /// object.
         into: Option<Remote>,
     },
     /// Stores an object.
@@ -242,7 +248,8 @@ pub struct Content {
     pub md5: Option<[u8; 16]>,
     /// A checksum to verify and store.
     pub checksum: Option<Checksum>,
-    /// The algorithm to use if no checksum is given; `None` selects the gateway's default (CRC-64/NVME).
+    /// The algorithm to use if no checksum is given; `None` selects the gateway's default
+    /// (CRC-64/NVME).
     pub checksum_kind: Option<ChecksumKind>,
     pub mode: TransferMode,
 }
@@ -252,7 +259,8 @@ pub struct Content {
 pub enum TransferMode {
     /// In the request's slot, after the message.
     Inline,
-    /// The gateway grants memory chunk by chunk ([`super::ToClient::WriteHere`]), and the client writes to it.
+    /// The gateway grants memory chunk by chunk ([`super::ToClient::WriteHere`]), and the client
+    /// writes to it.
     Push,
     /// The gateway reads these ranges completely, in order.
     Pull(Vec<Remote>),

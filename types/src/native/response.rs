@@ -10,7 +10,9 @@ use std::fmt;
 pub enum ToClient {
     /// The first message after the login.
     Welcome(Welcome),
-    /// Grants memory for the next chunk of a push-mode PUT. Chunks are numbered from 0 and filled in order. The client writes the object's remaining bytes, or as many as fit, to the start of the grant, and then sends [`super::ToGateway::Written`].
+    /// Grants memory for the next chunk of a push-mode PUT. Chunks are numbered from 0 and filled
+    /// in order. The client writes the object's remaining bytes, or as many as fit, to the start of
+    /// the grant, and then sends [`super::ToGateway::Written`].
     WriteHere {
         /// Request id of the PUT.
         id: u32,
@@ -28,13 +30,15 @@ pub enum ToClient {
     Reply {
         /// Request id.
         id: u32,
-        /// A new grant for the slot in which the request arrived, which acts as a flow control credit. The old grant is revoked.
+        /// A new grant for the slot in which the request arrived, which acts as a flow control
+        /// credit. The old grant is revoked.
         slot: Option<Slot>,
         /// The provider that carries shards between the gateway and the nodes.
         fabric: String,
         result: Result<Response, Refusal>,
     },
-    /// The gateway is closing the connection. Outstanding requests may or may not have taken effect.
+    /// The gateway is closing the connection. Outstanding requests may or may not have taken
+    /// effect.
     Closing(Refusal),
     /// Like `Entries`, for a request with a [version selector](super::VersionSelector).
     Versions {
@@ -129,7 +133,8 @@ pub enum Response {
     },
     /// Like `Deleted`, for a request with a version selector.
     VersionDeleted {
-        /// The id of the new delete marker or of the deleted version; `None` in an unversioned bucket.
+        /// The id of the new delete marker or of the deleted version; `None` in an unversioned
+        /// bucket.
         version: Option<String>,
         /// Whether `version` is a delete marker.
         is_marker: bool,

@@ -1,7 +1,9 @@
 //! Tests that the native protocol's codecs round-trip valid messages and reject everything else.
 #![cfg(test)]
 
-use super::login::{Secrets, SigningKey, TransportBinding, day_number, format_date, transport_code};
+use super::login::{
+    Secrets, SigningKey, TransportBinding, day_number, format_date, transport_code,
+};
 use super::*;
 use crate::{Checksum, ChecksumKind, ETag, Headers, Remote, Wire};
 use proptest::collection::vec;
@@ -38,18 +40,36 @@ fn reads() -> impl Strategy<Value = Read> {
         any::<u64>().prop_map(Range::Last),
         any::<u32>().prop_map(Range::Part),
     ];
-    let tag = || proptest::option::of(prop_oneof![Just(Tag::Any), vec(etags(), 0..3).prop_map(Tag::OneOf)]);
+    let tag = || {
+        proptest::option::of(prop_oneof![
+            Just(Tag::Any),
+            vec(etags(), 0..3).prop_map(Tag::OneOf)
+        ])
+    };
     let if_range = proptest::option::of(prop_oneof![
         etags().prop_map(IfRange::Is),
         any::<i64>().prop_map(IfRange::Date)
     ]);
-    (range, tag(), tag(), any::<Option<i64>>(), any::<Option<i64>>(), if_range).prop_map(
-        |(range, matches, none_matches, modified_since, unmodified_since, if_range)| Read {
-            range,
-            conditions: Conditions { matches, none_matches, modified_since, unmodified_since },
-            if_range,
-        },
+    (
+        range,
+        tag(),
+        tag(),
+        any::<Option<i64>>(),
+        any::<Option<i64>>(),
+        if_range,
     )
+        .prop_map(
+            |(range, matches, none_matches, modified_since, unmodified_since, if_range)| Read {
+                range,
+                conditions: Conditions {
+                    matches,
+                    none_matches,
+                    modified_since,
+                    unmodified_since,
+                },
+                if_range,
+            },
+        )
 }
 
 fn contents() -> impl Strategy<Value = Content> {
@@ -58,7 +78,13 @@ fn contents() -> impl Strategy<Value = Content> {
         Just(TransferMode::Push),
         vec(remotes(), 0..4).prop_map(TransferMode::Pull)
     ];
-    (any::<u64>(), any::<[u8; 32]>(), any::<Option<[u8; 16]>>(), proptest::option::of(checksums()), mode)
+    (
+        any::<u64>(),
+        any::<[u8; 32]>(),
+        any::<Option<[u8; 16]>>(),
+        proptest::option::of(checksums()),
+        mode,
+    )
         .prop_map(|(size, digest, md5, checksum, mode)| Content {
             size,
             digest,
@@ -79,19 +105,32 @@ fn preconditions() -> impl Strategy<Value = Precondition> {
 }
 
 fn parts() -> impl Strategy<Value = Vec<NamedPart>> {
-    let part = (any::<u32>(), etags(), proptest::option::of(checksums()))
-        .prop_map(|(number, etag, checksum)| NamedPart { number, etag, checksum });
+    let part = (any::<u32>(), etags(), proptest::option::of(checksums())).prop_map(
+        |(number, etag, checksum)| NamedPart {
+            number,
+            etag,
+            checksum,
+        },
+    );
     vec(part, 0..5)
 }
 
 fn operations() -> impl Strategy<Value = Operation> {
-    let from =
-        prop_oneof![Just(From::Start), ".{0,20}".prop_map(From::After), ".{0,20}".prop_map(From::Token)];
+    let from = prop_oneof![
+        Just(From::Start),
+        ".{0,20}".prop_map(From::After),
+        ".{0,20}".prop_map(From::Token)
+    ];
     prop_oneof![
         reads().prop_map(Operation::Head),
-        (reads(), proptest::option::of(remotes())).prop_map(|(read, into)| Operation::Get { read, into }),
+        (reads(), proptest::option::of(remotes()))
+            .prop_map(|(read, into)| Operation::Get { read, into }),
         (headers(), preconditions(), contents()).prop_map(|(headers, precondition, content)| {
-            Operation::Put { headers, precondition, content }
+            Operation::Put {
+                headers,
+                precondition,
+                content,
+            }
         }),
         preconditions().prop_map(|precondition| Operation::Delete { precondition }),
         (".{0,9}", ".{0,3}", from, any::<u64>(), any::<u32>()).prop_map(
@@ -107,12 +146,21 @@ fn operations() -> impl Strategy<Value = Operation> {
             headers,
             checksum: Some((ChecksumKind::Crc32, true))
         }),
-        (".{0,30}", any::<u32>(), contents()).prop_map(|(upload, number, content)| Operation::UploadPart {
-            upload,
-            number,
-            content
+        (".{0,30}", any::<u32>(), contents()).prop_map(|(upload, number, content)| {
+            Operation::UploadPart {
+                upload,
+                number,
+                content,
+            }
         }),
-        (".{0,30}", any::<u32>(), parts(), preconditions(), any::<Option<bool>>(), any::<Option<u64>>())
+        (
+            ".{0,30}",
+            any::<u32>(),
+            parts(),
+            preconditions(),
+            any::<Option<bool>>(),
+            any::<Option<u64>>()
+        )
             .prop_map(|(upload, count, parts, precondition, full_object, size)| {
                 Operation::CompleteUpload {
                     upload,
@@ -132,20 +180,34 @@ fn to_gateway() -> impl Strategy<Value = ToGateway> {
     let names = (".{0,20}", ".{0,20}", proptest::option::of(".{0,9}"));
     let customer_key = proptest::option::of(any::<u8>());
     prop_oneof![
-        (any::<u32>(), names.boxed(), operations().boxed(), customer_key).prop_map(
-            |(id, (bucket, key, expected_owner), operation, customer_key)| {
-                let request = Request { bucket, key, expected_owner, operation };
-                match customer_key {
-                    Some(byte) => {
-                        ToGateway::RequestWithKey { id, request, key: super::CustomerKey([byte; 32]) }
+        (
+            any::<u32>(),
+            names.boxed(),
+            operations().boxed(),
+            customer_key
+        )
+            .prop_map(
+                |(id, (bucket, key, expected_owner), operation, customer_key)| {
+                    let request = Request {
+                        bucket,
+                        key,
+                        expected_owner,
+                        operation,
+                    };
+                    match customer_key {
+                        Some(byte) => ToGateway::RequestWithKey {
+                            id,
+                            request,
+                            key: super::CustomerKey([byte; 32]),
+                        },
+                        None => ToGateway::Request { id, request },
                     }
-                    None => ToGateway::Request { id, request },
                 }
-            }
-        ),
+            ),
         (any::<u32>(), any::<u32>()).prop_map(|(id, chunk)| ToGateway::Written { id, chunk }),
         (any::<u32>(), parts()).prop_map(|(id, parts)| ToGateway::MoreParts { id, parts }),
-        (any::<u32>(), any::<u32>()).prop_map(|(id, messages)| ToGateway::MoreEntries { id, messages }),
+        (any::<u32>(), any::<u32>())
+            .prop_map(|(id, messages)| ToGateway::MoreEntries { id, messages }),
     ]
 }
 
@@ -156,23 +218,37 @@ fn to_client() -> impl Strategy<Value = ToClient> {
         retry: Retry::OutcomeUnknown,
     });
     let error = error.boxed();
-    let object = (any::<u64>(), etags(), any::<u64>(), headers(), vec(checksums(), 0..3)).prop_map(
-        |(size, etag, modified_ms, headers, checksums)| ObjectInfo {
+    let object = (
+        any::<u64>(),
+        etags(),
+        any::<u64>(),
+        headers(),
+        vec(checksums(), 0..3),
+    )
+        .prop_map(|(size, etag, modified_ms, headers, checksums)| ObjectInfo {
             size,
             etag,
             modified_ms,
             headers,
             checksums,
             parts: None,
-        },
-    );
+        });
     let object = object.boxed();
     let response = prop_oneof![
-        (object.clone(), any::<(u64, u64)>()).prop_map(|(object, range)| Response::Object { object, range }),
-        (object.clone(), any::<(u64, u64)>(), any::<[u8; 32]>())
-            .prop_map(|(object, range, digest)| { Response::Read { object, range, digest } }),
+        (object.clone(), any::<(u64, u64)>())
+            .prop_map(|(object, range)| Response::Object { object, range }),
+        (object.clone(), any::<(u64, u64)>(), any::<[u8; 32]>()).prop_map(
+            |(object, range, digest)| {
+                Response::Read {
+                    object,
+                    range,
+                    digest,
+                }
+            }
+        ),
         object.prop_map(|object| Response::NotModified { object }),
-        (etags(), vec(checksums(), 0..3)).prop_map(|(etag, checksums)| Response::Stored { etag, checksums }),
+        (etags(), vec(checksums(), 0..3))
+            .prop_map(|(etag, checksums)| Response::Stored { etag, checksums }),
         Just(Response::Deleted),
         (any::<u64>(), proptest::option::of(".{0,20}"))
             .prop_map(|(entries, next)| Response::Listed { entries, next }),
@@ -183,24 +259,37 @@ fn to_client() -> impl Strategy<Value = ToClient> {
             .prop_map(|(version, is_marker)| Response::VersionDeleted { version, is_marker }),
     ];
     let result = prop_oneof![response.prop_map(Ok), error.clone().prop_map(Err)];
-    let slot = (any::<u16>(), remotes()).prop_map(|(index, remote)| Slot { index, remote }).boxed();
+    let slot = (any::<u16>(), remotes())
+        .prop_map(|(index, remote)| Slot { index, remote })
+        .boxed();
     prop_oneof![
-        (vec(slot.clone(), 0..5), any::<u32>(), ".{0,5}").prop_map(|(slots, requests_max, carrier)| {
-            ToClient::Welcome(Welcome { slots, requests_max, carrier })
-        }),
-        (any::<u32>(), any::<u32>(), remotes()).prop_map(|(id, chunk, remote)| ToClient::WriteHere {
+        (vec(slot.clone(), 0..5), any::<u32>(), ".{0,5}").prop_map(
+            |(slots, requests_max, carrier)| {
+                ToClient::Welcome(Welcome {
+                    slots,
+                    requests_max,
+                    carrier,
+                })
+            }
+        ),
+        (any::<u32>(), any::<u32>(), remotes())
+            .prop_map(|(id, chunk, remote)| ToClient::WriteHere { id, chunk, remote }),
+        (any::<u32>(), ".{0,20}").prop_map(|(id, prefix)| ToClient::Entries {
             id,
-            chunk,
-            remote
+            entries: vec![Entry::CommonPrefix(prefix)]
         }),
-        (any::<u32>(), ".{0,20}")
-            .prop_map(|(id, prefix)| ToClient::Entries { id, entries: vec![Entry::CommonPrefix(prefix)] }),
         (any::<u32>(), ".{0,20}").prop_map(|(id, prefix)| ToClient::Versions {
             id,
             entries: vec![VersionEntry::CommonPrefix(prefix)]
         }),
-        (any::<u32>(), proptest::option::of(slot), ".{0,5}", result)
-            .prop_map(|(id, slot, fabric, result)| ToClient::Reply { id, slot, fabric, result }),
+        (any::<u32>(), proptest::option::of(slot), ".{0,5}", result).prop_map(
+            |(id, slot, fabric, result)| ToClient::Reply {
+                id,
+                slot,
+                fabric,
+                result
+            }
+        ),
         error.prop_map(ToClient::Closing),
     ]
 }
@@ -266,10 +355,26 @@ proptest! {
 #[test]
 fn opener_accepts_each_frame_once() {
     let mut opener = Opener::new([7; 32]);
-    let frames: Vec<Vec<u8>> = (0..3).map(|number| framed([7; 32], number, b"hello")).collect();
+    let frames: Vec<Vec<u8>> = (0..3)
+        .map(|number| framed([7; 32], number, b"hello"))
+        .collect();
     assert!(opener.open(&frames[0]).is_ok());
-    assert_eq!(opener.open(&frames[0]), Err(FrameError::Sequence { found: 0, expected: 1 }), "a replay");
-    assert_eq!(opener.open(&frames[2]), Err(FrameError::Sequence { found: 2, expected: 1 }), "a reordering");
+    assert_eq!(
+        opener.open(&frames[0]),
+        Err(FrameError::Sequence {
+            found: 0,
+            expected: 1
+        }),
+        "a replay"
+    );
+    assert_eq!(
+        opener.open(&frames[2]),
+        Err(FrameError::Sequence {
+            found: 2,
+            expected: 1
+        }),
+        "a reordering"
+    );
     assert!(opener.open(&frames[1]).is_ok());
     assert!(
         opener.open(&framed([8; 32], 2, b"hello")).is_err(),
@@ -279,21 +384,42 @@ fn opener_accepts_each_frame_once() {
 
 #[test]
 fn dates_match_the_calendar() {
-    for (date, day) in [("19700101", 0), ("20000229", 11_016), ("20261128", 20_785), ("20240301", 19_783)] {
-        assert_eq!((day_number(date), format_date(day)), (Some(day), date.to_owned()));
+    for (date, day) in [
+        ("19700101", 0),
+        ("20000229", 11_016),
+        ("20261128", 20_785),
+        ("20240301", 19_783),
+    ] {
+        assert_eq!(
+            (day_number(date), format_date(day)),
+            (Some(day), date.to_owned())
+        );
     }
-    for bad in ["", "2026112", "20261301", "20260132", "2026-1-1", "202611281"] {
+    for bad in [
+        "",
+        "2026112",
+        "20261301",
+        "20260132",
+        "2026-1-1",
+        "202611281",
+    ] {
         assert_eq!(day_number(bad), None, "{bad}");
     }
 }
 
 #[test]
 fn signing_key_matches_aws_example() {
-    // The secret and the date of the example in the AWS General Reference, for the service s3; computed with Python's hmac.
-    let key = SigningKey::derive("wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY", "20150830", "us-east-1");
+    // The secret and the date of the example in the AWS General Reference, for the service s3;
+    // computed with Python's hmac.
+    let key = SigningKey::derive(
+        "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY",
+        "20150830",
+        "us-east-1",
+    );
     let expected = [
-        0x32, 0xf7, 0x80, 0x51, 0xdc, 0xde, 0x24, 0xc5, 0x52, 0x81, 0x1d, 0x65, 0x4f, 0x4a, 0x76, 0x91, 0x12,
-        0xbb, 0x83, 0x4b, 0x03, 0x97, 0x5c, 0xdd, 0x6b, 0x1f, 0xd7, 0xd1, 0x62, 0x48, 0xc2, 0x69,
+        0x32, 0xf7, 0x80, 0x51, 0xdc, 0xde, 0x24, 0xc5, 0x52, 0x81, 0x1d, 0x65, 0x4f, 0x4a, 0x76,
+        0x91, 0x12, 0xbb, 0x83, 0x4b, 0x03, 0x97, 0x5c, 0xdd, 0x6b, 0x1f, 0xd7, 0xd1, 0x62, 0x48,
+        0xc2, 0x69,
     ];
     assert_eq!(key.expose(), expected);
 }
@@ -302,31 +428,64 @@ fn signing_key_matches_aws_example() {
 fn proofs_match_only_for_identical_inputs() {
     let names = ("alice", "20261128", "us-east-1");
     let (client, gateway) = (Greeting::new([1; 32]), Greeting::new([2; 32]));
-    let derive =
-        |secret: &str, client: &Greeting, gateway: &Greeting, carrier: u8, names: (&str, &str, &str)| {
-            Secrets::new(SigningKey::derive(secret, names.1, names.2), client, gateway, carrier, names)
-        };
+    let derive = |secret: &str,
+                  client: &Greeting,
+                  gateway: &Greeting,
+                  carrier: u8,
+                  names: (&str, &str, &str)| {
+        Secrets::new(
+            SigningKey::derive(secret, names.1, names.2),
+            client,
+            gateway,
+            carrier,
+            names,
+        )
+    };
     let client_side = derive("secret", &client, &gateway, 1, names);
     let gateway_side = derive("secret", &client, &gateway, 1, names);
     assert!(
         gateway_side.verify_client_proof(client_side.client_proof())
             && client_side.verify_gateway_proof(gateway_side.gateway_proof())
     );
-    assert_eq!(client_side.session_keys().to_client, gateway_side.session_keys().to_client);
-    assert_ne!(client_side.session_keys().to_client, client_side.session_keys().to_gateway);
-    assert!(!gateway_side.verify_client_proof(gateway_side.gateway_proof()), "a reflection");
+    assert_eq!(
+        client_side.session_keys().to_client,
+        gateway_side.session_keys().to_client
+    );
+    assert_ne!(
+        client_side.session_keys().to_client,
+        client_side.session_keys().to_gateway
+    );
+    assert!(
+        !gateway_side.verify_client_proof(gateway_side.gateway_proof()),
+        "a reflection"
+    );
     for other in [
         derive("Secret", &client, &gateway, 1, names),
         derive("secret", &gateway, &client, 1, names),
         derive("secret", &client, &gateway, 2, names),
-        derive("secret", &client, &gateway, 1, ("alic", "e20261128", "us-east-1")),
-        derive("secret", &client, &gateway, 1, ("alice", "20261129", "us-east-1")),
+        derive(
+            "secret",
+            &client,
+            &gateway,
+            1,
+            ("alic", "e20261128", "us-east-1"),
+        ),
+        derive(
+            "secret",
+            &client,
+            &gateway,
+            1,
+            ("alice", "20261129", "us-east-1"),
+        ),
         derive("secret", &client, &Greeting::new([3; 32]), 1, names),
     ] {
         assert!(!gateway_side.verify_client_proof(other.client_proof()));
     }
     assert_eq!(Greeting::decode(&client.encode()), Ok(client));
-    assert_eq!(["shm", "tcp", "verbs", "x"].map(transport_code), [1, 2, 3, 0]);
+    assert_eq!(
+        ["shm", "tcp", "verbs", "x"].map(transport_code),
+        [1, 2, 3, 0]
+    );
 }
 
 #[test]
@@ -334,17 +493,39 @@ fn login_is_bound_to_its_encrypted_connection() {
     let greeting = |can_encrypt| Greeting::new([1; 32]).with_encryption(can_encrypt);
     assert!(greeting(true).can_encrypt() && !greeting(false).can_encrypt());
     let proof = |can_encrypt, binding| {
-        let (key, names) = (SigningKey::derive("secret", "20261224", "here"), ("user", "20261224", "here"));
+        let (key, names) = (
+            SigningKey::derive("secret", "20261224", "here"),
+            ("user", "20261224", "here"),
+        );
         let carrier = TransportBinding::new("tcp", binding, false, &greeting(can_encrypt)).unwrap();
-        Secrets::new(key, &greeting(can_encrypt), &Greeting::new([2; 32]), carrier, names).client_proof()
+        Secrets::new(
+            key,
+            &greeting(can_encrypt),
+            &Greeting::new([2; 32]),
+            carrier,
+            names,
+        )
+        .client_proof()
     };
-    let all = [proof(true, None), proof(false, None), proof(true, Some([1; 32])), proof(true, Some([2; 32]))];
-    assert!((1..4).all(|at| !all[..at].contains(&all[at])), "the proofs must all differ");
+    let all = [
+        proof(true, None),
+        proof(false, None),
+        proof(true, Some([1; 32])),
+        proof(true, Some([2; 32])),
+    ];
+    assert!(
+        (1..4).all(|at| !all[..at].contains(&all[at])),
+        "the proofs must all differ"
+    );
     let is_accepted = |requested, can_encrypt| {
         TransportBinding::new("tcp", None, requested, &greeting(can_encrypt)).is_some()
     };
     assert_eq!(
-        [is_accepted(true, true), is_accepted(true, false), is_accepted(false, true)],
+        [
+            is_accepted(true, true),
+            is_accepted(true, false),
+            is_accepted(false, true)
+        ],
         [false, true, true]
     );
 }

@@ -1,4 +1,5 @@
-//! Computes the native protocol's test vectors from the inputs given in docs/PROTOCOL.md, and compares them with the document.
+//! Computes the native protocol's test vectors from the inputs given in docs/PROTOCOL.md, and
+//! compares them with the document.
 #![cfg(test)]
 
 use super::document::{assert_documented, vector};
@@ -16,12 +17,19 @@ const CRC64: [u8; 8] = 0x4bb2_40fd_7722_0188_u64.to_be_bytes();
 fn secrets() -> (Greeting, Greeting, Secrets) {
     let (client, gateway) = (Greeting::new([3; 32]), Greeting::new([4; 32]));
     let key = SigningKey::derive(SECRET, NAMES.1, NAMES.2);
-    (client, gateway, Secrets::new(key, &client, &gateway, TCP, NAMES))
+    (
+        client,
+        gateway,
+        Secrets::new(key, &client, &gateway, TCP, NAMES),
+    )
 }
 
 fn slot(index: u16) -> Slot {
-    let remote =
-        Remote { address: (1 << 32) + u64::from(index) * 65_536, bytes: 65_536, key: 0x0123_4567_89ab_cdef };
+    let remote = Remote {
+        address: (1 << 32) + u64::from(index) * 65_536,
+        bytes: 65_536,
+        key: 0x0123_4567_89ab_cdef,
+    };
     Slot { index, remote }
 }
 
@@ -44,30 +52,73 @@ fn put() -> ToGateway {
 
 fn get() -> ToGateway {
     let conditions = Conditions {
-        matches: Some(Tag::OneOf(vec![ETag { md5: MD5, parts: None }])),
+        matches: Some(Tag::OneOf(vec![ETag {
+            md5: MD5,
+            parts: None,
+        }])),
         none_matches: None,
         modified_since: Some(-1),
         unmodified_since: Some(1_800_000_000),
     };
-    let read = Read { range: Range::From(2, Some(6)), conditions, if_range: None };
-    let into = Some(Remote { address: (1 << 32) + 4096, bytes: 4, key: 0xfeed });
+    let read = Read {
+        range: Range::From(2, Some(6)),
+        conditions,
+        if_range: None,
+    };
+    let into = Some(Remote {
+        address: (1 << 32) + 4096,
+        bytes: 4,
+        key: 0xfeed,
+    });
     request(2, Operation::Get { read, into })
 }
 
 fn request(id: u32, operation: Operation) -> ToGateway {
     let (bucket, key) = ("bucket".to_owned(), "key".to_owned());
-    ToGateway::Request { id, request: Request { bucket, key, expected_owner: None, operation } }
+    ToGateway::Request {
+        id,
+        request: Request {
+            bucket,
+            key,
+            expected_owner: None,
+            operation,
+        },
+    }
 }
 
 fn stored() -> ToClient {
-    let checksum = Checksum { kind: ChecksumKind::Crc64Nvme, value: CRC64.to_vec(), parts: None };
-    let response = Response::Stored { etag: ETag { md5: MD5, parts: None }, checksums: vec![checksum] };
-    ToClient::Reply { id: 1, slot: Some(slot(1)), fabric: "shm".to_owned(), result: Ok(response) }
+    let checksum = Checksum {
+        kind: ChecksumKind::Crc64Nvme,
+        value: CRC64.to_vec(),
+        parts: None,
+    };
+    let response = Response::Stored {
+        etag: ETag {
+            md5: MD5,
+            parts: None,
+        },
+        checksums: vec![checksum],
+    };
+    ToClient::Reply {
+        id: 1,
+        slot: Some(slot(1)),
+        fabric: "shm".to_owned(),
+        result: Ok(response),
+    }
 }
 
 fn rejected() -> ToClient {
-    let error = Refusal { code: "SlowDown".to_owned(), message: "Later.".to_owned(), retry: Retry::Later };
-    ToClient::Reply { id: 2, slot: None, fabric: String::new(), result: Err(error) }
+    let error = Refusal {
+        code: "SlowDown".to_owned(),
+        message: "Later.".to_owned(),
+        retry: Retry::Later,
+    };
+    ToClient::Reply {
+        id: 2,
+        slot: None,
+        fabric: String::new(),
+        result: Err(error),
+    }
 }
 
 /// Seals consecutive messages of one direction.
@@ -86,19 +137,30 @@ fn login_matches_documented_vectors() {
     let (client, gateway, secrets) = secrets();
     let (access_key, date, region) = NAMES;
     let (access_key, date, region) = (access_key.to_owned(), date.to_owned(), region.to_owned());
-    let login = Login { access_key, date, region, proof: secrets.client_proof() };
+    let login = Login {
+        access_key,
+        date,
+        region,
+        proof: secrets.client_proof(),
+    };
     let keys = secrets.session_keys();
     assert_documented(&[
         ("client's greeting", &client.encode()),
         ("gateway's greeting", &gateway.encode()),
-        ("signing key", &SigningKey::derive(SECRET, NAMES.1, NAMES.2).expose()),
+        (
+            "signing key",
+            &SigningKey::derive(SECRET, NAMES.1, NAMES.2).expose(),
+        ),
         ("login transcript", &secrets.transcript()),
         ("client proof", &secrets.client_proof()),
         ("gateway proof", &secrets.gateway_proof()),
         ("client to gateway", &keys.to_gateway),
         ("gateway to client", &keys.to_client),
         ("Login", &login.to_bytes()),
-        ("LoginAnswer", &LoginResponse::Accepted(secrets.gateway_proof()).to_bytes()),
+        (
+            "LoginAnswer",
+            &LoginResponse::Accepted(secrets.gateway_proof()).to_bytes(),
+        ),
     ]);
 }
 
@@ -107,7 +169,8 @@ fn encrypted_login_matches_documented_vectors() {
     let greeting = |nonce| Greeting::new([nonce; 32]).with_encryption(true);
     let (client, gateway) = (greeting(3), greeting(4));
     let digits = vector("binding");
-    let binding = std::array::from_fn(|at| u8::from_str_radix(&digits[2 * at..2 * at + 2], 16).unwrap());
+    let binding =
+        std::array::from_fn(|at| u8::from_str_radix(&digits[2 * at..2 * at + 2], 16).unwrap());
     let carrier = TransportBinding::new("tcp", Some(binding), true, &gateway).unwrap();
     let key = SigningKey::derive(SECRET, NAMES.1, NAMES.2);
     let secrets = Secrets::new(key, &client, &gateway, carrier, NAMES);
@@ -130,7 +193,14 @@ fn messages_and_frames_match_documented_vectors() {
         requests_max: REQUESTS_MAX as u32,
         carrier: "tcp".to_owned(),
     });
-    let to_client = frames(keys.to_client, &[welcome.to_bytes(), stored().to_bytes(), rejected().to_bytes()]);
+    let to_client = frames(
+        keys.to_client,
+        &[
+            welcome.to_bytes(),
+            stored().to_bytes(),
+            rejected().to_bytes(),
+        ],
+    );
     assert_documented(&[
         ("Put", &put),
         ("bytes of the slot", &in_slot),

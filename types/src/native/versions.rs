@@ -1,6 +1,8 @@
-//! The version selector of a request, appended to the bucket name as in a URL: `photos?versions`, `photos?versionId=…`.
+//! The version selector of a request, appended to the bucket name as in a URL: `photos?versions`,
+//! `photos?versionId=…`.
 //!
-//! This form is not a valid bucket name, so a gateway without versioning responds with `InvalidBucketName` and keeps the connection open.
+//! This form is not a valid bucket name, so a gateway without versioning responds with
+//! `InvalidBucketName` and keeps the connection open.
 
 const VERSIONS_QUERY: &str = "versions";
 const VERSION_ID_QUERY: &str = "versionId=";
@@ -11,7 +13,8 @@ pub enum VersionSelector<'a> {
     /// The current version.
     #[default]
     None,
-    /// The current version, with version ids in the responses to writes. A listing returns all versions.
+    /// The current version, with version ids in the responses to writes. A listing returns all
+    /// versions.
     Report,
     /// The version with this id.
     Id(&'a str),
@@ -27,13 +30,17 @@ impl<'a> VersionSelector<'a> {
         }
     }
 
-    /// Splits a bucket field into the name and the selector. An unknown suffix stays in the name, which makes it invalid.
+    /// Splits a bucket field into the name and the selector. An unknown suffix stays in the name,
+    /// which makes it invalid.
     pub fn split(bucket: &'a str) -> (&'a str, Self) {
         let query = |(name, query): (&'a str, &'a str)| match query.strip_prefix(VERSION_ID_QUERY) {
             Some(id) => Some((name, Self::Id(id))),
             None => (query == VERSIONS_QUERY).then_some((name, Self::Report)),
         };
-        bucket.split_once('?').and_then(query).unwrap_or((bucket, Self::None))
+        bucket
+            .split_once('?')
+            .and_then(query)
+            .unwrap_or((bucket, Self::None))
     }
 }
 
@@ -49,8 +56,14 @@ mod tests {
             VersionSelector::Id("null"),
             VersionSelector::Id(""),
         ] {
-            assert_eq!(VersionSelector::split(&versions.append_to("photos")), ("photos", versions));
+            assert_eq!(
+                VersionSelector::split(&versions.append_to("photos")),
+                ("photos", versions)
+            );
         }
-        assert_eq!(VersionSelector::split("photos?versioning"), ("photos?versioning", VersionSelector::None));
+        assert_eq!(
+            VersionSelector::split("photos?versioning"),
+            ("photos?versioning", VersionSelector::None)
+        );
     }
 }

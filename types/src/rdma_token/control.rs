@@ -11,7 +11,9 @@
 use super::headers::{
     COOKIE, MR_ADDR, MR_RKEY, OFFSET, OP, PROTOCOL, PSN, QPN, REPLY, SESSION, SIZE, TARGET, TOKEN,
 };
-use super::{HIPOBJ_RC_V2, Psn, QueuePairToken, SessionId, Token, TokenError, Transport, parse_hex};
+use super::{
+    HIPOBJ_RC_V2, Psn, QueuePairToken, SessionId, Token, TokenError, Transport, parse_hex,
+};
 use thiserror::Error;
 
 /// Longest transfer of `hipobj-rc-v2`, bytes.
@@ -36,7 +38,9 @@ pub enum ControlError {
     #[error(transparent)]
     Token(#[from] TokenError),
     /// The queue pair does not use RC transport.
-    #[error("the queue pair uses DC transport, but only reliable connections (RC) are supported here")]
+    #[error(
+        "the queue pair uses DC transport, but only reliable connections (RC) are supported here"
+    )]
     NotReliable,
 }
 
@@ -53,7 +57,9 @@ pub trait HeaderLookup {
 
 impl HeaderLookup for [(&str, String)] {
     fn header(&self, name: &str) -> Option<&str> {
-        self.iter().find(|(known, _)| *known == name).map(|(_, value)| value.as_str())
+        self.iter()
+            .find(|(known, _)| *known == name)
+            .map(|(_, value)| value.as_str())
     }
 }
 
@@ -67,11 +73,17 @@ pub struct Connect {
 
 impl Connect {
     pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
-        Ok(Self { queue_pair: rc_queue_pair(headers)?, psn: headers.required(PSN)?.parse()? })
+        Ok(Self {
+            queue_pair: rc_queue_pair(headers)?,
+            psn: headers.required(PSN)?.parse()?,
+        })
     }
 
     pub fn to_headers(&self) -> HeaderList {
-        vec![(TOKEN, self.queue_pair.to_string()), (PSN, self.psn.to_string())]
+        vec![
+            (TOKEN, self.queue_pair.to_string()),
+            (PSN, self.psn.to_string()),
+        ]
     }
 }
 
@@ -89,10 +101,21 @@ pub struct Connected {
 impl Connected {
     pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
         let reply = headers.required(REPLY)?.strip_prefix("200:");
-        let queue_pair =
-            reply.ok_or(ControlError::Malformed(REPLY, "'200:' followed by a queue pair"))?.parse()?;
-        let (session, psn) = (headers.required(SESSION)?.parse()?, headers.required(PSN)?.parse()?);
-        Ok(Self { session, queue_pair, psn })
+        let queue_pair = reply
+            .ok_or(ControlError::Malformed(
+                REPLY,
+                "'200:' followed by a queue pair",
+            ))?
+            .parse()?;
+        let (session, psn) = (
+            headers.required(SESSION)?.parse()?,
+            headers.required(PSN)?.parse()?,
+        );
+        Ok(Self {
+            session,
+            queue_pair,
+            psn,
+        })
     }
 
     pub fn to_headers(&self) -> HeaderList {
@@ -153,8 +176,12 @@ impl Prepare {
         if !target.starts_with('/') {
             return Err(ControlError::Malformed(TARGET, "/BUCKET/KEY"));
         }
-        let bytes = decimal(headers.required(SIZE)?).filter(|bytes| (1..=HIPOBJ_BYTES_MAX).contains(bytes));
-        let bytes = bytes.ok_or(ControlError::Malformed(SIZE, "a number from 1 to 2147483647"))?;
+        let bytes =
+            decimal(headers.required(SIZE)?).filter(|bytes| (1..=HIPOBJ_BYTES_MAX).contains(bytes));
+        let bytes = bytes.ok_or(ControlError::Malformed(
+            SIZE,
+            "a number from 1 to 2147483647",
+        ))?;
         let offset = headers.header(OFFSET).map_or(Some(0), decimal);
         let offset = offset.filter(|offset| offset.checked_add(bytes).is_some());
         Ok(Self {
@@ -202,9 +229,9 @@ impl Ready {
         check_hipobj_protocol(headers)?;
         let number = |name, digits: usize, expected| match headers.header(name) {
             None => Ok(None),
-            Some(text) => {
-                parse_hex(text, 1..=digits).map(Some).ok_or(ControlError::Malformed(name, expected))
-            }
+            Some(text) => parse_hex(text, 1..=digits)
+                .map(Some)
+                .ok_or(ControlError::Malformed(name, expected)),
         };
         let narrow = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
         Ok(Self {
@@ -226,7 +253,10 @@ impl Ready {
             (MR_ADDR, format!("{:x}", self.address)),
             (MR_RKEY, format!("{:x}", self.key)),
         ];
-        headers.extend(self.queue_pair.map(|queue_pair| (QPN, format!("{queue_pair:x}"))));
+        headers.extend(
+            self.queue_pair
+                .map(|queue_pair| (QPN, format!("{queue_pair:x}"))),
+        );
         headers
     }
 }
@@ -238,21 +268,31 @@ pub fn session(headers: &(impl HeaderLookup + ?Sized)) -> Result<SessionId, Cont
 
 /// Checks that the request uses `hipobj-rc-v2`.
 pub fn check_hipobj_protocol(headers: &(impl HeaderLookup + ?Sized)) -> Result<(), ControlError> {
-    if headers.header(PROTOCOL) == Some(HIPOBJ_RC_V2) { Ok(()) } else { Err(ControlError::Protocol) }
+    if headers.header(PROTOCOL) == Some(HIPOBJ_RC_V2) {
+        Ok(())
+    } else {
+        Err(ControlError::Protocol)
+    }
 }
 
 fn rc_queue_pair(headers: &(impl HeaderLookup + ?Sized)) -> Result<QueuePairToken, ControlError> {
     match headers.required(TOKEN)?.parse::<Token>()? {
-        Token::QueuePair(queue_pair, _) if queue_pair.transport == Transport::Rc || queue_pair.is_blank() => {
+        Token::QueuePair(queue_pair, _)
+            if queue_pair.transport == Transport::Rc || queue_pair.is_blank() =>
+        {
             Ok(queue_pair)
         }
         Token::QueuePair(..) | Token::Dc(_) | Token::Fabric(_) => Err(ControlError::NotReliable),
-        Token::Rc(_) => Err(ControlError::Malformed(TOKEN, "a queue pair of 88 hexadecimal digits")),
+        Token::Rc(_) => Err(ControlError::Malformed(
+            TOKEN,
+            "a queue pair of 88 hexadecimal digits",
+        )),
     }
 }
 
 fn cookie(headers: &(impl HeaderLookup + ?Sized)) -> Result<u32, ControlError> {
-    let number = parse_hex(headers.required(COOKIE)?, 8..=8).and_then(|number| u32::try_from(number).ok());
+    let number =
+        parse_hex(headers.required(COOKIE)?, 8..=8).and_then(|number| u32::try_from(number).ok());
     number.ok_or(ControlError::Malformed(COOKIE, "8 hexadecimal digits"))
 }
 

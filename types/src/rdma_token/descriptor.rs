@@ -12,7 +12,8 @@ use super::{Hexadecimal, SessionId, TokenError, parse_hex, parse_hex_bytes};
 use std::fmt;
 use std::str::FromStr;
 
-/// A client's memory, and the dynamically connected (DC) target through which it is reached. Only one vendor's devices support DC.
+/// A client's memory, and the dynamically connected (DC) target through which it is reached. Only
+/// one vendor's devices support DC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DcDescriptor {
     pub address: u64,
@@ -30,12 +31,15 @@ pub struct DcDescriptor {
 }
 
 impl DcDescriptor {
-    /// Returns the address and length of the request's buffer, or `None` if it is empty or overflows. An appended buffer is used only if it lies within the registration that the other fields describe.
+    /// Returns the address and length of the request's buffer, or `None` if it is empty or
+    /// overflows. An appended buffer is used only if it lies within the registration that the other
+    /// fields describe.
     pub fn buffer(&self) -> Option<(u64, u64)> {
         let all = (self.address, u64::from(self.bytes));
         let end = |(address, bytes): (u64, u64)| address.checked_add(bytes.checked_sub(1)?);
-        let is_part =
-            |part: &(u64, u64)| part.0 >= all.0 && end(*part).is_some_and(|last| Some(last) <= end(all));
+        let is_part = |part: &(u64, u64)| {
+            part.0 >= all.0 && end(*part).is_some_and(|last| Some(last) <= end(all))
+        };
         let part = self.appended.filter(is_part).unwrap_or(all);
         end(part).map(|_| part)
     }
@@ -72,24 +76,53 @@ impl FromStr for DcDescriptor {
             (Some(address), Some(bytes), None) => {
                 let number = |text| parse_hex(text, 16..=16);
                 let pair = number(address).zip(number(bytes));
-                Some(pair.ok_or(TokenError::Field("appended buffer", "two fields of 16 hexadecimal digits"))?)
+                Some(pair.ok_or(TokenError::Field(
+                    "appended buffer",
+                    "two fields of 16 hexadecimal digits",
+                ))?)
             }
-            _ => return Err(TokenError::Field("appended buffer", "two fields of 16 hexadecimal digits")),
+            _ => {
+                return Err(TokenError::Field(
+                    "appended buffer",
+                    "two fields of 16 hexadecimal digits",
+                ));
+            }
         };
         let narrow = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
         let (bytes, key, target) = (narrow(bytes), narrow(key), narrow(target));
         let lid = u16::try_from(lid).unwrap_or(u16::MAX);
-        Ok(Self { address, bytes, key, lid, target, gid: has_gid.then_some(gid), appended })
+        Ok(Self {
+            address,
+            bytes,
+            key,
+            lid,
+            target,
+            gid: has_gid.then_some(gid),
+            appended,
+        })
     }
 }
 
 impl fmt::Display for DcDescriptor {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { address, bytes, key, lid, target, gid, appended } = self;
+        let Self {
+            address,
+            bytes,
+            key,
+            lid,
+            target,
+            gid,
+            appended,
+        } = self;
         let has_gid = u8::from(gid.is_some());
-        write!(out, "{address:016x}:{bytes:08x}:{key:08x}:{lid:04x}:{target:06x}:{has_gid}:")?;
+        write!(
+            out,
+            "{address:016x}:{bytes:08x}:{key:08x}:{lid:04x}:{target:06x}:{has_gid}:"
+        )?;
         Hexadecimal(&gid.unwrap_or_default()).fmt(out)?;
-        appended.map_or(Ok(()), |(address, bytes)| write!(out, ":{address:016x}:{bytes:016x}"))
+        appended.map_or(Ok(()), |(address, bytes)| {
+            write!(out, ":{address:016x}:{bytes:016x}")
+        })
     }
 }
 
@@ -122,18 +155,31 @@ impl FromStr for RcToken {
         let bytes = number("size", 16, "1 to 16 hexadecimal digits")?;
         let key = number("rkey", 8, "1 to 8 hexadecimal digits")?;
         if fields.next().is_some() {
-            return Err(TokenError::Form { characters: text.len() + 3, fields: text.split(':').count() + 1 });
+            return Err(TokenError::Form {
+                characters: text.len() + 3,
+                fields: text.split(':').count() + 1,
+            });
         }
         if bytes == 0 || address.checked_add(bytes - 1).is_none() {
             return Err(TokenError::Range);
         }
-        Ok(Self { session, address, bytes, key: u32::try_from(key).unwrap_or(u32::MAX) })
+        Ok(Self {
+            session,
+            address,
+            bytes,
+            key: u32::try_from(key).unwrap_or(u32::MAX),
+        })
     }
 }
 
 impl fmt::Display for RcToken {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { session, address, bytes, key } = self;
+        let Self {
+            session,
+            address,
+            bytes,
+            key,
+        } = self;
         write!(out, "rc:{session}:{address:016x}:{bytes:08x}:{key:08x}")
     }
 }
@@ -169,7 +215,16 @@ impl QueuePairToken {
 
     /// Creates a token for an RC queue pair, without memory.
     pub fn new(number: u32, gid: [u8; 16], port: u8, lid: u16) -> Self {
-        Self { transport: Transport::Rc, number, gid, key: 0, address: 0, bytes: 0, port, lid }
+        Self {
+            transport: Transport::Rc,
+            number,
+            gid,
+            key: 0,
+            address: 0,
+            bytes: 0,
+            port,
+            lid,
+        }
     }
 
     /// Whether the GID is all zeros, which some clients use to mean the server's own device.
@@ -191,7 +246,10 @@ impl QueuePairToken {
             &self.lid.to_le_bytes(),
         ];
         let all = parts.into_iter().flatten();
-        bytes.iter_mut().zip(all).for_each(|(byte, given)| *byte = *given);
+        bytes
+            .iter_mut()
+            .zip(all)
+            .for_each(|(byte, given)| *byte = *given);
         bytes
     }
 
@@ -225,7 +283,8 @@ impl FromStr for QueuePairToken {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let bytes = parse_hex_bytes(text).ok_or(TokenError::Field("queue pair", "88 hexadecimal digits"))?;
+        let bytes = parse_hex_bytes(text)
+            .ok_or(TokenError::Field("queue pair", "88 hexadecimal digits"))?;
         Self::decode(&bytes).ok_or(TokenError::Field("transport", "0 (DC) or 1 (RC)"))
     }
 }

@@ -1,6 +1,10 @@
-//! S3 over RDMA by HTTP headers: the descriptors that several vendors' clients send in `x-amz-rdma-token`, and the control messages that set up a reliable connection beforehand.
+//! S3 over RDMA by HTTP headers: the descriptors that several vendors' clients send in
+//! `x-amz-rdma-token`, and the control messages that set up a reliable connection beforehand.
 //!
-//! The formats are taken from public sources (NVIDIA's cuObject documents, NooBaa's design, AMD's hipObject, elbencho's `tools/s3rdma`). Where these differ, all variants are accepted. Numbers are hexadecimal unless noted, written in lower case and read in either case. This module does no I/O, and no decoder panics or allocates more than the size of its input.
+//! The formats are taken from public sources (NVIDIA's cuObject documents, NooBaa's design, AMD's
+//! hipObject, elbencho's `tools/s3rdma`). Where these differ, all variants are accepted. Numbers
+//! are hexadecimal unless noted, written in lower case and read in either case. This module does no
+//! I/O, and no decoder panics or allocates more than the size of its input.
 //!
 //! Invariant: every decoded value round-trips through its text form.
 
@@ -24,9 +28,11 @@ pub enum Token {
     Dc(DcDescriptor),
     /// Memory reached over an established RC connection.
     Rc(RcToken),
-    /// libfabric's format, as sent by Ceph clients: `ADDRESS:SIZE:ofi1:WIRE:ENDPOINT:KEY`, with any version in the third field. Kept unparsed.
+    /// libfabric's format, as sent by Ceph clients: `ADDRESS:SIZE:ofi1:WIRE:ENDPOINT:KEY`, with any
+    /// version in the third field. Kept unparsed.
     Fabric(String),
-    /// hipObject's format: a queue pair that is not connected yet, and the buffer's address and length if appended.
+    /// hipObject's format: a queue pair that is not connected yet, and the buffer's address and
+    /// length if appended.
     QueuePair(QueuePairToken, Option<(u64, u64)>),
 }
 
@@ -35,7 +41,9 @@ pub enum Token {
 pub enum TokenError {
     /// It matches no known format.
     #[error(
-        "unrecognized RDMA descriptor ({characters} characters in {fields} fields): expected cuObject's format (81 or 115 characters), rc:CONNECTION:ADDRESS:SIZE:RKEY, or hipObject's 88 digits"
+        "unrecognized RDMA descriptor ({characters} characters in {fields} fields): expected \
+         cuObject's format (81 or 115 characters), rc:CONNECTION:ADDRESS:SIZE:RKEY, or \
+         hipObject's 88 digits"
     )]
     Form {
         characters: usize,
@@ -57,19 +65,27 @@ impl FromStr for Token {
         if let Some(rest) = text.strip_prefix("rc:") {
             return rest.parse().map(Self::Rc);
         }
-        let version = text.split(':').nth(2).and_then(|field| field.strip_prefix("ofi"));
+        let version = text
+            .split(':')
+            .nth(2)
+            .and_then(|field| field.strip_prefix("ofi"));
         if version.is_some_and(|version| version.parse::<u32>().is_ok()) {
             return Ok(Self::Fabric(text.to_owned()));
         }
         let fields = text.split(':').count();
         match (text.split(':').next().map(str::len), fields) {
             (Some(QueuePairToken::DIGITS), 1 | 3) => {
-                let (digits, buffer) = text.split_once(':').map_or((text, None), |(a, b)| (a, Some(b)));
+                let (digits, buffer) = text
+                    .split_once(':')
+                    .map_or((text, None), |(a, b)| (a, Some(b)));
                 let buffer = buffer.map(parse_buffer).transpose()?;
                 Ok(Self::QueuePair(digits.parse()?, buffer))
             }
             (_, 7 | 9) => text.parse().map(Self::Dc),
-            _ => Err(TokenError::Form { characters: text.len(), fields }),
+            _ => Err(TokenError::Form {
+                characters: text.len(),
+                fields,
+            }),
         }
     }
 }
@@ -81,23 +97,31 @@ impl fmt::Display for Token {
             Self::Rc(token) => token.fmt(out),
             Self::Fabric(text) => text.fmt(out),
             Self::QueuePair(token, None) => token.fmt(out),
-            Self::QueuePair(token, Some((address, bytes))) => write!(out, "{token}:{address:x}:{bytes:x}"),
+            Self::QueuePair(token, Some((address, bytes))) => {
+                write!(out, "{token}:{address:x}:{bytes:x}")
+            }
         }
     }
 }
 
 /// Parses `ADDRESS:SIZE`.
 fn parse_buffer(text: &str) -> Result<(u64, u64), TokenError> {
-    let (address, bytes) = text.split_once(':').ok_or(TokenError::Field("buffer", "ADDRESS:SIZE"))?;
-    let number =
-        |name, text| parse_hex(text, 1..=16).ok_or(TokenError::Field(name, "1 to 16 hexadecimal digits"));
+    let (address, bytes) = text
+        .split_once(':')
+        .ok_or(TokenError::Field("buffer", "ADDRESS:SIZE"))?;
+    let number = |name, text| {
+        parse_hex(text, 1..=16).ok_or(TokenError::Field(name, "1 to 16 hexadecimal digits"))
+    };
     Ok((number("address", address)?, number("size", bytes)?))
 }
 
 /// Parses a hexadecimal number whose digit count is within `digits`.
 pub(crate) fn parse_hex(text: &str, digits: std::ops::RangeInclusive<usize>) -> Option<u64> {
-    let is_number = digits.contains(&text.len()) && text.bytes().all(|digit| digit.is_ascii_hexdigit());
-    is_number.then(|| u64::from_str_radix(text, 16).ok()).flatten()
+    let is_number =
+        digits.contains(&text.len()) && text.bytes().all(|digit| digit.is_ascii_hexdigit());
+    is_number
+        .then(|| u64::from_str_radix(text, 16).ok())
+        .flatten()
 }
 
 /// Parses exactly `N` hexadecimal bytes.
@@ -107,7 +131,9 @@ pub(crate) fn parse_hex_bytes<const N: usize>(text: &str) -> Option<[u8; N]> {
     }
     let mut bytes = [0; N];
     for (byte, digits) in bytes.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
-        *byte = parse_hex(std::str::from_utf8(digits).ok()?, 2..=2)?.try_into().ok()?;
+        *byte = parse_hex(std::str::from_utf8(digits).ok()?, 2..=2)?
+            .try_into()
+            .ok()?;
     }
     Some(bytes)
 }
@@ -129,7 +155,9 @@ impl FromStr for SessionId {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        parse_hex_bytes(text).map(Self).ok_or(TokenError::Field("session", "32 hexadecimal digits"))
+        parse_hex_bytes(text)
+            .map(Self)
+            .ok_or(TokenError::Field("session", "32 hexadecimal digits"))
     }
 }
 
@@ -168,9 +196,10 @@ impl FromStr for Psn {
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let number = parse_hex(text, 1..=6).and_then(|number| u32::try_from(number).ok());
         let number = number.filter(|number| *number != 0);
-        number
-            .map(Self)
-            .ok_or(TokenError::Field("packet sequence number", "1 to 6 hexadecimal digits, not zero"))
+        number.map(Self).ok_or(TokenError::Field(
+            "packet sequence number",
+            "1 to 6 hexadecimal digits, not zero",
+        ))
     }
 }
 

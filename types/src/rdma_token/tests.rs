@@ -1,4 +1,5 @@
-//! Tests that descriptors and control messages round-trip, that real clients' formats are accepted, and that invalid input is rejected.
+//! Tests that descriptors and control messages round-trip, that real clients' formats are accepted,
+//! and that invalid input is rejected.
 #![cfg(test)]
 
 use super::control::{Connect, Connected, ControlError, HeaderList, Op, Prepare, Ready};
@@ -7,22 +8,32 @@ use super::*;
 use proptest::prelude::*;
 
 /// 81 characters, as cuObject prints it: RoCE v2 over 10.0.0.7.
-const DC: &str = "00007f12a4000000:00100000:0001a2b3:0000:0012ab:1:00000000000000000000ffff0a000007";
+const DC: &str =
+    "00007f12a4000000:00100000:0001a2b3:0000:0012ab:1:00000000000000000000ffff0a000007";
 
 fn dc() -> impl Strategy<Value = DcDescriptor> {
     let gid = any::<Option<[u8; 16]>>();
     let appended = any::<Option<(u64, u64)>>();
-    (any::<u64>(), any::<u32>(), any::<u32>(), any::<u16>(), 0..1u32 << 24, gid, appended).prop_map(
-        |(address, bytes, key, lid, target, gid, appended)| DcDescriptor {
-            address,
-            bytes,
-            key,
-            lid,
-            target,
-            gid,
-            appended,
-        },
+    (
+        any::<u64>(),
+        any::<u32>(),
+        any::<u32>(),
+        any::<u16>(),
+        0..1u32 << 24,
+        gid,
+        appended,
     )
+        .prop_map(
+            |(address, bytes, key, lid, target, gid, appended)| DcDescriptor {
+                address,
+                bytes,
+                key,
+                lid,
+                target,
+                gid,
+                appended,
+            },
+        )
 }
 
 fn rc() -> impl Strategy<Value = RcToken> {
@@ -40,14 +51,21 @@ fn rc() -> impl Strategy<Value = RcToken> {
 
 fn pairs() -> impl Strategy<Value = QueuePairToken> {
     let places = (any::<[u8; 16]>(), any::<u8>(), any::<u16>());
-    (any::<u32>(), places, any::<u32>(), any::<u64>(), any::<u64>()).prop_map(
-        |(number, (gid, port, lid), key, address, bytes)| QueuePairToken {
-            key,
-            address,
-            bytes,
-            ..QueuePairToken::new(number, gid, port, lid)
-        },
+    (
+        any::<u32>(),
+        places,
+        any::<u32>(),
+        any::<u64>(),
+        any::<u64>(),
     )
+        .prop_map(
+            |(number, (gid, port, lid), key, address, bytes)| QueuePairToken {
+                key,
+                address,
+                bytes,
+                ..QueuePairToken::new(number, gid, port, lid)
+            },
+        )
 }
 
 fn psns() -> impl Strategy<Value = Psn> {
@@ -99,10 +117,21 @@ proptest! {
 
 #[test]
 fn parses_descriptors_of_public_clients() {
-    let Ok(Token::Dc(descriptor)) = DC.parse() else { panic!("{:?}", DC.parse::<Token>()) };
-    assert_eq!((descriptor.address, descriptor.bytes, descriptor.key), (0x7f12_a400_0000, 1 << 20, 0x1a2b3));
-    assert_eq!((descriptor.lid, descriptor.target, descriptor.appended), (0, 0x12ab, None));
-    assert_eq!(descriptor.gid.map(|gid| gid[10..].to_vec()), Some(vec![0xff, 0xff, 10, 0, 0, 7]));
+    let Ok(Token::Dc(descriptor)) = DC.parse() else {
+        panic!("{:?}", DC.parse::<Token>())
+    };
+    assert_eq!(
+        (descriptor.address, descriptor.bytes, descriptor.key),
+        (0x7f12_a400_0000, 1 << 20, 0x1a2b3)
+    );
+    assert_eq!(
+        (descriptor.lid, descriptor.target, descriptor.appended),
+        (0, 0x12ab, None)
+    );
+    assert_eq!(
+        descriptor.gid.map(|gid| gid[10..].to_vec()),
+        Some(vec![0xff, 0xff, 10, 0, 0, 7])
+    );
     let longer = format!("{DC}:00007f12a4000000:0000000000100000");
     assert_eq!(longer.len(), 115);
     for text in [longer.clone(), longer + ";", format!("{DC};")] {
@@ -125,9 +154,17 @@ fn parses_descriptors_of_public_clients() {
     ]
     .concat();
     assert_eq!(pair.len(), QueuePairToken::DIGITS);
-    let Ok(Token::QueuePair(token, None)) = pair.parse() else { panic!("{:?}", pair.parse::<Token>()) };
-    assert_eq!((token.transport, token.number, token.key), (Transport::Rc, 0x3344, 0x1a2b3));
-    assert_eq!((token.address, token.bytes, token.port), (0x7f12_a400_0000, 1 << 20, 1));
+    let Ok(Token::QueuePair(token, None)) = pair.parse() else {
+        panic!("{:?}", pair.parse::<Token>())
+    };
+    assert_eq!(
+        (token.transport, token.number, token.key),
+        (Transport::Rc, 0x3344, 0x1a2b3)
+    );
+    assert_eq!(
+        (token.address, token.bytes, token.port),
+        (0x7f12_a400_0000, 1 << 20, 1)
+    );
     assert!(matches!(
         format!("{pair}:7f12a4000000:100000").parse(),
         Ok(Token::QueuePair(_, Some((_, 0x10_0000))))
@@ -137,29 +174,45 @@ fn parses_descriptors_of_public_clients() {
 #[test]
 fn dc_descriptor_yields_request_buffer() {
     let buffer = |appended: &str| {
-        let Ok(Token::Dc(descriptor)) = format!("{DC}{appended}").parse() else { panic!("{appended}") };
+        let Ok(Token::Dc(descriptor)) = format!("{DC}{appended}").parse() else {
+            panic!("{appended}")
+        };
         descriptor.buffer()
     };
     let all = Some((0x7f12_a400_0000, 1 << 20));
     assert_eq!(buffer(""), all);
     assert_eq!(buffer(":00007f12a4000000:0000000000100000"), all);
-    assert_eq!(buffer(":00007f12a4001000:0000000000002000"), Some((0x7f12_a400_1000, 0x2000)));
+    assert_eq!(
+        buffer(":00007f12a4001000:0000000000002000"),
+        Some((0x7f12_a400_1000, 0x2000))
+    );
     // An appended buffer outside the registration is ignored.
-    for out_of_range in [":0000000000001000:0000000000002000", ":00007f12a4001000:0000000000100000"] {
+    for out_of_range in [
+        ":0000000000001000:0000000000002000",
+        ":00007f12a4001000:0000000000100000",
+    ] {
         assert_eq!(buffer(out_of_range), all, "{out_of_range}");
     }
     assert_eq!(buffer(":00007f12a4001000:0000000000000000"), all);
     // An empty buffer, and one that ends beyond the address space.
-    for invalid in [DC.replace(":00100000:", ":00000000:"), DC.replace("00007f12a4", "ffffffffff")] {
+    for invalid in [
+        DC.replace(":00100000:", ":00000000:"),
+        DC.replace("00007f12a4", "ffffffffff"),
+    ] {
         let invalid = invalid.replace("ffffffffff000000", "ffffffffffff0000");
-        let Ok(Token::Dc(descriptor)) = invalid.parse() else { panic!("{invalid}") };
+        let Ok(Token::Dc(descriptor)) = invalid.parse() else {
+            panic!("{invalid}")
+        };
         assert_eq!(descriptor.buffer(), None, "{invalid}");
     }
 }
 
 #[test]
 fn recognizes_libfabric_descriptors() {
-    for text in ["7f0012345000:c00000:ofi1:rxm.1:020012340a00000100ff:1f", "0:10:ofi10:xnet.1:0200:1:00"] {
+    for text in [
+        "7f0012345000:c00000:ofi1:rxm.1:020012340a00000100ff:1f",
+        "0:10:ofi10:xnet.1:0200:1:00",
+    ] {
         assert_eq!(text.parse(), Ok(Token::Fabric(text.to_owned())));
         assert_eq!(text.parse::<Token>().unwrap().to_string(), text);
     }
@@ -181,7 +234,10 @@ fn invalid_descriptors_are_rejected_with_a_reason() {
         (format!("{DC}:1:2"), "appended"),
         ("rc:12:0:1:2".to_owned(), "session"),
         (format!("rc:{session}:0:0:2"), "empty"),
-        (format!("rc:{session}:ffffffffffffffff:2:2"), "address space"),
+        (
+            format!("rc:{session}:ffffffffffffffff:2:2"),
+            "address space",
+        ),
         (format!("rc:{session}:0:1:123456789"), "rkey"),
         (format!("rc:{session}:0:1"), "rkey"),
         (format!("rc:{session}:0:1:2:3"), "fields"),
@@ -214,7 +270,10 @@ fn invalid_control_requests_report_the_error() {
         headers.extend(value.map(|value| (name, value.to_owned())));
         Prepare::from_headers(&headers[..])
     };
-    assert_eq!(with(PROTOCOL, Some("hipobj-rc-v1")), Err(ControlError::Protocol));
+    assert_eq!(
+        with(PROTOCOL, Some("hipobj-rc-v1")),
+        Err(ControlError::Protocol)
+    );
     assert_eq!(with(PROTOCOL, None), Err(ControlError::Protocol));
     assert_eq!(with(COOKIE, None), Err(ControlError::Missing(COOKIE)));
     assert!(with(OFFSET, None).is_ok());
@@ -228,10 +287,16 @@ fn invalid_control_requests_report_the_error() {
         (OFFSET, "18446744073709551615"),
         (COOKIE, "deadbee"),
     ] {
-        assert!(matches!(with(name, Some(value)), Err(ControlError::Malformed(..))), "{name} {value}");
+        assert!(
+            matches!(with(name, Some(value)), Err(ControlError::Malformed(..))),
+            "{name} {value}"
+        );
     }
     for psn in ["0", "1000000", "", "xyz"] {
-        assert!(matches!(with(PSN, Some(psn)), Err(ControlError::Token(_))), "{psn}");
+        assert!(
+            matches!(with(PSN, Some(psn)), Err(ControlError::Token(_))),
+            "{psn}"
+        );
     }
     assert_eq!(with(TOKEN, Some(DC)), Err(ControlError::NotReliable));
     let dc_pair = format!("00{}", &prepare.queue_pair.to_string()[2..]);
@@ -239,7 +304,10 @@ fn invalid_control_requests_report_the_error() {
     // All zeros means the gateway's own device.
     assert!(with(TOKEN, Some(&"0".repeat(88))).is_ok_and(|prepare| prepare.queue_pair.is_blank()));
     let reply = [(REPLY, "501".to_owned())];
-    assert!(matches!(Connected::from_headers(&reply[..]), Err(ControlError::Malformed(REPLY, _))));
+    assert!(matches!(
+        Connected::from_headers(&reply[..]),
+        Err(ControlError::Malformed(REPLY, _))
+    ));
     let ready = [
         (PROTOCOL, HIPOBJ_RC_V2.to_owned()),
         (COOKIE, "00000001".to_owned()),
@@ -247,6 +315,9 @@ fn invalid_control_requests_report_the_error() {
         (QPN, "0".to_owned()),
         (MR_ADDR, "xyz".to_owned()),
     ];
-    assert!(matches!(Ready::from_headers(&ready[..]), Err(ControlError::Malformed(MR_ADDR, _))));
+    assert!(matches!(
+        Ready::from_headers(&ready[..]),
+        Err(ControlError::Malformed(MR_ADDR, _))
+    ));
     assert!(Ready::from_headers(&ready[..4]).is_ok_and(|ready| ready.queue_pair.is_none()));
 }

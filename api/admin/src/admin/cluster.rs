@@ -20,7 +20,8 @@ use tokio::time::Instant;
 
 /// Minimum time for which an overview is cached.
 const OVERVIEW_TTL: Duration = Duration::from_secs(1);
-/// An overview is also cached for this multiple of the time it took to collect, since that is expensive in large clusters. An error is returned only to the requests that were waiting for it.
+/// An overview is also cached for this multiple of the time it took to collect, since that is
+/// expensive in large clusters. An error is returned only to the requests that were waiting for it.
 const OVERVIEW_TTL_FACTOR: u32 = 3;
 /// Default number of buckets per page.
 const BUCKETS_DEFAULT: usize = 1000;
@@ -44,16 +45,20 @@ impl OverviewCache {
     pub async fn newest(&self, metadata: &Metadata, config: &Arc<Config>) -> OverviewResult {
         let called_at = Instant::now();
         let mut cached = self.0.lock().await;
-        // Requests that waited for a collection share its result, even an error, because each attempt may be slow.
-        if let Some(cached) =
-            cached.as_ref().filter(|cached| cached.expires_at > called_at || cached.fetched_at > called_at)
+        // Requests that waited for a collection share its result, even an error, because each
+        // attempt may be slow.
+        if let Some(cached) = cached
+            .as_ref()
+            .filter(|cached| cached.expires_at > called_at || cached.fetched_at > called_at)
         {
             return cached.result.clone();
         }
         let (client, config, started) = (metadata.clone(), config.clone(), Instant::now());
-        // The overview computes pending data movement, which is slow in large clusters, so keep it off the async workers.
+        // The overview computes pending data movement, which is slow in large clusters, so keep it
+        // off the async workers.
         let task = spawn_blocking(move || {
-            let overview = Handle::current().block_on(Overview::collect(&client, ScanDepth::Quick))?;
+            let overview =
+                Handle::current().block_on(Overview::collect(&client, ScanDepth::Quick))?;
             let mut overview_json = overview.as_json();
             overview_json["encryption_keys"] = Keyring::from_config(&config).as_json();
             Ok::<_, ReportError>(Arc::new(overview_json))
@@ -68,7 +73,11 @@ impl OverviewCache {
         } else {
             at
         };
-        *cached = Some(CachedOverview { result: overview_json.clone(), fetched_at: at, expires_at: until });
+        *cached = Some(CachedOverview {
+            result: overview_json.clone(),
+            fetched_at: at,
+            expires_at: until,
+        });
         overview_json
     }
 
@@ -85,19 +94,28 @@ impl From<ReportError> for ApiError {
 }
 
 /// Returns a page of per-bucket usage and quotas, ordered by bucket name.
-pub async fn usage(metadata: &Metadata, config: &Config, parameters: &Parameters) -> Result<Value, ApiError> {
+pub async fn usage(
+    metadata: &Metadata,
+    config: &Config,
+    parameters: &Parameters,
+) -> Result<Value, ApiError> {
     let max_buckets = limit(parameters, BUCKETS_DEFAULT, BUCKETS_MAX)?;
     let after = parameters.get("after").map(BucketName::new).transpose();
     let after = after.map_err(|error| invalid(format!("Invalid value for 'after': {error}")))?;
     let usage_page = usage::page(metadata, config, after.as_ref(), max_buckets).await?.ok_or_else(|| {
-        let text = "Bucket usage is still being counted, which happens once after an upgrade. Try again in a few minutes.";
+        let text = "Bucket usage is still being counted, which happens once after an upgrade. Try again \
+             in a few minutes.";
         ApiError::new("ServiceUnavailable", 503, text)
     })?;
     let next = usage_page
         .last()
         .filter(|_| usage_page.len() == max_buckets)
         .map(|last| last.bucket.name.to_string());
-    let bucket = |BucketUsageReport { bucket, used, quota }: &BucketUsageReport| {
+    let bucket = |BucketUsageReport {
+                      bucket,
+                      used,
+                      quota,
+                  }: &BucketUsageReport| {
         json!({
             "name": bucket.name.to_string(), "owner": bucket.owner, "objects": used.objects, "bytes": used.bytes,
             "quota_objects": quota.objects, "quota_bytes": quota.bytes,

@@ -1,6 +1,7 @@
 //! `/-/admin/v1/…`: the JSON API for cluster status and operator actions.
 //!
-//! Requests are signed like IAM requests, with the service name `tenfour`. Only policies grant access; owning buckets confers no permissions here.
+//! Requests are signed like IAM requests, with the service name `tenfour`. Only policies grant
+//! access; owning buckets confers no permissions here.
 
 mod cluster;
 mod node_actions;
@@ -53,7 +54,11 @@ pub struct Admin {
 impl Admin {
     /// Creates the state at gateway startup; uptime counts from this call.
     pub fn new(audit: &AuditLog) -> Self {
-        Self { overviews: OverviewCache::default(), audit: audit.clone(), started: Instant::now() }
+        Self {
+            overviews: OverviewCache::default(),
+            audit: audit.clone(),
+            started: Instant::now(),
+        }
     }
 }
 
@@ -66,12 +71,20 @@ struct AdminError {
 
 impl<E: Into<ApiError>> From<E> for AdminError {
     fn from(error: E) -> Self {
-        Self { error: error.into(), override_field: None }
+        Self {
+            error: error.into(),
+            override_field: None,
+        }
     }
 }
 
 /// Authenticates and handles an admin request.
-pub async fn handle(api: &Api, parts: &mut Parts, body: Incoming, arrival: RequestContext) -> HttpResponse {
+pub async fn handle(
+    api: &Api,
+    parts: &mut Parts,
+    body: Incoming,
+    arrival: RequestContext,
+) -> HttpResponse {
     let responded = async {
         let form = form::read_json(parts, body, &api.memory).await?;
         let sent = form.bytes.clone();
@@ -82,13 +95,19 @@ pub async fn handle(api: &Api, parts: &mut Parts, body: Incoming, arrival: Reque
     };
     match responded.await {
         Ok(json) => response(StatusCode::OK, &json),
-        Err(AdminError { error, override_field }) => {
+        Err(AdminError {
+            error,
+            override_field,
+        }) => {
             let (code, status, message) = error.parts();
             let mut json = json!({ "code": code, "message": message });
             if let Some(field) = override_field {
                 json["overridden_by"] = json!(field);
             }
-            response(StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_REQUEST), &json)
+            response(
+                StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_REQUEST),
+                &json,
+            )
         }
     }
 }
@@ -103,10 +122,13 @@ fn response(status: StatusCode, json: &Value) -> HttpResponse {
 }
 
 async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<Value, AdminError> {
-    // Authorise against the latest configuration, so that a revoked permission takes effect at once.
+    // Authorise against the latest configuration, so that a revoked permission takes effect at
+    // once.
     let config = api.backend.refresh_config().await?;
     let (requester, _) = call.signer()?;
-    let identity = requester.identity(&config).map_err(|_| signature::unknown_key())?;
+    let identity = requester
+        .identity(&config)
+        .map_err(|_| signature::unknown_key())?;
     if let Some(action) = route.action() {
         let context = caller::context(call, &directory(&config), &identity.principal);
         caller::authorise(call, &identity, action, CLUSTER_ARN, &context)?;
@@ -114,11 +136,18 @@ async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<V
     let handles = || api.backend.admin_handles().ok_or_else(no_cluster);
     Ok(match route {
         Route::WhoAmI => who_am_i(call, &identity, &config),
-        Route::Cluster => Value::clone(&*api.admin.overviews.newest(handles()?.metadata, &config).await?),
+        Route::Cluster => Value::clone(
+            &*api
+                .admin
+                .overviews
+                .newest(handles()?.metadata, &config)
+                .await?,
+        ),
         Route::Usage => cluster::usage(handles()?.metadata, &config, &call.parameters).await?,
         Route::NodeAction(node, node_action) => {
             let outcome =
-                node_actions::run(handles()?.metadata, node, node_action, &parse_body(body)?).await?;
+                node_actions::run(handles()?.metadata, node, node_action, &parse_body(body)?)
+                    .await?;
             api.admin.overviews.invalidate().await;
             json!({ "told": outcome })
         }
@@ -130,7 +159,11 @@ async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<V
 
 /// The error for a mock backend, which has no cluster.
 fn no_cluster() -> ApiError {
-    ApiError::new("ServiceUnavailable", 503, "This gateway is not connected to a cluster.")
+    ApiError::new(
+        "ServiceUnavailable",
+        503,
+        "This gateway is not connected to a cluster.",
+    )
 }
 
 /// Parses a JSON body. An empty body is treated as `{}`.
@@ -144,19 +177,32 @@ fn invalid(text: impl Into<String>) -> ApiError {
 }
 
 /// Parses the `limit` query parameter, which must be in `1..=max`.
-fn limit(parameters: &super::call::Parameters, default: usize, max: usize) -> Result<usize, ApiError> {
-    let Some(text) = parameters.get("limit") else { return Ok(default) };
-    let number = text.parse().ok().filter(|number| (1..=max).contains(number));
-    number.ok_or_else(|| invalid(format!("Invalid limit={text}: must be a number from 1 to {max}.")))
+fn limit(
+    parameters: &super::call::Parameters,
+    default: usize,
+    max: usize,
+) -> Result<usize, ApiError> {
+    let Some(text) = parameters.get("limit") else {
+        return Ok(default);
+    };
+    let number = text
+        .parse()
+        .ok()
+        .filter(|number| (1..=max).contains(number));
+    number.ok_or_else(|| {
+        invalid(format!(
+            "Invalid limit={text}: must be a number from 1 to {max}."
+        ))
+    })
 }
 
 fn who_am_i(call: &Call, identity: &Identity, config: &Arc<Config>) -> Value {
     let principal = &identity.principal;
     let context = caller::context(call, &directory(config), principal);
     let actions = [GET_CLUSTER, UPDATE_CLUSTER, GET_AUDIT_LOG];
-    let allowed_actions = actions
-        .into_iter()
-        .filter(|action| caller::evaluate_identity(identity, action, CLUSTER_ARN, &context).is_allowed);
+    let allowed_actions = actions.into_iter().filter(|action| {
+        caller::evaluate_identity(identity, action, CLUSTER_ARN, &context).is_allowed
+    });
     let last = principal.arn.rsplit(':').next().unwrap_or_default();
     json!({
         "user": principal.name.as_deref().unwrap_or(last),
@@ -179,10 +225,25 @@ struct ExplainRequest {
 }
 
 fn explain_access(config: &Config, request: ExplainRequest) -> Result<Value, ApiError> {
-    let ExplainRequest { user, action, resource, context } = request;
-    let query = ExplainQuery { user, action, resource, context: context.into_iter().collect() };
+    let ExplainRequest {
+        user,
+        action,
+        resource,
+        context,
+    } = request;
+    let query = ExplainQuery {
+        user,
+        action,
+        resource,
+        context: context.into_iter().collect(),
+    };
     let verdict = explain(config, &query).map_err(|error| invalid(error.to_string()))?;
-    let Verdict { principal, action, resource, decision } = verdict;
+    let Verdict {
+        principal,
+        action,
+        resource,
+        decision,
+    } = verdict;
     Ok(json!({
         "allowed": decision.is_allowed, "reason": decision.reason, "principal": principal, "action": action, "resource": resource,
     }))

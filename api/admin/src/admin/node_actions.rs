@@ -15,7 +15,8 @@ use tokio::task::spawn_blocking;
 #[derive(Clone, Copy, Deserialize, Default, Debug)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeActionOptions {
-    /// Proceed even at a cost in redundancy or capacity. For a removal, declares the node and its disks lost.
+    /// Proceed even at a cost in redundancy or capacity. For a removal, declares the node and its
+    /// disks lost.
     force: bool,
     /// Proceed even if objects will be lost.
     accept_loss: bool,
@@ -23,7 +24,8 @@ pub struct NodeActionOptions {
     by: Option<u32>,
 }
 
-/// Executes a node action, and returns a description of the outcome. Runs to completion even if the client disconnects.
+/// Executes a node action, and returns a description of the outcome. Runs to completion even if the
+/// client disconnects.
 pub async fn run(
     metadata: &Metadata,
     node: NodeId,
@@ -31,8 +33,11 @@ pub async fn run(
     options: &NodeActionOptions,
 ) -> Result<String, AdminError> {
     let (metadata, options) = (metadata.clone(), *options);
-    // Computing the resulting data movement is slow in large clusters, so keep it off the async workers.
-    let task = spawn_blocking(move || Handle::current().block_on(execute(&metadata, node, action, options)));
+    // Computing the resulting data movement is slow in large clusters, so keep it off the async
+    // workers.
+    let task = spawn_blocking(move || {
+        Handle::current().block_on(execute(&metadata, node, action, options))
+    });
     match task.await {
         Ok(outcome) => outcome,
         Err(error) => Err(ApiError::new("InternalError", 500, error.to_string()).into()),
@@ -51,14 +56,17 @@ async fn execute(
         NodeAction::Replace => {
             let by = options.by.ok_or_else(|| {
                 invalid(
-                    "Specify the replacement node, for example {\"by\": 15}. It must have registered and be waiting to join.",
+                    "Specify the replacement node, for example {\"by\": 15}. It must have \
+                     registered and be waiting to join.",
                 )
             })?;
             node_actions::replace(metadata, node, NodeId(by)).await
         }
         NodeAction::Remove if options.force => {
             let outcome = node_actions::declare_lost(metadata, node, options.accept_loss).await;
-            outcome.map(|outcome| format!("{outcome}; remove it without `force` once nothing depends on it"))
+            outcome.map(|outcome| {
+                format!("{outcome}; remove it without `force` once nothing depends on it")
+            })
         }
         NodeAction::Remove => node_actions::remove(metadata, node).await,
         NodeAction::Return => node_actions::return_to_service(metadata, node).await,
@@ -70,14 +78,18 @@ impl From<NodeActionError> for AdminError {
     fn from(error: NodeActionError) -> Self {
         let conflict = |code: &'static str, text: String| ApiError::new(code, 409, text);
         match error {
-            NodeActionError::NeedsOverride { reason, flag: by } => {
-                Self { error: conflict("Costly", reason), override_field: Some(by.field()) }
-            }
-            NodeActionError::NotYet { reason, retry_hint: when } => {
-                conflict("NotYet", format!("{reason}: {when}")).into()
-            }
+            NodeActionError::NeedsOverride { reason, flag: by } => Self {
+                error: conflict("Costly", reason),
+                override_field: Some(by.field()),
+            },
+            NodeActionError::NotYet {
+                reason,
+                retry_hint: when,
+            } => conflict("NotYet", format!("{reason}: {when}")).into(),
             NodeActionError::Impossible(reason) => conflict("Impossible", reason).into(),
-            NodeActionError::Rejected(rejection) => conflict("Refused", rejection.to_string()).into(),
+            NodeActionError::Rejected(rejection) => {
+                conflict("Refused", rejection.to_string()).into()
+            }
             NodeActionError::Unknown(error) => ApiError::from(error).into(),
         }
     }

@@ -15,7 +15,11 @@ const REQUESTS_DEFAULT: usize = 200;
 
 /// Returns the gateway's counters and latencies since startup.
 pub fn traffic(api: &Api, handles: &AdminHandles<'_>) -> Value {
-    let counters = handles.counters.all().into_iter().chain(api.backend.keys().master_key_metrics());
+    let counters = handles
+        .counters
+        .all()
+        .into_iter()
+        .chain(api.backend.keys().master_key_metrics());
     let counters: BTreeMap<String, u64> = counters.chain(api.admin.audit.counters()).collect();
     let metrics = handles.counters.requests.metrics();
     let received: u64 = metrics.flows.iter().map(|flow| flow.received).sum();
@@ -27,7 +31,14 @@ pub fn traffic(api: &Api, handles: &AdminHandles<'_>) -> Value {
 }
 
 /// Renders the latency statistics for one combination of operation, status and transport.
-fn latency_json(RequestLatency { operation, status, transport, times }: &RequestLatency) -> Value {
+fn latency_json(
+    RequestLatency {
+        operation,
+        status,
+        transport,
+        times,
+    }: &RequestLatency,
+) -> Value {
     json!({
         "operation": operation, "status": status, "transport": transport, "count": times.count(), "seconds": {
             "total": times.seconds(), "mean": times.mean(), "p50": times.quantile(0.5), "p99": times.quantile(0.99),
@@ -39,9 +50,12 @@ fn latency_json(RequestLatency { operation, status, transport, times }: &Request
 pub fn recent(audit: &AuditLog, parameters: &Parameters) -> Result<Value, ApiError> {
     let max_requests = limit(parameters, REQUESTS_DEFAULT, RECENT_REQUESTS_MAX)?;
     let lines = audit.recent(max_requests).ok_or_else(|| {
-        let text = "This gateway does not keep recent requests. Enable its console (`console` in gateway.toml) to keep them.";
+        let text = "This gateway does not keep recent requests. Enable its console (`console` in \
+             gateway.toml) to keep them.";
         ApiError::new("NotRemembered", 404, text)
     })?;
-    let requests = lines.iter().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let requests = lines
+        .iter()
+        .filter_map(|line| serde_json::from_str::<Value>(line).ok());
     Ok(json!({ "requests": requests.collect::<Vec<_>>() }))
 }

@@ -55,14 +55,19 @@ impl Route {
     pub fn from_request(method: &Method, path: &str) -> Result<Self, ApiError> {
         let (expected, route) = Self::for_path(path).ok_or_else(|| {
             let text = format!(
-                "No such endpoint: {path}. See docs/operations/console.md for the endpoints of this API."
+                "No such endpoint: {path}. See docs/operations/console.md for the endpoints of \
+                 this API."
             );
             ApiError::new("NotFound", 404, text)
         })?;
         if *method == expected {
             return Ok(route);
         }
-        Err(ApiError::new("MethodNotAllowed", 405, format!("{path} requires {expected}, not {method}.")))
+        Err(ApiError::new(
+            "MethodNotAllowed",
+            405,
+            format!("{path} requires {expected}, not {method}."),
+        ))
     }
 
     fn for_path(path: &str) -> Option<(Method, Self)> {
@@ -75,9 +80,10 @@ impl Route {
             ["usage"] => (Method::GET, Self::Usage),
             ["audit"] => (Method::GET, Self::Audit),
             ["explain"] => (Method::POST, Self::Explain),
-            ["nodes", node, action] => {
-                (Method::POST, Self::NodeAction(NodeId(node.parse().ok()?), NodeAction::from_name(action)?))
-            }
+            ["nodes", node, action] => (
+                Method::POST,
+                Self::NodeAction(NodeId(node.parse().ok()?), NodeAction::from_name(action)?),
+            ),
             _ => return None,
         })
     }
@@ -99,9 +105,13 @@ mod tests {
 
     #[test]
     fn each_route_requires_its_permission() {
-        let route = |method, path: &str| Route::from_request(&method, &format!("/-/admin/v1/{path}"));
+        let route =
+            |method, path: &str| Route::from_request(&method, &format!("/-/admin/v1/{path}"));
         assert_eq!(route(Method::GET, "whoami").unwrap().action(), None);
-        assert_eq!(route(Method::GET, "audit").unwrap().action(), Some("tenfour:GetAuditLog"));
+        assert_eq!(
+            route(Method::GET, "audit").unwrap().action(),
+            Some("tenfour:GetAuditLog")
+        );
         for action in ["add", "drain", "replace", "remove", "return"] {
             let found = route(Method::POST, &format!("nodes/3/{action}")).unwrap();
             assert!(matches!(found, Route::NodeAction(NodeId(3), _)));
@@ -116,6 +126,11 @@ mod tests {
         ] {
             assert_eq!(route(method, path).unwrap_err().code(), code, "{path}");
         }
-        assert_eq!(Route::from_request(&Method::GET, "/-/admin/v2/cluster").unwrap_err().code(), "NotFound");
+        assert_eq!(
+            Route::from_request(&Method::GET, "/-/admin/v2/cluster")
+                .unwrap_err()
+                .code(),
+            "NotFound"
+        );
     }
 }

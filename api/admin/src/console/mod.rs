@@ -1,6 +1,9 @@
-//! The console's listener. It serves the console's pages without authentication, and also S3, IAM, STS and the admin API, which require it.
+//! The console's listener. It serves the console's pages without authentication, and also S3, IAM,
+//! STS and the admin API, which require it.
 //!
-//! All of these share one origin, so that the pages need no cross-origin requests. Stored objects are therefore sandboxed: a browser that opens one gives it a unique origin, and runs none of its scripts.
+//! All of these share one origin, so that the pages need no cross-origin requests. Stored objects
+//! are therefore sandboxed: a browser that opens one gives it a unique origin, and runs none of its
+//! scripts.
 
 mod sign_in;
 
@@ -9,8 +12,9 @@ pub use sign_in::SignInConfig;
 
 use crate::sts::oidc::Issuers;
 use hyper::header::{
-    ACCEPT, ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HeaderName,
-    HeaderValue, IF_NONE_MATCH, LOCATION, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS, X_FRAME_OPTIONS,
+    ACCEPT, ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG,
+    HeaderName, HeaderValue, IF_NONE_MATCH, LOCATION, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+    X_FRAME_OPTIONS,
 };
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
@@ -22,17 +26,26 @@ use tenfour_s3::HttpConfig;
 use tenfour_s3::query::Query;
 
 const PAGES_PREFIX: &str = "/-/console/";
-/// Content security policy of the pages: only resources from this gateway, and no inline scripts or styles.
-const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; media-src 'self' blob:; \
-                           connect-src 'self'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
-/// Content security policy of a stored object opened as a document: it can only be viewed, and start downloads.
+/// Content security policy of the pages: only resources from this gateway, and no inline scripts or
+/// styles.
+const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; \
+     media-src 'self' blob:; connect-src 'self'; frame-ancestors 'none'; base-uri 'none'; \
+     form-action 'none'";
+/// Content security policy of a stored object opened as a document: it can only be viewed, and
+/// start downloads.
 const FILE_POLICY: &str = "sandbox allow-downloads";
 const OPENER_POLICY: HeaderName = HeaderName::from_static("cross-origin-opener-policy");
 /// Header in which browsers state how a resource will be used. Pages cannot forge it.
 const DESTINATION: HeaderName = HeaderName::from_static("sec-fetch-dest");
 /// Destinations that execute in the requesting page's origin.
-const SCRIPT_DESTINATIONS: [&str; 6] =
-    ["script", "worker", "sharedworker", "serviceworker", "audioworklet", "paintworklet"];
+const SCRIPT_DESTINATIONS: [&str; 6] = [
+    "script",
+    "worker",
+    "sharedworker",
+    "serviceworker",
+    "audioworklet",
+    "paintworklet",
+];
 
 /// Settings specific to the console's listener.
 #[derive(Clone, Debug, Default)]
@@ -57,53 +70,76 @@ impl Console {
             "region": http.region, "s3": { "port": config.s3_port, "tls": http.tls.is_some() },
             "providers": config.sign_in.iter().map(provider).collect::<Vec<_>>(),
         });
-        Self { bootstrap_json: bootstrap_json.to_string(), sign_in: SignIn::new(&config.sign_in, issuers) }
+        Self {
+            bootstrap_json: bootstrap_json.to_string(),
+            sign_in: SignIn::new(&config.sign_in, issuers),
+        }
     }
 
-    /// Serves a console request, or returns `None` for S3 and API requests. `is_tls` says whether the browser used TLS.
+    /// Serves a console request, or returns `None` for S3 and API requests. `is_tls` says whether
+    /// the browser used TLS.
     pub async fn page(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse> {
         let path = parts.uri.path();
         if is_browser_at_root(parts) || path == PAGES_PREFIX.trim_end_matches('/') {
             return Some(redirect(PAGES_PREFIX));
         }
         let Some(rest) = path.strip_prefix(PAGES_PREFIX) else {
-            let text =
-                "Scripts stored in buckets are not served on the console port. Load them from the S3 port.\n";
+            let text = "Scripts stored in buckets are not served on the console port. Load them from the \
+                 S3 port.\n";
             return is_script_request(&parts.headers).then(|| plain(StatusCode::FORBIDDEN, text));
         };
         if !matches!(parts.method, Method::GET | Method::HEAD) {
-            let mut response =
-                plain(StatusCode::METHOD_NOT_ALLOWED, "Console pages must be requested with GET.\n");
-            response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+            let mut response = plain(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "Console pages must be requested with GET.\n",
+            );
+            response
+                .headers_mut()
+                .insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return Some(response);
         }
         let mut response = match rest {
             "sign-in" => {
                 let mut response = HttpResponse::new(Body::from(self.bootstrap_json.clone()));
-                response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+                response
+                    .headers_mut()
+                    .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
                 response
             }
             "sign-in/begin" => self.sign_in.start(parts, is_tls).await,
             "sign-in/done" => self.sign_in.callback(parts, is_tls).await,
             _ => match tenfour_console::asset(rest) {
                 Some(asset) => asset_response(asset, &parts.headers),
-                None => plain(StatusCode::NOT_FOUND, "Page not found. The console is at /-/console/\n"),
+                None => plain(
+                    StatusCode::NOT_FOUND,
+                    "Page not found. The console is at /-/console/\n",
+                ),
             },
         };
         let headers = response.headers_mut();
-        headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(PAGE_POLICY));
+        headers.insert(
+            CONTENT_SECURITY_POLICY,
+            HeaderValue::from_static(PAGE_POLICY),
+        );
         headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         headers.insert(X_FRAME_OPTIONS, HeaderValue::from_static("DENY"));
         headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
         headers.insert(OPENER_POLICY, HeaderValue::from_static("same-origin"));
-        headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+        headers
+            .entry(CACHE_CONTROL)
+            .or_insert(HeaderValue::from_static("no-store"));
         Some(response)
     }
 }
 
-/// Whether a user opened the server's root URL in a browser. ListBuckets requests are signed, and do not accept HTML.
+/// Whether a user opened the server's root URL in a browser. ListBuckets requests are signed, and
+/// do not accept HTML.
 fn is_browser_at_root(parts: &Parts) -> bool {
-    let accepts = |value: &HeaderValue| value.to_str().is_ok_and(|kinds| kinds.contains("text/html"));
+    let accepts = |value: &HeaderValue| {
+        value
+            .to_str()
+            .is_ok_and(|kinds| kinds.contains("text/html"))
+    };
     parts.uri.path() == "/"
         && parts.method == Method::GET
         && parts.headers.get(ACCEPT).is_some_and(accepts)
@@ -111,14 +147,19 @@ fn is_browser_at_root(parts: &Parts) -> bool {
         && Query::parse(parts.uri.query()).is_some_and(|query| query.count() == 0)
 }
 
-/// Whether the browser would execute the response. The pages' policy cannot tell stored objects from the console's own scripts.
+/// Whether the browser would execute the response. The pages' policy cannot tell stored objects
+/// from the console's own scripts.
 fn is_script_request(headers: &HeaderMap) -> bool {
-    headers.get(DESTINATION).is_some_and(|kind| SCRIPT_DESTINATIONS.iter().any(|code| kind == code))
+    headers
+        .get(DESTINATION)
+        .is_some_and(|kind| SCRIPT_DESTINATIONS.iter().any(|code| kind == code))
 }
 
 /// Serves an asset. HTML is never cached, and other assets are revalidated by ETag.
 fn asset_response(asset: &'static Asset, headers: &HeaderMap) -> HttpResponse {
-    let if_none_match = headers.get(IF_NONE_MATCH).and_then(|if_none_match| if_none_match.to_str().ok());
+    let if_none_match = headers
+        .get(IF_NONE_MATCH)
+        .and_then(|if_none_match| if_none_match.to_str().ok());
     let is_cached = if_none_match.is_some_and(|if_none_match| if_none_match.contains(asset.etag));
     let is_page = asset.content_type.starts_with("text/html");
     let mut response = if is_cached && !is_page {
@@ -140,7 +181,10 @@ fn asset_response(asset: &'static Asset, headers: &HeaderMap) -> HttpResponse {
 fn plain(status: StatusCode, text: &'static str) -> HttpResponse {
     let mut response = HttpResponse::new(Body::from(text.to_owned()));
     *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    response.headers_mut().insert(
+        CONTENT_TYPE,
+        HeaderValue::from_static("text/plain; charset=utf-8"),
+    );
     response
 }
 
@@ -153,9 +197,13 @@ fn redirect(to: &str) -> HttpResponse {
     response
 }
 
-/// Sandboxes a stored object, so that it cannot access a session when opened in the console's origin.
+/// Sandboxes a stored object, so that it cannot access a session when opened in the console's
+/// origin.
 pub(crate) fn add_sandbox_headers(headers: &mut HeaderMap) {
-    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(FILE_POLICY));
+    headers.insert(
+        CONTENT_SECURITY_POLICY,
+        HeaderValue::from_static(FILE_POLICY),
+    );
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
 }
 
@@ -169,7 +217,9 @@ mod tests {
         let redirects = |uri: &str, headers: &[(&str, &str)]| {
             let request = headers
                 .iter()
-                .fold(Request::get(uri), |request, (name, value)| request.header(*name, *value));
+                .fold(Request::get(uri), |request, (name, value)| {
+                    request.header(*name, *value)
+                });
             is_browser_at_root(&request.body(()).unwrap().into_parts().0)
         };
         let browser = ("accept", "text/html,application/xhtml+xml,*/*;q=0.8");
@@ -179,7 +229,10 @@ mod tests {
                 && !redirects("/", &[])
                 && !redirects("/photos", &[browser])
         );
-        assert!(!redirects("/", &[browser, ("authorization", "AWS4-HMAC-SHA256 …")]));
+        assert!(!redirects(
+            "/",
+            &[browser, ("authorization", "AWS4-HMAC-SHA256 …")]
+        ));
         assert!(!redirects("/?X-Amz-Signature=ab", &[browser]));
     }
 }

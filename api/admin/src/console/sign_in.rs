@@ -1,6 +1,9 @@
-//! Console sign-in with an identity provider. The browser is redirected to the provider and returns with a token, which the page exchanges for credentials through STS.
+//! Console sign-in with an identity provider. The browser is redirected to the provider and returns
+//! with a token, which the page exchanges for credentials through STS.
 //!
-//! The gateway makes no access decision here and keeps no state: the callback derives what it needs from a secret in a cookie. Any gateway with the same configuration can therefore finish a sign-in that another one started.
+//! The gateway makes no access decision here and keeps no state: the callback derives what it needs
+//! from a secret in a cookie. Any gateway with the same configuration can therefore finish a
+//! sign-in that another one started.
 
 use super::{Client, PAGES_PREFIX, redirect};
 use crate::sts::oidc::Issuers;
@@ -41,7 +44,11 @@ pub struct SignIn {
 
 impl SignIn {
     pub fn new(providers: &[SignInConfig], issuers: Issuers) -> Self {
-        Self { providers: providers.to_vec(), issuers, permits: Semaphore::new(CONCURRENT_REQUESTS_MAX) }
+        Self {
+            providers: providers.to_vec(),
+            issuers,
+            permits: Semaphore::new(CONCURRENT_REQUESTS_MAX),
+        }
     }
 
     /// Redirects the browser to the provider named in the query.
@@ -51,11 +58,18 @@ impl SignIn {
             let name = query.get("provider").unwrap_or_default();
             let provider = self.providers.iter().find(|provider| provider.name == name);
             let provider = provider.ok_or_else(|| SignInError::unknown(name))?;
-            let _permit = self.permits.try_acquire().map_err(|_| SignInError::busy())?;
+            let _permit = self
+                .permits
+                .try_acquire()
+                .map_err(|_| SignInError::busy())?;
             let attempt = SignInAttempt::new();
             let to = provider
                 .client
-                .authorization_url(self.issuers.get(&provider.url), &attempt, &redirect_uri(parts, is_tls))
+                .authorization_url(
+                    self.issuers.get(&provider.url),
+                    &attempt,
+                    &redirect_uri(parts, is_tls),
+                )
                 .await?;
             let cookie = format!("{}.{}", attempt.secret(), percent_encode(&provider.name));
             Ok((to, cookie))
@@ -76,21 +90,41 @@ impl SignIn {
             if !attempt.matches_state(query.get("state").unwrap_or_default()) {
                 return Err(SignInError::expired());
             }
-            // All providers share the callback URL, so make sure that a code is sent only to the provider that issued it (RFC 9207).
-            if query.get("iss").is_some_and(|issuer| issuer != provider.url) {
-                return Err(SignInError::rejected("the response came from a different provider"));
+            // All providers share the callback URL, so make sure that a code is sent only to the
+            // provider that issued it (RFC 9207).
+            if query
+                .get("iss")
+                .is_some_and(|issuer| issuer != provider.url)
+            {
+                return Err(SignInError::rejected(
+                    "the response came from a different provider",
+                ));
             }
             if let Some(reason) = query.get("error") {
-                return Err(SignInError::rejected(query.get("error_description").unwrap_or(reason)));
+                return Err(SignInError::rejected(
+                    query.get("error_description").unwrap_or(reason),
+                ));
             }
-            let code = query.get("code").filter(|code| !code.is_empty()).ok_or_else(SignInError::expired)?;
-            let _permit = self.permits.try_acquire().map_err(|_| SignInError::busy())?;
+            let code = query
+                .get("code")
+                .filter(|code| !code.is_empty())
+                .ok_or_else(SignInError::expired)?;
+            let _permit = self
+                .permits
+                .try_acquire()
+                .map_err(|_| SignInError::busy())?;
             let callback_url = redirect_uri(parts, is_tls);
             let token = provider
                 .client
-                .exchange_code(self.issuers.get(&provider.url), &attempt, code, &callback_url)
+                .exchange_code(
+                    self.issuers.get(&provider.url),
+                    &attempt,
+                    code,
+                    &callback_url,
+                )
                 .await?;
-            // Pass only the provider's name: the role must come from the configuration, not from a URL that can be forged.
+            // Pass only the provider's name: the role must come from the configuration, not from a
+            // URL that can be forged.
             let (token, name) = (percent_encode(&token), percent_encode(&provider.name));
             Ok(format!("{PAGES_PREFIX}#id_token={token}&provider={name}"))
         };
@@ -116,21 +150,41 @@ fn error_redirect(error: &SignInError) -> HttpResponse {
 
 /// Returns the callback URL, using the host name by which the browser reached this server.
 fn redirect_uri(parts: &Parts, is_tls: bool) -> String {
-    let host = parts.headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    format!("{}://{host}{PAGES_PREFIX}sign-in/done", if is_tls { "https" } else { "http" })
+    let host = parts
+        .headers
+        .get(HOST)
+        .and_then(|host| host.to_str().ok())
+        .unwrap_or_default();
+    format!(
+        "{}://{host}{PAGES_PREFIX}sign-in/done",
+        if is_tls { "https" } else { "http" }
+    )
 }
 
 /// Reads the sign-in attempt and its provider's name from the cookie.
 fn attempt(parts: &Parts) -> Option<(SignInAttempt, String)> {
-    let cookies = parts.headers.get_all(COOKIE).into_iter().filter_map(|cookies| cookies.to_str().ok());
-    let mut cookies =
-        cookies.flat_map(|cookies| cookies.split(';')).filter_map(|cookie| cookie.trim().split_once('='));
+    let cookies = parts
+        .headers
+        .get_all(COOKIE)
+        .into_iter()
+        .filter_map(|cookies| cookies.to_str().ok());
+    let mut cookies = cookies
+        .flat_map(|cookies| cookies.split(';'))
+        .filter_map(|cookie| cookie.trim().split_once('='));
     let (_, value) = cookies.find(|(name, _)| *name == COOKIE_NAME)?;
     let (secret, name) = value.split_once('.')?;
-    Some((SignInAttempt::from_secret(secret)?, percent_decode(name, false)?))
+    Some((
+        SignInAttempt::from_secret(secret)?,
+        percent_decode(name, false)?,
+    ))
 }
 
-fn with_cookie(mut response: HttpResponse, value: &str, seconds: u64, is_tls: bool) -> HttpResponse {
+fn with_cookie(
+    mut response: HttpResponse,
+    value: &str,
+    seconds: u64,
+    is_tls: bool,
+) -> HttpResponse {
     let secure = if is_tls { "; Secure" } else { "" };
     let cookie = format!(
         "{COOKIE_NAME}={value}; Path={COOKIE_PATH}; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}"

@@ -6,7 +6,10 @@ use crate::response::{ApiError, Xml};
 
 pub(super) fn summary(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let directory = view.directory;
-    let versions = directory.customer_policies().map(|policy| policy.versions.len()).sum();
+    let versions = directory
+        .customer_policies()
+        .map(|policy| policy.versions.len())
+        .sum();
     let counts = [
         ("Users", directory.users().count()),
         ("Groups", directory.groups().count()),
@@ -33,17 +36,28 @@ pub(super) fn summary(view: &CallContext<'_>) -> Result<Xml, ApiError> {
         ("AccountSigningCertificatesPresent", 0),
     ];
     let entries = counts.iter().fold(Xml::default(), |map, (name, count)| {
-        map.element("entry", Xml::default().text("key", name).text("value", count.to_string()))
+        map.element(
+            "entry",
+            Xml::default()
+                .text("key", name)
+                .text("value", count.to_string()),
+        )
     });
     Ok(Xml::default().element("SummaryMap", entries))
 }
 
 pub(super) fn aliases(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    Ok(Xml::default().texts("AccountAliases", view.directory.alias()).text("IsTruncated", "false"))
+    Ok(Xml::default()
+        .texts("AccountAliases", view.directory.alias())
+        .text("IsTruncated", "false"))
 }
 
 pub(super) fn create_alias(view: &CallContext<'_>) -> ChangeResult {
-    Ok((view.directory.set_alias(Some(view.required("AccountAlias")?))?, Xml::default()))
+    Ok((
+        view.directory
+            .set_alias(Some(view.required("AccountAlias")?))?,
+        Xml::default(),
+    ))
 }
 
 pub(super) fn delete_alias(view: &CallContext<'_>) -> ChangeResult {
@@ -66,5 +80,7 @@ pub(super) fn saml_providers(_: &CallContext<'_>) -> Result<Xml, ApiError> {
 }
 
 pub(super) fn server_certificates(_: &CallContext<'_>) -> Result<Xml, ApiError> {
-    Ok(Xml::default().members("ServerCertificateMetadataList", []).text("IsTruncated", "false"))
+    Ok(Xml::default()
+        .members("ServerCertificateMetadataList", [])
+        .text("IsTruncated", "false"))
 }

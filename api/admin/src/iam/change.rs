@@ -1,4 +1,5 @@
-//! Applies changes to users, groups, roles and policies with optimistic concurrency: each is computed from the latest revision, and committed only if that is still the latest.
+//! Applies changes to users, groups, roles and policies with optimistic concurrency: each is
+//! computed from the latest revision, and committed only if that is still the latest.
 
 use super::view::{CallContext, GeneratedValues};
 use crate::Api;
@@ -18,7 +19,8 @@ const ATTEMPTS_MAX: usize = 10;
 /// How long a change waits for earlier changes on this gateway.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Runs an operation and commits its changes, if any. Returns once they are in effect on all gateways.
+/// Runs an operation and commits its changes, if any. Returns once they are in effect on all
+/// gateways.
 pub async fn run(
     service: &Api,
     call: &Call,
@@ -30,7 +32,11 @@ pub async fn run(
     let backend = service.backend();
     // Serialise changes, since each one would force concurrent ones to retry.
     let _guard = match is_change {
-        true => Some(timeout(QUEUE_TIMEOUT.scaled(), service.change_lock.lock()).await.map_err(|_| busy())?),
+        true => Some(
+            timeout(QUEUE_TIMEOUT.scaled(), service.change_lock.lock())
+                .await
+                .map_err(|_| busy())?,
+        ),
         false => None,
     };
     for _ in 0..ATTEMPTS_MAX {
@@ -38,8 +44,13 @@ pub async fn run(
         let identity = requester.identity(&config).map_err(OpError::from)?;
         let (change, response) = {
             let directory = directory(&config);
-            let view =
-                CallContext { call, identity: &identity, directory: &directory, config: &config, generated };
+            let view = CallContext {
+                call,
+                identity: &identity,
+                directory: &directory,
+                config: &config,
+                generated,
+            };
             let (changes, response) = operation(&view)?;
             match changes {
                 Some(changes) => (to_identity_change(changes, &config, generated), response),
@@ -54,19 +65,27 @@ pub async fn run(
 }
 
 fn busy() -> ApiError {
-    let text =
-        "Too many concurrent changes to users, groups, roles and policies. Nothing was changed; try again.";
+    let text = "Too many concurrent changes to users, groups, roles and policies. Nothing was changed; \
+         try again.";
     ApiError::new("Throttling", 400, text)
 }
 
 /// Submits a change. Returns false if a conflicting change was committed first.
 async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<bool, ApiError> {
     for _ in 0..ATTEMPTS_MAX {
-        match backend.cluster(ClusterCommand::ChangeIdentities { change: change.clone() }).await {
+        match backend
+            .cluster(ClusterCommand::ChangeIdentities {
+                change: change.clone(),
+            })
+            .await
+        {
             Ok(_) => return Ok(true),
             Err(OpError::Cluster(ClusterRejection::IdentitiesChanged)) => {}
-            Err(OpError::Cluster(ClusterRejection::SettingTooLong | ClusterRejection::TooManyBuckets)) => {
-                let text = "The limit for users, groups, roles and policies has been reached. Delete some that are no longer needed.";
+            Err(OpError::Cluster(
+                ClusterRejection::SettingTooLong | ClusterRejection::TooManyBuckets,
+            )) => {
+                let text = "The limit for users, groups, roles and policies has been reached. Delete \
+                     some that are no longer needed.";
                 return Err(ApiError::new("LimitExceeded", 409, text));
             }
             Err(OpError::Cluster(rejection @ ClusterRejection::IdentityTooLarge)) => {
@@ -74,7 +93,8 @@ async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<boo
             }
             Err(error) => return Err(error.into()),
         }
-        // The conflict may be with this same change, if its response was lost. Resubmitting it is then a no-op, whose response confirms that it is in effect everywhere.
+        // The conflict may be with this same change, if its response was lost. Resubmitting it is
+        // then a no-op, whose response confirms that it is in effect everywhere.
         let config = backend.refresh_config().await?;
         if !is_applied(&change, &config) {
             return Ok(false);
@@ -86,13 +106,26 @@ async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<boo
 
 fn is_applied(change: &IdentityChange, config: &Config) -> bool {
     let documents = &config.identities.documents;
-    change.documents.iter().all(|(name, text)| documents.get(name) == text.as_ref())
-        && change.put_users.iter().all(|user| config.users.get(&user.access_key) == Some(user))
-        && change.removed_users.iter().all(|key| !config.users.contains_key(key))
+    change
+        .documents
+        .iter()
+        .all(|(name, text)| documents.get(name) == text.as_ref())
+        && change
+            .put_users
+            .iter()
+            .all(|user| config.users.get(&user.access_key) == Some(user))
+        && change
+            .removed_users
+            .iter()
+            .all(|key| !config.users.contains_key(key))
 }
 
 /// Converts directory changes into a command for group 0.
-fn to_identity_change(changes: Changes, config: &Config, generated: &GeneratedValues) -> IdentityChange {
+fn to_identity_change(
+    changes: Changes,
+    config: &Config,
+    generated: &GeneratedValues,
+) -> IdentityChange {
     let mut identity_change = IdentityChange {
         revision: config.identities.revision,
         documents: changes.documents,
@@ -109,7 +142,10 @@ fn to_identity_change(changes: Changes, config: &Config, generated: &GeneratedVa
                 root: false,
             }),
             KeyChange::SetEnabled(enabled) => existing().map(|user| User { enabled, ..user }),
-            KeyChange::Rename(display_name) => existing().map(|user| User { display_name, ..user }),
+            KeyChange::Rename(display_name) => existing().map(|user| User {
+                display_name,
+                ..user
+            }),
             KeyChange::Remove => None,
             KeyChange::Retire => existing().map(|user| User {
                 enabled: false,

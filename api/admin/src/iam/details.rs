@@ -24,19 +24,30 @@ enum Item<'a> {
 
 pub(super) fn all(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let filter = view.call.parameters.list("Filter");
-    if let Some(unknown) = filter.iter().find(|requested| !KINDS.iter().any(|(kind, _)| kind == *requested)) {
+    if let Some(unknown) = filter
+        .iter()
+        .find(|requested| !KINDS.iter().any(|(kind, _)| kind == *requested))
+    {
         let known = KINDS.map(|(kind, _)| kind).join(", ");
-        let text =
-            format!("Value '{unknown}' at 'filter' failed to satisfy constraint: must be one of {known}");
+        let text = format!(
+            "Value '{unknown}' at 'filter' failed to satisfy constraint: must be one of {known}"
+        );
         return Err(ApiError::new("ValidationError", 400, text));
     }
     let directory = view.directory;
     let policy_kind = |policy_kind: &ManagedPolicy| if policy_kind.is_builtin { 4 } else { 3 };
-    let users = directory.users().map(|user| (0, user.arn(), Item::User(user)));
-    let groups = directory.groups().map(|group| (1, group.arn(), Item::Group(group)));
-    let roles = directory.roles().map(|role| (2, role.arn(), Item::Role(role)));
-    let policies =
-        directory.all_managed().map(|known| (policy_kind(known), known.arn(), Item::Policy(known)));
+    let users = directory
+        .users()
+        .map(|user| (0, user.arn(), Item::User(user)));
+    let groups = directory
+        .groups()
+        .map(|group| (1, group.arn(), Item::Group(group)));
+    let roles = directory
+        .roles()
+        .map(|role| (2, role.arn(), Item::Role(role)));
+    let policies = directory
+        .all_managed()
+        .map(|known| (policy_kind(known), known.arn(), Item::Policy(known)));
     let items = users.chain(groups).chain(roles).chain(policies);
     let is_requested = |kind: usize| filter.is_empty() || filter.contains(&KINDS[kind].0);
     let items = items.filter(|(kind, ..)| is_requested(*kind));
@@ -52,23 +63,35 @@ pub(super) fn all(view: &CallContext<'_>) -> Result<Xml, ApiError> {
         };
         lists[list].push(xml);
     }
-    let lists =
-        KINDS.iter().zip(lists).fold(Xml::default(), |all, ((_, name), list)| all.members(name, list));
+    let lists = KINDS
+        .iter()
+        .zip(lists)
+        .fold(Xml::default(), |all, ((_, name), list)| {
+            all.members(name, list)
+        });
     Ok(lists.append(end))
 }
 
 fn rights(rights: &PolicySet, inline: &str) -> Xml {
     let inline_policies = rights.inline.iter().map(|(name, text)| {
-        Xml::default().text("PolicyName", name).text("PolicyDocument", render::document(text))
+        Xml::default()
+            .text("PolicyName", name)
+            .text("PolicyDocument", render::document(text))
     });
-    Xml::default()
-        .members(inline, inline_policies)
-        .members("AttachedManagedPolicies", rights.attached.iter().map(|arn| render::attached(arn)))
+    Xml::default().members(inline, inline_policies).members(
+        "AttachedManagedPolicies",
+        rights.attached.iter().map(|arn| render::attached(arn)),
+    )
 }
 
 fn user(view: &CallContext<'_>, user: &User) -> Xml {
-    let groups = view.directory.groups_of(user).map(|group| group.entity.name.as_str());
-    render::user_details(user).append(rights(&user.rights, "UserPolicyList")).texts("GroupList", groups)
+    let groups = view
+        .directory
+        .groups_of(user)
+        .map(|group| group.entity.name.as_str());
+    render::user_details(user)
+        .append(rights(&user.rights, "UserPolicyList"))
+        .texts("GroupList", groups)
 }
 
 fn group(group: &Group) -> Xml {

@@ -1,6 +1,8 @@
 //! The IAM API: users, groups, roles and policies.
 //!
-//! Each operation is a function of one version of the [`Directory`](tenfour_access::Directory): it either reads from it or returns changes. The caller is authorised first, and [`change`] commits the changes.
+//! Each operation is a function of one version of the [`Directory`](tenfour_access::Directory): it
+//! either reads from it or returns changes. The caller is authorised first, and [`change`] commits
+//! the changes.
 
 mod accounts;
 mod change;
@@ -40,16 +42,22 @@ type ChangeResult = Result<(tenfour_access::directory::Changes, Xml), ApiError>;
 /// Handles an IAM call.
 pub async fn handle(service: &Api, call: &Call) -> Result<Xml, ApiError> {
     let (requester, _) = call.signer()?;
-    // Reject user and federated sessions: they could outlive their expiry by creating an access key. AWS requires MFA for this.
+    // Reject user and federated sessions: they could outlive their expiry by creating an access
+    // key. AWS requires MFA for this.
     if matches!(
         call.session.as_ref().map(|session| &session.of),
         Some(SessionSubject::User { .. } | SessionSubject::Federated { .. })
     ) {
         return Err(unknown_key());
     }
-    let found = table::OPERATIONS.iter().find(|(name, ..)| *name == call.action);
+    let found = table::OPERATIONS
+        .iter()
+        .find(|(name, ..)| *name == call.action);
     let Some((_, target, handler)) = found else {
-        let text = format!("Could not find operation {} for version 2010-05-08", call.action);
+        let text = format!(
+            "Could not find operation {} for version 2010-05-08",
+            call.action
+        );
         return Err(ApiError::new("InvalidAction", 400, text));
     };
     let fresh = GeneratedValues::new();
@@ -60,7 +68,9 @@ pub async fn handle(service: &Api, call: &Call) -> Result<Xml, ApiError> {
         }
         match handler {
             Handler::Read(read) => Ok((None, read(view)?)),
-            Handler::Change(decide) => decide(view).map(|(changes, response)| (Some(changes), response)),
+            Handler::Change(decide) => {
+                decide(view).map(|(changes, response)| (Some(changes), response))
+            }
         }
     };
     let is_change = matches!(handler, Handler::Change(_));
@@ -71,8 +81,15 @@ pub async fn handle(service: &Api, call: &Call) -> Result<Xml, ApiError> {
     Ok(response)
 }
 
-/// Authorises the call against the caller's own policies. Root is allowed implicitly; other principals need an explicit allow.
+/// Authorises the call against the caller's own policies. Root is allowed implicitly; other
+/// principals need an explicit allow.
 fn authorise(view: &CallContext<'_>, target: Target, resource: &str) -> Result<(), ApiError> {
     let action = format!("iam:{}", view.call.action);
-    caller::authorise(view.call, view.identity, &action, resource, &view.context(target))
+    caller::authorise(
+        view.call,
+        view.identity,
+        &action,
+        resource,
+        &view.context(target),
+    )
 }

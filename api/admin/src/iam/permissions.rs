@@ -7,7 +7,8 @@ use super::view::CallContext;
 use crate::response::{ApiError, Xml};
 use tenfour_access::directory::PolicyHolder;
 
-/// Returns the targeted user, group or role. The kind follows from the operation name, such as `PutGroupPolicy`.
+/// Returns the targeted user, group or role. The kind follows from the operation name, such as
+/// `PutGroupPolicy`.
 fn holder<'a>(view: &CallContext<'a>) -> Result<PolicyHolder<'a>, ApiError> {
     let is_of = |kind: &str| view.call.action.contains(kind);
     Ok(if is_of("User") {
@@ -20,8 +21,14 @@ fn holder<'a>(view: &CallContext<'a>) -> Result<PolicyHolder<'a>, ApiError> {
 }
 
 pub(super) fn put(view: &CallContext<'_>) -> ChangeResult {
-    let (name, text) = (view.required("PolicyName")?, view.required("PolicyDocument")?);
-    Ok((view.directory.put_inline(holder(view)?, name, text)?, Xml::default()))
+    let (name, text) = (
+        view.required("PolicyName")?,
+        view.required("PolicyDocument")?,
+    );
+    Ok((
+        view.directory.put_inline(holder(view)?, name, text)?,
+        Xml::default(),
+    ))
 }
 
 pub(super) fn get(view: &CallContext<'_>) -> Result<Xml, ApiError> {
@@ -32,29 +39,52 @@ pub(super) fn get(view: &CallContext<'_>) -> Result<Xml, ApiError> {
         PolicyHolder::Group(name) => ("GroupName", name),
         PolicyHolder::Role(name) => ("RoleName", name),
     };
-    let response = Xml::default().text(kind, holder_name).text("PolicyName", name);
+    let response = Xml::default()
+        .text(kind, holder_name)
+        .text("PolicyName", name);
     Ok(response.text("PolicyDocument", render::document(text)))
 }
 
 pub(super) fn delete(view: &CallContext<'_>) -> ChangeResult {
     let name = view.required("PolicyName")?;
-    Ok((view.directory.delete_inline(holder(view)?, name)?, Xml::default()))
+    Ok((
+        view.directory.delete_inline(holder(view)?, name)?,
+        Xml::default(),
+    ))
 }
 
 pub(super) fn list(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let names = view.directory.permissions(holder(view)?)?.inline.keys();
-    page(view, "PolicyNames", names.map(|name| (name.as_str(), name)), |name| Xml::plain(name))
+    page(
+        view,
+        "PolicyNames",
+        names.map(|name| (name.as_str(), name)),
+        |name| Xml::plain(name),
+    )
 }
 
 pub(super) fn attach(view: &CallContext<'_>) -> ChangeResult {
-    Ok((view.directory.attach(holder(view)?, view.required("PolicyArn")?)?, Xml::default()))
+    Ok((
+        view.directory
+            .attach(holder(view)?, view.required("PolicyArn")?)?,
+        Xml::default(),
+    ))
 }
 
 pub(super) fn detach(view: &CallContext<'_>) -> ChangeResult {
-    Ok((view.directory.detach(holder(view)?, view.required("PolicyArn")?)?, Xml::default()))
+    Ok((
+        view.directory
+            .detach(holder(view)?, view.required("PolicyArn")?)?,
+        Xml::default(),
+    ))
 }
 
 pub(super) fn attached(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let arns = view.directory.permissions(holder(view)?)?.attached.iter();
-    page(view, "AttachedPolicies", arns.map(|arn| (arn.as_str(), arn)), |arn| render::attached(arn))
+    page(
+        view,
+        "AttachedPolicies",
+        arns.map(|arn| (arn.as_str(), arn)),
+        |arn| render::attached(arn),
+    )
 }

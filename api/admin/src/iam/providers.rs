@@ -1,4 +1,5 @@
-//! IAM operations on OpenID Connect providers, whose tokens can be exchanged for a role's credentials.
+//! IAM operations on OpenID Connect providers, whose tokens can be exchanged for a role's
+//! credentials.
 
 use super::ChangeResult;
 use super::render;
@@ -12,11 +13,19 @@ fn arn<'a>(view: &CallContext<'a>) -> Result<&'a str, ApiError> {
 }
 
 fn list_as_set(view: &CallContext<'_>, list: &str) -> BTreeSet<String> {
-    view.call.parameters.list(list).into_iter().map(str::to_owned).collect()
+    view.call
+        .parameters
+        .list(list)
+        .into_iter()
+        .map(str::to_owned)
+        .collect()
 }
 
 fn digests(view: &CallContext<'_>) -> BTreeSet<String> {
-    list_as_set(view, "ThumbprintList").into_iter().map(|digest| digest.to_ascii_lowercase()).collect()
+    list_as_set(view, "ThumbprintList")
+        .into_iter()
+        .map(|digest| digest.to_ascii_lowercase())
+        .collect()
 }
 
 pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {
@@ -29,7 +38,14 @@ pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {
     )?;
     let response = Xml::default().text("OpenIDConnectProviderArn", provider.arn());
     let tags = render::tags(&provider.tags).collect::<Vec<_>>();
-    Ok((changes, if tags.is_empty() { response } else { response.members("Tags", tags) }))
+    Ok((
+        changes,
+        if tags.is_empty() {
+            response
+        } else {
+            response.members("Tags", tags)
+        },
+    ))
 }
 
 pub(super) fn get(view: &CallContext<'_>) -> Result<Xml, ApiError> {
@@ -43,7 +59,10 @@ pub(super) fn get(view: &CallContext<'_>) -> Result<Xml, ApiError> {
 }
 
 pub(super) fn list(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let arns = view.directory.providers().map(|provider| Xml::default().text("Arn", provider.arn()));
+    let arns = view
+        .directory
+        .providers()
+        .map(|provider| Xml::default().text("Arn", provider.arn()));
     Ok(Xml::default().members("OpenIDConnectProviderList", arns))
 }
 
@@ -52,7 +71,10 @@ pub(super) fn delete(view: &CallContext<'_>) -> ChangeResult {
 }
 
 fn update(view: &CallContext<'_>, change: impl FnOnce(&mut OidcProvider)) -> ChangeResult {
-    Ok((view.directory.update_provider(arn(view)?, change)?, Xml::default()))
+    Ok((
+        view.directory.update_provider(arn(view)?, change)?,
+        Xml::default(),
+    ))
 }
 
 pub(super) fn thumbprints(view: &CallContext<'_>) -> ChangeResult {
@@ -61,12 +83,16 @@ pub(super) fn thumbprints(view: &CallContext<'_>) -> ChangeResult {
 
 pub(super) fn add_client(view: &CallContext<'_>) -> ChangeResult {
     let client = view.required("ClientID")?;
-    update(view, |provider| provider.client_ids.extend([client.to_owned()]))
+    update(view, |provider| {
+        provider.client_ids.extend([client.to_owned()])
+    })
 }
 
 pub(super) fn remove_client(view: &CallContext<'_>) -> ChangeResult {
     let client = view.required("ClientID")?;
-    update(view, |provider| provider.client_ids.retain(|known| known != client))
+    update(view, |provider| {
+        provider.client_ids.retain(|known| known != client)
+    })
 }
 
 pub(super) fn tag(view: &CallContext<'_>) -> ChangeResult {
@@ -76,5 +102,7 @@ pub(super) fn tag(view: &CallContext<'_>) -> ChangeResult {
 
 pub(super) fn untag(view: &CallContext<'_>) -> ChangeResult {
     let keys = view.call.parameters.list("TagKeys");
-    update(view, |provider| provider.tags.retain(|key, _| !keys.contains(&key.as_str())))
+    update(view, |provider| {
+        provider.tags.retain(|key, _| !keys.contains(&key.as_str()))
+    })
 }

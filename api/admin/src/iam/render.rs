@@ -33,7 +33,11 @@ pub fn tags(tags: &BTreeMap<String, String>) -> impl Iterator<Item = Xml> {
 }
 
 fn with_tags(xml: Xml, entity: &Entity) -> Xml {
-    if entity.tags.is_empty() { xml } else { xml.members("Tags", tags(&entity.tags)) }
+    if entity.tags.is_empty() {
+        xml
+    } else {
+        xml.members("Tags", tags(&entity.tags))
+    }
 }
 
 fn with_boundary(xml: Xml, boundary: Option<&String>) -> Xml {
@@ -56,7 +60,10 @@ pub fn user(user: &User) -> Xml {
 
 /// Renders a user with its permissions boundary and tags.
 pub fn user_details(stored: &User) -> Xml {
-    with_tags(with_boundary(user(stored), stored.boundary.as_ref()), &stored.entity)
+    with_tags(
+        with_boundary(user(stored), stored.boundary.as_ref()),
+        &stored.entity,
+    )
 }
 
 pub fn group(group: &Group) -> Xml {
@@ -83,7 +90,10 @@ pub fn role(role: &Role) -> Xml {
 
 /// Renders a role with its permissions boundary and tags.
 pub fn role_details(stored: &Role) -> Xml {
-    with_tags(with_boundary(role(stored), stored.boundary.as_ref()), &stored.entity)
+    with_tags(
+        with_boundary(role(stored), stored.boundary.as_ref()),
+        &stored.entity,
+    )
 }
 
 /// Renders a managed policy as in list responses.
@@ -119,7 +129,9 @@ pub fn policy_version(policy: &ManagedPolicy, number: u32, stored: &PolicyVersio
 
 /// Renders an attached managed policy.
 pub fn attached(arn: &str) -> Xml {
-    Xml::default().text("PolicyName", arn.rsplit('/').next().unwrap_or_default()).text("PolicyArn", arn)
+    Xml::default()
+        .text("PolicyName", arn.rsplit('/').next().unwrap_or_default())
+        .text("PolicyArn", arn)
 }
 
 /// Renders an access key, without its secret.

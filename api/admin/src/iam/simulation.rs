@@ -3,14 +3,17 @@
 use super::view::{CallContext, policy_source};
 use crate::response::{ApiError, Xml};
 use tenfour_access::{
-    ApplicablePolicies, Context, Identity, MatchedStatement, Request, builtin, decide, matching_statements,
+    ApplicablePolicies, Context, Identity, MatchedStatement, Request, builtin, decide,
+    matching_statements,
 };
 
 /// Maximum number of action and resource combinations per call.
 const EVALUATIONS_MAX: usize = 1_000;
 
 pub(super) fn principal(view: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let identity = view.directory.identity(policy_source(view.required("PolicySourceArn")?))?;
+    let identity = view
+        .directory
+        .identity(policy_source(view.required("PolicySourceArn")?))?;
     let parameters = &view.call.parameters;
     let actions = parameters.list("ActionNames");
     let mut resources = parameters.list("ResourceArns");
@@ -18,33 +21,46 @@ pub(super) fn principal(view: &CallContext<'_>) -> Result<Xml, ApiError> {
         resources.push("*");
     }
     if actions.is_empty() || actions.len() * resources.len() > EVALUATIONS_MAX {
-        let text =
-            format!("ActionNames and ResourceArns must form between 1 and {EVALUATIONS_MAX} combinations.");
+        let text = format!(
+            "ActionNames and ResourceArns must form between 1 and {EVALUATIONS_MAX} combinations."
+        );
         return Err(ApiError::new("InvalidInput", 400, text));
     }
     let mut context = Context::default();
     for index in 1_usize.. {
         let entry = format!("ContextEntries.member.{index}");
-        let Some(key) = view.get(&format!("{entry}.ContextKeyName")) else { break };
+        let Some(key) = view.get(&format!("{entry}.ContextKeyName")) else {
+            break;
+        };
         for value in parameters.list(&format!("{entry}.ContextKeyValues")) {
             context.add(key, value);
         }
     }
-    let evaluations =
-        actions.iter().flat_map(|action| resources.iter().map(move |resource| (*action, *resource)));
+    let evaluations = actions
+        .iter()
+        .flat_map(|action| resources.iter().map(move |resource| (*action, *resource)));
     let results = evaluations.map(|(action, resource)| {
-        let request = Request { principal: &identity.principal, action, resource, context: &context };
+        let request = Request {
+            principal: &identity.principal,
+            action,
+            resource,
+            context: &context,
+        };
         Xml::default()
             .text("EvalActionName", action)
             .text("EvalResourceName", resource)
             .append(evaluation_result(&identity, &request))
             .members("MissingContextValues", [])
     });
-    Ok(Xml::default().members("EvaluationResults", results).text("IsTruncated", "false"))
+    Ok(Xml::default()
+        .members("EvaluationResults", results)
+        .text("IsTruncated", "false"))
 }
 
 fn evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
-    let Identity { policies, boundary, .. } = identity;
+    let Identity {
+        policies, boundary, ..
+    } = identity;
     let rules = ApplicablePolicies {
         identity: policies,
         boundary: boundary.as_deref(),
@@ -52,24 +68,32 @@ fn evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
     };
     let is_allowed = decide(&rules, request).is_allowed;
     let all = policies.iter().chain(boundary).map(|policy| &**policy);
-    let (allowing, denying): (Vec<_>, Vec<_>) =
-        matching_statements(all, request).into_iter().partition(|matched| matched.allows);
+    let (allowing, denying): (Vec<_>, Vec<_>) = matching_statements(all, request)
+        .into_iter()
+        .partition(|matched| matched.allows);
     // After an explicit deny, only the denying statements are reported.
     let (decision, matched) = match (is_allowed, denying.is_empty()) {
         (true, _) => ("allowed", allowing),
         (false, true) => ("implicitDeny", allowing),
         (false, false) => ("explicitDeny", denying),
     };
-    Xml::default().text("EvalDecision", decision).members("MatchedStatements", matched.iter().map(source))
+    Xml::default()
+        .text("EvalDecision", decision)
+        .members("MatchedStatements", matched.iter().map(source))
 }
 
 /// Renders a statement's source policy, parsed from the policy name that decisions use.
 fn source(matched: &MatchedStatement<'_>) -> Xml {
-    let name = matched.policy.strip_prefix("policy ").unwrap_or(matched.policy);
+    let name = matched
+        .policy
+        .strip_prefix("policy ")
+        .unwrap_or(matched.policy);
     let (name, kind) = match name.split_once(" of the ") {
         Some((name, holder)) => (name, holder.split(' ').next().unwrap_or_default()),
         None if builtin::find(name).is_some() => (name, "aws-managed"),
         None => (name, "user-managed"),
     };
-    Xml::default().text("SourcePolicyId", name).text("SourcePolicyType", kind)
+    Xml::default()
+        .text("SourcePolicyId", name)
+        .text("SourcePolicyType", kind)
 }

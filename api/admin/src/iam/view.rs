@@ -16,7 +16,8 @@ const SECRET_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstu
 /// Maximum number of tags added to the condition context. No operation accepts more.
 const TAGS_MAX: usize = 50;
 
-/// Random values and a timestamp for entities that an operation creates. They stay the same when the operation is retried.
+/// Random values and a timestamp for entities that an operation creates. They stay the same when
+/// the operation is retried.
 pub struct GeneratedValues {
     /// Creation time and unique id for a new entity.
     pub creation: CreationInfo,
@@ -27,7 +28,10 @@ pub struct GeneratedValues {
 
 impl GeneratedValues {
     pub fn new() -> Self {
-        let birth = CreationInfo { now_s: now_ms() / 1000, id: random(ID_ALPHABET, 17) };
+        let birth = CreationInfo {
+            now_s: now_ms() / 1000,
+            id: random(ID_ALPHABET, 17),
+        };
         Self {
             creation: birth,
             access_key: format!("AKIA{}", random(ID_ALPHABET, 16)),
@@ -66,7 +70,11 @@ pub enum Target {
 /// Returns the user or role whose policies a simulation evaluates.
 pub fn policy_source(arn: &str) -> PolicyHolder<'_> {
     let name = arn.rsplit('/').next().unwrap_or_default();
-    if arn.contains(":user/") { PolicyHolder::User(name) } else { PolicyHolder::Role(name) }
+    if arn.contains(":user/") {
+        PolicyHolder::User(name)
+    } else {
+        PolicyHolder::Role(name)
+    }
 }
 
 /// The inputs of an IAM operation.
@@ -92,10 +100,12 @@ impl<'a> CallContext<'a> {
 
     /// Returns the user named by the call, or else the caller.
     pub fn user_name(&self) -> Result<&'a str, ApiError> {
-        self.get("UserName").or(self.identity.principal.name.as_deref()).ok_or_else(|| {
-            let text = "Must specify userName when calling with non-User credentials";
-            ApiError::new("ValidationError", 400, text)
-        })
+        self.get("UserName")
+            .or(self.identity.principal.name.as_deref())
+            .ok_or_else(|| {
+                let text = "Must specify userName when calling with non-User credentials";
+                ApiError::new("ValidationError", 400, text)
+            })
     }
 
     /// Whether the caller is root, and the call names no other user.
@@ -105,7 +115,11 @@ impl<'a> CallContext<'a> {
 
     /// Returns the name, path and tags of the entity to create.
     pub fn entity_spec(&self, name: &'static str) -> Result<EntitySpec<'a>, ApiError> {
-        Ok(EntitySpec { name: self.required(name)?, path: self.get("Path"), tags: self.tags()? })
+        Ok(EntitySpec {
+            name: self.required(name)?,
+            path: self.get("Path"),
+            tags: self.tags()?,
+        })
     }
 
     /// Parses the call's `Tags` parameter.
@@ -113,10 +127,15 @@ impl<'a> CallContext<'a> {
         let mut tags = BTreeMap::new();
         for [key, value] in self.call.parameters.structures("Tags", ["Key", "Value"]) {
             let (Some(key), value) = (key, value.unwrap_or_default()) else {
-                return Err(ApiError::new("ValidationError", 400, "Each tag must have a Key and a Value."));
+                return Err(ApiError::new(
+                    "ValidationError",
+                    400,
+                    "Each tag must have a Key and a Value.",
+                ));
             };
             if tags.insert(key.to_owned(), value.to_owned()).is_some() {
-                let text = "Duplicate tag keys found. Please note that Tag keys are case insensitive.";
+                let text =
+                    "Duplicate tag keys found. Please note that Tag keys are case insensitive.";
                 return Err(ApiError::new("InvalidInput", 400, text));
             }
         }
@@ -138,9 +157,9 @@ impl<'a> CallContext<'a> {
                 let known = name.and_then(|name| directory.user(name).ok());
                 known.map_or_else(|| arn_for("user", name), Document::arn)
             }
-            Target::KeyHolder | Target::PolicySource => {
-                self.entity(target).map_or_else(|| "*".to_owned(), |(arn, _)| arn)
-            }
+            Target::KeyHolder | Target::PolicySource => self
+                .entity(target)
+                .map_or_else(|| "*".to_owned(), |(arn, _)| arn),
             Target::Group => {
                 let name = self.get("GroupName");
                 let known = name.and_then(|name| directory.group(name).ok());
@@ -157,7 +176,10 @@ impl<'a> CallContext<'a> {
             }
             Target::Provider => {
                 let arn = self.known_arn("OpenIDConnectProviderArn");
-                let name = self.get("Url").and_then(|url| url.split_once("://")).map(|(_, name)| name);
+                let name = self
+                    .get("Url")
+                    .and_then(|url| url.split_once("://"))
+                    .map(|(_, name)| name);
                 arn.unwrap_or_else(|| arn_for("oidc-provider", name))
             }
         }
@@ -175,14 +197,18 @@ impl<'a> CallContext<'a> {
             Target::KeyHolder => directory.holder_of(self.get("AccessKeyId")?).map(user),
             Target::PolicySource => match policy_source(self.get("PolicySourceArn")?) {
                 PolicyHolder::User(name) => directory.user(name).ok().map(user),
-                PolicyHolder::Role(name) | PolicyHolder::Group(name) => directory.role(name).ok().map(role),
+                PolicyHolder::Role(name) | PolicyHolder::Group(name) => {
+                    directory.role(name).ok().map(role)
+                }
             },
             Target::Policy => {
                 let policy = directory.managed(&self.known_arn("PolicyArn")?).ok()?;
                 Some((policy.arn(), &policy.entity.tags))
             }
             Target::Provider => {
-                let provider = directory.provider(&self.known_arn("OpenIDConnectProviderArn")?).ok()?;
+                let provider = directory
+                    .provider(&self.known_arn("OpenIDConnectProviderArn")?)
+                    .ok()?;
                 Some((provider.arn(), &provider.tags))
             }
         }
@@ -190,11 +216,15 @@ impl<'a> CallContext<'a> {
 
     /// Returns the ARN in a parameter. Ignored for create calls, whose resource has no ARN yet.
     fn known_arn(&self, parameter: &str) -> Option<String> {
-        let is_new = matches!(&*self.call.action, "CreatePolicy" | "CreateOpenIDConnectProvider");
+        let is_new = matches!(
+            &*self.call.action,
+            "CreatePolicy" | "CreateOpenIDConnectProvider"
+        );
         self.get(parameter).filter(|_| !is_new).map(str::to_owned)
     }
 
-    /// Returns the new ARN of a user or group whose name or path is being changed. The caller needs permission for both ARNs.
+    /// Returns the new ARN of a user or group whose name or path is being changed. The caller needs
+    /// permission for both ARNs.
     pub fn renamed_arn(&self) -> Option<String> {
         let (kind, path, name, new_name) = match &*self.call.action {
             "UpdateUser" => {
@@ -207,24 +237,31 @@ impl<'a> CallContext<'a> {
             }
             _ => return None,
         };
-        let (path, name) = (self.get("NewPath").unwrap_or(path), self.get(new_name).unwrap_or(name));
+        let (path, name) = (
+            self.get("NewPath").unwrap_or(path),
+            self.get(new_name).unwrap_or(name),
+        );
         Some(format!("arn:aws:iam::{ACCOUNT}:{kind}{path}{name}"))
     }
 
-    /// Returns the permissions boundary of the call's user or role: the requested one if the call sets it, and otherwise the stored one.
+    /// Returns the permissions boundary of the call's user or role: the requested one if the call
+    /// sets it, and otherwise the stored one.
     fn boundary(&self) -> Option<&str> {
         let directory = self.directory;
         match &*self.call.action {
-            "CreateUser" | "CreateRole" | "PutUserPermissionsBoundary" | "PutRolePermissionsBoundary" => {
-                self.get("PermissionsBoundary")
-            }
+            "CreateUser"
+            | "CreateRole"
+            | "PutUserPermissionsBoundary"
+            | "PutRolePermissionsBoundary" => self.get("PermissionsBoundary"),
             "AttachUserPolicy"
             | "DetachUserPolicy"
             | "PutUserPolicy"
             | "DeleteUserPolicy"
-            | "DeleteUserPermissionsBoundary" => {
-                directory.user(self.get("UserName")?).ok()?.boundary.as_deref()
-            }
+            | "DeleteUserPermissionsBoundary" => directory
+                .user(self.get("UserName")?)
+                .ok()?
+                .boundary
+                .as_deref(),
             "AttachRolePolicy"
             | "DetachRolePolicy"
             | "PutRolePolicy"
@@ -234,14 +271,17 @@ impl<'a> CallContext<'a> {
             | "UpdateAssumeRolePolicy"
             | "UpdateRole"
             | "UpdateRoleDescription"
-            | "DeleteRolePermissionsBoundary" => {
-                directory.role(self.get("RoleName")?).ok()?.boundary.as_deref()
-            }
+            | "DeleteRolePermissionsBoundary" => directory
+                .role(self.get("RoleName")?)
+                .ok()?
+                .boundary
+                .as_deref(),
             _ => None,
         }
     }
 
-    /// Builds the condition context. Parameters that the operation does not use are ignored, because a caller can add any.
+    /// Builds the condition context. Parameters that the operation does not use are ignored,
+    /// because a caller can add any.
     pub fn context(&self, target: Target) -> Context {
         let mut context = caller::context(self.call, self.directory, &self.identity.principal);
         // IAM is a global service, with its endpoint in this region.

@@ -28,13 +28,18 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         let text = "MultiFactorAuthentication failed with invalid MFA one time pass code.";
         return Err(ApiError::new("AccessDenied", 403, text));
     }
-    if matches!(call.session.as_ref().map(|session| &session.of), Some(SessionSubject::Federated { .. })) {
+    if matches!(
+        call.session.as_ref().map(|session| &session.of),
+        Some(SessionSubject::Federated { .. })
+    ) {
         let text = "Cannot call AssumeRole with the credentials of a federated user";
         return Err(ApiError::new("AccessDenied", 403, text));
     }
     let (config, keys) = issue::latest_config_and_keys(api.backend()).await?;
-    let is_chained =
-        matches!(call.session.as_ref().map(|session| &session.of), Some(SessionSubject::Role { .. }));
+    let is_chained = matches!(
+        call.session.as_ref().map(|session| &session.of),
+        Some(SessionSubject::Role { .. })
+    );
     if let Some(session) = &call.session {
         request.inherited = inherited(&session.context);
     }
@@ -42,7 +47,13 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     if let Some(id) = call.parameters.get("ExternalId") {
         context.add("sts:ExternalId", id);
     }
-    let role_caller = RoleCaller { call, identity, context, action: "sts:AssumeRole", is_chained };
+    let role_caller = RoleCaller {
+        call,
+        identity,
+        context,
+        action: "sts:AssumeRole",
+        is_chained,
+    };
     let assumed = role_caller.assume(&config, &keys, &request)?;
     Ok(assumed.to_xml())
 }
@@ -62,7 +73,11 @@ impl<'a> SessionRequest<'a> {
     pub fn from_parameters(parameters: &'a Parameters) -> Result<Self, ApiError> {
         let role = parameters.required("RoleArn")?;
         if !role.starts_with("arn:") || !(20..=2048).contains(&role.len()) {
-            return Err(ApiError::new("ValidationError", 400, format!("{role} is invalid")));
+            return Err(ApiError::new(
+                "ValidationError",
+                400,
+                format!("{role} is invalid"),
+            ));
         }
         let session = params::name(parameters, "RoleSessionName", 2..=64)?;
         let source_identity = match parameters.get("SourceIdentity") {
@@ -70,7 +85,14 @@ impl<'a> SessionRequest<'a> {
             None => None,
         };
         let tags = SessionTags::from_parameters(parameters)?;
-        Ok(Self { parameters, role, session, tags, source_identity, inherited: Vec::new() })
+        Ok(Self {
+            parameters,
+            role,
+            session,
+            tags,
+            source_identity,
+            inherited: Vec::new(),
+        })
     }
 }
 
@@ -112,7 +134,8 @@ impl RoleCaller<'_> {
             .iter()
             .find(|(name, _)| name == SOURCE_IDENTITY)
             .map(|(_, source)| source.clone());
-        if let (Some(inherited_source), Some(requested)) = (&inherited_source, &request.source_identity)
+        if let (Some(inherited_source), Some(requested)) =
+            (&inherited_source, &request.source_identity)
             && inherited_source != requested
         {
             let text = "The source identity of a session cannot be changed by role chaining.";
@@ -124,13 +147,19 @@ impl RoleCaller<'_> {
         let directory = directory(config);
         // A missing role gets the same error as one that the caller may not assume.
         let role_name = request.role.rsplit('/').next().unwrap_or_default();
-        let role = directory.role(role_name).ok().filter(|role| role.arn() == request.role);
+        let role = directory
+            .role(role_name)
+            .ok()
+            .filter(|role| role.arn() == request.role);
         let Some((role, trust)) = role.and_then(|role| Some((role, directory.trust(role)?))) else {
             let reason = "the role does not exist, or its trust policy cannot be parsed".to_owned();
             return Err(self.access_denied(
                 self.action,
                 request.role,
-                Decision { is_allowed: false, reason },
+                Decision {
+                    is_allowed: false,
+                    reason,
+                },
             ));
         };
         caller::add_resource_tags(&mut self.context, &role.entity.tags);
@@ -146,7 +175,11 @@ impl RoleCaller<'_> {
         if let (None, Some(requested)) = (&inherited_source, &request.source_identity) {
             context.push((SOURCE_IDENTITY.to_owned(), requested.clone()));
         }
-        let (role, id, name) = (role.entity.name.clone(), role.entity.id.clone(), request.session.to_owned());
+        let (role, id, name) = (
+            role.entity.name.clone(),
+            role.entity.id.clone(),
+            request.session.to_owned(),
+        );
         let arn = format!("arn:aws:sts::{ACCOUNT}:assumed-role/{role}/{name}");
         let session_id = format!("{id}:{name}");
         let requested = CredentialsRequest {
@@ -157,7 +190,12 @@ impl RoleCaller<'_> {
         };
         let issued = issue::issue(config, keys, requested)?;
         let source_identity = inherited_source.or_else(|| request.source_identity.clone());
-        Ok(AssumedRole { issued, arn, id: session_id, source_identity })
+        Ok(AssumedRole {
+            issued,
+            arn,
+            id: session_id,
+            source_identity,
+        })
     }
 
     fn seconds(&self, parameters: &Parameters, max_seconds: u64) -> Result<u64, ApiError> {
@@ -165,18 +203,27 @@ impl RoleCaller<'_> {
         let reject = |text: &'static str| Err(ApiError::new("ValidationError", 400, text));
         if self.is_chained && seconds > CHAINED_SECONDS_MAX {
             return reject(
-                "The requested DurationSeconds exceeds the 1 hour session limit for roles assumed by role chaining.",
+                "The requested DurationSeconds exceeds the 1 hour session limit for roles assumed \
+                 by role chaining.",
             );
         }
         if seconds > max_seconds {
-            return reject("The requested DurationSeconds exceeds the MaxSessionDuration set for this role.");
+            return reject(
+                "The requested DurationSeconds exceeds the MaxSessionDuration set for this role.",
+            );
         }
         Ok(seconds)
     }
 
     /// Evaluates the role's trust policy together with the caller's policies.
     fn check_allowed(&self, action: &str, role: &str, trust: &NamedPolicy) -> Result<(), ApiError> {
-        let Identity { principal, policies, boundary, session, .. } = self.identity;
+        let Identity {
+            principal,
+            policies,
+            boundary,
+            session,
+            ..
+        } = self.identity;
         let (identity, boundary) = (policies.as_slice(), boundary.as_deref());
         let rules = ApplicablePolicies {
             identity,
@@ -185,7 +232,12 @@ impl RoleCaller<'_> {
             resource: Some(trust),
             ..ApplicablePolicies::default()
         };
-        let request = Request { principal, action, resource: role, context: &self.context };
+        let request = Request {
+            principal,
+            action,
+            resource: role,
+            context: &self.context,
+        };
         let decision = decide(&rules, &request);
         if !decision.is_allowed {
             return Err(self.access_denied(action, role, decision));
@@ -198,7 +250,10 @@ impl RoleCaller<'_> {
         self.audit(action, role, decision);
         let Identity { principal, .. } = self.identity;
         let text = if principal.is_in_account() {
-            format!("User: {} is not authorized to perform: {action} on resource: {role}", principal.arn)
+            format!(
+                "User: {} is not authorized to perform: {action} on resource: {role}",
+                principal.arn
+            )
         } else {
             format!("Not authorized to perform {action}")
         };
@@ -208,7 +263,12 @@ impl RoleCaller<'_> {
     fn audit(&self, action: &str, resource: &str, decision: Decision) {
         let principal = self.identity.principal.arn.clone();
         let (action, resource) = (action.to_owned(), resource.to_owned());
-        self.call.arrival.record_verdict(Verdict { principal, action, resource, decision });
+        self.call.arrival.record_verdict(Verdict {
+            principal,
+            action,
+            resource,
+            decision,
+        });
     }
 }
 
@@ -216,15 +276,23 @@ impl RoleCaller<'_> {
 pub fn policies(config: &Config, parameters: &Parameters) -> Result<Vec<String>, ApiError> {
     let directory = directory(config);
     let managed = |arn: &str| {
-        let stored = directory.managed(arn).map(|policy| policy.text().to_owned()).ok();
+        let stored = directory
+            .managed(arn)
+            .map(|policy| policy.text().to_owned())
+            .ok();
         stored.or_else(|| {
-            arn.starts_with("arn:").then(|| builtin::find(arn)).flatten().map(|known| known.text.to_owned())
+            arn.starts_with("arn:")
+                .then(|| builtin::find(arn))
+                .flatten()
+                .map(|known| known.text.to_owned())
         })
     };
     let mut policies: Vec<String> = params::policy(parameters)?.into_iter().collect();
     for arn in params::policy_arns(parameters)? {
         let text = || format!("Policy {arn} does not exist or is not attachable.");
-        policies.push(managed(arn).ok_or_else(|| ApiError::new("MalformedPolicyDocument", 400, text()))?);
+        policies.push(
+            managed(arn).ok_or_else(|| ApiError::new("MalformedPolicyDocument", 400, text()))?,
+        );
     }
     Ok(policies)
 }
@@ -232,10 +300,18 @@ pub fn policies(config: &Config, parameters: &Parameters) -> Result<Vec<String>,
 impl AssumedRole {
     /// Builds the response elements common to `AssumeRole` and `AssumeRoleWithWebIdentity`.
     pub fn to_xml(&self) -> Xml {
-        let Self { issued, arn, id, source_identity } = self;
+        let Self {
+            issued,
+            arn,
+            id,
+            source_identity,
+        } = self;
         Xml::default()
             .element("Credentials", issued.credentials.clone())
-            .element("AssumedRoleUser", Xml::default().text("AssumedRoleId", id).text("Arn", arn))
+            .element(
+                "AssumedRoleUser",
+                Xml::default().text("AssumedRoleId", id).text("Arn", arn),
+            )
             .text("PackedPolicySize", issued.packed_percent.to_string())
             .optional_text("SourceIdentity", source_identity.as_ref())
     }

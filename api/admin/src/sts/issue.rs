@@ -45,15 +45,29 @@ pub async fn latest_config_and_keys(
         if let Some(keys) = sessions::keys(&config) {
             return Ok((config, keys));
         }
-        let document = (KEY_DOCUMENT.to_owned(), Some(new_key_document(rand::random())));
+        let document = (
+            KEY_DOCUMENT.to_owned(),
+            Some(new_key_document(rand::random())),
+        );
         let revision = config.identities.revision;
-        let change = IdentityChange { revision, documents: vec![document], ..IdentityChange::default() };
-        match backend.cluster(ClusterCommand::ChangeIdentities { change }).await {
+        let change = IdentityChange {
+            revision,
+            documents: vec![document],
+            ..IdentityChange::default()
+        };
+        match backend
+            .cluster(ClusterCommand::ChangeIdentities { change })
+            .await
+        {
             Ok(_) | Err(OpError::Cluster(ClusterRejection::IdentitiesChanged)) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    Err(ApiError::new("ServiceUnavailable", 503, "Too many concurrent changes to users. Please try again."))
+    Err(ApiError::new(
+        "ServiceUnavailable",
+        503,
+        "Too many concurrent changes to users. Please try again.",
+    ))
 }
 
 /// Issues temporary credentials, based on the identities in `config`.
@@ -68,10 +82,22 @@ pub fn issue(
     context.push(("aws:TokenIssueTime".to_owned(), date(issued_s)));
     context.push(("aws:MultiFactorAuthPresent".to_owned(), "false".to_owned()));
     let access_key = access_key(rand::random());
-    let CredentialsRequest { subject: of, policies, .. } = request;
-    let session = Session { access_key, of, policies, context, issued_s, expires_s };
+    let CredentialsRequest {
+        subject: of,
+        policies,
+        ..
+    } = request;
+    let session = Session {
+        access_key,
+        of,
+        policies,
+        context,
+        issued_s,
+        expires_s,
+    };
     let token = keys.token(&session, config, rand::random()).ok_or_else(|| {
-        let text = "Packed size of session tags and session policies exceeds the limit: a session token would be too long.";
+        let text = "Packed size of session tags and session policies exceeds the limit: a session token \
+             would be too long.";
         ApiError::new("PackedPolicyTooLarge", 400, text)
     })?;
     let credentials = Xml::default()
@@ -91,7 +117,9 @@ fn date(seconds: u64) -> String {
 }
 
 fn access_key(random: [u8; KEY_RANDOM_LENGTH]) -> String {
-    let letters = random.iter().map(|byte| char::from(KEY_ALPHABET[usize::from(byte % 32)]));
+    let letters = random
+        .iter()
+        .map(|byte| char::from(KEY_ALPHABET[usize::from(byte % 32)]));
     ACCESS_KEY_PREFIX.chars().chain(letters).collect()
 }
 

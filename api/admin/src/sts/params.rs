@@ -1,4 +1,5 @@
-//! Parses the parameters of STS calls: duration, session policies and tags. Limits and errors match AWS.
+//! Parses the parameters of STS calls: duration, session policies and tags. Limits and errors match
+//! AWS.
 
 use super::super::call::Parameters;
 use super::super::caller::TRANSITIVE_TAG_KEYS;
@@ -6,7 +7,8 @@ use super::super::response::ApiError;
 use std::ops::RangeInclusive;
 use tenfour_access::{Context, Policy};
 
-/// Maximum length of an inline session policy. All session policies together must also fit in the token.
+/// Maximum length of an inline session policy. All session policies together must also fit in the
+/// token.
 const POLICY_CHARACTERS_MAX: usize = 2048;
 /// Maximum number of managed session policies.
 const POLICY_ARNS_MAX: usize = 10;
@@ -19,7 +21,8 @@ pub const SOURCE_IDENTITY: &str = "aws:SourceIdentity";
 /// Builds a `ValidationError` in AWS's format.
 pub fn invalid(name: &str, value: &str, constraint: &str) -> ApiError {
     let text = format!(
-        "1 validation error detected: Value '{value}' at '{name}' failed to satisfy constraint: {constraint}"
+        "1 validation error detected: Value '{value}' at '{name}' failed to satisfy constraint: \
+         {constraint}"
     );
     ApiError::new("ValidationError", 400, text)
 }
@@ -31,32 +34,57 @@ pub fn name<'a>(
     length: RangeInclusive<usize>,
 ) -> Result<&'a str, ApiError> {
     let value = parameters.required(parameter)?;
-    let is_allowed = |character: char| character.is_ascii_alphanumeric() || "_+=,.@-".contains(character);
+    let is_allowed =
+        |character: char| character.is_ascii_alphanumeric() || "_+=,.@-".contains(character);
     if !length.contains(&value.len()) {
-        let constraint = format!("Member must have length between {} and {}", length.start(), length.end());
+        let constraint = format!(
+            "Member must have length between {} and {}",
+            length.start(),
+            length.end()
+        );
         return Err(invalid(parameter, value, &constraint));
     }
     match value.chars().all(is_allowed) {
         true => Ok(value),
-        false => {
-            Err(invalid(parameter, value, "Member must satisfy regular expression pattern: [\\w+=,.@-]*"))
-        }
+        false => Err(invalid(
+            parameter,
+            value,
+            "Member must satisfy regular expression pattern: [\\w+=,.@-]*",
+        )),
     }
 }
 
 /// Reads `DurationSeconds`, the lifetime of the credentials.
-pub fn seconds(parameters: &Parameters, default: u64, bounds: RangeInclusive<u64>) -> Result<u64, ApiError> {
-    let Some(value) = parameters.get("DurationSeconds") else { return Ok(default.min(*bounds.end())) };
-    let constraint = || format!("Member must have value between {} and {}", bounds.start(), bounds.end());
-    let seconds = value.parse().ok().filter(|seconds| bounds.contains(seconds));
+pub fn seconds(
+    parameters: &Parameters,
+    default: u64,
+    bounds: RangeInclusive<u64>,
+) -> Result<u64, ApiError> {
+    let Some(value) = parameters.get("DurationSeconds") else {
+        return Ok(default.min(*bounds.end()));
+    };
+    let constraint = || {
+        format!(
+            "Member must have value between {} and {}",
+            bounds.start(),
+            bounds.end()
+        )
+    };
+    let seconds = value
+        .parse()
+        .ok()
+        .filter(|seconds| bounds.contains(seconds));
     seconds.ok_or_else(|| invalid("durationSeconds", value, &constraint()))
 }
 
 /// Validates the inline session policy, and returns its original text.
 pub fn policy(parameters: &Parameters) -> Result<Option<String>, ApiError> {
-    let Some(text) = parameters.get("Policy") else { return Ok(None) };
+    let Some(text) = parameters.get("Policy") else {
+        return Ok(None);
+    };
     if text.chars().count() > POLICY_CHARACTERS_MAX {
-        let constraint = format!("Member must have length less than or equal to {POLICY_CHARACTERS_MAX}");
+        let constraint =
+            format!("Member must have length less than or equal to {POLICY_CHARACTERS_MAX}");
         return Err(invalid("policy", "…", &constraint));
     }
     Policy::parse_identity(text)
@@ -87,9 +115,18 @@ impl SessionTags {
         let given = parameters.structures("Tags", ["Key", "Value"]);
         let all: Vec<(String, String)> = given
             .into_iter()
-            .map(|[key, value]| (key.unwrap_or_default().to_owned(), value.unwrap_or_default().to_owned()))
+            .map(|[key, value]| {
+                (
+                    key.unwrap_or_default().to_owned(),
+                    value.unwrap_or_default().to_owned(),
+                )
+            })
             .collect();
-        let transitive = parameters.list("TransitiveTagKeys").into_iter().map(str::to_owned).collect();
+        let transitive = parameters
+            .list("TransitiveTagKeys")
+            .into_iter()
+            .map(str::to_owned)
+            .collect();
         Self { all, transitive }.validated()
     }
 
@@ -99,11 +136,17 @@ impl SessionTags {
         if self.all.len() > TAGS_MAX || self.transitive.len() > TAGS_MAX {
             return reject("A session can have at most 50 tags.");
         }
-        let is_valid_key =
-            |key: &str| (1..=128).contains(&key.chars().count()) && !key.to_lowercase().starts_with("aws:");
-        if self.all.iter().any(|(key, value)| !is_valid_key(key) || value.chars().count() > 256) {
+        let is_valid_key = |key: &str| {
+            (1..=128).contains(&key.chars().count()) && !key.to_lowercase().starts_with("aws:")
+        };
+        if self
+            .all
+            .iter()
+            .any(|(key, value)| !is_valid_key(key) || value.chars().count() > 256)
+        {
             return reject(
-                "A tag key must have 1 to 128 characters and must not begin with aws:. A tag value can have at most 256 characters.",
+                "A tag key must have 1 to 128 characters and must not begin with aws:. A tag \
+                 value can have at most 256 characters.",
             );
         }
         let mut keys: Vec<String> = self.all.iter().map(|(key, _)| key.to_lowercase()).collect();
@@ -115,8 +158,14 @@ impl SessionTags {
                 "Duplicate tag keys found. Please note that Tag keys are case insensitive.",
             ));
         }
-        if self.transitive.iter().any(|key| !keys.contains(&key.to_lowercase())) {
-            return reject("The specified transitive tag key must be included in the requested tags.");
+        if self
+            .transitive
+            .iter()
+            .any(|key| !keys.contains(&key.to_lowercase()))
+        {
+            return reject(
+                "The specified transitive tag key must be included in the requested tags.",
+            );
         }
         Ok(self)
     }
@@ -132,33 +181,61 @@ impl SessionTags {
         }
     }
 
-    /// Returns the new session's condition keys: the requested tags plus the inherited ones, which cannot be overridden.
-    pub fn session_tags(&self, inherited: &[(String, String)]) -> Result<Vec<(String, String)>, ApiError> {
+    /// Returns the new session's condition keys: the requested tags plus the inherited ones, which
+    /// cannot be overridden.
+    pub fn session_tags(
+        &self,
+        inherited: &[(String, String)],
+    ) -> Result<Vec<(String, String)>, ApiError> {
         let is_tag = |name: &str, key: &str| {
-            name.strip_prefix(PRINCIPAL_TAG).is_some_and(|known| known.eq_ignore_ascii_case(key))
+            name.strip_prefix(PRINCIPAL_TAG)
+                .is_some_and(|known| known.eq_ignore_ascii_case(key))
         };
-        if self.all.iter().any(|(key, _)| inherited.iter().any(|(name, _)| is_tag(name, key))) {
-            let text = "One of the specified transitive tag keys can't be set because it conflicts with a transitive tag key from \
-                        the calling session.";
+        if self
+            .all
+            .iter()
+            .any(|(key, _)| inherited.iter().any(|(name, _)| is_tag(name, key)))
+        {
+            let text = "One of the specified transitive tag keys can't be set because it conflicts with \
+                 a transitive tag key from the calling session.";
             return Err(ApiError::new("InvalidParameterValue", 400, text));
         }
-        let requested = self.all.iter().map(|(key, value)| (format!("{PRINCIPAL_TAG}{key}"), value.clone()));
-        let transitive = self.transitive.iter().map(|key| (TRANSITIVE_TAG_KEYS.to_owned(), key.clone()));
-        Ok(inherited.iter().cloned().chain(requested).chain(transitive).collect())
+        let requested = self
+            .all
+            .iter()
+            .map(|(key, value)| (format!("{PRINCIPAL_TAG}{key}"), value.clone()));
+        let transitive = self
+            .transitive
+            .iter()
+            .map(|key| (TRANSITIVE_TAG_KEYS.to_owned(), key.clone()));
+        Ok(inherited
+            .iter()
+            .cloned()
+            .chain(requested)
+            .chain(transitive)
+            .collect())
     }
 }
 
-/// Returns the condition keys that a chained session inherits: the source identity and the transitive tags.
+/// Returns the condition keys that a chained session inherits: the source identity and the
+/// transitive tags.
 pub fn inherited(context: &[(String, String)]) -> Vec<(String, String)> {
-    let transitive: Vec<&str> =
-        context.iter().filter(|(name, _)| name == TRANSITIVE_TAG_KEYS).map(|(_, key)| key.as_str()).collect();
+    let transitive: Vec<&str> = context
+        .iter()
+        .filter(|(name, _)| name == TRANSITIVE_TAG_KEYS)
+        .map(|(_, key)| key.as_str())
+        .collect();
     let is_inherited = |name: &str| {
         let tag = name.strip_prefix(PRINCIPAL_TAG);
         name == TRANSITIVE_TAG_KEYS
             || name == SOURCE_IDENTITY
             || tag.is_some_and(|tag| transitive.iter().any(|key| key.eq_ignore_ascii_case(tag)))
     };
-    context.iter().filter(|(name, _)| is_inherited(name)).cloned().collect()
+    context
+        .iter()
+        .filter(|(name, _)| is_inherited(name))
+        .cloned()
+        .collect()
 }
 
 #[cfg(test)]
@@ -166,13 +243,19 @@ mod tests {
     use super::*;
 
     fn call(pairs: &[(&str, &str)]) -> Parameters {
-        pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+        pairs
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect()
     }
 
     #[test]
     fn limits_match_aws() {
         let seconds = |text| seconds(&call(&[("DurationSeconds", text)]), 3600, 900..=7200);
-        assert_eq!([seconds(""), seconds("900"), seconds("7200")], [Ok(3600), Ok(900), Ok(7200)]);
+        assert_eq!(
+            [seconds(""), seconds("900"), seconds("7200")],
+            [Ok(3600), Ok(900), Ok(7200)]
+        );
         for bad in ["899", "7201", "-1", "1h", "99999999999999999999999"] {
             assert_eq!(seconds(bad).unwrap_err().code(), "ValidationError", "{bad}");
         }
@@ -199,12 +282,34 @@ mod tests {
         let mut session = tags.unwrap().session_tags(&[]).unwrap();
         session.push((SOURCE_IDENTITY.to_owned(), "me".to_owned()));
         let inherited_keys = inherited(&session);
-        let names: Vec<&str> = inherited_keys.iter().map(|(name, _)| name.as_str()).collect();
-        assert_eq!(names, ["aws:PrincipalTag/Team", TRANSITIVE_TAG_KEYS, SOURCE_IDENTITY]);
-        let conflicting = SessionTags { all: vec![("TEAM".into(), "b".into())], transitive: Vec::new() };
-        assert_eq!(conflicting.session_tags(&inherited_keys).unwrap_err().code(), "InvalidParameterValue");
+        let names: Vec<&str> = inherited_keys
+            .iter()
+            .map(|(name, _)| name.as_str())
+            .collect();
+        assert_eq!(
+            names,
+            [
+                "aws:PrincipalTag/Team",
+                TRANSITIVE_TAG_KEYS,
+                SOURCE_IDENTITY
+            ]
+        );
+        let conflicting = SessionTags {
+            all: vec![("TEAM".into(), "b".into())],
+            transitive: Vec::new(),
+        };
+        assert_eq!(
+            conflicting
+                .session_tags(&inherited_keys)
+                .unwrap_err()
+                .code(),
+            "InvalidParameterValue"
+        );
         for tags in [("aws:a", "b"), ("", "b")] {
-            let tags = SessionTags { all: vec![(tags.0.into(), tags.1.into())], transitive: Vec::new() };
+            let tags = SessionTags {
+                all: vec![(tags.0.into(), tags.1.into())],
+                transitive: Vec::new(),
+            };
             assert!(tags.validated().is_err());
         }
     }

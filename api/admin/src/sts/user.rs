@@ -1,4 +1,5 @@
-//! STS operations in which users query their own identity, or get temporary credentials derived from it.
+//! STS operations in which users query their own identity, or get temporary credentials derived
+//! from it.
 
 use super::super::Api;
 use super::super::call::Call;
@@ -22,7 +23,10 @@ const ROOT_SECONDS_MAX: u64 = 3600;
 pub fn get_caller_identity(call: &Call) -> Result<Xml, ApiError> {
     let (_, identity) = call.signer()?;
     let principal = &identity.principal;
-    Ok(Xml::default().text("Arn", &principal.arn).text("UserId", &principal.id).text("Account", ACCOUNT))
+    Ok(Xml::default()
+        .text("Arn", &principal.arn)
+        .text("UserId", &principal.id)
+        .text("Account", ACCOUNT))
 }
 
 /// `GetAccessKeyInfo`. All keys belong to the single account.
@@ -40,8 +44,15 @@ fn seconds(call: &Call) -> Result<u64, ApiError> {
         return Err(ApiError::new("AccessDenied", 403, text));
     }
     let is_root = identity.principal.kind == PrincipalKind::Root;
-    let max_seconds = if is_root { ROOT_SECONDS_MAX } else { SECONDS_MAX };
-    Ok(params::seconds(&call.parameters, SECONDS_DEFAULT, SECONDS_MIN..=SECONDS_MAX)?.min(max_seconds))
+    let max_seconds = if is_root {
+        ROOT_SECONDS_MAX
+    } else {
+        SECONDS_MAX
+    };
+    Ok(
+        params::seconds(&call.parameters, SECONDS_DEFAULT, SECONDS_MIN..=SECONDS_MAX)?
+            .min(max_seconds),
+    )
 }
 
 /// `GetSessionToken`: temporary credentials for the same user.
@@ -54,13 +65,24 @@ pub async fn session(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     }
     let (config, keys) = issue::latest_config_and_keys(api.backend()).await?;
     let secret_digest = keys.digest(requester.secret_key());
-    let of = SessionSubject::User { access_key: requester.access_key.clone(), secret_digest };
-    let credentials_request =
-        CredentialsRequest { subject: of, seconds, policies: Vec::new(), context: Vec::new() };
-    Ok(Xml::default().element("Credentials", issue::issue(&config, &keys, credentials_request)?.credentials))
+    let of = SessionSubject::User {
+        access_key: requester.access_key.clone(),
+        secret_digest,
+    };
+    let credentials_request = CredentialsRequest {
+        subject: of,
+        seconds,
+        policies: Vec::new(),
+        context: Vec::new(),
+    };
+    Ok(Xml::default().element(
+        "Credentials",
+        issue::issue(&config, &keys, credentials_request)?.credentials,
+    ))
 }
 
-/// `GetFederationToken`: credentials for a federated user, limited to what both the caller's policies and the session policies allow.
+/// `GetFederationToken`: credentials for a federated user, limited to what both the caller's
+/// policies and the session policies allow.
 pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     const ACTION: &str = "sts:GetFederationToken";
     let (requester, _) = call.signer()?;
@@ -68,13 +90,20 @@ pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiErro
     let name = params::name(&call.parameters, "Name", 2..=32)?;
     let tags = SessionTags::from_parameters(&call.parameters)?;
     let (config, keys) = issue::latest_config_and_keys(api.backend()).await?;
-    let (arn, id) = (format!("arn:aws:sts::{ACCOUNT}:federated-user/{name}"), format!("{ACCOUNT}:{name}"));
+    let (arn, id) = (
+        format!("arn:aws:sts::{ACCOUNT}:federated-user/{name}"),
+        format!("{ACCOUNT}:{name}"),
+    );
     let identity = requester.identity(&config).map_err(OpError::from)?;
     let mut request = caller::context(call, &directory(&config), &identity.principal);
     tags.add_to_context(&mut request);
-    let (policies, mut context) = (policies(&config, &call.parameters)?, tags.session_tags(&[])?);
+    let (policies, mut context) = (
+        policies(&config, &call.parameters)?,
+        tags.session_tags(&[])?,
+    );
     if let Err(denial) = caller::authorise(call, &identity, ACTION, &arn, &request) {
-        // A user that can own buckets needs no policy to delegate part of its own rights. It chooses the name, so the name must not grant any more.
+        // A user that can own buckets needs no policy to delegate part of its own rights. It
+        // chooses the name, so the name must not grant any more.
         if policies.is_empty() || requester.authorise(&config, ACTION, &arn).is_err() {
             return Err(denial);
         }
@@ -90,10 +119,21 @@ pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiErro
         secret_digest,
         name: name.to_owned(),
     };
-    let issued =
-        issue::issue(&config, &keys, CredentialsRequest { subject: of, seconds, policies, context })?;
+    let issued = issue::issue(
+        &config,
+        &keys,
+        CredentialsRequest {
+            subject: of,
+            seconds,
+            policies,
+            context,
+        },
+    )?;
     Ok(Xml::default()
         .element("Credentials", issued.credentials)
-        .element("FederatedUser", Xml::default().text("FederatedUserId", id).text("Arn", arn))
+        .element(
+            "FederatedUser",
+            Xml::default().text("FederatedUserId", id).text("Arn", arn),
+        )
         .text("PackedPolicySize", issued.packed_percent.to_string()))
 }

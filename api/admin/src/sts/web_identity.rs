@@ -1,4 +1,5 @@
-//! Assuming a role with an identity provider's token, for Kubernetes service accounts and single sign-on users.
+//! Assuming a role with an identity provider's token, for Kubernetes service accounts and single
+//! sign-on users.
 
 use super::super::Api;
 use super::super::call::Call;
@@ -28,14 +29,21 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let mut request = SessionRequest::from_parameters(&call.parameters)?;
     let token = call.parameters.required("WebIdentityToken")?;
     let issuer = oidc::issuer(token).ok_or_else(|| invalid(oidc::INVALID_JWT_MESSAGE))?;
-    // Try the cached configuration first, so that unauthenticated calls do not each query the metadata service.
+    // Try the cached configuration first, so that unauthenticated calls do not each query the
+    // metadata service.
     let provider = match provider(&api.backend().config(), &issuer) {
         Some(provider) => Some(provider),
         None => provider(&*api.users.refreshed().await?, &issuer),
     };
-    let unknown = || invalid(format!("No OpenIDConnect provider found in your account for {issuer}"));
+    let unknown = || {
+        invalid(format!(
+            "No OpenIDConnect provider found in your account for {issuer}"
+        ))
+    };
     let trusted = provider.ok_or_else(unknown)?;
-    let claims = oidc::claims(token, &trusted, now_ms() / 1000, &api.issuers).await.map_err(to_api_error)?;
+    let claims = oidc::claims(token, &trusted, now_ms() / 1000, &api.issuers)
+        .await
+        .map_err(to_api_error)?;
     let (config, keys) = issue::latest_config_and_keys(api.backend()).await?;
     if self::provider(&config, &issuer).as_ref() != Some(&trusted) {
         // The provider was changed while the token was being verified.
@@ -57,20 +65,41 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         session: Vec::new(),
         owner: None,
     };
-    // The session keeps these claims, so that the role's policies can use them in conditions and policy variables.
+    // The session keeps these claims, so that the role's policies can use them in conditions and
+    // policy variables.
     let kept = SESSION_CLAIMS.map(|claim| format!("{name}:{claim}"));
-    request.inherited = condition_keys.into_iter().filter(|(key, _)| kept.contains(key)).collect();
-    request.inherited.push(("aws:FederatedProvider".to_owned(), arn.clone()));
+    request.inherited = condition_keys
+        .into_iter()
+        .filter(|(key, _)| kept.contains(key))
+        .collect();
+    request
+        .inherited
+        .push(("aws:FederatedProvider".to_owned(), arn.clone()));
     let action = "sts:AssumeRoleWithWebIdentity";
-    let role_caller = RoleCaller { call, identity: &identity, context, action, is_chained: false };
+    let role_caller = RoleCaller {
+        call,
+        identity: &identity,
+        context,
+        action,
+        is_chained: false,
+    };
     let assumed = role_caller.assume(&config, &keys, &request)?;
-    let audience = audiences(&claims).into_iter().find(|audience| trusted.client_ids.contains(*audience));
-    let response = assumed.to_xml().text("SubjectFromWebIdentityToken", subject);
-    Ok(response.optional_text("Audience", audience).text("Provider", arn))
+    let audience = audiences(&claims)
+        .into_iter()
+        .find(|audience| trusted.client_ids.contains(*audience));
+    let response = assumed
+        .to_xml()
+        .text("SubjectFromWebIdentityToken", subject);
+    Ok(response
+        .optional_text("Audience", audience)
+        .text("Provider", arn))
 }
 
 fn provider(config: &Config, issuer: &str) -> Option<OidcProvider> {
-    directory(config).providers().find(|provider| provider.url == issuer).cloned()
+    directory(config)
+        .providers()
+        .find(|provider| provider.url == issuer)
+        .cloned()
 }
 
 fn invalid(text: impl Into<Cow<'static, str>>) -> ApiError {
@@ -86,18 +115,25 @@ fn to_api_error(error: TokenError) -> ApiError {
     ApiError::new(code, 400, error.to_string())
 }
 
-/// Converts claims to condition keys such as `id.example/realm:sub`. The audience is the authorized party (`azp`) if the token has one.
+/// Converts claims to condition keys such as `id.example/realm:sub`. The audience is the authorized
+/// party (`azp`) if the token has one.
 fn conditions(name: &str, claims: &Claims) -> Vec<(String, String)> {
     let mut condition_keys = Vec::new();
     let mut add = |claim: &str, values: Vec<String>| {
-        condition_keys.extend(values.into_iter().map(|value| (format!("{name}:{claim}"), value)));
+        condition_keys.extend(
+            values
+                .into_iter()
+                .map(|value| (format!("{name}:{claim}"), value)),
+        );
     };
     let owned = |values: Vec<&str>| values.into_iter().map(str::to_owned).collect();
     add("aud", owned(audiences(claims)));
     if claims.contains_key("azp") {
         add("oaud", owned(claim_strings(claims.get("aud"))));
     }
-    for (claim, value) in claims.iter().filter(|(claim, _)| !TOKEN_METADATA_CLAIMS.contains(&claim.as_str()))
+    for (claim, value) in claims
+        .iter()
+        .filter(|(claim, _)| !TOKEN_METADATA_CLAIMS.contains(&claim.as_str()))
     {
         let values = match value {
             Value::Bool(_) | Value::Number(_) => vec![value.to_string()],
@@ -111,16 +147,23 @@ fn conditions(name: &str, claims: &Claims) -> Vec<(String, String)> {
 /// Extracts the session tags and source identity from a token's claims.
 fn session_attributes(claims: &Claims) -> Result<(SessionTags, Option<String>), ApiError> {
     let tags = claims.get(TAGS_CLAIM);
-    let given = tags.and_then(|tags| tags.get("principal_tags")).and_then(Value::as_object);
+    let given = tags
+        .and_then(|tags| tags.get("principal_tags"))
+        .and_then(Value::as_object);
     let all = given
         .into_iter()
         .flatten()
         .map(|(key, value)| (key.clone(), claim_strings(Some(value)).concat()))
         .collect();
     let transitive = claim_strings(tags.and_then(|tags| tags.get("transitive_tag_keys")));
-    let tags =
-        SessionTags { all, transitive: transitive.into_iter().map(str::to_owned).collect() }.validated()?;
-    let source =
-        claims.get(SOURCE_IDENTITY_CLAIM).and_then(Value::as_str).filter(|source| !source.is_empty());
+    let tags = SessionTags {
+        all,
+        transitive: transitive.into_iter().map(str::to_owned).collect(),
+    }
+    .validated()?;
+    let source = claims
+        .get(SOURCE_IDENTITY_CLAIM)
+        .and_then(Value::as_str)
+        .filter(|source| !source.is_empty());
     Ok((tags, source.map(str::to_owned)))
 }

@@ -1,4 +1,5 @@
-//! An audit log file with size-based rotation. It is also reopened if another program, such as logrotate, moves it.
+//! An audit log file with size-based rotation. It is also reopened if another program, such as
+//! logrotate, moves it.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Write as _};
@@ -12,7 +13,8 @@ const MODE: u32 = 0o640;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileTarget {
     pub path: PathBuf,
-    /// Size at which the file is renamed to `.1`, `.1` to `.2`, and so on; 0 disables rotation. Symlinks and special files are never rotated.
+    /// Size at which the file is renamed to `.1`, `.1` to `.2`, and so on; 0 disables rotation.
+    /// Symlinks and special files are never rotated.
     pub rotate_bytes: u64,
     /// Number of rotated files to keep.
     pub keep: u32,
@@ -63,27 +65,49 @@ impl LogFile {
 }
 
 impl FileTarget {
-    /// Rotates a full file and opens a new one. If rotation fails, keeps the full file, and retries after another `rotate_bytes`.
+    /// Rotates a full file and opens a new one. If rotation fails, keeps the full file, and retries
+    /// after another `rotate_bytes`.
     fn rotate_and_reopen(&self, full: OpenFile) -> io::Result<OpenFile> {
         match rotate(&self.path, self.keep) {
             Ok(()) => OpenFile::open(self),
             Err(error) => {
                 let path = self.path.display();
                 tracing::warn!(%path, %error, "failed to rotate the audit log; continuing to append to it");
-                Ok(OpenFile { rotate_at: full.bytes.saturating_add(self.rotate_bytes), ..full })
+                Ok(OpenFile {
+                    rotate_at: full.bytes.saturating_add(self.rotate_bytes),
+                    ..full
+                })
             }
         }
     }
 }
 
 impl OpenFile {
-    fn open(FileTarget { path, rotate_bytes, .. }: &FileTarget) -> io::Result<Self> {
-        let file = OpenOptions::new().append(true).create(true).mode(MODE).open(path)?;
+    fn open(
+        FileTarget {
+            path, rotate_bytes, ..
+        }: &FileTarget,
+    ) -> io::Result<Self> {
+        let file = OpenOptions::new()
+            .append(true)
+            .create(true)
+            .mode(MODE)
+            .open(path)?;
         let metadata = file.metadata()?;
-        // Rotate only regular files: a pipe has no size, and `/dev/stdout` links to a file that is not ours.
+        // Rotate only regular files: a pipe has no size, and `/dev/stdout` links to a file that is
+        // not ours.
         let is_regular_file = std::fs::symlink_metadata(path)?.is_file();
-        let rotate_at = if is_regular_file && *rotate_bytes > 0 { *rotate_bytes } else { u64::MAX };
-        Ok(Self { file, bytes: metadata.len(), id: id(&metadata), rotate_at })
+        let rotate_at = if is_regular_file && *rotate_bytes > 0 {
+            *rotate_bytes
+        } else {
+            u64::MAX
+        };
+        Ok(Self {
+            file,
+            bytes: metadata.len(),
+            id: id(&metadata),
+            rotate_at,
+        })
     }
 }
 
@@ -118,10 +142,21 @@ mod tests {
     fn file_is_reopened_when_full_or_removed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.log");
-        let target = FileTarget { path: path.clone(), rotate_bytes: 10, keep: 2 };
+        let target = FileTarget {
+            path: path.clone(),
+            rotate_bytes: 10,
+            keep: 2,
+        };
         let mut file = LogFile::open(target.clone()).unwrap();
         let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap_or_default();
-        for lines in ["one\n", "two\n", "three\n", "four\n", "a long one\n", "five\n"] {
+        for lines in [
+            "one\n",
+            "two\n",
+            "three\n",
+            "four\n",
+            "a long one\n",
+            "five\n",
+        ] {
             file.write(lines.as_bytes()).unwrap();
         }
         let contents = ["audit.log", "audit.log.1", "audit.log.2", "audit.log.3"].map(read);
@@ -138,7 +173,11 @@ mod tests {
     fn failed_rotation_keeps_appending() {
         let dir = tempfile::tempdir().unwrap();
         let (path, real) = (dir.path().join("audit.log"), dir.path().join("real"));
-        let target = FileTarget { path: path.clone(), rotate_bytes: 4, keep: 1 };
+        let target = FileTarget {
+            path: path.clone(),
+            rotate_bytes: 4,
+            keep: 1,
+        };
         // A directory at the rotated name makes the rename fail.
         std::fs::create_dir_all(dir.path().join("audit.log.1")).unwrap();
         let mut file = LogFile::open(target.clone()).unwrap();
@@ -152,14 +191,21 @@ mod tests {
         let mut file = LogFile::open(target).unwrap();
         file.write(b"ten\n").unwrap();
         assert!(std::fs::symlink_metadata(&path).unwrap().is_symlink());
-        assert_eq!(std::fs::read_to_string(&real).unwrap(), "one\ntwo\nsix\nten\n");
+        assert_eq!(
+            std::fs::read_to_string(&real).unwrap(),
+            "one\ntwo\nsix\nten\n"
+        );
     }
 
     #[test]
     fn missing_directory_fails_until_restored() {
         let dir = tempfile::tempdir().unwrap();
         let logs = dir.path().join("logs");
-        let target = FileTarget { path: logs.join("audit.log"), rotate_bytes: 0, keep: 1 };
+        let target = FileTarget {
+            path: logs.join("audit.log"),
+            rotate_bytes: 0,
+            keep: 1,
+        };
         assert!(LogFile::open(target.clone()).is_err());
         std::fs::create_dir(&logs).unwrap();
         let mut file = LogFile::open(target).unwrap();
@@ -167,6 +213,9 @@ mod tests {
         assert!(file.write(b"x\n").is_err());
         std::fs::create_dir(&logs).unwrap();
         file.write(b"x\n").unwrap();
-        assert_eq!(std::fs::read_to_string(logs.join("audit.log")).unwrap(), "x\n");
+        assert_eq!(
+            std::fs::read_to_string(logs.join("audit.log")).unwrap(),
+            "x\n"
+        );
     }
 }

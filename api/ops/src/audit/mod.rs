@@ -1,6 +1,9 @@
-//! The audit log: one JSON line for each request, and for each additional object that it touches, with the principal, source address, action, decision and result.
+//! The audit log: one JSON line for each request, and for each additional object that it touches,
+//! with the principal, source address, action, decision and result.
 //!
-//! A request appends its line to an in-memory queue and continues. A single task drains the queue to the target, retrying until it succeeds. When the queue is full, lines are dropped and counted or, if so configured, requests are rejected before it fills up.
+//! A request appends its line to an in-memory queue and continues. A single task drains the queue
+//! to the target, retrying until it succeeds. When the queue is full, lines are dropped and counted
+//! or, if so configured, requests are rejected before it fills up.
 //!
 //! Lines never contain secrets: no signatures, tokens or query strings.
 
@@ -35,7 +38,8 @@ use tokio::time::timeout;
 use writer::{Sink, Writer};
 
 /// Error message for requests that are rejected because they cannot be logged.
-pub const UNAVAILABLE_MESSAGE: &str = "The gateway cannot write its audit log. Please try again shortly.";
+pub const UNAVAILABLE_MESSAGE: &str =
+    "The gateway cannot write its audit log. Please try again shortly.";
 
 /// Time allowed for flushing the queue at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -75,7 +79,10 @@ pub enum OnFailure {
 #[derive(Debug, Error)]
 pub enum AuditError {
     #[error("failed to open the audit log {}: {source}", path.display())]
-    File { path: PathBuf, source: std::io::Error },
+    File {
+        path: PathBuf,
+        source: std::io::Error,
+    },
     #[error("invalid audit log webhook: {0}")]
     Webhook(EventsConfigError),
 }
@@ -103,18 +110,29 @@ impl std::fmt::Debug for AuditLog {
 }
 
 impl AuditLog {
-    /// Starts writing to the configured target. A file must exist or be creatable; a remote target may be unavailable at first.
+    /// Starts writing to the configured target. A file must exist or be creatable; a remote target
+    /// may be unavailable at first.
     pub fn open(config: AuditConfig) -> Result<Self, AuditError> {
         let sink = Sink::open(config.target)?;
         let queue = Arc::new(Queue::new(config.on_failure == OnFailure::Refuse));
         let writer = tokio::spawn(Writer::new(sink, queue.clone()).run());
-        let log = Log { queue, on_failure: config.on_failure, writer: Mutex::new(Some(writer)) };
-        Ok(Self { log: Some(Arc::new(log)), ..Self::default() })
+        let log = Log {
+            queue,
+            on_failure: config.on_failure,
+            writer: Mutex::new(Some(writer)),
+        };
+        Ok(Self {
+            log: Some(Arc::new(log)),
+            ..Self::default()
+        })
     }
 
     /// Also keeps recent requests in memory.
     pub fn with_recent(self) -> Self {
-        Self { recent: Some(Arc::default()), ..self }
+        Self {
+            recent: Some(Arc::default()),
+            ..self
+        }
     }
 
     /// Returns the log lines of the `limit` most recent requests, or `None` if they are not kept.
@@ -127,9 +145,12 @@ impl AuditLog {
         self.log.is_some() || self.recent.is_some()
     }
 
-    /// Whether new requests may be served. With `OnFailure::Refuse`, they may not while their lines could be lost.
+    /// Whether new requests may be served. With `OnFailure::Refuse`, they may not while their lines
+    /// could be lost.
     pub fn accepts_requests(&self) -> bool {
-        self.log.as_ref().is_none_or(|log| log.on_failure == OnFailure::Drop || log.queue.has_space())
+        self.log
+            .as_ref()
+            .is_none_or(|log| log.on_failure == OnFailure::Drop || log.queue.has_space())
     }
 
     /// Logs a request with one line for each of its entries. Only the first line counts the bytes.
@@ -140,7 +161,13 @@ impl AuditLog {
         for (index, entry) in entries.iter().enumerate() {
             let base = match index {
                 0 => *request,
-                _ => Record { entry: index, version_id: None, bytes_in: None, bytes_out: 0, ..*request },
+                _ => Record {
+                    entry: index,
+                    version_id: None,
+                    bytes_in: None,
+                    bytes_out: 0,
+                    ..*request
+                },
             };
             self.write(&Record {
                 verdict: Some(&entry.verdict),
@@ -164,27 +191,37 @@ impl AuditLog {
     /// Returns the counts of written and dropped lines, by counter name.
     pub fn counters(&self) -> Vec<(String, u64)> {
         let log_counters = self.log.iter().flat_map(|log| {
-            [("audit_lines", &log.queue.written), ("audit_lines_dropped", &log.queue.dropped)]
+            [
+                ("audit_lines", &log.queue.written),
+                ("audit_lines_dropped", &log.queue.dropped),
+            ]
         });
         let all = log_counters.chain([("bucket_log_lines_dropped", &*self.bucket_lines_dropped)]);
-        all.map(|(name, count)| (name.to_owned(), count.load(Ordering::Relaxed))).collect()
+        all.map(|(name, count)| (name.to_owned(), count.load(Ordering::Relaxed)))
+            .collect()
     }
 
-    /// Creates a buffer for bucket access logs, whose dropped lines are included in this log's counters.
+    /// Creates a buffer for bucket access logs, whose dropped lines are included in this log's
+    /// counters.
     pub fn bucket_logs(&self) -> BucketLogs {
         BucketLogs::new(self.bucket_lines_dropped.clone())
     }
 
-    /// Flushes the queue. Call it after the last request has finished. Lines not written within `SHUTDOWN_TIMEOUT` are lost.
+    /// Flushes the queue. Call it after the last request has finished. Lines not written within
+    /// `SHUTDOWN_TIMEOUT` are lost.
     pub async fn close(&self) {
         let Some(log) = &self.log else { return };
         log.queue.close();
         let writer = log.writer.lock().take();
         if let Some(mut writer) = writer
-            && timeout(SHUTDOWN_TIMEOUT.scaled(), &mut writer).await.is_err()
+            && timeout(SHUTDOWN_TIMEOUT.scaled(), &mut writer)
+                .await
+                .is_err()
         {
             writer.abort();
-            tracing::warn!("failed to flush the audit log before shutdown; its last lines are lost");
+            tracing::warn!(
+                "failed to flush the audit log before shutdown; its last lines are lost"
+            );
         }
     }
 }

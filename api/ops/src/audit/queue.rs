@@ -7,13 +7,15 @@ use tokio::sync::Notify;
 
 /// Capacity of the queue; about 30,000 typical lines.
 const BYTES_MAX: usize = 16 << 20;
-/// With `OnFailure::Refuse`, new requests are rejected above this size, which leaves space for the lines of those in flight.
+/// With `OnFailure::Refuse`, new requests are rejected above this size, which leaves space for the
+/// lines of those in flight.
 const ADMISSION_BYTES_MAX: usize = BYTES_MAX / 2;
 
 #[derive(Default)]
 pub(super) struct Queue {
     pending: Mutex<PendingLines>,
-    /// Lines of admitted requests are never dropped. The queue is bounded by admission instead: a multi-object delete alone has 1,000 lines.
+    /// Lines of admitted requests are never dropped. The queue is bounded by admission instead: a
+    /// multi-object delete alone has 1,000 lines.
     is_lossless: bool,
     /// Wakes the writer.
     arrived: Notify,
@@ -33,10 +35,14 @@ struct PendingLines {
 
 impl Queue {
     pub(super) fn new(is_lossless: bool) -> Self {
-        Self { is_lossless, ..Self::default() }
+        Self {
+            is_lossless,
+            ..Self::default()
+        }
     }
 
-    /// Appends a newline-terminated line, or drops it if the queue is full. Low-priority lines are accepted only below the admission limit.
+    /// Appends a newline-terminated line, or drops it if the queue is full. Low-priority lines are
+    /// accepted only below the admission limit.
     pub(super) fn push(&self, line: &str, is_low_priority: bool) {
         let limit = match (is_low_priority, self.is_lossless) {
             (true, _) => ADMISSION_BYTES_MAX,
@@ -58,7 +64,8 @@ impl Queue {
 
     /// Whether a new request can be logged.
     pub(super) fn has_space(&self) -> bool {
-        !self.is_failing.load(Ordering::Relaxed) && self.pending.lock().text.len() < ADMISSION_BYTES_MAX
+        !self.is_failing.load(Ordering::Relaxed)
+            && self.pending.lock().text.len() < ADMISSION_BYTES_MAX
     }
 
     /// Waits for lines, and takes all of them. Returns `None` once the queue is closed and empty.
@@ -114,7 +121,10 @@ mod tests {
         for _ in 0..6 {
             queue.push(&line, false);
         }
-        assert_eq!((queue.has_space(), queue.dropped.load(Ordering::Relaxed)), (false, 0));
+        assert_eq!(
+            (queue.has_space(), queue.dropped.load(Ordering::Relaxed)),
+            (false, 0)
+        );
     }
 
     #[tokio::test]
@@ -124,7 +134,10 @@ mod tests {
         for _ in 0..6 {
             queue.push(&line, true);
         }
-        assert_eq!((queue.has_space(), queue.dropped.load(Ordering::Relaxed)), (false, 2));
+        assert_eq!(
+            (queue.has_space(), queue.dropped.load(Ordering::Relaxed)),
+            (false, 2)
+        );
         for _ in 0..4 {
             queue.push(&line, false);
         }

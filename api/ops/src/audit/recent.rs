@@ -36,10 +36,14 @@ struct OwnedRecord {
 }
 
 impl RecentRequests {
-    /// Adds a request, evicting the oldest if the buffer is full. Successful reads of the cluster's status are skipped, because they would crowd out everything else.
+    /// Adds a request, evicting the oldest if the buffer is full. Successful reads of the cluster's
+    /// status are skipped, because they would crowd out everything else.
     pub(super) fn push(&self, record: &Record<'_>) {
-        // With virtual-hosted buckets, a `/-/` path can name an object, in which case the action is an S3 action.
-        let is_admin_request = record.verdict.is_none_or(|verdict| verdict.action.starts_with("tenfour:"));
+        // With virtual-hosted buckets, a `/-/` path can name an object, in which case the action is
+        // an S3 action.
+        let is_admin_request = record
+            .verdict
+            .is_none_or(|verdict| verdict.action.starts_with("tenfour:"));
         if is_admin_request
             && record.method == "GET"
             && record.status == Some(200)
@@ -49,7 +53,11 @@ impl RecentRequests {
         }
         let owned = OwnedRecord::new(record);
         let mut all = self.0.lock();
-        let oldest = if all.len() >= RECENT_REQUESTS_MAX { all.pop_front() } else { None };
+        let oldest = if all.len() >= RECENT_REQUESTS_MAX {
+            all.pop_front()
+        } else {
+            None
+        };
         all.push_back(owned);
         drop(all);
         // Free the memory outside the lock.
@@ -58,7 +66,13 @@ impl RecentRequests {
 
     /// Returns the log lines of the `limit` most recent requests, newest first.
     pub(super) fn lines(&self, limit: usize) -> Vec<String> {
-        self.0.lock().iter().rev().take(limit).map(|owned| owned.record().line()).collect()
+        self.0
+            .lock()
+            .iter()
+            .rev()
+            .take(limit)
+            .map(|owned| owned.record().line())
+            .collect()
     }
 }
 
@@ -77,7 +91,9 @@ impl OwnedRecord {
             time_ms: record.time_ms,
             request_id: record.request_id.into(),
             entry: record.entry,
-            version_id: record.version_id.map(|id| truncate(id, SHORT_TEXT_MAX).into()),
+            version_id: record
+                .version_id
+                .map(|id| truncate(id, SHORT_TEXT_MAX).into()),
             source: record.source,
             transport: record.transport.into(),
             access_key: record.access_key.map(Into::into),
@@ -89,7 +105,9 @@ impl OwnedRecord {
             bytes_in: record.bytes_in,
             bytes_out: record.bytes_out,
             duration: record.duration,
-            user_agent: record.user_agent.map(|text| truncate(text, SHORT_TEXT_MAX).into()),
+            user_agent: record
+                .user_agent
+                .map(|text| truncate(text, SHORT_TEXT_MAX).into()),
         }
     }
 
@@ -150,8 +168,14 @@ mod tests {
         }
         let lines = recent.lines(usize::MAX);
         assert_eq!(lines.len(), RECENT_REQUESTS_MAX);
-        assert_eq!(lines[0], record(&format!("/photos/{RECENT_REQUESTS_MAX}"), 200).line());
-        assert!(lines[RECENT_REQUESTS_MAX - 1].contains("\"/photos/1\""), "the oldest request is evicted");
+        assert_eq!(
+            lines[0],
+            record(&format!("/photos/{RECENT_REQUESTS_MAX}"), 200).line()
+        );
+        assert!(
+            lines[RECENT_REQUESTS_MAX - 1].contains("\"/photos/1\""),
+            "the oldest request is evicted"
+        );
         assert_eq!(recent.lines(2).len(), 2);
     }
 
@@ -166,9 +190,19 @@ mod tests {
             principal: "alice".to_owned(),
             action: "s3:GetObject".to_owned(),
             resource: "arn:aws:s3:::photos/-/a".to_owned(),
-            decision: Decision { is_allowed: true, reason: "it is hers".into() },
+            decision: Decision {
+                is_allowed: true,
+                reason: "it is hers".into(),
+            },
         };
-        recent.push(&Record { verdict: Some(&read), ..record("/-/a", 200) });
-        assert_eq!(recent.lines(9).len(), 2, "an object in a virtual-hosted bucket is recorded");
+        recent.push(&Record {
+            verdict: Some(&read),
+            ..record("/-/a", 200)
+        });
+        assert_eq!(
+            recent.lines(9).len(),
+            2,
+            "an object in a virtual-hosted bucket is recorded"
+        );
     }
 }

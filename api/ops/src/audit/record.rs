@@ -8,7 +8,8 @@ use std::net::IpAddr;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-/// Maximum length of a field in bytes; enough for a percent-encoded 1,024-byte key. Many syslog servers truncate messages at 8 KiB.
+/// Maximum length of a field in bytes; enough for a percent-encoded 1,024-byte key. Many syslog
+/// servers truncate messages at 8 KiB.
 pub(super) const TEXT_MAX: usize = 3200;
 /// Maximum length of user agents, version ids and reasons.
 pub(super) const SHORT_TEXT_MAX: usize = 400;
@@ -38,7 +39,8 @@ pub struct Record<'a> {
     pub method: &'a str,
     /// The path, with no query; empty over RDMA.
     pub path: &'a str,
-    /// The response status. `None` if the client disconnected before the response, and for errors over RDMA.
+    /// The response status. `None` if the client disconnected before the response, and for errors
+    /// over RDMA.
     pub status: Option<u16>,
     /// The S3 error code.
     pub error: Option<&'a str>,
@@ -49,7 +51,8 @@ pub struct Record<'a> {
     /// Time to the last byte of the response.
     pub duration: Duration,
     pub user_agent: Option<&'a str>,
-    /// Whether the request was rejected because it could not be logged. Its line then has lower priority than those of served requests.
+    /// Whether the request was rejected because it could not be logged. Its line then has lower
+    /// priority than those of served requests.
     pub is_shed: bool,
 }
 
@@ -107,7 +110,13 @@ impl Record<'_> {
             action: verdict.map(|verdict| verdict.action.as_str()),
             resource: verdict.map(|verdict| truncate(&verdict.resource, TEXT_MAX)),
             version_id: self.version_id.map(|id| truncate(id, SHORT_TEXT_MAX)),
-            decision: verdict.map(|verdict| if verdict.decision.is_allowed { "allow" } else { "deny" }),
+            decision: verdict.map(|verdict| {
+                if verdict.decision.is_allowed {
+                    "allow"
+                } else {
+                    "deny"
+                }
+            }),
             reason: verdict.map(|verdict| truncate(&verdict.decision.reason, SHORT_TEXT_MAX)),
             method: truncate(self.method, METHOD_MAX),
             path: truncate(self.path, TEXT_MAX),
@@ -144,7 +153,10 @@ mod tests {
             principal: "arn:aws:iam::000000000000:user/alice".into(),
             action: "s3:GetObject".into(),
             resource: "arn:aws:s3:::photos/a\n\"b\"".into(),
-            decision: Decision { is_allowed: false, reason: "é".repeat(SHORT_TEXT_MAX) },
+            decision: Decision {
+                is_allowed: false,
+                reason: "é".repeat(SHORT_TEXT_MAX),
+            },
         };
         let record = Record {
             time_ms: 784_111_777_123,
@@ -166,16 +178,33 @@ mod tests {
             is_shed: false,
         };
         let line = record.line();
-        assert!(line.ends_with("}\n") && line.matches('\n').count() == 1, "{line}");
+        assert!(
+            line.ends_with("}\n") && line.matches('\n').count() == 1,
+            "{line}"
+        );
         let read: serde_json::Value = serde_json::from_str(&line).unwrap();
         let text = |name: &str| read[name].as_str().unwrap_or_default().to_owned();
         assert_eq!(text("time"), "1994-11-06T08:49:37.123Z");
-        assert_eq!((text("source"), text("decision")), ("10.0.0.9".into(), "deny".into()));
-        assert_eq!((text("resource"), text("user_agent")), (verdict.resource.clone(), "a\"b".into()));
+        assert_eq!(
+            (text("source"), text("decision")),
+            ("10.0.0.9".into(), "deny".into())
+        );
+        assert_eq!(
+            (text("resource"), text("user_agent")),
+            (verdict.resource.clone(), "a\"b".into())
+        );
         assert!(text("reason").ends_with("é…") && text("reason").len() <= SHORT_TEXT_MAX + 3);
-        assert_eq!((read["status"].as_u64(), read["duration_ms"].as_f64()), (Some(403), Some(1.5)));
+        assert_eq!(
+            (read["status"].as_u64(), read["duration_ms"].as_f64()),
+            (Some(403), Some(1.5))
+        );
         assert!(read.get("bytes_in").is_none());
-        let without = Record { verdict: None, status: None, access_key: None, ..record };
+        let without = Record {
+            verdict: None,
+            status: None,
+            access_key: None,
+            ..record
+        };
         let read: serde_json::Value = serde_json::from_str(&without.line()).unwrap();
         assert!(read["status"].is_null() && read.get("principal").is_none());
         assert_eq!(read["path"], "/photos/a%0A%22b%22");
@@ -190,7 +219,10 @@ mod tests {
             principal: "arn:aws:iam::000000000000:user/alice".into(),
             action: "s3:GetObject".into(),
             resource: long.clone(),
-            decision: Decision { is_allowed: false, reason: long.clone() },
+            decision: Decision {
+                is_allowed: false,
+                reason: long.clone(),
+            },
         };
         let record = Record {
             time_ms: 0,
@@ -211,6 +243,10 @@ mod tests {
             user_agent: Some(&long),
             is_shed: false,
         };
-        assert!(record.line().len() < DATAGRAM_MAX - 1000, "{}", record.line().len());
+        assert!(
+            record.line().len() < DATAGRAM_MAX - 1000,
+            "{}",
+            record.line().len()
+        );
     }
 }

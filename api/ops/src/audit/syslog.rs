@@ -1,4 +1,5 @@
-//! Sends audit lines as syslog messages (RFC 5424), in datagrams or length-prefixed over TCP (RFC 6587).
+//! Sends audit lines as syslog messages (RFC 5424), in datagrams or length-prefixed over TCP (RFC
+//! 6587).
 //!
 //! Syslog has no acknowledgements, so messages sent just before a connection breaks may be lost.
 
@@ -29,7 +30,8 @@ pub enum SyslogAddress {
 
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
-    "invalid syslog address {0:?}: expected a form such as /dev/log, udp://10.0.0.9:514 or tcp://10.0.0.9:601"
+    "invalid syslog address {0:?}: expected a form such as /dev/log, udp://10.0.0.9:514 or \
+     tcp://10.0.0.9:601"
 )]
 pub struct SyslogAddressError(String);
 
@@ -75,10 +77,15 @@ impl Syslog {
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         let host = host.trim();
         let host = if host.is_empty() { "-" } else { host }.to_owned();
-        Self { address, host, connection: None }
+        Self {
+            address,
+            host,
+            connection: None,
+        }
     }
 
-    /// Sends a line. Returns false if it is too long for a datagram. After an error, the next call reconnects.
+    /// Sends a line. Returns false if it is too long for a datagram. After an error, the next call
+    /// reconnects.
     pub(super) async fn send(&mut self, line: &str) -> io::Result<bool> {
         let message = self.message(line);
         let mut connection = match self.connection.take().filter(Connection::is_open) {
@@ -95,7 +102,10 @@ impl Syslog {
 
     fn message(&self, line: &str) -> String {
         let (time, process) = (iso_date(now_ms()), std::process::id());
-        format!("<{PRIORITY}>1 {time} {} tenfour {process} audit - {line}", self.host)
+        format!(
+            "<{PRIORITY}>1 {time} {} tenfour {process} audit - {line}",
+            self.host
+        )
     }
 
     async fn connect(&self) -> io::Result<Connection> {
@@ -112,7 +122,9 @@ impl Syslog {
                 socket.connect(&addresses[..]).await?;
                 Ok(Connection::Udp(socket))
             }
-            SyslogAddress::Tcp(at) => Ok(Connection::Tcp(TcpStream::connect(at.to_string()).await?)),
+            SyslogAddress::Tcp(at) => {
+                Ok(Connection::Tcp(TcpStream::connect(at.to_string()).await?))
+            }
         }
     }
 }
@@ -148,14 +160,27 @@ mod tests {
         for text in ["/dev/log", "udp://10.0.0.9:514", "tcp://logs.lan:601"] {
             assert_eq!(text.parse::<SyslogAddress>().unwrap().to_string(), text);
         }
-        for wrong in ["", "dev/log", "10.0.0.9:514", "udp://10.0.0.9", "http://h:1"] {
+        for wrong in [
+            "",
+            "dev/log",
+            "10.0.0.9:514",
+            "udp://10.0.0.9",
+            "http://h:1",
+        ] {
             assert!(wrong.parse::<SyslogAddress>().is_err(), "{wrong}");
         }
     }
 
     fn assert_message(text: &str, line: &str) {
-        assert!(text.starts_with("<110>1 20") && text.ends_with(&format!(" audit - {line}")), "{text}");
-        assert_eq!(text.split(' ').count(), 7 + line.split(' ').count(), "{text}");
+        assert!(
+            text.starts_with("<110>1 20") && text.ends_with(&format!(" audit - {line}")),
+            "{text}"
+        );
+        assert_eq!(
+            text.split(' ').count(),
+            7 + line.split(' ').count(),
+            "{text}"
+        );
     }
 
     #[tokio::test]
@@ -171,7 +196,10 @@ mod tests {
         let bytes = local.recv(&mut buffer).await.unwrap();
         assert_message(std::str::from_utf8(&buffer[..bytes]).unwrap(), "{\"a\":1}");
         let mut syslog = Syslog::new(SyslogAddress::Udp(udp.local_addr().unwrap().into()));
-        assert!(!syslog.send(&"x".repeat(70_000)).await.unwrap(), "too long for a datagram");
+        assert!(
+            !syslog.send(&"x".repeat(70_000)).await.unwrap(),
+            "too long for a datagram"
+        );
         assert!(syslog.send("{}").await.unwrap());
         let bytes = udp.recv(&mut buffer).await.unwrap();
         assert_message(std::str::from_utf8(&buffer[..bytes]).unwrap(), "{}");
@@ -186,7 +214,10 @@ mod tests {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut buffer = [0; 1000];
             let bytes = stream.read(&mut buffer).await.unwrap();
-            let (length, message) = std::str::from_utf8(&buffer[..bytes]).unwrap().split_once(' ').unwrap();
+            let (length, message) = std::str::from_utf8(&buffer[..bytes])
+                .unwrap()
+                .split_once(' ')
+                .unwrap();
             assert_eq!(length.parse(), Ok(message.len()));
             assert_message(message, line);
             drop(stream);

@@ -1,6 +1,9 @@
 //! Sends audit lines to a webhook in batches, each a POST with a JSON array.
 //!
-//! A rejected batch is retried in smaller parts, since it may have been too large. If a single line is rejected, the sink probes with an empty array instead of interpreting the status. If that is accepted, the line is dropped. Otherwise the target rejects everything, as with a wrong token, and all lines wait until it is fixed.
+//! A rejected batch is retried in smaller parts, since it may have been too large. If a single line
+//! is rejected, the sink probes with an empty array instead of interpreting the status. If that is
+//! accepted, the line is dropped. Otherwise the target rejects everything, as with a wrong token,
+//! and all lines wait until it is fixed.
 
 use super::AuditError;
 use bytes::Bytes;
@@ -27,7 +30,10 @@ pub(super) struct WebhookSink {
 impl WebhookSink {
     pub(super) fn new(url: &str, token: Option<Token>) -> Result<Self, AuditError> {
         let webhook = Webhook::new(url, token).map_err(AuditError::Webhook)?;
-        Ok(Self { webhook, max_bytes: POST_BYTES_MAX })
+        Ok(Self {
+            webhook,
+            max_bytes: POST_BYTES_MAX,
+        })
     }
 
     /// Sends one batch from the start of `lines`.
@@ -46,7 +52,11 @@ impl WebhookSink {
                 self.max_bytes = first.len() / 2;
             } else {
                 let accepts_empty = self.webhook.send(json_array(&[])).await.is_ok();
-                return if accepts_empty { Ok(WriteOutcome::Rejected(first.len())) } else { Err(error) };
+                return if accepts_empty {
+                    Ok(WriteOutcome::Rejected(first.len()))
+                } else {
+                    Err(error)
+                };
             }
         }
     }
@@ -66,7 +76,11 @@ fn first_lines(lines: &[u8], max_bytes: usize) -> &[u8] {
 fn json_array(lines: &[u8]) -> Bytes {
     let mut list = Vec::with_capacity(lines.len() + 2);
     list.push(b'[');
-    list.extend(lines.iter().map(|&byte| if byte == b'\n' { b',' } else { byte }));
+    list.extend(
+        lines
+            .iter()
+            .map(|&byte| if byte == b'\n' { b',' } else { byte }),
+    );
     if list.last() == Some(&b',') {
         list.pop();
     }
@@ -84,10 +98,12 @@ mod tests {
 
     type ReceivedBodies = Arc<Mutex<Vec<String>>>;
 
-    /// Starts a server that accepts bodies of up to `max_bytes`, or rejects everything if it is `None`.
+    /// Starts a server that accepts bodies of up to `max_bytes`, or rejects everything if it is
+    /// `None`.
     async fn mock_server(max_bytes: Option<usize>) -> (WebhookSink, ReceivedBodies) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let sink = WebhookSink::new(&format!("http://{}/", listener.local_addr().unwrap()), None).unwrap();
+        let sink =
+            WebhookSink::new(&format!("http://{}/", listener.local_addr().unwrap()), None).unwrap();
         let received = ReceivedBodies::default();
         let recorded = received.clone();
         tokio::spawn(async move {
@@ -101,7 +117,8 @@ mod tests {
                 if status == "200 OK" {
                     recorded.lock().push(body);
                 }
-                let response = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+                let response =
+                    format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
                 stream.write_all(response.as_bytes()).await.unwrap();
             }
         });
@@ -114,9 +131,17 @@ mod tests {
             let bytes = stream.read(&mut buffer).await.unwrap();
             assert!(bytes > 0, "{text}");
             text.push_str(std::str::from_utf8(&buffer[..bytes]).unwrap());
-            let Some((head, body)) = text.split_once("\r\n\r\n") else { continue };
+            let Some((head, body)) = text.split_once("\r\n\r\n") else {
+                continue;
+            };
             let head = head.to_ascii_lowercase();
-            let length = head.split_once("content-length: ").unwrap().1.lines().next().unwrap();
+            let length = head
+                .split_once("content-length: ")
+                .unwrap()
+                .1
+                .lines()
+                .next()
+                .unwrap();
             if body.len().to_string() == length {
                 return body.to_owned();
             }
@@ -142,7 +167,11 @@ mod tests {
         assert_eq!(rejected, long.as_bytes());
         let received = received.lock().concat();
         let count = |line| received.matches(line).count();
-        assert_eq!((count('1'), count('2'), count('x')), (20, 1, 0), "{received}");
+        assert_eq!(
+            (count('1'), count('2'), count('x')),
+            (20, 1, 0),
+            "{received}"
+        );
     }
 
     #[tokio::test]
@@ -158,8 +187,13 @@ mod tests {
         assert_eq!(json_array(b"{\"a\":1}\n{}\n"), "[{\"a\":1},{}]");
         let lines = b"{\"a\":1}\n".repeat(POST_BYTES_MAX / 4);
         let first = first_lines(&lines, POST_BYTES_MAX);
-        assert!(first.ends_with(b"}\n") && (POST_BYTES_MAX - 8..=POST_BYTES_MAX).contains(&first.len()));
+        assert!(
+            first.ends_with(b"}\n") && (POST_BYTES_MAX - 8..=POST_BYTES_MAX).contains(&first.len())
+        );
         let long = [vec![b'x'; 2 * POST_BYTES_MAX], b"\n{}\n".to_vec()].concat();
-        assert_eq!(first_lines(&long, POST_BYTES_MAX).len(), 2 * POST_BYTES_MAX + 1);
+        assert_eq!(
+            first_lines(&long, POST_BYTES_MAX).len(),
+            2 * POST_BYTES_MAX + 1
+        );
     }
 }

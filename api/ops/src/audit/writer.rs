@@ -1,4 +1,5 @@
-//! The task that drains the queue to the audit target in batches, retrying until each write succeeds.
+//! The task that drains the queue to the audit target in batches, retrying until each write
+//! succeeds.
 
 use super::file::LogFile;
 use super::queue::Queue;
@@ -50,7 +51,8 @@ impl Sink {
         Ok(match target {
             AuditTarget::File(target) => {
                 let path = target.path.clone();
-                let file = LogFile::open(target).map_err(|source| AuditError::File { path, source })?;
+                let file =
+                    LogFile::open(target).map_err(|source| AuditError::File { path, source })?;
                 Self::File(Arc::new(Mutex::new(file)))
             }
             AuditTarget::Syslog(address) => Self::Syslog(Syslog::new(address)),
@@ -70,13 +72,21 @@ impl Sink {
                 Ok(written.await??)
             }
             Self::Syslog(syslog) => {
-                let end = lines.iter().position(|&byte| byte == b'\n').unwrap_or(lines.len());
+                let end = lines
+                    .iter()
+                    .position(|&byte| byte == b'\n')
+                    .unwrap_or(lines.len());
                 let line = String::from_utf8_lossy(&lines[..end]);
                 let sent = timeout(SEND_TIMEOUT.scaled(), syslog.send(&line)).await;
                 let sent = sent.map_err(|_| WriteError::SyslogTimeout)?;
                 let bytes = lines.len().min(end + 1);
-                let to_outcome =
-                    |fits| if fits { WriteOutcome::Written(bytes) } else { WriteOutcome::Rejected(bytes) };
+                let to_outcome = |fits| {
+                    if fits {
+                        WriteOutcome::Written(bytes)
+                    } else {
+                        WriteOutcome::Rejected(bytes)
+                    }
+                };
                 Ok(to_outcome(sent?))
             }
             Self::Webhook(webhook) => {
@@ -97,7 +107,12 @@ pub(super) struct Writer {
 
 impl Writer {
     pub(super) fn new(sink: Sink, queue: Arc<Queue>) -> Self {
-        Self { sink, queue, last_warning: None, dropped: 0 }
+        Self {
+            sink,
+            queue,
+            last_warning: None,
+            dropped: 0,
+        }
     }
 
     /// Runs until the queue is closed and empty.
@@ -110,7 +125,8 @@ impl Writer {
                             WriteOutcome::Written(bytes) => (bytes, &self.queue.written),
                             WriteOutcome::Rejected(bytes) => (bytes, &self.queue.dropped),
                         };
-                        let count = lines[..bytes].iter().filter(|&&byte| byte == b'\n').count() as u64;
+                        let count =
+                            lines[..bytes].iter().filter(|&&byte| byte == b'\n').count() as u64;
                         counter.fetch_add(count, Ordering::Relaxed);
                         lines.advance(bytes);
                         if self.queue.is_failing.swap(false, Ordering::Relaxed) {
@@ -130,9 +146,15 @@ impl Writer {
     }
 
     fn warn(&mut self, error: &str) {
-        if self.last_warning.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
+        if self
+            .last_warning
+            .is_none_or(|at| at.elapsed() >= WARN_INTERVAL)
+        {
             self.last_warning = Some(Instant::now());
-            tracing::warn!(error, "failed to write the audit log; buffering its lines and retrying");
+            tracing::warn!(
+                error,
+                "failed to write the audit log; buffering its lines and retrying"
+            );
             self.log_dropped();
         }
     }

@@ -1,4 +1,5 @@
-//! Counters keyed by names that are discovered at run time, such as error codes and buckets. Looking up an existing counter is lock-free.
+//! Counters keyed by names that are discovered at run time, such as error codes and buckets.
+//! Looking up an existing counter is lock-free.
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -7,7 +8,8 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// While the map is full, only one in this many misses tries to evict, because eviction is too slow to attempt on every request.
+/// While the map is full, only one in this many misses tries to evict, because eviction is too slow
+/// to attempt on every request.
 const EVICTION_CHECK_EVERY: usize = 1000;
 
 type CounterMap<T> = HashMap<Box<str>, Arc<T>>;
@@ -24,20 +26,34 @@ pub struct NamedCounters<T> {
 
 impl<T> Default for NamedCounters<T> {
     fn default() -> Self {
-        Self { counters: ArcSwap::default(), insert_lock: Mutex::default(), rejected: AtomicUsize::new(0) }
+        Self {
+            counters: ArcSwap::default(),
+            insert_lock: Mutex::default(),
+            rejected: AtomicUsize::new(0),
+        }
     }
 }
 
 impl<T: Default> NamedCounters<T> {
-    /// Returns the counter for `name`, creating it if necessary. If there are already `limit` counters, evicts those that fail `should_keep`, and returns `None` if that frees no space.
-    pub fn get(&self, name: &str, limit: usize, should_keep: impl Fn(&str) -> bool) -> Option<Arc<T>> {
+    /// Returns the counter for `name`, creating it if necessary. If there are already `limit`
+    /// counters, evicts those that fail `should_keep`, and returns `None` if that frees no space.
+    pub fn get(
+        &self,
+        name: &str,
+        limit: usize,
+        should_keep: impl Fn(&str) -> bool,
+    ) -> Option<Arc<T>> {
         {
             let counters = self.counters.load();
             if let Some(found) = counters.get(name) {
                 return Some(found.clone());
             }
             let is_full = counters.len() >= limit;
-            if is_full && !self.rejected.fetch_add(1, Ordering::Relaxed).is_multiple_of(EVICTION_CHECK_EVERY)
+            if is_full
+                && !self
+                    .rejected
+                    .fetch_add(1, Ordering::Relaxed)
+                    .is_multiple_of(EVICTION_CHECK_EVERY)
             {
                 return None;
             }
@@ -78,10 +94,21 @@ mod tests {
             let counter = named.get(name, 2, |name| name != evictable);
             counter.map(|counter| counter.fetch_add(1, Ordering::Relaxed) + 1)
         };
-        assert_eq!((count("a", ""), count("b", ""), count("a", "")), (Some(1), Some(1), Some(2)));
+        assert_eq!(
+            (count("a", ""), count("b", ""), count("a", "")),
+            (Some(1), Some(1), Some(2))
+        );
         assert_eq!((count("c", ""), count("a", "")), (None, Some(3)));
-        assert_eq!(count("c", "b"), None, "eviction is not attempted on every request");
-        assert_eq!((1..EVICTION_CHECK_EVERY).find_map(|_| count("c", "b")), Some(1), "b was evicted");
+        assert_eq!(
+            count("c", "b"),
+            None,
+            "eviction is not attempted on every request"
+        );
+        assert_eq!(
+            (1..EVICTION_CHECK_EVERY).find_map(|_| count("c", "b")),
+            Some(1),
+            "b was evicted"
+        );
         assert_eq!(count("b", ""), None);
         assert_eq!(named.all().len(), 2);
     }

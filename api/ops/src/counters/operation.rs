@@ -1,4 +1,5 @@
-//! The S3 operation names under which requests are counted. The set is small and fixed, whatever clients send.
+//! The S3 operation names under which requests are counted. The set is small and fixed, whatever
+//! clients send.
 
 use tenfour_types::native;
 
@@ -78,12 +79,19 @@ impl Operation {
     ];
 
     /// Classifies an HTTP request. `is_copy` means that it names a copy source.
-    pub fn from_http(method: &str, resource: ResourceKind, query: Option<&str>, is_copy: bool) -> Self {
+    pub fn from_http(
+        method: &str,
+        resource: ResourceKind,
+        query: Option<&str>,
+        is_copy: bool,
+    ) -> Self {
         if method == "OPTIONS" {
             return Self::Preflight;
         }
-        let names =
-            query.unwrap_or_default().split('&').map(|pair| pair.split('=').next().unwrap_or_default());
+        let names = query
+            .unwrap_or_default()
+            .split('&')
+            .map(|pair| pair.split('=').next().unwrap_or_default());
         match resource {
             ResourceKind::Service => match method {
                 "GET" if names.clone().any(|name| name == "Action") => Self::Iam,
@@ -182,7 +190,9 @@ fn object_subresource_operation(method: &str, name: &str, is_copy: bool) -> Opti
         ("uploadId", "POST") => Operation::CompleteMultipartUpload,
         ("uploadId", "DELETE") => Operation::AbortMultipartUpload,
         ("uploadId", _) => Operation::ListParts,
-        ("acl" | "attributes" | "legal-hold" | "retention" | "tagging", _) => Operation::ObjectSettings,
+        ("acl" | "attributes" | "legal-hold" | "retention" | "tagging", _) => {
+            Operation::ObjectSettings
+        }
         _ => return None,
     })
 }
@@ -196,7 +206,12 @@ mod tests {
         use ResourceKind::{Bucket, Object, Service};
         for (method, resource, query, expected) in [
             ("GET", Object, None, "GetObject"),
-            ("GET", Object, Some("x-id=GetObject&X-Amz-Signature=ab"), "GetObject"),
+            (
+                "GET",
+                Object,
+                Some("x-id=GetObject&X-Amz-Signature=ab"),
+                "GetObject",
+            ),
             ("GET", Object, Some("versionId=1&tagging"), "ObjectSettings"),
             ("GET", Object, Some("uploadId=x"), "ListParts"),
             ("PUT", Object, Some("partNumber=1&uploadId=x"), "UploadPart"),
@@ -208,7 +223,12 @@ mod tests {
             ("POST", Bucket, None, "PostObject"),
             ("PUT", Bucket, None, "CreateBucket"),
             ("GET", Service, None, "ListBuckets"),
-            ("GET", Service, Some("Action=GetCallerIdentity&Version=2011-06-15"), "Iam"),
+            (
+                "GET",
+                Service,
+                Some("Action=GetCallerIdentity&Version=2011-06-15"),
+                "Iam",
+            ),
             ("POST", Service, None, "Iam"),
             ("BREW", Object, None, "Other"),
             ("OPTIONS", Object, None, "Preflight"),
@@ -219,12 +239,23 @@ mod tests {
                 "{method} {query:?}"
             );
         }
-        assert_eq!(Operation::from_http("PUT", Object, None, true), Operation::CopyObject);
-        assert_eq!(Operation::from_http("PUT", Object, Some("uploadId=x"), true), Operation::UploadPartCopy);
+        assert_eq!(
+            Operation::from_http("PUT", Object, None, true),
+            Operation::CopyObject
+        );
+        assert_eq!(
+            Operation::from_http("PUT", Object, Some("uploadId=x"), true),
+            Operation::UploadPartCopy
+        );
     }
 
     #[test]
     fn all_operations_are_in_discriminant_order() {
-        assert!(Operation::ALL.iter().enumerate().all(|(index, operation)| *operation as usize == index));
+        assert!(
+            Operation::ALL
+                .iter()
+                .enumerate()
+                .all(|(index, operation)| *operation as usize == index)
+        );
     }
 }

@@ -1,6 +1,8 @@
-//! Request metrics by operation, status and transport, for Prometheus, `tenfour top` and the console.
+//! Request metrics by operation, status and transport, for Prometheus, `tenfour top` and the
+//! console.
 //!
-//! Each request updates a few atomics after its last byte is sent. Recording a successful request neither allocates nor blocks.
+//! Each request updates a few atomics after its last byte is sent. Recording a successful request
+//! neither allocates nor blocks.
 
 use super::Operation;
 use super::named::NamedCounters;
@@ -89,7 +91,9 @@ impl Default for RequestCounters {
             latencies: (0..operations * STATUS_CLASSES.len() * TRANSPORT_NAMES.len())
                 .map(|_| Histogram::default())
                 .collect(),
-            flows: (0..operations * TRANSPORT_NAMES.len()).map(|_| TrafficCounters::default()).collect(),
+            flows: (0..operations * TRANSPORT_NAMES.len())
+                .map(|_| TrafficCounters::default())
+                .collect(),
             errors: NamedCounters::default(),
             buckets: NamedCounters::default(),
             buckets_max: AtomicUsize::new(0),
@@ -109,24 +113,37 @@ impl RequestCounters {
         self.buckets_max.load(Ordering::Relaxed) > 0
     }
 
-    /// Returns the counters of an existing bucket. At the limit, those of deleted buckets are evicted.
+    /// Returns the counters of an existing bucket. At the limit, those of deleted buckets are
+    /// evicted.
     pub fn bucket(&self, name: &str, exists: impl Fn(&str) -> bool) -> Option<Arc<BucketCounters>> {
-        self.buckets.get(name, self.buckets_max.load(Ordering::Relaxed), exists)
+        self.buckets
+            .get(name, self.buckets_max.load(Ordering::Relaxed), exists)
     }
 
-    /// Records a request. `describe` supplies further details, and is called only for slow requests.
-    pub fn latencies(&self, completed: &CompletedRequest<'_>, describe: impl FnOnce() -> SlowRequest) {
+    /// Records a request. `describe` supplies further details, and is called only for slow
+    /// requests.
+    pub fn latencies(
+        &self,
+        completed: &CompletedRequest<'_>,
+        describe: impl FnOnce() -> SlowRequest,
+    ) {
         let (operation, transport) = (completed.operation as usize, completed.transport as usize);
-        let status_class =
-            completed.status.map_or(0, |status| usize::from(status / 100).min(STATUS_CLASSES.len() - 1));
-        if let Some(times) = self
-            .latencies
-            .get((operation * STATUS_CLASSES.len() + status_class) * TRANSPORT_NAMES.len() + transport)
-        {
+        let status_class = completed.status.map_or(0, |status| {
+            usize::from(status / 100).min(STATUS_CLASSES.len() - 1)
+        });
+        if let Some(times) = self.latencies.get(
+            (operation * STATUS_CLASSES.len() + status_class) * TRANSPORT_NAMES.len() + transport,
+        ) {
             times.record(completed.duration);
         }
-        if let Some(flow) = self.flows.get(operation * TRANSPORT_NAMES.len() + transport) {
-            completed.first_byte.iter().for_each(|after| flow.first_byte.record(*after));
+        if let Some(flow) = self
+            .flows
+            .get(operation * TRANSPORT_NAMES.len() + transport)
+        {
+            completed
+                .first_byte
+                .iter()
+                .for_each(|after| flow.first_byte.record(*after));
             add(&flow.received, completed.received);
             add(&flow.sent, completed.sent);
         }
@@ -162,32 +179,58 @@ impl RequestCounters {
         let mut metrics = RequestMetrics::default();
         for (index, times) in self.latencies.iter().enumerate() {
             let times = times.snapshot();
-            let (rest, transport_index) = (index / TRANSPORT_NAMES.len(), index % TRANSPORT_NAMES.len());
+            let (rest, transport_index) =
+                (index / TRANSPORT_NAMES.len(), index % TRANSPORT_NAMES.len());
             if times.count() > 0 {
                 let operation = Operation::ALL[rest / STATUS_CLASSES.len()].name();
                 let (status, transport) = (
                     STATUS_CLASSES[rest % STATUS_CLASSES.len()].to_owned(),
                     TRANSPORT_NAMES[transport_index].to_owned(),
                 );
-                metrics.requests.push(RequestLatency { operation, status, transport, times });
+                metrics.requests.push(RequestLatency {
+                    operation,
+                    status,
+                    transport,
+                    times,
+                });
             }
         }
         for (index, flow) in self.flows.iter().enumerate() {
-            let (first_byte, received, sent) =
-                (flow.first_byte.snapshot(), load(&flow.received), load(&flow.sent));
+            let (first_byte, received, sent) = (
+                flow.first_byte.snapshot(),
+                load(&flow.received),
+                load(&flow.sent),
+            );
             if first_byte.count() + received + sent > 0 {
                 let operation = Operation::ALL[index / TRANSPORT_NAMES.len()].name();
                 let transport = TRANSPORT_NAMES[index % TRANSPORT_NAMES.len()].to_owned();
-                metrics.flows.push(RequestTraffic { operation, transport, first_byte, received, sent });
+                metrics.flows.push(RequestTraffic {
+                    operation,
+                    transport,
+                    first_byte,
+                    received,
+                    sent,
+                });
             }
         }
         let errors = self.errors.all();
-        metrics.errors = errors.iter().map(|(code, count)| (code.to_string(), load(count))).collect();
+        metrics.errors = errors
+            .iter()
+            .map(|(code, count)| (code.to_string(), load(count)))
+            .collect();
         let buckets = self.buckets.all();
         for (name, counted) in buckets.iter() {
-            let (errors, received, sent) =
-                (load(&counted.errors), load(&counted.received), load(&counted.sent));
-            let bucket = BucketMetrics { times: counted.times.snapshot(), errors, received, sent };
+            let (errors, received, sent) = (
+                load(&counted.errors),
+                load(&counted.received),
+                load(&counted.sent),
+            );
+            let bucket = BucketMetrics {
+                times: counted.times.snapshot(),
+                errors,
+                received,
+                sent,
+            };
             metrics.buckets.insert(name.to_string(), bucket);
         }
         metrics.slowest = self.slowest.all();
@@ -312,12 +355,26 @@ mod tests {
     #[test]
     fn requests_are_counted_by_operation_status_and_transport() {
         let requests = RequestCounters::default();
-        let count = |completed: CompletedRequest<'_>| requests.latencies(&completed, SlowRequest::default);
+        let count =
+            |completed: CompletedRequest<'_>| requests.latencies(&completed, SlowRequest::default);
         count(GET);
         count(GET);
-        count(CompletedRequest { status: Some(404), error: Some("NoSuchKey"), ..GET });
-        count(CompletedRequest { status: Some(404), operation: Operation::HeadObject, ..GET });
-        count(CompletedRequest { status: None, first_byte: None, sent: 0, ..GET });
+        count(CompletedRequest {
+            status: Some(404),
+            error: Some("NoSuchKey"),
+            ..GET
+        });
+        count(CompletedRequest {
+            status: Some(404),
+            operation: Operation::HeadObject,
+            ..GET
+        });
+        count(CompletedRequest {
+            status: None,
+            first_byte: None,
+            sent: 0,
+            ..GET
+        });
         count(CompletedRequest {
             operation: Operation::Other,
             transport: RequestTransport::Rdma,
@@ -342,12 +399,31 @@ mod tests {
             ("Other", "5xx", "rdma", 1),
         ];
         assert_eq!(reported, expected);
-        assert_eq!(metrics.errors, [("404".into(), 1), ("999".into(), 1), ("NoSuchKey".into(), 1)].into());
+        assert_eq!(
+            metrics.errors,
+            [
+                ("404".into(), 1),
+                ("999".into(), 1),
+                ("NoSuchKey".into(), 1)
+            ]
+            .into()
+        );
         let get = &metrics.by_operation()["GetObject"];
-        assert_eq!((get.times.count(), get.errors, get.first_byte.count(), get.sent), (4, 1, 3, 21));
+        assert_eq!(
+            (
+                get.times.count(),
+                get.errors,
+                get.first_byte.count(),
+                get.sent
+            ),
+            (4, 1, 3, 21)
+        );
         assert_eq!(metrics.slowest.len(), 6);
         let json = serde_json::to_string(&metrics).unwrap();
-        assert_eq!(serde_json::from_str::<RequestMetrics>(&json).unwrap(), metrics);
+        assert_eq!(
+            serde_json::from_str::<RequestMetrics>(&json).unwrap(),
+            metrics
+        );
     }
 
     #[test]
@@ -357,12 +433,19 @@ mod tests {
         requests.set_bucket_limit(1);
         let bucket = requests.bucket("a\"b", |_| true).unwrap();
         requests.latencies(
-            &CompletedRequest { bucket: Some(&bucket), status: Some(500), ..GET },
+            &CompletedRequest {
+                bucket: Some(&bucket),
+                status: Some(500),
+                ..GET
+            },
             SlowRequest::default,
         );
         assert!(requests.bucket("c", |_| true).is_none());
         let metrics = requests.metrics();
         let reported = &metrics.buckets["a\"b"];
-        assert_eq!((reported.times.count(), reported.errors, reported.sent), (1, 1, 7));
+        assert_eq!(
+            (reported.times.count(), reported.errors, reported.sent),
+            (1, 1, 7)
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Keeps the slowest requests of the last one to two minutes, with the details that an operator needs to trace them.
+//! Keeps the slowest requests of the last one to two minutes, with the details that an operator
+//! needs to trace them.
 //!
 //! Any other request costs only two atomic loads.
 
@@ -65,16 +66,21 @@ impl SlowRequestLog {
             return;
         }
         let mut request = request();
-        request.path.truncate(request.path.floor_char_boundary(PATH_MAX));
+        request
+            .path
+            .truncate(request.path.floor_char_boundary(PATH_MAX));
         let mut windows = self.windows.lock();
         self.rotate(&mut windows, now);
         let [current, _] = &mut *windows;
         let position = current.partition_point(|other| other.seconds >= request.seconds);
         current.insert(position, request);
         current.truncate(KEPT_PER_MINUTE);
-        let threshold_micros =
-            current.last().filter(|_| current.len() == KEPT_PER_MINUTE).map_or(0.0, |last| last.seconds);
-        self.threshold_micros.store((threshold_micros * 1e6) as u64, Ordering::Relaxed);
+        let threshold_micros = current
+            .last()
+            .filter(|_| current.len() == KEPT_PER_MINUTE)
+            .map_or(0.0, |last| last.seconds);
+        self.threshold_micros
+            .store((threshold_micros * 1e6) as u64, Ordering::Relaxed);
     }
 
     fn all_at(&self, now: Duration) -> Vec<SlowRequest> {
@@ -92,7 +98,11 @@ impl SlowRequestLog {
             return;
         }
         let last = std::mem::take(&mut windows[0]);
-        windows[1] = if now < window_end_ms + MINUTE_MS { last } else { Vec::new() };
+        windows[1] = if now < window_end_ms + MINUTE_MS {
+            last
+        } else {
+            Vec::new()
+        };
         self.threshold_micros.store(0, Ordering::Relaxed);
         self.window_end_ms.store(now + MINUTE_MS, Ordering::Relaxed);
     }
@@ -116,14 +126,20 @@ mod tests {
         };
         let reported = |at: u64| {
             let all = slowest.all_at(Duration::from_secs(at));
-            all.iter().map(|request| (request.seconds * 1e3).round() as u64).collect::<Vec<_>>()
+            all.iter()
+                .map(|request| (request.seconds * 1e3).round() as u64)
+                .collect::<Vec<_>>()
         };
         (1..=30).for_each(|ms| record(1, ms));
         record(2, 400);
         assert_eq!(reported(2), [400, 30, 29, 28, 27, 26, 25, 24, 23, 22]);
         assert!(slowest.all_at(Duration::from_secs(2))[0].path.len() <= PATH_MAX);
         record(70, 5);
-        assert_eq!((reported(70).len(), reported(70)[10]), (11, 5), "a new window accepts any request");
+        assert_eq!(
+            (reported(70).len(), reported(70)[10]),
+            (11, 5),
+            "a new window accepts any request"
+        );
         assert_eq!(reported(135), [5]);
         assert!(reported(300).is_empty());
     }

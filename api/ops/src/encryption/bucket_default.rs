@@ -22,7 +22,8 @@ pub struct Rule {
     pub key_id: Option<String>,
     /// `BucketKeyEnabled`, as set by and reported to clients.
     pub bucket_key: bool,
-    /// Whether writes with SSE-C are denied; `None` if the configuration has no `BlockedEncryptionTypes`.
+    /// Whether writes with SSE-C are denied; `None` if the configuration has no
+    /// `BlockedEncryptionTypes`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub blocks_customer_keys: Option<bool>,
 }
@@ -31,7 +32,8 @@ pub struct Rule {
 struct ParsedRule(Option<Rule>);
 
 impl Rule {
-    /// Returns a bucket's rule. An unparsable one falls back to SSE-S3, so that nothing is stored unencrypted.
+    /// Returns a bucket's rule. An unparsable one falls back to SSE-S3, so that nothing is stored
+    /// unencrypted.
     pub fn from_settings(settings: &BucketSettings) -> Option<Self> {
         let text = settings.documents.get(DOCUMENT)?;
         let read = || ParsedRule(Some(serde_json::from_str(text).unwrap_or_default()));
@@ -52,7 +54,13 @@ impl Rule {
     pub fn to_request(&self) -> EncryptionRequest {
         match self.clone() {
             Self { is_kms: false, .. } => EncryptionRequest::S3,
-            Self { key_id, bucket_key, .. } => EncryptionRequest::Kms { key_id, context: None, bucket_key },
+            Self {
+                key_id, bucket_key, ..
+            } => EncryptionRequest::Kms {
+                key_id,
+                context: None,
+                bucket_key,
+            },
         }
     }
 }
@@ -64,13 +72,26 @@ mod tests {
     #[test]
     fn bucket_default_round_trips() {
         let with = |text: &str| {
-            let documents = [(DOCUMENT.to_owned(), text.to_owned())].into_iter().collect();
-            Rule::from_settings(&BucketSettings { documents, ..BucketSettings::default() })
+            let documents = [(DOCUMENT.to_owned(), text.to_owned())]
+                .into_iter()
+                .collect();
+            Rule::from_settings(&BucketSettings {
+                documents,
+                ..BucketSettings::default()
+            })
         };
-        let rule = Rule { is_kms: true, key_id: Some("k".into()), bucket_key: true, ..Rule::default() };
+        let rule = Rule {
+            is_kms: true,
+            key_id: Some("k".into()),
+            bucket_key: true,
+            ..Rule::default()
+        };
         assert_eq!(with(&rule.to_text()), Some(rule));
         assert_eq!(with("odd"), Some(Rule::default()));
         assert_eq!(Rule::from_settings(&BucketSettings::default()), None);
-        assert!(matches!(Rule::default().to_request(), EncryptionRequest::S3));
+        assert!(matches!(
+            Rule::default().to_request(),
+            EncryptionRequest::S3
+        ));
     }
 }

@@ -1,8 +1,13 @@
-//! Server-side encryption with the cluster's key (SSE-S3), a key that the client names (SSE-KMS), or a key that it sends with each request (SSE-C).
+//! Server-side encryption with the cluster's key (SSE-S3), a key that the client names (SSE-KMS),
+//! or a key that it sends with each request (SSE-C).
 //!
-//! [`WriteEncryption`] holds a write's data key, which encrypts the data on its way into stripes, and the wrapped key, which is carried among the object's headers. All parts of an upload share one data key.
+//! [`WriteEncryption`] holds a write's data key, which encrypts the data on its way into stripes,
+//! and the wrapped key, which is carried among the object's headers. All parts of an upload share
+//! one data key.
 //!
-//! Invariant: an object's encryption parameters are revealed only to requesters that may read it, and SSE-C data only to those that supply its key. Checksums leak information about the data, so with SSE-KMS they require the same permission on the key.
+//! Invariant: an object's encryption parameters are revealed only to requesters that may read it,
+//! and SSE-C data only to those that supply its key. Checksums leak information about the data, so
+//! with SSE-KMS they require the same permission on the key.
 
 pub mod bucket_default;
 mod permission;
@@ -13,7 +18,9 @@ mod sealed;
 use crate::attributes;
 use crate::rejection::Rejection;
 use crate::requester::AccessRequest;
-use crate::transfer::{AccessError, Authorise, Destination, OpenObject, Source, Stored, WriteError};
+use crate::transfer::{
+    AccessError, Authorise, Destination, OpenObject, Source, Stored, WriteError,
+};
 use crate::{Backend, OpError};
 use bucket_default::Rule;
 use permission::KeyUse;
@@ -39,14 +46,16 @@ pub struct WriteEncryption {
     customer: Option<CustomerKey>,
     /// The SSE-KMS key as the client named it. The object stores the resolved id.
     key_name: Option<String>,
-    /// The bucket rule that this write relies on, if it relies on one. The write fails if the rule changes.
+    /// The bucket rule that this write relies on, if it relies on one. The write fails if the rule
+    /// changes.
     applied_default: Option<Option<Rule>>,
     /// The requester's use of the key; `None` for the gateway's own writes.
     key_use: Option<KeyUse>,
 }
 
 impl WriteEncryption {
-    /// Prepares the encryption of a new object or upload, as specified by the request or else by the bucket.
+    /// Prepares the encryption of a new object or upload, as specified by the request or else by
+    /// the bucket.
     pub async fn new(
         backend: &dyn Backend,
         access: &AccessRequest,
@@ -54,14 +63,19 @@ impl WriteEncryption {
     ) -> Result<Self, OpError> {
         let mut write_encryption = Self::generate(backend, access.bucket(), requested).await?;
         if let Some((_, encryption)) = &write_encryption.data_key {
-            let key_use = KeyUse::authorise(backend, access, encryption, permission::WRITE_ACTIONS).await?;
+            let key_use =
+                KeyUse::authorise(backend, access, encryption, permission::WRITE_ACTIONS).await?;
             write_encryption.key_use = Some(key_use);
         }
         Ok(write_encryption)
     }
 
-    /// Prepares the encryption of an object that the gateway itself writes, following the bucket's default.
-    pub async fn for_bucket_default(backend: &dyn Backend, bucket: &BucketName) -> Result<Self, OpError> {
+    /// Prepares the encryption of an object that the gateway itself writes, following the bucket's
+    /// default.
+    pub async fn for_bucket_default(
+        backend: &dyn Backend,
+        bucket: &BucketName,
+    ) -> Result<Self, OpError> {
         Self::generate(backend, bucket, None).await
     }
 
@@ -80,20 +94,35 @@ impl WriteEncryption {
                 let rule = Rule::for_bucket(&config, bucket);
                 match rule.clone().or_else(|| cluster_default(backend)) {
                     Some(default) => (default.to_request(), Some(rule)),
-                    None => return Ok(Self { applied_default: Some(None), ..Self::default() }),
+                    None => {
+                        return Ok(Self {
+                            applied_default: Some(None),
+                            ..Self::default()
+                        });
+                    }
                 }
             }
         };
-        let data_key = backend.keys().generate_data_key(&config, &requested).await?;
+        let data_key = backend
+            .keys()
+            .generate_data_key(&config, &requested)
+            .await?;
         let (customer, key_name) = match requested {
             EncryptionRequest::S3 => (None, None),
             EncryptionRequest::Kms { key_id, .. } => (None, key_id),
             EncryptionRequest::Customer(key) => (Some(key), None),
         };
-        Ok(Self { data_key: Some(data_key), customer, key_name, applied_default, key_use: None })
+        Ok(Self {
+            data_key: Some(data_key),
+            customer,
+            key_name,
+            applied_default,
+            key_use: None,
+        })
     }
 
-    /// Prepares the encryption of a part. `upload` holds the headers that the upload was created with.
+    /// Prepares the encryption of a part. `upload` holds the headers that the upload was created
+    /// with.
     pub async fn for_part(
         backend: &dyn Backend,
         access: &AccessRequest,
@@ -105,45 +134,74 @@ impl WriteEncryption {
             return match customer {
                 None => Ok(Self::default()),
                 Some(_) => invalid(
-                    "The multipart upload initiate did not request encryption. Please resend the request without sending encryption parameters.",
+                    "The multipart upload initiate did not request encryption. Please resend the \
+                     request without sending encryption parameters.",
                 ),
             };
         };
         if encryption.kind == EncryptionKind::Customer {
             admit_customer_key(backend, access.bucket()).await?;
         }
-        const MISMATCH: &str = "The provided encryption parameters did not match the ones used originally.";
-        match backend.keys().unwrap_data_key(&backend.config(), &encryption, customer.as_ref()).await {
-            _ if customer.is_some() && encryption.kind != EncryptionKind::Customer => invalid(MISMATCH),
+        const MISMATCH: &str =
+            "The provided encryption parameters did not match the ones used originally.";
+        match backend
+            .keys()
+            .unwrap_data_key(&backend.config(), &encryption, customer.as_ref())
+            .await
+        {
+            _ if customer.is_some() && encryption.kind != EncryptionKind::Customer => {
+                invalid(MISMATCH)
+            }
             Err(KeyError::WrongCustomerKey) => invalid(MISMATCH),
             Err(KeyError::CustomerKeyNeeded) => invalid(
-                "The multipart upload initiate requested encryption. Subsequent part requests must include the appropriate encryption parameters.",
+                "The multipart upload initiate requested encryption. Subsequent part requests \
+                 must include the appropriate encryption parameters.",
             ),
             Err(error) => Err(error.into()),
             Ok(key) => {
                 let key_use = Some(
-                    KeyUse::authorise(backend, access, &encryption, permission::MULTIPART_ACTIONS).await?,
+                    KeyUse::authorise(backend, access, &encryption, permission::MULTIPART_ACTIONS)
+                        .await?,
                 );
                 // The context was already returned when the upload was created.
-                let encryption = Encryption { context: None, ..encryption };
-                Ok(Self { data_key: Some((key, encryption)), customer, key_use, ..Self::default() })
+                let encryption = Encryption {
+                    context: None,
+                    ..encryption
+                };
+                Ok(Self {
+                    data_key: Some((key, encryption)),
+                    customer,
+                    key_use,
+                    ..Self::default()
+                })
             }
         }
     }
 
-    /// Prepares the completion of an upload with this encryption. Applies the same checks as for a part, since the object would be unreadable with an unusable key. SSE-C is not checked, because the request carries no key.
+    /// Prepares the completion of an upload with this encryption. Applies the same checks as for a
+    /// part, since the object would be unreadable with an unusable key. SSE-C is not checked,
+    /// because the request carries no key.
     pub async fn for_completion(
         backend: &dyn Backend,
         access: &AccessRequest,
         encryption: Option<&Encryption>,
     ) -> Result<Self, OpError> {
-        let Some(encryption) = encryption.filter(|known| known.kind != EncryptionKind::Customer) else {
+        let Some(encryption) = encryption.filter(|known| known.kind != EncryptionKind::Customer)
+        else {
             return Ok(Self::default());
         };
-        let key = backend.keys().unwrap_data_key(&backend.config(), encryption, None).await?;
-        let key_use =
-            Some(KeyUse::authorise(backend, access, encryption, permission::MULTIPART_ACTIONS).await?);
-        Ok(Self { data_key: Some((key, encryption.clone())), key_use, ..Self::default() })
+        let key = backend
+            .keys()
+            .unwrap_data_key(&backend.config(), encryption, None)
+            .await?;
+        let key_use = Some(
+            KeyUse::authorise(backend, access, encryption, permission::MULTIPART_ACTIONS).await?,
+        );
+        Ok(Self {
+            data_key: Some((key, encryption.clone())),
+            key_use,
+            ..Self::default()
+        })
     }
 
     /// Records the encryption in the headers of the new object or upload.
@@ -160,13 +218,21 @@ impl WriteEncryption {
     pub fn response_headers(&self) -> Vec<(&'static str, String)> {
         let encryption = self.data_key.as_ref().map(|(_, encryption)| encryption);
         let headers = response_headers::for_object(encryption, self.customer.as_ref());
-        headers.into_iter().chain(encryption.and_then(response_headers::context)).collect()
+        headers
+            .into_iter()
+            .chain(encryption.and_then(response_headers::context))
+            .collect()
     }
 
-    /// Wraps `authoriser`, so that the write also requires an unchanged bucket default and a usable key.
+    /// Wraps `authoriser`, so that the write also requires an unchanged bucket default and a usable
+    /// key.
     pub fn guard<'a>(&'a self, authoriser: &'a dyn Authorise) -> EncryptionGuard<'a> {
         let encryption = self.data_key.as_ref().map(|(_, encryption)| encryption);
-        EncryptionGuard::new(authoriser, self.applied_default.as_ref(), self.key_use.as_ref().zip(encryption))
+        EncryptionGuard::new(
+            authoriser,
+            self.applied_default.as_ref(),
+            self.key_use.as_ref().zip(encryption),
+        )
     }
 
     /// The wrapped data key; `None` for plaintext.
@@ -178,7 +244,10 @@ impl WriteEncryption {
     pub fn seal<'a>(&'a self, source: &'a mut dyn Source) -> KeyedSource<'a> {
         KeyedSource {
             source,
-            data_key: self.data_key.as_ref().map(|(key, encryption)| (key, encryption.kind)),
+            data_key: self
+                .data_key
+                .as_ref()
+                .map(|(key, encryption)| (key, encryption.kind)),
         }
     }
 
@@ -191,30 +260,52 @@ impl WriteEncryption {
         source: &mut dyn Source,
     ) -> Result<Stored, WriteError> {
         let authoriser = self.guard(authoriser);
-        let stored = backend.try_update(&authoriser, to, &mut self.seal(source)).await;
-        stored.map_err(|error| if authoriser.has_changed() { WriteError::EncryptionChanged } else { error })
+        let stored = backend
+            .try_update(&authoriser, to, &mut self.seal(source))
+            .await;
+        stored.map_err(|error| {
+            if authoriser.has_changed() {
+                WriteError::EncryptionChanged
+            } else {
+                error
+            }
+        })
     }
 }
 
 /// Denies a write with SSE-C if the bucket blocks that. Returns the rule that allowed it.
-async fn admit_customer_key(backend: &dyn Backend, bucket: &BucketName) -> Result<Option<Rule>, OpError> {
-    let blocks =
-        |rule: &Option<Rule>| rule.as_ref().is_some_and(|rule| rule.blocks_customer_keys == Some(true));
+async fn admit_customer_key(
+    backend: &dyn Backend,
+    bucket: &BucketName,
+) -> Result<Option<Rule>, OpError> {
+    let blocks = |rule: &Option<Rule>| {
+        rule.as_ref()
+            .is_some_and(|rule| rule.blocks_customer_keys == Some(true))
+    };
     let mut rule = Rule::for_bucket(&backend.config(), bucket);
     if blocks(&rule) {
         rule = Rule::for_bucket(&*backend.refresh_config().await?, bucket);
     }
-    if blocks(&rule) { Err(AccessError::Denied.into()) } else { Ok(rule) }
+    if blocks(&rule) {
+        Err(AccessError::Denied.into())
+    } else {
+        Ok(rule)
+    }
 }
 
-/// Returns the gateway's default rule, if it is enabled and the cluster's level supports encryption.
+/// Returns the gateway's default rule, if it is enabled and the cluster's level supports
+/// encryption.
 pub fn cluster_default(backend: &dyn Backend) -> Option<Rule> {
     (backend.encryption_rules().by_default && backend.level() >= VERSIONS).then(Rule::default)
 }
 
 /// Checks that objects can be stored under `rule`, by generating a data key.
 pub async fn validate_default(backend: &dyn Backend, rule: &Rule) -> Result<(), OpError> {
-    Ok(backend.keys().generate_data_key(&backend.config(), &rule.to_request()).await.map(drop)?)
+    Ok(backend
+        .keys()
+        .generate_data_key(&backend.config(), &rule.to_request())
+        .await
+        .map(drop)?)
 }
 
 /// How much of an existing object a request reads.
@@ -228,7 +319,8 @@ pub enum ReadScope {
     Bytes,
 }
 
-/// Checks the key permissions and SSE-C key that `scope` requires. If the data is to be read, gives the body its data key.
+/// Checks the key permissions and SSE-C key that `scope` requires. If the data is to be read, gives
+/// the body its data key.
 pub async fn unlock(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -237,28 +329,38 @@ pub async fn unlock(
     scope: ReadScope,
 ) -> Result<(), OpError> {
     let encryption = object.attributes.encryption.as_deref();
-    let is_customer = encryption.is_some_and(|encryption| encryption.kind == EncryptionKind::Customer);
+    let is_customer =
+        encryption.is_some_and(|encryption| encryption.kind == EncryptionKind::Customer);
     if customer.is_some() && !is_customer {
         let text = "The encryption parameters are not applicable to this object.";
         return Err(OpError::Invalid(text.to_owned()));
     }
-    let Some(encryption) = encryption else { return Ok(()) };
+    let Some(encryption) = encryption else {
+        return Ok(());
+    };
     match scope {
         ReadScope::Bytes => {
             permission::admit(backend, access, encryption, permission::READ_ACTIONS).await?;
-            let key = backend.keys().unwrap_data_key(&backend.config(), encryption, customer).await?;
+            let key = backend
+                .keys()
+                .unwrap_data_key(&backend.config(), encryption, customer)
+                .await?;
             object.body.unlock(key);
         }
-        _ if is_customer => {
-            drop(backend.keys().unwrap_data_key(&backend.config(), encryption, customer).await?)
-        }
+        _ if is_customer => drop(
+            backend
+                .keys()
+                .unwrap_data_key(&backend.config(), encryption, customer)
+                .await?,
+        ),
         ReadScope::Checksums => check_checksum_access(backend, access, encryption).await?,
         ReadScope::Metadata => {}
     }
     Ok(())
 }
 
-/// Checks that the requester may see the checksums of an encrypted object, with the same errors as a read. Does not ask a key service to unwrap the key.
+/// Checks that the requester may see the checksums of an encrypted object, with the same errors as
+/// a read. Does not ask a key service to unwrap the key.
 pub async fn check_checksum_access(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -271,14 +373,20 @@ pub async fn check_checksum_access(
     Ok(())
 }
 
-/// Whether a response may include checksums that were not explicitly requested. Uses only cached state.
+/// Whether a response may include checksums that were not explicitly requested. Uses only cached
+/// state.
 pub fn may_reveal_checksums(
     backend: &dyn Backend,
     access: &AccessRequest,
     encryption: Option<&Encryption>,
 ) -> bool {
-    encryption.filter(|known| known.kind == EncryptionKind::Kms).is_none_or(|encryption| {
-        permission::is_allowed(backend, access, encryption, permission::READ_ACTIONS)
-            && backend.keys().check_cached(&backend.config(), encryption).is_ok()
-    })
+    encryption
+        .filter(|known| known.kind == EncryptionKind::Kms)
+        .is_none_or(|encryption| {
+            permission::is_allowed(backend, access, encryption, permission::READ_ACTIONS)
+                && backend
+                    .keys()
+                    .check_cached(&backend.config(), encryption)
+                    .is_ok()
+        })
 }

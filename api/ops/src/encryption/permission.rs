@@ -1,4 +1,5 @@
-//! Authorization for restricted keys of the keyring. As with Amazon's KMS, using them requires KMS permissions in addition to the S3 ones.
+//! Authorization for restricted keys of the keyring. As with Amazon's KMS, using them requires KMS
+//! permissions in addition to the S3 ones.
 
 use crate::requester::{AccessRequest, Requester};
 use crate::transfer::AccessError;
@@ -12,10 +13,12 @@ use tenfour_types::Encryption;
 pub(super) const WRITE_ACTIONS: &[&str] = &["kms:GenerateDataKey"];
 /// Actions required to read objects.
 pub(super) const READ_ACTIONS: &[&str] = &["kms:Decrypt"];
-/// Actions required to upload parts and complete an upload. They reuse the data key generated when the upload was created.
+/// Actions required to upload parts and complete an upload. They reuse the data key generated when
+/// the upload was created.
 pub(super) const MULTIPART_ACTIONS: &[&str] = &["kms:GenerateDataKey", "kms:Decrypt"];
 
-/// Authorizes `actions` on the object's key against the cached configuration, and retries a denial against the latest one.
+/// Authorizes `actions` on the object's key against the cached configuration, and retries a denial
+/// against the latest one.
 pub(super) async fn admit(
     backend: &dyn Backend,
     access: &AccessRequest,
@@ -37,7 +40,14 @@ pub(super) fn is_allowed(
     encryption: &Encryption,
     actions: &[&str],
 ) -> bool {
-    decide(&backend.keys(), &access.requester().unaudited(), &backend.config(), encryption, actions).is_ok()
+    decide(
+        &backend.keys(),
+        &access.requester().unaudited(),
+        &backend.config(),
+        encryption,
+        actions,
+    )
+    .is_ok()
 }
 
 fn decide(
@@ -48,12 +58,15 @@ fn decide(
     actions: &[&str],
 ) -> Result<(), AccessError> {
     match keys.restricted_key_arn(config, encryption) {
-        Some(key) => actions.iter().try_for_each(|action| requester.authorise_key_use(config, action, &key)),
+        Some(key) => actions
+            .iter()
+            .try_for_each(|action| requester.authorise_key_use(config, action, &key)),
         None => Ok(()),
     }
 }
 
-/// A write's use of a key. It is reauthorized against newer keys and policies until the write commits.
+/// A write's use of a key. It is reauthorized against newer keys and policies until the write
+/// commits.
 pub(super) struct KeyUse {
     pub(super) keys: Arc<KeyManager>,
     pub(super) requester: Requester,
@@ -69,12 +82,26 @@ impl KeyUse {
         actions: &'static [&'static str],
     ) -> Result<Self, OpError> {
         admit(backend, access, encryption, actions).await?;
-        Ok(Self { keys: backend.keys(), requester: access.requester().clone(), actions })
+        Ok(Self {
+            keys: backend.keys(),
+            requester: access.requester().clone(),
+            actions,
+        })
     }
 
     /// Reauthorizes the use against `config`.
-    pub(super) fn check(&self, config: &Config, encryption: &Encryption) -> Result<(), AccessError> {
-        decide(&self.keys, &self.requester, config, encryption, self.actions)
+    pub(super) fn check(
+        &self,
+        config: &Config,
+        encryption: &Encryption,
+    ) -> Result<(), AccessError> {
+        decide(
+            &self.keys,
+            &self.requester,
+            config,
+            encryption,
+            self.actions,
+        )
     }
 
     /// Whether the key has become unusable, which would make the new data unreadable.

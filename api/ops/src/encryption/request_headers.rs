@@ -1,4 +1,5 @@
-//! Parses the encryption parameters of a request from HTTP headers, form fields or another protocol's equivalent.
+//! Parses the encryption parameters of a request from HTTP headers, form fields or another
+//! protocol's equivalent.
 
 use crate::rejection::Rejection;
 use base64::Engine as _;
@@ -60,11 +61,13 @@ fn invalid(text: impl Into<String>) -> Rejection {
 /// Returns the error for combining SSE-C with another encryption method.
 pub fn conflicting_modes() -> Rejection {
     invalid(
-        "Server Side Encryption with Customer provided key is incompatible with the encryption method specified",
+        "Server Side Encryption with Customer provided key is incompatible with the encryption \
+         method specified",
     )
 }
 
-/// Parses the encryption requested for a new object; `None` if unspecified. `is_secure` says whether the connection may carry an SSE-C key.
+/// Parses the encryption requested for a new object; `None` if unspecified. `is_secure` says
+/// whether the connection may carry an SSE-C key.
 pub fn parse_for_write<T: AsRef<str>>(
     header: impl Fn(&str) -> Option<T>,
     is_secure: bool,
@@ -79,7 +82,8 @@ pub fn parse_for_write<T: AsRef<str>>(
     }
     match method.as_deref() {
         Some(KMS) => {
-            let bucket_key = header(BUCKET_KEY).is_some_and(|value| value.eq_ignore_ascii_case("true"));
+            let bucket_key =
+                header(BUCKET_KEY).is_some_and(|value| value.eq_ignore_ascii_case("true"));
             let context = context.as_deref().map(parse_context).transpose()?;
             Ok(Some(EncryptionRequest::Kms {
                 key_id: key_id.filter(|id| !id.is_empty()),
@@ -88,16 +92,19 @@ pub fn parse_for_write<T: AsRef<str>>(
             }))
         }
         Some(KMS_DSSE) => {
-            let text =
-                "Dual-layer encryption (aws:kms:dsse) is not supported. Use aws:kms, which is AES-256-GCM.";
+            let text = "Dual-layer encryption (aws:kms:dsse) is not supported. Use aws:kms, which is \
+                 AES-256-GCM.";
             Err(Rejection::new("NotImplemented", text))
         }
         None | Some(AES256) if key_id.is_some() || context.is_some() => Err(invalid(
-            "Server Side Encryption with AWS KMS managed key requires HTTP header x-amz-server-side-encryption : aws:kms",
+            "Server Side Encryption with AWS KMS managed key requires HTTP header \
+             x-amz-server-side-encryption : aws:kms",
         )),
         Some(AES256) => Ok(Some(EncryptionRequest::S3)),
         None => Ok(None),
-        Some(_) => Err(invalid("The encryption method specified is not supported: use AES256 or aws:kms.")),
+        Some(_) => Err(invalid(
+            "The encryption method specified is not supported: use AES256 or aws:kms.",
+        )),
     }
 }
 
@@ -107,7 +114,11 @@ pub fn customer_key<T: AsRef<str>>(
     names: CustomerHeaders,
     is_secure: bool,
 ) -> Result<Option<CustomerKey>, Rejection> {
-    let (algorithm, key, md5) = (header(names.algorithm), header(names.key), header(names.md5));
+    let (algorithm, key, md5) = (
+        header(names.algorithm),
+        header(names.key),
+        header(names.md5),
+    );
     if algorithm.is_none() && key.is_none() && md5.is_none() {
         return Ok(None);
     }
@@ -119,7 +130,9 @@ pub fn customer_key<T: AsRef<str>>(
     if !is_secure {
         return Err(Rejection::new(
             "InvalidRequest",
-            must("be made over a secure connection").message().to_owned(),
+            must("be made over a secure connection")
+                .message()
+                .to_owned(),
         ));
     }
     let key = key.ok_or_else(|| must("provide an appropriate secret key"))?;
@@ -129,11 +142,17 @@ pub fn customer_key<T: AsRef<str>>(
         return Err(Rejection::new("InvalidEncryptionAlgorithmError", text).with_status(400));
     }
     let md5 = md5.ok_or_else(|| must("provide the client calculated MD5 of the secret key"))?;
-    let bytes = BASE64.decode(key.as_ref()).ok().and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
-    let bytes = bytes.ok_or_else(|| invalid("The secret key was invalid for the specified algorithm."))?;
+    let bytes = BASE64
+        .decode(key.as_ref())
+        .ok()
+        .and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
+    let bytes =
+        bytes.ok_or_else(|| invalid("The secret key was invalid for the specified algorithm."))?;
     let key = CustomerKey(DataKey::new(bytes));
     if key_md5(&key) != md5.as_ref() {
-        return Err(invalid("The calculated MD5 hash of the key did not match the hash that was provided."));
+        return Err(invalid(
+            "The calculated MD5 hash of the key did not match the hash that was provided.",
+        ));
     }
     Ok(Some(key))
 }
@@ -146,13 +165,21 @@ pub fn key_md5(key: &CustomerKey) -> String {
 }
 
 fn parse_context(text: &str) -> Result<String, Rejection> {
-    let json = BASE64.decode(text).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+    let json = BASE64
+        .decode(text)
+        .ok()
+        .and_then(|bytes| String::from_utf8(bytes).ok());
     let pairs = json.filter(|json| serde_json::from_str::<BTreeMap<String, String>>(json).is_ok());
     let json = pairs.ok_or_else(|| {
-        invalid(format!("{CONTEXT} must be a base64-encoded JSON object with string values, such as {{\"project\":\"a\"}}."))
+        invalid(format!(
+            "{CONTEXT} must be a base64-encoded JSON object with string values, such as \
+             {{\"project\":\"a\"}}."
+        ))
     })?;
     if json.len() > CONTEXT_BYTES_MAX {
-        return Err(invalid(format!("{CONTEXT} is longer than {CONTEXT_BYTES_MAX} bytes.")));
+        return Err(invalid(format!(
+            "{CONTEXT} is longer than {CONTEXT_BYTES_MAX} bytes."
+        )));
     }
     Ok(json)
 }
@@ -165,31 +192,58 @@ mod tests {
     const MD5: &str = "cLyPS3KoaSFGi/joRB3OUQ==";
 
     fn parse(pairs: &[(&str, &str)]) -> Result<Option<EncryptionRequest>, String> {
-        let header = |name: &str| pairs.iter().find(|(known, _)| *known == name).map(|(_, value)| *value);
-        parse_for_write(header, true).map_err(|error| format!("{}: {}", error.code(), error.message()))
+        let header = |name: &str| {
+            pairs
+                .iter()
+                .find(|(known, _)| *known == name)
+                .map(|(_, value)| *value)
+        };
+        parse_for_write(header, true)
+            .map_err(|error| format!("{}: {}", error.code(), error.message()))
     }
 
     fn assert_rejected(pairs: &[(&str, &str)], code: &str, text: &str) {
         let error = parse(pairs).unwrap_err();
-        assert!(error.starts_with(code) && error.contains(text), "{pairs:?}: {error}");
+        assert!(
+            error.starts_with(code) && error.contains(text),
+            "{pairs:?}: {error}"
+        );
     }
 
     #[test]
     fn each_mode_is_parsed_from_its_headers() {
         assert!(matches!(parse(&[]), Ok(None)));
-        assert!(matches!(parse(&[(METHOD, AES256)]), Ok(Some(EncryptionRequest::S3))));
+        assert!(matches!(
+            parse(&[(METHOD, AES256)]),
+            Ok(Some(EncryptionRequest::S3))
+        ));
         let context = BASE64.encode("{\"a\":\"b\"}");
-        let kms = parse(&[(METHOD, KMS), (KEY_ID, "k"), (CONTEXT, &context), (BUCKET_KEY, "True")]);
-        let Ok(Some(EncryptionRequest::Kms { key_id, context, bucket_key: true })) = kms else {
+        let kms = parse(&[
+            (METHOD, KMS),
+            (KEY_ID, "k"),
+            (CONTEXT, &context),
+            (BUCKET_KEY, "True"),
+        ]);
+        let Ok(Some(EncryptionRequest::Kms {
+            key_id,
+            context,
+            bucket_key: true,
+        })) = kms
+        else {
             panic!("{kms:?}")
         };
-        assert_eq!((key_id.as_deref(), context.as_deref()), (Some("k"), Some("{\"a\":\"b\"}")));
+        assert_eq!(
+            (key_id.as_deref(), context.as_deref()),
+            (Some("k"), Some("{\"a\":\"b\"}"))
+        );
         let customer = parse(&[
             (OBJECT_KEY_HEADERS.algorithm, AES256),
             (OBJECT_KEY_HEADERS.key, KEY),
             (OBJECT_KEY_HEADERS.md5, MD5),
         ]);
-        let Ok(Some(EncryptionRequest::Customer(key))) = customer else { panic!("{customer:?}") };
+        let Ok(Some(EncryptionRequest::Customer(key))) = customer else {
+            panic!("{customer:?}")
+        };
         assert_eq!(key_md5(&key), MD5);
     }
 
@@ -197,22 +251,42 @@ mod tests {
     fn invalid_headers_are_rejected_like_s3() {
         assert_rejected(&[(METHOD, "aes256")], "InvalidArgument", "not supported");
         assert_rejected(&[(METHOD, KMS_DSSE)], "NotImplemented", "aws:kms");
-        assert_rejected(&[(METHOD, AES256), (KEY_ID, "k")], "InvalidArgument", "requires HTTP header");
+        assert_rejected(
+            &[(METHOD, AES256), (KEY_ID, "k")],
+            "InvalidArgument",
+            "requires HTTP header",
+        );
         assert_rejected(&[(KEY_ID, "k")], "InvalidArgument", "requires HTTP header");
         for odd in ["{}", "e30", "WzFd", "eyJhIjoxfQ=="] {
             assert_rejected(&[(METHOD, KMS), (CONTEXT, odd)], "InvalidArgument", "JSON");
         }
         let long = BASE64.encode(format!("{{\"a\":\"{}\"}}", "x".repeat(CONTEXT_BYTES_MAX)));
-        assert_rejected(&[(METHOD, KMS), (CONTEXT, &long)], "InvalidArgument", "longer");
+        assert_rejected(
+            &[(METHOD, KMS), (CONTEXT, &long)],
+            "InvalidArgument",
+            "longer",
+        );
         let (algorithm, key, md5) = (
             (OBJECT_KEY_HEADERS.algorithm, AES256),
             (OBJECT_KEY_HEADERS.key, KEY),
             (OBJECT_KEY_HEADERS.md5, MD5),
         );
-        assert_rejected(&[algorithm, key, md5, (METHOD, AES256)], "InvalidArgument", "incompatible");
-        assert_rejected(&[algorithm, md5], "InvalidArgument", "appropriate secret key");
+        assert_rejected(
+            &[algorithm, key, md5, (METHOD, AES256)],
+            "InvalidArgument",
+            "incompatible",
+        );
+        assert_rejected(
+            &[algorithm, md5],
+            "InvalidArgument",
+            "appropriate secret key",
+        );
         assert_rejected(&[key, md5], "InvalidArgument", "valid encryption algorithm");
-        assert_rejected(&[algorithm, key], "InvalidArgument", "client calculated MD5");
+        assert_rejected(
+            &[algorithm, key],
+            "InvalidArgument",
+            "client calculated MD5",
+        );
         assert_rejected(
             &[(OBJECT_KEY_HEADERS.algorithm, "AES128"), key, md5],
             "InvalidEncryptionAlgorithmError",

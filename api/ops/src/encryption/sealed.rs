@@ -2,7 +2,9 @@
 
 use super::bucket_default::Rule;
 use super::permission::KeyUse;
-use crate::transfer::{AccessError, Authorise, ComputedDigests, EventOrigin, Source, SourceError, Summary};
+use crate::transfer::{
+    AccessError, Authorise, ComputedDigests, EventOrigin, Source, SourceError, Summary,
+};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_encryption::DataKey;
 use tenfour_metadata_client::api::{Bucket, Config};
@@ -46,7 +48,8 @@ impl Source for KeyedSource<'_> {
 
     /// A plaintext MD5 would allow confirming a guess of the contents without the key.
     fn hides_md5(&self) -> bool {
-        self.data_key.is_some_and(|(_, kind)| kind != EncryptionKind::S3)
+        self.data_key
+            .is_some_and(|(_, kind)| kind != EncryptionKind::S3)
     }
 
     async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
@@ -54,7 +57,9 @@ impl Source for KeyedSource<'_> {
     }
 }
 
-/// Authorizes a write only while the bucket's default is the one that it applied. Otherwise a gateway with a stale configuration could store plaintext after a new default was acknowledged. Also rechecks that the key is usable, and permitted to the writer.
+/// Authorizes a write only while the bucket's default is the one that it applied. Otherwise a
+/// gateway with a stale configuration could store plaintext after a new default was acknowledged.
+/// Also rechecks that the key is usable, and permitted to the writer.
 pub struct EncryptionGuard<'a> {
     inner: &'a dyn Authorise,
     applied_default: Option<&'a Option<Rule>>,
@@ -68,7 +73,12 @@ impl<'a> EncryptionGuard<'a> {
         applied_default: Option<&'a Option<Rule>>,
         key: Option<(&'a KeyUse, &'a Encryption)>,
     ) -> Self {
-        Self { inner, applied_default, key, has_changed: AtomicBool::new(false) }
+        Self {
+            inner,
+            applied_default,
+            key,
+            has_changed: AtomicBool::new(false),
+        }
     }
 
     /// Whether the last check failed because the default changed or the key became unusable.
@@ -124,7 +134,13 @@ mod tests {
     impl Authorise for AllowAll {
         fn check(&self, _: &Config) -> Result<Bucket, AccessError> {
             let name = BucketName::new("photos").unwrap();
-            Ok(Bucket { id: BucketId(1), name, owner: "a".into(), created_ms: 0, state: BucketState::Open })
+            Ok(Bucket {
+                id: BucketId(1),
+                name,
+                owner: "a".into(),
+                created_ms: 0,
+                state: BucketState::Open,
+            })
         }
     }
 
@@ -134,12 +150,26 @@ mod tests {
         let (none, s3) = (None, Some(Rule::default()));
         let guard = EncryptionGuard::new(&AllowAll, Some(&none), None);
         assert!(guard.check(&config).is_ok() && !guard.has_changed());
-        let documents = [(DOCUMENT.to_owned(), Rule::default().to_text())].into_iter().collect();
-        config.settings.insert(BucketId(1), Arc::new(BucketSettings { documents, ..Default::default() }));
+        let documents = [(DOCUMENT.to_owned(), Rule::default().to_text())]
+            .into_iter()
+            .collect();
+        config.settings.insert(
+            BucketId(1),
+            Arc::new(BucketSettings {
+                documents,
+                ..Default::default()
+            }),
+        );
         assert!(guard.check(&config).is_err() && guard.has_changed());
-        assert!(EncryptionGuard::new(&AllowAll, Some(&s3), None).check(&config).is_ok());
         assert!(
-            EncryptionGuard::new(&AllowAll, None, None).check(&config).is_ok(),
+            EncryptionGuard::new(&AllowAll, Some(&s3), None)
+                .check(&config)
+                .is_ok()
+        );
+        assert!(
+            EncryptionGuard::new(&AllowAll, None, None)
+                .check(&config)
+                .is_ok(),
             "explicit encryption must not depend on the default"
         );
     }
@@ -147,17 +177,33 @@ mod tests {
     #[test]
     fn write_is_rejected_if_key_is_disabled_meanwhile() {
         let inner = Requester::new("alice", "secret");
-        let key_use = KeyUse { keys: Arc::default(), requester: inner, actions: WRITE_ACTIONS };
+        let key_use = KeyUse {
+            keys: Arc::default(),
+            requester: inner,
+            actions: WRITE_ACTIONS,
+        };
         let (kind, data_key, key_id) = (EncryptionKind::Kms, vec![1], "a".to_owned());
-        let encryption = Encryption { kind, data_key, key_id, context: None, bucket_key: false };
+        let encryption = Encryption {
+            kind,
+            data_key,
+            key_id,
+            context: None,
+            bucket_key: false,
+        };
         for (key, is_allowed, has_changed) in [
             ("{\"id\":\"a\"}", true, false),
             ("{\"id\":\"a\",\"state\":\"disabled\"}", false, true),
             ("{\"id\":\"a\",\"restricted\":true}", false, false),
         ] {
             let documents = [("key/a".to_owned(), key.to_owned())].into_iter().collect();
-            let identities = Arc::new(Identities { documents, ..Identities::default() });
-            let config = Config { identities, ..Config::default() };
+            let identities = Arc::new(Identities {
+                documents,
+                ..Identities::default()
+            });
+            let config = Config {
+                identities,
+                ..Config::default()
+            };
             let inner = EncryptionGuard::new(&AllowAll, None, Some((&key_use, &encryption)));
             assert_eq!(
                 (inner.check(&config).is_ok(), inner.has_changed()),

@@ -48,16 +48,29 @@ mod tests {
     #[test]
     fn rules_are_reparsed_only_after_a_change() {
         let with = |id: &str| {
-            let rules = vec![Rule { id: id.into(), ..Rule::default() }];
-            let text = Lifecycle { rules, transition_minimum: None }.to_text();
+            let rules = vec![Rule {
+                id: id.into(),
+                ..Rule::default()
+            }];
+            let text = Lifecycle {
+                rules,
+                transition_minimum: None,
+            }
+            .to_text();
             let documents = BTreeMap::from([(DOCUMENT.to_owned(), text)]);
-            Arc::new(BucketSettings { documents, ..BucketSettings::default() })
+            Arc::new(BucketSettings {
+                documents,
+                ..BucketSettings::default()
+            })
         };
         let (cache, bucket) = (RulesCache::default(), BucketId(1));
         let first = cache.get(bucket, &with("a")).expect("rules");
         let same = cache.get(bucket, &with("a")).expect("rules");
         assert!(Arc::ptr_eq(&first, &same));
-        assert_eq!(cache.get(bucket, &with("b")).expect("rules").rules[0].id, "b");
+        assert_eq!(
+            cache.get(bucket, &with("b")).expect("rules").rules[0].id,
+            "b"
+        );
         assert!(cache.get(bucket, &Arc::default()).is_none());
     }
 }

@@ -26,13 +26,20 @@ pub struct Subject<'a> {
 
 impl<'a> Subject<'a> {
     pub fn new(key: &'a str, size: u64, attributes: &'a Attributes, modified_ms: u64) -> Self {
-        Self { key, size, tags: &attributes.tags, modified_ms }
+        Self {
+            key,
+            size,
+            tags: &attributes.tags,
+            modified_ms,
+        }
     }
 }
 
 impl Filter {
     fn matches(&self, subject: &Subject<'_>) -> bool {
-        subject.key.starts_with(self.prefix.as_deref().unwrap_or_default())
+        subject
+            .key
+            .starts_with(self.prefix.as_deref().unwrap_or_default())
             && self.tags.iter().all(|tag| subject.tags.contains(tag))
             && self.larger_than.is_none_or(|bytes| subject.size > bytes)
             && self.smaller_than.is_none_or(|bytes| subject.size < bytes)
@@ -42,7 +49,10 @@ impl Filter {
 /// Returns the first midnight that is at least `days` days after `moment_ms`.
 fn midnight_after(moment_ms: u64, days: u32, day: Duration) -> u64 {
     let day = day_ms(day);
-    moment_ms.saturating_add(day.saturating_mul(days.into())).div_ceil(day).saturating_mul(day)
+    moment_ms
+        .saturating_add(day.saturating_mul(days.into()))
+        .div_ceil(day)
+        .saturating_mul(day)
 }
 
 /// Rounds down to midnight.
@@ -56,33 +66,48 @@ fn day_ms(day: Duration) -> u64 {
 
 /// Returns the earliest expiry. Ties go to the earlier rule.
 fn earliest<'a>(due: impl Iterator<Item = (u64, &'a Rule)>) -> Option<Expiry<'a>> {
-    due.min_by_key(|(at_ms, _)| *at_ms).map(|(at_ms, rule)| Expiry { at_ms, rule: &rule.id })
+    due.min_by_key(|(at_ms, _)| *at_ms)
+        .map(|(at_ms, rule)| Expiry {
+            at_ms,
+            rule: &rule.id,
+        })
 }
 
 impl Lifecycle {
     fn rules_for<'a>(&'a self, subject: &Subject<'_>) -> impl Iterator<Item = &'a Rule> {
-        self.rules.iter().filter(move |rule| rule.is_enabled && rule.filter.matches(subject))
+        self.rules
+            .iter()
+            .filter(move |rule| rule.is_enabled && rule.filter.matches(subject))
     }
 
     /// Returns the expiry of a current object.
     pub fn object_expiry(&self, subject: &Subject<'_>, day: Duration) -> Option<Expiry<'_>> {
         earliest(self.rules_for(subject).filter_map(|rule| {
             let expiration = rule.expiration.as_ref()?;
-            let by_days = expiration.days.map(|days| midnight_after(subject.modified_ms, days, day));
+            let by_days = expiration
+                .days
+                .map(|days| midnight_after(subject.modified_ms, days, day));
             Some((by_days.or(expiration.date_ms)?, rule))
         }))
     }
 
-    /// Returns the expiry of a delete marker that is its key's only version: immediate under `ExpiredObjectDeleteMarker`, and otherwise as for an object.
+    /// Returns the expiry of a delete marker that is its key's only version: immediate under
+    /// `ExpiredObjectDeleteMarker`, and otherwise as for an object.
     pub fn marker_expiry(&self, subject: &Subject<'_>, day: Duration) -> Option<Expiry<'_>> {
         let mut marker_rules = self.rules_for(subject).filter(|rule| {
-            rule.expiration.as_ref().is_some_and(|expiration| expiration.marker == Some(true))
+            rule.expiration
+                .as_ref()
+                .is_some_and(|expiration| expiration.marker == Some(true))
         });
-        let immediate = marker_rules.next().map(|rule| Expiry { at_ms: subject.modified_ms, rule: &rule.id });
+        let immediate = marker_rules.next().map(|rule| Expiry {
+            at_ms: subject.modified_ms,
+            rule: &rule.id,
+        });
         immediate.or_else(|| self.object_expiry(subject, day))
     }
 
-    /// Returns the expiry of a version that became noncurrent at `replaced_ms` and has `newer` newer noncurrent versions.
+    /// Returns the expiry of a version that became noncurrent at `replaced_ms` and has `newer`
+    /// newer noncurrent versions.
     pub fn noncurrent_expiry(
         &self,
         subject: &Subject<'_>,
@@ -90,14 +115,22 @@ impl Lifecycle {
         day: Duration,
     ) -> Option<Expiry<'_>> {
         earliest(self.rules_for(subject).filter_map(|rule| {
-            let noncurrent = rule.noncurrent.as_ref().filter(|rule| newer >= rule.newer.unwrap_or(0))?;
+            let noncurrent = rule
+                .noncurrent
+                .as_ref()
+                .filter(|rule| newer >= rule.newer.unwrap_or(0))?;
             Some((midnight_after(replaced_ms, noncurrent.days, day), rule))
         }))
     }
 
     /// Returns when an incomplete upload is aborted.
     pub fn upload_expiry(&self, key: &str, created_ms: u64, day: Duration) -> Option<Expiry<'_>> {
-        let subject = Subject { key, size: 0, tags: &[], modified_ms: created_ms };
+        let subject = Subject {
+            key,
+            size: 0,
+            tags: &[],
+            modified_ms: created_ms,
+        };
         earliest(
             self.rules_for(&subject)
                 .filter_map(|rule| Some((midnight_after(created_ms, rule.abort_days?, day), rule))),
@@ -114,21 +147,43 @@ mod tests {
     const NOON: u64 = 10 * DAY_MS + DAY_MS / 2;
 
     fn rule(id: &str, prefix: &str) -> Rule {
-        let filter = Filter { prefix: Some(prefix.into()), ..Filter::default() };
-        Rule { id: id.into(), is_enabled: true, filter, ..Rule::default() }
+        let filter = Filter {
+            prefix: Some(prefix.into()),
+            ..Filter::default()
+        };
+        Rule {
+            id: id.into(),
+            is_enabled: true,
+            filter,
+            ..Rule::default()
+        }
     }
 
     fn days(id: &str, prefix: &str, days: u32) -> Rule {
-        let expiration = Some(Expiration { days: Some(days), ..Expiration::default() });
-        Rule { expiration, ..rule(id, prefix) }
+        let expiration = Some(Expiration {
+            days: Some(days),
+            ..Expiration::default()
+        });
+        Rule {
+            expiration,
+            ..rule(id, prefix)
+        }
     }
 
     fn lifecycle_with(rules: &[Rule]) -> Lifecycle {
-        Lifecycle { rules: rules.to_vec(), transition_minimum: None }
+        Lifecycle {
+            rules: rules.to_vec(),
+            transition_minimum: None,
+        }
     }
 
     fn subject<'a>(key: &'a str, size: u64, tags: &'a [(String, String)]) -> Subject<'a> {
-        Subject { key, size, tags, modified_ms: NOON }
+        Subject {
+            key,
+            size,
+            tags,
+            modified_ms: NOON,
+        }
     }
 
     #[test]
@@ -140,17 +195,35 @@ mod tests {
             (10 * DAY_MS + 1, 1, 12),
             (11 * DAY_MS - 1, 1, 12),
         ] {
-            assert_eq!(midnight_after(modified_ms, days, DAY), at_day * DAY_MS, "{modified_ms} {days}");
+            assert_eq!(
+                midnight_after(modified_ms, days, DAY),
+                at_day * DAY_MS,
+                "{modified_ms} {days}"
+            );
         }
-        assert_eq!(midnight_after(25_000, 1, Duration::from_secs(10)), 40_000, "a short day");
-        assert_eq!(midnight_after(u64::MAX, u32::MAX, DAY) / DAY_MS, u64::MAX / DAY_MS, "never");
-        assert_eq!((midnight_before(NOON, DAY), midnight_before(DAY_MS, DAY)), (10 * DAY_MS, DAY_MS));
+        assert_eq!(
+            midnight_after(25_000, 1, Duration::from_secs(10)),
+            40_000,
+            "a short day"
+        );
+        assert_eq!(
+            midnight_after(u64::MAX, u32::MAX, DAY) / DAY_MS,
+            u64::MAX / DAY_MS,
+            "never"
+        );
+        assert_eq!(
+            (midnight_before(NOON, DAY), midnight_before(DAY_MS, DAY)),
+            (10 * DAY_MS, DAY_MS)
+        );
     }
 
     #[test]
     fn filter_requires_all_conditions() {
         let tags = |names: &[&str]| {
-            names.iter().map(|name| ((*name).to_owned(), "1".to_owned())).collect::<Vec<_>>()
+            names
+                .iter()
+                .map(|name| ((*name).to_owned(), "1".to_owned()))
+                .collect::<Vec<_>>()
         };
         let filter = |prefix: &str, requested: &[&str], larger_than, smaller_than| Filter {
             prefix: Some(prefix.into()),
@@ -162,18 +235,54 @@ mod tests {
         let (none, some) = (tags(&[]), tags(&["a", "b"]));
         for (filter, subject, has) in [
             (filter("", &[], None, None), subject("k", 0, &none), true),
-            (filter("logs/", &[], None, None), subject("logs/1", 0, &none), true),
-            (filter("logs/", &[], None, None), subject("log", 0, &none), false),
+            (
+                filter("logs/", &[], None, None),
+                subject("logs/1", 0, &none),
+                true,
+            ),
+            (
+                filter("logs/", &[], None, None),
+                subject("log", 0, &none),
+                false,
+            ),
             (filter("", &["a"], None, None), subject("k", 0, &some), true),
-            (filter("", &["a", "b"], None, None), subject("k", 0, &some), true),
-            (filter("", &["a", "c"], None, None), subject("k", 0, &some), false),
-            (filter("", &["a"], None, None), subject("k", 0, &none), false),
-            (filter("", &[], Some(5), None), subject("k", 5, &none), false),
+            (
+                filter("", &["a", "b"], None, None),
+                subject("k", 0, &some),
+                true,
+            ),
+            (
+                filter("", &["a", "c"], None, None),
+                subject("k", 0, &some),
+                false,
+            ),
+            (
+                filter("", &["a"], None, None),
+                subject("k", 0, &none),
+                false,
+            ),
+            (
+                filter("", &[], Some(5), None),
+                subject("k", 5, &none),
+                false,
+            ),
             (filter("", &[], Some(5), None), subject("k", 6, &none), true),
-            (filter("", &[], None, Some(5)), subject("k", 5, &none), false),
+            (
+                filter("", &[], None, Some(5)),
+                subject("k", 5, &none),
+                false,
+            ),
             (filter("", &[], None, Some(5)), subject("k", 4, &none), true),
-            (filter("x", &["a"], Some(1), Some(9)), subject("xy", 5, &some), true),
-            (filter("x", &["a"], Some(1), Some(9)), subject("y", 5, &some), false),
+            (
+                filter("x", &["a"], Some(1), Some(9)),
+                subject("xy", 5, &some),
+                true,
+            ),
+            (
+                filter("x", &["a"], Some(1), Some(9)),
+                subject("y", 5, &some),
+                false,
+            ),
         ] {
             assert_eq!(filter.matches(&subject), has, "{filter:?} {subject:?}");
         }
@@ -182,10 +291,19 @@ mod tests {
     #[test]
     fn earliest_expiry_wins() {
         let date = |id: &str, day: u64| {
-            let expiration = Some(Expiration { date_ms: Some(day * DAY_MS), ..Expiration::default() });
-            Rule { expiration, ..rule(id, "") }
+            let expiration = Some(Expiration {
+                date_ms: Some(day * DAY_MS),
+                ..Expiration::default()
+            });
+            Rule {
+                expiration,
+                ..rule(id, "")
+            }
         };
-        let off = Rule { is_enabled: false, ..days("off", "", 1) };
+        let off = Rule {
+            is_enabled: false,
+            ..days("off", "", 1)
+        };
         for (rules, expected) in [
             (vec![], None),
             (vec![off.clone()], None),
@@ -196,27 +314,53 @@ mod tests {
         ] {
             let lifecycle = lifecycle_with(&rules);
             let due = lifecycle.object_expiry(&subject("k", 1, &[]), DAY);
-            assert_eq!(due.map(|due| (due.at_ms / DAY_MS, due.rule)), expected, "{rules:?}");
+            assert_eq!(
+                due.map(|due| (due.at_ms / DAY_MS, due.rule)),
+                expected,
+                "{rules:?}"
+            );
         }
     }
 
     #[test]
     fn lone_marker_expires_immediately_or_like_an_object() {
-        let expiration = Some(Expiration { marker: Some(true), ..Expiration::default() });
-        let markers = lifecycle_with(&[days("a", "", 2), Rule { expiration, ..rule("b", "") }]);
-        let at =
-            |lifecycle: &Lifecycle| lifecycle.marker_expiry(&subject("k", 0, &[]), DAY).map(|due| due.at_ms);
+        let expiration = Some(Expiration {
+            marker: Some(true),
+            ..Expiration::default()
+        });
+        let markers = lifecycle_with(&[
+            days("a", "", 2),
+            Rule {
+                expiration,
+                ..rule("b", "")
+            },
+        ]);
+        let at = |lifecycle: &Lifecycle| {
+            lifecycle
+                .marker_expiry(&subject("k", 0, &[]), DAY)
+                .map(|due| due.at_ms)
+        };
         assert_eq!(at(&markers), Some(NOON));
         assert_eq!(at(&lifecycle_with(&[days("a", "", 2)])), Some(13 * DAY_MS));
         assert_eq!(at(&lifecycle_with(&[])), None);
-        let only = Lifecycle { rules: markers.rules[1..].to_vec(), ..markers };
-        assert_eq!(only.object_expiry(&subject("k", 0, &[]), DAY), None, "objects stay");
+        let only = Lifecycle {
+            rules: markers.rules[1..].to_vec(),
+            ..markers
+        };
+        assert_eq!(
+            only.object_expiry(&subject("k", 0, &[]), DAY),
+            None,
+            "objects stay"
+        );
     }
 
     #[test]
     fn versions_expire_by_age_and_newer_count() {
         let noncurrent = |days, newer| {
-            lifecycle_with(&[Rule { noncurrent: Some(Noncurrent { days, newer }), ..rule("a", "") }])
+            lifecycle_with(&[Rule {
+                noncurrent: Some(Noncurrent { days, newer }),
+                ..rule("a", "")
+            }])
         };
         for (lifecycle, newer, day) in [
             (noncurrent(1, None), 0, Some(12)),
@@ -224,18 +368,31 @@ mod tests {
             (noncurrent(1, Some(2)), 2, Some(12)),
             (noncurrent(5, Some(2)), 9, Some(16)),
         ] {
-            let subject = Subject { modified_ms: 1, ..subject("k", 0, &[]) };
+            let subject = Subject {
+                modified_ms: 1,
+                ..subject("k", 0, &[])
+            };
             let due = lifecycle.noncurrent_expiry(&subject, (NOON, newer), DAY);
-            assert_eq!(due.map(|due| due.at_ms / DAY_MS), day, "{lifecycle:?} {newer}");
+            assert_eq!(
+                due.map(|due| due.at_ms / DAY_MS),
+                day,
+                "{lifecycle:?} {newer}"
+            );
         }
     }
 
     #[test]
     fn uploads_are_aborted_by_prefix() {
-        let lifecycle = lifecycle_with(&[Rule { abort_days: Some(7), ..rule("a", "big/") }]);
+        let lifecycle = lifecycle_with(&[Rule {
+            abort_days: Some(7),
+            ..rule("a", "big/")
+        }]);
         assert_eq!(
             lifecycle.upload_expiry("big/1", NOON, DAY),
-            Some(Expiry { at_ms: 18 * DAY_MS, rule: "a" })
+            Some(Expiry {
+                at_ms: 18 * DAY_MS,
+                rule: "a"
+            })
         );
         assert_eq!(lifecycle.upload_expiry("small", NOON, DAY), None);
     }

@@ -115,13 +115,21 @@ impl Lifecycle {
 
     /// Whether any enabled rule filters on tags.
     pub fn uses_tags(&self) -> bool {
-        self.rules.iter().any(|rule| rule.is_enabled && !rule.filter.tags.is_empty())
+        self.rules
+            .iter()
+            .any(|rule| rule.is_enabled && !rule.filter.tags.is_empty())
     }
 
-    /// Returns sorted, non-overlapping prefixes that cover all enabled rules that satisfy `predicate`.
+    /// Returns sorted, non-overlapping prefixes that cover all enabled rules that satisfy
+    /// `predicate`.
     pub fn prefixes(&self, predicate: impl Fn(&Rule) -> bool) -> Vec<String> {
-        let rules = self.rules.iter().filter(|rule| rule.is_enabled && predicate(rule));
-        let mut all: Vec<String> = rules.map(|rule| rule.filter.prefix.clone().unwrap_or_default()).collect();
+        let rules = self
+            .rules
+            .iter()
+            .filter(|rule| rule.is_enabled && predicate(rule));
+        let mut all: Vec<String> = rules
+            .map(|rule| rule.filter.prefix.clone().unwrap_or_default())
+            .collect();
         all.sort_unstable();
         // After sorting, the extensions of a prefix directly follow it.
         all.dedup_by(|next, kept| next.starts_with(kept.as_str()));
@@ -155,13 +163,22 @@ mod tests {
                 tags: vec![("k".into(), "v".into())],
                 ..Filter::default()
             },
-            noncurrent: Some(Noncurrent { days: 3, newer: Some(2) }),
+            noncurrent: Some(Noncurrent {
+                days: 3,
+                newer: Some(2),
+            }),
             ..Rule::default()
         };
-        let lifecycle = Lifecycle { rules: vec![rule], transition_minimum: None };
+        let lifecycle = Lifecycle {
+            rules: vec![rule],
+            transition_minimum: None,
+        };
         assert_eq!(Lifecycle::from_text(&lifecycle.to_text()), Some(lifecycle));
         let least = r#"{"rules":[{"id":"a","is_enabled":true}]}"#;
-        assert!(Lifecycle::from_text(least).is_some(), "missing fields must default to empty");
+        assert!(
+            Lifecycle::from_text(least).is_some(),
+            "missing fields must default to empty"
+        );
         assert_eq!(Lifecycle::from_text("<LifecycleConfiguration/>"), None);
     }
 
@@ -169,21 +186,37 @@ mod tests {
     fn scan_prefixes_do_not_overlap() {
         let rule = |prefix: &str, is_enabled| Rule {
             is_enabled,
-            filter: Filter { prefix: Some(prefix.into()), ..Filter::default() },
+            filter: Filter {
+                prefix: Some(prefix.into()),
+                ..Filter::default()
+            },
             abort_days: Some(1),
             ..Rule::default()
         };
         let prefixes = |all: &[(&str, bool)]| {
-            let rules = all.iter().map(|(prefix, is_enabled)| rule(prefix, *is_enabled)).collect();
-            Lifecycle { rules, transition_minimum: None }.prefixes(Rule::affects_uploads)
+            let rules = all
+                .iter()
+                .map(|(prefix, is_enabled)| rule(prefix, *is_enabled))
+                .collect();
+            Lifecycle {
+                rules,
+                transition_minimum: None,
+            }
+            .prefixes(Rule::affects_uploads)
         };
-        assert_eq!(prefixes(&[("b/", true), ("a/b/", true), ("a/", true), ("a/c", true)]), ["a/", "b/"]);
+        assert_eq!(
+            prefixes(&[("b/", true), ("a/b/", true), ("a/", true), ("a/c", true)]),
+            ["a/", "b/"]
+        );
         assert_eq!(prefixes(&[("b/", true), ("", true)]), [""]);
         assert_eq!(prefixes(&[("b/", true), ("", false)]), ["b/"]);
         assert!(
-            Lifecycle { rules: vec![rule("", true)], transition_minimum: None }
-                .prefixes(Rule::affects_versions)
-                .is_empty()
+            Lifecycle {
+                rules: vec![rule("", true)],
+                transition_minimum: None
+            }
+            .prefixes(Rule::affects_versions)
+            .is_empty()
         );
     }
 }

@@ -19,7 +19,8 @@ pub enum Expired {
 #[derive(Default)]
 pub struct ExpiryScan {
     key: String,
-    /// Modification time of the previous (newer) version, which is when the next one became noncurrent.
+    /// Modification time of the previous (newer) version, which is when the next one became
+    /// noncurrent.
     newer_ms: u64,
     /// Number of noncurrent versions of the key seen so far.
     noncurrent_count: u32,
@@ -28,7 +29,8 @@ pub struct ExpiryScan {
 }
 
 impl ExpiryScan {
-    /// Processes the next version. Returns the previous key's marker and this version, each if it has expired.
+    /// Processes the next version. Returns the previous key's marker and this version, each if it
+    /// has expired.
     pub fn next(
         &mut self,
         entry: VersionEntry,
@@ -56,13 +58,19 @@ impl ExpiryScan {
             }
         } else {
             self.marker = None;
-            // `replaced_ms` is not recorded for markers, or for versions whose successor was deleted.
+            // `replaced_ms` is not recorded for markers, or for versions whose successor was
+            // deleted.
             let replaced_ms = Some(entry.attributes.replaced_ms).filter(|moment| *moment > 0);
             let replaced_ms = replaced_ms.unwrap_or(self.newer_ms);
-            let is_due = is_due(rules.noncurrent_expiry(&subject, (replaced_ms, self.noncurrent_count), day));
+            let is_due = is_due(rules.noncurrent_expiry(
+                &subject,
+                (replaced_ms, self.noncurrent_count),
+                day,
+            ));
             self.noncurrent_count += 1;
             // Locked versions are left for a later scan.
-            (is_due && entry.attributes.is_deletable(now_ms, false)).then_some(Expired::Version(entry))
+            (is_due && entry.attributes.is_deletable(now_ms, false))
+                .then_some(Expired::Version(entry))
         };
         self.newer_ms = modified_ms;
         [before, expired]
@@ -82,7 +90,8 @@ mod tests {
 
     const DAY: Duration = Duration::from_millis(10);
 
-    /// `k1` is a version of key `k` stored at time 1, `k1-` a delete marker, and `k1!` a version under legal hold.
+    /// `k1` is a version of key `k` stored at time 1, `k1-` a delete marker, and `k1!` a version
+    /// under legal hold.
     fn entries(text: &str) -> Vec<VersionEntry> {
         let mut last = String::new();
         let entry = |word: &str| {
@@ -93,12 +102,21 @@ mod tests {
                 is_latest: std::mem::replace(&mut last, key.to_owned()) != key,
                 key: key.to_owned(),
                 size: 1,
-                etag: ETag { md5: [0; 16], parts: None },
+                etag: ETag {
+                    md5: [0; 16],
+                    parts: None,
+                },
                 modified_ms,
                 checksums: Vec::new(),
-                version: CommandId { lease: LeaseId(1), sequence: modified_ms },
+                version: CommandId {
+                    lease: LeaseId(1),
+                    sequence: modified_ms,
+                },
                 attributes: Attributes {
-                    id: VersionId { order: modified_ms, nonce: 1 },
+                    id: VersionId {
+                        order: modified_ms,
+                        nonce: 1,
+                    },
                     is_marker,
                     legal_hold,
                     ..Attributes::default()
@@ -109,12 +127,19 @@ mod tests {
     }
 
     fn expired(rule: &Rule, now_ms: u64, text: &str) -> String {
-        let rules = Lifecycle { rules: vec![rule.clone()], transition_minimum: None };
+        let rules = Lifecycle {
+            rules: vec![rule.clone()],
+            transition_minimum: None,
+        };
         let mut walk = ExpiryScan::default();
         let entries = entries(text).into_iter();
-        let mut found: Vec<_> = entries.flat_map(|entry| walk.next(entry, &rules, (now_ms, DAY))).collect();
+        let mut found: Vec<_> = entries
+            .flat_map(|entry| walk.next(entry, &rules, (now_ms, DAY)))
+            .collect();
         found.push(walk.finish());
-        let word = |(kind, entry): (&str, VersionEntry)| format!("{kind}:{}{}", entry.key, entry.modified_ms);
+        let word = |(kind, entry): (&str, VersionEntry)| {
+            format!("{kind}:{}{}", entry.key, entry.modified_ms)
+        };
         let labels = found.into_iter().flatten().map(|expired| match expired {
             Expired::Object(entry) => word(("object", entry)),
             Expired::Version(entry) => word(("version", entry)),
@@ -125,12 +150,40 @@ mod tests {
 
     #[test]
     fn expired_versions_are_found_in_one_pass() {
-        let rule =
-            |expiration, noncurrent| Rule { is_enabled: true, expiration, noncurrent, ..Rule::default() };
-        let days = rule(Some(Expiration { days: Some(1), ..Expiration::default() }), None);
-        let marker = rule(Some(Expiration { marker: Some(true), ..Expiration::default() }), None);
-        let old = rule(None, Some(Noncurrent { days: 1, newer: None }));
-        let few = rule(None, Some(Noncurrent { days: 1, newer: Some(1) }));
+        let rule = |expiration, noncurrent| Rule {
+            is_enabled: true,
+            expiration,
+            noncurrent,
+            ..Rule::default()
+        };
+        let days = rule(
+            Some(Expiration {
+                days: Some(1),
+                ..Expiration::default()
+            }),
+            None,
+        );
+        let marker = rule(
+            Some(Expiration {
+                marker: Some(true),
+                ..Expiration::default()
+            }),
+            None,
+        );
+        let old = rule(
+            None,
+            Some(Noncurrent {
+                days: 1,
+                newer: None,
+            }),
+        );
+        let few = rule(
+            None,
+            Some(Noncurrent {
+                days: 1,
+                newer: Some(1),
+            }),
+        );
         for (rule, now_ms, text, labels) in [
             (&days, 20, "a1 b5 c15", "object:a1 object:b5"),
             (&days, 19, "a1 b5 c15", ""),

@@ -20,7 +20,8 @@ use tenfour_types::{Attributes, BucketName};
 
 /// A request for a bucket, or for an object in it.
 ///
-/// A request without actions is allowed only for the bucket's owner and root, so that unmapped operations fail closed.
+/// A request without actions is allowed only for the bucket's owner and root, so that unmapped
+/// operations fail closed.
 #[derive(Clone)]
 pub struct AccessRequest {
     requester: Requester,
@@ -40,7 +41,8 @@ struct AccessDetails {
     resource: String,
     /// Condition keys supplied by the operation rather than by the request's headers.
     extra_keys: Vec<(String, String)>,
-    /// Prefixes, in lower case, of the condition keys that must not come from the head of the request.
+    /// Prefixes, in lower case, of the condition keys that must not come from the head of the
+    /// request.
     ignored_prefixes: &'static [&'static str],
     object: ObjectState,
     /// The canonical id of whoever initiated the multipart upload that the request is for.
@@ -61,9 +63,19 @@ enum ObjectState {
 }
 
 impl AccessRequest {
-    pub(super) fn new(requester: Requester, bucket: BucketName, expected_owner: Option<&str>) -> Self {
+    pub(super) fn new(
+        requester: Requester,
+        bucket: BucketName,
+        expected_owner: Option<&str>,
+    ) -> Self {
         let expected_owner = expected_owner.map(str::to_owned);
-        Self { requester, bucket, expected_owner, event_kind: EventKind::Put, details: Arc::default() }
+        Self {
+            requester,
+            bucket,
+            expected_owner,
+            event_kind: EventKind::Put,
+            details: Arc::default(),
+        }
     }
 
     pub fn bucket(&self) -> &BucketName {
@@ -76,7 +88,10 @@ impl AccessRequest {
 
     /// Attaches the request's context.
     pub fn with_arrival(self, arrival: Option<&RequestContext>) -> Self {
-        Self { requester: self.requester.with_request_context(arrival), ..self }
+        Self {
+            requester: self.requester.with_request_context(arrival),
+            ..self
+        }
     }
 
     /// Returns a copy for another object of the request, which gets its own line in the audit log.
@@ -90,7 +105,10 @@ impl AccessRequest {
 
     /// Sets the event kind, for an object that is created by something other than a PUT.
     pub fn with_event_kind(&self, kind: EventKind) -> Self {
-        Self { event_kind: kind, ..self.clone() }
+        Self {
+            event_kind: kind,
+            ..self.clone()
+        }
     }
 
     /// Returns a request for `actions` on the object `key`, or on the bucket.
@@ -98,7 +116,13 @@ impl AccessRequest {
         let (actions, key) = (actions.to_vec(), key.map(str::to_owned));
         let resource = self.resource(key.as_deref());
         let main_action = actions.first().copied().unwrap_or_default();
-        self.with_details(AccessDetails { actions, main_action, key, resource, ..AccessDetails::default() })
+        self.with_details(AccessDetails {
+            actions,
+            main_action,
+            key,
+            resource,
+            ..AccessDetails::default()
+        })
     }
 
     /// Adds an action that must also be allowed.
@@ -120,15 +144,19 @@ impl AccessRequest {
         })
     }
 
-    /// Like [`Self::with_condition_keys`], and drops the keys of the request's head that start with one of these lower-case prefixes. For headers that the
-    /// operation ignores: they must not satisfy a condition.
+    /// Like [`Self::with_condition_keys`], and drops the keys of the request's head that start with
+    /// one of these lower-case prefixes. For headers that the operation ignores: they must not
+    /// satisfy a condition.
     pub fn replacing_condition_keys(
         &self,
         ignored: &'static [&'static str],
         extra_keys: Vec<ConditionValue>,
     ) -> Self {
-        let kept =
-            self.details.extra_keys.iter().filter(|(key, _)| !has_prefix(&key.to_ascii_lowercase(), ignored));
+        let kept = self
+            .details
+            .extra_keys
+            .iter()
+            .filter(|(key, _)| !has_prefix(&key.to_ascii_lowercase(), ignored));
         self.with_details(AccessDetails {
             ignored_prefixes: ignored,
             extra_keys: kept.cloned().chain(extra_keys).collect(),
@@ -138,12 +166,18 @@ impl AccessRequest {
 
     /// Requires that another request is allowed too, whenever this one is authorized.
     pub fn requiring(&self, prerequisite: Self) -> Self {
-        self.with_details(AccessDetails { prerequisite: Some(prerequisite), ..self.details.copy() })
+        self.with_details(AccessDetails {
+            prerequisite: Some(prerequisite),
+            ..self.details.copy()
+        })
     }
 
     /// Records who initiated the multipart upload.
     pub fn initiated_by(&self, initiator: Option<String>) -> Self {
-        self.with_details(AccessDetails { initiator, ..self.details.copy() })
+        self.with_details(AccessDetails {
+            initiator,
+            ..self.details.copy()
+        })
     }
 
     /// Attaches the target object's attributes; `None` means that it does not exist.
@@ -155,7 +189,10 @@ impl AccessRequest {
     }
 
     fn with_details(&self, details: AccessDetails) -> Self {
-        Self { details: Arc::new(details), ..self.clone() }
+        Self {
+            details: Arc::new(details),
+            ..self.clone()
+        }
     }
 
     /// Returns the target object's attributes, if it was looked up and exists.
@@ -187,26 +224,38 @@ impl AccessRequest {
         }
     }
 
-    /// Authorises against the cached configuration, and retries with a fresh one on failure. For anonymous requests, it was already refreshed.
+    /// Authorises against the cached configuration, and retries with a fresh one on failure. For
+    /// anonymous requests, it was already refreshed.
     pub async fn resolve_bucket(&self, backend: &dyn Backend) -> Result<Bucket, OpError> {
         match self.check(&backend.config()) {
-            Err(_) if !self.requester.is_anonymous() => Ok(self.check(&*backend.refresh_config().await?)?),
+            Err(_) if !self.requester.is_anonymous() => {
+                Ok(self.check(&*backend.refresh_config().await?)?)
+            }
             decided => Ok(decided?),
         }
     }
 
-    /// Returns whether the decision depends on the object, which must then be [looked up](AccessRequest::with_object) first.
+    /// Returns whether the decision depends on the object, which must then be [looked
+    /// up](AccessRequest::with_object) first.
     pub fn depends_on_object(&self, config: &Config) -> bool {
-        let settings = config.buckets.get(&self.bucket).and_then(|bucket| config.settings.get(&bucket.id));
+        let settings = config
+            .buckets
+            .get(&self.bucket)
+            .and_then(|bucket| config.settings.get(&bucket.id));
         self.needs_object_state(config, settings.map(|settings| &**settings))
     }
 
     fn needs_object_state(&self, config: &Config, settings: Option<&BucketSettings>) -> bool {
-        let is_unknown = matches!(self.details.object, ObjectState::Unknown) && self.details.key.is_some();
+        let is_unknown =
+            matches!(self.details.object, ObjectState::Unknown) && self.details.key.is_some();
         // Tags or an ACL in a PUT apply to the new object, not to the existing one.
         is_unknown
             && !self.details.actions.contains(&PUT_OBJECT)
-            && self.details.actions.iter().any(|action| applies_to_existing_object(action))
+            && self
+                .details
+                .actions
+                .iter()
+                .any(|action| applies_to_existing_object(action))
             && (settings
                 .and_then(|settings| BucketPolicies::for_bucket(&self.bucket, settings))
                 .is_some_and(|policies| policies.uses_object_tags)
@@ -219,18 +268,29 @@ impl AccessRequest {
                 || identity_policies_use_tags(config))
     }
 
-    /// Returns whether the requester may also perform `action` on the same object. A denial does not fail the request.
+    /// Returns whether the requester may also perform `action` on the same object. A denial does
+    /// not fail the request.
     pub fn also_allows(&self, config: &Config, action: &'static str) -> bool {
-        self.with_details(AccessDetails { actions: vec![action], prerequisite: None, ..self.details.copy() })
-            .is_allowed(config)
+        self.with_details(AccessDetails {
+            actions: vec![action],
+            prerequisite: None,
+            ..self.details.copy()
+        })
+        .is_allowed(config)
     }
 
     /// Whether it is allowed. A denial is not recorded for the audit log.
     pub fn is_allowed(&self, config: &Config) -> bool {
-        Self { requester: self.requester.unaudited(), ..self.clone() }.check(config).is_ok()
+        Self {
+            requester: self.requester.unaudited(),
+            ..self.clone()
+        }
+        .check(config)
+        .is_ok()
     }
 
-    /// The attributes that a GET or HEAD may report. Tags, retention and legal hold each need a permission of their own.
+    /// The attributes that a GET or HEAD may report. Tags, retention and legal hold each need a
+    /// permission of their own.
     pub fn visible<'a>(&self, config: &Config, attributes: &'a Attributes) -> Cow<'a, Attributes> {
         let denies = |operation| {
             let is_version = self.details.main_action == "s3:GetObjectVersion";
@@ -257,7 +317,10 @@ impl AccessRequest {
     /// Resolves the requester and the bucket, and checks the expected bucket owner.
     fn resolve(&self, config: &Config) -> Result<(Arc<Identity>, Bucket), AccessError> {
         let identity = self.requester.identity(config)?;
-        let bucket = config.buckets.get(&self.bucket).ok_or(AccessError::NoSuchBucket)?;
+        let bucket = config
+            .buckets
+            .get(&self.bucket)
+            .ok_or(AccessError::NoSuchBucket)?;
         // Clients send the account id; those of release 0.1 send the access key.
         let is_expected = |owner: &String| *owner == bucket.owner || owner == ACCOUNT;
         if self.expected_owner.as_ref().is_none_or(is_expected) {
@@ -271,8 +334,14 @@ impl AccessRequest {
         let owns = identity.owner.as_ref() == Some(&bucket.owner);
         let settings = config.settings.get(&bucket.id).map(|settings| &**settings);
         let is_root = identity.principal.kind == PrincipalKind::Root;
-        let rejected = |reason: &str| Decision { is_allowed: false, reason: reason.to_owned() };
-        let query = |action| AccessQuery { action, resource: &self.details.resource };
+        let rejected = |reason: &str| Decision {
+            is_allowed: false,
+            reason: reason.to_owned(),
+        };
+        let query = |action| AccessQuery {
+            action,
+            resource: &self.details.resource,
+        };
         if self.details.actions.is_empty() {
             let is_limited = identity.boundary.is_some() || !identity.session.is_empty();
             let is_allowed = !is_limited && (owns || is_root);
@@ -287,8 +356,12 @@ impl AccessRequest {
             let cause = rejected("policies depend on the object's tags, which were not read");
             return self.requester.record(identity, query(""), cause);
         }
-        let policies = settings.and_then(|settings| BucketPolicies::for_bucket(&self.bucket, settings));
-        if policies.as_ref().is_some_and(|policies| policies.policy.is_none() && !is_root) {
+        let policies =
+            settings.and_then(|settings| BucketPolicies::for_bucket(&self.bucket, settings));
+        if policies
+            .as_ref()
+            .is_some_and(|policies| policies.policy.is_none() && !is_root)
+        {
             return self.requester.record(
                 identity,
                 query(""),
@@ -303,17 +376,24 @@ impl AccessRequest {
                 settings.and_then(|settings| self.acl_grant(bucket, settings, identity, action))
             };
             let rules = ApplicablePolicies {
-                resource: policies.as_ref().and_then(|policies| policies.policy.as_ref()),
-                restricts_public: policies.as_ref().is_some_and(|policies| policies.restricts_public),
+                resource: policies
+                    .as_ref()
+                    .and_then(|policies| policies.policy.as_ref()),
+                restricts_public: policies
+                    .as_ref()
+                    .is_some_and(|policies| policies.restricts_public),
                 is_owner: owns,
                 acl_grant: granted.as_deref(),
                 ..identity_rules(identity)
             };
-            self.requester.decide(&rules, identity, query(action), || self.context(config, identity))
+            self.requester.decide(&rules, identity, query(action), || {
+                self.context(config, identity)
+            })
         })
     }
 
-    /// Returns the grant that allows `action`, from the bucket's ACL or from the object's, which is among its attributes.
+    /// Returns the grant that allows `action`, from the bucket's ACL or from the object's, which is
+    /// among its attributes.
     fn acl_grant(
         &self,
         bucket: &Bucket,
@@ -336,8 +416,9 @@ impl AccessRequest {
 
     fn context(&self, config: &Config, identity: &Arc<Identity>) -> Arc<Context> {
         let mut cached = self.details.context.lock();
-        if let Some((_, context)) =
-            cached.as_ref().filter(|(cached_identity, _)| Arc::ptr_eq(cached_identity, identity))
+        if let Some((_, context)) = cached
+            .as_ref()
+            .filter(|(cached_identity, _)| Arc::ptr_eq(cached_identity, identity))
         {
             return context.clone();
         }
@@ -346,7 +427,11 @@ impl AccessRequest {
         context.retain(|key| !has_prefix(key, self.details.ignored_prefixes));
         overwrite(&mut context, &self.details.extra_keys);
         context.retain(|key| condition_keys::applies_to(key, self.details.main_action));
-        for (name, value) in self.object_attributes().iter().flat_map(|object| &object.tags) {
+        for (name, value) in self
+            .object_attributes()
+            .iter()
+            .flat_map(|object| &object.tags)
+        {
             context.add(&format!("s3:ExistingObjectTag/{name}"), &**value);
         }
         let context = Arc::new(context);
@@ -381,10 +466,16 @@ fn identity_policies_use_tags(config: &Config) -> bool {
     /// The number of such documents.
     #[derive(Default)]
     struct TagPolicyCount(usize);
-    let count = |text: Option<&String>| usize::from(text.is_some_and(|text| uses_object_tags(text)));
+    let count =
+        |text: Option<&String>| usize::from(text.is_some_and(|text| uses_object_tags(text)));
     let update = |known: &Arc<TagPolicyCount>, other: &Config| {
-        let changes = other.identities.documents.diff(&config.identities.documents);
-        Arc::new(TagPolicyCount(changes.fold(known.0, |sum, (_, old, new)| sum + count(new) - count(old))))
+        let changes = other
+            .identities
+            .documents
+            .diff(&config.identities.documents);
+        Arc::new(TagPolicyCount(
+            changes.fold(known.0, |sum, (_, old, new)| sum + count(new) - count(old)),
+        ))
     };
     config.derive(update).0 > 0
 }
@@ -395,7 +486,11 @@ impl Authorise for AccessRequest {
         if let Some(prerequisite) = &self.details.prerequisite {
             prerequisite.check(config)?;
         }
-        if self.decide(config, &identity, &bucket) { Ok(bucket) } else { Err(AccessError::Denied) }
+        if self.decide(config, &identity, &bucket) {
+            Ok(bucket)
+        } else {
+            Err(AccessError::Denied)
+        }
     }
 
     fn bucket_name(&self) -> Option<&BucketName> {
@@ -403,30 +498,46 @@ impl Authorise for AccessRequest {
     }
 
     fn writer(&self, config: &Config) -> Option<String> {
-        self.requester.identity(config).ok()?.principal.canonical_id.clone()
+        self.requester
+            .identity(config)
+            .ok()?
+            .principal
+            .canonical_id
+            .clone()
     }
 
     fn event_origin(&self) -> EventOrigin {
         let arrival = self.requester.arrival.as_ref();
         let address = arrival.and_then(|arrival| arrival.address);
-        let user = if self.requester.is_anonymous() { "anonymous" } else { &self.requester.access_key };
+        let user = if self.requester.is_anonymous() {
+            "anonymous"
+        } else {
+            &self.requester.access_key
+        };
         EventOrigin {
             user: user.to_owned(),
-            address: address.map(|address| address.to_canonical().to_string()).unwrap_or_default(),
-            request: arrival.map(|arrival| arrival.id.to_string()).unwrap_or_default(),
+            address: address
+                .map(|address| address.to_canonical().to_string())
+                .unwrap_or_default(),
+            request: arrival
+                .map(|arrival| arrival.id.to_string())
+                .unwrap_or_default(),
             event_kind: self.event_kind,
         }
     }
 }
 
-/// Authorises only the lookup on which a decision depends. Its result must not reach the client before the real decision.
+/// Authorises only the lookup on which a decision depends. Its result must not reach the client
+/// before the real decision.
 pub struct LookupAccess<'a>(pub &'a AccessRequest);
 
 impl LookupAccess<'_> {
     /// Fails for an unknown requester or a missing bucket.
     pub async fn resolve_bucket(&self, backend: &dyn Backend) -> Result<Bucket, OpError> {
         match self.check(&backend.config()) {
-            Err(_) if !self.0.requester.is_anonymous() => Ok(self.check(&*backend.refresh_config().await?)?),
+            Err(_) if !self.0.requester.is_anonymous() => {
+                Ok(self.check(&*backend.refresh_config().await?)?)
+            }
             decided => Ok(decided?),
         }
     }

@@ -1,4 +1,5 @@
-//! A bucket's policy and public access block. The policy is parsed once per version of the bucket's settings.
+//! A bucket's policy and public access block. The policy is parsed once per version of the bucket's
+//! settings.
 
 use super::stored_policy::{POLICY, StoredPolicy};
 use parking_lot::Mutex;
@@ -30,7 +31,9 @@ impl PublicAccess {
     pub fn from_settings(settings: &BucketSettings) -> Self {
         let document = settings.documents.get(PUBLIC_ACCESS);
         // A substring match suffices, since the gateway writes this document in a fixed format.
-        let has = |name: &str| document.is_none_or(|text| text.contains(&format!("<{name}>true</{name}>")));
+        let has = |name: &str| {
+            document.is_none_or(|text| text.contains(&format!("<{name}>true</{name}>")))
+        };
         Self {
             blocks_acls: has("BlockPublicAcls"),
             ignores_acls: has("IgnorePublicAcls"),
@@ -52,11 +55,18 @@ pub(super) struct BucketPolicies {
 impl BucketPolicies {
     /// Returns `None` if the bucket has no policy.
     pub(super) fn for_bucket(bucket: &BucketName, settings: &BucketSettings) -> Option<Arc<Self>> {
-        static FIRST: Mutex<BTreeMap<BucketName, Arc<BucketPolicies>>> = Mutex::new(BTreeMap::new());
+        static FIRST: Mutex<BTreeMap<BucketName, Arc<BucketPolicies>>> =
+            Mutex::new(BTreeMap::new());
         let text = settings.documents.get(POLICY)?;
         let policies = settings.memo.get_or_init(|| Self::parse(text, settings));
         if is_planted(Bug::StalePolicy) {
-            return Some(FIRST.lock().entry(bucket.clone()).or_insert(policies).clone());
+            return Some(
+                FIRST
+                    .lock()
+                    .entry(bucket.clone())
+                    .or_insert(policies)
+                    .clone(),
+            );
         }
         Some(policies)
     }
@@ -64,14 +74,18 @@ impl BucketPolicies {
     fn parse(text: &str, settings: &BucketSettings) -> Self {
         let policy = StoredPolicy::from_settings(settings).and_then(|stored| stored.parse().ok());
         Self {
-            policy: policy.map(|policy| NamedPolicy { name: "the bucket's policy".to_owned(), policy }),
+            policy: policy.map(|policy| NamedPolicy {
+                name: "the bucket's policy".to_owned(),
+                policy,
+            }),
             uses_object_tags: uses_object_tags(text),
             restricts_public: PublicAccess::from_settings(settings).restricts_public,
         }
     }
 }
 
-/// Returns whether a policy may have conditions on an object's existing tags. Conservatively true for text with Unicode escapes.
+/// Returns whether a policy may have conditions on an object's existing tags. Conservatively true
+/// for text with Unicode escapes.
 pub(super) fn uses_object_tags(text: &str) -> bool {
     text.contains("\\u") || text.to_ascii_lowercase().contains("s3:existingobjecttag")
 }
@@ -83,9 +97,14 @@ mod tests {
     #[test]
     fn public_access_is_blocked_until_block_is_removed() {
         let parse = |text: Option<&str>| {
-            let documents =
-                text.map(|text| (PUBLIC_ACCESS.to_owned(), text.to_owned())).into_iter().collect();
-            PublicAccess::from_settings(&BucketSettings { documents, ..BucketSettings::default() })
+            let documents = text
+                .map(|text| (PUBLIC_ACCESS.to_owned(), text.to_owned()))
+                .into_iter()
+                .collect();
+            PublicAccess::from_settings(&BucketSettings {
+                documents,
+                ..BucketSettings::default()
+            })
         };
         let all = PublicAccess {
             blocks_acls: true,
@@ -101,7 +120,14 @@ mod tests {
             restricts_public: false,
         };
         assert_eq!(parse(Some("")), none);
-        let text = "<BlockPublicAcls>false</BlockPublicAcls><BlockPublicPolicy>true</BlockPublicPolicy>";
-        assert_eq!(parse(Some(text)), PublicAccess { blocks_policy: true, ..none });
+        let text =
+            "<BlockPublicAcls>false</BlockPublicAcls><BlockPublicPolicy>true</BlockPublicPolicy>";
+        assert_eq!(
+            parse(Some(text)),
+            PublicAccess {
+                blocks_policy: true,
+                ..none
+            }
+        );
     }
 }

@@ -23,10 +23,18 @@ pub enum LogDelivery {
 
 impl LogDelivery {
     /// Evaluates writing the logs of `source` to `key` in `target`.
-    pub fn evaluate(config: &Config, source: &BucketName, target: &Bucket, key: &ObjectKey) -> Self {
+    pub fn evaluate(
+        config: &Config,
+        source: &BucketName,
+        target: &Bucket,
+        key: &ObjectKey,
+    ) -> Self {
         let settings = config.settings_of(target.id);
         let policies = BucketPolicies::for_bucket(&target.name, &settings);
-        if policies.as_ref().is_some_and(|policies| policies.policy.is_none()) {
+        if policies
+            .as_ref()
+            .is_some_and(|policies| policies.policy.is_none())
+        {
             return Self::Denied;
         }
         let mut context = base_context();
@@ -39,10 +47,18 @@ impl LogDelivery {
         }
         let principal = Principal::log_delivery();
         let resource = format!("arn:aws:s3:::{}/{}", target.name, key.as_str());
-        let request =
-            Request { principal: &principal, action: PUT_OBJECT, resource: &resource, context: &context };
-        let matched =
-            matching_statements(policies.as_ref().and_then(|policies| policies.policy.as_ref()), &request);
+        let request = Request {
+            principal: &principal,
+            action: PUT_OBJECT,
+            resource: &resource,
+            context: &context,
+        };
+        let matched = matching_statements(
+            policies
+                .as_ref()
+                .and_then(|policies| policies.policy.as_ref()),
+            &request,
+        );
         let grant = stored_acls::bucket_acl(target, &settings).allows(
             AclTarget::Bucket,
             (&principal, None),

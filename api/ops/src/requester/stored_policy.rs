@@ -1,6 +1,8 @@
-//! The stored form of a bucket policy: its text, then a NUL and a JSON object with the ids of its principals.
+//! The stored form of a bucket policy: its text, then a NUL and a JSON object with the ids of its
+//! principals.
 //!
-//! Both are in one document so that they change atomically. A NUL cannot occur in the text, which is JSON.
+//! Both are in one document so that they change atomically. A NUL cannot occur in the text, which
+//! is JSON.
 
 use tenfour_access::policy::PrincipalIds;
 use tenfour_access::{Policy, PolicyError};
@@ -25,9 +27,11 @@ impl<'a> StoredPolicy<'a> {
     /// The policy of a bucket, if it has one.
     pub fn from_settings(settings: &'a BucketSettings) -> Option<Self> {
         let document = settings.documents.get(POLICY)?;
-        let bound =
-            document.split_once('\0').and_then(|(text, ids)| Some((text, serde_json::from_str(ids).ok()?)));
-        // Ids that cannot be parsed stay in the text, so that the whole policy fails to parse and denies access.
+        let bound = document
+            .split_once('\0')
+            .and_then(|(text, ids)| Some((text, serde_json::from_str(ids).ok()?)));
+        // Ids that cannot be parsed stay in the text, so that the whole policy fails to parse and
+        // denies access.
         let (text, ids) = bound.unwrap_or((document.as_str(), PrincipalIds::new()));
         Some(Self { text, ids })
     }

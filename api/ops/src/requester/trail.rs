@@ -20,7 +20,8 @@ pub struct Verdict {
 /// What the audit log records about one resource of a request.
 #[derive(Clone, Debug)]
 pub struct Entry {
-    /// The first denial, or else the operation's own action, which is decided before any additional ones.
+    /// The first denial, or else the operation's own action, which is decided before any additional
+    /// ones.
     pub verdict: Verdict,
     /// The version that the request named for this resource.
     pub version_id: Option<String>,
@@ -34,7 +35,8 @@ pub struct AuditTrail(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// The latest verdict for each action and resource, in the order in which they were first decided.
+    /// The latest verdict for each action and resource, in the order in which they were first
+    /// decided.
     verdicts: Vec<Verdict>,
     version_id: Option<String>,
     error: Option<String>,
@@ -42,13 +44,15 @@ struct State {
 }
 
 impl AuditTrail {
-    /// Records a decision. It replaces an earlier one for the same action and resource, which was made with an older configuration.
+    /// Records a decision. It replaces an earlier one for the same action and resource, which was
+    /// made with an older configuration.
     pub fn record(&self, verdict: Verdict) {
         let verdicts = &mut self.0.lock().verdicts;
         // A verdict without an action is a denial from before any action was evaluated.
         verdicts.retain(|known| !known.action.is_empty());
-        let is_same =
-            |known: &&mut Verdict| known.action == verdict.action && known.resource == verdict.resource;
+        let is_same = |known: &&mut Verdict| {
+            known.action == verdict.action && known.resource == verdict.resource
+        };
         match verdicts.iter_mut().find(is_same) {
             Some(known) => *known = verdict,
             None => verdicts.push(verdict),
@@ -64,9 +68,13 @@ impl AuditTrail {
             })
     }
 
-    /// Starts the trail of another object: the source of a copy, or one key of a multi-object delete.
+    /// Starts the trail of another object: the source of a copy, or one key of a multi-object
+    /// delete.
     pub(super) fn branch(&self, version_id: Option<&str>) -> Arc<Self> {
-        let state = State { version_id: version_id.map(str::to_owned), ..State::default() };
+        let state = State {
+            version_id: version_id.map(str::to_owned),
+            ..State::default()
+        };
         let branch = Arc::new(Self(Mutex::new(state)));
         self.0.lock().others.push(branch.clone());
         branch
@@ -80,20 +88,33 @@ impl AuditTrail {
     /// The first of [`AuditTrail::entries`].
     pub fn first(&self) -> Option<Entry> {
         let state = self.0.lock();
-        state.entry().or_else(|| state.others.iter().find_map(|other| other.first()))
+        state
+            .entry()
+            .or_else(|| state.others.iter().find_map(|other| other.first()))
     }
 
     /// One entry for each resource that was decided on, starting with the request's own target.
     pub fn entries(&self) -> Vec<Entry> {
         let state = self.0.lock();
-        state.entry().into_iter().chain(state.others.iter().filter_map(|other| other.first())).collect()
+        state
+            .entry()
+            .into_iter()
+            .chain(state.others.iter().filter_map(|other| other.first()))
+            .collect()
     }
 }
 
 impl State {
     fn entry(&self) -> Option<Entry> {
-        let denied = self.verdicts.iter().find(|verdict| !verdict.decision.is_allowed);
+        let denied = self
+            .verdicts
+            .iter()
+            .find(|verdict| !verdict.decision.is_allowed);
         let verdict = denied.or(self.verdicts.first())?.clone();
-        Some(Entry { verdict, version_id: self.version_id.clone(), error: self.error.clone() })
+        Some(Entry {
+            verdict,
+            version_id: self.version_id.clone(),
+            error: self.error.clone(),
+        })
     }
 }

@@ -26,7 +26,8 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct TracingConfig {
     /// URL of the collector, such as `http://127.0.0.1:4318`.
     pub endpoint: String,
-    /// Fraction of requests to trace, from 0 to 1. Requests that their clients sample are always traced.
+    /// Fraction of requests to trace, from 0 to 1. Requests that their clients sample are always
+    /// traced.
     pub sample: f64,
     /// This gateway's name.
     pub gateway: String,
@@ -36,7 +37,8 @@ pub struct TracingConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TracingError {
     #[error(
-        "invalid tracing.endpoint = {0:?}: must be the URL of an OTLP/HTTP collector, such as http://127.0.0.1:4318"
+        "invalid tracing.endpoint = {0:?}: must be the URL of an OTLP/HTTP collector, such as \
+         http://127.0.0.1:4318"
     )]
     Endpoint(String),
     #[error("invalid tracing.sample = {0}: must be the fraction of requests to trace, from 0 to 1")]
@@ -68,8 +70,8 @@ impl Tracer {
             return Err(TracingError::Sample(config.sample.to_string()));
         }
         let url = format!("{}/v1/traces", config.endpoint.trim_end_matches('/'));
-        let collector =
-            Webhook::new(&url, None).map_err(|_| TracingError::Endpoint(config.endpoint.clone()))?;
+        let collector = Webhook::new(&url, None)
+            .map_err(|_| TracingError::Endpoint(config.endpoint.clone()))?;
         let shared = Arc::new(Shared {
             config,
             queue: Mutex::default(),
@@ -104,7 +106,9 @@ impl Tracer {
         let spans = spans(trace, finished);
         let mut queue = shared.queue.lock();
         if queue.len() + spans.len() > QUEUED_SPANS_MAX {
-            shared.dropped.fetch_add(spans.len() as u64, Ordering::Relaxed);
+            shared
+                .dropped
+                .fetch_add(spans.len() as u64, Ordering::Relaxed);
             return;
         }
         queue.extend(spans);
@@ -116,8 +120,11 @@ impl Tracer {
     /// Returns the counts of exported and dropped spans, by counter name.
     pub fn metrics(&self) -> Vec<(String, u64)> {
         let counters_of = |shared: &Arc<Shared>| {
-            [("trace_spans", &shared.sent), ("trace_spans_dropped", &shared.dropped)]
-                .map(|(name, count)| (name.to_owned(), count.load(Ordering::Relaxed)))
+            [
+                ("trace_spans", &shared.sent),
+                ("trace_spans_dropped", &shared.dropped),
+            ]
+            .map(|(name, count)| (name.to_owned(), count.load(Ordering::Relaxed)))
         };
         self.0.iter().flat_map(counters_of).collect()
     }
@@ -144,7 +151,9 @@ impl Shared {
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "timed out".to_owned(),
             };
-            let before = self.dropped.fetch_add(batch.len() as u64, Ordering::Relaxed);
+            let before = self
+                .dropped
+                .fetch_add(batch.len() as u64, Ordering::Relaxed);
             if before == 0 {
                 let endpoint = &self.config.endpoint;
                 tracing::warn!(
@@ -162,12 +171,22 @@ mod tests {
     use super::*;
 
     fn config(endpoint: &str, sample: f64) -> TracingConfig {
-        TracingConfig { endpoint: endpoint.into(), sample, gateway: "g".into() }
+        TracingConfig {
+            endpoint: endpoint.into(),
+            sample,
+            gateway: "g".into(),
+        }
     }
 
     #[tokio::test]
     async fn sampling_follows_parent_or_sample_rate() {
-        let parent = |is_sampled| Some(TraceParent { trace: 1, span: 2, is_sampled });
+        let parent = |is_sampled| {
+            Some(TraceParent {
+                trace: 1,
+                span: 2,
+                is_sampled,
+            })
+        };
         let none = Tracer::open(config("http://127.0.0.1:1", 0.0)).unwrap();
         assert!(none.begin(|| None).is_none() && none.begin(|| parent(false)).is_none());
         assert_eq!(none.begin(|| parent(true)).map(|trace| trace.id), Some(1));
@@ -183,7 +202,12 @@ mod tests {
             (config("http://127.0.0.1:1", 1.5), "tracing.sample"),
             (config("http://127.0.0.1:1", f64::NAN), "tracing.sample"),
         ] {
-            assert!(Tracer::open(config).unwrap_err().to_string().starts_with(option));
+            assert!(
+                Tracer::open(config)
+                    .unwrap_err()
+                    .to_string()
+                    .starts_with(option)
+            );
         }
     }
 }

@@ -1,6 +1,9 @@
-//! OpenTelemetry traces of individual requests: what a request waited for, and when each disk responded.
+//! OpenTelemetry traces of individual requests: what a request waited for, and when each disk
+//! responded.
 //!
-//! The trace is a task-local while the request is polled, and its operations record their spans there. It is not propagated to nodes or metadata replicas; their spans show response times as seen by the gateway. Without a trace, each span costs one task-local lookup.
+//! The trace is a task-local while the request is polled, and its operations record their spans
+//! there. It is not propagated to nodes or metadata replicas; their spans show response times as
+//! seen by the gateway. Without a trace, each span costs one task-local lookup.
 
 mod export;
 mod otlp;
@@ -59,7 +62,9 @@ pub struct ShardLocation {
 
 impl Trace {
     fn new(parent: Option<TraceParent>) -> Arc<Self> {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
         Arc::new(Self {
             id: parent.map_or_else(rand::random, |parent| parent.trace),
             span: rand::random(),
@@ -101,10 +106,18 @@ pub async fn scope<F: Future>(trace: Option<Arc<Trace>>, work: F) -> F::Output {
 
 /// Records a span for `work`, if it completes.
 pub async fn timed<F: Future>(name: &'static str, work: F) -> F::Output {
-    let Some(trace) = current() else { return work.await };
+    let Some(trace) = current() else {
+        return work.await;
+    };
     let started = Instant::now();
     let done = work.await;
-    trace.record(ChildSpan { name, started, duration: started.elapsed(), shard: None, error: None });
+    trace.record(ChildSpan {
+        name,
+        started,
+        duration: started.elapsed(),
+        shard: None,
+        error: None,
+    });
     done
 }
 
@@ -116,7 +129,13 @@ pub fn shard(
 ) {
     let _ = CURRENT.try_with(|trace| {
         let (shard, error) = describe();
-        trace.record(ChildSpan { name, started, duration: started.elapsed(), shard: Some(shard), error });
+        trace.record(ChildSpan {
+            name,
+            started,
+            duration: started.elapsed(),
+            shard: Some(shard),
+            error,
+        });
     });
 }
 
@@ -134,17 +153,29 @@ mod tests {
             let describe = || {
                 let index = ShardIndex::all().next().expect("the first");
                 (
-                    ShardLocation { node: Some(NodeId(7)), target: TargetId(70), index },
+                    ShardLocation {
+                        node: Some(NodeId(7)),
+                        target: TargetId(70),
+                        index,
+                    },
                     Some("late".to_owned()),
                 )
             };
-            let carried = scope(current(), async move { shard("second", Instant::now(), describe) });
+            let carried = scope(current(), async move {
+                shard("second", Instant::now(), describe)
+            });
             tokio::spawn(carried).await.unwrap();
         };
         scope(Some(trace.clone()), work).await;
         sync_scope(Some(&trace), || assert!(current().is_some()));
         let children = trace.children.lock();
-        assert_eq!(children.iter().map(|child| child.name).collect::<Vec<_>>(), ["first", "second"]);
-        assert_eq!(children[1].shard.map(|shard| shard.target), Some(TargetId(70)));
+        assert_eq!(
+            children.iter().map(|child| child.name).collect::<Vec<_>>(),
+            ["first", "second"]
+        );
+        assert_eq!(
+            children[1].shard.map(|shard| shard.target),
+            Some(TargetId(70))
+        );
     }
 }

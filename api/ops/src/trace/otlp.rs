@@ -10,7 +10,8 @@ const SERVER: u8 = 2;
 const CLIENT: u8 = 3;
 /// OTLP status code of a failed span.
 const ERROR: u8 = 2;
-/// Paths are truncated to this many bytes, since clients can send long ones, and many spans may queue for a slow collector.
+/// Paths are truncated to this many bytes, since clients can send long ones, and many spans may
+/// queue for a slow collector.
 const PATH_MAX: usize = 1000;
 
 /// The result of a traced request.
@@ -41,39 +42,68 @@ fn number(name: &str, value: u64) -> Value {
 /// Returns a request's root span, followed by its child spans.
 pub(super) fn spans(trace: &Trace, finished: &FinishedRequest) -> Vec<Value> {
     let id = format!("{:032x}", trace.id);
-    let span =
-        |(span, parent): (u64, Option<u64>), name: &str, kind: u8, from: Duration, duration: Duration| {
-            let begin = u128::from(trace.started_nanos) + from.as_nanos();
-            json!({
-                "traceId": id,
-                "spanId": format!("{span:016x}"),
-                "parentSpanId": parent.map_or_else(String::new, |parent| format!("{parent:016x}")),
-                "name": name,
-                "kind": kind,
-                "startTimeUnixNano": begin.to_string(),
-                "endTimeUnixNano": (begin + duration.as_nanos()).to_string(),
-            })
-        };
+    let span = |(span, parent): (u64, Option<u64>),
+                name: &str,
+                kind: u8,
+                from: Duration,
+                duration: Duration| {
+        let begin = u128::from(trace.started_nanos) + from.as_nanos();
+        json!({
+            "traceId": id,
+            "spanId": format!("{span:016x}"),
+            "parentSpanId": parent.map_or_else(String::new, |parent| format!("{parent:016x}")),
+            "name": name,
+            "kind": kind,
+            "startTimeUnixNano": begin.to_string(),
+            "endTimeUnixNano": (begin + duration.as_nanos()).to_string(),
+        })
+    };
     let root_ids = (trace.span, trace.parent);
-    let mut request = span(root_ids, &finished.operation, SERVER, Duration::ZERO, finished.duration);
+    let mut request = span(
+        root_ids,
+        &finished.operation,
+        SERVER,
+        Duration::ZERO,
+        finished.duration,
+    );
     let path = &finished.path[..finished.path.floor_char_boundary(PATH_MAX)];
     let mut attributes = vec![
         text("http.request.method", &finished.method),
         text("url.path", path),
         text("tenfour.request_id", &finished.request_id),
     ];
-    attributes.extend(finished.status.map(|status| number("http.response.status_code", status.into())));
+    attributes.extend(
+        finished
+            .status
+            .map(|status| number("http.response.status_code", status.into())),
+    );
     request["attributes"] = attributes.into();
     if finished.status.is_none_or(|status| status >= 500) {
-        let reason = if finished.status.is_none() { "the client disconnected" } else { "" };
+        let reason = if finished.status.is_none() {
+            "the client disconnected"
+        } else {
+            ""
+        };
         request["status"] = json!({"code": ERROR, "message": reason});
     }
     let children = trace.children.lock();
     let child_spans = children.iter().map(|wait| {
-        let ChildSpan { name, started, duration, shard, error } = wait;
+        let ChildSpan {
+            name,
+            started,
+            duration,
+            shard,
+            error,
+        } = wait;
         let kind = if shard.is_some() { CLIENT } else { INTERNAL };
         let from = started.saturating_duration_since(trace.started);
-        let mut child = span((rand::random(), Some(trace.span)), name, kind, from, *duration);
+        let mut child = span(
+            (rand::random(), Some(trace.span)),
+            name,
+            kind,
+            from,
+            *duration,
+        );
         if let Some(shard) = shard {
             let node = shard.node.map(|node| number("tenfour.node", node.0.into()));
             let disk = [
@@ -92,7 +122,10 @@ pub(super) fn spans(trace: &Trace, finished: &FinishedRequest) -> Vec<Value> {
 
 /// Builds the body of an export request.
 pub(super) fn message(gateway: &str, spans: &[Value]) -> Vec<u8> {
-    let resource = [text("service.name", "tenfour-gateway"), text("service.instance.id", gateway)];
+    let resource = [
+        text("service.name", "tenfour-gateway"),
+        text("service.instance.id", gateway),
+    ];
     let scope = json!({"name": "tenfour", "version": env!("CARGO_PKG_VERSION")});
     let message = json!({"resourceSpans": [{
         "resource": {"attributes": resource},
@@ -110,7 +143,11 @@ mod tests {
 
     #[test]
     fn disk_span_is_a_child_of_its_request() {
-        let trace = Trace::new(Some(TraceParent { trace: 0xab, span: 0xcd, is_sampled: true }));
+        let trace = Trace::new(Some(TraceParent {
+            trace: 0xab,
+            span: 0xcd,
+            is_sampled: true,
+        }));
         let shard = ShardLocation {
             node: Some(NodeId(7)),
             target: TargetId(70),
@@ -142,7 +179,10 @@ mod tests {
         );
         assert_eq!(disk["parentSpanId"], request["spanId"]);
         let time = |name: &str| disk[name].as_str().unwrap().parse::<u64>().unwrap();
-        assert_eq!(time("endTimeUnixNano") - time("startTimeUnixNano"), 200_000_000);
+        assert_eq!(
+            time("endTimeUnixNano") - time("startTimeUnixNano"),
+            200_000_000
+        );
         let attributes = disk["attributes"].as_array().unwrap();
         assert!(
             attributes.contains(&number("tenfour.node", 7))

@@ -16,18 +16,27 @@ pub struct TraceParent {
 }
 
 impl TraceParent {
-    /// Parses `VERSION-TRACE-SPAN-FLAGS` in lower-case hexadecimal. Later versions may append further fields.
+    /// Parses `VERSION-TRACE-SPAN-FLAGS` in lower-case hexadecimal. Later versions may append
+    /// further fields.
     pub fn parse(text: &[u8]) -> Option<Self> {
         let text = str::from_utf8(text).ok()?;
         let mut parts = text.split('-');
         let mut number = |digits: usize| {
             let part = parts.next().filter(|part| part.len() == digits)?;
             let is_digit = |next: u8| next.is_ascii_digit() || (b'a'..=b'f').contains(&next);
-            part.bytes().all(is_digit).then(|| u128::from_str_radix(part, 16).ok()).flatten()
+            part.bytes()
+                .all(is_digit)
+                .then(|| u128::from_str_radix(part, 16).ok())
+                .flatten()
         };
         let (version, trace, span, flags) = (number(2)?, number(32)?, number(16)?, number(2)?);
-        let is_valid = version != 0xff && trace != 0 && span != 0 && (version > 0 || parts.next().is_none());
-        is_valid.then_some(Self { trace, span: span as u64, is_sampled: flags & 1 == 1 })
+        let is_valid =
+            version != 0xff && trace != 0 && span != 0 && (version > 0 || parts.next().is_none());
+        is_valid.then_some(Self {
+            trace,
+            span: span as u64,
+            is_sampled: flags & 1 == 1,
+        })
     }
 }
 
@@ -41,13 +50,24 @@ mod tests {
         let parent = TraceParent::parse(good.as_bytes()).unwrap();
         assert_eq!(
             (parent.trace, parent.span),
-            (0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736, 0xf0_67aa_0ba9_02b7)
+            (
+                0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736,
+                0xf0_67aa_0ba9_02b7
+            )
         );
         assert!(parent.is_sampled);
-        assert!(!TraceParent::parse(good.replace("-01", "-00").as_bytes()).unwrap().is_sampled);
         assert!(
-            TraceParent::parse(good.replacen("00-", "cc-", 1).replace("-01", "-01-more").as_bytes())
-                .is_some()
+            !TraceParent::parse(good.replace("-01", "-00").as_bytes())
+                .unwrap()
+                .is_sampled
+        );
+        assert!(
+            TraceParent::parse(
+                good.replacen("00-", "cc-", 1)
+                    .replace("-01", "-01-more")
+                    .as_bytes()
+            )
+            .is_some()
         );
         for wrong in [
             "",

@@ -1,6 +1,8 @@
-//! Receives the body of a PUT or part over RDMA: by READs from the client's memory, or from a staging buffer that the client has written and can no longer access.
+//! Receives the body of a PUT or part over RDMA: by READs from the client's memory, or from a
+//! staging buffer that the client has written and can no longer access.
 //!
-//! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, and every digest and checksum from the client is correct.
+//! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, and every
+//! digest and checksum from the client is correct.
 
 use super::super::body::{ReceivedChunk, copy_chunk};
 use super::super::memory::Permit;
@@ -56,25 +58,37 @@ pub(super) struct Pull {
 
 impl Pull {
     pub(super) fn new(connection: ConnectionGuard, remote: RemoteAddress, bytes: u64) -> Self {
-        Self { connection, remote, remaining: bytes, requested: 0, reads: VecDeque::new(), current: None }
+        Self {
+            connection,
+            remote,
+            remaining: bytes,
+            requested: 0,
+            reads: VecDeque::new(),
+            current: None,
+        }
     }
 
     /// Posts as many READs as memory allows. Waits for memory only if none is in flight.
     async fn post_reads(&mut self) -> Result<(), TransferError> {
         while self.reads.len() < CHUNKS_OPEN_MAX && self.remaining > 0 {
-            let bytes = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(CHUNK_BYTES);
+            let bytes = usize::try_from(self.remaining)
+                .unwrap_or(usize::MAX)
+                .min(CHUNK_BYTES);
             let allocator = self.connection.allocator();
             let (buffer, permit) = match allocator.try_lease(bytes) {
                 Some(connection) => connection,
                 None if !self.reads.is_empty() => return Ok(()),
                 None => {
                     let leased = allocator.lease(bytes).await;
-                    leased.map_err(|_| TransferError::Exhausted("no registered memory is available"))?
+                    leased.map_err(|_| {
+                        TransferError::Exhausted("no registered memory is available")
+                    })?
                 }
             };
             let from = self.remote.after(self.requested);
-            let from =
-                from.ok_or_else(|| TransferError::Failed("the range exceeds the address space".to_owned()))?;
+            let from = from.ok_or_else(|| {
+                TransferError::Failed("the range exceeds the address space".to_owned())
+            })?;
             let read = self.connection.pair().post_read(buffer, bytes, from).await;
             let read = read.map_err(|error| TransferError::Failed(error.to_string()))?;
             self.reads.push_back((read, bytes, permit));
@@ -86,12 +100,20 @@ impl Pull {
 
     async fn next(&mut self) -> Result<Option<ReceivedChunk>, TransferError> {
         self.post_reads().await?;
-        let Some((read, ..)) = self.reads.front_mut() else { return Ok(None) };
+        let Some((read, ..)) = self.reads.front_mut() else {
+            return Ok(None);
+        };
         // Leave the READ queued until it completes, since this future may be dropped meanwhile.
         let read = read.done().await;
-        let Some((_, bytes, permit)) = self.reads.pop_front() else { return Ok(None) };
+        let Some((_, bytes, permit)) = self.reads.pop_front() else {
+            return Ok(None);
+        };
         let buffer = read.map_err(|error| TransferError::Failed(error.to_string()))?;
-        Ok(Some(ReceivedChunk { buffer, permit, remaining: 0..bytes }))
+        Ok(Some(ReceivedChunk {
+            buffer,
+            permit,
+            remaining: 0..bytes,
+        }))
     }
 }
 
@@ -101,9 +123,22 @@ impl TokenSource {
     }
 
     /// Reads from a staging buffer that the client can no longer access.
-    pub(super) fn staged(buffer: Buffer, permit: Permit, size: u64, checks: ExpectedChecksums) -> Self {
+    pub(super) fn staged(
+        buffer: Buffer,
+        permit: Permit,
+        size: u64,
+        checks: ExpectedChecksums,
+    ) -> Self {
         let rest = 0..buffer.len();
-        Self::new(Transfer::Staged(Some(ReceivedChunk { buffer, permit, remaining: rest })), size, checks)
+        Self::new(
+            Transfer::Staged(Some(ReceivedChunk {
+                buffer,
+                permit,
+                remaining: rest,
+            })),
+            size,
+            checks,
+        )
     }
 
     fn new(transfer: Transfer, size: u64, checks: ExpectedChecksums) -> Self {
@@ -123,15 +158,20 @@ impl TokenSource {
         }
     }
 
-    /// After a failed write, waits for outstanding READs. The client revokes its memory when it receives the error, and a READ of revoked memory would break the connection and all its other transfers.
+    /// After a failed write, waits for outstanding READs. The client revokes its memory when it
+    /// receives the error, and a READ of revoked memory would break the connection and all its
+    /// other transfers.
     pub async fn drain(&mut self) {
-        let Transfer::Pull(pull) = &mut self.transfer else { return };
+        let Transfer::Pull(pull) = &mut self.transfer else {
+            return;
+        };
         while let Some((mut read, ..)) = pull.reads.pop_front() {
             let _ = read.done().await;
         }
     }
 
-    /// Converts a write error to a rejection, preferring the transfer failure that caused it, if any.
+    /// Converts a write error to a rejection, preferring the transfer failure that caused it, if
+    /// any.
     pub fn map_error(&mut self, error: WriteError) -> Rejection {
         match self.failure.take() {
             Some(failure) => failure.into(),
@@ -201,13 +241,20 @@ impl Source for TokenSource {
             return Err(SourceError::Md5Mismatch);
         }
         if let Some(check) = self.transient.take() {
-            check.finish(|_| Err(SourceError::Malformed("trailers are not supported over RDMA".into())))?;
+            check.finish(|_| {
+                Err(SourceError::Malformed(
+                    "trailers are not supported over RDMA".into(),
+                ))
+            })?;
         }
         match &self.checks.checksum {
             Some(declared) if !checksums.contains(declared) => {
                 Err(SourceError::ChecksumMismatch(name(declared.kind)))
             }
-            _ => Ok(Summary { etag: digested.etag, checksums }),
+            _ => Ok(Summary {
+                etag: digested.etag,
+                checksums,
+            }),
         }
     }
 }

@@ -17,13 +17,26 @@ pub(super) enum Route {
     /// Over an established connection.
     Connection(SessionId),
     /// Through a dynamically connected (DC) target, without a connection.
-    Target { number: u32, gid: Option<[u8; 16]>, lid: u16 },
+    Target {
+        number: u32,
+        gid: Option<[u8; 16]>,
+        lid: u16,
+    },
 }
 
 impl From<RcToken> for TokenMemory {
     fn from(token: RcToken) -> Self {
-        let RcToken { session, address, bytes, key } = token;
-        Self { bytes, remote: RemoteAddress { address, key }, route: Route::Connection(session) }
+        let RcToken {
+            session,
+            address,
+            bytes,
+            key,
+        } = token;
+        Self {
+            bytes,
+            remote: RemoteAddress { address, key },
+            route: Route::Connection(session),
+        }
     }
 }
 
@@ -36,7 +49,13 @@ impl TokenMemory {
     /// Converts a cuObject descriptor; `None` if it describes no valid buffer.
     pub fn from_dc_descriptor(descriptor: &DcDescriptor) -> Option<Self> {
         let (address, bytes) = descriptor.buffer()?;
-        let DcDescriptor { key, lid, target: number, gid, .. } = *descriptor;
+        let DcDescriptor {
+            key,
+            lid,
+            target: number,
+            gid,
+            ..
+        } = *descriptor;
         Some(Self {
             bytes,
             remote: RemoteAddress { address, key },

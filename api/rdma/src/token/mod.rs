@@ -1,10 +1,19 @@
-//! S3 over RDMA controlled by HTTP headers: connects to the queue pairs of third-party clients, and transfers bodies over them. The HTTP side is in `crate::http`; the header formats are in `tenfour_types::rdma_token`.
+//! S3 over RDMA controlled by HTTP headers: connects to the queue pairs of third-party clients, and
+//! transfers bodies over them. The HTTP side is in `crate::http`; the header formats are in
+//! `tenfour_types::rdma_token`.
 //!
-//! There are three modes. A *connection* (`/.s3rdma-rc/connect`) carries many transfers; each names client memory, which the gateway reads or writes, and the client can access no gateway memory. A *target* (cuObject) works the same way without a connection: its descriptor has everything that a suitable device needs. A *transfer* (`/.hipobj-rc/…`) is negotiated individually; for a PUT, the client writes into a buffer that is exposed only to its queue pair, is exactly as long as the object, and is revoked before any data is used.
+//! There are three modes. A *connection* (`/.s3rdma-rc/connect`) carries many transfers; each names
+//! client memory, which the gateway reads or writes, and the client can access no gateway memory. A
+//! *target* (cuObject) works the same way without a connection: its descriptor has everything that
+//! a suitable device needs. A *transfer* (`/.hipobj-rc/…`) is negotiated individually; for a PUT,
+//! the client writes into a buffer that is exposed only to its queue pair, is exactly as long as
+//! the object, and is revoked before any data is used.
 //!
-//! The device is opened, and memory registered, when the first client connects. Both are separate from those of the cluster and of the native protocol.
+//! The device is opened, and memory registered, when the first client connects. Both are separate
+//! from those of the cluster and of the native protocol.
 //!
-//! Invariants: data is hashed and stored only from memory that the client cannot change. A transfer that cannot be served is rejected, never treated as an empty body.
+//! Invariants: data is hashed and stored only from memory that the client cannot change. A transfer
+//! that cannot be served is rejected, never treated as an empty body.
 
 mod incoming;
 mod memory;
@@ -31,7 +40,8 @@ use tenfour_ops::counters::TokenCounters;
 use tenfour_ops::rejection::{Rejection, slow_down};
 use tenfour_ops::transfer::Sink;
 use tenfour_rdma::{
-    Admits, DynamicTarget, ForeignConfig, ForeignDomain, ForeignError, PairAddress, Pool, Provider, Tunables,
+    Admits, DynamicTarget, ForeignConfig, ForeignDomain, ForeignError, PairAddress, Pool, Provider,
+    Tunables,
 };
 use tenfour_types::Scaled;
 use tenfour_types::native::Retry;
@@ -50,9 +60,11 @@ const DC_KEY: u64 = 0xffee_ddcc;
 /// Configuration of header-controlled RDMA transfers.
 #[derive(Debug, Clone)]
 pub struct TokenConfig {
-    /// Total registered memory for clients, in bytes. The default, 0, disables the feature, and all descriptors are declined.
+    /// Total registered memory for clients, in bytes. The default, 0, disables the feature, and all
+    /// descriptors are declined.
     pub memory_bytes: usize,
-    /// The address at which clients reach the RDMA device; by default, the first usable device and address.
+    /// The address at which clients reach the RDMA device; by default, the first usable device and
+    /// address.
     pub address: Option<IpAddr>,
     /// The access key of DC targets, which descriptors do not include; cuObject's by default.
     pub dc_key: u64,
@@ -102,7 +114,8 @@ pub enum TransferError {
     Exhausted(&'static str),
     /// The body exceeds the size limit of this kind of transfer.
     #[error(
-        "A transfer of this kind is limited to {max_bytes} bytes. Send the object in parts, or raise rdma_token_memory."
+        "A transfer of this kind is limited to {max_bytes} bytes. Send the object in parts, or \
+         raise rdma_token_memory."
     )]
     TooLarge { max_bytes: u64 },
     /// The transfer was never prepared, has already run, or was cancelled.
@@ -118,15 +131,19 @@ impl From<TransferError> for Rejection {
         let text = error.to_string();
         match error {
             TransferError::Invalid(_) => Rejection::new("InvalidRDMAToken", text).with_status(400),
-            TransferError::NotSupported(_) => {
-                Rejection::new("RDMANotSupported", text).with_status(501).header(REPLY, "501")
-            }
-            TransferError::Failed(_) => {
-                Rejection::new("RDMATransferFailed", text).with_status(500).with_retry(Retry::Later)
-            }
+            TransferError::NotSupported(_) => Rejection::new("RDMANotSupported", text)
+                .with_status(501)
+                .header(REPLY, "501"),
+            TransferError::Failed(_) => Rejection::new("RDMATransferFailed", text)
+                .with_status(500)
+                .with_retry(Retry::Later),
             TransferError::Exhausted(_) => slow_down(),
-            TransferError::TooLarge { .. } => Rejection::new("EntityTooLarge", text).with_status(413),
-            TransferError::NoSuchTransfer => Rejection::new("NoSuchRDMASession", text).with_status(404),
+            TransferError::TooLarge { .. } => {
+                Rejection::new("EntityTooLarge", text).with_status(413)
+            }
+            TransferError::NoSuchTransfer => {
+                Rejection::new("NoSuchRDMASession", text).with_status(404)
+            }
             TransferError::WrongCookie => Rejection::new("AccessDenied", text),
         }
     }
@@ -172,7 +189,12 @@ impl TokenService {
     /// Creates the service without opening the device.
     pub fn new(config: TokenConfig) -> Self {
         let sessions = Sessions::new(config.sessions_max, config.idle_timeout.scaled());
-        Self { config, device: tokio::sync::Mutex::new(Device::Closed), sessions, pool: Mutex::default() }
+        Self {
+            config,
+            device: tokio::sync::Mutex::new(Device::Closed),
+            sessions,
+            pool: Mutex::default(),
+        }
     }
 
     pub fn counters(&self) -> &TokenCounters {
@@ -186,17 +208,23 @@ impl TokenService {
 
     /// Returns the bytes of registered memory that clients hold.
     pub fn used_bytes(&self) -> usize {
-        self.pool.lock().as_ref().map_or(0, |pool| pool.capacity_bytes() - pool.free_bytes())
+        self.pool
+            .lock()
+            .as_ref()
+            .map_or(0, |pool| pool.capacity_bytes() - pool.free_bytes())
     }
 
     /// Returns the reason if this gateway can serve no descriptors at all.
     pub fn unavailable_reason(&self) -> Option<String> {
         if self.config.memory_bytes == 0 {
-            let text = "RDMA transfers are disabled on this gateway (see rdma_listen and rdma_token_memory): send the body over HTTP.";
+            let text = "RDMA transfers are disabled on this gateway (see rdma_listen and \
+                 rdma_token_memory): send the body over HTTP.";
             return Some(text.to_owned());
         }
         let reason = Provider::Verbs.available().err()?;
-        Some(format!("This gateway cannot transfer bodies over RDMA, {reason}: send the body over HTTP."))
+        Some(format!(
+            "This gateway cannot transfer bodies over RDMA, {reason}: send the body over HTTP."
+        ))
     }
 
     /// Returns the device, opening it if necessary.
@@ -240,9 +268,13 @@ impl TokenService {
                 Ok(open)
             }
             Err(error) => {
-                tracing::warn!(error, "failed to open an RDMA device for header-controlled transfers");
+                tracing::warn!(
+                    error,
+                    "failed to open an RDMA device for header-controlled transfers"
+                );
                 let reason = format!(
-                    "This gateway cannot transfer bodies over RDMA: {error}. Send the body over HTTP."
+                    "This gateway cannot transfer bodies over RDMA: {error}. Send the body over \
+                     HTTP."
                 );
                 *device = Device::Failed(Instant::now(), reason.clone());
                 Err(TransferError::NotSupported(reason))
@@ -251,15 +283,35 @@ impl TokenService {
     }
 
     /// Connects to a client's queue pair, for any number of this user's transfers.
-    pub async fn connect(&self, owner: &str, request: &Connect) -> Result<Connected, TransferError> {
+    pub async fn connect(
+        &self,
+        owner: &str,
+        request: &Connect,
+    ) -> Result<Connected, TransferError> {
         let open = self.open_device().await?;
         let (user_connection, permit) = (open.join(owner)?, self.sessions.acquire_permit()?);
-        let pair = open.domain.queue_pair(Admits::None, Some(&request.queue_pair.gid))?;
-        pair.connect(peer(&request.queue_pair, request.queue_pair.number, request.psn)?).await?;
+        let pair = open
+            .domain
+            .queue_pair(Admits::None, Some(&request.queue_pair.gid))?;
+        pair.connect(peer(
+            &request.queue_pair,
+            request.queue_pair.number,
+            request.psn,
+        )?)
+        .await?;
         let (local, allocator) = (pair.local(), open.allocator(&user_connection));
-        let session =
-            self.sessions.add_connection(Connection::new(owner, pair, allocator, user_connection, permit));
-        Ok(Connected { session, queue_pair: pair_token(&local), psn: Psn::new(local.psn) })
+        let session = self.sessions.add_connection(Connection::new(
+            owner,
+            pair,
+            allocator,
+            user_connection,
+            permit,
+        ));
+        Ok(Connected {
+            session,
+            queue_pair: pair_token(&local),
+            psn: Psn::new(local.psn),
+        })
     }
 
     /// Closes a connection, if it exists and belongs to this user.
@@ -274,13 +326,17 @@ impl TokenService {
     ) -> Result<ConnectionGuard, TransferError> {
         let (number, gid, lid) = match memory.route {
             Route::Connection(session) => {
-                return self.sessions.borrow_connection(owner, session).ok_or_else(|| match self.unavailable_reason() {
-                    Some(reason) => TransferError::NotSupported(reason),
-                    None => TransferError::Invalid(
-                        "The descriptor's connection does not exist, has ended, or belongs to another user: connect with POST /.s3rdma-rc/connect."
-                            .to_owned(),
-                    ),
-                });
+                return self
+                    .sessions
+                    .borrow_connection(owner, session)
+                    .ok_or_else(|| match self.unavailable_reason() {
+                        Some(reason) => TransferError::NotSupported(reason),
+                        None => TransferError::Invalid(
+                            "The descriptor's connection does not exist, has ended, or belongs to \
+                         another user: connect with POST /.s3rdma-rc/connect."
+                                .to_owned(),
+                        ),
+                    });
             }
             Route::Target { number, gid, lid } => (number, gid, lid),
         };
@@ -290,30 +346,48 @@ impl TokenService {
         }
         let open = self.open_device().await?;
         let (user_connection, permit) = (open.join(owner)?, self.sessions.acquire_permit()?);
-        let target = DynamicTarget { number, key: self.config.dc_key, gid, lid };
+        let target = DynamicTarget {
+            number,
+            key: self.config.dc_key,
+            gid,
+            lid,
+        };
         let pair = open.domain.reach(&target).await.map_err(|error| match error {
             // The client may be on a network that this device cannot reach.
             ForeignError::NotSupported(_) | ForeignError::Peer(_) => TransferError::NotSupported(format!(
-                "This gateway's RDMA device cannot reach the descriptor's DC target: {error}. Connect with POST /.s3rdma-rc/connect, or send the body over HTTP."
+                "This gateway's RDMA device cannot reach the descriptor's DC target: {error}. \
+                 Connect with POST /.s3rdma-rc/connect, or send the body over HTTP."
             )),
             other => other.into(),
         })?;
         let allocator = open.allocator(&user_connection);
-        Ok(ConnectionGuard::single_use(Connection::new(owner, pair, allocator, user_connection, permit)))
+        Ok(ConnectionGuard::single_use(Connection::new(
+            owner,
+            pair,
+            allocator,
+            user_connection,
+            permit,
+        )))
     }
 
-    /// Returns a source that reads a body from the client's memory. Nothing is read until it is first polled.
+    /// Returns a source that reads a body from the client's memory. Nothing is read until it is
+    /// first polled.
     pub async fn pull(
         &self,
         owner: &str,
         memory: &TokenMemory,
         checks: ExpectedChecksums,
     ) -> Result<TokenSource, TransferError> {
-        let pull = Pull::new(self.connection_for(owner, memory).await?, memory.remote, memory.bytes);
+        let pull = Pull::new(
+            self.connection_for(owner, memory).await?,
+            memory.remote,
+            memory.bytes,
+        );
         Ok(TokenSource::pull(pull, memory.bytes, checks))
     }
 
-    /// Writes `bytes` of an object into the client's memory. If that is not supported, nothing is consumed from `sink`.
+    /// Writes `bytes` of an object into the client's memory. If that is not supported, nothing is
+    /// consumed from `sink`.
     pub async fn deliver(
         &self,
         owner: &str,
@@ -323,21 +397,35 @@ impl TokenService {
     ) -> Result<(), DeliverError> {
         let connection = self.connection_for(owner, memory).await?;
         if bytes > memory.bytes {
-            let text =
-                format!("The range has {bytes} bytes, but the descriptor's buffer has {}.", memory.bytes);
+            let text = format!(
+                "The range has {bytes} bytes, but the descriptor's buffer has {}.",
+                memory.bytes
+            );
             return Err(TransferError::Invalid(text).into());
         }
-        outgoing::deliver(sink, bytes, (connection.pair(), memory.remote), connection.allocator(), None).await
+        outgoing::deliver(
+            sink,
+            bytes,
+            (connection.pair(), memory.remote),
+            connection.allocator(),
+            None,
+        )
+        .await
     }
 }
 
 impl OpenDevice {
     fn join(&self, owner: &str) -> Result<UserConnection, TransferError> {
-        self.users.join(owner).ok_or(TransferError::Exhausted("too many connections for this user"))
+        self.users.join(owner).ok_or(TransferError::Exhausted(
+            "too many connections for this user",
+        ))
     }
 
     fn allocator(&self, user_connection: &UserConnection) -> ClientAllocator {
-        ClientAllocator::new(self.domain.pool().clone(), Some(user_connection.memory.clone()))
+        ClientAllocator::new(
+            self.domain.pool().clone(),
+            Some(user_connection.memory.clone()),
+        )
     }
 }
 
@@ -348,7 +436,13 @@ fn peer(token: &QueuePairToken, number: u32, psn: Psn) -> Result<PairAddress, Tr
             "The descriptor's queue pair number must be a non-zero 24-bit value.".to_owned(),
         ));
     }
-    Ok(PairAddress { number, gid: token.gid, psn: psn.get(), port: token.port, lid: token.lid })
+    Ok(PairAddress {
+        number,
+        gid: token.gid,
+        psn: psn.get(),
+        port: token.port,
+        lid: token.lid,
+    })
 }
 
 /// Builds the token that describes the local queue pair to a client.

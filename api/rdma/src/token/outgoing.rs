@@ -1,8 +1,10 @@
-//! Writes a GET's data into a client's memory: copied once into registered memory, and written in order.
+//! Writes a GET's data into a client's memory: copied once into registered memory, and written in
+//! order.
 //!
 //! Success is reported only after the device has completed the last WRITE.
 //!
-//! Invariant: once the transfer has ended, however it ended, no more WRITEs arrive, so the client may reuse its memory.
+//! Invariant: once the transfer has ended, however it ended, no more WRITEs arrive, so the client
+//! may reuse its memory.
 
 use super::super::memory::{ClientAllocator, Permit};
 use super::TransferError;
@@ -33,7 +35,8 @@ impl From<DeliverError> for Rejection {
     }
 }
 
-/// Writes the output of `sink`, which must be exactly `bytes` long. The last WRITE carries `immediate`, if given.
+/// Writes the output of `sink`, which must be exactly `bytes` long. The last WRITE carries
+/// `immediate`, if given.
 pub(super) async fn deliver(
     sink: &mut dyn Sink,
     bytes: u64,
@@ -44,8 +47,16 @@ pub(super) async fn deliver(
     if bytes == 0 {
         return Ok(());
     }
-    let mut writer =
-        Writer { pair, to, allocator, bytes, copied: 0, chunk: None, posted: VecDeque::new(), immediate };
+    let mut writer = Writer {
+        pair,
+        to,
+        allocator,
+        bytes,
+        copied: 0,
+        chunk: None,
+        posted: VecDeque::new(),
+        immediate,
+    };
     let written = writer.write(sink).await;
     if written.is_err() {
         while !matches!(writer.wait_oldest().await, Ok(false)) {}
@@ -113,37 +124,58 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Leases the next chunk. Waits for other clients' memory only if none of this transfer's own WRITEs is in flight.
+    /// Leases the next chunk. Waits for other clients' memory only if none of this transfer's own
+    /// WRITEs is in flight.
     async fn next_chunk(&mut self) -> Result<Chunk, TransferError> {
-        let bytes = usize::try_from(self.bytes - self.copied).unwrap_or(usize::MAX).min(CHUNK_BYTES);
+        let bytes = usize::try_from(self.bytes - self.copied)
+            .unwrap_or(usize::MAX)
+            .min(CHUNK_BYTES);
         let offset = self.copied;
         loop {
             if self.posted.len() < CHUNKS_OPEN_MAX
                 && let Some((buffer, permit)) = self.allocator.try_lease(bytes)
             {
-                return Ok(Chunk { buffer, permit, filled: 0, offset });
+                return Ok(Chunk {
+                    buffer,
+                    permit,
+                    filled: 0,
+                    offset,
+                });
             }
             if !self.wait_oldest().await? {
                 let leased = self.allocator.lease(bytes).await;
-                let (buffer, permit) =
-                    leased.map_err(|_| TransferError::Exhausted("no registered memory is available"))?;
-                return Ok(Chunk { buffer, permit, filled: 0, offset });
+                let (buffer, permit) = leased
+                    .map_err(|_| TransferError::Exhausted("no registered memory is available"))?;
+                return Ok(Chunk {
+                    buffer,
+                    permit,
+                    filled: 0,
+                    offset,
+                });
             }
         }
     }
 
     async fn post(&mut self, chunk: Chunk) -> Result<(), TransferError> {
-        let to =
-            self.to.after(chunk.offset).ok_or_else(|| transfer_failed(OperationError::LocalProtection))?;
+        let to = self
+            .to
+            .after(chunk.offset)
+            .ok_or_else(|| transfer_failed(OperationError::LocalProtection))?;
         let immediate = self.immediate.filter(|_| self.copied == self.bytes);
-        let posted = self.pair.post_write(chunk.buffer.freeze(), to, immediate).await;
-        self.posted.push_back((posted.map_err(transfer_failed)?, chunk.permit));
+        let posted = self
+            .pair
+            .post_write(chunk.buffer.freeze(), to, immediate)
+            .await;
+        self.posted
+            .push_back((posted.map_err(transfer_failed)?, chunk.permit));
         Ok(())
     }
 
     /// Waits for the oldest WRITE; returns false if there is none.
     async fn wait_oldest(&mut self) -> Result<bool, TransferError> {
-        let Some((posted, _)) = self.posted.front_mut() else { return Ok(false) };
+        let Some((posted, _)) = self.posted.front_mut() else {
+            return Ok(false);
+        };
         let result = posted.done().await;
         self.posted.pop_front();
         result.map(|()| true).map_err(transfer_failed)
@@ -151,7 +183,8 @@ impl Writer<'_> {
 }
 
 impl Drop for Writer<'_> {
-    /// If the request was cancelled, closes the queue pair to stop the outstanding WRITEs. A WRITE that was cancelled while being posted has already closed it.
+    /// If the request was cancelled, closes the queue pair to stop the outstanding WRITEs. A WRITE
+    /// that was cancelled while being posted has already closed it.
     fn drop(&mut self) {
         if !self.posted.is_empty() {
             self.pair.close();

@@ -1,6 +1,7 @@
 //! The table of connections and prepared transfers, with their owners and expiry.
 //!
-//! Invariants: only its owner can look up a session, and a session ends with its queue pair. A session with a transfer in progress never expires as idle.
+//! Invariants: only its owner can look up a session, and a session ends with its queue pair. A
+//! session with a transfer in progress never expires as idle.
 
 use super::super::memory::ClientAllocator;
 use super::super::users::UserConnection;
@@ -56,7 +57,10 @@ impl Connection {
         user_connection: UserConnection,
         permit: OwnedSemaphorePermit,
     ) -> Self {
-        let usage = Mutex::new(Usage { active: 0, last_used: Instant::now() });
+        let usage = Mutex::new(Usage {
+            active: 0,
+            last_used: Instant::now(),
+        });
         Self {
             owner: owner.to_owned(),
             pair,
@@ -79,7 +83,10 @@ impl ConnectionGuard {
     /// A connection that ends with the request.
     pub(super) fn single_use(connection: Connection) -> Self {
         connection.usage.lock().active += 1;
-        Self { connection: Arc::new(connection), registration: None }
+        Self {
+            connection: Arc::new(connection),
+            registration: None,
+        }
     }
 
     pub(super) fn pair(&self) -> &ForeignPair {
@@ -111,7 +118,12 @@ impl Drop for ConnectionGuard {
 impl Sessions {
     pub(super) fn new(limit: usize, idle_timeout: Duration) -> Arc<Self> {
         let permits = Arc::new(Semaphore::new(limit));
-        Arc::new_cyclic(|this| Self { table: Mutex::default(), permits, idle_timeout, this: this.clone() })
+        Arc::new_cyclic(|this| Self {
+            table: Mutex::default(),
+            permits,
+            idle_timeout,
+            this: this.clone(),
+        })
     }
 
     /// Reserves capacity for one session.
@@ -144,16 +156,30 @@ impl Sessions {
     /// Borrows a connection, if it belongs to this user.
     pub(super) fn borrow_connection(&self, owner: &str, id: SessionId) -> Option<ConnectionGuard> {
         let table = self.table.lock();
-        let connection = table.connections.get(&id).filter(|connection| connection.owner == owner)?.clone();
+        let connection = table
+            .connections
+            .get(&id)
+            .filter(|connection| connection.owner == owner)?
+            .clone();
         connection.usage.lock().active += 1;
-        Some(ConnectionGuard { connection, registration: Some((id, self.this.clone())) })
+        Some(ConnectionGuard {
+            connection,
+            registration: Some((id, self.this.clone())),
+        })
     }
 
     pub(super) fn disconnect(&self, owner: &str, id: SessionId) {
         let ended = {
             let mut table = self.table.lock();
-            let is_owner = table.connections.get(&id).is_some_and(|connection| connection.owner == owner);
-            if is_owner { table.connections.remove(&id) } else { None }
+            let is_owner = table
+                .connections
+                .get(&id)
+                .is_some_and(|connection| connection.owner == owner);
+            if is_owner {
+                table.connections.remove(&id)
+            } else {
+                None
+            }
         };
         if let Some(ended) = ended {
             // This fails any request that is still using the connection.
@@ -164,8 +190,15 @@ impl Sessions {
     /// Removes and returns a transfer of this user. The caller runs it or drops it.
     pub(super) fn take_transfer(&self, owner: &str, id: SessionId) -> Option<PendingTransfer> {
         let mut table = self.table.lock();
-        let is_owner = table.transfers.get(&id).is_some_and(|transfer| transfer.owner() == owner);
-        if is_owner { table.transfers.remove(&id) } else { None }
+        let is_owner = table
+            .transfers
+            .get(&id)
+            .is_some_and(|transfer| transfer.owner() == owner);
+        if is_owner {
+            table.transfers.remove(&id)
+        } else {
+            None
+        }
     }
 
     fn ensure_sweeper(&self, table: &mut Table) {
@@ -186,7 +219,11 @@ impl Sessions {
                     && (connection.pair.is_broken()
                         || now.duration_since(usage.last_used) >= self.idle_timeout)
             }));
-            transfers.extend(table.transfers.extract_if(|_, transfer| transfer.is_expired(now)));
+            transfers.extend(
+                table
+                    .transfers
+                    .extract_if(|_, transfer| transfer.is_expired(now)),
+            );
             let has_sessions = !table.connections.is_empty() || !table.transfers.is_empty();
             table.has_sweeper = has_sessions;
             has_sessions

@@ -1,6 +1,9 @@
-//! Individually negotiated transfers (`hipobj-rc-v2`): each is prepared, then run once or cancelled.
+//! Individually negotiated transfers (`hipobj-rc-v2`): each is prepared, then run once or
+//! cancelled.
 //!
-//! A PUT's buffer is exposed to the client's queue pair when the transfer is prepared, and revoked when the immediate data of the client's WRITE signals completion. A WRITE of exactly the object's length, into a buffer of exactly that length, has covered every byte.
+//! A PUT's buffer is exposed to the client's queue pair when the transfer is prepared, and revoked
+//! when the immediate data of the client's WRITE signals completion. A WRITE of exactly the
+//! object's length, into a buffer of exactly that length, has covered every byte.
 //!
 //! Invariant: a transfer runs only once, and only for the user who prepared it.
 
@@ -16,7 +19,8 @@ use tenfour_types::rdma_token::control::{Connected, Op, Prepare, Ready};
 use tenfour_types::rdma_token::{Psn, QueuePairToken, SessionId};
 use tokio::time::{sleep, timeout};
 
-/// A queue pair is kept this long after its transfer, so that it can acknowledge the client's WRITE again if the first acknowledgement was lost.
+/// A queue pair is kept this long after its transfer, so that it can acknowledge the client's WRITE
+/// again if the first acknowledgement was lost.
 const LINGER: Duration = Duration::from_secs(2);
 
 impl TokenService {
@@ -27,21 +31,33 @@ impl TokenService {
         if prepare.op == Op::Put && prepare.bytes > max_bytes {
             return Err(TransferError::TooLarge { max_bytes });
         }
-        let (user_connection, session_permit) = (open.join(owner)?, self.sessions.acquire_permit()?);
+        let (user_connection, session_permit) =
+            (open.join(owner)?, self.sessions.acquire_permit()?);
         let allocator = open.allocator(&user_connection);
-        let admits = if prepare.op == Op::Put { Admits::WriteOnly } else { Admits::None };
-        let pair = open.domain.queue_pair(admits, Some(&prepare.queue_pair.gid))?;
+        let admits = if prepare.op == Op::Put {
+            Admits::WriteOnly
+        } else {
+            Admits::None
+        };
+        let pair = open
+            .domain
+            .queue_pair(admits, Some(&prepare.queue_pair.gid))?;
         let (local, mut staging) = (pair.local(), None);
         let mut token = pair_token(&local);
         if prepare.op == Op::Put {
             let bytes = usize::try_from(prepare.bytes).unwrap_or(usize::MAX);
             let leased = allocator.lease(bytes).await;
-            let (buffer, permit) =
-                leased.map_err(|_| TransferError::Exhausted("no registered memory is available"))?;
+            let (buffer, permit) = leased
+                .map_err(|_| TransferError::Exhausted("no registered memory is available"))?;
             pair.post_receive().map_err(transfer_failed)?;
             let exposed = pair.expose_to_write(buffer)?;
             let RemoteAddress { address, key } = exposed.place();
-            token = QueuePairToken { key, address, bytes: prepare.bytes, ..token };
+            token = QueuePairToken {
+                key,
+                address,
+                bytes: prepare.bytes,
+                ..token
+            };
             staging = Some((exposed, permit));
         }
         let negotiated = NegotiatedTransfer {
@@ -51,7 +67,10 @@ impl TokenService {
             allocator,
             from: RemoteAddress { address: 0, key: 0 },
             write_timeout: self.config.write_timeout.scaled(),
-            permits: SessionPermits { _user_connection: user_connection, _permit: session_permit },
+            permits: SessionPermits {
+                _user_connection: user_connection,
+                _permit: session_permit,
+            },
         };
         let until = Instant::now() + self.config.ready_timeout.scaled();
         let session = self.sessions.add_transfer(PendingTransfer {
@@ -59,21 +78,38 @@ impl TokenService {
             negotiated,
             expires_at: until,
         });
-        Ok(Connected { session, queue_pair: token, psn: Psn::new(local.psn) })
+        Ok(Connected {
+            session,
+            queue_pair: token,
+            psn: Psn::new(local.psn),
+        })
     }
 
-    /// Connects the local queue pair once the client's is ready. Removes the transfer from the table, whatever the result.
-    pub async fn ready(&self, owner: &str, ready: &Ready) -> Result<NegotiatedTransfer, TransferError> {
-        let transfer =
-            self.sessions.take_transfer(owner, ready.session).ok_or(TransferError::NoSuchTransfer)?;
+    /// Connects the local queue pair once the client's is ready. Removes the transfer from the
+    /// table, whatever the result.
+    pub async fn ready(
+        &self,
+        owner: &str,
+        ready: &Ready,
+    ) -> Result<NegotiatedTransfer, TransferError> {
+        let transfer = self
+            .sessions
+            .take_transfer(owner, ready.session)
+            .ok_or(TransferError::NoSuchTransfer)?;
         let mut negotiated = transfer.negotiated;
         if negotiated.prepare.cookie != ready.cookie {
             return Err(TransferError::WrongCookie);
         }
         let prepare = &negotiated.prepare;
         let number = ready.queue_pair.unwrap_or(prepare.queue_pair.number);
-        negotiated.pair.connect(peer(&prepare.queue_pair, number, prepare.psn)?).await?;
-        negotiated.from = RemoteAddress { address: ready.address, key: ready.key };
+        negotiated
+            .pair
+            .connect(peer(&prepare.queue_pair, number, prepare.psn)?)
+            .await?;
+        negotiated.from = RemoteAddress {
+            address: ready.address,
+            key: ready.key,
+        };
         Ok(negotiated)
     }
 
@@ -89,30 +125,49 @@ impl NegotiatedTransfer {
         &self.prepare
     }
 
-    /// Waits for the client's WRITE, then revokes its access, so that the data can no longer change.
-    pub async fn receive(&mut self, checks: ExpectedChecksums) -> Result<TokenSource, TransferError> {
+    /// Waits for the client's WRITE, then revokes its access, so that the data can no longer
+    /// change.
+    pub async fn receive(
+        &mut self,
+        checks: ExpectedChecksums,
+    ) -> Result<TokenSource, TransferError> {
         let arrived = timeout(self.write_timeout, self.pair.arrival()).await;
-        let arrived = arrived
-            .map_err(|_| TransferError::Failed("timed out waiting for the client's write".to_owned()))?;
+        let arrived = arrived.map_err(|_| {
+            TransferError::Failed("timed out waiting for the client's write".to_owned())
+        })?;
         let arrival = arrived.map_err(transfer_failed)?;
         if arrival.value != self.prepare.cookie || u64::from(arrival.bytes) != self.prepare.bytes {
             let text = format!(
-                "received {} bytes with the immediate data {:08x}, but expected {} bytes with the cookie",
+                "received {} bytes with the immediate data {:08x}, but expected {} bytes with the \
+                 cookie",
                 arrival.bytes, arrival.value, self.prepare.bytes
             );
             return Err(TransferError::Failed(text));
         }
         let (exposed, permit) = self.staging.take().ok_or(TransferError::NoSuchTransfer)?;
         let buffer = exposed.end();
-        let buffer = buffer
-            .ok_or_else(|| TransferError::Failed("the device did not release the memory".to_owned()))?;
-        Ok(TokenSource::staged(buffer, permit, self.prepare.bytes, checks))
+        let buffer = buffer.ok_or_else(|| {
+            TransferError::Failed("the device did not release the memory".to_owned())
+        })?;
+        Ok(TokenSource::staged(
+            buffer,
+            permit,
+            self.prepare.bytes,
+            checks,
+        ))
     }
 
     /// Writes `bytes` of an object into the client's memory. The last WRITE carries the cookie.
     pub async fn deliver(&self, sink: &mut dyn Sink, bytes: u64) -> Result<(), DeliverError> {
         let cookie = Some(self.prepare.cookie);
-        outgoing::deliver(sink, bytes, (&self.pair, self.from), &self.allocator, cookie).await
+        outgoing::deliver(
+            sink,
+            bytes,
+            (&self.pair, self.from),
+            &self.allocator,
+            cookie,
+        )
+        .await
     }
 
     /// Ends a successful transfer.

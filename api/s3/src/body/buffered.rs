@@ -1,8 +1,12 @@
-//! Buffers request bodies other than object data (XML, JSON). Size limits, pacing and declared digests are checked before the S3 library reads them.
+//! Buffers request bodies other than object data (XML, JSON). Size limits, pacing and declared
+//! digests are checked before the S3 library reads them.
 //!
-//! The library holds such a body in memory, so it gets a single frame: otherwise each chunk, however short, would pin its receive buffer.
+//! The library holds such a body in memory, so it gets a single frame: otherwise each chunk,
+//! however short, would pin its receive buffer.
 //!
-//! The library reports every body failure as an internal error, so the real error is stored in a shared `BodyState`, from which the response is built. That state also holds the body's memory reservation until the response has been produced.
+//! The library reports every body failure as an internal error, so the real error is stored in a
+//! shared `BodyState`, from which the response is built. That state also holds the body's memory
+//! reservation until the response has been produced.
 
 use super::expected::{ExpectedDigests, trailer_checksum, trailing_transient};
 use super::memory::MemoryBudget;
@@ -27,7 +31,8 @@ use tokio::time::{Instant, timeout_at};
 
 /// Maximum time from the first to the last byte of a body, regardless of its transfer rate.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Bytes of a body that are received before it reserves shared memory. Each connection may hold this much outside the budget.
+/// Bytes of a body that are received before it reserves shared memory. Each connection may hold
+/// this much outside the budget.
 const UNBUDGETED_BYTES: usize = 64 << 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -79,10 +84,13 @@ pub struct Limits {
 }
 
 pub fn is_aws_chunked(headers: &HeaderMap) -> bool {
-    headers.get("x-amz-content-sha256").is_some_and(|value| value.as_bytes().starts_with(b"STREAMING-"))
+    headers
+        .get("x-amz-content-sha256")
+        .is_some_and(|value| value.as_bytes().starts_with(b"STREAMING-"))
 }
 
-/// Wraps a body for the library. It is received in full when first polled. With `is_aws_chunked`, digests are not verified here, since they do not cover the framing.
+/// Wraps a body for the library. It is received in full when first polled. With `is_aws_chunked`,
+/// digests are not verified here, since they do not cover the framing.
 pub fn verified_body<B>(
     body: B,
     limits: Limits,
@@ -108,7 +116,10 @@ where
         }
         bytes.map(Frame::data)
     };
-    (s3s::Body::http_body_unsync(StreamBody::new(futures::stream::once(received))), state)
+    (
+        s3s::Body::http_body_unsync(StreamBody::new(futures::stream::once(received))),
+        state,
+    )
 }
 
 async fn receive<B>(
@@ -120,32 +131,48 @@ async fn receive<B>(
 where
     B: Body<Data = Bytes> + Unpin,
 {
-    let max_bytes = body.size_hint().exact().unwrap_or(limits.max_bytes).min(limits.max_bytes);
+    let max_bytes = body
+        .size_hint()
+        .exact()
+        .unwrap_or(limits.max_bytes)
+        .min(limits.max_bytes);
     let deadline = Instant::now() + BODY_TIMEOUT.scaled();
     let mut pace = SlowClientGuard::default();
     let mut tags = 0;
     let mut bytes = Vec::new();
     loop {
         let frame = std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context));
-        let frame = timeout_at(deadline, pace.wait(progress.next(frame))).await.ok().flatten().flatten();
+        let frame = timeout_at(deadline, pace.wait(progress.next(frame)))
+            .await
+            .ok()
+            .flatten()
+            .flatten();
         let frame = match frame.ok_or(SourceError::TimedOut)? {
             None => break,
             Some(Err(_)) => return Err(SourceError::Truncated.into()),
             Some(Ok(frame)) => frame,
         };
-        let Ok(data) = frame.into_data() else { continue };
+        let Ok(data) = frame.into_data() else {
+            continue;
+        };
         pace.received(data.len());
         if (bytes.len() + data.len()) as u64 > limits.max_bytes {
             return Err(SourceError::Malformed("the request body is too long".into()).into());
         }
         tags += data.iter().filter(|&&byte| byte == b'<').count();
         if tags > limits.tags_max {
-            return Err(SourceError::Malformed("the request body has too many elements".into()).into());
+            return Err(
+                SourceError::Malformed("the request body has too many elements".into()).into(),
+            );
         }
         if state.memory.get().is_none() && bytes.len() + data.len() > UNBUDGETED_BYTES {
             state.reserve(&limits.budget, max_bytes).await?;
             pace = pace.with_shortage(limits.budget.shortage().clone());
-            bytes.reserve_exact(usize::try_from(max_bytes).unwrap_or(0).saturating_sub(bytes.len()));
+            bytes.reserve_exact(
+                usize::try_from(max_bytes)
+                    .unwrap_or(0)
+                    .saturating_sub(bytes.len()),
+            );
         }
         bytes.extend_from_slice(&data);
     }
@@ -169,7 +196,10 @@ pub fn verify(
             return Err(SourceError::Md5Mismatch);
         }
     }
-    let trailing = expected.trailer.map(|kind| trailer_checksum(kind, trailers)).transpose()?;
+    let trailing = expected
+        .trailer
+        .map(|kind| trailer_checksum(kind, trailers))
+        .transpose()?;
     if let Some(declared) = expected.checksum.as_ref().or(trailing.as_ref()) {
         let mut hasher = Hasher::new(declared.kind);
         hasher.update(bytes);
@@ -177,7 +207,9 @@ pub fn verify(
             return Err(SourceError::ChecksumMismatch(name(declared.kind)));
         }
     }
-    let Some(declared) = expected.transient.clone() else { return Ok(()) };
+    let Some(declared) = expected.transient.clone() else {
+        return Ok(());
+    };
     let mut check = TransientCheck::new(declared);
     check.update(bytes);
     check.finish(|kind| trailing_transient(kind, trailers))
@@ -195,10 +227,16 @@ mod tests {
         max_bytes: u64,
         headers: &[(&'static str, &'static str)],
     ) -> Result<Bytes, BodyError> {
-        let map: HeaderMap =
-            headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
+        let map: HeaderMap = headers
+            .iter()
+            .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
+            .collect();
         let full = Full::new(Bytes::from_static(text.as_bytes()));
-        let limits = Limits { max_bytes, tags_max: 0, budget: MemoryBudget::new(1 << 20) };
+        let limits = Limits {
+            max_bytes,
+            tags_max: 0,
+            budget: MemoryBudget::new(1 << 20),
+        };
         let (body, state) = verified_body(
             full,
             limits,
@@ -216,8 +254,18 @@ mod tests {
         let budget = MemoryBudget::new(2 << 10);
         let open = || {
             let full = Full::new(Bytes::from_static(b"hello"));
-            let limits = Limits { max_bytes: 2 << 10, tags_max: 0, budget: budget.clone() };
-            verified_body(full, limits, ExpectedDigests::default(), false, BodyProgress::default())
+            let limits = Limits {
+                max_bytes: 2 << 10,
+                tags_max: 0,
+                budget: budget.clone(),
+            };
+            verified_body(
+                full,
+                limits,
+                ExpectedDigests::default(),
+                false,
+                BodyProgress::default(),
+            )
         };
         let (body, state) = open();
         let (other, other_state) = open();
@@ -232,12 +280,23 @@ mod tests {
     async fn stalled_body_yields_memory_to_waiters() {
         let max_bytes = 2 * UNBUDGETED_BYTES as u64;
         let budget = MemoryBudget::new(max_bytes).with_timeout(Duration::from_secs(60));
-        let limits = Limits { max_bytes, tags_max: 0, budget: budget.clone() };
+        let limits = Limits {
+            max_bytes,
+            tags_max: 0,
+            budget: budget.clone(),
+        };
         let open = |body| {
-            verified_body(body, limits.clone(), ExpectedDigests::default(), false, BodyProgress::default())
+            verified_body(
+                body,
+                limits.clone(),
+                ExpectedDigests::default(),
+                false,
+                BodyProgress::default(),
+            )
         };
         let stalled_after = |bytes| {
-            let started = futures::stream::iter([Ok::<_, Infallible>(Frame::data(vec![b'a'; bytes].into()))]);
+            let started =
+                futures::stream::iter([Ok::<_, Infallible>(Frame::data(vec![b'a'; bytes].into()))]);
             let sent = futures::StreamExt::chain(started, futures::stream::pending());
             open(s3s::Body::http_body_unsync(StreamBody::new(sent)))
         };
@@ -259,29 +318,62 @@ mod tests {
     #[tokio::test]
     async fn body_is_returned_as_one_frame() {
         const BYTES: usize = 100_000;
-        let frames = std::iter::repeat_with(|| Ok::<_, Infallible>(Frame::data(Bytes::from_static(b"a"))));
+        let frames =
+            std::iter::repeat_with(|| Ok::<_, Infallible>(Frame::data(Bytes::from_static(b"a"))));
         let sent = StreamBody::new(futures::stream::iter(frames.take(BYTES)));
-        let limits = Limits { max_bytes: 1 << 20, tags_max: 0, budget: MemoryBudget::new(1 << 20) };
-        let (mut body, _state) =
-            verified_body(sent, limits, ExpectedDigests::default(), false, BodyProgress::default());
-        assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap().len(), BYTES);
+        let limits = Limits {
+            max_bytes: 1 << 20,
+            tags_max: 0,
+            budget: MemoryBudget::new(1 << 20),
+        };
+        let (mut body, _state) = verified_body(
+            sent,
+            limits,
+            ExpectedDigests::default(),
+            false,
+            BodyProgress::default(),
+        );
+        assert_eq!(
+            body.frame()
+                .await
+                .unwrap()
+                .unwrap()
+                .into_data()
+                .unwrap()
+                .len(),
+            BYTES
+        );
         assert!(body.frame().await.is_none());
     }
 
     #[tokio::test]
     async fn digests_and_length_are_verified() {
         assert_eq!(
-            read("hello world", 11, &[("x-amz-checksum-crc32", "DUoRhQ==")]).await.unwrap(),
+            read("hello world", 11, &[("x-amz-checksum-crc32", "DUoRhQ==")])
+                .await
+                .unwrap(),
             "hello world"
         );
         let wrong = read("hello", 11, &[("x-amz-checksum-crc32", "DUoRhQ==")]).await;
         assert_eq!(wrong, Err(SourceError::ChecksumMismatch("crc32").into()));
         let md5 = "x-amz-checksum-md5";
-        assert!(read("hello world", 11, &[(md5, "XrY7u+Ae7tCTyyK7j1rNww==")]).await.is_ok());
+        assert!(
+            read("hello world", 11, &[(md5, "XrY7u+Ae7tCTyyK7j1rNww==")])
+                .await
+                .is_ok()
+        );
         let wrong = read("hello", 11, &[(md5, "XrY7u+Ae7tCTyyK7j1rNww==")]).await;
         assert_eq!(wrong, Err(SourceError::ChecksumMismatch("md5").into()));
-        let late = read("hello world", 11, &[("x-amz-trailer", "x-amz-checksum-crc32")]).await;
-        assert!(matches!(late, Err(BodyError::Source(SourceError::Malformed(_)))), "{late:?}");
+        let late = read(
+            "hello world",
+            11,
+            &[("x-amz-trailer", "x-amz-checksum-crc32")],
+        )
+        .await;
+        assert!(
+            matches!(late, Err(BodyError::Source(SourceError::Malformed(_)))),
+            "{late:?}"
+        );
         let wrong = read("hello", 11, &[("content-md5", "AAAAAAAAAAAAAAAAAAAAAA==")]).await;
         assert_eq!(wrong, Err(SourceError::Md5Mismatch.into()));
         assert!(matches!(

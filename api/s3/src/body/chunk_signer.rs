@@ -1,6 +1,7 @@
 //! Verifies the chained signatures of signed chunks and their trailers.
 //!
-//! Framing is handled elsewhere. A chunk's data is hashed as it streams, and its signature is checked at the end of the chunk.
+//! Framing is handled elsewhere. A chunk's data is hashed as it streams, and its signature is
+//! checked at the end of the chunk.
 
 use aws_lc_rs::digest::{Context, SHA256};
 use tenfour_types::sigv4::{SigningKey, chunk_string_to_sign, trailer_string_to_sign};
@@ -20,7 +21,8 @@ pub struct Seed {
     pub signature: String,
 }
 
-/// Verifies chunk signatures, each of which covers the previous one: `AWS4-HMAC-SHA256-PAYLOAD` in <https://docs.aws.amazon.com/AmazonS3/latest/API/sigv4-streaming.html>.
+/// Verifies chunk signatures, each of which covers the previous one: `AWS4-HMAC-SHA256-PAYLOAD` in
+/// <https://docs.aws.amazon.com/AmazonS3/latest/API/sigv4-streaming.html>.
 pub struct ChunkSigner {
     key: SigningKey,
     amz_date: String,
@@ -31,7 +33,8 @@ pub struct ChunkSigner {
 }
 
 impl ChunkSigner {
-    /// `scope` is `date/region/service/aws4_request`; `seed` is the verified signature of the request's headers.
+    /// `scope` is `date/region/service/aws4_request`; `seed` is the verified signature of the
+    /// request's headers.
     pub fn new(secret_key: &str, amz_date: &str, scope: &str, seed: &str) -> Self {
         Self {
             key: SigningKey::for_scope(secret_key, scope),
@@ -56,7 +59,8 @@ impl ChunkSigner {
     /// Ends the chunk, and verifies its signature.
     pub fn end_chunk(&mut self) -> Result<(), WrongSignature> {
         let sha256 = std::mem::replace(&mut self.sha256, Context::new(&SHA256)).finish();
-        let text = chunk_string_to_sign(&self.amz_date, &self.scope, &self.previous, sha256.as_ref());
+        let text =
+            chunk_string_to_sign(&self.amz_date, &self.scope, &self.previous, sha256.as_ref());
         self.previous = self.verify(&text, &self.expected)?;
         Ok(())
     }
@@ -78,6 +82,9 @@ impl ChunkSigner {
 
     fn verify(&self, text: &str, signature: &str) -> Result<String, WrongSignature> {
         let provided = hex::decode(signature).map_err(|_| WrongSignature)?;
-        self.key.verify(text.as_bytes(), &provided).then(|| signature.to_owned()).ok_or(WrongSignature)
+        self.key
+            .verify(text.as_bytes(), &provided)
+            .then(|| signature.to_owned())
+            .ok_or(WrongSignature)
     }
 }

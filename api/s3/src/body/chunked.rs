@@ -1,6 +1,9 @@
 //! Decodes the `aws-chunked` framing of request bodies, signed or unsigned, with trailers.
 //!
-//! The decoder works on whatever frames the socket yields. It never copies data or waits for a whole chunk, so its memory use is independent of chunk size. A signed chunk's data is passed on before its signature is verified at the end of the chunk, so the caller must not make anything visible before [`Step::End`].
+//! The decoder works on whatever frames the socket yields. It never copies data or waits for a
+//! whole chunk, so its memory use is independent of chunk size. A signed chunk's data is passed on
+//! before its signature is verified at the end of the chunk, so the caller must not make anything
+//! visible before [`Step::End`].
 
 use super::chunk_signer::{ChunkSigner, WrongSignature};
 use bytes::{Buf as _, Bytes};
@@ -33,7 +36,8 @@ impl From<WrongSignature> for FramingError {
 pub enum Step {
     /// Supply another frame, or call `finish` if there is none.
     NeedInput,
-    /// This many bytes at the front of the frame are data. Take them, and pass them to [`Decoder::consume`].
+    /// This many bytes at the front of the frame are data. Take them, and pass them to
+    /// [`Decoder::consume`].
     Data(usize),
     /// The body is complete and valid.
     End,
@@ -60,9 +64,15 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Chunks are unsigned if `signer` is `None`. With `expects_trailers`, signed trailers must follow.
+    /// Chunks are unsigned if `signer` is `None`. With `expects_trailers`, signed trailers must
+    /// follow.
     pub fn new(signer: Option<ChunkSigner>, expects_trailers: bool) -> Self {
-        Self { state: State::Line(Vec::new()), signer, trailers: Vec::new(), expects_trailers }
+        Self {
+            state: State::Line(Vec::new()),
+            signer,
+            trailers: Vec::new(),
+            expects_trailers,
+        }
     }
 
     /// Strips framing from the front of `frame`, and returns the next step.
@@ -77,13 +87,23 @@ impl Decoder {
                     self.begin_chunk(&line)?;
                 }
                 State::Data(left) => {
-                    let ready = usize::try_from(*left).unwrap_or(usize::MAX).min(frame.len());
-                    return Ok(if ready == 0 { Step::NeedInput } else { Step::Data(ready) });
+                    let ready = usize::try_from(*left)
+                        .unwrap_or(usize::MAX)
+                        .min(frame.len());
+                    return Ok(if ready == 0 {
+                        Step::NeedInput
+                    } else {
+                        Step::Data(ready)
+                    });
                 }
                 State::AfterData(left) => {
-                    let Some(&byte) = frame.first() else { return Ok(Step::NeedInput) };
+                    let Some(&byte) = frame.first() else {
+                        return Ok(Step::NeedInput);
+                    };
                     if byte != if *left == 2 { b'\r' } else { b'\n' } {
-                        return Err(FramingError::Malformed("no line break after a chunk's data"));
+                        return Err(FramingError::Malformed(
+                            "no line break after a chunk's data",
+                        ));
                     }
                     frame.advance(1);
                     *left -= 1;
@@ -137,13 +157,21 @@ impl Decoder {
     fn begin_chunk(&mut self, line: &[u8]) -> Result<(), FramingError> {
         let malformed = FramingError::Malformed("a chunk's size is not hexadecimal");
         let text = std::str::from_utf8(line).map_err(|_| malformed.clone())?;
-        let (size, extension) = text.split_once(';').map_or((text, None), |(size, rest)| (size, Some(rest)));
-        let digits =
-            !size.is_empty() && size.len() <= 16 && size.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let size = u64::from_str_radix(size, 16).ok().filter(|_| digits).ok_or(malformed)?;
+        let (size, extension) = text
+            .split_once(';')
+            .map_or((text, None), |(size, rest)| (size, Some(rest)));
+        let digits = !size.is_empty()
+            && size.len() <= 16
+            && size.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let size = u64::from_str_radix(size, 16)
+            .ok()
+            .filter(|_| digits)
+            .ok_or(malformed)?;
         if let Some(signer) = &mut self.signer {
-            let signature = extension.and_then(|extension| extension.strip_prefix("chunk-signature="));
-            signer.begin_chunk(signature.ok_or(FramingError::Malformed("a chunk has no signature"))?);
+            let signature =
+                extension.and_then(|extension| extension.strip_prefix("chunk-signature="));
+            signer
+                .begin_chunk(signature.ok_or(FramingError::Malformed("a chunk has no signature"))?);
         }
         if size > 0 {
             self.state = State::Data(size);
@@ -162,12 +190,17 @@ impl Decoder {
     }
 
     fn end_trailers(&mut self, bytes: &[u8]) -> Result<(), FramingError> {
-        let text =
-            std::str::from_utf8(bytes).map_err(|_| FramingError::Malformed("the trailers are not UTF-8"))?;
+        let text = std::str::from_utf8(bytes)
+            .map_err(|_| FramingError::Malformed("the trailers are not UTF-8"))?;
         let mut signature = None;
-        for line in text.split('\n').map(str::trim).filter(|line| !line.is_empty()) {
-            let (name, value) =
-                line.split_once(':').ok_or(FramingError::Malformed("a trailer has no colon"))?;
+        for line in text
+            .split('\n')
+            .map(str::trim)
+            .filter(|line| !line.is_empty())
+        {
+            let (name, value) = line
+                .split_once(':')
+                .ok_or(FramingError::Malformed("a trailer has no colon"))?;
             let (name, value) = (name.trim().to_ascii_lowercase(), value.trim().to_owned());
             if name == "x-amz-trailer-signature" {
                 signature = Some(value);
@@ -177,7 +210,9 @@ impl Decoder {
         }
         self.trailers.sort();
         match (&self.signer, signature) {
-            (Some(signer), Some(signature)) => Ok(signer.verify_trailers(&self.trailers, &signature)?),
+            (Some(signer), Some(signature)) => {
+                Ok(signer.verify_trailers(&self.trailers, &signature)?)
+            }
             (Some(_), None) if self.expects_trailers => Err(FramingError::Signature),
             (Some(_), None) if !self.trailers.is_empty() => Err(FramingError::Signature),
             _ => Ok(()),
@@ -185,7 +220,8 @@ impl Decoder {
     }
 }
 
-/// Moves bytes from `frame` to `line` up to a CRLF, which is dropped. Returns whether the line is complete.
+/// Moves bytes from `frame` to `line` up to a CRLF, which is dropped. Returns whether the line is
+/// complete.
 fn take_line(frame: &mut Bytes, line: &mut Vec<u8>) -> Result<bool, FramingError> {
     let end = frame.iter().position(|&byte| byte == b'\n');
     let taken = frame.split_to(end.map_or(frame.len(), |at| at + 1));
@@ -198,7 +234,9 @@ fn take_line(frame: &mut Bytes, line: &mut Vec<u8>) -> Result<bool, FramingError
     }
     line.pop();
     if line.pop() != Some(b'\r') {
-        return Err(FramingError::Malformed("a chunk header does not end with CRLF"));
+        return Err(FramingError::Malformed(
+            "a chunk header does not end with CRLF",
+        ));
     }
     Ok(true)
 }
@@ -210,7 +248,10 @@ mod tests {
     use tenfour_types::sigv4::sha256_hex;
 
     /// Decodes `body`, split into frames at `cuts`, and returns the data and trailers.
-    #[allow(clippy::type_complexity, reason = "the body and its trailers, named nowhere else")]
+    #[allow(
+        clippy::type_complexity,
+        reason = "the body and its trailers, named nowhere else"
+    )]
     fn decode(
         mut decoder: Decoder,
         body: &[u8],
@@ -242,9 +283,18 @@ mod tests {
         );
         let mut body = Vec::new();
         for (size, signature) in [
-            (65536, "ad80c730a21e5b8d04586a2213dd63b9a0e99e0e2307b0ade35a65485a288648"),
-            (1024, "0055627c9e194cb4542bae2aa5492e3c1575bbb81b612b7d234b86a503ef5497"),
-            (0, "b6c6ea8a5354eaf15b3cb7646744f4275b71ea724fed81ceb9323e279d449df9"),
+            (
+                65536,
+                "ad80c730a21e5b8d04586a2213dd63b9a0e99e0e2307b0ade35a65485a288648",
+            ),
+            (
+                1024,
+                "0055627c9e194cb4542bae2aa5492e3c1575bbb81b612b7d234b86a503ef5497",
+            ),
+            (
+                0,
+                "b6c6ea8a5354eaf15b3cb7646744f4275b71ea724fed81ceb9323e279d449df9",
+            ),
         ] {
             body.extend(format!("{size:x};chunk-signature={signature}\r\n").bytes());
             body.extend(std::iter::repeat_n(b'a', size));
@@ -256,8 +306,12 @@ mod tests {
     #[test]
     fn the_documented_signed_chunks_are_verified() {
         let (signer, body) = aws_example();
-        let (data, trailers) =
-            decode(Decoder::new(Some(signer), false), &body, &[5, 70_000, 66_000]).unwrap();
+        let (data, trailers) = decode(
+            Decoder::new(Some(signer), false),
+            &body,
+            &[5, 70_000, 66_000],
+        )
+        .unwrap();
         assert_eq!(data, vec![b'a'; 66_560]);
         assert!(trailers.is_empty());
     }
@@ -268,20 +322,37 @@ mod tests {
         for at in [100, 65_536 + 150, body.len() - 10] {
             let (signer, mut body) = aws_example();
             body[at] ^= 1;
-            assert!(decode(Decoder::new(Some(signer), false), &body, &[]).is_err(), "{at}");
+            assert!(
+                decode(Decoder::new(Some(signer), false), &body, &[]).is_err(),
+                "{at}"
+            );
         }
     }
 
     #[test]
     fn missing_signature_or_final_chunk_is_detected() {
         let (signer, body) = aws_example();
-        let cut = decode(Decoder::new(Some(signer), false), &body[..body.len() - 90], &[]);
+        let cut = decode(
+            Decoder::new(Some(signer), false),
+            &body[..body.len() - 90],
+            &[],
+        );
         assert_eq!(cut, Err(FramingError::Truncated));
         let (signer, _) = aws_example();
-        let unsigned = decode(Decoder::new(Some(signer), false), b"3\r\nabc\r\n0\r\n\r\n", &[]);
-        assert_eq!(unsigned, Err(FramingError::Malformed("a chunk has no signature")));
+        let unsigned = decode(
+            Decoder::new(Some(signer), false),
+            b"3\r\nabc\r\n0\r\n\r\n",
+            &[],
+        );
+        assert_eq!(
+            unsigned,
+            Err(FramingError::Malformed("a chunk has no signature"))
+        );
         let (signer, body) = aws_example();
-        assert_eq!(decode(Decoder::new(Some(signer), true), &body, &[]), Err(FramingError::Signature));
+        assert_eq!(
+            decode(Decoder::new(Some(signer), true), &body, &[]),
+            Err(FramingError::Signature)
+        );
     }
 
     #[test]
@@ -312,8 +383,14 @@ mod tests {
         let decoder = || Decoder::new(Some(ChunkSigner::new(secret, date, scope, "00")), true);
         let (data, trailers) = decode(decoder(), body(false).as_bytes(), &[]).unwrap();
         assert_eq!(data, b"abc");
-        assert_eq!(trailers, [("x-amz-checksum-crc32".to_owned(), "NSRBwg==".to_owned())]);
-        assert_eq!(decode(decoder(), body(true).as_bytes(), &[]), Err(FramingError::Signature));
+        assert_eq!(
+            trailers,
+            [("x-amz-checksum-crc32".to_owned(), "NSRBwg==".to_owned())]
+        );
+        assert_eq!(
+            decode(decoder(), body(true).as_bytes(), &[]),
+            Err(FramingError::Signature)
+        );
     }
 
     proptest! {

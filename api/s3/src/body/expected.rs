@@ -1,4 +1,5 @@
-//! Parses the digests that a request declares for its body: Content-MD5 and `x-amz-checksum-*`, in headers or announced as a trailer.
+//! Parses the digests that a request declares for its body: Content-MD5 and `x-amz-checksum-*`, in
+//! headers or announced as a trailer.
 
 use crate::errors::{self, Rejection};
 use crate::query::Query;
@@ -26,7 +27,8 @@ pub struct ExpectedDigests {
     pub checksum: Option<Checksum>,
     /// The algorithm of the checksum announced as a trailer.
     pub trailer: Option<ChecksumKind>,
-    /// The algorithm in `x-amz-sdk-checksum-algorithm`. Its checksum is computed and stored even if no value is given.
+    /// The algorithm in `x-amz-sdk-checksum-algorithm`. Its checksum is computed and stored even if
+    /// no value is given.
     pub algorithm: Option<ChecksumKind>,
     /// A checksum in a header or trailer that is verified, but not stored with the object.
     pub transient: Option<TransientChecksum>,
@@ -55,37 +57,54 @@ impl Kind {
 
 impl ExpectedDigests {
     pub fn from_headers(headers: &HeaderMap) -> Result<Self, Rejection> {
-        let (given, trailer, named) =
-            (checksum_header(headers)?, trailer(headers)?, named_algorithm(headers)?);
+        let (given, trailer, named) = (
+            checksum_header(headers)?,
+            trailer(headers)?,
+            named_algorithm(headers)?,
+        );
         if given.is_some() && trailer.is_some() {
             return Err(too_many());
         }
         match (named, given.as_ref().map(|(kind, _)| *kind).or(trailer)) {
             (Some(named), Some(kind)) if named != kind => {
                 return Err(invalid(
-                    "Value for x-amz-sdk-checksum-algorithm header does not match the algorithm of the checksum provided.",
+                    "Value for x-amz-sdk-checksum-algorithm header does not match the algorithm \
+                     of the checksum provided.",
                 ));
             }
             (Some(Kind::Transient(_)), None) => {
                 return Err(invalid(
-                    "x-amz-sdk-checksum-algorithm specified, but no corresponding x-amz-checksum-* or x-amz-trailer headers were found.",
+                    "x-amz-sdk-checksum-algorithm specified, but no corresponding \
+                     x-amz-checksum-* or x-amz-trailer headers were found.",
                 ));
             }
             _ => {}
         }
-        let mut expected = Self { md5: md5(headers)?, ..Self::default() };
+        let mut expected = Self {
+            md5: md5(headers)?,
+            ..Self::default()
+        };
         match given {
             Some((Kind::Stored(kind), value)) => {
-                expected.checksum = Some(Checksum { kind, value, parts: None });
+                expected.checksum = Some(Checksum {
+                    kind,
+                    value,
+                    parts: None,
+                });
             }
             Some((Kind::Transient(kind), value)) => {
-                expected.transient = Some(TransientChecksum { kind, value: Some(value) });
+                expected.transient = Some(TransientChecksum {
+                    kind,
+                    value: Some(value),
+                });
             }
             None => {}
         }
         match trailer {
             Some(Kind::Stored(kind)) => expected.trailer = Some(kind),
-            Some(Kind::Transient(kind)) => expected.transient = Some(TransientChecksum { kind, value: None }),
+            Some(Kind::Transient(kind)) => {
+                expected.transient = Some(TransientChecksum { kind, value: None })
+            }
             None => {}
         }
         if let Some(Kind::Stored(kind)) = named {
@@ -101,25 +120,38 @@ impl ExpectedDigests {
         }
         // In CompleteMultipartUpload, the checksum header covers the object and not this body.
         reject_transient(headers)?;
-        Ok(Self { md5: md5(headers)?, ..Self::default() })
+        Ok(Self {
+            md5: md5(headers)?,
+            ..Self::default()
+        })
     }
 
     /// Returns the algorithm that the client chose, if it is one that is stored with objects.
     pub fn kind(&self) -> Option<ChecksumKind> {
-        self.checksum.as_ref().map(|checksum| checksum.kind).or(self.trailer).or(self.algorithm)
+        self.checksum
+            .as_ref()
+            .map(|checksum| checksum.kind)
+            .or(self.trailer)
+            .or(self.algorithm)
     }
 
     /// Whether a checksum is expected in a trailer.
     pub fn awaits_trailer(&self) -> bool {
-        self.trailer.is_some() || self.transient.as_ref().is_some_and(|checksum| checksum.value.is_none())
+        self.trailer.is_some()
+            || self
+                .transient
+                .as_ref()
+                .is_some_and(|checksum| checksum.value.is_none())
     }
 }
 
-/// Rejects checksums that can be verified only while object data streams through, for a request that carries no such data.
+/// Rejects checksums that can be verified only while object data streams through, for a request
+/// that carries no such data.
 pub fn reject_transient(headers: &HeaderMap) -> Result<(), Rejection> {
     match values(headers).find(|(name, _)| checksum::kind(name).is_none()) {
         Some((name, _)) => Err(invalid(format!(
-            "{PREFIX}{name} cannot be verified for this request. Use an algorithm that is stored with objects: CRC32, CRC32C, CRC64NVME, SHA1 or SHA256."
+            "{PREFIX}{name} cannot be verified for this request. Use an algorithm that is stored \
+             with objects: CRC32, CRC32C, CRC64NVME, SHA1 or SHA256."
         ))),
         None => Ok(()),
     }
@@ -134,8 +166,13 @@ fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
 }
 
 fn md5(headers: &HeaderMap) -> Result<Option<[u8; 16]>, Rejection> {
-    let Some(value) = headers.get("content-md5") else { return Ok(None) };
-    let bytes = STANDARD.decode(value.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok());
+    let Some(value) = headers.get("content-md5") else {
+        return Ok(None);
+    };
+    let bytes = STANDARD
+        .decode(value.as_bytes())
+        .ok()
+        .and_then(|bytes| bytes.try_into().ok());
     bytes.map(Some).ok_or_else(|| {
         errors::rejection(
             S3ErrorCode::InvalidDigest,
@@ -146,66 +183,106 @@ fn md5(headers: &HeaderMap) -> Result<Option<[u8; 16]>, Rejection> {
 
 /// Returns the headers that carry a checksum, with the prefix removed.
 fn values(headers: &HeaderMap) -> impl Iterator<Item = (&str, &HeaderValue)> {
-    let kinds = headers.iter().filter_map(|(name, value)| Some((name.as_str().strip_prefix(PREFIX)?, value)));
+    let kinds = headers
+        .iter()
+        .filter_map(|(name, value)| Some((name.as_str().strip_prefix(PREFIX)?, value)));
     kinds.filter(|(kind, value)| !SETTINGS.contains(kind) && !value.is_empty())
 }
 
 fn checksum_header(headers: &HeaderMap) -> Result<Option<(Kind, Vec<u8>)>, Rejection> {
     let mut values = values(headers);
-    let Some((name, value)) = values.next() else { return Ok(None) };
+    let Some((name, value)) = values.next() else {
+        return Ok(None);
+    };
     if values.next().is_some() {
         return Err(too_many());
     }
     let kind = Kind::parse(name).ok_or_else(|| {
         invalid(format!(
-            "The checksum algorithm of the header {PREFIX}{name} is not supported. Use another algorithm."
+            "The checksum algorithm of the header {PREFIX}{name} is not supported. Use another \
+             algorithm."
         ))
     })?;
     let value = decode(value.as_bytes(), kind.bytes());
     let value = value.ok_or_else(|| {
-        errors::rejection(S3ErrorCode::BadDigest, format!("Value for {PREFIX}{name} header is invalid."))
+        errors::rejection(
+            S3ErrorCode::BadDigest,
+            format!("Value for {PREFIX}{name} header is invalid."),
+        )
     })?;
     Ok(Some((kind, value)))
 }
 
 fn decode(text: &[u8], bytes: usize) -> Option<Vec<u8>> {
-    STANDARD.decode(text).ok().filter(|value| value.len() == bytes)
+    STANDARD
+        .decode(text)
+        .ok()
+        .filter(|value| value.len() == bytes)
 }
 
 /// Parses a base64 checksum.
 pub fn parse(kind: ChecksumKind, text: &[u8]) -> Option<Checksum> {
-    Some(Checksum { kind, value: decode(text, kind.bytes())?, parts: None })
+    Some(Checksum {
+        kind,
+        value: decode(text, kind.bytes())?,
+        parts: None,
+    })
 }
 
 /// Formats a checksum for a response: base64, followed by the part count if it is composite.
 pub fn to_header_value(checksum: &Checksum) -> String {
     let value = STANDARD.encode(&checksum.value);
-    checksum.parts.map_or(value.clone(), |parts| format!("{value}-{parts}"))
+    checksum
+        .parts
+        .map_or(value.clone(), |parts| format!("{value}-{parts}"))
 }
 
 fn trailer(headers: &HeaderMap) -> Result<Option<Kind>, Rejection> {
-    let Some(value) = headers.get("x-amz-trailer").filter(|value| !value.is_empty()) else { return Ok(None) };
-    let text = value.to_str().unwrap_or_default().trim().to_ascii_lowercase();
+    let Some(value) = headers
+        .get("x-amz-trailer")
+        .filter(|value| !value.is_empty())
+    else {
+        return Ok(None);
+    };
+    let text = value
+        .to_str()
+        .unwrap_or_default()
+        .trim()
+        .to_ascii_lowercase();
     match text.strip_prefix(PREFIX).and_then(Kind::parse) {
         Some(kind) => Ok(Some(kind)),
-        None => Err(invalid("The value specified in the x-amz-trailer header is not supported")),
+        None => Err(invalid(
+            "The value specified in the x-amz-trailer header is not supported",
+        )),
     }
 }
 
 fn named_algorithm(headers: &HeaderMap) -> Result<Option<Kind>, Rejection> {
-    let Some(value) = headers.get("x-amz-sdk-checksum-algorithm").filter(|value| !value.is_empty()) else {
+    let Some(value) = headers
+        .get("x-amz-sdk-checksum-algorithm")
+        .filter(|value| !value.is_empty())
+    else {
         return Ok(None);
     };
     match Kind::parse(value.to_str().unwrap_or_default()) {
         Some(kind) => Ok(Some(kind)),
-        None => Err(invalid("Value for x-amz-sdk-checksum-algorithm header is invalid.")),
+        None => Err(invalid(
+            "Value for x-amz-sdk-checksum-algorithm header is invalid.",
+        )),
     }
 }
 
 /// Parses the checksum from its trailer.
-pub fn trailer_checksum(kind: ChecksumKind, trailers: &[(String, String)]) -> Result<Checksum, SourceError> {
+pub fn trailer_checksum(
+    kind: ChecksumKind,
+    trailers: &[(String, String)],
+) -> Result<Checksum, SourceError> {
     let value = trailing(header(kind), name(kind), kind.bytes(), trailers)?;
-    Ok(Checksum { kind, value, parts: None })
+    Ok(Checksum {
+        kind,
+        value,
+        parts: None,
+    })
 }
 
 /// Parses the trailer of a checksum that is not stored with objects.
@@ -213,7 +290,12 @@ pub fn trailing_transient(
     kind: TransientKind,
     trailers: &[(String, String)],
 ) -> Result<Vec<u8>, SourceError> {
-    trailing(&format!("{PREFIX}{}", kind.name()), kind.name(), kind.bytes(), trailers)
+    trailing(
+        &format!("{PREFIX}{}", kind.name()),
+        kind.name(),
+        kind.bytes(),
+        trailers,
+    )
 }
 
 fn trailing(
@@ -222,11 +304,16 @@ fn trailing(
     bytes: usize,
     trailers: &[(String, String)],
 ) -> Result<Vec<u8>, SourceError> {
-    let value = trailers.iter().find(|(known, _)| known == header).map(|(_, value)| value);
-    let value =
-        value.ok_or_else(|| SourceError::Malformed(format!("the declared trailer {header} is missing")))?;
-    decode(value.as_bytes(), bytes)
-        .ok_or_else(|| SourceError::Malformed(format!("the trailing {name} is not a valid checksum")))
+    let value = trailers
+        .iter()
+        .find(|(known, _)| known == header)
+        .map(|(_, value)| value);
+    let value = value.ok_or_else(|| {
+        SourceError::Malformed(format!("the declared trailer {header} is missing"))
+    })?;
+    decode(value.as_bytes(), bytes).ok_or_else(|| {
+        SourceError::Malformed(format!("the trailing {name} is not a valid checksum"))
+    })
 }
 
 #[cfg(test)]
@@ -245,32 +332,61 @@ mod tests {
     fn one_checksum_at_most() {
         assert_eq!(parse_headers(&[]).unwrap(), ExpectedDigests::default());
         assert_eq!(
-            parse_headers(&[("x-amz-checksum-crc32", "AAAAAA==")]).unwrap().kind(),
+            parse_headers(&[("x-amz-checksum-crc32", "AAAAAA==")])
+                .unwrap()
+                .kind(),
             Some(ChecksumKind::Crc32)
         );
-        let two = [("x-amz-checksum-crc32", "AAAAAA=="), ("x-amz-checksum-crc32c", "AAAAAA==")];
+        let two = [
+            ("x-amz-checksum-crc32", "AAAAAA=="),
+            ("x-amz-checksum-crc32c", "AAAAAA=="),
+        ];
         assert_eq!(parse_headers(&two).unwrap_err(), "InvalidRequest");
-        let both = [("x-amz-checksum-crc32", "AAAAAA=="), ("x-amz-trailer", "x-amz-checksum-crc32")];
+        let both = [
+            ("x-amz-checksum-crc32", "AAAAAA=="),
+            ("x-amz-trailer", "x-amz-checksum-crc32"),
+        ];
         assert_eq!(parse_headers(&both).unwrap_err(), "InvalidRequest");
-        let differing = [("x-amz-checksum-crc32", "AAAAAA=="), ("x-amz-sdk-checksum-algorithm", "SHA1")];
+        let differing = [
+            ("x-amz-checksum-crc32", "AAAAAA=="),
+            ("x-amz-sdk-checksum-algorithm", "SHA1"),
+        ];
         assert_eq!(parse_headers(&differing).unwrap_err(), "InvalidRequest");
     }
 
     #[test]
     fn malformed_values_are_rejected() {
-        assert_eq!(parse_headers(&[("content-md5", "abc")]).unwrap_err(), "InvalidDigest");
-        assert_eq!(parse_headers(&[("x-amz-checksum-sha1", "AAAA")]).unwrap_err(), "BadDigest");
-        assert_eq!(parse_headers(&[("x-amz-trailer", "x-amz-meta-a")]).unwrap_err(), "InvalidRequest");
-        assert_eq!(parse_headers(&[("x-amz-sdk-checksum-algorithm", "MD4")]).unwrap_err(), "InvalidRequest");
+        assert_eq!(
+            parse_headers(&[("content-md5", "abc")]).unwrap_err(),
+            "InvalidDigest"
+        );
+        assert_eq!(
+            parse_headers(&[("x-amz-checksum-sha1", "AAAA")]).unwrap_err(),
+            "BadDigest"
+        );
+        assert_eq!(
+            parse_headers(&[("x-amz-trailer", "x-amz-meta-a")]).unwrap_err(),
+            "InvalidRequest"
+        );
+        assert_eq!(
+            parse_headers(&[("x-amz-sdk-checksum-algorithm", "MD4")]).unwrap_err(),
+            "InvalidRequest"
+        );
     }
 
     #[test]
     fn algorithm_without_value_is_stored() {
         assert_eq!(
-            parse_headers(&[("x-amz-sdk-checksum-algorithm", "CRC64NVME")]).unwrap().kind(),
+            parse_headers(&[("x-amz-sdk-checksum-algorithm", "CRC64NVME")])
+                .unwrap()
+                .kind(),
             Some(ChecksumKind::Crc64Nvme)
         );
-        let composite = Checksum { kind: ChecksumKind::Crc32, value: vec![0; 4], parts: Some(3) };
+        let composite = Checksum {
+            kind: ChecksumKind::Crc32,
+            value: vec![0; 4],
+            parts: Some(3),
+        };
         assert_eq!(to_header_value(&composite), "AAAAAA==-3");
     }
     #[test]
@@ -278,28 +394,59 @@ mod tests {
         let sha512 = STANDARD.encode([7; 64]);
         for headers in [
             vec![("x-amz-checksum-sha512", sha512.as_str())],
-            vec![("x-amz-checksum-sha512", &sha512), ("x-amz-sdk-checksum-algorithm", "SHA512")],
+            vec![
+                ("x-amz-checksum-sha512", &sha512),
+                ("x-amz-sdk-checksum-algorithm", "SHA512"),
+            ],
         ] {
             let expected = parse_headers(&headers).unwrap();
-            let checksum = TransientChecksum { kind: TransientKind::Sha512, value: Some(vec![7; 64]) };
-            assert_eq!((expected.kind(), expected.transient), (None, Some(checksum)));
+            let checksum = TransientChecksum {
+                kind: TransientKind::Sha512,
+                value: Some(vec![7; 64]),
+            };
+            assert_eq!(
+                (expected.kind(), expected.transient),
+                (None, Some(checksum))
+            );
         }
         let trailing = parse_headers(&[("x-amz-trailer", "x-amz-checksum-xxhash128")]).unwrap();
         assert!(trailing.awaits_trailer());
         assert_eq!(
             trailing.transient,
-            Some(TransientChecksum { kind: TransientKind::Xxhash128, value: None })
+            Some(TransientChecksum {
+                kind: TransientKind::Xxhash128,
+                value: None
+            })
         );
-        assert_eq!(parse_headers(&[("x-amz-checksum-sha512", "AAAA")]).unwrap_err(), "BadDigest");
+        assert_eq!(
+            parse_headers(&[("x-amz-checksum-sha512", "AAAA")]).unwrap_err(),
+            "BadDigest"
+        );
         for rejected in [
             vec![("x-amz-checksum-blake3", "AAAA")],
-            vec![("x-amz-checksum-sha512", &sha512), ("x-amz-checksum-crc32", "AAAAAA==")],
-            vec![("x-amz-checksum-sha512", &sha512), ("x-amz-sdk-checksum-algorithm", "MD5")],
+            vec![
+                ("x-amz-checksum-sha512", &sha512),
+                ("x-amz-checksum-crc32", "AAAAAA=="),
+            ],
+            vec![
+                ("x-amz-checksum-sha512", &sha512),
+                ("x-amz-sdk-checksum-algorithm", "MD5"),
+            ],
             vec![("x-amz-sdk-checksum-algorithm", "XXHASH3")],
         ] {
-            assert_eq!(parse_headers(&rejected).unwrap_err(), "InvalidRequest", "{rejected:?}");
+            assert_eq!(
+                parse_headers(&rejected).unwrap_err(),
+                "InvalidRequest",
+                "{rejected:?}"
+            );
         }
-        let settings = [("x-amz-checksum-algorithm", "SHA512"), ("x-amz-checksum-type", "COMPOSITE")];
-        assert_eq!(parse_headers(&settings).unwrap(), ExpectedDigests::default());
+        let settings = [
+            ("x-amz-checksum-algorithm", "SHA512"),
+            ("x-amz-checksum-type", "COMPOSITE"),
+        ];
+        assert_eq!(
+            parse_headers(&settings).unwrap(),
+            ExpectedDigests::default()
+        );
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! More fields may follow the file, so its size is known only when its delimiter arrives.
 //!
-//! Invariant: the last byte of the file is not released before that, so a reader that has every byte also knows the size.
+//! Invariant: the last byte of the file is not released before that, so a reader that has every
+//! byte also knows the size.
 
 use bytes::Bytes;
 
@@ -22,18 +23,28 @@ pub struct FileScanner {
 impl FileScanner {
     /// `boundary` includes its two leading hyphens.
     pub fn new(boundary: &[u8]) -> Self {
-        Self { delimiter: [b"\r\n", boundary].concat(), held: Vec::new(), released: 0, is_complete: false }
+        Self {
+            delimiter: [b"\r\n", boundary].concat(),
+            held: Vec::new(),
+            released: 0,
+            is_complete: false,
+        }
     }
 
-    /// Takes the next bytes of the body, and returns those that are now known to belong to the file.
+    /// Takes the next bytes of the body, and returns those that are now known to belong to the
+    /// file.
     pub fn push(&mut self, data: &[u8]) -> Bytes {
         if self.is_complete {
             return Bytes::new();
         }
         let mut bytes = [&self.held, data].concat();
         let length = self.delimiter.len();
-        let is_end =
-            |at: &usize| matches!(bytes.get(at + length..at + length + SUFFIX_BYTES), Some(b"--" | b"\r\n"));
+        let is_end = |at: &usize| {
+            matches!(
+                bytes.get(at + length..at + length + SUFFIX_BYTES),
+                Some(b"--" | b"\r\n")
+            )
+        };
         let end = memchr::memmem::find_iter(&bytes, &self.delimiter).find(is_end);
         self.is_complete = end.is_some();
         match end {
@@ -52,7 +63,8 @@ impl FileScanner {
     /// An upper bound of the size, if the body has `unread` more bytes.
     pub fn size_max(&self, unread: u64) -> u64 {
         let seen = self.released + self.held.len() as u64;
-        self.size().unwrap_or((seen + unread).saturating_sub((self.delimiter.len() + SUFFIX_BYTES) as u64))
+        self.size()
+            .unwrap_or((seen + unread).saturating_sub((self.delimiter.len() + SUFFIX_BYTES) as u64))
     }
 }
 
@@ -63,8 +75,11 @@ mod tests {
     #[test]
     fn result_is_independent_of_frame_boundaries() {
         let file = b"a\r\n--xy\r\n--x-\r\n--\r";
-        for tail in ["--", "--\r\n", "\r\nContent-Disposition: form-data; name=submit\r\n\r\nOK\r\n--x--\r\n"]
-        {
+        for tail in [
+            "--",
+            "--\r\n",
+            "\r\nContent-Disposition: form-data; name=submit\r\n\r\nOK\r\n--x--\r\n",
+        ] {
             let body = [&file[..], b"\r\n--x", tail.as_bytes()].concat();
             for chunk_bytes in 1..=body.len() {
                 let (mut scanner, mut read) = (FileScanner::new(b"--x"), Vec::new());

@@ -7,7 +7,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-/// The time from which a client counts as idle, which may be in the future, and a unique sequence number.
+/// The time from which a client counts as idle, which may be in the future, and a unique sequence
+/// number.
 pub type IdleKey = (Instant, u64);
 
 /// Connections ordered by how long they have been idle.
@@ -52,15 +53,22 @@ pub struct IdleSenders {
 impl IdleSenders {
     /// A client is never evicted before it has been idle for `grace`.
     pub fn new(grace: Duration) -> Self {
-        Self { grace, senders: Mutex::default() }
+        Self {
+            grace,
+            senders: Mutex::default(),
+        }
     }
 
-    /// Resolves when the grace period, counted from now, has passed and another client needs the connection.
+    /// Resolves when the grace period, counted from now, has passed and another client needs the
+    /// connection.
     pub async fn wait_for_eviction(&self) {
         sleep(self.grace).await;
         let eviction = Arc::<Notify>::default();
         let since = self.senders.lock().insert(Instant::now(), eviction.clone());
-        let _guard = IdleGuard { senders: self, since };
+        let _guard = IdleGuard {
+            senders: self,
+            since,
+        };
         eviction.notified().await;
     }
 

@@ -1,4 +1,5 @@
-//! A global memory budget for the XML and JSON bodies that the S3 library buffers. Memory is reserved only after a body has started to arrive, so idle clients hold none.
+//! A global memory budget for the XML and JSON bodies that the S3 library buffers. Memory is
+//! reserved only after a body has started to arrive, so idle clients hold none.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,9 @@ pub struct MemoryBudget {
 impl MemoryBudget {
     pub fn new(bytes: u64) -> Self {
         Self {
-            free: Arc::new(Semaphore::new(usize::try_from(bytes / UNIT_BYTES).unwrap_or(0))),
+            free: Arc::new(Semaphore::new(
+                usize::try_from(bytes / UNIT_BYTES).unwrap_or(0),
+            )),
             acquire_timeout: ACQUIRE_TIMEOUT.scaled(),
             shortage: Shortage::default(),
         }
@@ -33,7 +36,10 @@ impl MemoryBudget {
 
     #[cfg(test)]
     pub fn with_timeout(self, acquire_timeout: Duration) -> Self {
-        Self { acquire_timeout, ..self }
+        Self {
+            acquire_timeout,
+            ..self
+        }
     }
 
     /// Signals that a request has waited too long for memory.
@@ -49,8 +55,10 @@ impl MemoryBudget {
     /// Reserves memory for a body, or returns `None` on timeout.
     pub async fn acquire(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         let units = u32::try_from(bytes.div_ceil(UNIT_BYTES)).ok()?;
-        let free =
-            self.shortage.track_wait(SHORTAGE_AFTER.scaled(), self.free.clone().acquire_many_owned(units));
+        let free = self.shortage.track_wait(
+            SHORTAGE_AFTER.scaled(),
+            self.free.clone().acquire_many_owned(units),
+        );
         timeout(self.acquire_timeout, free).await.ok()?.ok()
     }
 }

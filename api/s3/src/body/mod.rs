@@ -1,5 +1,6 @@
-//! The bodies of requests. An object's bytes are read off the socket straight into the pipeline's buffers (`payload`); what the S3 library reads
-//! itself, XML and forms, is received whole before that ([`buffered`]).
+//! The bodies of requests. An object's bytes are read off the socket straight into the pipeline's
+//! buffers (`payload`); what the S3 library reads itself, XML and forms, is received whole before
+//! that ([`buffered`]).
 
 pub mod buffered;
 pub(crate) mod chunk_signer;

@@ -1,6 +1,9 @@
-//! The body of a PUT or a part as a [`Source`]. Strips the framing, copies each byte once into the pipeline's buffer, computes the required checksums there, and finally verifies everything that the client declared.
+//! The body of a PUT or a part as a [`Source`]. Strips the framing, copies each byte once into the
+//! pipeline's buffer, computes the required checksums there, and finally verifies everything that
+//! the client declared.
 //!
-//! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, every signature, digest and checksum in the request matched, and the body ended where expected.
+//! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, every
+//! signature, digest and checksum in the request matched, and the body ended where expected.
 
 use super::chunk_signer::{ChunkSigner, Seed};
 use super::chunked::{Decoder, FramingError, Step};
@@ -54,8 +57,18 @@ pub struct RawBody {
 
 impl RawBody {
     /// Wraps a body that was admitted.
-    pub fn new(body: Incoming, payload: Payload, seed: Option<Seed>, progress: BodyProgress) -> Self {
-        Self { body: Arc::new(Mutex::new(Some(body))), payload, seed, progress }
+    pub fn new(
+        body: Incoming,
+        payload: Payload,
+        seed: Option<Seed>,
+        progress: BodyProgress,
+    ) -> Self {
+        Self {
+            body: Arc::new(Mutex::new(Some(body))),
+            payload,
+            seed,
+            progress,
+        }
     }
 
     /// Takes the body. Later calls return `None`.
@@ -72,7 +85,8 @@ impl RawBody {
         matches!(self.payload.framing, Framing::SignedChunks { .. })
     }
 
-    /// Opens the body as a source. `stored_kinds` are checksums to compute in addition to the one that the client supplies.
+    /// Opens the body as a source. `stored_kinds` are checksums to compute in addition to the one
+    /// that the client supplies.
     pub fn open(
         &self,
         expected: ExpectedDigests,
@@ -90,7 +104,8 @@ impl RawBody {
             }
         };
         let (size, sha256) = (self.payload.size, self.payload.sha256);
-        let mut source = BodySource::new(self.take()?, size, sha256, framing, expected, stored_kinds);
+        let mut source =
+            BodySource::new(self.take()?, size, sha256, framing, expected, stored_kinds);
         source.progress = self.progress.clone();
         Some(source)
     }
@@ -108,18 +123,31 @@ pub struct FormFile {
 }
 
 impl BodySource<Incoming> {
-    /// A file that is larger than `sizes` allows fails as [`SourceError::TooLong`], a smaller one as [`SourceError::Truncated`].
+    /// A file that is larger than `sizes` allows fails as [`SourceError::TooLong`], a smaller one
+    /// as [`SourceError::Truncated`].
     pub fn from_form(
         file: FormFile,
         sizes: &RangeInclusive<u64>,
         expected: ExpectedDigests,
         stored_kinds: &[ChecksumKind],
     ) -> Self {
-        let FormFile { first, scanner, body, progress } = file;
+        let FormFile {
+            first,
+            scanner,
+            body,
+            progress,
+        } = file;
         let size = scanner.size_max(body.size_hint().lower()).min(*sizes.end());
         let ended = body.is_end_stream();
         let source = Self::new(body, size, None, None, expected, stored_kinds);
-        Self { frame: first, scanner: Some(scanner), size_min: *sizes.start(), ended, progress, ..source }
+        Self {
+            frame: first,
+            scanner: Some(scanner),
+            size_min: *sizes.start(),
+            ended,
+            progress,
+            ..source
+        }
     }
 }
 
@@ -177,7 +205,8 @@ where
         }
     }
 
-    /// Waits for data, and returns the number of data bytes at the front of `frame`. Returns 0 only at the end of the body.
+    /// Waits for data, and returns the number of data bytes at the front of `frame`. Returns 0 only
+    /// at the end of the body.
     async fn data(&mut self) -> Result<usize, SourceError> {
         loop {
             let ready = match &mut self.framing {
@@ -215,7 +244,10 @@ where
             None => {
                 self.ended = true;
                 self.progress.mark_drained();
-                self.framing.as_mut().map_or(Ok(()), Decoder::finish).map_err(framing_error)
+                self.framing
+                    .as_mut()
+                    .map_or(Ok(()), Decoder::finish)
+                    .map_err(framing_error)
             }
         }
     }
@@ -237,14 +269,21 @@ where
         if let Some(declared) = &self.expected.checksum {
             compare(declared, &checksums)?;
         }
-        let trailers = self.framing.as_ref().map(Decoder::trailers).unwrap_or_default();
+        let trailers = self
+            .framing
+            .as_ref()
+            .map(Decoder::trailers)
+            .unwrap_or_default();
         if let Some(kind) = self.expected.trailer {
             compare(&trailer_checksum(kind, trailers)?, &checksums)?;
         }
         if let Some(check) = self.transient.take() {
             check.finish(|kind| trailing_transient(kind, trailers))?;
         }
-        Ok(Summary { etag: digested.etag, checksums })
+        Ok(Summary {
+            etag: digested.etag,
+            checksums,
+        })
     }
 }
 
@@ -273,7 +312,9 @@ where
     }
 
     fn is_size_exact(&self) -> bool {
-        self.scanner.as_ref().is_none_or(|scanner| scanner.size().is_some())
+        self.scanner
+            .as_ref()
+            .is_none_or(|scanner| scanner.size().is_some())
     }
 
     async fn ready(&mut self) -> Result<(), SourceError> {
@@ -330,7 +371,9 @@ where
             return Err(SourceError::TooLong);
         }
         if !self.is_size_exact() {
-            return Err(SourceError::Malformed("the form ends without a closing boundary".into()));
+            return Err(SourceError::Malformed(
+                "the form ends without a closing boundary".into(),
+            ));
         }
         if self.size < self.size_min {
             return Err(SourceError::Truncated);
@@ -354,7 +397,10 @@ mod tests {
     use tenfour_types::ETag;
     use tokio::time::timeout;
 
-    const ETAG: ETag = ETag { md5: [7; 16], parts: Some(1) };
+    const ETAG: ETag = ETag {
+        md5: [7; 16],
+        parts: Some(1),
+    };
 
     type Part = Result<Frame<Bytes>, std::io::Error>;
 
@@ -378,7 +424,11 @@ mod tests {
         }
         let md5 = Some(<md5::Md5 as md5::Digest>::digest(&all).into());
         let summary = source
-            .finish(ComputedDigests { etag: ETAG, md5, crc64: Some(tenfour_erasure::crc64(&all)) })
+            .finish(ComputedDigests {
+                etag: ETAG,
+                md5,
+                crc64: Some(tenfour_erasure::crc64(&all)),
+            })
             .await?;
         Ok((all, summary))
     }
@@ -412,22 +462,51 @@ mod tests {
     #[tokio::test]
     async fn every_mismatch_is_detected() {
         let run = |parts: &[&str], size, sha256, headers: &[(&'static str, &str)]| {
-            drain(BodySource::new(body(parts), size, sha256, None, expected(headers), &[]))
+            drain(BodySource::new(
+                body(parts),
+                size,
+                sha256,
+                None,
+                expected(headers),
+                &[],
+            ))
         };
-        assert_eq!(run(&["hell"], 5, None, &[]).await.unwrap_err(), SourceError::Truncated);
-        assert_eq!(run(&["hello", "!"], 5, None, &[]).await.unwrap_err(), SourceError::TooLong);
-        assert_eq!(run(&["hello!"], 5, None, &[]).await.unwrap_err(), SourceError::TooLong);
-        assert_eq!(run(&["hello"], 5, Some([0; 32]), &[]).await.unwrap_err(), SourceError::SignatureMismatch);
+        assert_eq!(
+            run(&["hell"], 5, None, &[]).await.unwrap_err(),
+            SourceError::Truncated
+        );
+        assert_eq!(
+            run(&["hello", "!"], 5, None, &[]).await.unwrap_err(),
+            SourceError::TooLong
+        );
+        assert_eq!(
+            run(&["hello!"], 5, None, &[]).await.unwrap_err(),
+            SourceError::TooLong
+        );
+        assert_eq!(
+            run(&["hello"], 5, Some([0; 32]), &[]).await.unwrap_err(),
+            SourceError::SignatureMismatch
+        );
         let md5 = STANDARD.encode([0; 16]);
         assert_eq!(
-            run(&["hello"], 5, None, &[("content-md5", &md5)]).await.unwrap_err(),
+            run(&["hello"], 5, None, &[("content-md5", &md5)])
+                .await
+                .unwrap_err(),
             SourceError::Md5Mismatch
         );
-        for (kind, bytes) in [("crc32", 4), ("crc32c", 4), ("crc64nvme", 8), ("sha1", 20), ("sha256", 32)] {
+        for (kind, bytes) in [
+            ("crc32", 4),
+            ("crc32c", 4),
+            ("crc64nvme", 8),
+            ("sha1", 20),
+            ("sha256", 32),
+        ] {
             let value = STANDARD.encode(vec![0; bytes]);
             let name = header(tenfour_ops::checksum::kind(kind).unwrap());
             assert_eq!(
-                run(&["hello"], 5, None, &[(name, &value)]).await.unwrap_err(),
+                run(&["hello"], 5, None, &[(name, &value)])
+                    .await
+                    .unwrap_err(),
                 SourceError::ChecksumMismatch(kind)
             );
         }
@@ -435,7 +514,10 @@ mod tests {
             let header: &'static str = format!("x-amz-checksum-{}", kind.name()).leak();
             let value = STANDARD.encode(vec![0; kind.bytes()]);
             let mismatch = run(&["hello"], 5, None, &[(header, &value)]).await;
-            assert_eq!(mismatch.unwrap_err(), SourceError::ChecksumMismatch(kind.name()));
+            assert_eq!(
+                mismatch.unwrap_err(),
+                SourceError::ChecksumMismatch(kind.name())
+            );
         }
     }
 
@@ -444,22 +526,43 @@ mod tests {
         let run = |trailer: &str, announced: &str| {
             let text = format!("5\r\nhello\r\n6\r\n world\r\n0\r\n{trailer}\r\n\r\n");
             let declared = expected(&[("x-amz-trailer", announced)]);
-            drain(BodySource::new(body(&[&text]), 11, None, Some(Decoder::new(None, false)), declared, &[]))
+            drain(BodySource::new(
+                body(&[&text]),
+                11,
+                None,
+                Some(Decoder::new(None, false)),
+                declared,
+                &[],
+            ))
         };
         let crc32 = "x-amz-checksum-crc32";
         let xxhash64 = "x-amz-checksum-xxhash64";
-        assert!(run("x-amz-checksum-xxhash64:RatnNLIeaWg=", xxhash64).await.is_ok());
+        assert!(
+            run("x-amz-checksum-xxhash64:RatnNLIeaWg=", xxhash64)
+                .await
+                .is_ok()
+        );
         assert_eq!(
-            run("x-amz-checksum-xxhash64:AAAAAAAAAAA=", xxhash64).await.unwrap_err(),
+            run("x-amz-checksum-xxhash64:AAAAAAAAAAA=", xxhash64)
+                .await
+                .unwrap_err(),
             SourceError::ChecksumMismatch("xxhash64")
         );
         let (bytes, summary) = run("x-amz-checksum-crc32:DUoRhQ==", crc32).await.unwrap();
-        assert_eq!((bytes.as_slice(), summary.checksums.len()), (b"hello world".as_slice(), 1));
         assert_eq!(
-            run("x-amz-checksum-crc32:AAAAAA==", crc32).await.unwrap_err(),
+            (bytes.as_slice(), summary.checksums.len()),
+            (b"hello world".as_slice(), 1)
+        );
+        assert_eq!(
+            run("x-amz-checksum-crc32:AAAAAA==", crc32)
+                .await
+                .unwrap_err(),
             SourceError::ChecksumMismatch("crc32")
         );
-        assert!(matches!(run("", crc32).await.unwrap_err(), SourceError::Malformed(_)));
+        assert!(matches!(
+            run("", crc32).await.unwrap_err(),
+            SourceError::Malformed(_)
+        ));
         assert!(matches!(
             run("x-amz-checksum-crc32:AAA", crc32).await.unwrap_err(),
             SourceError::Malformed(_)
@@ -478,11 +581,28 @@ mod tests {
                 &[],
             ))
         };
-        assert_eq!(run("5\r\nhello\r\n0\r\n\r\n", 6).await.unwrap_err(), SourceError::Truncated);
-        assert_eq!(run("5\r\nhello\r\n0\r\n\r\n", 4).await.unwrap_err(), SourceError::TooLong);
-        assert_eq!(run("5\r\nhello\r\n1\r\n!\r\n0\r\n\r\n", 5).await.unwrap_err(), SourceError::TooLong);
-        assert_eq!(run("5\r\nhel", 5).await.unwrap_err(), SourceError::Truncated);
-        assert_eq!(run("5\r\nhello\r\n", 5).await.unwrap_err(), SourceError::Truncated);
+        assert_eq!(
+            run("5\r\nhello\r\n0\r\n\r\n", 6).await.unwrap_err(),
+            SourceError::Truncated
+        );
+        assert_eq!(
+            run("5\r\nhello\r\n0\r\n\r\n", 4).await.unwrap_err(),
+            SourceError::TooLong
+        );
+        assert_eq!(
+            run("5\r\nhello\r\n1\r\n!\r\n0\r\n\r\n", 5)
+                .await
+                .unwrap_err(),
+            SourceError::TooLong
+        );
+        assert_eq!(
+            run("5\r\nhel", 5).await.unwrap_err(),
+            SourceError::Truncated
+        );
+        assert_eq!(
+            run("5\r\nhello\r\n", 5).await.unwrap_err(),
+            SourceError::Truncated
+        );
         assert!(run("0\r\n\r\n", 0).await.is_ok());
     }
 
@@ -508,8 +628,9 @@ mod tests {
             drained
         };
         let both = futures::future::join(drained, limiter.acquire());
-        let (rejected, _permit) =
-            timeout(Duration::from_secs(60), both).await.expect("the idle sender was not evicted");
+        let (rejected, _permit) = timeout(Duration::from_secs(60), both)
+            .await
+            .expect("the idle sender was not evicted");
         assert_eq!(rejected.unwrap_err(), SourceError::TimedOut);
     }
 }

@@ -1,4 +1,5 @@
-//! Tracks the reading of a request body for its connection: whether it was read to the end, and whether its client is idle while others wait for a connection.
+//! Tracks the reading of a request body for its connection: whether it was read to the end, and
+//! whether its client is idle while others wait for a connection.
 
 use super::idle::IdleSenders;
 use std::sync::Arc;
@@ -14,7 +15,10 @@ pub struct BodyProgress {
 impl BodyProgress {
     /// Creates a tracker whose client can be evicted through `idle_senders` when it stalls.
     pub fn new(idle_senders: Arc<IdleSenders>) -> Self {
-        Self { idle_senders: Some(idle_senders), ..Self::default() }
+        Self {
+            idle_senders: Some(idle_senders),
+            ..Self::default()
+        }
     }
 
     /// Records that the body was read to the end.
@@ -29,7 +33,9 @@ impl BodyProgress {
 
     /// Awaits `next`, or returns `None` if the client is evicted for being idle.
     pub async fn next<T>(&self, next: impl Future<Output = T>) -> Option<T> {
-        let Some(idle_senders) = &self.idle_senders else { return Some(next.await) };
+        let Some(idle_senders) = &self.idle_senders else {
+            return Some(next.await);
+        };
         tokio::select! {
             biased;
             next = next => Some(next),

@@ -1,4 +1,5 @@
-//! Cross-origin resource sharing (CORS) for buckets: handles preflight requests, and adds the headers that let a page read responses.
+//! Cross-origin resource sharing (CORS) for buckets: handles preflight requests, and adds the
+//! headers that let a page read responses.
 //!
 //! CORS grants no access. Every request is still authorised as usual.
 
@@ -9,8 +10,8 @@ pub use rules::{CorsRules, DOCUMENT, check};
 use crate::errors::{self, Rejection, custom};
 use crate::request::host;
 use hyper::header::{
-    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_REQUEST_HEADERS, ACCESS_CONTROL_REQUEST_METHOD, HeaderName,
-    HeaderValue, ORIGIN, VARY,
+    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_REQUEST_HEADERS, ACCESS_CONTROL_REQUEST_METHOD,
+    HeaderName, HeaderValue, ORIGIN, VARY,
 };
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
@@ -22,14 +23,17 @@ use tenfour_ops::Backend;
 use tenfour_ops::users::ConfigRefresher;
 use tenfour_types::BucketName;
 
-/// `Vary` header for buckets with CORS rules. Caches need it even on responses to requests without an `Origin`.
-const VARY_VALUE: HeaderValue =
-    HeaderValue::from_static("Origin, Access-Control-Request-Headers, Access-Control-Request-Method");
+/// `Vary` header for buckets with CORS rules. Caches need it even on responses to requests without
+/// an `Origin`.
+const VARY_VALUE: HeaderValue = HeaderValue::from_static(
+    "Origin, Access-Control-Request-Headers, Access-Control-Request-Method",
+);
 
 /// Methods that a preflight may request.
 const METHODS: [&str; 5] = ["GET", "HEAD", "PUT", "POST", "DELETE"];
 
-/// Maximum number of headers in a preflight. Each is compared with all of a bucket's rules, and preflights are unauthenticated.
+/// Maximum number of headers in a preflight. Each is compared with all of a bucket's rules, and
+/// preflights are unauthenticated.
 const HEADERS_MAX: usize = 100;
 
 /// Maximum age of the cached rules used for a preflight.
@@ -54,36 +58,57 @@ impl Cors {
     /// `domain` is the base domain of virtual-hosted buckets.
     pub fn new(backend: Arc<dyn Backend>, domain: Option<&String>) -> Self {
         let refresher = ConfigRefresher::new(backend.clone());
-        Self { backend, refresher, refreshed: Mutex::default(), domain: domain.cloned() }
+        Self {
+            backend,
+            refresher,
+            refreshed: Mutex::default(),
+            domain: domain.cloned(),
+        }
     }
 
     /// Handles a preflight request, which is never signed.
     pub async fn preflight(&self, parts: &Parts) -> Result<HttpResponse, Rejection> {
         let insufficient = |text: String| custom("BadRequest", 400, text);
         let Some(origin) = parts.headers.get(ORIGIN) else {
-            return Err(insufficient("Insufficient information. Origin request header needed.".to_owned()));
+            return Err(insufficient(
+                "Insufficient information. Origin request header needed.".to_owned(),
+            ));
         };
         let method = header_str(&parts.headers, &ACCESS_CONTROL_REQUEST_METHOD);
         if !METHODS.contains(&method.unwrap_or_default()) {
-            let text = format!("Invalid Access-Control-Request-Method: {}", method.unwrap_or("null"));
+            let text = format!(
+                "Invalid Access-Control-Request-Method: {}",
+                method.unwrap_or("null")
+            );
             return Err(insufficient(text));
         }
-        let (method, requested) = (method.unwrap_or_default(), requested_headers(&parts.headers)?);
+        let (method, requested) = (
+            method.unwrap_or_default(),
+            requested_headers(&parts.headers)?,
+        );
         let target = host::bucket_and_path(&parts.headers, &parts.uri, self.domain.as_deref());
-        let Some((bucket, _)) = target else { return Err(not_enabled()) };
+        let Some((bucket, _)) = target else {
+            return Err(not_enabled());
+        };
         let reply = |rules: Option<Arc<CorsRules>>| {
             let rules = rules.ok_or_else(not_enabled)?;
             let rule = rules.find(origin.to_str().unwrap_or_default(), method, &requested);
             let mut response = HttpResponse::new(Body::empty());
-            rule.ok_or_else(not_allowed)?.add_headers(response.headers_mut(), origin);
+            rule.ok_or_else(not_allowed)?
+                .add_headers(response.headers_mut(), origin);
             if !requested.is_empty()
                 && let Ok(allowed) = HeaderValue::from_str(&requested.join(", "))
             {
-                response.headers_mut().insert(ACCESS_CONTROL_ALLOW_HEADERS, allowed);
+                response
+                    .headers_mut()
+                    .insert(ACCESS_CONTROL_ALLOW_HEADERS, allowed);
             }
             Ok(response)
         };
-        let is_fresh = self.refreshed.lock().is_some_and(|at| at.elapsed() < RULES_MAX_AGE);
+        let is_fresh = self
+            .refreshed
+            .lock()
+            .is_some_and(|at| at.elapsed() < RULES_MAX_AGE);
         let cached = reply(self.rules(&bucket));
         if is_fresh && cached.is_ok() {
             return cached;
@@ -95,26 +120,42 @@ impl Cors {
                 *self.refreshed.lock() = Some(started);
                 reply(self.rules(&bucket))
             }
-            // Fall back to the cached rules. This is safe, because the actual request is still authorised.
+            // Fall back to the cached rules. This is safe, because the actual request is still
+            // authorised.
             Err(error) => cached.map_err(|_| error.into()),
         }
     }
 
-    /// Captures what `add_headers` needs from a request. Returns `None` early if it has no `Origin` and no bucket has settings.
+    /// Captures what `add_headers` needs from a request. Returns `None` early if it has no `Origin`
+    /// and no bucket has settings.
     pub fn capture_request(&self, parts: &Parts) -> Option<CorsRequest> {
         if self.backend.config().settings.is_empty() && !parts.headers.contains_key(ORIGIN) {
             return None;
         }
-        let (bucket, _) = host::bucket_and_path(&parts.headers, &parts.uri, self.domain.as_deref())?;
-        Some(CorsRequest { bucket, origin: parts.headers.get(ORIGIN).cloned(), method: parts.method.clone() })
+        let (bucket, _) =
+            host::bucket_and_path(&parts.headers, &parts.uri, self.domain.as_deref())?;
+        Some(CorsRequest {
+            bucket,
+            origin: parts.headers.get(ORIGIN).cloned(),
+            method: parts.method.clone(),
+        })
     }
 
-    /// Adds CORS headers to a response, including an error response, if a bucket rule matches the origin.
+    /// Adds CORS headers to a response, including an error response, if a bucket rule matches the
+    /// origin.
     pub fn add_headers(&self, request: &CorsRequest, headers: &mut HeaderMap) {
-        let Some(rules) = self.rules(&request.bucket) else { return };
+        let Some(rules) = self.rules(&request.bucket) else {
+            return;
+        };
         headers.append(VARY, VARY_VALUE);
-        let Some(origin) = &request.origin else { return };
-        if let Some(rule) = rules.find(origin.to_str().unwrap_or_default(), request.method.as_str(), &[]) {
+        let Some(origin) = &request.origin else {
+            return;
+        };
+        if let Some(rule) = rules.find(
+            origin.to_str().unwrap_or_default(),
+            request.method.as_str(),
+            &[],
+        ) {
             rule.add_headers(headers, origin);
         }
     }
@@ -140,7 +181,10 @@ fn requested_headers(headers: &HeaderMap) -> Result<Vec<String>, Rejection> {
                 "Access-Control-Request-Headers contains invalid characters.",
             )
         })?;
-        let names = text.split(',').map(str::trim).filter(|name| !name.is_empty());
+        let names = text
+            .split(',')
+            .map(str::trim)
+            .filter(|name| !name.is_empty());
         all.extend(names.map(str::to_ascii_lowercase));
         if all.len() > HEADERS_MAX {
             return Err(not_allowed());
@@ -151,13 +195,18 @@ fn requested_headers(headers: &HeaderMap) -> Result<Vec<String>, Rejection> {
 
 fn not_enabled() -> Rejection {
     let status = StatusCode::FORBIDDEN.as_u16();
-    custom("AccessForbidden", status, "CORSResponse: CORS is not enabled for this bucket.")
+    custom(
+        "AccessForbidden",
+        status,
+        "CORSResponse: CORS is not enabled for this bucket.",
+    )
 }
 
 /// The text matches Amazon's, including the misspelling, because tools search for it.
 fn not_allowed() -> Rejection {
-    let text = "CORSResponse: This CORS request is not allowed. This is usually because the evalution of Origin, request method / \
-                Access-Control-Request-Method or Access-Control-Request-Headers are not whitelisted by the resource's CORS spec.";
+    let text = "CORSResponse: This CORS request is not allowed. This is usually because the evalution of \
+         Origin, request method / Access-Control-Request-Method or Access-Control-Request-Headers \
+         are not whitelisted by the resource's CORS spec.";
     custom("AccessForbidden", StatusCode::FORBIDDEN.as_u16(), text)
 }
 
@@ -169,10 +218,16 @@ mod tests {
     fn too_many_requested_headers_are_rejected() {
         let requested = |count: usize| {
             let mut headers = HeaderMap::new();
-            headers.insert(ACCESS_CONTROL_REQUEST_HEADERS, vec!["X-A"; count].join(",").parse().unwrap());
+            headers.insert(
+                ACCESS_CONTROL_REQUEST_HEADERS,
+                vec!["X-A"; count].join(",").parse().unwrap(),
+            );
             requested_headers(&headers)
         };
         assert_eq!(requested(HEADERS_MAX).unwrap(), vec!["x-a"; HEADERS_MAX]);
-        assert_eq!(requested(HEADERS_MAX + 1).unwrap_err().code(), "AccessForbidden");
+        assert_eq!(
+            requested(HEADERS_MAX + 1).unwrap_err().code(),
+            "AccessForbidden"
+        );
     }
 }

@@ -56,30 +56,61 @@ impl CorsRules {
     /// Returns the first rule that allows this origin, method and headers.
     pub fn find(&self, origin: &str, method: &str, headers: &[String]) -> Option<RuleMatch<'_>> {
         self.0.iter().find_map(|rule| {
-            let CORSRule { allowed_origins, allowed_methods, .. } = &rule.config;
-            let origin_pattern = allowed_origins.iter().find(|pattern| wildcard_matches(pattern, origin))?;
-            let is_allowed =
-                |name: &String| rule.allowed_headers.iter().any(|pattern| wildcard_matches(pattern, name));
-            let is_match =
-                allowed_methods.iter().any(|known| known == method) && headers.iter().all(is_allowed);
-            is_match.then_some(RuleMatch { rule, is_wildcard: origin_pattern == ANY })
+            let CORSRule {
+                allowed_origins,
+                allowed_methods,
+                ..
+            } = &rule.config;
+            let origin_pattern = allowed_origins
+                .iter()
+                .find(|pattern| wildcard_matches(pattern, origin))?;
+            let is_allowed = |name: &String| {
+                rule.allowed_headers
+                    .iter()
+                    .any(|pattern| wildcard_matches(pattern, name))
+            };
+            let is_match = allowed_methods.iter().any(|known| known == method)
+                && headers.iter().all(is_allowed);
+            is_match.then_some(RuleMatch {
+                rule,
+                is_wildcard: origin_pattern == ANY,
+            })
         })
     }
 }
 
 impl Rule {
     fn new(config: CORSRule) -> Self {
-        let exposed = config.expose_headers.as_ref().filter(|names| !names.is_empty());
+        let exposed = config
+            .expose_headers
+            .as_ref()
+            .filter(|names| !names.is_empty());
         let response_headers = [
-            (ACCESS_CONTROL_ALLOW_METHODS, Some(config.allowed_methods.join(", "))),
-            (ACCESS_CONTROL_EXPOSE_HEADERS, exposed.map(|names| names.join(", "))),
-            (ACCESS_CONTROL_MAX_AGE, config.max_age_seconds.map(|seconds| seconds.to_string())),
+            (
+                ACCESS_CONTROL_ALLOW_METHODS,
+                Some(config.allowed_methods.join(", ")),
+            ),
+            (
+                ACCESS_CONTROL_EXPOSE_HEADERS,
+                exposed.map(|names| names.join(", ")),
+            ),
+            (
+                ACCESS_CONTROL_MAX_AGE,
+                config.max_age_seconds.map(|seconds| seconds.to_string()),
+            ),
         ];
-        let response_headers =
-            response_headers.into_iter().filter_map(|(name, value)| Some((name, value?.parse().ok()?)));
+        let response_headers = response_headers
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?.parse().ok()?)));
         let allowed_headers = config.allowed_headers.iter().flatten();
-        let allowed_headers = allowed_headers.map(|pattern| pattern.to_ascii_lowercase()).collect();
-        Self { headers: response_headers.collect(), allowed_headers, config }
+        let allowed_headers = allowed_headers
+            .map(|pattern| pattern.to_ascii_lowercase())
+            .collect();
+        Self {
+            headers: response_headers.collect(),
+            allowed_headers,
+            config,
+        }
     }
 }
 
@@ -90,7 +121,10 @@ impl RuleMatch<'_> {
             headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static(ANY));
         } else {
             headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
-            headers.insert(ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"));
+            headers.insert(
+                ACCESS_CONTROL_ALLOW_CREDENTIALS,
+                HeaderValue::from_static("true"),
+            );
         }
         for (name, value) in &self.rule.headers {
             headers.insert(name, value.clone());
@@ -102,7 +136,9 @@ impl RuleMatch<'_> {
 fn wildcard_matches(pattern: &str, text: &str) -> bool {
     match pattern.split_once('*') {
         Some((first, last)) => {
-            text.len() >= first.len() + last.len() && text.starts_with(first) && text.ends_with(last)
+            text.len() >= first.len() + last.len()
+                && text.starts_with(first)
+                && text.ends_with(last)
         }
         None => pattern == text,
     }
@@ -111,8 +147,8 @@ fn wildcard_matches(pattern: &str, text: &str) -> bool {
 /// Validates a CORS configuration as S3 does.
 pub fn check(config: &CORSConfiguration) -> Result<(), Rejection> {
     let malformed = || {
-        let text =
-            "The XML you provided was not well-formed or did not validate against our published schema";
+        let text = "The XML you provided was not well-formed or did not validate against our published \
+             schema";
         Err(errors::rejection(S3ErrorCode::MalformedXML, text))
     };
     if config.cors_rules.is_empty() {
@@ -128,21 +164,35 @@ pub fn check(config: &CORSConfiguration) -> Result<(), Rejection> {
         if rule.allowed_methods.is_empty() || rule.allowed_origins.is_empty() {
             return malformed();
         }
-        if rule.id.as_ref().is_some_and(|id| id.chars().count() > ID_MAX) {
+        if rule
+            .id
+            .as_ref()
+            .is_some_and(|id| id.chars().count() > ID_MAX)
+        {
             let text = format!("ID length should not exceed allowed limit of {ID_MAX}");
             return Err(errors::rejection(S3ErrorCode::InvalidArgument, text));
         }
-        if let Some(method) =
-            rule.allowed_methods.iter().find(|method| !super::METHODS.contains(&method.as_str()))
+        if let Some(method) = rule
+            .allowed_methods
+            .iter()
+            .find(|method| !super::METHODS.contains(&method.as_str()))
         {
             return invalid(format!(
                 "Found unsupported HTTP method in CORS config. Unsupported method is {method}"
             ));
         }
         let headers = rule.allowed_headers.as_deref().unwrap_or_default();
-        for (what, patterns) in [("AllowedOrigin", &rule.allowed_origins[..]), ("AllowedHeader", headers)] {
-            if let Some(pattern) = patterns.iter().find(|pattern| pattern.matches('*').count() > 1) {
-                return invalid(format!("{what} \"{pattern}\" can not have more than one wildcard."));
+        for (what, patterns) in [
+            ("AllowedOrigin", &rule.allowed_origins[..]),
+            ("AllowedHeader", headers),
+        ] {
+            if let Some(pattern) = patterns
+                .iter()
+                .find(|pattern| pattern.matches('*').count() > 1)
+            {
+                return invalid(format!(
+                    "{what} \"{pattern}\" can not have more than one wildcard."
+                ));
             }
         }
         for name in rule.expose_headers.iter().flatten() {
@@ -151,7 +201,9 @@ pub fn check(config: &CORSConfiguration) -> Result<(), Rejection> {
                 return invalid(format!("ExposeHeader \"{name}\" contains wildcard. {text}"));
             }
             if name.parse::<HeaderName>().is_err() {
-                return invalid(format!("ExposeHeader \"{name}\" contains invalid character."));
+                return invalid(format!(
+                    "ExposeHeader \"{name}\" contains invalid character."
+                ));
             }
         }
         if rule.max_age_seconds.is_some_and(|seconds| seconds < 0) {
@@ -187,7 +239,11 @@ mod tests {
     #[test]
     fn first_fully_matching_rule_applies() {
         let rules = rules(vec![
-            rule(&["https://*.example.com"], &["GET", "PUT"], &["x-amz-*", "Content-Type"]),
+            rule(
+                &["https://*.example.com"],
+                &["GET", "PUT"],
+                &["x-amz-*", "Content-Type"],
+            ),
             rule(&["*"], &["GET"], &[]),
         ]);
         let response_headers = |origin: &str, method, requested: &[&str]| {
@@ -218,7 +274,10 @@ mod tests {
             (page, "DELETE", &[]),
             (page, "PUT", &["authorization"]),
         ] {
-            assert!(response_headers(origin, method, requested).is_none(), "{origin} {method}");
+            assert!(
+                response_headers(origin, method, requested).is_none(),
+                "{origin} {method}"
+            );
         }
     }
 
@@ -231,7 +290,11 @@ mod tests {
             ("http://*", "https://x", false),
             ("http://x", "http://x", true),
         ] {
-            assert_eq!(wildcard_matches(pattern, text), expected, "{pattern} {text}");
+            assert_eq!(
+                wildcard_matches(pattern, text),
+                expected,
+                "{pattern} {text}"
+            );
         }
     }
 
@@ -242,33 +305,61 @@ mod tests {
             Some((error.code().to_owned(), error.message().to_owned()))
         };
         assert_eq!(
-            rejected(vec![rule(&["*"], &["GET", "HEAD", "PUT", "POST", "DELETE"], &["*"]); 100]),
+            rejected(vec![
+                rule(
+                    &["*"],
+                    &["GET", "HEAD", "PUT", "POST", "DELETE"],
+                    &["*"]
+                );
+                100
+            ]),
             None
         );
         for (config, code, text) in [
             (vec![], "MalformedXML", "well-formed"),
             (vec![rule(&["*"], &[], &[])], "MalformedXML", "well-formed"),
-            (vec![rule(&["*"], &["GET"], &[]); 101], "InvalidRequest", "100 rules"),
-            (vec![rule(&["*"], &["PATCH"], &[])], "InvalidRequest", "Unsupported method is PATCH"),
+            (
+                vec![rule(&["*"], &["GET"], &[]); 101],
+                "InvalidRequest",
+                "100 rules",
+            ),
+            (
+                vec![rule(&["*"], &["PATCH"], &[])],
+                "InvalidRequest",
+                "Unsupported method is PATCH",
+            ),
             (
                 vec![rule(&["http://*.*"], &["GET"], &[])],
                 "InvalidRequest",
                 "AllowedOrigin \"http://*.*\" can not",
             ),
-            (vec![rule(&["*"], &["GET"], &["x-*-*"])], "InvalidRequest", "AllowedHeader \"x-*-*\" can not"),
             (
-                vec![CORSRule { expose_headers: Some(texts(&["*"])), ..rule(&["*"], &["GET"], &[]) }],
+                vec![rule(&["*"], &["GET"], &["x-*-*"])],
+                "InvalidRequest",
+                "AllowedHeader \"x-*-*\" can not",
+            ),
+            (
+                vec![CORSRule {
+                    expose_headers: Some(texts(&["*"])),
+                    ..rule(&["*"], &["GET"], &[])
+                }],
                 "InvalidRequest",
                 "ExposeHeader",
             ),
             (
-                vec![CORSRule { id: Some("x".repeat(256)), ..rule(&["*"], &["GET"], &[]) }],
+                vec![CORSRule {
+                    id: Some("x".repeat(256)),
+                    ..rule(&["*"], &["GET"], &[])
+                }],
                 "InvalidArgument",
                 "255",
             ),
         ] {
             let (found, message) = rejected(config).unwrap();
-            assert!(found == code && message.contains(text), "{found}: {message}");
+            assert!(
+                found == code && message.contains(text),
+                "{found}: {message}"
+            );
         }
     }
 }

@@ -17,7 +17,8 @@ use tenfour_ops::users::ConfigRefresher;
 use tenfour_ops::{Backend, OpError, actions, condition_keys, reading, upload};
 use tenfour_types::{BucketName, ObjectKey, VersionRef};
 
-/// Authorises a request as far as possible before its body is read, and rejects unsupported features. Stores the [`Requester`] and the [`AccessRequest`] in the request's extensions.
+/// Authorises a request as far as possible before its body is read, and rejects unsupported
+/// features. Stores the [`Requester`] and the [`AccessRequest`] in the request's extensions.
 pub struct AccessCheck {
     backend: Arc<dyn Backend>,
     refresher: ConfigRefresher,
@@ -33,7 +34,11 @@ struct Target<'a> {
 
 impl AccessCheck {
     pub fn new(backend: Arc<dyn Backend>, key_usage: KeyUsageRecorder) -> Self {
-        Self { refresher: ConfigRefresher::new(backend.clone()), backend, key_usage }
+        Self {
+            refresher: ConfigRefresher::new(backend.clone()),
+            backend,
+            key_usage,
+        }
     }
 
     /// Authorises with the cached configuration, refreshing it if that denies access.
@@ -47,7 +52,8 @@ impl AccessCheck {
         }
         match self.decide(access.clone(), target).await {
             Ok(access) => Ok(access),
-            // Anonymous clients can cause any number of denials, so they share one coalesced refresh.
+            // Anonymous clients can cause any number of denials, so they share one coalesced
+            // refresh.
             Err(_) => {
                 self.refresher.refreshed().await?;
                 self.decide(access, target).await
@@ -55,7 +61,11 @@ impl AccessCheck {
         }
     }
 
-    async fn decide(&self, access: AccessRequest, target: &Target<'_>) -> Result<AccessRequest, OpError> {
+    async fn decide(
+        &self,
+        access: AccessRequest,
+        target: &Target<'_>,
+    ) -> Result<AccessRequest, OpError> {
         LookupAccess(&access).resolve_bucket(&*self.backend).await?;
         if actions::is_authorised_after_body(target.operation) {
             return Ok(access);
@@ -75,21 +85,30 @@ impl S3Access for AccessCheck {
         refuse_unsupported(context.headers()).map_err(s3)?;
         host::check_list_buckets(operation, context.headers(), context.uri()).map_err(s3)?;
         reject_unknown_subresource(operation, context.uri().query()).map_err(s3)?;
-        let Some(bucket) = context.s3_path().get_bucket_name() else { return Ok(()) };
+        let Some(bucket) = context.s3_path().get_bucket_name() else {
+            return Ok(());
+        };
         if operation == "CreateBucket" {
             return Ok(());
         }
         let bucket = bucket_name(bucket).map_err(s3)?;
         let headers = sent.as_ref().unwrap_or_else(|| context.headers());
         let header = |name: &str| joined(headers, name);
-        let access = requester.access_request(bucket, header("x-amz-expected-bucket-owner").as_deref());
+        let access =
+            requester.access_request(bucket, header("x-amz-expected-bucket-owner").as_deref());
         let query = Query::parse(context.uri().query());
-        let parameter = |name| query.as_ref().and_then(|query| query.get(name)).map(str::to_owned);
+        let parameter = |name| {
+            query
+                .as_ref()
+                .and_then(|query| query.get(name))
+                .map(str::to_owned)
+        };
         let version = parameter("versionId");
         let key = context.s3_path().get_object_key();
         let access = match actions::for_operation(operation, version.is_some()) {
             Some(actions) if *actions == [actions::PUT_OBJECT] => {
-                let access = access.for_actions(&[actions, &actions::for_put_headers(header)].concat(), key);
+                let access =
+                    access.for_actions(&[actions, &actions::for_put_headers(header)].concat(), key);
                 access.with_condition_keys(condition_keys::from_operation(operation))
             }
             Some(actions) => access.for_actions(actions, key),
@@ -103,21 +122,35 @@ impl S3Access for AccessCheck {
         };
         let key = key.and_then(|key| ObjectKey::new(key).ok());
         let version = version.and_then(|version| version.parse().ok());
-        let access =
-            self.decide_with_refresh(access, &Target { operation, key, version }).await.map_err(s3)?;
+        let access = self
+            .decide_with_refresh(
+                access,
+                &Target {
+                    operation,
+                    key,
+                    version,
+                },
+            )
+            .await
+            .map_err(s3)?;
         context.extensions_mut().insert(access);
         Ok(())
     }
 }
 
-/// Returns the requester, from the signature that the library verified either now or before the request was rewritten.
+/// Returns the requester, from the signature that the library verified either now or before the
+/// request was rewritten.
 fn requester(context: &mut S3AccessContext<'_>) -> Requester {
-    let signer =
-        context.credentials().map(|known| Requester::new(&known.access_key, known.secret_key.expose()));
+    let signer = context
+        .credentials()
+        .map(|known| Requester::new(&known.access_key, known.secret_key.expose()));
     let extensions = context.extensions_mut();
-    let requester = signer.or_else(|| extensions.get().cloned()).unwrap_or_else(Requester::anonymous);
-    let requester =
-        requester.with_request_context(extensions.get()).with_session(extensions.get::<Arc<Session>>());
+    let requester = signer
+        .or_else(|| extensions.get().cloned())
+        .unwrap_or_else(Requester::anonymous);
+    let requester = requester
+        .with_request_context(extensions.get())
+        .with_session(extensions.get::<Arc<Session>>());
     extensions.insert(requester.clone());
     requester
 }

@@ -1,8 +1,11 @@
 //! Looks up secret keys for the S3 library's signature check.
 //!
-//! Secrets come from the cached users. An unknown key triggers a refresh from the metadata service, so that a newly created user works immediately. Refreshes are coalesced, because unauthenticated clients can send unknown keys.
+//! Secrets come from the cached users. An unknown key triggers a refresh from the metadata service,
+//! so that a newly created user works immediately. Refreshes are coalesced, because unauthenticated
+//! clients can send unknown keys.
 //!
-//! The secret of temporary credentials is derived from their access key, and is useless without their token ([`super::session`]).
+//! The secret of temporary credentials is derived from their access key, and is useless without
+//! their token ([`super::session`]).
 
 use crate::errors::{self, s3};
 use s3s::auth::{S3Auth, SecretKey};
@@ -21,10 +24,14 @@ pub struct ConnectedUsers {
 
 impl ConnectedUsers {
     pub fn new(backend: Arc<dyn Backend>) -> Self {
-        Self { refresher: ConfigRefresher::new(backend.clone()), backend }
+        Self {
+            refresher: ConfigRefresher::new(backend.clone()),
+            backend,
+        }
     }
 
-    /// Returns the latest configuration. Concurrent callers share one refresh, so this is safe for unauthenticated requests.
+    /// Returns the latest configuration. Concurrent callers share one refresh, so this is safe for
+    /// unauthenticated requests.
     pub async fn refreshed(&self) -> Result<Arc<Config>, OpError> {
         self.refresher.refreshed().await
     }
@@ -32,7 +39,9 @@ impl ConnectedUsers {
 
 fn secret(config: &Config, access_key: &str) -> Option<SecretKey> {
     match config.users.get(access_key) {
-        Some(user) => user.enabled.then(|| SecretKey::from(user.secret_key.clone())),
+        Some(user) => user
+            .enabled
+            .then(|| SecretKey::from(user.secret_key.clone())),
         None if sessions::is_session_key(access_key) => {
             sessions::keys(config).map(|keys| SecretKey::from(keys.secret_key(access_key)))
         }

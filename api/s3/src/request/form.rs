@@ -1,6 +1,8 @@
-//! Receives a browser form (`multipart/form-data`) up to the start of its file, which then streams like the body of a PUT.
+//! Receives a browser form (`multipart/form-data`) up to the start of its file, which then streams
+//! like the body of a PUT.
 //!
-//! s3s would hold the whole file in memory, so it gets a [`placeholder`] to route, and the real form travels in the request's extensions.
+//! s3s would hold the whole file in memory, so it gets a [`placeholder`] to route, and the real
+//! form travels in the request's extensions.
 
 use crate::body::form_file::FileScanner;
 use crate::body::payload::FormFile;
@@ -22,7 +24,8 @@ use tenfour_rdma::UnauthenticatedPeer;
 
 /// Maximum size of everything before the file.
 pub const FIELDS_BYTES_MAX: usize = 256 << 10;
-/// Bytes that are read before the first attempt to parse. Smaller forms arrive whole, so their files can be packed like other small objects.
+/// Bytes that are read before the first attempt to parse. Smaller forms arrive whole, so their
+/// files can be packed like other small objects.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 const FIELDS_MAX: usize = 100;
 /// RFC 2046 allows 72, including the leading hyphens.
@@ -54,8 +57,8 @@ impl PendingUpload {
 
 /// The error for a body that is not a form.
 pub fn malformed() -> Rejection {
-    let text =
-        "The body of your POST request is not well-formed multipart/form-data with a field named 'file'.";
+    let text = "The body of your POST request is not well-formed multipart/form-data with a field named \
+         'file'.";
     errors::rejection(S3ErrorCode::MalformedPOSTRequest, text)
 }
 
@@ -68,8 +71,11 @@ pub async fn receive(
     let (mut bytes, mut pace) = (Vec::new(), SlowClientGuard::for_object());
     for read_limit in [READ_AHEAD_BYTES, FIELDS_BYTES_MAX] {
         while bytes.len() < read_limit && !body.is_end_stream() {
-            let frame =
-                pace.wait(progress.next(body.frame())).await.flatten().ok_or(SourceError::TimedOut)?;
+            let frame = pace
+                .wait(progress.next(body.frame()))
+                .await
+                .flatten()
+                .ok_or(SourceError::TimedOut)?;
             let frame = frame.and_then(Result::ok).ok_or(SourceError::Truncated)?;
             let data = frame.into_data().unwrap_or_default();
             pace.received(data.len());
@@ -79,12 +85,22 @@ pub async fn receive(
         if body.is_end_stream() {
             progress.mark_drained();
         }
-        if let Some(Form { boundary, fields, file }) = Form::parse(&bytes) {
+        if let Some(Form {
+            boundary,
+            fields,
+            file,
+        }) = Form::parse(&bytes)
+        {
             let mut scanner = FileScanner::new(boundary);
             let first = scanner.push(file);
             return Ok(FormUpload {
                 fields,
-                file: FormFile { first, scanner, body, progress: progress.clone() },
+                file: FormFile {
+                    first,
+                    scanner,
+                    body,
+                    progress: progress.clone(),
+                },
             });
         }
     }
@@ -95,9 +111,14 @@ pub async fn receive(
 pub fn placeholder(mut parts: Parts, upload: FormUpload) -> Request<Body> {
     const BODY: &str = "--x\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\nk\r\n\
                         --x\r\nContent-Disposition: form-data; name=\"file\"\r\n\r\n\r\n--x--\r\n";
-    parts.headers.insert(CONTENT_TYPE, HeaderValue::from_static("multipart/form-data; boundary=x"));
+    parts.headers.insert(
+        CONTENT_TYPE,
+        HeaderValue::from_static("multipart/form-data; boundary=x"),
+    );
     parts.headers.insert(CONTENT_LENGTH, BODY.len().into());
-    parts.extensions.insert(PendingUpload(Arc::new(Mutex::new(Some(upload)))));
+    parts
+        .extensions
+        .insert(PendingUpload(Arc::new(Mutex::new(Some(upload)))));
     Request::from_parts(parts, Body::from(BODY.to_owned()))
 }
 
@@ -123,15 +144,21 @@ impl<'a> Form<'a> {
         let mut fields = Fields::new();
         for _ in 0..=FIELDS_MAX {
             let (headers, content) = split(rest, b"\r\n\r\n")?;
-            let mut headers =
-                std::str::from_utf8(headers).ok()?.lines().filter_map(|line| line.split_once(':'));
+            let mut headers = std::str::from_utf8(headers)
+                .ok()?
+                .lines()
+                .filter_map(|line| line.split_once(':'));
             let (_, disposition) =
                 headers.find(|(name, _)| name.eq_ignore_ascii_case("content-disposition"))?;
             let parameters = Parameters::parse(disposition)?;
             let name = parameters.get("name")?.to_ascii_lowercase();
             if name == "file" {
                 let fields = with_file_name(fields, &parameters.file_name()?)?;
-                return Some(Self { boundary, fields, file: content });
+                return Some(Self {
+                    boundary,
+                    fields,
+                    file: content,
+                });
             }
             let (value, next) = split(content, &separator)?;
             fields.insert(name, std::str::from_utf8(value).ok()?.to_owned());
@@ -143,7 +170,10 @@ impl<'a> Form<'a> {
 
 /// `None` if the result would be too large.
 fn with_file_name(mut fields: Fields, file_name: &str) -> Option<Fields> {
-    let count: usize = fields.values().map(|value| value.matches(FILE_NAME).count()).sum();
+    let count: usize = fields
+        .values()
+        .map(|value| value.matches(FILE_NAME).count())
+        .sum();
     if count * file_name.len() > FIELDS_BYTES_MAX {
         return None;
     }
@@ -187,13 +217,17 @@ impl<'a> Parameters<'a> {
     }
 
     fn get(&self, name: &str) -> Option<&str> {
-        self.0.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
+        self.0
+            .iter()
+            .find(|(known, _)| known.eq_ignore_ascii_case(name))
+            .map(|(_, value)| value.as_str())
     }
 
     /// Returns the file name without its directory; empty if none is given.
     fn file_name(&self) -> Option<String> {
         let path = match self.get("filename*") {
-            // Prefer `filename*` (`utf-8''a%20b`): .NET sends both, and base64-encodes a non-ASCII `filename`.
+            // Prefer `filename*` (`utf-8''a%20b`): .NET sends both, and base64-encodes a non-ASCII
+            // `filename`.
             Some(encoded) => percent_decode(encoded.splitn(3, '\'').nth(2)?, false)?,
             None => self.get("filename").unwrap_or_default().to_owned(),
         };
@@ -201,7 +235,9 @@ impl<'a> Parameters<'a> {
     }
 }
 
-/// Returns a quoted value and the text after its closing quote. A backslash is literal except before a quote or a backslash: Go escapes those two, while old browsers send `C:\a\b` unescaped. Current browsers send a quote as `%22`.
+/// Returns a quoted value and the text after its closing quote. A backslash is literal except
+/// before a quote or a backslash: Go escapes those two, while old browsers send `C:\a\b` unescaped.
+/// Current browsers send a quote as `%22`.
 fn parse_quoted(text: &str) -> Option<(String, &str)> {
     let (mut value, mut rest) = (String::new(), text.chars());
     loop {
@@ -217,11 +253,12 @@ fn parse_quoted(text: &str) -> Option<(String, &str)> {
 mod tests {
     use super::*;
 
-    const FORM: &str = "--x\r\nContent-Disposition: form-data; name=\"key\"\r\nContent-Length: 13\r\n\r\na/${filename}\r\n\
-                        --x\r\ncontent-disposition: form-data; name=\"empty\"\r\n\r\n\r\n\
-                        --x\r\nContent-Disposition: form-data; name=x-amz-meta-name\r\n\r\n${filename}\r\n\
-                        --x\r\nContent-Disposition: form-data; name=\"file\"; filename=\"C:\\b\\c d.png\"\r\n\
-                        Content-Type: image/png\r\nContent-Length: 4\r\n\r\n\r\n--\r\n--x--\r\n";
+    const FORM: &str = "--x\r\nContent-Disposition: form-data; name=\"key\"\r\nContent-Length: \
+         13\r\n\r\na/${filename}\r\n--x\r\ncontent-disposition: form-data; \
+         name=\"empty\"\r\n\r\n\r\n--x\r\nContent-Disposition: form-data; \
+         name=x-amz-meta-name\r\n\r\n${filename}\r\n--x\r\nContent-Disposition: form-data; \
+         name=\"file\"; filename=\"C:\\b\\c d.png\"\r\nContent-Type: image/png\r\nContent-Length: \
+         4\r\n\r\n\r\n--\r\n--x--\r\n";
 
     /// Returns the key of `FORM` with `file` as the file's disposition parameters.
     fn key(file: &str) -> Option<String> {
@@ -233,8 +270,14 @@ mod tests {
     fn all_client_filename_styles_are_parsed() {
         for (file, expected) in [
             // .NET, Go, and current and old browsers.
-            ("name=file; filename=x.png; filename*=utf-8''x.png", "a/x.png"),
-            ("name=file; filename=\"=?utf-8?B?w6QvYg==?=\"; filename*=utf-8''%C3%A4%20b", "a/ä b"),
+            (
+                "name=file; filename=x.png; filename*=utf-8''x.png",
+                "a/x.png",
+            ),
+            (
+                "name=file; filename=\"=?utf-8?B?w6QvYg==?=\"; filename*=utf-8''%C3%A4%20b",
+                "a/ä b",
+            ),
             (r#"name="file"; filename="a \"b\"; c\\""#, "a/"),
             (r#"name="file"; filename="a \"b\"; c""#, "a/a \"b\"; c"),
             (r#"name="file"; filename="a %22b""#, "a/a %22b"),
@@ -245,20 +288,29 @@ mod tests {
         ] {
             assert_eq!(key(file).as_deref(), Some(expected), "{file}");
         }
-        for file in [r#"name="file"; filename="a"#, r#"name="file"; filename="a"b""#, "name=file; filename"] {
+        for file in [
+            r#"name="file"; filename="a"#,
+            r#"name="file"; filename="a"b""#,
+            "name=file; filename",
+        ] {
             assert_eq!(key(file), None, "{file}");
         }
     }
 
     #[test]
     fn malformed_and_oversized_forms_are_rejected() {
-        assert_eq!(Form::parse(FORM.as_bytes()).unwrap().file, b"\r\n--\r\n--x--\r\n");
+        assert_eq!(
+            Form::parse(FORM.as_bytes()).unwrap().file,
+            b"\r\n--\r\n--x--\r\n"
+        );
         for cut in 0..FORM.find("name=\"file\"").unwrap() {
             assert_eq!(Form::parse(&FORM.as_bytes()[..cut]), None, "{cut}");
         }
         let long_boundary = FORM.replace("--x", &"-".repeat(BOUNDARY_BYTES_MAX + 1));
         assert_eq!(Form::parse(long_boundary.as_bytes()), None);
-        let long_key = FORM.replace("c d.png", &"n".repeat(1000)).replace("a/", &FILE_NAME.repeat(1000));
+        let long_key = FORM
+            .replace("c d.png", &"n".repeat(1000))
+            .replace("a/", &FILE_NAME.repeat(1000));
         assert_eq!(Form::parse(long_key.as_bytes()), None);
     }
 }

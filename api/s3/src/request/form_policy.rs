@@ -12,18 +12,31 @@ use tenfour_types::limits::PUT_BYTES_MAX;
 use time::OffsetDateTime;
 
 /// Fields that need no condition, by name and by prefix.
-const EXEMPT: [&str; 5] = ["awsaccesskeyid", "policy", "signature", "submit", "x-amz-signature"];
+const EXEMPT: [&str; 5] = [
+    "awsaccesskeyid",
+    "policy",
+    "signature",
+    "submit",
+    "x-amz-signature",
+];
 const EXEMPT_PREFIXES: [&str; 2] = ["x-ignore-", "x-amz-server-side-encryption"];
 
 enum Condition {
-    Field { name: String, value: String, is_prefix: bool },
+    Field {
+        name: String,
+        value: String,
+        is_prefix: bool,
+    },
     Size(u64, u64),
 }
 
-/// Checks the fields of a form for `bucket` against its policy, if it has one. Returns the sizes that the file may have.
+/// Checks the fields of a form for `bucket` against its policy, if it has one. Returns the sizes
+/// that the file may have.
 pub fn admit(fields: &Fields, bucket: &str) -> Result<RangeInclusive<u64>, Rejection> {
     let (mut min, mut max) = (0, PUT_BYTES_MAX);
-    let Some(policy) = fields.get("policy") else { return Ok(min..=max) };
+    let Some(policy) = fields.get("policy") else {
+        return Ok(min..=max);
+    };
     let (expiration, conditions) = parse(policy)?;
     if OffsetDateTime::now_utc() >= expiration {
         return Err(denied("Policy expired."));
@@ -32,22 +45,43 @@ pub fn admit(fields: &Fields, bucket: &str) -> Result<RangeInclusive<u64>, Rejec
     for condition in &conditions {
         match condition {
             Condition::Size(lower, upper) => (min, max) = (min.max(*lower), max.min(*upper)),
-            Condition::Field { name, value, is_prefix } => {
-                let actual =
-                    if name == "bucket" { bucket } else { fields.get(name).map_or("", String::as_str) };
-                let holds = if *is_prefix { actual.starts_with(value.as_str()) } else { actual == value };
+            Condition::Field {
+                name,
+                value,
+                is_prefix,
+            } => {
+                let actual = if name == "bucket" {
+                    bucket
+                } else {
+                    fields.get(name).map_or("", String::as_str)
+                };
+                let holds = if *is_prefix {
+                    actual.starts_with(value.as_str())
+                } else {
+                    actual == value
+                };
                 if !holds {
-                    let condition =
-                        [if *is_prefix { "starts-with" } else { "eq" }, &format!("${name}"), value];
+                    let condition = [
+                        if *is_prefix { "starts-with" } else { "eq" },
+                        &format!("${name}"),
+                        value,
+                    ];
                     return Err(denied(&format!("Policy Condition failed: {condition:?}")));
                 }
                 covered.push(name);
             }
         }
     }
-    let is_exempt =
-        |name: &str| EXEMPT.contains(&name) || EXEMPT_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
-    match fields.keys().find(|name| !is_exempt(name) && !covered.contains(name)) {
+    let is_exempt = |name: &str| {
+        EXEMPT.contains(&name)
+            || EXEMPT_PREFIXES
+                .iter()
+                .any(|prefix| name.starts_with(prefix))
+    };
+    match fields
+        .keys()
+        .find(|name| !is_exempt(name) && !covered.contains(name))
+    {
         Some(name) => Err(denied(&format!("Extra input fields: {name}"))),
         None => Ok(min..=max),
     }
@@ -55,16 +89,27 @@ pub fn admit(fields: &Fields, bucket: &str) -> Result<RangeInclusive<u64>, Rejec
 
 fn parse(encoded: &str) -> Result<(OffsetDateTime, Vec<Condition>), Rejection> {
     let encoded: String = encoded.split_ascii_whitespace().collect();
-    let json = STANDARD.decode(encoded).map_err(|_| malformed("Invalid base64 encoding."))?;
+    let json = STANDARD
+        .decode(encoded)
+        .map_err(|_| malformed("Invalid base64 encoding."))?;
     let policy: Value = serde_json::from_slice(&strict_json(&json))
         .map_err(|error| malformed(&format!("Invalid JSON: {error}.")))?;
-    let expiration = policy.get("expiration").and_then(Value::as_str).and_then(dates::parse_iso);
+    let expiration = policy
+        .get("expiration")
+        .and_then(Value::as_str)
+        .and_then(dates::parse_iso);
     let expiration =
         expiration.ok_or_else(|| malformed("'expiration' must be a date in ISO 8601 format."))?;
     let conditions = policy.get("conditions").and_then(Value::as_array);
-    let conditions = conditions.ok_or_else(|| malformed("'conditions' must be a list."))?.iter();
-    let parsed = |raw| condition(raw).ok_or_else(|| malformed(&format!("Invalid condition: {raw}")));
-    Ok((expiration, conditions.map(parsed).collect::<Result<_, _>>()?))
+    let conditions = conditions
+        .ok_or_else(|| malformed("'conditions' must be a list."))?
+        .iter();
+    let parsed =
+        |raw| condition(raw).ok_or_else(|| malformed(&format!("Invalid condition: {raw}")));
+    Ok((
+        expiration,
+        conditions.map(parsed).collect::<Result<_, _>>()?,
+    ))
 }
 
 /// Removes what S3 allows beyond JSON: trailing commas, and the escape `\$`.
@@ -92,13 +137,19 @@ fn strict_json(json: &[u8]) -> Vec<u8> {
 fn condition(raw: &Value) -> Option<Condition> {
     let field = |name: &str, value, is_prefix| {
         let name = name.strip_prefix('$').unwrap_or(name).to_ascii_lowercase();
-        Some(Condition::Field { name, value: text(value)?, is_prefix })
+        Some(Condition::Field {
+            name,
+            value: text(value)?,
+            is_prefix,
+        })
     };
     if let Some(object) = raw.as_object() {
         let (name, value) = object.iter().next().filter(|_| object.len() == 1)?;
         return field(name, value, false);
     }
-    let [operator, first, second] = raw.as_array()?.as_slice() else { return None };
+    let [operator, first, second] = raw.as_array()?.as_slice() else {
+        return None;
+    };
     match operator.as_str()?.to_ascii_lowercase().as_str() {
         "eq" => field(first.as_str()?, second, false),
         "starts-with" => field(first.as_str()?, second, true),
@@ -122,9 +173,15 @@ fn size(value: &Value) -> Option<u64> {
 }
 
 fn malformed(reason: &str) -> Rejection {
-    errors::rejection(S3ErrorCode::InvalidPolicyDocument, format!("Invalid Policy: {reason}"))
+    errors::rejection(
+        S3ErrorCode::InvalidPolicyDocument,
+        format!("Invalid Policy: {reason}"),
+    )
 }
 
 fn denied(reason: &str) -> Rejection {
-    errors::rejection(S3ErrorCode::AccessDenied, format!("Invalid according to Policy: {reason}"))
+    errors::rejection(
+        S3ErrorCode::AccessDenied,
+        format!("Invalid according to Policy: {reason}"),
+    )
 }

@@ -17,7 +17,8 @@ use time::{Duration, OffsetDateTime};
 /// Maximum age of a SigV4 form, whatever its policy says (the S3 limit).
 const AGE_MAX: Duration = Duration::days(7);
 
-/// Returns the signer of a form, or the anonymous requester. Signatures are compared in constant time.
+/// Returns the signer of a form, or the anonymous requester. Signatures are compared in constant
+/// time.
 pub async fn verify(
     fields: &Fields,
     users: &impl S3Auth,
@@ -26,7 +27,8 @@ pub async fn verify(
     let has_any = |names: &[&str]| names.iter().any(|name| fields.contains_key(*name));
     let is_v4 = has_any(&["x-amz-signature", "x-amz-credential"]);
     let (access_key, secret_key, is_valid) = if is_v4 {
-        let signature = hex::decode(required(fields, "x-amz-signature")?.trim()).unwrap_or_default();
+        let signature =
+            hex::decode(required(fields, "x-amz-signature")?.trim()).unwrap_or_default();
         let policy = required(fields, "policy")?;
         let (access_key, scope) = credential(fields, rules)?;
         let secret_key = secret_key(users, access_key).await?;
@@ -35,59 +37,94 @@ pub async fn verify(
         (access_key, secret_key, is_valid)
     } else if has_any(&["signature", "awsaccesskeyid"]) {
         if rules.sigv2 == SigV2::Off {
-            let text = "SigV2 is disabled (`sigv2 = \"off\"`): sign the form with AWS4-HMAC-SHA256.";
+            let text =
+                "SigV2 is disabled (`sigv2 = \"off\"`): sign the form with AWS4-HMAC-SHA256.";
             return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
         }
-        let signature = STANDARD.decode(required(fields, "signature")?.trim()).unwrap_or_default();
-        let (access_key, policy) = (required(fields, "AWSAccessKeyId")?.trim(), required(fields, "policy")?);
+        let signature = STANDARD
+            .decode(required(fields, "signature")?.trim())
+            .unwrap_or_default();
+        let (access_key, policy) = (
+            required(fields, "AWSAccessKeyId")?.trim(),
+            required(fields, "policy")?,
+        );
         let secret_key = secret_key(users, access_key).await?;
-        let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret_key.expose().as_bytes());
+        let key = hmac::Key::new(
+            hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY,
+            secret_key.expose().as_bytes(),
+        );
         let is_valid = hmac::verify(&key, policy.as_bytes(), &signature).is_ok();
         (access_key, secret_key, is_valid)
     } else {
         return Ok(Requester::anonymous());
     };
     if !is_valid {
-        let text =
-            "The signature does not match the policy of this form. Check your secret key and signing method.";
+        let text = "The signature does not match the policy of this form. Check your secret key and \
+             signing method.";
         return Err(errors::rejection(S3ErrorCode::SignatureDoesNotMatch, text));
     }
-    let condition_keys = form_signature_conditions(!is_v4, fields.get("x-amz-date").map(String::as_str));
+    let condition_keys =
+        form_signature_conditions(!is_v4, fields.get("x-amz-date").map(String::as_str));
     Ok(Requester::new(access_key, secret_key.expose()).with_condition_keys(condition_keys))
 }
 
 /// The value of a field that the form must have.
 pub fn required<'a>(fields: &'a Fields, name: &str) -> Result<&'a str, Rejection> {
-    fields.get(&name.to_ascii_lowercase()).map(String::as_str).ok_or_else(|| {
-        invalid(format!(
-            "Bucket POST must contain a field named '{name}'. If it is specified, please check the order of the fields."
-        ))
-    })
+    fields
+        .get(&name.to_ascii_lowercase())
+        .map(String::as_str)
+        .ok_or_else(|| {
+            invalid(format!(
+                "Bucket POST must contain a field named '{name}'. If it is specified, please check \
+             the order of the fields."
+            ))
+        })
 }
 
 /// The access key and the scope of a SigV4 form.
-fn credential<'a>(fields: &'a Fields, rules: &RequestRules) -> Result<(&'a str, [&'a str; 4]), Rejection> {
+fn credential<'a>(
+    fields: &'a Fields,
+    rules: &RequestRules,
+) -> Result<(&'a str, [&'a str; 4]), Rejection> {
     if required(fields, "x-amz-algorithm")?.trim() != ALGORITHM {
-        return Err(invalid("X-Amz-Algorithm only supports \"AWS4-HMAC-SHA256\".".to_owned()));
+        return Err(invalid(
+            "X-Amz-Algorithm only supports \"AWS4-HMAC-SHA256\".".to_owned(),
+        ));
     }
-    let credential = required(fields, "x-amz-credential")?.trim().trim_end_matches('/');
+    let credential = required(fields, "x-amz-credential")?
+        .trim()
+        .trim_end_matches('/');
     let parts: Vec<&str> = credential.rsplitn(5, '/').collect();
-    let [terminator @ "aws4_request", service @ "s3", region, day, access_key] = parts[..] else {
-        let text = "The x-amz-credential field is malformed; expecting \"<access key>/YYYYMMDD/<region>/s3/aws4_request\".";
+    let [
+        terminator @ "aws4_request",
+        service @ "s3",
+        region,
+        day,
+        access_key,
+    ] = parts[..]
+    else {
+        let text = "The x-amz-credential field is malformed; expecting \"<access \
+             key>/YYYYMMDD/<region>/s3/aws4_request\".";
         return Err(invalid(text.to_owned()));
     };
     if region != rules.region {
-        let text =
-            format!("The region '{region}' in x-amz-credential is wrong; expecting '{}'.", rules.region);
+        let text = format!(
+            "The region '{region}' in x-amz-credential is wrong; expecting '{}'.",
+            rules.region
+        );
         return Err(invalid(text).header(errors::REGION, &rules.region));
     }
     let date = dates::parse(required(fields, "x-amz-date")?);
-    let date = date
-        .ok_or_else(|| invalid("The x-amz-date field must be formatted as YYYYMMDDTHHMMSSZ.".to_owned()))?;
+    let date = date.ok_or_else(|| {
+        invalid("The x-amz-date field must be formatted as YYYYMMDDTHHMMSSZ.".to_owned())
+    })?;
     // The signing key is derived for `day`, so that date has to be recent too.
     let key_date = dates::parse(&format!("{day}T120000Z"));
-    let is_recent = |date: OffsetDateTime, slack| (OffsetDateTime::now_utc() - date).abs() <= AGE_MAX + slack;
-    if !is_recent(date, Duration::ZERO) || !key_date.is_some_and(|date| is_recent(date, Duration::DAY)) {
+    let is_recent =
+        |date: OffsetDateTime, slack| (OffsetDateTime::now_utc() - date).abs() <= AGE_MAX + slack;
+    if !is_recent(date, Duration::ZERO)
+        || !key_date.is_some_and(|date| is_recent(date, Duration::DAY))
+    {
         let text = "The form was signed more than seven days from the server's time.";
         return Err(errors::rejection(S3ErrorCode::RequestTimeTooSkewed, text));
     }
@@ -97,7 +134,10 @@ fn credential<'a>(fields: &'a Fields, rules: &RequestRules) -> Result<(&'a str, 
 async fn secret_key(users: &impl S3Auth, access_key: &str) -> Result<SecretKey, Rejection> {
     let secret_key = users.get_secret_key(access_key).await;
     secret_key.map_err(|error| {
-        errors::rejection(error.code().clone(), error.message().unwrap_or_default().to_owned())
+        errors::rejection(
+            error.code().clone(),
+            error.message().unwrap_or_default().to_owned(),
+        )
     })
 }
 

@@ -1,6 +1,11 @@
 //! Validates a request before the S3 library sees it, and determines how its body is framed.
 //!
-//! The pinned version of the library verifies signatures, but ignores unsigned headers, accepts SigV2 everywhere, and buffers whole aws-chunked chunks. This module therefore requires that every `x-amz-*` header is signed, that there is at most one signature and of an allowed kind, and that the body's length is known and bounded. Unsigned requests may at most read, upload whole objects and delete objects. Authorisation happens later; the inputs for its conditions are captured here, as the client sent them.
+//! The pinned version of the library verifies signatures, but ignores unsigned headers, accepts
+//! SigV2 everywhere, and buffers whole aws-chunked chunks. This module therefore requires that
+//! every `x-amz-*` header is signed, that there is at most one signature and of an allowed kind,
+//! and that the body's length is known and bounded. Unsigned requests may at most read, upload
+//! whole objects and delete objects. Authorisation happens later; the inputs for its conditions are
+//! captured here, as the client sent them.
 
 use super::auth;
 use super::auth::conditions::HttpConditions;
@@ -19,7 +24,8 @@ use tenfour_ops::requester::RequestContext;
 use tenfour_types::limits::PUT_BYTES_MAX;
 use tenfour_types::rdma_token::headers::CONTROL_PREFIXES;
 
-/// Maximum number of tags in an XML body, since the library allocates a few hundred bytes even for an empty one. The longest valid part list has 160,000.
+/// Maximum number of tags in an XML body, since the library allocates a few hundred bytes even for
+/// an empty one. The longest valid part list has 160,000.
 pub const XML_TAGS_MAX: usize = 200_000;
 /// Maximum size of a browser form: its file, and fields before and after it.
 const FORM_BYTES_MAX: u64 = PUT_BYTES_MAX + 2 * FIELDS_BYTES_MAX as u64;
@@ -65,10 +71,15 @@ pub struct Admitted {
     pub payload: Option<Payload>,
 }
 
-/// Admits or rejects a request. Also copies headers that were sent as query parameters into `parts`.
+/// Admits or rejects a request. Also copies headers that were sent as query parameters into
+/// `parts`.
 pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<Admitted, Rejection> {
-    let query = Query::parse(parts.uri.query())
-        .ok_or_else(|| errors::rejection(S3ErrorCode::InvalidURI, "The query of the URI is malformed."))?;
+    let query = Query::parse(parts.uri.query()).ok_or_else(|| {
+        errors::rejection(
+            S3ErrorCode::InvalidURI,
+            "The query of the URI is malformed.",
+        )
+    })?;
     reject_duplicates(&parts.headers)?;
     reject_s3_control(parts)?;
     let signature = signature_kind(parts, &query, rules)?;
@@ -97,36 +108,61 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<Admitted, Reject
         && !(may_be_anonymous(parts, &query, rules, has_object_data)
             && check_bucket_name(parts, rules).is_ok())
     {
-        return Err(errors::rejection(S3ErrorCode::AccessDenied, "Access Denied"));
+        return Err(errors::rejection(
+            S3ErrorCode::AccessDenied,
+            "Access Denied",
+        ));
     }
     if !has_object_data {
-        let max_bytes = if signature == SignatureKind::Form { FORM_BYTES_MAX } else { XML_BYTES_MAX };
+        let max_bytes = if signature == SignatureKind::Form {
+            FORM_BYTES_MAX
+        } else {
+            XML_BYTES_MAX
+        };
         return match length {
             Some(length) if length > max_bytes => Err(too_large(max_bytes)),
             None if signature == SignatureKind::Form => Err(missing_length()),
-            _ => Ok(Admitted { signature, payload: None }),
+            _ => Ok(Admitted {
+                signature,
+                payload: None,
+            }),
         };
     }
     let payload = payload(&parts.headers, &signature, length)?;
     if payload.size > PUT_BYTES_MAX {
         return Err(too_large(PUT_BYTES_MAX));
     }
-    Ok(Admitted { signature, payload: Some(payload) })
+    Ok(Admitted {
+        signature,
+        payload: Some(payload),
+    })
 }
 
-/// Clients such as Terraform try S3 Control for the tags of a bucket, and fall back to the S3 API on `MethodNotAllowed`.
+/// Clients such as Terraform try S3 Control for the tags of a bucket, and fall back to the S3 API
+/// on `MethodNotAllowed`.
 fn reject_s3_control(parts: &Parts) -> Result<(), Rejection> {
-    if parts.uri.path().starts_with("/v20180820/") && parts.headers.contains_key("x-amz-account-id") {
-        let text = "The S3 Control API is not supported. For the tags of a bucket, use GetBucketTagging and PutBucketTagging.";
+    if parts.uri.path().starts_with("/v20180820/") && parts.headers.contains_key("x-amz-account-id")
+    {
+        let text = "The S3 Control API is not supported. For the tags of a bucket, use GetBucketTagging \
+             and PutBucketTagging.";
         return Err(errors::rejection(S3ErrorCode::MethodNotAllowed, text));
     }
     Ok(())
 }
 
-/// Whether the request may be unsigned: a read without a body, a PUT of a whole object, or an object delete.
-fn may_be_anonymous(parts: &Parts, query: &Query, rules: &RequestRules, is_object_payload: bool) -> bool {
+/// Whether the request may be unsigned: a read without a body, a PUT of a whole object, or an
+/// object delete.
+fn may_be_anonymous(
+    parts: &Parts,
+    query: &Query,
+    rules: &RequestRules,
+    is_object_payload: bool,
+) -> bool {
     let has_body = parts.headers.contains_key(header::TRANSFER_ENCODING)
-        || parts.headers.get(header::CONTENT_LENGTH).is_some_and(|length| length != "0");
+        || parts
+            .headers
+            .get(header::CONTENT_LENGTH)
+            .is_some_and(|length| length != "0");
     match parts.method {
         Method::GET | Method::HEAD => !has_body,
         Method::PUT => is_object_payload && !query.has("uploadId"),
@@ -138,17 +174,24 @@ fn may_be_anonymous(parts: &Parts, query: &Query, rules: &RequestRules, is_objec
 
 fn too_large(max_bytes: u64) -> Rejection {
     let text = format!(
-        "Your proposed upload exceeds the maximum allowed size of {max_bytes} bytes for this request."
+        "Your proposed upload exceeds the maximum allowed size of {max_bytes} bytes for this \
+         request."
     );
     errors::rejection(S3ErrorCode::EntityTooLarge, text)
 }
 
 fn missing_length() -> Rejection {
-    errors::rejection(S3ErrorCode::MissingContentLength, "You must provide the Content-Length HTTP header.")
+    errors::rejection(
+        S3ErrorCode::MissingContentLength,
+        "You must provide the Content-Length HTTP header.",
+    )
 }
 
 fn reject_duplicates(headers: &HeaderMap) -> Result<(), Rejection> {
-    match SINGLE_HEADERS.iter().find(|&&name| headers.get_all(name).iter().count() > 1) {
+    match SINGLE_HEADERS
+        .iter()
+        .find(|&&name| headers.get_all(name).iter().count() > 1)
+    {
         Some(name) => {
             let text = format!("The header {name} was sent more than once.");
             Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
@@ -166,7 +209,8 @@ fn is_object_payload(parts: &Parts, query: &Query, rules: &RequestRules) -> bool
         && names_object(parts, rules)
 }
 
-/// Rejects an invalid bucket name in the path with an explanation, which the library's own error lacks.
+/// Rejects an invalid bucket name in the path with an explanation, which the library's own error
+/// lacks.
 pub fn check_bucket_name(parts: &Parts, rules: &RequestRules) -> Result<(), Rejection> {
     let path = parts.uri.path().trim_start_matches('/');
     let name = path.split_once('/').map_or(path, |(name, _)| name);
@@ -178,7 +222,9 @@ pub fn check_bucket_name(parts: &Parts, rules: &RequestRules) -> Result<(), Reje
 
 /// Whether it is a control request of S3 over RDMA.
 pub fn is_control(parts: &Parts, rules: &RequestRules) -> bool {
-    CONTROL_PREFIXES.iter().any(|prefix| parts.uri.path().starts_with(prefix))
+    CONTROL_PREFIXES
+        .iter()
+        .any(|prefix| parts.uri.path().starts_with(prefix))
         && !host::is_virtual_hosted(&parts.headers, rules)
 }
 
@@ -187,8 +233,13 @@ fn content_length(headers: &HeaderMap) -> Result<Option<u64>, Rejection> {
 }
 
 fn number(headers: &HeaderMap, name: &str) -> Result<Option<u64>, Rejection> {
-    let Some(value) = headers.get(name) else { return Ok(None) };
-    let digits = value.to_str().ok().filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
+    let Some(value) = headers.get(name) else {
+        return Ok(None);
+    };
+    let digits = value
+        .to_str()
+        .ok()
+        .filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
     match digits.and_then(|text| text.parse().ok()) {
         Some(number) => Ok(Some(number)),
         None => Err(errors::rejection(
@@ -218,16 +269,24 @@ fn payload(
         Framing::Plain => length,
         _ => number(headers, "x-amz-decoded-content-length")?,
     };
-    Ok(Payload { size: size.ok_or_else(missing_length)?, framing, sha256 })
+    Ok(Payload {
+        size: size.ok_or_else(missing_length)?,
+        framing,
+        sha256,
+    })
 }
 
 fn framing(headers: &HeaderMap) -> Result<(Framing, Option<[u8; 32]>), Rejection> {
-    let Some(value) = headers.get("x-amz-content-sha256") else { return Ok((Framing::Plain, None)) };
+    let Some(value) = headers.get("x-amz-content-sha256") else {
+        return Ok((Framing::Plain, None));
+    };
     Ok(match value.to_str().unwrap_or_default() {
         "UNSIGNED-PAYLOAD" => (Framing::Plain, None),
         "STREAMING-UNSIGNED-PAYLOAD-TRAILER" => (Framing::UnsignedChunks, None),
         "STREAMING-AWS4-HMAC-SHA256-PAYLOAD" => (Framing::SignedChunks { trailers: false }, None),
-        "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER" => (Framing::SignedChunks { trailers: true }, None),
+        "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER" => {
+            (Framing::SignedChunks { trailers: true }, None)
+        }
         text if text.starts_with("STREAMING-AWS4-ECDSA") => {
             let text = "Signatures of version 4A are not supported; sign with AWS4-HMAC-SHA256.";
             return Err(errors::rejection(S3ErrorCode::NotImplemented, text));
@@ -235,9 +294,9 @@ fn framing(headers: &HeaderMap) -> Result<(Framing, Option<[u8; 32]>), Rejection
         text => {
             let mut sha256 = [0; 32];
             if hex::decode_to_slice(text, &mut sha256).is_err() {
-                let text = "x-amz-content-sha256 must be UNSIGNED-PAYLOAD, STREAMING-UNSIGNED-PAYLOAD-TRAILER, \
-                            STREAMING-AWS4-HMAC-SHA256-PAYLOAD, STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER, or a valid \
-                            sha256 value.";
+                let text = "x-amz-content-sha256 must be UNSIGNED-PAYLOAD, \
+                     STREAMING-UNSIGNED-PAYLOAD-TRAILER, STREAMING-AWS4-HMAC-SHA256-PAYLOAD, \
+                     STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER, or a valid sha256 value.";
                 return Err(errors::rejection(S3ErrorCode::InvalidArgument, text));
             }
             (Framing::Plain, Some(sha256))
@@ -253,23 +312,45 @@ mod tests {
 
     #[test]
     fn lengths_are_known_and_bounded() {
-        let signed = authorization("host;x-amz-content-sha256;x-amz-decoded-content-length;x-amz-trailer");
+        let signed =
+            authorization("host;x-amz-content-sha256;x-amz-decoded-content-length;x-amz-trailer");
         let put = |headers: &[(&str, &str)]| {
-            let all: Vec<_> =
-                [("authorization", signed.as_str())].into_iter().chain(headers.iter().copied()).collect();
+            let all: Vec<_> = [("authorization", signed.as_str())]
+                .into_iter()
+                .chain(headers.iter().copied())
+                .collect();
             admit(&mut parts("PUT", "/b/k", &all), &rules(SigV2::Off))
                 .map_err(|error| error.code().to_owned())
         };
-        assert_eq!(put(&[("x-amz-content-sha256", "UNSIGNED-PAYLOAD")]).unwrap_err(), "MissingContentLength");
-        let chunked =
-            [("x-amz-content-sha256", "STREAMING-UNSIGNED-PAYLOAD-TRAILER"), ("content-length", "9")];
-        assert_eq!(put(&chunked).unwrap_err(), "MissingContentLength");
-        let chunked = [chunked[0], chunked[1], ("x-amz-decoded-content-length", "5")];
-        let payload = put(&chunked).unwrap().payload.unwrap();
-        assert_eq!((payload.size, payload.framing), (5, Framing::UnsignedChunks));
-        assert_eq!(put(&[("content-length", "5368709121")]).unwrap_err(), "EntityTooLarge");
         assert_eq!(
-            put(&[("content-length", "5"), ("x-amz-content-sha256", "nonsense")]).unwrap_err(),
+            put(&[("x-amz-content-sha256", "UNSIGNED-PAYLOAD")]).unwrap_err(),
+            "MissingContentLength"
+        );
+        let chunked = [
+            ("x-amz-content-sha256", "STREAMING-UNSIGNED-PAYLOAD-TRAILER"),
+            ("content-length", "9"),
+        ];
+        assert_eq!(put(&chunked).unwrap_err(), "MissingContentLength");
+        let chunked = [
+            chunked[0],
+            chunked[1],
+            ("x-amz-decoded-content-length", "5"),
+        ];
+        let payload = put(&chunked).unwrap().payload.unwrap();
+        assert_eq!(
+            (payload.size, payload.framing),
+            (5, Framing::UnsignedChunks)
+        );
+        assert_eq!(
+            put(&[("content-length", "5368709121")]).unwrap_err(),
+            "EntityTooLarge"
+        );
+        assert_eq!(
+            put(&[
+                ("content-length", "5"),
+                ("x-amz-content-sha256", "nonsense")
+            ])
+            .unwrap_err(),
             "InvalidArgument"
         );
         let ecdsa = "STREAMING-AWS4-ECDSA-P256-SHA256-PAYLOAD";
@@ -277,12 +358,22 @@ mod tests {
             put(&[("content-length", "5"), ("x-amz-content-sha256", ecdsa)]).unwrap_err(),
             "NotImplemented"
         );
-        let post = parts("POST", "/b?delete", &[("authorization", &signed), ("content-length", "4194305")]);
+        let post = parts(
+            "POST",
+            "/b?delete",
+            &[("authorization", &signed), ("content-length", "4194305")],
+        );
         assert_eq!(rejection_code(&post, SigV2::Off), "EntityTooLarge");
         let form = [("content-type", "multipart/form-data; boundary=x")];
-        assert_eq!(rejection_code(&parts("POST", "/b", &form), SigV2::Off), "MissingContentLength");
+        assert_eq!(
+            rejection_code(&parts("POST", "/b", &form), SigV2::Off),
+            "MissingContentLength"
+        );
         let form = [form[0], ("content-length", "6000000000")];
-        assert_eq!(rejection_code(&parts("POST", "/b", &form), SigV2::Off), "EntityTooLarge");
+        assert_eq!(
+            rejection_code(&parts("POST", "/b", &form), SigV2::Off),
+            "EntityTooLarge"
+        );
     }
 
     #[test]
@@ -296,10 +387,22 @@ mod tests {
         );
         assert!(is_admitted("PUT", "/bucket/k", &[("content-length", "5")]));
         let chunked = |kind| {
-            [("content-length", "9"), ("x-amz-decoded-content-length", "5"), ("x-amz-content-sha256", kind)]
+            [
+                ("content-length", "9"),
+                ("x-amz-decoded-content-length", "5"),
+                ("x-amz-content-sha256", kind),
+            ]
         };
-        assert!(is_admitted("PUT", "/bucket/k", &chunked("STREAMING-UNSIGNED-PAYLOAD-TRAILER")));
-        assert!(!is_admitted("PUT", "/bucket/k", &chunked("STREAMING-AWS4-HMAC-SHA256-PAYLOAD")));
+        assert!(is_admitted(
+            "PUT",
+            "/bucket/k",
+            &chunked("STREAMING-UNSIGNED-PAYLOAD-TRAILER")
+        ));
+        assert!(!is_admitted(
+            "PUT",
+            "/bucket/k",
+            &chunked("STREAMING-AWS4-HMAC-SHA256-PAYLOAD")
+        ));
         for (method, uri) in [
             ("GET", "/bucket/k"),
             ("PUT", "/bucket"),
@@ -325,16 +428,35 @@ mod tests {
                 .into_iter()
                 .chain(headers.iter().copied())
                 .collect();
-            admit(&mut parts(method, uri, &all), &rules(SigV2::Off)).unwrap().payload.is_some()
+            admit(&mut parts(method, uri, &all), &rules(SigV2::Off))
+                .unwrap()
+                .payload
+                .is_some()
         };
         assert!(is_object_payload("PUT", "/bucket/key", &[]));
-        assert!(is_object_payload("PUT", "/bucket/key?partNumber=1&uploadId=x", &[]));
-        assert!(is_object_payload("PUT", "/key", &[("host", "bucket.s3.example:9000")]));
-        assert!(!is_object_payload("PUT", "/", &[("host", "bucket.s3.example:9000")]));
+        assert!(is_object_payload(
+            "PUT",
+            "/bucket/key?partNumber=1&uploadId=x",
+            &[]
+        ));
+        assert!(is_object_payload(
+            "PUT",
+            "/key",
+            &[("host", "bucket.s3.example:9000")]
+        ));
+        assert!(!is_object_payload(
+            "PUT",
+            "/",
+            &[("host", "bucket.s3.example:9000")]
+        ));
         assert!(!is_object_payload("PUT", "/bucket", &[]));
         assert!(!is_object_payload("PUT", "/bucket/", &[]));
         assert!(!is_object_payload("PUT", "/bucket/key?tagging", &[]));
-        assert!(!is_object_payload("PUT", "/bucket/key", &[("x-amz-copy-source", "/b/k")]));
+        assert!(!is_object_payload(
+            "PUT",
+            "/bucket/key",
+            &[("x-amz-copy-source", "/b/k")]
+        ));
         assert!(!is_object_payload("POST", "/bucket/key?uploads", &[]));
     }
 }

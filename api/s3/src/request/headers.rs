@@ -1,4 +1,5 @@
-//! Extracts the request headers that are stored with an object, and re-exports the check for unsupported ones.
+//! Extracts the request headers that are stored with an object, and re-exports the check for
+//! unsupported ones.
 
 pub use super::unsupported::check_headers as refuse_unsupported;
 use crate::encoded_words;
@@ -14,23 +15,30 @@ use tenfour_types::Headers;
 pub fn stored_headers(headers: &HeaderMap) -> Result<Headers, Rejection> {
     let mut stored = Headers::default();
     for name in headers.keys().filter(|name| is_stored(name.as_str())) {
-        let Some(value) = value(headers, name)? else { continue };
+        let Some(value) = value(headers, name)? else {
+            continue;
+        };
         stored.0.push((name.as_str().to_owned(), value));
     }
     check_size(&stored)?;
     Ok(stored)
 }
 
-/// Returns a header's values for authorisation, joined as they would be stored. Invalid UTF-8 is replaced, so that the header still counts as present.
+/// Returns a header's values for authorisation, joined as they would be stored. Invalid UTF-8 is
+/// replaced, so that the header still counts as present.
 pub fn joined(headers: &HeaderMap, name: &str) -> Option<String> {
-    let mut values = headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
+    let mut values = headers
+        .get_all(name)
+        .iter()
+        .map(|value| String::from_utf8_lossy(value.as_bytes()));
     let first = values.next()?.into_owned();
-    Some(
-        values.fold(
-            first,
-            |joined, value| if joined.is_empty() { value.into() } else { joined + "," + &value },
-        ),
-    )
+    Some(values.fold(first, |joined, value| {
+        if joined.is_empty() {
+            value.into()
+        } else {
+            joined + "," + &value
+        }
+    }))
 }
 
 /// Returns a header's joined values, or `None` if nothing remains to be stored.
@@ -38,13 +46,20 @@ fn value(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, Rejec
     let mut joined = String::new();
     for value in headers.get_all(name) {
         let text = std::str::from_utf8(value.as_bytes()).map_err(|_| {
-            errors::rejection(S3ErrorCode::InvalidArgument, format!("The header {name} is not UTF-8."))
+            errors::rejection(
+                S3ErrorCode::InvalidArgument,
+                format!("The header {name} is not UTF-8."),
+            )
         })?;
         if !joined.is_empty() {
             joined.push(',');
         }
         let is_metadata = name.as_str().starts_with(USER_PREFIX);
-        joined.push_str(&if is_metadata { encoded_words::decode(text) } else { text.into() });
+        joined.push_str(&if is_metadata {
+            encoded_words::decode(text)
+        } else {
+            text.into()
+        });
     }
     if name.as_str() == "content-encoding" {
         joined = without_aws_chunked(&joined);
@@ -53,16 +68,27 @@ fn value(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, Rejec
 }
 
 fn without_aws_chunked(encodings: &str) -> String {
-    let is_kept = |encoding: &&str| !encoding.is_empty() && !encoding.eq_ignore_ascii_case("aws-chunked");
-    encodings.split(',').map(str::trim).filter(is_kept).collect::<Vec<_>>().join(",")
+    let is_kept =
+        |encoding: &&str| !encoding.is_empty() && !encoding.eq_ignore_ascii_case("aws-chunked");
+    encodings
+        .split(',')
+        .map(str::trim)
+        .filter(is_kept)
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// Parses the ACL in a request's headers.
 pub fn requested_acl(headers: &HeaderMap) -> Result<RequestedAcl, Rejection> {
-    let acl_headers = headers.iter().filter(|(name, _)| is_acl_header(name.as_str()));
+    let acl_headers = headers
+        .iter()
+        .filter(|(name, _)| is_acl_header(name.as_str()));
     let mut read = Vec::new();
     for (name, value) in acl_headers {
-        read.push((name.as_str(), std::str::from_utf8(value.as_bytes()).map_err(|_| AclError::Format)?));
+        read.push((
+            name.as_str(),
+            std::str::from_utf8(value.as_bytes()).map_err(|_| AclError::Format)?,
+        ));
     }
     Ok(RequestedAcl::from_headers(read.into_iter())?)
 }
@@ -101,7 +127,13 @@ mod tests {
         assert_eq!(text("x-amz-meta-a").as_deref(), Some("1,2"));
         assert_eq!(text("x-amz-meta-empty").as_deref(), Some(""));
         assert_eq!(kept.0.len(), 5);
-        assert_eq!(super::stored_headers(&map(&[("content-encoding", "aws-chunked")])).unwrap().0.len(), 0);
+        assert_eq!(
+            super::stored_headers(&map(&[("content-encoding", "aws-chunked")]))
+                .unwrap()
+                .0
+                .len(),
+            0
+        );
     }
 
     #[test]
@@ -110,12 +142,18 @@ mod tests {
             ("x-amz-meta-a", "ä"),
             ("x-amz-meta-b", "=?UTF-8?B?w6Q=?="),
             ("x-amz-meta-b", "=?UTF-8?Q?=C3=B6?="),
-            ("content-disposition", "attachment; filename=\"=?UTF-8?B?w6Q=?= 名.pdf\""),
+            (
+                "content-disposition",
+                "attachment; filename=\"=?UTF-8?B?w6Q=?= 名.pdf\"",
+            ),
         ]));
         let kept = kept.unwrap();
         assert_eq!(kept.get("x-amz-meta-a"), Some("ä"));
         assert_eq!(kept.get("x-amz-meta-b"), Some("ä,ö"));
-        assert_eq!(kept.get("content-disposition"), Some("attachment; filename=\"=?UTF-8?B?w6Q=?= 名.pdf\""));
+        assert_eq!(
+            kept.get("content-disposition"),
+            Some("attachment; filename=\"=?UTF-8?B?w6Q=?= 名.pdf\"")
+        );
     }
 
     #[test]
@@ -124,11 +162,18 @@ mod tests {
             let mut headers = HeaderMap::new();
             merge_amz_parameters(&mut headers, &Query::parse(Some(query)).unwrap()).unwrap();
             let owner = |name: &str| joined(&headers, name);
-            ["x-amz-expected-bucket-owner", "x-amz-source-expected-bucket-owner"].map(owner)
+            [
+                "x-amz-expected-bucket-owner",
+                "x-amz-source-expected-bucket-owner",
+            ]
+            .map(owner)
         };
         let owners = "x-amz-expected-bucket-owner=1&x-amz-source-expected-bucket-owner=2";
         assert_eq!(moved(owners), [Some("1".to_owned()), Some("2".to_owned())]);
-        assert_eq!(moved("X-Amz-Expected-Bucket-Owner=1&x-amz-copy-source=b%2Fk"), [None, None]);
+        assert_eq!(
+            moved("X-Amz-Expected-Bucket-Owner=1&x-amz-copy-source=b%2Fk"),
+            [None, None]
+        );
     }
 
     #[test]
@@ -141,12 +186,18 @@ mod tests {
             ("cache-control", "b"),
         ]);
         let kept = stored_headers(&headers).unwrap();
-        for name in ["x-amz-tagging", "x-amz-object-lock-legal-hold", "cache-control"] {
+        for name in [
+            "x-amz-tagging",
+            "x-amz-object-lock-legal-hold",
+            "cache-control",
+        ] {
             assert_eq!(joined(&headers, name).as_deref(), kept.get(name), "{name}");
         }
         let mut headers = HeaderMap::new();
         headers.insert("x-amz-tagging", HeaderValue::from_bytes(b"a=\xff").unwrap());
-        assert!(joined(&headers, "x-amz-tagging").is_some() && joined(&headers, "x-amz-acl").is_none());
+        assert!(
+            joined(&headers, "x-amz-tagging").is_some() && joined(&headers, "x-amz-acl").is_none()
+        );
     }
 
     #[test]
@@ -154,18 +205,31 @@ mod tests {
         let longest = "x".repeat(2047);
         assert!(stored_headers(&map(&[("x-amz-meta-a", &longest)])).is_ok());
         let long = "x".repeat(2049);
-        assert_eq!(stored_headers(&map(&[("x-amz-meta-a", &long)])).unwrap_err().code(), "MetadataTooLarge");
+        assert_eq!(
+            stored_headers(&map(&[("x-amz-meta-a", &long)]))
+                .unwrap_err()
+                .code(),
+            "MetadataTooLarge"
+        );
         let long = "x".repeat(HEADERS_BYTES_MAX + 1);
-        assert_eq!(stored_headers(&map(&[("cache-control", &long)])).unwrap_err().code(), "MetadataTooLarge");
+        assert_eq!(
+            stored_headers(&map(&[("cache-control", &long)]))
+                .unwrap_err()
+                .code(),
+            "MetadataTooLarge"
+        );
     }
 
     #[test]
     fn unsupported_features_are_rejected() {
         let code = |name: &'static str, value: &str| {
-            refuse_unsupported(&map(&[(name, value)])).err().map(|error| error.code().to_owned())
+            refuse_unsupported(&map(&[(name, value)]))
+                .err()
+                .map(|error| error.code().to_owned())
         };
-        let is =
-            |name, value, expected: &str| assert_eq!(code(name, value).as_deref(), Some(expected), "{name}");
+        let is = |name, value, expected: &str| {
+            assert_eq!(code(name, value).as_deref(), Some(expected), "{name}")
+        };
         is("x-amz-website-redirect-location", "/", "NotImplemented");
         is("x-amz-write-offset-bytes", "1", "NotImplemented");
         assert_eq!(code("x-amz-acl", "public-read"), None);

@@ -1,6 +1,8 @@
-//! Headers that a client sent as query parameters. SDKs hoist them there when they presign a URL, and S3 reads both places.
+//! Headers that a client sent as query parameters. SDKs hoist them there when they presign a URL,
+//! and S3 reads both places.
 //!
-//! They are copied into the headers before anything else reads the request. SigV4 covers them in the query, and SigV2 as headers.
+//! They are copied into the headers before anything else reads the request. SigV4 covers them in
+//! the query, and SigV2 as headers.
 
 use super::headers::joined;
 use super::signature::SignatureKind;
@@ -40,20 +42,28 @@ pub fn merge(
         SignatureKind::HeaderV2 | SignatureKind::PresignedV2 => fill_in(headers, query, is_amz),
         SignatureKind::PresignedV4 if method == Method::PUT => {
             merge_amz_parameters(headers, query)?;
-            fill_in(headers, query, |name| name == "content-md5" || is_stored(name))
+            fill_in(headers, query, |name| {
+                name == "content-md5" || is_stored(name)
+            })
         }
         _ => merge_amz_parameters(headers, query),
     }
 }
 
-/// Copies the `x-amz-*` headers in `query`. A value that is in both places counts once; different values are an error.
+/// Copies the `x-amz-*` headers in `query`. A value that is in both places counts once; different
+/// values are an error.
 pub fn merge_amz_parameters(headers: &mut HeaderMap, query: &Query) -> Result<(), Rejection> {
-    for (name, value) in query.pairs().filter(|(name, value)| is_header(name) && !is_ignored(name, value)) {
+    for (name, value) in query
+        .pairs()
+        .filter(|(name, value)| is_header(name) && !is_ignored(name, value))
+    {
         match joined(headers, name).filter(|sent| !sent.is_empty()) {
             None => insert(headers, name, value)?,
             Some(sent) if sent.trim() == value.trim() => {}
             Some(_) => {
-                let text = format!("The header {name} conflicts with the query parameter of the same name.");
+                let text = format!(
+                    "The header {name} conflicts with the query parameter of the same name."
+                );
                 return Err(errors::rejection(S3ErrorCode::InvalidRequest, text));
             }
         }
@@ -62,7 +72,8 @@ pub fn merge_amz_parameters(headers: &mut HeaderMap, query: &Query) -> Result<()
 }
 
 fn is_amz(name: &str) -> bool {
-    name.get(..6).is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-amz-"))
+    name.get(..6)
+        .is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-amz-"))
 }
 
 fn is_header(name: &str) -> bool {
@@ -84,8 +95,13 @@ fn is_ignored(name: &str, value: &str) -> bool {
     value.is_empty() && !super::normalize::keeps_empty_value(&name.to_ascii_lowercase())
 }
 
-/// Copies the parameters whose lower-case name matches `predicate`, unless the request already has that header.
-fn fill_in(headers: &mut HeaderMap, query: &Query, predicate: fn(&str) -> bool) -> Result<(), Rejection> {
+/// Copies the parameters whose lower-case name matches `predicate`, unless the request already has
+/// that header.
+fn fill_in(
+    headers: &mut HeaderMap,
+    query: &Query,
+    predicate: fn(&str) -> bool,
+) -> Result<(), Rejection> {
     for (name, value) in query.pairs() {
         if predicate(&name.to_ascii_lowercase()) && !headers.contains_key(name) {
             insert(headers, name, value)?;
@@ -102,10 +118,14 @@ fn insert(headers: &mut HeaderMap, name: &str, value: &str) -> Result<(), Reject
 
 /// Converts a query parameter or form field to a header.
 pub fn parse_header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), Rejection> {
-    name.parse().ok().zip(HeaderValue::from_bytes(value.trim().as_bytes()).ok()).ok_or_else(|| {
-        let text = format!(
-            "The name or value of {name:?} contains characters that are not valid in an HTTP header."
-        );
-        errors::rejection(S3ErrorCode::InvalidArgument, text)
-    })
+    name.parse()
+        .ok()
+        .zip(HeaderValue::from_bytes(value.trim().as_bytes()).ok())
+        .ok_or_else(|| {
+            let text = format!(
+                "The name or value of {name:?} contains characters that are not valid in an HTTP \
+             header."
+            );
+            errors::rejection(S3ErrorCode::InvalidArgument, text)
+        })
 }

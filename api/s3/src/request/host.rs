@@ -1,6 +1,10 @@
 //! Virtual-hosted-style addressing: determines which bucket a request's `Host` names.
 //!
-//! A client names its bucket either in the path or as a host prefix, as in `photos.s3.example.com`. The prefix is honoured only under the configured domain. Elsewhere only path-style addressing applies, and a virtual-hosted request would be misread: ListObjects would become ListBuckets, and DeleteObject would become DeleteBucket. Outside the domain, requests whose host starts with a bucket's name are therefore rejected ([`MisaddressedRequests`]).
+//! A client names its bucket either in the path or as a host prefix, as in `photos.s3.example.com`.
+//! The prefix is honoured only under the configured domain. Elsewhere only path-style addressing
+//! applies, and a virtual-hosted request would be misread: ListObjects would become ListBuckets,
+//! and DeleteObject would become DeleteBucket. Outside the domain, requests whose host starts with
+//! a bucket's name are therefore rejected ([`MisaddressedRequests`]).
 
 use super::signature::RequestRules;
 use crate::errors::{self, Rejection, s3};
@@ -48,10 +52,14 @@ pub fn domain(text: &str) -> Result<String, DomainError> {
 
 /// Returns the `Host` header, or an empty string if there is none.
 fn host_header(headers: &HeaderMap) -> &str {
-    headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default()
+    headers
+        .get(header::HOST)
+        .and_then(|host| host.to_str().ok())
+        .unwrap_or_default()
 }
 
-/// Returns the host name without its port and trailing dot, or `None` for an IP address. The port is ignored because a proxy may use a different one.
+/// Returns the host name without its port and trailing dot, or `None` for an IP address. The port
+/// is ignored because a proxy may use a different one.
 fn host_name(host: &str) -> Option<&str> {
     let name = host.split_once(':').map_or(host, |(name, _)| name);
     let name = name.strip_suffix('.').unwrap_or(name);
@@ -62,7 +70,9 @@ fn host_name(host: &str) -> Option<&str> {
 fn bucket_below(domain: &str, host: &str) -> Option<String> {
     let (domain, host) = (host_name(domain)?, host_name(host)?);
     let (bucket, rest) = host.split_at_checked(host.len().checked_sub(domain.len() + 1)?)?;
-    let is_below = rest.strip_prefix('.').is_some_and(|rest| rest.eq_ignore_ascii_case(domain));
+    let is_below = rest
+        .strip_prefix('.')
+        .is_some_and(|rest| rest.eq_ignore_ascii_case(domain));
     (is_below && !bucket.is_empty()).then(|| bucket.to_ascii_lowercase())
 }
 
@@ -76,7 +86,10 @@ fn is_at_or_below(domain: &str, host: &str) -> bool {
 
 /// Returns whether the request names its bucket in the host.
 pub fn is_virtual_hosted(headers: &HeaderMap, rules: &RequestRules) -> bool {
-    rules.domain.as_ref().is_some_and(|domain| bucket_below(domain, host_header(headers)).is_some())
+    rules
+        .domain
+        .as_ref()
+        .is_some_and(|domain| bucket_below(domain, host_header(headers)).is_some())
 }
 
 /// Returns whether the request addresses an object rather than a bucket.
@@ -88,7 +101,8 @@ pub fn names_object(parts: &Parts, rules: &RequestRules) -> bool {
     path.split_once('/').is_some_and(|(_, key)| !key.is_empty())
 }
 
-/// Returns the request's bucket, from its host or path, and the rest of the path, still percent-encoded.
+/// Returns the request's bucket, from its host or path, and the rest of the path, still
+/// percent-encoded.
 pub fn bucket_and_path<'a>(
     headers: &HeaderMap,
     uri: &'a Uri,
@@ -102,7 +116,8 @@ pub fn bucket_and_path<'a>(
     Some((BucketName::new(&percent_decode(bucket, false)?).ok()?, key))
 }
 
-/// Resolves virtual-hosted buckets under this domain for s3s. Any other host uses path-style addressing.
+/// Resolves virtual-hosted buckets under this domain for s3s. Any other host uses path-style
+/// addressing.
 pub struct VirtualHostDomain(pub String);
 
 impl S3Host for VirtualHostDomain {
@@ -120,8 +135,13 @@ fn may_name_bucket(host: &str) -> bool {
     host_name(host).is_some_and(|host| host.contains('.'))
 }
 
-/// Rejects a ListBuckets request that was meant as an object listing. The host may name a nonexistent bucket, and a mirroring client that saw it as empty would delete its own copies.
-pub fn check_list_buckets(operation: &str, headers: &HeaderMap, uri: &Uri) -> Result<(), Rejection> {
+/// Rejects a ListBuckets request that was meant as an object listing. The host may name a
+/// nonexistent bucket, and a mirroring client that saw it as empty would delete its own copies.
+pub fn check_list_buckets(
+    operation: &str,
+    headers: &HeaderMap,
+    uri: &Uri,
+) -> Result<(), Rejection> {
     if operation != "ListBuckets"
         || !may_name_bucket(host_header(headers))
         || !Query::parse(uri.query()).is_some_and(|query| query.has_any(&LIST_OBJECTS_PARAMETERS))
@@ -129,28 +149,39 @@ pub fn check_list_buckets(operation: &str, headers: &HeaderMap, uri: &Uri) -> Re
         return Ok(());
     }
     let text = format!(
-        "This request lists objects, but its path names no bucket, and the host '{}' is not a subdomain of the gateway's `domain`. Set `domain` in the gateway's configuration (`tenfour up --domain`), or configure the client to use path-style addressing.",
+        "This request lists objects, but its path names no bucket, and the host '{}' is not a \
+         subdomain of the gateway's `domain`. Set `domain` in the gateway's configuration \
+         (`tenfour up --domain`), or configure the client to use path-style addressing.",
         host_header(headers)
     );
     Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
 }
 
-/// Rejects the creation of a bucket whose name is a prefix of the request's own host, unless the host is within the domain. All later requests to that host would be treated as misaddressed ([`MisaddressedRequests`]).
+/// Rejects the creation of a bucket whose name is a prefix of the request's own host, unless the
+/// host is within the domain. All later requests to that host would be treated as misaddressed
+/// ([`MisaddressedRequests`]).
 pub fn check_host_conflict(
     bucket: &BucketName,
     headers: &HeaderMap,
     domain: Option<&str>,
 ) -> Result<(), Rejection> {
     let host = host_header(headers);
-    let Some(name) = host_name(host).filter(|_| !domain.is_some_and(|domain| is_at_or_below(domain, host)))
+    let Some(name) =
+        host_name(host).filter(|_| !domain.is_some_and(|domain| is_at_or_below(domain, host)))
     else {
         return Ok(());
     };
-    if !name.to_ascii_lowercase().strip_prefix(bucket.as_str()).is_some_and(|rest| rest.starts_with('.')) {
+    if !name
+        .to_ascii_lowercase()
+        .strip_prefix(bucket.as_str())
+        .is_some_and(|rest| rest.starts_with('.'))
+    {
         return Ok(());
     }
     let text = format!(
-        "The host '{name}' begins with '{bucket}'. If that bucket existed, requests to '{name}' would be ambiguous and would be rejected. Choose another bucket name, or first set `domain = \"{name}\"` in the gateway's configuration (`tenfour up --domain {name}`)."
+        "The host '{name}' begins with '{bucket}'. If that bucket existed, requests to '{name}' \
+         would be ambiguous and would be rejected. Choose another bucket name, or first set \
+         `domain = \"{name}\"` in the gateway's configuration (`tenfour up --domain {name}`)."
     );
     Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
 }
@@ -162,7 +193,8 @@ struct HostBucket {
 }
 
 impl HostBucket {
-    /// Finds an existing bucket whose name prefixes `host`, if the host is outside the domain. Bucket names may contain dots.
+    /// Finds an existing bucket whose name prefixes `host`, if the host is outside the domain.
+    /// Bucket names may contain dots.
     fn find(host: &str, domain: Option<&str>, config: &Config) -> Option<Self> {
         if domain.is_some_and(|domain| is_at_or_below(domain, host)) {
             return None;
@@ -171,7 +203,10 @@ impl HostBucket {
         host.match_indices('.').find_map(|(at, _)| {
             let bucket = BucketName::new(&host[..at]).ok()?;
             let exists = config.buckets.contains_key(&bucket);
-            exists.then(|| Self { bucket, rest: host[at + 1..].to_owned() })
+            exists.then(|| Self {
+                bucket,
+                rest: host[at + 1..].to_owned(),
+            })
         })
     }
 
@@ -179,7 +214,11 @@ impl HostBucket {
     fn rejection(&self, host: &str) -> Rejection {
         let Self { bucket, rest } = self;
         let text = format!(
-            "The host '{host}' begins with the bucket name '{bucket}', but '{rest}' is not the gateway's `domain` for virtual-hosted buckets. Set `domain = \"{rest}\"` in the gateway's configuration (`tenfour up --domain {rest}`), or configure the client to use path-style addressing. If '{host}' is the gateway's own name, set `domain` to that."
+            "The host '{host}' begins with the bucket name '{bucket}', but '{rest}' is not the \
+             gateway's `domain` for virtual-hosted buckets. Set `domain = \"{rest}\"` in the \
+             gateway's configuration (`tenfour up --domain {rest}`), or configure the client to \
+             use path-style addressing. If '{host}' is the gateway's own name, set `domain` to \
+             that."
         );
         errors::rejection(S3ErrorCode::InvalidRequest, text)
     }
@@ -187,7 +226,8 @@ impl HostBucket {
 
 /// Rejects virtual-hosted-style requests to hosts outside the configured domain.
 ///
-/// The signature is verified first, with the bucket interpreted as the client intended, so a bad signature gets the usual error.
+/// The signature is verified first, with the bucket interpreted as the client intended, so a bad
+/// signature gets the usual error.
 pub struct MisaddressedRequests {
     buckets: BucketResolver,
     refresher: ConfigRefresher,
@@ -197,37 +237,61 @@ pub struct MisaddressedRequests {
 
 impl MisaddressedRequests {
     /// `builder` must already be configured to verify signatures.
-    pub fn new(backend: Arc<dyn Backend>, domain: Option<&String>, mut builder: S3ServiceBuilder) -> Self {
+    pub fn new(
+        backend: Arc<dyn Backend>,
+        domain: Option<&String>,
+        mut builder: S3ServiceBuilder,
+    ) -> Self {
         let refresher = ConfigRefresher::new(backend.clone());
-        let buckets = BucketResolver { backend, domain: domain.cloned() };
+        let buckets = BucketResolver {
+            backend,
+            domain: domain.cloned(),
+        };
         builder.set_host(buckets.clone());
         builder.set_route(buckets.clone());
-        Self { buckets, refresher, service: builder.build() }
+        Self {
+            buckets,
+            refresher,
+            service: builder.build(),
+        }
     }
 
-    /// Returns the rules for parsing a misaddressed request, or `None` if the request is not misaddressed.
+    /// Returns the rules for parsing a misaddressed request, or `None` if the request is not
+    /// misaddressed.
     pub async fn rules(
         &self,
         parts: &Parts,
         rules: &RequestRules,
     ) -> Result<Option<RequestRules>, Rejection> {
         let host = host_header(&parts.headers);
-        let is_below = self.buckets.domain.as_deref().is_some_and(|domain| is_at_or_below(domain, host));
+        let is_below = self
+            .buckets
+            .domain
+            .as_deref()
+            .is_some_and(|domain| is_at_or_below(domain, host));
         if is_below || !may_name_bucket(host) {
             return Ok(None);
         }
-        // A newly created bucket may not be cached yet, so refresh the configuration. Object requests skip the refresh unless the host matches a cached bucket.
+        // A newly created bucket may not be cached yet, so refresh the configuration. Object
+        // requests skip the refresh unless the host matches a cached bucket.
         if self.buckets.resolve(host).is_none() && !is_bucket_level_request(parts) {
             return Ok(None);
         }
         self.refresher.refreshed().await?;
-        let host_bucket =
-            self.buckets.resolve(host).filter(|host_bucket| !is_delete_bucket(parts, &host_bucket.bucket));
-        Ok(host_bucket.map(|host_bucket| RequestRules { domain: Some(host_bucket.rest), ..rules.clone() }))
+        let host_bucket = self
+            .buckets
+            .resolve(host)
+            .filter(|host_bucket| !is_delete_bucket(parts, &host_bucket.bucket));
+        Ok(host_bucket.map(|host_bucket| RequestRules {
+            domain: Some(host_bucket.rest),
+            ..rules.clone()
+        }))
     }
 }
 
-/// Returns whether the request, read as path-style, deletes exactly this bucket, which is how an operator frees the host name. If it was meant for an object of that name, it fails as long as the bucket has any object.
+/// Returns whether the request, read as path-style, deletes exactly this bucket, which is how an
+/// operator frees the host name. If it was meant for an object of that name, it fails as long as
+/// the bucket has any object.
 fn is_delete_bucket(parts: &Parts, bucket: &BucketName) -> bool {
     let path = parts.uri.path().strip_prefix('/').unwrap_or_default();
     parts.method == Method::DELETE && path.strip_suffix('/').unwrap_or(path) == bucket.as_str()
@@ -272,22 +336,33 @@ impl S3Route for BucketResolver {
 
     /// The gateway verifies POST forms itself, so s3s has no credentials for them.
     async fn check_access(&self, request: &mut S3Request<Body>) -> S3Result<()> {
-        let has_signed_form =
-            request.extensions.get::<Requester>().is_some_and(|requester| !requester.is_anonymous());
+        let has_signed_form = request
+            .extensions
+            .get::<Requester>()
+            .is_some_and(|requester| !requester.is_anonymous());
         if request.credentials.is_some() || has_signed_form {
             return Ok(());
         }
-        Err(s3(errors::rejection(S3ErrorCode::AccessDenied, "Access Denied")))
+        Err(s3(errors::rejection(
+            S3ErrorCode::AccessDenied,
+            "Access Denied",
+        )))
     }
 
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
         let host = host_header(&request.headers);
         // The bucket may have been deleted in the meantime.
-        let no_such_bucket =
-            || errors::rejection(S3ErrorCode::NoSuchBucket, "The specified bucket does not exist");
-        Err(s3(self.resolve(host).map_or_else(no_such_bucket, |host_bucket| {
-            host_bucket.rejection(host_name(host).unwrap_or(host))
-        })))
+        let no_such_bucket = || {
+            errors::rejection(
+                S3ErrorCode::NoSuchBucket,
+                "The specified bucket does not exist",
+            )
+        };
+        Err(s3(self
+            .resolve(host)
+            .map_or_else(no_such_bucket, |host_bucket| {
+                host_bucket.rejection(host_name(host).unwrap_or(host))
+            })))
     }
 }
 
@@ -301,7 +376,13 @@ mod tests {
     fn only_names_below_the_domain_name_a_bucket() {
         for domain in ["s3.example:9000", "S3.Example", "s3.example."] {
             let below = VirtualHostDomain(domain.into());
-            let bucket = |host: &str| below.parse_host_header(host).unwrap().bucket().map(str::to_owned);
+            let bucket = |host: &str| {
+                below
+                    .parse_host_header(host)
+                    .unwrap()
+                    .bucket()
+                    .map(str::to_owned)
+            };
             for host in [
                 "photos.s3.example:9000",
                 "Photos.S3.Example",
@@ -346,18 +427,41 @@ mod tests {
                 .map(|host_bucket| (host_bucket.bucket.to_string(), host_bucket.rest))
         };
         let photos = || Some(("photos".to_owned(), "store.lan".to_owned()));
-        for host in ["photos.store.lan", "Photos.Store.LAN:9000", "photos.store.lan."] {
+        for host in [
+            "photos.store.lan",
+            "Photos.Store.LAN:9000",
+            "photos.store.lan.",
+        ] {
             assert_eq!(find(host, None), photos(), "{host}");
             assert_eq!(find(host, Some("s3.example")), photos(), "{host}");
-            assert_eq!(find(host, Some("store.lan:80")), None, "{host} is below the domain");
-            assert_eq!(find(host, Some("Photos.store.lan")), None, "{host} is the domain");
+            assert_eq!(
+                find(host, Some("store.lan:80")),
+                None,
+                "{host} is below the domain"
+            );
+            assert_eq!(
+                find(host, Some("Photos.store.lan")),
+                None,
+                "{host} is the domain"
+            );
         }
         config.buckets.remove(&BucketName::new("photos").unwrap());
-        let find =
-            |host| HostBucket::find(host, None, &config).map(|host_bucket| host_bucket.bucket.to_string());
-        assert_eq!(find("photos.2026.store.lan").as_deref(), Some("photos.2026"));
-        for host in ["127.0.0.1:9000", "[::1]:9000", "localhost:9000", "photos", "other.photos.lan", "", ":1"]
-        {
+        let find = |host| {
+            HostBucket::find(host, None, &config).map(|host_bucket| host_bucket.bucket.to_string())
+        };
+        assert_eq!(
+            find("photos.2026.store.lan").as_deref(),
+            Some("photos.2026")
+        );
+        for host in [
+            "127.0.0.1:9000",
+            "[::1]:9000",
+            "localhost:9000",
+            "photos",
+            "other.photos.lan",
+            "",
+            ":1",
+        ] {
             assert_eq!(find(host), None, "{host}");
         }
     }

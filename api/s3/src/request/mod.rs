@@ -1,5 +1,6 @@
-//! Requests before their operation: what is refused (`guard`), how they are signed ([`signature`]), by whom and for which bucket ([`credentials`], [`session`], `auth`, [`host`]),
-//! and what the S3 library has to be handed in other words (`normalize`, `form`).
+//! Requests before their operation: what is refused (`guard`), how they are signed ([`signature`]),
+//! by whom and for which bucket ([`credentials`], [`session`], `auth`, [`host`]), and what the S3
+//! library has to be handed in other words (`normalize`, `form`).
 
 pub(crate) mod auth;
 pub mod credentials;

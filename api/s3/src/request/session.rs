@@ -1,6 +1,8 @@
 //! Verifies the session token of temporary credentials.
 //!
-//! The decoded session is stored in the request's extensions. The signature is verified later, and [`Requester::with_session`](crate::ops::requester::Requester::with_session) accepts the session only if it belongs to the signer.
+//! The decoded session is stored in the request's extensions. The signature is verified later, and
+//! [`Requester::with_session`](crate::ops::requester::Requester::with_session) accepts the session
+//! only if it belongs to the signer.
 
 use super::signature::signed_by;
 use crate::errors::{self, Rejection};
@@ -18,20 +20,36 @@ const TOKEN: HeaderName = HeaderName::from_static("x-amz-security-token");
 /// Query parameter that carries the token in SigV4 presigned URLs.
 const TOKEN_V4: &str = "X-Amz-Security-Token";
 
-/// Verifies the request's session token, if any, and stores the session in the request's extensions.
+/// Verifies the request's session token, if any, and stores the session in the request's
+/// extensions.
 pub fn admit(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Rejection> {
     // A malformed query is rejected by the next stage that parses it.
-    let Some(query) = Query::parse(parts.uri.query()) else { return Ok(()) };
-    let in_header = parts.headers.get(&TOKEN).map(|value| value.to_str().unwrap_or_default().to_owned());
-    // SigV2 signs the token parameter as if it were a header, and s3s looks for it among the headers.
+    let Some(query) = Query::parse(parts.uri.query()) else {
+        return Ok(());
+    };
+    let in_header = parts
+        .headers
+        .get(&TOKEN)
+        .map(|value| value.to_str().unwrap_or_default().to_owned());
+    // SigV2 signs the token parameter as if it were a header, and s3s looks for it among the
+    // headers.
     let v2_token = query.get(TOKEN.as_str()).map(str::to_owned);
-    let candidates = [in_header, query.get(TOKEN_V4).map(str::to_owned), v2_token.clone()];
-    let mut tokens = candidates.into_iter().flatten().filter(|token| !token.is_empty());
+    let candidates = [
+        in_header,
+        query.get(TOKEN_V4).map(str::to_owned),
+        v2_token.clone(),
+    ];
+    let mut tokens = candidates
+        .into_iter()
+        .flatten()
+        .filter(|token| !token.is_empty());
     let token = tokens.next();
     let access_key = signed_by(parts, &query);
     let Some(token) = token else {
         return match access_key {
-            Some(key) if sessions::is_session_key(&key) && !backend.config().users.contains_key(&key) => {
+            Some(key)
+                if sessions::is_session_key(&key) && !backend.config().users.contains_key(&key) =>
+            {
                 let text = "The AWS Access Key Id you provided does not exist in our records.";
                 Err(errors::rejection(S3ErrorCode::InvalidAccessKeyId, text))
             }
@@ -50,19 +68,30 @@ pub fn admit(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Rejection> 
 }
 
 /// Verifies a token against its access key, and returns the session.
-pub fn open(token: &str, access_key: &str, backend: &dyn Backend) -> Result<Arc<Session>, Rejection> {
-    sessions::session(&backend.config(), token, access_key, now_ms() / 1000).map(Arc::new).map_err(rejection)
+pub fn open(
+    token: &str,
+    access_key: &str,
+    backend: &dyn Backend,
+) -> Result<Arc<Session>, Rejection> {
+    sessions::session(&backend.config(), token, access_key, now_ms() / 1000)
+        .map(Arc::new)
+        .map_err(rejection)
 }
 
 fn rejection(error: TokenError) -> Rejection {
     match error {
-        TokenError::Invalid => {
-            errors::custom("InvalidToken", 400, "The provided token is malformed or otherwise invalid.")
+        TokenError::Invalid => errors::custom(
+            "InvalidToken",
+            400,
+            "The provided token is malformed or otherwise invalid.",
+        ),
+        TokenError::Expired => {
+            errors::custom("ExpiredToken", 400, "The provided token has expired.")
         }
-        TokenError::Expired => errors::custom("ExpiredToken", 400, "The provided token has expired."),
         // The gateway usually receives the new configuration within milliseconds.
         TokenError::Newer => {
-            let text = "The provided token is newer than this gateway's copy of the configuration. Please try again.";
+            let text = "The provided token is newer than this gateway's copy of the configuration. \
+                 Please try again.";
             errors::rejection(S3ErrorCode::ServiceUnavailable, text)
                 .header("retry-after", "1")
                 .with_retry(Retry::Later)

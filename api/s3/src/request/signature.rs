@@ -1,6 +1,8 @@
-//! Checks how a request is signed: it must have at most one signature, of an allowed kind, that covers every header that affects it.
+//! Checks how a request is signed: it must have at most one signature, of an allowed kind, that
+//! covers every header that affects it.
 //!
-//! s3s verifies the signatures themselves. This module rejects the cases that s3s would let through.
+//! s3s verifies the signatures themselves. This module rejects the cases that s3s would let
+//! through.
 
 use super::normalize::dates;
 use crate::errors::{self, Rejection};
@@ -23,7 +25,8 @@ const BASIC_DATE: &[BorrowedFormatItem<'_>] =
 /// The header in which SDKs send the request date.
 const AMZ_DATE: &str = "x-amz-date";
 
-/// The RDMA descriptor of NIXL's Dell engine. It affects the request like an `x-amz-*` header, so it must be signed.
+/// The RDMA descriptor of NIXL's Dell engine. It affects the request like an `x-amz-*` header, so
+/// it must be signed.
 pub const RDMA_INFO: &str = "x-rdma-info";
 /// Maximum validity of a SigV4 presigned URL (the S3 limit).
 const EXPIRES_MAX_SECONDS: i64 = 7 * 24 * 60 * 60;
@@ -39,7 +42,8 @@ const PRESIGNED_V2: [&str; 2] = ["Signature", "AWSAccessKeyId"];
 pub enum SigV2 {
     /// SigV2 is rejected.
     Off,
-    /// Accepted in presigned URLs and POST forms, because boto3 presigns with SigV2 by default for non-AWS endpoints.
+    /// Accepted in presigned URLs and POST forms, because boto3 presigns with SigV2 by default for
+    /// non-AWS endpoints.
     #[default]
     Presigned,
     /// Also accepted in the `Authorization` header.
@@ -96,11 +100,16 @@ pub fn is_signed(headers: &HeaderMap, uri: &Uri) -> bool {
 
 /// Returns the access key claimed in the headers or query. Does not verify it.
 pub fn signed_by(parts: &Parts, query: &Query) -> Option<String> {
-    let authorization = parts.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+    let authorization = parts
+        .headers
+        .get(header::AUTHORIZATION)
+        .and_then(|value| value.to_str().ok());
     let of_v4 = |credential: &str| Some(split_credential(credential)?.0.to_owned());
     match authorization {
         Some(text) => match text.strip_prefix("AWS ") {
-            Some(v2) => v2.rsplit_once(':').map(|(access_key, _)| access_key.to_owned()),
+            Some(v2) => v2
+                .rsplit_once(':')
+                .map(|(access_key, _)| access_key.to_owned()),
             None => of_v4(credential(text)?),
         },
         None => match query.get("X-Amz-Credential") {
@@ -116,27 +125,36 @@ pub fn signature_kind(
     query: &Query,
     rules: &RequestRules,
 ) -> Result<SignatureKind, Rejection> {
-    let authorization =
-        parts.headers.get(header::AUTHORIZATION).map(|value| value.to_str().unwrap_or_default());
+    let authorization = parts
+        .headers
+        .get(header::AUTHORIZATION)
+        .map(|value| value.to_str().unwrap_or_default());
     let presigned_v4 = query.has_any(&PRESIGNED_V4);
     let presigned_v2 = query.has_any(&PRESIGNED_V2);
-    if [authorization.is_some(), presigned_v4, presigned_v2].into_iter().filter(|&present| present).count()
+    if [authorization.is_some(), presigned_v4, presigned_v2]
+        .into_iter()
+        .filter(|&present| present)
+        .count()
         > 1
     {
-        let text = "Only one auth mechanism allowed; only the X-Amz-Algorithm query parameter, Signature query string \
-                    parameter or the Authorization header should be specified";
+        let text = "Only one auth mechanism allowed; only the X-Amz-Algorithm query parameter, Signature \
+             query string parameter or the Authorization header should be specified";
         return Err(errors::rejection(S3ErrorCode::InvalidArgument, text));
     }
     if is_form(parts, query)? {
         if authorization.is_some() || presigned_v4 || presigned_v2 {
-            let text = "A POST form must be signed in its fields only, not in a header or the query string.";
+            let text = "A POST form must be signed in its fields only, not in a header or the query \
+                 string.";
             return Err(errors::rejection(S3ErrorCode::InvalidArgument, text));
         }
         check_all_signed(&parts.headers, &[])?;
         return Ok(SignatureKind::Form);
     }
     match authorization {
-        Some("") => Err(errors::rejection(S3ErrorCode::AccessDenied, "The Authorization header is empty.")),
+        Some("") => Err(errors::rejection(
+            S3ErrorCode::AccessDenied,
+            "The Authorization header is empty.",
+        )),
         Some(text) if text.starts_with("AWS ") => {
             admit_v2(parts, query, rules.sigv2 == SigV2::On, "on")?;
             if !text.contains(':') {
@@ -154,16 +172,25 @@ pub fn signature_kind(
                 )
             })?;
             let malformed = S3ErrorCode::AuthorizationHeaderMalformed;
-            check_scope(&header.scope, rules, is_region_discovery(parts, query), malformed, "header")?;
+            check_scope(
+                &header.scope,
+                rules,
+                is_region_discovery(parts, query),
+                malformed,
+                "header",
+            )?;
             check_all_signed(&parts.headers, &header.signed_headers)?;
             Ok(SignatureKind::Header(header))
         }
         None if presigned_v4 => presigned(parts, query, rules),
         None if presigned_v2 => {
             admit_v2(parts, query, rules.sigv2 != SigV2::Off, "presigned")?;
-            if query.get("Expires").is_none_or(|expires| expires.parse::<u64>().is_err()) {
-                let text =
-                    "Query-string authentication requires the Expires parameter, in seconds since the epoch.";
+            if query
+                .get("Expires")
+                .is_none_or(|expires| expires.parse::<u64>().is_err())
+            {
+                let text = "Query-string authentication requires the Expires parameter, in seconds since \
+                     the epoch.";
                 return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
             }
             Ok(SignatureKind::PresignedV2)
@@ -173,16 +200,23 @@ pub fn signature_kind(
 }
 
 /// `setting` is the value of the option `sigv2` that enables this kind of signature.
-fn admit_v2(parts: &Parts, query: &Query, is_enabled: bool, setting: &str) -> Result<(), Rejection> {
+fn admit_v2(
+    parts: &Parts,
+    query: &Query,
+    is_enabled: bool,
+    setting: &str,
+) -> Result<(), Rejection> {
     if !is_enabled {
         let text = format!(
-            "The authorization mechanism you have provided is not supported. Please use AWS4-HMAC-SHA256. To accept SigV2, set \
-             `sigv2 = \"{setting}\"` in the gateway's configuration (`tenfour up --sigv2 {setting}`)."
+            "The authorization mechanism you have provided is not supported. Please use \
+             AWS4-HMAC-SHA256. To accept SigV2, set `sigv2 = \"{setting}\"` in the gateway's \
+             configuration (`tenfour up --sigv2 {setting}`)."
         );
         return Err(errors::rejection(S3ErrorCode::InvalidRequest, text));
     }
     if parts.headers.contains_key(RDMA_INFO) {
-        let text = format!("SigV2 does not sign the header {RDMA_INFO}. Please use AWS4-HMAC-SHA256.");
+        let text =
+            format!("SigV2 does not sign the header {RDMA_INFO}. Please use AWS4-HMAC-SHA256.");
         return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
     }
     reject_duplicate_parameters(query)
@@ -190,17 +224,22 @@ fn admit_v2(parts: &Parts, query: &Query, is_enabled: bool, setting: &str) -> Re
 
 /// Matches GetBucketLocation and ListBuckets, which clients use to discover the region.
 fn is_region_discovery(parts: &Parts, query: &Query) -> bool {
-    let lists_buckets = || parts.uri.path() == "/" && !query.has_any(&["list-type", "delimiter", "marker"]);
+    let lists_buckets =
+        || parts.uri.path() == "/" && !query.has_any(&["list-type", "delimiter", "marker"]);
     parts.method == Method::GET && (query.has("location") || lists_buckets())
 }
 
 /// Rejects an `X-Amz-Expires` that is out of range. s3s checks whether the URL has expired.
 fn check_expiry(query: &Query) -> Result<(), Rejection> {
-    let invalid =
-        |text: &'static str| errors::rejection(S3ErrorCode::AuthorizationQueryParametersError, text);
+    let invalid = |text: &'static str| {
+        errors::rejection(S3ErrorCode::AuthorizationQueryParametersError, text)
+    };
     match query.get("X-Amz-Expires").map(str::parse::<i64>) {
         None | Some(Ok(0..=EXPIRES_MAX_SECONDS)) => Ok(()),
-        Some(Ok(..0)) => Err(errors::rejection(S3ErrorCode::AccessDenied, "Request has expired")),
+        Some(Ok(..0)) => Err(errors::rejection(
+            S3ErrorCode::AccessDenied,
+            "Request has expired",
+        )),
         Some(Ok(_)) => {
             Err(invalid("X-Amz-Expires must be at most a week (604800 seconds).").with_status(403))
         }
@@ -208,15 +247,28 @@ fn check_expiry(query: &Query) -> Result<(), Rejection> {
     }
 }
 
-fn presigned(parts: &Parts, query: &Query, rules: &RequestRules) -> Result<SignatureKind, Rejection> {
+fn presigned(
+    parts: &Parts,
+    query: &Query,
+    rules: &RequestRules,
+) -> Result<SignatureKind, Rejection> {
     let signed = query.get("X-Amz-SignedHeaders").unwrap_or_default();
     let signed: Vec<String> = signed.split(';').map(str::to_ascii_lowercase).collect();
     let credential = query.get("X-Amz-Credential").unwrap_or_default();
     let malformed = S3ErrorCode::AuthorizationQueryParametersError;
     let Some((_, scope)) = split_credential(credential) else {
-        return Err(errors::rejection(malformed, "Error parsing the X-Amz-Credential parameter."));
+        return Err(errors::rejection(
+            malformed,
+            "Error parsing the X-Amz-Credential parameter.",
+        ));
     };
-    check_scope(scope, rules, is_region_discovery(parts, query), malformed, "query parameters")?;
+    check_scope(
+        scope,
+        rules,
+        is_region_discovery(parts, query),
+        malformed,
+        "query parameters",
+    )?;
     check_expiry(query)?;
     check_all_signed(&parts.headers, &signed)?;
     Ok(SignatureKind::PresignedV4)
@@ -233,7 +285,8 @@ fn split_credential(credential: &str) -> Option<(&str, &str)> {
 /// SigV2 covers only one value per parameter, and later code might read a different one.
 fn reject_duplicate_parameters(query: &Query) -> Result<(), Rejection> {
     if query.has_duplicates() {
-        let text = "A parameter appears more than once in the query of a request signed with SigV2.";
+        let text =
+            "A parameter appears more than once in the query of a request signed with SigV2.";
         return Err(errors::rejection(S3ErrorCode::InvalidArgument, text));
     }
     Ok(())
@@ -242,7 +295,9 @@ fn reject_duplicate_parameters(query: &Query) -> Result<(), Rejection> {
 /// Checks that the date of a SigV2 header signature is within the allowed clock skew.
 fn check_clock_skew(headers: &HeaderMap, now: OffsetDateTime) -> Result<(), Rejection> {
     let text = headers.get(AMZ_DATE).or_else(|| headers.get(header::DATE));
-    let text = text.and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let text = text
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default();
     let Some(date) = dates::parse(text).filter(|date| date.unix_timestamp() >= 0) else {
         let text = "AWS authentication requires a valid Date or x-amz-date header";
         return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
@@ -254,28 +309,42 @@ fn check_clock_skew(headers: &HeaderMap, now: OffsetDateTime) -> Result<(), Reje
     Ok(())
 }
 
-/// Copies `Date` to `x-amz-date`, where s3s expects it. SigV4 always covers the date, whichever header carries it.
+/// Copies `Date` to `x-amz-date`, where s3s expects it. SigV4 always covers the date, whichever
+/// header carries it.
 pub fn copy_date_header(headers: &mut HeaderMap, signature: &SignatureKind) {
     if !matches!(signature, SignatureKind::Header(_)) || headers.contains_key(AMZ_DATE) {
         return;
     }
-    let date = headers.get(header::DATE).and_then(|value| dates::parse(value.to_str().ok()?));
+    let date = headers
+        .get(header::DATE)
+        .and_then(|value| dates::parse(value.to_str().ok()?));
     // A date at the end of the supported range may overflow when converted to UTC.
-    let timestamp = date.and_then(|date| date.checked_to_offset(UtcOffset::UTC)?.format(BASIC_DATE).ok());
-    if let Some(timestamp) = timestamp.and_then(|timestamp| HeaderValue::from_str(&timestamp).ok()) {
+    let timestamp = date.and_then(|date| {
+        date.checked_to_offset(UtcOffset::UTC)?
+            .format(BASIC_DATE)
+            .ok()
+    });
+    if let Some(timestamp) = timestamp.and_then(|timestamp| HeaderValue::from_str(&timestamp).ok())
+    {
         headers.insert(AMZ_DATE, timestamp);
     }
 }
 
-/// Rewrites a SigV4 `Authorization` header in the only order and punctuation that s3s parses. The header itself is not signed.
+/// Rewrites a SigV4 `Authorization` header in the only order and punctuation that s3s parses. The
+/// header itself is not signed.
 pub fn normalize_authorization(headers: &mut HeaderMap) {
     const NAMES: [&str; 3] = ["Credential", "SignedHeaders", "Signature"];
-    let text = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let [Some(credential), Some(signed), Some(signature)] = NAMES.map(|name| field(text, name)) else {
+    let text = headers
+        .get(header::AUTHORIZATION)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default();
+    let [Some(credential), Some(signed), Some(signature)] = NAMES.map(|name| field(text, name))
+    else {
         return;
     };
-    let normalized =
-        format!("AWS4-HMAC-SHA256 Credential={credential}, SignedHeaders={signed}, Signature={signature}");
+    let normalized = format!(
+        "AWS4-HMAC-SHA256 Credential={credential}, SignedHeaders={signed}, Signature={signature}"
+    );
     if normalized != text
         && let Ok(normalized) = HeaderValue::try_from(normalized)
     {
@@ -295,11 +364,16 @@ fn check_scope(
         return Err(errors::rejection(code, text));
     }
     match scope.split('/').nth(1) {
-        Some(region) if region == rules.region || is_region_discovery && region == DEFAULT_REGION => Ok(()),
+        Some(region)
+            if region == rules.region || is_region_discovery && region == DEFAULT_REGION =>
+        {
+            Ok(())
+        }
         region => {
             let region = region.unwrap_or_default();
             let text = format!(
-                "The authorization {location} is malformed; the region '{region}' is wrong; expecting '{}'",
+                "The authorization {location} is malformed; the region '{region}' is wrong; \
+                 expecting '{}'",
                 rules.region
             );
             Err(errors::rejection(code, text).header(errors::REGION, &rules.region))
@@ -307,7 +381,8 @@ fn check_scope(
     }
 }
 
-/// Checks that `host` and every `x-amz-*` header are signed. `x-amz-content-sha256` is exempt: either the signature covers it implicitly, or it only adds a check on the body.
+/// Checks that `host` and every `x-amz-*` header are signed. `x-amz-content-sha256` is exempt:
+/// either the signature covers it implicitly, or it only adds a check on the body.
 fn check_all_signed(headers: &HeaderMap, signed: &[String]) -> Result<(), Rejection> {
     // Use a set, because there may be thousands of headers and signed names.
     let signed: HashSet<&str> = signed.iter().map(String::as_str).collect();
@@ -318,7 +393,8 @@ fn check_all_signed(headers: &HeaderMap, signed: &[String]) -> Result<(), Reject
         .filter(|name| name.starts_with("x-amz-") || *name == RDMA_INFO)
         .find(|name| *name != "x-amz-content-sha256" && !is_signed(name));
     if let Some(name) = unsigned_header {
-        let text = format!("There were headers present in the request which were not signed: {name}");
+        let text =
+            format!("There were headers present in the request which were not signed: {name}");
         return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
     }
     if !signed.is_empty() && !is_signed("host") {
@@ -331,8 +407,12 @@ fn check_all_signed(headers: &HeaderMap, signed: &[String]) -> Result<(), Reject
 /// Returns a field of a SigV4 `Authorization` header.
 fn field<'a>(authorization: &'a str, name: &str) -> Option<&'a str> {
     let fields = authorization.strip_prefix("AWS4-HMAC-SHA256")?;
-    let field = fields.split([',', ' ', '\t']).find_map(|field| field.strip_prefix(name));
-    field.and_then(|field| field.strip_prefix('=')).filter(|value| !value.is_empty())
+    let field = fields
+        .split([',', ' ', '\t'])
+        .find_map(|field| field.strip_prefix(name));
+    field
+        .and_then(|field| field.strip_prefix('='))
+        .filter(|value| !value.is_empty())
 }
 
 fn credential(authorization: &str) -> Option<&str> {
@@ -344,17 +424,23 @@ fn parse_authorization(text: &str) -> Option<HeaderV4> {
     let (_, scope) = split_credential(credential(text)?)?;
     Some(HeaderV4 {
         scope: scope.to_owned(),
-        signed_headers: field("SignedHeaders")?.split(';').map(str::to_ascii_lowercase).collect(),
+        signed_headers: field("SignedHeaders")?
+            .split(';')
+            .map(str::to_ascii_lowercase)
+            .collect(),
         signature: field("Signature")?.to_owned(),
     })
 }
 
-/// Returns whether the request is a browser POST form. Rejects requests that s3s might treat as a form but the gateway would not.
+/// Returns whether the request is a browser POST form. Rejects requests that s3s might treat as a
+/// form but the gateway would not.
 fn is_form(parts: &Parts, query: &Query) -> Result<bool, Rejection> {
     let content_type = parts.headers.get(header::CONTENT_TYPE);
     // Parse as s3s does: a media type parameter may contain non-ASCII characters.
     let content_type = content_type.and_then(|value| std::str::from_utf8(value.as_bytes()).ok());
-    let media_type = content_type.and_then(|value| value.split(';').next()).unwrap_or_default();
+    let media_type = content_type
+        .and_then(|value| value.split(';').next())
+        .unwrap_or_default();
     let media_type = media_type.trim().to_ascii_lowercase();
     if parts.method != Method::POST || !media_type.starts_with("multipart/") {
         return Ok(false);
@@ -398,7 +484,13 @@ mod tests {
                 "{extra}"
             );
             let uri = "/b/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=AK%2F20261123%2Fus-east-1%2Fs3%2Faws4_request&X-Amz-SignedHeaders=host&X-Amz-Signature=ab";
-            assert!(admit(&mut parts("PUT", uri, &[("content-length", "1")]), &rules(SigV2::Off)).is_ok());
+            assert!(
+                admit(
+                    &mut parts("PUT", uri, &[("content-length", "1")]),
+                    &rules(SigV2::Off)
+                )
+                .is_ok()
+            );
             assert_eq!(
                 rejection_code(
                     &parts("PUT", uri, &[("content-length", "1"), (extra, "v")]),
@@ -425,14 +517,21 @@ mod tests {
         let signed = authorization("x-amz-date");
         assert_eq!(
             rejection_code(
-                &parts("GET", "/b", &[("authorization", &signed), ("x-amz-date", "d")]),
+                &parts(
+                    "GET",
+                    "/b",
+                    &[("authorization", &signed), ("x-amz-date", "d")]
+                ),
                 SigV2::On
             ),
             "AccessDenied"
         );
         let wrong_region = authorization("host").replace("us-east-1", "eu-west-1");
-        let error = admit(&mut parts("GET", "/b", &[("authorization", &wrong_region)]), &rules(SigV2::On))
-            .unwrap_err();
+        let error = admit(
+            &mut parts("GET", "/b", &[("authorization", &wrong_region)]),
+            &rules(SigV2::On),
+        )
+        .unwrap_err();
         assert_eq!(error.code(), "AuthorizationHeaderMalformed");
         assert!(error.message().contains("expecting 'us-east-1'"));
     }
@@ -442,22 +541,40 @@ mod tests {
         let v4 = authorization("host");
         assert_eq!(
             rejection_code(
-                &parts("GET", "/b?Signature=x&AWSAccessKeyId=y", &[("authorization", &v4)]),
+                &parts(
+                    "GET",
+                    "/b?Signature=x&AWSAccessKeyId=y",
+                    &[("authorization", &v4)]
+                ),
                 SigV2::On
             ),
             "InvalidArgument"
         );
         assert_eq!(
-            rejection_code(&parts("GET", "/b", &[("authorization", &v4), ("authorization", &v4)]), SigV2::On),
+            rejection_code(
+                &parts(
+                    "GET",
+                    "/b",
+                    &[("authorization", &v4), ("authorization", &v4)]
+                ),
+                SigV2::On
+            ),
             "InvalidRequest"
         );
         assert_eq!(
-            rejection_code(&parts("GET", "/b", &[("authorization", "Basic abc")]), SigV2::On),
+            rejection_code(
+                &parts("GET", "/b", &[("authorization", "Basic abc")]),
+                SigV2::On
+            ),
             "AuthorizationHeaderMalformed"
         );
         assert_eq!(
             rejection_code(
-                &parts("GET", "/b", &[("authorization", &v4), ("x-amz-security-token", "t")]),
+                &parts(
+                    "GET",
+                    "/b",
+                    &[("authorization", &v4), ("x-amz-security-token", "t")]
+                ),
                 SigV2::On
             ),
             "AccessDenied"
@@ -469,26 +586,52 @@ mod tests {
         let presigned = parts("GET", "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1", &[]);
         assert_eq!(rejection_code(&presigned, SigV2::Off), "InvalidRequest");
         assert_eq!(
-            admit(&mut presigned.clone(), &rules(SigV2::Presigned)).unwrap().signature,
+            admit(&mut presigned.clone(), &rules(SigV2::Presigned))
+                .unwrap()
+                .signature,
             SignatureKind::PresignedV2
         );
         let now = crate::response::headers::http_date(tenfour_ops::now_ms());
-        let dated = |date: &str| parts("GET", "/b/k", &[("authorization", "AWS AK:sig"), ("date", date)]);
-        assert_eq!(rejection_code(&dated(&now), SigV2::Presigned), "InvalidRequest");
-        assert_eq!(admit(&mut dated(&now), &rules(SigV2::On)).unwrap().signature, SignatureKind::HeaderV2);
+        let dated = |date: &str| {
+            parts(
+                "GET",
+                "/b/k",
+                &[("authorization", "AWS AK:sig"), ("date", date)],
+            )
+        };
+        assert_eq!(
+            rejection_code(&dated(&now), SigV2::Presigned),
+            "InvalidRequest"
+        );
+        assert_eq!(
+            admit(&mut dated(&now), &rules(SigV2::On))
+                .unwrap()
+                .signature,
+            SignatureKind::HeaderV2
+        );
         assert_eq!(
             rejection_code(&dated("Sun, 06 Nov 1994 08:49:37 GMT"), SigV2::On),
             "RequestTimeTooSkewed"
         );
-        assert_eq!(rejection_code(&dated("yesterday"), SigV2::On), "AccessDenied");
+        assert_eq!(
+            rejection_code(&dated("yesterday"), SigV2::On),
+            "AccessDenied"
+        );
         let duplicated = "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1&uploadId=a&uploadId=b";
-        assert_eq!(rejection_code(&parts("GET", duplicated, &[]), SigV2::On), "InvalidArgument");
+        assert_eq!(
+            rejection_code(&parts("GET", duplicated, &[]), SigV2::On),
+            "InvalidArgument"
+        );
     }
 
     #[test]
     fn sigv2_dates_are_parsed() {
         let day = |text: &str| dates::parse(text).map(OffsetDateTime::unix_timestamp);
-        for text in ["Sun, 06 Nov 1994 08:49:37 GMT", "Sun, 06 Nov 1994 08:49:37 +0000", "19941106T084937Z"] {
+        for text in [
+            "Sun, 06 Nov 1994 08:49:37 GMT",
+            "Sun, 06 Nov 1994 08:49:37 +0000",
+            "19941106T084937Z",
+        ] {
             assert_eq!(day(text), Some(784_111_777), "{text}");
         }
         assert_eq!(day(""), None);
@@ -498,15 +641,29 @@ mod tests {
     fn date_is_accepted_in_either_header() {
         let v4 = authorization("host;date");
         let timestamp = |headers: &[(&str, &str)]| {
-            let all: Vec<_> =
-                [("authorization", v4.as_str())].into_iter().chain(headers.iter().copied()).collect();
+            let all: Vec<_> = [("authorization", v4.as_str())]
+                .into_iter()
+                .chain(headers.iter().copied())
+                .collect();
             let mut parts = parts("GET", "/b/k", &all);
-            let signature = signature_kind(&parts, &Query::parse(None).unwrap(), &rules(SigV2::Off)).unwrap();
+            let signature =
+                signature_kind(&parts, &Query::parse(None).unwrap(), &rules(SigV2::Off)).unwrap();
             copy_date_header(&mut parts.headers, &signature);
-            parts.headers.get(AMZ_DATE).map(|value| value.to_str().unwrap().to_owned())
+            parts
+                .headers
+                .get(AMZ_DATE)
+                .map(|value| value.to_str().unwrap().to_owned())
         };
-        for date in ["Sun, 06 Nov 1994 08:49:37 GMT", "Sun, 06 Nov 1994 09:49:37 +0100", "19941106T084937Z"] {
-            assert_eq!(timestamp(&[("date", date)]).as_deref(), Some("19941106T084937Z"), "{date}");
+        for date in [
+            "Sun, 06 Nov 1994 08:49:37 GMT",
+            "Sun, 06 Nov 1994 09:49:37 +0100",
+            "19941106T084937Z",
+        ] {
+            assert_eq!(
+                timestamp(&[("date", date)]).as_deref(),
+                Some("19941106T084937Z"),
+                "{date}"
+            );
         }
         for date in ["yesterday", "Fri, 31 Dec 9999 23:59:59 -0100"] {
             assert_eq!(timestamp(&[("date", date)]), None, "{date}");
@@ -522,29 +679,51 @@ mod tests {
             let headers: Vec<_> = base.into_iter().chain(more.iter().copied()).collect();
             parts("POST", uri, &headers)
         };
-        let form = admit(&mut post("Multipart/Form-Data; boundary=x", "/b", &[]), &rules(SigV2::On));
+        let form = admit(
+            &mut post("Multipart/Form-Data; boundary=x", "/b", &[]),
+            &rules(SigV2::On),
+        );
         assert_eq!(form.unwrap().signature, SignatureKind::Form);
-        for kind in ["multipart/form-datax", "multipart/form-data+xml", "multipart/mixed"] {
+        for kind in [
+            "multipart/form-datax",
+            "multipart/form-data+xml",
+            "multipart/mixed",
+        ] {
             let rejected = rejection_code(&post(kind, "/b", &[("authorization", &v4)]), SigV2::On);
             assert_eq!(rejected, "InvalidRequest", "{kind}");
         }
         // In CreateMultipartUpload, `Content-Type` describes the future object.
-        let upload =
-            |kind: &str| admit(&mut post(kind, "/b/k?uploads", &[("authorization", &v4)]), &rules(SigV2::On));
+        let upload = |kind: &str| {
+            admit(
+                &mut post(kind, "/b/k?uploads", &[("authorization", &v4)]),
+                &rules(SigV2::On),
+            )
+        };
         assert!(matches!(
             upload("multipart/related; boundary=x").unwrap().signature,
             SignatureKind::Header(_)
         ));
-        for kind in ["multipart/form-data", "multipart/form-data+xml", "Multipart/Form-Data;a=b"] {
+        for kind in [
+            "multipart/form-data",
+            "multipart/form-data+xml",
+            "Multipart/Form-Data;a=b",
+        ] {
             assert!(upload(kind).is_err(), "{kind}");
         }
         let signed = post("multipart/form-data", "/b", &[("authorization", &v4)]);
         assert_eq!(rejection_code(&signed, SigV2::On), "InvalidArgument");
         let mut accented = signed;
         let kind = "multipart/form-data; boundary=x; a=\"é\"".as_bytes();
-        accented.headers.insert(header::CONTENT_TYPE, header::HeaderValue::from_bytes(kind).unwrap());
+        accented.headers.insert(
+            header::CONTENT_TYPE,
+            header::HeaderValue::from_bytes(kind).unwrap(),
+        );
         assert_eq!(rejection_code(&accented, SigV2::On), "InvalidArgument");
-        let presigned = post("multipart/form-data", "/b?Signature=s&AWSAccessKeyId=k&Expires=1", &[]);
+        let presigned = post(
+            "multipart/form-data",
+            "/b?Signature=s&AWSAccessKeyId=k&Expires=1",
+            &[],
+        );
         assert_eq!(rejection_code(&presigned, SigV2::On), "InvalidArgument");
     }
 
@@ -552,6 +731,9 @@ mod tests {
     fn scope_service_must_be_s3() {
         let other = authorization("host").replace("/s3/", "/sts/");
         let other = parts("GET", "/b", &[("authorization", &other)]);
-        assert_eq!(rejection_code(&other, SigV2::On), "AuthorizationHeaderMalformed");
+        assert_eq!(
+            rejection_code(&other, SigV2::On),
+            "AuthorizationHeaderMalformed"
+        );
     }
 }

@@ -1,13 +1,15 @@
 //! Query parameters that must not be ignored.
 //!
-//! Like S3, the gateway ignores unknown parameters. But s3s routes a request with a subresource that it does not know to the object or
-//! bucket itself: deleting an annotation would delete the object.
+//! Like S3, the gateway ignores unknown parameters. But s3s routes a request with a subresource
+//! that it does not know to the object or bucket itself: deleting an annotation would delete the
+//! object.
 
 use crate::errors;
 use crate::query::Query;
 use s3s::S3ErrorCode;
 
-/// All subresources in botocore's model of S3. `gateway/tests/s3_model.py` checks that none is missing.
+/// All subresources in botocore's model of S3. `gateway/tests/s3_model.py` checks that none is
+/// missing.
 const SUBRESOURCES: [&str; 42] = [
     "abac",
     "accelerate",
@@ -52,21 +54,29 @@ const SUBRESOURCES: [&str; 42] = [
     "versions",
     "website",
 ];
-/// Names that would overwrite or delete an object if they were ignored: short forms of `tagging`, and other vendors' appends and links.
+/// Names that would overwrite or delete an object if they were ignored: short forms of `tagging`,
+/// and other vendors' appends and links.
 const NEAR_MISSES: [&str; 4] = ["tag", "tags", "append", "symlink"];
 
 /// Rejects a request that s3s routed to `operation` although its query asks for something else.
-pub fn reject_unknown_subresource(operation: &str, query: Option<&str>) -> Result<(), errors::Rejection> {
-    // For writes, the parameters that would have narrowed the request to a part, an upload or a version.
+pub fn reject_unknown_subresource(
+    operation: &str,
+    query: Option<&str>,
+) -> Result<(), errors::Rejection> {
+    // For writes, the parameters that would have narrowed the request to a part, an upload or a
+    // version.
     let selectors: Option<&[&str]> = match operation {
         "GetObject" | "HeadObject" | "ListObjects" | "ListParts" => None,
         "PutObject" | "CopyObject" => Some(&["partNumber", "uploadId"]),
-        "DeleteObject" | "CreateBucket" | "DeleteBucket" => Some(&["partNumber", "uploadId", "versionId"]),
+        "DeleteObject" | "CreateBucket" | "DeleteBucket" => {
+            Some(&["partNumber", "uploadId", "versionId"])
+        }
         _ => return Ok(()),
     };
     let is_rejected = |(name, value): &(&str, &str)| match selectors {
         _ if is_rdma_descriptor(name) => true,
-        // Be lenient for reads: they are harmless, and applications add parameters such as `session=17` to URLs.
+        // Be lenient for reads: they are harmless, and applications add parameters such as
+        // `session=17` to URLs.
         None => value.is_empty() && SUBRESOURCES.contains(name),
         Some(_) if *name == "versionId" && operation == "DeleteObject" => false,
         Some(selectors) => {
@@ -80,7 +90,8 @@ pub fn reject_unknown_subresource(operation: &str, query: Option<&str>) -> Resul
     match query.iter().flat_map(Query::pairs).find(is_rejected) {
         Some((name, _)) => {
             let text = format!(
-                "The query parameter '{name}' is misspelled, or names a subresource that is not supported for this request."
+                "The query parameter '{name}' is misspelled, or names a subresource that is not \
+                 supported for this request."
             );
             Err(errors::rejection(S3ErrorCode::NotImplemented, text))
         }
@@ -90,7 +101,8 @@ pub fn reject_unknown_subresource(operation: &str, query: Option<&str>) -> Resul
 
 /// Only `x-amz-*` parameters are read as headers, so this descriptor would be ignored.
 fn is_rdma_descriptor(name: &str) -> bool {
-    name.get(..7).is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-rdma-"))
+    name.get(..7)
+        .is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-rdma-"))
 }
 
 /// Compares without case and punctuation. `allows_typos` tolerates one edit, or two in long names.
@@ -99,20 +111,30 @@ fn resembles(name: &str, known: &str, allows_typos: bool) -> bool {
         return false;
     }
     let letters = |text: &str| -> Vec<u8> {
-        text.bytes().filter(u8::is_ascii_alphanumeric).map(|byte| byte.to_ascii_lowercase()).collect()
+        text.bytes()
+            .filter(u8::is_ascii_alphanumeric)
+            .map(|byte| byte.to_ascii_lowercase())
+            .collect()
     };
     let (name, known) = (letters(name), letters(known));
-    let edits = if allows_typos { 1 + usize::from(known.len() >= 7) } else { 0 };
+    let edits = if allows_typos {
+        1 + usize::from(known.len() >= 7)
+    } else {
+        0
+    };
     is_within_edit_distance(&name, &known, edits)
 }
 
-/// Whether at most `edits` insertions, deletions, substitutions and transpositions turn `a` into `b`.
+/// Whether at most `edits` insertions, deletions, substitutions and transpositions turn `a` into
+/// `b`.
 fn is_within_edit_distance(a: &[u8], b: &[u8], edits: usize) -> bool {
     match (a, b) {
         ([], rest) | (rest, []) => rest.len() <= edits,
         ([x, a @ ..], [y, b @ ..]) if x == y => is_within_edit_distance(a, b, edits),
         _ if edits == 0 => false,
-        ([w, x, a @ ..], [y, z, b @ ..]) if (w, x) == (z, y) && is_within_edit_distance(a, b, edits - 1) => {
+        ([w, x, a @ ..], [y, z, b @ ..])
+            if (w, x) == (z, y) && is_within_edit_distance(a, b, edits - 1) =>
+        {
             true
         }
         ([_, a_rest @ ..], [_, b_rest @ ..]) => [(a_rest, b), (a, b_rest), (a_rest, b_rest)]

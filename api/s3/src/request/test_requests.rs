@@ -6,7 +6,12 @@ use hyper::Request;
 use hyper::http::request::Parts;
 
 pub(super) fn rules(sigv2: SigV2) -> RequestRules {
-    RequestRules { region: "us-east-1".into(), sigv2, domain: Some("s3.example:9000".into()), is_tls: false }
+    RequestRules {
+        region: "us-east-1".into(),
+        sigv2,
+        domain: Some("s3.example:9000".into()),
+        is_tls: false,
+    }
 }
 
 pub(super) fn parts(method: &str, uri: &str, headers: &[(&str, &str)]) -> Parts {
@@ -24,5 +29,8 @@ pub(super) fn authorization(signed: &str) -> String {
 }
 
 pub(super) fn rejection_code(parts: &Parts, sigv2: SigV2) -> String {
-    admit(&mut parts.clone(), &rules(sigv2)).unwrap_err().code().to_owned()
+    admit(&mut parts.clone(), &rules(sigv2))
+        .unwrap_err()
+        .code()
+        .to_owned()
 }

@@ -1,6 +1,8 @@
 //! Rejects headers and XML elements that request an unsupported feature.
 //!
-//! s3s skips what it does not know, so without these tables such a request would succeed without the protection that it requested. `gateway/tests/s3_model.py` checks the tables against botocore's model of S3.
+//! s3s skips what it does not know, so without these tables such a request would succeed without
+//! the protection that it requested. `gateway/tests/s3_model.py` checks the tables against
+//! botocore's model of S3.
 
 use crate::errors::{Rejection, not_implemented};
 use hyper::header::{IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
@@ -14,10 +16,18 @@ type Feature = (&'static str, Option<&'static str>, &'static str);
 const EVENT_HOLD: &str = "An Object Lock event hold";
 
 const HEADERS: [Feature; 5] = [
-    ("x-amz-bucket-namespace", Some("global"), "An account regional bucket namespace"),
+    (
+        "x-amz-bucket-namespace",
+        Some("global"),
+        "An account regional bucket namespace",
+    ),
     ("x-amz-object-lock-event-hold", Some("OFF"), EVENT_HOLD),
     ("x-amz-rename-source", None, "Renaming an object"),
-    ("x-amz-website-redirect-location", None, "Website redirection"),
+    (
+        "x-amz-website-redirect-location",
+        None,
+        "Website redirection",
+    ),
     ("x-amz-write-offset-bytes", None, "Appending to objects"),
 ];
 
@@ -27,7 +37,8 @@ const ELEMENTS: [Feature; 3] = [
     ("EventHoldDuration", None, EVENT_HOLD),
 ];
 
-/// Prefixes of headers that protect data, with their implemented members. Other members, including future ones, are rejected.
+/// Prefixes of headers that protect data, with their implemented members. Other members, including
+/// future ones, are rejected.
 const FAMILIES: [(&str, &[&str]); 3] = [
     ("x-amz-object-lock-", &[LOCK_MODE, LOCK_UNTIL, LEGAL_HOLD]),
     (
@@ -43,7 +54,11 @@ const FAMILIES: [(&str, &[&str]); 3] = [
     ),
     (
         "x-amz-if-",
-        &["x-amz-if-match-size", "x-amz-if-match-last-modified-time", "x-amz-if-match-initiated-time"],
+        &[
+            "x-amz-if-match-size",
+            "x-amz-if-match-last-modified-time",
+            "x-amz-if-match-initiated-time",
+        ],
     ),
 ];
 
@@ -51,7 +66,11 @@ const FAMILIES: [(&str, &[&str]); 3] = [
 fn look_up(table: &[Feature], name: &str, value: &[u8]) -> Option<Result<(), Rejection>> {
     let (_, neutral, feature) = table.iter().find(|(known, ..)| *known == name)?;
     let is_neutral = neutral.is_some_and(|neutral| neutral.as_bytes() == value);
-    Some(if is_neutral { Ok(()) } else { Err(not_implemented(feature)) })
+    Some(if is_neutral {
+        Ok(())
+    } else {
+        Err(not_implemented(feature))
+    })
 }
 
 /// Rejects headers that request an unsupported feature.
@@ -68,10 +87,13 @@ pub fn check_headers(headers: &HeaderMap) -> Result<(), Rejection> {
 }
 
 fn is_unknown_protection(name: &str) -> bool {
-    FAMILIES.iter().any(|(prefix, known)| name.starts_with(prefix) && !known.contains(&name))
+    FAMILIES
+        .iter()
+        .any(|(prefix, known)| name.starts_with(prefix) && !known.contains(&name))
 }
 
-/// Another vendor's copy request, such as `x-goog-copy-source`, has no body: as a PUT it would store an empty object.
+/// Another vendor's copy request, such as `x-goog-copy-source`, has no body: as a PUT it would
+/// store an empty object.
 fn is_foreign_copy_source(name: &str) -> bool {
     name == "x-copy-from" || name.ends_with("-copy-source") && !name.starts_with("x-amz-")
 }
@@ -93,7 +115,9 @@ pub fn check_preconditions(method: &Method, headers: &HeaderMap) -> Result<(), R
         .flatten()
         .find(|name| headers.get(name).is_some_and(|value| !value.is_empty()))
     {
-        Some(name) => Err(not_implemented(&format!("The header {name} on a {method} request"))),
+        Some(name) => Err(not_implemented(&format!(
+            "The header {name} on a {method} request"
+        ))),
         None => Ok(()),
     }
 }

@@ -1,4 +1,5 @@
-//! Early responses for slow copies, as in S3: sends 200, and keeps the body alive with spaces until the result or error is known. Otherwise the client would time out, which would cancel the copy.
+//! Early responses for slow copies, as in S3: sends 200, and keeps the body alive with spaces until
+//! the result or error is known. Otherwise the client would time out, which would cancel the copy.
 
 use super::xml::{DECLARATION, EarlyResponse};
 use bytes::Bytes;
@@ -13,12 +14,14 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tracing::warn;
 
-/// A copy that finishes within this time gets its real status code. Longer than a copy waits in the queue, and shorter than client timeouts.
+/// A copy that finishes within this time gets its real status code. Longer than a copy waits in the
+/// queue, and shorter than client timeouts.
 pub const EARLY_RESPONSE_AFTER: Duration = Duration::from_secs(20);
 /// Interval between keep-alive spaces.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the copy's response if it is ready within `early_after`, and otherwise a streaming 200 response.
+/// Returns the copy's response if it is ready within `early_after`, and otherwise a streaming 200
+/// response.
 pub async fn answer<F>(early_after: Duration, copying: F) -> Result<HttpResponse, HttpError>
 where
     F: Future<Output = Result<HttpResponse, HttpError>> + Send + 'static,
@@ -35,9 +38,13 @@ where
         })
     });
     let beginning = stream::iter([Ok(Bytes::from_static(DECLARATION))]);
-    let frames = beginning.chain(rest).map(|bytes: Result<Bytes, HttpError>| bytes.map(Frame::data));
+    let frames = beginning
+        .chain(rest)
+        .map(|bytes: Result<Bytes, HttpError>| bytes.map(Frame::data));
     let mut response = HttpResponse::new(Body::http_body_unsync(StreamBody::new(frames)));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/xml"));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("application/xml"));
     response.extensions_mut().insert(EarlyResponse);
     Ok(response)
 }
@@ -69,10 +76,16 @@ mod tests {
 
     #[async_trait::async_trait]
     impl S3 for SlowCopy {
-        async fn copy_object(&self, _: S3Request<CopyObjectInput>) -> S3Result<S3Response<CopyObjectOutput>> {
+        async fn copy_object(
+            &self,
+            _: S3Request<CopyObjectInput>,
+        ) -> S3Result<S3Response<CopyObjectOutput>> {
             (&mut *self.0.lock().await).await.unwrap()?;
             let result = Some(CopyObjectResult::default());
-            Ok(S3Response::new(CopyObjectOutput { copy_object_result: result, ..Default::default() }))
+            Ok(S3Response::new(CopyObjectOutput {
+                copy_object_result: result,
+                ..Default::default()
+            }))
         }
     }
 
@@ -110,17 +123,26 @@ mod tests {
         let failure = || Err(s3(OpError::NoSuchKey));
         let check = async |early_after, outcome, status, expected: &str| {
             let copied = timeout(Duration::from_secs(60), run_copy(early_after, outcome));
-            let (status_code, text) =
-                copied.await.expect("keep-alive bytes should arrive before the copy is done");
+            let (status_code, text) = copied
+                .await
+                .expect("keep-alive bytes should arrive before the copy is done");
             assert_eq!(status_code, status, "{text}");
-            assert!(text.starts_with("<?xml ") && text.contains(expected), "{text}");
+            assert!(
+                text.starts_with("<?xml ") && text.contains(expected),
+                "{text}"
+            );
             assert_eq!(text.matches("<?xml").count(), 1, "{text}");
         };
         tokio::join!(
             check(Duration::ZERO, Ok(()), 200, "<CopyObjectResult"),
             check(Duration::ZERO, failure(), 200, "<Code>NoSuchKey</Code>"),
             check(EARLY_RESPONSE_AFTER, Ok(()), 200, "<CopyObjectResult"),
-            check(EARLY_RESPONSE_AFTER, failure(), 404, "<Code>NoSuchKey</Code>"),
+            check(
+                EARLY_RESPONSE_AFTER,
+                failure(),
+                404,
+                "<Code>NoSuchKey</Code>"
+            ),
         );
     }
 }

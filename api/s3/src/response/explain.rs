@@ -15,9 +15,13 @@ const END: &str = "</Error>";
 const MESSAGES: [(&str, &str); 2] = [
     (
         "SignatureDoesNotMatch",
-        "The request signature does not match. Check your secret key, and that no proxy modifies the request.",
+        "The request signature does not match. Check your secret key, and that no proxy modifies \
+         the request.",
     ),
-    ("MalformedXML", "The XML is not valid for this request: an element is missing, duplicated or unknown."),
+    (
+        "MalformedXML",
+        "The XML is not valid for this request: an element is missing, duplicated or unknown.",
+    ),
 ];
 
 /// The request details that an error response echoes.
@@ -33,19 +37,31 @@ impl<'a> RequestSummary<'a> {
     /// Defers all parsing, since most requests succeed.
     pub fn new(parts: &Parts, id: &'a str, domain: Option<&'a str>) -> Self {
         let (uri, host) = (parts.uri.clone(), parts.headers.get(HOST).cloned());
-        Self { id, uri, host, domain, is_copy: parts.headers.contains_key("x-amz-copy-source") }
+        Self {
+            id,
+            uri,
+            host,
+            domain,
+            is_copy: parts.headers.contains_key("x-amz-copy-source"),
+        }
     }
 
     fn fields(&self, code: &str) -> Vec<(&'static str, Option<String>)> {
         let headers: HeaderMap = self.host.iter().map(|host| (HOST, host.clone())).collect();
         // The missing resource may be the copy source, which the path does not name.
-        let is_ambiguous = self.is_copy && matches!(code, "NoSuchBucket" | "NoSuchKey" | "NoSuchVersion");
-        let (bucket, key) =
-            host::bucket_and_path(&headers, &self.uri, self.domain).filter(|_| !is_ambiguous).unzip();
+        let is_ambiguous =
+            self.is_copy && matches!(code, "NoSuchBucket" | "NoSuchKey" | "NoSuchVersion");
+        let (bucket, key) = host::bucket_and_path(&headers, &self.uri, self.domain)
+            .filter(|_| !is_ambiguous)
+            .unzip();
         let query = Query::parse(self.uri.query()).unwrap_or_default();
         vec![
             ("BucketName", bucket.map(|bucket| bucket.to_string())),
-            ("Key", key.filter(|key| !key.is_empty()).and_then(|key| percent_decode(key, false))),
+            (
+                "Key",
+                key.filter(|key| !key.is_empty())
+                    .and_then(|key| percent_decode(key, false)),
+            ),
             ("VersionId", query.get("versionId").map(str::to_owned)),
             ("UploadId", query.get("uploadId").map(str::to_owned)),
             ("Resource", Some(self.uri.path().to_owned())),
@@ -61,16 +77,36 @@ pub fn explain(response: &mut HttpResponse, request: &RequestSummary<'_>) {
         return;
     }
     let body = response.body().bytes().unwrap_or_default();
-    let Some(start) = std::str::from_utf8(&body).ok().and_then(|text| text.strip_suffix(END)) else { return };
-    let code =
-        start.split_once("<Code>").and_then(|(_, rest)| rest.split_once('<')).map_or("", |(code, _)| code);
-    let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
-    let message = MESSAGES.iter().find(|(known, _)| *known == code && !start.contains("<Message>"));
-    // Clients re-sign for `Region`. AWS's CRT starts every read with a range, and learns from `ActualObjectSize` that an object is empty.
+    let Some(start) = std::str::from_utf8(&body)
+        .ok()
+        .and_then(|text| text.strip_suffix(END))
+    else {
+        return;
+    };
+    let code = start
+        .split_once("<Code>")
+        .and_then(|(_, rest)| rest.split_once('<'))
+        .map_or("", |(code, _)| code);
+    let header = |name: &str| {
+        response
+            .headers()
+            .get(name)
+            .and_then(|value| value.to_str().ok())
+    };
+    let message = MESSAGES
+        .iter()
+        .find(|(known, _)| *known == code && !start.contains("<Message>"));
+    // Clients re-sign for `Region`. AWS's CRT starts every read with a range, and learns from
+    // `ActualObjectSize` that an object is empty.
     let size = header(CONTENT_RANGE.as_str()).and_then(|range| range.strip_prefix("bytes */"));
-    let extra_fields =
-        [("Message", message.map(|(_, text)| *text)), ("Region", header(REGION)), ("ActualObjectSize", size)];
-    let extra_fields = extra_fields.into_iter().map(|(name, value)| (name, value.map(str::to_owned)));
+    let extra_fields = [
+        ("Message", message.map(|(_, text)| *text)),
+        ("Region", header(REGION)),
+        ("ActualObjectSize", size),
+    ];
+    let extra_fields = extra_fields
+        .into_iter()
+        .map(|(name, value)| (name, value.map(str::to_owned)));
     let mut text = start.to_owned();
     for (name, value) in extra_fields.chain(request.fields(code)) {
         if let Some(value) = value.as_deref().and_then(echoable) {

@@ -16,10 +16,12 @@ use tenfour_types::{Attributes, Manifest, VersionId};
 /// Content type of an object that was stored without one.
 const DEFAULT_TYPE: &str = "binary/octet-stream";
 
-/// Reports the request's front end and the transports that carried its shards: `http`, `http; fabric=shm,tcp`, or `http+verbs` if the body was transferred by RDMA.
+/// Reports the request's front end and the transports that carried its shards: `http`,
+/// `http; fabric=shm,tcp`, or `http+verbs` if the body was transferred by RDMA.
 pub const TRANSPORT: HeaderName = HeaderName::from_static("x-tenfour-transport");
 
-/// Returns the transport header for an HTTP request. The map is empty if no shards were transferred.
+/// Returns the transport header for an HTTP request. The map is empty if no shards were
+/// transferred.
 pub fn transport(transports: Transports) -> HeaderMap {
     let mut headers = HeaderMap::new();
     if let Some(value) = transport_value(transports) {
@@ -28,7 +30,8 @@ pub fn transport(transports: Transports) -> HeaderMap {
     headers
 }
 
-/// Returns the header value for a body that was not transferred over HTTP, such as `http+verbs` or `http+verbs; fabric=shm`.
+/// Returns the header value for a body that was not transferred over HTTP, such as `http+verbs` or
+/// `http+verbs; fabric=shm`.
 pub fn transport_over(front_end: &'static str, transports: Transports) -> HeaderValue {
     let text = (!transports.is_empty()).then(|| format!("{front_end}; fabric={transports}"));
     let value = text.and_then(|text| HeaderValue::from_str(&text).ok());
@@ -69,9 +72,10 @@ impl ObjectResponse<'_> {
         let is_replaced = |name: &str| self.overrides.iter().any(|(known, _)| *known == name);
         let mut out = HeaderMap::with_capacity(16);
         let mut put = |name: &str, value: &str| {
-            if let (Ok(name), Ok(value)) =
-                (name.parse::<HeaderName>(), HeaderValue::from_bytes(value.as_bytes()))
-            {
+            if let (Ok(name), Ok(value)) = (
+                name.parse::<HeaderName>(),
+                HeaderValue::from_bytes(value.as_bytes()),
+            ) {
                 out.insert(name, value);
             }
         };
@@ -79,13 +83,28 @@ impl ObjectResponse<'_> {
         put("etag", &format!("\"{}\"", manifest.etag));
         put("last-modified", &http_date(manifest.modified_ms));
         if !is_replaced("content-type") {
-            put("content-type", manifest.headers.get("content-type").unwrap_or(DEFAULT_TYPE));
+            put(
+                "content-type",
+                manifest.headers.get("content-type").unwrap_or(DEFAULT_TYPE),
+            );
         }
-        let others = manifest.headers.0.iter().filter(|(name, _)| name != "content-type");
+        let others = manifest
+            .headers
+            .0
+            .iter()
+            .filter(|(name, _)| name != "content-type");
         for (name, value) in others.filter(|(name, _)| !is_replaced(name)) {
-            // S3 uses encoded words only for user metadata. Browsers could not read the file name from an encoded Content-Disposition.
+            // S3 uses encoded words only for user metadata. Browsers could not read the file name
+            // from an encoded Content-Disposition.
             let is_metadata = name.starts_with(USER_PREFIX);
-            put(name, &if is_metadata { encoded_words::encode(value) } else { value.into() });
+            put(
+                name,
+                &if is_metadata {
+                    encoded_words::encode(value)
+                } else {
+                    value.into()
+                },
+            );
         }
         for (name, value) in self.overrides {
             put(name, value);
@@ -93,7 +112,10 @@ impl ObjectResponse<'_> {
         let (first, end) = self.range.unwrap_or((0, manifest.size));
         put("content-length", &(end - first).to_string());
         if self.range.is_some() {
-            put("content-range", &format!("bytes {first}-{}/{}", end.saturating_sub(1), manifest.size));
+            put(
+                "content-range",
+                &format!("bytes {first}-{}/{}", end.saturating_sub(1), manifest.size),
+            );
         }
         for (name, value) in attributes::response_headers(self.attributes, self.version_id) {
             put(name, &value);
@@ -111,7 +133,11 @@ impl ObjectResponse<'_> {
                 put(checksum_header(checksum.kind), &to_header_value(checksum));
                 put(
                     "x-amz-checksum-type",
-                    if checksum.parts.is_some() { "COMPOSITE" } else { "FULL_OBJECT" },
+                    if checksum.parts.is_some() {
+                        "COMPOSITE"
+                    } else {
+                        "FULL_OBJECT"
+                    },
                 );
             }
         }
@@ -127,11 +153,21 @@ mod tests {
     #[test]
     fn response_headers_describe_the_object() {
         let manifest = Manifest {
-            version: CommandId { lease: LeaseId(1), sequence: 1 },
+            version: CommandId {
+                lease: LeaseId(1),
+                sequence: 1,
+            },
             size: 10,
-            etag: ETag { md5: [0xab; 16], parts: None },
+            etag: ETag {
+                md5: [0xab; 16],
+                parts: None,
+            },
             modified_ms: 784_111_777_000,
-            checksums: vec![Checksum { kind: ChecksumKind::Crc32, value: vec![0; 4], parts: None }],
+            checksums: vec![Checksum {
+                kind: ChecksumKind::Crc32,
+                value: vec![0; 4],
+                parts: None,
+            }],
             headers: Headers(vec![
                 ("x-amz-meta-a".into(), "1".into()),
                 ("cache-control".into(), "no-cache".into()),
@@ -139,7 +175,11 @@ mod tests {
             body: Body::Extents(Vec::new()),
         };
         let tags = vec![("a".to_owned(), "b".to_owned())];
-        let attributes = Attributes { tags, legal_hold: true, ..Attributes::default() };
+        let attributes = Attributes {
+            tags,
+            legal_hold: true,
+            ..Attributes::default()
+        };
         let (attributes, version_id) = (&attributes, Some(VersionId { order: 1, nonce: 2 }));
         let base = ObjectResponse {
             manifest: &manifest,
@@ -157,13 +197,22 @@ mod tests {
         assert_eq!(headers["x-amz-checksum-crc32"], "AAAAAA==");
         assert_eq!(headers["x-amz-checksum-type"], "FULL_OBJECT");
         assert_eq!(headers["content-length"], "10");
-        assert_eq!(headers["x-amz-version-id"], "00000000000000010000000000000002");
         assert_eq!(
-            (&headers["x-amz-tagging-count"], &headers["x-amz-object-lock-legal-hold"]),
+            headers["x-amz-version-id"],
+            "00000000000000010000000000000002"
+        );
+        assert_eq!(
+            (
+                &headers["x-amz-tagging-count"],
+                &headers["x-amz-object-lock-legal-hold"]
+            ),
             (&"1".parse().unwrap(), &"ON".parse().unwrap())
         );
-        let ranged =
-            ObjectResponse { range: Some((2, 5)), overrides: &[("cache-control", "a".into())], ..base };
+        let ranged = ObjectResponse {
+            range: Some((2, 5)),
+            overrides: &[("cache-control", "a".into())],
+            ..base
+        };
         let ranged = ranged.headers();
         assert_eq!(ranged["content-range"], "bytes 2-4/10");
         assert_eq!(ranged["content-length"], "3");

@@ -20,7 +20,11 @@ pub fn complete(response: &mut HttpResponse, request: &RequestSummary<'_>) {
     if response.status() == StatusCode::NOT_MODIFIED {
         *response.body_mut() = Body::empty();
     }
-    if response.extensions_mut().remove::<PartialContent>().is_some() {
+    if response
+        .extensions_mut()
+        .remove::<PartialContent>()
+        .is_some()
+    {
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
     }
 }

@@ -29,13 +29,21 @@ impl PostedObject {
         let url = self.redirect.as_deref()?.trim();
         let (scheme, _) = url.split_once(':')?;
         if scheme.is_empty()
-            || !scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte))
+            || !scheme
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte))
         {
             return None;
         }
         let (url, fragment) = url.split_at(url.find('#').unwrap_or(url.len()));
-        let pairs = [("bucket", &self.bucket), ("key", &self.key), ("etag", &self.etag)];
-        let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish();
+        let pairs = [
+            ("bucket", &self.bucket),
+            ("key", &self.key),
+            ("etag", &self.etag),
+        ];
+        let query = form_urlencoded::Serializer::new(String::new())
+            .extend_pairs(pairs)
+            .finish();
         let separator = if url.contains('?') { '&' } else { '?' };
         HeaderValue::from_bytes(format!("{url}{separator}{query}{fragment}").as_bytes()).ok()
     }
@@ -43,8 +51,17 @@ impl PostedObject {
 
 /// Sets the status, location and body of a response that carries [`PostedObject`].
 pub fn apply_success_action(response: &mut HttpResponse) {
-    let Some(posted) = response.extensions_mut().remove::<PostedObject>() else { return };
-    let PostedObject { url, bucket, key, etag, status, .. } = &posted;
+    let Some(posted) = response.extensions_mut().remove::<PostedObject>() else {
+        return;
+    };
+    let PostedObject {
+        url,
+        bucket,
+        key,
+        etag,
+        status,
+        ..
+    } = &posted;
     let location = &format!("{}/{}", url.trim_end_matches('/'), percent_encode(key));
     let redirect = posted.redirect();
     *response.status_mut() = match status.as_deref().map(str::trim) {
@@ -54,13 +71,26 @@ pub fn apply_success_action(response: &mut HttpResponse) {
         _ => StatusCode::NO_CONTENT,
     };
     let headers = response.headers_mut();
-    headers.extend(redirect.or_else(|| HeaderValue::from_str(location).ok()).map(|value| (LOCATION, value)));
+    headers.extend(
+        redirect
+            .or_else(|| HeaderValue::from_str(location).ok())
+            .map(|value| (LOCATION, value)),
+    );
     headers.extend(HeaderValue::from_str(etag).ok().map(|value| (ETAG, value)));
     let mut xml = DECLARATION.to_vec();
     if response.status() == StatusCode::CREATED
-        && (PostResponse { location, bucket, key, etag }).serialize(&mut Serializer::new(&mut xml)).is_ok()
+        && (PostResponse {
+            location,
+            bucket,
+            key,
+            etag,
+        })
+        .serialize(&mut Serializer::new(&mut xml))
+        .is_ok()
     {
-        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/xml"));
+        response
+            .headers_mut()
+            .insert(CONTENT_TYPE, HeaderValue::from_static("application/xml"));
         *response.body_mut() = Body::from(xml);
     }
 }

@@ -1,6 +1,9 @@
 //! Post-processes response XML so that clients parse it correctly.
 //!
-//! s3s escapes only markup. It leaves characters that XML 1.0 excludes, and those that parsers alter (a carriage return becomes a line feed). Like S3, this module writes them as character references: XML 1.1 and lenient parsers accept those, and strict parsers reject the document rather than read a different key. With `encoding-type=url`, such characters do not occur.
+//! s3s escapes only markup. It leaves characters that XML 1.0 excludes, and those that parsers
+//! alter (a carriage return becomes a line feed). Like S3, this module writes them as character
+//! references: XML 1.1 and lenient parsers accept those, and strict parsers reject the document
+//! rather than read a different key. With `encoding-type=url`, such characters do not occur.
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
@@ -21,15 +24,21 @@ fn needs_reference(character: char) -> bool {
         || character.is_control() && !"\t\n".contains(character)
 }
 
-/// Returns `name` for echoing in a response, or `None` if it would make strict parsers reject the whole response.
+/// Returns `name` for echoing in a response, or `None` if it would make strict parsers reject the
+/// whole response.
 pub fn echoable(name: &str) -> Option<String> {
     name.chars().all(is_xml_char).then(|| name.to_owned())
 }
 
-/// Returns whether `xml` has only printable ASCII, tabs and line feeds, as most documents do. Scans in chunks so that the compiler can vectorise the loop for long listings.
+/// Returns whether `xml` has only printable ASCII, tabs and line feeds, as most documents do. Scans
+/// in chunks so that the compiler can vectorise the loop for long listings.
 fn is_plain(xml: &[u8]) -> bool {
     let is_plain = |byte: u8| matches!(byte, b' '..=b'~') | (byte == b'\n') | (byte == b'\t');
-    xml.chunks(128).all(|chunk| chunk.iter().fold(true, |plain, byte| plain & is_plain(*byte)))
+    xml.chunks(128).all(|chunk| {
+        chunk
+            .iter()
+            .fold(true, |plain, byte| plain & is_plain(*byte))
+    })
 }
 
 /// Replaces the characters that parsers would alter or reject with character references.
@@ -37,7 +46,9 @@ pub fn escape_references(xml: Bytes) -> Bytes {
     if is_plain(&xml) {
         return xml;
     }
-    let Ok(text) = std::str::from_utf8(&xml) else { return xml };
+    let Ok(text) = std::str::from_utf8(&xml) else {
+        return xml;
+    };
     if !text.contains(needs_reference) {
         return xml;
     }
@@ -52,9 +63,14 @@ pub fn escape_references(xml: Bytes) -> Bytes {
     written.into()
 }
 
-/// Post-processes an XML response from s3s. Object data may be XML too, but it is streamed and left unchanged.
+/// Post-processes an XML response from s3s. Object data may be XML too, but it is streamed and left
+/// unchanged.
 pub fn answer(response: &mut HttpResponse) {
-    if response.headers().get(CONTENT_TYPE).is_none_or(|kind| kind != "application/xml") {
+    if response
+        .headers()
+        .get(CONTENT_TYPE)
+        .is_none_or(|kind| kind != "application/xml")
+    {
         return;
     }
     if response.extensions().get::<EarlyResponse>().is_some() {
@@ -63,7 +79,9 @@ pub fn answer(response: &mut HttpResponse) {
         *response.body_mut() = Body::http_body_unsync(body);
         return;
     }
-    let Some(original) = response.body().bytes() else { return };
+    let Some(original) = response.body().bytes() else {
+        return;
+    };
     let mut written = escape_references(original.clone());
     if response.extensions().get::<BareETag>().is_some() {
         written = bare_etag(written);
@@ -72,7 +90,9 @@ pub fn answer(response: &mut HttpResponse) {
         written = interleave_versions(written, are_markers);
     }
     if let Some(Insertion { before, xml }) = response.extensions().get() {
-        written = String::from_utf8_lossy(&written).replacen(before, &format!("{xml}{before}"), 1).into();
+        written = String::from_utf8_lossy(&written)
+            .replacen(before, &format!("{xml}{before}"), 1)
+            .into();
     }
     if written != original {
         response.headers_mut().remove(CONTENT_LENGTH);
@@ -94,25 +114,39 @@ pub struct Insertion {
 pub struct BareETag;
 
 fn bare_etag(xml: Bytes) -> Bytes {
-    let Ok(text) = std::str::from_utf8(&xml) else { return xml };
-    text.replacen("<ETag>\"", "<ETag>", 1).replacen("\"</ETag>", "</ETag>", 1).into()
+    let Ok(text) = std::str::from_utf8(&xml) else {
+        return xml;
+    };
+    text.replacen("<ETag>\"", "<ETag>", 1)
+        .replacen("\"</ETag>", "</ETag>", 1)
+        .into()
 }
 
-/// For each entry of a version listing, whether it is a delete marker. s3s writes all markers first, whereas S3 interleaves them, and clients rely on that order to find the version at a given time.
+/// For each entry of a version listing, whether it is a delete marker. s3s writes all markers
+/// first, whereas S3 interleaves them, and clients rely on that order to find the version at a
+/// given time.
 #[derive(Clone)]
 pub struct VersionOrder(pub Arc<[bool]>);
 
 fn interleave_versions(xml: Bytes, are_markers: &[bool]) -> Bytes {
-    let Ok(text) = std::str::from_utf8(&xml) else { return xml };
+    let Ok(text) = std::str::from_utf8(&xml) else {
+        return xml;
+    };
     let (versions, markers) = (elements(text, "Version"), elements(text, "DeleteMarker"));
     let mut positions: Vec<Range<usize>> = [versions.clone(), markers.clone()].concat();
     positions.sort_unstable_by_key(|span| span.start);
-    let Some(first) = positions.first().map(|span| span.start) else { return xml };
+    let Some(first) = positions.first().map(|span| span.start) else {
+        return xml;
+    };
     let (mut versions, mut markers) = (versions.into_iter(), markers.into_iter());
     let mut written = String::with_capacity(text.len());
     written.push_str(text.get(..first).unwrap_or_default());
     for is_marker in are_markers {
-        let next = if *is_marker { markers.next() } else { versions.next() };
+        let next = if *is_marker {
+            markers.next()
+        } else {
+            versions.next()
+        };
         written.push_str(next.and_then(|span| text.get(span)).unwrap_or_default());
     }
     // Append whatever was between and after those elements.
@@ -129,7 +163,11 @@ fn interleave_versions(xml: Bytes, are_markers: &[bool]) -> Bytes {
 fn elements(text: &str, name: &str) -> Vec<Range<usize>> {
     let (begin, end) = (format!("<{name}>"), format!("</{name}>"));
     let ends = text.match_indices(&end).map(|(at, _)| at + end.len());
-    text.match_indices(&begin).map(|(at, _)| at).zip(ends).map(|(start, end)| start..end).collect()
+    text.match_indices(&begin)
+        .map(|(at, _)| at)
+        .zip(ends)
+        .map(|(start, end)| start..end)
+        .collect()
 }
 
 /// The XML declaration that s3s writes.
@@ -139,9 +177,14 @@ pub const DECLARATION: &[u8] = b"<?xml version=\"1.0\" encoding=\"UTF-8\"?>";
 #[derive(Clone, Copy)]
 pub struct EarlyResponse;
 
-/// Removes the second XML declaration that s3s writes for an error in an early response, which would make the document malformed.
+/// Removes the second XML declaration that s3s writes for an error in an early response, which
+/// would make the document malformed.
 pub fn remove_second_declaration(response: &mut HttpResponse) {
-    if response.extensions_mut().remove::<EarlyResponse>().is_none() {
+    if response
+        .extensions_mut()
+        .remove::<EarlyResponse>()
+        .is_none()
+    {
         return;
     }
     let mut has_started = false;
@@ -186,12 +229,17 @@ mod tests {
     fn versions_and_markers_are_interleaved() {
         let written = "<R><DeleteMarker>b1</DeleteMarker><DeleteMarker>c1</DeleteMarker><Max>3</Max>\
                        <Version><VersionId>a</VersionId></Version><Version>b2</Version></R>";
-        let ordered =
-            interleave_versions(Bytes::from_static(written.as_bytes()), &[false, true, false, true]);
+        let ordered = interleave_versions(
+            Bytes::from_static(written.as_bytes()),
+            &[false, true, false, true],
+        );
         let expected = "<R><Version><VersionId>a</VersionId></Version><DeleteMarker>b1</DeleteMarker>\
                         <Version>b2</Version><DeleteMarker>c1</DeleteMarker><Max>3</Max></R>";
         assert_eq!(ordered, expected);
-        assert_eq!(interleave_versions(Bytes::from_static(b"<R></R>"), &[]), "<R></R>");
+        assert_eq!(
+            interleave_versions(Bytes::from_static(b"<R></R>"), &[]),
+            "<R></R>"
+        );
     }
 
     #[test]
@@ -208,7 +256,9 @@ mod tests {
     fn streamed_bodies_are_left_unchanged() {
         let stream = http_body_util::Full::new(Bytes::from_static(b"\x01"));
         let mut response = HttpResponse::new(Body::http_body_unsync(stream));
-        response.headers_mut().insert(CONTENT_TYPE, "application/xml".parse().unwrap());
+        response
+            .headers_mut()
+            .insert(CONTENT_TYPE, "application/xml".parse().unwrap());
         answer(&mut response);
         assert!(response.body().bytes().is_none());
     }
@@ -223,8 +273,10 @@ mod tests {
             _: S3Request<CompleteMultipartUploadInput>,
         ) -> S3Result<S3Response<CompleteMultipartUploadOutput>> {
             let failing = async { Err(s3(OpError::PartTooSmall(1))) };
-            let output =
-                CompleteMultipartUploadOutput { future: Some(Box::pin(failing)), ..Default::default() };
+            let output = CompleteMultipartUploadOutput {
+                future: Some(Box::pin(failing)),
+                ..Default::default()
+            };
             Ok(S3Response::new(output))
         }
     }
@@ -234,12 +286,19 @@ mod tests {
         let list = "<CompleteMultipartUpload></CompleteMultipartUpload>".to_owned();
         let request = Request::post("/bucket/key?uploadId=u").header(CONTENT_LENGTH, list.len());
         let request = request.body(Body::from(list)).unwrap();
-        let mut response = S3ServiceBuilder::new(LateFailure).build().call(request).await.unwrap();
+        let mut response = S3ServiceBuilder::new(LateFailure)
+            .build()
+            .call(request)
+            .await
+            .unwrap();
         response.extensions_mut().insert(EarlyResponse);
         remove_second_declaration(&mut response);
         let body = response.into_body().collect().await.unwrap().to_bytes();
         let text = String::from_utf8(body.to_vec()).unwrap();
-        assert!(text.starts_with("<?xml ") && text.contains("<Code>EntityTooSmall</Code>"), "{text}");
+        assert!(
+            text.starts_with("<?xml ") && text.contains("<Code>EntityTooSmall</Code>"),
+            "{text}"
+        );
         assert_eq!(text.matches("<?xml").count(), 1, "{text}");
     }
 }

@@ -1,6 +1,9 @@
 //! The S3 server's accept loop, connection handling and shutdown.
 //!
-//! Connections use HTTP/1.1 with keep-alive. A connection over the limit waits until an idle one is evicted ([`super::connection_limiter`]). Shutdown lets requests finish, for a bounded time. If a response was sent before the request body was read, the connection lingers so that the client can read it; closing at once would reset the connection.
+//! Connections use HTTP/1.1 with keep-alive. A connection over the limit waits until an idle one is
+//! evicted ([`super::connection_limiter`]). Shutdown lets requests finish, for a bounded time. If a
+//! response was sent before the request body was read, the connection lingers so that the client
+//! can read it; closing at once would reset the connection.
 
 use super::connection_limiter::{ConnectionLimiter, ConnectionPermit, ResponseBody};
 use super::handler::Handler;
@@ -37,11 +40,14 @@ use tracing::{debug, warn};
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of the socket read buffer, which also limits the size of a request's headers.
 const READ_BUFFER_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of request headers: as many as an object can store with three-letter names. Space for all of them is reserved on every parse.
+/// Maximum number of request headers: as many as an object can store with three-letter names. Space
+/// for all of them is reserved on every parse.
 const HEADERS_MAX: usize = 512;
-/// After a new connection has waited this long, a client that paused while reading its response is disconnected.
+/// After a new connection has waited this long, a client that paused while reading its response is
+/// disconnected.
 const SHORTAGE_AFTER: Duration = Duration::from_secs(2);
-/// The shorter wait that applies directly after a shortage, since new connections often come in bursts.
+/// The shorter wait that applies directly after a shortage, since new connections often come in
+/// bursts.
 const REPEAT_SHORTAGE_AFTER: Duration = Duration::from_millis(200);
 
 /// The S3 HTTP server.
@@ -62,7 +68,11 @@ struct ConnectionSet {
 
 impl ConnectionSet {
     fn new(keep_alive: bool) -> Self {
-        Self { connections: JoinSet::new(), keep_alive, stop: watch::Sender::new(false) }
+        Self {
+            connections: JoinSet::new(),
+            keep_alive,
+            stop: watch::Sender::new(false),
+        }
     }
 
     /// Closes idle connections, and waits for requests in progress to finish.
@@ -90,10 +100,16 @@ impl Server {
         routes: &dyn RouteProvider,
     ) -> Result<Self, ServeError> {
         let handler = Arc::new(Handler::new(backend, &config, routes)?);
-        Ok(Self { socket, handler, shortage: Shortage::default(), config })
+        Ok(Self {
+            socket,
+            handler,
+            shortage: Shortage::default(),
+            config,
+        })
     }
 
-    /// Returns the service that transfers bodies by RDMA. The handle stays valid while the server runs.
+    /// Returns the service that transfers bodies by RDMA. The handle stays valid while the server
+    /// runs.
     pub fn tokens(&self) -> Arc<TokenService> {
         self.handler.tokens().clone()
     }
@@ -107,8 +123,12 @@ impl Server {
         self.socket.local_addr()
     }
 
-    /// Serves until `shutdown` resolves, and then lets requests in progress finish. The listener closes last; connections accepted in the meantime may send one request.
-    pub fn run(self, shutdown: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
+    /// Serves until `shutdown` resolves, and then lets requests in progress finish. The listener
+    /// closes last; connections accepted in the meantime may send one request.
+    pub fn run(
+        self,
+        shutdown: impl Future<Output = ()> + Send + 'static,
+    ) -> BoxFuture<'static, ()> {
         self.run_boxed(Box::pin(shutdown))
     }
 
@@ -132,7 +152,8 @@ impl Server {
         let stop_within = self.config.shutdown_timeout.scaled();
         let deadline = Instant::now() + stop_within;
         let finished = timeout_at(deadline - stop_within / 4, regular.finish());
-        self.accept(&limiter, &mut draining, async { drop(finished.await) }).await;
+        self.accept(&limiter, &mut draining, async { drop(finished.await) })
+            .await;
         drop(self.socket);
         let all = async { tokio::join!(regular.finish(), draining.finish()) };
         if timeout_at(deadline, all).await.is_err() {
@@ -147,7 +168,12 @@ impl Server {
         connection_set: &mut ConnectionSet,
         until: impl Future<Output = ()> + Send,
     ) {
-        let Self { socket: ListenSocket { listener, tls, .. }, handler, shortage, .. } = self;
+        let Self {
+            socket: ListenSocket { listener, tls, .. },
+            handler,
+            shortage,
+            ..
+        } = self;
         let mut timeout = SHORTAGE_AFTER.scaled();
         let mut until = pin!(until);
         let mut reload_certificates = pin!(async {
@@ -163,7 +189,12 @@ impl Server {
                 let started = Instant::now();
                 let permit = shortage.track_wait(timeout, limiter.acquire()).await;
                 let had_shortage = started.elapsed() >= timeout;
-                timeout = if had_shortage { REPEAT_SHORTAGE_AFTER } else { SHORTAGE_AFTER }.scaled();
+                timeout = if had_shortage {
+                    REPEAT_SHORTAGE_AFTER
+                } else {
+                    SHORTAGE_AFTER
+                }
+                .scaled();
                 Ok::<_, io::Error>((stream, peer, permit))
             };
             tokio::select! {
@@ -214,8 +245,11 @@ async fn serve(
     let peer = peer.address;
     let header_case_map = header_case::extensions().await;
     let service = service_fn(move |request: Request<Incoming>| {
-        let (handler, progress, busy) =
-            (handler.clone(), own_permit.body_progress(), own_permit.start_request());
+        let (handler, progress, busy) = (
+            handler.clone(),
+            own_permit.body_progress(),
+            own_permit.start_request(),
+        );
         let peer = client.clone();
         Box::pin(async move {
             let (mut response, watch) = handler.answer(request, &peer, progress).await?;
@@ -258,7 +292,8 @@ async fn serve(
     lingering.await;
 }
 
-/// Finishes the request in progress, and sends its whole response. `poll_without_shutdown` would drop the unwritten part of the last response.
+/// Finishes the request in progress, and sends its whole response. `poll_without_shutdown` would
+/// drop the unwritten part of the last response.
 async fn finish<S>(connection: &mut http1::Connection<TokioIo<Socket>, S>) -> hyper::Result<()>
 where
     S: Service<Request<Incoming>, Response = Response<ResponseBody>, Error = HttpError>,
@@ -281,8 +316,13 @@ mod tests {
         // More than the socket buffers hold.
         const BYTES: usize = 32 << 20;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let socket = Socket::new(Stream::Left(listener.accept().await.unwrap().0), Shortage::default());
+        let mut client = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        let socket = Socket::new(
+            Stream::Left(listener.accept().await.unwrap().0),
+            Shortage::default(),
+        );
         let limiter = ConnectionLimiter::new(1);
         let permit = limiter.acquire().await;
         let busy = Cell::new(Some(permit.start_request()));
@@ -306,6 +346,10 @@ mod tests {
         finish(&mut connection).await.unwrap();
         drop(connection);
         let response = reading.await.unwrap();
-        assert!(response.ends_with(&[7; BYTES]), "received only {} bytes", response.len());
+        assert!(
+            response.ends_with(&[7; BYTES]),
+            "received only {} bytes",
+            response.len()
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Limits the number of connections. At the limit, a new connection evicts the longest-idle one or, if none is idle, one whose client has stalled while sending a request.
+//! Limits the number of connections. At the limit, a new connection evicts the longest-idle one or,
+//! if none is idle, one whose client has stalled while sending a request.
 
 use super::tracker::RequestTracker;
 use crate::body::idle::{IdleConnections, IdleKey, IdleSenders};
@@ -14,11 +15,13 @@ use tenfour_types::Scaled;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-/// Interval between eviction attempts. An attempt frees nothing if the connection has just received a request, or if none was idle.
+/// Interval between eviction attempts. An attempt frees nothing if the connection has just received
+/// a request, or if none was idle.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(100);
 /// A new connection counts as idle only after this long without a request.
 const FIRST_REQUEST_GRACE: Duration = Duration::from_secs(1);
-/// A client may stall mid-request for this long without being evicted, to allow for packet loss and retransmission.
+/// A client may stall mid-request for this long without being evicted, to allow for packet loss and
+/// retransmission.
 const IDLE_SENDER_GRACE: Duration = Duration::from_secs(5);
 
 /// Limits a server's concurrent connections.
@@ -133,7 +136,11 @@ impl ConnectionPermit {
 impl ActiveRequest {
     /// Wraps a response body, so that the connection stays busy until it is sent.
     pub fn wrap_body(self, body: s3s::Body, tracker: Option<RequestTracker>) -> ResponseBody {
-        ResponseBody { body, tracker, _active: self }
+        ResponseBody {
+            body,
+            tracker,
+            _active: self,
+        }
     }
 }
 
@@ -146,7 +153,9 @@ impl Body for ResponseBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
         let Self { body, tracker, .. } = &mut *self;
-        let Some(tracker) = tracker else { return Pin::new(body).poll_frame(context) };
+        let Some(tracker) = tracker else {
+            return Pin::new(body).poll_frame(context);
+        };
         let polled = tracker.in_trace(|| Pin::new(body).poll_frame(context));
         if let Poll::Ready(Some(Ok(frame))) = &polled {
             tracker.sent(frame.data_ref().map_or(0, Bytes::len));
@@ -205,14 +214,21 @@ mod tests {
     #[tokio::test]
     async fn longest_idle_connection_is_evicted_and_busy_ones_are_not() {
         let limiter = limiter(3, Duration::ZERO);
-        let (first, second, third) =
-            (limiter.acquire().await, limiter.acquire().await, limiter.acquire().await);
+        let (first, second, third) = (
+            limiter.acquire().await,
+            limiter.acquire().await,
+            limiter.acquire().await,
+        );
         let busy = first.start_request();
         drop(second.start_request());
-        assert!(!is_evicted(&second).await && !is_evicted(&third).await, "nobody came");
+        assert!(
+            !is_evicted(&second).await && !is_evicted(&third).await,
+            "nobody came"
+        );
         assert!(poll!(pin!(limiter.acquire())).is_pending());
         assert!(is_evicted(&third).await && !is_evicted(&second).await);
-        // The evicted connection stays open, as if it had just received a request, so the next one is evicted.
+        // The evicted connection stays open, as if it had just received a request, so the next one
+        // is evicted.
         assert!(poll!(pin!(limiter.acquire())).is_pending());
         assert!(is_evicted(&second).await);
         assert!(poll!(pin!(limiter.acquire())).is_pending());

@@ -1,4 +1,5 @@
-//! Handles one HTTP request: health checks, validation, dispatch to s3s, and the common response headers.
+//! Handles one HTTP request: health checks, validation, dispatch to s3s, and the common response
+//! headers.
 
 use super::library::{self, VerifyOnly, builder};
 use super::proxies::Proxies;
@@ -50,9 +51,11 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
-/// Memory budget for the XML bodies of all unsigned requests. It is separate, so that they cannot starve authenticated users.
+/// Memory budget for the XML bodies of all unsigned requests. It is separate, so that they cannot
+/// starve authenticated users.
 const ANONYMOUS_DOCUMENTS_BYTES: u64 = 8 << 20;
-/// One connection in this many may be receiving a POST form. Beyond that, the longest-stalled form sender is evicted.
+/// One connection in this many may be receiving a POST form. Beyond that, the longest-stalled form
+/// sender is evicted.
 const FORM_CONNECTIONS_DIVISOR: usize = 8;
 /// Memory budget for all other request bodies, except object data.
 const DOCUMENTS_BYTES: u64 = 32 << 20;
@@ -126,13 +129,21 @@ impl Handler {
             api: routes.api(key_usage, config),
             cors: Cors::new(backend.clone(), rules.domain.as_ref()),
             console: routes.console(config),
-            logs: Logs { audit: config.audit.clone(), buckets: config.audit.bucket_logs() },
-            metrics: Telemetry { requests: config.requests.clone(), tracer: config.tracer.clone() },
+            logs: Logs {
+                audit: config.audit.clone(),
+                buckets: config.audit.bucket_logs(),
+            },
+            metrics: Telemetry {
+                requests: config.requests.clone(),
+                tracer: config.tracer.clone(),
+            },
             tokens,
             proxies: config.proxies.clone(),
             rules,
             anonymous_documents: MemoryBudget::new(ANONYMOUS_DOCUMENTS_BYTES),
-            form_senders: UnauthenticatedPeers::new(config.connections_max / FORM_CONNECTIONS_DIVISOR),
+            form_senders: UnauthenticatedPeers::new(
+                config.connections_max / FORM_CONNECTIONS_DIVISOR,
+            ),
             documents: MemoryBudget::new(DOCUMENTS_BYTES),
             ids: AtomicU64::new(rand::random()),
             backend,
@@ -157,7 +168,8 @@ impl Handler {
         let ended = timeout(FINAL_LOG_FLUSH_TIMEOUT.scaled(), delivering).await;
         if ended.is_err() || !logs.is_empty() {
             warn!(
-                "timed out storing bucket access logs at shutdown; the last requests are missing from them"
+                "timed out storing bucket access logs at shutdown; the last requests are missing \
+                 from them"
             );
         }
     }
@@ -184,27 +196,41 @@ impl Handler {
         let started = Instant::now();
         let id = self.request_id();
         let (mut parts, body) = request.into_parts();
-        let client = self.proxies.client(peer.address.ip(), peer.tls.is_some(), &parts.headers);
+        let client = self
+            .proxies
+            .client(peer.address.ip(), peer.tls.is_some(), &parts.headers);
         let arrival = RequestContext::new(client.address, &id).with_tls(client.is_tls);
-        let arrival =
-            arrival.with_endpoint(&self.rules.region, peer.tls.as_ref().map(|(version, _)| *version));
+        let arrival = arrival.with_endpoint(
+            &self.rules.region,
+            peer.tls.as_ref().map(|(version, _)| *version),
+        );
         let context = (&*self.backend.config(), self.rules.domain.as_deref());
         if let Some(console) = &self.console
             && let Some(page) = console.handle(&parts, client.is_tls).await
         {
             return Ok((page, None));
         }
-        let log_record = self.logs.start_record(&parts, &arrival, peer, &progress, context);
-        let mut tracker =
-            self.metrics.track(&parts, &arrival.id, log_record, (&self.rules, context.0), started);
+        let log_record = self
+            .logs
+            .start_record(&parts, &arrival, peer, &progress, context);
+        let mut tracker = self.metrics.track(
+            &parts,
+            &arrival.id,
+            log_record,
+            (&self.rules, context.0),
+            started,
+        );
         parts.extensions.insert(arrival);
         let method = parts.method.clone();
         let summary = RequestSummary::new(&parts, &id, self.rules.domain.as_deref());
         let reads_bucket = matches!(method, Method::GET | Method::HEAD)
             && !host::names_object(&parts, &self.rules)
-            && host::bucket_and_path(&parts.headers, &parts.uri, self.rules.domain.as_deref()).is_some();
+            && host::bucket_and_path(&parts.headers, &parts.uri, self.rules.domain.as_deref())
+                .is_some();
         let page = self.cors.capture_request(&parts);
-        // No "100 Continue" is sent for an empty body. botocore takes the final response in its place, and then misreads the next response on the connection, so the connection must be closed.
+        // No "100 Continue" is sent for an empty body. botocore takes the final response in its
+        // place, and then misreads the next response on the connection, so the connection must be
+        // closed.
         let skipped_continue = body.is_end_stream() && parts.headers.contains_key(EXPECT);
         if body.is_end_stream() {
             progress.mark_drained();
@@ -212,15 +238,25 @@ impl Handler {
         let audit_unavailable = !self.logs.audit.accepts_requests();
         // Box the rare paths, so that they do not enlarge every request's future.
         let mut response = if audit_unavailable {
-            reject(Rejection::new("ServiceUnavailable", UNAVAILABLE_MESSAGE).header("retry-after", "1"))?
+            reject(
+                Rejection::new("ServiceUnavailable", UNAVAILABLE_MESSAGE)
+                    .header("retry-after", "1"),
+            )?
         } else if let Some(trace) = tracker.trace() {
-            Box::pin(trace::scope(Some(trace), self.dispatch(parts, body, &progress))).await?
+            Box::pin(trace::scope(
+                Some(trace),
+                self.dispatch(parts, body, &progress),
+            ))
+            .await?
         } else {
             self.dispatch(parts, body, &progress).await?
         };
         if skipped_continue || !progress.is_drained() || self.backend.is_draining() {
-            // Announce the close, so that the client does not send its next request on this connection.
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            // Announce the close, so that the client does not send its next request on this
+            // connection.
+            response
+                .headers_mut()
+                .insert(CONNECTION, HeaderValue::from_static("close"));
         }
         response::complete(&mut response, &summary);
         let status = response.status().as_u16();
@@ -247,13 +283,18 @@ impl Handler {
         if let Some(console) = &self.console {
             console.sandbox(headers);
         }
-        let transport = headers.entry(TRANSPORT).or_insert(HeaderValue::from_static("http")).to_str();
+        let transport = headers
+            .entry(TRANSPORT)
+            .or_insert(HeaderValue::from_static("http"))
+            .to_str();
         let transport = transport.unwrap_or_default();
         debug!(
             target: "tenfour_gateway::access",
             peer = %peer.address, %method, path = tracker.path(), transport, status, id, first_byte_us = started.elapsed().as_micros(),
         );
-        tracker.record_response(&response, &progress, audit_unavailable, || self.backend.config());
+        tracker.record_response(&response, &progress, audit_unavailable, || {
+            self.backend.config()
+        });
         Ok((response, Some(tracker)))
     }
 
@@ -293,7 +334,10 @@ impl Handler {
         }
         signature::copy_date_header(&mut parts.headers, &admitted.signature);
         signature::normalize_authorization(&mut parts.headers);
-        if matches!(admitted.signature, SignatureKind::HeaderV2 | SignatureKind::PresignedV2) {
+        if matches!(
+            admitted.signature,
+            SignatureKind::HeaderV2 | SignatureKind::PresignedV2
+        ) {
             Box::pin(self.restore_signed_slash(parts)).await;
         }
         let service = match admitted.signature {
@@ -304,24 +348,30 @@ impl Handler {
         Ok((admitted, service))
     }
 
-    /// With SigV2, botocore sends `/bucket` but signs `/bucket/`, as S3 expects. Others sign what they send.
+    /// With SigV2, botocore sends `/bucket` but signs `/bucket/`, as S3 expects. Others sign what
+    /// they send.
     async fn restore_signed_slash(&self, parts: &mut Parts) {
         let path = parts.uri.path();
         if path.ends_with('/') || host::names_object(parts, &self.rules) {
             return;
         }
-        let Ok(uri) = format!("{path}/?{}", parts.uri.query().unwrap_or_default()).parse::<Uri>() else {
+        let Ok(uri) = format!("{path}/?{}", parts.uri.query().unwrap_or_default()).parse::<Uri>()
+        else {
             return;
         };
         let mut trial = parts.clone();
         trial.uri = uri.clone();
-        let verified = self.verifier.call(Request::from_parts(trial, Body::empty())).await;
+        let verified = self
+            .verifier
+            .call(Request::from_parts(trial, Body::empty()))
+            .await;
         if verified.is_ok_and(|response| response.status().is_success()) {
             parts.uri = uri;
         }
     }
 
-    /// Receives and authenticates the fields of a POST form. Until then its sender is unauthenticated, and may be evicted.
+    /// Receives and authenticates the fields of a POST form. Until then its sender is
+    /// unauthenticated, and may be evicted.
     async fn form(
         &self,
         mut parts: Parts,
@@ -329,11 +379,19 @@ impl Handler {
         progress: &BodyProgress,
     ) -> Result<Request<Body>, Rejection> {
         let sender = self.form_senders.admit();
-        let upload =
-            sender.unless_evicted(form::receive(body, progress, &sender)).await.ok_or_else(slow_down)??;
+        let upload = sender
+            .unless_evicted(form::receive(body, progress, &sender))
+            .await
+            .ok_or_else(slow_down)??;
         let requester = form_signature::verify(&upload.fields, &self.users, &self.rules).await?;
-        if let Some(token) = upload.fields.get("x-amz-security-token").filter(|token| !token.is_empty()) {
-            parts.extensions.insert(session::open(token, &requester.access_key, &*self.backend)?);
+        if let Some(token) = upload
+            .fields
+            .get("x-amz-security-token")
+            .filter(|token| !token.is_empty())
+        {
+            parts
+                .extensions
+                .insert(session::open(token, &requester.access_key, &*self.backend)?);
         }
         parts.extensions.insert(requester);
         Ok(form::placeholder(parts, upload))
@@ -354,30 +412,46 @@ impl Handler {
                 Err(rejection) => reject(rejection),
             };
         }
-        let has_document = payload.is_none() && !body.is_end_stream() && document::is_document(&parts);
+        let has_document =
+            payload.is_none() && !body.is_end_stream() && document::is_document(&parts);
         normalize::mark(&mut parts, has_document);
         if let Some(payload) = payload {
             let seed = match signature {
-                SignatureKind::Header(HeaderV4 { scope, signature, .. }) => Some(Seed { scope, signature }),
+                SignatureKind::Header(HeaderV4 {
+                    scope, signature, ..
+                }) => Some(Seed { scope, signature }),
                 _ => None,
             };
-            parts.extensions.insert(RawBody::new(body, payload, seed, progress.clone()));
-            return service.call(Request::from_parts(parts, Body::empty())).await;
+            parts
+                .extensions
+                .insert(RawBody::new(body, payload, seed, progress.clone()));
+            return service
+                .call(Request::from_parts(parts, Body::empty()))
+                .await;
         }
-        let budget =
-            if signature == SignatureKind::Anonymous { &self.anonymous_documents } else { &self.documents };
-        let limits =
-            Limits { max_bytes: document::XML_BYTES_MAX, tags_max: XML_TAGS_MAX, budget: budget.clone() };
+        let budget = if signature == SignatureKind::Anonymous {
+            &self.anonymous_documents
+        } else {
+            &self.documents
+        };
+        let limits = Limits {
+            max_bytes: document::XML_BYTES_MAX,
+            tags_max: XML_TAGS_MAX,
+            budget: budget.clone(),
+        };
         let (body, slot) = match verified_body(&parts, body, limits, progress) {
             Ok(checked) => checked,
             Err(rejection) => return reject(rejection),
         };
-        let is_copy = parts.method == Method::PUT && parts.headers.contains_key("x-amz-copy-source");
+        let is_copy =
+            parts.method == Method::PUT && parts.headers.contains_key("x-amz-copy-source");
         let request = Request::from_parts(parts, body);
         let response = if is_copy {
             let service = service.clone();
-            early::answer(early::EARLY_RESPONSE_AFTER.scaled(), async move { service.call(request).await })
-                .await?
+            early::answer(early::EARLY_RESPONSE_AFTER.scaled(), async move {
+                service.call(request).await
+            })
+            .await?
         } else {
             service.call(request).await?
         };
@@ -388,13 +462,18 @@ impl Handler {
     }
 
     fn request_id(&self) -> String {
-        // Multiplying by an odd constant is a permutation, so ids stay unique but consecutive ones look unrelated.
-        let number = self.ids.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+        // Multiplying by an odd constant is a permutation, so ids stay unique but consecutive ones
+        // look unrelated.
+        let number = self
+            .ids
+            .fetch_add(1, Ordering::Relaxed)
+            .wrapping_mul(0x9E37_79B9_7F4A_7C15);
         format!("{number:016X}")
     }
 }
 
-/// Health checks may use any host name. On a virtual-hosted bucket, a signed request for the same path addresses an object instead.
+/// Health checks may use any host name. On a virtual-hosted bucket, a signed request for the same
+/// path addresses an object instead.
 fn is_health_check(request: &Request<Incoming>, rules: &RequestRules) -> bool {
     matches!(request.uri().path(), HEALTH_PATH | READY_PATH)
         && matches!(*request.method(), Method::GET | Method::HEAD)
@@ -425,5 +504,7 @@ fn verified_body(
 
 fn reject(rejection: impl Into<Rejection>) -> Result<HttpResponse, HttpError> {
     let error: S3Error = s3(rejection);
-    error.to_http_response().map_err(|error| HttpError::new(Box::new(error)))
+    error
+        .to_http_response()
+        .map_err(|error| HttpError::new(Box::new(error)))
 }

@@ -1,7 +1,9 @@
-//! The capitalization of response headers. HTTP ignores it, but libs3 and other old clients recognize only S3's.
+//! The capitalization of response headers. HTTP ignores it, but libs3 and other old clients
+//! recognize only S3's.
 //!
-//! hyper writes names in lower case unless a message carries its private map of spellings, which it attaches to requests so that proxies
-//! can forward them. So hyper parses one request with S3's spellings, in memory, and every response gets a copy of that map.
+//! hyper writes names in lower case unless a message carries its private map of spellings, which it
+//! attaches to requests so that proxies can forward them. So hyper parses one request with S3's
+//! spellings, in memory, and every response gets a copy of that map.
 
 use hyper::body::Incoming;
 use hyper::http::Extensions;
@@ -50,7 +52,8 @@ pub async fn extensions() -> &'static Extensions {
 
 async fn parse() -> Extensions {
     let headers: String = NAMES.iter().map(|name| format!("{name}: 0\r\n")).collect();
-    let request = format!("POST / HTTP/1.1\r\n{headers}Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n");
+    let request =
+        format!("POST / HTTP/1.1\r\n{headers}Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n");
     let (mut client, server) = tokio::io::duplex(2 * request.len());
     let parsed = OnceLock::new();
     let service = service_fn(|request: Request<Incoming>| {
@@ -59,8 +62,13 @@ async fn parse() -> Extensions {
     });
     if client.write_all(request.as_bytes()).await.is_ok() {
         let mut builder = http1::Builder::new();
-        builder.preserve_header_case(true).keep_alive(false).header_read_timeout(None);
-        let _ = builder.serve_connection(TokioIo::new(server), service).await;
+        builder
+            .preserve_header_case(true)
+            .keep_alive(false)
+            .header_read_timeout(None);
+        let _ = builder
+            .serve_connection(TokioIo::new(server), service)
+            .await;
     }
     parsed.get().cloned().unwrap_or_default()
 }

@@ -23,7 +23,8 @@ pub fn limits() -> Arc<S3Config> {
     Arc::new(limits)
 }
 
-/// Creates an s3s service builder for `operations`. With a `domain`, virtual-hosted-style addressing is enabled.
+/// Creates an s3s service builder for `operations`. With a `domain`, virtual-hosted-style
+/// addressing is enabled.
 pub fn builder(
     key_usage: &KeyUsageRecorder,
     operations: &Operations,
@@ -33,7 +34,10 @@ pub fn builder(
     let mut builder = S3ServiceBuilder::new(operations.clone());
     builder.set_config(Arc::new(StaticConfigProvider::new(limits.clone())));
     builder.set_auth(ConnectedUsers::new(key_usage.backend().clone()));
-    builder.set_access(AccessCheck::new(key_usage.backend().clone(), key_usage.clone()));
+    builder.set_access(AccessCheck::new(
+        key_usage.backend().clone(),
+        key_usage.clone(),
+    ));
     if let Some(domain) = domain {
         builder.set_host(VirtualHostDomain(domain.clone()));
     }

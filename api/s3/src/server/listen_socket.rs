@@ -1,6 +1,8 @@
-//! The S3 server's listening socket. It is bound first, so that a gateway with a port conflict or a bad certificate fails before it affects the cluster.
+//! The S3 server's listening socket. It is bound first, so that a gateway with a port conflict or a
+//! bad certificate fails before it affects the cluster.
 //!
-//! Until the gateway is ready, health checks succeed, and all other requests get a 503 with the reason.
+//! Until the gateway is ready, health checks succeed, and all other requests get a 503 with the
+//! reason.
 
 use super::readiness::{HEALTH_PATH, not_ready, ready};
 use super::tls::{Tls, TlsError, maybe_tls};
@@ -33,8 +35,14 @@ pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 #[derive(Debug, Error)]
 pub enum ServeError {
     /// Binding the address failed.
-    #[error("failed to listen for S3 clients on {address}: {source}{}", advice(source))]
-    Bind { address: SocketAddr, source: io::Error },
+    #[error(
+        "failed to listen for S3 clients on {address}: {source}{}",
+        advice(source)
+    )]
+    Bind {
+        address: SocketAddr,
+        source: io::Error,
+    },
     /// The domain for virtual-hosted buckets is invalid.
     #[error(transparent)]
     Domain(#[from] DomainError),
@@ -45,7 +53,9 @@ pub enum ServeError {
 
 fn advice(error: &io::Error) -> &'static str {
     match error.kind() {
-        io::ErrorKind::AddrInUse => ". Another process is using the port: stop it, or choose another address",
+        io::ErrorKind::AddrInUse => {
+            ". Another process is using the port: stop it, or choose another address"
+        }
         io::ErrorKind::PermissionDenied => {
             ". Binding a port below 1024 requires privileges: choose a higher port"
         }
@@ -66,10 +76,17 @@ impl ListenSocket {
     /// Loads the TLS files, and binds the configured address.
     pub async fn bind(config: &HttpConfig) -> Result<Self, ServeError> {
         let tls = config.tls.clone().map(Tls::open).transpose()?.map(Arc::new);
-        let bind_error = |source| ServeError::Bind { address: config.listen, source };
+        let bind_error = |source| ServeError::Bind {
+            address: config.listen,
+            source,
+        };
         let listener = TcpListener::bind(config.listen).await.map_err(bind_error)?;
         let address = listener.local_addr().map_err(bind_error)?;
-        Ok(Self { listener, address, tls })
+        Ok(Self {
+            listener,
+            address,
+            tls,
+        })
     }
 
     pub fn local_addr(&self) -> SocketAddr {
@@ -97,7 +114,9 @@ impl ListenSocket {
 }
 
 async fn respond_not_ready(stream: TcpStream, tls: Option<Arc<Tls>>, reason: &str) {
-    let Ok(stream) = maybe_tls(stream, tls).await else { return };
+    let Ok(stream) = maybe_tls(stream, tls).await else {
+        return;
+    };
     let service = service_fn(async |request: Request<Incoming>| {
         Ok::<_, Infallible>(match request.uri().path() {
             HEALTH_PATH => ready(),

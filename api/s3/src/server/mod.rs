@@ -1,4 +1,5 @@
-//! The HTTP server: the listener, connections and their limits, TLS, and the handler that passes each request through the sibling modules.
+//! The HTTP server: the listener, connections and their limits, TLS, and the handler that passes
+//! each request through the sibling modules.
 
 pub mod connection;
 pub mod connection_limiter;

@@ -1,4 +1,5 @@
-//! Determines the client's address and scheme behind trusted load balancers. Forwarding headers from any other peer are ignored.
+//! Determines the client's address and scheme behind trusted load balancers. Forwarding headers
+//! from any other peer are ignored.
 
 use hyper::HeaderMap;
 use std::net::{IpAddr, SocketAddr};
@@ -32,13 +33,17 @@ pub(super) struct Client {
 }
 
 impl Proxies {
-    /// Trusts the given addresses and networks. With `terminates_tls`, their clients are assumed to use TLS unless `X-Forwarded-Proto` says otherwise.
+    /// Trusts the given addresses and networks. With `terminates_tls`, their clients are assumed to
+    /// use TLS unless `X-Forwarded-Proto` says otherwise.
     pub fn new<T: AsRef<str>>(trusted: &[T], terminates_tls: bool) -> Result<Self, ProxiesError> {
         let read = |text: &T| {
             let text = text.as_ref();
             Network::parse(text).ok_or_else(|| ProxiesError(text.to_owned()))
         };
-        Ok(Self { trusted: trusted.iter().map(read).collect::<Result<_, _>>()?, terminates_tls })
+        Ok(Self {
+            trusted: trusted.iter().map(read).collect::<Result<_, _>>()?,
+            terminates_tls,
+        })
     }
 
     fn is_trusted(&self, address: IpAddr) -> bool {
@@ -48,10 +53,15 @@ impl Proxies {
     /// Determines the original client of a request received from `peer`.
     pub(super) fn client(&self, peer: IpAddr, is_tls: bool, headers: &HeaderMap) -> Client {
         if !self.is_trusted(peer) {
-            return Client { address: Some(peer), is_tls };
+            return Client {
+                address: Some(peer),
+                is_tls,
+            };
         }
-        let is_plain = list(headers, FORWARDED_PROTO).any(|scheme| !scheme.eq_ignore_ascii_case("https"));
-        // Walk from the last entry, and stop at the first untrusted address: earlier entries may be forged.
+        let is_plain =
+            list(headers, FORWARDED_PROTO).any(|scheme| !scheme.eq_ignore_ascii_case("https"));
+        // Walk from the last entry, and stop at the first untrusted address: earlier entries may be
+        // forged.
         let mut address = Some(peer);
         for text in list(headers, FORWARDED_FOR) {
             address = parse_address(text);
@@ -59,7 +69,10 @@ impl Proxies {
                 break;
             }
         }
-        Client { address, is_tls: (is_tls || self.terminates_tls) && !is_plain }
+        Client {
+            address,
+            is_tls: (is_tls || self.terminates_tls) && !is_plain,
+        }
     }
 }
 
@@ -67,12 +80,18 @@ impl Proxies {
 fn list<'a>(headers: &'a HeaderMap, name: &str) -> impl Iterator<Item = &'a str> {
     let lines: Vec<_> = headers.get_all(name).iter().collect();
     // A non-text value is treated as an invalid address.
-    lines.into_iter().rev().flat_map(|line| line.to_str().unwrap_or("?").rsplit(',')).map(str::trim)
+    lines
+        .into_iter()
+        .rev()
+        .flat_map(|line| line.to_str().unwrap_or("?").rsplit(','))
+        .map(str::trim)
 }
 
 /// Parses an IP address, with or without a port, which some proxies add.
 fn parse_address(text: &str) -> Option<IpAddr> {
-    let in_brackets = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
+    let in_brackets = text
+        .strip_prefix('[')
+        .and_then(|text| text.strip_suffix(']'));
     let address = in_brackets.unwrap_or(text).parse().ok();
     address.or_else(|| text.parse().ok().map(|address: SocketAddr| address.ip()))
 }
@@ -82,7 +101,9 @@ mod tests {
     use super::*;
 
     fn client(proxies: &Proxies, peer: &str, headers: &[(&'static str, &str)]) -> Client {
-        let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+        let headers = headers
+            .iter()
+            .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
         proxies.client(peer.parse().unwrap(), false, &headers.collect())
     }
 
@@ -93,7 +114,9 @@ mod tests {
             headers.append(FORWARDED_FOR, line.parse().unwrap());
         }
         let found = proxies.client(peer.parse().unwrap(), false, &headers);
-        found.address.map_or("nobody".to_owned(), |address| address.to_string())
+        found
+            .address
+            .map_or("nobody".to_owned(), |address| address.to_string())
     }
 
     #[test]
@@ -104,10 +127,16 @@ mod tests {
         assert_eq!(from("10.0.0.2", &[]), "10.0.0.2");
         // Entries supplied by the client itself come first.
         assert_eq!(from("10.0.0.2", &["127.0.0.1, 203.0.113.9"]), "203.0.113.9");
-        assert_eq!(from("10.0.0.2", &["127.0.0.1", "203.0.113.9,10.1.2.3"]), "203.0.113.9");
+        assert_eq!(
+            from("10.0.0.2", &["127.0.0.1", "203.0.113.9,10.1.2.3"]),
+            "203.0.113.9"
+        );
         assert_eq!(from("10.0.0.2", &["10.1.9.9, 10.1.2.3"]), "10.1.9.9");
         assert_eq!(from("10.0.0.2", &["203.0.113.9:5123"]), "203.0.113.9");
-        assert_eq!(from("10.0.0.2", &["[2001:db8::1]:443, fd00::1"]), "2001:db8::1");
+        assert_eq!(
+            from("10.0.0.2", &["[2001:db8::1]:443, fd00::1"]),
+            "2001:db8::1"
+        );
         assert_eq!(from("10.0.0.2", &["[2001:db8::1]"]), "2001:db8::1");
         for unknown in ["unknown", "", "203.0.113.9,", "203.0.113.9 192.0.2.1"] {
             assert_eq!(from("10.0.0.2", &[unknown]), "nobody", "{unknown:?}");
@@ -117,18 +146,28 @@ mod tests {
     #[test]
     fn proxy_tls_is_assumed_unless_forwarded_proto_differs() {
         let proxies = |terminates_tls| Proxies::new(&["10.0.0.2"], terminates_tls).unwrap();
-        let is_tls =
-            |terminates_tls, peer, headers: &[_]| client(&proxies(terminates_tls), peer, headers).is_tls;
-        assert!(is_tls(true, "10.0.0.2", &[]) && is_tls(true, "10.0.0.2", &[(FORWARDED_PROTO, "HTTPS")]));
+        let is_tls = |terminates_tls, peer, headers: &[_]| {
+            client(&proxies(terminates_tls), peer, headers).is_tls
+        };
+        assert!(
+            is_tls(true, "10.0.0.2", &[])
+                && is_tls(true, "10.0.0.2", &[(FORWARDED_PROTO, "HTTPS")])
+        );
         assert!(!is_tls(true, "10.0.0.2", &[(FORWARDED_PROTO, "http")]));
-        assert!(!is_tls(true, "10.0.0.2", &[(FORWARDED_PROTO, "https, http")]));
+        assert!(!is_tls(
+            true,
+            "10.0.0.2",
+            &[(FORWARDED_PROTO, "https, http")]
+        ));
         assert!(!is_tls(true, "10.0.0.3", &[(FORWARDED_PROTO, "https")]));
         assert!(!is_tls(false, "10.0.0.2", &[(FORWARDED_PROTO, "https")]));
     }
 
     #[test]
     fn invalid_network_is_named_in_error() {
-        let error = Proxies::new(&["10.0.0.2", "balancer"], false).unwrap_err().to_string();
+        let error = Proxies::new(&["10.0.0.2", "balancer"], false)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("\"balancer\""), "{error}");
     }
 }

@@ -1,10 +1,13 @@
-//! Records a request and its response for the audit log and bucket access logs. The record is written when the last response byte is sent, or the client disconnects.
+//! Records a request and its response for the audit log and bucket access logs. The record is
+//! written when the last response byte is sent, or the client disconnects.
 
 use crate::body::progress::BodyProgress;
 use crate::query::percent_decode;
 use crate::request::host;
 use crate::response::headers::TRANSPORT;
-use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, HOST, HeaderValue, REFERER, USER_AGENT};
+use hyper::header::{
+    AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, HOST, HeaderValue, REFERER, USER_AGENT,
+};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Uri, Version};
 use s3s::HttpResponse;
@@ -37,9 +40,15 @@ impl Peer {
                 "TLSv1_3" => "TLSv1.3",
                 other => other,
             };
-            Some((version, cipher(tls.negotiated_cipher_suite()?.suite().as_str()?)))
+            Some((
+                version,
+                cipher(tls.negotiated_cipher_suite()?.suite().as_str()?),
+            ))
         };
-        Self { address, tls: tls.and_then(negotiated) }
+        Self {
+            address,
+            tls: tls.and_then(negotiated),
+        }
     }
 }
 
@@ -48,9 +57,13 @@ fn cipher(name: &str) -> String {
     if let Some(rest) = name.strip_prefix("TLS13_") {
         return format!("TLS_{rest}");
     }
-    let name =
-        name.trim_start_matches("TLS_").replace("_WITH_", "-").replace("AES_", "AES").replace('_', "-");
-    name.strip_suffix("POLY1305-SHA256").map_or_else(|| name.clone(), |rest| format!("{rest}POLY1305"))
+    let name = name
+        .trim_start_matches("TLS_")
+        .replace("_WITH_", "-")
+        .replace("AES_", "AES")
+        .replace('_', "-");
+    name.strip_suffix("POLY1305-SHA256")
+        .map_or_else(|| name.clone(), |rest| format!("{rest}POLY1305"))
 }
 
 /// The destinations of request logs.
@@ -121,7 +134,11 @@ impl Logs {
         (config, domain): (&Config, Option<&str>),
     ) -> Option<Box<RequestRecord>> {
         let bucket_and_path = || host::bucket_and_path(&parts.headers, &parts.uri, domain);
-        let log = if config.settings.is_empty() { None } else { bucket_and_path() };
+        let log = if config.settings.is_empty() {
+            None
+        } else {
+            bucket_and_path()
+        };
         let log = log.and_then(|(bucket, _)| self.buckets.for_bucket(&bucket, config));
         if log.is_none() && !self.audit.is_enabled() {
             return None;
@@ -132,7 +149,8 @@ impl Logs {
             method: parts.method.clone(),
             uri: parts.uri.clone(),
             version: parts.version,
-            has_bucket_in_host: bucket_and_path().is_some_and(|(_, key)| key.len() + 1 == path.len()),
+            has_bucket_in_host: bucket_and_path()
+                .is_some_and(|(_, key)| key.len() + 1 == path.len()),
             is_copy: headers.contains_key("x-amz-copy-source"),
             bytes,
             object_bytes: number(headers, "x-amz-decoded-content-length").or(bytes),
@@ -158,19 +176,33 @@ impl Logs {
 
 impl RequestRecord {
     /// Records the response's status and headers.
-    pub fn record_response(&mut self, response: &HttpResponse, audit_unavailable: bool, config: &Config) {
+    pub fn record_response(
+        &mut self,
+        response: &HttpResponse,
+        audit_unavailable: bool,
+        config: &Config,
+    ) {
         let headers = response.headers();
         let status = response.status();
         let is_error = status.is_client_error() || status.is_server_error();
-        let range = headers.get(CONTENT_RANGE).and_then(|range| range.to_str().ok());
+        let range = headers
+            .get(CONTENT_RANGE)
+            .and_then(|range| range.to_str().ok());
         let total_size = range.and_then(|range| range.rsplit('/').next()?.parse().ok());
         let is_put = self.request.method == Method::PUT;
-        let size = if is_put { self.request.object_bytes } else { number(headers, CONTENT_LENGTH.as_str()) };
+        let size = if is_put {
+            self.request.object_bytes
+        } else {
+            number(headers, CONTENT_LENGTH.as_str())
+        };
         self.response = Some(LoggedResponse {
             status: status.as_u16(),
             audit_unavailable,
             error: is_error.then(|| error_code(response)).flatten(),
-            access_key: self.request.claimed_key().filter(|key| is_public(key, config)),
+            access_key: self
+                .request
+                .claimed_key()
+                .filter(|key| is_public(key, config)),
             transport: headers.get(TRANSPORT).cloned(),
             version_id: headers.get("x-amz-version-id").cloned(),
             object_size: total_size.or(size).filter(|_| status.is_success()),
@@ -189,7 +221,8 @@ impl RequestRecord {
 
     fn audit(&self) {
         let response = self.response.as_ref();
-        let transport = text(response.and_then(|response| response.transport.as_ref())).unwrap_or_default();
+        let transport =
+            text(response.and_then(|response| response.transport.as_ref())).unwrap_or_default();
         let transport = transport.split(';').next().unwrap_or_default();
         let version_id = text(response.and_then(|response| response.version_id.as_ref()));
         let user_agent = text(self.request.user_agent.as_ref());
@@ -198,7 +231,11 @@ impl RequestRecord {
             time_ms: self.time_ms,
             request_id: &self.arrival.id,
             source: self.arrival.address,
-            transport: if transport.is_empty() { "http" } else { transport },
+            transport: if transport.is_empty() {
+                "http"
+            } else {
+                transport
+            },
             access_key: response.and_then(|response| response.access_key.as_deref()),
             verdict: None,
             version_id: version_id.as_deref(),
@@ -212,19 +249,25 @@ impl RequestRecord {
             user_agent: user_agent.as_deref(),
             is_shed: response.is_some_and(|response| response.audit_unavailable),
         };
-        self.audit.write_entries(&record, &self.arrival.trail().entries());
+        self.audit
+            .write_entries(&record, &self.arrival.trail().entries());
     }
 
     fn log(&self, log: &BucketLog) {
         let (request, response) = (&self.request, self.response.as_ref());
         let path = request.uri.path().trim_start_matches('/');
-        let key =
-            if request.has_bucket_in_host { path } else { path.split_once('/').map_or("", |(_, key)| key) };
+        let key = if request.has_bucket_in_host {
+            path
+        } else {
+            path.split_once('/').map_or("", |(_, key)| key)
+        };
         let (method, query) = (request.method.as_str(), request.uri.query());
         let verdict = self.arrival.verdict();
         let principal = verdict.as_ref().map(|verdict| verdict.principal.as_str());
         let (signature, authentication) = request.signature();
-        let object_size = response.and_then(|response| response.object_size).filter(|_| !key.is_empty());
+        let object_size = response
+            .and_then(|response| response.object_size)
+            .filter(|_| !key.is_empty());
         let public_key = response.and_then(|response| response.access_key.as_deref());
         let url = without_secrets(&request.uri.to_string(), public_key);
         log.write(&buckets::AccessLogEntry {
@@ -244,7 +287,9 @@ impl RequestRecord {
             turn_around_ms: response
                 .map(|response| response.first_byte_ms)
                 .filter(|_| request.bytes.unwrap_or(0) == 0),
-            referer: text(request.referer.as_ref()).map(|text| without_secrets(&text, public_key)).as_deref(),
+            referer: text(request.referer.as_ref())
+                .map(|text| without_secrets(&text, public_key))
+                .as_deref(),
             user_agent: text(request.user_agent.as_ref()).as_deref(),
             version_id: text(response.and_then(|response| response.version_id.as_ref())).as_deref(),
             signature,
@@ -270,26 +315,41 @@ impl Drop for RequestRecord {
 impl LoggedRequest {
     /// Returns the access key that the request claims, whether or not its signature is valid.
     fn claimed_key(&self) -> Option<String> {
-        let authorization = self.authorization.as_ref().and_then(|value| value.to_str().ok());
+        let authorization = self
+            .authorization
+            .as_ref()
+            .and_then(|value| value.to_str().ok());
         match authorization {
-            Some(text) if text.starts_with("AWS ") => Some(text[4..].rsplit_once(':')?.0.to_owned()),
-            Some(text) => key_from_credential(text.split_once("Credential=")?.1.split([',', ' ']).next()?),
-            None => pairs(self.uri.query()?).find_map(|(name, value)| key_from_parameter(&name, value)),
+            Some(text) if text.starts_with("AWS ") => {
+                Some(text[4..].rsplit_once(':')?.0.to_owned())
+            }
+            Some(text) => {
+                key_from_credential(text.split_once("Credential=")?.1.split([',', ' ']).next()?)
+            }
+            None => {
+                pairs(self.uri.query()?).find_map(|(name, value)| key_from_parameter(&name, value))
+            }
         }
     }
 
     fn signature(&self) -> (Option<&'static str>, Option<&'static str>) {
         let version = |is_v2| Some(if is_v2 { "SigV2" } else { "SigV4" });
         if let Some(value) = &self.authorization {
-            return (version(value.as_bytes().starts_with(b"AWS ")), Some("AuthHeader"));
+            return (
+                version(value.as_bytes().starts_with(b"AWS ")),
+                Some("AuthHeader"),
+            );
         }
         let mut names = pairs(self.uri.query().unwrap_or_default()).map(|(name, _)| name);
         let found = names.find(|name| ["X-Amz-Signature", "Signature"].contains(&name.as_ref()));
-        found.map_or((None, None), |name| (version(name == "Signature"), Some("QueryString")))
+        found.map_or((None, None), |name| {
+            (version(name == "Signature"), Some("QueryString"))
+        })
     }
 }
 
-/// Extracts the access key from a SigV4 credential. Keys may contain slashes; the scope that follows has four parts.
+/// Extracts the access key from a SigV4 credential. Keys may contain slashes; the scope that
+/// follows has four parts.
 fn key_from_credential(credential: &str) -> Option<String> {
     let end = credential.rmatch_indices('/').nth(3)?.0;
     Some(credential[..end].to_owned())
@@ -304,10 +364,14 @@ fn key_from_parameter(name: &str, value: &str) -> Option<String> {
     }
 }
 
-/// Returns whether a key is safe to log: a known or temporary access key. Any other value could be a secret key sent by mistake.
+/// Returns whether a key is safe to log: a known or temporary access key. Any other value could be
+/// a secret key sent by mistake.
 fn is_public(key: &str, config: &Config) -> bool {
-    let is_temporary =
-        || key.len() == 20 && key.starts_with("ASIA") && key.bytes().all(|next| next.is_ascii_alphanumeric());
+    let is_temporary = || {
+        key.len() == 20
+            && key.starts_with("ASIA")
+            && key.bytes().all(|next| next.is_ascii_alphanumeric())
+    };
     config.users.contains_key(key) || is_temporary()
 }
 
@@ -315,13 +379,18 @@ fn is_public(key: &str, config: &Config) -> bool {
 fn pairs(query: &str) -> impl Iterator<Item = (Cow<'_, str>, &str)> {
     query.split('&').map(|pair| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        (percent_decode(name, true).map_or(Cow::Borrowed(name), Cow::Owned), value)
+        (
+            percent_decode(name, true).map_or(Cow::Borrowed(name), Cow::Owned),
+            value,
+        )
     })
 }
 
 /// Redacts signatures, tokens and all access keys other than `public_key` from a URL's query.
 fn without_secrets(url: &str, public_key: Option<&str>) -> String {
-    let Some((path, query)) = url.split_once('?') else { return url.to_owned() };
+    let Some((path, query)) = url.split_once('?') else {
+        return url.to_owned();
+    };
     let is_secret = |name: &str, value: &str| {
         let key = key_from_parameter(name, value);
         if key.is_some() && key.as_deref() == public_key {
@@ -340,13 +409,16 @@ fn without_secrets(url: &str, public_key: Option<&str>) -> String {
         .iter()
         .any(|secret| name.contains(secret))
     };
-    let redacted = query.split('&').zip(pairs(query)).map(|(pair, (name, value))| {
-        if value.is_empty() || !is_secret(&name, value) {
-            Cow::Borrowed(pair)
-        } else {
-            format!("{name}={HIDDEN}").into()
-        }
-    });
+    let redacted = query
+        .split('&')
+        .zip(pairs(query))
+        .map(|(pair, (name, value))| {
+            if value.is_empty() || !is_secret(&name, value) {
+                Cow::Borrowed(pair)
+            } else {
+                format!("{name}={HIDDEN}").into()
+            }
+        });
     format!("{path}?{}", redacted.collect::<Vec<_>>().join("&"))
 }
 
@@ -370,8 +442,14 @@ mod tests {
     fn ciphers_use_openssl_names() {
         for (name, expected) in [
             ("TLS13_AES_256_GCM_SHA384", "TLS_AES_256_GCM_SHA384"),
-            ("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "ECDHE-RSA-AES128-GCM-SHA256"),
-            ("TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256", "ECDHE-ECDSA-CHACHA20-POLY1305"),
+            (
+                "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
+                "ECDHE-RSA-AES128-GCM-SHA256",
+            ),
+            (
+                "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256",
+                "ECDHE-ECDSA-CHACHA20-POLY1305",
+            ),
         ] {
             assert_eq!(cipher(name), expected);
         }
@@ -387,16 +465,20 @@ mod tests {
 
     #[test]
     fn only_known_access_keys_are_logged() {
-        let v4 =
-            |key: &str| format!("/b/k?X-Amz-Credential={key}%2F20261122%2Fus-east-1%2Fs3%2Faws4_request");
+        let v4 = |key: &str| {
+            format!("/b/k?X-Amz-Credential={key}%2F20261122%2Fus-east-1%2Fs3%2Faws4_request")
+        };
         let v2 = |key: &str| format!("/b/k?AWSAccessKeyId={key}");
         for url in [v4("ALICE"), v2("ALICE")] {
             assert_eq!(without_secrets(&url, Some("ALICE")), url);
         }
         let scope = "/b/k?X-Amz-Credential=alice-secret".to_owned();
-        for (url, public) in
-            [(v4("ALICE"), None), (v4("se%2Fcret"), Some("ALICE")), (v2("secret"), None), (scope, None)]
-        {
+        for (url, public) in [
+            (v4("ALICE"), None),
+            (v4("se%2Fcret"), Some("ALICE")),
+            (v2("secret"), None),
+            (scope, None),
+        ] {
             let redacted = without_secrets(&url, public);
             assert!(redacted.ends_with("=HIDDEN"), "{redacted}");
         }

@@ -1,4 +1,6 @@
-//! A client socket with stall detection. A client that stops reading is disconnected if other connections are waiting. Otherwise it may pause for a long time, as training jobs do while they checkpoint.
+//! A client socket with stall detection. A client that stops reading is disconnected if other
+//! connections are waiting. Otherwise it may pause for a long time, as training jobs do while they
+//! checkpoint.
 //!
 //! Only time spent blocked on writes counts.
 
@@ -17,7 +19,8 @@ use tokio_util::either::Either;
 
 /// Writes may always block for this long, even if other connections are waiting.
 const WINDOW: Duration = Duration::from_secs(20);
-/// Minimum progress per window. The window is long because the kernel reports progress in large steps, each a fraction of the send buffer.
+/// Minimum progress per window. The window is long because the kernel reports progress in large
+/// steps, each a fraction of the send buffer.
 const WINDOW_BYTES_MIN: usize = 640 << 10;
 /// Maximum time that writes may block when no other connection is waiting.
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
@@ -85,7 +88,11 @@ impl Socket {
             let text = "the client stopped reading the response";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, text)));
         }
-        let next_check = if is_late { self.window / CHECKS_PER_WINDOW } else { self.window - waited };
+        let next_check = if is_late {
+            self.window / CHECKS_PER_WINDOW
+        } else {
+            self.window - waited
+        };
         self.timer.as_mut().reset(now + next_check);
         ready!(self.timer.as_mut().poll(context));
         context.waker().wake_by_ref();
@@ -112,7 +119,8 @@ impl Socket {
         context: &mut Context<'_>,
         result: Poll<io::Result<()>>,
     ) -> Poll<io::Result<()>> {
-        self.track_write(context, result.map_ok(|()| 0)).map_ok(drop)
+        self.track_write(context, result.map_ok(|()| 0))
+            .map_ok(drop)
     }
 }
 
@@ -160,7 +168,8 @@ impl AsyncWrite for Socket {
     }
 }
 
-/// Shuts down the sending side, and discards input until the client closes or the linger time passes.
+/// Shuts down the sending side, and discards input until the client closes or the linger time
+/// passes.
 pub async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     let end = async {
         stream.shutdown().await?;
@@ -179,10 +188,18 @@ mod tests {
 
     async fn pair(shortage: &Shortage) -> (Socket, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         let (stream, _) = listener.accept().await.unwrap();
         let socket = Socket::new(Stream::Left(stream), shortage.clone());
-        (Socket { window: Duration::from_millis(300), ..socket }, client)
+        (
+            Socket {
+                window: Duration::from_millis(300),
+                ..socket
+            },
+            client,
+        )
     }
 
     async fn write_until_error(mut socket: Socket) -> io::ErrorKind {
@@ -244,7 +261,10 @@ mod tests {
     #[tokio::test]
     async fn pause_has_an_upper_limit() {
         let (socket, _client) = pair(&Shortage::default()).await;
-        let socket = Socket { pause_max: Duration::from_millis(600), ..socket };
+        let socket = Socket {
+            pause_max: Duration::from_millis(600),
+            ..socket
+        };
         assert_eq!(write_until_error(socket).await, io::ErrorKind::TimedOut);
     }
 
@@ -252,8 +272,11 @@ mod tests {
     async fn stalled_tls_flush_times_out() {
         let (server, _client) = super::super::tls::tests::pair().await;
         let socket = Socket::new(Stream::Right(Box::new(server)), Shortage::default());
-        let mut socket =
-            Socket { window: Duration::from_millis(300), pause_max: Duration::from_millis(600), ..socket };
+        let mut socket = Socket {
+            window: Duration::from_millis(300),
+            pause_max: Duration::from_millis(600),
+            ..socket
+        };
         let ended = async {
             loop {
                 // Small enough for TLS to buffer it even when the socket is full.
@@ -261,8 +284,9 @@ mod tests {
                 socket.flush().await?;
             }
         };
-        let ended: io::Result<()> =
-            timeout(Duration::from_secs(120), ended).await.expect("the flush never timed out");
+        let ended: io::Result<()> = timeout(Duration::from_secs(120), ended)
+            .await
+            .expect("the flush never timed out");
         assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

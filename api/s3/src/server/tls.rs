@@ -48,7 +48,10 @@ pub enum TlsError {
     Missing { path: PathBuf, what: &'static str },
     /// The certificate and key do not match, or the key type is unsupported.
     #[error("TLS: the certificate {} cannot be used with the key {}: {source}", files.certificate.display(), files.key.display())]
-    Unusable { files: TlsFiles, source: rustls::Error },
+    Unusable {
+        files: TlsFiles,
+        source: rustls::Error,
+    },
 }
 
 /// The contents of the certificate and key files.
@@ -74,7 +77,10 @@ impl Tls {
     /// Loads the certificate and key.
     pub fn open(files: TlsFiles) -> Result<Self, TlsError> {
         let loaded = files.read()?.into_config(&files)?;
-        Ok(Self { files, current: ArcSwap::from_pointee(loaded) })
+        Ok(Self {
+            files,
+            current: ArcSwap::from_pointee(loaded),
+        })
     }
 
     /// Reloads the files whenever they change. Never returns.
@@ -92,12 +98,15 @@ impl Tls {
         }
     }
 
-    /// Reloads the files, and returns whether they changed. They are read on a blocking thread, so that a hung network file system stalls only this task.
+    /// Reloads the files, and returns whether they changed. They are read on a blocking thread, so
+    /// that a hung network file system stalls only this task.
     async fn reload(&self) -> Result<bool, TlsError> {
         let files = self.files.clone();
         let reading = tokio::task::spawn_blocking(move || files.read());
         // The runtime is shutting down.
-        let Ok(pem) = reading.await else { return Ok(false) };
+        let Ok(pem) = reading.await else {
+            return Ok(false);
+        };
         let pem = pem?;
         if pem == self.current.load().pem {
             return Ok(false);
@@ -113,7 +122,9 @@ impl Tls {
             if stream.peek(&mut first).await? == 1 && first[0] != HANDSHAKE_RECORD {
                 return reject_plain_http(stream).await;
             }
-            TlsAcceptor::from(self.current.load().config.clone()).accept(stream).await
+            TlsAcceptor::from(self.current.load().config.clone())
+                .accept(stream)
+                .await
         };
         tokio::time::timeout(HANDSHAKE_TIMEOUT.scaled(), handshake).await?
     }
@@ -134,7 +145,10 @@ fn crypto_provider() -> Arc<CryptoProvider> {
 async fn reject_plain_http<T>(mut stream: TcpStream) -> io::Result<T> {
     stream.write_all(PLAIN_HTTP).await?;
     linger(stream).await;
-    Err(io::Error::new(io::ErrorKind::InvalidData, "the client sent a request without TLS"))
+    Err(io::Error::new(
+        io::ErrorKind::InvalidData,
+        "the client sent a request without TLS",
+    ))
 }
 
 impl TlsFiles {
@@ -145,28 +159,44 @@ impl TlsFiles {
 
     fn read(&self) -> Result<Pem, TlsError> {
         let read = |path: &Path| {
-            std::fs::read(path).map_err(|source| TlsError::Read { path: path.to_owned(), source })
+            std::fs::read(path).map_err(|source| TlsError::Read {
+                path: path.to_owned(),
+                source,
+            })
         };
-        Ok(Pem { certificate: read(&self.certificate)?, key: read(&self.key)? })
+        Ok(Pem {
+            certificate: read(&self.certificate)?,
+            key: read(&self.key)?,
+        })
     }
 }
 
 impl Pem {
     fn into_config(self, files: &TlsFiles) -> Result<LoadedConfig, TlsError> {
-        let missing = |path: &Path, what| TlsError::Missing { path: path.to_owned(), what };
+        let missing = |path: &Path, what| TlsError::Missing {
+            path: path.to_owned(),
+            what,
+        };
         let chain: Vec<_> = CertificateDer::pem_slice_iter(&self.certificate)
             .collect::<Result<_, _>>()
             .map_err(|_| missing(&files.certificate, "certificate"))?;
         if chain.is_empty() {
             return Err(missing(&files.certificate, "certificate"));
         }
-        let key = PrivateKeyDer::from_pem_slice(&self.key).map_err(|_| missing(&files.key, "private key"))?;
+        let key = PrivateKeyDer::from_pem_slice(&self.key)
+            .map_err(|_| missing(&files.key, "private key"))?;
         let mut config = ServerConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
-            .map_err(|source| TlsError::Unusable { files: files.clone(), source })?;
+            .map_err(|source| TlsError::Unusable {
+                files: files.clone(),
+                source,
+            })?;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        Ok(LoadedConfig { config: Arc::new(config), pem: self })
+        Ok(LoadedConfig {
+            config: Arc::new(config),
+            pem: self,
+        })
     }
 }
 
@@ -184,7 +214,10 @@ pub mod tests {
     fn write_certificate(dir: &Path) -> (TlsFiles, CertificateDer<'static>) {
         let CertifiedKey { cert, signing_key } =
             generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-        let files = TlsFiles { certificate: dir.join("cert.pem"), key: dir.join("key.pem") };
+        let files = TlsFiles {
+            certificate: dir.join("cert.pem"),
+            key: dir.join("key.pem"),
+        };
         std::fs::write(&files.certificate, cert.pem()).unwrap();
         std::fs::write(&files.key, signing_key.serialize_pem()).unwrap();
         (files, cert.der().clone())
@@ -208,18 +241,30 @@ pub mod tests {
         let tls = Tls::open(files).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let server = async { tls.accept(listener.accept().await.unwrap().0).await.unwrap() };
+        let server = async {
+            tls.accept(listener.accept().await.unwrap().0)
+                .await
+                .unwrap()
+        };
         let client = async {
             let stream = TcpStream::connect(address).await.unwrap();
-            connector_trusting(&certificate).connect(address.ip().into(), stream).await.unwrap()
+            connector_trusting(&certificate)
+                .connect(address.ip().into(), stream)
+                .await
+                .unwrap()
         };
         tokio::join!(server, client)
     }
 
     /// Runs `client` against one accepted connection, and returns both sides' results.
-    async fn connect<T>(tls: &Tls, client: impl AsyncFnOnce(TcpStream) -> T) -> (io::Result<()>, T) {
+    async fn connect<T>(
+        tls: &Tls,
+        client: impl AsyncFnOnce(TcpStream) -> T,
+    ) -> (io::Result<()>, T) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         let serve = async {
             let mut stream = tls.accept(listener.accept().await.unwrap().0).await?;
             stream.write_all(b"served").await?;
@@ -232,7 +277,10 @@ pub mod tests {
     async fn serves(tls: &Tls, trusted: &CertificateDer<'static>) -> bool {
         let client = async |stream: TcpStream| {
             let name = stream.peer_addr().unwrap().ip().into();
-            let mut stream = connector_trusting(trusted).connect(name, stream).await.ok()?;
+            let mut stream = connector_trusting(trusted)
+                .connect(name, stream)
+                .await
+                .ok()?;
             let mut response = String::new();
             stream.read_to_string(&mut response).await.ok()?;
             Some(response == "served")
@@ -252,7 +300,13 @@ pub mod tests {
         let (_, new) = write_certificate(dir.path());
         let new_key = std::fs::read(&files.key).unwrap();
         std::fs::write(&files.key, old_key).unwrap();
-        assert!(tls.reload().await.unwrap_err().to_string().contains("cannot be used with the key"));
+        assert!(
+            tls.reload()
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("cannot be used with the key")
+        );
         assert!(serves(&tls, &old).await && !serves(&tls, &new).await);
 
         std::fs::write(&files.key, new_key).unwrap();
@@ -267,7 +321,13 @@ pub mod tests {
         let tls = Tls::open(files.clone()).unwrap();
         // Opening a FIFO blocks until its other end is opened.
         std::fs::remove_file(&files.certificate).unwrap();
-        assert!(Command::new("mkfifo").arg(&files.certificate).status().unwrap().success());
+        assert!(
+            Command::new("mkfifo")
+                .arg(&files.certificate)
+                .status()
+                .unwrap()
+                .success()
+        );
         let (sender, receiver) = std::sync::mpsc::channel();
         let unblocker = std::thread::spawn(move || {
             let was_served = receiver.recv_timeout(Duration::from_secs(60)).is_ok();
@@ -279,8 +339,16 @@ pub mod tests {
             let _ = sender.send(());
         };
         let (renewed, ()) = tokio::join!(tls.reload(), client);
-        assert!(renewed.unwrap_err().to_string().contains("contains no PEM-encoded certificate"));
-        assert!(unblocker.join().unwrap(), "the handshake was blocked by the file read");
+        assert!(
+            renewed
+                .unwrap_err()
+                .to_string()
+                .contains("contains no PEM-encoded certificate")
+        );
+        assert!(
+            unblocker.join().unwrap(),
+            "the handshake was blocked by the file read"
+        );
     }
 
     #[tokio::test]
@@ -288,7 +356,10 @@ pub mod tests {
         let dir = tempfile::tempdir().unwrap();
         let tls = Tls::open(write_certificate(dir.path()).0).unwrap();
         let client = async |mut stream: TcpStream| {
-            stream.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
+            stream
+                .write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n")
+                .await
+                .unwrap();
             let mut response = String::new();
             stream.read_to_string(&mut response).await.unwrap();
             response
@@ -296,8 +367,14 @@ pub mod tests {
         let (accepted, response) = connect(&tls, client).await;
         accepted.unwrap_err();
         let (head, body) = response.split_once("\r\n\r\n").unwrap();
-        assert!(head.starts_with("HTTP/1.1 400") && body.contains("https://"), "{response}");
-        assert!(head.contains(&format!("content-length: {}", body.len())), "{response}");
+        assert!(
+            head.starts_with("HTTP/1.1 400") && body.contains("https://"),
+            "{response}"
+        );
+        assert!(
+            head.contains(&format!("content-length: {}", body.len())),
+            "{response}"
+        );
     }
 
     #[test]
@@ -305,11 +382,20 @@ pub mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (files, _) = write_certificate(dir.path());
         let error = |files: TlsFiles| files.check().unwrap_err().to_string();
-        let missing_key = TlsFiles { key: dir.path().join("gone.pem"), ..files.clone() };
+        let missing_key = TlsFiles {
+            key: dir.path().join("gone.pem"),
+            ..files.clone()
+        };
         assert!(error(missing_key).contains("gone.pem: No such file"));
-        let swapped = TlsFiles { certificate: files.key.clone(), key: files.certificate.clone() };
+        let swapped = TlsFiles {
+            certificate: files.key.clone(),
+            key: files.certificate.clone(),
+        };
         assert!(error(swapped).contains("key.pem contains no PEM-encoded certificate"));
-        let keyless = TlsFiles { key: files.certificate.clone(), ..files };
+        let keyless = TlsFiles {
+            key: files.certificate.clone(),
+            ..files
+        };
         assert!(error(keyless).contains("cert.pem contains no PEM-encoded private key"));
     }
 }

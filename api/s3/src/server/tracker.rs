@@ -1,4 +1,5 @@
-//! Tracks a request from its headers to the last response byte. Always updates the metrics, and feeds the logs and trace if they are enabled.
+//! Tracks a request from its headers to the last response byte. Always updates the metrics, and
+//! feeds the logs and trace if they are enabled.
 
 use super::request_log::{RequestRecord, error_code};
 use crate::body::progress::BodyProgress;
@@ -13,7 +14,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::counters::{
-    BucketCounters, CompletedRequest, Operation, RequestCounters, RequestTransport, ResourceKind, SlowRequest,
+    BucketCounters, CompletedRequest, Operation, RequestCounters, RequestTransport, ResourceKind,
+    SlowRequest,
 };
 use tenfour_ops::now_ms;
 use tenfour_ops::trace::{self, FinishedRequest, TRACEPARENT, Trace, TraceParent, Tracer};
@@ -56,7 +58,8 @@ struct ResponseSummary {
 }
 
 impl Telemetry {
-    /// Starts tracking a request that arrived at `started`. `log_record` is set if the request is being logged.
+    /// Starts tracking a request that arrived at `started`. `log_record` is set if the request is
+    /// being logged.
     pub fn track(
         &self,
         parts: &Parts,
@@ -66,16 +69,32 @@ impl Telemetry {
         started: Instant,
     ) -> RequestTracker {
         let bucket = || {
-            let (name, _) = host::bucket_and_path(&parts.headers, &parts.uri, rules.domain.as_deref())?;
-            let exists =
-                |name: &str| BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name));
-            exists(name.as_str()).then(|| self.requests.bucket(name.as_str(), exists)).flatten()
+            let (name, _) =
+                host::bucket_and_path(&parts.headers, &parts.uri, rules.domain.as_deref())?;
+            let exists = |name: &str| {
+                BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name))
+            };
+            exists(name.as_str())
+                .then(|| self.requests.bucket(name.as_str(), exists))
+                .flatten()
         };
-        let length = parts.headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-        let parent = || parts.headers.get(TRACEPARENT).and_then(|value| TraceParent::parse(value.as_bytes()));
+        let length = parts
+            .headers
+            .get(CONTENT_LENGTH)
+            .and_then(|length| length.to_str().ok()?.parse().ok());
+        let parent = || {
+            parts
+                .headers
+                .get(TRACEPARENT)
+                .and_then(|value| TraceParent::parse(value.as_bytes()))
+        };
         RequestTracker {
             telemetry: self.clone(),
-            bucket: if self.requests.has_bucket_counters() { bucket() } else { None },
+            bucket: if self.requests.has_bucket_counters() {
+                bucket()
+            } else {
+                None
+            },
             operation: operation(parts, rules),
             method: parts.method.clone(),
             path: parts.uri.path().to_owned(),
@@ -107,7 +126,12 @@ fn operation(parts: &Parts, rules: &RequestRules) -> Operation {
         Some(_) => ResourceKind::Object,
     };
     let is_copy = parts.method == Method::PUT && parts.headers.contains_key("x-amz-copy-source");
-    Operation::from_http(parts.method.as_str(), resource_kind, parts.uri.query(), is_copy)
+    Operation::from_http(
+        parts.method.as_str(),
+        resource_kind,
+        parts.uri.query(),
+        is_copy,
+    )
 }
 
 impl RequestTracker {
@@ -134,10 +158,18 @@ impl RequestTracker {
         let is_rdma = transport.is_some_and(|value| value.as_bytes().starts_with(b"http+verbs"));
         self.response = Some(ResponseSummary {
             status: status.as_u16(),
-            transport: if is_rdma { RequestTransport::HttpVerbs } else { RequestTransport::Http },
+            transport: if is_rdma {
+                RequestTransport::HttpVerbs
+            } else {
+                RequestTransport::Http
+            },
             error: is_error.then(|| error_code(response)).flatten(),
             first_byte: self.started.elapsed(),
-            received: if progress.is_drained() { self.length } else { 0 },
+            received: if progress.is_drained() {
+                self.length
+            } else {
+                0
+            },
         });
         if let Some(log_record) = &mut self.log_record {
             log_record.record_response(response, audit_unavailable, &config());

@@ -6,8 +6,9 @@ use crate::errors::{self, Rejection, custom, s3};
 use crate::request::headers::requested_acl;
 use hyper::HeaderMap;
 use s3s::dto::{
-    self, AccessControlPolicy, GetBucketAclInput, GetBucketAclOutput, GetObjectAclInput, GetObjectAclOutput,
-    Owner, PutBucketAclInput, PutBucketAclOutput, PutObjectAclInput, PutObjectAclOutput, Type,
+    self, AccessControlPolicy, GetBucketAclInput, GetBucketAclOutput, GetObjectAclInput,
+    GetObjectAclOutput, Owner, PutBucketAclInput, PutBucketAclOutput, PutObjectAclInput,
+    PutObjectAclOutput, Type,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_access::Acl;
@@ -32,7 +33,10 @@ impl Operations {
         let bucket = access.check(&config).map_err(s3)?;
         let acl = bucket_acl(&bucket, &config.settings_of(bucket.id));
         let (owner, grants) = self.acl_to_dto(&acl);
-        Ok(S3Response::new(GetBucketAclOutput { owner: Some(owner), grants: Some(grants) }))
+        Ok(S3Response::new(GetBucketAclOutput {
+            owner: Some(owner),
+            grants: Some(grants),
+        }))
     }
 
     pub(super) async fn on_put_bucket_acl(
@@ -41,11 +45,19 @@ impl Operations {
     ) -> S3Result<S3Response<PutBucketAclOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let (requested, named_owner) =
-            requested_acl_and_owner(&request.headers, request.input.access_control_policy).map_err(s3)?;
-        let acl = acls::for_bucket(&*self.backend, &access, &requested).await.map_err(s3)?;
+            requested_acl_and_owner(&request.headers, request.input.access_control_policy)
+                .map_err(s3)?;
+        let acl = acls::for_bucket(&*self.backend, &access, &requested)
+            .await
+            .map_err(s3)?;
         check_owner_unchanged(named_owner.as_deref(), &acl).map_err(s3)?;
-        let change = BucketChange::Document { name: ACL.to_owned(), text: acl.to_text() };
-        buckets::change(&*self.backend, &access, change).await.map_err(s3)?;
+        let change = BucketChange::Document {
+            name: ACL.to_owned(),
+            text: acl.to_text(),
+        };
+        buckets::change(&*self.backend, &access, change)
+            .await
+            .map_err(s3)?;
         Ok(S3Response::new(PutBucketAclOutput::default()))
     }
 
@@ -56,7 +68,9 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let key = translate::key(&request.input.key).map_err(s3)?;
         let version = translate::version(request.input.version_id.as_deref()).map_err(s3)?;
-        let object = decrypt(&*self.backend, &access, &key, version, ReadRange::Head).await.map_err(s3)?;
+        let object = decrypt(&*self.backend, &access, &key, version, ReadRange::Head)
+            .await
+            .map_err(s3)?;
         let bucket = access.resolve_bucket(&*self.backend).await.map_err(s3)?;
         let settings = self.backend.config().settings_of(bucket.id);
         let (owner, grants) = self.acl_to_dto(&object_acl(&bucket, &settings, &object.attributes));
@@ -75,13 +89,19 @@ impl Operations {
         let key = translate::key(&request.input.key).map_err(s3)?;
         let version = translate::version(request.input.version_id.as_deref()).map_err(s3)?;
         let (requested, named_owner) =
-            requested_acl_and_owner(&request.headers, request.input.access_control_policy).map_err(s3)?;
-        let object = decrypt(&*self.backend, &access, &key, version, ReadRange::Head).await.map_err(s3)?;
-        let acl =
-            acls::for_object(&*self.backend, &access, &requested, &object.attributes).await.map_err(s3)?;
+            requested_acl_and_owner(&request.headers, request.input.access_control_policy)
+                .map_err(s3)?;
+        let object = decrypt(&*self.backend, &access, &key, version, ReadRange::Head)
+            .await
+            .map_err(s3)?;
+        let acl = acls::for_object(&*self.backend, &access, &requested, &object.attributes)
+            .await
+            .map_err(s3)?;
         check_owner_unchanged(named_owner.as_deref(), &acl).map_err(s3)?;
         let change = AttributeChange::Grants(acl.to_text());
-        amend::version(&*self.backend, &access, &key, version, change).await.map_err(s3)?;
+        amend::version(&*self.backend, &access, &key, version, change)
+            .await
+            .map_err(s3)?;
         Ok(S3Response::new(PutObjectAclOutput::default()))
     }
 
@@ -93,13 +113,23 @@ impl Operations {
         headers: &mut Headers,
     ) -> S3Result<()> {
         let requested = requested_acl(sent).map_err(s3)?;
-        acls::admit(&*self.backend, access, &requested, headers).await.map_err(s3)
+        acls::admit(&*self.backend, access, &requested, headers)
+            .await
+            .map_err(s3)
     }
 
     /// Converts an ACL to the owner and grants of a response.
     fn acl_to_dto(&self, acl: &Acl) -> (Owner, Vec<dto::Grant>) {
         let config = self.backend.config();
-        let user = |id: &str| owner(id, config.users.get(id).map_or("", |user| user.display_name.as_str()));
+        let user = |id: &str| {
+            owner(
+                id,
+                config
+                    .users
+                    .get(id)
+                    .map_or("", |user| user.display_name.as_str()),
+            )
+        };
         let grant = |grant: &Grant| {
             let (kind, user, uri) = match &grant.grantee {
                 Grantee::User(id) => (Type::CANONICAL_USER, Some(user(id)), None),
@@ -108,7 +138,13 @@ impl Operations {
             let (id, display_name) = user.map_or((None, None), |user| (user.id, user.display_name));
             let type_ = Type::from_static(kind);
             dto::Grant {
-                grantee: Some(dto::Grantee { type_, id, display_name, email_address: None, uri }),
+                grantee: Some(dto::Grantee {
+                    type_,
+                    id,
+                    display_name,
+                    email_address: None,
+                    uri,
+                }),
                 permission: Some(dto::Permission::from_static(grant.permission.name())),
             }
         };
@@ -116,35 +152,58 @@ impl Operations {
     }
 }
 
-/// Parses the requested ACL from the headers or the XML body. Also returns the owner that the body names.
+/// Parses the requested ACL from the headers or the XML body. Also returns the owner that the body
+/// names.
 fn requested_acl_and_owner(
     headers: &HeaderMap,
     document: Option<AccessControlPolicy>,
 ) -> Result<(RequestedAcl, Option<String>), Rejection> {
     match (requested_acl(headers)?, document) {
-        (RequestedAcl::Unspecified, None) => {
-            Err(custom("MissingSecurityHeader", 400, "Your request was missing a required header"))
-        }
+        (RequestedAcl::Unspecified, None) => Err(custom(
+            "MissingSecurityHeader",
+            400,
+            "Your request was missing a required header",
+        )),
         (RequestedAcl::Unspecified, Some(AccessControlPolicy { grants, owner })) => {
-            let owner = owner.and_then(|owner| owner.id).ok_or(AclError::Malformed)?;
-            let grants = grants.unwrap_or_default().into_iter().map(parse_grant).collect::<Result<_, _>>()?;
+            let owner = owner
+                .and_then(|owner| owner.id)
+                .ok_or(AclError::Malformed)?;
+            let grants = grants
+                .unwrap_or_default()
+                .into_iter()
+                .map(parse_grant)
+                .collect::<Result<_, _>>()?;
             Ok((RequestedAcl::from_grants(grants)?, Some(owner)))
         }
         (requested, None) => Ok((requested, None)),
-        (_, Some(_)) => Err(custom("UnexpectedContent", 400, "This request does not support content")),
+        (_, Some(_)) => Err(custom(
+            "UnexpectedContent",
+            400,
+            "This request does not support content",
+        )),
     }
 }
 
 fn parse_grant(dto_grant: dto::Grant) -> Result<Grant, AclError> {
     let dto_grantee = dto_grant.grantee.ok_or(AclError::Malformed)?;
-    let identifiers =
-        [("id", dto_grantee.id), ("uri", dto_grantee.uri), ("emailAddress", dto_grantee.email_address)];
-    let mut identifiers = identifiers.into_iter().filter_map(|(kind, value)| Some((kind, value?)));
+    let identifiers = [
+        ("id", dto_grantee.id),
+        ("uri", dto_grantee.uri),
+        ("emailAddress", dto_grantee.email_address),
+    ];
+    let mut identifiers = identifiers
+        .into_iter()
+        .filter_map(|(kind, value)| Some((kind, value?)));
     let (Some((kind, value)), None) = (identifiers.next(), identifiers.next()) else {
         return Err(AclError::Malformed);
     };
-    let permission = dto_grant.permission.and_then(|permission| Permission::from_name(permission.as_str()));
-    Ok(Grant { grantee: parse_grantee(kind, &value)?, permission: permission.ok_or(AclError::Malformed)? })
+    let permission = dto_grant
+        .permission
+        .and_then(|permission| Permission::from_name(permission.as_str()));
+    Ok(Grant {
+        grantee: parse_grantee(kind, &value)?,
+        permission: permission.ok_or(AclError::Malformed)?,
+    })
 }
 
 /// Rejects an ACL that names a different owner, since an ACL cannot transfer ownership.

@@ -45,30 +45,58 @@ impl Operations {
         let key = translate::key(&input.key).map_err(s3)?;
         let version = translate::version(input.version_id.as_deref()).map_err(s3)?;
         let parts_page = PartsPage {
-            after: input.part_number_marker.map_or(0, |marker| u32::try_from(marker).unwrap_or(0)),
+            after: input
+                .part_number_marker
+                .map_or(0, |marker| u32::try_from(marker).unwrap_or(0)),
             limit: translate::list_limit(input.max_parts, "max-parts").map_err(s3)?,
         };
         let customer = self.customer_key_for_read(&request)?;
-        let mut object =
-            decrypt(&*self.backend, &access, &key, version, ReadRange::Head).await.map_err(s3)?;
+        let mut object = decrypt(&*self.backend, &access, &key, version, ReadRange::Head)
+            .await
+            .map_err(s3)?;
         // The part list includes checksums.
         let has_checksums = has(ObjectAttributes::CHECKSUM) || has(ObjectAttributes::OBJECT_PARTS);
-        let scope = if has_checksums { ReadScope::Checksums } else { ReadScope::Metadata };
-        unlock(&*self.backend, &access, &mut object, customer.as_ref(), scope).await.map_err(s3)?;
-        let OpenObject { manifest, attributes, version_id, parts, .. } = object;
+        let scope = if has_checksums {
+            ReadScope::Checksums
+        } else {
+            ReadScope::Metadata
+        };
+        unlock(
+            &*self.backend,
+            &access,
+            &mut object,
+            customer.as_ref(),
+            scope,
+        )
+        .await
+        .map_err(s3)?;
+        let OpenObject {
+            manifest,
+            attributes,
+            version_id,
+            parts,
+            ..
+        } = object;
         let object_parts = match parts.filter(|_| has(ObjectAttributes::OBJECT_PARTS)) {
-            Some(total) => {
-                Some(self.object_parts(&access, &key, (&manifest, attributes.id), total, parts_page).await?)
-            }
+            Some(total) => Some(
+                self.object_parts(&access, &key, (&manifest, attributes.id), total, parts_page)
+                    .await?,
+            ),
             None => None,
         };
-        let class = attributes.storage_class.unwrap_or_else(|| STANDARD.to_owned());
+        let class = attributes
+            .storage_class
+            .unwrap_or_else(|| STANDARD.to_owned());
         let output = GetObjectAttributesOutput {
-            checksum: has(ObjectAttributes::CHECKSUM).then(|| checksum(&manifest)).flatten(),
+            checksum: has(ObjectAttributes::CHECKSUM)
+                .then(|| checksum(&manifest))
+                .flatten(),
             e_tag: has(ObjectAttributes::ETAG).then(|| etag(manifest.etag)),
             last_modified: Some(timestamp(manifest.modified_ms)),
             object_parts,
-            object_size: i64::try_from(manifest.size).ok().filter(|_| has(ObjectAttributes::OBJECT_SIZE)),
+            object_size: i64::try_from(manifest.size)
+                .ok()
+                .filter(|_| has(ObjectAttributes::OBJECT_SIZE)),
             storage_class: has(ObjectAttributes::STORAGE_CLASS).then(|| StorageClass::from(class)),
             version_id: version_id.map(|id| id.to_string()),
             ..GetObjectAttributesOutput::default()
@@ -86,7 +114,14 @@ impl Operations {
         total: u32,
         PartsPage { after, limit }: PartsPage,
     ) -> S3Result<GetObjectAttributesParts> {
-        let page = reading::parts(&*self.backend, access, key, (manifest.version, id), after, limit);
+        let page = reading::parts(
+            &*self.backend,
+            access,
+            key,
+            (manifest.version, id),
+            after,
+            limit,
+        );
         let page = page.await.map_err(s3)?;
         let last = page.parts.last().map_or(after, |part| part.number);
         let parts = page.parts.iter().map(|part| {
@@ -114,8 +149,15 @@ impl Operations {
 
 /// Parses the requested attribute names. s3s would treat a comma-separated list as one name.
 fn requested_attributes(request: &S3Request<GetObjectAttributesInput>) -> S3Result<Vec<&str>> {
-    let headers = request.headers.get_all(HEADER).iter().filter_map(|value| value.to_str().ok());
-    let requested: Vec<&str> = headers.flat_map(|list| list.split(',')).map(str::trim).collect();
+    let headers = request
+        .headers
+        .get_all(HEADER)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    let requested: Vec<&str> = headers
+        .flat_map(|list| list.split(','))
+        .map(str::trim)
+        .collect();
     if header(request, HEADER).is_none() || requested.iter().any(|name| !NAMES.contains(name)) {
         let text = format!(
             "Invalid attribute name specified: {HEADER} must list one or more of {}.",

@@ -14,8 +14,8 @@ use crate::request::normalize::document::BucketTags;
 use hyper::HeaderMap;
 use s3s::dto::{
     Bucket, BucketLocationConstraint, CreateBucketInput, CreateBucketOutput, DeleteBucketInput,
-    DeleteBucketOutput, GetBucketLocationInput, GetBucketLocationOutput, HeadBucketInput, HeadBucketOutput,
-    ListBucketsInput, ListBucketsOutput,
+    DeleteBucketOutput, GetBucketLocationInput, GetBucketLocationOutput, HeadBucketInput,
+    HeadBucketOutput, ListBucketsInput, ListBucketsOutput,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::cluster::{BucketSettings, ObjectLock};
@@ -29,7 +29,8 @@ use tenfour_types::Versioning;
 /// The region that is represented by an empty `LocationConstraint`.
 const DEFAULT_REGION: &str = "us-east-1";
 
-/// Returns the settings requested for a new bucket. Object Lock requires versioning, so it enables that too.
+/// Returns the settings requested for a new bucket. Object Lock requires versioning, so it enables
+/// that too.
 fn initial_settings(request: &S3Request<CreateBucketInput>) -> Result<BucketSettings, Rejection> {
     let mut settings = BucketSettings::default();
     if request.input.object_lock_enabled_for_bucket == Some(true) {
@@ -38,7 +39,9 @@ fn initial_settings(request: &S3Request<CreateBucketInput>) -> Result<BucketSett
     }
     if let Some(BucketTags(document)) = request.extensions.get() {
         let tags = bucket_tags(parse_document(document)?)?;
-        settings.documents.extend(tags.map(|tags| (TAGGING.to_owned(), tags)));
+        settings
+            .documents
+            .extend(tags.map(|tags| (TAGGING.to_owned(), tags)));
     }
     Ok(settings)
 }
@@ -48,16 +51,24 @@ fn arn(bucket: &str) -> HeaderMap {
 }
 
 /// The condition keys in the body of a `CreateBucket` request.
-fn condition_keys(request: &S3Request<CreateBucketInput>) -> Result<Vec<ConditionValue>, Rejection> {
+fn condition_keys(
+    request: &S3Request<CreateBucketInput>,
+) -> Result<Vec<ConditionValue>, Rejection> {
     let mut keys = match request.extensions.get() {
-        Some(BucketTags(document)) => {
-            condition_keys::from_resource_tags(tags(parse_document(document)?, BUCKET_TAGS_MAX)?.into_iter())
-        }
+        Some(BucketTags(document)) => condition_keys::from_resource_tags(
+            tags(parse_document(document)?, BUCKET_TAGS_MAX)?.into_iter(),
+        ),
         None => Vec::new(),
     };
     let configuration = request.input.create_bucket_configuration.as_ref();
-    let location = configuration.and_then(|configuration| configuration.location_constraint.as_ref());
-    keys.extend(location.map(|location| ("s3:LocationConstraint".to_owned(), location.as_str().to_owned())));
+    let location =
+        configuration.and_then(|configuration| configuration.location_constraint.as_ref());
+    keys.extend(location.map(|location| {
+        (
+            "s3:LocationConstraint".to_owned(),
+            location.as_str().to_owned(),
+        )
+    }));
     Ok(keys)
 }
 
@@ -66,13 +77,20 @@ impl Operations {
         &self,
         request: S3Request<ListBucketsInput>,
     ) -> S3Result<S3Response<ListBucketsOutput>> {
-        let (user, all) = buckets::list(&*self.backend, &requester(&request)?).await.map_err(s3)?;
+        let (user, all) = buckets::list(&*self.backend, &requester(&request)?)
+            .await
+            .map_err(s3)?;
         let input = request.input;
         let prefix = input.prefix.clone().unwrap_or_default();
         let after = input.continuation_token.unwrap_or_default();
-        let limit =
-            input.max_buckets.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX).max(1);
-        let is_other_region = input.bucket_region.is_some_and(|region| *region != *self.region);
+        let limit = input
+            .max_buckets
+            .and_then(|limit| usize::try_from(limit).ok())
+            .unwrap_or(usize::MAX)
+            .max(1);
+        let is_other_region = input
+            .bucket_region
+            .is_some_and(|region| *region != *self.region);
         let mut listed: Vec<_> = all
             .into_iter()
             .filter(|bucket| {
@@ -83,8 +101,11 @@ impl Operations {
             .collect();
         let more = listed.len() > limit;
         listed.truncate(limit);
-        let continuation_token =
-            if more { listed.last().map(|bucket| bucket.name.to_string()) } else { None };
+        let continuation_token = if more {
+            listed.last().map(|bucket| bucket.name.to_string())
+        } else {
+            None
+        };
         let entry = |bucket: tenfour_metadata_client::api::Bucket| Bucket {
             name: Some(bucket.name.to_string()),
             creation_date: Some(timestamp(bucket.created_ms)),
@@ -105,11 +126,15 @@ impl Operations {
         refuse_unsupported(&request.headers).map_err(s3)?;
         let configuration = request.input.create_bucket_configuration.as_ref();
         if configuration.is_some_and(|given| given.location.is_some() || given.bucket.is_some()) {
-            return Err(s3(errors::not_implemented("A directory bucket (<Location> or <Bucket>)")));
+            return Err(s3(errors::not_implemented(
+                "A directory bucket (<Location> or <Bucket>)",
+            )));
         }
-        let constraint = configuration.and_then(|configuration| configuration.location_constraint.as_ref());
-        if let Some(constraint) =
-            constraint.map(BucketLocationConstraint::as_str).filter(|text| !text.is_empty())
+        let constraint =
+            configuration.and_then(|configuration| configuration.location_constraint.as_ref());
+        if let Some(constraint) = constraint
+            .map(BucketLocationConstraint::as_str)
+            .filter(|text| !text.is_empty())
         {
             self.check_region(constraint)?;
         }
@@ -118,34 +143,53 @@ impl Operations {
         let location = Some(format!("/{name}"));
         let mut settings = initial_settings(&request).map_err(s3)?;
         let is_plain = settings.object_lock.is_none();
-        let caller = requester(&request)?.with_condition_keys(condition_keys(&request).map_err(s3)?);
+        let caller =
+            requester(&request)?.with_condition_keys(condition_keys(&request).map_err(s3)?);
         let acl_request = requested_acl(&request.headers).map_err(s3)?;
         let ownership = parse_ownership(header(&request, "x-amz-object-ownership")).map_err(s3)?;
-        let initialized =
-            acls::init_bucket(&*self.backend, (&caller, &name), ownership, &acl_request, &mut settings).await;
+        let initialized = acls::init_bucket(
+            &*self.backend,
+            (&caller, &name),
+            ownership,
+            &acl_request,
+            &mut settings,
+        )
+        .await;
         initialized.map_err(s3)?;
         if settings.documents.contains_key(TAGGING) {
             let config = self.backend.refresh_config().await.map_err(s3)?;
-            caller.authorise(&config, "s3:TagResource", &format!("arn:aws:s3:::{name}")).map_err(s3)?;
+            caller
+                .authorise(&config, "s3:TagResource", &format!("arn:aws:s3:::{name}"))
+                .map_err(s3)?;
         }
         match buckets::create(&*self.backend, &caller, name.clone(), settings).await {
             Ok(_) => {}
-            // In us-east-1, recreating one's own bucket succeeds. Not with Object Lock, though, which would silently stay off.
+            // In us-east-1, recreating one's own bucket succeeds. Not with Object Lock, though,
+            // which would silently stay off.
             Err(OpError::Cluster(ClusterRejection::BucketOwnedByYou))
                 if is_plain && &*self.region == DEFAULT_REGION =>
             {
-                let access =
-                    caller.access_request(name.clone(), None).for_actions(&["s3:CreateBucket"], None);
+                let access = caller
+                    .access_request(name.clone(), None)
+                    .for_actions(&["s3:CreateBucket"], None);
                 self.check_not_deleting(&access).await?;
             }
             Err(error) => return Err(s3(error)),
         }
-        Ok(S3Response::with_headers(CreateBucketOutput { location }, arn(name.as_str())))
+        Ok(S3Response::with_headers(
+            CreateBucketOutput { location },
+            arn(name.as_str()),
+        ))
     }
 
-    /// Fails if the bucket is being deleted. Otherwise S3 lets an owner recreate an existing bucket, but only in us-east-1.
+    /// Fails if the bucket is being deleted. Otherwise S3 lets an owner recreate an existing
+    /// bucket, but only in us-east-1.
     async fn check_not_deleting(&self, access: &AccessRequest) -> S3Result<()> {
-        match buckets::find(&*self.backend, access).await.map_err(s3)?.state {
+        match buckets::find(&*self.backend, access)
+            .await
+            .map_err(s3)?
+            .state
+        {
             BucketState::Open => Ok(()),
             BucketState::Closing => Err(s3(OpError::BucketClosing)),
         }
@@ -156,10 +200,14 @@ impl Operations {
             return Ok(());
         }
         let text = format!(
-            "The {constraint} location constraint is incompatible for the region this request was sent to: it is {}.",
+            "The {constraint} location constraint is incompatible for the region this request was \
+             sent to: it is {}.",
             self.region
         );
-        Err(s3(errors::rejection(S3ErrorCode::IllegalLocationConstraintException, text)))
+        Err(s3(errors::rejection(
+            S3ErrorCode::IllegalLocationConstraintException,
+            text,
+        )))
     }
 
     pub(super) async fn on_head_bucket(
@@ -168,7 +216,10 @@ impl Operations {
     ) -> S3Result<S3Response<HeadBucketOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         buckets::find(&*self.backend, &access).await.map_err(s3)?;
-        let output = HeadBucketOutput { access_point_alias: Some(false), ..Default::default() };
+        let output = HeadBucketOutput {
+            access_point_alias: Some(false),
+            ..Default::default()
+        };
         Ok(S3Response::with_headers(output, arn(&request.input.bucket)))
     }
 
@@ -189,6 +240,8 @@ impl Operations {
         buckets::find(&*self.backend, &access).await.map_err(s3)?;
         let constraint = (&*self.region != DEFAULT_REGION)
             .then(|| BucketLocationConstraint::from(self.region.to_string()));
-        Ok(S3Response::new(GetBucketLocationOutput { location_constraint: constraint }))
+        Ok(S3Response::new(GetBucketLocationOutput {
+            location_constraint: constraint,
+        }))
     }
 }

@@ -26,7 +26,9 @@ impl Operations {
             return Err(s3(custom("NoSuchCORSConfiguration", 404, text)));
         };
         let CORSConfiguration { cors_rules } = parse_document(&text).map_err(s3)?;
-        Ok(S3Response::new(GetBucketCorsOutput { cors_rules: Some(cors_rules) }))
+        Ok(S3Response::new(GetBucketCorsOutput {
+            cors_rules: Some(cors_rules),
+        }))
     }
 
     pub(super) async fn on_put_bucket_cors(
@@ -52,8 +54,13 @@ impl Operations {
     ) -> S3Result<S3Response<DeleteBucketCorsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         if self.setting(&access, DOCUMENT).await?.is_some() {
-            let change = BucketChange::Document { name: DOCUMENT.to_owned(), text: None };
-            buckets::change(&*self.backend, &access, change).await.map_err(s3)?;
+            let change = BucketChange::Document {
+                name: DOCUMENT.to_owned(),
+                text: None,
+            };
+            buckets::change(&*self.backend, &access, change)
+                .await
+                .map_err(s3)?;
             self.refresh_config().await;
         }
         Ok(S3Response::new(DeleteBucketCorsOutput {}))

@@ -12,8 +12,9 @@ use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::Extensions;
 use s3s::dto::{
     DeleteBucketEncryptionInput, DeleteBucketEncryptionOutput, GetBucketEncryptionInput,
-    GetBucketEncryptionOutput, PutBucketEncryptionInput, PutBucketEncryptionOutput, ServerSideEncryption,
-    ServerSideEncryptionByDefault, ServerSideEncryptionConfiguration, ServerSideEncryptionRule,
+    GetBucketEncryptionOutput, PutBucketEncryptionInput, PutBucketEncryptionOutput,
+    ServerSideEncryption, ServerSideEncryptionByDefault, ServerSideEncryptionConfiguration,
+    ServerSideEncryptionRule,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_kms::{CustomerKey, EncryptionRequest};
@@ -32,9 +33,12 @@ const SSE_C: &str = "SSE-C";
 const NONE: &str = "NONE";
 
 impl Operations {
-    /// Returns whether SSE-C keys are accepted: over TLS, or if plaintext is explicitly allowed. Behind a trusted proxy, the client's connection to the proxy counts.
+    /// Returns whether SSE-C keys are accepted: over TLS, or if plaintext is explicitly allowed.
+    /// Behind a trusted proxy, the client's connection to the proxy counts.
     fn may_accept_customer_keys(&self, extensions: &Extensions) -> bool {
-        let is_tls = extensions.get::<RequestContext>().is_some_and(|arrival| arrival.is_tls);
+        let is_tls = extensions
+            .get::<RequestContext>()
+            .is_some_and(|arrival| arrival.is_tls);
         is_tls || self.backend.encryption_rules().customer_keys_in_plain
     }
 
@@ -53,8 +57,8 @@ impl Operations {
             && !headers.contains_key(BUCKET_KEY)
             && let Some(access) = extensions.get::<AccessRequest>()
         {
-            *bucket_key =
-                Rule::for_bucket(&self.backend.config(), access.bucket()).is_some_and(|rule| rule.bucket_key);
+            *bucket_key = Rule::for_bucket(&self.backend.config(), access.bucket())
+                .is_some_and(|rule| rule.bucket_key);
         }
         Ok(requested)
     }
@@ -65,12 +69,19 @@ impl Operations {
         request: &S3Request<T>,
         names: CustomerHeaders,
     ) -> S3Result<Option<CustomerKey>> {
-        let (headers, is_secure) = (as_sent(request), self.may_accept_customer_keys(&request.extensions));
+        let (headers, is_secure) = (
+            as_sent(request),
+            self.may_accept_customer_keys(&request.extensions),
+        );
         request_headers::customer_key(|name| joined(headers, name), names, is_secure).map_err(s3)
     }
 
-    /// Like `customer_key`, for a read. Rejects a request that tries to choose an encryption method.
-    pub(super) fn customer_key_for_read<T>(&self, request: &S3Request<T>) -> S3Result<Option<CustomerKey>> {
+    /// Like `customer_key`, for a read. Rejects a request that tries to choose an encryption
+    /// method.
+    pub(super) fn customer_key_for_read<T>(
+        &self,
+        request: &S3Request<T>,
+    ) -> S3Result<Option<CustomerKey>> {
         if as_sent(request).contains_key(METHOD) {
             let text = format!("{METHOD} header is not supported for this operation.");
             return Err(s3(errors::rejection(S3ErrorCode::InvalidArgument, text)));
@@ -83,13 +94,24 @@ impl Operations {
         request: S3Request<GetBucketEncryptionInput>,
     ) -> S3Result<S3Response<GetBucketEncryptionOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
-        let Some(rule) = Rule::from_settings(&settings).or_else(|| cluster_default(&*self.backend)) else {
+        let settings = buckets::settings(&*self.backend, &access)
+            .await
+            .map_err(s3)?;
+        let Some(rule) = Rule::from_settings(&settings).or_else(|| cluster_default(&*self.backend))
+        else {
             let text = "The server side encryption configuration was not found";
-            return Err(s3(custom("ServerSideEncryptionConfigurationNotFoundError", 404, text)));
+            return Err(s3(custom(
+                "ServerSideEncryptionConfigurationNotFoundError",
+                404,
+                text,
+            )));
         };
-        let blocked = rule.blocks_customer_keys.map(|blocks| if blocks { SSE_C } else { NONE });
-        let configuration = Some(ServerSideEncryptionConfiguration { rules: vec![rule_to_dto(rule)] });
+        let blocked = rule
+            .blocks_customer_keys
+            .map(|blocks| if blocks { SSE_C } else { NONE });
+        let configuration = Some(ServerSideEncryptionConfiguration {
+            rules: vec![rule_to_dto(rule)],
+        });
         let mut response = S3Response::new(GetBucketEncryptionOutput {
             server_side_encryption_configuration: configuration,
         });
@@ -97,7 +119,10 @@ impl Operations {
             let xml = format!(
                 "<BlockedEncryptionTypes><EncryptionType>{blocked}</EncryptionType></BlockedEncryptionTypes>"
             );
-            response.extensions.insert(Insertion { before: "</Rule>", xml });
+            response.extensions.insert(Insertion {
+                before: "</Rule>",
+                xml,
+            });
         }
         Ok(response)
     }
@@ -107,13 +132,20 @@ impl Operations {
         request: S3Request<PutBucketEncryptionInput>,
     ) -> S3Result<S3Response<PutBucketEncryptionOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let mut rule = parse_rule(request.input.server_side_encryption_configuration).map_err(s3)?;
-        let blocks = request.extensions.get().map(blocks_customer_keys).transpose().map_err(s3)?;
+        let mut rule =
+            parse_rule(request.input.server_side_encryption_configuration).map_err(s3)?;
+        let blocks = request
+            .extensions
+            .get()
+            .map(blocks_customer_keys)
+            .transpose()
+            .map_err(s3)?;
         if self.backend.level() >= BLOCKED_TYPES_LEVEL {
             rule.blocks_customer_keys = blocks;
         } else if blocks == Some(true) {
             let text = format!(
-                "Blocking SSE-C needs cluster level {BLOCKED_TYPES_LEVEL}: finish the upgrade first."
+                "Blocking SSE-C needs cluster level {BLOCKED_TYPES_LEVEL}: finish the upgrade \
+                 first."
             );
             return Err(s3(errors::rejection(S3ErrorCode::NotImplemented, text)));
         }
@@ -128,8 +160,13 @@ impl Operations {
     ) -> S3Result<S3Response<DeleteBucketEncryptionOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         if self.setting(&access, DOCUMENT).await?.is_some() {
-            let change = BucketChange::Document { name: DOCUMENT.to_owned(), text: None };
-            buckets::change(&*self.backend, &access, change).await.map_err(s3)?;
+            let change = BucketChange::Document {
+                name: DOCUMENT.to_owned(),
+                text: None,
+            };
+            buckets::change(&*self.backend, &access, change)
+                .await
+                .map_err(s3)?;
         }
         Ok(S3Response::new(DeleteBucketEncryptionOutput::default()))
     }
@@ -138,21 +175,40 @@ impl Operations {
 /// Builds response headers, skipping values that are not valid in a header.
 pub(super) fn to_header_map(pairs: Vec<Header>) -> HeaderMap {
     let header = |(name, value): Header| {
-        Some((HeaderName::from_static(name), HeaderValue::from_bytes(value.as_bytes()).ok()?))
+        Some((
+            HeaderName::from_static(name),
+            HeaderValue::from_bytes(value.as_bytes()).ok()?,
+        ))
     };
     pairs.into_iter().filter_map(header).collect()
 }
 
-fn blocks_customer_keys(BlockedEncryptionTypes(xml): &BlockedEncryptionTypes) -> Result<bool, Rejection> {
+fn blocks_customer_keys(
+    BlockedEncryptionTypes(xml): &BlockedEncryptionTypes,
+) -> Result<bool, Rejection> {
     let elements = xml.trim().split_terminator("</EncryptionType>");
-    let types: Vec<_> = elements.map(|element| element.trim().strip_prefix("<EncryptionType>")).collect();
-    match [NONE, SSE_C].into_iter().find(|known| types.iter().all(|value| *value == Some(*known))) {
+    let types: Vec<_> = elements
+        .map(|element| element.trim().strip_prefix("<EncryptionType>"))
+        .collect();
+    match [NONE, SSE_C]
+        .into_iter()
+        .find(|known| types.iter().all(|value| *value == Some(*known)))
+    {
         Some(blocked) => Ok(blocked == SSE_C),
-        None => Err(malformed("the blocked EncryptionType must be NONE or SSE-C")),
+        None => Err(malformed(
+            "the blocked EncryptionType must be NONE or SSE-C",
+        )),
     }
 }
 
-fn rule_to_dto(Rule { is_kms, key_id, bucket_key, .. }: Rule) -> ServerSideEncryptionRule {
+fn rule_to_dto(
+    Rule {
+        is_kms,
+        key_id,
+        bucket_key,
+        ..
+    }: Rule,
+) -> ServerSideEncryptionRule {
     let default = ServerSideEncryptionByDefault {
         kms_master_key_id: key_id,
         sse_algorithm: ServerSideEncryption::from_static(if is_kms { KMS } else { AES256 }),
@@ -165,23 +221,37 @@ fn rule_to_dto(Rule { is_kms, key_id, bucket_key, .. }: Rule) -> ServerSideEncry
 
 fn parse_rule(value: ServerSideEncryptionConfiguration) -> Result<Rule, Rejection> {
     let Ok([rule]) = <[ServerSideEncryptionRule; 1]>::try_from(value.rules) else {
-        return Err(malformed("the encryption configuration must have exactly one rule"));
+        return Err(malformed(
+            "the encryption configuration must have exactly one rule",
+        ));
     };
     let bucket_key = rule.bucket_key_enabled == Some(true);
     let Some(default) = rule.apply_server_side_encryption_by_default else {
-        return Ok(Rule { bucket_key, ..Rule::default() });
+        return Ok(Rule {
+            bucket_key,
+            ..Rule::default()
+        });
     };
     let key_id = default.kms_master_key_id.filter(|id| !id.is_empty());
     match default.sse_algorithm.as_str() {
-        KMS => Ok(Rule { is_kms: true, key_id, bucket_key, ..Rule::default() }),
+        KMS => Ok(Rule {
+            is_kms: true,
+            key_id,
+            bucket_key,
+            ..Rule::default()
+        }),
         AES256 if key_id.is_some() => {
-            let text = "a KMSMasterKeyID is not applicable if the default sse algorithm is not aws:kms or aws:kms:dsse";
+            let text = "a KMSMasterKeyID is not applicable if the default sse algorithm is not aws:kms \
+                 or aws:kms:dsse";
             Err(errors::rejection(S3ErrorCode::InvalidArgument, text))
         }
-        AES256 => Ok(Rule { bucket_key, ..Rule::default() }),
+        AES256 => Ok(Rule {
+            bucket_key,
+            ..Rule::default()
+        }),
         ServerSideEncryption::AWS_KMS_DSSE => {
-            let text =
-                "Dual-layer encryption (aws:kms:dsse) is not supported. Use aws:kms, which is AES-256-GCM.";
+            let text = "Dual-layer encryption (aws:kms:dsse) is not supported. Use aws:kms, which is \
+                 AES-256-GCM.";
             Err(errors::rejection(S3ErrorCode::NotImplemented, text))
         }
         _ => Err(malformed("SSEAlgorithm must be AES256 or aws:kms")),

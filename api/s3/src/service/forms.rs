@@ -33,45 +33,69 @@ use tenfour_ops::transfer::{Destination, Source, SourceError, WriteError};
 use tenfour_ops::{actions, checksum, condition_keys, retention};
 
 impl Operations {
-    /// The form is in the request's extensions, with its signature verified; s3s saw only [`form::placeholder`].
+    /// The form is in the request's extensions, with its signature verified; s3s saw only
+    /// [`form::placeholder`].
     pub(super) async fn on_post_object(
         &self,
         request: S3Request<PostObjectInput>,
     ) -> S3Result<S3Response<PostObjectOutput>> {
         let bucket = &request.input.bucket;
-        let upload = request.extensions.get::<PendingUpload>().and_then(PendingUpload::take);
+        let upload = request
+            .extensions
+            .get::<PendingUpload>()
+            .and_then(PendingUpload::take);
         let FormUpload { fields, file } = upload.ok_or_else(|| s3(form::malformed()))?;
         let key = required(&fields, "key").map_err(s3)?;
         if key.is_empty() {
-            return Err(s3(errors::rejection(S3ErrorCode::InvalidArgument, "The key must not be empty.")));
+            return Err(s3(errors::rejection(
+                S3ErrorCode::InvalidArgument,
+                "The key must not be empty.",
+            )));
         }
         let sizes = form_policy::admit(&fields, bucket).map_err(s3)?;
         let sent = form_headers(&fields).map_err(s3)?;
-        let access =
-            upload_access(&access_request(&request, bucket)?, key, &sent).with_event_kind(EventKind::Post);
+        let access = upload_access(&access_request(&request, bucket)?, key, &sent)
+            .with_event_kind(EventKind::Post);
         if access.requester().is_anonymous() {
-            // Authorise from the cache, so that anonymous forms cannot put load on the metadata service.
+            // Authorise from the cache, so that anonymous forms cannot put load on the metadata
+            // service.
             access.resolve_bucket(&*self.backend).await.map_err(s3)?;
         }
         let _permit = self.upload_permit(&access)?;
         let expected = ExpectedDigests::from_headers(&sent).map_err(s3)?;
         let mut headers = stored_headers(&sent).map_err(s3)?;
-        retention::admit(&*self.backend, &access, &headers).await.map_err(s3)?;
+        retention::admit(&*self.backend, &access, &headers)
+            .await
+            .map_err(s3)?;
         self.apply_acl(&access, &sent, &mut headers).await?;
         let requested_encryption = self.requested_encryption(&request.extensions, &sent)?;
-        let encryption =
-            WriteEncryption::new(&*self.backend, &access, requested_encryption).await.map_err(s3)?;
+        let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
+            .await
+            .map_err(s3)?;
         encryption.add_to_headers(&mut headers);
         let object = translate::key(key).map_err(s3)?;
-        let destination =
-            Destination::Object { key: object.clone(), headers, precondition: Precondition::None };
-        let kinds = if expected.kind().is_some() { &[][..] } else { &[DEFAULT_CHECKSUM] };
+        let destination = Destination::Object {
+            key: object.clone(),
+            headers,
+            precondition: Precondition::None,
+        };
+        let kinds = if expected.kind().is_some() {
+            &[][..]
+        } else {
+            &[DEFAULT_CHECKSUM]
+        };
         let mut source = BodySource::from_form(file, &sizes, expected, kinds);
-        let stored = encryption.store(&*self.backend, &access, destination, &mut source).await;
+        let stored = encryption
+            .store(&*self.backend, &access, destination, &mut source)
+            .await;
         let stored = stored.map_err(|error| s3(upload_error(error, &source, &sizes)))?;
 
         let mut encryption_headers = encryption.response_headers();
-        encryption_headers.extend(stored.version_id.map(|id| ("x-amz-version-id", id.to_string())));
+        encryption_headers.extend(
+            stored
+                .version_id
+                .map(|id| ("x-amz-version-id", id.to_string())),
+        );
         for sum in &stored.summary.checksums {
             encryption_headers.extend([
                 (checksum::header(sum.kind), to_header_value(sum)),
@@ -87,24 +111,30 @@ impl Operations {
             bucket: bucket.clone(),
             key: key.to_owned(),
             etag: format!("\"{}\"", stored.summary.etag),
-            redirect: fields.get("success_action_redirect").or_else(|| fields.get("redirect")).cloned(),
+            redirect: fields
+                .get("success_action_redirect")
+                .or_else(|| fields.get("redirect"))
+                .cloned(),
             status: fields.get("success_action_status").cloned(),
         });
         Ok(response)
     }
 }
 
-/// Maps a write error to an S3 error. The source reports a file size outside `sizes` as too long or truncated.
+/// Maps a write error to an S3 error. The source reports a file size outside `sizes` as too long or
+/// truncated.
 fn upload_error(error: WriteError, source: &dyn Source, sizes: &RangeInclusive<u64>) -> Rejection {
     let (min, max) = (sizes.start(), sizes.end());
     match error {
         WriteError::Source(SourceError::TooLong) => {
-            let text = format!("Your proposed upload exceeds the maximum allowed size of {max} bytes.");
+            let text =
+                format!("Your proposed upload exceeds the maximum allowed size of {max} bytes.");
             errors::rejection(S3ErrorCode::EntityTooLarge, text)
         }
         WriteError::Source(SourceError::Truncated) if source.size() < *min => {
-            let text =
-                format!("Your proposed upload is smaller than the minimum allowed size of {min} bytes.");
+            let text = format!(
+                "Your proposed upload is smaller than the minimum allowed size of {min} bytes."
+            );
             errors::rejection(S3ErrorCode::EntityTooSmall, text)
         }
         WriteError::Source(SourceError::Malformed(_)) => form::malformed(),
@@ -117,7 +147,11 @@ fn upload_access(access: &AccessRequest, key: &str, fields: &HeaderMap) -> Acces
     let field = |name: &str| joined(fields, name);
     let actions = [&[actions::PUT_OBJECT][..], &actions::for_put_headers(field)].concat();
     access.for_actions(&actions, Some(key)).with_condition_keys(
-        [condition_keys::from_headers(field), condition_keys::from_operation("PostObject")].concat(),
+        [
+            condition_keys::from_headers(field),
+            condition_keys::from_operation("PostObject"),
+        ]
+        .concat(),
     )
 }
 
@@ -125,7 +159,8 @@ fn upload_access(access: &AccessRequest, key: &str, fields: &HeaderMap) -> Acces
 fn tagging_header(document: &str) -> Result<String, Rejection> {
     let xml = normalize(document.as_bytes())?;
     let tagging = parse_document(std::str::from_utf8(&xml).unwrap_or_default());
-    let tagging = tagging.map_err(|_| super::settings::malformed("the field 'tagging' is not a tag set"))?;
+    let tagging =
+        tagging.map_err(|_| super::settings::malformed("the field 'tagging' is not a tag set"))?;
     Ok(attributes::tag_query(&tags(tagging, OBJECT_TAGS_MAX)?))
 }
 

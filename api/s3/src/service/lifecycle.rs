@@ -14,7 +14,8 @@ use hyper::header::HeaderValue;
 use s3s::dto::{
     DeleteBucketLifecycleInput, DeleteBucketLifecycleOutput, GetBucketLifecycleConfigurationInput,
     GetBucketLifecycleConfigurationOutput, PutBucketLifecycleConfigurationInput,
-    PutBucketLifecycleConfigurationOutput, PutObjectInput, Timestamp, TransitionDefaultMinimumObjectSize,
+    PutBucketLifecycleConfigurationOutput, PutObjectInput, Timestamp,
+    TransitionDefaultMinimumObjectSize,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use std::sync::Arc;
@@ -30,8 +31,10 @@ const EXPIRATION: &str = "x-amz-expiration";
 
 /// Reported as `TransitionDefaultMinimumObjectSize` if the client did not set it.
 const DEFAULT_MINIMUM_SIZE: &str = TransitionDefaultMinimumObjectSize::ALL_STORAGE_CLASSES_128K;
-const VALID_MINIMUM_SIZES: [&str; 2] =
-    [DEFAULT_MINIMUM_SIZE, TransitionDefaultMinimumObjectSize::VARIES_BY_STORAGE_CLASS];
+const VALID_MINIMUM_SIZES: [&str; 2] = [
+    DEFAULT_MINIMUM_SIZE,
+    TransitionDefaultMinimumObjectSize::VARIES_BY_STORAGE_CLASS,
+];
 
 impl Operations {
     pub(super) async fn on_get_bucket_lifecycle_configuration(
@@ -39,13 +42,24 @@ impl Operations {
         request: S3Request<GetBucketLifecycleConfigurationInput>,
     ) -> S3Result<S3Response<GetBucketLifecycleConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
-        let stored = settings.documents.get(DOCUMENT).and_then(|text| Lifecycle::from_text(text));
+        let settings = buckets::settings(&*self.backend, &access)
+            .await
+            .map_err(s3)?;
+        let stored = settings
+            .documents
+            .get(DOCUMENT)
+            .and_then(|text| Lifecycle::from_text(text));
         let Some(stored) = stored else {
             let text = "The lifecycle configuration does not exist";
-            return Err(s3(errors::rejection(S3ErrorCode::NoSuchLifecycleConfiguration, text)));
+            return Err(s3(errors::rejection(
+                S3ErrorCode::NoSuchLifecycleConfiguration,
+                text,
+            )));
         };
-        let minimum = stored.transition_minimum.clone().unwrap_or_else(|| DEFAULT_MINIMUM_SIZE.to_owned());
+        let minimum = stored
+            .transition_minimum
+            .clone()
+            .unwrap_or_else(|| DEFAULT_MINIMUM_SIZE.to_owned());
         Ok(S3Response::new(GetBucketLifecycleConfigurationOutput {
             rules: Some(lifecycle_rules::rules_to_dto(&stored)),
             transition_default_minimum_object_size: Some(minimum.into()),
@@ -59,21 +73,35 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let Some(configuration) = request.input.lifecycle_configuration else {
             let text = "The request body must contain a LifecycleConfiguration.";
-            return Err(s3(errors::rejection(S3ErrorCode::MissingRequestBodyError, text)));
+            return Err(s3(errors::rejection(
+                S3ErrorCode::MissingRequestBodyError,
+                text,
+            )));
         };
         let minimum = request.input.transition_default_minimum_object_size;
         let minimum = minimum
             .as_ref()
-            .map_or(DEFAULT_MINIMUM_SIZE, TransitionDefaultMinimumObjectSize::as_str)
+            .map_or(
+                DEFAULT_MINIMUM_SIZE,
+                TransitionDefaultMinimumObjectSize::as_str,
+            )
             .to_owned();
         if !VALID_MINIMUM_SIZES.contains(&minimum.as_str()) {
             let text = format!("Invalid TransitionDefaultMinimumObjectSize found: {minimum}");
             return Err(s3(errors::rejection(S3ErrorCode::InvalidRequest, text)));
         }
         let rules = lifecycle_rules::parse_rules(configuration).map_err(s3)?;
-        let lifecycle = Lifecycle { rules, transition_minimum: Some(minimum.clone()) };
-        let change = BucketChange::Document { name: DOCUMENT.to_owned(), text: Some(lifecycle.to_text()) };
-        buckets::change(&*self.backend, &access, change).await.map_err(s3)?;
+        let lifecycle = Lifecycle {
+            rules,
+            transition_minimum: Some(minimum.clone()),
+        };
+        let change = BucketChange::Document {
+            name: DOCUMENT.to_owned(),
+            text: Some(lifecycle.to_text()),
+        };
+        buckets::change(&*self.backend, &access, change)
+            .await
+            .map_err(s3)?;
         Ok(S3Response::new(PutBucketLifecycleConfigurationOutput {
             transition_default_minimum_object_size: Some(minimum.into()),
         }))
@@ -84,9 +112,19 @@ impl Operations {
         request: S3Request<DeleteBucketLifecycleInput>,
     ) -> S3Result<S3Response<DeleteBucketLifecycleOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        if buckets::settings(&*self.backend, &access).await.map_err(s3)?.documents.contains_key(DOCUMENT) {
-            let change = BucketChange::Document { name: DOCUMENT.to_owned(), text: None };
-            buckets::change(&*self.backend, &access, change).await.map_err(s3)?;
+        if buckets::settings(&*self.backend, &access)
+            .await
+            .map_err(s3)?
+            .documents
+            .contains_key(DOCUMENT)
+        {
+            let change = BucketChange::Document {
+                name: DOCUMENT.to_owned(),
+                text: None,
+            };
+            buckets::change(&*self.backend, &access, change)
+                .await
+                .map_err(s3)?;
         }
         Ok(S3Response::new(DeleteBucketLifecycleOutput {}))
     }
@@ -109,8 +147,14 @@ impl Operations {
         version: Option<VersionRef>,
         subject: &Subject<'_>,
     ) {
-        let rules = if version.is_none() { self.lifecycle_rules(access) } else { None };
-        let due = rules.as_ref().and_then(|rules| rules.object_expiry(subject, self.backend.lifecycle_day()));
+        let rules = if version.is_none() {
+            self.lifecycle_rules(access)
+        } else {
+            None
+        };
+        let due = rules
+            .as_ref()
+            .and_then(|rules| rules.object_expiry(subject, self.backend.lifecycle_day()));
         if let Some(value) = due.and_then(expiration) {
             headers.insert(EXPIRATION, value);
         }
@@ -127,22 +171,34 @@ impl Operations {
         if self.lifecycle_rules(access).is_none() {
             return;
         }
-        let body = request.extensions.get::<RawBody>().map_or(0, |body| body.payload().size);
+        let body = request
+            .extensions
+            .get::<RawBody>()
+            .map_or(0, |body| body.payload().size);
         let size = match body_transport(&request.headers) {
             Ok(BodyTransport::Rdma(memory)) if body == 0 => memory.bytes,
             _ => body,
         };
-        let attributes =
-            stored_headers(as_sent(request)).map(|headers| attributes::split(headers).1).unwrap_or_default();
+        let attributes = stored_headers(as_sent(request))
+            .map(|headers| attributes::split(headers).1)
+            .unwrap_or_default();
         let subject = Subject::new(&request.input.key, size, &attributes, modified_ms);
         self.add_expiration_header(headers, access, None, &subject);
     }
 
-    /// Returns the expiration header for the object just stored under `key`. Looks the object up only in buckets with rules.
-    pub(super) async fn expiration_headers(&self, access: &AccessRequest, key: &ObjectKey) -> HeaderMap {
+    /// Returns the expiration header for the object just stored under `key`. Looks the object up
+    /// only in buckets with rules.
+    pub(super) async fn expiration_headers(
+        &self,
+        access: &AccessRequest,
+        key: &ObjectKey,
+    ) -> HeaderMap {
         let mut headers = HeaderMap::new();
         if self.lifecycle_rules(access).is_some()
-            && let Ok(found) = self.backend.get(&LookupAccess(access), key, None, ReadRange::Head).await
+            && let Ok(found) = self
+                .backend
+                .get(&LookupAccess(access), key, None, ReadRange::Head)
+                .await
         {
             let subject = Subject::new(
                 key.as_str(),
@@ -155,7 +211,8 @@ impl Operations {
         headers
     }
 
-    /// Returns when an incomplete upload will be aborted, and the rule's id if that is a valid header value.
+    /// Returns when an incomplete upload will be aborted, and the rule's id if that is a valid
+    /// header value.
     pub(super) fn abort_date_and_rule(
         &self,
         access: &AccessRequest,
@@ -164,7 +221,9 @@ impl Operations {
     ) -> Option<(Timestamp, Option<String>)> {
         let rules = self.lifecycle_rules(access)?;
         let due = rules.upload_expiry(key.as_str(), created_ms, self.backend.lifecycle_day())?;
-        let rule = HeaderValue::from_bytes(due.rule.as_bytes()).is_ok().then(|| due.rule.to_owned());
+        let rule = HeaderValue::from_bytes(due.rule.as_bytes())
+            .is_ok()
+            .then(|| due.rule.to_owned());
         Some((timestamp(due.at_ms), rule))
     }
 }

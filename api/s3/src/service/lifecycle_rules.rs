@@ -1,12 +1,13 @@
-//! Converts and validates lifecycle rules in S3's format. Where the S3 documentation is silent, this follows the service's actual behaviour.
+//! Converts and validates lifecycle rules in S3's format. Where the S3 documentation is silent,
+//! this follows the service's actual behaviour.
 
 use super::translate::timestamp;
 use crate::errors::{self, Rejection};
 use s3s::S3ErrorCode;
 use s3s::dto::{
-    AbortIncompleteMultipartUpload, BucketLifecycleConfiguration, ExpirationStatus, LifecycleExpiration,
-    LifecycleRule, LifecycleRuleAndOperator, LifecycleRuleFilter, NoncurrentVersionExpiration, Tag,
-    Timestamp,
+    AbortIncompleteMultipartUpload, BucketLifecycleConfiguration, ExpirationStatus,
+    LifecycleExpiration, LifecycleRule, LifecycleRuleAndOperator, LifecycleRuleFilter,
+    NoncurrentVersionExpiration, Tag, Timestamp,
 };
 use std::collections::BTreeSet;
 use tenfour_ops::lifecycle::{Expiration, Filter, FilterForm, Lifecycle, Noncurrent, Rule};
@@ -26,7 +27,8 @@ type HasAction = fn(&Rule) -> bool;
 
 fn malformed(what: &str) -> Rejection {
     let text = format!(
-        "The XML you provided was not well-formed or did not validate against our published schema: {what}."
+        "The XML you provided was not well-formed or did not validate against our published \
+         schema: {what}."
     );
     errors::rejection(S3ErrorCode::MalformedXML, text)
 }
@@ -42,48 +44,81 @@ fn invalid_argument(text: impl Into<std::borrow::Cow<'static, str>>) -> Rejectio
 /// Validates and converts the rules of a lifecycle configuration.
 pub(super) fn parse_rules(input: BucketLifecycleConfiguration) -> Result<Vec<Rule>, Rejection> {
     if input.rules.is_empty() || input.rules.len() > RULES_MAX {
-        return Err(malformed(&format!("a configuration must have 1 to {RULES_MAX} rules")));
+        return Err(malformed(&format!(
+            "a configuration must have 1 to {RULES_MAX} rules"
+        )));
     }
-    let rules = input.rules.into_iter().map(rule).collect::<Result<Vec<_>, _>>()?;
+    let rules = input
+        .rules
+        .into_iter()
+        .map(rule)
+        .collect::<Result<Vec<_>, _>>()?;
     let mut ids = BTreeSet::new();
     if !rules.iter().all(|rule| ids.insert(rule.id.as_str())) {
-        return Err(invalid_argument("Rule ID must be unique. Found same ID for more than one rule"));
+        return Err(invalid_argument(
+            "Rule ID must be unique. Found same ID for more than one rule",
+        ));
     }
     check_forms(&rules)?;
     Ok(rules)
 }
 
 fn rule(input: LifecycleRule) -> Result<Rule, Rejection> {
-    let id =
-        input.id.filter(|id| !id.is_empty()).unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
+    let id = input
+        .id
+        .filter(|id| !id.is_empty())
+        .unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
     if id.chars().count() > ID_MAX {
-        return Err(invalid_argument(format!("ID length should not exceed allowed limit of {ID_MAX}")));
+        return Err(invalid_argument(format!(
+            "ID length should not exceed allowed limit of {ID_MAX}"
+        )));
     }
     let is_enabled = match input.status.as_str() {
         ExpirationStatus::ENABLED => true,
         ExpirationStatus::DISABLED => false,
-        _ => return Err(malformed("the Status of a rule must be Enabled or Disabled")),
+        _ => {
+            return Err(malformed(
+                "the Status of a rule must be Enabled or Disabled",
+            ));
+        }
     };
     let filter = match (input.prefix, input.filter) {
-        (Some(prefix), None) => Filter { form: FilterForm::Rule, prefix: Some(prefix), ..Filter::default() },
+        (Some(prefix), None) => Filter {
+            form: FilterForm::Rule,
+            prefix: Some(prefix),
+            ..Filter::default()
+        },
         (None, Some(input)) => filter(input)?,
         _ => return Err(malformed("a rule must have a Filter, which may be empty")),
     };
     check_filter(&filter)?;
-    let current_classes = input.transitions.into_iter().flatten().map(|input| input.storage_class);
-    let noncurrent_classes =
-        input.noncurrent_version_transitions.into_iter().flatten().map(|input| input.storage_class);
+    let current_classes = input
+        .transitions
+        .into_iter()
+        .flatten()
+        .map(|input| input.storage_class);
+    let noncurrent_classes = input
+        .noncurrent_version_transitions
+        .into_iter()
+        .flatten()
+        .map(|input| input.storage_class);
     if let Some(class) = current_classes.chain(noncurrent_classes).next() {
-        let class = class.as_ref().map_or("another class", |class| class.as_str());
+        let class = class
+            .as_ref()
+            .map_or("another class", |class| class.as_str());
         let text = format!(
-            "There is only one storage class, so objects cannot transition to {class}. Remove the transitions from the rules."
+            "There is only one storage class, so objects cannot transition to {class}. Remove the \
+             transitions from the rules."
         );
         return Err(errors::rejection(S3ErrorCode::InvalidStorageClass, text));
     }
     let rule = Rule {
         id,
         is_enabled,
-        expiration: input.expiration.map(|input| expiration(&input, &filter)).transpose()?,
+        expiration: input
+            .expiration
+            .map(|input| expiration(&input, &filter))
+            .transpose()?,
         noncurrent: input
             .noncurrent_version_expiration
             .map(|input| noncurrent(&input, &filter))
@@ -95,13 +130,21 @@ fn rule(input: LifecycleRule) -> Result<Rule, Rejection> {
         filter,
     };
     if !rule.affects_versions() && !rule.affects_uploads() {
-        return Err(invalid("At least one action needs to be specified in a rule"));
+        return Err(invalid(
+            "At least one action needs to be specified in a rule",
+        ));
     }
     Ok(rule)
 }
 
 fn filter(input: LifecycleRuleFilter) -> Result<Filter, Rejection> {
-    let LifecycleRuleFilter { and, prefix, tag, object_size_greater_than, object_size_less_than } = input;
+    let LifecycleRuleFilter {
+        and,
+        prefix,
+        tag,
+        object_size_greater_than,
+        object_size_less_than,
+    } = input;
     let filter = Filter {
         form: FilterForm::Single,
         prefix,
@@ -131,12 +174,20 @@ fn filter(input: LifecycleRuleFilter) -> Result<Filter, Rejection> {
                 Err(malformed("And must contain at least two conditions"))
             }
         }
-        _ => Err(malformed("a Filter can have only one condition; combine several with And")),
+        _ => Err(malformed(
+            "a Filter can have only one condition; combine several with And",
+        )),
     }
 }
 
 fn condition_count(filter: &Filter) -> usize {
-    let Filter { prefix, tags, larger_than, smaller_than, .. } = filter;
+    let Filter {
+        prefix,
+        tags,
+        larger_than,
+        smaller_than,
+        ..
+    } = filter;
     usize::from(prefix.is_some())
         + tags.len()
         + usize::from(larger_than.is_some())
@@ -145,7 +196,10 @@ fn condition_count(filter: &Filter) -> usize {
 
 fn tags(input: impl IntoIterator<Item = Tag>) -> Result<Vec<(String, String)>, Rejection> {
     let tag = |tag: Tag| {
-        let key = tag.key.filter(|key| !key.is_empty()).ok_or_else(|| malformed("a Tag must have a Key"))?;
+        let key = tag
+            .key
+            .filter(|key| !key.is_empty())
+            .ok_or_else(|| malformed("a Tag must have a Key"))?;
         Ok((key, tag.value.unwrap_or_default()))
     };
     input.into_iter().map(tag).collect()
@@ -153,25 +207,35 @@ fn tags(input: impl IntoIterator<Item = Tag>) -> Result<Vec<(String, String)>, R
 
 fn size(input: Option<i64>, name: &str, min: u64) -> Result<Option<u64>, Rejection> {
     let Some(input) = input else { return Ok(None) };
-    let size = u64::try_from(input).ok().filter(|size| (min..=SIZE_MAX).contains(size));
+    let size = u64::try_from(input)
+        .ok()
+        .filter(|size| (min..=SIZE_MAX).contains(size));
     match size {
         Some(size) => Ok(Some(size)),
-        None => Err(invalid(format!("'{name}' should be between {min} and {SIZE_MAX}."))),
+        None => Err(invalid(format!(
+            "'{name}' should be between {min} and {SIZE_MAX}."
+        ))),
     }
 }
 
 fn check_filter(filter: &Filter) -> Result<(), Rejection> {
-    if filter.prefix.as_ref().is_some_and(|prefix| prefix.len() > KEY_BYTES_MAX) {
-        return Err(invalid(format!("The maximum size of a prefix is {KEY_BYTES_MAX}.")));
+    if filter
+        .prefix
+        .as_ref()
+        .is_some_and(|prefix| prefix.len() > KEY_BYTES_MAX)
+    {
+        return Err(invalid(format!(
+            "The maximum size of a prefix is {KEY_BYTES_MAX}."
+        )));
     }
     let mut names = BTreeSet::new();
     if !filter.tags.iter().all(|(name, _)| names.insert(name)) {
         return Err(invalid("Duplicate Tag Keys are not allowed."));
     }
     match (filter.larger_than, filter.smaller_than) {
-        (Some(larger), Some(smaller)) if smaller <= larger => {
-            Err(invalid("'ObjectSizeLessThan' has to be a value greater than 'ObjectSizeGreaterThan'."))
-        }
+        (Some(larger), Some(smaller)) if smaller <= larger => Err(invalid(
+            "'ObjectSizeLessThan' has to be a value greater than 'ObjectSizeGreaterThan'.",
+        )),
         _ => Ok(()),
     }
 }
@@ -182,19 +246,31 @@ fn require_prefix_only(filter: &Filter, action: &str) -> Result<(), Rejection> {
         return Err(invalid(format!("{action} cannot be specified with Tags.")));
     }
     if filter.larger_than.is_some() || filter.smaller_than.is_some() {
-        return Err(invalid(format!("{action} cannot be specified with Object Size.")));
+        return Err(invalid(format!(
+            "{action} cannot be specified with Object Size."
+        )));
     }
     Ok(())
 }
 
 fn positive(input: i32, name: &str, action: &str) -> Result<u32, Rejection> {
     let number = u32::try_from(input).ok().filter(|number| *number > 0);
-    number.ok_or_else(|| invalid_argument(format!("'{name}' for {action} action must be a positive integer")))
+    number.ok_or_else(|| {
+        invalid_argument(format!(
+            "'{name}' for {action} action must be a positive integer"
+        ))
+    })
 }
 
 fn expiration(input: &LifecycleExpiration, filter: &Filter) -> Result<Expiration, Rejection> {
-    let LifecycleExpiration { date, days, expired_object_delete_marker: marker } = input;
-    if usize::from(date.is_some()) + usize::from(days.is_some()) + usize::from(marker.is_some()) != 1 {
+    let LifecycleExpiration {
+        date,
+        days,
+        expired_object_delete_marker: marker,
+    } = input;
+    if usize::from(date.is_some()) + usize::from(days.is_some()) + usize::from(marker.is_some())
+        != 1
+    {
         return Err(malformed(
             "Expiration must have exactly one of Days, Date and ExpiredObjectDeleteMarker",
         ));
@@ -202,8 +278,14 @@ fn expiration(input: &LifecycleExpiration, filter: &Filter) -> Result<Expiration
     if marker.is_some() {
         require_prefix_only(filter, "ExpiredObjectDeleteMarker")?;
     }
-    let days = days.map(|days| positive(days, "Days", "Expiration")).transpose()?;
-    Ok(Expiration { days, date_ms: date.clone().map(midnight).transpose()?, marker: *marker })
+    let days = days
+        .map(|days| positive(days, "Days", "Expiration"))
+        .transpose()?;
+    Ok(Expiration {
+        days,
+        date_ms: date.clone().map(midnight).transpose()?,
+        marker: *marker,
+    })
 }
 
 fn midnight(date: Timestamp) -> Result<u64, Rejection> {
@@ -214,18 +296,25 @@ fn midnight(date: Timestamp) -> Result<u64, Rejection> {
     Ok(seconds.ok_or_else(|| invalid_argument("'Date' must be at midnight GMT"))? * 1000)
 }
 
-fn noncurrent(input: &NoncurrentVersionExpiration, filter: &Filter) -> Result<Noncurrent, Rejection> {
+fn noncurrent(
+    input: &NoncurrentVersionExpiration,
+    filter: &Filter,
+) -> Result<Noncurrent, Rejection> {
     const ACTION: &str = "NoncurrentVersionExpiration";
     let days = input
         .noncurrent_days
         .ok_or_else(|| malformed("NoncurrentVersionExpiration must have NoncurrentDays"))?;
     if input.newer_noncurrent_versions.is_some() && filter.form == FilterForm::Rule {
-        return Err(invalid("NewerNoncurrentVersions element can only be used in Lifecycle V2."));
+        return Err(invalid(
+            "NewerNoncurrentVersions element can only be used in Lifecycle V2.",
+        ));
     }
     let newer = input.newer_noncurrent_versions;
     Ok(Noncurrent {
         days: positive(days, "NoncurrentDays", ACTION)?,
-        newer: newer.map(|newer| positive(newer, "NewerNoncurrentVersions", ACTION)).transpose()?,
+        newer: newer
+            .map(|newer| positive(newer, "NewerNoncurrentVersions", ACTION))
+            .transpose()?,
     })
 }
 
@@ -233,12 +322,13 @@ fn abort_days(input: &AbortIncompleteMultipartUpload, filter: &Filter) -> Result
     const ACTION: &str = "AbortIncompleteMultipartUpload";
     require_prefix_only(filter, ACTION)?;
     let days = input.days_after_initiation;
-    let days =
-        days.ok_or_else(|| malformed("AbortIncompleteMultipartUpload must have DaysAfterInitiation"))?;
+    let days = days
+        .ok_or_else(|| malformed("AbortIncompleteMultipartUpload must have DaysAfterInitiation"))?;
     positive(days, "DaysAfterInitiation", ACTION)
 }
 
-/// Checks that legacy (V1) rules are not mixed with filter rules, and that no two legacy rules apply the same action to overlapping prefixes.
+/// Checks that legacy (V1) rules are not mixed with filter rules, and that no two legacy rules
+/// apply the same action to overlapping prefixes.
 fn check_forms(rules: &[Rule]) -> Result<(), Rejection> {
     let is_legacy = |rule: &Rule| rule.filter.form == FilterForm::Rule;
     let first_is_legacy = rules.first().is_some_and(is_legacy);
@@ -246,7 +336,8 @@ fn check_forms(rules: &[Rule]) -> Result<(), Rejection> {
         return Err(invalid(if first_is_legacy {
             "Filter element can only be used in Lifecycle V2."
         } else {
-            "Base level prefix cannot be used in Lifecycle V2, prefixes are only supported in the Filter."
+            "Base level prefix cannot be used in Lifecycle V2, prefixes are only supported in the \
+             Filter."
         }));
     }
     if !first_is_legacy {
@@ -254,17 +345,27 @@ fn check_forms(rules: &[Rule]) -> Result<(), Rejection> {
     }
     let actions: [(&str, HasAction); 3] = [
         ("Expiration", |rule| rule.expiration.is_some()),
-        ("NoncurrentVersionExpiration", |rule| rule.noncurrent.is_some()),
-        ("AbortIncompleteMultipartUpload", |rule| rule.abort_days.is_some()),
+        ("NoncurrentVersionExpiration", |rule| {
+            rule.noncurrent.is_some()
+        }),
+        ("AbortIncompleteMultipartUpload", |rule| {
+            rule.abort_days.is_some()
+        }),
     ];
     for (action, has) in actions {
         let rules = rules.iter().filter(|rule| rule.is_enabled && has(rule));
-        let mut prefixes: Vec<&str> = rules.filter_map(|rule| rule.filter.prefix.as_deref()).collect();
+        let mut prefixes: Vec<&str> = rules
+            .filter_map(|rule| rule.filter.prefix.as_deref())
+            .collect();
         prefixes.sort_unstable();
         // After sorting, any overlap shows up between adjacent prefixes.
-        if let Some([one, other]) = prefixes.array_windows().find(|[one, other]| other.starts_with(one)) {
-            let text =
-                format!("Found overlapping prefixes '{one}' and '{other}' for same action type '{action}'");
+        if let Some([one, other]) = prefixes
+            .array_windows()
+            .find(|[one, other]| other.starts_with(one))
+        {
+            let text = format!(
+                "Found overlapping prefixes '{one}' and '{other}' for same action type '{action}'"
+            );
             return Err(invalid(text));
         }
     }
@@ -277,13 +378,27 @@ pub(super) fn rules_to_dto(lifecycle: &Lifecycle) -> Vec<LifecycleRule> {
 }
 
 fn rule_to_dto(rule: &Rule) -> LifecycleRule {
-    let status = if rule.is_enabled { ExpirationStatus::ENABLED } else { ExpirationStatus::DISABLED };
+    let status = if rule.is_enabled {
+        ExpirationStatus::ENABLED
+    } else {
+        ExpirationStatus::DISABLED
+    };
     let number = |number: u32| i32::try_from(number).unwrap_or(i32::MAX);
     let bytes = |bytes: Option<u64>| bytes.and_then(|bytes| i64::try_from(bytes).ok());
-    let Filter { form, prefix, tags, larger_than, smaller_than } = &rule.filter;
+    let Filter {
+        form,
+        prefix,
+        tags,
+        larger_than,
+        smaller_than,
+    } = &rule.filter;
     let prefix = prefix.clone();
-    let mut tags = tags.iter().map(|(key, value)| Tag { key: Some(key.clone()), value: Some(value.clone()) });
-    let (object_size_greater_than, object_size_less_than) = (bytes(*larger_than), bytes(*smaller_than));
+    let mut tags = tags.iter().map(|(key, value)| Tag {
+        key: Some(key.clone()),
+        value: Some(value.clone()),
+    });
+    let (object_size_greater_than, object_size_less_than) =
+        (bytes(*larger_than), bytes(*smaller_than));
     let (prefix, filter) = match form {
         FilterForm::Rule => (prefix, None),
         FilterForm::Single => {
@@ -299,9 +414,19 @@ fn rule_to_dto(rule: &Rule) -> LifecycleRule {
         }
         FilterForm::And => {
             let tags = Some(tags.collect::<Vec<_>>()).filter(|tags| !tags.is_empty());
-            let and =
-                LifecycleRuleAndOperator { prefix, tags, object_size_greater_than, object_size_less_than };
-            (None, Some(LifecycleRuleFilter { and: Some(and), ..LifecycleRuleFilter::default() }))
+            let and = LifecycleRuleAndOperator {
+                prefix,
+                tags,
+                object_size_greater_than,
+                object_size_less_than,
+            };
+            (
+                None,
+                Some(LifecycleRuleFilter {
+                    and: Some(and),
+                    ..LifecycleRuleFilter::default()
+                }),
+            )
         }
     };
     LifecycleRule {
@@ -309,20 +434,25 @@ fn rule_to_dto(rule: &Rule) -> LifecycleRule {
         status: ExpirationStatus::from_static(status),
         prefix,
         filter,
-        expiration: rule.expiration.as_ref().map(|expiration| LifecycleExpiration {
-            date: expiration.date_ms.map(timestamp),
-            days: expiration.days.map(number),
-            expired_object_delete_marker: expiration.marker,
-        }),
+        expiration: rule
+            .expiration
+            .as_ref()
+            .map(|expiration| LifecycleExpiration {
+                date: expiration.date_ms.map(timestamp),
+                days: expiration.days.map(number),
+                expired_object_delete_marker: expiration.marker,
+            }),
         noncurrent_version_expiration: rule.noncurrent.as_ref().map(|noncurrent| {
             NoncurrentVersionExpiration {
                 newer_noncurrent_versions: noncurrent.newer.map(number),
                 noncurrent_days: Some(number(noncurrent.days)),
             }
         }),
-        abort_incomplete_multipart_upload: rule
-            .abort_days
-            .map(|days| AbortIncompleteMultipartUpload { days_after_initiation: Some(number(days)) }),
+        abort_incomplete_multipart_upload: rule.abort_days.map(|days| {
+            AbortIncompleteMultipartUpload {
+                days_after_initiation: Some(number(days)),
+            }
+        }),
         noncurrent_version_transitions: None,
         transitions: None,
     }
@@ -367,12 +497,17 @@ mod tests {
             ),
         ] {
             let given = given(&rule(&rest));
-            let rules =
-                parse_rules(given.clone()).unwrap_or_else(|error| panic!("{rest}: {}", error.message()));
-            let rules = rules_to_dto(&Lifecycle { rules, transition_minimum: None });
+            let rules = parse_rules(given.clone())
+                .unwrap_or_else(|error| panic!("{rest}: {}", error.message()));
+            let rules = rules_to_dto(&Lifecycle {
+                rules,
+                transition_minimum: None,
+            });
             let text = |configuration: BucketLifecycleConfiguration| {
                 let mut bytes = Vec::new();
-                configuration.serialize(&mut Serializer::new(&mut bytes)).expect("XML");
+                configuration
+                    .serialize(&mut Serializer::new(&mut bytes))
+                    .expect("XML");
                 String::from_utf8(bytes).expect("text")
             };
             assert_eq!(text(BucketLifecycleConfiguration { rules }), text(given));
@@ -386,13 +521,19 @@ mod tests {
         let tag = "<Tag><Key>k</Key><Value>v</Value></Tag>";
         let larger = "<ObjectSizeGreaterThan>5</ObjectSizeGreaterThan>";
         let abort = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>";
-        let marker = "<Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>";
+        let marker =
+            "<Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>";
         let old = |id: &str, prefix: &str| {
-            format!("<Rule><ID>{id}</ID><Status>Enabled</Status><Prefix>{prefix}</Prefix>{DAYS}</Rule>")
+            format!(
+                "<Rule><ID>{id}</ID><Status>Enabled</Status><Prefix>{prefix}</Prefix>{DAYS}</Rule>"
+            )
         };
         let new = format!("<Rule><ID>new</ID><Status>Enabled</Status>{ALL}{DAYS}</Rule>");
-        let many: String = (0..1001).map(|id| old(&id.to_string(), &format!("{id:04}"))).collect();
-        let (malformed, invalid, invalid_argument) = ("MalformedXML", "InvalidRequest", "InvalidArgument");
+        let many: String = (0..1001)
+            .map(|id| old(&id.to_string(), &format!("{id:04}")))
+            .collect();
+        let (malformed, invalid, invalid_argument) =
+            ("MalformedXML", "InvalidRequest", "InvalidArgument");
         for (rules, code, text) in [
             (many, malformed, "1000 rules"),
             (
@@ -401,18 +542,56 @@ mod tests {
                 "ID length should not exceed",
             ),
             (new.repeat(2), invalid_argument, "Rule ID must be unique"),
-            (rule(&format!("{ALL}{DAYS}")).replace("Enabled", "enabled"), malformed, "Enabled or Disabled"),
-            (rule(DAYS), malformed, "must have a Filter"),
-            (rule(&format!("<Prefix/>{ALL}{DAYS}")), malformed, "must have a Filter"),
-            (filter(&format!("<Prefix/>{tag}")), malformed, "combine several with And"),
-            (filter(&format!("<And>{tag}</And>")), malformed, "two conditions"),
-            (filter(&format!("{tag}<And>{tag}{larger}</And>")), malformed, "combine several with And"),
-            (filter(&format!("<And>{tag}{tag}</And>")), invalid, "Duplicate Tag Keys"),
-            (filter(&format!("<Prefix>{}</Prefix>", "x".repeat(1025))), invalid, "size of a prefix is 1024"),
-            (filter("<ObjectSizeLessThan>0</ObjectSizeLessThan>"), invalid, "between 1 and 1099511627776000"),
-            (filter("<ObjectSizeGreaterThan>-1</ObjectSizeGreaterThan>"), invalid, "between 0 and"),
             (
-                filter(&format!("<And>{larger}<ObjectSizeLessThan>5</ObjectSizeLessThan></And>")),
+                rule(&format!("{ALL}{DAYS}")).replace("Enabled", "enabled"),
+                malformed,
+                "Enabled or Disabled",
+            ),
+            (rule(DAYS), malformed, "must have a Filter"),
+            (
+                rule(&format!("<Prefix/>{ALL}{DAYS}")),
+                malformed,
+                "must have a Filter",
+            ),
+            (
+                filter(&format!("<Prefix/>{tag}")),
+                malformed,
+                "combine several with And",
+            ),
+            (
+                filter(&format!("<And>{tag}</And>")),
+                malformed,
+                "two conditions",
+            ),
+            (
+                filter(&format!("{tag}<And>{tag}{larger}</And>")),
+                malformed,
+                "combine several with And",
+            ),
+            (
+                filter(&format!("<And>{tag}{tag}</And>")),
+                invalid,
+                "Duplicate Tag Keys",
+            ),
+            (
+                filter(&format!("<Prefix>{}</Prefix>", "x".repeat(1025))),
+                invalid,
+                "size of a prefix is 1024",
+            ),
+            (
+                filter("<ObjectSizeLessThan>0</ObjectSizeLessThan>"),
+                invalid,
+                "between 1 and 1099511627776000",
+            ),
+            (
+                filter("<ObjectSizeGreaterThan>-1</ObjectSizeGreaterThan>"),
+                invalid,
+                "between 0 and",
+            ),
+            (
+                filter(&format!(
+                    "<And>{larger}<ObjectSizeLessThan>5</ObjectSizeLessThan></And>"
+                )),
                 invalid,
                 "has to be a value greater than",
             ),
@@ -424,7 +603,11 @@ mod tests {
                 "one of Days",
             ),
             (
-                action(&marker.replace("</Exp", "<Days>1</Days></Exp").replacen("<Days>1</Days>", "", 1)),
+                action(&marker.replace("</Exp", "<Days>1</Days></Exp").replacen(
+                    "<Days>1</Days>",
+                    "",
+                    1,
+                )),
                 malformed,
                 "one of Days",
             ),
@@ -443,13 +626,21 @@ mod tests {
                 invalid,
                 "ExpiredObjectDeleteMarker cannot be specified with Tags.",
             ),
-            (rule(&format!("<Filter>{larger}</Filter>{marker}")), invalid, "with Object Size."),
+            (
+                rule(&format!("<Filter>{larger}</Filter>{marker}")),
+                invalid,
+                "with Object Size.",
+            ),
             (
                 rule(&format!("<Filter>{tag}</Filter>{abort}")),
                 invalid,
                 "AbortIncompleteMultipartUpload cannot be specified with Tags.",
             ),
-            (action(&abort.replace('1', "0")), invalid_argument, "'DaysAfterInitiation' for AbortIncomplete"),
+            (
+                action(&abort.replace('1', "0")),
+                invalid_argument,
+                "'DaysAfterInitiation' for AbortIncomplete",
+            ),
             (
                 action(
                     "<NoncurrentVersionExpiration><NewerNoncurrentVersions>1</NewerNoncurrentVersions></NoncurrentVersionExpiration>",
@@ -462,15 +653,26 @@ mod tests {
                     "<NoncurrentVersionExpiration><NoncurrentDays>0</NoncurrentDays></NoncurrentVersionExpiration>",
                 ),
                 invalid_argument,
-                "'NoncurrentDays' for NoncurrentVersionExpiration action must be a positive integer",
+                "'NoncurrentDays' for NoncurrentVersionExpiration action must be a positive \
+                 integer",
             ),
             (
-                action("<Transition><Days>30</Days><StorageClass>GLACIER</StorageClass></Transition>"),
+                action(
+                    "<Transition><Days>30</Days><StorageClass>GLACIER</StorageClass></Transition>",
+                ),
                 "InvalidStorageClass",
                 "transition to GLACIER",
             ),
-            (format!("{}{new}", old("a", "")), invalid, "Filter element can only be used in Lifecycle V2."),
-            (format!("{new}{}", old("a", "")), invalid, "Base level prefix cannot be used"),
+            (
+                format!("{}{new}", old("a", "")),
+                invalid,
+                "Filter element can only be used in Lifecycle V2.",
+            ),
+            (
+                format!("{new}{}", old("a", "")),
+                invalid,
+                "Base level prefix cannot be used",
+            ),
             (
                 format!("{}{}", old("a", "a/b"), old("b", "a/")),
                 invalid,
@@ -479,7 +681,11 @@ mod tests {
         ] {
             let error = parse_rules(given(&rules)).expect_err(text);
             assert_eq!(error.code(), code, "{rules}");
-            assert!(error.message().contains(text), "{text}: {}", error.message());
+            assert!(
+                error.message().contains(text),
+                "{text}: {}",
+                error.message()
+            );
         }
     }
 }

@@ -36,7 +36,11 @@ impl KeyEncoding {
     }
 
     pub(super) fn text(self, text: &str) -> String {
-        if self.encoded { percent_encode(text) } else { text.to_owned() }
+        if self.encoded {
+            percent_encode(text)
+        } else {
+            text.to_owned()
+        }
     }
 
     pub(super) fn optional(self, text: Option<&String>) -> Option<String> {
@@ -61,14 +65,25 @@ fn render_page(page: ListPage, key_encoding: KeyEncoding, owner: Option<&Owner>)
     };
     for entry in page.entries {
         let (key, size, tag, modified_ms, checksums, class) = match entry {
-            ListEntry::Object { key, size, etag, modified_ms, checksums } => {
-                (key, size, etag, modified_ms, checksums, None)
-            }
-            ListEntry::ObjectInClass { key, size, etag, modified_ms, checksums, class } => {
-                (key, size, etag, modified_ms, checksums, Some(class))
-            }
+            ListEntry::Object {
+                key,
+                size,
+                etag,
+                modified_ms,
+                checksums,
+            } => (key, size, etag, modified_ms, checksums, None),
+            ListEntry::ObjectInClass {
+                key,
+                size,
+                etag,
+                modified_ms,
+                checksums,
+                class,
+            } => (key, size, etag, modified_ms, checksums, Some(class)),
             ListEntry::CommonPrefix(prefix) => {
-                rendered.prefixes.push(CommonPrefix { prefix: Some(key_encoding.text(&prefix)) });
+                rendered.prefixes.push(CommonPrefix {
+                    prefix: Some(key_encoding.text(&prefix)),
+                });
                 continue;
             }
         };
@@ -77,7 +92,9 @@ fn render_page(page: ListPage, key_encoding: KeyEncoding, owner: Option<&Owner>)
             size: i64::try_from(size).ok(),
             e_tag: Some(etag(tag)),
             last_modified: Some(timestamp(modified_ms)),
-            storage_class: Some(ObjectStorageClass::from(class.unwrap_or_else(|| STANDARD.to_owned()))),
+            storage_class: Some(ObjectStorageClass::from(
+                class.unwrap_or_else(|| STANDARD.to_owned()),
+            )),
             checksum_type: translate::listed_checksum_type(tag, &checksums),
             checksum_algorithm: non_empty(checksums.into_iter().map(algorithm).collect()),
             owner: owner.cloned(),
@@ -110,7 +127,9 @@ impl Operations {
             after: non_empty_string(input.marker.as_ref()),
             limit,
         };
-        let found = listing::page(&*self.backend, &access, &page).await.map_err(s3)?;
+        let found = listing::page(&*self.backend, &access, &page)
+            .await
+            .map_err(s3)?;
         let owner = self.owner(&access).await?;
         let rendered = render_page(found, key_encoding, Some(&owner));
         Ok(S3Response::new(ListObjectsOutput {
@@ -151,8 +170,14 @@ impl Operations {
             after,
             limit,
         };
-        let found = listing::page(&*self.backend, &access, &page).await.map_err(s3)?;
-        let owner = if input.fetch_owner == Some(true) { Some(self.owner(&access).await?) } else { None };
+        let found = listing::page(&*self.backend, &access, &page)
+            .await
+            .map_err(s3)?;
+        let owner = if input.fetch_owner == Some(true) {
+            Some(self.owner(&access).await?)
+        } else {
+            None
+        };
         let rendered = render_page(found, key_encoding, owner.as_ref());
         Ok(S3Response::new(ListObjectsV2Output {
             name: Some(input.bucket),
@@ -176,7 +201,8 @@ impl Operations {
         Ok(self.owner_of(&bucket))
     }
 
-    /// Returns the user who will own the uploaded object. With ACLs disabled, that is the bucket's owner.
+    /// Returns the user who will own the uploaded object. With ACLs disabled, that is the bucket's
+    /// owner.
     fn uploader(
         &self,
         access: &tenfour_ops::requester::AccessRequest,
@@ -185,13 +211,18 @@ impl Operations {
     ) -> Owner {
         let config = self.backend.config();
         let bucket = config.buckets.get(access.bucket());
-        let has_acls = bucket
-            .is_some_and(|bucket| tenfour_ops::stored_acls::are_enabled(&config.settings_of(bucket.id)));
+        let has_acls = bucket.is_some_and(|bucket| {
+            tenfour_ops::stored_acls::are_enabled(&config.settings_of(bucket.id))
+        });
         let (_, attributes) = split(upload.headers.clone());
-        attributes.owner().filter(|_| has_acls).map_or_else(|| bucket_owner.clone(), |id| self.user(id))
+        attributes
+            .owner()
+            .filter(|_| has_acls)
+            .map_or_else(|| bucket_owner.clone(), |id| self.user(id))
     }
 
-    /// Returns the user who started an upload. That user is recorded only if different from the upload's owner.
+    /// Returns the user who started an upload. That user is recorded only if different from the
+    /// upload's owner.
     fn initiator(&self, upload: &tenfour_types::Headers, owner: &Owner) -> Initiator {
         let Owner { id, display_name } =
             upload::initiator(upload).map_or_else(|| owner.clone(), |id| self.user(&id));
@@ -207,17 +238,24 @@ impl Operations {
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
         let limit = translate::list_limit(input.max_uploads, "max-uploads").map_err(s3)?;
         let upload_marker = non_empty_string(input.upload_id_marker.as_ref());
-        let marker = upload_marker.map(|text| translate::upload(&text)).transpose().map_err(s3)?;
+        let marker = upload_marker
+            .map(|text| translate::upload(&text))
+            .transpose()
+            .map_err(s3)?;
         let page = upload_listing::UploadsRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
             delimiter: non_empty_string(input.delimiter.as_ref()),
             after: non_empty_string(input.key_marker.as_ref()).map(|key| (key, marker)),
             limit,
         };
-        let found = upload_listing::list(&*self.backend, &access, &page).await.map_err(s3)?;
+        let found = upload_listing::list(&*self.backend, &access, &page)
+            .await
+            .map_err(s3)?;
         let owner = self.owner(&access).await?;
-        let uploads =
-            found.uploads.into_iter().map(|upload| (self.uploader(&access, &upload, &owner), upload));
+        let uploads = found
+            .uploads
+            .into_iter()
+            .map(|upload| (self.uploader(&access, &upload, &owner), upload));
         let uploads = uploads.map(|(owner, upload)| MultipartUpload {
             key: Some(key_encoding.text(&upload.key)),
             upload_id: Some(upload.upload.to_string()),
@@ -225,13 +263,20 @@ impl Operations {
             initiator: Some(self.initiator(&upload.headers, &owner)),
             owner: Some(owner),
             storage_class: Some(StorageClass::from(
-                upload.headers.get(STORAGE_CLASS).unwrap_or(STANDARD).to_owned(),
+                upload
+                    .headers
+                    .get(STORAGE_CLASS)
+                    .unwrap_or(STANDARD)
+                    .to_owned(),
             )),
             checksum_algorithm: upload.checksum.map(|(kind, _)| algorithm(kind)),
-            checksum_type: upload.checksum.map(|(_, full_object)| checksum_type(full_object)),
+            checksum_type: upload
+                .checksum
+                .map(|(_, full_object)| checksum_type(full_object)),
         });
-        let prefixes =
-            found.prefixes.iter().map(|prefix| CommonPrefix { prefix: Some(key_encoding.text(prefix)) });
+        let prefixes = found.prefixes.iter().map(|prefix| CommonPrefix {
+            prefix: Some(key_encoding.text(prefix)),
+        });
         let next = found.next.as_ref();
         Ok(S3Response::new(ListMultipartUploadsOutput {
             bucket: Some(input.bucket),
@@ -239,7 +284,8 @@ impl Operations {
             common_prefixes: non_empty(prefixes.collect()),
             is_truncated: Some(next.is_some()),
             next_key_marker: next.map(|(key, _)| key_encoding.text(key)),
-            next_upload_id_marker: next.and_then(|(_, upload)| upload.map(|upload| upload.to_string())),
+            next_upload_id_marker: next
+                .and_then(|(_, upload)| upload.map(|upload| upload.to_string())),
             key_marker: key_encoding.optional(input.key_marker.as_ref()),
             upload_id_marker: input.upload_id_marker,
             prefix: key_encoding.optional(input.prefix.as_ref()),
@@ -259,16 +305,31 @@ impl Operations {
         let key = translate::key(&input.key).map_err(s3)?;
         let id = translate::upload(&input.upload_id).map_err(s3)?;
         let limit = translate::list_limit(input.max_parts, "max-parts").map_err(s3)?;
-        let after = input.part_number_marker.map_or(0, |marker| u32::try_from(marker).unwrap_or(0));
-        let view = upload::parts(&*self.backend, &access, &key, id, after, limit).await.map_err(s3)?;
+        let after = input
+            .part_number_marker
+            .map_or(0, |marker| u32::try_from(marker).unwrap_or(0));
+        let view = upload::parts(&*self.backend, &access, &key, id, after, limit)
+            .await
+            .map_err(s3)?;
         if let Some(encryption) = encryption(&view.upload.headers) {
-            check_checksum_access(&*self.backend, &access, &encryption).await.map_err(s3)?;
+            check_checksum_access(&*self.backend, &access, &encryption)
+                .await
+                .map_err(s3)?;
         }
         let owner = self.uploader(&access, &view.upload, &self.owner(&access).await?);
-        let (abort_date, abort_rule_id) =
-            self.abort_date_and_rule(&access, &key, view.upload.created_ms).unzip();
-        let last = view.parts.last().and_then(|part| i32::try_from(part.number).ok());
-        let class = view.upload.headers.get(STORAGE_CLASS).unwrap_or(STANDARD).to_owned();
+        let (abort_date, abort_rule_id) = self
+            .abort_date_and_rule(&access, &key, view.upload.created_ms)
+            .unzip();
+        let last = view
+            .parts
+            .last()
+            .and_then(|part| i32::try_from(part.number).ok());
+        let class = view
+            .upload
+            .headers
+            .get(STORAGE_CLASS)
+            .unwrap_or(STANDARD)
+            .to_owned();
         let parts = view.parts.into_iter().map(|part| {
             let sums = ChecksumFields::new(&part.checksums);
             Part {
@@ -296,7 +357,10 @@ impl Operations {
             owner: Some(owner),
             storage_class: Some(StorageClass::from(class)),
             checksum_algorithm: view.upload.checksum.map(|(kind, _)| algorithm(kind)),
-            checksum_type: view.upload.checksum.map(|(_, full_object)| checksum_type(full_object)),
+            checksum_type: view
+                .upload
+                .checksum
+                .map(|(_, full_object)| checksum_type(full_object)),
             abort_date,
             abort_rule_id: abort_rule_id.flatten(),
             request_charged: None,

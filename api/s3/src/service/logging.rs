@@ -5,8 +5,9 @@ use super::settings::malformed;
 use crate::errors::{Rejection, custom, not_implemented, s3};
 use crate::request::auth::bucket_name;
 use s3s::dto::{
-    GetBucketLoggingInput, GetBucketLoggingOutput, LoggingEnabled, PartitionDateSource, PartitionedPrefix,
-    PutBucketLoggingInput, PutBucketLoggingOutput, SimplePrefix, TargetObjectKeyFormat,
+    GetBucketLoggingInput, GetBucketLoggingOutput, LoggingEnabled, PartitionDateSource,
+    PartitionedPrefix, PutBucketLoggingInput, PutBucketLoggingOutput, SimplePrefix,
+    TargetObjectKeyFormat,
 };
 use s3s::{S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::Config;
@@ -27,9 +28,13 @@ impl Operations {
         request: S3Request<GetBucketLoggingInput>,
     ) -> S3Result<S3Response<GetBucketLoggingOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
+        let settings = buckets::settings(&*self.backend, &access)
+            .await
+            .map_err(s3)?;
         let target = LogTarget::from_settings(&settings).and_then(|target| (*target).clone());
-        Ok(S3Response::new(GetBucketLoggingOutput { logging_enabled: target.map(target_to_dto) }))
+        Ok(S3Response::new(GetBucketLoggingOutput {
+            logging_enabled: target.map(target_to_dto),
+        }))
     }
 
     /// An empty status disables logging.
@@ -47,22 +52,32 @@ impl Operations {
             }
             None => None,
         };
-        let existing = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
+        let existing = buckets::settings(&*self.backend, &access)
+            .await
+            .map_err(s3)?;
         if text.is_some() || existing.documents.contains_key(DOCUMENT) {
-            let change = BucketChange::Document { name: DOCUMENT.to_owned(), text };
-            buckets::change(&*self.backend, &access, change).await.map_err(s3)?;
+            let change = BucketChange::Document {
+                name: DOCUMENT.to_owned(),
+                text,
+            };
+            buckets::change(&*self.backend, &access, change)
+                .await
+                .map_err(s3)?;
             self.refresh_config().await;
         }
         Ok(S3Response::new(PutBucketLoggingOutput::default()))
     }
 
-    /// Refreshes the cached configuration, so that this gateway applies a changed setting at once. Other gateways notice with their next request. Failure is harmless.
+    /// Refreshes the cached configuration, so that this gateway applies a changed setting at once.
+    /// Other gateways notice with their next request. Failure is harmless.
     pub(super) async fn refresh_config(&self) {
         drop(self.backend.refresh_config().await);
     }
 }
 
-/// Validates the target bucket. It must have the same owner, and must not deny log delivery. That alone does not isolate teams, since root owns the buckets of all IAM users, so the target must also allow log delivery, or the requester must be allowed to write the logs.
+/// Validates the target bucket. It must have the same owner, and must not deny log delivery. That
+/// alone does not isolate teams, since root owns the buckets of all IAM users, so the target must
+/// also allow log delivery, or the requester must be allowed to write the logs.
 fn check_target(
     config: &Config,
     access: &AccessRequest,
@@ -74,7 +89,9 @@ fn check_target(
     let bucket = config.buckets.get(&bucket_name(&target.bucket)?);
     let bucket = bucket.ok_or_else(|| invalid("The target bucket for logging does not exist"))?;
     if bucket.owner != source.owner {
-        return Err(invalid("The owner for the bucket to be logged and the target bucket must be the same."));
+        return Err(invalid(
+            "The owner for the bucket to be logged and the target bucket must be the same.",
+        ));
     }
     let key = target.key(&source.name, region, now_ms());
     let key = key.ok_or_else(|| invalid("TargetPrefix does not produce valid object keys."))?;
@@ -84,44 +101,77 @@ fn check_target(
         .for_actions(&[PUT_OBJECT], Some(key.as_str()));
     // This request's headers do not apply to the log objects.
     let write = write.replacing_condition_keys(
-        &["s3:x-amz-", "s3:requestobjecttag", "s3:object-lock-", "s3:if-"],
+        &[
+            "s3:x-amz-",
+            "s3:requestobjecttag",
+            "s3:object-lock-",
+            "s3:if-",
+        ],
         condition_keys::from_operation("PutObject"),
     );
     match LogDelivery::evaluate(config, &source.name, bucket, &key) {
-        LogDelivery::Denied => {
-            Err(invalid("The policy of the target bucket denies s3:PutObject to logging.s3.amazonaws.com."))
-        }
+        LogDelivery::Denied => Err(invalid(
+            "The policy of the target bucket denies s3:PutObject to logging.s3.amazonaws.com.",
+        )),
         LogDelivery::Unspecified if write.check(config).is_err() => Err(invalid(
-            "You must have s3:PutObject permission for the target prefix, or the target bucket must grant it to logging.s3.amazonaws.com.",
+            "You must have s3:PutObject permission for the target prefix, or the target bucket \
+             must grant it to logging.s3.amazonaws.com.",
         )),
         LogDelivery::Granted | LogDelivery::Unspecified => Ok(()),
     }
 }
 
 fn parse_target(logging: LoggingEnabled) -> Result<LogTarget, Rejection> {
-    if logging.target_grants.is_some_and(|grants| !grants.is_empty()) {
+    if logging
+        .target_grants
+        .is_some_and(|grants| !grants.is_empty())
+    {
         return Err(not_implemented(
             "TargetGrants (use a policy on the target bucket to control who can read the logs)",
         ));
     }
     if logging.target_prefix.len() > PREFIX_BYTES_MAX {
-        return Err(custom("InvalidArgument", 400, "The TargetPrefix is longer than 800 bytes."));
+        return Err(custom(
+            "InvalidArgument",
+            400,
+            "The TargetPrefix is longer than 800 bytes.",
+        ));
     }
     let keys = match logging.target_object_key_format {
         None => LogKeyFormat::Unsaid,
-        Some(TargetObjectKeyFormat { simple_prefix: Some(_), partitioned_prefix: None }) => {
-            LogKeyFormat::Simple
-        }
-        Some(TargetObjectKeyFormat { simple_prefix: None, partitioned_prefix: Some(partitioned) }) => {
-            match partitioned.partition_date_source.as_ref().map(PartitionDateSource::as_str) {
+        Some(TargetObjectKeyFormat {
+            simple_prefix: Some(_),
+            partitioned_prefix: None,
+        }) => LogKeyFormat::Simple,
+        Some(TargetObjectKeyFormat {
+            simple_prefix: None,
+            partitioned_prefix: Some(partitioned),
+        }) => {
+            match partitioned
+                .partition_date_source
+                .as_ref()
+                .map(PartitionDateSource::as_str)
+            {
                 Some(PartitionDateSource::EVENT_TIME) => LogKeyFormat::ByEventTime,
                 Some(PartitionDateSource::DELIVERY_TIME) | None => LogKeyFormat::ByDeliveryTime,
-                Some(_) => return Err(malformed("PartitionDateSource must be EventTime or DeliveryTime")),
+                Some(_) => {
+                    return Err(malformed(
+                        "PartitionDateSource must be EventTime or DeliveryTime",
+                    ));
+                }
             }
         }
-        Some(_) => return Err(malformed("TargetObjectKeyFormat must be SimplePrefix or PartitionedPrefix")),
+        Some(_) => {
+            return Err(malformed(
+                "TargetObjectKeyFormat must be SimplePrefix or PartitionedPrefix",
+            ));
+        }
     };
-    Ok(LogTarget { bucket: logging.target_bucket, prefix: logging.target_prefix, keys })
+    Ok(LogTarget {
+        bucket: logging.target_bucket,
+        prefix: logging.target_prefix,
+        keys,
+    })
 }
 
 fn target_to_dto(target: LogTarget) -> LoggingEnabled {
@@ -133,9 +183,10 @@ fn target_to_dto(target: LogTarget) -> LoggingEnabled {
     };
     let format = match target.keys {
         LogKeyFormat::Unsaid => None,
-        LogKeyFormat::Simple => {
-            Some(TargetObjectKeyFormat { partitioned_prefix: None, simple_prefix: Some(SimplePrefix {}) })
-        }
+        LogKeyFormat::Simple => Some(TargetObjectKeyFormat {
+            partitioned_prefix: None,
+            simple_prefix: Some(SimplePrefix {}),
+        }),
         LogKeyFormat::ByEventTime => Some(partitioned(PartitionDateSource::EVENT_TIME)),
         LogKeyFormat::ByDeliveryTime => Some(partitioned(PartitionDateSource::DELIVERY_TIME)),
     };

@@ -1,4 +1,5 @@
-//! Implements the s3s `S3` trait by delegating each operation to a handler in a submodule. s3s responds with 501 to operations that are not listed here.
+//! Implements the s3s `S3` trait by delegating each operation to a handler in a submodule. s3s
+//! responds with 501 to operations that are not listed here.
 
 mod acls;
 mod attributes;
@@ -31,7 +32,8 @@ pub use operations::Operations;
 use s3s::dto;
 use s3s::{S3, S3Request, S3Response, S3Result};
 
-/// Defines one trait method per line, from its name, handler, input and output, in the form that `async_trait` generates.
+/// Defines one trait method per line, from its name, handler, input and output, in the form that
+/// `async_trait` generates.
 macro_rules! operations {
     ($($name:ident = $answer:ident($($with:expr)?): $input:ident -> $output:ident;)*) => {$(
         fn $name<'this, 'answer>(

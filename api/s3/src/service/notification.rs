@@ -4,9 +4,9 @@ use super::operations::{Operations, access_request};
 use crate::errors::{self, Rejection, s3};
 use s3s::dto::{
     Event, FilterRule, FilterRuleName, GetBucketNotificationConfigurationInput,
-    GetBucketNotificationConfigurationOutput, NotificationConfiguration, NotificationConfigurationFilter,
-    PutBucketNotificationConfigurationInput, PutBucketNotificationConfigurationOutput, QueueConfiguration,
-    S3KeyFilter,
+    GetBucketNotificationConfigurationOutput, NotificationConfiguration,
+    NotificationConfigurationFilter, PutBucketNotificationConfigurationInput,
+    PutBucketNotificationConfigurationOutput, QueueConfiguration, S3KeyFilter,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use serde_json::json;
@@ -24,9 +24,13 @@ impl Operations {
         request: S3Request<GetBucketNotificationConfigurationInput>,
     ) -> S3Result<S3Response<GetBucketNotificationConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
-        let notification_rules =
-            settings.documents.get(DOCUMENT).map(|text| NotificationRules::from_text(text).0);
+        let settings = buckets::settings(&*self.backend, &access)
+            .await
+            .map_err(s3)?;
+        let notification_rules = settings
+            .documents
+            .get(DOCUMENT)
+            .map(|text| NotificationRules::from_text(text).0);
         let queues = notification_rules
             .map(|notification_rules| notification_rules.into_iter().map(rule_to_dto).collect());
         let output = GetBucketNotificationConfigurationOutput {
@@ -36,7 +40,8 @@ impl Operations {
         Ok(S3Response::new(output))
     }
 
-    /// As in S3, each target must first accept a test event, unless the client skips destination validation.
+    /// As in S3, each target must first accept a test event, unless the client skips destination
+    /// validation.
     pub(super) async fn on_put_bucket_notification_configuration(
         &self,
         request: S3Request<PutBucketNotificationConfigurationInput>,
@@ -44,28 +49,47 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         buckets::find(&*self.backend, &access).await.map_err(s3)?;
         let input = request.input;
-        let notification_rules = parse_rules_from_dto(input.notification_configuration).map_err(s3)?;
-        notification_rules.check().map_err(|error| s3(invalid(error.to_string())))?;
+        let notification_rules =
+            parse_rules_from_dto(input.notification_configuration).map_err(s3)?;
+        notification_rules
+            .check()
+            .map_err(|error| s3(invalid(error.to_string())))?;
         let names = self.targets(&notification_rules).map_err(s3)?;
         if input.skip_destination_validation != Some(true) {
-            let id = request.extensions.get::<RequestContext>().map_or("", |arrival| &*arrival.id);
+            let id = request
+                .extensions
+                .get::<RequestContext>()
+                .map_or("", |arrival| &*arrival.id);
             for name in &names {
-                self.send_test_event(name, &input.bucket, id).await.map_err(s3)?;
+                self.send_test_event(name, &input.bucket, id)
+                    .await
+                    .map_err(s3)?;
             }
         }
         let text = (!notification_rules.0.is_empty()).then(|| notification_rules.to_text());
-        let change = BucketChange::Document { name: DOCUMENT.to_owned(), text };
-        buckets::change(&*self.backend, &access, change).await.map_err(s3)?;
-        Ok(S3Response::new(PutBucketNotificationConfigurationOutput::default()))
+        let change = BucketChange::Document {
+            name: DOCUMENT.to_owned(),
+            text,
+        };
+        buckets::change(&*self.backend, &access, change)
+            .await
+            .map_err(s3)?;
+        Ok(S3Response::new(
+            PutBucketNotificationConfigurationOutput::default(),
+        ))
     }
 
     /// Returns the distinct targets that the rules name. Fails if one is not configured.
-    fn targets(&self, notification_rules: &NotificationRules) -> Result<BTreeSet<String>, Rejection> {
+    fn targets(
+        &self,
+        notification_rules: &NotificationRules,
+    ) -> Result<BTreeSet<String>, Rejection> {
         let known = self.backend.event_targets();
         let target = |rule: &Rule| match parse_arn(&rule.arn) {
             Some((name, kind)) if known.has_kind(name, kind) => Ok(name.to_owned()),
             Some((name, kind)) => {
-                let text = format!("the gateway's configuration has no target {name:?} of type {kind:?}");
+                let text =
+                    format!("the gateway's configuration has no target {name:?} of type {kind:?}");
                 Err(destination_error(&rule.arn, &text))
             }
             None => Err(invalid(format!(
@@ -85,8 +109,14 @@ impl Operations {
             "RequestId": id,
             "HostId": "",
         });
-        let sent = self.backend.event_targets().send(target, bucket, event.to_string().into()).await;
-        sent.map_err(|error| destination_error(target, &format!("failed to deliver a test event: {error}")))
+        let sent = self
+            .backend
+            .event_targets()
+            .send(target, bucket, event.to_string().into())
+            .await;
+        sent.map_err(|error| {
+            destination_error(target, &format!("failed to deliver a test event: {error}"))
+        })
     }
 }
 
@@ -95,15 +125,22 @@ fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
 }
 
 fn destination_error(target: &str, reason: &str) -> Rejection {
-    invalid(format!("Unable to validate the following destination configurations: {target}: {reason}"))
+    invalid(format!(
+        "Unable to validate the following destination configurations: {target}: {reason}"
+    ))
 }
 
 fn parse_rules_from_dto(input: NotificationConfiguration) -> Result<NotificationRules, Rejection> {
-    let is_other = input.topic_configurations.is_some_and(|list| !list.is_empty())
-        || input.lambda_function_configurations.is_some_and(|list| !list.is_empty())
+    let is_other = input
+        .topic_configurations
+        .is_some_and(|list| !list.is_empty())
+        || input
+            .lambda_function_configurations
+            .is_some_and(|list| !list.is_empty())
         || input.event_bridge_configuration.is_some();
     if is_other {
-        let text = "Only QueueConfigurations are supported. Use one that names a target configured on the gateways, as arn:tenfour:sqs::NAME:KIND.";
+        let text = "Only QueueConfigurations are supported. Use one that names a target configured on \
+             the gateways, as arn:tenfour:sqs::NAME:KIND.";
         return Err(invalid(text));
     }
     input
@@ -117,21 +154,36 @@ fn parse_rules_from_dto(input: NotificationConfiguration) -> Result<Notification
 
 fn rule(input: QueueConfiguration) -> Result<Rule, Rejection> {
     let mut rule = Rule {
-        id: input.id.filter(|id| !id.is_empty()).unwrap_or_else(|| hex::encode(rand::random::<[u8; 16]>())),
+        id: input
+            .id
+            .filter(|id| !id.is_empty())
+            .unwrap_or_else(|| hex::encode(rand::random::<[u8; 16]>())),
         arn: input.queue_arn,
-        events: input.events.iter().map(|event| AsRef::<str>::as_ref(event).to_owned()).collect(),
+        events: input
+            .events
+            .iter()
+            .map(|event| AsRef::<str>::as_ref(event).to_owned())
+            .collect(),
         ..Rule::default()
     };
-    let filters = input.filter.and_then(|filter| filter.key).and_then(|key| key.filter_rules);
+    let filters = input
+        .filter
+        .and_then(|filter| filter.key)
+        .and_then(|key| key.filter_rules);
     for FilterRule { name, value } in filters.unwrap_or_default() {
-        let name = name.as_ref().map_or("", FilterRuleName::as_str).to_ascii_lowercase();
+        let name = name
+            .as_ref()
+            .map_or("", FilterRuleName::as_str)
+            .to_ascii_lowercase();
         let field = match name.as_str() {
             "prefix" => &mut rule.prefix,
             "suffix" => &mut rule.suffix,
             _ => return Err(invalid("filter rule name must be either prefix or suffix")),
         };
         if field.replace(value.unwrap_or_default()).is_some() {
-            return Err(invalid(format!("Cannot specify more than one {name} rule in a filter.")));
+            return Err(invalid(format!(
+                "Cannot specify more than one {name} rule in a filter."
+            )));
         }
     }
     Ok(rule)
@@ -139,11 +191,18 @@ fn rule(input: QueueConfiguration) -> Result<Rule, Rejection> {
 
 fn rule_to_dto(rule: Rule) -> QueueConfiguration {
     let filter = |name: &'static str, value: Option<String>| {
-        value.map(|value| FilterRule { name: Some(FilterRuleName::from_static(name)), value: Some(value) })
+        value.map(|value| FilterRule {
+            name: Some(FilterRuleName::from_static(name)),
+            value: Some(value),
+        })
     };
-    let filters: Vec<_> =
-        filter("Prefix", rule.prefix).into_iter().chain(filter("Suffix", rule.suffix)).collect();
-    let key = (!filters.is_empty()).then_some(S3KeyFilter { filter_rules: Some(filters) });
+    let filters: Vec<_> = filter("Prefix", rule.prefix)
+        .into_iter()
+        .chain(filter("Suffix", rule.suffix))
+        .collect();
+    let key = (!filters.is_empty()).then_some(S3KeyFilter {
+        filter_rules: Some(filters),
+    });
     QueueConfiguration {
         id: Some(rule.id),
         queue_arn: rule.arn,

@@ -14,9 +14,9 @@ use crate::response::headers;
 use crate::response::xml::echoable;
 use hyper::HeaderMap;
 use s3s::dto::{
-    CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, DeleteObjectInput, DeleteObjectOutput,
-    DeleteObjectsInput, DeleteObjectsOutput, DeletedObject, MetadataDirective, ObjectIdentifier,
-    PutObjectInput, PutObjectOutput,
+    CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, DeleteObjectInput,
+    DeleteObjectOutput, DeleteObjectsInput, DeleteObjectsOutput, DeletedObject, MetadataDirective,
+    ObjectIdentifier, PutObjectInput, PutObjectOutput,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::Precondition;
@@ -42,20 +42,37 @@ impl Operations {
         if attributes::requests_lock(&headers) {
             require_checksum(&request.headers).map_err(s3)?;
         }
-        retention::admit(&*self.backend, &access, &headers).await.map_err(s3)?;
-        self.apply_acl(&access, as_sent(&request), &mut headers).await?;
-        let requested_encryption = self.requested_encryption(&request.extensions, as_sent(&request))?;
-        let encryption =
-            WriteEncryption::new(&*self.backend, &access, requested_encryption).await.map_err(s3)?;
+        retention::admit(&*self.backend, &access, &headers)
+            .await
+            .map_err(s3)?;
+        self.apply_acl(&access, as_sent(&request), &mut headers)
+            .await?;
+        let requested_encryption =
+            self.requested_encryption(&request.extensions, as_sent(&request))?;
+        let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
+            .await
+            .map_err(s3)?;
         encryption.add_to_headers(&mut headers);
-        let (key, precondition) =
-            (translate::key(&request.input.key).map_err(s3)?, precondition(&request.input)?);
+        let (key, precondition) = (
+            translate::key(&request.input.key).map_err(s3)?,
+            precondition(&request.input)?,
+        );
         let access = reading::with_conditional_access(&*self.backend, &access, &key, &precondition)
             .await
             .map_err(s3)?;
-        let destination = Destination::Object { key, headers, precondition };
-        let kinds = if has_checksum_header(&request.headers) { &[][..] } else { &[DEFAULT_CHECKSUM] };
-        let (stored, mut headers) = self.store(&request, &access, (destination, &encryption), kinds).await?;
+        let destination = Destination::Object {
+            key,
+            headers,
+            precondition,
+        };
+        let kinds = if has_checksum_header(&request.headers) {
+            &[][..]
+        } else {
+            &[DEFAULT_CHECKSUM]
+        };
+        let (stored, mut headers) = self
+            .store(&request, &access, (destination, &encryption), kinds)
+            .await?;
         headers.extend(to_header_map(encryption.response_headers()));
         self.add_expiration_header_for_put(&mut headers, &access, &request, stored.modified_ms);
         let sums = ChecksumFields::new(&stored.summary.checksums);
@@ -90,10 +107,15 @@ impl Operations {
             },
             bypass_governance: input.bypass_governance_retention == Some(true),
         };
-        let deleted = delete::one(&*self.backend, &access, &deletion).await.map_err(s3)?;
+        let deleted = delete::one(&*self.backend, &access, &deletion)
+            .await
+            .map_err(s3)?;
         Ok(S3Response::new(DeleteObjectOutput {
             delete_marker: deleted.is_marker.then_some(true),
-            version_id: deleted.version_id.map(|id| id.to_string()).or(input.version_id),
+            version_id: deleted
+                .version_id
+                .map(|id| id.to_string())
+                .or(input.version_id),
             ..DeleteObjectOutput::default()
         }))
     }
@@ -123,7 +145,10 @@ impl Operations {
         if access.requester().is_anonymous() && deletions.is_empty() {
             return Err(s3(AccessError::Denied));
         }
-        let to_delete = deletions.iter().map(|(deletion, _)| deletion.clone()).collect();
+        let to_delete = deletions
+            .iter()
+            .map(|(deletion, _)| deletion.clone())
+            .collect();
         let outcomes = delete::many(&*self.backend, &access, to_delete).await;
         for ((_, name), outcome) in deletions.into_iter().zip(outcomes) {
             match outcome {
@@ -156,9 +181,18 @@ impl Operations {
             input.copy_source_if_unmodified_since.clone(),
         );
         let customer = self.customer_key(&request, COPY_SOURCE_KEY_HEADERS)?;
-        let origin = CopyOrigin { conditions, customer, ..origin(&request, &input.copy_source)? };
-        let requested_encryption = self.requested_encryption(&request.extensions, as_sent(&request))?;
-        let replaces_metadata = match input.metadata_directive.as_ref().map(MetadataDirective::as_str) {
+        let origin = CopyOrigin {
+            conditions,
+            customer,
+            ..origin(&request, &input.copy_source)?
+        };
+        let requested_encryption =
+            self.requested_encryption(&request.extensions, as_sent(&request))?;
+        let replaces_metadata = match input
+            .metadata_directive
+            .as_ref()
+            .map(MetadataDirective::as_str)
+        {
             None | Some(MetadataDirective::COPY) => false,
             Some(MetadataDirective::REPLACE) => true,
             Some(_) => {
@@ -178,37 +212,63 @@ impl Operations {
                 )));
             }
         };
+        let changes = replaces_metadata
+            || replaces_tags
+            || input.storage_class.is_some()
+            || origin.version.is_some();
         let changes =
-            replaces_metadata || replaces_tags || input.storage_class.is_some() || origin.version.is_some();
-        let changes = changes || requested_encryption.is_some() || input.checksum_algorithm.is_some();
+            changes || requested_encryption.is_some() || input.checksum_algorithm.is_some();
         let is_in_place = origin.key == key && origin.access.bucket() == access.bucket();
         // As in S3, the bucket's default encryption counts as if the request had specified it.
-        if !changes && is_in_place && self.setting(&access, bucket_default::DOCUMENT).await?.is_none() {
-            let text = "This copy request is illegal because it is trying to copy an object to itself without changing \
-                        the object's metadata, storage class, website redirect location or encryption attributes.";
+        if !changes
+            && is_in_place
+            && self
+                .setting(&access, bucket_default::DOCUMENT)
+                .await?
+                .is_none()
+        {
+            let text = "This copy request is illegal because it is trying to copy an object to itself \
+                 without changing the object's metadata, storage class, website redirect location \
+                 or encryption attributes.";
             return Err(s3(errors::rejection(S3ErrorCode::InvalidRequest, text)));
         }
         let precondition = translate::precondition_from_headers(&request.headers).map_err(s3)?;
-        let source_tags = if replaces_tags { None } else { Some(origin.tags(&*self.backend).await) };
-        let access =
-            source_tags.as_ref().map_or_else(|| access.clone(), |tags| with_source_tags(&access, tags));
+        let source_tags = if replaces_tags {
+            None
+        } else {
+            Some(origin.tags(&*self.backend).await)
+        };
+        let access = source_tags
+            .as_ref()
+            .map_or_else(|| access.clone(), |tags| with_source_tags(&access, tags));
         access.resolve_bucket(&*self.backend).await.map_err(s3)?;
         let access = reading::with_conditional_access(&*self.backend, &access, &key, &precondition)
             .await
             .map_err(s3)?;
         let mut sent = stored_headers(as_sent(&request)).map_err(s3)?;
-        retention::admit(&*self.backend, &access, &sent).await.map_err(s3)?;
-        self.apply_acl(&access, as_sent(&request), &mut sent).await?;
-        let encryption =
-            WriteEncryption::new(&*self.backend, &access, requested_encryption).await.map_err(s3)?;
+        retention::admit(&*self.backend, &access, &sent)
+            .await
+            .map_err(s3)?;
+        self.apply_acl(&access, as_sent(&request), &mut sent)
+            .await?;
+        let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
+            .await
+            .map_err(s3)?;
         encryption.add_to_headers(&mut sent);
         let (new_headers, new_attributes) = attributes::split(sent);
         let requested_checksum =
             translate::upload_checksum(input.checksum_algorithm.as_ref(), None).map_err(s3)?;
         let target = |manifest: &Manifest, source_attributes: &Attributes| {
             let known = manifest.checksums.first().map(|checksum| checksum.kind);
-            let kind = requested_checksum.map(|(kind, _)| kind).or(known).unwrap_or(DEFAULT_CHECKSUM);
-            let headers = if replaces_metadata { new_headers } else { manifest.headers.clone() };
+            let kind = requested_checksum
+                .map(|(kind, _)| kind)
+                .or(known)
+                .unwrap_or(DEFAULT_CHECKSUM);
+            let headers = if replaces_metadata {
+                new_headers
+            } else {
+                manifest.headers.clone()
+            };
             // The source may have changed since its tags were read.
             let access = if replaces_tags {
                 access.clone()
@@ -221,13 +281,32 @@ impl Operations {
                 return Err(OpError::Access(AccessError::Denied));
             }
             // Locks and the storage class are never copied.
-            let tags =
-                if replaces_tags { new_attributes.tags.clone() } else { source_attributes.tags.clone() };
-            let headers = attributes::join(headers, &Attributes { tags, ..new_attributes });
-            let destination = Destination::Object { key: key.clone(), headers, precondition };
-            Ok(CopyTarget { destination, checksum_kinds: vec![kind] })
+            let tags = if replaces_tags {
+                new_attributes.tags.clone()
+            } else {
+                source_attributes.tags.clone()
+            };
+            let headers = attributes::join(
+                headers,
+                &Attributes {
+                    tags,
+                    ..new_attributes
+                },
+            );
+            let destination = Destination::Object {
+                key: key.clone(),
+                headers,
+                precondition,
+            };
+            Ok(CopyTarget {
+                destination,
+                checksum_kinds: vec![kind],
+            })
         };
-        let copied = self.copies.run(&*self.backend, &origin, &access, &encryption, target).await;
+        let copied = self
+            .copies
+            .run(&*self.backend, &origin, &access, &encryption, target)
+            .await;
         let (stored, source) = copied.map_err(s3)?;
         let sums = ChecksumFields::new(&stored.summary.checksums);
         let result = CopyObjectResult {
@@ -252,16 +331,19 @@ impl Operations {
         Ok(S3Response::with_headers(output, headers))
     }
 
-    /// Returns whether the cached policies allow a deletion. Screens unsigned requests, since each denial in [`delete::many`] may query the metadata service.
+    /// Returns whether the cached policies allow a deletion. Screens unsigned requests, since each
+    /// denial in [`delete::many`] may query the metadata service.
     fn may_delete(&self, access: &AccessRequest, name: &ObjectIdentifier) -> bool {
-        let actions = actions::for_operation("DeleteObject", name.version_id.is_some()).unwrap_or_default();
+        let actions =
+            actions::for_operation("DeleteObject", name.version_id.is_some()).unwrap_or_default();
         let access = access
             .for_actions(actions, Some(&name.key))
             .with_condition_keys(condition_keys::from_version(name.version_id.as_deref()));
         access.check(&self.backend.config()).is_ok()
     }
 
-    /// Copying tags requires permission to read them on the source and to write them on the destination.
+    /// Copying tags requires permission to read them on the source and to write them on the
+    /// destination.
     fn may_copy_tags(
         &self,
         origin: &CopyOrigin,
@@ -269,18 +351,29 @@ impl Operations {
         access: &AccessRequest,
     ) -> bool {
         let config = self.backend.config();
-        let read = actions::for_operation("GetObjectTagging", origin.version.is_some()).unwrap_or_default();
+        let read = actions::for_operation("GetObjectTagging", origin.version.is_some())
+            .unwrap_or_default();
         let source = origin.access.with_object(Some(source_attributes.clone()));
         // The tags belong to the new object, so ignore any existing destination object.
-        read.iter().all(|action| source.also_allows(&config, action))
-            && access.with_object(None).also_allows(&config, "s3:PutObjectTagging")
+        read.iter()
+            .all(|action| source.also_allows(&config, action))
+            && access
+                .with_object(None)
+                .also_allows(&config, "s3:PutObjectTagging")
     }
 }
 
 /// Describes the source of a copy, initially as the whole object and without conditions.
 pub(super) fn origin<T>(request: &S3Request<T>, source: &CopySource) -> S3Result<CopyOrigin> {
-    let CopySource::Bucket { bucket, key, version_id } = source else {
-        return Err(s3(errors::not_implemented("An access point as the source of a copy")));
+    let CopySource::Bucket {
+        bucket,
+        key,
+        version_id,
+    } = source
+    else {
+        return Err(s3(errors::not_implemented(
+            "An access point as the source of a copy",
+        )));
     };
     let owner = header(request, "x-amz-source-expected-bucket-owner");
     let actions = actions::for_operation("GetObject", version_id.is_some()).unwrap_or_default();
@@ -308,12 +401,17 @@ pub(super) fn has_checksum_header(headers: &HeaderMap) -> bool {
 }
 
 fn deletion(name: &ObjectIdentifier, bypass_governance: bool) -> Result<Deletion, Rejection> {
-    let tag = name.e_tag.as_ref().map(|tag| tenfour_ops::conditions::parse_etag(tag.value()));
+    let tag = name
+        .e_tag
+        .as_ref()
+        .map(|tag| tenfour_ops::conditions::parse_etag(tag.value()));
     Ok(Deletion {
         key: translate::key(&name.key)?,
         version: translate::version(name.version_id.as_deref())?,
         conditions: Conditions {
-            object: tag.map_or(Precondition::None, |tag| Precondition::Match(tag.into_iter().collect())),
+            object: tag.map_or(Precondition::None, |tag| {
+                Precondition::Match(tag.into_iter().collect())
+            }),
             modified_s: name.last_modified_time.clone().map(translate::modified),
             size: name.size.map(translate::size),
             ..Conditions::default()
@@ -323,7 +421,13 @@ fn deletion(name: &ObjectIdentifier, bypass_governance: bool) -> Result<Deletion
 }
 
 /// Builds the response entry for a deleted object.
-fn to_deleted_object(name: ObjectIdentifier, Deleted { version_id, is_marker }: Deleted) -> DeletedObject {
+fn to_deleted_object(
+    name: ObjectIdentifier,
+    Deleted {
+        version_id,
+        is_marker,
+    }: Deleted,
+) -> DeletedObject {
     DeletedObject {
         key: echoable(&name.key),
         version_id: name.version_id,
@@ -337,7 +441,11 @@ fn to_delete_error(name: &ObjectIdentifier, error: Rejection) -> s3s::dto::Error
     let (echoed_key, message) = (echoable(key), error.message());
     let message_with_key = || format!("{message} (key, URL-encoded: {})", percent_encode(key));
     s3s::dto::Error {
-        message: Some(if echoed_key.is_some() { message.to_owned() } else { message_with_key() }),
+        message: Some(if echoed_key.is_some() {
+            message.to_owned()
+        } else {
+            message_with_key()
+        }),
         key: echoed_key,
         code: Some(error.code().to_owned()),
         version_id: name.version_id.clone(),

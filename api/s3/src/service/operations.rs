@@ -1,4 +1,5 @@
-//! Shared state and helpers of the S3 handlers: the backend, the requester, the access request and the request body.
+//! Shared state and helpers of the S3 handlers: the backend, the requester, the access request and
+//! the request body.
 
 use crate::body::expected::ExpectedDigests;
 use crate::body::payload::{BodySource, RawBody};
@@ -45,15 +46,31 @@ impl Operations {
         let (region, is_tls) = (rules.region.as_str().into(), rules.is_tls);
         let domain = rules.domain.as_deref().map(Arc::from);
         let anonymous_uploads = Arc::new(Semaphore::new(ANONYMOUS_UPLOADS_MAX));
-        Self { backend, region, domain, is_tls, copies, tokens, lifecycle: Arc::default(), anonymous_uploads }
+        Self {
+            backend,
+            region,
+            domain,
+            is_tls,
+            copies,
+            tokens,
+            lifecycle: Arc::default(),
+            anonymous_uploads,
+        }
     }
 
-    /// Takes a permit for an anonymous upload, or fails with `SlowDown` if none is free. Signed uploads need no permit.
-    pub(super) fn upload_permit(&self, access: &AccessRequest) -> S3Result<Option<SemaphorePermit<'_>>> {
+    /// Takes a permit for an anonymous upload, or fails with `SlowDown` if none is free. Signed
+    /// uploads need no permit.
+    pub(super) fn upload_permit(
+        &self,
+        access: &AccessRequest,
+    ) -> S3Result<Option<SemaphorePermit<'_>>> {
         if !access.requester().is_anonymous() {
             return Ok(None);
         }
-        self.anonymous_uploads.try_acquire().map(Some).map_err(|_| s3(slow_down()))
+        self.anonymous_uploads
+            .try_acquire()
+            .map(Some)
+            .map_err(|_| s3(slow_down()))
     }
 
     /// Returns a bucket's owner as a response DTO.
@@ -63,33 +80,56 @@ impl Operations {
 
     /// Returns the user with this canonical id as a response DTO.
     pub(super) fn user(&self, id: &str) -> Owner {
-        owner(id, self.backend.config().users.get(id).map_or("", |user| user.display_name.as_str()))
+        owner(
+            id,
+            self.backend
+                .config()
+                .users
+                .get(id)
+                .map_or("", |user| user.display_name.as_str()),
+        )
     }
 
-    /// Reconstructs the URL that the client used, without its query. A proxy may have terminated TLS.
+    /// Reconstructs the URL that the client used, without its query. A proxy may have terminated
+    /// TLS.
     pub(super) fn url<T>(&self, request: &S3Request<T>) -> String {
-        let forwarded =
-            header(request, "x-forwarded-proto").filter(|scheme| ["http", "https"].contains(scheme));
+        let forwarded = header(request, "x-forwarded-proto")
+            .filter(|scheme| ["http", "https"].contains(scheme));
         let scheme = forwarded.unwrap_or(if self.is_tls { "https" } else { "http" });
-        format!("{scheme}://{}{}", header(request, "host").unwrap_or_default(), request.uri.path())
+        format!(
+            "{scheme}://{}{}",
+            header(request, "host").unwrap_or_default(),
+            request.uri.path()
+        )
     }
 }
 
 /// Returns the requester, which the access check stored in the request's extensions.
 pub(super) fn requester<T>(request: &S3Request<T>) -> S3Result<Requester> {
     let requester = request.extensions.get::<Requester>().cloned();
-    requester.ok_or_else(|| s3(errors::rejection(S3ErrorCode::AccessDenied, "Access Denied")))
+    requester.ok_or_else(|| {
+        s3(errors::rejection(
+            S3ErrorCode::AccessDenied,
+            "Access Denied",
+        ))
+    })
 }
 
 /// Returns a request header, if it is valid text.
 pub(super) fn header<'a, T>(request: &'a S3Request<T>, name: &str) -> Option<&'a str> {
-    request.headers.get(name).and_then(|value| value.to_str().ok())
+    request
+        .headers
+        .get(name)
+        .and_then(|value| value.to_str().ok())
 }
 
-/// Returns the access request that was authorised before the body was read, or builds one for `bucket`.
+/// Returns the access request that was authorised before the body was read, or builds one for
+/// `bucket`.
 pub(super) fn access_request<T>(request: &S3Request<T>, bucket: &str) -> S3Result<AccessRequest> {
-    if let Some(access) =
-        request.extensions.get::<AccessRequest>().filter(|access| access.bucket().as_str() == bucket)
+    if let Some(access) = request
+        .extensions
+        .get::<AccessRequest>()
+        .filter(|access| access.bucket().as_str() == bucket)
     {
         return Ok(access.clone());
     }
@@ -97,7 +137,8 @@ pub(super) fn access_request<T>(request: &S3Request<T>, bucket: &str) -> S3Resul
     Ok(requester(request)?.access_request(bucket, header(request, "x-amz-expected-bucket-owner")))
 }
 
-/// Opens the request body, and also returns whether it has signed chunks. `default_kinds` are the checksums to compute if the client chose none.
+/// Opens the request body, and also returns whether it has signed chunks. `default_kinds` are the
+/// checksums to compute if the client chose none.
 pub(super) fn open_body<T>(
     request: &S3Request<T>,
     default_kinds: &[ChecksumKind],
@@ -111,13 +152,19 @@ pub(super) fn open_body<T>(
         Some((source, body.has_signed_chunks()))
     });
     // Request validation did not recognise the path as an object's.
-    opened.ok_or_else(|| s3(errors::rejection(S3ErrorCode::InvalidURI, "Couldn't parse the specified URI.")))
+    opened.ok_or_else(|| {
+        s3(errors::rejection(
+            S3ErrorCode::InvalidURI,
+            "Couldn't parse the specified URI.",
+        ))
+    })
 }
 
 /// Converts a write error, distinguishing a bad chunk signature from a payload hash mismatch.
 pub(super) fn write_error(error: WriteError, has_signed_chunks: bool) -> S3Error {
     if has_signed_chunks && matches!(error, WriteError::Source(SourceError::SignatureMismatch)) {
-        let text = "The signature of a chunk or of the trailers does not match the calculated signature.";
+        let text =
+            "The signature of a chunk or of the trailers does not match the calculated signature.";
         return s3(errors::rejection(S3ErrorCode::SignatureDoesNotMatch, text));
     }
     s3(error)

@@ -1,12 +1,14 @@
-//! Handlers for a bucket's ownership controls, which determine who owns its objects and whether ACLs are enabled.
+//! Handlers for a bucket's ownership controls, which determine who owns its objects and whether
+//! ACLs are enabled.
 
 use super::operations::{Operations, access_request};
 use super::settings::{REMOVED, malformed};
 use crate::errors::{self, Rejection, custom, s3};
 use s3s::dto::{
-    DeleteBucketOwnershipControlsInput, DeleteBucketOwnershipControlsOutput, GetBucketOwnershipControlsInput,
-    GetBucketOwnershipControlsOutput, ObjectOwnership, OwnershipControls, OwnershipControlsRule,
-    PutBucketOwnershipControlsInput, PutBucketOwnershipControlsOutput,
+    DeleteBucketOwnershipControlsInput, DeleteBucketOwnershipControlsOutput,
+    GetBucketOwnershipControlsInput, GetBucketOwnershipControlsOutput, ObjectOwnership,
+    OwnershipControls, OwnershipControlsRule, PutBucketOwnershipControlsInput,
+    PutBucketOwnershipControlsOutput,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_access::acl_request::{AclError, Ownership};
@@ -16,8 +18,14 @@ use tenfour_ops::transfer::Authorise as _;
 
 /// Parses the `x-amz-object-ownership` header of CreateBucket.
 pub(super) fn parse_ownership(name: Option<&str>) -> Result<Option<Ownership>, Rejection> {
-    let invalid = || errors::rejection(S3ErrorCode::InvalidArgument, "Invalid x-amz-object-ownership header");
-    name.map(|name| Ownership::from_name(name).ok_or_else(invalid)).transpose()
+    let invalid = || {
+        errors::rejection(
+            S3ErrorCode::InvalidArgument,
+            "Invalid x-amz-object-ownership header",
+        )
+    };
+    name.map(|name| Ownership::from_name(name).ok_or_else(invalid))
+        .transpose()
 }
 
 impl Operations {
@@ -26,14 +34,24 @@ impl Operations {
         request: S3Request<GetBucketOwnershipControlsInput>,
     ) -> S3Result<S3Response<GetBucketOwnershipControlsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
-        if settings.documents.get(OWNERSHIP).is_some_and(|text| text == REMOVED) {
+        let settings = buckets::settings(&*self.backend, &access)
+            .await
+            .map_err(s3)?;
+        if settings
+            .documents
+            .get(OWNERSHIP)
+            .is_some_and(|text| text == REMOVED)
+        {
             let text = "The bucket ownership controls were not found";
             return Err(s3(custom("OwnershipControlsNotFoundError", 404, text)));
         }
         let object_ownership = ObjectOwnership::from_static(ownership(&settings).name());
-        let controls = OwnershipControls { rules: vec![OwnershipControlsRule { object_ownership }] };
-        Ok(S3Response::new(GetBucketOwnershipControlsOutput { ownership_controls: Some(controls) }))
+        let controls = OwnershipControls {
+            rules: vec![OwnershipControlsRule { object_ownership }],
+        };
+        Ok(S3Response::new(GetBucketOwnershipControlsOutput {
+            ownership_controls: Some(controls),
+        }))
     }
 
     pub(super) async fn on_put_bucket_ownership_controls(
@@ -41,13 +59,16 @@ impl Operations {
         request: S3Request<PutBucketOwnershipControlsInput>,
     ) -> S3Result<S3Response<PutBucketOwnershipControlsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let [OwnershipControlsRule { object_ownership }] = request.input.ownership_controls.rules.as_slice()
+        let [OwnershipControlsRule { object_ownership }] =
+            request.input.ownership_controls.rules.as_slice()
         else {
-            return Err(s3(malformed("ownership controls must have exactly one rule")));
+            return Err(s3(malformed(
+                "ownership controls must have exactly one rule",
+            )));
         };
         let requested = Ownership::from_name(object_ownership.as_str());
-        let requested =
-            requested.ok_or_else(|| s3(malformed("unknown setting for the ownership of objects")))?;
+        let requested = requested
+            .ok_or_else(|| s3(malformed("unknown setting for the ownership of objects")))?;
         if requested == Ownership::BucketOwnerEnforced {
             let config = self.backend.refresh_config().await.map_err(s3)?;
             let bucket = access.check(&config).map_err(s3)?;
@@ -55,7 +76,8 @@ impl Operations {
                 return Err(s3(AclError::Enforced));
             }
         }
-        self.set(&access, OWNERSHIP, requested.name().to_owned()).await?;
+        self.set(&access, OWNERSHIP, requested.name().to_owned())
+            .await?;
         Ok(S3Response::new(PutBucketOwnershipControlsOutput::default()))
     }
 
@@ -65,6 +87,8 @@ impl Operations {
     ) -> S3Result<S3Response<DeleteBucketOwnershipControlsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         self.set(&access, OWNERSHIP, REMOVED.to_owned()).await?;
-        Ok(S3Response::new(DeleteBucketOwnershipControlsOutput::default()))
+        Ok(S3Response::new(
+            DeleteBucketOwnershipControlsOutput::default(),
+        ))
     }
 }

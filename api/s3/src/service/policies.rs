@@ -19,18 +19,28 @@ use tenfour_ops::transfer::Authorise as _;
 const POLICY_BYTES_MAX: usize = 20 << 10;
 
 impl Operations {
-    /// Returns the policy as submitted, unless one of its principals has since been renamed or deleted.
+    /// Returns the policy as submitted, unless one of its principals has since been renamed or
+    /// deleted.
     pub(super) async fn on_get_bucket_policy(
         &self,
         request: S3Request<GetBucketPolicyInput>,
     ) -> S3Result<S3Response<GetBucketPolicyOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
-        let missing =
-            || s3(errors::rejection(S3ErrorCode::NoSuchBucketPolicy, "The bucket policy does not exist"));
-        let StoredPolicy { text, ids } = StoredPolicy::from_settings(&settings).ok_or_else(missing)?;
+        let settings = buckets::settings(&*self.backend, &access)
+            .await
+            .map_err(s3)?;
+        let missing = || {
+            s3(errors::rejection(
+                S3ErrorCode::NoSuchBucketPolicy,
+                "The bucket policy does not exist",
+            ))
+        };
+        let StoredPolicy { text, ids } =
+            StoredPolicy::from_settings(&settings).ok_or_else(missing)?;
         let policy = directory(&self.backend.config()).with_current_principals(text, &ids);
-        Ok(S3Response::new(GetBucketPolicyOutput { policy: Some(policy) }))
+        Ok(S3Response::new(GetBucketPolicyOutput {
+            policy: Some(policy),
+        }))
     }
 
     /// Reports whether the bucket's policy or ACL is public, regardless of its public access block.
@@ -45,8 +55,12 @@ impl Operations {
         let policy = StoredPolicy::from_settings(&settings).and_then(|stored| stored.parse().ok());
         let is_public = policy.is_some_and(|policy| policy.is_public())
             || stored_acls::bucket_acl(&bucket, &settings).is_public();
-        let policy_status = Some(PolicyStatus { is_public: Some(is_public) });
-        Ok(S3Response::new(GetBucketPolicyStatusOutput { policy_status }))
+        let policy_status = Some(PolicyStatus {
+            is_public: Some(is_public),
+        });
+        Ok(S3Response::new(GetBucketPolicyStatusOutput {
+            policy_status,
+        }))
     }
 
     /// The policy is in effect on every gateway by the time the response is sent.
@@ -56,12 +70,15 @@ impl Operations {
     ) -> S3Result<S3Response<PutBucketPolicyOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let text = request.input.policy;
-        let settings = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
+        let settings = buckets::settings(&*self.backend, &access)
+            .await
+            .map_err(s3)?;
         let policy = parse_policy(&text, &request.input.bucket).map_err(s3)?;
         let ids = directory(&self.backend.config()).bind_bucket_policy(&policy);
         let ids = ids.map_err(|error| s3(malformed(error.to_string())))?;
         if policy.is_public() && PublicAccess::from_settings(&settings).blocks_policy {
-            let text = "Access Denied: the policy is public, and the bucket's public access block (BlockPublicPolicy) does not allow public policies.";
+            let text = "Access Denied: the policy is public, and the bucket's public access block \
+                 (BlockPublicPolicy) does not allow public policies.";
             return Err(s3(errors::rejection(S3ErrorCode::AccessDenied, text)));
         }
         let document = StoredPolicy { text: &text, ids }.document(self.backend.level());
@@ -75,8 +92,13 @@ impl Operations {
     ) -> S3Result<S3Response<DeleteBucketPolicyOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         if self.setting(&access, POLICY).await?.is_some() {
-            let change = BucketChange::Document { name: POLICY.to_owned(), text: None };
-            buckets::change(&*self.backend, &access, change).await.map_err(s3)?;
+            let change = BucketChange::Document {
+                name: POLICY.to_owned(),
+                text: None,
+            };
+            buckets::change(&*self.backend, &access, change)
+                .await
+                .map_err(s3)?;
         }
         Ok(S3Response::new(DeleteBucketPolicyOutput {}))
     }
@@ -90,12 +112,20 @@ fn malformed(reason: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
 fn parse_policy(text: &str, bucket: &str) -> Result<Policy, Rejection> {
     if text.is_empty() {
         let text = "The request body must contain a policy.";
-        return Err(errors::rejection(S3ErrorCode::MissingRequestBodyError, text));
+        return Err(errors::rejection(
+            S3ErrorCode::MissingRequestBodyError,
+            text,
+        ));
     }
     if text.len() > POLICY_BYTES_MAX {
-        return Err(malformed("Policy exceeds the maximum allowed document size."));
+        return Err(malformed(
+            "Policy exceeds the maximum allowed document size.",
+        ));
     }
-    let policy = Policy::parse_bucket(text, bucket).map_err(|error| malformed(error.to_string()))?;
-    policy.check_bucket_conditions().map_err(|error| malformed(error.to_string()))?;
+    let policy =
+        Policy::parse_bucket(text, bucket).map_err(|error| malformed(error.to_string()))?;
+    policy
+        .check_bucket_conditions()
+        .map_err(|error| malformed(error.to_string()))?;
     Ok(policy)
 }

@@ -20,12 +20,18 @@ impl Operations {
         let known = match self.setting(&access, PUBLIC_ACCESS).await?.as_deref() {
             Some(REMOVED) => {
                 let text = "The public access block configuration was not found";
-                return Err(s3(custom("NoSuchPublicAccessBlockConfiguration", 404, text)));
+                return Err(s3(custom(
+                    "NoSuchPublicAccessBlockConfiguration",
+                    404,
+                    text,
+                )));
             }
             Some(text) => parse_document(text).map_err(s3)?,
             None => all_blocked(),
         };
-        Ok(S3Response::new(GetPublicAccessBlockOutput { public_access_block_configuration: Some(known) }))
+        Ok(S3Response::new(GetPublicAccessBlockOutput {
+            public_access_block_configuration: Some(known),
+        }))
     }
 
     pub(super) async fn on_put_public_access_block(
@@ -41,7 +47,12 @@ impl Operations {
             ignore_public_acls: explicit(configuration.ignore_public_acls),
             restrict_public_buckets: explicit(configuration.restrict_public_buckets),
         };
-        self.set(&access, PUBLIC_ACCESS, serialize_document(&requested).map_err(s3)?).await?;
+        self.set(
+            &access,
+            PUBLIC_ACCESS,
+            serialize_document(&requested).map_err(s3)?,
+        )
+        .await?;
         Ok(S3Response::new(PutPublicAccessBlockOutput::default()))
     }
 

@@ -1,8 +1,11 @@
-//! Transfers bodies by RDMA for requests with `x-amz-rdma-token` or another vendor's equivalent header.
+//! Transfers bodies by RDMA for requests with `x-amz-rdma-token` or another vendor's equivalent
+//! header.
 //!
-//! Only GetObject, PutObject and UploadPart have an RDMA data path. All other operations ignore the header.
+//! Only GetObject, PutObject and UploadPart have an RDMA data path. All other operations ignore the
+//! header.
 //!
-//! Invariant: a PUT or part upload with a memory descriptor and no HTTP body is stored from that memory, or not at all.
+//! Invariant: a PUT or part upload with a memory descriptor and no HTTP body is stored from that
+//! memory, or not at all.
 
 use super::operations::{Operations, open_body, requester, write_error};
 use crate::body::expected::ExpectedDigests;
@@ -48,7 +51,9 @@ pub(super) fn body_transport(headers: &HeaderMap) -> S3Result<BodyTransport> {
     if let Some(value) = headers.get(TOKEN) {
         return parse_descriptor(value);
     }
-    let Some((name, value)) = foreign_descriptor(headers) else { return Ok(BodyTransport::Http) };
+    let Some((name, value)) = foreign_descriptor(headers) else {
+        return Ok(BodyTransport::Http);
+    };
     Ok(match parse_descriptor(value) {
         Ok(carrier) if name == RDMA_INFO || name == META_TOKEN => carrier,
         _ => BodyTransport::Declined(format!(
@@ -57,18 +62,21 @@ pub(super) fn body_transport(headers: &HeaderMap) -> S3Result<BodyTransport> {
     })
 }
 
-/// Finds another vendor's RDMA header. Such clients ignore `x-amz-rdma-reply`, and treat any success as a completed transfer.
+/// Finds another vendor's RDMA header. Such clients ignore `x-amz-rdma-reply`, and treat any
+/// success as a completed transfer.
 fn foreign_descriptor(headers: &HeaderMap) -> Option<(&HeaderName, &HeaderValue)> {
-    let is_rdma =
-        |name: &str| name == META_TOKEN || name.contains("-rdma-") && !name.starts_with(USER_PREFIX);
+    let is_rdma = |name: &str| {
+        name == META_TOKEN || name.contains("-rdma-") && !name.starts_with(USER_PREFIX)
+    };
     let known = headers.iter().find(|(name, _)| *name == RDMA_INFO);
     known.or_else(|| headers.iter().find(|(name, _)| is_rdma(name.as_str())))
 }
 
 fn parse_descriptor(value: &HeaderValue) -> S3Result<BodyTransport> {
     let invalid = |text: String| s3(TransferError::Invalid(text));
-    let text =
-        value.to_str().map_err(|_| invalid("The RDMA descriptor contains invalid characters.".to_owned()))?;
+    let text = value
+        .to_str()
+        .map_err(|_| invalid("The RDMA descriptor contains invalid characters.".to_owned()))?;
     Ok(match text.parse().map_err(|error| invalid(format!("The RDMA token is not valid: {error}.")))? {
         Token::Rc(token) => BodyTransport::Rdma(token.into()),
         Token::Dc(descriptor) => match TokenMemory::from_dc_descriptor(&descriptor) {
@@ -76,10 +84,13 @@ fn parse_descriptor(value: &HeaderValue) -> S3Result<BodyTransport> {
             None => BodyTransport::Declined("The descriptor names no memory region: send the body over HTTP.".to_owned()),
         },
         Token::Fabric(_) => BodyTransport::Declined(
-            "The descriptor names a libfabric endpoint, but only queue pairs of an RDMA device are supported: send the body over HTTP.".to_owned(),
+            "The descriptor names a libfabric endpoint, but only queue pairs of an RDMA device \
+             are supported: send the body over HTTP.".to_owned(),
         ),
         Token::QueuePair(..) => BodyTransport::Declined(
-            "The descriptor names a queue pair that is not connected: connect with POST /.s3rdma-rc/connect, negotiate a transfer with POST /.hipobj-rc/prepare, or send the body over HTTP."
+            "The descriptor names a queue pair that is not connected: connect with POST \
+             /.s3rdma-rc/connect, negotiate a transfer with POST /.hipobj-rc/prepare, or send the \
+             body over HTTP."
                 .to_owned(),
         ),
     })
@@ -119,7 +130,8 @@ pub(crate) fn count_rejection(counters: &TokenCounters, error: &errors::Rejectio
 }
 
 impl Operations {
-    /// Stores a request's body, received over HTTP or RDMA. Also returns the response headers that report the transport. `default_kinds` are the checksums to compute if the client chose none.
+    /// Stores a request's body, received over HTTP or RDMA. Also returns the response headers that
+    /// report the transport. `default_kinds` are the checksums to compute if the client chose none.
     pub(super) async fn store<T>(
         &self,
         request: &S3Request<T>,
@@ -128,10 +140,15 @@ impl Operations {
         default_kinds: &[ChecksumKind],
     ) -> S3Result<(Stored, HeaderMap)> {
         let carrier = body_transport(as_sent(request))?;
-        let is_empty = request.extensions.get::<RawBody>().is_none_or(|body| body.payload().size == 0);
+        let is_empty = request
+            .extensions
+            .get::<RawBody>()
+            .is_none_or(|body| body.payload().size == 0);
         let reason = match carrier {
             BodyTransport::Rdma(memory) if is_empty => {
-                return self.store_by_rdma(request, access, destination, (memory, default_kinds)).await;
+                return self
+                    .store_by_rdma(request, access, destination, (memory, default_kinds))
+                    .await;
             }
             BodyTransport::Declined(reason) if is_empty => {
                 return Err(s3(self.count_error(TransferError::NotSupported(reason))));
@@ -141,7 +158,8 @@ impl Operations {
                 Some("The request has an HTTP body, which was stored instead.".to_owned())
             }
             BodyTransport::Rdma(_) => {
-                let text = "The request has both an HTTP body and an RDMA descriptor: send only one.";
+                let text =
+                    "The request has both an HTTP body and an RDMA descriptor: send only one.";
                 return Err(s3(errors::rejection(S3ErrorCode::InvalidRequest, text)));
             }
             BodyTransport::Declined(reason) => Some(reason),
@@ -149,11 +167,16 @@ impl Operations {
         };
         let (mut source, has_signed_chunks) = open_body(request, default_kinds)?;
         let (destination, encryption) = destination;
-        let stored = encryption.store(&*self.backend, access, destination, &mut source).await;
+        let stored = encryption
+            .store(&*self.backend, access, destination, &mut source)
+            .await;
         let stored = stored.map_err(|error| write_error(error, has_signed_chunks))?;
         let mut headers = headers::transport(stored.transports);
         if let Some(reason) = reason {
-            self.tokens.counters().declined.fetch_add(1, Ordering::Relaxed);
+            self.tokens
+                .counters()
+                .declined
+                .fetch_add(1, Ordering::Relaxed);
             add_declined_headers(&mut headers, &reason);
         }
         Ok((stored, headers))
@@ -168,21 +191,36 @@ impl Operations {
     ) -> S3Result<(Stored, HeaderMap)> {
         check_no_body(request)?;
         if let Destination::Object { headers, .. } = &mut destination {
-            // The descriptor grants access to the client's memory, so readers of the object must not get it.
+            // The descriptor grants access to the client's memory, so readers of the object must
+            // not get it.
             headers.0.retain(|(name, _)| name != META_TOKEN);
         }
         let expected = ExpectedDigests::from_headers(&request.headers).map_err(s3)?;
         if expected.awaits_trailer() {
-            let text = "Trailers are not supported for a body sent over RDMA: send the checksum in an x-amz-checksum-* header.";
+            let text = "Trailers are not supported for a body sent over RDMA: send the checksum in an \
+                 x-amz-checksum-* header.";
             return Err(s3(errors::rejection(S3ErrorCode::InvalidRequest, text)));
         }
-        let ExpectedDigests { md5, checksum, transient, algorithm, .. } = expected;
+        let ExpectedDigests {
+            md5,
+            checksum,
+            transient,
+            algorithm,
+            ..
+        } = expected;
         let kinds = default_kinds.iter().copied().chain(algorithm).collect();
-        let checks = ExpectedChecksums { md5, checksum, transient, stored_kinds: kinds };
+        let checks = ExpectedChecksums {
+            md5,
+            checksum,
+            transient,
+            stored_kinds: kinds,
+        };
         let owner = requester(request)?.access_key;
         let source = self.tokens.pull(&owner, &memory, checks).await;
         let mut source = source.map_err(|rejection| s3(self.count_error(rejection)))?;
-        let stored = encryption.store(&*self.backend, access, destination, &mut source).await;
+        let stored = encryption
+            .store(&*self.backend, access, destination, &mut source)
+            .await;
         if stored.is_err() {
             source.drain().await;
         }
@@ -193,7 +231,9 @@ impl Operations {
         Ok((stored, headers))
     }
 
-    /// Writes an object or range into the client's memory, and adjusts `headers` for an empty body. If the transfer is not supported, returns the reason, and the caller must still send the data.
+    /// Writes an object or range into the client's memory, and adjusts `headers` for an empty body.
+    /// If the transfer is not supported, returns the reason, and the caller must still send the
+    /// data.
     pub(super) async fn deliver<T>(
         &self,
         request: &S3Request<T>,
@@ -204,17 +244,25 @@ impl Operations {
         let owner = requester(request)?.access_key;
         match self.tokens.deliver(&owner, memory, sink, bytes).await {
             Ok(()) => {}
-            Err(DeliverError::Token(TransferError::NotSupported(reason))) => return Ok(Some(reason)),
+            Err(DeliverError::Token(TransferError::NotSupported(reason))) => {
+                return Ok(Some(reason));
+            }
             Err(error) => return Err(s3(self.count_error(error))),
         }
         let counters = self.tokens.counters();
         counters.gets.fetch_add(1, Ordering::Relaxed);
-        headers.extend(transfer_headers(counters, if is_partial { "206" } else { "200" }, bytes, fabric));
+        headers.extend(transfer_headers(
+            counters,
+            if is_partial { "206" } else { "200" },
+            bytes,
+            fabric,
+        ));
         headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
         Ok(None)
     }
 
-    /// Prepares to serve a GET with an RDMA descriptor over HTTP instead. Fails if the client would not notice the fallback.
+    /// Prepares to serve a GET with an RDMA descriptor over HTTP instead. Fails if the client would
+    /// not notice the fallback.
     pub(super) fn fall_back_to_http<T>(
         &self,
         request: &S3Request<T>,
@@ -224,7 +272,10 @@ impl Operations {
         if !request.headers.contains_key(TOKEN) {
             return Err(s3(self.count_error(TransferError::NotSupported(reason))));
         }
-        self.tokens.counters().declined.fetch_add(1, Ordering::Relaxed);
+        self.tokens
+            .counters()
+            .declined
+            .fetch_add(1, Ordering::Relaxed);
         add_declined_headers(headers, &reason);
         Ok(())
     }
@@ -236,15 +287,22 @@ impl Operations {
     }
 }
 
-/// Checks that the payload is unsigned or signed as empty, so that the signature does not claim bytes other than those stored.
+/// Checks that the payload is unsigned or signed as empty, so that the signature does not claim
+/// bytes other than those stored.
 fn check_no_body<T>(request: &S3Request<T>) -> S3Result<()> {
     let Some(body) = request.extensions.get::<RawBody>() else {
-        return Err(s3(errors::rejection(S3ErrorCode::InvalidURI, "Couldn't parse the specified URI.")));
+        return Err(s3(errors::rejection(
+            S3ErrorCode::InvalidURI,
+            "Couldn't parse the specified URI.",
+        )));
     };
     let payload = body.payload();
-    let is_empty_or_unsigned = payload.sha256.is_none_or(|sha256| sha256 == digest(&SHA256, b"").as_ref());
+    let is_empty_or_unsigned = payload
+        .sha256
+        .is_none_or(|sha256| sha256 == digest(&SHA256, b"").as_ref());
     if payload.framing != Framing::Plain || !is_empty_or_unsigned {
-        let text = "A request with x-amz-rdma-token must not have a body: send Content-Length: 0 and x-amz-content-sha256: UNSIGNED-PAYLOAD.";
+        let text = "A request with x-amz-rdma-token must not have a body: send Content-Length: 0 and \
+             x-amz-content-sha256: UNSIGNED-PAYLOAD.";
         return Err(s3(errors::rejection(S3ErrorCode::InvalidRequest, text)));
     }
     Ok(())

@@ -1,6 +1,9 @@
-//! Control requests of S3 over RDMA: connect, disconnect, prepare, ready and cancel. Their arguments are HTTP headers.
+//! Control requests of S3 over RDMA: connect, disconnect, prepare, ready and cancel. Their
+//! arguments are HTTP headers.
 //!
-//! Their paths name no bucket, so a dedicated s3s service accepts any path and routes it here. That service verifies the signature as usual, over every `x-amz-*` header, and sessions belong to the signer. The operations are implemented in `crate::rdma::token`.
+//! Their paths name no bucket, so a dedicated s3s service accepts any path and routes it here. That
+//! service verifies the signature as usual, over every `x-amz-*` header, and sessions belong to the
+//! signer. The operations are implemented in `crate::rdma::token`.
 
 use super::rdma_body::{count_rejection, transfer_headers};
 use super::translate;
@@ -26,11 +29,12 @@ use tenfour_ops::transfer::{Destination, ReadError, ReadRange};
 use tenfour_ops::{Backend, actions, condition_keys, upload};
 use tenfour_types::rdma_token::HIPOBJ_RC_V2;
 use tenfour_types::rdma_token::control::{
-    Connect, ControlError, HeaderList, HeaderLookup, Op, Prepare, Ready, check_hipobj_protocol, session,
+    Connect, ControlError, HeaderList, HeaderLookup, Op, Prepare, Ready, check_hipobj_protocol,
+    session,
 };
 use tenfour_types::rdma_token::headers::{
-    CANCEL_PATH, CONNECT_PATH, COOKIE, DISCONNECT_PATH, ETAG, PREPARE_PATH, PROTOCOL, PROTOCOL_STATUS,
-    READY_PATH, REPLY,
+    CANCEL_PATH, CONNECT_PATH, COOKIE, DISCONNECT_PATH, ETAG, PREPARE_PATH, PROTOCOL,
+    PROTOCOL_STATUS, READY_PATH, REPLY,
 };
 use tenfour_types::{ChecksumKind, Headers, ObjectKey, UploadId, VersionRef};
 
@@ -86,11 +90,15 @@ impl S3Route for ControlRoute {
 
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
         let Some(credentials) = &request.credentials else {
-            return Err(s3(errors::rejection(S3ErrorCode::AccessDenied, "Access Denied")));
+            return Err(s3(errors::rejection(
+                S3ErrorCode::AccessDenied,
+                "Access Denied",
+            )));
         };
         let requester = Requester::new(&credentials.access_key, credentials.secret_key.expose());
-        let requester =
-            requester.with_request_context(request.extensions.get()).with_session(request.extensions.get());
+        let requester = requester
+            .with_request_context(request.extensions.get())
+            .with_session(request.extensions.get());
         match self.answer(&request, &requester).await {
             Ok(reply) => {
                 let mut response = S3Response::with_headers(Body::empty(), reply.headers);
@@ -117,8 +125,20 @@ impl ControlRoute {
     ) -> Result<ControlResponse, Rejection> {
         let (headers, user) = (SingleHeaders(&request.headers), &*requester.access_key);
         let path = request.uri.path();
-        if ![CONNECT_PATH, DISCONNECT_PATH, PREPARE_PATH, READY_PATH, CANCEL_PATH].contains(&path) {
-            return Err(errors::custom("NoSuchControl", 404, "Unknown RDMA control request."));
+        if ![
+            CONNECT_PATH,
+            DISCONNECT_PATH,
+            PREPARE_PATH,
+            READY_PATH,
+            CANCEL_PATH,
+        ]
+        .contains(&path)
+        {
+            return Err(errors::custom(
+                "NoSuchControl",
+                404,
+                "Unknown RDMA control request.",
+            ));
         }
         if request.method != Method::POST {
             return Err(errors::rejection(
@@ -133,7 +153,8 @@ impl ControlRoute {
                 "An RDMA control request must not have a body.",
             ));
         }
-        // The body is empty, so a checksum header must match empty data; it does not describe the RDMA memory.
+        // The body is empty, so a checksum header must match empty data; it does not describe the
+        // RDMA memory.
         verify(b"", &ExpectedDigests::from_headers(&request.headers)?, &[])?;
         match path {
             CONNECT_PATH => {
@@ -142,17 +163,25 @@ impl ControlRoute {
                 Ok(ControlResponse::new(StatusCode::OK, connected.to_headers()))
             }
             DISCONNECT_PATH => {
-                self.tokens.disconnect(user, session(&headers).map_err(control_error)?);
+                self.tokens
+                    .disconnect(user, session(&headers).map_err(control_error)?);
                 Ok(ControlResponse::new(StatusCode::NO_CONTENT, Vec::new()))
             }
             CANCEL_PATH => {
                 check_hipobj_protocol(&headers).map_err(control_error)?;
-                self.tokens.cancel(user, session(&headers).map_err(control_error)?);
+                self.tokens
+                    .cancel(user, session(&headers).map_err(control_error)?);
                 let fields = vec![(PROTOCOL, HIPOBJ_RC_V2.to_owned())];
                 Ok(ControlResponse::new(StatusCode::NO_CONTENT, fields))
             }
-            PREPARE_PATH => self.prepare(requester, &headers).await.map_err(with_unsupported_marker),
-            _ => self.ready(requester, &headers).await.map_err(with_unsupported_marker),
+            PREPARE_PATH => self
+                .prepare(requester, &headers)
+                .await
+                .map_err(with_unsupported_marker),
+            _ => self
+                .ready(requester, &headers)
+                .await
+                .map_err(with_unsupported_marker),
         }
     }
 
@@ -164,15 +193,29 @@ impl ControlRoute {
         let prepare = Prepare::from_headers(headers).map_err(control_error)?;
         let target = TransferTarget::from_prepare(&prepare)?;
         let access = target.access_request(requester, prepare.op)?;
-        let access = authorise_early(&*self.backend, access, Some(&target.key), target.version).await?;
+        let access =
+            authorise_early(&*self.backend, access, Some(&target.key), target.version).await?;
         if let Some(reason) = self.tokens.unavailable_reason() {
             return Err(TransferError::NotSupported(reason).into());
         }
         match (prepare.op, target.part) {
             (Op::Get, _) => {
-                let mut object =
-                    decrypt(&*self.backend, &access, &target.key, target.version, ReadRange::Head).await?;
-                unlock(&*self.backend, &access, &mut object, None, ReadScope::Metadata).await?;
+                let mut object = decrypt(
+                    &*self.backend,
+                    &access,
+                    &target.key,
+                    target.version,
+                    ReadRange::Head,
+                )
+                .await?;
+                unlock(
+                    &*self.backend,
+                    &access,
+                    &mut object,
+                    None,
+                    ReadScope::Metadata,
+                )
+                .await?;
                 let size = object.manifest.size;
                 if prepare.offset + prepare.bytes > size {
                     return Err(ReadError::Range { size }.into());
@@ -184,7 +227,10 @@ impl ControlRoute {
             (Op::Put, None) => {}
         }
         let prepared = self.tokens.prepare(&requester.access_key, prepare).await?;
-        Ok(ControlResponse::new(StatusCode::OK, prepared.to_prepare_headers()))
+        Ok(ControlResponse::new(
+            StatusCode::OK,
+            prepared.to_prepare_headers(),
+        ))
     }
 
     async fn ready(
@@ -221,16 +267,29 @@ impl ControlRoute {
     ) -> Result<(HeaderMap, String), Rejection> {
         let Prepare { bytes, offset, .. } = *transfer.prepare();
         let requested = ReadRange::From(offset, Some(offset + bytes));
-        let mut object = decrypt(&*self.backend, access, &target.key, target.version, requested).await?;
+        let mut object = decrypt(
+            &*self.backend,
+            access,
+            &target.key,
+            target.version,
+            requested,
+        )
+        .await?;
         if object.range != (offset, offset + bytes) {
-            return Err(ReadError::Range { size: object.manifest.size }.into());
+            return Err(ReadError::Range {
+                size: object.manifest.size,
+            }
+            .into());
         }
         unlock(&*self.backend, access, &mut object, None, ReadScope::Bytes).await?;
         transfer.deliver(&mut *object.body, bytes).await?;
         let counters = self.tokens.counters();
         counters.gets.fetch_add(1, Ordering::Relaxed);
         let etag = format!("\"{}\"", object.manifest.etag);
-        Ok((transfer_headers(counters, "200", bytes, object.transports), etag))
+        Ok((
+            transfer_headers(counters, "200", bytes, object.transports),
+            etag,
+        ))
     }
 
     async fn store(
@@ -243,25 +302,45 @@ impl ControlRoute {
         let (destination, kind, encryption) = match target.part {
             Some((upload, number)) => {
                 let (kind, encryption) = self.part_settings(access, &target.key, upload).await?;
-                (Destination::Part { key: target.key, upload, number }, kind, encryption)
+                (
+                    Destination::Part {
+                        key: target.key,
+                        upload,
+                        number,
+                    },
+                    kind,
+                    encryption,
+                )
             }
             None => {
                 let encryption = WriteEncryption::new(&*self.backend, access, None).await?;
                 let (mut headers, precondition) = (Headers::default(), Precondition::None);
                 encryption.add_to_headers(&mut headers);
-                let destination = Destination::Object { key: target.key, headers, precondition };
+                let destination = Destination::Object {
+                    key: target.key,
+                    headers,
+                    precondition,
+                };
                 (destination, ChecksumKind::Crc64Nvme, encryption)
             }
         };
         let mut source = transfer
-            .receive(ExpectedChecksums { stored_kinds: vec![kind], ..ExpectedChecksums::default() })
+            .receive(ExpectedChecksums {
+                stored_kinds: vec![kind],
+                ..ExpectedChecksums::default()
+            })
             .await?;
-        let stored = encryption.store(&*self.backend, access, destination, &mut source).await;
+        let stored = encryption
+            .store(&*self.backend, access, destination, &mut source)
+            .await;
         let stored = stored.map_err(|error| source.map_error(error))?;
         let counters = self.tokens.counters();
         counters.puts.fetch_add(1, Ordering::Relaxed);
         let etag = format!("\"{}\"", stored.summary.etag);
-        Ok((transfer_headers(counters, "200", bytes, stored.transports), etag))
+        Ok((
+            transfer_headers(counters, "200", bytes, stored.transports),
+            etag,
+        ))
     }
 
     /// Returns the checksum kind and encryption for parts of an upload.
@@ -271,9 +350,14 @@ impl ControlRoute {
         key: &ObjectKey,
         id: UploadId,
     ) -> Result<(ChecksumKind, WriteEncryption), Rejection> {
-        let view = upload::parts(&*self.backend, access, key, id, 0, 1).await?.upload;
+        let view = upload::parts(&*self.backend, access, key, id, 0, 1)
+            .await?
+            .upload;
         let kind = upload::part_checksum_kind(&view, None)?;
-        Ok((kind, WriteEncryption::for_part(&*self.backend, access, &view.headers, None).await?))
+        Ok((
+            kind,
+            WriteEncryption::for_part(&*self.backend, access, &view.headers, None).await?,
+        ))
     }
 }
 
@@ -292,34 +376,63 @@ impl TransferTarget {
     fn from_prepare(prepare: &Prepare) -> Result<Self, Rejection> {
         let invalid = |text: &'static str| errors::rejection(S3ErrorCode::InvalidArgument, text);
         let malformed = || invalid("x-amz-rdma-target must be /BUCKET/KEY, percent-encoded.");
-        let (path, query) = prepare.target.split_once('?').unwrap_or((&prepare.target, ""));
-        let (bucket, key) =
-            path.strip_prefix('/').and_then(|path| path.split_once('/')).ok_or_else(malformed)?;
-        let decode = |text| percent_decode(text, false).filter(|text| !text.is_empty()).ok_or_else(malformed);
+        let (path, query) = prepare
+            .target
+            .split_once('?')
+            .unwrap_or((&prepare.target, ""));
+        let (bucket, key) = path
+            .strip_prefix('/')
+            .and_then(|path| path.split_once('/'))
+            .ok_or_else(malformed)?;
+        let decode = |text| {
+            percent_decode(text, false)
+                .filter(|text| !text.is_empty())
+                .ok_or_else(malformed)
+        };
         let query = Query::parse(Some(query)).ok_or_else(malformed)?;
         let part = match (prepare.op, query.get("uploadId"), query.get("partNumber")) {
             (_, None, None) => None,
             (Op::Put, Some(upload), Some(number)) => {
-                let number = number.parse().map_err(|_| invalid("partNumber is not a number."))?;
+                let number = number
+                    .parse()
+                    .map_err(|_| invalid("partNumber is not a number."))?;
                 Some((translate::upload(upload)?, translate::part_number(number)?))
             }
             _ => {
                 return Err(invalid(
-                    "To name a part, x-amz-rdma-target must have both uploadId and partNumber, and the operation must be a PUT.",
+                    "To name a part, x-amz-rdma-target must have both uploadId and partNumber, \
+                     and the operation must be a PUT.",
                 ));
             }
         };
-        let version_id = query.get("versionId").filter(|_| prepare.op == Op::Get).map(str::to_owned);
+        let version_id = query
+            .get("versionId")
+            .filter(|_| prepare.op == Op::Get)
+            .map(str::to_owned);
         let version = translate::version(version_id.as_deref())?;
-        if query.count() != if part.is_some() { 2 } else { usize::from(version.is_some()) } {
-            return Err(invalid("x-amz-rdma-target has unsupported query parameters."));
+        if query.count()
+            != if part.is_some() {
+                2
+            } else {
+                usize::from(version.is_some())
+            }
+        {
+            return Err(invalid(
+                "x-amz-rdma-target has unsupported query parameters.",
+            ));
         }
         if prepare.op == Op::Put && prepare.offset != 0 {
             return Err(invalid(
                 "x-amz-rdma-offset must be 0 for a PUT: writing at an offset is not supported.",
             ));
         }
-        Ok(Self { bucket: decode(bucket)?, key: translate::key(&decode(key)?)?, part, version, version_id })
+        Ok(Self {
+            bucket: decode(bucket)?,
+            key: translate::key(&decode(key)?)?,
+            part,
+            version,
+            version_id,
+        })
     }
 
     fn access_request(&self, requester: &Requester, op: Op) -> Result<AccessRequest, Rejection> {
@@ -335,7 +448,9 @@ impl TransferTarget {
             condition_keys::from_version(self.version_id.as_deref()),
         ]
         .concat();
-        Ok(access.for_actions(actions, Some(self.key.as_str())).with_condition_keys(keys))
+        Ok(access
+            .for_actions(actions, Some(self.key.as_str()))
+            .with_condition_keys(keys))
     }
 }
 
@@ -356,5 +471,9 @@ fn control_error(error: ControlError) -> Rejection {
 
 /// Adds the header by which `hipobj-rc-v2` clients recognise a 501 as "unsupported".
 fn with_unsupported_marker(error: Rejection) -> Rejection {
-    if error.status() == Some(501) { error.header(PROTOCOL_STATUS, "unsupported") } else { error }
+    if error.status() == Some(501) {
+        error.header(PROTOCOL_STATUS, "unsupported")
+    } else {
+        error
+    }
 }

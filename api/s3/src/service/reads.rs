@@ -13,7 +13,9 @@ use bytes::Bytes;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use hyper::{HeaderMap, Uri};
-use s3s::dto::{GetObjectInput, GetObjectOutput, HeadObjectInput, HeadObjectOutput, Range, StreamingBlob};
+use s3s::dto::{
+    GetObjectInput, GetObjectOutput, HeadObjectInput, HeadObjectOutput, Range, StreamingBlob,
+};
 use s3s::{Body, S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_kms::CustomerKey;
 use tenfour_ops::conditions::Conditions;
@@ -45,8 +47,17 @@ fn build_read_request<T>(
 ) -> S3Result<ReadRequest> {
     let version = translate::version(version.map(String::as_str)).map_err(s3)?;
     let requested = translate::read_range(range, part).map_err(s3)?;
-    let if_range = range.and_then(|_| header(request, "if-range")).map(translate::if_range);
-    Ok(ReadRequest { version, range: requested, conditions, if_range, key, checksums: false })
+    let if_range = range
+        .and_then(|_| header(request, "if-range"))
+        .map(translate::if_range);
+    Ok(ReadRequest {
+        version,
+        range: requested,
+        conditions,
+        if_range,
+        key,
+        checksums: false,
+    })
 }
 
 /// Returns the opened object, or a 304 error.
@@ -74,11 +85,30 @@ impl Operations {
         );
         let customer = self.customer_key_for_read(&request)?;
         let version = input.version_id.as_ref();
-        let read_request =
-            build_read_request(&request, input.range, input.part_number, version, conditions, customer)?;
+        let read_request = build_read_request(
+            &request,
+            input.range,
+            input.part_number,
+            version,
+            conditions,
+            customer,
+        )?;
         let transport_choice = body_transport(as_sent(&request))?;
-        let (requested, object) = opened(read_request.get(&*self.backend, &access, &key).await.map_err(s3)?)?;
-        let OpenObject { manifest, attributes, version_id, parts, range, transports, mut body } = object;
+        let (requested, object) = opened(
+            read_request
+                .get(&*self.backend, &access, &key)
+                .await
+                .map_err(s3)?,
+        )?;
+        let OpenObject {
+            manifest,
+            attributes,
+            version_id,
+            parts,
+            range,
+            transports,
+            mut body,
+        } = object;
         let response = ObjectResponse {
             manifest: &manifest,
             attributes: &access.visible(&self.backend.config(), &attributes),
@@ -97,12 +127,20 @@ impl Operations {
         self.add_expiration_header(&mut headers, &access, read_request.version, &subject);
         headers.extend(transport(transports));
         // s3s responds with 206 if this output field is set, so copy our header into it.
-        let content_range =
-            headers.get("content-range").and_then(|value| value.to_str().ok()).map(str::to_owned);
+        let content_range = headers
+            .get("content-range")
+            .and_then(|value| value.to_str().ok())
+            .map(str::to_owned);
         let (declined, is_delivered) = match transport_choice {
             BodyTransport::Rdma(memory) => {
-                let response = (&mut headers, content_range.is_some(), range.1 - range.0, transports);
-                let declined = Box::pin(self.deliver(&request, &memory, &mut *body, response)).await?;
+                let response = (
+                    &mut headers,
+                    content_range.is_some(),
+                    range.1 - range.0,
+                    transports,
+                );
+                let declined =
+                    Box::pin(self.deliver(&request, &memory, &mut *body, response)).await?;
                 let is_delivered = declined.is_none();
                 (declined, is_delivered)
             }
@@ -113,9 +151,16 @@ impl Operations {
             self.fall_back_to_http(&request, &mut headers, reason)?;
         }
         let is_empty = is_delivered || range.0 == range.1;
-        let blob =
-            if is_empty { StreamingBlob::from(Body::empty()) } else { prefetched_stream(body).await? };
-        let output = GetObjectOutput { body: Some(blob), content_range, ..GetObjectOutput::default() };
+        let blob = if is_empty {
+            StreamingBlob::from(Body::empty())
+        } else {
+            prefetched_stream(body).await?
+        };
+        let output = GetObjectOutput {
+            body: Some(blob),
+            content_range,
+            ..GetObjectOutput::default()
+        };
         Ok(S3Response::with_headers(output, headers))
     }
 
@@ -135,18 +180,41 @@ impl Operations {
         );
         let customer = self.customer_key_for_read(&request)?;
         let version = input.version_id.as_ref();
-        let read_request =
-            build_read_request(&request, input.range, input.part_number, version, conditions, customer)?;
-        let read_request = ReadRequest { checksums: input.checksum_mode.is_some(), ..read_request };
-        let (requested, object) =
-            opened(read_request.head(&*self.backend, &access, &key).await.map_err(s3)?)?;
-        let OpenObject { manifest, attributes, version_id, parts, range, body, .. } = object;
+        let read_request = build_read_request(
+            &request,
+            input.range,
+            input.part_number,
+            version,
+            conditions,
+            customer,
+        )?;
+        let read_request = ReadRequest {
+            checksums: input.checksum_mode.is_some(),
+            ..read_request
+        };
+        let (requested, object) = opened(
+            read_request
+                .head(&*self.backend, &access, &key)
+                .await
+                .map_err(s3)?,
+        )?;
+        let OpenObject {
+            manifest,
+            attributes,
+            version_id,
+            parts,
+            range,
+            body,
+            ..
+        } = object;
         drop(body);
         let range = match requested {
             ReadRange::Part(_) => range,
             _ => {
                 let size = manifest.size;
-                requested.resolve(size).ok_or_else(|| s3(ReadError::Range { size }))?
+                requested
+                    .resolve(size)
+                    .ok_or_else(|| s3(ReadError::Range { size }))?
             }
         };
         let range = response_range(requested, range, manifest.size);
@@ -174,22 +242,45 @@ impl Operations {
         Ok(response)
     }
 
-    /// Returns the checksum headers for one part of an object with a composite checksum. The manifest of such a read lists only that part.
+    /// Returns the checksum headers for one part of an object with a composite checksum. The
+    /// manifest of such a read lists only that part.
     async fn part_checksum(
         &self,
         access: &AccessRequest,
         key: &ObjectKey,
         response: &ObjectResponse<'_>,
     ) -> S3Result<HeaderMap> {
-        let ObjectResponse { manifest, attributes, .. } = response;
-        let composite = manifest.checksums.iter().find(|checksum| checksum.parts.is_some());
-        let (Some(composite), tenfour_types::Body::Parts { parts, .. }) = (composite, &manifest.body) else {
+        let ObjectResponse {
+            manifest,
+            attributes,
+            ..
+        } = response;
+        let composite = manifest
+            .checksums
+            .iter()
+            .find(|checksum| checksum.parts.is_some());
+        let (Some(composite), tenfour_types::Body::Parts { parts, .. }) =
+            (composite, &manifest.body)
+        else {
             return Ok(HeaderMap::new());
         };
-        let after = parts.first().map_or(0, |part| part.number.saturating_sub(1));
-        let page =
-            reading::parts(&*self.backend, access, key, (manifest.version, attributes.id), after, 1).await;
-        let checksums = page.map_err(s3)?.parts.into_iter().flat_map(|part| part.checksums);
+        let after = parts
+            .first()
+            .map_or(0, |part| part.number.saturating_sub(1));
+        let page = reading::parts(
+            &*self.backend,
+            access,
+            key,
+            (manifest.version, attributes.id),
+            after,
+            1,
+        )
+        .await;
+        let checksums = page
+            .map_err(s3)?
+            .parts
+            .into_iter()
+            .flat_map(|part| part.checksums);
         let of_kind = checksums.filter(|checksum| checksum.kind == composite.kind);
         let headers = of_kind.flat_map(|sum| {
             [
@@ -201,7 +292,13 @@ impl Operations {
     }
 }
 
-fn not_modified(ObjectMetadata { manifest, attributes, version_id }: &ObjectMetadata) -> S3Error {
+fn not_modified(
+    ObjectMetadata {
+        manifest,
+        attributes,
+        version_id,
+    }: &ObjectMetadata,
+) -> S3Error {
     let mut error = S3Error::new(S3ErrorCode::NotModified);
     let version_id = *version_id;
     let response = ObjectResponse {
@@ -221,7 +318,8 @@ fn not_modified(ObjectMetadata { manifest, attributes, version_id }: &ObjectMeta
     error
 }
 
-/// Returns the range for `Content-Range`, or `None` if the whole object was requested or the object is empty.
+/// Returns the range for `Content-Range`, or `None` if the whole object was requested or the object
+/// is empty.
 fn response_range(requested: ReadRange, range: (u64, u64), size: u64) -> Option<(u64, u64)> {
     match requested {
         ReadRange::Head | ReadRange::All => None,
@@ -230,12 +328,19 @@ fn response_range(requested: ReadRange, range: (u64, u64), size: u64) -> Option<
     }
 }
 
-/// Returns the response header overrides in the query. They require a signature; otherwise anyone could choose how a browser interprets a public object.
+/// Returns the response header overrides in the query. They require a signature; otherwise anyone
+/// could choose how a browser interprets a public object.
 fn header_overrides(uri: &Uri, requester: &Requester) -> S3Result<Vec<(&'static str, String)>> {
     let query = Query::parse(uri.query());
-    let value = |parameter: &str| query.as_ref().and_then(|query| query.get(parameter)).map(str::to_owned);
-    let overrides =
-        OVERRIDABLE_HEADERS.into_iter().filter_map(|(name, parameter)| Some((name, value(parameter)?)));
+    let value = |parameter: &str| {
+        query
+            .as_ref()
+            .and_then(|query| query.get(parameter))
+            .map(str::to_owned)
+    };
+    let overrides = OVERRIDABLE_HEADERS
+        .into_iter()
+        .filter_map(|(name, parameter)| Some((name, value(parameter)?)));
     let replaced: Vec<_> = overrides.collect();
     if requester.is_anonymous() && !replaced.is_empty() {
         let text = "Request specific response headers cannot be used for anonymous GET requests.";
@@ -244,7 +349,8 @@ fn header_overrides(uri: &Uri, requester: &Requester) -> S3Result<Vec<(&'static 
     Ok(replaced)
 }
 
-/// Returns the body stream after reading its first chunk, so that an unreadable object gets an error status.
+/// Returns the body stream after reading its first chunk, so that an unreadable object gets an
+/// error status.
 async fn prefetched_stream(mut sink: Box<dyn Sink>) -> S3Result<StreamingBlob> {
     let first = sink.next().await.transpose().map_err(s3)?;
     Ok(stream(first, sink))

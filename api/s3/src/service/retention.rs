@@ -1,4 +1,5 @@
-//! Handlers for Object Lock: a bucket's configuration, and the retention and legal holds of versions.
+//! Handlers for Object Lock: a bucket's configuration, and the retention and legal holds of
+//! versions.
 
 use super::operations::{Operations, access_request};
 use super::translate;
@@ -31,7 +32,9 @@ impl Operations {
         request: S3Request<GetObjectLockConfigurationInput>,
     ) -> S3Result<S3Response<GetObjectLockConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
+        let settings = buckets::settings(&*self.backend, &access)
+            .await
+            .map_err(s3)?;
         let lock = settings.object_lock.ok_or_else(|| {
             let text = "Object Lock configuration does not exist for this bucket";
             s3(custom("ObjectLockConfigurationNotFoundError", 404, text))
@@ -40,7 +43,9 @@ impl Operations {
             object_lock_enabled: Some(ObjectLockEnabled::from_static(ObjectLockEnabled::ENABLED)),
             rule: lock.default.map(rule),
         });
-        Ok(S3Response::new(GetObjectLockConfigurationOutput { object_lock_configuration }))
+        Ok(S3Response::new(GetObjectLockConfigurationOutput {
+            object_lock_configuration,
+        }))
     }
 
     pub(super) async fn on_put_object_lock_configuration(
@@ -49,7 +54,9 @@ impl Operations {
     ) -> S3Result<S3Response<PutObjectLockConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let lock = lock(request.input.object_lock_configuration.unwrap_or_default()).map_err(s3)?;
-        buckets::change(&*self.backend, &access, BucketChange::ObjectLock(lock)).await.map_err(s3)?;
+        buckets::change(&*self.backend, &access, BucketChange::ObjectLock(lock))
+            .await
+            .map_err(s3)?;
         Ok(S3Response::new(PutObjectLockConfigurationOutput::default()))
     }
 
@@ -59,13 +66,18 @@ impl Operations {
     ) -> S3Result<S3Response<GetObjectRetentionOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let (key, version) = (&request.input.key, request.input.version_id.as_deref());
-        let retention =
-            self.lock_attributes(&access, key, version).await?.retention.ok_or_else(|| s3(not_locked()))?;
+        let retention = self
+            .lock_attributes(&access, key, version)
+            .await?
+            .retention
+            .ok_or_else(|| s3(not_locked()))?;
         let retention = ObjectLockRetention {
             mode: Some(mode(retention.mode)),
             retain_until_date: Some(dates::date(retention.until_ms).into()),
         };
-        Ok(S3Response::new(GetObjectRetentionOutput { retention: Some(retention) }))
+        Ok(S3Response::new(GetObjectRetentionOutput {
+            retention: Some(retention),
+        }))
     }
 
     pub(super) async fn on_put_object_retention(
@@ -86,12 +98,16 @@ impl Operations {
             }
             _ => access,
         };
-        retention::require_object_lock(&*self.backend, &access).await.map_err(s3)?;
+        retention::require_object_lock(&*self.backend, &access)
+            .await
+            .map_err(s3)?;
         let retention = retention.map_err(s3)?;
         let bypass = input.bypass_governance_retention == Some(true);
         let key = translate::key(&input.key).map_err(s3)?;
         let version = translate::version(input.version_id.as_deref()).map_err(s3)?;
-        retention::set(&*self.backend, &access, &key, version, retention, bypass).await.map_err(s3)?;
+        retention::set(&*self.backend, &access, &key, version, retention, bypass)
+            .await
+            .map_err(s3)?;
         Ok(S3Response::new(PutObjectRetentionOutput::default()))
     }
 
@@ -105,8 +121,11 @@ impl Operations {
         if !found.legal_hold && !found.hold_was_set {
             return Err(s3(not_locked()));
         }
-        let status = ObjectLockLegalHoldStatus::from_static(attributes::hold_name(found.legal_hold));
-        let legal_hold = Some(ObjectLockLegalHold { status: Some(status) });
+        let status =
+            ObjectLockLegalHoldStatus::from_static(attributes::hold_name(found.legal_hold));
+        let legal_hold = Some(ObjectLockLegalHold {
+            status: Some(status),
+        });
         Ok(S3Response::new(GetObjectLegalHoldOutput { legal_hold }))
     }
 
@@ -121,12 +140,16 @@ impl Operations {
         let access = access.with_condition_keys(condition_keys::from_headers(|name| {
             status_text.filter(|_| name == attributes::LEGAL_HOLD)
         }));
-        retention::require_object_lock(&*self.backend, &access).await.map_err(s3)?;
+        retention::require_object_lock(&*self.backend, &access)
+            .await
+            .map_err(s3)?;
         let is_held = status.and_then(|status| attributes::parse_hold(status.as_str()).ok());
         let change = AttributeChange::LegalHold(is_held.ok_or_else(|| s3(malformed()))?);
         let key = translate::key(&input.key).map_err(s3)?;
         let version = translate::version(input.version_id.as_deref()).map_err(s3)?;
-        amend::version(&*self.backend, &access, &key, version, change).await.map_err(s3)?;
+        amend::version(&*self.backend, &access, &key, version, change)
+            .await
+            .map_err(s3)?;
         Ok(S3Response::new(PutObjectLegalHoldOutput::default()))
     }
 
@@ -137,10 +160,14 @@ impl Operations {
         key: &str,
         version: Option<&str>,
     ) -> S3Result<Attributes> {
-        retention::require_object_lock(&*self.backend, access).await.map_err(s3)?;
+        retention::require_object_lock(&*self.backend, access)
+            .await
+            .map_err(s3)?;
         let key = translate::key(key).map_err(s3)?;
         let version = translate::version(version).map_err(s3)?;
-        let object = decrypt(&*self.backend, access, &key, version, ReadRange::Head).await.map_err(s3)?;
+        let object = decrypt(&*self.backend, access, &key, version, ReadRange::Head)
+            .await
+            .map_err(s3)?;
         Ok(object.attributes)
     }
 }
@@ -148,11 +175,14 @@ impl Operations {
 /// Requires a checksum, as S3 does: a locked object that arrived corrupted could not be replaced.
 pub(super) fn require_checksum(headers: &HeaderMap) -> Result<(), Rejection> {
     let is_checksum = |name: &str| name.starts_with("x-amz-checksum-") || name == "content-md5";
-    let trailer = headers.get("x-amz-trailer").and_then(|value| value.to_str().ok());
+    let trailer = headers
+        .get("x-amz-trailer")
+        .and_then(|value| value.to_str().ok());
     if headers.keys().any(|name| is_checksum(name.as_str())) || trailer.is_some_and(is_checksum) {
         return Ok(());
     }
-    let text = "Content-MD5 OR x-amz-checksum- HTTP header is required for Put Object requests with Object Lock parameters";
+    let text = "Content-MD5 OR x-amz-checksum- HTTP header is required for Put Object requests with \
+         Object Lock parameters";
     Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
 }
 
@@ -162,7 +192,8 @@ fn not_locked() -> Rejection {
 }
 
 fn malformed() -> Rejection {
-    let text = "The XML you provided was not well-formed or did not validate against our published schema";
+    let text =
+        "The XML you provided was not well-formed or did not validate against our published schema";
     errors::rejection(S3ErrorCode::MalformedXML, text)
 }
 
@@ -187,19 +218,38 @@ fn parse_retention(input: ObjectLockRetention) -> Result<Option<Retention>, Reje
     Ok(Some(requested))
 }
 
-fn rule(DefaultRetention { mode: retention_mode, count, is_years }: DefaultRetention) -> ObjectLockRule {
+fn rule(
+    DefaultRetention {
+        mode: retention_mode,
+        count,
+        is_years,
+    }: DefaultRetention,
+) -> ObjectLockRule {
     let count = i32::try_from(count).ok();
-    let (days, years) = if is_years { (None, count) } else { (count, None) };
+    let (days, years) = if is_years {
+        (None, count)
+    } else {
+        (count, None)
+    };
     ObjectLockRule {
-        default_retention: Some(dto::DefaultRetention { days, mode: Some(mode(retention_mode)), years }),
+        default_retention: Some(dto::DefaultRetention {
+            days,
+            mode: Some(mode(retention_mode)),
+            years,
+        }),
     }
 }
 
 fn lock(input: ObjectLockConfiguration) -> Result<ObjectLock, Rejection> {
-    if input.object_lock_enabled.is_none_or(|text| text.as_str() != ObjectLockEnabled::ENABLED) {
+    if input
+        .object_lock_enabled
+        .is_none_or(|text| text.as_str() != ObjectLockEnabled::ENABLED)
+    {
         return Err(malformed());
     }
-    let Some(rule) = input.rule else { return Ok(ObjectLock::default()) };
+    let Some(rule) = input.rule else {
+        return Ok(ObjectLock::default());
+    };
     let input = rule.default_retention.ok_or_else(malformed)?;
     let mode = parse_mode(input.mode.as_ref().ok_or_else(malformed)?)?;
     let (count, max, is_years) = match (input.days, input.years) {
@@ -209,11 +259,19 @@ fn lock(input: ObjectLockConfiguration) -> Result<ObjectLock, Rejection> {
     };
     let invalid = |text: String| Err(custom("InvalidRetentionPeriod", 400, text));
     match u32::try_from(count) {
-        Err(_) | Ok(0) => invalid("Default retention period must be a positive integer value.".to_owned()),
-        Ok(_) if count > max => {
-            invalid(format!("Default retention period must be at most {DAYS_MAX} days or {YEARS_MAX} years."))
+        Err(_) | Ok(0) => {
+            invalid("Default retention period must be a positive integer value.".to_owned())
         }
-        Ok(count) => Ok(ObjectLock { default: Some(DefaultRetention { mode, count, is_years }) }),
+        Ok(_) if count > max => invalid(format!(
+            "Default retention period must be at most {DAYS_MAX} days or {YEARS_MAX} years."
+        )),
+        Ok(count) => Ok(ObjectLock {
+            default: Some(DefaultRetention {
+                mode,
+                count,
+                is_years,
+            }),
+        }),
     }
 }
 
@@ -233,7 +291,9 @@ mod tests {
                 default_retention: Some(dto::DefaultRetention { days, mode, years }),
             }),
         };
-        lock(input).map(|lock| lock.default).map_err(|error| error.code().to_owned())
+        lock(input)
+            .map(|lock| lock.default)
+            .map_err(|error| error.code().to_owned())
     }
 
     #[test]
@@ -241,7 +301,13 @@ mod tests {
         let years = configured(None, Some(2), "COMPLIANCE").unwrap().unwrap();
         assert_eq!((years.mode, years.days()), (RetentionMode::Compliance, 730));
         assert_eq!(rule(years).default_retention.unwrap().years, Some(2));
-        assert_eq!(configured(Some(36_500), None, "GOVERNANCE").unwrap().unwrap().days(), 36_500);
+        assert_eq!(
+            configured(Some(36_500), None, "GOVERNANCE")
+                .unwrap()
+                .unwrap()
+                .days(),
+            36_500
+        );
         for (days, years, mode, code) in [
             (Some(1), Some(1), "GOVERNANCE", "MalformedXML"),
             (None, None, "GOVERNANCE", "MalformedXML"),
@@ -251,8 +317,15 @@ mod tests {
             (Some(36_501), None, "GOVERNANCE", "InvalidRetentionPeriod"),
             (None, Some(101), "GOVERNANCE", "InvalidRetentionPeriod"),
         ] {
-            assert_eq!(configured(days, years, mode).unwrap_err(), code, "{days:?} {years:?} {mode}");
+            assert_eq!(
+                configured(days, years, mode).unwrap_err(),
+                code,
+                "{days:?} {years:?} {mode}"
+            );
         }
-        assert_eq!(lock(ObjectLockConfiguration::default()).unwrap_err().code(), "MalformedXML");
+        assert_eq!(
+            lock(ObjectLockConfiguration::default()).unwrap_err().code(),
+            "MalformedXML"
+        );
     }
 }

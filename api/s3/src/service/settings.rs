@@ -1,12 +1,15 @@
-//! Handlers for bucket settings that have no effect here. Settings that need no action are stored and returned; the others are rejected. Unset settings get S3's responses, because bucket management tools query all of them.
+//! Handlers for bucket settings that have no effect here. Settings that need no action are stored
+//! and returned; the others are rejected. Unset settings get S3's responses, because bucket
+//! management tools query all of them.
 
 use super::operations::{Operations, access_request};
 use crate::errors::{self, Rejection, custom, s3};
 use s3s::dto::{
     AccelerateConfiguration, BucketAccelerateStatus, GetBucketAccelerateConfigurationInput,
-    GetBucketAccelerateConfigurationOutput, GetBucketRequestPaymentInput, GetBucketRequestPaymentOutput,
-    Payer, PutBucketAccelerateConfigurationInput, PutBucketAccelerateConfigurationOutput,
-    PutBucketRequestPaymentInput, PutBucketRequestPaymentOutput, RequestPaymentConfiguration,
+    GetBucketAccelerateConfigurationOutput, GetBucketRequestPaymentInput,
+    GetBucketRequestPaymentOutput, Payer, PutBucketAccelerateConfigurationInput,
+    PutBucketAccelerateConfigurationOutput, PutBucketRequestPaymentInput,
+    PutBucketRequestPaymentOutput, RequestPaymentConfiguration,
 };
 use s3s::xml::{Deserialize, Deserializer, Serialize, Serializer};
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
@@ -22,26 +25,38 @@ pub(super) const REMOVED: &str = "";
 /// A constant error response: code, status and message.
 pub(super) type FixedError = (&'static str, u16, &'static str);
 
-pub(super) const NO_WEBSITE: FixedError =
-    ("NoSuchWebsiteConfiguration", 404, "The specified bucket does not have a website configuration");
-pub(super) const NO_REPLICATION: FixedError =
-    ("ReplicationConfigurationNotFoundError", 404, "The replication configuration was not found");
-pub(super) const NO_CONFIGURATION: FixedError =
-    ("NoSuchConfiguration", 404, "The specified configuration does not exist.");
+pub(super) const NO_WEBSITE: FixedError = (
+    "NoSuchWebsiteConfiguration",
+    404,
+    "The specified bucket does not have a website configuration",
+);
+pub(super) const NO_REPLICATION: FixedError = (
+    "ReplicationConfigurationNotFoundError",
+    404,
+    "The replication configuration was not found",
+);
+pub(super) const NO_CONFIGURATION: FixedError = (
+    "NoSuchConfiguration",
+    404,
+    "The specified configuration does not exist.",
+);
 pub(super) const WEBSITES_UNSUPPORTED: FixedError = (
     "NotImplemented",
     501,
-    "Static website hosting is not supported. Put a web server or a CDN that signs its requests in front of the gateway.",
+    "Static website hosting is not supported. Put a web server or a CDN that signs its requests \
+     in front of the gateway.",
 );
 pub(super) const REPLICATION_UNSUPPORTED: FixedError = (
     "NotImplemented",
     501,
-    "Bucket replication is not supported. Copy the bucket instead, for example with `rclone sync` or `aws s3 sync`.",
+    "Bucket replication is not supported. Copy the bucket instead, for example with `rclone sync` \
+     or `aws s3 sync`.",
 );
 pub(super) const REPORTS_UNSUPPORTED: FixedError = (
     "NotImplemented",
     501,
-    "Bucket analytics, inventory, metrics and tiering configurations are not supported. Use the cluster's metrics and object listings instead.",
+    "Bucket analytics, inventory, metrics and tiering configurations are not supported. Use the \
+     cluster's metrics and object listings instead.",
 );
 
 impl Operations {
@@ -65,14 +80,30 @@ impl Operations {
         Ok(S3Response::new(O::default()))
     }
 
-    pub(super) async fn setting(&self, access: &AccessRequest, name: &str) -> S3Result<Option<String>> {
-        let settings = buckets::settings(&*self.backend, access).await.map_err(s3)?;
+    pub(super) async fn setting(
+        &self,
+        access: &AccessRequest,
+        name: &str,
+    ) -> S3Result<Option<String>> {
+        let settings = buckets::settings(&*self.backend, access)
+            .await
+            .map_err(s3)?;
         Ok(settings.documents.get(name).cloned())
     }
 
-    pub(super) async fn set(&self, access: &AccessRequest, name: &str, text: String) -> S3Result<()> {
-        let change = BucketChange::Document { name: name.to_owned(), text: Some(text) };
-        buckets::change(&*self.backend, access, change).await.map_err(s3)
+    pub(super) async fn set(
+        &self,
+        access: &AccessRequest,
+        name: &str,
+        text: String,
+    ) -> S3Result<()> {
+        let change = BucketChange::Document {
+            name: name.to_owned(),
+            text: Some(text),
+        };
+        buckets::change(&*self.backend, access, change)
+            .await
+            .map_err(s3)
     }
 
     pub(super) async fn on_get_bucket_accelerate_configuration(
@@ -81,10 +112,15 @@ impl Operations {
     ) -> S3Result<S3Response<GetBucketAccelerateConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let stored = self.setting(&access, ACCELERATE).await?;
-        let stored =
-            stored.map(|text| parse_document::<AccelerateConfiguration>(&text)).transpose().map_err(s3)?;
+        let stored = stored
+            .map(|text| parse_document::<AccelerateConfiguration>(&text))
+            .transpose()
+            .map_err(s3)?;
         let status = stored.and_then(|stored| stored.status);
-        Ok(S3Response::new(GetBucketAccelerateConfigurationOutput { status, request_charged: None }))
+        Ok(S3Response::new(GetBucketAccelerateConfigurationOutput {
+            status,
+            request_charged: None,
+        }))
     }
 
     pub(super) async fn on_put_bucket_accelerate_configuration(
@@ -93,16 +129,31 @@ impl Operations {
     ) -> S3Result<S3Response<PutBucketAccelerateConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let requested = request.input.accelerate_configuration;
-        match requested.status.as_ref().map(BucketAccelerateStatus::as_str) {
+        match requested
+            .status
+            .as_ref()
+            .map(BucketAccelerateStatus::as_str)
+        {
             Some(BucketAccelerateStatus::SUSPENDED) => {}
             Some(BucketAccelerateStatus::ENABLED) => {
                 let text = "Transfer acceleration is not supported.";
                 return Err(s3(errors::rejection(S3ErrorCode::NotImplemented, text)));
             }
-            _ => return Err(s3(malformed("the acceleration status must be Enabled or Suspended"))),
+            _ => {
+                return Err(s3(malformed(
+                    "the acceleration status must be Enabled or Suspended",
+                )));
+            }
         }
-        self.set(&access, ACCELERATE, serialize_document(&requested).map_err(s3)?).await?;
-        Ok(S3Response::new(PutBucketAccelerateConfigurationOutput::default()))
+        self.set(
+            &access,
+            ACCELERATE,
+            serialize_document(&requested).map_err(s3)?,
+        )
+        .await?;
+        Ok(S3Response::new(
+            PutBucketAccelerateConfigurationOutput::default(),
+        ))
     }
 
     pub(super) async fn on_get_bucket_request_payment(
@@ -111,10 +162,16 @@ impl Operations {
     ) -> S3Result<S3Response<GetBucketRequestPaymentOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let payer = match self.setting(&access, PAYMENT).await? {
-            Some(text) => parse_document::<RequestPaymentConfiguration>(&text).map_err(s3)?.payer,
+            Some(text) => {
+                parse_document::<RequestPaymentConfiguration>(&text)
+                    .map_err(s3)?
+                    .payer
+            }
             None => Payer::from_static(Payer::BUCKET_OWNER),
         };
-        Ok(S3Response::new(GetBucketRequestPaymentOutput { payer: Some(payer) }))
+        Ok(S3Response::new(GetBucketRequestPaymentOutput {
+            payer: Some(payer),
+        }))
     }
 
     /// The setting is only stored, since there is no billing.
@@ -127,7 +184,12 @@ impl Operations {
         if ![Payer::BUCKET_OWNER, Payer::REQUESTER].contains(&requested.payer.as_str()) {
             return Err(s3(malformed("the payer must be BucketOwner or Requester")));
         }
-        self.set(&access, PAYMENT, serialize_document(&requested).map_err(s3)?).await?;
+        self.set(
+            &access,
+            PAYMENT,
+            serialize_document(&requested).map_err(s3)?,
+        )
+        .await?;
         Ok(S3Response::new(PutBucketRequestPaymentOutput::default()))
     }
 }
@@ -153,7 +215,9 @@ pub(super) fn parse_document<T: for<'xml> Deserialize<'xml>>(text: &str) -> Resu
 /// Serialises a bucket setting as XML for storage.
 pub(super) fn serialize_document<T: Serialize>(value: &T) -> Result<String, Rejection> {
     let mut xml = Vec::new();
-    let done = value.serialize(&mut Serializer::new(&mut xml)).map_err(|error| error.to_string());
+    let done = value
+        .serialize(&mut Serializer::new(&mut xml))
+        .map_err(|error| error.to_string());
     let text = done.and_then(|()| String::from_utf8(xml).map_err(|error| error.to_string()));
     text.map_err(|reason| errors::rejection(S3ErrorCode::InternalError, reason))
 }

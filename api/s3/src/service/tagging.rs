@@ -5,10 +5,10 @@ use super::settings::{parse_document, serialize_document};
 use super::translate;
 use crate::errors::{self, Rejection, s3};
 use s3s::dto::{
-    DeleteBucketTaggingInput, DeleteBucketTaggingOutput, DeleteObjectTaggingInput, DeleteObjectTaggingOutput,
-    GetBucketTaggingInput, GetBucketTaggingOutput, GetObjectTaggingInput, GetObjectTaggingOutput,
-    PutBucketTaggingInput, PutBucketTaggingOutput, PutObjectTaggingInput, PutObjectTaggingOutput, Tag,
-    Tagging,
+    DeleteBucketTaggingInput, DeleteBucketTaggingOutput, DeleteObjectTaggingInput,
+    DeleteObjectTaggingOutput, GetBucketTaggingInput, GetBucketTaggingOutput,
+    GetObjectTaggingInput, GetObjectTaggingOutput, PutBucketTaggingInput, PutBucketTaggingOutput,
+    PutObjectTaggingInput, PutObjectTaggingOutput, Tag, Tagging,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::cluster::BucketChange;
@@ -30,8 +30,13 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let key = translate::key(&request.input.key).map_err(s3)?;
         let version = translate::version(request.input.version_id.as_deref()).map_err(s3)?;
-        let found = decrypt(&*self.backend, &access, &key, version, ReadRange::Head).await.map_err(s3)?;
-        let tag = |(name, value)| Tag { key: Some(name), value: Some(value) };
+        let found = decrypt(&*self.backend, &access, &key, version, ReadRange::Head)
+            .await
+            .map_err(s3)?;
+        let tag = |(name, value)| Tag {
+            key: Some(name),
+            value: Some(value),
+        };
         Ok(S3Response::new(GetObjectTaggingOutput {
             tag_set: found.attributes.tags.into_iter().map(tag).collect(),
             version_id: found.version_id.map(|id| id.to_string()),
@@ -46,7 +51,9 @@ impl Operations {
         let input = request.input;
         let tags = tags(input.tagging, OBJECT_TAGS_MAX).map_err(s3)?;
         let access = access.with_condition_keys(condition_keys::from_tags(tags.iter().cloned()));
-        let version_id = self.tag(&access, &input.key, input.version_id.as_deref(), tags).await?;
+        let version_id = self
+            .tag(&access, &input.key, input.version_id.as_deref(), tags)
+            .await?;
         Ok(S3Response::new(PutObjectTaggingOutput { version_id }))
     }
 
@@ -56,7 +63,9 @@ impl Operations {
     ) -> S3Result<S3Response<DeleteObjectTaggingOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
-        let version_id = self.tag(&access, &input.key, input.version_id.as_deref(), Vec::new()).await?;
+        let version_id = self
+            .tag(&access, &input.key, input.version_id.as_deref(), Vec::new())
+            .await?;
         Ok(S3Response::new(DeleteObjectTaggingOutput { version_id }))
     }
 
@@ -69,8 +78,14 @@ impl Operations {
     ) -> S3Result<Option<String>> {
         let key = translate::key(key).map_err(s3)?;
         let version = translate::version(version).map_err(s3)?;
-        let changed =
-            amend::version(&*self.backend, access, &key, version, AttributeChange::Tags(tags)).await;
+        let changed = amend::version(
+            &*self.backend,
+            access,
+            &key,
+            version,
+            AttributeChange::Tags(tags),
+        )
+        .await;
         Ok(changed.map_err(s3)?.map(|id| id.to_string()))
     }
 
@@ -79,11 +94,15 @@ impl Operations {
         request: S3Request<GetBucketTaggingInput>,
     ) -> S3Result<S3Response<GetBucketTaggingOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
-        let text = settings
-            .documents
-            .get(TAGGING)
-            .ok_or_else(|| s3(errors::rejection(S3ErrorCode::NoSuchTagSet, "The TagSet does not exist")))?;
+        let settings = buckets::settings(&*self.backend, &access)
+            .await
+            .map_err(s3)?;
+        let text = settings.documents.get(TAGGING).ok_or_else(|| {
+            s3(errors::rejection(
+                S3ErrorCode::NoSuchTagSet,
+                "The TagSet does not exist",
+            ))
+        })?;
         let Tagging { tag_set } = parse_document(text).map_err(s3)?;
         Ok(S3Response::new(GetBucketTaggingOutput { tag_set }))
     }
@@ -107,9 +126,18 @@ impl Operations {
         Ok(S3Response::new(DeleteBucketTaggingOutput::default()))
     }
 
-    async fn store_bucket_tags(&self, access: &AccessRequest, text: Option<String>) -> S3Result<()> {
-        let change = BucketChange::Document { name: TAGGING.to_owned(), text };
-        buckets::change(&*self.backend, access, change).await.map_err(s3)
+    async fn store_bucket_tags(
+        &self,
+        access: &AccessRequest,
+        text: Option<String>,
+    ) -> S3Result<()> {
+        let change = BucketChange::Document {
+            name: TAGGING.to_owned(),
+            text,
+        };
+        buckets::change(&*self.backend, access, change)
+            .await
+            .map_err(s3)
     }
 }
 

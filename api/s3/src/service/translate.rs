@@ -20,20 +20,27 @@ fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
 
 /// Validates an object key.
 pub fn key(key: &str) -> Result<ObjectKey, Rejection> {
-    ObjectKey::new(key).map_err(|error| errors::rejection(S3ErrorCode::KeyTooLongError, error.to_string()))
+    ObjectKey::new(key)
+        .map_err(|error| errors::rejection(S3ErrorCode::KeyTooLongError, error.to_string()))
 }
 
-/// Parses a version id. An empty id is rejected rather than ignored, because deleting that version would delete the object.
+/// Parses a version id. An empty id is rejected rather than ignored, because deleting that version
+/// would delete the object.
 pub fn version(text: Option<&str>) -> Result<Option<VersionRef>, Rejection> {
     if text == Some("") {
         return Err(invalid("Version id cannot be the empty string"));
     }
-    text.map(|text| text.parse().map_err(|_| invalid("Invalid version id specified"))).transpose()
+    text.map(|text| {
+        text.parse()
+            .map_err(|_| invalid("Invalid version id specified"))
+    })
+    .transpose()
 }
 
 /// Parses an upload id. A malformed id is reported as `NoSuchUpload`.
 pub fn upload(text: &str) -> Result<UploadId, Rejection> {
-    text.parse().map_err(|_| tenfour_ops::OpError::NoSuchUpload.into())
+    text.parse()
+        .map_err(|_| tenfour_ops::OpError::NoSuchUpload.into())
 }
 
 /// Validates a part number (1 to 10,000).
@@ -47,16 +54,19 @@ pub fn part_number(number: i32) -> Result<u32, Rejection> {
 /// Validates a listing's page size, and caps it at 1,000.
 pub fn list_limit(value: Option<i32>, name: &str) -> Result<u32, Rejection> {
     let limit = u32::try_from(value.unwrap_or(1000));
-    limit
-        .map(|limit| limit.min(1000))
-        .map_err(|_| invalid(format!("Argument {name} must be an integer between 0 and 2147483647")))
+    limit.map(|limit| limit.min(1000)).map_err(|_| {
+        invalid(format!(
+            "Argument {name} must be an integer between 0 and 2147483647"
+        ))
+    })
 }
 
 pub fn etag(etag: ETag) -> dto::ETag {
     dto::ETag::Strong(etag.to_string())
 }
 
-/// Converts a time for a response, truncated to whole seconds as in headers. Clients that compare the two treat any difference as a changed object.
+/// Converts a time for a response, truncated to whole seconds as in headers. Clients that compare
+/// the two treat any difference as a changed object.
 pub fn timestamp(ms: u64) -> Timestamp {
     Timestamp::from(date(ms / 1000 * 1000))
 }
@@ -75,9 +85,12 @@ fn seconds(time: Timestamp) -> i64 {
     OffsetDateTime::from(time).unix_timestamp()
 }
 
-/// Parses the ETags of a condition. s3s treats a list as one ETag with embedded quotes; splitting at commas is safe because our ETags contain none.
+/// Parses the ETags of a condition. s3s treats a list as one ETag with embedded quotes; splitting
+/// at commas is safe because our ETags contain none.
 fn tag(condition: &ETagCondition) -> ETagMatch {
-    let Some(listed) = condition.as_etag() else { return ETagMatch::Any };
+    let Some(listed) = condition.as_etag() else {
+        return ETagMatch::Any;
+    };
     let one = |text: &str| {
         let text = text.trim();
         parse_etag(text.strip_prefix("W/").unwrap_or(text).trim_matches('"'))
@@ -114,7 +127,10 @@ pub fn precondition_from_headers(headers: &HeaderMap) -> Result<Precondition, Re
             .map(Some)
             .map_err(|_| invalid(format!("The header {name} must be * or an ETag."))),
     };
-    precondition(read(header::IF_MATCH)?.as_ref(), read(header::IF_NONE_MATCH)?.as_ref())
+    precondition(
+        read(header::IF_MATCH)?.as_ref(),
+        read(header::IF_NONE_MATCH)?.as_ref(),
+    )
 }
 
 /// Converts the conditional headers of a read.
@@ -135,8 +151,15 @@ pub fn conditions(
 /// Parses `If-Range`: a strong ETag or a date. Any other value matches no object.
 pub fn if_range(text: &str) -> IfRange {
     let text = text.trim();
-    let date = || Timestamp::parse(TimestampFormat::HttpDate, text).ok().map(seconds);
-    match text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
+    let date = || {
+        Timestamp::parse(TimestampFormat::HttpDate, text)
+            .ok()
+            .map(seconds)
+    };
+    match text
+        .strip_prefix('"')
+        .and_then(|rest| rest.strip_suffix('"'))
+    {
         Some(tag) => parse_etag(tag).map_or(IfRange::Never, IfRange::Is),
         None => date().map_or(IfRange::Never, IfRange::Date),
     }
@@ -146,9 +169,10 @@ pub fn if_range(text: &str) -> IfRange {
 pub fn read_range(range: Option<Range>, part: Option<i32>) -> Result<ReadRange, Rejection> {
     match (range, part) {
         (None, None) => Ok(ReadRange::All),
-        (Some(Range::Int { first, last }), None) => {
-            Ok(ReadRange::From(first, last.map(|last| last.saturating_add(1))))
-        }
+        (Some(Range::Int { first, last }), None) => Ok(ReadRange::From(
+            first,
+            last.map(|last| last.saturating_add(1)),
+        )),
         (Some(Range::Suffix { length }), None) => Ok(ReadRange::Last(length)),
         (None, Some(part)) => part_number(part).map(ReadRange::Part),
         (Some(_), Some(_)) => Err(errors::rejection(
@@ -160,14 +184,20 @@ pub fn read_range(range: Option<Range>, part: Option<i32>) -> Result<ReadRange, 
 
 /// Parses `x-amz-copy-source-range`, which must give both ends, into a half-open range.
 pub fn copy_range(text: &str) -> Result<(u64, u64), Rejection> {
-    let ends = text.strip_prefix("bytes=").and_then(|ends| ends.split_once('-'));
+    let ends = text
+        .strip_prefix("bytes=")
+        .and_then(|ends| ends.split_once('-'));
     let number = |text: &str| {
-        text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse::<u64>().ok()).flatten()
+        text.bytes()
+            .all(|byte| byte.is_ascii_digit())
+            .then(|| text.parse::<u64>().ok())
+            .flatten()
     };
     match ends.and_then(|(first, last)| Some((number(first)?, number(last)?))) {
         Some((first, last)) if first <= last && last < u64::MAX => Ok((first, last + 1)),
         _ => Err(invalid(
-            "The x-amz-copy-source-range value must be of the form bytes=first-last where first and last are the zero-based offsets of the first and last bytes to copy",
+            "The x-amz-copy-source-range value must be of the form bytes=first-last where first \
+             and last are the zero-based offsets of the first and last bytes to copy",
         )),
     }
 }
@@ -201,7 +231,8 @@ impl ChecksumFields {
         sums
     }
 
-    /// Parses the checksums sent by a client. The part count suffix of a composite checksum is optional.
+    /// Parses the checksums sent by a client. The part count suffix of a composite checksum is
+    /// optional.
     pub fn read(&self) -> Result<Vec<Checksum>, Rejection> {
         let fields = [
             (ChecksumKind::Crc32, &self.crc32),
@@ -213,11 +244,16 @@ impl ChecksumFields {
         let mut read = Vec::new();
         for (kind, text) in fields {
             let Some(text) = text else { continue };
-            let value = text.split_once('-').map_or(text.as_str(), |(value, _)| value);
+            let value = text
+                .split_once('-')
+                .map_or(text.as_str(), |(value, _)| value);
             let rejected = || {
                 errors::rejection(
                     S3ErrorCode::BadDigest,
-                    format!("The value of the {} checksum is invalid.", checksum::name(kind)),
+                    format!(
+                        "The value of the {} checksum is invalid.",
+                        checksum::name(kind)
+                    ),
                 )
             };
             read.push(parse(kind, value.as_bytes()).ok_or_else(rejected)?);
@@ -234,7 +270,8 @@ pub fn checksum_type(full_object: bool) -> dto::ChecksumType {
     })
 }
 
-/// Returns the checksum type of a listed object. Index entries do not record it, so it is unknown for CRC32 and CRC32C of multipart uploads.
+/// Returns the checksum type of a listed object. Index entries do not record it, so it is unknown
+/// for CRC32 and CRC32C of multipart uploads.
 pub fn listed_checksum_type(etag: ETag, kinds: &[ChecksumKind]) -> Option<dto::ChecksumType> {
     match kinds.first()? {
         _ if etag.parts.is_none() => Some(checksum_type(true)),
@@ -249,14 +286,15 @@ pub fn algorithm(kind: ChecksumKind) -> dto::ChecksumAlgorithm {
     dto::ChecksumAlgorithm::from(checksum::name(kind).to_uppercase())
 }
 
-/// Validates the checksum algorithm and type of CreateMultipartUpload. Returns the kind, and whether it is a full-object checksum.
+/// Validates the checksum algorithm and type of CreateMultipartUpload. Returns the kind, and
+/// whether it is a full-object checksum.
 pub fn upload_checksum(
     kind: Option<&dto::ChecksumAlgorithm>,
     requested_type: Option<&dto::ChecksumType>,
 ) -> Result<Option<(ChecksumKind, bool)>, Rejection> {
     let Some(name) = kind else {
-        let text =
-            "The x-amz-checksum-type header can only be used with the x-amz-checksum-algorithm header.";
+        let text = "The x-amz-checksum-type header can only be used with the x-amz-checksum-algorithm \
+             header.";
         return if requested_type.is_some() {
             Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
         } else {
@@ -265,7 +303,8 @@ pub fn upload_checksum(
     };
     let kind = checksum::kind(name.as_str()).ok_or_else(|| {
         let text =
-            "Checksum algorithm provided is unsupported. Use CRC32, CRC32C, CRC64NVME, SHA1 or SHA256.";
+            "Checksum algorithm provided is unsupported. Use CRC32, CRC32C, CRC64NVME, SHA1 or \
+             SHA256.";
         errors::rejection(S3ErrorCode::InvalidRequest, text)
     })?;
     let full_object = match requested_type.map(dto::ChecksumType::as_str) {
@@ -274,11 +313,19 @@ pub fn upload_checksum(
         Some(dto::ChecksumType::COMPOSITE) => false,
         Some(_) => return Err(invalid("Value for x-amz-checksum-type header is invalid.")),
     };
-    let possible = if full_object { checksum::is_combinable(kind) } else { kind != ChecksumKind::Crc64Nvme };
+    let possible = if full_object {
+        checksum::is_combinable(kind)
+    } else {
+        kind != ChecksumKind::Crc64Nvme
+    };
     if possible {
         return Ok(Some((kind, full_object)));
     }
-    let requested_type = if full_object { "FULL_OBJECT" } else { "COMPOSITE" };
+    let requested_type = if full_object {
+        "FULL_OBJECT"
+    } else {
+        "COMPOSITE"
+    };
     let text = format!(
         "The {requested_type} checksum type cannot be used with the {} checksum algorithm.",
         checksum::name(kind)
@@ -298,13 +345,34 @@ mod tests {
     fn preconditions_of_writes() {
         let etag = format!("\"{}\"", "ab".repeat(16));
         assert_eq!(precondition(None, None).unwrap(), Precondition::None);
-        assert_eq!(precondition(None, Some(&condition("*"))).unwrap(), Precondition::Absent);
-        assert_eq!(precondition(Some(&condition("*")), None).unwrap(), Precondition::Present);
-        let one = Precondition::Match(vec![ETag { md5: [0xab; 16], parts: None }]);
+        assert_eq!(
+            precondition(None, Some(&condition("*"))).unwrap(),
+            Precondition::Absent
+        );
+        assert_eq!(
+            precondition(Some(&condition("*")), None).unwrap(),
+            Precondition::Present
+        );
+        let one = Precondition::Match(vec![ETag {
+            md5: [0xab; 16],
+            parts: None,
+        }]);
         assert_eq!(precondition(Some(&condition(&etag)), None).unwrap(), one);
-        assert_eq!(precondition(Some(&condition("\"other\"")), None).unwrap(), Precondition::Match(vec![]));
+        assert_eq!(
+            precondition(Some(&condition("\"other\"")), None).unwrap(),
+            Precondition::Match(vec![])
+        );
         let list = format!("{etag}, \"other\", W/\"{}-2\"", "cd".repeat(16));
-        let both = [ETag { md5: [0xab; 16], parts: None }, ETag { md5: [0xcd; 16], parts: Some(2) }];
+        let both = [
+            ETag {
+                md5: [0xab; 16],
+                parts: None,
+            },
+            ETag {
+                md5: [0xcd; 16],
+                parts: Some(2),
+            },
+        ];
         assert_eq!(
             precondition(Some(&condition(&list)), None).unwrap(),
             Precondition::Match(both.to_vec()),
@@ -318,9 +386,18 @@ mod tests {
     fn ranges_and_parts() {
         let range = |text: &str| Range::parse(text).ok();
         assert_eq!(read_range(None, None).unwrap(), ReadRange::All);
-        assert_eq!(read_range(range("bytes=2-4"), None).unwrap(), ReadRange::From(2, Some(5)));
-        assert_eq!(read_range(range("bytes=2-"), None).unwrap(), ReadRange::From(2, None));
-        assert_eq!(read_range(range("bytes=-7"), None).unwrap(), ReadRange::Last(7));
+        assert_eq!(
+            read_range(range("bytes=2-4"), None).unwrap(),
+            ReadRange::From(2, Some(5))
+        );
+        assert_eq!(
+            read_range(range("bytes=2-"), None).unwrap(),
+            ReadRange::From(2, None)
+        );
+        assert_eq!(
+            read_range(range("bytes=-7"), None).unwrap(),
+            ReadRange::Last(7)
+        );
         assert_eq!(read_range(None, Some(3)).unwrap(), ReadRange::Part(3));
         assert!(read_range(range("bytes=2-4"), Some(3)).is_err());
         for bad in [0, -1, 10_001] {
@@ -331,8 +408,14 @@ mod tests {
     #[test]
     fn copy_ranges_name_both_ends() {
         assert_eq!(copy_range("bytes=0-9").unwrap(), (0, 10));
-        for bad in ["bytes=0-", "bytes=-5", "0-9", "bytes=9-0", "bytes=+1-2", "bytes=0-18446744073709551615"]
-        {
+        for bad in [
+            "bytes=0-",
+            "bytes=-5",
+            "0-9",
+            "bytes=9-0",
+            "bytes=+1-2",
+            "bytes=0-18446744073709551615",
+        ] {
             assert!(copy_range(bad).is_err(), "{bad}");
         }
     }
@@ -346,9 +429,18 @@ mod tests {
             )
         };
         assert_eq!(upload_checksum(None, None).unwrap(), None);
-        assert_eq!(check("CRC32", None).unwrap(), Some((ChecksumKind::Crc32, false)));
-        assert_eq!(check("CRC64NVME", None).unwrap(), Some((ChecksumKind::Crc64Nvme, true)));
-        assert_eq!(check("CRC32", Some("FULL_OBJECT")).unwrap(), Some((ChecksumKind::Crc32, true)));
+        assert_eq!(
+            check("CRC32", None).unwrap(),
+            Some((ChecksumKind::Crc32, false))
+        );
+        assert_eq!(
+            check("CRC64NVME", None).unwrap(),
+            Some((ChecksumKind::Crc64Nvme, true))
+        );
+        assert_eq!(
+            check("CRC32", Some("FULL_OBJECT")).unwrap(),
+            Some((ChecksumKind::Crc32, true))
+        );
         assert!(check("SHA256", Some("FULL_OBJECT")).is_err());
         assert!(check("CRC64NVME", Some("COMPOSITE")).is_err());
         assert!(check("MD4", None).is_err());

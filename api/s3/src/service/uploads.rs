@@ -3,7 +3,9 @@
 use super::encryption::to_header_map;
 use super::objects::origin;
 use super::operations::{Operations, access_request};
-use super::translate::{self, ChecksumFields, algorithm, checksum_type, etag, timestamp, upload_checksum};
+use super::translate::{
+    self, ChecksumFields, algorithm, checksum_type, etag, timestamp, upload_checksum,
+};
 use crate::body::expected::{ExpectedDigests, reject_transient};
 use crate::errors::{self, s3};
 use crate::request::headers::stored_headers;
@@ -22,7 +24,9 @@ use std::time::Duration;
 use tenfour_metadata_client::api::UploadView;
 use tenfour_ops::conditions::parse_etag;
 use tenfour_ops::copy::{CopyOrigin, CopyTarget};
-use tenfour_ops::encryption::request_headers::{BUCKET_KEY, COPY_SOURCE_KEY_HEADERS, KEY_ID, METHOD};
+use tenfour_ops::encryption::request_headers::{
+    BUCKET_KEY, COPY_SOURCE_KEY_HEADERS, KEY_ID, METHOD,
+};
 use tenfour_ops::encryption::{WriteEncryption, may_reveal_checksums, response_headers};
 use tenfour_ops::requester::{AccessRequest, LookupAccess};
 use tenfour_ops::transfer::{Destination, ReadRange};
@@ -30,7 +34,8 @@ use tenfour_ops::upload::{self, Completed, Completion, ListedPart};
 use tenfour_ops::{OpError, now_ms, retention};
 use tenfour_types::{Attributes, Manifest, ObjectKey, Scaled, UploadId, VersionRef};
 
-/// A completion that takes longer gets an early 200 response, whose body is kept alive until it finishes. As in S3, any error is then reported in that body.
+/// A completion that takes longer gets an early 200 response, whose body is kept alive until it
+/// finishes. As in S3, any error is then reported in that body.
 const EARLY_RESPONSE_AFTER: Duration = Duration::from_secs(5);
 
 impl Operations {
@@ -41,16 +46,32 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let mut headers = stored_headers(as_sent(&request)).map_err(s3)?;
         reject_transient(&request.headers).map_err(s3)?;
-        retention::admit(&*self.backend, &access, &headers).await.map_err(s3)?;
-        self.apply_acl(&access, as_sent(&request), &mut headers).await?;
-        let requested_encryption = self.requested_encryption(&request.extensions, as_sent(&request))?;
-        let encryption =
-            WriteEncryption::new(&*self.backend, &access, requested_encryption).await.map_err(s3)?;
+        retention::admit(&*self.backend, &access, &headers)
+            .await
+            .map_err(s3)?;
+        self.apply_acl(&access, as_sent(&request), &mut headers)
+            .await?;
+        let requested_encryption =
+            self.requested_encryption(&request.extensions, as_sent(&request))?;
+        let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
+            .await
+            .map_err(s3)?;
         let input = request.input;
         let key = translate::key(&input.key).map_err(s3)?;
-        let checksum =
-            upload_checksum(input.checksum_algorithm.as_ref(), input.checksum_type.as_ref()).map_err(s3)?;
-        let created = upload::create(&*self.backend, &access, &key, headers, &encryption, checksum).await;
+        let checksum = upload_checksum(
+            input.checksum_algorithm.as_ref(),
+            input.checksum_type.as_ref(),
+        )
+        .map_err(s3)?;
+        let created = upload::create(
+            &*self.backend,
+            &access,
+            &key,
+            headers,
+            &encryption,
+            checksum,
+        )
+        .await;
         let id = created.map_err(s3)?;
         let (abort_date, abort_rule_id) = self.abort_date_and_rule(&access, &key, now_ms()).unzip();
         let output = CreateMultipartUploadOutput {
@@ -63,7 +84,10 @@ impl Operations {
             abort_rule_id: abort_rule_id.flatten(),
             ..CreateMultipartUploadOutput::default()
         };
-        Ok(S3Response::with_headers(output, to_header_map(encryption.response_headers())))
+        Ok(S3Response::with_headers(
+            output,
+            to_header_map(encryption.response_headers()),
+        ))
     }
 
     pub(super) async fn on_upload_part(
@@ -75,14 +99,23 @@ impl Operations {
         let upload = translate::upload(&request.input.upload_id).map_err(s3)?;
         let number = translate::part_number(request.input.part_number).map_err(s3)?;
         let view = self.upload(&access, &key, upload).await?;
-        let chosen = ExpectedDigests::from_headers(&request.headers).map_err(s3)?.kind();
+        let chosen = ExpectedDigests::from_headers(&request.headers)
+            .map_err(s3)?
+            .kind();
         let kind = upload::part_checksum_kind(&view, chosen).map_err(s3)?;
         let customer = self.customer_key_for_read(&request)?;
         let encryption =
-            WriteEncryption::for_part(&*self.backend, &access, &view.headers, customer).await.map_err(s3)?;
-        let destination = Destination::Part { key, upload, number };
-        let (stored, mut headers) =
-            self.store(&request, &access, (destination, &encryption), &[kind]).await?;
+            WriteEncryption::for_part(&*self.backend, &access, &view.headers, customer)
+                .await
+                .map_err(s3)?;
+        let destination = Destination::Part {
+            key,
+            upload,
+            number,
+        };
+        let (stored, mut headers) = self
+            .store(&request, &access, (destination, &encryption), &[kind])
+            .await?;
         headers.extend(to_header_map(encryption.response_headers()));
         let sums = ChecksumFields::new(&stored.summary.checksums);
         let output = UploadPartOutput {
@@ -103,7 +136,9 @@ impl Operations {
         key: &ObjectKey,
         upload: UploadId,
     ) -> S3Result<UploadView> {
-        let view = upload::parts(&*self.backend, access, key, upload, 0, 1).await.map_err(s3)?;
+        let view = upload::parts(&*self.backend, access, key, upload, 0, 1)
+            .await
+            .map_err(s3)?;
         Ok(view.upload)
     }
 
@@ -117,34 +152,56 @@ impl Operations {
         let key = translate::key(&input.key).map_err(s3)?;
         let upload = translate::upload(&input.upload_id).map_err(s3)?;
         let number = translate::part_number(input.part_number).map_err(s3)?;
-        let range = input.copy_source_range.as_deref().map(translate::copy_range).transpose().map_err(s3)?;
+        let range = input
+            .copy_source_range
+            .as_deref()
+            .map(translate::copy_range)
+            .transpose()
+            .map_err(s3)?;
         let conditions = translate::conditions(
             input.copy_source_if_match.as_ref(),
             input.copy_source_if_none_match.as_ref(),
             input.copy_source_if_modified_since.clone(),
             input.copy_source_if_unmodified_since.clone(),
         );
-        let requested = range.map_or(ReadRange::All, |(first, end)| ReadRange::From(first, Some(end)));
+        let requested = range.map_or(ReadRange::All, |(first, end)| {
+            ReadRange::From(first, Some(end))
+        });
         let customer = self.customer_key(&request, COPY_SOURCE_KEY_HEADERS)?;
-        let origin =
-            CopyOrigin { conditions, range: requested, customer, ..origin(&request, &input.copy_source)? };
+        let origin = CopyOrigin {
+            conditions,
+            range: requested,
+            customer,
+            ..origin(&request, &input.copy_source)?
+        };
         let view = self.upload(&access, &key, upload).await?;
         let kind = upload::part_checksum_kind(&view, None).map_err(s3)?;
         let customer = self.customer_key_for_read(&request)?;
         let encryption =
-            WriteEncryption::for_part(&*self.backend, &access, &view.headers, customer).await.map_err(s3)?;
+            WriteEncryption::for_part(&*self.backend, &access, &view.headers, customer)
+                .await
+                .map_err(s3)?;
         let target = |manifest: &Manifest, _: &Attributes| {
             if range.is_some_and(|(_, end)| end > manifest.size) {
-                let text =
-                    format!("Range specified is not valid for source object of size: {}", manifest.size);
+                let text = format!(
+                    "Range specified is not valid for source object of size: {}",
+                    manifest.size
+                );
                 return Err(OpError::Invalid(text));
             }
             Ok(CopyTarget {
-                destination: Destination::Part { key, upload, number },
+                destination: Destination::Part {
+                    key,
+                    upload,
+                    number,
+                },
                 checksum_kinds: vec![kind],
             })
         };
-        let copied = self.copies.run(&*self.backend, &origin, &access, &encryption, target).await;
+        let copied = self
+            .copies
+            .run(&*self.backend, &origin, &access, &encryption, target)
+            .await;
         let (stored, source) = copied.map_err(s3)?;
         let sums = ChecksumFields::new(&stored.summary.checksums);
         let result = CopyPartResult {
@@ -179,20 +236,32 @@ impl Operations {
         let this = self.clone();
         let mut completing = Box::pin(async move {
             let mut completed =
-                upload::wait_for_move(&*this.backend, &access, &key, id, &completion).await.map_err(s3)?;
+                upload::wait_for_move(&*this.backend, &access, &key, id, &completion)
+                    .await
+                    .map_err(s3)?;
             if completed.checksum.is_none() {
                 this.fill_from_object(&access, &key, &mut completed).await;
             }
             let expiration = this.expiration_headers(&access, &key).await;
-            let expiration =
-                expiration.values().next().and_then(|value| value.to_str().ok()).map(str::to_owned);
+            let expiration = expiration
+                .values()
+                .next()
+                .and_then(|value| value.to_str().ok())
+                .map(str::to_owned);
             let output = answer(input.bucket, &input.key, &completed);
-            Ok(CompleteMultipartUploadOutput { location: Some(location), expiration, ..output })
+            Ok(CompleteMultipartUploadOutput {
+                location: Some(location),
+                expiration,
+                ..output
+            })
         });
         match tokio::time::timeout(EARLY_RESPONSE_AFTER.scaled(), &mut completing).await {
             Ok(completed) => completed.map(S3Response::new),
             Err(_) => {
-                let output = CompleteMultipartUploadOutput { future: Some(completing), ..Default::default() };
+                let output = CompleteMultipartUploadOutput {
+                    future: Some(completing),
+                    ..Default::default()
+                };
                 let mut response = S3Response::new(output);
                 response.extensions.insert(EarlyResponse);
                 Ok(response)
@@ -201,10 +270,21 @@ impl Operations {
     }
 
     /// Fills in the result of a repeated completion from the object, since the upload is gone.
-    async fn fill_from_object(&self, access: &AccessRequest, key: &ObjectKey, completed: &mut Completed) {
+    async fn fill_from_object(
+        &self,
+        access: &AccessRequest,
+        key: &ObjectKey,
+        completed: &mut Completed,
+    ) {
         let version = completed.version_id.map(VersionRef::Id);
-        let found = self.backend.get(&LookupAccess(access), key, version, ReadRange::Head).await;
-        if let Some(found) = found.ok().filter(|found| found.manifest.etag == completed.etag) {
+        let found = self
+            .backend
+            .get(&LookupAccess(access), key, version, ReadRange::Head)
+            .await;
+        if let Some(found) = found
+            .ok()
+            .filter(|found| found.manifest.etag == completed.etag)
+        {
             completed.encryption = found.attributes.encryption;
             if may_reveal_checksums(&*self.backend, access, completed.encryption.as_deref()) {
                 completed.checksum = found.manifest.checksums.first().cloned();
@@ -219,19 +299,31 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let key = translate::key(&request.input.key).map_err(s3)?;
         let upload = translate::upload(&request.input.upload_id).map_err(s3)?;
-        if let Some(initiated) = request.input.if_match_initiated_time.map(translate::modified)
+        if let Some(initiated) = request
+            .input
+            .if_match_initiated_time
+            .map(translate::modified)
             && self.upload(&access, &key, upload).await?.created_ms / 1000 != initiated
         {
             return Err(s3(OpError::PreconditionFailed));
         }
-        upload::abort(&*self.backend, &access, &key, upload).await.map_err(s3)?;
+        upload::abort(&*self.backend, &access, &key, upload)
+            .await
+            .map_err(s3)?;
         Ok(S3Response::new(AbortMultipartUploadOutput::default()))
     }
 }
 
 fn completion(input: &CompleteMultipartUploadInput) -> S3Result<Completion> {
-    let listed = input.multipart_upload.as_ref().and_then(|upload| upload.parts.as_ref());
-    let parts = listed.into_iter().flatten().map(parse_part).collect::<S3Result<_>>()?;
+    let listed = input
+        .multipart_upload
+        .as_ref()
+        .and_then(|upload| upload.parts.as_ref());
+    let parts = listed
+        .into_iter()
+        .flatten()
+        .map(parse_part)
+        .collect::<S3Result<_>>()?;
     let whole = ChecksumFields {
         crc32: input.checksum_crc32.clone(),
         crc32c: input.checksum_crc32c.clone(),
@@ -240,17 +332,25 @@ fn completion(input: &CompleteMultipartUploadInput) -> S3Result<Completion> {
         sha256: input.checksum_sha256.clone(),
         checksum_type: None,
     };
-    let full_object =
-        input.checksum_type.as_ref().map(|of| of.as_str() == s3s::dto::ChecksumType::FULL_OBJECT);
+    let full_object = input
+        .checksum_type
+        .as_ref()
+        .map(|of| of.as_str() == s3s::dto::ChecksumType::FULL_OBJECT);
     let size = input.mpu_object_size.map(u64::try_from).transpose();
     Ok(Completion {
         parts,
-        precondition: translate::precondition(input.if_match.as_ref(), input.if_none_match.as_ref())
-            .map_err(s3)?,
+        precondition: translate::precondition(
+            input.if_match.as_ref(),
+            input.if_none_match.as_ref(),
+        )
+        .map_err(s3)?,
         checksum: whole.read().map_err(s3)?.into_iter().next(),
         full_object,
         size: size.map_err(|_| {
-            s3(errors::rejection(S3ErrorCode::InvalidArgument, "x-amz-mp-object-size must not be negative."))
+            s3(errors::rejection(
+                S3ErrorCode::InvalidArgument,
+                "x-amz-mp-object-size must not be negative.",
+            ))
         })?,
     })
 }
@@ -265,7 +365,10 @@ fn parse_part(part: &CompletedPart) -> S3Result<ListedPart> {
         checksum_type: None,
     };
     let number = part.part_number.ok_or_else(|| {
-        s3(errors::rejection(S3ErrorCode::MalformedXML, "Each part must have a PartNumber."))
+        s3(errors::rejection(
+            S3ErrorCode::MalformedXML,
+            "Each part must have a PartNumber.",
+        ))
     })?;
     Ok(ListedPart {
         number: translate::part_number(number).map_err(s3)?,
@@ -278,7 +381,10 @@ fn answer(bucket: String, key: &str, completed: &Completed) -> CompleteMultipart
     let sums = ChecksumFields::new(completed.checksum.as_slice());
     let encryption_headers = response_headers::for_object(completed.encryption.as_deref(), None);
     let encryption_headers = |name: &str| {
-        encryption_headers.iter().find(|(known, _)| *known == name).map(|(_, value)| value.clone())
+        encryption_headers
+            .iter()
+            .find(|(known, _)| *known == name)
+            .map(|(_, value)| value.clone())
     };
     CompleteMultipartUploadOutput {
         bucket: Some(bucket),

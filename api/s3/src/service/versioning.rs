@@ -25,14 +25,19 @@ impl Operations {
         request: S3Request<GetBucketVersioningInput>,
     ) -> S3Result<S3Response<GetBucketVersioningOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
+        let settings = buckets::settings(&*self.backend, &access)
+            .await
+            .map_err(s3)?;
         let status = match settings.versioning {
             Versioning::Off => None,
             Versioning::Enabled => Some(BucketVersioningStatus::ENABLED),
             Versioning::Suspended => Some(BucketVersioningStatus::SUSPENDED),
         };
         let status = status.map(BucketVersioningStatus::from_static);
-        Ok(S3Response::new(GetBucketVersioningOutput { status, ..Default::default() }))
+        Ok(S3Response::new(GetBucketVersioningOutput {
+            status,
+            ..Default::default()
+        }))
     }
 
     pub(super) async fn on_put_bucket_versioning(
@@ -41,11 +46,18 @@ impl Operations {
     ) -> S3Result<S3Response<PutBucketVersioningOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let requested = request.input.versioning_configuration;
-        if requested.mfa_delete.is_some_and(|mfa| mfa.as_str() != MFADelete::DISABLED) {
+        if requested
+            .mfa_delete
+            .is_some_and(|mfa| mfa.as_str() != MFADelete::DISABLED)
+        {
             let text = "MFA delete is not supported. Use Object Lock to protect versions.";
             return Err(s3(errors::rejection(S3ErrorCode::NotImplemented, text)));
         }
-        let versioning = match requested.status.as_ref().map(BucketVersioningStatus::as_str) {
+        let versioning = match requested
+            .status
+            .as_ref()
+            .map(BucketVersioningStatus::as_str)
+        {
             Some(BucketVersioningStatus::ENABLED) => Versioning::Enabled,
             Some(BucketVersioningStatus::SUSPENDED) => Versioning::Suspended,
             _ => {
@@ -57,7 +69,9 @@ impl Operations {
             }
         };
         let change = BucketChange::Versioning(versioning);
-        buckets::change(&*self.backend, &access, change).await.map_err(s3)?;
+        buckets::change(&*self.backend, &access, change)
+            .await
+            .map_err(s3)?;
         Ok(S3Response::new(PutBucketVersioningOutput::default()))
     }
 
@@ -91,13 +105,21 @@ impl Operations {
             limit,
         };
         let after = key.map(|key| (key, version));
-        let found = listing::versions(&*self.backend, &access, &page, after).await.map_err(s3)?;
+        let found = listing::versions(&*self.backend, &access, &page, after)
+            .await
+            .map_err(s3)?;
         let owner = self.owner_of(&bucket);
 
-        let next = found.entries.last().filter(|_| found.is_truncated).map(|last| match last {
-            VersionListEntry::Version(version) => (&version.key, Some(version.attributes.id.to_marker())),
-            VersionListEntry::CommonPrefix(prefix) => (prefix, None),
-        });
+        let next = found
+            .entries
+            .last()
+            .filter(|_| found.is_truncated)
+            .map(|last| match last {
+                VersionListEntry::Version(version) => {
+                    (&version.key, Some(version.attributes.id.to_marker()))
+                }
+                VersionListEntry::CommonPrefix(prefix) => (prefix, None),
+            });
         let next = next.map(|(key, id)| (key_encoding.text(key), id));
         let is_marker = |entry: &VersionListEntry| match entry {
             VersionListEntry::Version(entry) => Some(entry.attributes.is_marker),
@@ -114,7 +136,9 @@ impl Operations {
                     versions.push(version_to_dto(entry, key_encoding, &owner))
                 }
                 VersionListEntry::CommonPrefix(prefix) => {
-                    prefixes.push(CommonPrefix { prefix: Some(key_encoding.text(&prefix)) });
+                    prefixes.push(CommonPrefix {
+                        prefix: Some(key_encoding.text(&prefix)),
+                    });
                 }
             }
         }
@@ -138,7 +162,8 @@ impl Operations {
         Ok(response)
     }
 
-    /// Lists a bucket that never had versioning. Each object is the only version of its key, so an object listing is enough.
+    /// Lists a bucket that never had versioning. Each object is the only version of its key, so an
+    /// object listing is enough.
     async fn list_unversioned(
         &self,
         request: S3Request<ListObjectVersionsInput>,
@@ -161,7 +186,9 @@ impl Operations {
             size: object.size,
             e_tag: object.e_tag,
             last_modified: object.last_modified,
-            storage_class: object.storage_class.map(|class| class.as_str().to_owned().into()),
+            storage_class: object
+                .storage_class
+                .map(|class| class.as_str().to_owned().into()),
             checksum_algorithm: object.checksum_algorithm,
             checksum_type: object.checksum_type,
             owner: object.owner,
@@ -176,9 +203,14 @@ impl Operations {
             key_marker: page.marker,
             version_id_marker,
             is_truncated: page.is_truncated,
-            next_version_id_marker: page.next_marker.is_some().then(|| VersionId::default().to_string()),
+            next_version_id_marker: page
+                .next_marker
+                .is_some()
+                .then(|| VersionId::default().to_string()),
             next_key_marker: page.next_marker,
-            versions: page.contents.map(|objects| objects.into_iter().map(version).collect()),
+            versions: page
+                .contents
+                .map(|objects| objects.into_iter().map(version).collect()),
             common_prefixes: page.common_prefixes,
             ..ListObjectVersionsOutput::default()
         }))
@@ -186,8 +218,19 @@ impl Operations {
 }
 
 fn version_to_dto(entry: VersionEntry, key_encoding: KeyEncoding, owner: &Owner) -> ObjectVersion {
-    let VersionEntry { key, is_latest, size, etag: tag, modified_ms, checksums, attributes, .. } = entry;
-    let class = attributes.storage_class.unwrap_or_else(|| attributes::STANDARD.to_owned());
+    let VersionEntry {
+        key,
+        is_latest,
+        size,
+        etag: tag,
+        modified_ms,
+        checksums,
+        attributes,
+        ..
+    } = entry;
+    let class = attributes
+        .storage_class
+        .unwrap_or_else(|| attributes::STANDARD.to_owned());
     ObjectVersion {
         key: Some(key_encoding.text(&key)),
         version_id: Some(attributes.id.to_string()),

@@ -21,7 +21,10 @@ pub fn wall_offset(clock: Clock) -> u64 {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn clock_gettime(which: libc::clockid_t, into: *mut libc::timespec) -> i32 {
     if !is_active() {
-        return real_syscall(libc::SYS_clock_gettime, [which as usize, into.addr(), 0, 0, 0, 0]) as i32;
+        return real_syscall(
+            libc::SYS_clock_gettime,
+            [which as usize, into.addr(), 0, 0, 0, 0],
+        ) as i32;
     }
     let reading = with(|world| {
         world.threads.spin_detector().reset();
@@ -29,7 +32,11 @@ unsafe extern "C" fn clock_gettime(which: libc::clockid_t, into: *mut libc::time
         let clock = world.clock();
         let monotonic = clock.reading_at(world.now);
         let is_wall = matches!(which, libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE);
-        if is_wall { monotonic + wall_offset(clock) } else { monotonic }
+        if is_wall {
+            monotonic + wall_offset(clock)
+        } else {
+            monotonic
+        }
     });
     let time = libc::timespec {
         tv_sec: (reading / 1_000_000_000) as i64,

@@ -1,6 +1,8 @@
 //! File contents, and the loss of unflushed writes on a power cut.
 //!
-//! Contents are stored as sparse pages. Each page written since the last flush has an undo record with its previous contents. A flush drops the undo records. A power cut applies them fully, partly or not at all, depending on the seed.
+//! Contents are stored as sparse pages. Each page written since the last flush has an undo record
+//! with its previous contents. A flush drops the undo records. A power cut applies them fully,
+//! partly or not at all, depending on the seed.
 
 use super::random::Random;
 use std::collections::BTreeMap;
@@ -87,7 +89,10 @@ impl FileContent {
 
     fn begin_undo(&mut self) {
         if self.undo.len() == self.in_flush {
-            self.undo.push(UndoRecord { bytes: self.bytes, pages: BTreeMap::new() });
+            self.undo.push(UndoRecord {
+                bytes: self.bytes,
+                pages: BTreeMap::new(),
+            });
         }
     }
 
@@ -102,7 +107,8 @@ impl FileContent {
         }
     }
 
-    /// Starts a flush, which does not cover later writes. Returns whether there are unflushed changes.
+    /// Starts a flush, which does not cover later writes. Returns whether there are unflushed
+    /// changes.
     pub fn begin_flush(&mut self) -> bool {
         self.in_flush = self.undo.len();
         self.in_flush > 0
@@ -117,7 +123,8 @@ impl FileContent {
     /// Simulates a power cut: randomly keeps, reverts or tears each unflushed page.
     pub fn power_cut(&mut self, random: &mut Random) {
         for undo in std::mem::take(&mut self.undo).into_iter().rev() {
-            // An unflushed extension may survive, possibly filled with zeros. An unflushed truncation is always reverted.
+            // An unflushed extension may survive, possibly filled with zeros. An unflushed
+            // truncation is always reverted.
             if self.bytes < undo.bytes || random.once_in(2) {
                 self.bytes = undo.bytes;
             }
@@ -155,7 +162,10 @@ fn tear(page: &mut Page, old: &Page, random: &mut Random) {
 }
 
 fn page_and_offset(offset: u64) -> (usize, usize) {
-    ((offset / PAGE_BYTES as u64) as usize, (offset % PAGE_BYTES as u64) as usize)
+    (
+        (offset / PAGE_BYTES as u64) as usize,
+        (offset % PAGE_BYTES as u64) as usize,
+    )
 }
 
 #[cfg(test)]
@@ -193,6 +203,9 @@ mod tests {
         content.resize(4095);
         content.resize(9000);
         let bytes = text(&content);
-        assert_eq!((bytes.len(), &bytes[4089..4097]), (9000, &[0, 7, 7, 7, 7, 7, 0, 0][..]));
+        assert_eq!(
+            (bytes.len(), &bytes[4089..4097]),
+            (9000, &[0, 7, 7, 7, 7, 7, 0, 0][..])
+        );
     }
 }

@@ -1,6 +1,9 @@
 //! The file descriptor table, and `epoll` readiness notification.
 //!
-//! Simulated descriptors start at [`FIRST_FD`]; lower ones belong to the real kernel, and are used only for file-backed memory. As in POSIX, the lowest free descriptor is allocated, except that those of a killed machine are never reused. Invariant: the last close of a file removes it from every epoll set.
+//! Simulated descriptors start at [`FIRST_FD`]; lower ones belong to the real kernel, and are used
+//! only for file-backed memory. As in POSIX, the lowest free descriptor is allocated, except that
+//! those of a killed machine are never reused. Invariant: the last close of a file removes it from
+//! every epoll set.
 
 use super::killed::DEAD_MACHINE;
 use super::sockets::{Listener, Stream};
@@ -66,7 +69,12 @@ impl Descriptors {
     /// Creates an open file without a descriptor, and returns its id.
     pub fn create(&mut self, kind: FileKind) -> usize {
         self.next += 1;
-        let open = OpenFile { ref_count: 0, is_blocking: true, watchers: Vec::new(), kind };
+        let open = OpenFile {
+            ref_count: 0,
+            is_blocking: true,
+            watchers: Vec::new(),
+            kind,
+        };
         self.open.insert(self.next, open);
         self.next
     }
@@ -77,7 +85,11 @@ impl Descriptors {
             held.ref_count += 1;
             held.is_blocking = is_blocking;
         }
-        let free = self.fds.iter().position(Option::is_none).unwrap_or(self.fds.len());
+        let free = self
+            .fds
+            .iter()
+            .position(Option::is_none)
+            .unwrap_or(self.fds.len());
         if free == self.fds.len() {
             self.fds.push(None);
         }
@@ -85,7 +97,8 @@ impl Descriptors {
         FIRST_FD + free as i32
     }
 
-    /// Prevents reuse of a descriptor, so that leftover I/O of a killed machine cannot reach another machine's file.
+    /// Prevents reuse of a descriptor, so that leftover I/O of a killed machine cannot reach
+    /// another machine's file.
     pub fn retire(&mut self, fd: i32) {
         self.fds[(fd - FIRST_FD) as usize] = Some((0, DEAD_MACHINE));
     }
@@ -93,7 +106,12 @@ impl Descriptors {
     /// Returns the id of the open file that a descriptor refers to.
     pub fn find(&self, fd: i32) -> Option<usize> {
         let index = usize::try_from(fd - FIRST_FD).ok()?;
-        let held = self.fds.get(index).copied().flatten().filter(|(_, machine)| *machine != DEAD_MACHINE);
+        let held = self
+            .fds
+            .get(index)
+            .copied()
+            .flatten()
+            .filter(|(_, machine)| *machine != DEAD_MACHINE);
         held.map(|(open, _)| open)
     }
 
@@ -112,13 +130,18 @@ impl Descriptors {
 
     /// Returns the ids of all open streams.
     pub fn streams(&self) -> Vec<usize> {
-        let streams = self.open.iter().filter(|(_, open)| matches!(open.kind, FileKind::Stream(_)));
+        let streams = self
+            .open
+            .iter()
+            .filter(|(_, open)| matches!(open.kind, FileKind::Stream(_)));
         streams.map(|(name, _)| *name).collect()
     }
 
     /// Returns the descriptors held by a machine's processes.
     pub fn fds_of(&self, machine: Machine) -> Vec<i32> {
-        let held = (FIRST_FD..).zip(&self.fds).filter(|(_, slot)| slot.is_some_and(|slot| slot.1 == machine));
+        let held = (FIRST_FD..)
+            .zip(&self.fds)
+            .filter(|(_, slot)| slot.is_some_and(|slot| slot.1 == machine));
         held.map(|(fd, _)| fd).collect()
     }
 }
@@ -133,12 +156,16 @@ impl World {
 
     /// Drops one reference to an open file, and closes the file if it was the last.
     pub fn release(&mut self, open: usize) {
-        let Some(held) = self.descriptors.open.get_mut(&open) else { return };
+        let Some(held) = self.descriptors.open.get_mut(&open) else {
+            return;
+        };
         held.ref_count = held.ref_count.saturating_sub(1);
         if held.ref_count > 0 {
             return;
         }
-        let Some(closed) = self.descriptors.open.remove(&open) else { return };
+        let Some(closed) = self.descriptors.open.remove(&open) else {
+            return;
+        };
         for (set, fd) in closed.watchers {
             if let Some(set) = self.epoll_set(set) {
                 set.interests.remove(&fd);
@@ -159,12 +186,19 @@ impl World {
         }
     }
 
-    /// Queues the file in every epoll set that watches it, and wakes the threads waiting on those sets.
+    /// Queues the file in every epoll set that watches it, and wakes the threads waiting on those
+    /// sets.
     pub fn notify_watchers(&mut self, open: usize) {
-        let Some(watched) = self.descriptors.open.get(&open) else { return };
+        let Some(watched) = self.descriptors.open.get(&open) else {
+            return;
+        };
         for (set, fd) in watched.watchers.clone() {
-            let Some(set) = self.epoll_set(set) else { continue };
-            let Some(interest) = set.interests.get_mut(&fd) else { continue };
+            let Some(set) = self.epoll_set(set) else {
+                continue;
+            };
+            let Some(interest) = set.interests.get_mut(&fd) else {
+                continue;
+            };
             if !interest.is_queued {
                 interest.is_queued = true;
                 set.ready.push_back(fd);
@@ -176,9 +210,19 @@ impl World {
     }
 
     /// Implements `epoll_ctl`. Returns 0 or `-errno`.
-    pub fn epoll_ctl(&mut self, set: usize, action: i32, fd: i32, event: Option<libc::epoll_event>) -> i32 {
-        let Some(open) = self.descriptors.find(fd) else { return -libc::EBADF };
-        let Some(found) = self.epoll_set(set) else { return -libc::EINVAL };
+    pub fn epoll_ctl(
+        &mut self,
+        set: usize,
+        action: i32,
+        fd: i32,
+        event: Option<libc::epoll_event>,
+    ) -> i32 {
+        let Some(open) = self.descriptors.find(fd) else {
+            return -libc::EBADF;
+        };
+        let Some(found) = self.epoll_set(set) else {
+            return -libc::EINVAL;
+        };
         let is_known = found.interests.contains_key(&fd);
         match (action, event) {
             (libc::EPOLL_CTL_ADD, _) if is_known => return -libc::EEXIST,
@@ -191,12 +235,18 @@ impl World {
                 return 0;
             }
             (libc::EPOLL_CTL_ADD | libc::EPOLL_CTL_MOD, Some(event)) => {
-                let interest = Interest { open, events: event.events, data: event.u64, is_queued: false };
+                let interest = Interest {
+                    open,
+                    events: event.events,
+                    data: event.u64,
+                    is_queued: false,
+                };
                 found.interests.insert(fd, interest);
             }
             _ => return -libc::EINVAL,
         }
-        if let (libc::EPOLL_CTL_ADD, Some(watched)) = (action, self.descriptors.open.get_mut(&open)) {
+        if let (libc::EPOLL_CTL_ADD, Some(watched)) = (action, self.descriptors.open.get_mut(&open))
+        {
             watched.watchers.push((set, fd));
         }
         if self.readiness(open) != 0 {
@@ -206,18 +256,29 @@ impl World {
     }
 
     /// Returns up to `max_events` ready events, or `None` if `set` is not an epoll instance.
-    pub fn collect_events(&mut self, set: usize, max_events: usize) -> Option<Vec<libc::epoll_event>> {
+    pub fn collect_events(
+        &mut self,
+        set: usize,
+        max_events: usize,
+    ) -> Option<Vec<libc::epoll_event>> {
         let (mut found, mut requeue) = (Vec::new(), Vec::new());
         while found.len() < max_events {
             let queue = self.epoll_set(set)?;
-            let Some(fd) = queue.ready.pop_front() else { break };
-            let Some(interest) = queue.interests.get_mut(&fd) else { continue };
+            let Some(fd) = queue.ready.pop_front() else {
+                break;
+            };
+            let Some(interest) = queue.interests.get_mut(&fd) else {
+                continue;
+            };
             interest.is_queued = false;
             let (open, events, data) = (interest.open, interest.events, interest.data);
             let requested = events | (libc::EPOLLERR | libc::EPOLLHUP) as u32;
             let events_now = self.readiness(open) & requested;
             if events_now != 0 {
-                found.push(libc::epoll_event { events: events_now, u64: data });
+                found.push(libc::epoll_event {
+                    events: events_now,
+                    u64: data,
+                });
                 if events & libc::EPOLLET as u32 == 0 {
                     requeue.push(fd);
                 }
@@ -252,7 +313,9 @@ impl World {
 
     /// Returns the file's current readiness as an `epoll` event mask.
     pub fn readiness(&mut self, open: usize) -> u32 {
-        let Some(found) = self.descriptors.open.get(&open) else { return 0 };
+        let Some(found) = self.descriptors.open.get(&open) else {
+            return 0;
+        };
         let ready = match &found.kind {
             FileKind::Event(0) => libc::EPOLLOUT,
             FileKind::File { .. } | FileKind::Event(_) => libc::EPOLLIN | libc::EPOLLOUT,
@@ -265,7 +328,9 @@ impl World {
                 }
             }
             FileKind::Stream(stream) => {
-                let peer = stream.peer.and_then(|peer| self.descriptors.open.get(&peer));
+                let peer = stream
+                    .peer
+                    .and_then(|peer| self.descriptors.open.get(&peer));
                 let peer_unread = match peer.map(|peer| &peer.kind) {
                     Some(FileKind::Stream(peer)) => peer.unread_bytes(),
                     _ => 0,

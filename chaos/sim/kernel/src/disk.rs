@@ -1,6 +1,7 @@
 //! The simulated file system. Each machine's files are under `/NAME`.
 //!
-//! Like a file, a directory records its changes since the last flush. A power cut reverts the most recent of them; the seed determines how many. A rename within one directory is atomic.
+//! Like a file, a directory records its changes since the last flush. A power cut reverts the most
+//! recent of them; the seed determines how many. A rename within one directory is atomic.
 
 use super::content::FileContent;
 use super::random::Random;
@@ -68,7 +69,11 @@ pub struct Entry<'a> {
 
 impl Default for Disks {
     fn default() -> Self {
-        let mut disks = Self { inodes: BTreeMap::new(), next: ROOT, faults: BTreeMap::new() };
+        let mut disks = Self {
+            inodes: BTreeMap::new(),
+            next: ROOT,
+            faults: BTreeMap::new(),
+        };
         disks.create_inode(InodeKind::Directory(Directory::default()), ROOT);
         disks
     }
@@ -79,8 +84,17 @@ impl Disks {
     pub fn create_inode(&mut self, kind: InodeKind, parent: u64) -> u64 {
         let inode = self.next;
         self.next += 1;
-        self.inodes
-            .insert(inode, Inode { kind, links: 1, modified: 0, parent, open_count: 0, locked_by: None });
+        self.inodes.insert(
+            inode,
+            Inode {
+                kind,
+                links: 1,
+                modified: 0,
+                parent,
+                open_count: 0,
+                locked_by: None,
+            },
+        );
         inode
     }
 
@@ -88,8 +102,14 @@ impl Disks {
         self.inodes.get_mut(&inode).ok_or(libc::ENOENT)
     }
 
-    /// Fails with an errno if the machine's disk fault affects this call. `is_growing` says whether the call needs more space.
-    pub fn inject_fault(&self, machine: Machine, is_growing: bool, random: &mut Random) -> Result<(), i32> {
+    /// Fails with an errno if the machine's disk fault affects this call. `is_growing` says whether
+    /// the call needs more space.
+    pub fn inject_fault(
+        &self,
+        machine: Machine,
+        is_growing: bool,
+        random: &mut Random,
+    ) -> Result<(), i32> {
         match self.faults.get(&machine) {
             Some(DiskFault::Full) if is_growing => Err(libc::ENOSPC),
             Some(DiskFault::Failing) if random.once_in(FAILURE_ONE_IN) => Err(libc::EIO),
@@ -114,8 +134,15 @@ impl Disks {
     /// Resolves `path` relative to the directory `from`.
     pub fn resolve<'a>(&mut self, from: u64, path: &'a str) -> Result<Entry<'a>, i32> {
         let mut dir = if path.starts_with('/') { ROOT } else { from };
-        let mut names = path.split('/').filter(|name| !name.is_empty() && *name != ".").peekable();
-        let mut last = Entry { dir, name: "", inode: Some(dir) };
+        let mut names = path
+            .split('/')
+            .filter(|name| !name.is_empty() && *name != ".")
+            .peekable();
+        let mut last = Entry {
+            dir,
+            name: "",
+            inode: Some(dir),
+        };
         while let Some(name) = names.next() {
             let inode = match name {
                 ".." => Some(self.get(dir)?.parent),
@@ -151,7 +178,8 @@ impl Disks {
         Ok(())
     }
 
-    /// Makes a directory's changes durable. Frees inodes that are unlinked and not open, since a power cut can no longer restore their names.
+    /// Makes a directory's changes durable. Frees inodes that are unlinked and not open, since a
+    /// power cut can no longer restore their names.
     pub fn dir_flushed(&mut self, dir: u64) -> Result<(), i32> {
         let undo = std::mem::take(&mut self.dir(dir)?.undo);
         for inode in undo.into_iter().flatten().filter_map(|(_, inode)| inode) {
@@ -161,8 +189,10 @@ impl Disks {
     }
 
     fn free_if_unused(&mut self, inode: u64) {
-        let is_unused =
-            self.inodes.get(&inode).is_some_and(|inode| inode.links == 0 && inode.open_count == 0);
+        let is_unused = self
+            .inodes
+            .get(&inode)
+            .is_some_and(|inode| inode.links == 0 && inode.open_count == 0);
         if is_unused {
             self.inodes.remove(&inode);
         }
@@ -187,7 +217,9 @@ impl Disks {
 
     /// Implements `flock`, without ever blocking.
     pub fn lock(&mut self, inode: u64, open: usize, acquire: bool) -> i32 {
-        let Ok(inode) = self.get(inode) else { return -libc::EBADF };
+        let Ok(inode) = self.get(inode) else {
+            return -libc::EBADF;
+        };
         match inode.locked_by {
             Some(other) if other != open => -libc::EWOULDBLOCK,
             _ => {
@@ -240,7 +272,9 @@ mod tests {
             let file = disks.create_inode(InodeKind::File(FileContent::default()), ROOT);
             disks.update_entries(ROOT, &[("old", Some(file))]).unwrap();
             disks.dir_flushed(ROOT).unwrap();
-            disks.update_entries(ROOT, &[("old", None), ("new", Some(file))]).unwrap();
+            disks
+                .update_entries(ROOT, &[("old", None), ("new", Some(file))])
+                .unwrap();
             disks.power_cut(ROOT, &mut Random::new(seed));
             let names: Vec<_> = disks.dir(ROOT).unwrap().names.keys().cloned().collect();
             assert_eq!(names.len(), 1);

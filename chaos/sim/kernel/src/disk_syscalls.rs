@@ -23,28 +23,46 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
     Some(match number {
         libc::SYS_open => open(cwd, a, b as i32),
         libc::SYS_openat => open(descriptor, b, c as i32),
-        libc::SYS_ftruncate | libc::SYS_fstat | libc::SYS_fstatfs | libc::SYS_pwrite64 if is_real => {
+        libc::SYS_ftruncate | libc::SYS_fstat | libc::SYS_fstatfs | libc::SYS_pwrite64
+            if is_real =>
+        {
             real_syscall(number, arguments)
         }
-        libc::SYS_read => at_position(descriptor, |world, inode, at| read(world, inode, at, &[(b, c)])),
+        libc::SYS_read => at_position(descriptor, |world, inode, at| {
+            read(world, inode, at, &[(b, c)])
+        }),
         libc::SYS_readv => {
             let parts: Vec<_> = user::iovecs(b, c).collect();
-            at_position(descriptor, |world, inode, at| read(world, inode, at, &parts))
+            at_position(descriptor, |world, inode, at| {
+                read(world, inode, at, &parts)
+            })
         }
-        libc::SYS_pread64 => with_inode(descriptor, |world, inode| read(world, inode, d as u64, &[(b, c)])),
+        libc::SYS_pread64 => with_inode(descriptor, |world, inode| {
+            read(world, inode, d as u64, &[(b, c)])
+        }),
         libc::SYS_preadv | libc::SYS_preadv2 => {
             let parts: Vec<_> = user::iovecs(b, c).collect();
-            with_inode(descriptor, |world, inode| read(world, inode, d as u64, &parts))
+            with_inode(descriptor, |world, inode| {
+                read(world, inode, d as u64, &parts)
+            })
         }
-        libc::SYS_write => at_position(descriptor, |world, inode, at| write(world, inode, at, &[(b, c)])),
+        libc::SYS_write => at_position(descriptor, |world, inode, at| {
+            write(world, inode, at, &[(b, c)])
+        }),
         libc::SYS_writev => {
             let parts: Vec<_> = user::iovecs(b, c).collect();
-            at_position(descriptor, |world, inode, at| write(world, inode, at, &parts))
+            at_position(descriptor, |world, inode, at| {
+                write(world, inode, at, &parts)
+            })
         }
-        libc::SYS_pwrite64 => with_inode(descriptor, |world, inode| write(world, inode, d as u64, &[(b, c)])),
+        libc::SYS_pwrite64 => with_inode(descriptor, |world, inode| {
+            write(world, inode, d as u64, &[(b, c)])
+        }),
         libc::SYS_pwritev | libc::SYS_pwritev2 => {
             let parts: Vec<_> = user::iovecs(b, c).collect();
-            with_inode(descriptor, |world, inode| write(world, inode, d as u64, &parts))
+            with_inode(descriptor, |world, inode| {
+                write(world, inode, d as u64, &parts)
+            })
         }
         libc::SYS_lseek => seek(descriptor, b as i64, c as i32),
         libc::SYS_fsync | libc::SYS_fdatasync | libc::SYS_sync_file_range => flush(descriptor),
@@ -67,7 +85,8 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
         libc::SYS_fstat => with_inode(descriptor, |world, inode| stat(world, inode, b)),
         libc::SYS_newfstatat => with_path(descriptor, b, |world, inode| stat(world, inode, c)),
         libc::SYS_stat | libc::SYS_lstat => with_path(cwd, a, |world, inode| stat(world, inode, b)),
-        // When its first `statx` fails, the standard library passes a null path to find out whether the call exists.
+        // When its first `statx` fails, the standard library passes a null path to find out whether
+        // the call exists.
         libc::SYS_statx if b == 0 => to_syscall_result(Err(libc::EFAULT)),
         libc::SYS_statx => with_path(descriptor, b, |world, inode| statx(world, inode, e)),
         libc::SYS_statfs => with_path(cwd, a, |world, inode| statfs(world, inode, b)),
@@ -97,7 +116,9 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
 /// Fails with an errno if the current machine's disk fault affects this call.
 fn inject_fault(world: &mut World, is_growing: bool) -> Result<(), i32> {
     let machine = world.machine();
-    world.disks.inject_fault(machine, is_growing, &mut world.random)
+    world
+        .disks
+        .inject_fault(machine, is_growing, &mut world.random)
 }
 
 /// Returns the inode that a descriptor refers to.
@@ -126,23 +147,35 @@ fn with_path(
 ) -> SyscallResult {
     to_syscall_result(with(|world| {
         let from = inode_of(world, from)?;
-        let found = world.disks.resolve(from, user::c_str(path))?.inode.ok_or(libc::ENOENT)?;
+        let found = world
+            .disks
+            .resolve(from, user::c_str(path))?
+            .inode
+            .ok_or(libc::ENOENT)?;
         work(world, found)
     }))
 }
 
-fn at_position(fd: i32, work: impl FnOnce(&mut World, u64, u64) -> Result<usize, i32>) -> SyscallResult {
+fn at_position(
+    fd: i32,
+    work: impl FnOnce(&mut World, u64, u64) -> Result<usize, i32>,
+) -> SyscallResult {
     to_syscall_result(with(|world| {
         let open = world.descriptors.find(fd).ok_or(libc::EBADF)?;
         let (inode, at) = match world.descriptors.get(open).map(|open| &open.kind) {
-            Some(FileKind::File { inode, is_appending: true, .. }) => {
-                (*inode, world.disks.content(*inode)?.bytes)
-            }
-            Some(FileKind::File { inode, position, .. }) => (*inode, *position),
+            Some(FileKind::File {
+                inode,
+                is_appending: true,
+                ..
+            }) => (*inode, world.disks.content(*inode)?.bytes),
+            Some(FileKind::File {
+                inode, position, ..
+            }) => (*inode, *position),
             _ => return Err(libc::EINVAL),
         };
         let done = work(world, inode, at)?;
-        if let Some(FileKind::File { position, .. }) = world.descriptors.get(open).map(|open| &mut open.kind)
+        if let Some(FileKind::File { position, .. }) =
+            world.descriptors.get(open).map(|open| &mut open.kind)
         {
             *position = at + done as u64;
         }
@@ -168,9 +201,12 @@ fn open(from: i32, path: usize, flags: i32) -> SyscallResult {
             }
             None if has(libc::O_CREAT) => {
                 inject_fault(world, true)?;
-                let inode =
-                    world.disks.create_inode(disk::InodeKind::File(FileContent::default()), found.dir);
-                world.disks.update_entries(found.dir, &[(found.name, Some(inode))])?;
+                let inode = world
+                    .disks
+                    .create_inode(disk::InodeKind::File(FileContent::default()), found.dir);
+                world
+                    .disks
+                    .update_entries(found.dir, &[(found.name, Some(inode))])?;
                 inode
             }
             None => return Err(libc::ENOENT),
@@ -180,7 +216,11 @@ fn open(from: i32, path: usize, flags: i32) -> SyscallResult {
         }
         world.disks.opened(inode);
         let machine = world.machine();
-        let kind = FileKind::File { inode, position: 0, is_appending: has(libc::O_APPEND) };
+        let kind = FileKind::File {
+            inode,
+            position: 0,
+            is_appending: has(libc::O_APPEND),
+        };
         let open = world.descriptors.create(kind);
         Ok(world.descriptors.assign_fd(open, machine, true) as usize)
     }))
@@ -218,7 +258,10 @@ fn write(world: &mut World, inode: u64, at: u64, parts: &[(usize, usize)]) -> Re
 fn seek(fd: i32, by: i64, whence: i32) -> SyscallResult {
     to_syscall_result(with(|world| {
         let inode = inode_of(world, fd)?;
-        let end = world.disks.content(inode).map_or(0, |content| content.bytes);
+        let end = world
+            .disks
+            .content(inode)
+            .map_or(0, |content| content.bytes);
         let open = world.descriptors.find(fd).ok_or(libc::EBADF)?;
         match world.descriptors.get(open).map(|open| &mut open.kind) {
             Some(FileKind::File { position, .. }) => {
@@ -241,8 +284,21 @@ fn flush(number: i32) -> SyscallResult {
     let started = with(|world| {
         let inode = inode_of(world, number)?;
         inject_fault(world, false)?;
-        let is_needed = world.disks.content(inode).map_or(true, FileContent::begin_flush);
-        Ok((inode, world.random.between(FLUSH_NS.0, if is_needed { FLUSH_NS.1 } else { FLUSH_NS.0 * 2 })))
+        let is_needed = world
+            .disks
+            .content(inode)
+            .map_or(true, FileContent::begin_flush);
+        Ok((
+            inode,
+            world.random.between(
+                FLUSH_NS.0,
+                if is_needed {
+                    FLUSH_NS.1
+                } else {
+                    FLUSH_NS.0 * 2
+                },
+            ),
+        ))
     });
     let (inode, duration) = match started {
         Ok(started) => started,
@@ -257,19 +313,26 @@ fn flush(number: i32) -> SyscallResult {
 }
 
 fn lock(fd: i32, action: i32) -> SyscallResult {
-    with(|world| match (inode_of(world, fd), world.descriptors.find(fd)) {
-        (Ok(inode), Some(open)) => {
-            world.disks.lock(inode, open, action & libc::LOCK_UN == 0) as SyscallResult
-        }
-        _ => error(libc::EBADF),
-    })
+    with(
+        |world| match (inode_of(world, fd), world.descriptors.find(fd)) {
+            (Ok(inode), Some(open)) => {
+                world.disks.lock(inode, open, action & libc::LOCK_UN == 0) as SyscallResult
+            }
+            _ => error(libc::EBADF),
+        },
+    )
 }
 
 /// Returns the inode's mode, size, link count and modification time.
 fn attributes(world: &mut World, inode: u64) -> Result<(u32, u64, u64, u64), i32> {
     let found = world.disks.get(inode)?;
     Ok(match &found.kind {
-        disk::InodeKind::File(content) => (libc::S_IFREG | 0o600, content.bytes, found.links, found.modified),
+        disk::InodeKind::File(content) => (
+            libc::S_IFREG | 0o600,
+            content.bytes,
+            found.links,
+            found.modified,
+        ),
         disk::InodeKind::Directory(_) => (libc::S_IFDIR | 0o700, 4096, 2, found.modified),
     })
 }
@@ -299,7 +362,10 @@ fn statfs(world: &mut World, _: u64, into: usize) -> Result<usize, i32> {
     let mut buf: libc::statfs = user::zeroed();
     (buf.f_bsize, buf.f_frsize, buf.f_namelen) = (4096, 4096, NAME_BYTES_MAX as i64);
     let is_full = world.disks.faults.get(&world.machine()) == Some(&disk::DiskFault::Full);
-    let (blocks, free) = (CAPACITY_BYTES / 4096, if is_full { 0 } else { CAPACITY_BYTES / 4096 });
+    let (blocks, free) = (
+        CAPACITY_BYTES / 4096,
+        if is_full { 0 } else { CAPACITY_BYTES / 4096 },
+    );
     (buf.f_blocks, buf.f_bfree, buf.f_bavail) = (blocks, free, free);
     user::put(into, buf);
     Ok(0)
@@ -310,10 +376,16 @@ fn getdents(fd: i32, into: usize, capacity: usize) -> SyscallResult {
     const HEADER_BYTES: usize = 19;
     to_syscall_result(with(|world| {
         let inode = inode_of(world, fd)?;
-        let names: Vec<(String, u64)> =
-            world.disks.dir(inode)?.names.iter().map(|(name, inode)| (name.clone(), *inode)).collect();
+        let names: Vec<(String, u64)> = world
+            .disks
+            .dir(inode)?
+            .names
+            .iter()
+            .map(|(name, inode)| (name.clone(), *inode))
+            .collect();
         let open = world.descriptors.find(fd).ok_or(libc::EBADF)?;
-        let Some(FileKind::File { position, .. }) = world.descriptors.get(open).map(|open| &mut open.kind)
+        let Some(FileKind::File { position, .. }) =
+            world.descriptors.get(open).map(|open| &mut open.kind)
         else {
             return Err(libc::ENOTDIR);
         };
@@ -350,9 +422,13 @@ fn mkdir(from: i32, path: usize) -> SyscallResult {
         if found.inode.is_some() {
             return Err(libc::EEXIST);
         }
-        let inode =
-            world.disks.create_inode(disk::InodeKind::Directory(disk::Directory::default()), found.dir);
-        world.disks.update_entries(found.dir, &[(found.name, Some(inode))])?;
+        let inode = world.disks.create_inode(
+            disk::InodeKind::Directory(disk::Directory::default()),
+            found.dir,
+        );
+        world
+            .disks
+            .update_entries(found.dir, &[(found.name, Some(inode))])?;
         Ok(0)
     }))
 }
@@ -369,7 +445,9 @@ fn remove(from: i32, path: usize, is_dir: bool) -> SyscallResult {
             _ => {}
         }
         world.disks.get(inode)?.links -= 1;
-        world.disks.update_entries(found.dir, &[(found.name, None)])?;
+        world
+            .disks
+            .update_entries(found.dir, &[(found.name, None)])?;
         Ok(0)
     }))
 }
@@ -387,9 +465,13 @@ fn rename(from: (i32, usize), to: (i32, usize), flags: u32) -> SyscallResult {
             world.disks.get(replaced)?.links -= 1;
         }
         if old.dir == new.dir {
-            world.disks.update_entries(old.dir, &[(old.name, None), (new.name, Some(inode))])?;
+            world
+                .disks
+                .update_entries(old.dir, &[(old.name, None), (new.name, Some(inode))])?;
         } else {
-            world.disks.update_entries(new.dir, &[(new.name, Some(inode))])?;
+            world
+                .disks
+                .update_entries(new.dir, &[(new.name, Some(inode))])?;
             world.disks.update_entries(old.dir, &[(old.name, None)])?;
         }
         Ok(0)

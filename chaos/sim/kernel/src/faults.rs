@@ -1,20 +1,27 @@
-//! Fault injection for machines, links, clocks and disks. The caller decides which faults occur and when.
+//! Fault injection for machines, links, clocks and disks. The caller decides which faults occur and
+//! when.
 
 pub use super::disk::DiskFault;
 use super::with_world;
 use super::world::{Machine, World};
 
-/// Kills a machine's processes, as SIGKILL does: files stay as they were written, connections are closed.
+/// Kills a machine's processes, as SIGKILL does: files stay as they were written, connections are
+/// closed.
 pub fn kill(machine: Machine) {
     with_world(|world| world.end_processes(machine));
 }
 
-/// Cuts a machine's power. Peers are not notified, and unflushed changes under `dir`, which holds the machine's files, may be lost.
+/// Cuts a machine's power. Peers are not notified, and unflushed changes under `dir`, which holds
+/// the machine's files, may be lost.
 pub fn cut_power(machine: Machine, dir: &str) {
     with_world(|world| {
         world.drop_connections_silently(machine);
         world.end_processes(machine);
-        let found = world.disks.resolve(super::disk::ROOT, dir).ok().and_then(|entry| entry.inode);
+        let found = world
+            .disks
+            .resolve(super::disk::ROOT, dir)
+            .ok()
+            .and_then(|entry| entry.inode);
         if let Some(dir) = found {
             world.disks.power_cut(dir, &mut world.random);
         }
@@ -41,16 +48,20 @@ pub fn throttle(machine: Machine, rate: u64) {
     with_world(|world| world.network.set_throttled(machine, rate));
 }
 
-/// While enabled, delays some segments to and from a machine by seconds, long enough that the sender may have retried.
+/// While enabled, delays some segments to and from a machine by seconds, long enough that the
+/// sender may have retried.
 pub fn delay_segments(machine: Machine, is_delayed: bool) {
     with_world(|world| world.network.set_delayed(machine, is_delayed));
 }
 
-/// Resets a random half of a machine's connections to other machines, so that requests may be executed while their responses are lost.
+/// Resets a random half of a machine's connections to other machines, so that requests may be
+/// executed while their responses are lost.
 pub fn reset_connections(machine: Machine) {
     with_world(|world| {
         for stream in world.descriptors.streams() {
-            let Some(found) = world.descriptors.stream(stream) else { continue };
+            let Some(found) = world.descriptors.stream(stream) else {
+                continue;
+            };
             let is_outward = found.machine == machine && found.peer_machine != machine;
             if let Some(peer) = found.peer.filter(|_| is_outward)
                 && world.random.once_in(2)
@@ -74,7 +85,8 @@ pub fn freeze(machine: Machine, is_frozen: bool) {
     with_world(|world| world.threads.freeze(machine, is_frozen));
 }
 
-/// Sets a machine's wall-clock offset, in nanoseconds, and the rate of its clocks (1024 is the rate of world time).
+/// Sets a machine's wall-clock offset, in nanoseconds, and the rate of its clocks (1024 is the rate
+/// of world time).
 pub fn set_clock(machine: Machine, ahead: i64, rate: u64) {
     with_world(|world| {
         let now = world.now;
@@ -88,7 +100,9 @@ impl World {
     /// Drops a machine's connections without notifying the peers.
     fn drop_connections_silently(&mut self, machine: Machine) {
         for stream in self.descriptors.streams() {
-            let Some(found) = self.descriptors.stream(stream) else { continue };
+            let Some(found) = self.descriptors.stream(stream) else {
+                continue;
+            };
             if found.machine == machine {
                 found.mark_dead();
             }

@@ -1,8 +1,12 @@
 //! Intercepts all system calls of this process, using Linux's *syscall user dispatch*.
 //!
-//! While [`CLOSED`] is set, the kernel raises a signal for each `syscall` instruction instead of executing it, whether it comes from the standard library, glibc's internals or a crate's own assembly. Only the instructions in the gate below are exempt. No call can therefore be missed: one that is not simulated aborts the run, and its number is printed.
+//! While [`CLOSED`] is set, the kernel raises a signal for each `syscall` instruction instead of
+//! executing it, whether it comes from the standard library, glibc's internals or a crate's own
+//! assembly. Only the instructions in the gate below are exempt. No call can therefore be missed:
+//! one that is not simulated aborts the run, and its number is printed.
 //!
-//! A signal costs more than most simulated calls, so the libc wrappers that the servers use most are overridden here to enter the simulation directly.
+//! A signal costs more than most simulated calls, so the libc wrappers that the servers use most
+//! are overridden here to enter the simulation directly.
 
 use std::arch::global_asm;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -44,7 +48,8 @@ unsafe extern "C" {
     ) -> isize;
 }
 
-/// The dispatch selector, which the kernel reads before each system call: 0 allows the call, 1 raises `SIGSYS`.
+/// The dispatch selector, which the kernel reads before each system call: 0 allows the call, 1
+/// raises `SIGSYS`.
 static CLOSED: AtomicU8 = AtomicU8::new(0);
 
 const SET_DISPATCH: i32 = 59;
@@ -69,7 +74,8 @@ pub fn real_syscall(number: libc::c_long, arguments: [usize; 6]) -> isize {
 /// A signal handler.
 pub type Handler = extern "C" fn(i32, *mut libc::siginfo_t, *mut libc::ucontext_t);
 
-/// Installs the `SIGSYS` handler. Afterwards, system calls of threads that called [`register_thread`] are simulated while the gate is closed.
+/// Installs the `SIGSYS` handler. Afterwards, system calls of threads that called
+/// [`register_thread`] are simulated while the gate is closed.
 pub fn enable() -> bool {
     install(libc::SIGSYS, on_sigsys)
 }
@@ -90,7 +96,14 @@ pub fn install(signal: i32, handler: Handler) -> bool {
 pub fn register_thread() -> bool {
     let start = tenfour_sim_gate_begin as *const () as usize;
     let length = tenfour_sim_gate_end as *const () as usize - start;
-    let arguments = [SET_DISPATCH as usize, DISPATCH_ON, start, length, CLOSED.as_ptr().addr(), 0];
+    let arguments = [
+        SET_DISPATCH as usize,
+        DISPATCH_ON,
+        start,
+        length,
+        CLOSED.as_ptr().addr(),
+        0,
+    ];
     real_syscall(libc::SYS_prctl, arguments) == 0
 }
 
@@ -127,7 +140,8 @@ fn libc_syscall(number: libc::c_long, arguments: [usize; 6]) -> isize {
     -1
 }
 
-/// Overrides glibc's `syscall`. Always takes six arguments; those that a call does not use are ignored.
+/// Overrides glibc's `syscall`. Always takes six arguments; those that a call does not use are
+/// ignored.
 #[unsafe(no_mangle)]
 extern "C" fn syscall(
     number: libc::c_long,
@@ -144,20 +158,35 @@ extern "C" fn syscall(
 /// Overrides glibc's `epoll_wait`.
 #[unsafe(no_mangle)]
 extern "C" fn epoll_wait(set: i32, into: usize, max_events: i32, milliseconds: i32) -> i32 {
-    libc_syscall(libc::SYS_epoll_wait, [set as usize, into, max_events as usize, milliseconds as usize, 0, 0])
-        as i32
+    libc_syscall(
+        libc::SYS_epoll_wait,
+        [
+            set as usize,
+            into,
+            max_events as usize,
+            milliseconds as usize,
+            0,
+            0,
+        ],
+    ) as i32
 }
 
 /// Overrides glibc's `recv`.
 #[unsafe(no_mangle)]
 extern "C" fn recv(from: i32, into: usize, bytes: usize, flags: i32) -> isize {
-    libc_syscall(libc::SYS_recvfrom, [from as usize, into, bytes, flags as usize, 0, 0])
+    libc_syscall(
+        libc::SYS_recvfrom,
+        [from as usize, into, bytes, flags as usize, 0, 0],
+    )
 }
 
 /// Overrides glibc's `send`.
 #[unsafe(no_mangle)]
 extern "C" fn send(to: i32, from: usize, bytes: usize, flags: i32) -> isize {
-    libc_syscall(libc::SYS_sendto, [to as usize, from, bytes, flags as usize, 0, 0])
+    libc_syscall(
+        libc::SYS_sendto,
+        [to as usize, from, bytes, flags as usize, 0, 0],
+    )
 }
 
 /// Overrides glibc's `write`.

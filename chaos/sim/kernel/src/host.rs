@@ -4,7 +4,8 @@ use std::time::Duration;
 
 const ADDR_NO_RANDOMIZE: libc::c_ulong = 0x0004_0000;
 
-/// Disables address space randomisation for processes started afterwards. Returns false if the system does not allow it.
+/// Disables address space randomisation for processes started afterwards. Returns false if the
+/// system does not allow it.
 pub fn disable_aslr() -> bool {
     // SAFETY: a plain system call that changes a flag of this process.
     unsafe {
@@ -37,9 +38,12 @@ impl Processors {
         self.0.len().max(1)
     }
 
-    /// Pins the calling thread, and whatever it spawns afterwards, to one CPU. Simulated threads run one at a time, and waking one on another CPU is slower.
+    /// Pins the calling thread, and whatever it spawns afterwards, to one CPU. Simulated threads
+    /// run one at a time, and waking one on another CPU is slower.
     pub fn pin(&self, slot: usize) {
-        let Some(number) = self.0.get(slot % self.count()) else { return };
+        let Some(number) = self.0.get(slot % self.count()) else {
+            return;
+        };
         // SAFETY: as above. A failure only makes the simulation slower.
         unsafe {
             let mut set: libc::cpu_set_t = std::mem::zeroed();
@@ -49,9 +53,13 @@ impl Processors {
     }
 }
 
-/// Limits this process's CPU time, and restricts malloc to one arena so that allocation does not depend on the calling thread.
+/// Limits this process's CPU time, and restricts malloc to one arena so that allocation does not
+/// depend on the calling thread.
 pub fn set_limits(processor_time: Duration) {
-    let limit = libc::rlimit { rlim_cur: processor_time.as_secs(), rlim_max: processor_time.as_secs() };
+    let limit = libc::rlimit {
+        rlim_cur: processor_time.as_secs(),
+        rlim_max: processor_time.as_secs(),
+    };
     // SAFETY: plain libc calls with valid arguments.
     unsafe {
         libc::setrlimit(libc::RLIMIT_CPU, &raw const limit);
@@ -59,7 +67,8 @@ pub fn set_limits(processor_time: Duration) {
     }
 }
 
-/// Returns whether tracing is enabled. The trace is written to the standard input descriptor, if that is a regular file.
+/// Returns whether tracing is enabled. The trace is written to the standard input descriptor, if
+/// that is a regular file.
 pub fn is_traced() -> bool {
     // SAFETY: `stat` is plain data, and has the size that `fstat` expects.
     unsafe {

@@ -1,6 +1,7 @@
 //! Detection of peers that vanish silently, after a link cut or a power cut.
 //!
-//! As with real TCP, a connection notices only if it has keep-alive enabled or has unacknowledged data.
+//! As with real TCP, a connection notices only if it has keep-alive enabled or has unacknowledged
+//! data.
 
 use super::world::{Event, Machine, World};
 
@@ -23,8 +24,12 @@ impl World {
 
     pub(super) fn probe(&mut self, stream: usize) {
         let now = self.now;
-        let Some(found) = self.descriptors.stream(stream) else { return };
-        let (Some(since), Some(peer)) = (found.silent_since, found.peer) else { return };
+        let Some(found) = self.descriptors.stream(stream) else {
+            return;
+        };
+        let (Some(since), Some(peer)) = (found.silent_since, found.peer) else {
+            return;
+        };
         let (one, other) = (found.machine, found.peer_machine);
         if self.network.is_cut(one, other) || self.network.is_cut(other, one) {
             if now - since < TIMEOUT_NS {
@@ -42,16 +47,25 @@ impl World {
         }
     }
 
-    /// Starts probing on those connections between the two machines that have keep-alive enabled or data in flight, so that they eventually time out.
+    /// Starts probing on those connections between the two machines that have keep-alive enabled or
+    /// data in flight, so that they eventually time out.
     pub fn cut_streams(&mut self, from: Machine, to: Machine) {
         for stream in self.descriptors.streams() {
-            let Some(found) = self.descriptors.stream(stream) else { continue };
+            let Some(found) = self.descriptors.stream(stream) else {
+                continue;
+            };
             let ends = (found.machine, found.peer_machine);
-            let Some(peer) = found.peer.filter(|_| ends == (from, to) || ends == (to, from)) else {
+            let Some(peer) = found
+                .peer
+                .filter(|_| ends == (from, to) || ends == (to, from))
+            else {
                 continue;
             };
             let should_probe = found.keeps_alive
-                || self.descriptors.stream(peer).is_some_and(|peer| peer.in_flight_bytes > 0);
+                || self
+                    .descriptors
+                    .stream(peer)
+                    .is_some_and(|peer| peer.in_flight_bytes > 0);
             if should_probe {
                 self.start_probing(stream);
             }

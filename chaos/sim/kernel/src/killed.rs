@@ -1,6 +1,9 @@
 //! Lets the threads of a killed machine release process-wide locks before they stop.
 //!
-//! sled has a process-wide lock. A replica killed inside sled would hold it forever and block all other replicas, which cannot happen in a real cluster. Killed threads therefore keep running, detached from any machine and with all their descriptors closed, until they make a system call that sled does not make. They cannot affect the simulated world.
+//! sled has a process-wide lock. A replica killed inside sled would hold it forever and block all
+//! other replicas, which cannot happen in a real cluster. Killed threads therefore keep running,
+//! detached from any machine and with all their descriptors closed, until they make a system call
+//! that sled does not make. They cannot affect the simulated world.
 
 use super::threads;
 use super::world::{Machine, with};
@@ -13,17 +16,21 @@ pub fn is_killed() -> bool {
     with(|world| world.machine() == DEAD_MACHINE)
 }
 
-/// Stops the current thread for good if its machine was killed and this system call shows that it is not inside sled.
+/// Stops the current thread for good if its machine was killed and this system call shows that it
+/// is not inside sled.
 pub fn exit_if_safe(number: libc::c_long, arguments: [usize; 6]) {
     if is_killed() && !is_made_by_sled(number, arguments) {
         threads::park_forever();
     }
 }
 
-/// Returns whether sled may make this call while holding a lock, or from a pool thread that has not yet been named. Neither case involves a timed wait.
+/// Returns whether sled may make this call while holding a lock, or from a pool thread that has not
+/// yet been named. Neither case involves a timed wait.
 fn is_made_by_sled(number: libc::c_long, [_, action, _, limit, ..]: [usize; 6]) -> bool {
     match number {
-        libc::SYS_futex => action as i32 & !libc::FUTEX_PRIVATE_FLAG == libc::FUTEX_WAKE || limit == 0,
+        libc::SYS_futex => {
+            action as i32 & !libc::FUTEX_PRIVATE_FLAG == libc::FUTEX_WAKE || limit == 0
+        }
         libc::SYS_prctl
         | libc::SYS_sched_yield
         | libc::SYS_pread64

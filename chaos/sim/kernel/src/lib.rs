@@ -1,8 +1,11 @@
-//! A simulated operating system that runs many machines in one process: threads, time, randomness, files and TCP.
+//! A simulated operating system that runs many machines in one process: threads, time, randomness,
+//! files and TCP.
 //!
-//! The servers run on it unchanged, including the standard library, and cannot see the real machine. The seed fully determines a run. This crate knows nothing about tenfour.
+//! The servers run on it unchanged, including the standard library, and cannot see the real
+//! machine. The seed fully determines a run. This crate knows nothing about tenfour.
 //!
-//! Registers and system call numbers are those of x86-64; on other architectures the crate is empty.
+//! Registers and system call numbers are those of x86-64; on other architectures the crate is
+//! empty.
 #![cfg(target_arch = "x86_64")]
 #![allow(unsafe_code)] // Replaces the kernel, so it handles raw system calls and their pointers.
 
@@ -39,7 +42,8 @@ use world::{World, with};
 /// Machine and exit status of each process that exited on its own.
 static EXITED: std::sync::Mutex<Vec<(Machine, i32)>> = std::sync::Mutex::new(Vec::new());
 
-/// Starts the simulation in this process with the given seed. The calling thread becomes the first thread, on machine 0.
+/// Starts the simulation in this process with the given seed. The calling thread becomes the first
+/// thread, on machine 0.
 pub fn init(seed: u64) -> Result<(), &'static str> {
     world::init(World {
         now: 0,
@@ -55,7 +59,8 @@ pub fn init(seed: u64) -> Result<(), &'static str> {
     });
     if !gate::enable() || !gate::register_thread() || !spin::start_sampling() {
         return Err(
-            "this kernel does not support syscall user dispatch: Linux 5.11 or later on x86-64 is required",
+            "this kernel does not support syscall user dispatch: Linux 5.11 or later on x86-64 is \
+             required",
         );
     }
     threads::activate();
@@ -79,7 +84,9 @@ pub fn start(machine: Machine, main: impl FnOnce() -> i32 + Send + 'static) {
         gate::open();
         exit_process(status);
     };
-    let started = std::thread::Builder::new().name(format!("machine-{machine}")).spawn(body);
+    let started = std::thread::Builder::new()
+        .name(format!("machine-{machine}"))
+        .spawn(body);
     with_world(|world| world.threads.move_to(0));
     drop(started);
 }
@@ -94,17 +101,25 @@ fn exit_process(status: i32) -> ! {
         with(|world| world.trace.flush());
         real_syscall(libc::SYS_exit_group, [status as usize, 0, 0, 0, 0, 0]);
     }
-    EXITED.lock().unwrap_or_else(std::sync::PoisonError::into_inner).push((machine, status));
+    EXITED
+        .lock()
+        .unwrap_or_else(std::sync::PoisonError::into_inner)
+        .push((machine, status));
     with(|world| world.end_processes(machine));
     threads::park_forever();
 }
 
 /// Returns the machine and exit status of each process that exited on its own since the last call.
 pub fn take_exited() -> Vec<(Machine, i32)> {
-    std::mem::take(&mut *EXITED.lock().unwrap_or_else(std::sync::PoisonError::into_inner))
+    std::mem::take(
+        &mut *EXITED
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner),
+    )
 }
 
-/// Ends the simulation: the calling thread's system calls are real again, and no other thread runs. Returns the simulated duration, the number of steps and their digest.
+/// Ends the simulation: the calling thread's system calls are real again, and no other thread runs.
+/// Returns the simulated duration, the number of steps and their digest.
 pub fn finish() -> (Duration, u64, u64) {
     gate::open();
     spin::stop_sampling();
@@ -118,14 +133,21 @@ pub fn finish() -> (Duration, u64, u64) {
 
 /// Adds a line to the trace.
 pub fn trace_note(text: &str) {
-    with_world(|world| world.trace.line(world.now, "simulation", format_args!("{text}")));
+    with_world(|world| {
+        world
+            .trace
+            .line(world.now, "simulation", format_args!("{text}"))
+    });
 }
 
 /// Prints `reason` and exits. Used for operations that the simulation does not support.
 fn abort(reason: &str) -> ! {
     gate::open();
     let text = format!("tenfour-sim: {reason}\n");
-    real_syscall(libc::SYS_write, [2, text.as_ptr().addr(), text.len(), 0, 0, 0]);
+    real_syscall(
+        libc::SYS_write,
+        [2, text.as_ptr().addr(), text.len(), 0, 0, 0],
+    );
     real_syscall(libc::SYS_exit_group, [3, 0, 0, 0, 0, 0]);
     loop {
         std::hint::spin_loop();

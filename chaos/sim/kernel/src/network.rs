@@ -12,7 +12,8 @@ const REMOTE_NS: (u64, u64) = (30_000, 200_000);
 /// One segment in this many has a much higher latency.
 const LATE_ONCE_IN: u64 = 200;
 const LATE_NS: (u64, u64) = (1_000_000, 20_000_000);
-/// On a machine with delayed segments, one in this many arrives so late that its sender may have timed out and retried.
+/// On a machine with delayed segments, one in this many arrives so late that its sender may have
+/// timed out and retried.
 const DELAYED_ONCE_IN: u64 = 30;
 const DELAYED_NS: (u64, u64) = (200_000_000, 8_000_000_000);
 
@@ -44,18 +45,32 @@ impl Network {
         if from == to {
             return random.between(LOCAL_NS.0, LOCAL_NS.1);
         }
-        if (self.delayed.contains(&from) || self.delayed.contains(&to)) && random.once_in(DELAYED_ONCE_IN) {
+        if (self.delayed.contains(&from) || self.delayed.contains(&to))
+            && random.once_in(DELAYED_ONCE_IN)
+        {
             return random.between(DELAYED_NS.0, DELAYED_NS.1);
         }
-        let slow = self.slow.get(&from).max(self.slow.get(&to)).copied().unwrap_or(0);
-        let (first, end) = if random.once_in(LATE_ONCE_IN) { LATE_NS } else { REMOTE_NS };
+        let slow = self
+            .slow
+            .get(&from)
+            .max(self.slow.get(&to))
+            .copied()
+            .unwrap_or(0);
+        let (first, end) = if random.once_in(LATE_ONCE_IN) {
+            LATE_NS
+        } else {
+            REMOTE_NS
+        };
         slow + random.between(first, end)
     }
 
-    /// Returns a segment's queueing and transmission time on a throttled link, in nanoseconds. All connections between two machines share one queue.
+    /// Returns a segment's queueing and transmission time on a throttled link, in nanoseconds. All
+    /// connections between two machines share one queue.
     pub fn transmit(&mut self, now: u64, (from, to): (Machine, Machine), bytes: usize) -> u64 {
         let rate = self.throttled.get(&from).or(self.throttled.get(&to));
-        let Some(rate) = rate.copied().filter(|_| from != to) else { return 0 };
+        let Some(rate) = rate.copied().filter(|_| from != to) else {
+            return 0;
+        };
         let busy_until = self.busy_until.entry((from, to)).or_default();
         *busy_until = now.max(*busy_until) + bytes as u64 * 1_000_000_000 / rate;
         *busy_until - now
@@ -103,7 +118,11 @@ impl Network {
 
     /// Returns the machine that owns an address. A loopback address maps to `caller`.
     pub fn machine_of(&self, (ip, _): Address, caller: Machine) -> Machine {
-        if ip >> 24 == 10 { (ip & 0xffff) as Machine } else { caller }
+        if ip >> 24 == 10 {
+            (ip & 0xffff) as Machine
+        } else {
+            caller
+        }
     }
 
     /// Allocates an ephemeral port.

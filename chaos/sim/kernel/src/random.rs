@@ -1,4 +1,5 @@
-//! The seeded random number generator: SplitMix64, which is small, fast and the same on all platforms.
+//! The seeded random number generator: SplitMix64, which is small, fast and the same on all
+//! platforms.
 
 /// A deterministic pseudo-random number generator.
 #[derive(Clone, Debug)]

@@ -16,7 +16,10 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
                 return Some(error(libc::EAFNOSUPPORT));
             }
             let stream = Stream::new(with(|world| world.machine()));
-            install_descriptor(FileKind::Stream(stream), b as i32 & libc::SOCK_NONBLOCK == 0)
+            install_descriptor(
+                FileKind::Stream(stream),
+                b as i32 & libc::SOCK_NONBLOCK == 0,
+            )
         }
         libc::SYS_socketpair => {
             let is_blocking = b as i32 & libc::SOCK_NONBLOCK == 0;
@@ -28,18 +31,28 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
             0
         }
         libc::SYS_bind => with_stream(descriptor, |stream| stream.local = address(b)),
-        libc::SYS_listen => with_open_file(descriptor, |world, open| world.listen(open) as SyscallResult),
-        libc::SYS_connect => {
-            with_open_file(descriptor, |world, open| world.connect(open, address(b)) as SyscallResult)
-        }
+        libc::SYS_listen => with_open_file(descriptor, |world, open| {
+            world.listen(open) as SyscallResult
+        }),
+        libc::SYS_connect => with_open_file(descriptor, |world, open| {
+            world.connect(open, address(b)) as SyscallResult
+        }),
         libc::SYS_accept4 => accept(descriptor, b, c, d as i32),
-        libc::SYS_getsockname => with_open_file(descriptor, |world, open| name(world, open, false, b, c)),
-        libc::SYS_getpeername => with_open_file(descriptor, |world, open| name(world, open, true, b, c)),
+        libc::SYS_getsockname => {
+            with_open_file(descriptor, |world, open| name(world, open, false, b, c))
+        }
+        libc::SYS_getpeername => {
+            with_open_file(descriptor, |world, open| name(world, open, true, b, c))
+        }
         libc::SYS_setsockopt if (b as i32, c as i32) == (libc::SOL_SOCKET, libc::SO_KEEPALIVE) => {
-            with_stream(descriptor, |stream| stream.keeps_alive = user::get::<i32>(d) == Some(1))
+            with_stream(descriptor, |stream| {
+                stream.keeps_alive = user::get::<i32>(d) == Some(1)
+            })
         }
         libc::SYS_setsockopt => 0,
-        libc::SYS_getsockopt => with_open_file(descriptor, |world, open| getsockopt(world, open, arguments)),
+        libc::SYS_getsockopt => {
+            with_open_file(descriptor, |world, open| getsockopt(world, open, arguments))
+        }
         libc::SYS_shutdown => with_open_file(descriptor, |world, open| match b as i32 {
             libc::SHUT_RD => 0,
             _ => world.shutdown_write(open) as SyscallResult,
@@ -59,7 +72,9 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
         libc::SYS_readv if !is_file(descriptor) => {
             receive(descriptor, &user::iovecs(b, c).collect::<Vec<_>>(), 0)
         }
-        libc::SYS_writev if !is_file(descriptor) => send(descriptor, &user::iovecs(b, c).collect::<Vec<_>>()),
+        libc::SYS_writev if !is_file(descriptor) => {
+            send(descriptor, &user::iovecs(b, c).collect::<Vec<_>>())
+        }
         _ => return None,
     })
 }
@@ -67,7 +82,9 @@ pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResu
 fn is_file(fd: i32) -> bool {
     with(|world| {
         let open = world.descriptors.find(fd);
-        let kind = open.and_then(|open| world.descriptors.get(open)).map(|open| &open.kind);
+        let kind = open
+            .and_then(|open| world.descriptors.get(open))
+            .map(|open| &open.kind);
         matches!(kind, Some(FileKind::File { .. }))
     })
 }
@@ -99,8 +116,12 @@ fn receive(fd: i32, parts: &[(usize, usize)], flags: i32) -> SyscallResult {
     }
     retry_blocking(fd, || {
         with_open_file(fd, |world, open| {
-            if let Some(FileKind::Event(count)) = world.descriptors.get(open).map(|open| &mut open.kind) {
-                let Some((address, _)) = parts.first() else { return error(libc::EINVAL) };
+            if let Some(FileKind::Event(count)) =
+                world.descriptors.get(open).map(|open| &mut open.kind)
+            {
+                let Some((address, _)) = parts.first() else {
+                    return error(libc::EINVAL);
+                };
                 return match std::mem::take(count) {
                     0 => error(libc::EAGAIN),
                     count => {
@@ -116,7 +137,9 @@ fn receive(fd: i32, parts: &[(usize, usize)], flags: i32) -> SyscallResult {
                     result if done == 0 => return result,
                     _ => break,
                 }
-                if done < parts.iter().map(|part| part.1 as SyscallResult).sum() && world.is_drained(open) {
+                if done < parts.iter().map(|part| part.1 as SyscallResult).sum()
+                    && world.is_drained(open)
+                {
                     break;
                 }
             }
@@ -131,12 +154,22 @@ fn send(fd: i32, parts: &[(usize, usize)]) -> SyscallResult {
     }
     retry_blocking(fd, || {
         with_open_file(fd, |world, open| {
-            if let Some(FileKind::Event(count)) = world.descriptors.get(open).map(|open| &mut open.kind) {
-                *count += parts.first().and_then(|part| user::get::<u64>(part.0)).unwrap_or(0);
+            if let Some(FileKind::Event(count)) =
+                world.descriptors.get(open).map(|open| &mut open.kind)
+            {
+                *count += parts
+                    .first()
+                    .and_then(|part| user::get::<u64>(part.0))
+                    .unwrap_or(0);
                 world.notify_watchers(open);
                 return 8;
             }
-            world.send(open, &mut parts.iter().map(|(address, length)| user::bytes(*address, *length)))
+            world.send(
+                open,
+                &mut parts
+                    .iter()
+                    .map(|(address, length)| user::bytes(*address, *length)),
+            )
         })
     })
 }
@@ -148,7 +181,9 @@ fn print(parts: &[(usize, usize)]) -> SyscallResult {
         for (address, length) in parts {
             let text = String::from_utf8_lossy(user::bytes(*address, *length));
             for line in text.lines() {
-                world.trace.line(now, "says", format_args!("machine {machine}: {line}"));
+                world
+                    .trace
+                    .line(now, "says", format_args!("machine {machine}: {line}"));
             }
         }
     });
@@ -164,7 +199,10 @@ fn accept(number: i32, into: usize, length: usize, flags: i32) -> SyscallResult 
             };
             name(world, open, true, into, length);
             let machine = world.machine();
-            let number = world.descriptors.assign_fd(open, machine, flags & libc::SOCK_NONBLOCK == 0);
+            let number =
+                world
+                    .descriptors
+                    .assign_fd(open, machine, flags & libc::SOCK_NONBLOCK == 0);
             // Drop the reference that the listener's backlog held.
             world.release(open);
             number as SyscallResult
@@ -174,14 +212,26 @@ fn accept(number: i32, into: usize, length: usize, flags: i32) -> SyscallResult 
 
 fn address(at: usize) -> Address {
     let sockaddr: Option<libc::sockaddr_in> = user::get(at);
-    sockaddr
-        .map_or((0, 0), |sockaddr| (u32::from_be(sockaddr.sin_addr.s_addr), u16::from_be(sockaddr.sin_port)))
+    sockaddr.map_or((0, 0), |sockaddr| {
+        (
+            u32::from_be(sockaddr.sin_addr.s_addr),
+            u16::from_be(sockaddr.sin_port),
+        )
+    })
 }
 
-fn name(world: &mut World, open: usize, is_peer: bool, into: usize, length: usize) -> SyscallResult {
+fn name(
+    world: &mut World,
+    open: usize,
+    is_peer: bool,
+    into: usize,
+    length: usize,
+) -> SyscallResult {
     let (ip, port) = match world.descriptors.get(open).map(|open| &open.kind) {
         Some(FileKind::Listener(listener)) => listener.address,
-        Some(FileKind::Stream(stream)) if is_peer && stream.peer.is_none() => return error(libc::ENOTCONN),
+        Some(FileKind::Stream(stream)) if is_peer && stream.peer.is_none() => {
+            return error(libc::ENOTCONN);
+        }
         Some(FileKind::Stream(stream)) => {
             if is_peer {
                 stream.remote
@@ -206,9 +256,11 @@ fn getsockopt(
     [_, level, option, into, length, _]: [usize; 6],
 ) -> SyscallResult {
     let value = match (level as i32, option as i32) {
-        (libc::SOL_SOCKET, libc::SO_ERROR) => {
-            world.descriptors.stream(open).and_then(|stream| stream.error.take()).unwrap_or(0)
-        }
+        (libc::SOL_SOCKET, libc::SO_ERROR) => world
+            .descriptors
+            .stream(open)
+            .and_then(|stream| stream.error.take())
+            .unwrap_or(0),
         (libc::SOL_SOCKET, libc::SO_TYPE) => libc::SOCK_STREAM,
         (libc::SOL_SOCKET, libc::SO_DOMAIN) => libc::AF_INET,
         _ => 0,

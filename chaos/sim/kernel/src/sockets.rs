@@ -1,6 +1,8 @@
 //! TCP between simulated machines. Streams can be delayed, cut or reset, but never corrupt data.
 //!
-//! Each direction of a stream is a queue of segments with arrival times. Order is preserved within a stream, but not across streams. While a link is cut, segments are held back as if they were being retransmitted; a connection whose peer stays silent times out.
+//! Each direction of a stream is a queue of segments with arrival times. Order is preserved within
+//! a stream, but not across streams. While a link is cut, segments are held back as if they were
+//! being retransmitted; a connection whose peer stays silent times out.
 
 use super::descriptors::FileKind;
 use super::world::{Event, Machine, World};
@@ -94,21 +96,27 @@ impl Stream {
         self.arrived_bytes + self.in_flight_bytes
     }
 
-    /// Returns the `epoll` event mask. `sent` is the number of bytes that the peer has not read yet.
+    /// Returns the `epoll` event mask. `sent` is the number of bytes that the peer has not read
+    /// yet.
     pub fn readiness(&self, sent: usize) -> i32 {
         if self.is_connecting {
             return 0;
         }
         let mut ready = 0;
         if self.is_broken || self.error.is_some() {
-            ready |= libc::EPOLLIN | libc::EPOLLOUT | libc::EPOLLERR | libc::EPOLLHUP | libc::EPOLLRDHUP;
+            ready |=
+                libc::EPOLLIN | libc::EPOLLOUT | libc::EPOLLERR | libc::EPOLLHUP | libc::EPOLLRDHUP;
         }
         if self.arrived_bytes > 0 || self.received_fin {
             ready |= libc::EPOLLIN;
         }
         if self.received_fin {
             ready |= libc::EPOLLRDHUP;
-            ready |= if self.is_write_shutdown { libc::EPOLLHUP } else { 0 };
+            ready |= if self.is_write_shutdown {
+                libc::EPOLLHUP
+            } else {
+                0
+            };
         }
         if self.peer.is_none() && !self.received_fin {
             ready |= libc::EPOLLOUT | libc::EPOLLHUP;
@@ -121,7 +129,9 @@ impl Stream {
     fn read(&mut self, into: &mut [u8]) -> usize {
         let mut count = 0;
         while count < into.len() {
-            let Some((bytes, from)) = self.arrived.front_mut() else { break };
+            let Some((bytes, from)) = self.arrived.front_mut() else {
+                break;
+            };
             let chunk = (bytes.len() - *from).min(into.len() - count);
             into[count..count + chunk].copy_from_slice(&bytes[*from..*from + chunk]);
             count += chunk;
@@ -135,8 +145,14 @@ impl Stream {
     }
 
     fn peek(&self, into: &mut [u8]) -> usize {
-        let arrived = self.arrived.iter().flat_map(|(bytes, from)| &bytes[*from..]);
-        into.iter_mut().zip(arrived).map(|(to, byte)| *to = *byte).count()
+        let arrived = self
+            .arrived
+            .iter()
+            .flat_map(|(bytes, from)| &bytes[*from..]);
+        into.iter_mut()
+            .zip(arrived)
+            .map(|(to, byte)| *to = *byte)
+            .count()
     }
 }
 
@@ -144,8 +160,12 @@ impl World {
     /// Creates a pair of connected streams on the current machine.
     pub fn socket_pair(&mut self) -> (usize, usize) {
         let machine = self.machine();
-        let one = self.descriptors.create(FileKind::Stream(Stream::new(machine)));
-        let other = self.descriptors.create(FileKind::Stream(Stream::new(machine)));
+        let one = self
+            .descriptors
+            .create(FileKind::Stream(Stream::new(machine)));
+        let other = self
+            .descriptors
+            .create(FileKind::Stream(Stream::new(machine)));
         for (stream, peer) in [(one, other), (other, one)] {
             if let Some(stream) = self.descriptors.stream(stream) {
                 stream.peer = Some(peer);
@@ -157,7 +177,9 @@ impl World {
     /// Sends as much as fits in the window. Returns the byte count or `-errno`.
     pub fn send(&mut self, stream: usize, bytes: &mut dyn Iterator<Item = &[u8]>) -> isize {
         let unread = self.unread_by_peer(stream);
-        let Some(sender) = self.descriptors.stream(stream) else { return -libc::ENOTSOCK as isize };
+        let Some(sender) = self.descriptors.stream(stream) else {
+            return -libc::ENOTSOCK as isize;
+        };
         if let Some(error) = sender.error.take() {
             return -error as isize;
         }
@@ -167,7 +189,9 @@ impl World {
         if sender.is_connecting {
             return -libc::EAGAIN as isize;
         }
-        let Some(peer) = sender.peer else { return -libc::ENOTCONN as isize };
+        let Some(peer) = sender.peer else {
+            return -libc::ENOTCONN as isize;
+        };
         let space = WINDOW_BYTES.saturating_sub(unread);
         if space == 0 {
             sender.wants_space = true;
@@ -185,24 +209,43 @@ impl World {
     }
 
     fn unread_by_peer(&mut self, stream: usize) -> usize {
-        let peer = self.descriptors.stream(stream).and_then(|stream| stream.peer);
-        peer.and_then(|peer| self.descriptors.stream(peer)).map_or(0, |peer| peer.unread_bytes())
+        let peer = self
+            .descriptors
+            .stream(stream)
+            .and_then(|stream| stream.peer);
+        peer.and_then(|peer| self.descriptors.stream(peer))
+            .map_or(0, |peer| peer.unread_bytes())
     }
 
-    /// Reads the available bytes, without consuming them if `is_peek` is set. Returns the byte count or `-errno`.
+    /// Reads the available bytes, without consuming them if `is_peek` is set. Returns the byte
+    /// count or `-errno`.
     pub fn receive(&mut self, stream: usize, into: &mut [u8], is_peek: bool) -> isize {
-        let Some(receiver) = self.descriptors.stream(stream) else { return -libc::ENOTSOCK as isize };
+        let Some(receiver) = self.descriptors.stream(stream) else {
+            return -libc::ENOTSOCK as isize;
+        };
         if let Some(error) = receiver.error.take() {
             return -error as isize;
         }
         if into.is_empty() {
             return 0;
         }
-        let count = if is_peek { receiver.peek(into) } else { receiver.read(into) };
+        let count = if is_peek {
+            receiver.peek(into)
+        } else {
+            receiver.read(into)
+        };
         if count == 0 {
             let is_closed = receiver.received_fin || receiver.is_broken;
             let is_idle = receiver.peer.is_none() && !receiver.is_connecting;
-            return if is_closed { 0 } else { -if is_idle { libc::ENOTCONN } else { libc::EAGAIN } as isize };
+            return if is_closed {
+                0
+            } else {
+                -if is_idle {
+                    libc::ENOTCONN
+                } else {
+                    libc::EAGAIN
+                } as isize
+            };
         }
         let (unread, peer) = (receiver.unread_bytes(), receiver.peer);
         if unread < WINDOW_BYTES / 3 * 2
@@ -217,13 +260,19 @@ impl World {
 
     /// Returns whether the receive buffer is empty.
     pub fn is_drained(&mut self, stream: usize) -> bool {
-        self.descriptors.stream(stream).is_none_or(|stream| stream.arrived_bytes == 0)
+        self.descriptors
+            .stream(stream)
+            .is_none_or(|stream| stream.arrived_bytes == 0)
     }
 
     /// `shutdown` of the sending side.
     pub fn shutdown_write(&mut self, stream: usize) -> i32 {
-        let Some(sender) = self.descriptors.stream(stream) else { return -libc::ENOTSOCK };
-        let Some(peer) = sender.peer.filter(|_| !sender.is_broken) else { return -libc::ENOTCONN };
+        let Some(sender) = self.descriptors.stream(stream) else {
+            return -libc::ENOTSOCK;
+        };
+        let Some(peer) = sender.peer.filter(|_| !sender.is_broken) else {
+            return -libc::ENOTCONN;
+        };
         if !std::mem::replace(&mut sender.is_write_shutdown, true) {
             self.send_segment(stream, peer, Segment::Fin);
         }
@@ -231,7 +280,10 @@ impl World {
     }
 
     fn send_segment(&mut self, from: usize, to: usize, segment: Segment) {
-        let Some(machines) = self.descriptors.stream(from).map(|from| (from.machine, from.peer_machine))
+        let Some(machines) = self
+            .descriptors
+            .stream(from)
+            .map(|from| (from.machine, from.peer_machine))
         else {
             return;
         };
@@ -248,7 +300,9 @@ impl World {
 
     fn enqueue(&mut self, to: usize, segment: Segment, delay: u64) {
         let now = self.now;
-        let Some(receiver) = self.descriptors.stream(to) else { return };
+        let Some(receiver) = self.descriptors.stream(to) else {
+            return;
+        };
         let at = (now + delay).max(receiver.last_arrival);
         receiver.last_arrival = at;
         if let Segment::Data(data) = &segment {
@@ -260,8 +314,11 @@ impl World {
 
     pub(super) fn deliver(&mut self, stream: usize) {
         let now = self.now;
-        let Some(receiver) = self.descriptors.stream(stream) else { return };
-        let (machine, peer_machine, peer) = (receiver.machine, receiver.peer_machine, receiver.peer);
+        let Some(receiver) = self.descriptors.stream(stream) else {
+            return;
+        };
+        let (machine, peer_machine, peer) =
+            (receiver.machine, receiver.peer_machine, receiver.peer);
         if self.network.is_cut(peer_machine, machine) {
             self.schedule(now + RETRANSMIT_NS, Event::Arrive { stream });
             // The sender gets no acknowledgement, and eventually times out.
@@ -270,7 +327,9 @@ impl World {
             }
             return;
         }
-        let Some(receiver) = self.descriptors.stream(stream) else { return };
+        let Some(receiver) = self.descriptors.stream(stream) else {
+            return;
+        };
         match receiver.in_flight.pop_front() {
             Some(Segment::Data(data)) => {
                 receiver.in_flight_bytes -= data.len();
@@ -281,8 +340,11 @@ impl World {
             }
             Some(Segment::Fin) => receiver.received_fin = true,
             Some(Segment::Reset) => {
-                receiver.error =
-                    Some(if receiver.is_connecting { libc::ECONNREFUSED } else { libc::ECONNRESET });
+                receiver.error = Some(if receiver.is_connecting {
+                    libc::ECONNREFUSED
+                } else {
+                    libc::ECONNRESET
+                });
                 receiver.is_broken = true;
                 receiver.is_connecting = false;
             }
@@ -292,7 +354,8 @@ impl World {
         self.notify_watchers(stream);
     }
 
-    /// Resets a connection: `stream` fails at once, and `peer` after the segments in flight have arrived.
+    /// Resets a connection: `stream` fails at once, and `peer` after the segments in flight have
+    /// arrived.
     pub fn reset(&mut self, stream: usize, peer: usize) {
         self.fail_stream(stream, libc::ECONNRESET);
         self.send_segment(stream, peer, Segment::Reset);
@@ -300,23 +363,40 @@ impl World {
 
     /// Handles the last close of a stream: sends a FIN, or a reset if data is unread.
     pub(super) fn stream_closed(&mut self, stream: &Stream) {
-        let Some(peer) = stream.peer.filter(|_| !stream.is_broken) else { return };
+        let Some(peer) = stream.peer.filter(|_| !stream.is_broken) else {
+            return;
+        };
         let is_cut_short = stream.arrived_bytes > 0 || stream.in_flight_bytes > 0;
         if stream.is_write_shutdown && !is_cut_short {
             return;
         }
-        let delay = self.network.delay(&mut self.random, (stream.machine, stream.peer_machine));
-        self.enqueue(peer, if is_cut_short { Segment::Reset } else { Segment::Fin }, delay);
+        let delay = self
+            .network
+            .delay(&mut self.random, (stream.machine, stream.peer_machine));
+        self.enqueue(
+            peer,
+            if is_cut_short {
+                Segment::Reset
+            } else {
+                Segment::Fin
+            },
+            delay,
+        );
     }
 
     pub fn listen(&mut self, open: usize) -> i32 {
-        let Some(stream) = self.descriptors.stream(open) else { return -libc::EINVAL };
+        let Some(stream) = self.descriptors.stream(open) else {
+            return -libc::EINVAL;
+        };
         let address = stream.local;
         if self.network.listeners.contains_key(&address) {
             return -libc::EADDRINUSE;
         }
         if let Some(found) = self.descriptors.get(open) {
-            found.kind = FileKind::Listener(Listener { address, backlog: VecDeque::new() });
+            found.kind = FileKind::Listener(Listener {
+                address,
+                backlog: VecDeque::new(),
+            });
         }
         self.network.listeners.insert(address, open);
         0
@@ -334,28 +414,52 @@ impl World {
         let machine = self.machine();
         let port = self.network.next_port();
         let to = self.network.machine_of(remote, machine);
-        let Some(stream) = self.descriptors.stream(open) else { return -libc::EINVAL };
+        let Some(stream) = self.descriptors.stream(open) else {
+            return -libc::EINVAL;
+        };
         stream.remote = remote;
-        stream.local =
-            (if remote.0 >> 24 == 127 { remote.0 } else { super::network::address_of(machine) }, port);
+        stream.local = (
+            if remote.0 >> 24 == 127 {
+                remote.0
+            } else {
+                super::network::address_of(machine)
+            },
+            port,
+        );
         stream.peer_machine = to;
         stream.is_connecting = true;
         let delay = self.network.delay(&mut self.random, (machine, to));
         let now = self.now;
-        self.schedule(now + delay, Event::Connect { stream: open, tries: 0 });
+        self.schedule(
+            now + delay,
+            Event::Connect {
+                stream: open,
+                tries: 0,
+            },
+        );
         -libc::EINPROGRESS
     }
 
     pub(super) fn on_connect(&mut self, open: usize, tries: u32) {
         let now = self.now;
-        let Some(caller) = self.descriptors.stream(open).filter(|caller| caller.is_connecting) else {
+        let Some(caller) = self
+            .descriptors
+            .stream(open)
+            .filter(|caller| caller.is_connecting)
+        else {
             return;
         };
         let (from, to) = (caller.machine, caller.peer_machine);
         let (local, remote) = (caller.local, caller.remote);
         if self.network.is_cut(from, to) || self.network.is_cut(to, from) {
             if tries < CONNECT_TRIES {
-                self.schedule(now + 1_000_000_000, Event::Connect { stream: open, tries: tries + 1 });
+                self.schedule(
+                    now + 1_000_000_000,
+                    Event::Connect {
+                        stream: open,
+                        tries: tries + 1,
+                    },
+                );
             } else {
                 self.fail_stream(open, libc::ETIMEDOUT);
             }
@@ -373,7 +477,8 @@ impl World {
         if let Some(held) = self.descriptors.get(accepted) {
             held.ref_count = 1;
         }
-        if let Some(FileKind::Listener(listener)) = self.descriptors.get(listener).map(|open| &mut open.kind)
+        if let Some(FileKind::Listener(listener)) =
+            self.descriptors.get(listener).map(|open| &mut open.kind)
         {
             listener.backlog.push_back(accepted);
         }

@@ -1,6 +1,9 @@
 //! Detects and suspends threads that busy-wait on memory without making system calls.
 //!
-//! A timer samples the running thread. If its registers and the top of its stack match earlier samples, with no simulated call in between, the thread is spinning. It is then suspended, which is deterministic because its state does not depend on when the sample was taken. A thread that computes has different registers in each sample, and is left alone.
+//! A timer samples the running thread. If its registers and the top of its stack match earlier
+//! samples, with no simulated call in between, the thread is spinning. It is then suspended, which
+//! is deterministic because its state does not depend on when the sample was taken. A thread that
+//! computes has different registers in each sample, and is left alone.
 
 use super::gate::{self, real_syscall};
 use super::threads;
@@ -8,14 +11,16 @@ use super::world::try_with;
 
 /// Sampling interval, in CPU time.
 const SAMPLE_INTERVAL_US: i64 = 1_000;
-/// Words per sample: the registers, including the instruction pointer and flags, and a digest of the top of the stack, which may hold loop counters.
+/// Words per sample: the registers, including the instruction pointer and flags, and a digest of
+/// the top of the stack, which may hold loop counters.
 const REGISTERS: usize = 19;
 /// A sample covers `STACK_BYTES` of the stack, starting at the bottom of the red zone.
 const RED_ZONE_BYTES: usize = 128;
 const STACK_BYTES: usize = 1024;
 /// Number of repeated samples after which a thread counts as spinning.
 const REPEATS_MIN: u32 = 3;
-/// Initial suspension of a spinning thread, in world time. Doubles with each suspension, because every sample costs real time.
+/// Initial suspension of a spinning thread, in world time. Doubles with each suspension, because
+/// every sample costs real time.
 const SUSPEND_NS: u64 = 400_000;
 const DOUBLINGS_MAX: u32 = 3;
 /// Spin loops of up to this many instructions are always detected.
@@ -31,7 +36,8 @@ pub struct SpinDetector {
 }
 
 impl SpinDetector {
-    /// Discards the samples. Called when the thread makes a simulated call, which shows that it is not spinning.
+    /// Discards the samples. Called when the thread makes a simulated call, which shows that it is
+    /// not spinning.
     pub fn reset(&mut self) {
         (self.count, self.repeated, self.suspensions) = (0, 0, 0);
     }
@@ -54,15 +60,38 @@ impl SpinDetector {
 
 /// Starts the sampling timer. Returns whether it succeeded.
 pub fn start_sampling() -> bool {
-    let every = libc::timeval { tv_sec: 0, tv_usec: SAMPLE_INTERVAL_US };
-    let timer = libc::itimerval { it_interval: every, it_value: every };
-    let arguments = [libc::ITIMER_VIRTUAL as usize, (&raw const timer).addr(), 0, 0, 0, 0];
+    let every = libc::timeval {
+        tv_sec: 0,
+        tv_usec: SAMPLE_INTERVAL_US,
+    };
+    let timer = libc::itimerval {
+        it_interval: every,
+        it_value: every,
+    };
+    let arguments = [
+        libc::ITIMER_VIRTUAL as usize,
+        (&raw const timer).addr(),
+        0,
+        0,
+        0,
+        0,
+    ];
     gate::install(libc::SIGVTALRM, on_sample) && real_syscall(libc::SYS_setitimer, arguments) == 0
 }
 
 pub fn stop_sampling() {
     let timer: libc::itimerval = super::user::zeroed();
-    real_syscall(libc::SYS_setitimer, [libc::ITIMER_VIRTUAL as usize, (&raw const timer).addr(), 0, 0, 0, 0]);
+    real_syscall(
+        libc::SYS_setitimer,
+        [
+            libc::ITIMER_VIRTUAL as usize,
+            (&raw const timer).addr(),
+            0,
+            0,
+            0,
+            0,
+        ],
+    );
 }
 
 extern "C" fn on_sample(signal: i32, _info: *mut libc::siginfo_t, context: *mut libc::ucontext_t) {
@@ -70,23 +99,31 @@ extern "C" fn on_sample(signal: i32, _info: *mut libc::siginfo_t, context: *mut 
     if !gate::is_closed() {
         return;
     }
-    // The signal is sent to the process, so a parked thread may receive it. Forward it to the running thread.
+    // The signal is sent to the process, so a parked thread may receive it. Forward it to the
+    // running thread.
     let running = threads::running();
     if running != threads::thread_id() {
         let process = real_syscall(libc::SYS_getpid, [0; 6]) as usize;
-        real_syscall(libc::SYS_tgkill, [process, running as usize, signal as usize, 0, 0, 0]);
+        real_syscall(
+            libc::SYS_tgkill,
+            [process, running as usize, signal as usize, 0, 0, 0],
+        );
         return;
     }
     let mut registers = [0; REGISTERS];
     // SAFETY: the kernel passes the interrupted context.
-    registers[..REGISTERS - 1].copy_from_slice(unsafe { &(&(*context).uc_mcontext.gregs)[..REGISTERS - 1] });
+    registers[..REGISTERS - 1]
+        .copy_from_slice(unsafe { &(&(*context).uc_mcontext.gregs)[..REGISTERS - 1] });
     let stack = registers[libc::REG_RSP as usize] as usize - RED_ZONE_BYTES;
     let words = super::user::bytes(stack, STACK_BYTES).chunks_exact(8);
     registers[REGISTERS - 1] = words.fold(0, |digest, word| {
         let word = i64::from_le_bytes(word.try_into().unwrap_or_default());
-        (digest ^ word).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(23)
+        (digest ^ word)
+            .wrapping_mul(0x0000_0100_0000_01b3)
+            .rotate_left(23)
     });
-    // The interrupted thread may be inside the allocator, so do not allocate until it is known to be spinning.
+    // The interrupted thread may be inside the allocator, so do not allocate until it is known to
+    // be spinning.
     let waiting = try_with(|world| world.threads.spin_detector().observe(registers));
     if let Some(suspend_ns) = waiting.flatten() {
         gate::open();
@@ -108,7 +145,13 @@ mod tests {
             registers
         };
         assert!((0..100).all(|counter| detector.observe(registers(counter)).is_none()));
-        assert_eq!([detector.observe(registers(95)), detector.observe(registers(95))], [None, None]);
+        assert_eq!(
+            [
+                detector.observe(registers(95)),
+                detector.observe(registers(95))
+            ],
+            [None, None]
+        );
         assert_eq!(detector.observe(registers(95)), Some(SUSPEND_NS));
         assert_eq!(detector.observe(registers(96)), Some(2 * SUSPEND_NS));
         detector.reset();

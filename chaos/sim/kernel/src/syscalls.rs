@@ -1,6 +1,8 @@
 //! Dispatches system calls to the parts of the simulation.
 //!
-//! Memory management calls go to the real kernel, since pointers are real. They come from inside the allocator, so handling them must not allocate or switch threads. All other calls are simulated, and an unknown call aborts the run.
+//! Memory management calls go to the real kernel, since pointers are real. They come from inside
+//! the allocator, so handling them must not allocate or switch threads. All other calls are
+//! simulated, and an unknown call aborts the run.
 
 use super::descriptors::FileKind;
 use super::gate::real_syscall;
@@ -11,7 +13,8 @@ use super::{abort, disk_syscalls, exit_process, killed, socket_syscalls, user};
 /// Descriptors below this value belong to the real kernel, and are used for file-backed memory.
 const REAL_BELOW: i32 = super::descriptors::FIRST_FD;
 
-/// Name prefix of sled's pool threads. The pool is process-wide and serves all machines, so killing a machine must not kill these threads.
+/// Name prefix of sled's pool threads. The pool is process-wide and serves all machines, so killing
+/// a machine must not kill these threads.
 const SHARED_POOL: &str = "sled-";
 
 /// A raw system call result: a negative value is `-errno`.
@@ -36,9 +39,14 @@ pub fn handle(number: usize, arguments: [usize; 6]) -> SyscallResult {
         | libc::SYS_memfd_create
         | libc::SYS_sigaltstack => return real_syscall(number, arguments),
         libc::SYS_exit => threads::exit(),
-        // All machines share the stdout and stderr locks, so a thread that holds one must not be preempted or killed.
+        // All machines share the stdout and stderr locks, so a thread that holds one must not be
+        // preempted or killed.
         libc::SYS_write | libc::SYS_writev if matches!(arguments[0], 1 | 2) => {
-            return if killed::is_killed() { error(libc::EBADF) } else { dispatch(number, arguments) };
+            return if killed::is_killed() {
+                error(libc::EBADF)
+            } else {
+                dispatch(number, arguments)
+            };
         }
         _ => {}
     }
@@ -49,7 +57,9 @@ pub fn handle(number: usize, arguments: [usize; 6]) -> SyscallResult {
     killed::exit_if_safe(number, arguments);
     with(|world| {
         let (thread, now) = (world.threads.current() as u64, world.now);
-        world.trace.step([now, thread, number as u64, result as u64]);
+        world
+            .trace
+            .step([now, thread, number as u64, result as u64]);
         if world.trace.is_enabled() {
             let machine = world.machine();
             world.trace.line(
@@ -81,29 +91,37 @@ fn dispatch(number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
             0
         }
         libc::SYS_nanosleep => sleep(user::nanoseconds(a), false),
-        libc::SYS_clock_nanosleep => sleep(user::nanoseconds(c), b as i32 & libc::TIMER_ABSTIME != 0),
+        libc::SYS_clock_nanosleep => {
+            sleep(user::nanoseconds(c), b as i32 & libc::TIMER_ABSTIME != 0)
+        }
         libc::SYS_getrandom => {
             with(|world| world.random.fill(user::bytes_mut(a, b)));
             b as SyscallResult
         }
-        libc::SYS_epoll_create1 => {
-            install_descriptor(FileKind::Epoll(super::descriptors::EpollSet::default()), true)
-        }
+        libc::SYS_epoll_create1 => install_descriptor(
+            FileKind::Epoll(super::descriptors::EpollSet::default()),
+            true,
+        ),
         libc::SYS_epoll_ctl => with(|world| match world.descriptors.find(descriptor) {
             Some(set) => world.epoll_ctl(set, b as i32, c as i32, user::get(d)) as SyscallResult,
             None => error(libc::EBADF),
         }),
         libc::SYS_epoll_wait | libc::SYS_epoll_pwait => epoll_wait(descriptor, b, c, d as i32),
-        libc::SYS_eventfd2 => {
-            install_descriptor(FileKind::Event(a as u64), b as i32 & libc::EFD_NONBLOCK == 0)
-        }
+        libc::SYS_eventfd2 => install_descriptor(
+            FileKind::Event(a as u64),
+            b as i32 & libc::EFD_NONBLOCK == 0,
+        ),
         libc::SYS_close if descriptor < REAL_BELOW => real_syscall(number, arguments),
         libc::SYS_close => with(|world| world.close(descriptor).map_or(error(libc::EBADF), |()| 0)),
         libc::SYS_fcntl => fcntl(arguments),
         libc::SYS_ioctl if b as u64 == libc::FIONBIO => {
             let is_blocking = user::get::<i32>(c) == Some(0);
             with(|world| {
-                match world.descriptors.find(descriptor).and_then(|open| world.descriptors.get(open)) {
+                match world
+                    .descriptors
+                    .find(descriptor)
+                    .and_then(|open| world.descriptors.get(open))
+                {
                     Some(open) => {
                         open.is_blocking = is_blocking;
                         0
@@ -139,7 +157,10 @@ fn dispatch(number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
             8
         }
         libc::SYS_prlimit64 => {
-            let unlimited = libc::rlimit { rlim_cur: libc::RLIM_INFINITY, rlim_max: libc::RLIM_INFINITY };
+            let unlimited = libc::rlimit {
+                rlim_cur: libc::RLIM_INFINITY,
+                rlim_max: libc::RLIM_INFINITY,
+            };
             user::put(d, unlimited);
             0
         }
@@ -160,7 +181,11 @@ fn dispatch(number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
         }
         _ => socket_syscalls::handle(number, arguments)
             .or_else(|| disk_syscalls::handle(number, arguments))
-            .unwrap_or_else(|| abort(&format!("system call {number} {arguments:x?} is not simulated"))),
+            .unwrap_or_else(|| {
+                abort(&format!(
+                    "system call {number} {arguments:x?} is not simulated"
+                ))
+            }),
     }
 }
 
@@ -187,10 +212,12 @@ fn futex([word, op, value, timeout, ..]: [usize; 6]) -> SyscallResult {
                 with(|world| {
                     let clock = world.clock();
                     match plain {
-                        libc::FUTEX_WAIT => clock.world_time_at(clock.reading_at(world.now) + timeout),
-                        _ if op & libc::FUTEX_CLOCK_REALTIME != 0 => {
-                            clock.world_time_at(timeout.saturating_sub(super::clock::wall_offset(clock)))
+                        libc::FUTEX_WAIT => {
+                            clock.world_time_at(clock.reading_at(world.now) + timeout)
                         }
+                        _ if op & libc::FUTEX_CLOCK_REALTIME != 0 => clock.world_time_at(
+                            timeout.saturating_sub(super::clock::wall_offset(clock)),
+                        ),
                         _ => clock.world_time_at(timeout),
                     }
                 })
@@ -207,17 +234,25 @@ fn futex([word, op, value, timeout, ..]: [usize; 6]) -> SyscallResult {
 }
 
 fn sleep(time: Option<u64>, is_absolute: bool) -> SyscallResult {
-    let Some(time) = time else { return error(libc::EFAULT) };
+    let Some(time) = time else {
+        return error(libc::EFAULT);
+    };
     let until = with(|world| {
         let clock = world.clock();
-        clock.world_time_at(if is_absolute { time } else { clock.reading_at(world.now) + time })
+        clock.world_time_at(if is_absolute {
+            time
+        } else {
+            clock.reading_at(world.now) + time
+        })
     });
     wait(Some(until));
     0
 }
 
 fn epoll_wait(fd: i32, into: usize, max_events: usize, milliseconds: i32) -> SyscallResult {
-    let Some(set) = with(|world| world.descriptors.find(fd)) else { return error(libc::EBADF) };
+    let Some(set) = with(|world| world.descriptors.find(fd)) else {
+        return error(libc::EBADF);
+    };
     let until = (milliseconds >= 0).then(|| {
         with(|world| {
             let clock = world.clock();
@@ -245,19 +280,31 @@ fn epoll_wait(fd: i32, into: usize, max_events: usize, milliseconds: i32) -> Sys
 fn fcntl([number, action, value, ..]: [usize; 6]) -> SyscallResult {
     let (number, value) = (number as i32, value as i32);
     if number < REAL_BELOW {
-        return real_syscall(libc::SYS_fcntl, [number as usize, action, value as usize, 0, 0, 0]);
+        return real_syscall(
+            libc::SYS_fcntl,
+            [number as usize, action, value as usize, 0, 0, 0],
+        );
     }
     with(|world| {
-        let Some(open) = world.descriptors.find(number) else { return error(libc::EBADF) };
+        let Some(open) = world.descriptors.find(number) else {
+            return error(libc::EBADF);
+        };
         let machine = world.machine();
-        let Some(found) = world.descriptors.get(open) else { return error(libc::EBADF) };
+        let Some(found) = world.descriptors.get(open) else {
+            return error(libc::EBADF);
+        };
         match action as i32 {
             libc::F_DUPFD | libc::F_DUPFD_CLOEXEC => {
                 let is_blocking = found.is_blocking;
                 world.descriptors.assign_fd(open, machine, is_blocking) as SyscallResult
             }
             libc::F_GETFL => {
-                (libc::O_RDWR | if found.is_blocking { 0 } else { libc::O_NONBLOCK }) as SyscallResult
+                (libc::O_RDWR
+                    | if found.is_blocking {
+                        0
+                    } else {
+                        libc::O_NONBLOCK
+                    }) as SyscallResult
             }
             libc::F_SETFL => {
                 found.is_blocking = value & libc::O_NONBLOCK == 0;
@@ -275,7 +322,8 @@ pub fn retry_blocking(fd: i32, mut work: impl FnMut() -> SyscallResult) -> Sysca
     const POLL_NS: u64 = 100_000;
     let is_blocking = with(|world| {
         let open = world.descriptors.find(fd);
-        open.and_then(|open| world.descriptors.get(open)).is_some_and(|open| open.is_blocking)
+        open.and_then(|open| world.descriptors.get(open))
+            .is_some_and(|open| open.is_blocking)
     });
     loop {
         let result = work();

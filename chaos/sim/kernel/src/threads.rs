@@ -1,6 +1,9 @@
-//! The scheduler. Simulated threads are real threads, of which only one runs at a time; the seed chooses the next.
+//! The scheduler. Simulated threads are real threads, of which only one runs at a time; the seed
+//! chooses the next.
 //!
-//! A thread yields its turn when it would block, and occasionally at other system calls. Code between two system calls is not preempted. Invariant: exactly one thread has the turn, even while a thread is starting or exiting.
+//! A thread yields its turn when it would block, and occasionally at other system calls. Code
+//! between two system calls is not preempted. Invariant: exactly one thread has the turn, even
+//! while a thread is starting or exiting.
 
 use super::gate::{self, real_syscall};
 use super::killed::DEAD_MACHINE;
@@ -45,7 +48,8 @@ pub struct Threads {
     all: Vec<Thread>,
     ready: Vec<usize>,
     current: usize,
-    /// A real thread that is exiting. The next thread waits until it is gone, so that its memory is reused deterministically.
+    /// A real thread that is exiting. The next thread waits until it is gone, so that its memory is
+    /// reused deterministically.
     exiting: Option<i32>,
     /// Futex wait queues, by address.
     sleepers: BTreeMap<usize, VecDeque<usize>>,
@@ -55,7 +59,8 @@ pub struct Threads {
     frozen: BTreeMap<Machine, Vec<usize>>,
 }
 
-/// Id of the real thread that has the turn, for code that must not access the world. 0 while a thread is starting.
+/// Id of the real thread that has the turn, for code that must not access the world. 0 while a
+/// thread is starting.
 static RUNNING: AtomicI32 = AtomicI32::new(0);
 
 /// Whether threads and clocks are being simulated.
@@ -132,7 +137,9 @@ impl Threads {
     pub fn wake_sleepers(&mut self, word: usize, limit: usize) -> usize {
         let mut woken = 0;
         while woken < limit {
-            let Some(thread) = self.sleepers.get_mut(&word).and_then(VecDeque::pop_front) else { break };
+            let Some(thread) = self.sleepers.get_mut(&word).and_then(VecDeque::pop_front) else {
+                break;
+            };
             self.wake(thread);
             woken += 1;
         }
@@ -142,9 +149,13 @@ impl Threads {
         woken
     }
 
-    /// Queues the current thread on a futex word. `is_join` means that the real kernel changes the word, rather than another thread.
+    /// Queues the current thread on a futex word. `is_join` means that the real kernel changes the
+    /// word, rather than another thread.
     pub fn sleep_on(&mut self, word: usize, is_join: bool) {
-        self.sleepers.entry(word).or_default().push_back(self.current);
+        self.sleepers
+            .entry(word)
+            .or_default()
+            .push_back(self.current);
         if is_join {
             self.joined.push(word);
         }
@@ -172,10 +183,15 @@ impl Threads {
         }
     }
 
-    /// Kills a machine's threads. They keep running only to release process-wide locks; see [`super::killed`].
+    /// Kills a machine's threads. They keep running only to release process-wide locks; see
+    /// [`super::killed`].
     pub fn kill_machine(&mut self, machine: Machine) {
         self.freeze(machine, false);
-        for thread in self.all.iter_mut().filter(|thread| thread.machine == machine) {
+        for thread in self
+            .all
+            .iter_mut()
+            .filter(|thread| thread.machine == machine)
+        {
             thread.machine = DEAD_MACHINE;
         }
     }
@@ -186,7 +202,10 @@ impl Threads {
             self.frozen.entry(machine).or_default();
         } else {
             let held = self.frozen.remove(&machine).unwrap_or_default();
-            self.ready.extend(held.into_iter().filter(|thread| self.all[*thread].state == State::Ready));
+            self.ready.extend(
+                held.into_iter()
+                    .filter(|thread| self.all[*thread].state == State::Ready),
+            );
         }
     }
 }
@@ -207,7 +226,11 @@ impl World {
             if !self.threads.ready.is_empty() {
                 let chosen = self.random.below(self.threads.ready.len() as u64) as usize;
                 let chosen = self.threads.ready.swap_remove(chosen);
-                match self.threads.frozen.get_mut(&self.threads.all[chosen].machine) {
+                match self
+                    .threads
+                    .frozen
+                    .get_mut(&self.threads.all[chosen].machine)
+                {
                     Some(held) => held.push(chosen),
                     None => return chosen,
                 }
@@ -221,12 +244,16 @@ impl World {
     }
 }
 
-/// Passes the turn to the next thread. The current thread must already be in the ready list, or be waiting.
+/// Passes the turn to the next thread. The current thread must already be in the ready list, or be
+/// waiting.
 fn switch() {
     let (mine, next) = with(|world| {
         let me = world.threads.current;
         let next = world.pick_next();
-        (world.threads.all[me].turn, (next != me).then(|| world.threads.run(next)))
+        (
+            world.threads.all[me].turn,
+            (next != me).then(|| world.threads.run(next)),
+        )
     });
     if let Some(next) = next {
         hand_over(next);
@@ -251,7 +278,9 @@ fn await_turn(turn: &AtomicU32) {
 
 /// Waits until the exiting real thread is gone, and wakes its joiners.
 fn reap() {
-    let Some(id) = with(|world| world.threads.exiting.take()) else { return };
+    let Some(id) = with(|world| world.threads.exiting.take()) else {
+        return;
+    };
     let process = real_syscall(libc::SYS_getpid, [0; 6]) as usize;
     while real_syscall(libc::SYS_tgkill, [process, id as usize, 0, 0, 0, 0]) == 0 {
         real_syscall(libc::SYS_sched_yield, [0; 6]);
@@ -260,7 +289,8 @@ fn reap() {
     with(|world| world.threads.wake_joiners());
 }
 
-/// Blocks the current thread until it is woken, or until world time `until`. Returns whether it was woken.
+/// Blocks the current thread until it is woken, or until world time `until`. Returns whether it was
+/// woken.
 pub fn wait(until: Option<u64>) -> bool {
     with(|world| {
         let current = world.threads.current;
@@ -270,7 +300,13 @@ pub fn wait(until: Option<u64>) -> bool {
         thread.wait_id += 1;
         let wait = thread.wait_id;
         if let Some(until) = until {
-            world.schedule(until, Event::Timeout { thread: current, wait });
+            world.schedule(
+                until,
+                Event::Timeout {
+                    thread: current,
+                    wait,
+                },
+            );
         }
     });
     switch();
@@ -377,7 +413,8 @@ struct SpawnInfo {
     has_started: AtomicBool,
 }
 
-/// Overrides glibc's `pthread_create`. glibc still creates the thread, but its body does not run until it gets the turn.
+/// Overrides glibc's `pthread_create`. glibc still creates the thread, but its body does not run
+/// until it gets the turn.
 ///
 /// # Safety
 /// Same requirements as `pthread_create`.
@@ -391,17 +428,31 @@ unsafe extern "C" fn pthread_create(
     gate::open();
     // SAFETY: the next definition of this symbol is glibc's, which has this type.
     let create = unsafe {
-        std::mem::transmute::<*mut c_void, Create>(libc::dlsym(libc::RTLD_NEXT, c"pthread_create".as_ptr()))
+        std::mem::transmute::<*mut c_void, Create>(libc::dlsym(
+            libc::RTLD_NEXT,
+            c"pthread_create".as_ptr(),
+        ))
     };
     if !is_active() {
         // SAFETY: the caller's arguments, unchanged.
         return unsafe { create(thread, attributes, body, argument) };
     }
     let turn = with(|world| world.threads.add(world.machine(), 0));
-    let spawn: &'static SpawnInfo =
-        Box::leak(Box::new(SpawnInfo { body, argument, turn, has_started: AtomicBool::new(false) }));
+    let spawn: &'static SpawnInfo = Box::leak(Box::new(SpawnInfo {
+        body,
+        argument,
+        turn,
+        has_started: AtomicBool::new(false),
+    }));
     // SAFETY: as above, and `thread_main` expects a `SpawnInfo`.
-    let code = unsafe { create(thread, attributes, thread_main, (&raw const *spawn).cast_mut().cast()) };
+    let code = unsafe {
+        create(
+            thread,
+            attributes,
+            thread_main,
+            (&raw const *spawn).cast_mut().cast(),
+        )
+    };
     if code != 0 {
         super::abort("failed to create a thread on the host");
     }

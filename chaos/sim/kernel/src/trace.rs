@@ -1,11 +1,13 @@
 //! The trace of a run: a digest of every step, and an optional text log.
 //!
-//! Logging neither allocates nor calls into the simulated system, so enabling it does not change the run.
+//! Logging neither allocates nor calls into the simulated system, so enabling it does not change
+//! the run.
 
 use super::gate::real_syscall;
 use std::fmt::Write;
 
-/// Descriptor for the text log: standard input, which the parent process opens for writing. Passing a path instead would make the memory layout depend on the path's length.
+/// Descriptor for the text log: standard input, which the parent process opens for writing. Passing
+/// a path instead would make the memory layout depend on the path's length.
 pub const TRACE_FILE: usize = 0;
 const BUFFER_BYTES: usize = 1 << 16;
 const LINE_BYTES_MAX: usize = 2048;
@@ -20,14 +22,21 @@ pub struct Trace {
 
 impl Trace {
     pub fn new(is_enabled: bool) -> Self {
-        Self { digest: 0xcbf2_9ce4_8422_2325, steps: 0, buffer: Vec::with_capacity(BUFFER_BYTES), is_enabled }
+        Self {
+            digest: 0xcbf2_9ce4_8422_2325,
+            steps: 0,
+            buffer: Vec::with_capacity(BUFFER_BYTES),
+            is_enabled,
+        }
     }
 
     /// Adds a step to the digest.
     pub fn step(&mut self, words: [u64; 4]) {
         self.steps += 1;
         for word in words {
-            self.digest = (self.digest ^ word).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(23);
+            self.digest = (self.digest ^ word)
+                .wrapping_mul(0x0000_0100_0000_01b3)
+                .rotate_left(23);
         }
     }
 
@@ -44,8 +53,16 @@ impl Trace {
         if self.buffer.len() + LINE_BYTES_MAX > BUFFER_BYTES {
             self.flush();
         }
-        let mut line = Line { buffer: &mut self.buffer, remaining: LINE_BYTES_MAX - 1 };
-        let _ = write!(line, "{:4}.{:09} {source:<12} {message}", now / 1_000_000_000, now % 1_000_000_000);
+        let mut line = Line {
+            buffer: &mut self.buffer,
+            remaining: LINE_BYTES_MAX - 1,
+        };
+        let _ = write!(
+            line,
+            "{:4}.{:09} {source:<12} {message}",
+            now / 1_000_000_000,
+            now % 1_000_000_000
+        );
         self.buffer.push(b'\n');
     }
 
@@ -53,9 +70,13 @@ impl Trace {
     pub fn flush(&mut self) {
         let mut rest = self.buffer.as_slice();
         while !rest.is_empty() {
-            let written =
-                real_syscall(libc::SYS_write, [TRACE_FILE, rest.as_ptr().addr(), rest.len(), 0, 0, 0]);
-            let Ok(written @ 1..) = usize::try_from(written) else { break };
+            let written = real_syscall(
+                libc::SYS_write,
+                [TRACE_FILE, rest.as_ptr().addr(), rest.len(), 0, 0, 0],
+            );
+            let Ok(written @ 1..) = usize::try_from(written) else {
+                break;
+            };
             rest = &rest[written..];
         }
         self.buffer.clear();

@@ -1,6 +1,8 @@
 //! Access to the memory that system call arguments point to.
 //!
-//! The callers are the standard library and crates that believe they are calling the real kernel, so their pointers are valid for what the call does. Only one thread runs at a time, so nothing else accesses the borrowed memory.
+//! The callers are the standard library and crates that believe they are calling the real kernel,
+//! so their pointers are valid for what the call does. Only one thread runs at a time, so nothing
+//! else accesses the borrowed memory.
 
 use std::ffi::CStr;
 
@@ -19,7 +21,9 @@ pub fn bytes_mut(address: usize, length: usize) -> &'static mut [u8] {
         return &mut [];
     }
     // SAFETY: see the module documentation.
-    unsafe { std::slice::from_raw_parts_mut(std::ptr::with_exposed_provenance_mut(address), length) }
+    unsafe {
+        std::slice::from_raw_parts_mut(std::ptr::with_exposed_provenance_mut(address), length)
+    }
 }
 
 /// Borrows a NUL-terminated string. Returns `"?"` if it is not UTF-8.
@@ -32,7 +36,8 @@ pub fn c_str(address: usize) -> &'static str {
 /// Reads a value passed by pointer. Returns `None` for a null pointer.
 pub fn get<T: Copy>(address: usize) -> Option<T> {
     // SAFETY: see the module documentation.
-    (address != 0).then(|| unsafe { std::ptr::with_exposed_provenance::<T>(address).read_unaligned() })
+    (address != 0)
+        .then(|| unsafe { std::ptr::with_exposed_provenance::<T>(address).read_unaligned() })
 }
 
 /// Writes `value` through a pointer, unless the pointer is null.
@@ -53,7 +58,8 @@ pub fn iovecs(address: usize, count: usize) -> impl Iterator<Item = (usize, usiz
 
 /// Reads a `timespec` as nanoseconds.
 pub fn nanoseconds(address: usize) -> Option<u64> {
-    get::<libc::timespec>(address).map(|time| time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64)
+    get::<libc::timespec>(address)
+        .map(|time| time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64)
 }
 
 /// Returns a zero-initialised kernel struct.

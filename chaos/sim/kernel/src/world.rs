@@ -1,6 +1,7 @@
 //! The global state of the simulated world, and access to it.
 //!
-//! Only one thread runs at a time, so no lock is needed; [`with`] asserts that it is not re-entered.
+//! Only one thread runs at a time, so no lock is needed; [`with`] asserts that it is not
+//! re-entered.
 
 use super::descriptors::Descriptors;
 use super::disk::Disks;
@@ -59,7 +60,11 @@ pub struct Clock {
 
 impl Default for Clock {
     fn default() -> Self {
-        Self { wall_offset: 0, rate: 1024, since: (0, 0) }
+        Self {
+            wall_offset: 0,
+            rate: 1024,
+            since: (0, 0),
+        }
     }
 }
 
@@ -71,13 +76,18 @@ impl Clock {
 
     /// Returns the world time at which the monotonic clock reaches `reading`.
     pub fn world_time_at(&self, reading: u64) -> u64 {
-        self.since.0 + reading.saturating_sub(self.since.1).saturating_mul(1024).div_ceil(self.rate)
+        self.since.0
+            + reading
+                .saturating_sub(self.since.1)
+                .saturating_mul(1024)
+                .div_ceil(self.rate)
     }
 }
 
 struct WorldCell(UnsafeCell<Option<World>>);
 
-// SAFETY: only the thread that has the turn accesses the world, and `threads` synchronises the handover.
+// SAFETY: only the thread that has the turn accesses the world, and `threads` synchronises the
+// handover.
 unsafe impl Sync for WorldCell {}
 
 static WORLD: WorldCell = WorldCell(UnsafeCell::new(None));
@@ -91,7 +101,10 @@ pub fn init(world: World) {
 
 /// Runs `work` with exclusive access to the world. `work` must not block or call `with` again.
 pub fn with<T>(work: impl FnOnce(&mut World) -> T) -> T {
-    assert!(!BORROWED.swap(true, Ordering::Relaxed), "the world is already borrowed");
+    assert!(
+        !BORROWED.swap(true, Ordering::Relaxed),
+        "the world is already borrowed"
+    );
     // SAFETY: see `WorldCell`; `BORROWED` ensures that this thread holds no other borrow.
     let world = unsafe { &mut *WORLD.0.get() };
     let result = work(world.as_mut().expect("begun"));
@@ -108,7 +121,8 @@ impl World {
     /// Schedules `event` at world time `time`, or now if that has passed.
     pub fn schedule(&mut self, time: u64, event: Event) {
         self.sequence += 1;
-        self.events.insert((time.max(self.now), self.sequence), event);
+        self.events
+            .insert((time.max(self.now), self.sequence), event);
     }
 
     /// Returns the current thread's machine.
@@ -118,7 +132,10 @@ impl World {
 
     /// Returns the current machine's clock.
     pub fn clock(&self) -> Clock {
-        self.clocks.get(&self.machine()).copied().unwrap_or_default()
+        self.clocks
+            .get(&self.machine())
+            .copied()
+            .unwrap_or_default()
     }
 
     pub fn run_due_events(&mut self) {

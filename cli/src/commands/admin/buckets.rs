@@ -1,4 +1,5 @@
-//! `tenfour admin bucket`: manages buckets without an S3 client, using the same create and delete logic as gateways.
+//! `tenfour admin bucket`: manages buckets without an S3 client, using the same create and delete
+//! logic as gateways.
 
 use anyhow::{Context, Result, anyhow, bail};
 use tenfour_access::acl_request::RequestedAcl;
@@ -48,11 +49,16 @@ pub enum BucketCommand {
 
 pub(super) async fn run(command: BucketCommand) -> Result<()> {
     match command {
-        BucketCommand::Create { name, owner, which: cluster } => {
-            create(name, owner.as_deref(), &cluster).await
-        }
+        BucketCommand::Create {
+            name,
+            owner,
+            which: cluster,
+        } => create(name, owner.as_deref(), &cluster).await,
         BucketCommand::List { which: cluster } => list(&cluster).await,
-        BucketCommand::Remove { name, which: cluster } => remove(name, &cluster).await,
+        BucketCommand::Remove {
+            name,
+            which: cluster,
+        } => remove(name, &cluster).await,
     }
 }
 
@@ -62,19 +68,37 @@ async fn create(name: BucketName, owner: Option<&str>, cluster: &ClusterArgument
         let metadata = gateway.metadata();
         let config = metadata.refresh_config().await?;
         if let Some(bucket) = config.buckets.get(&name) {
-            bail!("bucket {name} already exists; it is owned by {}", display_name(&config, &bucket.owner));
+            bail!(
+                "bucket {name} already exists; it is owned by {}",
+                display_name(&config, &bucket.owner)
+            );
         }
         let (owner, owner_id) = owner_of(&config, owner)?;
         let mut settings = BucketSettings::default();
         let requester = Requester::new(&owner.access_key, &owner.secret_key);
-        acls::init_bucket(gateway, (&requester, &name), None, &RequestedAcl::default(), &mut settings)
-            .await
-            .map_err(to_error)?;
+        acls::init_bucket(
+            gateway,
+            (&requester, &name),
+            None,
+            &RequestedAcl::default(),
+            &mut settings,
+        )
+        .await
+        .map_err(to_error)?;
         let (name, owner, created_ms) = (name.clone(), owner_id, now_ms());
         // Prefer `CreateBucket`, which every level supports.
         let command = match settings == BucketSettings::default() {
-            true => ClusterCommand::CreateBucket { name, owner, created_ms },
-            false => ClusterCommand::CreateBucketWithSettings { name, owner, created_ms, settings },
+            true => ClusterCommand::CreateBucket {
+                name,
+                owner,
+                created_ms,
+            },
+            false => ClusterCommand::CreateBucketWithSettings {
+                name,
+                owner,
+                created_ms,
+                settings,
+            },
         };
         super::change(metadata, command).await?;
         Ok(display_name(&config, &requester.access_key))
@@ -87,12 +111,19 @@ async fn remove(name: BucketName, cluster: &ClusterArguments) -> Result<()> {
     let section = cluster.section()?;
     let removed = with_internal_gateway(&section, Fabric::Auto, async |gateway| {
         let config = gateway.metadata().refresh_config().await?;
-        let User { access_key, secret_key, .. } = root(&config).context("the cluster has no root user")?;
+        let User {
+            access_key,
+            secret_key,
+            ..
+        } = root(&config).context("the cluster has no root user")?;
         let access = Requester::new(access_key, secret_key).access_request(name.clone(), None);
-        let removed = buckets::remove(gateway, &access.for_actions(&["s3:DeleteBucket"], None)).await;
+        let removed =
+            buckets::remove(gateway, &access.for_actions(&["s3:DeleteBucket"], None)).await;
         removed.map_err(|error| to_error(error.into()))
     });
-    removed.await.with_context(|| format!("failed to remove the bucket {name}"))
+    removed
+        .await
+        .with_context(|| format!("failed to remove the bucket {name}"))
 }
 
 async fn list(cluster: &ClusterArguments) -> Result<()> {
@@ -107,7 +138,12 @@ async fn list(cluster: &ClusterArguments) -> Result<()> {
             Versioning::Suspended => "suspended",
         };
         let (name, created) = (bucket.name.to_string(), iso_date(bucket.created_ms));
-        vec![name, display_name(&config, &bucket.owner), created, versions.to_owned()]
+        vec![
+            name,
+            display_name(&config, &bucket.owner),
+            created,
+            versions.to_owned(),
+        ]
     };
     let rows: Vec<_> = buckets.into_iter().map(row).collect();
     table::print(&["bucket", "owner", "created", "versions"], &rows);
@@ -116,7 +152,10 @@ async fn list(cluster: &ClusterArguments) -> Result<()> {
 
 /// Returns the name of the user with this access key, as `tenfour admin user list` shows it.
 fn display_name(config: &Config, access_key: &str) -> String {
-    let name = config.users.get(access_key).map_or(access_key, |user| &user.display_name);
+    let name = config
+        .users
+        .get(access_key)
+        .map_or(access_key, |user| &user.display_name);
     tenfour_access::directory::printable(name).into_owned()
 }
 
@@ -126,7 +165,12 @@ fn owner_of<'a>(config: &'a Config, name_or_key: Option<&str>) -> Result<(&'a Us
         let root = root(config).context("the cluster has no root user")?;
         return Ok((root, root.access_key.clone()));
     };
-    let by_name = || config.users.values().find(|user| user.display_name == name_or_key);
+    let by_name = || {
+        config
+            .users
+            .values()
+            .find(|user| user.display_name == name_or_key)
+    };
     let user = config.users.get(name_or_key).or_else(by_name);
     let user = user.with_context(|| {
         format!("no user has the name or access key {name_or_key}: see `tenfour admin user list`")
@@ -134,11 +178,17 @@ fn owner_of<'a>(config: &'a Config, name_or_key: Option<&str>) -> Result<(&'a Us
     let directory = directory(config);
     let Some(id) = directory.owner_id(&user.access_key) else {
         bail!(
-            "{name_or_key} is an IAM user, and IAM users cannot own buckets; create the bucket as root and grant access with a policy"
+            "{name_or_key} is an IAM user, and IAM users cannot own buckets; create the bucket as \
+             root and grant access with a policy"
         );
     };
-    let keys = directory.holder_of(id).into_iter().flat_map(|holder| holder.keys.keys());
-    let enabled = keys.filter_map(|key| config.users.get(key)).find(|key| key.enabled);
+    let keys = directory
+        .holder_of(id)
+        .into_iter()
+        .flat_map(|holder| holder.keys.keys());
+    let enabled = keys
+        .filter_map(|key| config.users.get(key))
+        .find(|key| key.enabled);
     Ok((enabled.unwrap_or(user), id.to_owned()))
 }
 

@@ -19,10 +19,21 @@ pub struct CheckPoliciesArguments {
 
 /// Prints the findings, and fails if there are any.
 pub async fn run(arguments: CheckPoliciesArguments) -> Result<()> {
-    let config = connect(&arguments.which.section()?).await?.refresh_config().await?;
+    let config = connect(&arguments.which.section()?)
+        .await?
+        .refresh_config()
+        .await?;
     let findings = findings(&config);
     let mut rows = Vec::new();
-    for (policy, Finding { statement, is_deny, problem }) in &findings {
+    for (
+        policy,
+        Finding {
+            statement,
+            is_deny,
+            problem,
+        },
+    ) in &findings
+    {
         let effect = if *is_deny { "Deny" } else { "Allow" };
         if arguments.json {
             rows.push(
@@ -39,5 +50,9 @@ pub async fn run(arguments: CheckPoliciesArguments) -> Result<()> {
     } else if findings.is_empty() {
         println!("no problems found");
     }
-    if findings.is_empty() { Ok(()) } else { Err(CheckFailed.into()) }
+    if findings.is_empty() {
+        Ok(())
+    } else {
+        Err(CheckFailed.into())
+    }
 }

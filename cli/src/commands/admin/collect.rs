@@ -1,4 +1,5 @@
-//! `tenfour admin collect`: resumes garbage collection after the metadata was restored or rolled back.
+//! `tenfour admin collect`: resumes garbage collection after the metadata was restored or rolled
+//! back.
 
 use anyhow::{Result, bail};
 use tenfour_daemon::connect::{ClusterArguments, connect};
@@ -8,7 +9,8 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse
 /// Subcommands of `tenfour admin collect`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum CollectCommand {
-    /// Resume garbage collection after the metadata was restored or rolled back. From then on, shards that the metadata does not reference are deleted.
+    /// Resume garbage collection after the metadata was restored or rolled back. From then on,
+    /// shards that the metadata does not reference are deleted.
     Resume {
         /// Cluster to connect to.
         #[command(flatten)]
@@ -19,20 +21,30 @@ pub enum CollectCommand {
 pub async fn run(command: CollectCommand) -> Result<()> {
     let CollectCommand::Resume { which: cluster } = command;
     let metadata = connect(&cluster.section()?).await?;
-    let ClusterResponse::StateMark(previous) = metadata.cluster_query(ClusterQuery::StateMark).await? else {
+    let ClusterResponse::StateMark(previous) =
+        metadata.cluster_query(ClusterQuery::StateMark).await?
+    else {
         bail!("unexpected response type from the metadata service");
     };
-    let state_mark = StateMark { mark: rand::random(), adopts_all: true };
-    let set_mark =
-        ClusterCommand::SetStateMark { replaces: previous.map(|previous| previous.mark), state_mark };
+    let state_mark = StateMark {
+        mark: rand::random(),
+        adopts_all: true,
+    };
+    let set_mark = ClusterCommand::SetStateMark {
+        replaces: previous.map(|previous| previous.mark),
+        state_mark,
+    };
     match metadata.cluster(set_mark).await? {
         Ok(ClusterDone::StateMark(now)) if now == state_mark => {
             println!(
-                "the nodes now accept the current metadata as authoritative, and resume garbage collection"
+                "the nodes now accept the current metadata as authoritative, and resume garbage \
+                 collection"
             );
             Ok(())
         }
-        Ok(_) => bail!("the metadata state was changed concurrently; check `tenfour status`, and try again"),
+        Ok(_) => bail!(
+            "the metadata state was changed concurrently; check `tenfour status`, and try again"
+        ),
         Err(error) => bail!("rejected: {error}"),
     }
 }

@@ -23,7 +23,8 @@ pub enum Switch {
 /// Options of `tenfour admin defaults`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct DefaultsArguments {
-    /// Object ownership for new buckets: BucketOwnerEnforced (ACLs disabled), BucketOwnerPreferred or ObjectWriter.
+    /// Object ownership for new buckets: BucketOwnerEnforced (ACLs disabled), BucketOwnerPreferred
+    /// or ObjectWriter.
     #[arg(long, value_name = "NAME", value_parser = ownership)]
     object_ownership: Option<Ownership>,
     /// Whether new buckets block all public access.
@@ -45,16 +46,27 @@ pub(super) async fn run(arguments: DefaultsArguments) -> Result<()> {
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
         let current = BucketDefaults::from_document(config.identities.documents.get(DOCUMENT_NAME));
-        let block = arguments.public_access_block.map(|switch| switch == Switch::On);
+        let block = arguments
+            .public_access_block
+            .map(|switch| switch == Switch::On);
         let requested = BucketDefaults {
-            object_ownership: arguments.object_ownership.unwrap_or(current.object_ownership),
+            object_ownership: arguments
+                .object_ownership
+                .unwrap_or(current.object_ownership),
             public_access_block: block.unwrap_or(current.public_access_block),
         };
         if requested != current {
             let documents = vec![(DOCUMENT_NAME.to_owned(), Some(requested.to_text()))];
             let revision = config.identities.revision;
-            let change = IdentityChange { revision, documents, ..IdentityChange::default() };
-            match metadata.cluster(ClusterCommand::ChangeIdentities { change }).await? {
+            let change = IdentityChange {
+                revision,
+                documents,
+                ..IdentityChange::default()
+            };
+            match metadata
+                .cluster(ClusterCommand::ChangeIdentities { change })
+                .await?
+            {
                 Ok(_) => {}
                 Err(ClusterRejection::IdentitiesChanged) => continue,
                 Err(error) => bail!("rejected: {error}"),
@@ -67,10 +79,17 @@ pub(super) async fn run(arguments: DefaultsArguments) -> Result<()> {
 }
 
 fn show(defaults: BucketDefaults) {
-    let block = if defaults.public_access_block { "on" } else { "off" };
+    let block = if defaults.public_access_block {
+        "on"
+    } else {
+        "off"
+    };
     let row = |name: &str, value: &str| vec![name.to_owned(), value.to_owned()];
     table::print(
         &["new buckets", ""],
-        &[row("object ownership", defaults.object_ownership.name()), row("public access block", block)],
+        &[
+            row("object ownership", defaults.object_ownership.name()),
+            row("public access block", block),
+        ],
     );
 }

@@ -20,7 +20,8 @@ const POOL_BYTES: usize = 128 << 20;
 /// Options of `tenfour admin encrypt`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct EncryptArguments {
-    /// Bucket to encrypt. Uses its default encryption (`PutBucketEncryption`), or SSE-S3 if it has none.
+    /// Bucket to encrypt. Uses its default encryption (`PutBucketEncryption`), or SSE-S3 if it has
+    /// none.
     #[arg(long, value_name = "BUCKET")]
     bucket: String,
     /// Encrypt only objects whose keys have this prefix.
@@ -46,19 +47,30 @@ pub async fn run(arguments: EncryptArguments) -> Result<()> {
         fabric: arguments.fabric,
         pool_bytes: POOL_BYTES,
         keys: arguments.of.keys_config()?,
-        ..GatewayConfig::new(section.cluster_id()?, section.cluster_key()?, section.metadata.clone())
+        ..GatewayConfig::new(
+            section.cluster_id()?,
+            section.cluster_key()?,
+            section.metadata.clone(),
+        )
     };
-    let bar = ProgressBar::new_spinner().with_style(ProgressStyle::with_template("{spinner} {msg}")?);
+    let bar =
+        ProgressBar::new_spinner().with_style(ProgressStyle::with_template("{spinner} {msg}")?);
     bar.enable_steady_tick(Duration::from_millis(200));
     let mut latest = Progress::default();
-    let done =
-        with_gateway(config, async |gateway| rewrite(gateway, &arguments, &bar, &mut latest).await).await;
+    let done = with_gateway(config, async |gateway| {
+        rewrite(gateway, &arguments, &bar, &mut latest).await
+    })
+    .await;
     bar.finish_and_clear();
     let progress = done.with_context(|| match &latest.resume_after {
         Some(key) => {
-            format!("encryption is incomplete (run the command again, or resume with --after {key:?})")
+            format!(
+                "encryption is incomplete (run the command again, or resume with --after {key:?})"
+            )
         }
-        None if latest.encrypted > 0 => "encryption is incomplete (run the command again)".to_owned(),
+        None if latest.encrypted > 0 => {
+            "encryption is incomplete (run the command again)".to_owned()
+        }
         None => "nothing was encrypted".to_owned(),
     })?;
     println!("{}", summary(&progress));
@@ -85,7 +97,12 @@ async fn rewrite(
     };
     let report = |progress: &Progress, version: &VersionEntry, failure: Option<OpError>| {
         if let Some(failure) = failure {
-            bar.suspend(|| eprintln!("{} (version {}): {failure}", version.key, version.attributes.id));
+            bar.suspend(|| {
+                eprintln!(
+                    "{} (version {}): {failure}",
+                    version.key, version.attributes.id
+                )
+            });
         }
         bar.set_message(summary(progress));
         latest.clone_from(progress);
@@ -94,8 +111,16 @@ async fn rewrite(
 }
 
 fn summary(progress: &Progress) -> String {
-    let Progress { encrypted, bytes, skipped, .. } = progress;
-    format!("{encrypted} objects encrypted ({}), {skipped} were already encrypted", ByteSize(*bytes))
+    let Progress {
+        encrypted,
+        bytes,
+        skipped,
+        ..
+    } = progress;
+    format!(
+        "{encrypted} objects encrypted ({}), {skipped} were already encrypted",
+        ByteSize(*bytes)
+    )
 }
 
 #[cfg(test)]
@@ -106,9 +131,16 @@ mod tests {
     #[test]
     fn help_describes_what_changes_and_what_stays() {
         let mut admin = AdminCommand::augment_subcommands(Command::new("admin"));
-        let help = admin.find_subcommand_mut("encrypt").unwrap().render_long_help().to_string();
+        let help = admin
+            .find_subcommand_mut("encrypt")
+            .unwrap()
+            .render_long_help()
+            .to_string();
         let help: Vec<&str> = help.split_whitespace().collect();
         let help = help.join(" ");
-        assert!(help.contains("Last-Modified") && help.contains("noncurrent versions"), "{help}");
+        assert!(
+            help.contains("Last-Modified") && help.contains("noncurrent versions"),
+            "{help}"
+        );
     }
 }

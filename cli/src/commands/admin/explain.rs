@@ -1,4 +1,5 @@
-//! `tenfour admin explain`: shows whether a user may perform an action, and which statement decides it. Uses the same policy evaluation as gateways.
+//! `tenfour admin explain`: shows whether a user may perform an action, and which statement decides
+//! it. Uses the same policy evaluation as gateways.
 
 use anyhow::Result;
 use serde_json::json;
@@ -20,7 +21,9 @@ pub struct ExplainArguments {
     /// Resource ARN, such as arn:aws:s3:::bucket/key; * for actions without a resource.
     #[arg(long, value_name = "ARN")]
     resource: String,
-    /// Condition keys of the request, such as aws:SourceIp=10.0.0.1 or s3:ExistingObjectTag/team=red. The time is always the current time; the address defaults to 127.0.0.1.
+    /// Condition keys of the request, such as aws:SourceIp=10.0.0.1 or
+    /// s3:ExistingObjectTag/team=red. The time is always the current time; the address defaults to
+    /// 127.0.0.1.
     #[arg(long, value_name = "KEY=VALUE", value_parser = key_and_value)]
     context: Vec<(String, String)>,
     /// Print JSON.
@@ -38,10 +41,32 @@ fn key_and_value(text: &str) -> Result<(String, String)> {
 
 /// Prints the decision, and fails if access is denied.
 pub async fn run(arguments: ExplainArguments) -> Result<()> {
-    let config = connect(&arguments.which.section()?).await?.refresh_config().await?;
-    let ExplainArguments { user, action, resource, context, json, .. } = arguments;
-    let Verdict { principal, action, resource, decision } =
-        explain(&config, &ExplainQuery { user, action, resource, context })?;
+    let config = connect(&arguments.which.section()?)
+        .await?
+        .refresh_config()
+        .await?;
+    let ExplainArguments {
+        user,
+        action,
+        resource,
+        context,
+        json,
+        ..
+    } = arguments;
+    let Verdict {
+        principal,
+        action,
+        resource,
+        decision,
+    } = explain(
+        &config,
+        &ExplainQuery {
+            user,
+            action,
+            resource,
+            context,
+        },
+    )?;
     let Decision { is_allowed, reason } = &decision;
     if json {
         let output = json!({
@@ -51,5 +76,9 @@ pub async fn run(arguments: ExplainArguments) -> Result<()> {
     } else {
         println!("{decision}");
     }
-    if *is_allowed { Ok(()) } else { Err(CheckFailed.into()) }
+    if *is_allowed {
+        Ok(())
+    } else {
+        Err(CheckFailed.into())
+    }
 }

@@ -1,6 +1,9 @@
 //! `tenfour admin gateway`: lists gateways, and ends the leases of those that will not return.
 //!
-//! Deleted data is not reclaimed while any gateway might still read it, including an unresponsive one. The metadata service ends such a gateway's lease after `gateway_out_after_ms`; `forget` ends it immediately. This is safe even if the gateway is alive: its writes under the old lease are rejected, and it takes a new one.
+//! Deleted data is not reclaimed while any gateway might still read it, including an unresponsive
+//! one. The metadata service ends such a gateway's lease after `gateway_out_after_ms`; `forget`
+//! ends it immediately. This is safe even if the gateway is alive: its writes under the old lease
+//! are rejected, and it takes a new one.
 
 use super::change;
 use anyhow::{Result, bail};
@@ -20,7 +23,8 @@ pub enum GatewayCommand {
         #[command(flatten)]
         which: ClusterArguments,
     },
-    /// End the lease of a gateway that will not restart under the same name, so that the deleted data it pins can be collected.
+    /// End the lease of a gateway that will not restart under the same name, so that the deleted
+    /// data it pins can be collected.
     Forget {
         /// Gateway name, as shown by `list`.
         name: String,
@@ -34,20 +38,25 @@ pub enum GatewayCommand {
 }
 
 pub(super) async fn run(command: GatewayCommand) -> Result<()> {
-    let (GatewayCommand::List { which: cluster } | GatewayCommand::Forget { which: cluster, .. }) = &command;
+    let (GatewayCommand::List { which: cluster } | GatewayCommand::Forget { which: cluster, .. }) =
+        &command;
     let metadata = connect(&cluster.section()?).await?;
     let status = cluster_status(&metadata).await?;
     let GatewayCommand::Forget { name, force, .. } = command else {
         let row = |lease: GatewayLease<'_>| {
-            let last_heard = lease
-                .silent
-                .map_or("-".to_owned(), |silent| format!("{} ago", format_elapsed(silent.as_secs())));
+            let last_heard = lease.silent.map_or("-".to_owned(), |silent| {
+                format!("{} ago", format_elapsed(silent.as_secs()))
+            });
             vec![lease.name.to_owned(), last_heard]
         };
-        table::print(&["gateway", "last heard"], &leases(&status).map(row).collect::<Vec<_>>());
+        table::print(
+            &["gateway", "last heard"],
+            &leases(&status).map(row).collect::<Vec<_>>(),
+        );
         return Ok(());
     };
-    let matching: Vec<GatewayLease<'_>> = leases(&status).filter(|lease| lease.name == name).collect();
+    let matching: Vec<GatewayLease<'_>> =
+        leases(&status).filter(|lease| lease.name == name).collect();
     if matching.is_empty() {
         bail!("no gateway named {name:?} holds a lease; see `tenfour admin gateway list`");
     }
@@ -57,6 +66,8 @@ pub(super) async fn run(command: GatewayCommand) -> Result<()> {
     for lease in matching {
         change(&metadata, ClusterCommand::EndLease { lease: lease.id }).await?;
     }
-    println!("{name:?} is forgotten: data deleted since it was last heard from can now be collected");
+    println!(
+        "{name:?} is forgotten: data deleted since it was last heard from can now be collected"
+    );
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! `tenfour admin kms usage`: counts objects by encryption key, including unencrypted ones, by listing all versions.
+//! `tenfour admin kms usage`: counts objects by encryption key, including unencrypted ones, by
+//! listing all versions.
 
 use anyhow::{Context, Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -51,7 +52,10 @@ type UsageByKey = BTreeMap<(&'static str, Option<String>), Usage>;
 pub(super) async fn run(arguments: KeyUsageArguments) -> Result<()> {
     let metadata = connect(&arguments.which.section()?).await?;
     if metadata.refresh_level().await?.level < VERSIONS {
-        bail!("nothing is encrypted: the cluster has not finished its upgrade (see `tenfour admin level`)");
+        bail!(
+            "nothing is encrypted: the cluster has not finished its upgrade (see `tenfour admin \
+             level`)"
+        );
     }
     let config = metadata.refresh_config().await?;
     let buckets: Vec<&Bucket> = match &arguments.bucket {
@@ -61,14 +65,19 @@ pub(super) async fn run(arguments: KeyUsageArguments) -> Result<()> {
         }
         None => config.buckets.values().collect(),
     };
-    let style = ProgressStyle::with_template("{spinner} {human_pos} versions counted, now in {msg}")?;
+    let style =
+        ProgressStyle::with_template("{spinner} {human_pos} versions counted, now in {msg}")?;
     let bar = ProgressBar::new_spinner().with_style(style);
     bar.enable_steady_tick(Duration::from_millis(200));
     let mut found = Vec::new();
     for bucket in buckets {
         bar.set_message(bucket.name.to_string());
         let usage_by_key = count(&metadata, bucket, &bar).await;
-        found.extend(usage_by_key.with_context(|| format!("bucket {}", bucket.name))?.into_values());
+        found.extend(
+            usage_by_key
+                .with_context(|| format!("bucket {}", bucket.name))?
+                .into_values(),
+        );
     }
     bar.finish_and_clear();
     if let Some(id) = &arguments.id {
@@ -96,7 +105,9 @@ async fn count(metadata: &Metadata, bucket: &Bucket, bar: &ProgressBar) -> Resul
         let (_, page) = metadata.list_versions(request).await?;
         bar.inc(page.entries.len() as u64);
         for entry in page.entries {
-            let VersionListEntry::Version(entry) = entry else { continue };
+            let VersionListEntry::Version(entry) = entry else {
+                continue;
+            };
             add(&mut usage_by_key, &bucket.name, &entry);
             after = Some((entry.key, Some(VersionRef::Id(entry.attributes.id))));
         }
@@ -118,8 +129,15 @@ fn add(usage_by_key: &mut UsageByKey, bucket: &BucketName, entry: &VersionEntry)
             EncryptionKind::Customer => ("SSE-C", None),
         },
     };
-    let new = || Usage { bucket: bucket.to_string(), encryption, key: key.clone(), ..Usage::default() };
-    let usage = usage_by_key.entry((encryption, key.clone())).or_insert_with(new);
+    let new = || Usage {
+        bucket: bucket.to_string(),
+        encryption,
+        key: key.clone(),
+        ..Usage::default()
+    };
+    let usage = usage_by_key
+        .entry((encryption, key.clone()))
+        .or_insert_with(new);
     usage.objects += u64::from(entry.is_latest);
     usage.noncurrent_versions += u64::from(!entry.is_latest);
     usage.bytes += entry.size;
@@ -140,7 +158,14 @@ fn print(usages: &[Usage], id: Option<&str>) {
         Some(id) if usages.is_empty() => println!("no object is encrypted with the key {id}"),
         None if usages.is_empty() => println!("there are no objects"),
         _ => {
-            let header = ["bucket", "encryption", "key", "objects", "noncurrent versions", "size"];
+            let header = [
+                "bucket",
+                "encryption",
+                "key",
+                "objects",
+                "noncurrent versions",
+                "size",
+            ];
             table::print(&header, &usages.iter().map(row).collect::<Vec<_>>());
         }
     }

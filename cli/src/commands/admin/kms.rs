@@ -10,7 +10,9 @@ use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::report::keys::buckets_of;
 use tenfour_daemon::table;
 use tenfour_kms::deletion::delete_after;
-use tenfour_kms::keyring::{DEFAULT_KEY, DELETION_TIME_UNSET, DocumentChanges, KeyState, Keyring, RingKey};
+use tenfour_kms::keyring::{
+    DEFAULT_KEY, DELETION_TIME_UNSET, DocumentChanges, KeyState, Keyring, RingKey,
+};
 use tenfour_kms::master::MasterKey;
 use tenfour_kms::service::Services;
 use tenfour_kms::store::{KeyringStore as _, change};
@@ -27,7 +29,8 @@ pub struct KmsArguments {
     /// Cluster to connect to.
     #[command(flatten)]
     which: ClusterArguments,
-    /// File with the master keys [default: the one in the cluster's directory, or in the gateway configuration given by --config].
+    /// File with the master keys [default: the one in the cluster's directory, or in the gateway
+    /// configuration given by --config].
     #[arg(long, value_name = "FILE")]
     master_key_file: Option<PathBuf>,
 }
@@ -37,9 +40,11 @@ pub struct KmsArguments {
 pub enum KmsCommand {
     /// List the cluster's keys, and the buckets that use each as their default.
     List(KmsArguments),
-    /// Count the objects in each bucket by encryption key, including unencrypted ones. Scans all versions; uploads in progress are not counted.
+    /// Count the objects in each bucket by encryption key, including unencrypted ones. Scans all
+    /// versions; uploads in progress are not counted.
     Usage(KeyUsageArguments),
-    /// Check that the master keys can unseal the cluster's keys and that the configured key services respond; exit status 1 if not.
+    /// Check that the master keys can unseal the cluster's keys and that the configured key
+    /// services respond; exit status 1 if not.
     Status(KmsArguments),
     /// Create a key for SSE-KMS.
     Create {
@@ -52,7 +57,8 @@ pub enum KmsCommand {
         #[command(flatten)]
         of: KmsArguments,
     },
-    /// Generate new key material for future writes. Existing objects are unchanged and stay readable.
+    /// Generate new key material for future writes. Existing objects are unchanged and stay
+    /// readable.
     Rotate {
         /// Key id.
         id: String,
@@ -76,7 +82,8 @@ pub enum KmsCommand {
         #[command(flatten)]
         of: KmsArguments,
     },
-    /// Require a policy for using a key with SSE-KMS: kms:GenerateDataKey to write, and kms:Decrypt to read.
+    /// Require a policy for using a key with SSE-KMS: kms:GenerateDataKey to write, and kms:Decrypt
+    /// to read.
     Restrict {
         /// Key id.
         id: String,
@@ -92,11 +99,13 @@ pub enum KmsCommand {
         #[command(flatten)]
         of: KmsArguments,
     },
-    /// Delete a key after a waiting period. All objects encrypted with it become permanently unreadable.
+    /// Delete a key after a waiting period. All objects encrypted with it become permanently
+    /// unreadable.
     Delete {
         /// Key id.
         id: String,
-        /// Waiting period, measured in cluster time. During it the key cannot be used, and `cancel-deletion` keeps it.
+        /// Waiting period, measured in cluster time. During it the key cannot be used, and
+        /// `cancel-deletion` keeps it.
         #[arg(long, value_name = "TIME", default_value_t = WAIT_DEFAULT)]
         wait: Period,
         /// Repeat the key id to skip the confirmation prompt.
@@ -114,7 +123,8 @@ pub enum KmsCommand {
         #[command(flatten)]
         of: KmsArguments,
     },
-    /// Reseal all keys with the last master key in the file. Every gateway must already have that key.
+    /// Reseal all keys with the last master key in the file. Every gateway must already have that
+    /// key.
     Reseal(KmsArguments),
 }
 
@@ -125,7 +135,10 @@ impl KmsArguments {
             None => self.which.data.join("gateway-1").join("config.toml"),
         };
         let read = gateway_keys(&file)?;
-        Ok(GatewayKeys { master_key_file: self.master_key_file.clone().or(read.master_key_file), ..read })
+        Ok(GatewayKeys {
+            master_key_file: self.master_key_file.clone().or(read.master_key_file),
+            ..read
+        })
     }
 
     pub(super) fn section(&self) -> Result<ClusterSection> {
@@ -145,7 +158,10 @@ impl KmsArguments {
         &self,
         decide: impl Fn(&Keyring) -> Result<DocumentChanges, KeyError> + Send,
     ) -> Result<()> {
-        change(&self.metadata().await?, decide).await.context("nothing was changed").map(drop)
+        change(&self.metadata().await?, decide)
+            .await
+            .context("nothing was changed")
+            .map(drop)
     }
 
     async fn set(
@@ -153,7 +169,8 @@ impl KmsArguments {
         id: &str,
         set: impl Fn(&RingKey) -> Result<RingKey, KeyError> + Send + Sync,
     ) -> Result<()> {
-        self.change(|ring| set(ring.find(id)?).map(|key| ring.put(&key))).await
+        self.change(|ring| set(ring.find(id)?).map(|key| ring.put(&key)))
+            .await
     }
 }
 
@@ -162,9 +179,14 @@ pub(super) async fn run(command: KmsCommand) -> Result<()> {
         KmsCommand::List(kms) => list(&kms).await,
         KmsCommand::Usage(arguments) => key_usage::run(arguments).await,
         KmsCommand::Status(kms) => status(&kms).await,
-        KmsCommand::Create { id, description, of: kms } => {
+        KmsCommand::Create {
+            id,
+            description,
+            of: kms,
+        } => {
             let masters = kms.keys()?.master_keys()?;
-            kms.change(|ring| ring.create(&masters, &id, &description, now_s())).await
+            kms.change(|ring| ring.create(&masters, &id, &description, now_s()))
+                .await
         }
         KmsCommand::Rotate { id, of: kms } => {
             let masters = kms.keys()?.master_keys()?;
@@ -173,15 +195,23 @@ pub(super) async fn run(command: KmsCommand) -> Result<()> {
         KmsCommand::Disable { id, of: kms } => kms.set(&id, RingKey::disabled).await,
         KmsCommand::Enable { id, of: kms } => kms.set(&id, RingKey::enabled).await,
         KmsCommand::Restrict { id, of: kms } => kms.set(&id, |key| Ok(key.restricted(true))).await,
-        KmsCommand::Unrestrict { id, of: kms } => kms.set(&id, |key| Ok(key.restricted(false))).await,
+        KmsCommand::Unrestrict { id, of: kms } => {
+            kms.set(&id, |key| Ok(key.restricted(false))).await
+        }
         KmsCommand::CancelDeletion { id, of: kms } => {
             kms.set(&id, RingKey::deletion_cancelled).await?;
             println!(
-                "deletion of the key {id} is cancelled, and the key is disabled; run `tenfour admin kms enable {id}` to use it again"
+                "deletion of the key {id} is cancelled, and the key is disabled; run `tenfour \
+                 admin kms enable {id}` to use it again"
             );
             Ok(())
         }
-        KmsCommand::Delete { id, wait, confirm, of: kms } => delete(&id, wait, confirm, &kms).await,
+        KmsCommand::Delete {
+            id,
+            wait,
+            confirm,
+            of: kms,
+        } => delete(&id, wait, confirm, &kms).await,
         KmsCommand::Reseal(kms) => reseal(&kms).await,
     }
 }
@@ -214,16 +244,33 @@ async fn list(kms: &KmsArguments) -> Result<()> {
             &buckets_of(&config, &key.id).join(" "),
             &key.description,
         ];
-        cells.map(|cell| if cell.is_empty() { "-".to_owned() } else { cell.clone() }).to_vec()
+        cells
+            .map(|cell| {
+                if cell.is_empty() {
+                    "-".to_owned()
+                } else {
+                    cell.clone()
+                }
+            })
+            .to_vec()
     };
-    let header =
-        ["key", "state", "created", "last rotated", "versions", "default for buckets", "description"];
+    let header = [
+        "key",
+        "state",
+        "created",
+        "last rotated",
+        "versions",
+        "default for buckets",
+        "description",
+    ];
     table::print(&header, &ring.keys().map(row).collect::<Vec<_>>());
     for id in ring.unreadable() {
         println!("  {id}: its document was written by a newer version of tenfour, or is damaged");
     }
     if ring.keys().next().is_none() {
-        println!("no keys yet: {DEFAULT_KEY:?} is created when the first object is encrypted with SSE-S3");
+        println!(
+            "no keys yet: {DEFAULT_KEY:?} is created when the first object is encrypted with SSE-S3"
+        );
     }
     Ok(())
 }
@@ -236,7 +283,11 @@ async fn status(kms: &KmsArguments) -> Result<()> {
     let names: Vec<_> = masters.iter().map(MasterKey::name).collect();
     println!(
         "available master keys: {}",
-        if names.is_empty() { "none".to_owned() } else { names.join(", ") }
+        if names.is_empty() {
+            "none".to_owned()
+        } else {
+            names.join(", ")
+        }
     );
     for key in ring.keys() {
         match key.check(&masters) {
@@ -256,7 +307,11 @@ async fn status(kms: &KmsArguments) -> Result<()> {
             }
         }
     }
-    if is_healthy { Ok(()) } else { Err(tenfour_daemon::exit::CheckFailed.into()) }
+    if is_healthy {
+        Ok(())
+    } else {
+        Err(tenfour_daemon::exit::CheckFailed.into())
+    }
 }
 
 async fn delete(id: &str, wait: Period, confirm: Option<String>, kms: &KmsArguments) -> Result<()> {
@@ -265,13 +320,20 @@ async fn delete(id: &str, wait: Period, confirm: Option<String>, kms: &KmsArgume
     let key = ring.find(id)?;
     let buckets = buckets_of(&config, id);
     eprintln!(
-        "All versions of every object encrypted with the key {id} will become permanently unreadable in {wait}. After that, this cannot be undone. `tenfour admin kms usage {id}` counts these objects."
+        "All versions of every object encrypted with the key {id} will become permanently \
+         unreadable in {wait}. After that, this cannot be undone. `tenfour admin kms usage {id}` \
+         counts these objects."
     );
     if id == DEFAULT_KEY {
-        eprintln!("This is the SSE-S3 key: it protects all encrypted objects that did not specify a key.");
+        eprintln!(
+            "This is the SSE-S3 key: it protects all encrypted objects that did not specify a key."
+        );
     }
     if !buckets.is_empty() {
-        eprintln!("These buckets use it as their default key: {}", buckets.join(" "));
+        eprintln!(
+            "These buckets use it as their default key: {}",
+            buckets.join(" ")
+        );
     }
     if key.versions.len() > 1 {
         eprintln!("The key has been rotated: objects stored before the rotation will be lost too.");
@@ -293,18 +355,23 @@ async fn delete(id: &str, wait: Period, confirm: Option<String>, kms: &KmsArgume
         .await
         .context("failed to schedule the deletion of the key")?;
     println!(
-        "the key {id} is now unusable, and will be deleted in {wait}; until then, `tenfour admin kms cancel-deletion {id}` cancels the deletion"
+        "the key {id} is now unusable, and will be deleted in {wait}; until then, `tenfour admin \
+         kms cancel-deletion {id}` cancels the deletion"
     );
     Ok(())
 }
 
-/// Reseals all keys with the newest master key. A gateway that lacks it can no longer use any key, and this command cannot check that all have it.
+/// Reseals all keys with the newest master key. A gateway that lacks it can no longer use any key,
+/// and this command cannot check that all have it.
 async fn reseal(kms: &KmsArguments) -> Result<()> {
     let masters = kms.keys()?.master_keys()?;
-    let Some(new_master) = masters.iter().next_back() else { bail!("{}", KeyError::NoMasterKey) };
+    let Some(new_master) = masters.iter().next_back() else {
+        bail!("{}", KeyError::NoMasterKey)
+    };
     kms.change(|ring| ring.reseal(&masters, new_master)).await?;
     println!(
-        "all keys are now sealed with the master key {}; gateways no longer need any other master key",
+        "all keys are now sealed with the master key {}; gateways no longer need any other master \
+         key",
         new_master.name()
     );
     Ok(())

@@ -1,6 +1,8 @@
 //! `tenfour admin lay-groups`: creates the placement groups of a new cluster.
 //!
-//! The groups span the nodes that have registered; nodes that register later must be admitted explicitly. With a configuration file for all hosts, the command first waits for every node that the file lists.
+//! The groups span the nodes that have registered; nodes that register later must be admitted
+//! explicitly. With a configuration file for all hosts, the command first waits for every node that
+//! the file lists.
 
 use anyhow::{Result, bail};
 use std::collections::BTreeMap;
@@ -20,10 +22,19 @@ use tokio::time::{Instant, sleep};
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Creates `count` groups, or the recommended number for the targets. With a configuration file for all hosts, existing groups are not an error.
+/// Creates `count` groups, or the recommended number for the targets. With a configuration file for
+/// all hosts, existing groups are not an error.
 pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
-    let expected = cluster.config.as_deref().map(expected).transpose()?.unwrap_or_default();
-    let (section, deadline) = (cluster.section()?, Instant::now() + REGISTRATION_TIMEOUT.scaled());
+    let expected = cluster
+        .config
+        .as_deref()
+        .map(expected)
+        .transpose()?
+        .unwrap_or_default();
+    let (section, deadline) = (
+        cluster.section()?,
+        Instant::now() + REGISTRATION_TIMEOUT.scaled(),
+    );
     let metadata = match expected.is_empty() {
         true => connect(&section).await?,
         false => connect_within(&section, REGISTRATION_TIMEOUT.scaled()).await?,
@@ -37,12 +48,18 @@ pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
         }
         if Instant::now() > deadline {
             bail!(
-                "these nodes have not registered: {}; start them or remove them from the configuration file, and run this again",
+                "these nodes have not registered: {}; start them or remove them from the \
+                 configuration file, and run this again",
                 missing.join(", ")
             );
         }
         if missing != last_reported {
-            eprintln!("waiting for {} of {} nodes: {}", missing.len(), expected.len(), missing.join(", "));
+            eprintln!(
+                "waiting for {} of {} nodes: {}",
+                missing.len(),
+                expected.len(),
+                missing.join(", ")
+            );
             last_reported = missing;
         }
         sleep(POLL_INTERVAL.scaled()).await;
@@ -54,12 +71,15 @@ pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
             recommended_group_count(metadata.map().targets.len(), level) as u32
         }
     };
-    let result = metadata.cluster(ClusterCommand::BuildGroups { count: Some(count) }).await?;
+    let result = metadata
+        .cluster(ClusterCommand::BuildGroups { count: Some(count) })
+        .await?;
     let map = metadata.refresh_map().await?;
     let (groups, targets, nodes) = (map.groups.len(), map.targets.len(), map.nodes.len());
     match result {
         Ok(_) => println!("{groups} placement groups over {targets} disks on {nodes} nodes"),
-        // With a file for all hosts, deployment jobs may rerun this command. Without one, scripts rely on the error.
+        // With a file for all hosts, deployment jobs may rerun this command. Without one, scripts
+        // rely on the error.
         Err(ClusterRejection::GroupsExist) if !expected.is_empty() => {
             println!("placement groups already exist: {groups}");
         }
@@ -74,18 +94,24 @@ pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
     Ok(())
 }
 
-/// Returns the nodes listed in a configuration file for all hosts, with their host names. Empty for any other file.
+/// Returns the nodes listed in a configuration file for all hosts, with their host names. Empty for
+/// any other file.
 fn expected(path: &Path) -> Result<BTreeMap<NodeId, String>> {
     let table = read_table(path)?;
     if !SharedConfig::is_shared(&table) {
         return Ok(BTreeMap::new());
     }
-    Ok(SharedConfig::read(table)?.nodes().map(|(id, host)| (NodeId(id), host.to_owned())).collect())
+    Ok(SharedConfig::read(table)?
+        .nodes()
+        .map(|(id, host)| (NodeId(id), host.to_owned()))
+        .collect())
 }
 
 /// The hosts whose nodes have not registered.
 fn missing(expected: &BTreeMap<NodeId, String>, map: &ClusterMap) -> Vec<String> {
-    let missing = expected.iter().filter(|(id, _)| !map.nodes.contains_key(id));
+    let missing = expected
+        .iter()
+        .filter(|(id, _)| !map.nodes.contains_key(id));
     missing.map(|(_, host)| host.clone()).collect()
 }
 
@@ -105,13 +131,23 @@ mod tests {
         std::fs::write(&file, text).unwrap();
         let expected = expected(&file).unwrap();
         let mut map = ClusterMap::default();
-        assert_eq!(missing(&expected, &map), ["store-1", "store-2", "store-3", "other"]);
+        assert_eq!(
+            missing(&expected, &map),
+            ["store-1", "store-2", "store-3", "other"]
+        );
         for id in [5, 70, 80] {
-            let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
+            let node = Node {
+                endpoints: Vec::new(),
+                rack: "r".to_owned(),
+                state: NodeState::Up,
+            };
             map.nodes.insert(NodeId(id), node);
         }
         assert_eq!(missing(&expected, &map), ["store-1", "store-3"]);
         std::fs::write(&file, "id = 1\n[cluster]\nid = \"00\"\n").unwrap();
-        assert!(super::expected(&file).unwrap().is_empty(), "a single-process configuration lists no nodes");
+        assert!(
+            super::expected(&file).unwrap().is_empty(),
+            "a single-process configuration lists no nodes"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! `tenfour admin level`: shows or raises the cluster's feature level, and lists the processes that an upgrade is waiting for.
+//! `tenfour admin level`: shows or raises the cluster's feature level, and lists the processes that
+//! an upgrade is waiting for.
 
 use anyhow::Result;
 use tenfour_daemon::connect::{ClusterArguments, connect};
@@ -9,7 +10,8 @@ use tenfour_report::level::to_text;
 pub struct LevelArguments {
     #[command(flatten)]
     which: ClusterArguments,
-    /// Raise the cluster to the highest level that all processes support now, instead of a minute after the last old process stops.
+    /// Raise the cluster to the highest level that all processes support now, instead of a minute
+    /// after the last old process stops.
     #[arg(long)]
     raise: bool,
 }
@@ -24,10 +26,14 @@ pub async fn run(arguments: LevelArguments) -> Result<()> {
     println!("the cluster is at {}", to_text(&status));
     if status.level < status.newest && status.behind.is_empty() {
         println!(
-            "all processes support level {}; the level will be raised within a minute, or immediately with --raise",
+            "all processes support level {}; the level will be raised within a minute, or \
+             immediately with --raise",
             status.newest
         );
     }
-    status.behind.iter().for_each(|process| println!("  waiting for: {process}"));
+    status
+        .behind
+        .iter()
+        .for_each(|process| println!("  waiting for: {process}"));
     Ok(())
 }

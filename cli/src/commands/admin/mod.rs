@@ -1,4 +1,5 @@
-//! `tenfour admin`: manages users, buckets, quotas, nodes, gateways, metadata replicas and backups, and verifies shards.
+//! `tenfour admin`: manages users, buckets, quotas, nodes, gateways, metadata replicas and backups,
+//! and verifies shards.
 
 mod buckets;
 pub mod check_policies;
@@ -58,15 +59,18 @@ pub enum AdminCommand {
     /// Create, list and remove buckets.
     #[command(subcommand)]
     Bucket(BucketCommand),
-    /// Show or change the defaults for new buckets: object ownership (ACLs) and the public access block.
+    /// Show or change the defaults for new buckets: object ownership (ACLs) and the public access
+    /// block.
     Defaults(DefaultsArguments),
-    /// Check whether a user may perform an action, and show the deciding statement; exit status 1 if denied.
+    /// Check whether a user may perform an action, and show the deciding statement; exit status 1
+    /// if denied.
     Explain(ExplainArguments),
     /// List the statements of stored policies that can never apply; exit status 1 if there are any.
     CheckPolicies(check_policies::CheckPoliciesArguments),
     /// Encrypt the unencrypted objects of a bucket while it stays online.
     ///
-    /// Current and noncurrent versions are encrypted in place. Version ids, ETags, Last-Modified, metadata, tags, ACLs and object locks stay as they are, and no events are sent.
+    /// Current and noncurrent versions are encrypted in place. Version ids, ETags, Last-Modified,
+    /// metadata, tags, ACLs and object locks stay as they are, and no events are sent.
     Encrypt(EncryptArguments),
     /// Set, remove and show quotas of buckets and users.
     #[command(subcommand)]
@@ -96,7 +100,8 @@ pub enum AdminCommand {
         /// Maximum number of placement group slots that move concurrently.
         #[arg(long, value_name = "N", conflicts_with_all = ["pause", "resume"])]
         slots: Option<u32>,
-        /// Read rate limit per node in bytes per second, overriding its `rebalance_bandwidth`; 0 means unlimited.
+        /// Read rate limit per node in bytes per second, overriding its `rebalance_bandwidth`; 0
+        /// means unlimited.
         #[arg(long, value_name = "SIZE")]
         bandwidth: Option<ByteSize>,
         /// Do not start any new slot moves.
@@ -109,7 +114,8 @@ pub enum AdminCommand {
         #[command(flatten)]
         which: ClusterArguments,
     },
-    /// Create the placement groups of a new multi-machine cluster, once. With a configuration file for all hosts, waits for every node that it lists.
+    /// Create the placement groups of a new multi-machine cluster, once. With a configuration file
+    /// for all hosts, waits for every node that it lists.
     LayGroups {
         /// Cluster to connect to.
         #[command(flatten)]
@@ -118,9 +124,11 @@ pub enum AdminCommand {
         #[arg(long)]
         count: Option<u32>,
     },
-    /// Show the metadata groups, or split one that has grown too large, while the cluster stays online.
+    /// Show the metadata groups, or split one that has grown too large, while the cluster stays
+    /// online.
     SplitGroup(SplitArguments),
-    /// Show which replicas host each metadata group, or move a group to another replica, while the cluster stays online.
+    /// Show which replicas host each metadata group, or move a group to another replica, while the
+    /// cluster stays online.
     MoveGroup(MoveArguments),
     /// Show what a cluster upgrade is waiting for, or finish it.
     Level(LevelArguments),
@@ -133,7 +141,8 @@ pub enum AdminCommand {
         #[arg(long, default_value_t = Fabric::Auto)]
         fabric: Fabric,
     },
-    /// Restore lost metadata from the newest backup on the nodes' disks, or from the last surviving replica.
+    /// Restore lost metadata from the newest backup on the nodes' disks, or from the last surviving
+    /// replica.
     RestoreMetadata(RestoreArguments),
     /// Read every shard on every disk now, and repair those that are damaged or missing.
     Scrub {
@@ -144,7 +153,8 @@ pub enum AdminCommand {
         #[arg(long)]
         no_wait: bool,
     },
-    /// Ask the nodes to read and verify every shard of every stripe; exit status 1 when one is missing or damaged.
+    /// Ask the nodes to read and verify every shard of every stripe; exit status 1 when one is
+    /// missing or damaged.
     Verify {
         /// Cluster to connect to.
         #[command(flatten)]
@@ -169,21 +179,39 @@ pub async fn run(command: AdminCommand) -> Result<()> {
         AdminCommand::Gateway(command) => gateways::run(command).await,
         AdminCommand::Replica(command) => replicas::run(command).await,
         AdminCommand::Token(command) => token::run(command).await,
-        AdminCommand::Rebalance { slots, bandwidth, pause, resume, which: cluster } => {
+        AdminCommand::Rebalance {
+            slots,
+            bandwidth,
+            pause,
+            resume,
+            which: cluster,
+        } => {
             let metadata = connect(&cluster.section()?).await?;
             let slots = if pause { Some(0) } else { slots };
             rebalance::set_rate(&metadata, slots, bandwidth.map(|size| size.0), resume).await
         }
         AdminCommand::Kms(command) => kms::run(command).await,
         AdminCommand::Collect(command) => collect::run(command).await,
-        AdminCommand::LayGroups { which: cluster, count } => lay_groups::run(&cluster, count).await,
+        AdminCommand::LayGroups {
+            which: cluster,
+            count,
+        } => lay_groups::run(&cluster, count).await,
         AdminCommand::SplitGroup(arguments) => split_group::run(arguments).await,
         AdminCommand::MoveGroup(arguments) => move_group::run(arguments).await,
         AdminCommand::Level(arguments) => level::run(arguments).await,
-        AdminCommand::BackupMetadata { which: cluster, fabric } => back_up(&cluster.section()?, fabric).await,
+        AdminCommand::BackupMetadata {
+            which: cluster,
+            fabric,
+        } => back_up(&cluster.section()?, fabric).await,
         AdminCommand::RestoreMetadata(arguments) => restore::run(arguments).await,
-        AdminCommand::Scrub { which: cluster, no_wait } => scrub::run(&cluster.section()?, !no_wait).await,
-        AdminCommand::Verify { which: cluster, fabric } => verify::run(&cluster.section()?, fabric).await,
+        AdminCommand::Scrub {
+            which: cluster,
+            no_wait,
+        } => scrub::run(&cluster.section()?, !no_wait).await,
+        AdminCommand::Verify {
+            which: cluster,
+            fabric,
+        } => verify::run(&cluster.section()?, fabric).await,
     }
 }
 
@@ -196,9 +224,16 @@ async fn change(metadata: &Metadata, command: ClusterCommand) -> Result<()> {
 
 async fn back_up(section: &ClusterSection, fabric: Fabric) -> Result<()> {
     let backup = with_internal_gateway(section, fabric, async |gateway| {
-        gateway.back_up_metadata().await.context("failed to back up the metadata")
+        gateway
+            .back_up_metadata()
+            .await
+            .context("failed to back up the metadata")
     });
     let backup = backup.await?;
-    println!("backup {} of the metadata: {}", backup.number, ByteSize(backup.bytes));
+    println!(
+        "backup {} of the metadata: {}",
+        backup.number,
+        ByteSize(backup.bytes)
+    );
     Ok(())
 }

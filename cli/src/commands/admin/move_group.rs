@@ -1,4 +1,5 @@
-//! `tenfour admin move-group`: shows which replicas host each metadata group, and moves groups between replicas online.
+//! `tenfour admin move-group`: shows which replicas host each metadata group, and moves groups
+//! between replicas online.
 
 use super::change;
 use anyhow::{Context, Result, bail};
@@ -47,18 +48,32 @@ pub(super) async fn run(arguments: MoveArguments) -> Result<()> {
         return Ok(());
     }
     if let Some(spread) = &arguments.spread {
-        change(&metadata, ClusterCommand::SpreadGroups { is_enabled: spread == "on" }).await?;
+        change(
+            &metadata,
+            ClusterCommand::SpreadGroups {
+                is_enabled: spread == "on",
+            },
+        )
+        .await?;
     }
     let status = metadata.status().await?;
-    let (Some(group), Some(from), Some(to)) = (arguments.group, arguments.from, arguments.to) else {
+    let (Some(group), Some(from), Some(to)) = (arguments.group, arguments.from, arguments.to)
+    else {
         show(&status, locations::fetch(&metadata).await?.as_ref());
         return Ok(());
     };
     let group = MetaGroupId(group);
     check(&status, group, from, to)?;
     change(&metadata, ClusterCommand::MoveGroup { group, from, to }).await?;
-    println!("moving metadata group {} from replica {from} to replica {to}", group.0);
-    if arguments.wait { wait_for_move(&metadata, group, to).await } else { Ok(()) }
+    println!(
+        "moving metadata group {} from replica {from} to replica {to}",
+        group.0
+    );
+    if arguments.wait {
+        wait_for_move(&metadata, group, to).await
+    } else {
+        Ok(())
+    }
 }
 
 /// Rejects a move that could never finish.
@@ -68,7 +83,10 @@ fn check(status: &MetadataStatus, group: MetaGroupId, from: u64, to: u64) -> Res
     }
     let group_status = status.group(group).filter(|view| !view.voters.is_empty());
     let group_status = group_status.with_context(|| {
-        format!("there is no metadata group {}; `tenfour admin move-group` lists the groups", group.0)
+        format!(
+            "there is no metadata group {}; `tenfour admin move-group` lists the groups",
+            group.0
+        )
     })?;
     if !group_status.voters.contains(&from) {
         bail!(
@@ -80,14 +98,20 @@ fn check(status: &MetadataStatus, group: MetaGroupId, from: u64, to: u64) -> Res
     if group_status.voters.contains(&to) {
         bail!("replica {to} already hosts metadata group {}", group.0);
     }
-    let group_zero =
-        status.group(MetaGroupId(0)).context("no metadata replica reported the membership of group 0")?;
+    let group_zero = status
+        .group(MetaGroupId(0))
+        .context("no metadata replica reported the membership of group 0")?;
     if !group_zero.voters.contains(&to) && !group_zero.learners.contains(&to) {
         bail!(
-            "there is no replica {to}; `tenfour admin replica add --learner` adds one that hosts only the groups moved to it"
+            "there is no replica {to}; `tenfour admin replica add --learner` adds one that hosts \
+             only the groups moved to it"
         );
     }
-    if !status.replicas.iter().any(|(_, replica)| replica.replica == to) {
+    if !status
+        .replicas
+        .iter()
+        .any(|(_, replica)| replica.replica == to)
+    {
         bail!("replica {to} is not responding; start it first");
     }
     Ok(())
@@ -95,23 +119,39 @@ fn check(status: &MetadataStatus, group: MetaGroupId, from: u64, to: u64) -> Res
 
 fn numbers(replicas: &[u64]) -> String {
     let replicas: BTreeSet<u64> = replicas.iter().copied().collect();
-    replicas.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")
+    replicas
+        .iter()
+        .map(u64::to_string)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 fn show(status: &MetadataStatus, locations: Option<&Locations>) {
     let row = |view: &tenfour_metadata_client::GroupStatus| {
-        let leader = status.leader(view.group).map_or("NONE".to_owned(), |leader| leader.to_string());
-        vec![view.group.0.to_string(), leader, numbers(&view.voters), numbers(&view.learners)]
+        let leader = status
+            .leader(view.group)
+            .map_or("NONE".to_owned(), |leader| leader.to_string());
+        vec![
+            view.group.0.to_string(),
+            leader,
+            numbers(&view.voters),
+            numbers(&view.learners),
+        ]
     };
     let rows: Vec<_> = status.groups().map(row).collect();
     table::print(&["group", "leader", "replicas", "learning"], &rows);
     match locations.is_some_and(|locations| locations.is_spread) {
         true => {
-            println!("groups move automatically to replicas that host fewer; disable this with --spread off")
+            println!(
+                "groups move automatically to replicas that host fewer; disable this with \
+                 --spread off"
+            )
         }
         false => println!("groups do not move automatically; enable this with --spread on"),
     }
-    to_text(locations).iter().for_each(|moves| println!("{moves}"));
+    to_text(locations)
+        .iter()
+        .for_each(|moves| println!("{moves}"));
 }
 
 /// Waits until the group has moved.
@@ -129,7 +169,8 @@ async fn wait_for_move(metadata: &Metadata, group: MetaGroupId, to: u64) -> Resu
 fn report_move(locations: &Locations, group: MetaGroupId, to: u64) -> Result<()> {
     if !locations.may_host(group, to) {
         bail!(
-            "metadata group {} was not moved to replica {to}: the move was cancelled, or kept being rejected for ten minutes; see the log of group 0's leader for the reason",
+            "metadata group {} was not moved to replica {to}: the move was cancelled, or kept \
+             being rejected for ten minutes; see the log of group 0's leader for the reason",
             group.0
         );
     }
@@ -137,13 +178,27 @@ fn report_move(locations: &Locations, group: MetaGroupId, to: u64) -> Result<()>
     Ok(())
 }
 
-/// Moves all groups off `replica`, to the replicas that host the fewest. A group stays if all other replicas already host it.
+/// Moves all groups off `replica`, to the replicas that host the fewest. A group stays if all other
+/// replicas already host it.
 pub(super) async fn evacuate(metadata: &Metadata, replica: u64) -> Result<()> {
     loop {
         let status = metadata.status().await?;
-        let Some((group, to)) = next_move(&status, replica) else { return Ok(()) };
-        change(metadata, ClusterCommand::MoveGroup { group, from: replica, to }).await?;
-        println!("moving metadata group {} from replica {replica} to replica {to}", group.0);
+        let Some((group, to)) = next_move(&status, replica) else {
+            return Ok(());
+        };
+        change(
+            metadata,
+            ClusterCommand::MoveGroup {
+                group,
+                from: replica,
+                to,
+            },
+        )
+        .await?;
+        println!(
+            "moving metadata group {} from replica {replica} to replica {to}",
+            group.0
+        );
         wait_for_move(metadata, group, to).await?;
     }
 }
@@ -151,14 +206,28 @@ pub(super) async fn evacuate(metadata: &Metadata, replica: u64) -> Result<()> {
 /// Returns the next group to move off `replica`, and its destination.
 fn next_move(status: &MetadataStatus, replica: u64) -> Option<(MetaGroupId, u64)> {
     let groups: Vec<_> = status.groups().filter(|view| view.group.0 > 0).collect();
-    let hosted_count = |host: u64| groups.iter().filter(|view| view.voters.contains(&host)).count();
-    let mut others: Vec<u64> = status.replicas.iter().map(|(_, info)| info.replica).collect();
+    let hosted_count = |host: u64| {
+        groups
+            .iter()
+            .filter(|view| view.voters.contains(&host))
+            .count()
+    };
+    let mut others: Vec<u64> = status
+        .replicas
+        .iter()
+        .map(|(_, info)| info.replica)
+        .collect();
     others.retain(|other| *other != replica);
     others.sort_by_key(|other| (hosted_count(*other), *other));
     groups
         .iter()
         .filter(|view| view.voters.contains(&replica))
-        .find_map(|view| Some((view.group, *others.iter().find(|other| !view.voters.contains(other))?)))
+        .find_map(|view| {
+            Some((
+                view.group,
+                *others.iter().find(|other| !view.voters.contains(other))?,
+            ))
+        })
 }
 
 #[cfg(test)]
@@ -173,21 +242,42 @@ mod tests {
             leader: Some(1),
             term: 1,
             voters: voters.to_vec(),
-            learners: if group == 0 { vec![4, 5, 9] } else { Vec::new() },
+            learners: if group == 0 {
+                vec![4, 5, 9]
+            } else {
+                Vec::new()
+            },
             last_log_index: 9,
             applied_index: 9,
             purged_index: 0,
         };
         let groups: Vec<_> = (0..).zip(groups).map(view).collect();
-        let replica =
-            |replica| (([127, 0, 0, 1], 9).into(), ReplicaStatus { replica, groups: groups.clone() });
-        MetadataStatus { replicas: (1..=5).map(replica).collect(), unreachable: Vec::new() }
+        let replica = |replica| {
+            (
+                ([127, 0, 0, 1], 9).into(),
+                ReplicaStatus {
+                    replica,
+                    groups: groups.clone(),
+                },
+            )
+        };
+        MetadataStatus {
+            replicas: (1..=5).map(replica).collect(),
+            unreachable: Vec::new(),
+        }
     }
 
     #[test]
     fn groups_move_to_least_loaded_replicas() {
-        assert_eq!(next_move(&status(&[&[1, 2, 3], &[1, 2, 4], &[2, 3, 4]]), 1), Some((MetaGroupId(1), 5)));
-        assert_eq!(next_move(&status(&[&[1, 2, 3], &[2, 3, 4]]), 1), None, "the replica hosts no group");
+        assert_eq!(
+            next_move(&status(&[&[1, 2, 3], &[1, 2, 4], &[2, 3, 4]]), 1),
+            Some((MetaGroupId(1), 5))
+        );
+        assert_eq!(
+            next_move(&status(&[&[1, 2, 3], &[2, 3, 4]]), 1),
+            None,
+            "the replica hosts no group"
+        );
         assert_eq!(
             next_move(&status(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]), 1),
             None,
@@ -197,19 +287,33 @@ mod tests {
 
     #[test]
     fn cancelled_move_is_an_error() {
-        let location = Location { replicas: [1, 2, 3].into(), since: 7 };
+        let location = Location {
+            replicas: [1, 2, 3].into(),
+            since: 7,
+        };
         let groups = [(MetaGroupId(1), location)].into();
-        let locations = Locations { groups, ..Locations::default() };
+        let locations = Locations {
+            groups,
+            ..Locations::default()
+        };
         assert!(report_move(&locations, MetaGroupId(1), 3).is_ok());
-        let reason = report_move(&locations, MetaGroupId(1), 4).unwrap_err().to_string();
-        assert!(reason.contains("group 1 was not moved to replica 4"), "{reason}");
+        let reason = report_move(&locations, MetaGroupId(1), 4)
+            .unwrap_err()
+            .to_string();
+        assert!(
+            reason.contains("group 1 was not moved to replica 4"),
+            "{reason}"
+        );
     }
 
     #[test]
     fn impossible_moves_are_rejected() {
         let status = status(&[&[1, 2, 3], &[1, 2, 3]]);
-        let rejected =
-            |group, from, to| check(&status, MetaGroupId(group), from, to).unwrap_err().to_string();
+        let rejected = |group, from, to| {
+            check(&status, MetaGroupId(group), from, to)
+                .unwrap_err()
+                .to_string()
+        };
         assert!(check(&status, MetaGroupId(1), 1, 4).is_ok());
         assert!(rejected(0, 1, 4).contains("on every replica"));
         assert!(rejected(7, 1, 4).contains("no metadata group 7"));

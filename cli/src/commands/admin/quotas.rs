@@ -1,4 +1,5 @@
-//! `tenfour admin quota` and `tenfour admin usage`: manage the quotas of buckets and users, and show their usage.
+//! `tenfour admin quota` and `tenfour admin usage`: manage the quotas of buckets and users, and
+//! show their usage.
 
 use anyhow::{Context, Result, bail, ensure};
 use std::collections::BTreeMap;
@@ -42,14 +43,19 @@ pub struct Limit<T>(Option<T>);
 impl<T: FromStr> FromStr for Limit<T> {
     type Err = T::Err;
     fn from_str(text: &str) -> Result<Self, T::Err> {
-        if text == "none" { Ok(Self(None)) } else { text.parse().map(|limit| Self(Some(limit))) }
+        if text == "none" {
+            Ok(Self(None))
+        } else {
+            text.parse().map(|limit| Self(Some(limit)))
+        }
     }
 }
 
 /// Subcommands of `tenfour admin quota`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum QuotaCommand {
-    /// Set the quota of a bucket, or of all buckets of a user. Limits that are not given stay unchanged.
+    /// Set the quota of a bucket, or of all buckets of a user. Limits that are not given stay
+    /// unchanged.
     Set {
         /// The bucket or user that the quota applies to.
         #[command(flatten)]
@@ -100,7 +106,13 @@ pub struct UsageArguments {
 
 pub(super) async fn run(command: QuotaCommand) -> Result<()> {
     match command {
-        QuotaCommand::Set { whose: subject, bytes, objects, buckets, which: cluster } => {
+        QuotaCommand::Set {
+            whose: subject,
+            bytes,
+            objects,
+            buckets,
+            which: cluster,
+        } => {
             ensure!(
                 bytes.is_some() || objects.is_some() || buckets.is_some(),
                 "specify a limit: --bytes, --objects, or --buckets for a user"
@@ -114,11 +126,16 @@ pub(super) async fn run(command: QuotaCommand) -> Result<()> {
             change_quota(&metadata, &subject, change).await?;
             show(&metadata, Some(&subject)).await
         }
-        QuotaCommand::Remove { whose: subject, which: cluster } => {
+        QuotaCommand::Remove {
+            whose: subject,
+            which: cluster,
+        } => {
             let metadata = connect(&cluster.section()?).await?;
             change_quota(&metadata, &subject, |_| Quota::default()).await
         }
-        QuotaCommand::Show { which: cluster } => show(&connect(&cluster.section()?).await?, None).await,
+        QuotaCommand::Show { which: cluster } => {
+            show(&connect(&cluster.section()?).await?, None).await
+        }
     }
 }
 
@@ -147,10 +164,19 @@ async fn change_bucket_quota(
         fetch_usage(metadata, &config, Some(name)).await?;
     }
     let text = (!quota.is_unlimited()).then(|| quota.to_string());
-    let change = BucketChange::Document { name: Quota::BUCKET_DOCUMENT.to_owned(), text };
-    super::change(metadata, ClusterCommand::ChangeBucket { bucket: id, change }).await?;
+    let change = BucketChange::Document {
+        name: Quota::BUCKET_DOCUMENT.to_owned(),
+        text,
+    };
+    super::change(
+        metadata,
+        ClusterCommand::ChangeBucket { bucket: id, change },
+    )
+    .await?;
     let distributed = metadata.allocate_quota(id, quota, None).await;
-    match distributed.context("the quota is set, but not yet enforced everywhere; run the command again")? {
+    match distributed
+        .context("the quota is set, but not yet enforced everywhere; run the command again")?
+    {
         QuotaCheck::Available(_) | QuotaCheck::Full(_) => Ok(()),
         QuotaCheck::NotCounted if quota.is_unlimited() => Ok(()),
         QuotaCheck::NotCounted => bail!(NOT_COUNTED),
@@ -165,8 +191,12 @@ async fn change_user_quota(
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
         let name = Quota::user_document(&owner_id(&config, access_key)?);
-        let current =
-            config.identities.documents.get(&name).map(|text| Quota::parse(text)).unwrap_or_default();
+        let current = config
+            .identities
+            .documents
+            .get(&name)
+            .map(|text| Quota::parse(text))
+            .unwrap_or_default();
         let quota = change(current);
         if quota.bytes.is_some() || quota.objects.is_some() {
             fetch_usage(metadata, &config, None).await?;
@@ -176,8 +206,15 @@ async fn change_user_quota(
         }
         let documents = vec![(name, (!quota.is_unlimited()).then(|| quota.to_string()))];
         let revision = config.identities.revision;
-        let change = IdentityChange { revision, documents, ..IdentityChange::default() };
-        match metadata.cluster(ClusterCommand::ChangeIdentities { change }).await? {
+        let change = IdentityChange {
+            revision,
+            documents,
+            ..IdentityChange::default()
+        };
+        match metadata
+            .cluster(ClusterCommand::ChangeIdentities { change })
+            .await?
+        {
             Ok(_) => return Ok(()),
             Err(ClusterRejection::IdentitiesChanged) => {}
             Err(error) => bail!("rejected: {error}"),
@@ -188,20 +225,28 @@ async fn change_user_quota(
 
 /// A user's quota is stored under its owner id, whichever of its access keys names it.
 fn owner_id(config: &Config, access_key: &str) -> Result<String> {
-    ensure!(config.users.contains_key(access_key), "no user has the access key {access_key}");
+    ensure!(
+        config.users.contains_key(access_key),
+        "no user has the access key {access_key}"
+    );
     directory(config).owner_id(access_key).map(str::to_owned).with_context(|| {
-        format!("{access_key} belongs to an IAM user, and IAM users own no buckets; set quotas on the buckets that it uses")
+        format!("{access_key} belongs to an IAM user, and IAM users own no buckets; set quotas on the \
+             buckets that it uses")
     })
 }
 
 fn find<'a>(config: &'a Config, name: &BucketName) -> Result<&'a Bucket> {
-    config.buckets.get(name).with_context(|| format!("no such bucket: {name}"))
+    config
+        .buckets
+        .get(name)
+        .with_context(|| format!("no such bucket: {name}"))
 }
 
-const NOT_COUNTED: &str =
-    "bucket usage is still being counted, which happens once after an upgrade; try again in a few minutes";
+const NOT_COUNTED: &str = "bucket usage is still being counted, which happens once after an upgrade; try again in a few \
+     minutes";
 
-/// Returns the usage of all buckets, or of `only`. Waits for a new cluster to finish its initial count.
+/// Returns the usage of all buckets, or of `only`. Waits for a new cluster to finish its initial
+/// count.
 async fn fetch_usage(
     metadata: &Metadata,
     config: &Arc<Config>,
@@ -234,25 +279,48 @@ fn row(name: String, used: Usage, quota: Quota) -> Vec<String> {
 async fn show(metadata: &Metadata, subject: Option<&QuotaSubject>) -> Result<()> {
     let config = metadata.refresh_config().await?;
     let all = fetch_usage(metadata, &config, None).await?;
-    let owner =
-        subject.and_then(|subject| subject.user.as_deref()).map(|key| owner_id(&config, key)).transpose()?;
+    let owner = subject
+        .and_then(|subject| subject.user.as_deref())
+        .map(|key| owner_id(&config, key))
+        .transpose()?;
     let is_selected = |bucket: Option<&BucketName>, user: Option<&str>| {
         subject.is_none_or(|subject| subject.bucket.as_ref() == bucket && owner.as_deref() == user)
     };
     let mut rows = Vec::new();
-    for BucketUsageReport { bucket, used, quota } in all.iter().filter(|report| !report.quota.is_unlimited())
+    for BucketUsageReport {
+        bucket,
+        used,
+        quota,
+    } in all.iter().filter(|report| !report.quota.is_unlimited())
     {
         if is_selected(Some(&bucket.name), None) {
-            rows.push([row(format!("bucket {}", bucket.name), *used, *quota), vec!["-".to_owned()]].concat());
+            rows.push(
+                [
+                    row(format!("bucket {}", bucket.name), *used, *quota),
+                    vec!["-".to_owned()],
+                ]
+                .concat(),
+            );
         }
     }
     let mut by_owner: BTreeMap<&str, Vec<&BucketUsageReport>> = BTreeMap::new();
-    all.iter().for_each(|report| by_owner.entry(&report.bucket.owner).or_default().push(report));
-    for (key, quota) in Quota::user_quotas(&config.identities).filter(|(key, _)| is_selected(None, Some(key)))
+    all.iter().for_each(|report| {
+        by_owner
+            .entry(&report.bucket.owner)
+            .or_default()
+            .push(report)
+    });
+    for (key, quota) in
+        Quota::user_quotas(&config.identities).filter(|(key, _)| is_selected(None, Some(key)))
     {
         let owned = by_owner.remove(key).unwrap_or_default();
-        let used = owned.iter().fold(Usage::default(), |sum, report| sum.plus(report.used));
-        let buckets = used_of_limit(owned.len().to_string(), quota.buckets.map(|limit| limit.to_string()));
+        let used = owned
+            .iter()
+            .fold(Usage::default(), |sum, report| sum.plus(report.used));
+        let buckets = used_of_limit(
+            owned.len().to_string(),
+            quota.buckets.map(|limit| limit.to_string()),
+        );
         rows.push([row(format!("user {key}"), used, quota), vec![buckets]].concat());
     }
     if rows.is_empty() {
@@ -269,9 +337,19 @@ pub(super) async fn show_usage(arguments: UsageArguments) -> Result<()> {
     if let Some(name) = &arguments.bucket {
         find(&config, name)?;
     }
-    let size = |bytes: u64| if arguments.exact { bytes.to_string() } else { ByteSize(bytes).to_string() };
+    let size = |bytes: u64| {
+        if arguments.exact {
+            bytes.to_string()
+        } else {
+            ByteSize(bytes).to_string()
+        }
+    };
     let limit = |limit: Option<String>| limit.unwrap_or_else(|| "-".to_owned());
-    let row = |BucketUsageReport { bucket, used, quota }: BucketUsageReport| {
+    let row = |BucketUsageReport {
+                   bucket,
+                   used,
+                   quota,
+               }: BucketUsageReport| {
         vec![
             bucket.name.to_string(),
             used.objects.to_string(),
@@ -281,9 +359,22 @@ pub(super) async fn show_usage(arguments: UsageArguments) -> Result<()> {
             bucket.owner,
         ]
     };
-    let rows: Vec<_> =
-        fetch_usage(&metadata, &config, arguments.bucket.as_ref()).await?.into_iter().map(row).collect();
-    table::print(&["bucket", "objects", "bytes", "max objects", "max bytes", "owner"], &rows);
+    let rows: Vec<_> = fetch_usage(&metadata, &config, arguments.bucket.as_ref())
+        .await?
+        .into_iter()
+        .map(row)
+        .collect();
+    table::print(
+        &[
+            "bucket",
+            "objects",
+            "bytes",
+            "max objects",
+            "max bytes",
+            "owner",
+        ],
+        &rows,
+    );
     Ok(())
 }
 

@@ -15,11 +15,16 @@ pub(super) async fn set_rate(
     bytes_per_second: Option<u64>,
     resume: bool,
 ) -> Result<()> {
-    let ClusterResponse::Rebalancing(current) = metadata.cluster_query(ClusterQuery::Rebalancing).await?
+    let ClusterResponse::Rebalancing(current) =
+        metadata.cluster_query(ClusterQuery::Rebalancing).await?
     else {
         bail!("unexpected response type from the metadata service");
     };
-    let before = if resume { RebalanceRate::default() } else { current.pace };
+    let before = if resume {
+        RebalanceRate::default()
+    } else {
+        current.pace
+    };
     let rate = RebalanceRate {
         slots: slots.or(before.slots),
         bytes_per_second: bytes_per_second.or(before.bytes_per_second),
@@ -42,6 +47,9 @@ pub(super) async fn set_rate(
         Some(0) => "no bandwidth limit".to_owned(),
         Some(bytes) => format!("each node reads up to {}/s", ByteSize(bytes)),
     };
-    println!("{slots}; {bandwidth}\n{}", RemainingMoves::fetch(metadata, &map).await?.to_text());
+    println!(
+        "{slots}; {bandwidth}\n{}",
+        RemainingMoves::fetch(metadata, &map).await?.to_text()
+    );
     Ok(())
 }

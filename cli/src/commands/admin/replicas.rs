@@ -1,6 +1,8 @@
 //! `tenfour admin replica`: adds, replaces and removes metadata replicas.
 //!
-//! A new replica catches up as a learner before it votes, and the replica that it replaces leaves in the same membership change. No intermediate state has an unintended voter, or a fault tolerance that differs from before or after. Every command can be rerun after an interruption.
+//! A new replica catches up as a learner before it votes, and the replica that it replaces leaves
+//! in the same membership change. No intermediate state has an unintended voter, or a fault
+//! tolerance that differs from before or after. Every command can be rerun after an interruption.
 
 use super::move_group;
 use anyhow::{Context, Result, bail};
@@ -16,7 +18,8 @@ pub enum ReplicaCommand {
     Add {
         /// Address or host name that the new replica listens on.
         address: HostPort,
-        /// Add it as a non-voting replica that hosts only the metadata groups moved to it. Such replicas add capacity, but not fault tolerance.
+        /// Add it as a non-voting replica that hosts only the metadata groups moved to it. Such
+        /// replicas add capacity, but not fault tolerance.
         #[arg(long)]
         learner: bool,
         /// Cluster to connect to.
@@ -54,42 +57,65 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
     let status = metadata.status().await?;
     let voters = voters(&status)?;
     match command {
-        ReplicaCommand::Add { address, learner: true, .. } => {
-            let new =
-                metadata.replica_at(address.clone()).await.with_context(|| no_replica_message(&address))?;
+        ReplicaCommand::Add {
+            address,
+            learner: true,
+            ..
+        } => {
+            let new = metadata
+                .replica_at(address.clone())
+                .await
+                .with_context(|| no_replica_message(&address))?;
             if voters.contains(&new) {
                 bail!("replica {new} at {address} is already a voter");
             }
-            metadata.add_host(new, address).await.map_err(|error| with_retry_hint(&error))?;
+            metadata
+                .add_host(new, address)
+                .await
+                .map_err(|error| with_retry_hint(&error))?;
             println!(
-                "replica {new} was added, and can host groups moved to it: see `tenfour admin move-group`\n{CONFIGURATION_NOTE}"
+                "replica {new} was added, and can host groups moved to it: see `tenfour admin \
+                 move-group`\n{CONFIGURATION_NOTE}"
             );
         }
         ReplicaCommand::Add { address, .. } => {
-            let new =
-                metadata.replica_at(address.clone()).await.with_context(|| no_replica_message(&address))?;
+            let new = metadata
+                .replica_at(address.clone())
+                .await
+                .with_context(|| no_replica_message(&address))?;
             join(&metadata, &status, new, address).await?;
             change_voters(&metadata, Some(new), None).await?;
             println!("replica {new} is now a voter\n{CONFIGURATION_NOTE}");
         }
         ReplicaCommand::Replace { old, address, .. } => {
-            let new =
-                metadata.replica_at(address.clone()).await.with_context(|| no_replica_message(&address))?;
-            // A replica missing since a restore is only a learner. If `new` already votes, this may be a rerun after an interruption.
+            let new = metadata
+                .replica_at(address.clone())
+                .await
+                .with_context(|| no_replica_message(&address))?;
+            // A replica missing since a restore is only a learner. If `new` already votes, this may
+            // be a rerun after an interruption.
             if !is_member(&status, old) && !voters.contains(&new) {
                 bail!("{}", unknown_replica_message(old, &voters));
             }
             let others = voters.iter().copied().filter(|voter| *voter != old);
             let changed: BTreeSet<u64> = others.chain([new]).collect();
-            // Compare tolerances and not counts: an interrupted change leaves both replicas voting, so there is one extra voter.
+            // Compare tolerances and not counts: an interrupted change leaves both replicas voting,
+            // so there is one extra voter.
             if new == old || tolerated_losses(changed.len()) < tolerated_losses(voters.len()) {
-                bail!("replica {new} at {address} is already a voter; give the address of a new replica");
+                bail!(
+                    "replica {new} at {address} is already a voter; give the address of a new \
+                     replica"
+                );
             }
             check_no_other_learner(&metadata, &status, new)?;
             println!("replica {new} is catching up");
-            metadata.replace_replica(old, new, address).await.map_err(|error| with_retry_hint(&error))?;
+            metadata
+                .replace_replica(old, new, address)
+                .await
+                .map_err(|error| with_retry_hint(&error))?;
             println!(
-                "replica {new} has replaced {old} as a voter; the old replica can be stopped in a minute\n{CONFIGURATION_NOTE}"
+                "replica {new} has replaced {old} as a voter; the old replica can be stopped in a \
+                 minute\n{CONFIGURATION_NOTE}"
             );
         }
         ReplicaCommand::Remove { replica, force, .. } => {
@@ -104,66 +130,106 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
                     metadata.status().await?
                 }
             };
-            let (before, after) = (status.tolerated_failures(), tolerance_without(&status, replica));
+            let (before, after) = (
+                status.tolerated_failures(),
+                tolerance_without(&status, replica),
+            );
             if after.is_none() {
-                bail!("without replica {replica} there is no majority; start the other replicas first");
+                bail!(
+                    "without replica {replica} there is no majority; start the other replicas first"
+                );
             }
             if after < before && !force {
                 bail!(
-                    "without replica {replica} the metadata would survive the loss of {} replicas, instead of {} now; add a replica first, use `replace`, or pass --force",
+                    "without replica {replica} the metadata would survive the loss of {} \
+                     replicas, instead of {} now; add a replica first, use `replace`, or pass \
+                     --force",
                     after.unwrap_or(0),
                     before.unwrap_or(0)
                 );
             }
             change_voters(&metadata, None, Some(replica)).await?;
-            println!("replica {replica} was removed, and can be stopped in a minute\n{CONFIGURATION_NOTE}");
+            println!(
+                "replica {replica} was removed, and can be stopped in a \
+                 minute\n{CONFIGURATION_NOTE}"
+            );
         }
     }
     Ok(())
 }
 
-const CONFIGURATION_NOTE: &str = "all processes learn of the change within a minute, and record it next to their configuration files; where they cannot write there, update `metadata` in the file before restarting them";
+const CONFIGURATION_NOTE: &str = "all processes learn of the change within a minute, and record it next to their configuration \
+     files; where they cannot write there, update `metadata` in the file before restarting them";
 
 /// Adds a replica as a learner, and waits for it to catch up.
-async fn join(metadata: &Metadata, status: &MetadataStatus, new: u64, address: HostPort) -> Result<()> {
+async fn join(
+    metadata: &Metadata,
+    status: &MetadataStatus,
+    new: u64,
+    address: HostPort,
+) -> Result<()> {
     check_no_other_learner(metadata, status, new)?;
     println!("replica {new} is catching up");
-    metadata.add_replica(new, address).await.map_err(|error| with_retry_hint(&error))
+    metadata
+        .add_replica(new, address)
+        .await
+        .map_err(|error| with_retry_hint(&error))
 }
 
 async fn change_voters(metadata: &Metadata, joins: Option<u64>, leaves: Option<u64>) -> Result<()> {
-    metadata.change_voters(joins, leaves).await.map_err(|error| with_retry_hint(&error))
+    metadata
+        .change_voters(joins, leaves)
+        .await
+        .map_err(|error| with_retry_hint(&error))
 }
 
 fn with_retry_hint(error: &MetadataError) -> anyhow::Error {
-    let help = if error.is_retryable() { "; nothing was lost, run the same command again" } else { "" };
+    let help = if error.is_retryable() {
+        "; nothing was lost, run the same command again"
+    } else {
+        ""
+    };
     anyhow::anyhow!("{error}{help}")
 }
 
 fn no_replica_message(address: &HostPort) -> String {
     format!(
-        "no metadata replica of this cluster responds at {address}; start it there first with `tenfour meta --config FILE`, an empty directory and a unique `id`"
+        "no metadata replica of this cluster responds at {address}; start it there first with \
+         `tenfour meta --config FILE`, an empty directory and a unique `id`"
     )
 }
 
 fn unknown_replica_message(replica: u64, voters: &BTreeSet<u64>) -> String {
     let voters: Vec<String> = voters.iter().map(u64::to_string).collect();
-    format!("there is no replica {replica}; the voters are: {}", voters.join(", "))
+    format!(
+        "there is no replica {replica}; the voters are: {}",
+        voters.join(", ")
+    )
 }
 
 /// Returns the voters of group 0, to which every membership change is applied first.
 fn voters(status: &MetadataStatus) -> Result<BTreeSet<u64>> {
-    let group = status.group(MetaGroupId(0)).context("no metadata replica reported the voters of group 0")?;
+    let group = status
+        .group(MetaGroupId(0))
+        .context("no metadata replica reported the voters of group 0")?;
     Ok(group.voters.iter().copied().collect())
 }
 
-/// Whether any group still has the replica as a voter or learner, as it may after an interrupted change.
+/// Whether any group still has the replica as a voter or learner, as it may after an interrupted
+/// change.
 fn is_member(status: &MetadataStatus, replica: u64) -> bool {
-    status.groups().any(|group| group.voters.contains(&replica) || group.learners.contains(&replica))
+    status
+        .groups()
+        .any(|group| group.voters.contains(&replica) || group.learners.contains(&replica))
 }
 
-/// At the first level, a voter change drops any other learner, such as a replica that is rejoining after losing its store.
-fn check_no_other_learner(metadata: &Metadata, status: &MetadataStatus, replica: u64) -> Result<()> {
+/// At the first level, a voter change drops any other learner, such as a replica that is rejoining
+/// after losing its store.
+fn check_no_other_learner(
+    metadata: &Metadata,
+    status: &MetadataStatus,
+    replica: u64,
+) -> Result<()> {
     if metadata.level() > Level::FIRST {
         return Ok(());
     }
@@ -171,7 +237,8 @@ fn check_no_other_learner(metadata: &Metadata, status: &MetadataStatus, replica:
     match learners.find(|learner| **learner != replica) {
         None => Ok(()),
         Some(learner) => bail!(
-            "replica {learner} is still joining; wait until `tenfour status` counts it, or remove it with `tenfour admin replica remove {learner}`"
+            "replica {learner} is still joining; wait until `tenfour status` counts it, or remove \
+             it with `tenfour admin replica remove {learner}`"
         ),
     }
 }
@@ -181,10 +248,15 @@ fn tolerated_losses(voters: usize) -> usize {
     voters.saturating_sub(1) / 2
 }
 
-/// Returns how many further failures are tolerated once `replica` no longer votes, or `None` if the remaining voters have no live majority.
+/// Returns how many further failures are tolerated once `replica` no longer votes, or `None` if the
+/// remaining voters have no live majority.
 fn tolerance_without(status: &MetadataStatus, replica: u64) -> Option<usize> {
     let mut changed = status.clone();
-    for group in changed.replicas.iter_mut().flat_map(|(_, replica)| &mut replica.groups) {
+    for group in changed
+        .replicas
+        .iter_mut()
+        .flat_map(|(_, replica)| &mut replica.groups)
+    {
         group.voters.retain(|voter| *voter != replica);
     }
     changed.tolerated_failures()
@@ -207,9 +279,18 @@ mod tests {
             purged_index: 0,
         };
         let replica = |replica: &u64| {
-            (([127, 0, 0, 1], 9).into(), ReplicaStatus { replica: *replica, groups: vec![group.clone()] })
+            (
+                ([127, 0, 0, 1], 9).into(),
+                ReplicaStatus {
+                    replica: *replica,
+                    groups: vec![group.clone()],
+                },
+            )
         };
-        MetadataStatus { replicas: responding.iter().map(replica).collect(), unreachable: Vec::new() }
+        MetadataStatus {
+            replicas: responding.iter().map(replica).collect(),
+            unreachable: Vec::new(),
+        }
     }
 
     #[test]
@@ -219,7 +300,11 @@ mod tests {
         assert_eq!(tolerance_without(&healthy, 3), Some(0));
         let one_dead = status(&[1, 2], &[1, 2, 3]);
         assert_eq!(one_dead.tolerated_failures(), Some(0));
-        assert_eq!(tolerance_without(&one_dead, 3), Some(0), "the dead replica can be removed");
+        assert_eq!(
+            tolerance_without(&one_dead, 3),
+            Some(0),
+            "the dead replica can be removed"
+        );
         assert_eq!(
             tolerance_without(&one_dead, 2),
             None,

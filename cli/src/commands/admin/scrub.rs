@@ -1,6 +1,7 @@
 //! `tenfour admin scrub`: makes every node verify all its shards now.
 //!
-//! The request is stored in group 0, so it survives a leader change, and a node that is down scrubs when it returns.
+//! The request is stored in group 0, so it survives a leader change, and a node that is down scrubs
+//! when it returns.
 
 use anyhow::{Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -26,7 +27,9 @@ pub async fn run(section: &ClusterSection, wait: bool) -> Result<()> {
     let before = sum(&cluster_status(&metadata).await?);
     let scrub_id = match metadata.cluster(ClusterCommand::Scrub).await? {
         Ok(ClusterDone::Scrub(scrub_id)) => scrub_id,
-        Ok(other) => bail!("unexpected response from the metadata service to a scrub request: {other:?}"),
+        Ok(other) => {
+            bail!("unexpected response from the metadata service to a scrub request: {other:?}")
+        }
         Err(error) => bail!("rejected: {error}"),
     };
     if !wait {
@@ -35,17 +38,28 @@ pub async fn run(section: &ClusterSection, wait: bool) -> Result<()> {
     }
     let read = wait_for_scrub(&metadata, scrub_id).await?;
     let after = wait_for_repair(&metadata, read).await?;
-    let (bad, intact) =
-        (bad_shards(&after).saturating_sub(bad_shards(&before)), after.whole.saturating_sub(before.whole));
-    println!("{intact} shards are intact, {bad} were bad: {}", describe_damage(&before, &after));
+    let (bad, intact) = (
+        bad_shards(&after).saturating_sub(bad_shards(&before)),
+        after.whole.saturating_sub(before.whole),
+    );
+    println!(
+        "{intact} shards are intact, {bad} were bad: {}",
+        describe_damage(&before, &after)
+    );
     let unavailable = unavailable_nodes(&cluster_status(&metadata).await?);
     if !unavailable.is_empty() {
-        println!("these nodes are down, and will scrub when they return: {}", unavailable.join(", "));
+        println!(
+            "these nodes are down, and will scrub when they return: {}",
+            unavailable.join(", ")
+        );
     }
     match after.left {
         0 => Ok(()),
         left => {
-            bail!("{left} bad shards have not been repaired yet; see `tenfour status` and the nodes' logs")
+            bail!(
+                "{left} bad shards have not been repaired yet; see `tenfour status` and the \
+                 nodes' logs"
+            )
         }
     }
 }
@@ -56,9 +70,18 @@ async fn wait_for_scrub(metadata: &Metadata, scrub_id: u64) -> Result<ScrubProgr
     let bar = ProgressBar::new(0).with_style(style);
     loop {
         let status = cluster_status(metadata).await?;
-        let is_done =
-            |node: &NodeId| status.scrub.get(node).is_some_and(|progress| progress.fulfilled >= scrub_id);
-        let up = status.map.nodes.iter().filter(|(_, node)| node.state == NodeState::Up).map(|(id, _)| id);
+        let is_done = |node: &NodeId| {
+            status
+                .scrub
+                .get(node)
+                .is_some_and(|progress| progress.fulfilled >= scrub_id)
+        };
+        let up = status
+            .map
+            .nodes
+            .iter()
+            .filter(|(_, node)| node.state == NodeState::Up)
+            .map(|(id, _)| id);
         let (done, left): (Vec<NodeId>, Vec<NodeId>) = up.copied().partition(is_done);
         let all = sum(&status);
         if left.is_empty() {
@@ -78,7 +101,10 @@ async fn wait_for_scrub(metadata: &Metadata, scrub_id: u64) -> Result<ScrubProgr
 }
 
 /// Waits until the bad shards are repaired, or repair stalls.
-async fn wait_for_repair(metadata: &Metadata, mut progress: ScrubProgress) -> Result<ScrubProgress> {
+async fn wait_for_repair(
+    metadata: &Metadata,
+    mut progress: ScrubProgress,
+) -> Result<ScrubProgress> {
     let mut since = Instant::now();
     while progress.left > 0 && since.elapsed() < REPAIR_STALL_TIMEOUT.scaled() {
         sleep(POLL_INTERVAL).await;
@@ -92,14 +118,21 @@ async fn wait_for_repair(metadata: &Metadata, mut progress: ScrubProgress) -> Re
 }
 
 fn unavailable_nodes(status: &ClusterStatus) -> Vec<String> {
-    let down = status.map.nodes.iter().filter(|(_, node)| node.state == NodeState::Down);
+    let down = status
+        .map
+        .nodes
+        .iter()
+        .filter(|(_, node)| node.state == NodeState::Down);
     down.map(|(id, _)| id.to_string()).collect()
 }
 
 fn describe_damage(before: &ScrubProgress, after: &ScrubProgress) -> String {
     let increase = |of: fn(&ScrubProgress) -> u64| of(after).saturating_sub(of(before));
-    let (damaged, unreadable, missing) =
-        (increase(|all| all.damaged), increase(|all| all.unreadable), increase(|all| all.missing));
+    let (damaged, unreadable, missing) = (
+        increase(|all| all.damaged),
+        increase(|all| all.unreadable),
+        increase(|all| all.missing),
+    );
     format!(
         "{damaged} damaged, {unreadable} unreadable, {missing} missing; {} still to be repaired",
         after.left

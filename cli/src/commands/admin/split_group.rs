@@ -28,7 +28,8 @@ pub struct SplitArguments {
     /// Cancel the split in progress. Possible only while the replicas are still copying.
     #[arg(long, conflicts_with = "group")]
     cancel: bool,
-    /// Automatically split any group with more than this many objects; 0 disables this [initially: 20 million].
+    /// Automatically split any group with more than this many objects; 0 disables this [initially:
+    /// 20 million].
     #[arg(long, value_name = "OBJECTS", conflicts_with_all = ["group", "cancel"])]
     above: Option<u64>,
     #[command(flatten)]
@@ -43,26 +44,45 @@ pub(super) async fn run(arguments: SplitArguments) -> Result<()> {
         return Ok(());
     }
     if let Some(above) = arguments.above {
-        change(&metadata, ClusterCommand::LimitGroups { objects: Some(above) }).await?;
+        change(
+            &metadata,
+            ClusterCommand::LimitGroups {
+                objects: Some(above),
+            },
+        )
+        .await?;
     }
-    let (splits, objects) = (splitting::fetch(&metadata).await?, objects(&metadata).await?);
+    let (splits, objects) = (
+        splitting::fetch(&metadata).await?,
+        objects(&metadata).await?,
+    );
     let Some(group) = arguments.group.map(MetaGroupId) else {
         show(&metadata, &splits, &objects);
         return Ok(());
     };
     if !metadata.index_groups().contains(&group) {
-        bail!("there is no metadata group {}; `tenfour admin split-group` lists the groups", group.0);
+        bail!(
+            "there is no metadata group {}; `tenfour admin split-group` lists the groups",
+            group.0
+        );
     }
     if !arguments.yes {
-        let size_note =
-            objects.get(&group).map_or(String::new(), |objects| format!(", which has {objects} objects,"));
+        let size_note = objects.get(&group).map_or(String::new(), |objects| {
+            format!(", which has {objects} objects,")
+        });
         println!(
-            "half of the keys of metadata group {}{size_note} would move to a new group on the same replicas. Each replica first copies the group, which needs as much disk space again; clients are not affected. The split cannot be undone once the keys are divided. To start, add --yes",
+            "half of the keys of metadata group {}{size_note} would move to a new group on the \
+             same replicas. Each replica first copies the group, which needs as much disk space \
+             again; clients are not affected. The split cannot be undone once the keys are \
+             divided. To start, add --yes",
             group.0
         );
         return Ok(());
     }
-    match metadata.cluster(ClusterCommand::SplitGroup { group }).await? {
+    match metadata
+        .cluster(ClusterCommand::SplitGroup { group })
+        .await?
+    {
         Ok(ClusterDone::Group(child)) => println!(
             "splitting metadata group {}; the new group is {}. `tenfour status` shows the progress",
             group.0, child.0
@@ -70,14 +90,20 @@ pub(super) async fn run(arguments: SplitArguments) -> Result<()> {
         Ok(_) => bail!("unexpected response type from the metadata service"),
         Err(error) => bail!("rejected: {error}"),
     }
-    if arguments.wait { wait_for_split(&metadata).await } else { Ok(()) }
+    if arguments.wait {
+        wait_for_split(&metadata).await
+    } else {
+        Ok(())
+    }
 }
 
 fn show(metadata: &Metadata, splits: &Splits, objects: &BTreeMap<MetaGroupId, u64>) {
     let config = metadata.config();
     let row = |group: &MetaGroupId| {
         let slots = config.slots.iter().filter(|slot| *slot == group).count();
-        let objects = objects.get(group).map_or("being counted".to_owned(), u64::to_string);
+        let objects = objects
+            .get(group)
+            .map_or("being counted".to_owned(), u64::to_string);
         vec![group.0.to_string(), objects, slots.to_string()]
     };
     let rows: Vec<_> = metadata.index_groups().iter().map(row).collect();

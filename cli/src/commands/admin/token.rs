@@ -1,4 +1,5 @@
-//! `tenfour admin token`: manages join tokens. A token lets its holder add machines with `tenfour join` until it expires or is revoked.
+//! `tenfour admin token`: manages join tokens. A token lets its holder add machines with
+//! `tenfour join` until it expires or is revoked.
 
 use anyhow::{Context, Result, bail};
 use std::time::Duration;
@@ -16,12 +17,14 @@ const ID_DIGITS: usize = 16;
 /// Subcommands of `tenfour admin token`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum TokenCommand {
-    /// Create a token and print it. Keep it secret: any machine that joins with it receives the cluster key.
+    /// Create a token and print it. Keep it secret: any machine that joins with it receives the
+    /// cluster key.
     Create {
         /// How long the token is valid.
         #[arg(long = "for", value_name = "TIME", default_value_t = LIFETIME_DEFAULT)]
         lasts: Period,
-        /// Roles that machines joining with the token may run. Only those that run gateways receive the master key.
+        /// Roles that machines joining with the token may run. Only those that run gateways receive
+        /// the master key.
         #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = ROLES, default_values = ROLES)]
         roles: Vec<String>,
         /// Cluster to connect to.
@@ -52,19 +55,35 @@ pub(super) async fn run(command: TokenCommand) -> Result<()> {
     let metadata = connect(&section).await?;
     match command {
         TokenCommand::Create { lasts, roles, .. } => {
-            let (token, now) = (JoinToken::new(&section.cluster_key()?, rand::random()), now_ms());
+            let (token, now) = (
+                JoinToken::new(&section.cluster_key()?, rand::random()),
+                now_ms(),
+            );
             let until_ms = now.saturating_add(lasts.0.as_millis() as u64);
-            let created = Token { created_ms: now, until_ms, roles };
+            let created = Token {
+                created_ms: now,
+                until_ms,
+                roles,
+            };
             update(&metadata, |config| {
-                let expired = tokens::all(config).into_iter().filter(|(_, known)| known.until_ms <= now);
+                let expired = tokens::all(config)
+                    .into_iter()
+                    .filter(|(_, known)| known.until_ms <= now);
                 let removals = expired.map(|(id, _)| tokens::document(id, None));
-                removals.chain([tokens::document(token.id(), Some(&created))]).collect::<Result<Documents>>()
+                removals
+                    .chain([tokens::document(token.id(), Some(&created))])
+                    .collect::<Result<Documents>>()
             })
             .await?;
             println!("{}", token.reveal());
-            let address = section.metadata.first().map(ToString::to_string).unwrap_or_default();
+            let address = section
+                .metadata
+                .first()
+                .map(ToString::to_string)
+                .unwrap_or_default();
             eprintln!(
-                "the token is valid for {lasts}; on the new machine, run: tenfour join {address} --token …"
+                "the token is valid for {lasts}; on the new machine, run: tenfour join {address} \
+                 --token …"
             );
         }
         TokenCommand::List { .. } => {
@@ -77,12 +96,18 @@ pub(super) async fn run(command: TokenCommand) -> Result<()> {
                 vec![format!("{id:016x}"), created, left, token.roles.join(" ")]
             };
             let all = tokens::all(&*metadata.refresh_config().await?);
-            table::print(&["token", "made", "expires", "for"], &all.into_iter().map(row).collect::<Vec<_>>());
+            table::print(
+                &["token", "made", "expires", "for"],
+                &all.into_iter().map(row).collect::<Vec<_>>(),
+            );
         }
         TokenCommand::Revoke { token, .. } => {
-            let id = token.get(..ID_DIGITS).and_then(|id| u64::from_str_radix(id, 16).ok());
-            let id =
-                id.context("a token id must be 16 hexadecimal digits; see `tenfour admin token list`")?;
+            let id = token
+                .get(..ID_DIGITS)
+                .and_then(|id| u64::from_str_radix(id, 16).ok());
+            let id = id.context(
+                "a token id must be 16 hexadecimal digits; see `tenfour admin token list`",
+            )?;
             update(&metadata, |config| {
                 if !tokens::all(config).contains_key(&id) {
                     bail!("there is no token {id:016x}: it was revoked, or has expired");

@@ -28,7 +28,8 @@ const ATTEMPTS_MAX: usize = 10;
 /// A secret key for a user.
 #[derive(clap::Args, Clone, Debug)]
 pub struct SecretArguments {
-    /// The secret key; generated if omitted. Prefer the environment variable, since `ps` shows options to all users.
+    /// The secret key; generated if omitted. Prefer the environment variable, since `ps` shows
+    /// options to all users.
     #[arg(long, env = "TENFOUR_USER_SECRET_KEY", hide_env_values = true)]
     secret_key: Option<String>,
 }
@@ -46,7 +47,8 @@ pub enum UserCommand {
     Add {
         /// Display name of the user.
         name: String,
-        /// The access key; generated if omitted. With this option the name need not be unique: each access key is a separate user with its own buckets.
+        /// The access key; generated if omitted. With this option the name need not be unique: each
+        /// access key is a separate user with its own buckets.
         #[arg(long)]
         access_key: Option<String>,
         /// The user's secret key.
@@ -62,7 +64,8 @@ pub enum UserCommand {
         #[command(flatten)]
         which: ClusterArguments,
     },
-    /// Replace the secret key of a user or of root. The old key is rejected from now on; the user keeps its buckets.
+    /// Replace the secret key of a user or of root. The old key is rejected from now on; the user
+    /// keeps its buckets.
     RotateSecret {
         /// The user's access key, which does not change.
         access_key: String,
@@ -101,18 +104,30 @@ pub enum UserCommand {
 
 pub(super) async fn run(command: UserCommand) -> Result<()> {
     match command {
-        UserCommand::Add { name, access_key, secret, which: cluster } => {
-            add(name, access_key, secret, &cluster).await
-        }
+        UserCommand::Add {
+            name,
+            access_key,
+            secret,
+            which: cluster,
+        } => add(name, access_key, secret, &cluster).await,
         UserCommand::List { which: cluster } => list(&cluster).await,
-        UserCommand::RotateSecret { access_key, secret, which: cluster } => {
-            rotate_secret(&access_key, secret, &cluster).await
-        }
-        UserCommand::Disable { access_key, which: cluster } => {
-            set_enabled(&cluster, &access_key, false).await
-        }
-        UserCommand::Enable { access_key, which: cluster } => set_enabled(&cluster, &access_key, true).await,
-        UserCommand::Remove { access_key, which: cluster } => remove(&access_key, &cluster).await,
+        UserCommand::RotateSecret {
+            access_key,
+            secret,
+            which: cluster,
+        } => rotate_secret(&access_key, secret, &cluster).await,
+        UserCommand::Disable {
+            access_key,
+            which: cluster,
+        } => set_enabled(&cluster, &access_key, false).await,
+        UserCommand::Enable {
+            access_key,
+            which: cluster,
+        } => set_enabled(&cluster, &access_key, true).await,
+        UserCommand::Remove {
+            access_key,
+            which: cluster,
+        } => remove(&access_key, &cluster).await,
     }
 }
 
@@ -132,14 +147,26 @@ async fn add(
     let access_key = access_key.unwrap_or_else(keys::access_key);
     let secret_key = secret.or_generated();
     root_credentials(Some(&access_key), Some(&secret_key))?;
-    let user = User { access_key, secret_key, display_name: name, enabled: true, root: false };
+    let user = User {
+        access_key,
+        secret_key,
+        display_name: name,
+        enabled: true,
+        root: false,
+    };
     let metadata = connect(&cluster.section()?).await?;
     submit(&metadata, |config| {
         check_can_add(config, &user, has_explicit_key)?;
         // An existing user with this name keeps it in policies.
         let same_name = directory(config).persist_user(&user.display_name);
-        let documents = same_name.map(|changes| changes.documents).unwrap_or_default();
-        Ok(IdentityChange { documents, put_users: vec![user.clone()], ..IdentityChange::default() })
+        let documents = same_name
+            .map(|changes| changes.documents)
+            .unwrap_or_default();
+        Ok(IdentityChange {
+            documents,
+            put_users: vec![user.clone()],
+            ..IdentityChange::default()
+        })
     })
     .await?;
     print_keys(&user);
@@ -148,34 +175,57 @@ async fn add(
 
 fn check_can_add(config: &Config, user: &User, has_explicit_key: bool) -> Result<()> {
     let (name, access_key) = (&user.display_name, &user.access_key);
-    if let Some(known) = config.users.values().find(|user| !has_explicit_key && user.display_name == *name) {
+    if let Some(known) = config
+        .users
+        .values()
+        .find(|user| !has_explicit_key && user.display_name == *name)
+    {
         bail!(
-            "user {name} already exists, with the access key {0}: run `tenfour admin user rotate-secret {0}` to give it a new secret key. To create a separate user with the same name and its own buckets, specify an access key: `tenfour admin user add {name} --access-key KEY`",
+            "user {name} already exists, with the access key {0}: run `tenfour admin user \
+             rotate-secret {0}` to give it a new secret key. To create a separate user with the \
+             same name and its own buckets, specify an access key: `tenfour admin user add {name} \
+             --access-key KEY`",
             known.access_key
         );
     }
-    if directory(config).user(name).is_ok_and(|user| user.owner.is_none()) {
+    if directory(config)
+        .user(name)
+        .is_ok_and(|user| user.owner.is_none())
+    {
         bail!(
-            "IAM user {name} already exists: run `aws iam create-access-key --user-name {name}` to give it an access key, or choose another name for a user that owns buckets"
+            "IAM user {name} already exists: run `aws iam create-access-key --user-name {name}` \
+             to give it an access key, or choose another name for a user that owns buckets"
         );
     }
     if config.users.contains_key(access_key) {
         bail!(
-            "a user with the access key {access_key} already exists; run `tenfour admin user rotate-secret {access_key}` to give it a new secret key"
+            "a user with the access key {access_key} already exists; run `tenfour admin user \
+             rotate-secret {access_key}` to give it a new secret key"
         );
     }
     Ok(())
 }
 
-/// Builds a change from the current configuration and commits it. At levels that support IAM, the commit is conditional on the identities' revision, and the change is rebuilt after a conflict.
-async fn submit(metadata: &Metadata, build_change: impl Fn(&Config) -> Result<IdentityChange>) -> Result<()> {
+/// Builds a change from the current configuration and commits it. At levels that support IAM, the
+/// commit is conditional on the identities' revision, and the change is rebuilt after a conflict.
+async fn submit(
+    metadata: &Metadata,
+    build_change: impl Fn(&Config) -> Result<IdentityChange>,
+) -> Result<()> {
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
-        let identity_change =
-            IdentityChange { revision: config.identities.revision, ..build_change(&config)? };
-        let batch_command = ClusterCommand::ChangeIdentities { change: identity_change.clone() };
+        let identity_change = IdentityChange {
+            revision: config.identities.revision,
+            ..build_change(&config)?
+        };
+        let batch_command = ClusterCommand::ChangeIdentities {
+            change: identity_change.clone(),
+        };
         if metadata.refresh_level().await?.level < CLUSTER_COMMANDS.level_of(&batch_command) {
-            let put = identity_change.put_users.into_iter().map(|user| ClusterCommand::PutUser { user });
+            let put = identity_change
+                .put_users
+                .into_iter()
+                .map(|user| ClusterCommand::PutUser { user });
             let removed = identity_change.removed_users.into_iter();
             let removed = removed.map(|access_key| ClusterCommand::RemoveUser { access_key });
             for command in put.chain(removed) {
@@ -211,30 +261,62 @@ async fn list(cluster: &ClusterArguments) -> Result<()> {
             _ => "owner",
         };
         let used = used.get(&user.access_key).map_or("-", String::as_str);
-        let cells = [&user.display_name, &user.access_key, state, &owned(&user.access_key), kind, used];
+        let cells = [
+            &user.display_name,
+            &user.access_key,
+            state,
+            &owned(&user.access_key),
+            kind,
+            used,
+        ];
         cells.map(str::to_owned).to_vec()
     };
     // IAM users may have no access key yet.
-    let without_keys =
-        directory.users().filter(|user| user.owner.is_none() && directory.keys_of(user).next().is_none());
-    let without_keys = without_keys
-        .map(|user| [user.entity.name.as_str(), "-", "-", "0", "IAM", "-"].map(str::to_owned).to_vec());
+    let without_keys = directory
+        .users()
+        .filter(|user| user.owner.is_none() && directory.keys_of(user).next().is_none());
+    let without_keys = without_keys.map(|user| {
+        [user.entity.name.as_str(), "-", "-", "0", "IAM", "-"]
+            .map(str::to_owned)
+            .to_vec()
+    });
     let rows: Vec<_> = config.users.values().map(row).chain(without_keys).collect();
-    table::print(&["user", "access key", "state", "buckets", "kind", "last used"], &rows);
+    table::print(
+        &[
+            "user",
+            "access key",
+            "state",
+            "buckets",
+            "kind",
+            "last used",
+        ],
+        &rows,
+    );
     Ok(())
 }
 
-/// Returns the time of last use of each access key. Omits unused keys, and those whose index group does not respond.
+/// Returns the time of last use of each access key. Omits unused keys, and those whose index group
+/// does not respond.
 async fn last_uses(metadata: &Metadata, config: &Config) -> BTreeMap<String, String> {
     let mut groups: BTreeMap<MetaGroupId, Vec<ObjectKey>> = BTreeMap::new();
-    for key in config.users.keys().filter_map(|access_key| ObjectKey::new(access_key).ok()) {
-        groups.entry(metadata.group_of(key_usage::BUCKET, &key)).or_default().push(key);
+    for key in config
+        .users
+        .keys()
+        .filter_map(|access_key| ObjectKey::new(access_key).ok())
+    {
+        groups
+            .entry(metadata.group_of(key_usage::BUCKET, &key))
+            .or_default()
+            .push(key);
     }
-    let queries = groups.into_iter().map(|(group, keys)| last_uses_in(metadata, group, keys));
+    let queries = groups
+        .into_iter()
+        .map(|(group, keys)| last_uses_in(metadata, group, keys));
     join_all(queries).await.into_iter().flatten().collect()
 }
 
-/// Queries one index group. Stops at the first error, since each query to a leaderless group takes long to time out.
+/// Queries one index group. Stops at the first error, since each query to a leaderless group takes
+/// long to time out.
 async fn last_uses_in(
     metadata: &Metadata,
     group: MetaGroupId,
@@ -244,7 +326,11 @@ async fn last_uses_in(
         let response = metadata.query(group, key_usage::last_use_query(&key)).await;
         response.map(|response| (key, key_usage::parse_last_use(response.response)))
     };
-    let mut responses = pin!(futures::stream::iter(keys).map(query_last_use).buffered(QUERY_CONCURRENCY));
+    let mut responses = pin!(
+        futures::stream::iter(keys)
+            .map(query_last_use)
+            .buffered(QUERY_CONCURRENCY)
+    );
     let mut found = Vec::new();
     while let Some(Ok((key, used))) = responses.next().await {
         if let Some(used) = used {
@@ -264,23 +350,38 @@ async fn remove(access_key: &str, cluster: &ClusterArguments) -> Result<()> {
             bail!("the root user cannot be removed");
         }
         let directory = directory(config);
-        let holder = directory.holder_of(access_key).map(|user| user.entity.name.as_str());
+        let holder = directory
+            .holder_of(access_key)
+            .map(|user| user.entity.name.as_str());
         // The lookup by name ignores case, so it may find a different user.
         let belongs_to_user = |name: &&str| {
-            directory.user(name).is_ok_and(|user| user.key_records().any(|key| key == access_key))
+            directory
+                .user(name)
+                .is_ok_and(|user| user.key_records().any(|key| key == access_key))
         };
         let Some(name) = holder.filter(belongs_to_user) else {
             let removed_users = vec![access_key.to_owned()];
-            return Ok(IdentityChange { removed_users, ..IdentityChange::default() });
+            return Ok(IdentityChange {
+                removed_users,
+                ..IdentityChange::default()
+            });
         };
         let Changes { documents, keys } = directory.force_delete_user(name)?;
         let removed_users = keys.into_iter().map(|(access_key, _)| access_key).collect();
-        Ok(IdentityChange { documents, removed_users, ..IdentityChange::default() })
+        Ok(IdentityChange {
+            documents,
+            removed_users,
+            ..IdentityChange::default()
+        })
     })
     .await
 }
 
-async fn rotate_secret(access_key: &str, secret: SecretArguments, cluster: &ClusterArguments) -> Result<()> {
+async fn rotate_secret(
+    access_key: &str,
+    secret: SecretArguments,
+    cluster: &ClusterArguments,
+) -> Result<()> {
     let secret_key = secret.or_generated();
     check_secret_key(&secret_key)?;
     let metadata = connect(&cluster.section()?).await?;
@@ -289,14 +390,24 @@ async fn rotate_secret(access_key: &str, secret: SecretArguments, cluster: &Clus
         reject_retired(config, access_key)?;
         if before.secret_key == secret_key {
             bail!(
-                "{access_key} already has this secret key: specify a different one, or omit it to generate one"
+                "{access_key} already has this secret key: specify a different one, or omit it to \
+                 generate one"
             );
         }
-        let user = User { secret_key: secret_key.clone(), ..before.clone() };
-        Ok(IdentityChange { put_users: vec![user], ..IdentityChange::default() })
+        let user = User {
+            secret_key: secret_key.clone(),
+            ..before.clone()
+        };
+        Ok(IdentityChange {
+            put_users: vec![user],
+            ..IdentityChange::default()
+        })
     })
     .await?;
-    let user = User { secret_key, ..find(&*metadata.refresh_config().await?, access_key)?.clone() };
+    let user = User {
+        secret_key,
+        ..find(&*metadata.refresh_config().await?, access_key)?.clone()
+    };
     // Save before printing, since the reader may close the pipe early.
     let saved = save_root_credentials(cluster, &user);
     print_keys(&user);
@@ -306,10 +417,14 @@ async fn rotate_secret(access_key: &str, secret: SecretArguments, cluster: &Clus
 /// Updates the root credentials file of a `tenfour up` cluster, if it holds this user's keys.
 fn save_root_credentials(cluster: &ClusterArguments, user: &User) -> Result<()> {
     let file = cluster.data.join("credentials");
-    if cluster.config.is_some() || config::read::<Credentials>(&file)?.access_key != user.access_key {
+    if cluster.config.is_some() || config::read::<Credentials>(&file)?.access_key != user.access_key
+    {
         return Ok(());
     }
-    let keys = Credentials { access_key: user.access_key.clone(), secret_key: user.secret_key.clone() };
+    let keys = Credentials {
+        access_key: user.access_key.clone(),
+        secret_key: user.secret_key.clone(),
+    };
     config::write_private(&file, &keys)
 }
 
@@ -322,13 +437,15 @@ fn print_keys(user: &User) {
     );
 }
 
-/// Disabling affects all of the user's access keys. Enabling affects only the given key, since the others may have been deactivated deliberately.
+/// Disabling affects all of the user's access keys. Enabling affects only the given key, since the
+/// others may have been deactivated deliberately.
 async fn set_enabled(cluster: &ClusterArguments, access_key: &str, enabled: bool) -> Result<()> {
     let metadata = connect(&cluster.section()?).await?;
     submit(&metadata, |config| {
         if find(config, access_key)?.root && !enabled {
             bail!(
-                "the root user cannot be disabled; `tenfour admin user rotate-secret` revokes its secret key"
+                "the root user cannot be disabled; `tenfour admin user rotate-secret` revokes its \
+                 secret key"
             );
         }
         if enabled {
@@ -342,15 +459,22 @@ async fn set_enabled(cluster: &ClusterArguments, access_key: &str, enabled: bool
         };
         let users = config.users.values().filter(is_affected).cloned();
         let put_users = users.map(|user| User { enabled, ..user }).collect();
-        Ok(IdentityChange { put_users, ..IdentityChange::default() })
+        Ok(IdentityChange {
+            put_users,
+            ..IdentityChange::default()
+        })
     })
     .await
 }
 
 fn reject_retired(config: &Config, access_key: &str) -> Result<()> {
-    if let Some(user) = directory(config).holder_of(access_key).filter(|user| user.has_retired(access_key)) {
+    if let Some(user) = directory(config)
+        .holder_of(access_key)
+        .filter(|user| user.has_retired(access_key))
+    {
         bail!(
-            "the access key {access_key} was deleted and only identifies its user; create a new one with `aws iam create-access-key --user-name {}`",
+            "the access key {access_key} was deleted and only identifies its user; create a new \
+             one with `aws iam create-access-key --user-name {}`",
             user.entity.name
         );
     }
@@ -358,5 +482,8 @@ fn reject_retired(config: &Config, access_key: &str) -> Result<()> {
 }
 
 fn find<'a>(config: &'a Config, access_key: &str) -> Result<&'a User> {
-    config.users.get(access_key).with_context(|| format!("no user has the access key {access_key}"))
+    config
+        .users
+        .get(access_key)
+        .with_context(|| format!("no user has the access key {access_key}"))
 }

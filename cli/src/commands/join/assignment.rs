@@ -1,4 +1,5 @@
-//! Assigns a joining machine its entry in `cluster.toml`: its host, an id that was never used, and the host that it replaces, if any.
+//! Assigns a joining machine its entry in `cluster.toml`: its host, an id that was never used, and
+//! the host that it replaces, if any.
 
 use anyhow::{Context, Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,7 +64,9 @@ struct ReplacedHost {
 impl UsedIds {
     fn is_active(&self, host: &Host) -> bool {
         let mut roles = host.roles();
-        let has_replica = host.replica().is_some_and(|replica| self.replicas.contains_key(&replica));
+        let has_replica = host
+            .replica()
+            .is_some_and(|replica| self.replicas.contains_key(&replica));
         has_replica || roles.any(|role| role == "node") && self.nodes.contains(&host.id)
     }
 
@@ -81,8 +84,14 @@ impl UsedIds {
     }
 }
 
-/// Assigns the host entry. `base` is `cluster.toml` from a replica's host; `config` has the hosts that have joined since.
-pub fn assign(base: &str, config: &Config, used: &UsedIds, options: &JoinOptions) -> Result<HostAssignment> {
+/// Assigns the host entry. `base` is `cluster.toml` from a replica's host; `config` has the hosts
+/// that have joined since.
+pub fn assign(
+    base: &str,
+    config: &Config,
+    used: &UsedIds,
+    options: &JoinOptions,
+) -> Result<HostAssignment> {
     let mut joined = hosts(config);
     joined.retain(|id, _| !used.is_removed(*id));
     reject_duplicate_name(&joined, used, options)?;
@@ -90,56 +99,97 @@ pub fn assign(base: &str, config: &Config, used: &UsedIds, options: &JoinOptions
         .map_or_else(|_| BTreeSet::new(), |shared| shared.ids().collect());
     joined.retain(|id, _| !listed.contains(id));
     // An interrupted join resumes with the same id.
-    let earlier =
-        joined.iter().find(|(id, section)| !used.contains(**id) && has_name(section, &options.name));
+    let earlier = joined
+        .iter()
+        .find(|(id, section)| !used.contains(**id) && has_name(section, &options.name));
     let earlier = earlier.map(|(id, _)| *id);
     earlier.iter().for_each(|id| drop(joined.remove(id)));
-    let text = joined.values().fold(base.trim_end().to_owned() + "\n", |text, section| text + section);
+    let text = joined
+        .values()
+        .fold(base.trim_end().to_owned() + "\n", |text, section| {
+            text + section
+        });
     let shared = SharedConfig::read(parse_table(&text)?)?;
-    let replaced = options.replaces.as_ref().map(|name| find_replaced(&shared, used, name)).transpose()?;
+    let replaced = options
+        .replaces
+        .as_ref()
+        .map(|name| find_replaced(&shared, used, name))
+        .transpose()?;
 
     let known = shared.host(&options.name).ok();
-    if let Some(host) =
-        known.filter(|host| replaced.as_ref().is_none_or(|replaced| replaced.host != Some(host.id)))
-    {
+    if let Some(host) = known.filter(|host| {
+        replaced
+            .as_ref()
+            .is_none_or(|replaced| replaced.host != Some(host.id))
+    }) {
         if used.is_active(host) {
             bail!(
-                "{} is already in the cluster as host {1}. If that machine is permanently lost and this one replaces it, pass --replace {1}; otherwise give this machine a different name",
+                "{} is already in the cluster as host {1}. If that machine is permanently lost \
+                 and this one replaces it, pass --replace {1}; otherwise give this machine a \
+                 different name",
                 host.name,
                 host.id
             );
         }
         if used.is_removed(host.id) && host.roles().any(|role| role == "node") {
             bail!(
-                "{} was removed from the cluster as host {}, but is still listed in cluster.toml: give this machine a different name, or remove that host from the file on the metadata replica's host",
+                "{} was removed from the cluster as host {}, but is still listed in cluster.toml: \
+                 give this machine a different name, or remove that host from the file on the \
+                 metadata replica's host",
                 host.name,
                 host.id
             );
         }
         if !options.roles.is_empty() || !options.disks.is_empty() {
-            bail!("cluster.toml already defines what {} runs: omit --roles and --disks", host.name);
+            bail!(
+                "cluster.toml already defines what {} runs: omit --roles and --disks",
+                host.name
+            );
         }
-        return Ok(HostAssignment { id: host.id, text, section: None });
+        return Ok(HostAssignment {
+            id: host.id,
+            text,
+            section: None,
+        });
     }
     let ids: BTreeSet<u32> = shared.ids().collect();
-    let last = ids.iter().chain(&used.nodes).filter(|id| **id < HOST_ID_LIMIT).max().copied().unwrap_or(0);
-    let free = (last + 1..HOST_ID_LIMIT).chain(1..=last).find(|id| !ids.contains(id) && !used.contains(*id));
-    let id = earlier.or(free).context("the cluster already has the maximum of 999 hosts")?;
+    let last = ids
+        .iter()
+        .chain(&used.nodes)
+        .filter(|id| **id < HOST_ID_LIMIT)
+        .max()
+        .copied()
+        .unwrap_or(0);
+    let free = (last + 1..HOST_ID_LIMIT)
+        .chain(1..=last)
+        .find(|id| !ids.contains(id) && !used.contains(*id));
+    let id = earlier
+        .or(free)
+        .context("the cluster already has the maximum of 999 hosts")?;
     let section = section(id, options, replaced.as_ref());
-    Ok(HostAssignment { id, text: text + &section, section: Some(section) })
+    Ok(HostAssignment {
+        id,
+        text: text + &section,
+        section: Some(section),
+    })
 }
 
-/// Two machines with the same name that join concurrently would get the same host id, and thus the same disk ids.
+/// Two machines with the same name that join concurrently would get the same host id, and thus the
+/// same disk ids.
 fn reject_duplicate_name(
     joined: &BTreeMap<u32, String>,
     used: &UsedIds,
     options: &JoinOptions,
 ) -> Result<()> {
-    let is_new = |(id, section): &(&u32, &String)| !used.contains(**id) && has_name(section, &options.name);
-    let Some((id, section)) = joined.iter().find(is_new) else { return Ok(()) };
+    let is_new =
+        |(id, section): &(&u32, &String)| !used.contains(**id) && has_name(section, &options.name);
+    let Some((id, section)) = joined.iter().find(is_new) else {
+        return Ok(());
+    };
     match host_option(section, "address") {
         Some(address) if !address.eq_ignore_ascii_case(&options.address) => bail!(
-            "host {id} at {address} is also named {} and is about to join: give this machine a different name. If it is the same machine, pass --address {address}",
+            "host {id} at {address} is also named {} and is about to join: give this machine a \
+             different name. If it is the same machine, pass --address {address}",
             options.name
         ),
         _ => Ok(()),
@@ -147,12 +197,19 @@ fn reject_duplicate_name(
 }
 
 fn parse_table(text: &str) -> Result<Table> {
-    text.parse().context("the cluster's configuration file is invalid")
+    text.parse()
+        .context("the cluster's configuration file is invalid")
 }
 
 /// Reads a string option from a `[[host]]` section.
 fn host_option(section: &str, option: &str) -> Option<String> {
-    parse_table(section).ok()?.get("host")?.get(0)?.get(option)?.as_str().map(str::to_owned)
+    parse_table(section)
+        .ok()?
+        .get("host")?
+        .get(0)?
+        .get(option)?
+        .as_str()
+        .map(str::to_owned)
 }
 
 fn has_name(section: &str, name: &str) -> bool {
@@ -160,24 +217,42 @@ fn has_name(section: &str, name: &str) -> bool {
 }
 
 fn find_replaced(shared: &SharedConfig, used: &UsedIds, name: &str) -> Result<ReplacedHost> {
-    let matches = |host: &&Host| host.id.to_string() == name || host.name.eq_ignore_ascii_case(name);
+    let matches =
+        |host: &&Host| host.id.to_string() == name || host.name.eq_ignore_ascii_case(name);
     let Some(host) = shared.hosts.iter().find(matches) else {
-        let replica = name.parse::<u64>().ok().filter(|replica| used.replicas.contains_key(replica));
+        let replica = name
+            .parse::<u64>()
+            .ok()
+            .filter(|replica| used.replicas.contains_key(replica));
         if replica.is_none() {
-            let known = used.replicas.iter().map(|(id, address)| format!("{id} at {address}"));
+            let known = used
+                .replicas
+                .iter()
+                .map(|(id, address)| format!("{id} at {address}"));
             bail!(
                 "--replace {name}: no such host, and no metadata replica with that id ({})",
                 known.collect::<Vec<_>>().join(", ")
             );
         }
-        return Ok(ReplacedHost { host: None, replica, is_renumbered: true });
+        return Ok(ReplacedHost {
+            host: None,
+            replica,
+            is_renumbered: true,
+        });
     };
     let address = shared.replica(host);
-    let at_address = used.replicas.iter().find(|(_, at)| at.to_string().eq_ignore_ascii_case(&address));
+    let at_address = used
+        .replicas
+        .iter()
+        .find(|(_, at)| at.to_string().eq_ignore_ascii_case(&address));
     let configured_replica = host.replica();
-    let replica =
-        configured_replica.map(|configured_replica| at_address.map_or(configured_replica, |(id, _)| *id));
-    Ok(ReplacedHost { host: Some(host.id), replica, is_renumbered: replica != configured_replica })
+    let replica = configured_replica
+        .map(|configured_replica| at_address.map_or(configured_replica, |(id, _)| *id));
+    Ok(ReplacedHost {
+        host: Some(host.id),
+        replica,
+        is_renumbered: replica != configured_replica,
+    })
 }
 
 /// Builds the `[[host]]` section for `cluster.toml`.
@@ -193,20 +268,41 @@ fn section(id: u32, options: &JoinOptions, replaced: Option<&ReplacedHost>) -> S
     }
     let is_requested = |role: &str| options.roles.iter().any(|requested| requested == role);
     if is_requested("meta") {
-        let replica =
-            replaced.filter(|replaced| replaced.is_renumbered).and_then(|replaced| replaced.replica);
-        let value = replica.map_or("true".to_owned(), |replica| format!("{{ replaces = {replica} }}"));
+        let replica = replaced
+            .filter(|replaced| replaced.is_renumbered)
+            .and_then(|replaced| replaced.replica);
+        let value = replica.map_or("true".to_owned(), |replica| {
+            format!("{{ replaces = {replica} }}")
+        });
         text += &format!("meta = {value}\n");
     }
     if is_requested("node") || options.roles.is_empty() {
-        let disks = options.disks.iter().map(|dir| quoted(dir)).collect::<Vec<_>>().join(", ");
+        let disks = options
+            .disks
+            .iter()
+            .map(|dir| quoted(dir))
+            .collect::<Vec<_>>()
+            .join(", ");
         let disks = (!disks.is_empty()).then(|| format!("disks = [{disks}]"));
-        let capacity = options.capacity.map(|capacity| format!("capacity = \"{capacity}\""));
-        let value = disks.into_iter().chain(capacity).collect::<Vec<_>>().join(", ");
-        text +=
-            &if value.is_empty() { "node = true\n".to_owned() } else { format!("node = {{ {value} }}\n") };
+        let capacity = options
+            .capacity
+            .map(|capacity| format!("capacity = \"{capacity}\""));
+        let value = disks
+            .into_iter()
+            .chain(capacity)
+            .collect::<Vec<_>>()
+            .join(", ");
+        text += &if value.is_empty() {
+            "node = true\n".to_owned()
+        } else {
+            format!("node = {{ {value} }}\n")
+        };
     }
-    text + if is_requested("gateway") { "gateway = true\n" } else { "" }
+    text + if is_requested("gateway") {
+        "gateway = true\n"
+    } else {
+        ""
+    }
 }
 
 #[cfg(test)]
@@ -224,7 +320,12 @@ mod tests {
     fn used() -> UsedIds {
         let replicas = [1u64, 2, 3].map(|id| (id, format!("storage-{id}:9101").parse().unwrap()));
         let (nodes, disks) = ([1, 2, 3].into(), [1001, 2001, 3001, 4009].into());
-        UsedIds { nodes, disks, replicas: replicas.into(), ..UsedIds::default() }
+        UsedIds {
+            nodes,
+            disks,
+            replicas: replicas.into(),
+            ..UsedIds::default()
+        }
     }
 
     fn options(name: &str, roles: &[&str], replaces: Option<&str>) -> JoinOptions {
@@ -243,38 +344,84 @@ mod tests {
             let (name, text) = host_document(assignment.id, assignment.section.as_ref().unwrap());
             identities.documents.insert(name, text.unwrap());
         }
-        Config { identities: Arc::new(identities), ..Config::default() }
+        Config {
+            identities: Arc::new(identities),
+            ..Config::default()
+        }
     }
 
     #[test]
     fn each_host_gets_unused_id_and_sees_earlier_joins() {
-        let first = assign(BASE, &Config::default(), &used(), &options("new-a", &[], None)).unwrap();
+        let first = assign(
+            BASE,
+            &Config::default(),
+            &used(),
+            &options("new-a", &[], None),
+        )
+        .unwrap();
         assert_eq!(first.id, 5, "id 4 is taken by a leftover disk");
         let config = config_with(&[&first]);
         let again = assign(BASE, &config, &used(), &options("new-a", &["node"], None)).unwrap();
         assert_eq!((again.id, &again.text), (5, &first.text));
         let second = assign(BASE, &config, &used(), &options("new-b", &["node"], None)).unwrap();
         let shared = SharedConfig::read(second.text.parse().unwrap()).unwrap();
-        let names: Vec<_> = shared.hosts.iter().skip(3).map(|host| (host.id, &*host.name)).collect();
+        let names: Vec<_> = shared
+            .hosts
+            .iter()
+            .skip(3)
+            .map(|host| (host.id, &*host.name))
+            .collect();
         assert_eq!(names, [(5, "new-a"), (6, "new-b")]);
-        let node: NodeFile = shared.process_config(&shared.hosts[4], "node").unwrap().try_into().unwrap();
-        assert_eq!((node.listen[0].as_str(), node.targets[1].id), ("10.0.0.9:9201", 6002));
-        let elsewhere = JoinOptions { address: "10.0.0.8".to_owned(), ..options("new-b", &["node"], None) };
-        let duplicate = assign(BASE, &config_with(&[&first, &second]), &used(), &elsewhere).unwrap_err();
-        assert!(duplicate.to_string().contains("pass --address 10.0.0.9"), "{duplicate}");
-        let known = assign(&second.text, &config, &used(), &options("new-c", &["node"], None)).unwrap();
+        let node: NodeFile = shared
+            .process_config(&shared.hosts[4], "node")
+            .unwrap()
+            .try_into()
+            .unwrap();
+        assert_eq!(
+            (node.listen[0].as_str(), node.targets[1].id),
+            ("10.0.0.9:9201", 6002)
+        );
+        let elsewhere = JoinOptions {
+            address: "10.0.0.8".to_owned(),
+            ..options("new-b", &["node"], None)
+        };
+        let duplicate =
+            assign(BASE, &config_with(&[&first, &second]), &used(), &elsewhere).unwrap_err();
+        assert!(
+            duplicate.to_string().contains("pass --address 10.0.0.9"),
+            "{duplicate}"
+        );
+        let known = assign(
+            &second.text,
+            &config,
+            &used(),
+            &options("new-c", &["node"], None),
+        )
+        .unwrap();
         assert_eq!(known.id, 7, "the file already lists all earlier hosts");
     }
 
     #[test]
     fn replacement_may_reuse_host_name() {
         let (config, roles) = (Config::default(), ["meta"]);
-        let rejected = assign(BASE, &config, &used(), &options("storage-2", &roles, None)).unwrap_err();
-        assert!(rejected.to_string().contains("pass --replace 2"), "{rejected}");
+        let rejected =
+            assign(BASE, &config, &used(), &options("storage-2", &roles, None)).unwrap_err();
+        assert!(
+            rejected.to_string().contains("pass --replace 2"),
+            "{rejected}"
+        );
         for (name, replaced) in [("storage-2", "2"), ("other", "storage-2")] {
-            let assignment = assign(BASE, &config, &used(), &options(name, &roles, Some(replaced))).unwrap();
+            let assignment = assign(
+                BASE,
+                &config,
+                &used(),
+                &options(name, &roles, Some(replaced)),
+            )
+            .unwrap();
             let shared = SharedConfig::read(assignment.text.parse().unwrap()).unwrap();
-            let part = shared.process_config(shared.host(name).unwrap(), "meta").unwrap();
+            let part = shared
+                .process_config(shared.host(name).unwrap(), "meta")
+                .unwrap();
             let replica: MetaFile = part.try_into().unwrap();
             assert_eq!((replica.id, replica.replaces), (5, Some(2)), "{name}");
         }
@@ -282,10 +429,20 @@ mod tests {
         let mut taken = used();
         let address = taken.replicas.remove(&2).unwrap();
         taken.replicas.insert(4, address);
-        let renumbered = assign(BASE, &config, &taken, &options("other", &roles, Some("2"))).unwrap();
-        assert!(renumbered.section.unwrap().contains("meta = { replaces = 4 }"));
-        let unknown = assign(BASE, &config, &taken, &options("other", &roles, Some("9"))).unwrap_err();
-        assert!(unknown.to_string().contains("4 at storage-2:9101"), "{unknown}");
+        let renumbered =
+            assign(BASE, &config, &taken, &options("other", &roles, Some("2"))).unwrap();
+        assert!(
+            renumbered
+                .section
+                .unwrap()
+                .contains("meta = { replaces = 4 }")
+        );
+        let unknown =
+            assign(BASE, &config, &taken, &options("other", &roles, Some("9"))).unwrap_err();
+        assert!(
+            unknown.to_string().contains("4 at storage-2:9101"),
+            "{unknown}"
+        );
     }
 
     #[test]
@@ -295,7 +452,15 @@ mod tests {
         taken.replicas.remove(&3);
         let listed = assign(BASE, &config, &taken, &options("storage-3", &[], None)).unwrap();
         assert_eq!((listed.id, listed.section), (3, None));
-        assert!(assign(BASE, &config, &taken, &options("storage-3", &["gateway"], None)).is_err());
+        assert!(
+            assign(
+                BASE,
+                &config,
+                &taken,
+                &options("storage-3", &["gateway"], None)
+            )
+            .is_err()
+        );
         taken.removed.insert(3);
         let removed = assign(BASE, &config, &taken, &options("storage-3", &[], None)).unwrap_err();
         assert!(removed.to_string().contains("was removed"), "{removed}");
@@ -303,12 +468,32 @@ mod tests {
 
     #[test]
     fn removed_host_rejoins_with_new_id() {
-        let first = assign(BASE, &Config::default(), &used(), &options("new-a", &[], None)).unwrap();
-        let taken = UsedIds { removed: [5].into(), ..used() };
-        let again = assign(BASE, &config_with(&[&first]), &taken, &options("new-a", &[], None)).unwrap();
+        let first = assign(
+            BASE,
+            &Config::default(),
+            &used(),
+            &options("new-a", &[], None),
+        )
+        .unwrap();
+        let taken = UsedIds {
+            removed: [5].into(),
+            ..used()
+        };
+        let again = assign(
+            BASE,
+            &config_with(&[&first]),
+            &taken,
+            &options("new-a", &[], None),
+        )
+        .unwrap();
         assert_eq!(again.id, 6);
-        let next =
-            assign(BASE, &config_with(&[&first, &again]), &taken, &options("new-b", &[], None)).unwrap();
+        let next = assign(
+            BASE,
+            &config_with(&[&first, &again]),
+            &taken,
+            &options("new-b", &[], None),
+        )
+        .unwrap();
         assert_eq!(next.id, 7);
     }
 }

@@ -1,4 +1,5 @@
-//! Writes a joining machine's configuration, keys and directories, where the packaged systemd units expect them.
+//! Writes a joining machine's configuration, keys and directories, where the packaged systemd units
+//! expect them.
 
 use anyhow::{Context, Result, bail};
 use std::fs::{self, DirBuilder};
@@ -11,7 +12,8 @@ use tenfour_daemon::mounts::{is_mount_point, require_mounted};
 use tenfour_daemon::process::check_capacity;
 use tenfour_types::HostPort;
 
-/// Returns `cluster.toml` with its paths rewritten from the replica host's configuration directory to `config_dir`.
+/// Returns `cluster.toml` with its paths rewritten from the replica host's configuration directory
+/// to `config_dir`.
 pub fn relocated_config(bundle: &JoinBundle, config_dir: &Path) -> String {
     let (from, to) = (bundle.folder.display(), config_dir.display());
     let mut text = bundle.file.clone();
@@ -21,8 +23,13 @@ pub fn relocated_config(bundle: &JoinBundle, config_dir: &Path) -> String {
     text
 }
 
-/// Fails if `config_dir` has files that would take precedence over the new configuration, or that joining would overwrite.
-pub fn check_no_conflicts(config_dir: &Path, shared: &SharedConfig, bundle: &JoinBundle) -> Result<()> {
+/// Fails if `config_dir` has files that would take precedence over the new configuration, or that
+/// joining would overwrite.
+pub fn check_no_conflicts(
+    config_dir: &Path,
+    shared: &SharedConfig,
+    bundle: &JoinBundle,
+) -> Result<()> {
     let (file, cluster) = (config_dir.join("cluster.toml"), shared.section()?);
     if file.try_exists().with_path(&file)?
         && read_cluster_section(&file).map_or(true, |known| known.id != cluster.id)
@@ -35,7 +42,10 @@ pub fn check_no_conflicts(config_dir: &Path, shared: &SharedConfig, bundle: &Joi
     for role in ["meta", "node", "gateway"] {
         let role_file = config_dir.join(format!("{role}.toml"));
         if role_file.try_exists().with_path(&role_file)? {
-            bail!("{} would take precedence over cluster.toml: move it away", role_file.display());
+            bail!(
+                "{} would take precedence over cluster.toml: move it away",
+                role_file.display()
+            );
         }
     }
     let keys = [
@@ -43,9 +53,14 @@ pub fn check_no_conflicts(config_dir: &Path, shared: &SharedConfig, bundle: &Joi
         (shared.master_key_file(), bundle.master_key.as_ref()),
     ];
     for (file, key) in keys {
-        let (Some(file), Some(key)) = (file, key) else { continue };
+        let (Some(file), Some(key)) = (file, key) else {
+            continue;
+        };
         if fs::read_to_string(&file).is_ok_and(|known| known.trim() != key.trim()) {
-            bail!("{} contains a key that differs from the cluster's: move it away", file.display());
+            bail!(
+                "{} contains a key that differs from the cluster's: move it away",
+                file.display()
+            );
         }
     }
     Ok(())
@@ -53,8 +68,9 @@ pub fn check_no_conflicts(config_dir: &Path, shared: &SharedConfig, bundle: &Joi
 
 /// Creates the missing directories of a node's disks, after checking all of them.
 ///
-/// This usually runs as root, who can write into an unmounted mount point. So a directory is created only directly in a mounted file system or in
-/// `into`. Anywhere else the operator has to create it.
+/// This usually runs as root, who can write into an unmounted mount point. So a directory is
+/// created only directly in a mounted file system or in `into`. Anywhere else the operator has to
+/// create it.
 pub fn create_disk_dirs(node: &NodeFile, config_dir: &Path) -> Result<()> {
     let mut missing = Vec::new();
     for target in &node.targets {
@@ -66,7 +82,8 @@ pub fn create_disk_dirs(node: &NodeFile, config_dir: &Path) -> Result<()> {
         }
         if parent != config_dir && !is_mount_point(parent) {
             bail!(
-                "{} does not exist, and no disk is mounted at {}. Mount the disk, or create the directory if it is meant to be on that file system",
+                "{} does not exist, and no disk is mounted at {}. Mount the disk, or create the \
+                 directory if it is meant to be on that file system",
                 dir.display(),
                 parent.display()
             );

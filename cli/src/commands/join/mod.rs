@@ -1,6 +1,8 @@
 //! `tenfour join`: adds this machine to a running cluster.
 //!
-//! A join token opens an encrypted connection to a metadata replica, which returns the cluster's configuration and keys. The machine is then a member, and does the rest itself: it takes a host id that was never used, writes its files, and prints the remaining steps.
+//! A join token opens an encrypted connection to a metadata replica, which returns the cluster's
+//! configuration and keys. The machine is then a member, and does the rest itself: it takes a host
+//! id that was never used, writes its files, and prints the remaining steps.
 
 mod assignment;
 mod install;
@@ -11,7 +13,9 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
-use tenfour_daemon::config::{ClusterSection, Host, MetaFile, NodeFile, SharedConfig, expand, hostname};
+use tenfour_daemon::config::{
+    ClusterSection, Host, MetaFile, NodeFile, SharedConfig, expand, hostname,
+};
 use tenfour_daemon::joining::tokens::ROLES;
 use tenfour_daemon::joining::{ATTEMPTS_MAX, BundleRequest, JoinBundle, host_document, try_update};
 use tenfour_daemon::mounts::require_mounted;
@@ -31,10 +35,17 @@ pub struct JoinArguments {
     /// Address of any running metadata replica of the cluster.
     #[arg(value_name = "ADDRESS", value_parser = parse_replica)]
     address: HostPort,
-    /// The token printed by `tenfour admin token create`. Prefer the environment variable, which `ps` does not show.
-    #[arg(long, value_name = "TOKEN", env = "TENFOUR_TOKEN", hide_env_values = true)]
+    /// The token printed by `tenfour admin token create`. Prefer the environment variable, which
+    /// `ps` does not show.
+    #[arg(
+        long,
+        value_name = "TOKEN",
+        env = "TENFOUR_TOKEN",
+        hide_env_values = true
+    )]
     token: JoinToken,
-    /// Processes to run on this machine [default: as in cluster.toml, else a node; with --replace, a metadata replica].
+    /// Processes to run on this machine [default: as in cluster.toml, else a node; with --replace,
+    /// a metadata replica].
     #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = ROLES)]
     roles: Vec<String>,
     /// Disk directories, such as '/mnt/disk-{1...12}/tenfour' [default: the same as on all nodes].
@@ -46,13 +57,15 @@ pub struct JoinArguments {
     /// The rack (failure domain) of this machine.
     #[arg(long, value_name = "NAME")]
     rack: Option<String>,
-    /// The permanently lost host that this machine replaces: its name or id, or the id of its metadata replica.
+    /// The permanently lost host that this machine replaces: its name or id, or the id of its
+    /// metadata replica.
     #[arg(long, value_name = "HOST")]
     replace: Option<String>,
     /// Name of this host, if it differs from what `hostname` prints.
     #[arg(long, value_name = "NAME", env = "TENFOUR_HOST")]
     host: Option<String>,
-    /// Address or name at which other hosts reach this one [default: the local address of its connection to the replica].
+    /// Address or name at which other hosts reach this one [default: the local address of its
+    /// connection to the replica].
     #[arg(long = "address", value_name = "ADDRESS")]
     own_address: Option<String>,
     /// Directory to write the configuration and keys to.
@@ -66,7 +79,11 @@ pub struct JoinArguments {
 /// Parses a replica's address; the port defaults to `DEFAULT_REPLICA_PORT`.
 fn parse_replica(text: &str) -> Result<HostPort> {
     let text = text.trim();
-    match text.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>() {
+    match text
+        .trim_start_matches('[')
+        .trim_end_matches(']')
+        .parse::<IpAddr>()
+    {
         Ok(address) => Ok((address, DEFAULT_REPLICA_PORT).into()),
         Err(_) if is_host_name(text) => Ok(format!("{text}:{DEFAULT_REPLICA_PORT}").parse()?),
         Err(_) => Ok(text.parse()?),
@@ -80,13 +97,18 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
     }
     let into = std::path::absolute(&arguments.into)?;
     let mut options = arguments.options()?;
-    let request = BundleRequest { name: options.name.clone(), roles: options.roles.clone() };
-    let (mut bundle, own_address) = fetch_bundle(&arguments.address, &arguments.token, &request).await?;
+    let request = BundleRequest {
+        name: options.name.clone(),
+        roles: options.roles.clone(),
+    };
+    let (mut bundle, own_address) =
+        fetch_bundle(&arguments.address, &arguments.token, &request).await?;
     if options.address.is_empty() {
         options.address = own_address;
     }
     let base = install::relocated_config(&bundle, &into);
-    let shared = SharedConfig::read(base.parse()?).context("the cluster's configuration file is invalid")?;
+    let shared =
+        SharedConfig::read(base.parse()?).context("the cluster's configuration file is invalid")?;
     install::create_config_dir(&into)?;
     install::check_no_conflicts(&into, &shared, &bundle)?;
 
@@ -99,7 +121,13 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         .find(|host| host.id == assignment.id)
         .context("this host is missing from the updated configuration")?;
     let roles: Vec<&str> = this_host.roles().collect();
-    let replicas: Vec<HostPort> = metadata.replicas().borrow().addresses.values().cloned().collect();
+    let replicas: Vec<HostPort> = metadata
+        .replicas()
+        .borrow()
+        .addresses
+        .values()
+        .cloned()
+        .collect();
     let needs_master = roles.contains(&"gateway") && shared.master_key_file().is_some();
     if needs_master && bundle.master_key.is_none() {
         // Only some of the replicas' hosts may have the master key.
@@ -114,14 +142,27 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
     }
     let file = install::write_files(&into, &assignment.text, &shared, &bundle, &replicas)?;
 
-    println!("{} is host {} of the cluster and runs: {}", this_host.name, this_host.id, roles.join(", "));
-    if let Some(key) = shared.master_key_file().filter(|_| needs_master && bundle.master_key.is_none()) {
+    println!(
+        "{} is host {} of the cluster and runs: {}",
+        this_host.name,
+        this_host.id,
+        roles.join(", ")
+    );
+    if let Some(key) = shared
+        .master_key_file()
+        .filter(|_| needs_master && bundle.master_key.is_none())
+    {
         println!(
             "first copy {} from another gateway's host: none of the metadata hosts has it",
             key.display()
         );
     }
-    start(&arguments, &file, &roles, has_systemd && into == Path::new("/etc/tenfour"))?;
+    start(
+        &arguments,
+        &file,
+        &roles,
+        has_systemd && into == Path::new("/etc/tenfour"),
+    )?;
     print_next_steps(&shared, this_host, &file);
     Ok(())
 }
@@ -130,17 +171,29 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
 fn start(arguments: &JoinArguments, file: &Path, roles: &[&str], has_units: bool) -> Result<()> {
     let units: Vec<String> = roles.iter().map(|role| format!("tenfour@{role}")).collect();
     if arguments.start {
-        let started = Command::new("systemctl").args(["enable", "--now"]).args(&units).status();
+        let started = Command::new("systemctl")
+            .args(["enable", "--now"])
+            .args(&units)
+            .status();
         if !started.context("failed to run systemctl")?.success() {
-            bail!("some processes failed to start: see `systemctl status {}`", units.join(" "));
+            bail!(
+                "some processes failed to start: see `systemctl status {}`",
+                units.join(" ")
+            );
         }
         println!("started: {}", units.join(" "));
     } else if has_units {
         println!("start it:\n  systemctl enable --now {}", units.join(" "));
     } else {
         println!("start it:");
-        let host = arguments.host.as_ref().map(|host| format!(" --host {host}")).unwrap_or_default();
-        roles.iter().for_each(|role| println!("  tenfour {role} --config {}{host}", file.display()));
+        let host = arguments
+            .host
+            .as_ref()
+            .map(|host| format!(" --host {host}"))
+            .unwrap_or_default();
+        roles
+            .iter()
+            .for_each(|role| println!("  tenfour {role} --config {}{host}", file.display()));
     }
     Ok(())
 }
@@ -148,19 +201,24 @@ fn start(arguments: &JoinArguments, file: &Path, roles: &[&str], has_units: bool
 /// Prints what the operator must do once the processes are running.
 fn print_next_steps(shared: &SharedConfig, host: &Host, file: &Path) {
     let file = file.display();
-    match shared.process_config(host, "meta").map(|process_config| process_config.get("replaces").cloned()) {
+    match shared
+        .process_config(host, "meta")
+        .map(|process_config| process_config.get("replaces").cloned())
+    {
         Ok(Some(old)) => {
             println!("once it is running, its metadata replica replaces replica {old} as a voter")
         }
         Ok(None) => println!(
-            "once it is running, make its metadata replica a voter:\n  tenfour admin replica add {} --config {file}",
+            "once it is running, make its metadata replica a voter:\n  tenfour admin replica add \
+             {} --config {file}",
             shared.replica(host)
         ),
         Err(_) => {}
     }
     if host.roles().any(|role| role == "node") {
         println!(
-            "once it and any other new hosts are running, add their nodes:\n  tenfour admin node add --config {file}"
+            "once it and any other new hosts are running, add their nodes:\n  tenfour admin node \
+             add --config {file}"
         );
     }
 }
@@ -172,7 +230,9 @@ impl JoinArguments {
             roles.push("meta".to_owned());
         }
         // Catch an invalid range before changing anything.
-        self.disks.iter().try_for_each(|disks| expand(disks).map(drop))?;
+        self.disks
+            .iter()
+            .try_for_each(|disks| expand(disks).map(drop))?;
         Ok(JoinOptions {
             name: self.host.clone().unwrap_or_else(hostname),
             address: self.own_address.clone().unwrap_or_default(),
@@ -207,7 +267,9 @@ async fn connect(section: &ClusterSection, bundle: &JoinBundle, at: &HostPort) -
         peers: [at].into_iter().chain(others).cloned().collect(),
         deadline: Duration::from_secs(10),
     };
-    Metadata::connect(config).await.context("failed to connect to the metadata service with the cluster key")
+    Metadata::connect(config)
+        .await
+        .context("failed to connect to the metadata service with the cluster key")
 }
 
 /// Assigns a host id, validates the resulting configuration, and records the host in the cluster.
@@ -238,7 +300,13 @@ async fn register_host(
             return Ok(assignment);
         };
         validate(&assignment, into)?;
-        if try_update(metadata, &config, vec![host_document(assignment.id, section)]).await? {
+        if try_update(
+            metadata,
+            &config,
+            vec![host_document(assignment.id, section)],
+        )
+        .await?
+        {
             return Ok(assignment);
         }
         attempts += 1;
@@ -248,7 +316,8 @@ async fn register_host(
     }
 }
 
-/// Checks that the host's process configurations are valid and its disks are mounted, and creates missing disk directories.
+/// Checks that the host's process configurations are valid and its disks are mounted, and creates
+/// missing disk directories.
 fn validate(assignment: &HostAssignment, into: &Path) -> Result<()> {
     let shared = SharedConfig::read(assignment.text.parse()?)?;
     let this_host = shared
@@ -269,10 +338,13 @@ fn validate(assignment: &HostAssignment, into: &Path) -> Result<()> {
     let process_config = shared.process_config(this_host, "node")?;
     if !process_config.contains_key("target") {
         bail!(
-            "the cluster's configuration lists no disks: pass --disks '/mnt/disk-{{1...12}}/tenfour' --capacity 18TiB"
+            "the cluster's configuration lists no disks: pass --disks \
+             '/mnt/disk-{{1...12}}/tenfour' --capacity 18TiB"
         );
     }
-    let node: NodeFile = process_config.try_into().context("invalid node configuration")?;
+    let node: NodeFile = process_config
+        .try_into()
+        .context("invalid node configuration")?;
     install::create_disk_dirs(&node, into)
 }
 
@@ -292,6 +364,11 @@ mod tests {
         ] {
             assert_eq!(parse_replica(text).unwrap().to_string(), address, "{text}");
         }
-        assert!(parse_replica("10.0.0.300").unwrap_err().to_string().contains("expected a host and port"));
+        assert!(
+            parse_replica("10.0.0.300")
+                .unwrap_err()
+                .to_string()
+                .contains("expected a host and port")
+        );
     }
 }

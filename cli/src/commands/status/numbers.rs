@@ -42,12 +42,18 @@ impl UsedIds {
     }
 
     fn next_node(&self) -> Option<u32> {
-        self.is_complete.then(|| self.nodes.last().map_or(1, |last| last + 1))
+        self.is_complete
+            .then(|| self.nodes.last().map_or(1, |last| last + 1))
     }
 
     /// Avoids the range of directory-derived ids while lower ones are free.
     fn next_disk(&self) -> Option<u32> {
-        let after = |below| self.disks.range(..below).next_back().map_or(1, |last| last + 1);
+        let after = |below| {
+            self.disks
+                .range(..below)
+                .next_back()
+                .map_or(1, |last| last + 1)
+        };
         let next = match after(FIRST_DIR_DERIVED_ID) {
             FIRST_DIR_DERIVED_ID => after(FIRST_ASSIGNED_ID),
             next => next,
@@ -73,17 +79,34 @@ mod tests {
     use super::*;
 
     fn next(disks: &[u32]) -> Option<u32> {
-        UsedIds { disks: disks.iter().copied().collect(), is_complete: true, ..UsedIds::default() }
-            .next_disk()
+        UsedIds {
+            disks: disks.iter().copied().collect(),
+            is_complete: true,
+            ..UsedIds::default()
+        }
+        .next_disk()
     }
 
     #[test]
     fn next_disk_id_is_unused_and_not_directory_derived() {
-        assert_eq!((next(&[]), next(&[1, 2, 9]), next(&[3, 1_000_004])), (Some(1), Some(10), Some(4)));
-        assert_eq!(next(&[1001, 1002, 14_012]), Some(1), "directory-derived ids are ignored");
+        assert_eq!(
+            (next(&[]), next(&[1, 2, 9]), next(&[3, 1_000_004])),
+            (Some(1), Some(10), Some(4))
+        );
+        assert_eq!(
+            next(&[1001, 1002, 14_012]),
+            Some(1),
+            "directory-derived ids are ignored"
+        );
         assert_eq!(next(&[7, 999, 1000, 1001]), Some(1002));
         assert_eq!(next(&[999, 999_999]), None);
-        let upgrading = UsedIds { disks: [4].into(), ..UsedIds::default() };
-        assert_eq!((upgrading.to_text(), &upgrading.as_json()["next_disk"]), (None, &Value::Null));
+        let upgrading = UsedIds {
+            disks: [4].into(),
+            ..UsedIds::default()
+        };
+        assert_eq!(
+            (upgrading.to_text(), &upgrading.as_json()["next_disk"]),
+            (None, &Value::Null)
+        );
     }
 }

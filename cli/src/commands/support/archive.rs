@@ -12,9 +12,13 @@ pub(super) struct Archive {
 }
 
 impl Archive {
-    /// `file` must be empty. `time` is the members' modification time, in seconds since the Unix epoch.
+    /// `file` must be empty. `time` is the members' modification time, in seconds since the Unix
+    /// epoch.
     pub(super) fn new(file: File, time: u64) -> Self {
-        Self { out: GzEncoder::new(file, Compression::default()), time }
+        Self {
+            out: GzEncoder::new(file, Compression::default()),
+            time,
+        }
     }
 
     pub(super) fn add(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
@@ -44,14 +48,27 @@ mod tests {
         let path = dir.path().join("a.tar.gz");
         let mut archive = Archive::new(File::create(&path).unwrap(), 1_700_000_000);
         let long = vec![b'x'; 70_000];
-        for (name, bytes) in [("empty", &b""[..]), ("logs/one.log", b"one\n"), ("long", &long)] {
+        for (name, bytes) in [
+            ("empty", &b""[..]),
+            ("logs/one.log", b"one\n"),
+            ("long", &long),
+        ] {
             archive.add(name, bytes).unwrap();
         }
         assert!(archive.add(&"n".repeat(101), b"").is_err());
         assert_eq!(archive.finish().unwrap(), path.metadata().unwrap().len());
-        let status = Command::new("tar").arg("-xzf").arg(&path).arg("-C").arg(dir.path()).status().unwrap();
+        let status = Command::new("tar")
+            .arg("-xzf")
+            .arg(&path)
+            .arg("-C")
+            .arg(dir.path())
+            .status()
+            .unwrap();
         assert!(status.success());
         let read = |name: &str| std::fs::read(dir.path().join(name)).unwrap();
-        assert_eq!((read("empty"), read("logs/one.log"), read("long")), (vec![], b"one\n".to_vec(), long));
+        assert_eq!(
+            (read("empty"), read("logs/one.log"), read("long")),
+            (vec![], b"one\n".to_vec(), long)
+        );
     }
 }

@@ -48,7 +48,10 @@ pub(super) async fn threads() -> Result<String> {
     let per_second = rustix::param::clock_ticks_per_second() as f64;
     let used = |(thread, now): (Thread, u64)| {
         let ticks = now.saturating_sub(before.get(&thread).copied().unwrap_or(now));
-        (ticks as f64 / per_second / SAMPLE_DURATION.as_secs_f64() * 100.0, thread)
+        (
+            ticks as f64 / per_second / SAMPLE_DURATION.as_secs_f64() * 100.0,
+            thread,
+        )
     };
     let mut all: Vec<_> = after.into_iter().map(used).collect();
     all.sort_by(|a, b| b.0.total_cmp(&a.0));
@@ -76,7 +79,9 @@ fn ticks() -> BTreeMap<Thread, u64> {
 
 fn numeric_entries(dir: &Path) -> Vec<u32> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+    entries
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .collect()
 }
 
 /// Returns `meta`, `node` or `gateway` for a tenfour process.
@@ -84,15 +89,24 @@ fn role_of(process: &Path) -> Option<String> {
     let command = fs::read(process.join("cmdline")).ok()?;
     let command = String::from_utf8_lossy(&command).into_owned();
     let mut words = command.split('\0');
-    let is_tenfour = Path::new(words.next()?).file_name().is_some_and(|name| name == "tenfour");
-    words.next().filter(|role| is_tenfour && ["meta", "node", "gateway"].contains(role)).map(str::to_owned)
+    let is_tenfour = Path::new(words.next()?)
+        .file_name()
+        .is_some_and(|name| name == "tenfour");
+    words
+        .next()
+        .filter(|role| is_tenfour && ["meta", "node", "gateway"].contains(role))
+        .map(str::to_owned)
 }
 
-/// Parses a `stat` file into the name and the sum of user and system ticks. The name is in parentheses, and may itself contain some.
+/// Parses a `stat` file into the name and the sum of user and system ticks. The name is in
+/// parentheses, and may itself contain some.
 fn read_stat(text: &str) -> Option<(String, u64)> {
     let (head, rest) = text.rsplit_once(") ")?;
     let (_, name) = head.split_once('(')?;
-    let mut ticks = rest.split(' ').skip(11).map_while(|field| field.parse::<u64>().ok());
+    let mut ticks = rest
+        .split(' ')
+        .skip(11)
+        .map_while(|field| field.parse::<u64>().ok());
     Some((name.to_owned(), ticks.next()? + ticks.next()?))
 }
 

@@ -1,6 +1,8 @@
-//! `tenfour support`: creates a support bundle with logs, redacted configuration, cluster status, metrics, and the CPU usage of this host's processes.
+//! `tenfour support`: creates a support bundle with logs, redacted configuration, cluster status,
+//! metrics, and the CPU usage of this host's processes.
 //!
-//! Every part is bounded, and unavailable parts are listed with the reason. No keys or objects are collected.
+//! Every part is bounded, and unavailable parts are listed with the reason. No keys or objects are
+//! collected.
 
 mod archive;
 mod host;
@@ -58,8 +60,17 @@ struct Member {
 }
 
 impl Bundle {
-    fn add(&mut self, name: impl Into<String>, description: &'static str, bytes: impl Into<Vec<u8>>) {
-        self.members.push(Member { name: name.into(), description, bytes: bytes.into() });
+    fn add(
+        &mut self,
+        name: impl Into<String>,
+        description: &'static str,
+        bytes: impl Into<Vec<u8>>,
+    ) {
+        self.members.push(Member {
+            name: name.into(),
+            description,
+            bytes: bytes.into(),
+        });
     }
 
     fn add_or_note_missing(&mut self, name: &str, description: &'static str, text: Result<String>) {
@@ -79,33 +90,51 @@ impl Bundle {
                 member.description
             )
         };
-        let missing = self.missing.iter().map(|reason| format!("missing: {reason}\n"));
+        let missing = self
+            .missing
+            .iter()
+            .map(|reason| format!("missing: {reason}\n"));
         self.members.iter().map(line).chain(missing).collect()
     }
 }
 
 /// Writes the bundle and prints its contents.
-pub async fn run(SupportArguments { which: cluster, output }: SupportArguments) -> Result<()> {
-    let path = output.unwrap_or_else(|| format!("tenfour-support-{}.tar.gz", now_ms() / 1000).into());
+pub async fn run(
+    SupportArguments {
+        which: cluster,
+        output,
+    }: SupportArguments,
+) -> Result<()> {
+    let path =
+        output.unwrap_or_else(|| format!("tenfour-support-{}.tar.gz", now_ms() / 1000).into());
     // Any other source may be unavailable, but the cluster's location must be valid.
     if cluster.config.is_none() && !cluster.data.join("cluster.toml").exists() {
         bail!(
-            "no cluster found in {}: pass its directory with --data, or a configuration file with --config",
+            "no cluster found in {}: pass its directory with --data, or a configuration file with \
+             --config",
             cluster.data.display()
         );
     }
-    let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
+    let file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&path);
     let file = file.with_context(|| format!("failed to create {}", path.display()))?;
     let bundle = gather(&cluster).await;
     let contents = bundle.contents();
     let mut archive = Archive::new(file, now_ms() / 1000);
-    archive.add(CONTENTS, contents.as_bytes()).with_path(&path)?;
+    archive
+        .add(CONTENTS, contents.as_bytes())
+        .with_path(&path)?;
     for member in &bundle.members {
         archive.add(&member.name, &member.bytes).with_path(&path)?;
     }
     let bytes = archive.finish().with_path(&path)?;
     notice(&format!(
-        "{contents}\n{} ({}) is readable only by you. It contains no keys, passwords or object data. It does contain host names, addresses and paths and, in debug logs, bucket and object names: review it before sharing it.",
+        "{contents}\n{} ({}) is readable only by you. It contains no keys, passwords or object \
+         data. It does contain host names, addresses and paths and, in debug logs, bucket and \
+         object names: review it before sharing it.",
         path.display(),
         ByteSize(bytes)
     ));
@@ -114,26 +143,50 @@ pub async fn run(SupportArguments { which: cluster, output }: SupportArguments) 
 
 async fn gather(cluster: &ClusterArguments) -> Bundle {
     let mut bundle = Bundle::default();
-    bundle.add("version.txt", "the version of this program", concat!(env!("CARGO_PKG_VERSION"), "\n"));
+    bundle.add(
+        "version.txt",
+        "the version of this program",
+        concat!(env!("CARGO_PKG_VERSION"), "\n"),
+    );
     for (name, description, arguments) in [
         ("status.txt", "cluster status", &["status"][..]),
-        ("status.json", "cluster status, as JSON", &["status", "--json"]),
-        ("top.txt", "ten seconds of activity, and what was slow", &["top", "--once", "--every", "10s"]),
+        (
+            "status.json",
+            "cluster status, as JSON",
+            &["status", "--json"],
+        ),
+        (
+            "top.txt",
+            "ten seconds of activity, and what was slow",
+            &["top", "--once", "--every", "10s"],
+        ),
     ] {
         bundle.add_or_note_missing(name, description, run_subcommand(cluster, arguments).await);
     }
-    bundle.add_or_note_missing("metrics.txt", "Prometheus metrics", scrape_once(cluster).await);
+    bundle.add_or_note_missing(
+        "metrics.txt",
+        "Prometheus metrics",
+        scrape_once(cluster).await,
+    );
     bundle.add_or_note_missing(
         "threads.txt",
         "CPU usage per thread of this host's processes",
         host::threads().await,
     );
-    bundle.add("host.txt", "memory, load, disks and pressure of this host", host::state());
+    bundle.add(
+        "host.txt",
+        "memory, load, disks and pressure of this host",
+        host::state(),
+    );
     add_configuration(&mut bundle, cluster);
     match &cluster.config {
         None => add_logs(&mut bundle, &cluster.data.join("logs")),
         Some(_) => {
-            bundle.add_or_note_missing("journal.txt", "systemd journal of the last day", journal().await);
+            bundle.add_or_note_missing(
+                "journal.txt",
+                "systemd journal of the last day",
+                journal().await,
+            );
         }
     }
     bundle
@@ -167,32 +220,54 @@ async fn journal() -> Result<String> {
 /// Returns a command's stdout and stderr, regardless of its exit status.
 async fn output(mut command: Command) -> Result<String> {
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
-    let output = timeout(COMMAND_TIMEOUT.scaled(), output).await.context("timed out")??;
+    let output = timeout(COMMAND_TIMEOUT.scaled(), output)
+        .await
+        .context("timed out")??;
     let combined = [output.stdout, output.stderr].concat();
     Ok(String::from_utf8_lossy(&combined).into_owned())
 }
 
-/// Adds the configuration files: the `--config` file and its siblings, or those of every `tenfour up` process.
+/// Adds the configuration files: the `--config` file and its siblings, or those of every
+/// `tenfour up` process.
 fn add_configuration(bundle: &mut Bundle, cluster: &ClusterArguments) {
     let toml_files_in = |dir: &Path| {
-        let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-        entries.filter(|path| path.extension().is_some_and(|end| end == "toml")).collect::<Vec<_>>()
+        let entries = fs::read_dir(dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path());
+        entries
+            .filter(|path| path.extension().is_some_and(|end| end == "toml"))
+            .collect::<Vec<_>>()
     };
     let mut files = match &cluster.config {
-        Some(file) => {
-            toml_files_in(file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")))
-        }
+        Some(file) => toml_files_in(
+            file.parent()
+                .filter(|dir| !dir.as_os_str().is_empty())
+                .unwrap_or(Path::new(".")),
+        ),
         None => {
             let processes = fs::read_dir(&cluster.data).into_iter().flatten().flatten();
-            let process_files =
-                processes.map(|entry| entry.path().join("config.toml")).filter(|path| path.is_file());
-            toml_files_in(&cluster.data).into_iter().chain(process_files).collect()
+            let process_files = processes
+                .map(|entry| entry.path().join("config.toml"))
+                .filter(|path| path.is_file());
+            toml_files_in(&cluster.data)
+                .into_iter()
+                .chain(process_files)
+                .collect()
         }
     };
     files.sort();
     for path in files {
-        let process = path.parent().and_then(Path::file_name).filter(|_| path.ends_with("config.toml"));
-        let name = process.or(path.file_name()).unwrap_or_default().to_string_lossy().into_owned();
+        let process = path
+            .parent()
+            .and_then(Path::file_name)
+            .filter(|_| path.ends_with("config.toml"));
+        let name = process
+            .or(path.file_name())
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned();
         let text = config::read_table(&path).map(|table| redacted::redacted(table).to_string());
         let name = format!("configuration/{}.toml", name.trim_end_matches(".toml"));
         bundle.add_or_note_missing(&name, "secrets removed", text);
@@ -201,11 +276,15 @@ fn add_configuration(bundle: &mut Bundle, cluster: &ClusterArguments) {
 
 fn add_logs(bundle: &mut Bundle, dir: &Path) {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut logs: Vec<_> =
-        entries.filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path()))).collect();
+    let mut logs: Vec<_> = entries
+        .filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path())))
+        .collect();
     logs.sort_by_key(|(modified, _)| std::cmp::Reverse(*modified));
     for (_, path) in logs.into_iter().take(LOGS_MAX) {
-        let name = format!("logs/{}", path.file_name().unwrap_or_default().to_string_lossy());
+        let name = format!(
+            "logs/{}",
+            path.file_name().unwrap_or_default().to_string_lossy()
+        );
         match read_tail(&path) {
             Ok(bytes) => bundle.add(name, "last 8 MiB", bytes),
             Err(error) => bundle.missing.push(format!("{name}: {error:#}")),
@@ -215,10 +294,16 @@ fn add_logs(bundle: &mut Bundle, dir: &Path) {
 
 fn read_tail(path: &Path) -> Result<Vec<u8>> {
     let mut file = File::open(path).with_path(path)?;
-    let start = file.metadata().with_path(path)?.len().saturating_sub(LOG_BYTES_MAX);
+    let start = file
+        .metadata()
+        .with_path(path)?
+        .len()
+        .saturating_sub(LOG_BYTES_MAX);
     file.seek(SeekFrom::Start(start)).with_path(path)?;
     let mut bytes = Vec::new();
-    file.take(LOG_BYTES_MAX).read_to_end(&mut bytes).with_path(path)?;
+    file.take(LOG_BYTES_MAX)
+        .read_to_end(&mut bytes)
+        .with_path(path)?;
     Ok(bytes)
 }
 
@@ -233,25 +318,47 @@ mod tests {
         for (file, text) in [
             ("cluster.toml", "format = 1"),
             ("credentials", "secret_key = 'never'"),
-            ("gateway-1/config.toml", "region = 'r'\n[[events]]\nname = 'a'\nnats = 'nats://u:never@h:1'"),
+            (
+                "gateway-1/config.toml",
+                "region = 'r'\n[[events]]\nname = 'a'\nnats = 'nats://u:never@h:1'",
+            ),
             ("logs/gateway-1.log", "ready\n"),
         ] {
             let path = data.join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
-        let cluster = ClusterArguments { data: data.to_owned(), config: None };
+        let cluster = ClusterArguments {
+            data: data.to_owned(),
+            config: None,
+        };
         let mut bundle = Bundle::default();
         add_configuration(&mut bundle, &cluster);
         add_logs(&mut bundle, &data.join("logs"));
-        let names: Vec<_> = bundle.members.iter().map(|member| member.name.as_str()).collect();
+        let names: Vec<_> = bundle
+            .members
+            .iter()
+            .map(|member| member.name.as_str())
+            .collect();
         assert_eq!(
             names,
-            ["configuration/cluster.toml", "configuration/gateway-1.toml", "logs/gateway-1.log"]
+            [
+                "configuration/cluster.toml",
+                "configuration/gateway-1.toml",
+                "logs/gateway-1.log"
+            ]
         );
-        let all =
-            bundle.members.iter().map(|member| String::from_utf8_lossy(&member.bytes)).collect::<String>();
-        assert!(all.contains("region = \"r\"") && all.contains("ready") && !all.contains("never"), "{all}");
-        assert!(bundle.contents().lines().count() == 3 && bundle.contents().contains("secrets removed"));
+        let all = bundle
+            .members
+            .iter()
+            .map(|member| String::from_utf8_lossy(&member.bytes))
+            .collect::<String>();
+        assert!(
+            all.contains("region = \"r\"") && all.contains("ready") && !all.contains("never"),
+            "{all}"
+        );
+        assert!(
+            bundle.contents().lines().count() == 3 && bundle.contents().contains("secrets removed")
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Removes secrets from configuration. By design, keys and tokens are in separate files, but a URL may contain a secret.
+//! Removes secrets from configuration. By design, keys and tokens are in separate files, but a URL
+//! may contain a secret.
 
 use tenfour_report::units::ByteSize;
 use toml::{Table, Value};
@@ -10,16 +11,23 @@ const SECRET_OPTIONS: [&str; 4] = ["secret", "password", "token", "access_key"];
 
 /// Hides secret options, and reduces URLs to their scheme and host.
 pub(super) fn redacted(table: Table) -> Table {
-    table.into_iter().map(|(name, value)| (name.clone(), redact_value(&name, value))).collect()
+    table
+        .into_iter()
+        .map(|(name, value)| (name.clone(), redact_value(&name, value)))
+        .collect()
 }
 
 fn redact_value(name: &str, value: Value) -> Value {
-    let is_secret = SECRET_OPTIONS.iter().any(|secret| name.contains(secret)) && !name.ends_with("_file");
+    let is_secret =
+        SECRET_OPTIONS.iter().any(|secret| name.contains(secret)) && !name.ends_with("_file");
     match value {
         Value::Table(table) => Value::Table(redacted(table)),
-        Value::Array(values) => {
-            Value::Array(values.into_iter().map(|value| redact_value(name, value)).collect())
-        }
+        Value::Array(values) => Value::Array(
+            values
+                .into_iter()
+                .map(|value| redact_value(name, value))
+                .collect(),
+        ),
         Value::String(text) if is_secret && !is_size(&text) => Value::String(HIDDEN.to_owned()),
         Value::String(text) => Value::String(redact_urls(&text)),
         other => other,
@@ -30,7 +38,8 @@ fn is_size(text: &str) -> bool {
     text.ends_with("iB") && text.parse::<ByteSize>().is_ok()
 }
 
-/// Applies [`redact_url`] to a comma-separated list. Passwords and paths may contain commas, so a comma separates only if a URL follows.
+/// Applies [`redact_url`] to a comma-separated list. Passwords and paths may contain commas, so a
+/// comma separates only if a URL follows.
 fn redact_urls(text: &str) -> String {
     let mut urls = Vec::<String>::new();
     for part in text.split(',') {
@@ -39,16 +48,34 @@ fn redact_urls(text: &str) -> String {
             _ => urls.push(part.to_owned()),
         }
     }
-    urls.iter().map(|url| redact_url(url)).collect::<Vec<_>>().join(",")
+    urls.iter()
+        .map(|url| redact_url(url))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
-/// Hides a URL's user information, path and query, any of which may be a credential. Returns other text unchanged.
+/// Hides a URL's user information, path and query, any of which may be a credential. Returns other
+/// text unchanged.
 fn redact_url(text: &str) -> String {
-    let Some((scheme, rest)) = text.split_once("://") else { return text.to_owned() };
-    let (authority, path) = rest.find(['/', '?', '#']).map_or((rest, ""), |at| rest.split_at(at));
-    let host = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
-    let user = if host.len() < authority.len() { format!("{HIDDEN}@") } else { String::new() };
-    let path = if path.len() > 1 { format!("/{HIDDEN}") } else { path.to_owned() };
+    let Some((scheme, rest)) = text.split_once("://") else {
+        return text.to_owned();
+    };
+    let (authority, path) = rest
+        .find(['/', '?', '#'])
+        .map_or((rest, ""), |at| rest.split_at(at));
+    let host = authority
+        .rsplit_once('@')
+        .map_or(authority, |(_, host)| host);
+    let user = if host.len() < authority.len() {
+        format!("{HIDDEN}@")
+    } else {
+        String::new()
+    };
+    let path = if path.len() > 1 {
+        format!("/{HIDDEN}")
+    } else {
+        path.to_owned()
+    };
     format!("{scheme}://{user}{host}{path}")
 }
 
@@ -59,9 +86,18 @@ mod tests {
     #[test]
     fn urls_keep_only_scheme_and_host() {
         for (url, expected) in [
-            ("https://hooks.lan/services/T0/abc?key=1", "https://hooks.lan/HIDDEN"),
-            ("nats://user:pass@a:4222,nats://b:4222", "nats://HIDDEN@a:4222,nats://b:4222"),
-            ("nats://user:pa,ss@a:4222,nats://b:4222", "nats://HIDDEN@a:4222,nats://b:4222"),
+            (
+                "https://hooks.lan/services/T0/abc?key=1",
+                "https://hooks.lan/HIDDEN",
+            ),
+            (
+                "nats://user:pass@a:4222,nats://b:4222",
+                "nats://HIDDEN@a:4222,nats://b:4222",
+            ),
+            (
+                "nats://user:pa,ss@a:4222,nats://b:4222",
+                "nats://HIDDEN@a:4222,nats://b:4222",
+            ),
             ("https://hooks.lan/a,b", "https://hooks.lan/HIDDEN"),
             ("http://u:p@h/", "http://HIDDEN@h/"),
             ("http://h?token=1", "http://h/HIDDEN"),
@@ -73,11 +109,11 @@ mod tests {
 
     #[test]
     fn only_secret_options_are_redacted() {
-        let text = "secret_key = 'aiB'\nrdma_token_memory = '64MiB'\n[audit]\ntoken_file = '/t'\nwebhook = 'https://h/x'\n\
-                    [[kms]]\nvault_token = ['b']\nkeys = ['k']";
+        let text = "secret_key = 'aiB'\nrdma_token_memory = '64MiB'\n[audit]\ntoken_file = '/t'\nwebhook \
+             = 'https://h/x'\n[[kms]]\nvault_token = ['b']\nkeys = ['k']";
         let shown = redacted(text.parse().unwrap());
-        let expected = "secret_key = 'HIDDEN'\nrdma_token_memory = '64MiB'\n[audit]\ntoken_file = '/t'\nwebhook = 'https://h/HIDDEN'\n\
-                        [[kms]]\nvault_token = ['HIDDEN']\nkeys = ['k']";
+        let expected = "secret_key = 'HIDDEN'\nrdma_token_memory = '64MiB'\n[audit]\ntoken_file = \
+             '/t'\nwebhook = 'https://h/HIDDEN'\n[[kms]]\nvault_token = ['HIDDEN']\nkeys = ['k']";
         assert_eq!(shown, expected.parse::<Table>().unwrap());
     }
 }

@@ -1,6 +1,8 @@
-//! `tenfour top`: shows live activity: requests by operation, and the slowest requests, disks and metadata replicas.
+//! `tenfour top`: shows live activity: requests by operation, and the slowest requests, disks and
+//! metadata replicas.
 //!
-//! Node and replica metrics are available from any machine. Gateways are queried through their Unix sockets, so only local ones are shown.
+//! Node and replica metrics are available from any machine. Gateways are queried through their Unix
+//! sockets, so only local ones are shown.
 
 mod rates;
 mod render;
@@ -40,10 +42,16 @@ pub struct TopArguments {
 
 /// Refreshes the display until interrupted.
 pub async fn run(arguments: TopArguments) -> Result<()> {
-    let TopArguments { which: cluster, every, once, json } = arguments;
+    let TopArguments {
+        which: cluster,
+        every,
+        once,
+        json,
+    } = arguments;
     if every.0 < INTERVAL_MIN {
         bail!(
-            "invalid --every {every}: must be at least 1s, since nodes report their disks every half second"
+            "invalid --every {every}: must be at least 1s, since nodes report their disks every \
+             half second"
         );
     }
     let metadata = connect(&cluster.section()?).await?;
@@ -70,9 +78,20 @@ pub async fn run(arguments: TopArguments) -> Result<()> {
 async fn sample(metadata: &Metadata, cluster: &ClusterArguments) -> Result<Sample> {
     let status = cluster_status(metadata).await?;
     let disks = status.figures.into_iter().flat_map(|(node, disks)| {
-        disks.into_iter().map(move |disk| ((node, disk.target), disk)).collect::<Vec<_>>()
+        disks
+            .into_iter()
+            .map(move |disk| ((node, disk.target), disk))
+            .collect::<Vec<_>>()
     });
     let gateways: BTreeMap<_, _> =
-        counters::request_metrics(&gateway_sockets(cluster).unwrap_or_default()).await.into_iter().collect();
-    Ok(Sample { at: Instant::now(), gateways, disks: disks.collect(), replicas: metadata.metrics().await })
+        counters::request_metrics(&gateway_sockets(cluster).unwrap_or_default())
+            .await
+            .into_iter()
+            .collect();
+    Ok(Sample {
+        at: Instant::now(),
+        gateways,
+        disks: disks.collect(),
+        replicas: metadata.metrics().await,
+    })
 }

@@ -11,7 +11,8 @@ use tokio::time::Instant;
 const REQUESTS_MAX: usize = 10;
 /// A disk or replica is flagged as slow if its latency exceeds the median by this factor.
 const SLOW_FACTOR: f64 = 4.0;
-/// Its latency must also exceed the median by this many seconds, so that negligible differences are not flagged.
+/// Its latency must also exceed the median by this many seconds, so that negligible differences are
+/// not flagged.
 const SLOW_MARGIN_SECONDS: f64 = 0.01;
 
 /// A cluster's metrics at one point in time.
@@ -53,7 +54,8 @@ pub(super) struct OperationRate {
     pub(super) sent_bytes_per_second: f64,
 }
 
-/// Rates of one disk. Mean latencies cover the interval or, if the disk was idle, the time since its node started.
+/// Rates of one disk. Mean latencies cover the interval or, if the disk was idle, the time since
+/// its node started.
 #[derive(Debug, Serialize)]
 pub(super) struct DiskRate {
     pub(super) node: u32,
@@ -86,7 +88,10 @@ pub(super) struct ReplicaRate {
 impl Rates {
     pub(super) fn between(before: &Sample, after: &Sample) -> Self {
         let seconds = after.at.duration_since(before.at).as_secs_f64().max(0.001);
-        let requests = after.gateways.values().flat_map(|metrics| metrics.slowest.iter().cloned());
+        let requests = after
+            .gateways
+            .values()
+            .flat_map(|metrics| metrics.slowest.iter().cloned());
         let mut slowest_requests: Vec<_> = requests.collect();
         slowest_requests.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
         slowest_requests.truncate(REQUESTS_MAX);
@@ -105,7 +110,9 @@ fn operations(before: &Sample, after: &Sample, seconds: f64) -> Vec<OperationRat
     let mut all = BTreeMap::<String, OperationMetrics>::new();
     for (gateway, metrics) in &after.gateways {
         // Skip gateways that are missing from the earlier sample, since they have no baseline.
-        let Some(old) = before.gateways.get(gateway) else { continue };
+        let Some(old) = before.gateways.get(gateway) else {
+            continue;
+        };
         let mut old = old.by_operation();
         for (operation, new) in metrics.by_operation() {
             let old = old.remove(&operation).unwrap_or_default();
@@ -127,7 +134,11 @@ fn operations(before: &Sample, after: &Sample, seconds: f64) -> Vec<OperationRat
         received_bytes_per_second: sum.received as f64 / seconds,
         sent_bytes_per_second: sum.sent as f64 / seconds,
     };
-    let mut rates: Vec<_> = all.into_iter().map(rate).filter(|rate| rate.per_second > 0.0).collect();
+    let mut rates: Vec<_> = all
+        .into_iter()
+        .map(rate)
+        .filter(|rate| rate.per_second > 0.0)
+        .collect();
     rates.sort_by(|a, b| b.per_second.total_cmp(&a.per_second));
     rates
 }
@@ -139,7 +150,9 @@ fn counter_delta(before: u64, after: u64) -> u64 {
 
 /// Returns the mean latency over the interval, or the overall mean if the interval has no samples.
 fn mean(before: Option<&HistogramSnapshot>, after: &HistogramSnapshot) -> Option<f64> {
-    before.and_then(|before| after.since(before).mean()).or_else(|| after.mean())
+    before
+        .and_then(|before| after.since(before).mean())
+        .or_else(|| after.mean())
 }
 
 fn per_second(before: Option<&HistogramSnapshot>, after: &HistogramSnapshot, seconds: f64) -> f64 {
@@ -149,8 +162,11 @@ fn per_second(before: Option<&HistogramSnapshot>, after: &HistogramSnapshot, sec
 fn disks(before: &Sample, after: &Sample, seconds: f64) -> Vec<DiskRate> {
     let rate = |(key, disk): (&(NodeId, TargetId), &DiskMetrics)| {
         let old = before.disks.get(key);
-        let (writes, flushes, reads) =
-            (old.map(|old| &old.writes), old.map(|old| &old.flushes), old.map(|old| &old.reads));
+        let (writes, flushes, reads) = (
+            old.map(|old| &old.writes),
+            old.map(|old| &old.flushes),
+            old.map(|old| &old.reads),
+        );
         DiskRate {
             node: key.0.0,
             disk: key.1.0,
@@ -169,11 +185,15 @@ fn disks(before: &Sample, after: &Sample, seconds: f64) -> Vec<DiskRate> {
     // A hung disk completes no operations, so the age of its current one counts too.
     let slowness = |disk: &DiskRate| {
         let writing = disk.write_seconds.unwrap_or(0.0) + disk.flush_seconds.unwrap_or(0.0);
-        writing.max(disk.read_seconds.unwrap_or(0.0)).max(disk.busy_seconds)
+        writing
+            .max(disk.read_seconds.unwrap_or(0.0))
+            .max(disk.busy_seconds)
     };
     rates.sort_by(|a, b| slowness(b).total_cmp(&slowness(a)));
     let limit = slow_threshold(&rates.iter().map(slowness).collect::<Vec<_>>());
-    rates.iter_mut().for_each(|disk| disk.is_slow = slowness(disk) > limit);
+    rates
+        .iter_mut()
+        .for_each(|disk| disk.is_slow = slowness(disk) > limit);
     rates
 }
 
@@ -198,14 +218,20 @@ fn replicas(before: &Sample, after: &Sample, seconds: f64) -> Vec<ReplicaRate> {
     let slowness = |replica: &ReplicaRate| replica.flush_seconds.unwrap_or(0.0);
     rates.sort_by(|a, b| slowness(b).total_cmp(&slowness(a)));
     let limit = slow_threshold(&rates.iter().map(slowness).collect::<Vec<_>>());
-    rates.iter_mut().for_each(|replica| replica.is_slow = slowness(replica) > limit);
+    rates
+        .iter_mut()
+        .for_each(|replica| replica.is_slow = slowness(replica) > limit);
     rates
 }
 
 /// Returns the latency above which a disk or replica is slow. `all` must be sorted.
 fn slow_threshold(all: &[f64]) -> f64 {
     let median = all.get(all.len() / 2).copied().unwrap_or(0.0);
-    if all.len() < 2 { f64::INFINITY } else { (median * SLOW_FACTOR).max(median + SLOW_MARGIN_SECONDS) }
+    if all.len() < 2 {
+        f64::INFINITY
+    } else {
+        (median * SLOW_FACTOR).max(median + SLOW_MARGIN_SECONDS)
+    }
 }
 
 #[cfg(test)]
@@ -226,7 +252,11 @@ mod tests {
             let target = TargetId(*id * 10);
             (
                 (NodeId(*id), target),
-                DiskMetrics { target, flushes: flushes.clone(), ..DiskMetrics::default() },
+                DiskMetrics {
+                    target,
+                    flushes: flushes.clone(),
+                    ..DiskMetrics::default()
+                },
             )
         };
         Sample {
@@ -247,19 +277,36 @@ mod tests {
         let rates = Rates::between(&sample(0, start, &before), &sample(5, start, &after));
         let first = &rates.disks[0];
         assert_eq!((first.node, first.disk, first.is_slow), (7, 70, true));
-        assert!((first.flush_seconds.unwrap() - 0.2).abs() < 1e-9, "the mean must cover only the interval");
+        assert!(
+            (first.flush_seconds.unwrap() - 0.2).abs() < 1e-9,
+            "the mean must cover only the interval"
+        );
         assert!(rates.disks[1..].iter().all(|disk| !disk.is_slow));
         // An idle interval falls back to the overall means.
         let rates = Rates::between(&sample(5, start, &after), &sample(10, start, &after));
-        assert_eq!((rates.disks[0].node, rates.disks[0].writes_per_second), (7, 0.0));
+        assert_eq!(
+            (rates.disks[0].node, rates.disks[0].writes_per_second),
+            (7, 0.0)
+        );
     }
 
     #[test]
     fn hung_disk_is_slow_before_any_operation_completes() {
         let start = Instant::now();
-        let mut hangs =
-            sample(1, start, &[(1, times(9, 1)), (2, times(9, 1)), (3, HistogramSnapshot::default())]);
-        hangs.disks.get_mut(&(NodeId(3), TargetId(30))).unwrap().busy_ms = 4000;
+        let mut hangs = sample(
+            1,
+            start,
+            &[
+                (1, times(9, 1)),
+                (2, times(9, 1)),
+                (3, HistogramSnapshot::default()),
+            ],
+        );
+        hangs
+            .disks
+            .get_mut(&(NodeId(3), TargetId(30)))
+            .unwrap()
+            .busy_ms = 4000;
         let rates = Rates::between(&sample(0, start, &[]), &hangs);
         assert_eq!((rates.disks[0].node, rates.disks[0].is_slow), (3, true));
     }
@@ -279,21 +326,42 @@ mod tests {
             bucket: None,
         };
         let sample_at = |seconds| {
-            let gateways = ["a", "b"].map(|name| (name.to_owned(), requests.metrics())).into();
-            Sample { gateways, ..sample(seconds, start, &[]) }
+            let gateways = ["a", "b"]
+                .map(|name| (name.to_owned(), requests.metrics()))
+                .into();
+            Sample {
+                gateways,
+                ..sample(seconds, start, &[])
+            }
         };
         requests.latencies(&get, SlowRequest::default);
         let before = sample_at(0);
         (0..10).for_each(|_| requests.latencies(&get, SlowRequest::default));
-        requests.latencies(&CompletedRequest { status: Some(500), ..get }, SlowRequest::default);
+        requests.latencies(
+            &CompletedRequest {
+                status: Some(500),
+                ..get
+            },
+            SlowRequest::default,
+        );
         let rates = Rates::between(&before, &sample_at(2));
-        let [gets] = &rates.operations[..] else { panic!("{rates:?}") };
+        let [gets] = &rates.operations[..] else {
+            panic!("{rates:?}")
+        };
         assert_eq!(
-            (gets.per_second, gets.errors_per_second, gets.sent_bytes_per_second),
+            (
+                gets.per_second,
+                gets.errors_per_second,
+                gets.sent_bytes_per_second
+            ),
             (11.0, 1.0, 11_000.0)
         );
         assert!(gets.first_byte_p99_seconds.unwrap() <= 0.0025);
         assert_eq!(rates.slowest_requests.len(), REQUESTS_MAX);
-        assert!(Rates::between(&sample(0, start, &[]), &sample_at(2)).operations.is_empty());
+        assert!(
+            Rates::between(&sample(0, start, &[]), &sample_at(2))
+                .operations
+                .is_empty()
+        );
     }
 }

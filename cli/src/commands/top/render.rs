@@ -13,30 +13,60 @@ const PATH_MAX: usize = 60;
 pub(super) fn print(rates: &Rates) {
     match rates.gateways.as_slice() {
         [] => println!(
-            "requests: no gateway on this machine exposes its counters (set the `counters` option to a socket path)"
+            "requests: no gateway on this machine exposes its counters (set the `counters` option \
+             to a socket path)"
         ),
-        gateways => println!("requests to {} in the last {:.0} s", gateways.join(", "), rates.seconds),
+        gateways => println!(
+            "requests to {} in the last {:.0} s",
+            gateways.join(", "),
+            rates.seconds
+        ),
     }
     if !rates.operations.is_empty() {
         table::print(
-            &["operation", "req/s", "errors", "first byte ms", "99 %", "total p99", "in/s", "out/s"],
+            &[
+                "operation",
+                "req/s",
+                "errors",
+                "first byte ms",
+                "99 %",
+                "total p99",
+                "in/s",
+                "out/s",
+            ],
             &rates.operations.iter().map(operation).collect::<Vec<_>>(),
         );
     }
     if !rates.slowest_requests.is_empty() {
         println!("\nslowest requests of the last two minutes");
         table::print(
-            &["ms", "first byte ms", "status", "operation", "request id", "path"],
-            &rates.slowest_requests.iter().map(request).collect::<Vec<_>>(),
+            &[
+                "ms",
+                "first byte ms",
+                "status",
+                "operation",
+                "request id",
+                "path",
+            ],
+            &rates
+                .slowest_requests
+                .iter()
+                .map(request)
+                .collect::<Vec<_>>(),
         );
     }
     println!("\n{}", slow_disks(&rates.disks));
     table::print(
         &[
-            "disk", "node", "writes/s", "write ms", "flush ms", "reads/s", "read ms", "busy ms", "waiting",
-            "errors",
+            "disk", "node", "writes/s", "write ms", "flush ms", "reads/s", "read ms", "busy ms",
+            "waiting", "errors",
         ],
-        &rates.disks.iter().take(DISKS_MAX).map(disk).collect::<Vec<_>>(),
+        &rates
+            .disks
+            .iter()
+            .take(DISKS_MAX)
+            .map(disk)
+            .collect::<Vec<_>>(),
     );
     println!("\nmetadata replicas");
     table::print(
@@ -49,10 +79,18 @@ pub(super) fn print(rates: &Rates) {
 fn slow_disks(disks: &[DiskRate]) -> String {
     let slow: Vec<_> = disks.iter().filter(|disk| disk.is_slow).collect();
     match slow.as_slice() {
-        [] => format!("disks ({} in total, slowest first): none is much slower than the others", disks.len()),
+        [] => format!(
+            "disks ({} in total, slowest first): none is much slower than the others",
+            disks.len()
+        ),
         slow => {
-            let names = slow.iter().map(|disk| format!("t{} of n{}", disk.disk, disk.node));
-            format!("SLOW compared with the others: {}", names.collect::<Vec<_>>().join(", "))
+            let names = slow
+                .iter()
+                .map(|disk| format!("t{} of n{}", disk.disk, disk.node));
+            format!(
+                "SLOW compared with the others: {}",
+                names.collect::<Vec<_>>().join(", ")
+            )
         }
     }
 }
@@ -82,7 +120,8 @@ fn request(slow: &SlowRequest) -> Vec<String> {
     vec![
         ms(Some(slow.seconds)),
         ms(slow.first_byte_seconds),
-        slow.status.map_or_else(|| "-".to_owned(), |status| status.to_string()),
+        slow.status
+            .map_or_else(|| "-".to_owned(), |status| status.to_string()),
         slow.operation.clone(),
         slow.id.clone(),
         printable(&slow.path),
@@ -91,8 +130,11 @@ fn request(slow: &SlowRequest) -> Vec<String> {
 
 /// Replaces control characters, and truncates to `PATH_MAX` characters.
 fn printable(text: &str) -> String {
-    let mut shown: String =
-        text.chars().take(PATH_MAX).map(|next| if next.is_control() { '\u{fffd}' } else { next }).collect();
+    let mut shown: String = text
+        .chars()
+        .take(PATH_MAX)
+        .map(|next| if next.is_control() { '\u{fffd}' } else { next })
+        .collect();
     if text.chars().nth(PATH_MAX).is_some() {
         shown.push('…');
     }
@@ -120,7 +162,11 @@ fn replica(rate: &ReplicaRate) -> Vec<String> {
         format!("{:.1}", rate.flushes_per_second),
         ms(rate.flush_seconds),
         ms(rate.commit_seconds),
-        if rate.is_slow { "slow".to_owned() } else { String::new() },
+        if rate.is_slow {
+            "slow".to_owned()
+        } else {
+            String::new()
+        },
     ]
 }
 
@@ -130,7 +176,10 @@ mod tests {
 
     #[test]
     fn control_characters_in_keys_are_removed() {
-        assert_eq!(printable("/b/\u{1b}[2Jé\u{9b}m"), "/b/\u{fffd}[2Jé\u{fffd}m");
+        assert_eq!(
+            printable("/b/\u{1b}[2Jé\u{9b}m"),
+            "/b/\u{fffd}[2Jé\u{fffd}m"
+        );
         assert_eq!(printable(&"é".repeat(100)).chars().count(), PATH_MAX + 1);
     }
 }

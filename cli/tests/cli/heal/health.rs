@@ -1,4 +1,5 @@
-//! The text, the JSON, the check and the metrics agree on the health of one host with five disks, and follow the loss of a disk.
+//! The text, the JSON, the check and the metrics agree on the health of one host with five disks,
+//! and follow the loss of a disk.
 
 use super::{is_full, target, wait_until};
 use crate::common::{Process, TestCluster, TestDirectory, block_on, eventually, http_get, program};
@@ -21,7 +22,10 @@ fn eventually_contains(expected: &[&str], output: impl Fn() -> String) {
         if expected.iter().all(|part| text.contains(part)) {
             return;
         }
-        assert!(start.elapsed() < Duration::from_secs(60), "expected {expected:?} in {text}");
+        assert!(
+            start.elapsed() < Duration::from_secs(60),
+            "expected {expected:?} in {text}"
+        );
         std::thread::sleep(Duration::from_millis(300));
     }
 }
@@ -31,28 +35,46 @@ fn all_outputs_report_an_unmounted_disk_and_keep_reporting_it_after_the_rebuild(
     let temp_dir = TestDirectory::new();
     let up = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
     let run = |arguments: &[&str]| {
-        let output = Command::new(program()).args(arguments).arg("--data").arg(&up.dir).output();
+        let output = Command::new(program())
+            .args(arguments)
+            .arg("--data")
+            .arg(&up.dir)
+            .output();
         String::from_utf8_lossy(&output.expect("it runs").stdout).into_owned()
     };
     // `up` gives each node one disk, so node 1 hands over to a node that this test configures.
     let disk = |id: u32| temp_dir.path().join(format!("disk-{id}"));
-    let mut file: NodeFile = config::read(&up.dir.join("node-01/config.toml")).expect("a node's file");
-    (file.id, file.listen) = (2, vec![format!("127.0.0.1:{}", crate::common::free_ports(1))]);
-    file.targets = (21..=25).map(|id| target(id, &disk(id), 256 << 20)).collect();
+    let mut file: NodeFile =
+        config::read(&up.dir.join("node-01/config.toml")).expect("a node's file");
+    (file.id, file.listen) = (
+        2,
+        vec![format!("127.0.0.1:{}", crate::common::free_ports(1))],
+    );
+    file.targets = (21..=25)
+        .map(|id| target(id, &disk(id), 256 << 20))
+        .collect();
     (21..=25).for_each(|id| std::fs::create_dir(disk(id)).expect("a mount point"));
     let node_file = temp_dir.path().join("node.toml");
     config::write_private(&node_file, &file).expect("its file");
     let start_node = || {
         let mut node = Command::new(program());
-        node.arg("node").arg("--config").arg(&node_file).stdout(Stdio::null()).stderr(Stdio::null());
+        node.arg("node")
+            .arg("--config")
+            .arg(&node_file)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
         Process(node.spawn().expect("it starts"))
     };
     let node = start_node();
-    wait_until(&up, "node 2 registers", |status| status["waiting"] == json!([2]));
+    wait_until(&up, "node 2 registers", |status| {
+        status["waiting"] == json!([2])
+    });
     run(&["admin", "node", "add", "2"]);
     run(&["admin", "rebalance", "--slots", "1024"]);
     run(&["admin", "node", "drain", "1", "--force"]);
-    wait_until(&up, "node 1 is empty", |status| is_full(status) && status["nodes"][0]["state"] == "empty");
+    wait_until(&up, "node 1 is empty", |status| {
+        is_full(status) && status["nodes"][0]["state"] == "empty"
+    });
     let (client, body) = (up.client(0, "health"), Pattern::new(1, 1 << 20));
     block_on(async {
         eventually(async || client.create_bucket().await).await;
@@ -60,7 +82,10 @@ fn all_outputs_report_an_unmounted_disk_and_keep_reporting_it_after_the_rebuild(
     });
 
     let mut exporter = Command::new(program());
-    exporter.args(["exporter", "--listen", "127.0.0.1:0", "--data"]).arg(&up.dir).stdout(Stdio::piped());
+    exporter
+        .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
+        .arg(&up.dir)
+        .stdout(Stdio::piped());
     let mut exporter = Process(exporter.spawn().expect("it starts"));
     let mut lines = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
     let url = lines.next().expect("a line").expect("text");
@@ -71,16 +96,24 @@ fn all_outputs_report_an_unmounted_disk_and_keep_reporting_it_after_the_rebuild(
                 && status["disks_that_may_be_lost"] == disks
                 && status["disks_out"].as_array().map(Vec::len) == Some(out)
         });
-        eventually_contains(&[&format!("\nhealth: {state}: "), &format!("\ndisks out: {out}; ")], || {
-            run(&["status"])
-        });
+        eventually_contains(
+            &[
+                &format!("\nhealth: {state}: "),
+                &format!("\ndisks out: {out}; "),
+            ],
+            || run(&["status"]),
+        );
         let verdict = if disks > 0 { "OK: " } else { "FAILED: " };
         eventually_contains(&[verdict, &format!(" {disks} more disks")], || {
             run(&["status", "--check-disks", "1"])
         });
-        let metrics =
-            [format!("tenfour_health_state {gauge}.0"), format!("tenfour_disks_that_may_be_lost {disks}.0")];
-        eventually_contains(&[&metrics[0], &metrics[1]], || http_get(address, "/metrics"));
+        let metrics = [
+            format!("tenfour_health_state {gauge}.0"),
+            format!("tenfour_disks_that_may_be_lost {disks}.0"),
+        ];
+        eventually_contains(&[&metrics[0], &metrics[1]], || {
+            http_get(address, "/metrics")
+        });
         status
     };
     all_report("ok", 0, 1, 0);
@@ -89,13 +122,22 @@ fn all_outputs_report_an_unmounted_disk_and_keep_reporting_it_after_the_rebuild(
     std::fs::rename(disk(21), temp_dir.path().join("unmounted")).expect("unmounted");
     let _node = start_node();
     let degraded = all_report("critical", 2, 0, 1);
-    assert!(degraded["stripes_below_full_width"].as_u64() > Some(0), "{degraded:#}");
+    assert!(
+        degraded["stripes_below_full_width"].as_u64() > Some(0),
+        "{degraded:#}"
+    );
     assert_eq!(degraded["groups_at_full_width"], 0);
 
     // Poison the target now, as the node would after ten minutes.
     block_on(async {
-        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
-        let lost = metadata.cluster(ClusterCommand::PoisonTarget { target: TargetId(21) }).await;
+        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan"))
+            .await
+            .expect("metadata");
+        let lost = metadata
+            .cluster(ClusterCommand::PoisonTarget {
+                target: TargetId(21),
+            })
+            .await;
         lost.expect("metadata").expect("accepted");
     });
     wait_until(&up, "rebuilt", is_full);

@@ -1,4 +1,5 @@
-//! Recovery of clusters that have changed since their files were written, and the readiness of restarted processes. Part of the `restore` tests.
+//! Recovery of clusters that have changed since their files were written, and the readiness of
+//! restarted processes. Part of the `restore` tests.
 
 use super::{Hosts, body, output_text};
 use crate::common::{Process, TestCluster, TestDirectory, block_on, eventually, http_get, program};
@@ -19,24 +20,36 @@ const SCALE: &str = "1.0";
 fn wait_until(what: &str, condition: impl Fn() -> bool) {
     let started = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < Duration::from_secs(120), "timed out: {what}");
+        assert!(
+            started.elapsed() < Duration::from_secs(120),
+            "timed out: {what}"
+        );
         sleep(Duration::from_millis(100));
     }
 }
 
 fn ready_address(role: &str, host: u32) -> String {
-    format!("127.79.0.{host}:{}", if role == "meta" { 9102 } else { 9202 })
+    format!(
+        "127.79.0.{host}:{}",
+        if role == "meta" { 9102 } else { 9202 }
+    )
 }
 
 /// The HTTP status of `/-/ready`, or `None` if nothing listens.
 fn readiness(role: &str, host: u32) -> Option<u16> {
     let address = ready_address(role, host);
     TcpStream::connect(&address).ok()?;
-    http_get(&address, "/-/ready").split(' ').nth(1)?.parse().ok()
+    http_get(&address, "/-/ready")
+        .split(' ')
+        .nth(1)?
+        .parse()
+        .ok()
 }
 
 fn wait_until_ready(role: &str, host: u32) {
-    wait_until(&format!("{role} {host} is ready"), || readiness(role, host) == Some(200));
+    wait_until(&format!("{role} {host} is ready"), || {
+        readiness(role, host) == Some(200)
+    });
 }
 
 impl Hosts {
@@ -51,21 +64,32 @@ impl Hosts {
 
     fn start_probed(&self, role: &str, host: u32) -> Process {
         let mut command = Command::new(program());
-        command.args([role, "--config"]).arg(self.etc(host).join("cluster.toml")).stdin(Stdio::null());
-        command.env(format!("TENFOUR__{}__READY_LISTEN", role.to_uppercase()), ready_address(role, host));
+        command
+            .args([role, "--config"])
+            .arg(self.etc(host).join("cluster.toml"))
+            .stdin(Stdio::null());
+        command.env(
+            format!("TENFOUR__{}__READY_LISTEN", role.to_uppercase()),
+            ready_address(role, host),
+        );
         command.env("TENFOUR__META__REPLACE_LOST", "true");
         self.spawn(command, role, host, SCALE)
     }
 
     fn start_ready(&self, role: &str, hosts: &[u32]) -> Vec<Process> {
-        let processes = hosts.iter().map(|host| self.start_probed(role, *host)).collect();
+        let processes = hosts
+            .iter()
+            .map(|host| self.start_probed(role, *host))
+            .collect();
         hosts.iter().for_each(|host| wait_until_ready(role, *host));
         processes
     }
 
     fn join(&self, host: u32, options: &[&str]) -> Output {
-        let token =
-            self.command(&["admin", "token", "create", "--roles", "meta,node"]).output().expect("it runs");
+        let token = self
+            .command(&["admin", "token", "create", "--roles", "meta,node"])
+            .output()
+            .expect("it runs");
         let mut command = Command::new(program());
         command.args([
             "join",
@@ -76,7 +100,13 @@ impl Hosts {
             &format!("127.79.0.{host}"),
         ]);
         command.arg("--into").arg(self.etc(host)).args(options);
-        command.env("TENFOUR_TOKEN", String::from_utf8_lossy(&token.stdout).trim()).output().expect("it runs")
+        command
+            .env(
+                "TENFOUR_TOKEN",
+                String::from_utf8_lossy(&token.stdout).trim(),
+            )
+            .output()
+            .expect("it runs")
     }
 
     fn succeed(&self, words: &[&str]) -> String {
@@ -85,13 +115,20 @@ impl Hosts {
         text
     }
 
-    /// Lays out the placement groups and starts a gateway. Returns it and a client with a new bucket.
+    /// Lays out the placement groups and starts a gateway. Returns it and a client with a new
+    /// bucket.
     fn serve(&self) -> (Process, S3) {
         self.succeed(&["lay-groups"]);
         let gateway = self.start("gateway", 3, SCALE);
         self.wait_for("gateway", 3, "tenfour: ready");
-        let client = S3::new("http://127.79.0.3:9000", "us-east-1", "kept", "root", "a-secret-of-root")
-            .expect("a client");
+        let client = S3::new(
+            "http://127.79.0.3:9000",
+            "us-east-1",
+            "kept",
+            "root",
+            "a-secret-of-root",
+        )
+        .expect("a client");
         block_on(eventually(async || client.create_bucket().await));
         (gateway, client)
     }
@@ -103,15 +140,22 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
     let root = hosts.test_dir.path();
     let mut metas = hosts.start_ready("meta", &[1, 2, 3]);
     for host in [4, 5] {
-        let joined = hosts.join(host, &["--disks", &format!("{}/disk-{{1...2}}", hosts.etc(host).display())]);
+        let joined = hosts.join(
+            host,
+            &[
+                "--disks",
+                &format!("{}/disk-{{1...2}}", hosts.etc(host).display()),
+            ],
+        );
         assert!(joined.status.success(), "{}", output_text(&joined));
     }
     // The three nodes in the original file hold at most nine shards of a stripe.
     let nodes = hosts.start_ready("node", &[1, 2, 3, 4, 5]);
     let first_disk = root.join("1/disk-1");
-    wait_until("a disk knows the new nodes while the replicas are the initial ones", || {
-        topology_of(&first_disk, CLUSTER).is_some_and(|found| found.nodes.len() == 5)
-    });
+    wait_until(
+        "a disk knows the new nodes while the replicas are the initial ones",
+        || topology_of(&first_disk, CLUSTER).is_some_and(|found| found.nodes.len() == 5),
+    );
     drop(metas.remove(1));
     let joined = hosts.join(6, &["--replace", "host-2"]);
     assert!(joined.status.success(), "{}", output_text(&joined));
@@ -121,13 +165,20 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
     block_on(eventually(async || client.put("old", body(3)).await));
     hosts.succeed(&["backup-metadata"]);
     let disks: Vec<PathBuf> = (1..=5)
-        .map(|host| if host <= 3 { root.join(host.to_string()) } else { hosts.etc(host) })
+        .map(|host| {
+            if host <= 3 {
+                root.join(host.to_string())
+            } else {
+                hosts.etc(host)
+            }
+        })
         .flat_map(|above| ["disk-1", "disk-2"].map(|disk| above.join(disk)))
         .collect();
     wait_until("all disks have the new topology", || {
         let mut stored = disks.iter().map(|disk| topology_of(disk, CLUSTER));
         stored.all(|found| {
-            found.is_some_and(|found| found.nodes.len() == 5 && found.replicas.keys().eq(&[1, 3, 7]))
+            found
+                .is_some_and(|found| found.nodes.len() == 5 && found.replicas.keys().eq(&[1, 3, 7]))
         })
     });
 
@@ -137,26 +188,56 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
         fs::remove_dir_all(root.join(lost)).expect("removed");
     }
     fs::remove_file(root.join("metadata-replicas")).expect("removed");
-    let (all, into) =
-        (disks.iter().map(|disk| disk.display().to_string()).collect::<Vec<_>>(), root.join("built"));
+    let (all, into) = (
+        disks
+            .iter()
+            .map(|disk| disk.display().to_string())
+            .collect::<Vec<_>>(),
+        root.join("built"),
+    );
     let restore = ["restore-metadata", "--host", "host-1"];
     hosts.succeed(
-        &[&restore[..], &["--targets", &all.join(","), "--into", &into.display().to_string()]].concat(),
+        &[
+            &restore[..],
+            &[
+                "--targets",
+                &all.join(","),
+                "--into",
+                &into.display().to_string(),
+            ],
+        ]
+        .concat(),
     );
-    assert_eq!([1, 2, 3, 7].map(|id| into.join(format!("replica-{id}")).exists()), [true, false, true, true]);
+    assert_eq!(
+        [1, 2, 3, 7].map(|id| into.join(format!("replica-{id}")).exists()),
+        [true, false, true, true]
+    );
 
     let _nodes = [1, 2, 3, 4, 5].map(|host| hosts.start_probed("node", host));
     (1..=5).for_each(|host| hosts.wait_for("node", host, "serves only its metadata backups"));
-    assert_eq!(readiness("node", 1), Some(503), "it listens, but only for the restore");
+    assert_eq!(
+        readiness("node", 1),
+        Some(503),
+        "it listens, but only for the restore"
+    );
     let (is_done, text) = hosts.admin(&restore);
-    assert!(!is_done && text.contains("replica 7 is responding"), "{text}");
+    assert!(
+        !is_done && text.contains("replica 7 is responding"),
+        "{text}"
+    );
 
     metas.clear();
     fs::remove_dir_all(hosts.etc(6).join("meta")).expect("removed");
     let listed = hosts.succeed(&[&restore[..], &["--list", "--nodes", "127.79.0.5:9201"]].concat());
-    assert!(listed.contains("whole") && !listed.contains("skipped:"), "one node is enough: {listed}");
+    assert!(
+        listed.contains("whole") && !listed.contains("skipped:"),
+        "one node is enough: {listed}"
+    );
     let text = hosts.succeed(&restore);
-    assert!(text.contains("3 at 127.79.0.3:9101, 7 at 127.79.0.6:9101") && !text.contains("2 at"), "{text}");
+    assert!(
+        text.contains("3 at 127.79.0.3:9101, 7 at 127.79.0.6:9101") && !text.contains("2 at"),
+        "{text}"
+    );
     assert!(text.contains("; 0 of them cannot be read"), "{text}");
     metas.extend(hosts.start_ready("meta", &[1]));
     metas.extend(hosts.start_ready("meta", &[3]));
@@ -164,12 +245,18 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
     wait_until("three replicas vote", || {
         let status = hosts.command(&["status"]).output().expect("it runs");
         let text = output_text(&status);
-        text.lines().filter(|line| line.contains("meta-") && line.contains("3 of 3")).count() == 3
+        text.lines()
+            .filter(|line| line.contains("meta-") && line.contains("3 of 3"))
+            .count()
+            == 3
             && !text.contains("no response")
     });
     let _gateway = hosts.start("gateway", 3, SCALE);
     hosts.wait_for("gateway", 3, "tenfour: ready");
-    assert_eq!(block_on(eventually(async || client.get_bytes("old", None).await)), body(3));
+    assert_eq!(
+        block_on(eventually(async || client.get_bytes("old", None).await)),
+        body(3)
+    );
 }
 
 #[test]
@@ -203,30 +290,48 @@ fn join_rejects_unmounted_mount_points() {
 fn restarted_processes_are_ready_only_when_caught_up() {
     let hosts = Hosts::new();
     let mut metas = hosts.start_ready("meta", &[1, 2, 3]);
-    let joined = hosts.join(4, &["--disks", &format!("{}/disk-{{1...2}}", hosts.etc(4).display())]);
+    let joined = hosts.join(
+        4,
+        &[
+            "--disks",
+            &format!("{}/disk-{{1...2}}", hosts.etc(4).display()),
+        ],
+    );
     assert!(joined.status.success(), "{}", output_text(&joined));
     let mut nodes = hosts.start_ready("node", &[1, 2, 3, 4]);
     let (_gateway, client) = hosts.serve();
 
     drop((nodes.pop(), metas.pop()));
     for key in 6..12 {
-        block_on(eventually(async || client.put(&key.to_string(), body(key)).await));
+        block_on(eventually(async || {
+            client.put(&key.to_string(), body(key)).await
+        }));
     }
     metas.extend(hosts.start_ready("meta", &[3]));
     nodes.extend(hosts.start_ready("node", &[4]));
     // A rolling restart now stops the next node and replica.
     drop((nodes.remove(0), metas.remove(0)));
     for key in 6..12 {
-        assert_eq!(block_on(eventually(async || client.get_bytes(&key.to_string(), None).await)), body(key));
+        assert_eq!(
+            block_on(eventually(async || client
+                .get_bytes(&key.to_string(), None)
+                .await)),
+            body(key)
+        );
     }
 
     drop(metas.remove(0));
-    wait_until("a replica without a leader is not ready", || readiness("meta", 3) == Some(503));
+    wait_until("a replica without a leader is not ready", || {
+        readiness("meta", 3) == Some(503)
+    });
 }
 
 #[test]
 fn moved_directory_starts_and_decrypts() {
-    let (first, between) = (TestDirectory::new(), tempfile::tempdir().expect("a temporary directory"));
+    let (first, between) = (
+        TestDirectory::new(),
+        tempfile::tempdir().expect("a temporary directory"),
+    );
     let up = TestCluster::start(&first, 1, &["--nodes", "1", "--encrypt"]);
     let client = up.client(0, "kept");
     block_on(async {
@@ -241,5 +346,8 @@ fn moved_directory_starts_and_decrypts() {
     fs::rename(between.path().join("data"), second.path().join("data")).expect("moved");
     let up = TestCluster::start(&second, 1, &[]);
     let client = up.client(0, "kept");
-    assert_eq!(block_on(eventually(async || client.get_bytes("secret", None).await)), body(2));
+    assert_eq!(
+        block_on(eventually(async || client.get_bytes("secret", None).await)),
+        body(2)
+    );
 }

@@ -1,6 +1,8 @@
-//! Arrays on CUDA devices (PyTorch, CuPy, JAX, Numba). DLPack is preferred, since it specifies when the array is ready; the fallback is `__cuda_array_interface__`.
+//! Arrays on CUDA devices (PyTorch, CuPy, JAX, Numba). DLPack is preferred, since it specifies when
+//! the array is ready; the fallback is `__cuda_array_interface__`.
 //!
-//! The DLPack structures are those of `dlpack.h` 1.0. An unconsumed capsule releases its array when it is dropped, so capsules are held and read, but never consumed.
+//! The DLPack structures are those of `dlpack.h` 1.0. An unconsumed capsule releases its array when
+//! it is dropped, so capsules are held and read, but never consumed.
 
 use super::Owner;
 use pyo3::exceptions::{PyBufferError, PyTypeError};
@@ -54,7 +56,8 @@ pub struct CudaArray {
     _owner: Owner,
 }
 
-// SAFETY: the memory is valid while the array lives, and `_owner` is the array or a capsule that holds it. The array specifies its own stream.
+// SAFETY: the memory is valid while the array lives, and `_owner` is the array or a capsule that
+// holds it. The array specifies its own stream.
 unsafe impl CudaMemory for CudaArray {
     fn address(&self) -> u64 {
         self.address
@@ -87,7 +90,9 @@ impl CudaArray {
             let capsule = export_dlpack(object)?;
             return match Self::from_capsule(&capsule)? {
                 Some(tensor) => Ok(Some(tensor)),
-                None => Err(PyTypeError::new_err("__dlpack__ did not return a DLPack capsule")),
+                None => Err(PyTypeError::new_err(
+                    "__dlpack__ did not return a DLPack capsule",
+                )),
             };
         }
         match object.getattr_opt("__cuda_array_interface__")? {
@@ -101,14 +106,16 @@ impl CudaArray {
     /// Reads a DLPack capsule; returns `None` if `object` is not one.
     fn from_capsule(object: &Bound<'_, PyAny>) -> PyResult<Option<Self>> {
         let pointer = |name: &CStr| {
-            // SAFETY: a live object, checked to be a capsule of that name before its pointer is read.
+            // SAFETY: a live object, checked to be a capsule of that name before its pointer is
+            // read.
             unsafe {
                 let is_capsule = ffi::PyCapsule_IsValid(object.as_ptr(), name.as_ptr()) != 0;
                 is_capsule.then(|| ffi::PyCapsule_GetPointer(object.as_ptr(), name.as_ptr()))
             }
         };
         let (tensor, is_writable) = if let Some(contents) = pointer(PLAIN) {
-            // SAFETY: the contents of a capsule of that name start with this structure, and live as long as the capsule.
+            // SAFETY: the contents of a capsule of that name start with this structure, and live as
+            // long as the capsule.
             (unsafe { &*contents.cast::<Tensor>() }, true)
         } else if let Some(contents) = pointer(VERSIONED) {
             // SAFETY: as above.
@@ -124,12 +131,16 @@ impl CudaArray {
             return Ok(None);
         };
         if !CUDA.contains(&tensor.device_type) {
-            return Err(PyBufferError::new_err("a tensor in a capsule must be on a CUDA device"));
+            return Err(PyBufferError::new_err(
+                "a tensor in a capsule must be on a CUDA device",
+            ));
         }
         let dimensions = usize::try_from(tensor.dimensions).unwrap_or(0);
         let lengths = |from: *const i64| {
             // SAFETY: the array has one element per dimension.
-            (0..dimensions).map(|index| unsafe { *from.add(index) }).collect::<Vec<i64>>()
+            (0..dimensions)
+                .map(|index| unsafe { *from.add(index) })
+                .collect::<Vec<i64>>()
         };
         let shape = lengths(tensor.shape);
         let strides = (!tensor.strides.is_null()).then(|| lengths(tensor.strides));
@@ -144,12 +155,17 @@ impl CudaArray {
     }
 
     /// See "CUDA Array Interface" in Numba's documentation, up to version 3.
-    fn from_array_interface(object: &Bound<'_, PyAny>, interface: &Bound<'_, PyDict>) -> PyResult<Self> {
+    fn from_array_interface(
+        object: &Bound<'_, PyAny>,
+        interface: &Bound<'_, PyDict>,
+    ) -> PyResult<Self> {
         let required = |name: &str| {
-            let missing = || PyTypeError::new_err(format!("__cuda_array_interface__ is missing {name}"));
+            let missing =
+                || PyTypeError::new_err(format!("__cuda_array_interface__ is missing {name}"));
             interface.get_item(name)?.ok_or_else(missing)
         };
-        let optional = |name: &str| PyResult::Ok(interface.get_item(name)?.filter(|item| !item.is_none()));
+        let optional =
+            |name: &str| PyResult::Ok(interface.get_item(name)?.filter(|item| !item.is_none()));
         if optional("mask")?.is_some() {
             return Err(PyTypeError::new_err(
                 "masked arrays are not supported: store the data and the mask separately",
@@ -159,17 +175,27 @@ impl CudaArray {
         let kind = required("typestr")?.extract::<String>()?;
         let size = kind.get(2..).and_then(|size| size.parse::<usize>().ok());
         let size = size.ok_or_else(|| {
-            PyTypeError::new_err(format!("cannot determine the element size of type {kind:?}"))
+            PyTypeError::new_err(format!(
+                "cannot determine the element size of type {kind:?}"
+            ))
         })?;
         let shape = required("shape")?.extract::<Vec<i64>>()?;
-        let strides = optional("strides")?.map(|strides| strides.extract::<Vec<i64>>()).transpose()?;
+        let strides = optional("strides")?
+            .map(|strides| strides.extract::<Vec<i64>>())
+            .transpose()?;
         let has_stream = required("version")?.extract::<u32>()? >= 3;
-        let stream = optional("stream")?.map(|stream| stream.extract::<u64>()).transpose()?;
+        let stream = optional("stream")?
+            .map(|stream| stream.extract::<u64>())
+            .transpose()?;
         Ok(Self {
             address,
             bytes: element_count(&shape, strides.as_deref(), size as i64)? * size,
             is_writable: !is_read_only,
-            filled_by: if has_stream { stream } else { Some(DEFAULT_STREAM) },
+            filled_by: if has_stream {
+                stream
+            } else {
+                Some(DEFAULT_STREAM)
+            },
             _owner: Owner(Some(object.clone().unbind())),
         })
     }
@@ -190,9 +216,12 @@ fn export_dlpack<'py>(object: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>>
     }
 }
 
-/// Returns the number of elements; fails unless the array is contiguous in C or Fortran order. `unit` is the stride of one element.
+/// Returns the number of elements; fails unless the array is contiguous in C or Fortran order.
+/// `unit` is the stride of one element.
 fn element_count(shape: &[i64], strides: Option<&[i64]>, unit: i64) -> PyResult<usize> {
-    let count = shape.iter().try_fold(1_i64, |count, length| count.checked_mul(*length));
+    let count = shape
+        .iter()
+        .try_fold(1_i64, |count, length| count.checked_mul(*length));
     let count = count.and_then(|count| usize::try_from(count).ok());
     let count = count.ok_or_else(|| PyTypeError::new_err(format!("invalid shape {shape:?}")))?;
     let is_contiguous = strides.is_none_or(|strides| {
@@ -201,7 +230,8 @@ fn element_count(shape: &[i64], strides: Option<&[i64]>, unit: i64) -> PyResult<
     });
     if count > 0 && !is_contiguous {
         return Err(PyBufferError::new_err(
-            "the array is not contiguous: make a contiguous copy (tensor.contiguous(), cupy.ascontiguousarray(array))",
+            "the array is not contiguous: make a contiguous copy (tensor.contiguous(), \
+             cupy.ascontiguousarray(array))",
         ));
     }
     Ok(count)

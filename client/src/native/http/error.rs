@@ -8,16 +8,20 @@ use tenfour_types::native::{Refusal, Retry};
 
 pub(super) fn to_failure(error: ClientError, is_mutation: bool) -> Failure {
     match error {
-        ClientError::Status { status: StatusCode::NOT_MODIFIED, .. } => {
-            Failure::not_applied(Error::NotModified)
-        }
+        ClientError::Status {
+            status: StatusCode::NOT_MODIFIED,
+            ..
+        } => Failure::not_applied(Error::NotModified),
         ClientError::Status { status, text } => {
             let reported_code = text_of(&text, "Code");
             let is_s3_error = reported_code.is_some();
             let message = text_of(&text, "Message").unwrap_or_else(|| status.to_string());
-            let mut rejected =
-                rejection(reported_code.unwrap_or_else(|| code_for_status(status).to_owned()), message);
-            // A 503 from a gateway means that nothing happened. A 503 from a proxy may mean that it lost the gateway mid-request.
+            let mut rejected = rejection(
+                reported_code.unwrap_or_else(|| code_for_status(status).to_owned()),
+                message,
+            );
+            // A 503 from a gateway means that nothing happened. A 503 from a proxy may mean that it
+            // lost the gateway mid-request.
             if status == StatusCode::SERVICE_UNAVAILABLE && !is_s3_error {
                 rejected.retry = Retry::OutcomeUnknown;
             }
@@ -35,7 +39,11 @@ pub(super) fn rejection(code: String, message: String) -> Refusal {
         "InternalError" => Retry::OutcomeUnknown,
         _ => Retry::Never,
     };
-    Refusal { code, message, retry }
+    Refusal {
+        code,
+        message,
+        retry,
+    }
 }
 
 /// Infers the error code for a response without one: from a HEAD request, or from a proxy.
@@ -76,10 +84,19 @@ mod tests {
             (failure.may_have_happened, failure.error.is_retryable())
         };
         let status = |code: u16| {
-            outcome(ClientError::Status { status: StatusCode::from_u16(code).unwrap(), text: String::new() })
+            outcome(ClientError::Status {
+                status: StatusCode::from_u16(code).unwrap(),
+                text: String::new(),
+            })
         };
-        assert_eq!(outcome(ClientError::Unreachable("refused".into())), (false, true));
-        assert_eq!(outcome(ClientError::Connection("reset".into())), (true, true));
+        assert_eq!(
+            outcome(ClientError::Unreachable("refused".into())),
+            (false, true)
+        );
+        assert_eq!(
+            outcome(ClientError::Connection("reset".into())),
+            (true, true)
+        );
         assert_eq!([500, 502, 503, 504].map(status), [(true, true); 4]);
         assert_eq!([429, 408].map(status), [(false, true); 2]);
         assert_eq!([400, 403, 404].map(status), [(false, false); 3]);

@@ -6,7 +6,9 @@ use ::base64::Engine as _;
 use ::base64::engine::general_purpose::STANDARD;
 use http::{HeaderMap, HeaderName};
 use tenfour_types::native::login::day_number;
-use tenfour_types::native::{Conditions, IfRange, ObjectInfo, Precondition, Range, Refusal, Retry, Tag};
+use tenfour_types::native::{
+    Conditions, IfRange, ObjectInfo, Precondition, Range, Refusal, Retry, Tag,
+};
 use tenfour_types::{Checksum, ChecksumKind, ETag, Headers, NameError};
 
 /// Name-value pairs.
@@ -42,7 +44,8 @@ const VERSION_HEADERS: [&str; 10] = [
     "x-amz-server-side-encryption-bucket-key-enabled",
     "x-amz-server-side-encryption-customer-algorithm",
 ];
-/// Request headers that set a version's tags, lock, storage class or encryption. SSE-C keys are excluded, since this client's HTTP traffic can be read in transit.
+/// Request headers that set a version's tags, lock, storage class or encryption. SSE-C keys are
+/// excluded, since this client's HTTP traffic can be read in transit.
 const ATTRIBUTE_HEADERS: [&str; 9] = [
     "x-amz-tagging",
     "x-amz-storage-class",
@@ -70,7 +73,11 @@ pub(super) fn base64(bytes: &[u8]) -> String {
 }
 
 pub(super) fn type_name(full_object: bool) -> &'static str {
-    if full_object { "FULL_OBJECT" } else { "COMPOSITE" }
+    if full_object {
+        "FULL_OBJECT"
+    } else {
+        "COMPOSITE"
+    }
 }
 
 pub(super) fn checksum_header(kind: ChecksumKind) -> String {
@@ -78,7 +85,10 @@ pub(super) fn checksum_header(kind: ChecksumKind) -> String {
 }
 
 fn quoted(tags: &[ETag]) -> String {
-    tags.iter().map(|tag| format!("\"{tag}\"")).collect::<Vec<_>>().join(", ")
+    tags.iter()
+        .map(|tag| format!("\"{tag}\""))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 pub(super) fn precondition(condition: &Precondition) -> Option<(String, String)> {
@@ -94,9 +104,15 @@ pub(super) fn precondition(condition: &Precondition) -> Option<(String, String)>
 /// Requests the object's checksums in the response.
 pub(super) const CHECKSUM_MODE: &str = "x-amz-checksum-mode";
 
-/// Builds the range, condition and checksum-mode headers. HTTP would return the whole object for an empty or inverted range, so it is rejected here, as in the native protocol.
+/// Builds the range, condition and checksum-mode headers. HTTP would return the whole object for an
+/// empty or inverted range, so it is rejected here, as in the native protocol.
 pub(super) fn conditions(options: &GetOptions) -> Result<HeaderList, Failure> {
-    let Conditions { matches, none_matches, modified_since, unmodified_since } = &options.conditions;
+    let Conditions {
+        matches,
+        none_matches,
+        modified_since,
+        unmodified_since,
+    } = &options.conditions;
     let tag = |tag: &Tag| match tag {
         Tag::Any => "*".to_owned(),
         Tag::OneOf(tags) => quoted(tags),
@@ -105,7 +121,12 @@ pub(super) fn conditions(options: &GetOptions) -> Result<HeaderList, Failure> {
         Range::All | Range::Part(_) => None,
         Range::From(first, None) => Some(format!("bytes={first}-")),
         Range::From(first, Some(end)) if first < end => Some(format!("bytes={first}-{}", end - 1)),
-        Range::From(..) => return Err(rejected("InvalidArgument", "The range ends before it starts.")),
+        Range::From(..) => {
+            return Err(rejected(
+                "InvalidArgument",
+                "The range ends before it starts.",
+            ));
+        }
         Range::Last(bytes) => Some(format!("bytes=-{bytes}")),
     };
     let if_range = options.if_range.map(|known| match known {
@@ -121,12 +142,20 @@ pub(super) fn conditions(options: &GetOptions) -> Result<HeaderList, Failure> {
         ("if-unmodified-since", unmodified_since.map(http_date)),
         ("if-range", if_range),
     ];
-    Ok(all.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect())
+    Ok(all
+        .into_iter()
+        .filter_map(|(name, value)| Some((name.to_owned(), value?)))
+        .collect())
 }
 
 /// Builds a client-side error that matches what a gateway returns in the native protocol.
 fn rejected(code: &str, message: impl Into<String>) -> Failure {
-    Refusal { code: code.to_owned(), message: message.into(), retry: Retry::Never }.into()
+    Refusal {
+        code: code.to_owned(),
+        message: message.into(),
+        retry: Retry::Never,
+    }
+    .into()
 }
 
 pub(super) fn invalid_name(error: NameError) -> Failure {
@@ -146,9 +175,11 @@ fn is_stored_header(name: &str) -> bool {
 pub(super) fn stored_headers(headers: &Headers) -> Result<HeaderList, Failure> {
     let is_name = |name: &str| HeaderName::from_lowercase(name.as_bytes()).is_ok();
     for (name, value) in &headers.0 {
-        if !(is_stored_header(name) || ATTRIBUTE_HEADERS.contains(&name.as_str())) || !is_name(name) {
+        if !(is_stored_header(name) || ATTRIBUTE_HEADERS.contains(&name.as_str())) || !is_name(name)
+        {
             let message = format!(
-                "The header {name:?} cannot be stored with an object. Use a lower-case x-amz-meta-* header or a standard header."
+                "The header {name:?} cannot be stored with an object. Use a lower-case \
+                 x-amz-meta-* header or a standard header."
             );
             return Err(rejected("InvalidArgument", message));
         }
@@ -165,16 +196,22 @@ pub(super) fn stored_headers(headers: &Headers) -> Result<HeaderList, Failure> {
 /// Parses the object's metadata and the returned range from a GET or HEAD response.
 pub(super) fn parse_object_info(headers: &HeaderMap) -> Result<(ObjectInfo, (u64, u64)), Failure> {
     let value = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    let length: u64 = value("content-length").and_then(|text| text.parse().ok()).ok_or_else(unexpected)?;
+    let length: u64 = value("content-length")
+        .and_then(|text| text.parse().ok())
+        .ok_or_else(unexpected)?;
     let (range, size) = match value("content-range") {
         None => ((0, length), length),
         Some(text) => content_range(text).ok_or_else(unexpected)?,
     };
     let is_reported = |name: &str| is_stored_header(name) || VERSION_HEADERS.contains(&name);
-    let stored_headers = headers.iter().filter(|(name, _)| is_reported(name.as_str()));
-    let text =
-        |value: &[u8]| decode_rfc2047(value).unwrap_or_else(|| String::from_utf8_lossy(value).into_owned());
-    let stored_headers = stored_headers.map(|(name, value)| (name.to_string(), text(value.as_bytes())));
+    let stored_headers = headers
+        .iter()
+        .filter(|(name, _)| is_reported(name.as_str()));
+    let text = |value: &[u8]| {
+        decode_rfc2047(value).unwrap_or_else(|| String::from_utf8_lossy(value).into_owned())
+    };
+    let stored_headers =
+        stored_headers.map(|(name, value)| (name.to_string(), text(value.as_bytes())));
     let object = ObjectInfo {
         size,
         etag: etag(headers).ok_or_else(unexpected)?,
@@ -197,7 +234,10 @@ fn content_range(text: &str) -> Option<((u64, u64), u64)> {
     let (ends, size) = text.strip_prefix("bytes ")?.split_once('/')?;
     let (first, last) = ends.split_once('-')?;
     let (first, last): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
-    Some(((first, last.checked_add(1).filter(|end| *end >= first)?), size.parse().ok()?))
+    Some((
+        (first, last.checked_add(1).filter(|end| *end >= first)?),
+        size.parse().ok()?,
+    ))
 }
 
 pub(super) fn etag(headers: &HeaderMap) -> Option<ETag> {
@@ -215,12 +255,16 @@ pub fn parse_etag(text: &str) -> Option<ETag> {
         return None;
     }
     let number = u128::from_str_radix(digits, 16).ok()?;
-    Some(ETag { md5: number.to_be_bytes(), parts })
+    Some(ETag {
+        md5: number.to_be_bytes(),
+        parts,
+    })
 }
 
 pub(super) fn checksums(headers: &HeaderMap) -> Vec<Checksum> {
-    let of_kind =
-        |kind: ChecksumKind| parse_checksum(kind, headers.get(checksum_header(kind))?.to_str().ok()?);
+    let of_kind = |kind: ChecksumKind| {
+        parse_checksum(kind, headers.get(checksum_header(kind))?.to_str().ok()?)
+    };
     KINDS.into_iter().filter_map(of_kind).collect()
 }
 
@@ -229,23 +273,38 @@ pub(super) fn parse_checksum(kind: ChecksumKind, text: &str) -> Option<Checksum>
         Some((value, parts)) => (value, Some(parts.parse().ok()?)),
         None => (text, None),
     };
-    Some(Checksum { kind, value: STANDARD.decode(value).ok()?, parts })
+    Some(Checksum {
+        kind,
+        value: STANDARD.decode(value).ok()?,
+        parts,
+    })
 }
 
 const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
-const MONTHS: [&str; 12] =
-    ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
+const MONTHS: [&str; 12] = [
+    "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
+];
 
 /// Formats Unix seconds as an HTTP date.
 fn http_date(seconds: i64) -> String {
     let (day, second) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
     let date = tenfour_types::native::login::format_date(day);
     let field = |range: std::ops::Range<usize>| date.get(range).unwrap_or_default();
-    let month = field(4..6).parse::<usize>().ok().and_then(|month| MONTHS.get(month.wrapping_sub(1)));
+    let month = field(4..6)
+        .parse::<usize>()
+        .ok()
+        .and_then(|month| MONTHS.get(month.wrapping_sub(1)));
     let weekday = DAYS.get(usize::try_from(day.rem_euclid(7)).unwrap_or(0));
-    let (weekday, month) = (weekday.copied().unwrap_or_default(), month.copied().unwrap_or_default());
+    let (weekday, month) = (
+        weekday.copied().unwrap_or_default(),
+        month.copied().unwrap_or_default(),
+    );
     let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
-    format!("{weekday}, {} {month} {} {hour:02}:{minute:02}:{second:02} GMT", field(6..8), field(0..4))
+    format!(
+        "{weekday}, {} {month} {} {hour:02}:{minute:02}:{second:02} GMT",
+        field(6..8),
+        field(0..4)
+    )
 }
 
 /// Parses a date such as `Sun, 06 Nov 1994 08:49:37 GMT` into Unix milliseconds.
@@ -277,7 +336,10 @@ mod tests {
 
     #[test]
     fn dates_round_trip() {
-        assert_eq!(http_date_ms("Sun, 06 Nov 1994 08:49:37 GMT"), Some(784_111_777_000));
+        assert_eq!(
+            http_date_ms("Sun, 06 Nov 1994 08:49:37 GMT"),
+            Some(784_111_777_000)
+        );
         assert_eq!(http_date(784_111_777), "Sun, 06 Nov 1994 08:49:37 GMT");
         assert_eq!(iso_ms("1994-11-06T08:49:37.250Z"), Some(784_111_777_250));
         assert_eq!(iso_ms("nonsense"), None);
@@ -309,11 +371,15 @@ mod tests {
     fn unrepresentable_requests_are_rejected() {
         let code = |failure: Failure| failure.error.code().unwrap_or_default().to_owned();
         for (first, end) in [(0, 0), (5, 5), (5, 2)] {
-            let options = GetOptions { range: Range::From(first, Some(end)), ..GetOptions::default() };
+            let options = GetOptions {
+                range: Range::From(first, Some(end)),
+                ..GetOptions::default()
+            };
             assert_eq!(code(conditions(&options).unwrap_err()), "InvalidArgument");
         }
-        let header =
-            |name: &str, value: &str| stored_headers(&Headers(vec![(name.to_owned(), value.to_owned())]));
+        let header = |name: &str, value: &str| {
+            stored_headers(&Headers(vec![(name.to_owned(), value.to_owned())]))
+        };
         for (name, value) in [
             ("x-amz-meta-a b", "v"),
             ("x-amz-meta-ä", "v"),
@@ -321,7 +387,11 @@ mod tests {
             ("host", "v"),
             ("x-amz-meta-a", "two\nlines"),
         ] {
-            assert_eq!(code(header(name, value).unwrap_err()), "InvalidArgument", "{name:?} {value:?}");
+            assert_eq!(
+                code(header(name, value).unwrap_err()),
+                "InvalidArgument",
+                "{name:?} {value:?}"
+            );
         }
         assert!(header("x-amz-meta-a", "ä, and more").is_ok());
         assert_eq!(code(invalid_name(NameError::Bucket)), "InvalidBucketName");

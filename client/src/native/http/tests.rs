@@ -8,12 +8,15 @@ use tokio::net::TcpListener;
 use tokio::time::timeout;
 
 const RESPONSE_DEADLINE: Duration = Duration::from_millis(300);
-const STORED: &str = "HTTP/1.1 200 OK\r\netag: \"00000000000000000000000000000000\"\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+const STORED: &str = "HTTP/1.1 200 OK\r\netag: \"00000000000000000000000000000000\"\r\ncontent-length: \
+     0\r\nconnection: close\r\n\r\n";
 const FAILED: &str = "HTTP/1.1 502 Bad Gateway\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
 /// A proxy's response when it lost its upstream, possibly mid-request.
-const UPSTREAM_LOST: &str = "HTTP/1.1 503 Service Unavailable\r\ncontent-type: text/plain\r\ncontent-length: 19\r\nconnection: close\r\n\r\nupstream disconnect";
+const UPSTREAM_LOST: &str = "HTTP/1.1 503 Service Unavailable\r\ncontent-type: text/plain\r\ncontent-length: \
+     19\r\nconnection: close\r\n\r\nupstream disconnect";
 
-/// Starts a mock server that sends `response` after `delay` on each connection and then stays silent. Returns a client for it.
+/// Starts a mock server that sends `response` after `delay` on each connection and then stays
+/// silent. Returns a client for it.
 async fn server(response: &'static str, delay: Duration) -> Client {
     server_with(move |_| response, delay).await
 }
@@ -54,11 +57,17 @@ async fn client(url: &str) -> Client {
 
 async fn put(client: &Client, bytes: usize) -> Result<(), Error> {
     let body = client.buffer(bytes).await.unwrap().freeze();
-    client.put_object("bucket", "key", &body, &PutOptions::default()).await.map(drop)
+    client
+        .put_object("bucket", "key", &body, &PutOptions::default())
+        .await
+        .map(drop)
 }
 
 async fn head(client: &Client) -> Result<(), Error> {
-    client.head_object("bucket", "key", &GetOptions::default()).await.map(drop)
+    client
+        .head_object("bucket", "key", &GetOptions::default())
+        .await
+        .map(drop)
 }
 
 #[tokio::test]
@@ -81,28 +90,48 @@ async fn silent_gateway_does_not_block_http_fallback() {
     config.endpoints = vec![Endpoint::Tcp(silent.local_addr().unwrap())];
     config.connect_deadline = Duration::from_secs(3600);
     for _ in 0..3 {
-        timeout(Duration::from_secs(60), put(&client, 100)).await.expect("a response over HTTP").unwrap();
+        timeout(Duration::from_secs(60), put(&client, 100))
+            .await
+            .expect("a response over HTTP")
+            .unwrap();
     }
 }
 
 #[tokio::test]
 async fn failed_connect_means_not_applied() {
     // A port that was just closed.
-    let at = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let at = TcpListener::bind("127.0.0.1:0")
+        .await
+        .unwrap()
+        .local_addr()
+        .unwrap();
     let unreachable_client = client(&format!("http://{at}")).await;
-    for result in [put(&unreachable_client, 100).await, head(&unreachable_client).await] {
+    for result in [
+        put(&unreachable_client, 100).await,
+        head(&unreachable_client).await,
+    ] {
         assert!(matches!(result, Err(Error::Broken)), "{result:?}");
     }
 }
 
 #[tokio::test]
 async fn never_reached_address_gets_shorter_timeout() {
-    let at = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let at = TcpListener::bind("127.0.0.1:0")
+        .await
+        .unwrap()
+        .local_addr()
+        .unwrap();
     let mut unreachable_client = client(&format!("http://{at}")).await;
     let config = &mut Arc::get_mut(&mut unreachable_client.inner).unwrap().config;
-    (config.retry.patience, config.connect_deadline) = (Duration::from_secs(24 * 3600), Duration::ZERO);
-    let read = timeout(Duration::from_secs(60), head(&unreachable_client)).await.expect("an end");
-    assert!(matches!(read, Err(Error::Broken)) && !unreachable_client.has_reached_server(), "{read:?}");
+    (config.retry.patience, config.connect_deadline) =
+        (Duration::from_secs(24 * 3600), Duration::ZERO);
+    let read = timeout(Duration::from_secs(60), head(&unreachable_client))
+        .await
+        .expect("an end");
+    assert!(
+        matches!(read, Err(Error::Broken)) && !unreachable_client.has_reached_server(),
+        "{read:?}"
+    );
     let failing = server(FAILED, Duration::ZERO).await;
     head(&failing).await.unwrap_err();
     assert!(failing.has_reached_server());
@@ -110,11 +139,16 @@ async fn never_reached_address_gets_shorter_timeout() {
 
 #[tokio::test]
 async fn proxy_failure_makes_only_writes_outcome_unknown() {
-    for (response, code) in [(FAILED, "InternalError"), (UPSTREAM_LOST, "ServiceUnavailable")] {
+    for (response, code) in [
+        (FAILED, "InternalError"),
+        (UPSTREAM_LOST, "ServiceUnavailable"),
+    ] {
         let failing = server(response, Duration::ZERO).await;
         let stored = put(&failing, 100).await;
         assert!(matches!(stored, Err(Error::OutcomeUnknown)), "{stored:?}");
-        let removed = failing.delete_object("bucket", "key", &Precondition::None).await;
+        let removed = failing
+            .delete_object("bucket", "key", &Precondition::None)
+            .await;
         assert!(matches!(removed, Err(Error::OutcomeUnknown)), "{removed:?}");
         let read = head(&failing).await.unwrap_err();
         assert_eq!((read.code(), read.is_retryable()), (Some(code), true));
@@ -123,20 +157,33 @@ async fn proxy_failure_makes_only_writes_outcome_unknown() {
 
 #[tokio::test]
 async fn head_succeeds_without_checksum_permission() {
-    const REJECTED: &str = "HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
-    let respond = |request: &str| if request.contains("x-amz-checksum-mode") { REJECTED } else { STORED };
+    const REJECTED: &str =
+        "HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+    let respond = |request: &str| {
+        if request.contains("x-amz-checksum-mode") {
+            REJECTED
+        } else {
+            STORED
+        }
+    };
     let client = server_with(respond, Duration::ZERO).await;
     head(&client).await.unwrap();
-    let rejected = head(&server(REJECTED, Duration::ZERO).await).await.unwrap_err();
+    let rejected = head(&server(REJECTED, Duration::ZERO).await)
+        .await
+        .unwrap_err();
     assert_eq!(rejected.code(), Some("AccessDenied"));
 }
 
 #[tokio::test]
 async fn response_for_wrong_range_is_rejected() {
-    const WHOLE: &str = "HTTP/1.1 200 OK\r\netag: \"00000000000000000000000000000000\"\r\ncontent-length: 3\r\nconnection: close\r\n\r\nabc";
+    const WHOLE: &str = "HTTP/1.1 200 OK\r\netag: \"00000000000000000000000000000000\"\r\ncontent-length: \
+         3\r\nconnection: close\r\n\r\nabc";
     let client = server(WHOLE, Duration::ZERO).await;
     let into = client.buffer(3).await.unwrap();
-    let options = GetOptions { range: super::Range::From(1, Some(2)), ..GetOptions::default() };
+    let options = GetOptions {
+        range: super::Range::From(1, Some(2)),
+        ..GetOptions::default()
+    };
     let (_, got) = client.get_object("bucket", "key", into, &options).await;
     assert!(matches!(got, Err(Error::Untrusted(_))), "{got:?}");
 }

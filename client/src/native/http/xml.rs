@@ -15,13 +15,21 @@ fn decoded(xml: &str, name: &str) -> Option<String> {
 pub(super) fn buckets(xml: &str) -> Option<Vec<Bucket>> {
     root(xml, "ListAllMyBucketsResult").ok()?;
     let bucket = |entry| {
-        let created_ms = text_of(entry, "CreationDate").as_deref().and_then(iso_ms).unwrap_or(0);
-        Some(Bucket { name: text_of(entry, "Name")?, created_ms })
+        let created_ms = text_of(entry, "CreationDate")
+            .as_deref()
+            .and_then(iso_ms)
+            .unwrap_or(0);
+        Some(Bucket {
+            name: text_of(entry, "Name")?,
+            created_ms,
+        })
     };
     elements(xml, "Bucket").map(bucket).collect()
 }
 
-/// Parses a ListObjectVersions response into entries and a continuation token. Entries are sorted by key, latest version first. S3 does not otherwise order a key's versions relative to its delete markers, so they are sorted by date.
+/// Parses a ListObjectVersions response into entries and a continuation token. Entries are sorted
+/// by key, latest version first. S3 does not otherwise order a key's versions relative to its
+/// delete markers, so they are sorted by date.
 pub(super) fn versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<String>)> {
     let mut entries = Vec::new();
     for (name, is_marker) in [("Version", false), ("DeleteMarker", true)] {
@@ -34,9 +42,15 @@ pub(super) fn versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<String>)>
                 size: text_of(entry, "Size").map_or(Some(0), |size| size.parse().ok())?,
                 etag: match text_of(entry, "ETag") {
                     Some(etag) => parse_etag(&etag)?,
-                    None => ETag { md5: [0; 16], parts: None },
+                    None => ETag {
+                        md5: [0; 16],
+                        parts: None,
+                    },
                 },
-                modified_ms: text_of(entry, "LastModified").as_deref().and_then(iso_ms).unwrap_or(0),
+                modified_ms: text_of(entry, "LastModified")
+                    .as_deref()
+                    .and_then(iso_ms)
+                    .unwrap_or(0),
             });
         }
     }
@@ -44,9 +58,12 @@ pub(super) fn versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<String>)>
         entries.push(VersionEntry::CommonPrefix(decoded(prefix, "Prefix")?));
     }
     let sort_key = |entry: &VersionEntry| match entry {
-        VersionEntry::Version { key, is_latest, modified_ms, .. } => {
-            (key.clone(), !is_latest, u64::MAX - modified_ms)
-        }
+        VersionEntry::Version {
+            key,
+            is_latest,
+            modified_ms,
+            ..
+        } => (key.clone(), !is_latest, u64::MAX - modified_ms),
         VersionEntry::CommonPrefix(prefix) => (prefix.clone(), false, 0),
     };
     entries.sort_by_cached_key(sort_key);
@@ -66,13 +83,23 @@ pub(super) fn versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<String>)>
 /// The body of CompleteMultipartUpload.
 pub(super) fn complete_upload_body(parts: &[NamedPart]) -> String {
     let mut xml = "<CompleteMultipartUpload>".to_owned();
-    for NamedPart { number, etag, checksum } in parts {
+    for NamedPart {
+        number,
+        etag,
+        checksum,
+    } in parts
+    {
         let checksum = checksum.as_ref().map(|checksum| {
             let name = super::headers::checksum_name(checksum.kind).to_uppercase();
-            format!("<Checksum{name}>{}</Checksum{name}>", super::headers::base64(&checksum.value))
+            format!(
+                "<Checksum{name}>{}</Checksum{name}>",
+                super::headers::base64(&checksum.value)
+            )
         });
         let checksum = checksum.unwrap_or_default();
-        let part = format!("<Part><PartNumber>{number}</PartNumber><ETag>\"{etag}\"</ETag>{checksum}</Part>");
+        let part = format!(
+            "<Part><PartNumber>{number}</PartNumber><ETag>\"{etag}\"</ETag>{checksum}</Part>"
+        );
         xml.push_str(&part);
     }
     xml + "</CompleteMultipartUpload>"
@@ -95,7 +122,13 @@ mod tests {
     fn buckets_are_read() {
         let xml = "<ListAllMyBucketsResult><Owner><ID>1</ID></Owner><Buckets><Bucket><Name>photos</Name>\
                    <CreationDate>1970-01-01T00:00:01.000Z</CreationDate></Bucket></Buckets></ListAllMyBucketsResult>";
-        assert_eq!(buckets(xml), Some(vec![Bucket { name: "photos".to_owned(), created_ms: 1000 }]));
+        assert_eq!(
+            buckets(xml),
+            Some(vec![Bucket {
+                name: "photos".to_owned(),
+                created_ms: 1000
+            }])
+        );
         assert_eq!(buckets("<ListAllMyBucketsResult/>"), Some(Vec::new()));
         assert_eq!(buckets("<html/>"), None);
     }
@@ -114,21 +147,42 @@ mod tests {
         let summary: Vec<_> = entries
             .iter()
             .map(|entry| match entry {
-                VersionEntry::Version { key, version, is_marker, size, .. } => {
-                    (key.as_str(), version.as_str(), *is_marker, *size)
-                }
+                VersionEntry::Version {
+                    key,
+                    version,
+                    is_marker,
+                    size,
+                    ..
+                } => (key.as_str(), version.as_str(), *is_marker, *size),
                 VersionEntry::CommonPrefix(prefix) => (prefix.as_str(), "", false, 0),
             })
             .collect();
-        assert_eq!(summary, [("a b", "2", true, 0), ("a b", "1", false, 3), ("a/", "", false, 0)]);
+        assert_eq!(
+            summary,
+            [
+                ("a b", "2", true, 0),
+                ("a b", "1", false, 3),
+                ("a/", "", false, 0)
+            ]
+        );
         assert_eq!(next.as_deref(), Some("7 b+"));
         assert!(versions("<Error/>").is_none());
     }
 
     #[test]
     fn completion_body_lists_parts() {
-        let part = NamedPart { number: 3, etag: ETag { md5: [0xab; 16], parts: None }, checksum: None };
+        let part = NamedPart {
+            number: 3,
+            etag: ETag {
+                md5: [0xab; 16],
+                parts: None,
+            },
+            checksum: None,
+        };
         let xml = complete_upload_body(&[part]);
-        assert!(xml.contains("<PartNumber>3</PartNumber><ETag>\"abababab"), "{xml}");
+        assert!(
+            xml.contains("<PartNumber>3</PartNumber><ETag>\"abababab"),
+            "{xml}"
+        );
     }
 }

@@ -1,6 +1,8 @@
-//! The caller's side of one request on a link: sending it, sending its chunks, and receiving its response.
+//! The caller's side of one request on a link: sending it, sending its chunks, and receiving its
+//! response.
 //!
-//! Invariant: a request that was never sent leaves neither an entry in the link's table nor any grants behind.
+//! Invariant: a request that was never sent leaves neither an entry in the link's table nor any
+//! grants behind.
 
 use super::{Event, Link, Reply, RequestGrants, SlotGuard};
 use crate::native::error::{Error, Failure};
@@ -12,7 +14,8 @@ use tenfour_types::native::{Request, ToGateway};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// The caller's handle to a request. Dropping it abandons the response, but does not cancel the request.
+/// The caller's handle to a request. Dropping it abandons the response, but does not cancel the
+/// request.
 pub(in crate::native) struct Call {
     pub(super) link: Arc<Link>,
     pub(in crate::native) id: u32,
@@ -23,16 +26,31 @@ pub(in crate::native) struct Call {
 impl Call {
     /// Builds the request's message, with the customer key if it applies.
     pub(in crate::native) fn message(&self, request: Request) -> ToGateway {
-        match self.link.customer_key.as_ref().filter(|_| request.takes_customer_key()) {
-            Some(key) => ToGateway::RequestWithKey { id: self.id, request, key: key.clone() },
-            None => ToGateway::Request { id: self.id, request },
+        match self
+            .link
+            .customer_key
+            .as_ref()
+            .filter(|_| request.takes_customer_key())
+        {
+            Some(key) => ToGateway::RequestWithKey {
+                id: self.id,
+                request,
+                key: key.clone(),
+            },
+            None => ToGateway::Request {
+                id: self.id,
+                request,
+            },
         }
     }
 
     /// Sends the request.
     pub(in crate::native) async fn send(&mut self, request: Request) -> Result<(), Failure> {
         let message = self.message(request);
-        self.link.send(&message).await.map_err(|error| self.send_failure(error))?;
+        self.link
+            .send(&message)
+            .await
+            .map_err(|error| self.send_failure(error))?;
         self.sent = true;
         Ok(())
     }
@@ -69,7 +87,10 @@ impl Call {
     }
 
     /// Sends a follow-up message for the request.
-    pub(in crate::native) async fn send_followup(&self, message: &ToGateway) -> Result<(), OperationError> {
+    pub(in crate::native) async fn send_followup(
+        &self,
+        message: &ToGateway,
+    ) -> Result<(), OperationError> {
         self.link.send(message).await
     }
 
@@ -80,23 +101,32 @@ impl Call {
         to: Remote,
         chunk: u32,
     ) -> Result<(), OperationError> {
-        self.link.write_then_send(source, to, &ToGateway::Written { id: self.id, chunk }).await
+        self.link
+            .write_then_send(source, to, &ToGateway::Written { id: self.id, chunk })
+            .await
     }
 
-    /// Waits for the request's next event. A timeout closes the connection, since nothing else reliably stops the gateway from using the grants.
+    /// Waits for the request's next event. A timeout closes the connection, since nothing else
+    /// reliably stops the gateway from using the grants.
     pub(in crate::native) async fn next_event(&mut self, deadline: Duration) -> Event {
         match timeout(deadline.scaled(), self.events.recv()).await {
             Ok(Some(event)) => event,
             Ok(None) => Event::Broken(RequestGrants::default()),
             Err(_) => {
                 self.link.core.connection.close().await;
-                self.events.recv().await.unwrap_or(Event::Broken(RequestGrants::default()))
+                self.events
+                    .recv()
+                    .await
+                    .unwrap_or(Event::Broken(RequestGrants::default()))
             }
         }
     }
 
     /// Waits for the final response. Returns the grants if the connection dies first.
-    pub(in crate::native) async fn reply(&mut self, deadline: Duration) -> Result<Reply, RequestGrants> {
+    pub(in crate::native) async fn reply(
+        &mut self,
+        deadline: Duration,
+    ) -> Result<Reply, RequestGrants> {
         loop {
             match self.next_event(deadline).await {
                 Event::Reply(reply) => return Ok(*reply),

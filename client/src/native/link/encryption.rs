@@ -1,4 +1,5 @@
-//! Binds the connection's encryption to the login, so that an intermediary can neither eavesdrop nor downgrade it. This is needed because the handshake key is public.
+//! Binds the connection's encryption to the login, so that an intermediary can neither eavesdrop
+//! nor downgrade it. This is needed because the handshake key is public.
 
 use crate::native::config::ClientConfig;
 use crate::native::error::Error;
@@ -17,20 +18,31 @@ pub(super) fn transport_binding(
     connection: &Connection,
     peer_greeting: &Greeting,
 ) -> Result<TransportBinding, Error> {
-    let (name, binding) = (connection.provider().to_string(), connection.channel_binding());
-    let transport = TransportBinding::new(&name, binding, connection.wanted_encryption(), peer_greeting);
-    transport.ok_or(Error::Untrusted("encryption was disabled by an intermediary (downgrade detected)"))
+    let (name, binding) = (
+        connection.provider().to_string(),
+        connection.channel_binding(),
+    );
+    let transport = TransportBinding::new(
+        &name,
+        binding,
+        connection.wanted_encryption(),
+        peer_greeting,
+    );
+    transport.ok_or(Error::Untrusted(
+        "encryption was disabled by an intermediary (downgrade detected)",
+    ))
 }
 
-/// Returns the customer key to send with requests, if any. Fails if there is one and the connection is not encrypted.
+/// Returns the customer key to send with requests, if any. Fails if there is one and the connection
+/// is not encrypted.
 pub(super) fn customer_key(
     connection: &Connection,
     config: &ClientConfig,
 ) -> Result<Option<CustomerKey>, Error> {
     match &config.customer_key {
-        Some(_) if !connection.is_encrypted() => {
-            Err(Error::Untrusted("the connection is not encrypted, so the customer key cannot be sent"))
-        }
+        Some(_) if !connection.is_encrypted() => Err(Error::Untrusted(
+            "the connection is not encrypted, so the customer key cannot be sent",
+        )),
         key => Ok(key.clone()),
     }
 }

@@ -11,12 +11,24 @@ use tokio::time::Instant;
 pub(super) async fn run(core: Arc<Core>, mut opener: Opener) {
     let end = receive(&core, &mut opener).await;
     if let Error::Untrusted(reason) = end {
-        tracing::warn!(connection = core.connection.id(), why = reason, "closing a connection to a gateway");
+        tracing::warn!(
+            connection = core.connection.id(),
+            why = reason,
+            "closing a connection to a gateway"
+        );
     }
     core.state().dead = true;
     core.connection.close().await;
     let pending = std::mem::take(&mut core.state().pending);
-    for (_, Pending { events, grants: held, .. }) in pending {
+    for (
+        _,
+        Pending {
+            events,
+            grants: held,
+            ..
+        },
+    ) in pending
+    {
         // If the caller is gone, the grants are dropped with the event.
         drop(events.send(Event::Broken(held)));
     }
@@ -26,7 +38,9 @@ async fn receive(core: &Core, opener: &mut Opener) -> Error {
     loop {
         let frame = match core.connection.recv().await {
             Ok(Received::Message(frame)) => frame,
-            Ok(Received::Immediate { .. }) => return Error::Untrusted("it sent an unexpected RDMA write"),
+            Ok(Received::Immediate { .. }) => {
+                return Error::Untrusted("it sent an unexpected RDMA write");
+            }
             Err(_) => return Error::Broken,
         };
         let message = match open(opener, &frame) {
@@ -36,10 +50,17 @@ async fn receive(core: &Core, opener: &mut Opener) -> Error {
         match message {
             ToClient::Welcome(_) => return Error::Untrusted("it sent a second welcome message"),
             ToClient::Closing(rejection) => return Error::Refused(rejection),
-            ToClient::WriteHere { id, chunk, remote } => dispatch(core, id, Event::WriteHere(chunk, remote)),
+            ToClient::WriteHere { id, chunk, remote } => {
+                dispatch(core, id, Event::WriteHere(chunk, remote))
+            }
             ToClient::Entries { id, entries } => dispatch(core, id, Event::Entries(entries)),
             ToClient::Versions { id, entries } => dispatch(core, id, Event::Versions(entries)),
-            ToClient::Reply { id, slot, fabric, result } => {
+            ToClient::Reply {
+                id,
+                slot,
+                fabric,
+                result,
+            } => {
                 let mut state = core.state();
                 state.slots.extend(slot);
                 state.is_stopping |=
@@ -48,12 +69,21 @@ async fn receive(core: &Core, opener: &mut Opener) -> Error {
                     matches!(&result, Err(rejection) if rejection.code == "ServiceUnavailable");
                 state.failing_since =
                     is_unavailable.then(|| state.failing_since.unwrap_or_else(Instant::now));
-                let Some(Pending { events, grants: held, .. }) = state.pending.remove(&id) else {
+                let Some(Pending {
+                    events,
+                    grants: held,
+                    ..
+                }) = state.pending.remove(&id)
+                else {
                     return Error::Untrusted("it responded to an unknown request");
                 };
                 drop(state);
                 // If the caller is gone, the grants are dropped with the event.
-                drop(events.send(Event::Reply(Box::new(Reply { fabric, result, grants: held }))));
+                drop(events.send(Event::Reply(Box::new(Reply {
+                    fabric,
+                    result,
+                    grants: held,
+                }))));
             }
         }
     }

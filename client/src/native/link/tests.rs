@@ -1,18 +1,20 @@
-//! Tests of requests that end while waiting to be sent. Holding the sealer's lock blocks all sends, which makes that moment deterministic.
+//! Tests of requests that end while waiting to be sent. Holding the sealer's lock blocks all sends,
+//! which makes that moment deterministic.
 
 use super::*;
 use crate::native::{Client, GetOptions, Inner, PutOptions, Route, SharedLink};
 use tenfour_rdma::{ClusterKey, DomainConfig, Provider};
 use tenfour_types::native::{
-    ObjectInfo, Operation, PUBLIC_HANDSHAKE_KEY, Range, Request, Retry, SHUTTING_DOWN_MESSAGE, SLOT_BYTES,
-    request,
+    ObjectInfo, Operation, PUBLIC_HANDSHAKE_KEY, Range, Request, Retry, SHUTTING_DOWN_MESSAGE,
+    SLOT_BYTES, request,
 };
 use tenfour_types::{ETag, Headers};
 use tokio::net::TcpListener;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A client connected to a passive mock gateway that granted one slot. The listener is closed, so reconnecting fails.
+/// A client connected to a passive mock gateway that granted one slot. The listener is closed, so
+/// reconnecting fails.
 struct Fixture {
     client: Client,
     link: Arc<Link>,
@@ -28,20 +30,49 @@ impl Fixture {
 
     async fn with_config(mut config: ClientConfig) -> Self {
         let key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
-        let open =
-            |name: &str| Domain::open(DomainConfig::new(Provider::Tcp, name, key.clone(), 1 << 20)).unwrap();
+        let open = |name: &str| {
+            Domain::open(DomainConfig::new(Provider::Tcp, name, key.clone(), 1 << 20)).unwrap()
+        };
         let (server, domain) = (open("gateway"), open("client"));
-        let mut listener = server.listen(&"tcp:127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let mut listener = server
+            .listen(&"tcp:127.0.0.1:0".parse().unwrap())
+            .await
+            .unwrap();
         let at = listener.local_endpoint();
-        let accepted = async { listener.accept().await.unwrap().accept(Vec::new()).await.unwrap() };
-        let (ours, gateway) = tokio::join!(domain.connect(&at, ConnectOptions::default()), accepted);
+        let accepted = async {
+            listener
+                .accept()
+                .await
+                .unwrap()
+                .accept(Vec::new())
+                .await
+                .unwrap()
+        };
+        let (ours, gateway) =
+            tokio::join!(domain.connect(&at, ConnectOptions::default()), accepted);
         drop(listener);
         let slot = gateway
-            .grant_write(server.pool().try_lease(SLOT_BYTES).unwrap(), 0..SLOT_BYTES, GRANT_EXPIRES)
+            .grant_write(
+                server.pool().try_lease(SLOT_BYTES).unwrap(),
+                0..SLOT_BYTES,
+                GRANT_EXPIRES,
+            )
             .unwrap();
-        let slots = vec![Slot { index: 0, remote: slot.remote() }];
-        let welcome = Welcome { slots, requests_max: 8, carrier: "tcp".to_owned() };
-        let link = Link::start(ours.unwrap(), (Sealer::new([1; 32]), Opener::new([2; 32])), welcome, None);
+        let slots = vec![Slot {
+            index: 0,
+            remote: slot.remote(),
+        }];
+        let welcome = Welcome {
+            slots,
+            requests_max: 8,
+            carrier: "tcp".to_owned(),
+        };
+        let link = Link::start(
+            ours.unwrap(),
+            (Sealer::new([1; 32]), Opener::new([2; 32])),
+            welcome,
+            None,
+        );
         if config.endpoints.is_empty() {
             config.endpoints = vec![at];
         }
@@ -51,8 +82,23 @@ impl Fixture {
         shared_link.record_result(&Ok((link.clone(), 0)));
         let (shared_link, copied_bytes) = (Mutex::new(shared_link), Default::default());
         let cuda = Default::default();
-        let inner = Inner { config, domain, http: None, shared_link, copied_bytes, cuda };
-        Self { client: Client { inner: Arc::new(inner) }, link, gateway, server, _slot: slot }
+        let inner = Inner {
+            config,
+            domain,
+            http: None,
+            shared_link,
+            copied_bytes,
+            cuda,
+        };
+        Self {
+            client: Client {
+                inner: Arc::new(inner),
+            },
+            link,
+            gateway,
+            server,
+            _slot: slot,
+        }
     }
 
     /// Like `new`, but with a listener at the client's endpoint.
@@ -65,16 +111,29 @@ impl Fixture {
 
     /// The next request that arrives at the gateway.
     async fn next_request(&self, opener: &mut Opener) -> (u32, Operation) {
-        let Ok(Received::Message(frame)) = self.gateway.recv().await else { panic!("a message") };
+        let Ok(Received::Message(frame)) = self.gateway.recv().await else {
+            panic!("a message")
+        };
         match request::decode(opener.open(&frame).unwrap().0).unwrap() {
-            ToGateway::Request { id, request: Request { operation, .. } } => (id, operation),
+            ToGateway::Request {
+                id,
+                request: Request { operation, .. },
+            } => (id, operation),
             other => panic!("{other:?}"),
         }
     }
 
     async fn reply(&self, sealer: &mut Sealer, id: u32, result: Result<Response, Refusal>) {
-        let reply = ToClient::Reply { id, slot: None, fabric: String::new(), result };
-        self.gateway.send(frame(sealer, &reply.to_bytes()).unwrap()).await.unwrap();
+        let reply = ToClient::Reply {
+            id,
+            slot: None,
+            fabric: String::new(),
+            result,
+        };
+        self.gateway
+            .send(frame(sealer, &reply.to_bytes()).unwrap())
+            .await
+            .unwrap();
         sealer.advance();
     }
 
@@ -89,28 +148,42 @@ impl Fixture {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        timeout(TIMEOUT, waiting).await.expect("pending requests and free slots reach the expected counts");
+        timeout(TIMEOUT, waiting)
+            .await
+            .expect("pending requests and free slots reach the expected counts");
     }
 }
 
-/// Returns whether no connection is pending. The runtime polls `accept` at least once before the timeout fires.
+/// Returns whether no connection is pending. The runtime polls `accept` at least once before the
+/// timeout fires.
 async fn has_no_connection(listener: &TcpListener) -> bool {
-    timeout(Duration::from_millis(10), listener.accept()).await.is_err()
+    timeout(Duration::from_millis(10), listener.accept())
+        .await
+        .is_err()
 }
 
 #[tokio::test]
 async fn unsent_get_is_retried_with_its_buffer() {
     let fixture = Fixture::new().await;
     let send_lock = fixture.link.sealer.lock().await;
-    let (client, into) = (fixture.client.clone(), fixture.client.buffer(4096).await.unwrap());
-    let get =
-        tokio::spawn(async move { client.get_object("bucket", "key", into, &GetOptions::default()).await });
+    let (client, into) = (
+        fixture.client.clone(),
+        fixture.client.buffer(4096).await.unwrap(),
+    );
+    let get = tokio::spawn(async move {
+        client
+            .get_object("bucket", "key", into, &GetOptions::default())
+            .await
+    });
     fixture.wait_for_counts((1, 1)).await;
     fixture.link.core.connection.close().await;
     drop(send_lock);
     let (buffer, got) = timeout(TIMEOUT, get).await.unwrap().unwrap();
     assert_eq!(buffer.map(|buffer| buffer.len()), Some(4096));
-    assert!(matches!(got, Err(Error::Connect(_))), "the retry should have reconnected: {got:?}");
+    assert!(
+        matches!(got, Err(Error::Connect(_))),
+        "the retry should have reconnected: {got:?}"
+    );
     assert_eq!(fixture.counts().0, 0);
 }
 
@@ -118,15 +191,22 @@ async fn unsent_get_is_retried_with_its_buffer() {
 async fn unsendable_get_returns_its_buffer() {
     let fixture = Fixture::new().await;
     let into = fixture.client.buffer(100).await.unwrap();
-    let (buffer, got) =
-        fixture.client.get_object(&"b".repeat(1 << 17), "key", into, &GetOptions::default()).await;
+    let (buffer, got) = fixture
+        .client
+        .get_object(&"b".repeat(1 << 17), "key", into, &GetOptions::default())
+        .await;
     assert!(matches!(got, Err(Error::Buffer(_))), "{got:?}");
     // A buffer from another client is returned too.
     let foreign_buffer = Fixture::new().await.client.buffer(10).await.unwrap();
-    let (foreign_buffer, got) =
-        fixture.client.get_object("bucket", "key", foreign_buffer, &GetOptions::default()).await;
+    let (foreign_buffer, got) = fixture
+        .client
+        .get_object("bucket", "key", foreign_buffer, &GetOptions::default())
+        .await;
     assert!(matches!(got, Err(Error::Buffer(_))), "{got:?}");
-    assert_eq!((buffer.unwrap().len(), foreign_buffer.unwrap().len()), (100, 10));
+    assert_eq!(
+        (buffer.unwrap().len(), foreign_buffer.unwrap().len()),
+        (100, 10)
+    );
     assert_eq!(fixture.counts(), (0, 1));
 }
 
@@ -150,9 +230,16 @@ async fn cancelled_small_put_releases_its_slot() {
         _ = &mut put => panic!("the mock gateway never responds"),
         received = timeout(TIMEOUT, fixture.gateway.recv()) => received.unwrap().unwrap(),
     };
-    assert!(matches!(received, Received::Immediate { value: 0, .. }), "{received:?}");
+    assert!(
+        matches!(received, Received::Immediate { value: 0, .. }),
+        "{received:?}"
+    );
     drop(put);
-    assert_eq!(fixture.counts(), (1, 0), "a written request stays pending until the gateway responds");
+    assert_eq!(
+        fixture.counts(),
+        (1, 0),
+        "a written request stays pending until the gateway responds"
+    );
 }
 
 #[tokio::test]
@@ -160,14 +247,21 @@ async fn connection_is_replaced_before_session_expiry() {
     let (next, mut fixture) = Fixture::with_listener().await;
     let other_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let config = &mut Arc::get_mut(&mut fixture.client.inner).unwrap().config;
-    config.endpoints.push(Endpoint::Tcp(other_listener.local_addr().unwrap()));
+    config
+        .endpoints
+        .push(Endpoint::Tcp(other_listener.local_addr().unwrap()));
     let accept_and_close = async { drop(next.accept().await.unwrap()) };
     fixture.client.inner.shared_link().replace_at = Some(tokio::time::Instant::now());
-    let (route, ()) = timeout(TIMEOUT, async { tokio::join!(fixture.client.route(), accept_and_close) })
-        .await
-        .expect("the client tries to open a replacement connection");
+    let (route, ()) = timeout(TIMEOUT, async {
+        tokio::join!(fixture.client.route(), accept_and_close)
+    })
+    .await
+    .expect("the client tries to open a replacement connection");
     assert!(matches!(route, Ok(Route::Rdma(link)) if Arc::ptr_eq(&link, &fixture.link)));
-    assert!(has_no_connection(&other_listener).await, "no failover while this gateway still serves");
+    assert!(
+        has_no_connection(&other_listener).await,
+        "no failover while this gateway still serves"
+    );
 }
 
 #[tokio::test]
@@ -189,16 +283,26 @@ async fn fails_over_on_shutdown_but_not_on_request_error() {
         response("Too few nodes can be reached.").await;
     };
     let head = fixture.client.head_object("bucket", "key", &options);
-    let (rejected, ()) = timeout(TIMEOUT, async { tokio::join!(head, both_attempts) }).await.unwrap();
+    let (rejected, ()) = timeout(TIMEOUT, async { tokio::join!(head, both_attempts) })
+        .await
+        .unwrap();
     assert!(matches!(rejected, Err(Error::Refused(_))), "{rejected:?}");
-    assert!(has_no_connection(&next).await, "there is no other gateway to fail over to");
+    assert!(
+        has_no_connection(&next).await,
+        "there is no other gateway to fail over to"
+    );
     let accept_and_close = async {
         response(SHUTTING_DOWN_MESSAGE).await;
         drop(next.accept().await.unwrap());
     };
     let head = fixture.client.head_object("bucket", "key", &options);
-    let (rejected, ()) = timeout(TIMEOUT, async { tokio::join!(head, accept_and_close) }).await.unwrap();
-    assert!(matches!(rejected, Err(Error::Connect(_))), "the retry should have reconnected: {rejected:?}");
+    let (rejected, ()) = timeout(TIMEOUT, async { tokio::join!(head, accept_and_close) })
+        .await
+        .unwrap();
+    assert!(
+        matches!(rejected, Err(Error::Connect(_))),
+        "the retry should have reconnected: {rejected:?}"
+    );
 }
 
 #[tokio::test]
@@ -207,16 +311,27 @@ async fn fails_over_from_unavailable_gateway() {
     drop(same);
     let other_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let config = &mut Arc::get_mut(&mut fixture.client.inner).unwrap().config;
-    config.endpoints.push(Endpoint::Tcp(other_listener.local_addr().unwrap()));
+    config
+        .endpoints
+        .push(Endpoint::Tcp(other_listener.local_addr().unwrap()));
     let options = GetOptions::default();
     let mock_gateway = async {
         let (id, _) = fixture.next_request(&mut Opener::new([1; 32])).await;
-        let (code, message) = ("ServiceUnavailable".to_owned(), "The metadata cannot be reached.".to_owned());
-        let error = Refusal { code, message, retry: Retry::Later };
+        let (code, message) = (
+            "ServiceUnavailable".to_owned(),
+            "The metadata cannot be reached.".to_owned(),
+        );
+        let error = Refusal {
+            code,
+            message,
+            retry: Retry::Later,
+        };
         // Pretend that the gateway has been failing for a while.
         let before = tokio::time::Instant::now().checked_sub(TIMEOUT);
         fixture.link.core.state().failing_since = before;
-        fixture.reply(&mut Sealer::new([2; 32]), id, Err(error)).await;
+        fixture
+            .reply(&mut Sealer::new([2; 32]), id, Err(error))
+            .await;
         drop(other_listener.accept().await.unwrap());
     };
     let head = fixture.client.head_object("bucket", "key", &options);
@@ -231,14 +346,23 @@ async fn timeout_grows_only_with_transfer_size() {
     let mut config = ClientConfig::new("user", "secret");
     config.answer_deadline = Duration::from_millis(100);
     let fixture = Fixture::with_config(config).await;
-    let (large, small) =
-        (fixture.client.buffer(512 << 10).await.unwrap(), fixture.client.buffer(10).await.unwrap());
+    let (large, small) = (
+        fixture.client.buffer(512 << 10).await.unwrap(),
+        fixture.client.buffer(10).await.unwrap(),
+    );
     let options = GetOptions::default();
     let mut get = Box::pin(fixture.client.get_object("bucket", "key", large, &options));
-    assert!(timeout(Duration::from_millis(500), &mut get).await.is_err(), "it waits");
+    assert!(
+        timeout(Duration::from_millis(500), &mut get).await.is_err(),
+        "it waits"
+    );
     assert!(fixture.link.is_usable());
-    let (_, got) =
-        timeout(TIMEOUT, fixture.client.get_object("bucket", "key", small, &options)).await.unwrap();
+    let (_, got) = timeout(
+        TIMEOUT,
+        fixture.client.get_object("bucket", "key", small, &options),
+    )
+    .await
+    .unwrap();
     assert!(got.is_err() && !fixture.link.is_usable());
 }
 
@@ -246,7 +370,10 @@ async fn timeout_grows_only_with_transfer_size() {
 async fn oversized_get_is_split_into_ranges() {
     let fixture = Fixture::new().await;
     let bytes: Vec<u8> = (0..2500).map(|at| (at % 251) as u8).collect();
-    let etag = ETag { md5: [3; 16], parts: None };
+    let etag = ETag {
+        md5: [3; 16],
+        parts: None,
+    };
     let mock_gateway = async {
         let (mut opener, mut sealer) = (Opener::new([1; 32]), Sealer::new([2; 32]));
         let mut ranges = Vec::new();
@@ -261,15 +388,31 @@ async fn oversized_get_is_split_into_ranges() {
                 parts: None,
             };
             let response = match operation {
-                Operation::Head(_) => Response::Object { object, range: (0, 2500) },
-                Operation::Get { read, into: Some(into) } => {
-                    let Range::From(first, Some(end)) = read.range else { panic!("{read:?}") };
+                Operation::Head(_) => Response::Object {
+                    object,
+                    range: (0, 2500),
+                },
+                Operation::Get {
+                    read,
+                    into: Some(into),
+                } => {
+                    let Range::From(first, Some(end)) = read.range else {
+                        panic!("{read:?}")
+                    };
                     let part = &bytes[first as usize..end as usize];
                     let mut source = fixture.server.pool().try_lease(part.len()).unwrap();
                     source.copy_from_slice(part);
-                    fixture.gateway.write(source.freeze(), into, None).await.unwrap();
+                    fixture
+                        .gateway
+                        .write(source.freeze(), into, None)
+                        .await
+                        .unwrap();
                     ranges.push((first, end, into.bytes));
-                    Response::Read { object, range: (first, end), digest: *blake3::hash(part).as_bytes() }
+                    Response::Read {
+                        object,
+                        range: (first, end),
+                        digest: *blake3::hash(part).as_bytes(),
+                    }
                 }
                 other => panic!("{other:?}"),
             };
@@ -277,11 +420,24 @@ async fn oversized_get_is_split_into_ranges() {
         }
         ranges
     };
-    let (into, options) = (fixture.client.buffer(3000).await.unwrap(), GetOptions::default());
-    let reading = fixture.client.get_by_ranges(&fixture.link, ("bucket", "key"), into, &options, 1000);
-    let ((buffer, got), ranges) =
-        timeout(TIMEOUT, async { tokio::join!(reading, mock_gateway) }).await.unwrap();
-    assert_eq!(got.map(|got| (got.range, got.bytes)).ok(), Some(((0, 2500), 2500)));
+    let (into, options) = (
+        fixture.client.buffer(3000).await.unwrap(),
+        GetOptions::default(),
+    );
+    let reading =
+        fixture
+            .client
+            .get_by_ranges(&fixture.link, ("bucket", "key"), into, &options, 1000);
+    let ((buffer, got), ranges) = timeout(TIMEOUT, async { tokio::join!(reading, mock_gateway) })
+        .await
+        .unwrap();
+    assert_eq!(
+        got.map(|got| (got.range, got.bytes)).ok(),
+        Some(((0, 2500), 2500))
+    );
     assert!(buffer.unwrap()[..2500] == bytes);
-    assert_eq!(ranges, [(0, 1000, 1000), (1000, 2000, 1000), (2000, 2500, 500)]);
+    assert_eq!(
+        ranges,
+        [(0, 1000, 1000), (1000, 2000, 1000), (2000, 2500, 500)]
+    );
 }

@@ -1,4 +1,5 @@
-//! Tests of connect attempts, against mock gateways that count connections and close them immediately.
+//! Tests of connect attempts, against mock gateways that count connections and close them
+//! immediately.
 
 use super::*;
 use crate::native::{GetOptions, ListOptions, WireEncryption};
@@ -34,8 +35,10 @@ fn config(endpoints: Vec<Endpoint>) -> ClientConfig {
 
 /// Returns a client that has connected before, but whose gateways are now all down.
 async fn client(endpoints: Vec<Endpoint>) -> Client {
-    let over_http =
-        ClientConfig { fallback_http: Some("http://127.0.0.1:1".to_owned()), ..config(Vec::new()) };
+    let over_http = ClientConfig {
+        fallback_http: Some("http://127.0.0.1:1".to_owned()),
+        ..config(Vec::new())
+    };
     let mut client = Client::connect(over_http).await.unwrap();
     let inner = Arc::get_mut(&mut client.inner).unwrap();
     (inner.config, inner.http) = (config(endpoints), None);
@@ -48,14 +51,32 @@ async fn every_call_makes_configured_connect_attempts() {
     let (at, count) = disconnecting_gateway().await;
     // This machine or build may have no RDMA device, which must not stop the retries.
     let endpoints = vec![at.clone(), "verbs:127.0.0.1:9".parse().unwrap()];
-    let error = Client::connect(config(endpoints.clone())).await.err().unwrap();
+    let error = Client::connect(config(endpoints.clone()))
+        .await
+        .err()
+        .unwrap();
     assert!(error.to_string().contains(&at.to_string()), "{error}");
-    assert_eq!((error.is_retryable(), count.swap(0, Ordering::Relaxed)), (true, ATTEMPTS), "{error}");
+    assert_eq!(
+        (error.is_retryable(), count.swap(0, Ordering::Relaxed)),
+        (true, ATTEMPTS),
+        "{error}"
+    );
     let client = client(endpoints).await;
     let error = client.transport().await.unwrap_err();
-    assert_eq!((error.is_retryable(), count.swap(0, Ordering::Relaxed)), (true, ATTEMPTS), "{error}");
-    let error = client.list_each("bucket", &ListOptions::default(), &mut drop).await.unwrap_err();
-    assert_eq!((error.is_retryable(), count.load(Ordering::Relaxed)), (true, ATTEMPTS), "{error}");
+    assert_eq!(
+        (error.is_retryable(), count.swap(0, Ordering::Relaxed)),
+        (true, ATTEMPTS),
+        "{error}"
+    );
+    let error = client
+        .list_each("bucket", &ListOptions::default(), &mut drop)
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (error.is_retryable(), count.load(Ordering::Relaxed)),
+        (true, ATTEMPTS),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -64,7 +85,10 @@ async fn required_encryption_rejects_plain_http() {
     config.encryption = WireEncryption::Always;
     config.fallback_http = Some("http://127.0.0.1:1".to_owned());
     let error = Client::connect(config).await.err().unwrap();
-    assert!(matches!(&error, Error::Config(message) if message.contains("is unencrypted")), "{error}");
+    assert!(
+        matches!(&error, Error::Config(message) if message.contains("is unencrypted")),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -86,7 +110,11 @@ async fn concurrent_calls_share_one_connect() {
 async fn waits_for_unavailable_gateway() {
     let (at, count) = disconnecting_gateway().await;
     let mut client = client(vec![at]).await;
-    Arc::get_mut(&mut client.inner).unwrap().config.retry.patience = LONG;
+    Arc::get_mut(&mut client.inner)
+        .unwrap()
+        .config
+        .retry
+        .patience = LONG;
     let options = GetOptions::default();
     let tried = async {
         while count.load(Ordering::Relaxed) <= 3 * ATTEMPTS {

@@ -10,15 +10,31 @@ pub(super) const DISKS_PER_NODE: u32 = 1000;
 
 /// Appends a node's `disks` to its `target` list.
 ///
-/// A disk's id must not change when other disks are added or removed, so it comes from `disk_ids` or from the number in the directory's name.
+/// A disk's id must not change when other disks are added or removed, so it comes from `disk_ids`
+/// or from the number in the directory's name.
 pub(super) fn expand_disks(part: &mut Table, node: u32) -> Result<()> {
-    let (disks, capacity, ids) = (part.remove("disks"), part.remove("capacity"), part.remove("disk_ids"));
+    let (disks, capacity, ids) = (
+        part.remove("disks"),
+        part.remove("capacity"),
+        part.remove("disk_ids"),
+    );
     let Some(disks) = disks else { return Ok(()) };
-    let disks: Vec<String> = disks.try_into().context("`disks` must be a list of directories")?;
-    let dirs = disks.iter().map(|dir| expand(dir)).collect::<Result<Vec<_>>>()?.concat();
-    let capacity = capacity.context("`disks` requires `capacity`, the space to use on each disk")?;
-    let ids =
-        ids.map(|ids| ids.try_into().context("`disk_ids` must map each directory to an id")).transpose()?;
+    let disks: Vec<String> = disks
+        .try_into()
+        .context("`disks` must be a list of directories")?;
+    let dirs = disks
+        .iter()
+        .map(|dir| expand(dir))
+        .collect::<Result<Vec<_>>>()?
+        .concat();
+    let capacity =
+        capacity.context("`disks` requires `capacity`, the space to use on each disk")?;
+    let ids = ids
+        .map(|ids| {
+            ids.try_into()
+                .context("`disk_ids` must map each directory to an id")
+        })
+        .transpose()?;
     let mut ids: BTreeMap<String, u32> = ids.unwrap_or_default();
     let (mut targets, mut known) = (Vec::new(), BTreeSet::new());
     for dir in &dirs {
@@ -26,7 +42,8 @@ pub(super) fn expand_disks(part: &mut Table, node: u32) -> Result<()> {
         let id = ids.remove(dir).or_else(by_number);
         let Some(id) = id.filter(|id| known.insert(*id)) else {
             bail!(
-                "cannot derive a unique id from the name of disk {dir:?}: assign an id that the cluster has never used, such as disk_ids = {{ {dir:?} = {} }}",
+                "cannot derive a unique id from the name of disk {dir:?}: assign an id that the \
+                 cluster has never used, such as disk_ids = {{ {dir:?} = {} }}",
                 node * DISKS_PER_NODE + 1
             );
         };
@@ -39,7 +56,10 @@ pub(super) fn expand_disks(part: &mut Table, node: u32) -> Result<()> {
     if let Some(dir) = ids.keys().next() {
         bail!("`disk_ids` lists {dir:?}, which is not a disk of node {node}");
     }
-    match part.entry("target").or_insert_with(|| Value::Array(Vec::new())) {
+    match part
+        .entry("target")
+        .or_insert_with(|| Value::Array(Vec::new()))
+    {
         Value::Array(known) => known.extend(targets),
         _ => bail!("`target` must be a list: write [[host.node.target]]"),
     }
@@ -49,7 +69,9 @@ pub(super) fn expand_disks(part: &mut Table, node: u32) -> Result<()> {
 /// Returns the last number in a path, if it is a valid disk number.
 fn number_of(dir: &str) -> Option<u32> {
     let digits = dir.trim_end_matches(|letter: char| !letter.is_ascii_digit());
-    let start = digits.rfind(|letter: char| !letter.is_ascii_digit()).map_or(0, |at| at + 1);
+    let start = digits
+        .rfind(|letter: char| !letter.is_ascii_digit())
+        .map_or(0, |at| at + 1);
     let number = digits.get(start..)?.parse().ok()?;
     (1..DISKS_PER_NODE).contains(&number).then_some(number)
 }
@@ -62,7 +84,10 @@ mod tests {
         let mut part: Table = format!("capacity = \"1TiB\"\n{text}").parse()?;
         expand_disks(&mut part, 7)?;
         let targets = part["target"].as_array().context("targets")?;
-        Ok(targets.iter().filter_map(|target| target.get("id")?.as_integer()).collect())
+        Ok(targets
+            .iter()
+            .filter_map(|target| target.get("id")?.as_integer())
+            .collect())
     }
 
     #[test]
@@ -71,9 +96,14 @@ mod tests {
         assert_eq!(all, [7001, 7002, 7003, 7004]);
         let without = ids("disks = ['/mnt/disk-{1...2}/tenfour', '/mnt/disk-4/tenfour']").unwrap();
         assert_eq!(without, [7001, 7002, 7004]);
-        let replaced = "disks = ['/mnt/disk-{1...2}/tenfour']\ndisk_ids = { '/mnt/disk-1/tenfour' = 7101 }";
+        let replaced =
+            "disks = ['/mnt/disk-{1...2}/tenfour']\ndisk_ids = { '/mnt/disk-1/tenfour' = 7101 }";
         assert_eq!(ids(replaced).unwrap(), [7101, 7002]);
-        for wrong in ["disks = ['/ssd']", "disks = ['/a/disk-1', '/b/disk-1']", "disks = ['/mnt/5000']"] {
+        for wrong in [
+            "disks = ['/ssd']",
+            "disks = ['/a/disk-1', '/b/disk-1']",
+            "disks = ['/mnt/5000']",
+        ] {
             let error = ids(wrong).unwrap_err().to_string();
             assert!(error.contains("disk_ids = {"), "{error}");
         }

@@ -1,27 +1,33 @@
-//! Configuration overrides from environment variables, for containers: `TENFOUR__GATEWAY__POOL=512MiB`.
+//! Configuration overrides from environment variables, for containers:
+//! `TENFOUR__GATEWAY__POOL=512MiB`.
 
 use anyhow::{Context, Result, bail};
 use toml::{Table, Value};
 
 const PREFIX: &str = "TENFOUR__";
 
-/// Applies `TENFOUR__ROLE__OPTION` variables for this role, and `TENFOUR__CLUSTER__OPTION` variables for any role. `__` also separates nested options.
+/// Applies `TENFOUR__ROLE__OPTION` variables for this role, and `TENFOUR__CLUSTER__OPTION`
+/// variables for any role. `__` also separates nested options.
 pub(super) fn apply(
     table: &mut Table,
     role: &str,
     variables: impl Iterator<Item = (String, String)>,
 ) -> Result<()> {
-    let mut variables: Vec<_> =
-        variables.filter_map(|(name, text)| Some((name.strip_prefix(PREFIX)?.to_owned(), text))).collect();
+    let mut variables: Vec<_> = variables
+        .filter_map(|(name, text)| Some((name.strip_prefix(PREFIX)?.to_owned(), text)))
+        .collect();
     variables.sort();
     for (name, text) in variables {
         let path: Vec<String> = name.split("__").map(str::to_lowercase).collect();
         let path = match path.split_first() {
             Some((section, rest)) if section == role && !rest.is_empty() => rest,
             Some((section, rest)) if section == "cluster" && !rest.is_empty() => &path,
-            Some((section, _)) if ["meta", "node", "gateway"].contains(&section.as_str()) => continue,
+            Some((section, _)) if ["meta", "node", "gateway"].contains(&section.as_str()) => {
+                continue;
+            }
             _ => bail!(
-                "the environment variable {PREFIX}{name} does not name an option: use the form {PREFIX}GATEWAY__POOL or {PREFIX}CLUSTER__ID"
+                "the environment variable {PREFIX}{name} does not name an option: use the form \
+                 {PREFIX}GATEWAY__POOL or {PREFIX}CLUSTER__ID"
             ),
         };
         set(table, path, parse_value(&text))
@@ -30,9 +36,13 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// Parses a TOML value such as a number, boolean or list. Anything else is taken as an unquoted string.
+/// Parses a TOML value such as a number, boolean or list. Anything else is taken as an unquoted
+/// string.
 fn parse_value(text: &str) -> Value {
-    let read = format!("value = {text}").parse::<Table>().ok().and_then(|mut table| table.remove("value"));
+    let read = format!("value = {text}")
+        .parse::<Table>()
+        .ok()
+        .and_then(|mut table| table.remove("value"));
     read.unwrap_or_else(|| Value::String(text.to_owned()))
 }
 
@@ -41,8 +51,12 @@ fn set(table: &mut Table, path: &[String], value: Value) -> Result<()> {
         [] => bail!("no option name given"),
         [name] => drop(table.insert(name.clone(), value)),
         [name, rest @ ..] => {
-            let section = table.entry(name).or_insert_with(|| Value::Table(Table::new()));
-            let section = section.as_table_mut().with_context(|| format!("{name} is not a section"))?;
+            let section = table
+                .entry(name)
+                .or_insert_with(|| Value::Table(Table::new()));
+            let section = section
+                .as_table_mut()
+                .with_context(|| format!("{name} is not a section"))?;
             set(section, rest, value)?;
         }
     }
@@ -55,7 +69,9 @@ mod tests {
 
     fn applied(variables: &[(&str, &str)]) -> Result<String> {
         let mut table: Table = "pool = \"1GiB\"\ndrain = \"5s\"".parse()?;
-        let variables = variables.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned()));
+        let variables = variables
+            .iter()
+            .map(|(name, text)| ((*name).to_owned(), (*text).to_owned()));
         apply(&mut table, "gateway", variables)?;
         Ok(table.to_string())
     }
@@ -71,10 +87,17 @@ mod tests {
             ("TENFOUR__NODE__STAGING", "1GiB"),
             ("TENFOUR_LOG", "debug"),
         ]);
-        let expected = "pool = \"512MiB\"\ndrain = \"5s\"\nconnections_max = 64\nrdma_listen = [\"10.0.0.4:9100\"]\n\
-                        tls = { key = \"/key.pem\" }\ncluster = { id = \"5f\" }";
-        assert_eq!(text.unwrap().parse::<Table>().unwrap(), expected.parse::<Table>().unwrap());
-        for wrong in ["TENFOUR__POOL", "TENFOUR__GATEWAY__POOL__SIZE", "TENFOUR__CLUSTER"] {
+        let expected = "pool = \"512MiB\"\ndrain = \"5s\"\nconnections_max = 64\nrdma_listen = \
+             [\"10.0.0.4:9100\"]\ntls = { key = \"/key.pem\" }\ncluster = { id = \"5f\" }";
+        assert_eq!(
+            text.unwrap().parse::<Table>().unwrap(),
+            expected.parse::<Table>().unwrap()
+        );
+        for wrong in [
+            "TENFOUR__POOL",
+            "TENFOUR__GATEWAY__POOL__SIZE",
+            "TENFOUR__CLUSTER",
+        ] {
             let error = format!("{:#}", applied(&[(wrong, "1")]).unwrap_err());
             assert!(error.contains(wrong), "{error}");
         }

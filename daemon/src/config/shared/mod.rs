@@ -1,6 +1,7 @@
 //! A configuration file shared by all hosts of a cluster. Each process finds its part by host name.
 //!
-//! That part is expanded into the options of a per-process file, so both kinds of file accept the same options.
+//! That part is expanded into the options of a per-process file, so both kinds of file accept the
+//! same options.
 
 mod disks;
 mod environment;
@@ -121,14 +122,26 @@ impl Host {
 
     /// Returns the id of the host's metadata replica, if it runs one.
     pub fn replica(&self) -> Option<u64> {
-        let explicit = self.role_options.get("meta")?.get("id").and_then(Value::as_integer);
-        Some(explicit.and_then(|id| id.try_into().ok()).unwrap_or_else(|| self.id.into()))
+        let explicit = self
+            .role_options
+            .get("meta")?
+            .get("id")
+            .and_then(Value::as_integer);
+        Some(
+            explicit
+                .and_then(|id| id.try_into().ok())
+                .unwrap_or_else(|| self.id.into()),
+        )
     }
 
-    /// Returns the host's address with `port`. Peers connect to it regardless of the listen address.
+    /// Returns the host's address with `port`. Peers connect to it regardless of the listen
+    /// address.
     pub fn endpoint(&self, port: u16) -> String {
-        let host =
-            if self.address.contains(':') { format!("[{}]", self.address) } else { self.address.clone() };
+        let host = if self.address.contains(':') {
+            format!("[{}]", self.address)
+        } else {
+            self.address.clone()
+        };
         format!("{host}:{port}")
     }
 }
@@ -151,7 +164,13 @@ impl SharedConfig {
 
     /// Expands and validates a shared file.
     pub fn read(table: Table) -> Result<Self> {
-        let SharedFile { cluster, meta, node, gateway, hosts: sections } = table.try_into()?;
+        let SharedFile {
+            cluster,
+            meta,
+            node,
+            gateway,
+            hosts: sections,
+        } = table.try_into()?;
         let mut hosts = Vec::new();
         for section in sections {
             hosts.extend(section.hosts()?);
@@ -159,19 +178,29 @@ impl SharedConfig {
         let (mut names, mut ids) = (BTreeSet::new(), BTreeSet::new());
         for host in &hosts {
             if !ids.insert(host.id) {
-                bail!("duplicate host id {}, used by {:?} and another host", host.id, host.name);
+                bail!(
+                    "duplicate host id {}, used by {:?} and another host",
+                    host.id,
+                    host.name
+                );
             }
         }
         let replaced: BTreeSet<u32> = hosts.iter().filter_map(|host| host.replaces).collect();
-        let (replaced_hosts, hosts): (Vec<_>, Vec<_>) =
-            hosts.into_iter().partition(|host| replaced.contains(&host.id));
+        let (replaced_hosts, hosts): (Vec<_>, Vec<_>) = hosts
+            .into_iter()
+            .partition(|host| replaced.contains(&host.id));
         for host in &hosts {
             if !names.insert(&host.name) {
                 bail!("duplicate host name {:?}", host.name);
             }
         }
         let options = BTreeMap::from([("meta", meta), ("node", node), ("gateway", gateway)]);
-        let shared = Self { cluster, options, hosts, replaced_hosts };
+        let shared = Self {
+            cluster,
+            options,
+            hosts,
+            replaced_hosts,
+        };
         if shared.replicas().next().is_none() && !shared.cluster.contains_key("metadata") {
             bail!("no host has `meta = true`: set it on three or five hosts");
         }
@@ -180,24 +209,43 @@ impl SharedConfig {
 
     /// Returns all host ids, including those of replaced hosts, since ids are never reused.
     pub fn ids(&self) -> impl Iterator<Item = u32> {
-        self.hosts.iter().chain(&self.replaced_hosts).map(|host| host.id)
+        self.hosts
+            .iter()
+            .chain(&self.replaced_hosts)
+            .map(|host| host.id)
     }
 
     /// Returns the id and host name of every node.
     pub fn nodes(&self) -> impl Iterator<Item = (u32, &str)> {
         self.hosts.iter().filter_map(|host| {
-            let explicit_id = host.role_options.get("node")?.get("id").and_then(Value::as_integer);
-            Some((explicit_id.and_then(|id| id.try_into().ok()).unwrap_or(host.id), host.name.as_str()))
+            let explicit_id = host
+                .role_options
+                .get("node")?
+                .get("id")
+                .and_then(Value::as_integer);
+            Some((
+                explicit_id
+                    .and_then(|id| id.try_into().ok())
+                    .unwrap_or(host.id),
+                host.name.as_str(),
+            ))
         })
     }
 
     fn replicas(&self) -> impl Iterator<Item = &Host> {
-        self.hosts.iter().filter(|host| host.role_options.contains_key("meta"))
+        self.hosts
+            .iter()
+            .filter(|host| host.role_options.contains_key("meta"))
     }
 
     /// Returns the address at which peers reach the host's metadata replica.
     pub fn replica(&self, host: &Host) -> String {
-        let listen = |options: &Table| options.get("listen").and_then(Value::as_str).map(str::to_owned);
+        let listen = |options: &Table| {
+            options
+                .get("listen")
+                .and_then(Value::as_str)
+                .map(str::to_owned)
+        };
         let explicit = host.role_options.get("meta").and_then(listen);
         let listen = explicit.or_else(|| self.options.get("meta").and_then(listen));
         let port = listen.and_then(|listen| listen.rsplit_once(':')?.1.parse().ok());
@@ -206,7 +254,10 @@ impl SharedConfig {
 
     /// Returns the gateways' `master_key_file`, if one is configured.
     pub fn master_key_file(&self) -> Option<PathBuf> {
-        let per_host = self.hosts.iter().filter_map(|host| host.role_options.get("gateway"));
+        let per_host = self
+            .hosts
+            .iter()
+            .filter_map(|host| host.role_options.get("gateway"));
         let mut all = self.options.get("gateway").into_iter().chain(per_host);
         all.find_map(|options| Some(options.get("master_key_file")?.as_str()?.into()))
     }
@@ -219,21 +270,46 @@ impl SharedConfig {
     /// Returns the `[cluster]` table, with `metadata` defaulting to the replicas' addresses.
     fn cluster(&self) -> Table {
         let mut cluster = self.cluster.clone();
-        let addresses = || self.replicas().map(|host| Value::String(self.replica(host))).collect();
-        cluster.entry("metadata").or_insert_with(|| Value::Array(addresses()));
+        let addresses = || {
+            self.replicas()
+                .map(|host| Value::String(self.replica(host)))
+                .collect()
+        };
+        cluster
+            .entry("metadata")
+            .or_insert_with(|| Value::Array(addresses()));
         cluster
     }
 
     /// Finds a host by its full name or, if unambiguous, by its name without the domain.
     pub fn host(&self, name: &str) -> Result<&Host> {
-        let short = |name: &str| name.split('.').next().unwrap_or_default().to_ascii_lowercase();
-        let same = self.hosts.iter().find(|host| host.name.eq_ignore_ascii_case(name));
-        let mut short_matches = self.hosts.iter().filter(|host| short(&host.name) == short(name));
+        let short = |name: &str| {
+            name.split('.')
+                .next()
+                .unwrap_or_default()
+                .to_ascii_lowercase()
+        };
+        let same = self
+            .hosts
+            .iter()
+            .find(|host| host.name.eq_ignore_ascii_case(name));
+        let mut short_matches = self
+            .hosts
+            .iter()
+            .filter(|host| short(&host.name) == short(name));
         match (same, short_matches.next(), short_matches.next()) {
             (Some(host), ..) | (None, Some(host), None) => Ok(host),
             _ => {
-                let names: Vec<&str> = self.hosts.iter().take(20).map(|host| host.name.as_str()).collect();
-                bail!("no host is named {name:?}: select one with --host ({} …)", names.join(", "))
+                let names: Vec<&str> = self
+                    .hosts
+                    .iter()
+                    .take(20)
+                    .map(|host| host.name.as_str())
+                    .collect();
+                bail!(
+                    "no host is named {name:?}: select one with --host ({} …)",
+                    names.join(", ")
+                )
             }
         }
     }
@@ -241,7 +317,11 @@ impl SharedConfig {
     /// Returns the options of `role` on `host`, in the form of a per-process file.
     pub fn process_config(&self, host: &Host, role: &'static str) -> Result<Table> {
         let Some(host_options) = host.role_options.get(role) else {
-            return Err(RoleNotOnHost { host: host.name.clone(), role }.into());
+            return Err(RoleNotOnHost {
+                host: host.name.clone(),
+                role,
+            }
+            .into());
         };
         let mut part = self.options.get(role).cloned().unwrap_or_default();
         part.extend(host_options.clone());
@@ -253,18 +333,34 @@ impl SharedConfig {
                 add("id", Value::Integer(host.id.into()));
                 add("listen", Value::String(self.replica(host)));
                 let peers = self.replicas().map(|peer| {
-                    (peer.replica().unwrap_or_default().to_string(), Value::String(self.replica(peer)))
+                    (
+                        peer.replica().unwrap_or_default().to_string(),
+                        Value::String(self.replica(peer)),
+                    )
                 });
                 add("peers", Value::Table(peers.collect()));
                 if let Some(replaced_id) = host.replaces {
-                    let known = self.replaced_hosts.iter().find(|host| host.id == replaced_id);
+                    let known = self
+                        .replaced_hosts
+                        .iter()
+                        .find(|host| host.id == replaced_id);
                     let replica = known.map_or(Some(replaced_id.into()), Host::replica);
                     let replica = replica.and_then(|replica| i64::try_from(replica).ok());
-                    replica.into_iter().for_each(|replica| add("replaces", Value::Integer(replica)));
+                    replica
+                        .into_iter()
+                        .for_each(|replica| add("replaces", Value::Integer(replica)));
                 }
-                // `bootstrap` is ignored once the cluster exists. A replica with an explicit id is a replacement, and never bootstraps.
-                let first = self.replicas().chain(&self.replaced_hosts).map(|host| host.id).min();
-                add("bootstrap", Value::Boolean(first == Some(host.id) && !host_options.contains_key("id")));
+                // `bootstrap` is ignored once the cluster exists. A replica with an explicit id is
+                // a replacement, and never bootstraps.
+                let first = self
+                    .replicas()
+                    .chain(&self.replaced_hosts)
+                    .map(|host| host.id)
+                    .min();
+                add(
+                    "bootstrap",
+                    Value::Boolean(first == Some(host.id) && !host_options.contains_key("id")),
+                );
             }
             "node" => {
                 add("id", Value::Integer(host.id.into()));
@@ -273,7 +369,9 @@ impl SharedConfig {
                     listen.insert(0, Value::String(NODE_SOCKET.to_owned()));
                 }
                 add("listen", Value::Array(listen));
-                host.rack.iter().for_each(|rack| add("rack", Value::String(rack.clone())));
+                host.rack
+                    .iter()
+                    .for_each(|rack| add("rack", Value::String(rack.clone())));
                 expand_disks(&mut part, host.id)?;
             }
             _ => add("listen", Value::String(host.endpoint(GATEWAY_PORT))),
@@ -298,11 +396,20 @@ impl HostSection {
                 addresses.len()
             );
         }
-        let parts = [("meta", &self.meta), ("node", &self.node), ("gateway", &self.gateway)];
-        let parts = parts.into_iter().filter_map(|(role, part)| Some((role, part.options()?)));
+        let parts = [
+            ("meta", &self.meta),
+            ("node", &self.node),
+            ("gateway", &self.gateway),
+        ];
+        let parts = parts
+            .into_iter()
+            .filter_map(|(role, part)| Some((role, part.options()?)));
         let parts: BTreeMap<_, _> = parts.collect();
         if parts.is_empty() {
-            bail!("host {:?} has no roles: set `meta = true`, `node = true` or `gateway = true`", self.name);
+            bail!(
+                "host {:?} has no roles: set `meta = true`, `node = true` or `gateway = true`",
+                self.name
+            );
         }
         if self.replaces.is_some() && names.len() > 1 {
             bail!(
@@ -320,13 +427,23 @@ impl HostSection {
             role_options: parts.clone(),
         };
         if self.id == 0 || self.id as usize + names.len() > DISKS_PER_NODE as usize {
-            bail!("{:?}: host ids must be between 1 and {}", self.name, DISKS_PER_NODE - 1);
+            bail!(
+                "{:?}: host ids must be between 1 and {}",
+                self.name,
+                DISKS_PER_NODE - 1
+            );
         }
-        Ok(names.into_iter().zip(addresses).zip(self.id..).map(host).collect())
+        Ok(names
+            .into_iter()
+            .zip(addresses)
+            .zip(self.id..)
+            .map(host)
+            .collect())
     }
 }
 
-/// The host is not configured to run this role. This is not a failure, and the process should not be restarted.
+/// The host is not configured to run this role. This is not a failure, and the process should not
+/// be restarted.
 #[derive(Clone, Debug)]
 pub struct RoleNotOnHost {
     host: String,
@@ -338,7 +455,10 @@ impl std::error::Error for RoleNotOnHost {}
 impl fmt::Display for RoleNotOnHost {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { host, role } = self;
-        write!(out, "{host} does not run `tenfour {role}`: its section has no `{role} = true`")
+        write!(
+            out,
+            "{host} does not run `tenfour {role}`: its section has no `{role} = true`"
+        )
     }
 }
 
@@ -350,31 +470,45 @@ impl std::error::Error for NoConfigFile {}
 
 impl fmt::Display for NoConfigFile {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{SHARED_FILE} does not exist: pass a configuration file with --config")
+        write!(
+            out,
+            "{SHARED_FILE} does not exist: pass a configuration file with --config"
+        )
     }
 }
 
-/// Returns the default configuration file of a role: its own file if that exists, otherwise the shared one.
+/// Returns the default configuration file of a role: its own file if that exists, otherwise the
+/// shared one.
 pub fn default_config_path(role: &str) -> Result<PathBuf, NoConfigFile> {
     let shared = Path::new(SHARED_FILE);
     let role_file = shared.with_file_name(format!("{role}.toml"));
-    [role_file, shared.to_owned()].into_iter().find(|file| file.exists()).ok_or(NoConfigFile)
+    [role_file, shared.to_owned()]
+        .into_iter()
+        .find(|file| file.exists())
+        .ok_or(NoConfigFile)
 }
 
-/// Reads a process's configuration from a per-process or shared file, and applies environment overrides.
+/// Reads a process's configuration from a per-process or shared file, and applies environment
+/// overrides.
 pub fn read_process_config<T: ProcessFile>(path: &Path, host: Option<&str>) -> Result<T> {
     let table = read_table(path)?;
     let shown = path.display();
     let mut part = if SharedConfig::is_shared(&table) {
-        let shared =
-            SharedConfig::read(table).with_context(|| format!("{shown} is not a valid configuration"))?;
+        let shared = SharedConfig::read(table)
+            .with_context(|| format!("{shown} is not a valid configuration"))?;
         let part = shared.host(&host.map_or_else(hostname, str::to_owned));
-        part.and_then(|host| shared.process_config(host, T::ROLE)).with_context(|| shown.to_string())?
+        part.and_then(|host| shared.process_config(host, T::ROLE))
+            .with_context(|| shown.to_string())?
     } else {
         table
     };
     environment::apply(&mut part, T::ROLE, std::env::vars())?;
-    part.try_into().with_context(|| format!("{shown} is not a valid configuration for `tenfour {}`", T::ROLE))
+    part.try_into().with_context(|| {
+        format!(
+            "{shown} is not a valid configuration for `tenfour {}`",
+            T::ROLE
+        )
+    })
 }
 
 /// Reads the `[cluster]` section from any kind of configuration file.
@@ -387,19 +521,28 @@ pub fn read_cluster_section(path: &Path) -> Result<ClusterSection> {
         table = Table::from_iter([("cluster".to_owned(), Value::Table(cluster))]);
     }
     environment::apply(&mut table, "", std::env::vars())?;
-    let section = table.remove("cluster").context("missing [cluster] section").with_context(context)?;
+    let section = table
+        .remove("cluster")
+        .context("missing [cluster] section")
+        .with_context(context)?;
     section.try_into().with_context(context)
 }
 
 /// Returns this machine's host name.
 pub fn hostname() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
+    rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned()
 }
 
 /// Reads a configuration file as an untyped TOML table.
 pub fn read_table(path: &Path) -> Result<Table> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
-    strip_bom(&text).parse().with_context(|| format!("{} is not a valid configuration", path.display()))
+    let text = std::fs::read_to_string(path)
+        .with_context(|| format!("failed to read {}", path.display()))?;
+    strip_bom(&text)
+        .parse()
+        .with_context(|| format!("{} is not a valid configuration", path.display()))
 }
 
 #[cfg(test)]
@@ -439,47 +582,95 @@ gateway = { region = "us-1" }
 
     fn part<T: ProcessFile>(host: &str) -> Result<T> {
         let shared = SharedConfig::read(FILE.parse().unwrap())?;
-        Ok(shared.process_config(shared.host(host)?, T::ROLE)?.try_into()?)
+        Ok(shared
+            .process_config(shared.host(host)?, T::ROLE)?
+            .try_into()?)
     }
 
     #[test]
     fn each_process_gets_its_config() {
         let meta: MetaFile = part("storage-2").unwrap();
-        assert_eq!((meta.id, meta.listen.to_string(), meta.bootstrap), (2, "10.0.0.2:9101".into(), false));
+        assert_eq!(
+            (meta.id, meta.listen.to_string(), meta.bootstrap),
+            (2, "10.0.0.2:9101".into(), false)
+        );
         assert_eq!(meta.peers["3"].to_string(), "10.0.0.3:9101");
         assert!(part::<MetaFile>("STORAGE-1.lan").unwrap().bootstrap);
         let node: NodeFile = part("storage-2").unwrap();
-        assert_eq!((node.id, node.rack.as_str(), node.listen), (2, "a", vec!["10.0.0.2:9201".to_owned()]));
-        let disks: Vec<_> =
-            node.targets.iter().map(|disk| (disk.id, disk.folder.to_str().unwrap())).collect();
-        assert_eq!(disks, [(2001, "/mnt/disk-1/tenfour"), (2002, "/mnt/disk-2/tenfour")]);
+        assert_eq!(
+            (node.id, node.rack.as_str(), node.listen),
+            (2, "a", vec!["10.0.0.2:9201".to_owned()])
+        );
+        let disks: Vec<_> = node
+            .targets
+            .iter()
+            .map(|disk| (disk.id, disk.folder.to_str().unwrap()))
+            .collect();
+        assert_eq!(
+            disks,
+            [(2001, "/mnt/disk-1/tenfour"), (2002, "/mnt/disk-2/tenfour")]
+        );
         assert_eq!(node.cluster.metadata.len(), 3);
         let edge: NodeFile = part("edge").unwrap();
-        assert_eq!((edge.targets.len(), edge.targets[0].id, edge.listen[0].as_str()), (1, 77, NODE_SOCKET));
+        assert_eq!(
+            (
+                edge.targets.len(),
+                edge.targets[0].id,
+                edge.listen[0].as_str()
+            ),
+            (1, 77, NODE_SOCKET)
+        );
         let gateway: GatewayFile = part("edge").unwrap();
-        assert_eq!((gateway.region.as_str(), gateway.listen.to_string()), ("us-1", "edge.lan:9000".into()));
+        assert_eq!(
+            (gateway.region.as_str(), gateway.listen.to_string()),
+            ("us-1", "edge.lan:9000".into())
+        );
     }
 
     #[test]
     fn replacement_host_may_reuse_name() {
-        let new =
-            "[[host]]\nname = \"storage-1\"\nid = 21\naddress = \"10.0.1.1\"\nreplaces = 1\nmeta = true\n";
+        let new = "[[host]]\nname = \"storage-1\"\nid = 21\naddress = \"10.0.1.1\"\nreplaces = 1\nmeta \
+             = true\n";
         let shared = SharedConfig::read(format!("{FILE}\n{new}").parse().unwrap()).unwrap();
         assert_eq!((shared.hosts.len(), shared.ids().max()), (4, Some(21)));
-        let meta =
-            |host| shared.process_config(shared.host(host).unwrap(), "meta").unwrap().try_into::<MetaFile>();
+        let meta = |host| {
+            shared
+                .process_config(shared.host(host).unwrap(), "meta")
+                .unwrap()
+                .try_into::<MetaFile>()
+        };
         let replica = meta("storage-1").unwrap();
-        assert_eq!((replica.id, replica.replaces, replica.bootstrap), (21, Some(1), false));
-        let peers: Vec<_> = replica.peers.into_iter().map(|(id, at)| format!("{id} {at}")).collect();
-        assert_eq!(peers, ["2 10.0.0.2:9101", "21 10.0.1.1:9101", "3 10.0.0.3:9101"]);
+        assert_eq!(
+            (replica.id, replica.replaces, replica.bootstrap),
+            (21, Some(1), false)
+        );
+        let peers: Vec<_> = replica
+            .peers
+            .into_iter()
+            .map(|(id, at)| format!("{id} {at}"))
+            .collect();
+        assert_eq!(
+            peers,
+            ["2 10.0.0.2:9101", "21 10.0.1.1:9101", "3 10.0.0.3:9101"]
+        );
         let other = meta("storage-2").unwrap();
         assert!(
             !other.bootstrap && other.replaces.is_none(),
             "the bootstrap host was replaced, so no host may bootstrap"
         );
         let section = shared.section().unwrap();
-        assert!(section.metadata.iter().all(|at| at.to_string() != "10.0.0.1:9101"), "{section:?}");
-        assert!(shared.process_config(shared.host("storage-1").unwrap(), "node").is_err());
+        assert!(
+            section
+                .metadata
+                .iter()
+                .all(|at| at.to_string() != "10.0.0.1:9101"),
+            "{section:?}"
+        );
+        assert!(
+            shared
+                .process_config(shared.host("storage-1").unwrap(), "node")
+                .is_err()
+        );
     }
 
     #[test]
@@ -487,10 +678,15 @@ gateway = { region = "us-1" }
         let error = |from: &str, to: &str| {
             let text = FILE.replacen(from, to, 1);
             assert_ne!(text, FILE);
-            let read = text.parse::<Table>().map_err(Into::into).and_then(SharedConfig::read);
+            let read = text
+                .parse::<Table>()
+                .map_err(Into::into)
+                .and_then(SharedConfig::read);
             let parts = read.and_then(|shared| {
                 let host = shared.host("edge")?;
-                shared.process_config(host, "node").and_then(|part| Ok(part.try_into::<NodeFile>()?))
+                shared
+                    .process_config(host, "node")
+                    .and_then(|part| Ok(part.try_into::<NodeFile>()?))
             });
             format!("{:#}", parts.err().unwrap())
         };
@@ -503,7 +699,15 @@ gateway = { region = "us-1" }
         assert!(error("rack = \"a\"", "rakc = \"a\"").contains("rakc"));
         assert!(error("meta = true\n", "").contains("no host has `meta = true`"));
         let unknown = part::<NodeFile>("other").err().unwrap().to_string();
-        assert!(unknown.contains("--host") && unknown.contains("edge.lan"), "{unknown}");
-        assert!(part::<GatewayFile>("storage-1").err().unwrap().is::<RoleNotOnHost>());
+        assert!(
+            unknown.contains("--host") && unknown.contains("edge.lan"),
+            "{unknown}"
+        );
+        assert!(
+            part::<GatewayFile>("storage-1")
+                .err()
+                .unwrap()
+                .is::<RoleNotOnHost>()
+        );
     }
 }

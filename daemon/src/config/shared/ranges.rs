@@ -5,18 +5,28 @@ use anyhow::{Context, Result, bail};
 /// Maximum size of an expansion; more is probably a typo.
 const NAMES_MAX: usize = 10_000;
 
-/// Expands all ranges in `text`, in order. Text without a range yields itself. A range that starts with 0 is zero-padded.
+/// Expands all ranges in `text`, in order. Text without a range yields itself. A range that starts
+/// with 0 is zero-padded.
 pub fn expand(text: &str) -> Result<Vec<String>> {
-    let Some((before, rest)) = text.split_once('{') else { return Ok(vec![text.to_owned()]) };
-    let (range, after) =
-        rest.split_once('}').with_context(|| format!("{text:?}: `{{` has no matching `}}`"))?;
+    let Some((before, rest)) = text.split_once('{') else {
+        return Ok(vec![text.to_owned()]);
+    };
+    let (range, after) = rest
+        .split_once('}')
+        .with_context(|| format!("{text:?}: `{{` has no matching `}}`"))?;
     let (first, last) = range
         .split_once("...")
         .with_context(|| format!("{text:?}: a range must be written like {{1...14}}"))?;
     let number = |digits: &str| {
-        digits.parse::<usize>().with_context(|| format!("{text:?}: {digits:?} is not a number"))
+        digits
+            .parse::<usize>()
+            .with_context(|| format!("{text:?}: {digits:?} is not a number"))
     };
-    let width = if first.starts_with('0') { first.len() } else { 0 };
+    let width = if first.starts_with('0') {
+        first.len()
+    } else {
+        0
+    };
     let (first, last) = (number(first)?, number(last)?);
     if first > last || last - first >= NAMES_MAX {
         bail!("{text:?}: a range must be ascending and have at most {NAMES_MAX} numbers");
@@ -42,10 +52,23 @@ mod tests {
         let all = |text| expand(text).unwrap();
         assert_eq!(all("storage"), ["storage"]);
         assert_eq!(all("s-{9...11}.lan"), ["s-9.lan", "s-10.lan", "s-11.lan"]);
-        assert_eq!(all("/mnt/{08...10}/t"), ["/mnt/08/t", "/mnt/09/t", "/mnt/10/t"]);
+        assert_eq!(
+            all("/mnt/{08...10}/t"),
+            ["/mnt/08/t", "/mnt/09/t", "/mnt/10/t"]
+        );
         assert_eq!(all("r{1...2}-{1...2}"), ["r1-1", "r1-2", "r2-1", "r2-2"]);
-        for wrong in ["a{1...", "a{1..3}", "a{3...1}", "a{x...3}", "a{1...10001}", "a{1...200}{1...200}"] {
-            assert!(expand(wrong).unwrap_err().to_string().contains(wrong), "{wrong}");
+        for wrong in [
+            "a{1...",
+            "a{1..3}",
+            "a{3...1}",
+            "a{x...3}",
+            "a{1...10001}",
+            "a{1...200}{1...200}",
+        ] {
+            assert!(
+                expand(wrong).unwrap_err().to_string().contains(wrong),
+                "{wrong}"
+            );
         }
     }
 }

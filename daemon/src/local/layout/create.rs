@@ -12,7 +12,8 @@ use rand::RngExt;
 use std::fs;
 use std::path::Path;
 
-/// Creates a cluster. The plan is written last, so that the next start redoes a creation interrupted by a crash.
+/// Creates a cluster. The plan is written last, so that the next start redoes a creation
+/// interrupted by a crash.
 pub(super) fn create_cluster(root: &Path, options: &ClusterOptions) -> Result<Plan> {
     let unknown: Vec<String> = fs::read_dir(root)
         .with_path(root)?
@@ -27,20 +28,23 @@ pub(super) fn create_cluster(root: &Path, options: &ClusterOptions) -> Result<Pl
         .collect();
     if !unknown.is_empty() {
         bail!(
-            "{} is not empty ({}, …) and does not contain a cluster; choose a new directory with --data",
+            "{} is not empty ({}, …) and does not contain a cluster; choose a new directory with \
+             --data",
             root.display(),
             unknown.join(", ")
         );
     }
     let nodes = options.nodes.unwrap_or(14);
     if !(1..=NODES_MAX).contains(&nodes) {
-        bail!("invalid --nodes {nodes}: one machine can run between 1 and {NODES_MAX} node processes");
+        bail!(
+            "invalid --nodes {nodes}: one machine can run between 1 and {NODES_MAX} node processes"
+        );
     }
     let mut random = rand::rng();
-    let credentials = options
-        .credentials
-        .clone()
-        .unwrap_or_else(|| Credentials { access_key: keys::access_key(), secret_key: keys::secret_key() });
+    let credentials = options.credentials.clone().unwrap_or_else(|| Credentials {
+        access_key: keys::access_key(),
+        secret_key: keys::secret_key(),
+    });
     config::write_private(&root.join("credentials"), &credentials)?;
     write_private_text(
         &root.join("cluster.key"),
@@ -50,7 +54,10 @@ pub(super) fn create_cluster(root: &Path, options: &ClusterOptions) -> Result<Pl
     let plan = Plan {
         format: 1,
         cluster: hex::encode(random.random::<[u8; 16]>()),
-        region: options.region.clone().unwrap_or_else(|| "us-east-1".to_owned()),
+        region: options
+            .region
+            .clone()
+            .unwrap_or_else(|| "us-east-1".to_owned()),
         nodes,
         removed: Vec::new(),
         metadata: free_addresses_on(&metadata, &[])?,

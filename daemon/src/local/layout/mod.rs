@@ -20,8 +20,8 @@ mod plan;
 pub use plan::{add_nodes, node_dir, remove_node};
 
 use crate::config::{
-    self, AuditSection, ClusterSection, Credentials, EventsSection, GatewayFile, KmsSection, MetaFile,
-    NodeFile, Plan, TargetSection, defaults,
+    self, AuditSection, ClusterSection, Credentials, EventsSection, GatewayFile, KmsSection,
+    MetaFile, NodeFile, Plan, TargetSection, defaults,
 };
 use crate::connect::cluster_section;
 use crate::files::PathContext;
@@ -117,7 +117,11 @@ impl Layout {
     /// Opens or creates the cluster in `root`, and writes the configuration of every process.
     pub fn open_or_create(root: &Path, options: ClusterOptions) -> Result<Self> {
         if options.s3.port() == 0
-            || options.s3.port().checked_add(options.gateways.saturating_sub(1)).is_none()
+            || options
+                .s3
+                .port()
+                .checked_add(options.gateways.saturating_sub(1))
+                .is_none()
         {
             bail!(
                 "invalid --s3 {}: specify a port that starts a range of {} ports, one per gateway",
@@ -141,9 +145,19 @@ impl Layout {
         };
         let credentials = config::read(&root.join("credentials"))?;
         let master_key_file = keys::master_key_file(&root, options.master_key_file.as_deref())?;
-        let mut layout =
-            Self { root, plan, credentials, console: None, options, master_key_file, _lock: lock };
-        layout.console = layout.options.console.address(&layout.reserved_addresses()?);
+        let mut layout = Self {
+            root,
+            plan,
+            credentials,
+            console: None,
+            options,
+            master_key_file,
+            _lock: lock,
+        };
+        layout.console = layout
+            .options
+            .console
+            .address(&layout.reserved_addresses()?);
         layout.write_configurations()?;
         Ok(layout)
     }
@@ -155,15 +169,23 @@ impl Layout {
 
     /// Names of all metadata replicas, in order.
     pub fn metas(&self) -> Vec<String> {
-        (1..=self.plan.metadata.len()).map(|number| format!("meta-{number}")).collect()
+        (1..=self.plan.metadata.len())
+            .map(|number| format!("meta-{number}"))
+            .collect()
     }
     /// Names of all nodes, in order.
     pub fn nodes(&self) -> Vec<String> {
-        self.plan.node_numbers().into_iter().map(node_name).collect()
+        self.plan
+            .node_numbers()
+            .into_iter()
+            .map(node_name)
+            .collect()
     }
     /// Names of all gateways, in order.
     pub fn gateways(&self) -> Vec<String> {
-        (1..=self.options.gateways).map(|number| format!("gateway-{number}")).collect()
+        (1..=self.options.gateways)
+            .map(|number| format!("gateway-{number}"))
+            .collect()
     }
     /// The S3 addresses, in the order of the gateways.
     pub fn s3_addresses(&self) -> Vec<SocketAddr> {
@@ -174,17 +196,33 @@ impl Layout {
     }
     /// Returns the S3 addresses as URLs.
     pub fn s3_endpoints(&self) -> Vec<String> {
-        let scheme = if self.options.tls.is_some() { "https" } else { "http" };
-        self.s3_addresses().iter().map(|address| format!("{scheme}://{address}")).collect()
+        let scheme = if self.options.tls.is_some() {
+            "https"
+        } else {
+            "http"
+        };
+        self.s3_addresses()
+            .iter()
+            .map(|address| format!("{scheme}://{address}"))
+            .collect()
     }
     /// Returns the gateways' RDMA endpoints in order, or none if RDMA is disabled.
     pub fn rdma(&self) -> Result<Vec<RdmaEndpoints>> {
-        Ok(rdma_endpoints(self.options.rdma, &self.gateways(), &create_socket_dir(&self.root, &self.plan)?))
+        Ok(rdma_endpoints(
+            self.options.rdma,
+            &self.gateways(),
+            &create_socket_dir(&self.root, &self.plan)?,
+        ))
     }
     /// Returns the cluster's fixed listen addresses: S3, RDMA and metadata.
     fn reserved_addresses(&self) -> Result<Vec<SocketAddr>> {
         let rdma = self.rdma()?.into_iter().map(|endpoint| endpoint.address);
-        Ok(self.s3_addresses().into_iter().chain(rdma).chain(self.plan.metadata.iter().copied()).collect())
+        Ok(self
+            .s3_addresses()
+            .into_iter()
+            .chain(rdma)
+            .chain(self.plan.metadata.iter().copied())
+            .collect())
     }
     /// The configuration file of a process.
     pub fn config_file(&self, process: &str) -> PathBuf {
@@ -213,7 +251,10 @@ impl Layout {
         self.write_nodes(&self.plan.node_numbers(), &sockets)?;
         let mut rdma = self.rdma()?.into_iter();
         for (address, name) in self.s3_addresses().into_iter().zip(self.gateways()) {
-            let endpoints = rdma.next().map(|endpoint| endpoint.to_config()).unwrap_or_default();
+            let endpoints = rdma
+                .next()
+                .map(|endpoint| endpoint.to_config())
+                .unwrap_or_default();
             let mut file = self.gateway_file(&name, address, &sockets);
             file.rdma_listen = endpoints;
             self.write(&name, &file)?;
@@ -235,13 +276,20 @@ impl Layout {
 
     fn meta_file(&self, number: u64) -> MetaFile {
         let addresses = (1u64..).zip(self.plan.metadata.iter().copied());
-        let peers: BTreeMap<u64, HostPort> =
-            addresses.map(|(number, address)| (number, address.into())).collect();
+        let peers: BTreeMap<u64, HostPort> = addresses
+            .map(|(number, address)| (number, address.into()))
+            .collect();
         MetaFile {
             cluster: self.cluster_section(),
             id: number,
-            listen: peers.get(&number).cloned().unwrap_or_else(|| (Ipv4Addr::LOCALHOST, 0).into()),
-            peers: peers.into_iter().map(|(number, address)| (number.to_string(), address)).collect(),
+            listen: peers
+                .get(&number)
+                .cloned()
+                .unwrap_or_else(|| (Ipv4Addr::LOCALHOST, 0).into()),
+            peers: peers
+                .into_iter()
+                .map(|(number, address)| (number.to_string(), address))
+                .collect(),
             folder: meta_dir(&self.root, number),
             index_groups: defaults::index_groups(),
             bootstrap: number == 1 && initialised_nodes(&self.root, &self.nodes()) == 0,
@@ -259,13 +307,20 @@ impl Layout {
         }
     }
 
-    /// Returns the listen endpoints of each node's shard service: a socket path, an address, or both.
+    /// Returns the listen endpoints of each node's shard service: a socket path, an address, or
+    /// both.
     fn node_endpoints(&self, nodes: &[u32], sockets: &Path) -> Result<Vec<Vec<String>>> {
         let fabric = self.options.fabric.fabric;
         let mut endpoints = vec![Vec::new(); nodes.len()];
         if matches!(fabric, Fabric::Auto | Fabric::Only(Provider::Shm)) {
             for (endpoints, number) in endpoints.iter_mut().zip(nodes) {
-                endpoints.push(sockets.join(node_name(*number)).with_extension("sock").display().to_string());
+                endpoints.push(
+                    sockets
+                        .join(node_name(*number))
+                        .with_extension("sock")
+                        .display()
+                        .to_string(),
+                );
             }
         }
         if fabric != Fabric::Only(Provider::Shm) {
@@ -274,10 +329,15 @@ impl Layout {
                 &self.options.fabric.node_addresses,
                 nodes.iter().max().map_or(0, |last| *last as usize),
             );
-            let hosts: Vec<_> =
-                nodes.iter().filter_map(|number| all.get(*number as usize - 1).copied()).collect();
+            let hosts: Vec<_> = nodes
+                .iter()
+                .filter_map(|number| all.get(*number as usize - 1).copied())
+                .collect();
             let reserved = [&self.plan.metadata[..], &self.s3_addresses()].concat();
-            for (endpoints, address) in endpoints.iter_mut().zip(free_addresses_on(&hosts, &reserved)?) {
+            for (endpoints, address) in endpoints
+                .iter_mut()
+                .zip(free_addresses_on(&hosts, &reserved)?)
+            {
                 endpoints.push(address.to_string());
             }
         }
@@ -318,7 +378,10 @@ impl Layout {
             cluster: self.cluster_section(),
             name: Some(name.to_owned()),
             listen: listen.into(),
-            console: self.console().filter(|_| name == "gateway-1").map(Into::into),
+            console: self
+                .console()
+                .filter(|_| name == "gateway-1")
+                .map(Into::into),
             drain: defaults::drain(),
             rdma_listen: Vec::new(),
             rdma_memory: defaults::rdma_memory(),
@@ -356,15 +419,24 @@ impl Layout {
             bucket_logs_every: defaults::bucket_logs_every(),
             events: self.options.events.clone(),
             kms: self.options.kms.clone(),
-            audit: self.options.audit_log.as_deref().map(|file| AuditSection::to_file(audit_log(file, name))),
+            audit: self
+                .options
+                .audit_log
+                .as_deref()
+                .map(|file| AuditSection::to_file(audit_log(file, name))),
         }
     }
 }
 
-/// Returns a gateway's audit log path. The first gateway uses `file`; the others prefix it with their names.
+/// Returns a gateway's audit log path. The first gateway uses `file`; the others prefix it with
+/// their names.
 fn audit_log(file: &Path, gateway: &str) -> PathBuf {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
-    if gateway == "gateway-1" { file.to_owned() } else { file.with_file_name(format!("{gateway}-{name}")) }
+    if gateway == "gateway-1" {
+        file.to_owned()
+    } else {
+        file.with_file_name(format!("{gateway}-{name}"))
+    }
 }
 
 fn node_name(number: u32) -> String {
@@ -388,23 +460,35 @@ pub fn counter_sockets(root: &Path) -> Result<Vec<PathBuf>> {
         entries => entries.with_path(&sockets)?,
     };
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
-    Ok(paths.filter(|path| path.extension().is_some_and(|extension| extension == "counters")).collect())
+    Ok(paths
+        .filter(|path| {
+            path.extension()
+                .is_some_and(|extension| extension == "counters")
+        })
+        .collect())
 }
 
 /// Locks the cluster's directory against other processes until the returned file is dropped.
 pub fn lock(root: &Path) -> Result<File> {
     let path = root.join("lock");
-    let file = File::options().create(true).truncate(false).write(true).open(&path).with_path(&path)?;
+    let file = File::options()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(&path)
+        .with_path(&path)?;
     if file.try_lock().is_err() {
         bail!(
-            "a cluster is already running in {}; stop it first, or choose another directory with --data",
+            "a cluster is already running in {}; stop it first, or choose another directory with \
+             --data",
             root.display()
         );
     }
     Ok(file)
 }
 
-/// Returns the directory for the fabric's sockets: in the cluster's directory, or in the system's temporary directory if that path would be too long.
+/// Returns the directory for the fabric's sockets: in the cluster's directory, or in the system's
+/// temporary directory if that path would be too long.
 fn socket_dir(root: &Path, plan: &Plan) -> PathBuf {
     let inside = root.join("run");
     if inside.join("node-00.sock").as_os_str().len() <= SOCKET_PATH_BYTES_MAX {

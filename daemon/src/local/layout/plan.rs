@@ -1,6 +1,8 @@
-//! The plan of a single-machine cluster: its fixed settings and its nodes. Operator commands may add or remove nodes while `tenfour up` runs, by rewriting the plan file that it watches.
+//! The plan of a single-machine cluster: its fixed settings and its nodes. Operator commands may
+//! add or remove nodes while `tenfour up` runs, by rewriting the plan file that it watches.
 //!
-//! Invariant: node ids only increase. A removed node's id is never reused, and its directory is left for the operator to delete.
+//! Invariant: node ids only increase. A removed node's id is never reused, and its directory is
+//! left for the operator to delete.
 
 use super::{ClusterOptions, Layout, create_socket_dir, node_name};
 use crate::config::{self, Credentials, MetaFile, Plan};
@@ -16,17 +18,27 @@ use std::path::Path;
 pub(super) const NODES_MAX: u32 = 64;
 
 impl Layout {
-    /// Clears `bootstrap`, so that no replica bootstraps a second cluster, even if all replicas lose their stores.
+    /// Clears `bootstrap`, so that no replica bootstraps a second cluster, even if all replicas
+    /// lose their stores.
     pub fn mark_bootstrapped(&self) -> Result<()> {
-        self.write("meta-1", &MetaFile { bootstrap: false, ..self.meta_file(1) })
+        self.write(
+            "meta-1",
+            &MetaFile {
+                bootstrap: false,
+                ..self.meta_file(1)
+            },
+        )
     }
 
-    /// Removes the markers of an earlier bootstrap. Called when no node holds data, so that a cluster whose directories were emptied can start afresh. A replica that still has its store recreates them.
+    /// Removes the markers of an earlier bootstrap. Called when no node holds data, so that a
+    /// cluster whose directories were emptied can start afresh. A replica that still has its store
+    /// recreates them.
     pub(super) fn remove_bootstrap_markers(&self, replica: &str, dir: &Path) -> Result<()> {
         for marker in bootstrap_markers(&self.config_file(replica), dir) {
             match fs::remove_file(&marker) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
-                    return Err(error).with_context(|| format!("failed to remove {}", marker.display()));
+                    return Err(error)
+                        .with_context(|| format!("failed to remove {}", marker.display()));
                 }
                 _ => {}
             }
@@ -38,8 +50,11 @@ impl Layout {
     pub fn reload_plan(&mut self) -> Result<()> {
         let plan: Plan = config::read(&self.root.join("cluster.toml"))?;
         let known = self.plan.node_numbers();
-        let added: Vec<u32> =
-            plan.node_numbers().into_iter().filter(|number| !known.contains(number)).collect();
+        let added: Vec<u32> = plan
+            .node_numbers()
+            .into_iter()
+            .filter(|number| !known.contains(number))
+            .collect();
         if !added.is_empty() {
             self.write_nodes(&added, &create_socket_dir(&self.root, &self.plan)?)?;
         }
@@ -48,32 +63,44 @@ impl Layout {
     }
 }
 
-/// Rejects options that contradict the existing cluster. A different root secret key only causes a notice, since it may have been rotated.
+/// Rejects options that contradict the existing cluster. A different root secret key only causes a
+/// notice, since it may have been rotated.
 pub(super) fn check_options(plan: &Plan, options: &ClusterOptions, root: &Path) -> Result<()> {
     let shown = root.display();
     if plan.format != 1 {
-        bail!("{shown}: format {} was written by a newer version of tenfour; use that version", plan.format);
+        bail!(
+            "{shown}: format {} was written by a newer version of tenfour; use that version",
+            plan.format
+        );
     }
     let existing = plan.node_numbers().len();
     if let Some(nodes) = options.nodes.filter(|nodes| *nodes as usize != existing) {
         bail!(
-            "{shown} contains a cluster of {existing} nodes; omit --nodes {nodes} (use `tenfour admin node add` to add nodes), or choose another directory with --data"
+            "{shown} contains a cluster of {existing} nodes; omit --nodes {nodes} (use `tenfour \
+             admin node add` to add nodes), or choose another directory with --data"
         );
     }
-    if let Some(region) = options.region.as_ref().filter(|region| **region != plan.region) {
+    if let Some(region) = options
+        .region
+        .as_ref()
+        .filter(|region| **region != plan.region)
+    {
         bail!(
-            "{shown} contains a cluster in region {}; omit --region {region}, or choose another directory with --data",
+            "{shown} contains a cluster in region {}; omit --region {region}, or choose another \
+             directory with --data",
             plan.region
         );
     }
     let existing: Credentials = config::read(&root.join("credentials"))?;
     match &options.credentials {
         Some(requested) if requested.access_key != existing.access_key => bail!(
-            "{shown} contains a cluster whose root access key differs from TENFOUR_ACCESS_KEY; unset it and TENFOUR_SECRET_KEY, or choose another directory with --data"
+            "{shown} contains a cluster whose root access key differs from TENFOUR_ACCESS_KEY; \
+             unset it and TENFOUR_SECRET_KEY, or choose another directory with --data"
         ),
         Some(requested) if requested.secret_key != existing.secret_key => {
             notice(&format!(
-                "TENFOUR_SECRET_KEY is out of date: the root user's current secret key is in {shown}/credentials"
+                "TENFOUR_SECRET_KEY is out of date: the root user's current secret key is in \
+                 {shown}/credentials"
             ));
         }
         _ => {}
@@ -87,7 +114,8 @@ pub fn add_nodes(root: &Path, count: u32) -> Result<Vec<u32>> {
         let existing = plan.node_numbers().len() as u32;
         if count == 0 || existing.saturating_add(count) > NODES_MAX {
             bail!(
-                "cannot add {count} nodes to the existing {existing}: one machine can run at most {NODES_MAX} node processes"
+                "cannot add {count} nodes to the existing {existing}: one machine can run at most \
+                 {NODES_MAX} node processes"
             );
         }
         let first = plan.nodes + 1;

@@ -1,4 +1,5 @@
-//! CRC-32C fused into the encoder in the same way as CRC-64/NVME, to measure what that alternative would cost.
+//! CRC-32C fused into the encoder in the same way as CRC-64/NVME, to measure what that alternative
+//! would cost.
 
 use std::arch::x86_64::{__m512i, _mm_crc32_u64, _mm512_setzero_si512};
 
@@ -10,7 +11,8 @@ use crate::kernel::x86::crc64::split_halves;
 use crate::kernel::x86::crc512::{fold_step, lanes, xor_lanes};
 use crate::kernel::x86::gfni512::V;
 
-/// The polynomial with its highest term, bit-reversed; bit 63 is the coefficient of `x^0`, bit 31 that of `x^32`.
+/// The polynomial with its highest term, bit-reversed; bit 63 is the coefficient of `x^0`, bit 31
+/// that of `x^32`.
 const POLYNOMIAL: u64 = 0x82f6_3b78 << 32 | 1 << 31;
 
 /// `value · x^power` modulo the polynomial; a negative power divides.
@@ -29,7 +31,10 @@ const fn shifted(mut value: u64, power: i32) -> u64 {
 }
 
 const fn fold_constants(bits: i32) -> [i64; 2] {
-    [shifted(1 << 63, bits + 64 - 1).cast_signed(), shifted(1 << 63, bits - 1).cast_signed()]
+    [
+        shifted(1 << 63, bits + 64 - 1).cast_signed(),
+        shifted(1 << 63, bits - 1).cast_signed(),
+    ]
 }
 
 #[derive(Clone, Copy)]
@@ -44,7 +49,9 @@ impl Checksum<V> for Folded {
     unsafe fn new() -> Self {
         const FOLD_CONSTANTS: [i64; 2] = fold_constants(512);
         // SAFETY: the instruction set exists.
-        Self { fold_constants: unsafe { lanes([FOLD_CONSTANTS; 4]) } }
+        Self {
+            fold_constants: unsafe { lanes([FOLD_CONSTANTS; 4]) },
+        }
     }
 
     #[inline(always)]
@@ -63,12 +70,19 @@ impl Checksum<V> for Folded {
 
     #[inline(always)]
     unsafe fn finish(self, state: __m512i) -> u64 {
-        const FINAL_CONSTANTS: [[i64; 2]; 4] =
-            [fold_constants(384), fold_constants(256), fold_constants(128), fold_constants(0)];
+        const FINAL_CONSTANTS: [[i64; 2]; 4] = [
+            fold_constants(384),
+            fold_constants(256),
+            fold_constants(128),
+            fold_constants(0),
+        ];
         // SAFETY: the instruction set exists.
         unsafe {
-            let [first, second] =
-                split_halves(xor_lanes(fold_step(state, lanes(FINAL_CONSTANTS), _mm512_setzero_si512())));
+            let [first, second] = split_halves(xor_lanes(fold_step(
+                state,
+                lanes(FINAL_CONSTANTS),
+                _mm512_setzero_si512(),
+            )));
             u64::from(!(_mm_crc32_u64(_mm_crc32_u64(0, first), second) as u32))
         }
     }
@@ -111,7 +125,8 @@ impl Castagnoli {
         check_block(&block, common_length(data, parity));
         let inputs = data.map(<[u8]>::as_ptr);
         let (outputs, aligned) = places::<V>(parity);
-        // SAFETY: `self` proves CPU support; the block is within all slices; `&mut` rules out overlap.
+        // SAFETY: `self` proves CPU support; the block is within all slices; `&mut` rules out
+        // overlap.
         unsafe {
             if non_temporal && aligned {
                 summed::encode::<true>(&inputs, &outputs, block)
@@ -134,17 +149,24 @@ mod tests {
 
     #[test]
     fn folded_crcs_match_a_separate_pass() {
-        let Some(kernel) = Castagnoli::detect() else { return };
+        let Some(kernel) = Castagnoli::detect() else {
+            return;
+        };
         for lines in [1, 2, 3, 61, 256] {
             let data: [Vec<u8>; 10] = std::array::from_fn(|shard| {
-                (0..lines * 64).map(|i: usize| (i.wrapping_mul(shard * 2 + 77) >> 3) as u8).collect()
+                (0..lines * 64)
+                    .map(|i: usize| (i.wrapping_mul(shard * 2 + 77) >> 3) as u8)
+                    .collect()
             });
             let data = data.each_ref().map(|shard| &shard[..]);
             let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; lines * 64]);
             let mut outputs = parity.each_mut().map(|shard| &mut shard[..]);
             let sums = kernel.encode_block(&data, &mut outputs, 0..lines * 64, false);
-            let shards = data.into_iter().chain(parity.iter().map(|shard| &shard[..]));
-            let expected = shards.map(|shard| crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, shard));
+            let shards = data
+                .into_iter()
+                .chain(parity.iter().map(|shard| &shard[..]));
+            let expected =
+                shards.map(|shard| crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, shard));
             assert!(expected.eq(sums), "{lines} lines");
         }
     }

@@ -43,31 +43,55 @@ impl IsaL {
         Self::load(path, "ec_encode_data", &["ec_init_tables"])
     }
 
-    /// Loads the AVX2 routine. It needs the base table format, because newer versions prepare GFNI tables by default.
+    /// Loads the AVX2 routine. It needs the base table format, because newer versions prepare GFNI
+    /// tables by default.
     pub(crate) fn avx2(path: &Path) -> Result<Self, IsaLLoadError> {
-        Self::load(path, "ec_encode_data_avx2", &["ec_init_tables_base", "ec_init_tables"])
+        Self::load(
+            path,
+            "ec_encode_data_avx2",
+            &["ec_init_tables_base", "ec_init_tables"],
+        )
     }
 
     fn load(path: &Path, encode_data: &str, init_tables: &[&str]) -> Result<Self, IsaLLoadError> {
-        let load_error = |reason: String| IsaLLoadError { path: path.display().to_string(), reason };
+        let load_error = |reason: String| IsaLLoadError {
+            path: path.display().to_string(),
+            reason,
+        };
         // SAFETY: the user vouches for the file, and ISA-L runs no code when it is loaded.
-        let library = unsafe { Library::new(path) }.map_err(|error| load_error(error.to_string()))?;
+        let library =
+            unsafe { Library::new(path) }.map_err(|error| load_error(error.to_string()))?;
         // SAFETY: the functions have had these types in all versions of `erasure_code.h`.
         let found = unsafe {
-            let encode_data = library.get::<EncodeData>(encode_data).ok().map(|symbol| *symbol);
-            let mut init_tables = init_tables.iter().filter_map(|name| library.get::<InitTables>(*name).ok());
+            let encode_data = library
+                .get::<EncodeData>(encode_data)
+                .ok()
+                .map(|symbol| *symbol);
+            let mut init_tables = init_tables
+                .iter()
+                .filter_map(|name| library.get::<InitTables>(*name).ok());
             encode_data.zip(init_tables.next().map(|symbol| *symbol))
         };
         let (encode_data, init_tables) = found.ok_or_else(|| {
-            load_error(format!("missing symbols {encode_data} and {}", init_tables.join(" or ")))
+            load_error(format!(
+                "missing symbols {encode_data} and {}",
+                init_tables.join(" or ")
+            ))
         })?;
-        Ok(Self { init_tables, encode_data, _library: library })
+        Ok(Self {
+            init_tables,
+            encode_data,
+            _library: library,
+        })
     }
 
     /// Expands a matrix with one row per output.
     pub(crate) fn tables(&self, rows: &[[u8; DATA_SHARDS]]) -> Tables {
         let mut matrix = rows.concat();
-        let mut tables = Tables { bytes: vec![0; TABLE_BYTES * matrix.len()], rows: rows.len() };
+        let mut tables = Tables {
+            bytes: vec![0; TABLE_BYTES * matrix.len()],
+            rows: rows.len(),
+        };
         // SAFETY: the matrix has one byte, and the tables have 32 bytes, for each coefficient.
         unsafe {
             (self.init_tables)(
@@ -90,8 +114,12 @@ impl IsaL {
         assert_eq!(outputs.len(), tables.rows, "each output needs one row");
         let bytes = c_int::try_from(common_length(sources, outputs)).unwrap_or_default();
         let mut inputs = sources.map(|source| source.as_ptr().cast_mut());
-        let mut pointers: Vec<*mut u8> = outputs.iter_mut().map(|output| output.as_mut_ptr()).collect();
-        // SAFETY: ten inputs, which are only read, and the outputs are all at least `bytes` long; `&mut` excludes overlap.
+        let mut pointers: Vec<*mut u8> = outputs
+            .iter_mut()
+            .map(|output| output.as_mut_ptr())
+            .collect();
+        // SAFETY: ten inputs, which are only read, and the outputs are all at least `bytes` long;
+        // `&mut` excludes overlap.
         unsafe {
             (self.encode_data)(
                 bytes,

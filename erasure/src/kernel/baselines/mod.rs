@@ -1,4 +1,5 @@
-//! Benchmark baselines, and the memory that benchmarks run on. Built only with the `bench` feature; the data path does not use them.
+//! Benchmark baselines, and the memory that benchmarks run on. Built only with the `bench` feature;
+//! the data path does not use them.
 
 #[cfg(target_arch = "x86_64")]
 mod castagnoli;

@@ -1,4 +1,5 @@
-//! Anonymous memory, backed by huge pages if available, so that TLB misses do not distort the measurements.
+//! Anonymous memory, backed by huge pages if available, so that TLB misses do not distort the
+//! measurements.
 
 use std::io;
 use std::ops::{Deref, DerefMut};
@@ -24,11 +25,18 @@ impl Pages {
         let mapping_bytes = bytes.next_multiple_of(HUGE_PAGE_BYTES) + HUGE_PAGE_BYTES;
         let access = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: a new mapping at an address of the kernel's choice replaces nothing.
-        let mapping = unsafe { mmap_anonymous(ptr::null_mut(), mapping_bytes, access, MapFlags::PRIVATE) }?;
-        // SAFETY: the range is exactly the mapping. If the advice is ignored, only performance suffers.
+        let mapping =
+            unsafe { mmap_anonymous(ptr::null_mut(), mapping_bytes, access, MapFlags::PRIVATE) }?;
+        // SAFETY: the range is exactly the mapping. If the advice is ignored, only performance
+        // suffers.
         let _ = unsafe { madvise(mapping, mapping_bytes, Advice::LinuxHugepage) };
         let mapping = mapping.cast::<u8>();
-        Ok(Self { mapping, mapping_bytes, start: mapping.align_offset(HUGE_PAGE_BYTES), bytes })
+        Ok(Self {
+            mapping,
+            mapping_bytes,
+            start: mapping.align_offset(HUGE_PAGE_BYTES),
+            bytes,
+        })
     }
 }
 
@@ -36,7 +44,8 @@ impl Deref for Pages {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: start and length lie in the mapping, which lives as long as `self` and is initialised with zeros.
+        // SAFETY: start and length lie in the mapping, which lives as long as `self` and is
+        // initialised with zeros.
         unsafe { std::slice::from_raw_parts(self.mapping.add(self.start), self.bytes) }
     }
 }

@@ -1,4 +1,5 @@
-//! The encoder's memory traffic without its arithmetic: reads ten streams, and writes one or four. This is an upper bound on any encoder's speed.
+//! The encoder's memory traffic without its arithmetic: reads ten streams, and writes one or four.
+//! This is an upper bound on any encoder's speed.
 
 use std::arch::asm;
 use std::arch::x86_64::{__m256i, __m512i};
@@ -27,14 +28,28 @@ impl Traffic {
     /// Returns the widths that this CPU supports.
     pub(crate) fn all() -> Vec<Self> {
         let widths = [
-            (is_x86_feature_detected!("avx2"), Self::Bits256(Detected(()))),
-            (is_x86_feature_detected!("avx512f"), Self::Bits512(Detected(()))),
+            (
+                is_x86_feature_detected!("avx2"),
+                Self::Bits256(Detected(())),
+            ),
+            (
+                is_x86_feature_detected!("avx512f"),
+                Self::Bits512(Detected(())),
+            ),
         ];
-        widths.into_iter().filter_map(|(exists, width)| exists.then_some(width)).collect()
+        widths
+            .into_iter()
+            .filter_map(|(exists, width)| exists.then_some(width))
+            .collect()
     }
 
     /// Reads all of `sources`, and fills each of one or four outputs.
-    pub(crate) fn run(self, sources: &[&[u8]; DATA_SHARDS], outputs: &mut [&mut [u8]], non_temporal: bool) {
+    pub(crate) fn run(
+        self,
+        sources: &[&[u8]; DATA_SHARDS],
+        outputs: &mut [&mut [u8]],
+        non_temporal: bool,
+    ) {
         let bytes = common_length(sources, outputs);
         let inputs = sources.map(<[u8]>::as_ptr);
         let (pointers, aligned) = places::<gfni512::V>(outputs);

@@ -1,10 +1,10 @@
 //! 8 streams on AVX2, or 16 in two vectors.
 
 use std::arch::x86_64::{
-    __m256i, _mm256_add_epi32, _mm256_and_si256, _mm256_andnot_si256, _mm256_loadu_si256, _mm256_or_si256,
-    _mm256_permute2x128_si256, _mm256_set1_epi32, _mm256_slli_epi32, _mm256_srli_epi32,
-    _mm256_unpackhi_epi32, _mm256_unpackhi_epi64, _mm256_unpacklo_epi32, _mm256_unpacklo_epi64,
-    _mm256_xor_si256,
+    __m256i, _mm256_add_epi32, _mm256_and_si256, _mm256_andnot_si256, _mm256_loadu_si256,
+    _mm256_or_si256, _mm256_permute2x128_si256, _mm256_set1_epi32, _mm256_slli_epi32,
+    _mm256_srli_epi32, _mm256_unpackhi_epi32, _mm256_unpackhi_epi64, _mm256_unpacklo_epi32,
+    _mm256_unpacklo_epi64, _mm256_xor_si256,
 };
 
 use super::{BLOCK_WORDS, Chain, LANES_MAX, Pair, Words, kernel};
@@ -41,7 +41,10 @@ impl Words for W {
     unsafe fn rotate<const LEFT: i32, const RIGHT: i32>(self) -> Self {
         // SAFETY: the instruction set exists.
         Self(unsafe {
-            _mm256_or_si256(_mm256_slli_epi32::<LEFT>(self.0), _mm256_srli_epi32::<RIGHT>(self.0))
+            _mm256_or_si256(
+                _mm256_slli_epi32::<LEFT>(self.0),
+                _mm256_srli_epi32::<RIGHT>(self.0),
+            )
         })
     }
 
@@ -56,9 +59,13 @@ impl Words for W {
 
     #[inline(always)]
     unsafe fn add_g(self, b: Self, c: Self, d: Self) -> Self {
-        // The two terms have no bits in common, so they can be added separately, and only the second depends on `b`.
+        // The two terms have no bits in common, so they can be added separately, and only the
+        // second depends on `b`.
         // SAFETY: the instruction set exists.
-        unsafe { self.add(Self(_mm256_andnot_si256(d.0, c.0))).add(Self(_mm256_and_si256(d.0, b.0))) }
+        unsafe {
+            self.add(Self(_mm256_andnot_si256(d.0, c.0)))
+                .add(Self(_mm256_and_si256(d.0, b.0)))
+        }
     }
 
     #[inline(always)]
@@ -94,9 +101,16 @@ impl Words for W {
                 let mut columns = lines;
                 let mut group = 0;
                 while group < 8 {
-                    let [a, b, c, d] = [lines[group], lines[group + 1], lines[group + 2], lines[group + 3]];
-                    let [low_ab, low_cd] = [_mm256_unpacklo_epi32(a, b), _mm256_unpacklo_epi32(c, d)];
-                    let [high_ab, high_cd] = [_mm256_unpackhi_epi32(a, b), _mm256_unpackhi_epi32(c, d)];
+                    let [a, b, c, d] = [
+                        lines[group],
+                        lines[group + 1],
+                        lines[group + 2],
+                        lines[group + 3],
+                    ];
+                    let [low_ab, low_cd] =
+                        [_mm256_unpacklo_epi32(a, b), _mm256_unpacklo_epi32(c, d)];
+                    let [high_ab, high_cd] =
+                        [_mm256_unpackhi_epi32(a, b), _mm256_unpackhi_epi32(c, d)];
                     columns[group] = _mm256_unpacklo_epi64(low_ab, low_cd);
                     columns[group + 1] = _mm256_unpackhi_epi64(low_ab, low_cd);
                     columns[group + 2] = _mm256_unpacklo_epi64(high_ab, high_cd);

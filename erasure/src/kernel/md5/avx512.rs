@@ -2,9 +2,9 @@
 
 use std::arch::x86_64::{
     __m512i, _mm512_add_epi32, _mm512_i32gather_epi32, _mm512_i32scatter_epi32, _mm512_loadu_si512,
-    _mm512_mullo_epi32, _mm512_rol_epi32, _mm512_set_epi32, _mm512_set1_epi32, _mm512_shuffle_i32x4,
-    _mm512_ternarylogic_epi32, _mm512_unpackhi_epi32, _mm512_unpackhi_epi64, _mm512_unpacklo_epi32,
-    _mm512_unpacklo_epi64,
+    _mm512_mullo_epi32, _mm512_rol_epi32, _mm512_set_epi32, _mm512_set1_epi32,
+    _mm512_shuffle_i32x4, _mm512_ternarylogic_epi32, _mm512_unpackhi_epi32, _mm512_unpackhi_epi64,
+    _mm512_unpacklo_epi32, _mm512_unpacklo_epi64,
 };
 
 use super::{BLOCK_WORDS, Chain, LANES_MAX, Words, kernel};
@@ -87,11 +87,17 @@ impl Words for W {
                 lines[lane] = _mm512_loadu_si512(inputs[lane].add(offset).cast());
                 lane += 1;
             }
-            // Four lanes in each quarter: after this, quarter q of `columns[4 g + w]` is word 4 q + w of lanes 4 g to 4 g + 3.
+            // Four lanes in each quarter: after this, quarter q of `columns[4 g + w]` is word 4 q +
+            // w of lanes 4 g to 4 g + 3.
             let mut columns = lines;
             let mut group = 0;
             while group < 16 {
-                let [a, b, c, d] = [lines[group], lines[group + 1], lines[group + 2], lines[group + 3]];
+                let [a, b, c, d] = [
+                    lines[group],
+                    lines[group + 1],
+                    lines[group + 2],
+                    lines[group + 3],
+                ];
                 let [low_ab, low_cd] = [_mm512_unpacklo_epi32(a, b), _mm512_unpacklo_epi32(c, d)];
                 let [high_ab, high_cd] = [_mm512_unpackhi_epi32(a, b), _mm512_unpackhi_epi32(c, d)];
                 columns[group] = _mm512_unpacklo_epi64(low_ab, low_cd);
@@ -105,8 +111,14 @@ impl Words for W {
             while word < 4 {
                 let [a, b] = [columns[word], columns[word + 4]];
                 let [c, d] = [columns[word + 8], columns[word + 12]];
-                let [ab_01, ab_23] = [_mm512_shuffle_i32x4::<0x44>(a, b), _mm512_shuffle_i32x4::<0xee>(a, b)];
-                let [cd_01, cd_23] = [_mm512_shuffle_i32x4::<0x44>(c, d), _mm512_shuffle_i32x4::<0xee>(c, d)];
+                let [ab_01, ab_23] = [
+                    _mm512_shuffle_i32x4::<0x44>(a, b),
+                    _mm512_shuffle_i32x4::<0xee>(a, b),
+                ];
+                let [cd_01, cd_23] = [
+                    _mm512_shuffle_i32x4::<0x44>(c, d),
+                    _mm512_shuffle_i32x4::<0xee>(c, d),
+                ];
                 words[word] = Self(_mm512_shuffle_i32x4::<0x88>(ab_01, cd_01));
                 words[word + 4] = Self(_mm512_shuffle_i32x4::<0xdd>(ab_01, cd_01));
                 words[word + 8] = Self(_mm512_shuffle_i32x4::<0x88>(ab_23, cd_23));
@@ -120,14 +132,20 @@ impl Words for W {
     #[inline(always)]
     unsafe fn take(chains: &[Chain; LANES_MAX], word: usize) -> Self {
         // SAFETY: the instruction set exists; all 16 gathered words are within the array.
-        Self(unsafe { _mm512_i32gather_epi32::<4>(places(), chains.as_ptr().cast::<i32>().add(word)) })
+        Self(unsafe {
+            _mm512_i32gather_epi32::<4>(places(), chains.as_ptr().cast::<i32>().add(word))
+        })
     }
 
     #[inline(always)]
     unsafe fn put(self, chains: &mut [Chain; LANES_MAX], word: usize) {
         // SAFETY: the instruction set exists; all 16 scattered words are within the array.
         unsafe {
-            _mm512_i32scatter_epi32::<4>(chains.as_mut_ptr().cast::<i32>().add(word), places(), self.0);
+            _mm512_i32scatter_epi32::<4>(
+                chains.as_mut_ptr().cast::<i32>().add(word),
+                places(),
+                self.0,
+            );
         }
     }
 }

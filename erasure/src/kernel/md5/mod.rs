@@ -1,8 +1,11 @@
-//! The MD5 compression function, for one stream or for many in parallel, with one stream per vector lane.
+//! The MD5 compression function, for one stream or for many in parallel, with one stream per vector
+//! lane.
 //!
-//! A single stream is bound by the latency of its 64 dependent steps, so a vector processes 8 or 16 streams in the same time as one. RFC 1321 defines the function and the names `f`, `g`, `h`, `i`.
+//! A single stream is bound by the latency of its 64 dependent steps, so a vector processes 8 or 16
+//! streams in the same time as one. RFC 1321 defines the function and the names `f`, `g`, `h`, `i`.
 //!
-//! Avoid closures here: they would be compiled without the target features of the function that they are inlined into.
+//! Avoid closures here: they would be compiled without the target features of the function that
+//! they are inlined into.
 
 #[cfg(target_arch = "x86_64")]
 mod avx2;
@@ -41,7 +44,8 @@ pub(crate) trait Kernel: Send + Sync + Debug {
     fn lanes(&self) -> usize;
     /// Returns the minimum number of streams for which the kernel beats sequential hashing.
     fn least(&self) -> usize;
-    /// Compresses each input into its chain. There must be equally many chains and inputs, at most `lanes`, and all inputs must have the same length, a multiple of 64. Panics otherwise.
+    /// Compresses each input into its chain. There must be equally many chains and inputs, at most
+    /// `lanes`, and all inputs must have the same length, a multiple of 64. Panics otherwise.
     fn advance(&self, chains: &mut [Chain], inputs: &[&[u8]]);
 }
 
@@ -113,7 +117,8 @@ const SINES: [u32; 64] = [
     0xeb86_d391,
 ];
 
-/// A vector with one 32-bit word per stream. All functions are unsafe because they require CPU support.
+/// A vector with one 32-bit word per stream. All functions are unsafe because they require CPU
+/// support.
 trait Words: Copy {
     /// Number of streams.
     const LANES: usize;
@@ -127,7 +132,8 @@ trait Words: Copy {
     /// # Safety
     /// The instruction set exists.
     unsafe fn rotate<const LEFT: i32, const RIGHT: i32>(self) -> Self;
-    /// Returns `self + f(b, c, d)`; likewise for `g`, `h` and `i`. Implementations minimize the dependency chain from `b`, which is ready last.
+    /// Returns `self + f(b, c, d)`; likewise for `g`, `h` and `i`. Implementations minimize the
+    /// dependency chain from `b`, which is ready last.
     /// # Safety
     /// The instruction set exists.
     unsafe fn add_f(self, b: Self, c: Self, d: Self) -> Self;
@@ -142,7 +148,8 @@ trait Words: Copy {
     unsafe fn add_i(self, b: Self, c: Self, d: Self) -> Self;
     /// The 16 words of the block that begins at `offset` of each input.
     /// # Safety
-    /// The instruction set exists, and 64 bytes at `offset` from each of the first `LANES` inputs are readable.
+    /// The instruction set exists, and 64 bytes at `offset` from each of the first `LANES` inputs
+    /// are readable.
     unsafe fn block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS];
     /// Loads word `word` of the first `LANES` chains.
     /// # Safety
@@ -176,7 +183,12 @@ impl<W: Words> Words for Pair<W> {
     #[inline(always)]
     unsafe fn rotate<const LEFT: i32, const RIGHT: i32>(self) -> Self {
         // SAFETY: as above.
-        unsafe { Self(self.0.rotate::<LEFT, RIGHT>(), self.1.rotate::<LEFT, RIGHT>()) }
+        unsafe {
+            Self(
+                self.0.rotate::<LEFT, RIGHT>(),
+                self.1.rotate::<LEFT, RIGHT>(),
+            )
+        }
     }
 
     #[inline(always)]
@@ -273,12 +285,22 @@ const fn by_7(at: usize) -> usize {
 /// Compresses `blocks` blocks of each input into its chain.
 ///
 /// # Safety
-/// The instruction set exists, and `64 * blocks` bytes at each of the first `W::LANES` inputs are readable.
+/// The instruction set exists, and `64 * blocks` bytes at each of the first `W::LANES` inputs are
+/// readable.
 #[inline(always)]
-unsafe fn advance<W: Words>(chains: &mut [Chain; LANES_MAX], inputs: &[*const u8; LANES_MAX], blocks: usize) {
+unsafe fn advance<W: Words>(
+    chains: &mut [Chain; LANES_MAX],
+    inputs: &[*const u8; LANES_MAX],
+    blocks: usize,
+) {
     // SAFETY: guaranteed by the caller; every offset is at least one block below `64 * blocks`.
     unsafe {
-        let mut chain = [W::take(chains, 0), W::take(chains, 1), W::take(chains, 2), W::take(chains, 3)];
+        let mut chain = [
+            W::take(chains, 0),
+            W::take(chains, 1),
+            W::take(chains, 2),
+            W::take(chains, 3),
+        ];
         let mut block = 0;
         while block < blocks {
             let words = W::block(inputs, block * BLOCK_BYTES);
@@ -303,7 +325,8 @@ unsafe fn advance<W: Words>(chains: &mut [Chain; LANES_MAX], inputs: &[*const u8
     }
 }
 
-/// Compresses whole blocks of one stream, like [`compress`]. Also returns the CRC-64/NVME `before`, extended over `blocks`.
+/// Compresses whole blocks of one stream, like [`compress`]. Also returns the CRC-64/NVME `before`,
+/// extended over `blocks`.
 pub(crate) fn compress_with_crc(chain: &mut Chain, blocks: &[u8], before: u64) -> u64 {
     #[cfg(target_arch = "x86_64")]
     if !blocks.is_empty() && is_x86_feature_detected!("pclmulqdq") {
@@ -314,7 +337,8 @@ pub(crate) fn compress_with_crc(chain: &mut Chain, blocks: &[u8], before: u64) -
     crc64_combine(before, crc64(blocks), blocks.len() as u64)
 }
 
-/// Validates the lengths and calls `advance`. Unused lanes process the first stream, and their results are discarded.
+/// Validates the lengths and calls `advance`. Unused lanes process the first stream, and their
+/// results are discarded.
 fn with_all_lanes(
     lanes: usize,
     chains: &mut [Chain],
@@ -322,14 +346,26 @@ fn with_all_lanes(
     advance: impl FnOnce(&mut [Chain; LANES_MAX], &[*const u8; LANES_MAX], usize),
 ) {
     let Some(first) = inputs.first() else { return };
-    assert!(inputs.len() <= lanes && lanes <= LANES_MAX, "{} streams in {lanes} lanes", inputs.len());
+    assert!(
+        inputs.len() <= lanes && lanes <= LANES_MAX,
+        "{} streams in {lanes} lanes",
+        inputs.len()
+    );
     assert_eq!(inputs.len(), chains.len(), "each input needs one chain");
-    assert!(inputs.iter().all(|input| input.len() == first.len()), "inputs of unequal length");
-    assert!(first.len().is_multiple_of(BLOCK_BYTES), "length is not a multiple of the block size");
+    assert!(
+        inputs.iter().all(|input| input.len() == first.len()),
+        "inputs of unequal length"
+    );
+    assert!(
+        first.len().is_multiple_of(BLOCK_BYTES),
+        "length is not a multiple of the block size"
+    );
     let mut all = [Chain::default(); LANES_MAX];
     let mut pointers = [first.as_ptr(); LANES_MAX];
-    for ((chain, pointer), (source_chain, input)) in
-        all.iter_mut().zip(&mut pointers).zip(chains.iter().zip(inputs))
+    for ((chain, pointer), (source_chain, input)) in all
+        .iter_mut()
+        .zip(&mut pointers)
+        .zip(chains.iter().zip(inputs))
     {
         *chain = *source_chain;
         *pointer = input.as_ptr();
@@ -340,7 +376,9 @@ fn with_all_lanes(
     }
 }
 
-/// Defines the kernel for an instruction set: two wrappers that enable the target features for the generic loop, one for few lanes and one for all. The type `$kernel` must only be constructible if the CPU has the features.
+/// Defines the kernel for an instruction set: two wrappers that enable the target features for the
+/// generic loop, one for few lanes and one for all. The type `$kernel` must only be constructible
+/// if the CPU has the features.
 macro_rules! kernel {
     ($kernel:ident, $name:literal, $few:ty, $all:ty, least $least:literal $(, #[$enable:meta])?) => {
         $(#[$enable])?
@@ -379,7 +417,8 @@ macro_rules! kernel {
             fn advance(&self, chains: &mut [$crate::kernel::md5::Chain], inputs: &[&[u8]]) {
                 let few = inputs.len() <= <$few as $crate::kernel::md5::Words>::LANES;
                 $crate::kernel::md5::with_all_lanes(self.lanes(), chains, inputs, |chains, inputs, blocks| {
-                    // SAFETY: `self` proves CPU support; every pointer comes from a slice of `64 * blocks` bytes.
+                    // SAFETY: `self` proves CPU support; every pointer comes from a slice of
+                    // `64 * blocks` bytes.
                     unsafe {
                         if few {
                             advance_few(chains, inputs, blocks);

@@ -1,9 +1,11 @@
-//! 16 streams in four AArch64 vectors, which take as long as one because each instruction of a step depends on the previous one. Up to four streams are twice as fast in general-purpose registers (according to LLVM's models of Neoverse V2 and N1; not measured on hardware).
+//! 16 streams in four AArch64 vectors, which take as long as one because each instruction of a step
+//! depends on the previous one. Up to four streams are twice as fast in general-purpose registers
+//! (according to LLVM's models of Neoverse V2 and N1; not measured on hardware).
 
 use std::arch::aarch64::{
-    uint32x4_t, vaddq_u32, vbslq_u32, vdupq_n_u32, veorq_u32, vld1q_u32, vornq_u32, vreinterpretq_u32_u64,
-    vreinterpretq_u64_u32, vshlq_n_u32, vsriq_n_u32, vst1q_u32, vtrn1q_u32, vtrn1q_u64, vtrn2q_u32,
-    vtrn2q_u64,
+    uint32x4_t, vaddq_u32, vbslq_u32, vdupq_n_u32, veorq_u32, vld1q_u32, vornq_u32,
+    vreinterpretq_u32_u64, vreinterpretq_u64_u32, vshlq_n_u32, vsriq_n_u32, vst1q_u32, vtrn1q_u32,
+    vtrn1q_u64, vtrn2q_u32, vtrn2q_u64,
 };
 
 use super::portable::Lanes;
@@ -70,7 +72,8 @@ impl Words for W {
     /// Transposes four 4×4 matrices of words, by interleaving words, then pairs.
     #[inline(always)]
     unsafe fn block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
-        // SAFETY: the instruction set exists and 64 bytes of each input are readable; the loads need no alignment.
+        // SAFETY: the instruction set exists and 64 bytes of each input are readable; the loads
+        // need no alignment.
         unsafe {
             let mut words = [Self::same(0); BLOCK_WORDS];
             let mut word = 0;
@@ -82,8 +85,10 @@ impl Words for W {
                     lane += 1;
                 }
                 let [a, b, c, d] = lines;
-                let (even, odd) =
-                    ([vtrn1q_u32(a, b), vtrn1q_u32(c, d)], [vtrn2q_u32(a, b), vtrn2q_u32(c, d)]);
+                let (even, odd) = (
+                    [vtrn1q_u32(a, b), vtrn1q_u32(c, d)],
+                    [vtrn2q_u32(a, b), vtrn2q_u32(c, d)],
+                );
                 let [first, third] = pairs(even);
                 let [second, fourth] = pairs(odd);
                 (words[word], words[word + 1]) = (first, second);
@@ -96,7 +101,12 @@ impl Words for W {
 
     #[inline(always)]
     unsafe fn take(chains: &[Chain; LANES_MAX], word: usize) -> Self {
-        let words = [chains[0][word], chains[1][word], chains[2][word], chains[3][word]];
+        let words = [
+            chains[0][word],
+            chains[1][word],
+            chains[2][word],
+            chains[3][word],
+        ];
         // SAFETY: the instruction set exists and the array is 16 bytes.
         Self(unsafe { vld1q_u32(words.as_ptr()) })
     }
@@ -123,7 +133,10 @@ unsafe fn pairs([a, b]: [uint32x4_t; 2]) -> [W; 2] {
     // SAFETY: as the caller promises.
     unsafe {
         let (a, b) = (vreinterpretq_u64_u32(a), vreinterpretq_u64_u32(b));
-        [W(vreinterpretq_u32_u64(vtrn1q_u64(a, b))), W(vreinterpretq_u32_u64(vtrn2q_u64(a, b)))]
+        [
+            W(vreinterpretq_u32_u64(vtrn1q_u64(a, b))),
+            W(vreinterpretq_u32_u64(vtrn2q_u64(a, b))),
+        ]
     }
 }
 

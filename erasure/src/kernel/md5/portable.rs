@@ -1,4 +1,5 @@
-//! Portable MD5 without intrinsics: one stream in general-purpose registers, or four that the compiler vectorizes, or keeps in general-purpose registers if the target has enough.
+//! Portable MD5 without intrinsics: one stream in general-purpose registers, or four that the
+//! compiler vectorizes, or keeps in general-purpose registers if the target has enough.
 
 use super::{BLOCK_WORDS, Chain, LANES_MAX, Words, kernel};
 
@@ -45,7 +46,9 @@ impl<const N: usize> Lanes<N> {
         self.zip_with(other, |a, b| a | !b)
     }
 
-    /// An optimization barrier that forces `self` to be computed before anything is added to it. For a single stream, the compiler would otherwise reorder the additions and lengthen the critical path.
+    /// An optimization barrier that forces `self` to be computed before anything is added to it.
+    /// For a single stream, the compiler would otherwise reorder the additions and lengthen the
+    /// critical path.
     #[inline(always)]
     fn opaque(self) -> Self {
         #[cfg(all(target_arch = "x86_64", not(miri)))]
@@ -87,7 +90,8 @@ impl<const N: usize> Words for Lanes<N> {
 
     #[inline(always)]
     unsafe fn add_g(self, b: Self, c: Self, d: Self) -> Self {
-        // The two terms have no bits in common, so they can be added separately, and only the second depends on `b`.
+        // The two terms have no bits in common, so they can be added separately, and only the
+        // second depends on `b`.
         // SAFETY: uses only portable instructions.
         unsafe { self.add(d.and_not(c)).opaque().add(d.and(b)) }
     }
@@ -110,7 +114,12 @@ impl<const N: usize> Words for Lanes<N> {
         let mut lane = 0;
         while lane < N {
             // SAFETY: the caller promises 64 readable bytes; the read needs no alignment.
-            let block = unsafe { inputs[lane].add(offset).cast::<[u32; BLOCK_WORDS]>().read_unaligned() };
+            let block = unsafe {
+                inputs[lane]
+                    .add(offset)
+                    .cast::<[u32; BLOCK_WORDS]>()
+                    .read_unaligned()
+            };
             let mut word = 0;
             while word < BLOCK_WORDS {
                 words[word].0[lane] = u32::from_le(block[word]);

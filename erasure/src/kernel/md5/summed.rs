@@ -1,7 +1,9 @@
-//! MD5 and CRC-64/NVME of one stream in a single pass. MD5's dependent steps leave most execution units idle, so the CRC is folded in parallel.
+//! MD5 and CRC-64/NVME of one stream in a single pass. MD5's dependent steps leave most execution
+//! units idle, so the CRC is folded in parallel.
 
 use std::arch::x86_64::{
-    __m128i, _mm_clmulepi64_si128, _mm_loadu_si128, _mm_set_epi64x, _mm_setzero_si128, _mm_xor_si128,
+    __m128i, _mm_clmulepi64_si128, _mm_loadu_si128, _mm_set_epi64x, _mm_setzero_si128,
+    _mm_xor_si128,
 };
 
 use super::portable::Lanes;
@@ -11,7 +13,8 @@ use crate::kernel::x86::crc64::{fold_constants, remainder};
 /// Bytes folded per step.
 const FOLD_BYTES: usize = size_of::<__m128i>();
 
-/// Compresses the stream's whole blocks, of which there must be at least one, and returns the CRC-64/NVME `before`, extended over them.
+/// Compresses the stream's whole blocks, of which there must be at least one, and returns the
+/// CRC-64/NVME `before`, extended over them.
 ///
 /// # Safety
 /// The CPU must support PCLMULQDQ.
@@ -21,7 +24,10 @@ pub(super) unsafe fn compress(chain: &mut Chain, input: &[u8], before: u64) -> u
     let mut chains = [*chain; LANES_MAX];
     let constants = _mm_set_epi64x(FOLD_CONSTANTS[1], FOLD_CONSTANTS[0]);
     // The previous CRC is XORed into the first bytes.
-    let (mut folded, mut carried) = (_mm_setzero_si128(), _mm_set_epi64x(0, (!before).cast_signed()));
+    let (mut folded, mut carried) = (
+        _mm_setzero_si128(),
+        _mm_set_epi64x(0, (!before).cast_signed()),
+    );
     for block in input.chunks_exact(BLOCK_BYTES) {
         // SAFETY: the MD5 code uses only portable instructions, and the block has 64 bytes.
         unsafe { advance::<Lanes<1>>(&mut chains, &[block.as_ptr(); LANES_MAX], 1) };

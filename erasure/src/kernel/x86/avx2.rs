@@ -1,9 +1,10 @@
-//! The AVX2 kernel: multiplies with two nibble shuffles. With VPCLMULQDQ, it also computes block CRCs in the same registers.
+//! The AVX2 kernel: multiplies with two nibble shuffles. With VPCLMULQDQ, it also computes block
+//! CRCs in the same registers.
 
 use std::arch::x86_64::{
     __m128i, __m256i, _mm_loadu_si128, _mm_sfence, _mm256_and_si256, _mm256_broadcastsi128_si256,
-    _mm256_loadu_si256, _mm256_set1_epi8, _mm256_shuffle_epi8, _mm256_srli_epi64, _mm256_storeu_si256,
-    _mm256_stream_si256, _mm256_xor_si256,
+    _mm256_loadu_si256, _mm256_set1_epi8, _mm256_shuffle_epi8, _mm256_srli_epi64,
+    _mm256_storeu_si256, _mm256_stream_si256, _mm256_xor_si256,
 };
 
 use crate::field::NIBBLE_TABLES;
@@ -20,7 +21,9 @@ pub(super) struct Avx2 {
 
 impl Avx2 {
     pub(super) fn detect() -> Option<Self> {
-        is_x86_feature_detected!("avx2").then(|| Self { carryless: crc256::detect() })
+        is_x86_feature_detected!("avx2").then(|| Self {
+            carryless: crc256::detect(),
+        })
     }
 }
 
@@ -38,7 +41,10 @@ impl Vector for V {
         unsafe {
             let low = _mm_loadu_si128(low.as_ptr().cast::<__m128i>());
             let high = _mm_loadu_si128(high.as_ptr().cast::<__m128i>());
-            [_mm256_broadcastsi128_si256(low), _mm256_broadcastsi128_si256(high)]
+            [
+                _mm256_broadcastsi128_si256(low),
+                _mm256_broadcastsi128_si256(high),
+            ]
         }
     }
 
@@ -48,7 +54,8 @@ impl Vector for V {
         unsafe {
             let mask = _mm256_set1_epi8(15);
             let low = _mm256_shuffle_epi8(low, _mm256_and_si256(self.0, mask));
-            let high = _mm256_shuffle_epi8(high, _mm256_and_si256(_mm256_srli_epi64::<4>(self.0), mask));
+            let high =
+                _mm256_shuffle_epi8(high, _mm256_and_si256(_mm256_srli_epi64::<4>(self.0), mask));
             Self(_mm256_xor_si256(low, high))
         }
     }

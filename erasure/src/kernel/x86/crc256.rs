@@ -1,8 +1,9 @@
-//! CRC-64/NVME folding in 32-byte registers, for many streams in parallel, on processors with VPCLMULQDQ but without AVX-512.
+//! CRC-64/NVME folding in 32-byte registers, for many streams in parallel, on processors with
+//! VPCLMULQDQ but without AVX-512.
 
 use std::arch::x86_64::{
-    __m256i, _mm_xor_si128, _mm256_castsi256_si128, _mm256_clmulepi64_epi128, _mm256_extracti128_si256,
-    _mm256_set_epi64x, _mm256_setzero_si256, _mm256_xor_si256,
+    __m256i, _mm_xor_si128, _mm256_castsi256_si128, _mm256_clmulepi64_epi128,
+    _mm256_extracti128_si256, _mm256_set_epi64x, _mm256_setzero_si256, _mm256_xor_si256,
 };
 
 use crate::kernel::vector::{Checksum, Vector};
@@ -31,7 +32,9 @@ impl<V: Register> Checksum<V> for Folded {
     unsafe fn new() -> Self {
         const FOLD_CONSTANTS: [i64; 2] = crc64::fold_constants(256);
         // SAFETY: the instruction set exists.
-        Self { fold_constants: unsafe { lanes([FOLD_CONSTANTS; 2]) } }
+        Self {
+            fold_constants: unsafe { lanes([FOLD_CONSTANTS; 2]) },
+        }
     }
 
     #[inline(always)]
@@ -49,11 +52,15 @@ impl<V: Register> Checksum<V> for Folded {
 
     #[inline(always)]
     unsafe fn finish(self, state: __m256i) -> u64 {
-        const FINAL_CONSTANTS: [[i64; 2]; 2] = [crc64::fold_constants(128), crc64::fold_constants(0)];
+        const FINAL_CONSTANTS: [[i64; 2]; 2] =
+            [crc64::fold_constants(128), crc64::fold_constants(0)];
         // SAFETY: the instruction set exists; PCLMULQDQ and SSE2 come with it.
         unsafe {
             let ends = fold_step(state, lanes(FINAL_CONSTANTS), _mm256_setzero_si256());
-            crc64::remainder(_mm_xor_si128(_mm256_castsi256_si128(ends), _mm256_extracti128_si256::<1>(ends)))
+            crc64::remainder(_mm_xor_si128(
+                _mm256_castsi256_si128(ends),
+                _mm256_extracti128_si256::<1>(ends),
+            ))
         }
     }
 }

@@ -1,9 +1,9 @@
 //! CRC-64/NVME folding in 64-byte registers, for many streams in parallel.
 
 use std::arch::x86_64::{
-    __m128i, __m512i, _mm_xor_si128, _mm256_castsi256_si128, _mm256_extracti128_si256, _mm256_xor_si256,
-    _mm512_castsi512_si256, _mm512_clmulepi64_epi128, _mm512_extracti64x4_epi64, _mm512_set_epi64,
-    _mm512_setzero_si512, _mm512_ternarylogic_epi64,
+    __m128i, __m512i, _mm_xor_si128, _mm256_castsi256_si128, _mm256_extracti128_si256,
+    _mm256_xor_si256, _mm512_castsi512_si256, _mm512_clmulepi64_epi128, _mm512_extracti64x4_epi64,
+    _mm512_set_epi64, _mm512_setzero_si512, _mm512_ternarylogic_epi64,
 };
 
 use crate::kernel::vector::{Checksum, Vector};
@@ -27,7 +27,9 @@ impl<V: Register> Checksum<V> for Folded {
     unsafe fn new() -> Self {
         const FOLD_CONSTANTS: [i64; 2] = crc64::fold_constants(512);
         // SAFETY: the instruction set exists.
-        Self { fold_constants: unsafe { lanes([FOLD_CONSTANTS; 4]) } }
+        Self {
+            fold_constants: unsafe { lanes([FOLD_CONSTANTS; 4]) },
+        }
     }
 
     #[inline(always)]
@@ -53,7 +55,11 @@ impl<V: Register> Checksum<V> for Folded {
         ];
         // SAFETY: the instruction set exists; PCLMULQDQ and SSE2 come with it.
         unsafe {
-            crc64::remainder(xor_lanes(fold_step(state, lanes(FINAL_CONSTANTS), _mm512_setzero_si512())))
+            crc64::remainder(xor_lanes(fold_step(
+                state,
+                lanes(FINAL_CONSTANTS),
+                _mm512_setzero_si512(),
+            )))
         }
     }
 }
@@ -92,7 +98,13 @@ pub(in crate::kernel) unsafe fn fold_step(
 pub(in crate::kernel) unsafe fn xor_lanes(lanes: __m512i) -> __m128i {
     // SAFETY: as the caller promises.
     unsafe {
-        let halves = _mm256_xor_si256(_mm512_castsi512_si256(lanes), _mm512_extracti64x4_epi64::<1>(lanes));
-        _mm_xor_si128(_mm256_castsi256_si128(halves), _mm256_extracti128_si256::<1>(halves))
+        let halves = _mm256_xor_si256(
+            _mm512_castsi512_si256(lanes),
+            _mm512_extracti64x4_epi64::<1>(lanes),
+        );
+        _mm_xor_si128(
+            _mm256_castsi256_si128(halves),
+            _mm256_extracti128_si256::<1>(halves),
+        )
     }
 }

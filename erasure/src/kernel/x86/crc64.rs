@@ -1,6 +1,10 @@
 //! CRC-64/NVME by carry-less multiplication: the folding constants and the final reduction.
 //!
-//! A message of any length is folded into a vector with the same remainder, which the caller keeps in a register. Like the CRC, values are bit-reflected: the first bit of the message, the highest power, is bit 0 of the first byte. The carry-less product of two reflected numbers is one bit short, hence each `- 1` (Gopal et al., "Fast CRC Computation for Generic Polynomials Using PCLMULQDQ", 2009).
+//! A message of any length is folded into a vector with the same remainder, which the caller keeps
+//! in a register. Like the CRC, values are bit-reflected: the first bit of the message, the highest
+//! power, is bit 0 of the first byte. The carry-less product of two reflected numbers is one bit
+//! short, hence each `- 1` (Gopal et al., "Fast CRC Computation for Generic Polynomials Using
+//! PCLMULQDQ", 2009).
 
 use std::arch::x86_64::{
     __m128i, _mm_clmulepi64_si128, _mm_cvtsi64_si128, _mm_cvtsi128_si64, _mm_unpackhi_epi64,
@@ -9,7 +13,8 @@ use std::arch::x86_64::{
 /// The polynomial, reflected.
 const POLYNOMIAL: u64 = 0x9a6c_9329_ac4b_c9b5;
 
-/// `value · x^power` modulo the polynomial; a negative power divides. Bit 63 is the coefficient of `x^0`.
+/// `value · x^power` modulo the polynomial; a negative power divides. Bit 63 is the coefficient of
+/// `x^0`.
 const fn shifted(mut value: u64, power: i32) -> u64 {
     let mut step = 0;
     while step < power {
@@ -17,7 +22,11 @@ const fn shifted(mut value: u64, power: i32) -> u64 {
         step += 1;
     }
     while step > power {
-        value = if value >> 63 == 1 { (value ^ POLYNOMIAL) << 1 | 1 } else { value << 1 };
+        value = if value >> 63 == 1 {
+            (value ^ POLYNOMIAL) << 1 | 1
+        } else {
+            value << 1
+        };
         step -= 1;
     }
     value
@@ -27,10 +36,14 @@ const ONE: u64 = 1 << 63;
 
 /// Returns the factors that advance the two halves of a 128-bit lane by `bits` bits.
 pub(in crate::kernel) const fn fold_constants(bits: i32) -> [i64; 2] {
-    [shifted(ONE, bits + 64 - 1).cast_signed(), shifted(ONE, bits - 1).cast_signed()]
+    [
+        shifted(ONE, bits + 64 - 1).cast_signed(),
+        shifted(ONE, bits - 1).cast_signed(),
+    ]
 }
 
-/// Returns the initial value (all ones, XORed into the first 8 bytes), shifted back by one vector of `vector_bits` bits.
+/// Returns the initial value (all ones, XORed into the first 8 bytes), shifted back by one vector
+/// of `vector_bits` bits.
 pub(super) const fn seed(vector_bits: i32) -> i64 {
     shifted(u64::MAX, -vector_bits).cast_signed()
 }
@@ -39,7 +52,8 @@ pub(super) const fn seed(vector_bits: i32) -> i64 {
 const QUOTIENT: u64 = quotient();
 
 const fn quotient() -> u64 {
-    // Long division. After the first step the dividend is x^64, which reduces to the polynomial itself.
+    // Long division. After the first step the dividend is x^64, which reduces to the polynomial
+    // itself.
     let mut remainder = POLYNOMIAL;
     let mut quotient = 0;
     let mut bit = 0;
@@ -53,7 +67,8 @@ const fn quotient() -> u64 {
     quotient
 }
 
-/// Turns a 128-bit folded state into the CRC: Barrett reduction to 64 bits, then the final complement.
+/// Turns a 128-bit folded state into the CRC: Barrett reduction to 64 bits, then the final
+/// complement.
 ///
 /// # Safety
 /// The CPU must support PCLMULQDQ.
@@ -76,7 +91,10 @@ pub(in crate::kernel) unsafe fn remainder(folded: __m128i) -> u64 {
 unsafe fn carryless(a: u64, b: u64) -> [u64; 2] {
     // SAFETY: as the caller promises.
     unsafe {
-        let [a, b] = [_mm_cvtsi64_si128(a.cast_signed()), _mm_cvtsi64_si128(b.cast_signed())];
+        let [a, b] = [
+            _mm_cvtsi64_si128(a.cast_signed()),
+            _mm_cvtsi64_si128(b.cast_signed()),
+        ];
         split_halves(_mm_clmulepi64_si128::<0>(a, b))
     }
 }
@@ -88,6 +106,9 @@ pub(in crate::kernel) unsafe fn split_halves(value: __m128i) -> [u64; 2] {
     // SAFETY: as the caller promises.
     unsafe {
         let second = _mm_cvtsi128_si64(_mm_unpackhi_epi64(value, value));
-        [_mm_cvtsi128_si64(value).cast_unsigned(), second.cast_unsigned()]
+        [
+            _mm_cvtsi128_si64(value).cast_unsigned(),
+            second.cast_unsigned(),
+        ]
     }
 }

@@ -1,4 +1,5 @@
-//! The 256-bit GFNI kernel: one instruction per multiplication. With VPCLMULQDQ, it also computes block CRCs in the same registers.
+//! The 256-bit GFNI kernel: one instruction per multiplication. With VPCLMULQDQ, it also computes
+//! block CRCs in the same registers.
 
 use std::arch::x86_64::{
     __m256i, _mm_sfence, _mm256_gf2p8affine_epi64_epi8, _mm256_loadu_si256, _mm256_set1_epi64x,
@@ -20,7 +21,9 @@ pub(super) struct Gfni256 {
 impl Gfni256 {
     pub(super) fn detect() -> Option<Self> {
         let found = is_x86_feature_detected!("avx2") && is_x86_feature_detected!("gfni");
-        found.then(|| Self { carryless: crc256::detect() })
+        found.then(|| Self {
+            carryless: crc256::detect(),
+        })
     }
 }
 

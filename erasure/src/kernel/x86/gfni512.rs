@@ -1,4 +1,5 @@
-//! The 512-bit GFNI kernel: one instruction per multiplication. With VPCLMULQDQ, it also computes block CRCs in the same registers.
+//! The 512-bit GFNI kernel: one instruction per multiplication. With VPCLMULQDQ, it also computes
+//! block CRCs in the same registers.
 
 use std::arch::x86_64::{
     __m512i, _mm_sfence, _mm512_gf2p8affine_epi64_epi8, _mm512_loadu_si512, _mm512_set1_epi64,
@@ -23,7 +24,8 @@ impl Gfni512 {
             && is_x86_feature_detected!("avx512bw")
             && is_x86_feature_detected!("gfni");
         found.then(|| Self {
-            carryless: is_x86_feature_detected!("vpclmulqdq") && is_x86_feature_detected!("pclmulqdq"),
+            carryless: is_x86_feature_detected!("vpclmulqdq")
+                && is_x86_feature_detected!("pclmulqdq"),
         })
     }
 }
@@ -98,20 +100,33 @@ mod tests {
 
     #[test]
     fn folded_crcs_match_a_separate_pass() {
-        let Some(Gfni512 { carryless }) = Gfni512::detect() else { return };
+        let Some(Gfni512 { carryless }) = Gfni512::detect() else {
+            return;
+        };
         for lines in [1, 2, 3, 61, 256] {
             let data: [Vec<u8>; 10] = std::array::from_fn(|shard| {
                 (0..lines * 64)
-                    .map(|i| ((i + 7_usize).wrapping_mul(shard + 3).wrapping_mul(2_654_435_761) >> 9) as u8)
+                    .map(|i| {
+                        ((i + 7_usize)
+                            .wrapping_mul(shard + 3)
+                            .wrapping_mul(2_654_435_761)
+                            >> 9) as u8
+                    })
                     .collect()
             });
             let data = data.each_ref().map(|shard| &shard[..]);
             for carryless in [false, carryless] {
                 let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; lines * 64]);
                 let mut outputs = parity.each_mut().map(|shard| &mut shard[..]);
-                let sums = Gfni512 { carryless }.encode_block(&data, &mut outputs, 0..lines * 64, true);
-                let shards = data.into_iter().chain(parity.iter().map(|shard| &shard[..]));
-                assert!(shards.map(crc64).eq(sums), "{lines} lines, carryless {carryless}");
+                let sums =
+                    Gfni512 { carryless }.encode_block(&data, &mut outputs, 0..lines * 64, true);
+                let shards = data
+                    .into_iter()
+                    .chain(parity.iter().map(|shard| &shard[..]));
+                assert!(
+                    shards.map(crc64).eq(sums),
+                    "{lines} lines, carryless {carryless}"
+                );
             }
         }
     }

@@ -1,8 +1,8 @@
 //! The SSSE3 kernel, for CPUs without AVX2 or GFNI: multiplies with two 128-bit nibble shuffles.
 
 use std::arch::x86_64::{
-    __m128i, _mm_and_si128, _mm_loadu_si128, _mm_set1_epi8, _mm_sfence, _mm_shuffle_epi8, _mm_srli_epi64,
-    _mm_storeu_si128, _mm_stream_si128, _mm_xor_si128,
+    __m128i, _mm_and_si128, _mm_loadu_si128, _mm_set1_epi8, _mm_sfence, _mm_shuffle_epi8,
+    _mm_srli_epi64, _mm_storeu_si128, _mm_stream_si128, _mm_xor_si128,
 };
 
 use crate::field::NIBBLE_TABLES;
@@ -30,7 +30,12 @@ impl Vector for V {
     unsafe fn factor(constant: u8) -> [__m128i; 2] {
         let [low, high] = &NIBBLE_TABLES[usize::from(constant)];
         // SAFETY: the instruction set exists; the tables are 16 bytes.
-        unsafe { [_mm_loadu_si128(low.as_ptr().cast()), _mm_loadu_si128(high.as_ptr().cast())] }
+        unsafe {
+            [
+                _mm_loadu_si128(low.as_ptr().cast()),
+                _mm_loadu_si128(high.as_ptr().cast()),
+            ]
+        }
     }
 
     #[inline(always)]

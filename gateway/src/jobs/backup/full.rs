@@ -1,4 +1,5 @@
-//! The background task that stores a full backup alongside the incremental ones, and its cancellation.
+//! The background task that stores a full backup alongside the incremental ones, and its
+//! cancellation.
 
 use super::BackupError;
 use std::future::Future;
@@ -25,7 +26,11 @@ impl FullBackupTask {
     {
         let (mut task, number) = (JoinSet::new(), Arc::<AtomicU64>::default());
         task.spawn(store(Arc::clone(&number)));
-        Self { task, number, is_throttled }
+        Self {
+            task,
+            number,
+            is_throttled,
+        }
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -38,7 +43,9 @@ impl FullBackupTask {
         Some((self.number(), result.ok().and_then(Result::err)))
     }
 
-    /// Cancels a throttled backup if incremental backups have become impossible, as after a split, and returns its number. Otherwise there would be no new backup until it completed, and none could build on it.
+    /// Cancels a throttled backup if incremental backups have become impossible, as after a split,
+    /// and returns its number. Otherwise there would be no new backup until it completed, and none
+    /// could build on it.
     pub(super) fn cancel_if_blocking(&mut self, can_take_increment: bool) -> Option<u64> {
         let is_blocking = self.is_throttled && !can_take_increment && self.is_running();
         is_blocking.then(|| std::mem::take(self).number())
@@ -65,7 +72,11 @@ mod tests {
                 pending().await
             });
             tokio::task::yield_now().await;
-            assert_eq!(full.cancel_if_blocking(true), None, "incremental backups continue");
+            assert_eq!(
+                full.cancel_if_blocking(true),
+                None,
+                "incremental backups continue"
+            );
             assert_eq!(full.cancel_if_blocking(false), is_throttled.then_some(7));
             tokio::task::yield_now().await;
             assert_eq!(

@@ -1,8 +1,15 @@
-//! Keeps the data that the newest metadata backup references readable, independently of any one gateway.
+//! Keeps the data that the newest metadata backup references readable, independently of any one
+//! gateway.
 //!
-//! Otherwise, an object overwritten or deleted since the backup would be unrecoverable after a loss of the metadata: its new version is not in the backup, and its old data would have been collected. A dedicated lease ([`BACKUP_HOLDER`]) therefore acts as a reader from before the snapshot on, which prevents the collection of anything released since. Its watermark advances when a later backup completes. If none completes for a long time, or a target is full, the lease is ended to free space, until the next backup starts.
+//! Otherwise, an object overwritten or deleted since the backup would be unrecoverable after a loss
+//! of the metadata: its new version is not in the backup, and its old data would have been
+//! collected. A dedicated lease ([`BACKUP_HOLDER`]) therefore acts as a reader from before the
+//! snapshot on, which prevents the collection of anything released since. Its watermark advances
+//! when a later backup completes. If none completes for a long time, or a target is full, the lease
+//! is ended to free space, until the next backup starts.
 //!
-//! All gateways maintain the lease, with idempotent commands. If no gateway is running, the metadata service ends it after a day, like a gateway's lease.
+//! All gateways maintain the lease, with idempotent commands. If no gateway is running, the
+//! metadata service ends it after a day, like a gateway's lease.
 
 use crate::gateway::Gateway;
 use tenfour_metadata_client::MetadataError;
@@ -28,9 +35,14 @@ impl BackupHold {
         gateway: &Gateway,
         newest: &BackupInfo,
     ) -> Result<(), MetadataError> {
-        let Some(lease) = self.live_lease(gateway).await? else { return Ok(()) };
+        let Some(lease) = self.live_lease(gateway).await? else {
+            return Ok(());
+        };
         if self.backup_number != newest.number {
-            let index_groups = newest.applied.iter().filter(|(group, _)| *group != MetaGroupId(0));
+            let index_groups = newest
+                .applied
+                .iter()
+                .filter(|(group, _)| *group != MetaGroupId(0));
             for (group, applied) in index_groups {
                 release_before(gateway, lease, *group, *applied).await?;
             }
@@ -39,12 +51,20 @@ impl BackupHold {
         Ok(())
     }
 
-    /// Ends the lease, which releases all data held for the backup. Returns whether there was a lease.
+    /// Ends the lease, which releases all data held for the backup. Returns whether there was a
+    /// lease.
     pub(super) async fn release(&mut self, gateway: &Gateway) -> Result<bool, MetadataError> {
-        let Some(lease) = self.live_lease(gateway).await? else { return Ok(false) };
-        let ended = gateway.metadata().cluster(ClusterCommand::EndLease { lease }).await?;
+        let Some(lease) = self.live_lease(gateway).await? else {
+            return Ok(false);
+        };
+        let ended = gateway
+            .metadata()
+            .cluster(ClusterCommand::EndLease { lease })
+            .await?;
         *self = Self::default();
-        ended.map(|_| true).map_err(|error| MetadataError::Rejected(error.to_string()))
+        ended
+            .map(|_| true)
+            .map_err(|error| MetadataError::Rejected(error.to_string()))
     }
 
     async fn live_lease(&mut self, gateway: &Gateway) -> Result<Option<LeaseId>, MetadataError> {
@@ -53,39 +73,59 @@ impl BackupHold {
         {
             return Ok(Some(lease));
         }
-        *self = Self { lease: find_backup_lease(gateway).await?, backup_number: 0 };
+        *self = Self {
+            lease: find_backup_lease(gateway).await?,
+            backup_number: 0,
+        };
         Ok(self.lease)
     }
 }
 
-/// Ensures that the lease exists, so that replaced data is held from now on. Must be called before a backup's snapshot. If two backups start concurrently and find no lease, the later lease ends the earlier one, and some data that the earlier backup references may be released; the next backup is complete again.
+/// Ensures that the lease exists, so that replaced data is held from now on. Must be called before
+/// a backup's snapshot. If two backups start concurrently and find no lease, the later lease ends
+/// the earlier one, and some data that the earlier backup references may be released; the next
+/// backup is complete again.
 pub(super) async fn acquire(gateway: &Gateway) -> Result<(), MetadataError> {
     if let Some(lease) = find_backup_lease(gateway).await?
         && is_alive(gateway, lease).await?
     {
         return Ok(());
     }
-    let command = ClusterCommand::GrantLease { holder: BACKUP_HOLDER.to_owned() };
+    let command = ClusterCommand::GrantLease {
+        holder: BACKUP_HOLDER.to_owned(),
+    };
     match gateway.metadata().cluster(command).await? {
         Ok(ClusterDone::Lease(_)) => Ok(()),
-        other => Err(MetadataError::Rejected(format!("failed to acquire a lease for the backup: {other:?}"))),
+        other => Err(MetadataError::Rejected(format!(
+            "failed to acquire a lease for the backup: {other:?}"
+        ))),
     }
 }
 
 /// The query also renews the lease.
 async fn is_alive(gateway: &Gateway, lease: LeaseId) -> Result<bool, MetadataError> {
-    let response = gateway.metadata().cluster_query(ClusterQuery::LeaseAlive { lease }).await?;
+    let response = gateway
+        .metadata()
+        .cluster_query(ClusterQuery::LeaseAlive { lease })
+        .await?;
     Ok(response == ClusterResponse::LeaseAlive(true))
 }
 
 async fn find_backup_lease(gateway: &Gateway) -> Result<Option<LeaseId>, MetadataError> {
-    match gateway.metadata().cluster_query(ClusterQuery::Status).await? {
+    match gateway
+        .metadata()
+        .cluster_query(ClusterQuery::Status)
+        .await?
+    {
         ClusterResponse::Status(status) => Ok(status.backup_lease()),
-        _ => Err(MetadataError::Rejected("unexpected response type from the metadata service".to_owned())),
+        _ => Err(MetadataError::Rejected(
+            "unexpected response type from the metadata service".to_owned(),
+        )),
     }
 }
 
-/// Lets the group release data that was replaced before the log index `reads_below`. Repeated and delayed commands are harmless.
+/// Lets the group release data that was replaced before the log index `reads_below`. Repeated and
+/// delayed commands are harmless.
 async fn release_before(
     gateway: &Gateway,
     lease: LeaseId,
@@ -93,10 +133,19 @@ async fn release_before(
     reads_below: u64,
 ) -> Result<(), MetadataError> {
     let command_id = gateway.lease().command();
-    let watermark = Watermark { reads_below, ..Watermark::default() };
+    let watermark = Watermark {
+        reads_below,
+        ..Watermark::default()
+    };
     let command = IndexCommand::Watermark { lease, watermark };
-    let envelope = Envelope { id: command_id.id(), config: ConfigVersion(u64::MAX), command };
+    let envelope = Envelope {
+        id: command_id.id(),
+        config: ConfigVersion(u64::MAX),
+        command,
+    };
     let moved = gateway.metadata().commit(group, envelope).await;
     command_id.decided();
-    moved?.map(drop).map_err(|error| MetadataError::Rejected(error.to_string()))
+    moved?
+        .map(drop)
+        .map_err(|error| MetadataError::Rejected(error.to_string()))
 }

@@ -1,6 +1,9 @@
-//! Schedules periodic metadata backups across all gateways, and decides how long the data that the newest backup references is held.
+//! Schedules periodic metadata backups across all gateways, and decides how long the data that the
+//! newest backup references is held.
 //!
-//! Every gateway polls, and starts a backup if the newest is too old; if several do, group 0 accepts only one. Clocks affect only the timing. From level 3 on these backups are incremental, with an occasional full backup alongside them.
+//! Every gateway polls, and starts a backup if the newest is too old; if several do, group 0
+//! accepts only one. Clocks affect only the timing. From level 3 on these backups are incremental,
+//! with an occasional full backup alongside them.
 
 use super::BackupError;
 use super::full::FullBackupTask;
@@ -18,12 +21,14 @@ use tokio::time::{Instant, sleep};
 /// Number of polls per backup interval.
 const POLLS_PER_INTERVAL: u32 = 10;
 /// Bounds of the poll interval.
-const POLL_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(60));
+const POLL_INTERVAL_RANGE: (Duration, Duration) =
+    (Duration::from_millis(200), Duration::from_secs(60));
 /// Interval between checks for full targets.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After this many intervals without a new backup, the data held for the newest one is released.
 const RETENTION_INTERVALS: u32 = 6;
-/// The timeout of a full backup grows with each consecutive abandoned attempt, up to this factor. Otherwise backups that are slower than expected would never complete.
+/// The timeout of a full backup grows with each consecutive abandoned attempt, up to this factor.
+/// Otherwise backups that are slower than expected would never complete.
 const TIMEOUT_FACTOR_MAX: u32 = 8;
 /// Lowest expected backup rate.
 const MIN_BYTES_PER_SECOND: u64 = 20 << 20;
@@ -41,7 +46,9 @@ impl Drop for BackupScheduler {
 }
 
 impl Gateway {
-    /// Starts a task that keeps the newest metadata backup not much older than `interval`. With a zero interval, it only manages the data held for manual backups. Each backup stays restorable for at least `retention`, unless that would need too many full backups.
+    /// Starts a task that keeps the newest metadata backup not much older than `interval`. With a
+    /// zero interval, it only manages the data held for manual backups. Each backup stays
+    /// restorable for at least `retention`, unless that would need too many full backups.
     pub fn schedule_backups(&self, interval: Duration, retention: Duration) -> BackupScheduler {
         let is_enabled = !interval.is_zero();
         let scheduler = SchedulerTask {
@@ -49,7 +56,12 @@ impl Gateway {
             is_enabled,
             retention,
             observed: ObservedBackups::new(
-                if is_enabled { interval } else { MANUAL_BACKUP_RETENTION / RETENTION_INTERVALS }.scaled(),
+                if is_enabled {
+                    interval
+                } else {
+                    MANUAL_BACKUP_RETENTION / RETENTION_INTERVALS
+                }
+                .scaled(),
                 Instant::now(),
             ),
             hold: BackupHold::default(),
@@ -88,14 +100,19 @@ struct ObservedBackups {
     full_attempts: u32,
     /// Number of this gateway's last failed backup.
     failed: u64,
-    /// The current backoff after a failure, and when it ends. Each attempt may leave chunks behind, which only a complete backup removes.
+    /// The current backoff after a failure, and when it ends. Each attempt may leave chunks behind,
+    /// which only a complete backup removes.
     backoff: (Duration, Instant),
 }
 
 impl SchedulerTask {
     async fn run(mut self) {
         let poll_interval = self.observed.poll_interval();
-        let space_check_interval = if self.is_enabled { SPACE_CHECK_INTERVAL } else { poll_interval };
+        let space_check_interval = if self.is_enabled {
+            SPACE_CHECK_INTERVAL
+        } else {
+            poll_interval
+        };
         loop {
             let next = Instant::now() + poll_interval;
             while Instant::now() < next {
@@ -118,24 +135,31 @@ impl SchedulerTask {
             if series.is_incremental {
                 self.back_up_in_series(&series).await;
             } else if self.observed.is_due(&series.known.backups, Instant::now()) {
-                let taken = self.gateway.back_up_full(&series, None, &AtomicU64::default()).await;
+                let taken = self
+                    .gateway
+                    .back_up_full(&series, None, &AtomicU64::default())
+                    .await;
                 self.report_result(series.known.backups.last_started + 1, taken.err());
             }
         }
     }
 
-    /// Takes an incremental backup if one is due, and starts a full backup in the background if one is needed.
+    /// Takes an incremental backup if one is due, and starts a full backup in the background if one
+    /// is needed.
     async fn back_up_in_series(&mut self, series: &Series) {
         while let Some((number, failed)) = self.full.try_join() {
             self.report_result(number, failed);
         }
         let backups = &series.known.backups;
-        let (newest, can_increment) =
-            (backups.newest().map(|newest| newest.number), self.can_increment(series));
+        let (newest, can_increment) = (
+            backups.newest().map(|newest| newest.number),
+            self.can_increment(series),
+        );
         if can_increment && self.observed.is_due(backups, Instant::now()) {
             match self.gateway.back_up_incremental(series).await {
                 Ok(Some(_)) => {}
-                // A full backup is needed, unless another gateway has taken a backup in the meantime.
+                // A full backup is needed, unless another gateway has taken a backup in the
+                // meantime.
                 Ok(None) => self.unknown_since = newest,
                 Err(error) => self.report_result(backups.last_started + 1, Some(error)),
             }
@@ -148,7 +172,10 @@ impl SchedulerTask {
             );
             self.observed.failed = number;
         }
-        if self.full.is_running() || self.observed.is_full_in_progress(series, can_increment, Instant::now())
+        if self.full.is_running()
+            || self
+                .observed
+                .is_full_in_progress(series, can_increment, Instant::now())
         {
             return;
         }
@@ -160,7 +187,9 @@ impl SchedulerTask {
             let (gateway, retention) = (self.gateway.clone(), self.retention);
             self.full = FullBackupTask::start(can_increment, |started| async move {
                 let series = Series::read(&gateway, retention).await?;
-                gateway.back_up_full(&series, Some(series.rate_limit(can_increment)), &started).await
+                gateway
+                    .back_up_full(&series, Some(series.rate_limit(can_increment)), &started)
+                    .await
             });
         }
     }
@@ -180,25 +209,33 @@ impl SchedulerTask {
         tracing::warn!(%error, "metadata backup failed; will retry");
     }
 
-    /// Advances or releases the backup lease. Data held for attempts before the first complete backup expires in the same way.
+    /// Advances or releases the backup lease. Data held for attempts before the first complete
+    /// backup expires in the same way.
     async fn hold(&mut self, series: &Series) {
         let (now, known) = (Instant::now(), &series.known.backups);
         let is_fresh = self.observed.is_fresh(now);
         let is_in_progress = self.observed.is_in_progress(known, now)
-            || self.observed.is_full_in_progress(series, self.can_increment(series), now);
+            || self
+                .observed
+                .is_full_in_progress(series, self.can_increment(series), now);
         let held = match known.newest() {
             Some(newest) if is_fresh => self.hold.advance(&self.gateway, newest).await,
             _ if is_fresh || is_in_progress => Ok(()),
             _ => self.hold.release(&self.gateway).await.map(drop),
         };
         if let Err(error) = held {
-            tracing::warn!(%error, "failed to release data replaced before the newest backup; its space is not reclaimed yet");
+            tracing::warn!(%error, "failed to release data replaced before the newest backup; its space is not \
+                 reclaimed yet");
         }
     }
 
     /// Releases the data held for the backup if a target has reported being full.
     async fn release_held_space(&mut self) {
-        let rejected = self.gateway.shared.disk_full_rejections.load(Ordering::Relaxed);
+        let rejected = self
+            .gateway
+            .shared
+            .disk_full_rejections
+            .load(Ordering::Relaxed);
         if self.disk_full_rejections == rejected {
             return;
         }
@@ -210,7 +247,8 @@ impl SchedulerTask {
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, "a disk is full, but releasing deleted data failed; its space is not reclaimed yet");
+                tracing::warn!(%error, "a disk is full, but releasing deleted data failed; its space is not \
+                     reclaimed yet");
             }
         }
     }
@@ -219,7 +257,15 @@ impl SchedulerTask {
 impl ObservedBackups {
     fn new(interval: Duration, now: Instant) -> Self {
         let (started, newest, full) = ((0, now), (0, now), (0, now));
-        Self { interval, started, newest, full, full_attempts: 0, failed: 0, backoff: (Duration::ZERO, now) }
+        Self {
+            interval,
+            started,
+            newest,
+            full,
+            full_attempts: 0,
+            failed: 0,
+            backoff: (Duration::ZERO, now),
+        }
     }
 
     fn poll_interval(&self) -> Duration {
@@ -229,7 +275,9 @@ impl ObservedBackups {
     /// Records a failure of this gateway's own attempt, and increases the backoff.
     fn record_failure(&mut self, number: u64, now: Instant) {
         self.failed = number;
-        let backoff = (self.backoff.0 * 2).max(self.poll_interval()).min(self.interval);
+        let backoff = (self.backoff.0 * 2)
+            .max(self.poll_interval())
+            .min(self.interval);
         self.backoff = (backoff, now + backoff);
     }
 
@@ -262,7 +310,8 @@ impl ObservedBackups {
     /// Whether some gateway appears to be storing a full backup.
     fn is_full_in_progress(&self, series: &Series, can_increment: bool, now: Instant) -> bool {
         let timeout = self.interval + series.timeout(can_increment).scaled();
-        let is_within_timeout = now - self.full.1 < timeout * self.full_attempts.clamp(1, TIMEOUT_FACTOR_MAX);
+        let is_within_timeout =
+            now - self.full.1 < timeout * self.full_attempts.clamp(1, TIMEOUT_FACTOR_MAX);
         series.known.is_full_in_progress() && self.full.0 != self.failed && is_within_timeout
     }
 
@@ -271,7 +320,8 @@ impl ObservedBackups {
         now - self.newest.1 < self.interval * RETENTION_INTERVALS
     }
 
-    /// Whether some gateway appears to be taking a backup. The timeout scales with the size of the last one.
+    /// Whether some gateway appears to be taking a backup. The timeout scales with the size of the
+    /// last one.
     fn is_in_progress(&self, known: &Backups, now: Instant) -> bool {
         let bytes = known.newest().map_or(0, |newest| newest.bytes);
         let timeout = self.interval + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND).scaled();
@@ -285,7 +335,9 @@ impl ObservedBackups {
         if self.is_in_progress(known, now) || !self.is_backoff_over(now) {
             return false;
         }
-        let age_ms = known.newest().map(|newest| now_ms().abs_diff(newest.taken_ms));
+        let age_ms = known
+            .newest()
+            .map(|newest| now_ms().abs_diff(newest.taken_ms));
         age_ms.is_none_or(|age_ms| u128::from(age_ms) >= self.interval.as_millis())
     }
 }
@@ -298,8 +350,16 @@ mod tests {
     const INTERVAL: Duration = Duration::from_secs(600);
 
     fn known(started: u64, bytes: u64) -> Backups {
-        let newest = BackupInfo { number: 4, taken_ms: 1, bytes, applied: Vec::new() };
-        Backups { last_started: started, kept: vec![newest] }
+        let newest = BackupInfo {
+            number: 4,
+            taken_ms: 1,
+            bytes,
+            applied: Vec::new(),
+        };
+        Backups {
+            last_started: started,
+            kept: vec![newest],
+        }
     }
 
     #[test]
@@ -322,9 +382,17 @@ mod tests {
         for initiated in 1..=3 {
             (known.backups.last_started, known.full.last_started) = (initiated, initiated);
             observed.observe_full(&known, started);
-            let series = Series { known: known.clone(), is_incremental: true, retention: Duration::ZERO };
+            let series = Series {
+                known: known.clone(),
+                is_incremental: true,
+                retention: Duration::ZERO,
+            };
             let timeout = INTERVAL * initiated as u32;
-            assert!(observed.is_full_in_progress(&series, false, started + timeout - Duration::from_secs(1)));
+            assert!(observed.is_full_in_progress(
+                &series,
+                false,
+                started + timeout - Duration::from_secs(1)
+            ));
             assert!(!observed.is_full_in_progress(&series, false, started + timeout));
         }
     }
@@ -336,7 +404,10 @@ mod tests {
         for (number, minutes) in (5..).zip([1, 2, 4, 8, 10, 10]) {
             let known = known(number, 1 << 20);
             observed.observe(&known, now);
-            assert!(!observed.is_due(&known, now), "the attempt may be another gateway's");
+            assert!(
+                !observed.is_due(&known, now),
+                "the attempt may be another gateway's"
+            );
             observed.record_failure(number, now);
             let backoff = Duration::from_secs(minutes * 60);
             assert!(!observed.is_due(&known, now + backoff - Duration::from_secs(1)));
@@ -344,6 +415,9 @@ mod tests {
             assert!(observed.is_due(&known, now));
         }
         observed.observe(&known(11, 1 << 20), now);
-        assert!(!observed.is_due(&known(11, 1 << 20), now), "another gateway is taking a backup");
+        assert!(
+            !observed.is_due(&known(11, 1 << 20), now),
+            "another gateway is taking a backup"
+        );
     }
 }

@@ -1,6 +1,7 @@
 //! Decides whether the next backup can be incremental, and when another full backup is due.
 //!
-//! Full backups are throttled, so that clients do not notice them. Incremental backups continue meanwhile, and those with a later snapshot build on the full backup once it completes.
+//! Full backups are throttled, so that clients do not notice them. Incremental backups continue
+//! meanwhile, and those with a later snapshot build on the full backup once it completes.
 
 use super::backup_positions;
 use crate::gateway::Gateway;
@@ -12,9 +13,11 @@ use tenfour_placement::NodeState;
 use tenfour_types::TargetId;
 use tenfour_types::level::INCREMENTAL_BACKUPS;
 
-/// Maximum number of increments after a full backup. A restore reads all of them, and a damaged one invalidates its successors.
+/// Maximum number of increments after a full backup. A restore reads all of them, and a damaged one
+/// invalidates its successors.
 const INCREMENTS_MAX: usize = 144;
-/// A new full backup is due when the increments exceed the last one's size divided by this, since it is then cheaper to restore.
+/// A new full backup is due when the increments exceed the last one's size divided by this, since
+/// it is then cheaper to restore.
 const INCREMENTS_SIZE_DIVISOR: u64 = 2;
 /// Minimum total size of the increments before their size triggers a full backup.
 const INCREMENTS_BYTES_MIN: u64 = 64 << 20;
@@ -35,30 +38,63 @@ pub(super) struct Series {
 }
 
 impl Series {
-    pub(super) async fn read(gateway: &Gateway, retention: Duration) -> Result<Self, MetadataError> {
+    pub(super) async fn read(
+        gateway: &Gateway,
+        retention: Duration,
+    ) -> Result<Self, MetadataError> {
         if gateway.metadata().level() < INCREMENTAL_BACKUPS {
-            let known = BackupSeries { backups: gateway.backups().await?, ..BackupSeries::default() };
-            return Ok(Self { known, is_incremental: false, retention });
+            let known = BackupSeries {
+                backups: gateway.backups().await?,
+                ..BackupSeries::default()
+            };
+            return Ok(Self {
+                known,
+                is_incremental: false,
+                retention,
+            });
         }
-        match gateway.metadata().cluster_query(ClusterQuery::BackupSeries).await? {
-            ClusterResponse::BackupSeries(known) => Ok(Self { known, is_incremental: true, retention }),
-            _ => {
-                Err(MetadataError::Rejected("unexpected response type from the metadata service".to_owned()))
-            }
+        match gateway
+            .metadata()
+            .cluster_query(ClusterQuery::BackupSeries)
+            .await?
+        {
+            ClusterResponse::BackupSeries(known) => Ok(Self {
+                known,
+                is_incremental: true,
+                retention,
+            }),
+            _ => Err(MetadataError::Rejected(
+                "unexpected response type from the metadata service".to_owned(),
+            )),
         }
     }
 
-    /// Returns the newest backup and its log position in each index group, if an increment can build on it.
+    /// Returns the newest backup and its log position in each index group, if an increment can
+    /// build on it.
     pub(super) fn increment_base(&self) -> Option<(&BackupInfo, LogPositions)> {
-        let newest = self.known.backups.newest().filter(|_| self.known.full.series != 0)?;
+        let newest = self
+            .known
+            .backups
+            .newest()
+            .filter(|_| self.known.full.series != 0)?;
         Some((newest, backup_positions(newest))).filter(|(_, reached)| !reached.is_empty())
     }
 
-    /// Whether a full backup is needed, because the increments are too many or too large, or because the last one has lost shards. Backup shards are not repaired.
+    /// Whether a full backup is needed, because the increments are too many or too large, or
+    /// because the last one has lost shards. Backup shards are not repaired.
     pub(super) fn needs_full(&self, lost: &[TargetId]) -> bool {
-        let Some(full) = self.newest_full() else { return true };
-        let later = self.known.backups.kept.iter().filter(|kept| kept.number > full.number);
-        let (count, bytes) = later.fold((0, 0), |(count, bytes), kept| (count + 1, bytes + kept.bytes));
+        let Some(full) = self.newest_full() else {
+            return true;
+        };
+        let later = self
+            .known
+            .backups
+            .kept
+            .iter()
+            .filter(|kept| kept.number > full.number);
+        let (count, bytes) = later.fold((0, 0), |(count, bytes), kept| {
+            (count + 1, bytes + kept.bytes)
+        });
         count >= INCREMENTS_MAX
             || bytes > (full.bytes / INCREMENTS_SIZE_DIVISOR).max(INCREMENTS_BYTES_MIN)
             || lost.iter().any(|target| !full.lost.contains(target))
@@ -68,28 +104,47 @@ impl Series {
         self.known.full.kept.last()
     }
 
-    /// Returns the rate limit of a full backup in bytes per second, which depends on whether increments continue meanwhile.
+    /// Returns the rate limit of a full backup in bytes per second, which depends on whether
+    /// increments continue meanwhile.
     pub(super) fn rate_limit(&self, can_increment: bool) -> u64 {
         match self.newest_full() {
-            Some(full) if can_increment => (full.bytes / FULL_TARGET_DURATION.as_secs()).max(RATE_MIN),
+            Some(full) if can_increment => {
+                (full.bytes / FULL_TARGET_DURATION.as_secs()).max(RATE_MIN)
+            }
             _ => RATE_URGENT,
         }
     }
 
-    /// Returns the time allowed for another gateway's full backup. Before the first of a series, it is estimated from the largest existing backup.
+    /// Returns the time allowed for another gateway's full backup. Before the first of a series, it
+    /// is estimated from the largest existing backup.
     pub(super) fn timeout(&self, can_increment: bool) -> Duration {
-        let largest = || self.known.backups.kept.iter().map(|kept| kept.bytes).max().unwrap_or(0);
+        let largest = || {
+            self.known
+                .backups
+                .kept
+                .iter()
+                .map(|kept| kept.bytes)
+                .max()
+                .unwrap_or(0)
+        };
         let bytes = self.newest_full().map_or_else(largest, |full| full.bytes);
         Duration::from_secs(2 * bytes / self.rate_limit(can_increment))
     }
 }
 
-/// Returns the targets that are permanently out of service, including those removed from the map. Their backup shards are lost.
+/// Returns the targets that are permanently out of service, including those removed from the map.
+/// Their backup shards are lost.
 pub(super) async fn lost_targets(gateway: &Gateway) -> Result<Vec<TargetId>, MetadataError> {
-    let ClusterResponse::Removed { targets: mut lost, .. } =
-        gateway.metadata().cluster_query(ClusterQuery::Removed).await?
+    let ClusterResponse::Removed {
+        targets: mut lost, ..
+    } = gateway
+        .metadata()
+        .cluster_query(ClusterQuery::Removed)
+        .await?
     else {
-        return Err(MetadataError::Rejected("unexpected response type from the metadata service".to_owned()));
+        return Err(MetadataError::Rejected(
+            "unexpected response type from the metadata service".to_owned(),
+        ));
     };
     let map = gateway.metadata().map();
     let is_out = |id: &TargetId| {
@@ -110,13 +165,41 @@ mod tests {
     /// Builds a series with one full backup and increments of the given sizes.
     fn series(full_bytes: u64, increments: &[u64]) -> Series {
         let applied = vec![(MetaGroupId(0), 3), (MetaGroupId(1), 30)];
-        let info = |(number, bytes)| BackupInfo { number, taken_ms: 1, bytes, applied: applied.clone() };
-        let kept = (1..).zip([full_bytes].into_iter().chain(increments.iter().copied())).map(info).collect();
-        let full =
-            FullBackup { number: 1, after: 0, taken_ms: 1, bytes: full_bytes, lost: vec![TargetId(4)] };
-        let full = FullBackups { last_started: 1, started_after: 0, series: 7, kept: vec![full] };
-        let known = BackupSeries { backups: Backups { last_started: 9, kept }, full };
-        Series { known, is_incremental: true, retention: Duration::ZERO }
+        let info = |(number, bytes)| BackupInfo {
+            number,
+            taken_ms: 1,
+            bytes,
+            applied: applied.clone(),
+        };
+        let kept = (1..)
+            .zip([full_bytes].into_iter().chain(increments.iter().copied()))
+            .map(info)
+            .collect();
+        let full = FullBackup {
+            number: 1,
+            after: 0,
+            taken_ms: 1,
+            bytes: full_bytes,
+            lost: vec![TargetId(4)],
+        };
+        let full = FullBackups {
+            last_started: 1,
+            started_after: 0,
+            series: 7,
+            kept: vec![full],
+        };
+        let known = BackupSeries {
+            backups: Backups {
+                last_started: 9,
+                kept,
+            },
+            full,
+        };
+        Series {
+            known,
+            is_incremental: true,
+            retention: Duration::ZERO,
+        }
     }
 
     #[test]
@@ -136,12 +219,25 @@ mod tests {
     fn increment_builds_on_newest_backup_of_same_series() {
         let mut series = series(60 << 30, &[9]);
         let (newest, reached) = series.increment_base().unwrap();
-        assert_eq!((newest.number, reached), (2, LogPositions::from([(MetaGroupId(1), 30)])));
-        assert_eq!((series.rate_limit(true), series.timeout(true).as_secs() / 3600), (RATE_MIN, 4));
+        assert_eq!(
+            (newest.number, reached),
+            (2, LogPositions::from([(MetaGroupId(1), 30)]))
+        );
+        assert_eq!(
+            (
+                series.rate_limit(true),
+                series.timeout(true).as_secs() / 3600
+            ),
+            (RATE_MIN, 4)
+        );
         series.known.full.series = 0;
         assert!(series.increment_base().is_none() && series.timeout(false).as_secs() < 3600);
         let timeout = series.timeout(false);
         series.known.full.kept.clear();
-        assert_eq!(series.timeout(false), timeout, "backups from before level 3 give the same estimate");
+        assert_eq!(
+            series.timeout(false),
+            timeout,
+            "backups from before level 3 give the same estimate"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Decides which gateway delivers a backlog, and when: the primary immediately, and the others only if it stalls.
+//! Decides which gateway delivers a backlog, and when: the primary immediately, and the others only
+//! if it stalls.
 
 use super::rejections::RejectedEvents;
 use std::collections::BTreeSet;
@@ -7,7 +8,8 @@ use tenfour_metadata_client::api::index::Backlog;
 use tenfour_types::Scaled as _;
 use tokio::time::Instant;
 
-/// If a backlog stalls for this long, the next gateway in rank delivers it too, since the primary may not have its target configured.
+/// If a backlog stalls for this long, the next gateway in rank delivers it too, since the primary
+/// may not have its target configured.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bounds of the backoff after a failure.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
@@ -55,7 +57,8 @@ impl BacklogState {
     /// Takes note of progress made by another gateway.
     pub(super) fn observe(&mut self, backlog: &Backlog, now: Instant) {
         if !self.is_running && backlog.delivered_below > self.delivered_below {
-            (self.delivered_below, self.since, self.is_owner) = (backlog.delivered_below, now, false);
+            (self.delivered_below, self.since, self.is_owner) =
+                (backlog.delivered_below, now, false);
             self.delivered_ahead.clear();
             self.rejections.trim_below(backlog.delivered_below);
         }
@@ -99,7 +102,11 @@ mod tests {
     use super::*;
 
     fn backlog(delivered_below: u64) -> Backlog {
-        Backlog { waiting: 9, delivered_below, ..Backlog::default() }
+        Backlog {
+            waiting: 9,
+            delivered_below,
+            ..Backlog::default()
+        }
     }
 
     #[test]
@@ -146,14 +153,20 @@ mod tests {
             assert_eq!(state.next_action(0, true, now), BacklogAction::Deliver);
         }
         state.record_attempt(6, true, now);
-        assert_eq!(state.next_action(0, true, now + Duration::from_secs(1)), BacklogAction::Deliver);
+        assert_eq!(
+            state.next_action(0, true, now + Duration::from_secs(1)),
+            BacklogAction::Deliver
+        );
     }
 
     #[test]
     fn events_for_unknown_target_are_kept_for_an_hour() {
         let started = Instant::now();
         let state = BacklogState::new(&backlog(5), started);
-        assert_eq!(state.next_action(0, false, started + Duration::from_secs(3600)), BacklogAction::Wait);
+        assert_eq!(
+            state.next_action(0, false, started + Duration::from_secs(3600)),
+            BacklogAction::Wait
+        );
         assert_eq!(
             state.next_action(0, false, started + Duration::from_secs(3601)),
             BacklogAction::Abandoned

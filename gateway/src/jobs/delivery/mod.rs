@@ -1,6 +1,9 @@
 //! Delivers events from the index groups' outboxes: each at least once, and in order per key.
 //!
-//! An outbox has one *backlog* per target, so an unavailable target delays only its own events. Backlogs are distributed among the live gateways. Two gateways may briefly work on the same one, if a gateway is slow or restarts; events are then duplicated, but each gateway still sends them in order.
+//! An outbox has one *backlog* per target, so an unavailable target delays only its own events.
+//! Backlogs are distributed among the live gateways. Two gateways may briefly work on the same one,
+//! if a gateway is slow or restarts; events are then duplicated, but each gateway still sends them
+//! in order.
 //!
 //! While no bucket has a notification configuration, the outboxes are polled only once a minute.
 
@@ -96,7 +99,12 @@ impl Delivery {
     async fn run(mut self) {
         loop {
             let next = Instant::now()
-                + if self.has_notification_rules() { POLL_INTERVAL } else { IDLE_POLL_INTERVAL }.scaled();
+                + if self.has_notification_rules() {
+                    POLL_INTERVAL
+                } else {
+                    IDLE_POLL_INTERVAL
+                }
+                .scaled();
             if let Err(error) = self.poll().await {
                 tracing::debug!(%error, "failed to read the event backlogs");
             }
@@ -130,7 +138,8 @@ impl Delivery {
         let has_more = delivered.is_full && !delivered.failed;
         if let Some(state) = self.backlogs.get_mut(&name) {
             state.record_attempt(delivered.below, delivered.failed, Instant::now());
-            (state.delivered_ahead, state.rejections) = (delivered.delivered_ahead, delivered.rejections);
+            (state.delivered_ahead, state.rejections) =
+                (delivered.delivered_ahead, delivered.rejections);
         }
         has_more
     }
@@ -145,14 +154,17 @@ impl Delivery {
         for result in join_all(polls).await {
             match result {
                 Ok((group, backlogs)) => {
-                    let non_empty = backlogs.into_iter().filter(|(_, backlog)| backlog.waiting > 0);
+                    let non_empty = backlogs
+                        .into_iter()
+                        .filter(|(_, backlog)| backlog.waiting > 0);
                     waiting.extend(non_empty.map(|(target, backlog)| ((group, target), backlog)));
                 }
                 Err(error) => failed = Some(error),
             }
         }
         if failed.is_none() {
-            self.backlogs.retain(|name, state| state.is_running || waiting.contains_key(name));
+            self.backlogs
+                .retain(|name, state| state.is_running || waiting.contains_key(name));
         }
         if !waiting.is_empty() {
             self.refresh_live_gateways().await?;
@@ -165,17 +177,29 @@ impl Delivery {
 
     async fn refresh_live_gateways(&mut self) -> Result<(), MetadataError> {
         let now = Instant::now();
-        if self.live_gateways.0.is_some_and(|fetched_at| now - fetched_at < LIVE_GATEWAYS_TTL.scaled()) {
+        if self
+            .live_gateways
+            .0
+            .is_some_and(|fetched_at| now - fetched_at < LIVE_GATEWAYS_TTL.scaled())
+        {
             return Ok(());
         }
-        if let ClusterResponse::Status(status) =
-            self.gateway.metadata().cluster_query(ClusterQuery::Status).await?
+        if let ClusterResponse::Status(status) = self
+            .gateway
+            .metadata()
+            .cluster_query(ClusterQuery::Status)
+            .await?
         {
             let is_alive = |lease: &LeaseId| {
                 let silent = status.holders_silent_ms.get(lease).copied();
-                silent.is_none_or(|silent| Duration::from_millis(silent) < LIVENESS_TIMEOUT.scaled())
+                silent
+                    .is_none_or(|silent| Duration::from_millis(silent) < LIVENESS_TIMEOUT.scaled())
             };
-            let live_gateways = status.gateways().map(|(lease, _)| lease).filter(is_alive).collect();
+            let live_gateways = status
+                .gateways()
+                .map(|(lease, _)| lease)
+                .filter(is_alive)
+                .collect();
             self.live_gateways = (Some(now), live_gateways);
         }
         Ok(())
@@ -184,17 +208,24 @@ impl Delivery {
     /// Starts delivering a page of a backlog, if it is this gateway's turn.
     fn start_delivery(&mut self, name: BacklogId, backlog: Backlog) {
         let now = Instant::now();
-        let state = self.backlogs.entry(name.clone()).or_insert_with(|| BacklogState::new(&backlog, now));
+        let state = self
+            .backlogs
+            .entry(name.clone())
+            .or_insert_with(|| BacklogState::new(&backlog, now));
         state.observe(&backlog, now);
         let rank = rank(&self.live_gateways.1, self.gateway.lease().id(), &name);
         let is_known = self.gateway.shared.events.has(&name.1);
         let action = state.next_action(rank, is_known, now);
-        let is_abandoned = action == BacklogAction::Abandoned && !has_rule_for(&self.gateway, &name.1);
+        let is_abandoned =
+            action == BacklogAction::Abandoned && !has_rule_for(&self.gateway, &name.1);
         if action != BacklogAction::Deliver && !is_abandoned {
             return;
         }
         state.is_running = true;
-        let (gateway, delivered_ahead) = (self.gateway.clone(), std::mem::take(&mut state.delivered_ahead));
+        let (gateway, delivered_ahead) = (
+            self.gateway.clone(),
+            std::mem::take(&mut state.delivered_ahead),
+        );
         let rejections = std::mem::take(&mut state.rejections);
         self.jobs.spawn(async move {
             let worker = Worker { gateway: &gateway, group: name.0, target: &name.1 };
@@ -218,11 +249,13 @@ impl Delivery {
     }
 }
 
-/// Returns this gateway's rank for a backlog, by rendezvous hashing over the live gateways. Rank 0 is the primary.
+/// Returns this gateway's rank for a backlog, by rendezvous hashing over the live gateways. Rank 0
+/// is the primary.
 fn rank(live_gateways: &[LeaseId], own_lease: LeaseId, (group, target): &BacklogId) -> u32 {
     let weight = |lease: LeaseId| xxh3_64(format!("{} {} {target}", lease.0, group.0).as_bytes());
-    let before =
-        live_gateways.iter().filter(|lease| **lease != own_lease && weight(**lease) < weight(own_lease));
+    let before = live_gateways
+        .iter()
+        .filter(|lease| **lease != own_lease && weight(**lease) < weight(own_lease));
     u32::try_from(before.count()).unwrap_or(u32::MAX)
 }
 
@@ -231,8 +264,9 @@ fn has_rule_for(gateway: &Gateway, target: &str) -> bool {
     let config = gateway.metadata().config();
     let matches_target = |rule: &Rule| parse_arn(&rule.arn).is_some_and(|(name, _)| name == target);
     let buckets = config.buckets_with(DOCUMENT);
-    let mut rules =
-        buckets.keys().filter_map(|bucket| NotificationRules::for_bucket(config.settings.get(bucket)?));
+    let mut rules = buckets
+        .keys()
+        .filter_map(|bucket| NotificationRules::for_bucket(config.settings.get(bucket)?));
     rules.any(|rules| rules.0.iter().any(matches_target))
 }
 
@@ -242,7 +276,10 @@ async fn page(
     target: &str,
     limit: u32,
 ) -> Result<EventPage, MetadataError> {
-    let query = IndexQuery::Events { target: target.to_owned(), limit };
+    let query = IndexQuery::Events {
+        target: target.to_owned(),
+        limit,
+    };
     match metadata.query(group, query).await?.response {
         IndexResponse::Events(page) => Ok(page),
         _ => Err(MetadataError::Rejected(
@@ -278,13 +315,23 @@ impl Worker<'_> {
         let EventPage { events, .. } =
             page(self.gateway.metadata(), self.group, self.target, PAGE_SIZE).await?;
         let mut lanes: Vec<Vec<&Event>> = vec![Vec::new(); LANES];
-        for event in events.iter().filter(|event| !delivered_ahead.contains(&event.number)) {
+        for event in events
+            .iter()
+            .filter(|event| !delivered_ahead.contains(&event.number))
+        {
             let at = xxh3_64(event.key.as_str().as_bytes()) as usize % LANES;
-            lanes.get_mut(at).into_iter().for_each(|lane| lane.push(event));
+            lanes
+                .get_mut(at)
+                .into_iter()
+                .for_each(|lane| lane.push(event));
         }
         let sent = join_all(lanes.into_iter().map(|lane| self.send(lane, &rejections))).await;
         let any_accepted = sent.iter().any(|lane| !lane.accepted.is_empty());
-        let rejected: Vec<u64> = sent.iter().flat_map(|lane| &lane.rejected).copied().collect();
+        let rejected: Vec<u64> = sent
+            .iter()
+            .flat_map(|lane| &lane.rejected)
+            .copied()
+            .collect();
         let newly_dropped = rejections.record(&rejected, any_accepted, Instant::now());
         let mut failed = BTreeMap::new();
         for lane in sent {
@@ -298,16 +345,28 @@ impl Worker<'_> {
             delivered_ahead.insert(number);
         }
         let undelivered = failed.into_iter().next();
-        let end = events.last().map_or(backlog.delivered_below, |last| last.number + 1);
+        let end = events
+            .last()
+            .map_or(backlog.delivered_below, |last| last.number + 1);
         let below = undelivered.as_ref().map_or(end, |(number, _)| *number);
-        let reason = undelivered.as_ref().map(|(_, error)| error.to_string()).unwrap_or_default();
+        let reason = undelivered
+            .as_ref()
+            .map(|(_, error)| error.to_string())
+            .unwrap_or_default();
         if below > backlog.delivered_below || reason != backlog.error {
-            self.trim_backlog(below, reason, rejections.dropped_below(below)).await?;
+            self.trim_backlog(below, reason, rejections.dropped_below(below))
+                .await?;
             rejections.trim_below(below);
         }
         let is_full = events.len() == PAGE_SIZE as usize;
         let delivered_ahead = delivered_ahead.split_off(&below);
-        Ok(PageOutcome { below, delivered_ahead, rejections, failed: undelivered.is_some(), is_full })
+        Ok(PageOutcome {
+            below,
+            delivered_ahead,
+            rejections,
+            failed: undelivered.is_some(),
+            is_full,
+        })
     }
 
     /// Sends events in order until one fails, skipping over rejected events that are overdue.
@@ -340,13 +399,20 @@ impl Worker<'_> {
     async fn abandon(&self, backlog: &Backlog) -> Result<PageOutcome, MetadataError> {
         let EventPage { events, .. } =
             page(self.gateway.metadata(), self.group, self.target, PAGE_SIZE).await?;
-        let below = events.last().map_or(backlog.delivered_below, |last| last.number + 1);
+        let below = events
+            .last()
+            .map_or(backlog.delivered_below, |last| last.number + 1);
         tracing::warn!(
             target = self.target,
             events = events.len(),
             "dropping events: their target is no longer configured on this gateway or in any bucket"
         );
-        self.trim_backlog(below, String::new(), events.iter().map(|event| event.number).collect()).await?;
+        self.trim_backlog(
+            below,
+            String::new(),
+            events.iter().map(|event| event.number).collect(),
+        )
+        .await?;
         let (is_full, delivered_ahead) = (events.len() == PAGE_SIZE as usize, BTreeSet::new());
         Ok(PageOutcome {
             below,
@@ -357,12 +423,30 @@ impl Worker<'_> {
         })
     }
 
-    async fn trim_backlog(&self, below: u64, error: String, dropped: Vec<u64>) -> Result<(), MetadataError> {
-        let command = IndexCommand::ForgetEvents { target: self.target.to_owned(), below, error, dropped };
-        let id = CommandId { lease: LeaseId(0), sequence: 0 };
-        let envelope = Envelope { id, config: ConfigVersion(u64::MAX), command };
+    async fn trim_backlog(
+        &self,
+        below: u64,
+        error: String,
+        dropped: Vec<u64>,
+    ) -> Result<(), MetadataError> {
+        let command = IndexCommand::ForgetEvents {
+            target: self.target.to_owned(),
+            below,
+            error,
+            dropped,
+        };
+        let id = CommandId {
+            lease: LeaseId(0),
+            sequence: 0,
+        };
+        let envelope = Envelope {
+            id,
+            config: ConfigVersion(u64::MAX),
+            command,
+        };
         let done = self.gateway.metadata().commit(self.group, envelope).await?;
-        done.map(drop).map_err(|rejection| MetadataError::Rejected(rejection.to_string()))
+        done.map(drop)
+            .map_err(|rejection| MetadataError::Rejected(rejection.to_string()))
     }
 }
 
@@ -379,7 +463,11 @@ mod tests {
             let ranks = live_gateways.map(|lease| rank(&live_gateways, lease, &name));
             assert_eq!(BTreeSet::from(ranks), BTreeSet::from([0, 1, 2]));
             firsts.extend(
-                live_gateways.iter().zip(ranks).filter(|(_, rank)| *rank == 0).map(|(lease, _)| *lease),
+                live_gateways
+                    .iter()
+                    .zip(ranks)
+                    .filter(|(_, rank)| *rank == 0)
+                    .map(|(lease, _)| *lease),
             );
         }
         assert_eq!(firsts.len(), 3, "every gateway is primary for some backlog");

@@ -1,4 +1,5 @@
-//! Formats an event as an S3 notification: <https://docs.aws.amazon.com/AmazonS3/latest/userguide/notification-content-structure.html>.
+//! Formats an event as an S3 notification:
+//! <https://docs.aws.amazon.com/AmazonS3/latest/userguide/notification-content-structure.html>.
 
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
@@ -6,7 +7,8 @@ use tenfour_metadata_client::api::index::{Event, EventKind};
 use tenfour_ops::dates::iso_date;
 use tenfour_ops::notification;
 
-/// Builds the message for one event. Of two events for the same key, the later has the lexicographically greater `sequencer`.
+/// Builds the message for one event. Of two events for the same key, the later has the
+/// lexicographically greater `sequencer`.
 pub(super) fn message(event: &Event, region: &str) -> Bytes {
     let details = &event.notification;
     let name = notification::name(details.kind).trim_start_matches("s3:");
@@ -77,7 +79,9 @@ const fn version(kind: EventKind) -> &'static str {
 
 /// Form-encodes a key, but leaves slashes unescaped.
 fn encode(key: &str) -> String {
-    form_urlencoded::byte_serialize(key.as_bytes()).collect::<String>().replace("%2F", "/")
+    form_urlencoded::byte_serialize(key.as_bytes())
+        .collect::<String>()
+        .replace("%2F", "/")
 }
 
 #[cfg(test)]
@@ -104,7 +108,10 @@ mod tests {
             key: ObjectKey::new("in/red flöwer+1.jpg").unwrap(),
             version: VersionId { order: 7, nonce: 1 },
             size: 12,
-            etag: Some(ETag { md5: [0xab; 16], parts: Some(2) }),
+            etag: Some(ETag {
+                md5: [0xab; 16],
+                parts: Some(2),
+            }),
             notification: notice,
         };
         serde_json::from_slice(&message(&event, "eu-north-1")).unwrap()
@@ -132,9 +139,15 @@ mod tests {
     fn removal_event_has_no_size() {
         let record = &event_json(EventKind::Deleted)["Records"][0];
         assert_eq!(record["eventName"], "ObjectRemoved:Delete");
-        assert!(record["s3"]["object"].get("size").is_none() && record["s3"]["object"].get("eTag").is_none());
+        assert!(
+            record["s3"]["object"].get("size").is_none()
+                && record["s3"]["object"].get("eTag").is_none()
+        );
         let expired = &event_json(EventKind::Expired)["Records"][0];
         assert_eq!(expired["eventVersion"], "2.3");
-        assert_eq!(expired["requestParameters"]["sourceIPAddress"], "s3.amazonaws.com");
+        assert_eq!(
+            expired["requestParameters"]["sourceIPAddress"],
+            "s3.amazonaws.com"
+        );
     }
 }

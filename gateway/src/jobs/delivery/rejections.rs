@@ -1,6 +1,9 @@
-//! Tracks events that a target rejects while it accepts others. They are eventually dropped, because they would otherwise block later events forever.
+//! Tracks events that a target rejects while it accepts others. They are eventually dropped,
+//! because they would otherwise block later events forever.
 //!
-//! Whether the target accepts others is observed, not inferred from the status. A target with a wrong token or address rejects everything, in which case all events wait until it is fixed. If only events behind a rejected one remain, they are tried out of order, one more on each attempt.
+//! Whether the target accepts others is observed, not inferred from the status. A target with a
+//! wrong token or address rejects everything, in which case all events wait until it is fixed. If
+//! only events behind a rejected one remain, they are tried out of order, one more on each attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,7 +31,8 @@ struct Rejection {
 }
 
 impl RejectedEvents {
-    /// Whether this event has been rejected for long enough that later events may be tried ahead of it.
+    /// Whether this event has been rejected for long enough that later events may be tried ahead of
+    /// it.
     pub(super) fn is_overdue(&self, number: u64, now: Instant) -> bool {
         let is_overdue = |rejection: &Rejection| {
             rejection.attempts + 1 >= ATTEMPTS_BEFORE_DROP
@@ -37,18 +41,37 @@ impl RejectedEvents {
         self.waiting.get(&number).is_some_and(is_overdue)
     }
 
-    /// Records which events were rejected, and whether any others were accepted. Returns the events to drop.
-    pub(super) fn record(&mut self, rejected: &[u64], any_accepted: bool, now: Instant) -> Vec<u64> {
-        let overdue: Vec<u64> =
-            rejected.iter().copied().filter(|number| self.is_overdue(*number, now)).collect();
-        // Update only earlier rejections: a first rejection may have come after the last accepted event.
-        self.waiting.values_mut().for_each(|rejection| rejection.accepts_others |= any_accepted);
+    /// Records which events were rejected, and whether any others were accepted. Returns the events
+    /// to drop.
+    pub(super) fn record(
+        &mut self,
+        rejected: &[u64],
+        any_accepted: bool,
+        now: Instant,
+    ) -> Vec<u64> {
+        let overdue: Vec<u64> = rejected
+            .iter()
+            .copied()
+            .filter(|number| self.is_overdue(*number, now))
+            .collect();
+        // Update only earlier rejections: a first rejection may have come after the last accepted
+        // event.
+        self.waiting
+            .values_mut()
+            .for_each(|rejection| rejection.accepts_others |= any_accepted);
         for number in rejected {
-            let new = Rejection { attempts: 0, since: now, accepts_others: false };
+            let new = Rejection {
+                attempts: 0,
+                since: now,
+                accepts_others: false,
+            };
             self.waiting.entry(*number).or_insert(new).attempts += 1;
         }
-        let accepts_others =
-            |number: &u64| self.waiting.get(number).is_some_and(|known| known.accepts_others);
+        let accepts_others = |number: &u64| {
+            self.waiting
+                .get(number)
+                .is_some_and(|known| known.accepts_others)
+        };
         let to_drop: Vec<u64> = overdue.into_iter().filter(accepts_others).collect();
         for number in &to_drop {
             self.waiting.remove(number);
@@ -84,7 +107,10 @@ mod tests {
         }
         assert!(rejections.is_overdue(7, at(60)) && !rejections.is_overdue(8, at(60)));
         assert_eq!(rejections.record(&[7, 8], false, at(60)), [7]);
-        assert_eq!((rejections.dropped_below(7), rejections.dropped_below(8)), (vec![], vec![7]));
+        assert_eq!(
+            (rejections.dropped_below(7), rejections.dropped_below(8)),
+            (vec![], vec![7])
+        );
         rejections.trim_below(8);
         assert!(rejections.dropped_below(u64::MAX).is_empty());
     }
@@ -94,7 +120,11 @@ mod tests {
         let started = Instant::now();
         let mut rejections = RejectedEvents::default();
         for hour in 0..30 {
-            assert!(rejections.record(&[7], false, started + Duration::from_secs(3600 * hour)).is_empty());
+            assert!(
+                rejections
+                    .record(&[7], false, started + Duration::from_secs(3600 * hour))
+                    .is_empty()
+            );
         }
         let now = started + Duration::from_secs(3600 * 30);
         assert!(rejections.is_overdue(7, now), "later events are tried");
@@ -107,7 +137,11 @@ mod tests {
         let mut rejections = RejectedEvents::default();
         assert!(rejections.record(&[7], true, started).is_empty());
         for hour in 1..30 {
-            assert!(rejections.record(&[7, 8], false, started + Duration::from_secs(3600 * hour)).is_empty());
+            assert!(
+                rejections
+                    .record(&[7, 8], false, started + Duration::from_secs(3600 * hour))
+                    .is_empty()
+            );
         }
     }
 
@@ -119,6 +153,9 @@ mod tests {
             let now = started + Duration::from_secs(60 * minute);
             assert!(rejections.record(&[7], true, now).is_empty());
         }
-        assert_eq!(rejections.record(&[7], true, started + Duration::from_secs(240)), [7]);
+        assert_eq!(
+            rejections.record(&[7], true, started + Duration::from_secs(240)),
+            [7]
+        );
     }
 }

@@ -5,7 +5,9 @@ use crate::commit::CommitError;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use tenfour_metadata_client::api::cluster::BucketSettings;
-use tenfour_metadata_client::api::index::{Conditions, EventKind, EventNotification, IndexDone, NewVersion};
+use tenfour_metadata_client::api::index::{
+    Conditions, EventKind, EventNotification, IndexDone, NewVersion,
+};
 use tenfour_metadata_client::api::{Bucket, Config, IndexCommand, Precondition, UploadView};
 use tenfour_ops::counters::Counters;
 use tenfour_ops::lifecycle::{DOCUMENT, Expired, Lifecycle};
@@ -13,7 +15,8 @@ use tenfour_ops::transfer::{AccessError, Authorise, OpenBucket};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{Attributes, ObjectKey, VersionRef};
 
-/// A bucket and a snapshot of its rules. Once a change to the rules is acknowledged, removals based on this snapshot are rejected.
+/// A bucket and a snapshot of its rules. Once a change to the rules is acknowledged, removals based
+/// on this snapshot are rejected.
 pub(super) struct BucketWithRules {
     pub(super) bucket: Bucket,
     pub(super) settings: Arc<BucketSettings>,
@@ -22,12 +25,19 @@ pub(super) struct BucketWithRules {
 
 impl Authorise for BucketWithRules {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
-        let bucket = config.buckets.get(&self.bucket.name).filter(|bucket| bucket.id == self.bucket.id);
+        let bucket = config
+            .buckets
+            .get(&self.bucket.name)
+            .filter(|bucket| bucket.id == self.bucket.id);
         let bucket = bucket.ok_or(AccessError::NoSuchBucket)?;
         let current = config.settings.get(&bucket.id).ok_or(AccessError::Denied)?;
         let is_same = Arc::ptr_eq(current, &self.settings)
             || current.documents.get(DOCUMENT) == self.settings.documents.get(DOCUMENT);
-        if is_same { Ok(bucket.clone()) } else { Err(AccessError::Denied) }
+        if is_same {
+            Ok(bucket.clone())
+        } else {
+            Err(AccessError::Denied)
+        }
     }
 }
 
@@ -40,9 +50,9 @@ pub(super) enum Removal {
 impl Removal {
     fn key(&self) -> &str {
         match self {
-            Self::Version(Expired::Object(entry) | Expired::Version(entry) | Expired::Marker(entry)) => {
-                &entry.key
-            }
+            Self::Version(
+                Expired::Object(entry) | Expired::Version(entry) | Expired::Marker(entry),
+            ) => &entry.key,
             Self::Upload(upload) => &upload.key,
         }
     }
@@ -57,39 +67,75 @@ impl Removal {
         }
     }
 
-    fn command(&self, rules: &Lifecycle, bucket: &OpenBucket, key: ObjectKey, now_ms: u64) -> IndexCommand {
+    fn command(
+        &self,
+        rules: &Lifecycle,
+        bucket: &OpenBucket,
+        key: ObjectKey,
+        now_ms: u64,
+    ) -> IndexCommand {
         let (entry, is_object, conditions) = match self {
             Self::Upload(UploadView { upload, .. }) => {
-                return IndexCommand::AbortUpload { bucket: bucket.id, key, upload: *upload };
+                return IndexCommand::AbortUpload {
+                    bucket: bucket.id,
+                    key,
+                    upload: *upload,
+                };
             }
             Self::Version(Expired::Object(entry)) => (entry, true, Conditions::default()),
-            Self::Version(Expired::Version(entry)) => {
-                (entry, false, Conditions { is_noncurrent: true, ..Conditions::default() })
-            }
-            Self::Version(Expired::Marker(entry)) => {
-                (entry, false, Conditions { is_only_version: true, ..Conditions::default() })
-            }
+            Self::Version(Expired::Version(entry)) => (
+                entry,
+                false,
+                Conditions {
+                    is_noncurrent: true,
+                    ..Conditions::default()
+                },
+            ),
+            Self::Version(Expired::Marker(entry)) => (
+                entry,
+                false,
+                Conditions {
+                    is_only_version: true,
+                    ..Conditions::default()
+                },
+            ),
         };
         let is_unconditional = is_object && is_planted(Bug::ExpireByName);
-        let object = if is_unconditional { Precondition::None } else { Precondition::Version(entry.version) };
+        let object = if is_unconditional {
+            Precondition::None
+        } else {
+            Precondition::Version(entry.version)
+        };
         // Make the removal conditional on the tags, since with other tags no rule might apply.
         let tags = rules.uses_tags().then(|| entry.attributes.tags.clone());
-        // The group decides whether a delete marker is created, but notification rules distinguish the two event kinds.
+        // The group decides whether a delete marker is created, but notification rules distinguish
+        // the two event kinds.
         let leaves_marker = is_object && bucket.has_versions();
-        let kind = if leaves_marker { EventKind::ExpiredMarkerCreated } else { EventKind::Expired };
+        let kind = if leaves_marker {
+            EventKind::ExpiredMarkerCreated
+        } else {
+            EventKind::Expired
+        };
         let notice = bucket.notification(kind, &key, now_ms);
         let marker = NewVersion {
             versioning: bucket.settings.versioning,
             nonce: rand::random(),
             attributes: Attributes::default(),
-            notification: notice.map(|notice| EventNotification { kind: EventKind::Expired, ..notice }),
+            notification: notice.map(|notice| EventNotification {
+                kind: EventKind::Expired,
+                ..notice
+            }),
             is_retained_by_default: false,
         };
         IndexCommand::DeleteVersion {
             bucket: bucket.id,
             key,
             version: (!is_object).then_some(VersionRef::Id(entry.attributes.id)),
-            conditions: Conditions { object, tags, ..conditions },
+            conditions: Conditions {
+                object,
+                tags,
+                ..conditions
+            },
             marker,
             deleted_ms: now_ms,
             bypass_governance: false,
@@ -105,8 +151,11 @@ impl LifecycleScanner {
         removal: Removal,
         now_ms: u64,
     ) -> Result<bool, RoundError> {
-        let Ok(key) = ObjectKey::new(removal.key()) else { return Ok(false) };
-        let command = |bucket: &OpenBucket, _| removal.command(&target.rules, bucket, key.clone(), now_ms);
+        let Ok(key) = ObjectKey::new(removal.key()) else {
+            return Ok(false);
+        };
+        let command =
+            |bucket: &OpenBucket, _| removal.command(&target.rules, bucket, key.clone(), now_ms);
         match self.gateway.commit(target, &key, command).await {
             Ok(IndexDone::VersionDeleted { id: None, .. }) => Ok(false),
             Ok(_) => {

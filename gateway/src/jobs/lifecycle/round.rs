@@ -1,6 +1,7 @@
 //! One lifecycle round over an index group, bucket by bucket and page by page.
 //!
-//! After each page, the scan pauses for a multiple of the time that the page took, so it puts less load on a busy group.
+//! After each page, the scan pauses for a multiple of the time that the page took, so it puts less
+//! load on a busy group.
 
 use super::removal::{BucketWithRules, Removal};
 use super::{LifecycleScanner, RoundError};
@@ -8,23 +9,29 @@ use crate::jobs::assignment::unexpected_response;
 use futures::{StreamExt as _, TryStreamExt as _};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tenfour_metadata_client::api::index::{LifecycleRound, VersionListEntry, VersionPage, VersionsRequest};
+use tenfour_metadata_client::api::index::{
+    LifecycleRound, VersionListEntry, VersionPage, VersionsRequest,
+};
 use tenfour_metadata_client::api::{Envelope, IndexCommand, IndexQuery, IndexResponse, UploadView};
 use tenfour_ops::lifecycle::{ExpiryScan, Rule};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{
-    BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId, ObjectKey, Scaled, UploadId, VersionRef,
+    BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId, ObjectKey, Scaled, UploadId,
+    VersionRef,
 };
 use tokio::time::{Instant, sleep};
 
-/// Pause after a page, as a multiple of its query time. `REMOVAL_PAUSE_FACTOR` does the same for removals.
+/// Pause after a page, as a multiple of its query time. `REMOVAL_PAUSE_FACTOR` does the same for
+/// removals.
 const PAGE_PAUSE_FACTOR: u32 = 9;
 const REMOVAL_PAUSE_FACTOR: u32 = 1;
 /// Maximum pause between pages.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// Maximum number of concurrent removals. The metadata service batches commands that arrive together.
+/// Maximum number of concurrent removals. The metadata service batches commands that arrive
+/// together.
 const CONCURRENT_REMOVALS_MAX: usize = 16;
-/// Interval between progress checkpoints. With a shortened lifecycle day, `CHECKPOINTS_PER_DAY` applies instead.
+/// Interval between progress checkpoints. With a shortened lifecycle day, `CHECKPOINTS_PER_DAY`
+/// applies instead.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 const CHECKPOINTS_PER_DAY: u32 = 20;
 
@@ -47,7 +54,14 @@ impl<'a> Round<'a> {
         now_ms: u64,
         progress: LifecycleRound,
     ) -> Self {
-        Self { scanner, group, is_assigned, now_ms, progress, last_checkpoint: Instant::now() }
+        Self {
+            scanner,
+            group,
+            is_assigned,
+            now_ms,
+            progress,
+            last_checkpoint: Instant::now(),
+        }
     }
 
     /// Runs the round to completion, or until an error occurs.
@@ -110,7 +124,11 @@ impl<'a> Round<'a> {
                 with_tags: true,
             };
             let (response, elapsed) = self.timed_query(IndexQuery::Versions(request)).await?;
-            let IndexResponse::Versions(VersionPage { entries, is_truncated: more }) = response else {
+            let IndexResponse::Versions(VersionPage {
+                entries,
+                is_truncated: more,
+            }) = response
+            else {
                 return Err(unexpected_response().into());
             };
             let entries = entries.into_iter().filter_map(|entry| match entry {
@@ -129,7 +147,11 @@ impl<'a> Round<'a> {
             if !more {
                 expired.push(walk.finish());
             }
-            let removals = expired.into_iter().flatten().map(Removal::Version).collect();
+            let removals = expired
+                .into_iter()
+                .flatten()
+                .map(Removal::Version)
+                .collect();
             self.remove(target, removals, rows, elapsed).await?;
             // Record only completed keys, since the last key may have more versions.
             if let Some(key) = last_complete_key.and_then(|key| ObjectKey::new(&key).ok()) {
@@ -142,22 +164,42 @@ impl<'a> Round<'a> {
         }
     }
 
-    async fn scan_uploads(&mut self, target: &BucketWithRules, prefix: &str) -> Result<(), RoundError> {
+    async fn scan_uploads(
+        &mut self,
+        target: &BucketWithRules,
+        prefix: &str,
+    ) -> Result<(), RoundError> {
         let mut after: Option<(String, Option<UploadId>)> = None;
         loop {
             let limit = LIST_KEYS_MAX as u32;
             let (bucket, prefix) = (target.bucket.id, prefix.to_owned());
-            let (response, elapsed) =
-                self.timed_query(IndexQuery::Uploads { bucket, prefix, after, limit }).await?;
-            let IndexResponse::Uploads(uploads) = response else { return Err(unexpected_response().into()) };
+            let (response, elapsed) = self
+                .timed_query(IndexQuery::Uploads {
+                    bucket,
+                    prefix,
+                    after,
+                    limit,
+                })
+                .await?;
+            let IndexResponse::Uploads(uploads) = response else {
+                return Err(unexpected_response().into());
+            };
             let is_page_full = uploads.len() == LIST_KEYS_MAX;
-            after = uploads.last().map(|last| (last.key.clone(), Some(last.upload)));
+            after = uploads
+                .last()
+                .map(|last| (last.key.clone(), Some(last.upload)));
             let (rows, day, now_ms) = (uploads.len() as u64, self.scanner.day, self.now_ms);
             let is_due = |upload: &UploadView| {
-                let due = target.rules.upload_expiry(&upload.key, upload.created_ms, day);
+                let due = target
+                    .rules
+                    .upload_expiry(&upload.key, upload.created_ms, day);
                 due.is_some_and(|due| due.at_ms <= now_ms)
             };
-            let removals = uploads.into_iter().filter(is_due).map(Removal::Upload).collect();
+            let removals = uploads
+                .into_iter()
+                .filter(is_due)
+                .map(Removal::Upload)
+                .collect();
             self.remove(target, removals, rows, elapsed).await?;
             if !is_page_full {
                 return Ok(());
@@ -167,9 +209,17 @@ impl<'a> Round<'a> {
     }
 
     /// Runs a query, and returns the response with its latency.
-    async fn timed_query(&self, query: IndexQuery) -> Result<(IndexResponse, Duration), RoundError> {
+    async fn timed_query(
+        &self,
+        query: IndexQuery,
+    ) -> Result<(IndexResponse, Duration), RoundError> {
         let started = Instant::now();
-        let response = self.scanner.gateway.metadata().query(self.group, query).await?;
+        let response = self
+            .scanner
+            .gateway
+            .metadata()
+            .query(self.group, query)
+            .await?;
         Ok((response.response, started.elapsed()))
     }
 
@@ -186,19 +236,32 @@ impl<'a> Round<'a> {
         let removed = futures::stream::iter(removals)
             .map(|removal| scanner.remove(target, removal, now_ms))
             .buffer_unordered(CONCURRENT_REMOVALS_MAX)
-            .try_fold(0, async |count, was_removed| Ok(count + u64::from(was_removed)));
+            .try_fold(0, async |count, was_removed| {
+                Ok(count + u64::from(was_removed))
+            });
         self.progress.removed += removed.await?;
         self.progress.rows += rows;
-        scanner.gateway.counters().lifecycle_rows.fetch_add(rows, Ordering::Relaxed);
-        let removing = if has_removals { started.elapsed() } else { Duration::ZERO };
+        scanner
+            .gateway
+            .counters()
+            .lifecycle_rows
+            .fetch_add(rows, Ordering::Relaxed);
+        let removing = if has_removals {
+            started.elapsed()
+        } else {
+            Duration::ZERO
+        };
         sleep((elapsed * PAGE_PAUSE_FACTOR + removing * REMOVAL_PAUSE_FACTOR).min(PAUSE_MAX)).await;
         Ok(())
     }
 
-    /// Periodically saves the progress, refreshes cluster time, and checks that the group is still assigned to this gateway.
+    /// Periodically saves the progress, refreshes cluster time, and checks that the group is still
+    /// assigned to this gateway.
     async fn checkpoint_if_due(&mut self) -> Result<(), RoundError> {
         if self.last_checkpoint.elapsed()
-            < CHECKPOINT_INTERVAL.scaled().min(self.scanner.day / CHECKPOINTS_PER_DAY)
+            < CHECKPOINT_INTERVAL
+                .scaled()
+                .min(self.scanner.day / CHECKPOINTS_PER_DAY)
         {
             return Ok(());
         }
@@ -212,11 +275,25 @@ impl<'a> Round<'a> {
     }
 
     async fn checkpoint(&mut self) -> Result<(), RoundError> {
-        let id = CommandId { lease: LeaseId(0), sequence: 0 };
+        let id = CommandId {
+            lease: LeaseId(0),
+            sequence: 0,
+        };
         let command = IndexCommand::RecordLifecycle(self.progress.clone());
-        let envelope = Envelope { id, config: ConfigVersion(u64::MAX), command };
-        let reply = self.scanner.gateway.metadata().commit(self.group, envelope).await?;
+        let envelope = Envelope {
+            id,
+            config: ConfigVersion(u64::MAX),
+            command,
+        };
+        let reply = self
+            .scanner
+            .gateway
+            .metadata()
+            .commit(self.group, envelope)
+            .await?;
         self.last_checkpoint = Instant::now();
-        reply.map(drop).map_err(|error| RoundError::Commit(error.to_string()))
+        reply
+            .map(drop)
+            .map_err(|error| RoundError::Commit(error.to_string()))
     }
 }

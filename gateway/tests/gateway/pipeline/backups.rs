@@ -18,7 +18,11 @@ async fn data_in_newest_backup_is_retained_until_next_backup() {
     // The gateway publishes its watermark every second.
     sleep(Duration::from_secs(3)).await;
     put(&gateway, "c", pattern(4, 200_000)).await.unwrap();
-    assert_eq!(cluster.stripes().await.len(), 4, "data replaced after the backup should be retained");
+    assert_eq!(
+        cluster.stripes().await.len(),
+        4,
+        "data replaced after the backup should be retained"
+    );
 
     let backups = gateway.schedule_backups(Duration::from_secs(1), Duration::ZERO);
     let started = Instant::now();
@@ -43,6 +47,14 @@ async fn manual_backup_succeeds_without_change_log() {
     put(&gateway, "a", pattern(2, 2000)).await.unwrap();
     let second = gateway.back_up_metadata().await.unwrap();
     assert!(second.number > first.number);
-    assert_eq!(gateway.backups().await.unwrap().newest().map(|newest| newest.number), Some(second.number));
+    assert_eq!(
+        gateway
+            .backups()
+            .await
+            .unwrap()
+            .newest()
+            .map(|newest| newest.number),
+        Some(second.number)
+    );
     gateway.shutdown().await;
 }

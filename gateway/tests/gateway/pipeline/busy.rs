@@ -1,4 +1,5 @@
-//! Tests reads from nodes that are connected but busy or silent, using mock nodes that count fetches.
+//! Tests reads from nodes that are connected but busy or silent, using mock nodes that count
+//! fetches.
 
 use crate::support::harness::{Cluster, assert_same, key, pattern, put};
 use bytes::Bytes;
@@ -30,7 +31,8 @@ struct MockNode {
 
 impl MockNode {
     async fn start(cluster: &Cluster, id: u32, behaviour: Behaviour) -> Self {
-        let domain = Domain::open(DomainConfig::new(Provider::Shm, "stand-in", key(), 1 << 20)).unwrap();
+        let domain =
+            Domain::open(DomainConfig::new(Provider::Shm, "stand-in", key(), 1 << 20)).unwrap();
         let socket = cluster.socket(id);
         // The previous listener may not have removed its socket yet.
         let _ = std::fs::remove_file(&socket);
@@ -46,7 +48,11 @@ impl MockNode {
                 }
             }
         });
-        Self { task, socket, fetch_count }
+        Self {
+            task,
+            socket,
+            fetch_count,
+        }
     }
 
     fn fetch_count(&self) -> usize {
@@ -66,13 +72,36 @@ async fn send_message(connection: &Connection, message: FromNode) {
 }
 
 async fn serve(connection: Connection, behaviour: Behaviour, fetch_count: Arc<AtomicUsize>) {
-    let slots = vec![Remote { address: 0, bytes: 1, key: 1 }; 2];
-    send_message(&connection, FromNode::Slots { slots, epoch: Epoch(1) }).await;
+    let slots = vec![
+        Remote {
+            address: 0,
+            bytes: 1,
+            key: 1
+        };
+        2
+    ];
+    send_message(
+        &connection,
+        FromNode::Slots {
+            slots,
+            epoch: Epoch(1),
+        },
+    )
+    .await;
     while let Ok(received) = connection.recv().await {
-        let Received::Message(message) = received else { continue };
+        let Received::Message(message) = received else {
+            continue;
+        };
         match ToNode::from_bytes(&message).unwrap() {
             ToNode::Status { request } => {
-                send_message(&connection, FromNode::Status { request, targets: Vec::new() }).await;
+                send_message(
+                    &connection,
+                    FromNode::Status {
+                        request,
+                        targets: Vec::new(),
+                    },
+                )
+                .await;
             }
             ToNode::Fetch { request, .. }
             | ToNode::FetchAtEpoch { request, .. }
@@ -101,8 +130,11 @@ async fn busy_nodes_are_retried_with_backoff_while_waiting_for_late_shards() {
     let (mut busy, mut silent) = (Vec::new(), Vec::new());
     for id in 0..8 {
         cluster.stop_node(id).await;
-        let (behaviour, all) =
-            if id < 4 { (Behaviour::Busy, &mut busy) } else { (Behaviour::Silent, &mut silent) };
+        let (behaviour, all) = if id < 4 {
+            (Behaviour::Busy, &mut busy)
+        } else {
+            (Behaviour::Silent, &mut silent)
+        };
         all.push(MockNode::start(&cluster, id, behaviour).await);
     }
     while gateway.connected_nodes() < 14 {
@@ -120,7 +152,10 @@ async fn busy_nodes_are_retried_with_backoff_while_waiting_for_late_shards() {
     }
     let max_fetches = busy.iter().map(MockNode::fetch_count).max().unwrap();
     let pauses = started.elapsed().as_millis() / pause.as_millis();
-    assert!(max_fetches as u128 <= pauses + 5, "{max_fetches} fetches in {pauses} backoff intervals");
+    assert!(
+        max_fetches as u128 <= pauses + 5,
+        "{max_fetches} fetches in {pauses} backoff intervals"
+    );
     // Replace the busy mocks with the real nodes; the silent ones never respond.
     for (id, node) in (0..).zip(busy) {
         node.stop().await;

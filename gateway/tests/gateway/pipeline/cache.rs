@@ -10,7 +10,12 @@ use tenfour_ops::transfer::{OpenBucket, ReadError, ReadRange};
 use tenfour_types::ObjectKey;
 
 async fn caching_gateway(cluster: &Cluster) -> Gateway {
-    cluster.gateway_with(GatewayConfig { cache_bytes: 16 << 20, ..cluster.gateway_config() }).await
+    cluster
+        .gateway_with(GatewayConfig {
+            cache_bytes: 16 << 20,
+            ..cluster.gateway_config()
+        })
+        .await
 }
 
 fn hits(gateway: &Gateway) -> u64 {
@@ -20,7 +25,10 @@ fn hits(gateway: &Gateway) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_version_that_was_replaced_is_never_read_from_the_cache() {
     let cluster = Cluster::start(14, 1).await;
-    let (one, other) = (caching_gateway(&cluster).await, caching_gateway(&cluster).await);
+    let (one, other) = (
+        caching_gateway(&cluster).await,
+        caching_gateway(&cluster).await,
+    );
     let key = ObjectKey::new("hot").unwrap();
     for seed in 0..12 {
         // Keep the length constant, and alternate the gateway through which the object is replaced.
@@ -31,7 +39,12 @@ async fn a_version_that_was_replaced_is_never_read_from_the_cache() {
         for _ in 0..4 {
             assert_same(&one, "hot", &body).await;
             assert_same(&other, "hot", &body).await;
-            assert!(read(&one, "hot", ReadRange::From(4000, Some(4100))).await.unwrap() == body[4000..4100]);
+            assert!(
+                read(&one, "hot", ReadRange::From(4000, Some(4100)))
+                    .await
+                    .unwrap()
+                    == body[4000..4100]
+            );
         }
         assert!(
             hits(&one) >= before.0 + 2 + 2 && hits(&other) == before.1 + 2,
@@ -44,7 +57,10 @@ async fn a_version_that_was_replaced_is_never_read_from_the_cache() {
         precondition: Precondition::None,
     };
     other.commit(&Root, &key, delete).await.unwrap();
-    assert!(matches!(read(&one, "hot", ReadRange::All).await, Err(ReadError::NoSuchKey)));
+    assert!(matches!(
+        read(&one, "hot", ReadRange::All).await,
+        Err(ReadError::NoSuchKey)
+    ));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -53,11 +69,17 @@ async fn cache_hit_needs_no_node_and_is_reported() {
     let gateway = caching_gateway(&cluster).await;
     let sizes = [1, 4096, 100_000, 1 << 20];
     for bytes in sizes {
-        put(&gateway, &bytes.to_string(), pattern(bytes as u64, bytes)).await.unwrap();
+        put(&gateway, &bytes.to_string(), pattern(bytes as u64, bytes))
+            .await
+            .unwrap();
     }
     let large = pattern(9, 12 << 20);
     gateway
-        .try_update(&Root, object("large"), &mut crate::support::harness::Body::new(large.clone()))
+        .try_update(
+            &Root,
+            object("large"),
+            &mut crate::support::harness::Body::new(large.clone()),
+        )
         .await
         .unwrap();
     // A range across the boundary of its two stripes.
@@ -78,7 +100,10 @@ async fn cache_hit_needs_no_node_and_is_reported() {
         assert_same(&gateway, &key, &body).await;
         let last = read(&gateway, &key, ReadRange::Last(1000)).await.unwrap();
         assert!(last == body[bytes.saturating_sub(1000)..]);
-        let reading = gateway.get(&Root, &ObjectKey::new(&key).unwrap(), ReadRange::All).await.unwrap();
+        let reading = gateway
+            .get(&Root, &ObjectKey::new(&key).unwrap(), ReadRange::All)
+            .await
+            .unwrap();
         assert_eq!(reading.transports.to_string(), "cache");
     }
     assert!(read(&gateway, "large", requested).await.unwrap() == large[boundary]);
@@ -109,20 +134,30 @@ async fn concurrent_readers_share_work_and_never_see_old_version() {
     });
     let readers: Vec<_> = readers.collect();
     for version in 1..10 {
-        put(&gateway, "hot", pattern(version, 40_000)).await.unwrap();
+        put(&gateway, "hot", pattern(version, 40_000))
+            .await
+            .unwrap();
         acknowledged.store(version, Ordering::SeqCst);
     }
     for reader in readers {
         reader.await.unwrap();
     }
     let counters = gateway.counters();
-    let shared =
-        [&counters.shared_lookups, &counters.shared_reads].map(|count| count.load(Ordering::Relaxed));
-    assert!(shared.iter().all(|count| *count > 0), "{shared:?} of {} were shared", 10 * READERS);
+    let shared = [&counters.shared_lookups, &counters.shared_reads]
+        .map(|count| count.load(Ordering::Relaxed));
+    assert!(
+        shared.iter().all(|count| *count > 0),
+        "{shared:?} of {} were shared",
+        10 * READERS
+    );
     // Outstanding fetches hold their memory until the nodes respond.
     let until = Instant::now() + Duration::from_secs(20);
     while gateway.free_bytes() < free {
-        assert!(Instant::now() < until, "only {} of {free} bytes are free again", gateway.free_bytes());
+        assert!(
+            Instant::now() < until,
+            "only {} of {free} bytes are free again",
+            gateway.free_bytes()
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -1,4 +1,5 @@
-//! Tests of encrypted objects in the PUT and GET pipelines: data round-trips, and only the gateway sees the plaintext.
+//! Tests of encrypted objects in the PUT and GET pipelines: data round-trips, and only the gateway
+//! sees the plaintext.
 
 use crate::support::harness::{Body, Cluster, Root, pattern, put, round_trip};
 use futures::future::join_all;
@@ -10,12 +11,13 @@ use tenfour_encryption::{DataKey, PLAIN_BYTES, stored_bytes};
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_ops::transfer::{
-    ComputedDigests, Destination, OpenBucket, ReadError, ReadRange, Sink as _, Source, SourceError, Stored,
-    Summary, WriteError,
+    ComputedDigests, Destination, OpenBucket, ReadError, ReadRange, Sink as _, Source, SourceError,
+    Stored, Summary, WriteError,
 };
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tenfour_types::{
-    Attributes, CommandId, ETag, Encryption, EncryptionKind, Headers, Manifest, ObjectKey, PartRef, UploadId,
+    Attributes, CommandId, ETag, Encryption, EncryptionKind, Headers, Manifest, ObjectKey, PartRef,
+    UploadId,
 };
 
 const MIB: usize = 1 << 20;
@@ -67,17 +69,38 @@ impl Upload {
         let create = |bucket: &OpenBucket, id: CommandId| {
             *created.lock().unwrap() = Some(UploadId(id));
             let (bucket, key, headers) = (bucket.id, key.clone(), Headers::default());
-            IndexCommand::CreateUpload { bucket, key, headers, checksum: None, created_ms: 1 }
+            IndexCommand::CreateUpload {
+                bucket,
+                key,
+                headers,
+                checksum: None,
+                created_ms: 1,
+            }
         };
         gateway.commit(&Root, &key, create).await.unwrap();
         let id = created.lock().unwrap().take().unwrap();
-        Self { gateway: gateway.clone(), key, id, data_key: data_key.clone() }
+        Self {
+            gateway: gateway.clone(),
+            key,
+            id,
+            data_key: data_key.clone(),
+        }
     }
 
     async fn part(&self, number: u32, body: Body) -> Result<Stored, WriteError> {
-        let to = Destination::Part { key: self.key.clone(), upload: self.id, number };
+        let to = Destination::Part {
+            key: self.key.clone(),
+            upload: self.id,
+            number,
+        };
         let pool = self.gateway.pool().addresses();
-        self.gateway.try_update(&Root, to, &mut EncryptedBody(body, self.data_key.clone(), pool)).await
+        self.gateway
+            .try_update(
+                &Root,
+                to,
+                &mut EncryptedBody(body, self.data_key.clone(), pool),
+            )
+            .await
     }
 
     async fn complete(self, parts: Vec<PartRef>) {
@@ -88,23 +111,44 @@ impl Upload {
             context: None,
             bucket_key: false,
         };
-        let attributes = Attributes { encryption: Some(Box::new(encryption)), ..Attributes::default() };
+        let attributes = Attributes {
+            encryption: Some(Box::new(encryption)),
+            ..Attributes::default()
+        };
         let upload = self.id;
         let complete = |bucket: &OpenBucket, id: CommandId| {
             let manifest = Manifest {
                 version: id,
                 size: parts.iter().map(|part| part.bytes).sum(),
-                etag: ETag { md5: [2; 16], parts: Some(parts.len() as u32) },
+                etag: ETag {
+                    md5: [2; 16],
+                    parts: Some(parts.len() as u32),
+                },
                 modified_ms: 1,
                 checksums: Vec::new(),
                 headers: Headers::default(),
-                body: tenfour_types::Body::Parts { upload, parts: parts.clone() },
+                body: tenfour_types::Body::Parts {
+                    upload,
+                    parts: parts.clone(),
+                },
             };
-            let new = bucket.new_version(&self.key, attributes.clone(), 1).unwrap();
+            let new = bucket
+                .new_version(&self.key, attributes.clone(), 1)
+                .unwrap();
             let (bucket, key, precondition) = (bucket.id, self.key.clone(), Precondition::None);
-            IndexCommand::CompleteVersion { bucket, key, upload, precondition, manifest, new }
+            IndexCommand::CompleteVersion {
+                bucket,
+                key,
+                upload,
+                precondition,
+                manifest,
+                new,
+            }
         };
-        self.gateway.commit(&Root, &self.key, complete).await.unwrap();
+        self.gateway
+            .commit(&Root, &self.key, complete)
+            .await
+            .unwrap();
     }
 }
 
@@ -114,8 +158,16 @@ async fn store(gateway: &Gateway, key: &str, data_key: &DataKey, bodies: &[Vec<u
     let mut parts = Vec::new();
     for (number, body) in (1..).zip(bodies) {
         let stored = upload.part(number, Body::new(body.clone())).await.unwrap();
-        assert_eq!(stored.summary.etag.md5[..], <md5::Md5 as md5::Digest>::digest(body)[..], "{key}");
-        parts.push(PartRef { number, version: stored.version, bytes: body.len() as u64 });
+        assert_eq!(
+            stored.summary.etag.md5[..],
+            <md5::Md5 as md5::Digest>::digest(body)[..],
+            "{key}"
+        );
+        parts.push(PartRef {
+            number,
+            version: stored.version,
+            bytes: body.len() as u64,
+        });
     }
     upload.complete(parts).await;
 }
@@ -126,7 +178,9 @@ async fn read(
     data_key: Option<&DataKey>,
     requested: ReadRange,
 ) -> Result<Vec<u8>, ReadError> {
-    let mut reading = gateway.get(&Root, &ObjectKey::new(key).unwrap(), requested).await?;
+    let mut reading = gateway
+        .get(&Root, &ObjectKey::new(key).unwrap(), requested)
+        .await?;
     if let Some(data_key) = data_key {
         reading.body.unlock(data_key.clone());
     }
@@ -141,7 +195,12 @@ async fn read(
 async fn assert_same(gateway: &Gateway, key: &str, data_key: &DataKey, body: &[u8]) {
     let found = read(gateway, key, Some(data_key), ReadRange::All).await;
     let found = found.unwrap_or_else(|error| panic!("{key}: {error}"));
-    assert!(found == body, "{key}: stored {} bytes, read back {} different bytes", body.len(), found.len());
+    assert!(
+        found == body,
+        "{key}: stored {} bytes, read back {} different bytes",
+        body.len(),
+        found.len()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -150,31 +209,69 @@ async fn all_sizes_and_boundary_ranges_read_back() {
     let gateway = cluster.gateway().await;
     let data_key = DataKey::random();
     let around = |boundary: usize| [boundary - 1, boundary, boundary + 1];
-    let sizes = [[1, 2, 64 << 10], around(PLAIN_BYTES), around(2 * PLAIN_BYTES), around(STRIPE_BYTES)];
-    let sizes: Vec<usize> = sizes.concat().into_iter().chain([(64 << 10) + 1, 25 * MIB]).collect();
+    let sizes = [
+        [1, 2, 64 << 10],
+        around(PLAIN_BYTES),
+        around(2 * PLAIN_BYTES),
+        around(STRIPE_BYTES),
+    ];
+    let sizes: Vec<usize> = sizes
+        .concat()
+        .into_iter()
+        .chain([(64 << 10) + 1, 25 * MIB])
+        .collect();
     for bytes in &sizes {
-        store(&gateway, &bytes.to_string(), &data_key, &[pattern(*bytes as u64, *bytes)]).await;
+        store(
+            &gateway,
+            &bytes.to_string(),
+            &data_key,
+            &[pattern(*bytes as u64, *bytes)],
+        )
+        .await;
     }
     let rows = cluster.stripes().await;
     let live: usize = rows.iter().map(|row| row.live_bytes as usize).sum();
-    assert_eq!(live, sizes.iter().sum::<usize>(), "extents should count plaintext bytes");
-    assert!(rows.iter().all(|row| row.data_bytes as usize == stored_bytes(row.live_bytes as usize)));
-    assert!(rows.iter().any(|row| row.data_bytes as usize == STRIPE_DATA_BYTES_MAX));
+    assert_eq!(
+        live,
+        sizes.iter().sum::<usize>(),
+        "extents should count plaintext bytes"
+    );
+    assert!(
+        rows.iter()
+            .all(|row| row.data_bytes as usize == stored_bytes(row.live_bytes as usize))
+    );
+    assert!(
+        rows.iter()
+            .any(|row| row.data_bytes as usize == STRIPE_DATA_BYTES_MAX)
+    );
     // Repeat with four nodes down, so that shards must be reconstructed.
     for is_degraded in [false, true] {
         for bytes in &sizes {
             let (key, body) = (bytes.to_string(), pattern(*bytes as u64, *bytes));
             assert_same(&gateway, &key, &data_key, &body).await;
-            let boundaries = [0, 1, PLAIN_BYTES, 2 * PLAIN_BYTES, STRIPE_BYTES, 2 * STRIPE_BYTES, *bytes];
+            let boundaries = [
+                0,
+                1,
+                PLAIN_BYTES,
+                2 * PLAIN_BYTES,
+                STRIPE_BYTES,
+                2 * STRIPE_BYTES,
+                *bytes,
+            ];
             for boundary in boundaries.into_iter().filter(|boundary| boundary <= bytes) {
                 for (first, end) in [
                     (boundary.saturating_sub(1), boundary),
                     (boundary, boundary + 1),
                     (boundary / 2, boundary + 9),
                 ] {
-                    let (first, end) = (first.min(bytes - 1), end.clamp(first.min(bytes - 1) + 1, *bytes));
+                    let (first, end) = (
+                        first.min(bytes - 1),
+                        end.clamp(first.min(bytes - 1) + 1, *bytes),
+                    );
                     let requested = ReadRange::From(first as u64, Some(end as u64));
-                    let found = read(&gateway, &key, Some(&data_key), requested).await.unwrap();
+                    let found = read(&gateway, &key, Some(&data_key), requested)
+                        .await
+                        .unwrap();
                     assert!(found == body[first..end], "{first}..{end} of {bytes}");
                 }
             }
@@ -192,25 +289,40 @@ async fn parts_share_one_key_and_can_be_read_and_reuploaded() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let data_key = DataKey::random();
-    let bodies = [pattern(1, 6 * MIB), pattern(2, 11 * MIB + 1), pattern(3, 70)];
+    let bodies = [
+        pattern(1, 6 * MIB),
+        pattern(2, 11 * MIB + 1),
+        pattern(3, 70),
+    ];
     let upload = Upload::begin(&gateway, "object", &data_key).await;
     // This part is replaced below, by other data in another stripe.
-    upload.part(1, Body::new(pattern(9, 6 * MIB))).await.unwrap();
+    upload
+        .part(1, Body::new(pattern(9, 6 * MIB)))
+        .await
+        .unwrap();
     let mut parts = Vec::new();
     for (number, body) in (1..).zip(&bodies) {
         let stored = upload.part(number, Body::new(body.clone())).await.unwrap();
-        parts.push(PartRef { number, version: stored.version, bytes: body.len() as u64 });
+        parts.push(PartRef {
+            number,
+            version: stored.version,
+            bytes: body.len() as u64,
+        });
     }
     upload.complete(parts).await;
     let whole = bodies.concat();
     assert_same(&gateway, "object", &data_key, &whole).await;
     for (number, body) in (1..).zip(&bodies) {
-        let part = read(&gateway, "object", Some(&data_key), ReadRange::Part(number)).await.unwrap();
+        let part = read(&gateway, "object", Some(&data_key), ReadRange::Part(number))
+            .await
+            .unwrap();
         assert!(part == *body, "part {number}");
     }
     for boundary in [bodies[0].len(), bodies[0].len() + bodies[1].len()] {
         let requested = ReadRange::From(boundary as u64 - 3, Some(boundary as u64 + 3));
-        let found = read(&gateway, "object", Some(&data_key), requested).await.unwrap();
+        let found = read(&gateway, "object", Some(&data_key), requested)
+            .await
+            .unwrap();
         assert!(found == whole[boundary - 3..boundary + 3]);
     }
 }
@@ -222,25 +334,58 @@ async fn read_fails_with_missing_wrong_or_unneeded_key() {
     let data_key = DataKey::random();
     let sizes = [100, 12 * MIB];
     for bytes in sizes {
-        store(&gateway, &bytes.to_string(), &data_key, &[pattern(1, bytes)]).await;
+        store(
+            &gateway,
+            &bytes.to_string(),
+            &data_key,
+            &[pattern(1, bytes)],
+        )
+        .await;
         for key in [None, Some(&DataKey::random())] {
             for requested in [ReadRange::All, ReadRange::Last(1)] {
                 let rejected = read(&gateway, &bytes.to_string(), key, requested).await;
-                assert!(matches!(rejected, Err(ReadError::Encrypted(_))), "{rejected:?}");
+                assert!(
+                    matches!(rejected, Err(ReadError::Encrypted(_))),
+                    "{rejected:?}"
+                );
             }
         }
     }
-    assert_eq!(gateway.counters().damaged_packages.load(Ordering::Relaxed), 8);
-    assert!(read(&gateway, "100", None, ReadRange::Head).await.unwrap().is_empty());
+    assert_eq!(
+        gateway.counters().damaged_packages.load(Ordering::Relaxed),
+        8
+    );
+    assert!(
+        read(&gateway, "100", None, ReadRange::Head)
+            .await
+            .unwrap()
+            .is_empty()
+    );
     put(&gateway, "plain", pattern(2, 100)).await.unwrap();
-    assert_eq!(read(&gateway, "plain", Some(&data_key), ReadRange::All).await.unwrap(), pattern(2, 100));
+    assert_eq!(
+        read(&gateway, "plain", Some(&data_key), ReadRange::All)
+            .await
+            .unwrap(),
+        pattern(2, 100)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_objects_of_different_keys_share_stripes_with_plain_ones() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let sizes = [1, 100, 3904, 4096, 5000, 20_000, PLAIN_BYTES, 65_536, 100_000, 262_144];
+    let sizes = [
+        1,
+        100,
+        3904,
+        4096,
+        5000,
+        20_000,
+        PLAIN_BYTES,
+        65_536,
+        100_000,
+        262_144,
+    ];
     let objects = (0..64_u64).map(|number| {
         let (gateway, bytes) = (gateway.clone(), sizes[number as usize % sizes.len()]);
         tokio::spawn(async move {
@@ -258,10 +403,22 @@ async fn small_objects_of_different_keys_share_stripes_with_plain_ones() {
     assert!(gateway.counters().shared_stripes.load(Ordering::Relaxed) > 0);
     for object in objects {
         let (key, body, data_key) = object.unwrap();
-        assert!(read(&gateway, &key, data_key.as_ref(), ReadRange::All).await.unwrap() == body, "{key}");
+        assert!(
+            read(&gateway, &key, data_key.as_ref(), ReadRange::All)
+                .await
+                .unwrap()
+                == body,
+            "{key}"
+        );
         let (from, end) = (body.len() / 3, body.len() / 2 + 1);
         let range = ReadRange::From(from as u64, Some(end as u64));
-        assert!(read(&gateway, &key, data_key.as_ref(), range).await.unwrap() == body[from..end], "{key}");
+        assert!(
+            read(&gateway, &key, data_key.as_ref(), range)
+                .await
+                .unwrap()
+                == body[from..end],
+            "{key}"
+        );
     }
 }
 
@@ -271,7 +428,10 @@ fn count_on_disk(cluster: &Cluster, text: &[u8]) -> usize {
     for disk in cluster.disks.values() {
         for name in disk.names() {
             disk.damage(&name, |bytes| {
-                found += bytes.windows(text.len()).filter(|chunk| *chunk == text).count();
+                found += bytes
+                    .windows(text.len())
+                    .filter(|chunk| *chunk == text)
+                    .count();
             });
         }
     }
@@ -282,11 +442,26 @@ fn count_on_disk(cluster: &Cluster, text: &[u8]) -> usize {
 async fn node_disks_hold_no_plaintext() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let (secret, known) = (b"nobody but the client knows this", b"whoever has the disk reads this!");
+    let (secret, known) = (
+        b"nobody but the client knows this",
+        b"whoever has the disk reads this!",
+    );
     let data_key = DataKey::random();
     for (name, bytes) in [("small", 5000), ("large", 11 * MIB)] {
-        store(&gateway, name, &data_key, &[secret.iter().copied().cycle().take(bytes).collect()]).await;
-        put(&gateway, "plain", known.iter().copied().cycle().take(bytes).collect()).await.unwrap();
+        store(
+            &gateway,
+            name,
+            &data_key,
+            &[secret.iter().copied().cycle().take(bytes).collect()],
+        )
+        .await;
+        put(
+            &gateway,
+            "plain",
+            known.iter().copied().cycle().take(bytes).collect(),
+        )
+        .await
+        .unwrap();
     }
     let mut longer = Vec::new();
     while longer.len() < 2 * MIB {
@@ -317,7 +492,11 @@ async fn slow_uploads_have_shorter_stripes_and_leave_memory_for_others() {
             body.pause = Some(Duration::from_millis(60));
             let stored = upload.part(1, body).await.unwrap();
             upload
-                .complete(vec![PartRef { number: 1, version: stored.version, bytes: 11 * MIB as u64 }])
+                .complete(vec![PartRef {
+                    number: 1,
+                    version: stored.version,
+                    bytes: 11 * MIB as u64,
+                }])
                 .await;
         })
     });
@@ -328,9 +507,18 @@ async fn slow_uploads_have_shorter_stripes_and_leave_memory_for_others() {
     round_trip(&gateway, "fast", 7, 6 * MIB).await;
     for (number, slow) in (0..).zip(slow) {
         slow.await.unwrap();
-        assert_same(&gateway, &format!("slow-{number}"), &data_key, &pattern(number, 11 * MIB)).await;
+        assert_same(
+            &gateway,
+            &format!("slow-{number}"),
+            &data_key,
+            &pattern(number, 11 * MIB),
+        )
+        .await;
     }
-    assert!(cluster.stripes().await.len() > 5, "the slow uploads should have shorter stripes");
+    assert!(
+        cluster.stripes().await.len() > 5,
+        "the slow uploads should have shorter stripes"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -345,7 +533,11 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
     let key = ObjectKey::new("object").unwrap();
     let mut pausing = Vec::new();
     for _ in 0..5 {
-        let mut reader = gateway.get(&Root, &key, ReadRange::From(5, None)).await.unwrap().body;
+        let mut reader = gateway
+            .get(&Root, &key, ReadRange::From(5, None))
+            .await
+            .unwrap()
+            .body;
         reader.unlock(data_key.clone());
         let first = reader.next().await.unwrap().unwrap();
         pausing.push((reader, vec![first]));
@@ -362,14 +554,30 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cache_holds_ciphertext() {
     let mut cluster = Cluster::start(14, 1).await;
-    let gateway =
-        cluster.gateway_with(GatewayConfig { cache_bytes: 16 << 20, ..cluster.gateway_config() }).await;
+    let gateway = cluster
+        .gateway_with(GatewayConfig {
+            cache_bytes: 16 << 20,
+            ..cluster.gateway_config()
+        })
+        .await;
     let data_key = DataKey::random();
     let sizes = [1, 4096, 100_000, 900_000];
     for bytes in sizes {
-        store(&gateway, &bytes.to_string(), &data_key, &[pattern(bytes as u64, bytes)]).await;
+        store(
+            &gateway,
+            &bytes.to_string(),
+            &data_key,
+            &[pattern(bytes as u64, bytes)],
+        )
+        .await;
         for _ in 0..2 {
-            assert_same(&gateway, &bytes.to_string(), &data_key, &pattern(bytes as u64, bytes)).await;
+            assert_same(
+                &gateway,
+                &bytes.to_string(),
+                &data_key,
+                &pattern(bytes as u64, bytes),
+            )
+            .await;
         }
     }
     for id in 0..14 {
@@ -378,7 +586,9 @@ async fn cache_holds_ciphertext() {
     for bytes in sizes {
         let (key, body) = (bytes.to_string(), pattern(bytes as u64, bytes));
         assert_same(&gateway, &key, &data_key, &body).await;
-        let last = read(&gateway, &key, Some(&data_key), ReadRange::Last(1000)).await.unwrap();
+        let last = read(&gateway, &key, Some(&data_key), ReadRange::Last(1000))
+            .await
+            .unwrap();
         assert!(last == body[bytes.saturating_sub(1000)..]);
         let rejected = read(&gateway, &key, None, ReadRange::All).await;
         assert!(

@@ -1,4 +1,5 @@
-//! Tests of transport selection: a gateway uses the best available transport to each node, reports it accurately, and never replaces an explicitly configured one.
+//! Tests of transport selection: a gateway uses the best available transport to each node, reports
+//! it accurately, and never replaces an explicitly configured one.
 
 use crate::support::harness::{Cluster, Root, assert_same, pattern, put};
 use std::time::{Duration, Instant};
@@ -13,7 +14,10 @@ const BODY_BYTES: usize = 3 << 20;
 async fn transports(gateway: &Gateway, key: &str) -> (String, String) {
     let body = pattern(7, BODY_BYTES);
     let stored = put(gateway, key, body.clone()).await.unwrap();
-    let reading = gateway.get(&Root, &ObjectKey::new(key).unwrap(), ReadRange::All).await.unwrap();
+    let reading = gateway
+        .get(&Root, &ObjectKey::new(key).unwrap(), ReadRange::All)
+        .await
+        .unwrap();
     let read = reading.transports.to_string();
     drop(reading);
     assert_same(gateway, key, &body).await;
@@ -46,15 +50,27 @@ async fn each_node_uses_best_available_transport() {
     let (stored, _) = transports(&auto, "auto").await;
     assert_eq!(stored, "shm,tcp");
     let counters = auto.counters();
-    let carried =
-        |provider| counters.traffic.get(provider).stored_shards.load(std::sync::atomic::Ordering::Relaxed);
+    let carried = |provider| {
+        counters
+            .traffic
+            .get(provider)
+            .stored_shards
+            .load(std::sync::atomic::Ordering::Relaxed)
+    };
     assert_eq!((carried(Provider::Shm), carried(Provider::Tcp)), (12, 2));
     let all = counters.all();
-    assert!(all.contains(&("tcp_stored_shards".to_owned(), 2)), "{all:?}");
+    assert!(
+        all.contains(&("tcp_stored_shards".to_owned(), 2)),
+        "{all:?}"
+    );
 
     let tcp = start(&cluster, Fabric::Only(Provider::Tcp)).await.unwrap();
-    assert_eq!(transports(&tcp, "tcp").await, ("tcp".to_owned(), "tcp".to_owned()));
-    // Two nodes are unreachable over shared memory. With an explicit transport they count as down, with no fallback.
+    assert_eq!(
+        transports(&tcp, "tcp").await,
+        ("tcp".to_owned(), "tcp".to_owned())
+    );
+    // Two nodes are unreachable over shared memory. With an explicit transport they count as down,
+    // with no fallback.
     let shm = start(&cluster, Fabric::Only(Provider::Shm)).await.unwrap();
     assert_eq!(shm.connected_nodes(), 12);
     for gateway in [auto, tcp, shm] {
@@ -75,7 +91,9 @@ async fn recovered_better_transport_is_used_again() {
     let end = Instant::now() + Duration::from_secs(20);
     let mut number = 0;
     // No request fails while the connection is replaced.
-    while transports(&gateway, &format!("meanwhile-{number}")).await != ("shm".to_owned(), "shm".to_owned()) {
+    while transports(&gateway, &format!("meanwhile-{number}")).await
+        != ("shm".to_owned(), "shm".to_owned())
+    {
         assert!(Instant::now() < end, "the node is still reached over TCP");
         number += 1;
     }
@@ -86,11 +104,32 @@ async fn recovered_better_transport_is_used_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unavailable_configured_transport_is_an_error() {
     let cluster = Cluster::start(1, 1).await;
-    let rejected = start(&cluster, Fabric::Only(Provider::Tcp)).await.err().unwrap();
-    assert!(matches!(rejected, StartError::NotOffered { requested: Provider::Tcp, .. }), "{rejected}");
-    assert!(rejected.to_string().contains("registered: shm"), "{rejected}");
+    let rejected = start(&cluster, Fabric::Only(Provider::Tcp))
+        .await
+        .err()
+        .unwrap();
+    assert!(
+        matches!(
+            rejected,
+            StartError::NotOffered {
+                requested: Provider::Tcp,
+                ..
+            }
+        ),
+        "{rejected}"
+    );
+    assert!(
+        rejected.to_string().contains("registered: shm"),
+        "{rejected}"
+    );
     if Provider::Verbs.available().is_err() {
-        let rejected = start(&cluster, Fabric::Only(Provider::Verbs)).await.err().unwrap();
-        assert!(rejected.to_string().starts_with("fabric = verbs: "), "{rejected}");
+        let rejected = start(&cluster, Fabric::Only(Provider::Verbs))
+            .await
+            .err()
+            .unwrap();
+        assert!(
+            rejected.to_string().starts_with("fabric = verbs: "),
+            "{rejected}"
+        );
     }
 }

@@ -1,6 +1,8 @@
 //! Tests of the pipelines while nodes are dead, slow, full or return corrupt data.
 
-use crate::support::harness::{Body, Cluster, Root, assert_same, object, pattern, put, read, round_trip};
+use crate::support::harness::{
+    Body, Cluster, Root, assert_same, object, pattern, put, read, round_trip,
+};
 use futures::FutureExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,15 +10,17 @@ use std::time::{Duration, Instant};
 use tenfour_erasure::{BlockSums, Codec, CodecError, best, block_sums};
 use tenfour_gateway::Gateway;
 use tenfour_metadata_client::api::index::{SEGMENTS_MAX, StripeState};
-use tenfour_metadata_client::api::{ClusterCommand, IndexCommand, IndexQuery, IndexResponse, Precondition};
+use tenfour_metadata_client::api::{
+    ClusterCommand, IndexCommand, IndexQuery, IndexResponse, Precondition,
+};
 use tenfour_node::disk::Faults;
 use tenfour_ops::transfer::{OpenBucket, ReadError, ReadRange, Sink as _, WriteError};
 use tenfour_placement::NodeState;
 use tenfour_types::level::VERIFY_AT_READER;
 use tenfour_types::limits::SLOTS_PER_PEER;
 use tenfour_types::{
-    BucketName, CommandId, ETag, Extent, Headers, Manifest, NodeId, ObjectKey, ShardIndex, StripeId,
-    StripeRow, TargetId,
+    BucketName, CommandId, ETag, Extent, Headers, Manifest, NodeId, ObjectKey, ShardIndex,
+    StripeId, StripeRow, TargetId,
 };
 
 const MIB: usize = 1 << 20;
@@ -40,24 +44,48 @@ async fn with_four_nodes_dead_everything_is_read_and_written_at_full_width() {
     for (key, body) in &bodies {
         assert_same(&gateway, key, body).await;
         let (middle, size) = (body.len() as u64 / 2, body.len() as u64);
-        let part =
-            read(&gateway, key, ReadRange::From(middle, Some(size.min(middle + 70_000)))).await.unwrap();
-        assert!(part == body[middle as usize..(size.min(middle + 70_000)) as usize], "{key}");
+        let part = read(
+            &gateway,
+            key,
+            ReadRange::From(middle, Some(size.min(middle + 70_000))),
+        )
+        .await
+        .unwrap();
+        assert!(
+            part == body[middle as usize..(size.min(middle + 70_000)) as usize],
+            "{key}"
+        );
     }
     for (seed, bytes) in [0, 1, 4096, 12 * MIB].into_iter().enumerate() {
         round_trip(&gateway, &format!("new-{bytes}"), 100 + seed as u64, bytes).await;
     }
-    assert!(started.elapsed() < Duration::from_secs(8), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() < Duration::from_secs(8),
+        "{:?}",
+        started.elapsed()
+    );
     assert!(gateway.counters().reconstructions.load(Ordering::Relaxed) > 0);
     let rows = cluster.stripes().await;
     let intact = gateway.verify(&rows).await;
-    let new: Vec<_> = rows.iter().zip(&intact).filter(|(row, _)| !row.overrides.is_empty()).collect();
+    let new: Vec<_> = rows
+        .iter()
+        .zip(&intact)
+        .filter(|(row, _)| !row.overrides.is_empty())
+        .collect();
     assert_eq!(new.len(), 1 + 1 + 2);
-    assert!(new.iter().all(|(row, intact)| row.overrides.len() == 4 && **intact == 14), "{intact:?}");
+    assert!(
+        new.iter()
+            .all(|(row, intact)| row.overrides.len() == 4 && **intact == 14),
+        "{intact:?}"
+    );
     // With a fifth node down, the object is unreadable, and the read fails cleanly.
     cluster.stop_node(5).await;
     let rejected = read(&gateway, "object-1048576", ReadRange::All).await;
-    assert!(matches!(rejected, Err(ReadError::Unavailable(_))), "{:?}", rejected.map(|bytes| bytes.len()));
+    assert!(
+        matches!(rejected, Err(ReadError::Unavailable(_))),
+        "{:?}",
+        rejected.map(|bytes| bytes.len())
+    );
     // Restart the nodes.
     for id in [0, 3, 5, 7, 13] {
         cluster.start_node(id).await;
@@ -67,23 +95,35 @@ async fn with_four_nodes_dead_everything_is_read_and_written_at_full_width() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(3), connected).await.expect("connected again");
+    tokio::time::timeout(Duration::from_secs(3), connected)
+        .await
+        .expect("connected again");
     assert_eq!(gateway.verify(&rows).await, vec![14; rows.len()]);
     let reconstructions = gateway.counters().reconstructions.load(Ordering::Relaxed);
     assert_same(&gateway, &bodies[3].0, &bodies[3].1).await;
-    assert_eq!(gateway.counters().reconstructions.load(Ordering::Relaxed), reconstructions);
+    assert_eq!(
+        gateway.counters().reconstructions.load(Ordering::Relaxed),
+        reconstructions
+    );
 }
 
-/// After a transient fault, the poisoned disks still hold their shards, and there are no other copies.
+/// After a transient fault, the poisoned disks still hold their shards, and there are no other
+/// copies.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn poisoned_disks_are_read_when_too_many_to_avoid() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     for seed in 0..5 {
-        put(&gateway, &format!("object-{seed}"), pattern(seed, MIB)).await.unwrap();
+        put(&gateway, &format!("object-{seed}"), pattern(seed, MIB))
+            .await
+            .unwrap();
     }
     for target in 0..5 {
-        cluster.command(ClusterCommand::PoisonTarget { target: TargetId(target) }).await;
+        cluster
+            .command(ClusterCommand::PoisonTarget {
+                target: TargetId(target),
+            })
+            .await;
     }
     cluster.sync_nodes_to_map().await;
     for seed in 0..5 {
@@ -96,12 +136,19 @@ async fn unmoved_shard_is_read_from_old_location_without_delay() {
     let cluster = Cluster::start(15, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
     for state in [NodeState::Out, NodeState::Up] {
-        cluster.command(ClusterCommand::SetNodeState { node: NodeId(14), state }).await;
+        cluster
+            .command(ClusterCommand::SetNodeState {
+                node: NodeId(14),
+                state,
+            })
+            .await;
         cluster.sync_nodes_to_map().await;
         gateway.metadata().refresh_map().await.unwrap();
         if state == NodeState::Out {
             for seed in 0..12 {
-                put(&gateway, &format!("object-{seed}"), pattern(seed, 100_000)).await.unwrap();
+                put(&gateway, &format!("object-{seed}"), pattern(seed, 100_000))
+                    .await
+                    .unwrap();
             }
         }
     }
@@ -115,7 +162,11 @@ async fn unmoved_shard_is_read_from_old_location_without_delay() {
     for seed in 0..12 {
         assert_same(&gateway, &format!("object-{seed}"), &pattern(seed, 100_000)).await;
     }
-    assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() < Duration::from_secs(10),
+        "{:?}",
+        started.elapsed()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -133,7 +184,11 @@ async fn node_dying_during_write_gets_a_substitute() {
     putting.await.unwrap().unwrap();
     assert_same(&gateway, "object", &pattern(1, 31 * MIB)).await;
     let rows = cluster.stripes().await;
-    let on_dead_node = rows.iter().any(|row| row.overrides.iter().any(|entry| entry.target == TargetId(4)));
+    let on_dead_node = rows.iter().any(|row| {
+        row.overrides
+            .iter()
+            .any(|entry| entry.target == TargetId(4))
+    });
     assert!(!on_dead_node);
 }
 
@@ -145,7 +200,8 @@ async fn slow_node_costs_one_hedge_delay() {
     let gateway = cluster.gateway_with(config).await;
     round_trip(&gateway, "warm", 1, 100_000).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
-    // Much longer than a 25 MiB PUT takes on a busy machine, so that waiting for the disk even once fails the test.
+    // Much longer than a 25 MiB PUT takes on a busy machine, so that waiting for the disk even once
+    // fails the test.
     cluster.slow_disk(6, Duration::from_secs(6));
     let started = Instant::now();
     put(&gateway, "object", pattern(2, 25 * MIB)).await.unwrap();
@@ -157,7 +213,8 @@ async fn slow_node_costs_one_hedge_delay() {
     let mut moved = rows.iter().filter(|row| row.data_bytes as usize > MIB);
     assert!(moved.clone().count() == 3 && moved.all(|row| !row.overrides.is_empty()));
     assert_eq!(gateway.verify(&rows).await, vec![14; rows.len()]);
-    // Once the node responds again, its staging slots are returned and it receives shards as before.
+    // Once the node responds again, its staging slots are returned and it receives shards as
+    // before.
     cluster.slow_disk(6, Duration::ZERO);
     let settled = async {
         while gateway.free_credits() < 14 * 16 {
@@ -168,7 +225,13 @@ async fn slow_node_costs_one_hedge_delay() {
         .await
         .expect("the staging slots were not returned");
     put(&gateway, "later", pattern(3, 1000)).await.unwrap();
-    assert!(cluster.stripes().await.iter().any(|row| row.data_bytes == 1000 && row.overrides.is_empty()));
+    assert!(
+        cluster
+            .stripes()
+            .await
+            .iter()
+            .any(|row| row.data_bytes == 1000 && row.overrides.is_empty())
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -181,10 +244,15 @@ async fn a_gateway_with_one_slot_at_nodes_of_two_disks_uses_both() {
     let _others = [cluster.gateway().await, cluster.gateway().await];
     let gateway = cluster.gateway_with(config).await;
     for seed in 0..4 {
-        put(&gateway, &format!("object-{seed}"), pattern(seed, 100_000)).await.unwrap();
+        put(&gateway, &format!("object-{seed}"), pattern(seed, 100_000))
+            .await
+            .unwrap();
     }
     let rows = cluster.stripes().await;
-    assert!(!rows.is_empty() && rows.iter().all(|row| row.overrides.is_empty()), "{rows:?}");
+    assert!(
+        !rows.is_empty() && rows.iter().all(|row| row.overrides.is_empty()),
+        "{rows:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -220,24 +288,38 @@ async fn hung_disk_does_not_affect_sibling_disks() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     cluster.slow_disk(4, Duration::from_secs(12));
     let map = gateway.metadata().map();
-    // Whether the shard whose home is `target` is stored there; `None` if the stripe has no such shard.
+    // Whether the shard whose home is `target` is stored there; `None` if the stripe has no such
+    // shard.
     let is_at_home = |row: &StripeRow, target| {
-        let index = ShardIndex::all().find(|index| map.home(row, *index) == Some(TargetId(target)))?;
+        let index =
+            ShardIndex::all().find(|index| map.home(row, *index) == Some(TargetId(target)))?;
         Some(row.override_for(index).is_none())
     };
     let mut seed = 2;
-    while !cluster.stripes().await.iter().any(|row| is_at_home(row, 4) == Some(false)) {
-        put(&gateway, "object", pattern(seed, 100_000)).await.unwrap();
+    while !cluster
+        .stripes()
+        .await
+        .iter()
+        .any(|row| is_at_home(row, 4) == Some(false))
+    {
+        put(&gateway, "object", pattern(seed, 100_000))
+            .await
+            .unwrap();
         seed += 1;
     }
     // Send no requests for a while, so that the gateway hears nothing from the node.
     tokio::time::sleep(Duration::from_secs(1)).await;
     for seed in 0..16 {
-        put(&gateway, &format!("later-{seed}"), pattern(seed, 100_001)).await.unwrap();
+        put(&gateway, &format!("later-{seed}"), pattern(seed, 100_001))
+            .await
+            .unwrap();
     }
     let rows = cluster.stripes().await;
     let mut later = rows.iter().filter(|row| row.data_bytes == 100_001);
-    assert!(later.any(|row| is_at_home(row, 104) == Some(true)), "the node's other disk was avoided too");
+    assert!(
+        later.any(|row| is_at_home(row, 104) == Some(true)),
+        "the node's other disk was avoided too"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -249,7 +331,8 @@ async fn four_hung_nodes_do_not_block_requests() {
     let gateway = cluster.gateway_with(config).await;
     round_trip(&gateway, "warm", 1, 10 * MIB).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
-    // Much longer than all requests take on a busy machine, so that waiting for a hung node even once fails the test.
+    // Much longer than all requests take on a busy machine, so that waiting for a hung node even
+    // once fails the test.
     let hang = Duration::from_secs(12);
     for id in [1, 4, 6, 12] {
         cluster.slow_disk(id, hang);
@@ -259,17 +342,26 @@ async fn four_hung_nodes_do_not_block_requests() {
         .map(|number| {
             let gateway = gateway.clone();
             let bytes = if number % 8 == 0 { 12 * MIB } else { 5000 };
-            tokio::spawn(
-                async move { round_trip(&gateway, &format!("object-{number}"), number, bytes).await },
-            )
+            tokio::spawn(async move {
+                round_trip(&gateway, &format!("object-{number}"), number, bytes).await
+            })
         })
         .collect();
     for put in putting {
         put.await.unwrap();
     }
-    assert!(started.elapsed() < hang, "{:?}, {:?}", started.elapsed(), gateway.counters());
+    assert!(
+        started.elapsed() < hang,
+        "{:?}, {:?}",
+        started.elapsed(),
+        gateway.counters()
+    );
     let rows = cluster.stripes().await;
-    assert!(rows.iter().filter(|row| row.data_bytes == 5000).all(|row| row.overrides.len() >= 4));
+    assert!(
+        rows.iter()
+            .filter(|row| row.data_bytes == 5000)
+            .all(|row| row.overrides.len() >= 4)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -278,11 +370,19 @@ async fn full_disk_is_skipped_and_all_full_is_an_error() {
     let gateway = cluster.gateway().await;
     round_trip(&gateway, "first", 1, 100_000).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
-    let full = Faults { space_bytes: Some(0), ..Faults::default() };
+    let full = Faults {
+        space_bytes: Some(0),
+        ..Faults::default()
+    };
     cluster.disks[&2].set_faults(full);
     let mut seed = 10;
     // Preallocated space must be used up first.
-    while cluster.stripes().await.iter().all(|row| row.overrides.is_empty()) {
+    while cluster
+        .stripes()
+        .await
+        .iter()
+        .all(|row| row.overrides.is_empty())
+    {
         round_trip(&gateway, &format!("object-{seed}"), seed, 10 * MIB).await;
         seed += 1;
         assert!(seed < 60, "the target never filled up");
@@ -310,13 +410,22 @@ async fn failed_flush_does_not_count_as_durable() {
     let gateway = cluster.gateway().await;
     round_trip(&gateway, "first", 1, 100_000).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
-    cluster.disks[&9].set_faults(Faults { fail_flush_after: Some(0), ..Faults::default() });
+    cluster.disks[&9].set_faults(Faults {
+        fail_flush_after: Some(0),
+        ..Faults::default()
+    });
     for seed in 0..4 {
         round_trip(&gateway, &format!("object-{seed}"), seed, 100_000).await;
     }
     let rows = cluster.stripes().await;
-    let after: Vec<_> =
-        rows.iter().filter(|row| row.overrides.iter().any(|entry| entry.target != TargetId(9))).collect();
+    let after: Vec<_> = rows
+        .iter()
+        .filter(|row| {
+            row.overrides
+                .iter()
+                .any(|entry| entry.target != TargetId(9))
+        })
+        .collect();
     assert!(!after.is_empty(), "no shard was written to a substitute");
     let intact = gateway.verify(&rows).await;
     assert!(intact.iter().all(|intact| *intact >= 13), "{intact:?}");
@@ -328,7 +437,11 @@ fn damage_four_disks(cluster: &Cluster) {
         for name in disk.names().into_iter().filter(|name| name.contains("seg")) {
             // Corrupt one byte in every 100,000, after the segment header.
             disk.damage(&name, |bytes| {
-                bytes.iter_mut().skip(8192).step_by(100_000).for_each(|byte| *byte ^= 0x40);
+                bytes
+                    .iter_mut()
+                    .skip(8192)
+                    .step_by(100_000)
+                    .for_each(|byte| *byte ^= 0x40);
             });
         }
     }
@@ -344,7 +457,13 @@ async fn damaged_shards_are_read_around_and_counted() {
     assert_same(&gateway, "object", &body).await;
     assert!(gateway.counters().bad_shards.load(Ordering::Relaxed) > 0);
     let rows = cluster.stripes().await;
-    assert!(gateway.verify(&rows).await.iter().all(|intact| *intact == 10));
+    assert!(
+        gateway
+            .verify(&rows)
+            .await
+            .iter()
+            .all(|intact| *intact == 10)
+    );
 }
 
 /// Nodes do not verify the data that a gateway fetches, but still repair damage that it reports.
@@ -357,7 +476,10 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
     put(&gateway, "object", body.clone()).await.unwrap();
     damage_four_disks(&cluster);
     let damaged_count = || -> usize {
-        let targets = cluster.nodes.iter().filter_map(|(id, node)| node.target(TargetId(*id)));
+        let targets = cluster
+            .nodes
+            .iter()
+            .filter_map(|(id, node)| node.target(TargetId(*id)));
         targets.map(|target| target.damaged().len()).sum()
     };
     let eventually = async |what: &str, condition: &dyn Fn() -> bool| {
@@ -375,17 +497,31 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
     assert_same(&gateway, "object", &body).await;
     let bad_shards = gateway.counters().bad_shards.load(Ordering::Relaxed);
     assert!(bad_shards > 0);
-    eventually("every one is noticed", &|| damaged_count() as u64 == bad_shards).await;
+    eventually("every one is noticed", &|| {
+        damaged_count() as u64 == bad_shards
+    })
+    .await;
     cluster.sync_nodes_to_map().await;
-    let repairs: Vec<_> =
-        cluster.nodes.values().map(|node| node.repair(gateway.metadata().clone())).collect();
+    let repairs: Vec<_> = cluster
+        .nodes
+        .values()
+        .map(|node| node.repair(gateway.metadata().clone()))
+        .collect();
     eventually("all are rebuilt", &|| damaged_count() == 0).await;
     // A rebuilt shard is counted when it is stored.
-    let rebuilt = || -> u64 { repairs.iter().map(|repair| repair.progress().shards_rebuilt).sum() };
+    let rebuilt = || -> u64 {
+        repairs
+            .iter()
+            .map(|repair| repair.progress().shards_rebuilt)
+            .sum()
+    };
     eventually("each is counted", &|| rebuilt() >= bad_shards).await;
     let reconstructions = gateway.counters().reconstructions.load(Ordering::Relaxed);
     assert_same(&gateway, "object", &body).await;
-    assert_eq!(gateway.counters().reconstructions.load(Ordering::Relaxed), reconstructions);
+    assert_eq!(
+        gateway.counters().reconstructions.load(Ordering::Relaxed),
+        reconstructions
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -397,7 +533,10 @@ async fn damaged_shards_are_read_around_for_slow_client() {
     let body = pattern(1, 20 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     damage_four_disks(&cluster);
-    let mut reading = gateway.get(&Root, &ObjectKey::new("object").unwrap(), ReadRange::All).await.unwrap();
+    let mut reading = gateway
+        .get(&Root, &ObjectKey::new("object").unwrap(), ReadRange::All)
+        .await
+        .unwrap();
     let mut found = reading.body.next().await.unwrap().unwrap().to_vec();
     // That read started the prefetch of the second stripe.
     tokio::time::sleep(Duration::from_secs(4)).await;
@@ -417,9 +556,18 @@ async fn cancelled_reader_does_not_consume_shared_read_deadline() {
     put(&gateway, "object", body.clone()).await.unwrap();
     damage_four_disks(&cluster);
     // Delay the fetches of the second stripe, and of the shards that replace its damaged ones.
-    let slow = Faults { read_delay: Duration::from_millis(300), ..Faults::default() };
-    cluster.disks.values().for_each(|disk| disk.set_faults(slow));
-    let mut other = gateway.get(&Root, &key, ReadRange::From(10 * MIB as u64, None)).await.unwrap();
+    let slow = Faults {
+        read_delay: Duration::from_millis(300),
+        ..Faults::default()
+    };
+    cluster
+        .disks
+        .values()
+        .for_each(|disk| disk.set_faults(slow));
+    let mut other = gateway
+        .get(&Root, &key, ReadRange::From(10 * MIB as u64, None))
+        .await
+        .unwrap();
     let mut reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
     let mut found = reading.body.next().await.unwrap().unwrap().to_vec();
     assert!(other.body.next().now_or_never().is_none());
@@ -443,21 +591,34 @@ async fn fetched_data_is_delivered_while_metadata_is_down() {
     put(&gateway, "object", body.clone()).await.unwrap();
     // One more extent than a single lookup returns.
     let row = cluster.stripes().await.remove(0);
-    let extent = |number| Extent { stripe: row.id, offset: (number * BYTES) as u32, bytes: BYTES as u32 };
+    let extent = |number| Extent {
+        stripe: row.id,
+        offset: (number * BYTES) as u32,
+        bytes: BYTES as u32,
+    };
     let extents: Vec<Extent> = (0..=SEGMENTS_MAX).map(extent).collect();
     let key = ObjectKey::new("object").unwrap();
     let replace = |bucket: &OpenBucket, id: CommandId| {
         let manifest = Manifest {
             version: id,
             size: (extents.len() * BYTES) as u64,
-            etag: ETag { md5: [2; 16], parts: None },
+            etag: ETag {
+                md5: [2; 16],
+                parts: None,
+            },
             modified_ms: 1,
             checksums: Vec::new(),
             headers: Headers::default(),
             body: tenfour_types::Body::Extents(extents.clone()),
         };
         let (bucket, key, precondition) = (bucket.id, key.clone(), Precondition::None);
-        IndexCommand::PutObject { bucket, key, precondition, manifest, stripes: vec![row.clone()] }
+        IndexCommand::PutObject {
+            bucket,
+            key,
+            precondition,
+            manifest,
+            stripes: vec![row.clone()],
+        }
     };
     gateway.commit(&Root, &key, replace).await.unwrap();
     let mut reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
@@ -481,8 +642,17 @@ async fn two_shard_range_is_reconstructed_when_second_is_late() {
     let body = pattern(1, 10 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     let group = cluster.stripes().await[0].group;
-    let second = gateway.metadata().map().row(group).unwrap().slot(ShardIndex::new(1).unwrap()).target;
-    let slow = Faults { read_delay: Duration::from_secs(6), ..Faults::default() };
+    let second = gateway
+        .metadata()
+        .map()
+        .row(group)
+        .unwrap()
+        .slot(ShardIndex::new(1).unwrap())
+        .target;
+    let slow = Faults {
+        read_delay: Duration::from_secs(6),
+        ..Faults::default()
+    };
     cluster.disks[&second.0].set_faults(slow);
     let boundary = ReadRange::From(MIB as u64 - 10, Some(MIB as u64 + 10));
     assert!(read(&gateway, "object", boundary).await.unwrap() == body[MIB - 10..MIB + 10]);
@@ -499,8 +669,15 @@ async fn late_shards_are_awaited_when_required() {
     let gateway = cluster.gateway().await;
     let body = pattern(1, 3 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
-    let slow = Faults { read_delay: Duration::from_secs(4), ..Faults::default() };
-    cluster.disks.values().take(5).for_each(|disk| disk.set_faults(slow));
+    let slow = Faults {
+        read_delay: Duration::from_secs(4),
+        ..Faults::default()
+    };
+    cluster
+        .disks
+        .values()
+        .take(5)
+        .for_each(|disk| disk.set_faults(slow));
     assert_same(&gateway, "object", &body).await;
 }
 
@@ -518,16 +695,32 @@ async fn disconnect_before_rejection_leaves_only_garbage() {
     assert!((&mut putting).now_or_never().is_none());
     // The PUT was authorised before this configuration change, so its commit is rejected.
     let name = BucketName::new("another").unwrap();
-    cluster.command(ClusterCommand::CreateBucket { name, owner: "root".to_owned(), created_ms: 1 }).await;
+    cluster
+        .command(ClusterCommand::CreateBucket {
+            name,
+            owner: "root".to_owned(),
+            created_ms: 1,
+        })
+        .await;
     while commits() == before {
         assert!((&mut putting).now_or_never().is_none());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     drop(putting);
-    let stripe = StripeId { counter: first.counter + 1, ..first };
+    let stripe = StripeId {
+        counter: first.counter + 1,
+        ..first
+    };
     let is_gone = async || {
-        let query = IndexQuery::StripeStates { stripes: vec![stripe] };
-        let response = gateway.metadata().query(stripe.meta_group, query).await.unwrap().response;
+        let query = IndexQuery::StripeStates {
+            stripes: vec![stripe],
+        };
+        let response = gateway
+            .metadata()
+            .query(stripe.meta_group, query)
+            .await
+            .unwrap()
+            .response;
         response == IndexResponse::StripeStates(vec![StripeState::Garbage])
     };
     let collected = async {
@@ -540,7 +733,8 @@ async fn disconnect_before_rejection_leaves_only_garbage() {
         .expect("the stripe was not marked as garbage");
 }
 
-/// A codec that flips a bit in one parity shard before it is checksummed, and optionally in reconstructed data.
+/// A codec that flips a bit in one parity shard before it is checksummed, and optionally in
+/// reconstructed data.
 #[derive(Default, Debug)]
 struct FaultyCodec {
     parity: usize,
@@ -560,8 +754,14 @@ impl Codec for FaultyCodec {
     ) -> Result<(), CodecError> {
         best().encode(data, parity, None)?;
         parity[self.parity][7] ^= 1;
-        let shards = data.iter().copied().chain(parity.iter().map(|shard| &**shard));
-        sums.into_iter().flatten().zip(shards).for_each(|(sums, shard)| *sums = block_sums(shard));
+        let shards = data
+            .iter()
+            .copied()
+            .chain(parity.iter().map(|shard| &**shard));
+        sums.into_iter()
+            .flatten()
+            .zip(shards)
+            .for_each(|(sums, shard)| *sums = block_sums(shard));
         Ok(())
     }
 
@@ -586,13 +786,17 @@ impl Codec for FaultyCodec {
     }
 }
 
-/// Stores a one-stripe object with a faulty codec, and stops the nodes of its first `lost` data shards.
+/// Stores a one-stripe object with a faulty codec, and stops the nodes of its first `lost` data
+/// shards.
 async fn store_with_faulty_codec(
     parity: usize,
     lost: usize,
 ) -> (Cluster, Gateway, Arc<FaultyCodec>, Vec<u8>) {
     let mut cluster = Cluster::start(14, 1).await;
-    let codec = Arc::new(FaultyCodec { parity, ..FaultyCodec::default() });
+    let codec = Arc::new(FaultyCodec {
+        parity,
+        ..FaultyCodec::default()
+    });
     let mut config = cluster.gateway_config();
     config.codec = codec.clone();
     let gateway = cluster.gateway_with(config).await;
@@ -601,7 +805,9 @@ async fn store_with_faulty_codec(
     let group = cluster.stripes().await[0].group;
     let map = gateway.metadata().map();
     for index in ShardIndex::all().take(lost) {
-        cluster.stop_node(map.row(group).unwrap().slot(index).target.0).await;
+        cluster
+            .stop_node(map.row(group).unwrap().slot(index).target.0)
+            .await;
     }
     (cluster, gateway, codec, body)
 }
@@ -613,7 +819,11 @@ async fn wrong_reconstruction_is_never_sent() {
     assert_same(&gateway, "object", &body).await;
     codec.in_rebuilt.store(true, Ordering::Relaxed);
     let rejected = read(&gateway, "object", ReadRange::All).await;
-    assert!(matches!(rejected, Err(ReadError::Unavailable(_))), "{:?}", rejected.map(|bytes| bytes.len()));
+    assert!(
+        matches!(rejected, Err(ReadError::Unavailable(_))),
+        "{:?}",
+        rejected.map(|bytes| bytes.len())
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

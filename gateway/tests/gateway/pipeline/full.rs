@@ -1,4 +1,5 @@
-//! Tests that full disks may narrow a stripe's spread, but never so far that losing one or two nodes loses the object.
+//! Tests that full disks may narrow a stripe's spread, but never so far that losing one or two
+//! nodes loses the object.
 
 use crate::support::harness::{Cluster, assert_same, pattern, put};
 use tenfour_gateway::Gateway;
@@ -9,11 +10,15 @@ const MIB: usize = 1 << 20;
 
 /// Makes these disks full, apart from their preallocated space.
 fn fill(cluster: &Cluster, disks: std::ops::RangeInclusive<u32>) {
-    let full = Faults { space_bytes: Some(0), ..Faults::default() };
+    let full = Faults {
+        space_bytes: Some(0),
+        ..Faults::default()
+    };
     disks.for_each(|id| cluster.disks[&id].set_faults(full));
 }
 
-/// Stores objects until some stripe has `displaced` shards on substitutes, or a PUT is rejected. Returns the rejection, if any.
+/// Stores objects until some stripe has `displaced` shards on substitutes, or a PUT is rejected.
+/// Returns the rejection, if any.
 async fn store_until(
     cluster: &Cluster,
     gateway: &Gateway,
@@ -26,7 +31,12 @@ async fn store_until(
             Ok(_) => stored.push(key),
             Err(error) => return Some(error),
         }
-        if cluster.stripes().await.iter().any(|row| row.overrides.len() >= displaced) {
+        if cluster
+            .stripes()
+            .await
+            .iter()
+            .any(|row| row.overrides.len() >= displaced)
+        {
             return None;
         }
     }
@@ -36,7 +46,13 @@ async fn store_until(
 /// Returns the number of node losses that the weakest stripe survives.
 async fn min_node_tolerance(cluster: &Cluster) -> Option<usize> {
     let map = cluster.sync_nodes_to_map().await;
-    cluster.stripes().await.iter().map(|row| map.redundancy(row).survives).min().flatten()
+    cluster
+        .stripes()
+        .await
+        .iter()
+        .map(|row| map.redundancy(row).survives)
+        .min()
+        .flatten()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -46,7 +62,11 @@ async fn acknowledged_objects_survive_two_nodes_despite_full_disks() {
     let mut stored = Vec::new();
     // Disks 0 to 6 are full, so seven nodes have free space.
     fill(&cluster, 0..=6);
-    assert!(store_until(&cluster, &gateway, &mut stored, 7).await.is_none());
+    assert!(
+        store_until(&cluster, &gateway, &mut stored, 7)
+            .await
+            .is_none()
+    );
     assert_eq!(min_node_tolerance(&cluster).await, Some(2));
 
     fill(&cluster, 7..=7);
@@ -55,7 +75,10 @@ async fn acknowledged_objects_survive_two_nodes_despite_full_disks() {
         .expect("a PUT should be rejected with only six nodes free");
     let text = rejected.to_string();
     assert!(matches!(rejected, WriteError::Full(_)), "{text}");
-    assert!(text.contains("would not survive the loss of 2 nodes") && text.contains("t7 of n7"), "{text}");
+    assert!(
+        text.contains("would not survive the loss of 2 nodes") && text.contains("t7 of n7"),
+        "{text}"
+    );
     assert!(!text.contains("t9 of n9"), "{text}");
     // Small objects and multi-stripe objects are rejected too.
     for bytes in [5000, 25 * MIB] {
@@ -75,16 +98,25 @@ async fn down_nodes_do_not_cause_rejection() {
     for id in 5..14 {
         cluster.stop_node(id).await;
     }
-    put(&gateway, "on five nodes", pattern(1, MIB)).await.unwrap();
+    put(&gateway, "on five nodes", pattern(1, MIB))
+        .await
+        .unwrap();
     assert_eq!(min_node_tolerance(&cluster).await, Some(1));
     // A stripe on five nodes survives one node loss, and so does one on four.
     fill(&cluster, 0..=0);
     let mut stored = Vec::new();
-    assert!(store_until(&cluster, &gateway, &mut stored, 10).await.is_none());
+    assert!(
+        store_until(&cluster, &gateway, &mut stored, 10)
+            .await
+            .is_none()
+    );
     assert_eq!(min_node_tolerance(&cluster).await, Some(1));
     fill(&cluster, 1..=1);
     let rejected = store_until(&cluster, &gateway, &mut stored, 15)
         .await
         .expect("a PUT should be rejected with only three nodes free");
-    assert!(rejected.to_string().contains("the loss of a node"), "{rejected}");
+    assert!(
+        rejected.to_string().contains("the loss of a node"),
+        "{rejected}"
+    );
 }

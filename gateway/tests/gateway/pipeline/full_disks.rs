@@ -1,4 +1,5 @@
-//! Tests that, in clusters with few nodes, full disks never narrow a stripe so far that one disk loss destroys it.
+//! Tests that, in clusters with few nodes, full disks never narrow a stripe so far that one disk
+//! loss destroys it.
 
 use crate::support::harness::{Cluster, assert_same, pattern, put};
 use tenfour_gateway::Gateway;
@@ -15,11 +16,27 @@ async fn fill_and_store(
     disk: u32,
     stored: &mut u64,
 ) -> Option<WriteError> {
-    let misplaced = async || cluster.stripes().await.iter().filter(|row| !row.overrides.is_empty()).count();
+    let misplaced = async || {
+        cluster
+            .stripes()
+            .await
+            .iter()
+            .filter(|row| !row.overrides.is_empty())
+            .count()
+    };
     let expects_rejection = misplaced().await > 0;
-    cluster.disks[&disk].set_faults(Faults { space_bytes: Some(0), ..Faults::default() });
+    cluster.disks[&disk].set_faults(Faults {
+        space_bytes: Some(0),
+        ..Faults::default()
+    });
     for _ in 0..40 {
-        match put(gateway, &format!("object-{stored}"), pattern(*stored, OBJECT_BYTES)).await {
+        match put(
+            gateway,
+            &format!("object-{stored}"),
+            pattern(*stored, OBJECT_BYTES),
+        )
+        .await
+        {
             Ok(_) => *stored += 1,
             Err(error) => return Some(error),
         }
@@ -30,7 +47,8 @@ async fn fill_and_store(
     panic!("no PUT was rejected");
 }
 
-/// With the first disk full, stripes must keep the `expected` tolerance. With the second full too they cannot, so PUTs must be rejected.
+/// With the first disk full, stripes must keep the `expected` tolerance. With the second full too
+/// they cannot, so PUTs must be rejected.
 async fn keeps_tolerance_or_rejects(cluster: Cluster, full: [u32; 2], expected: Tolerance) {
     let gateway = cluster.gateway_that_never_hedges().await;
     let mut stored = 0;
@@ -40,10 +58,20 @@ async fn keeps_tolerance_or_rejects(cluster: Cluster, full: [u32; 2], expected: 
     assert!(matches!(second, Some(WriteError::Full(_))), "{second:?}");
     let map = cluster.sync_nodes_to_map().await;
     for row in cluster.stripes().await {
-        assert_eq!(map.stripe_tolerance(&row), Some(expected), "{:?}", row.overrides);
+        assert_eq!(
+            map.stripe_tolerance(&row),
+            Some(expected),
+            "{:?}",
+            row.overrides
+        );
     }
     let last = stored - 1;
-    assert_same(&gateway, &format!("object-{last}"), &pattern(last, OBJECT_BYTES)).await;
+    assert_same(
+        &gateway,
+        &format!("object-{last}"),
+        &pattern(last, OBJECT_BYTES),
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

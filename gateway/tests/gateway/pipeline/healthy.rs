@@ -1,6 +1,9 @@
-//! Tests of the pipelines on a healthy cluster: sizes, ranges, memory, counters and rejected requests.
+//! Tests of the pipelines on a healthy cluster: sizes, ranges, memory, counters and rejected
+//! requests.
 
-use crate::support::harness::{Body, Cluster, Root, assert_same, object, pattern, put, read, round_trip};
+use crate::support::harness::{
+    Body, Cluster, Root, assert_same, object, pattern, put, read, round_trip,
+};
 use md5::{Digest as _, Md5};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -20,7 +23,18 @@ const MIB: usize = 1 << 20;
 async fn objects_of_every_size_read_back_and_are_on_fourteen_disks() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
-    let sizes = [0, 1, 3904, 4096, 64 << 10, MIB, 10 * MIB - 1, 10 * MIB, 10 * MIB + 1, 25 * MIB];
+    let sizes = [
+        0,
+        1,
+        3904,
+        4096,
+        64 << 10,
+        MIB,
+        10 * MIB - 1,
+        10 * MIB,
+        10 * MIB + 1,
+        25 * MIB,
+    ];
     for (seed, bytes) in sizes.into_iter().enumerate() {
         round_trip(&gateway, &format!("object-{bytes}"), seed as u64, bytes).await;
     }
@@ -40,12 +54,26 @@ fn md5(bytes: &[u8]) -> [u8; 16] {
 async fn etag_is_md5_under_concurrency() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let sizes = [0, 1, 256 << 10, (256 << 10) + 1, MIB + 7, 10 * MIB, 10 * MIB + 1, 33 * MIB + 333];
+    let sizes = [
+        0,
+        1,
+        256 << 10,
+        (256 << 10) + 1,
+        MIB + 7,
+        10 * MIB,
+        10 * MIB + 1,
+        33 * MIB + 333,
+    ];
     let puts = sizes.iter().chain(&sizes).enumerate().map(|(seed, bytes)| {
         let (gateway, body) = (gateway.clone(), pattern(seed as u64, *bytes));
         tokio::spawn(async move {
-            let expected = ETag { md5: md5(&body), parts: None };
-            let stored = put(&gateway, &format!("object-{seed}"), body).await.unwrap();
+            let expected = ETag {
+                md5: md5(&body),
+                parts: None,
+            };
+            let stored = put(&gateway, &format!("object-{seed}"), body)
+                .await
+                .unwrap();
             assert_eq!(stored.summary.etag, expected);
         })
     });
@@ -53,7 +81,10 @@ async fn etag_is_md5_under_concurrency() {
         put.await.unwrap();
     }
     let hashed = gateway.counters().hash_bytes.load(Ordering::Relaxed);
-    let batched_bytes = sizes.iter().filter(|bytes| **bytes > 256 << 10).sum::<usize>();
+    let batched_bytes = sizes
+        .iter()
+        .filter(|bytes| **bytes > 256 << 10)
+        .sum::<usize>();
     assert_eq!(hashed, 2 * batched_bytes as u64);
     gateway.shutdown().await;
 }
@@ -61,18 +92,33 @@ async fn etag_is_md5_under_concurrency() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fast_etag_depends_on_content_and_md5_is_still_verified() {
     let cluster = Cluster::start(14, 1).await;
-    let gateway =
-        cluster.gateway_with(GatewayConfig { etag: EtagKind::Fast, ..cluster.gateway_config() }).await;
+    let gateway = cluster
+        .gateway_with(GatewayConfig {
+            etag: EtagKind::Fast,
+            ..cluster.gateway_config()
+        })
+        .await;
     let mut seen = std::collections::BTreeSet::new();
     for bytes in [0, 1, 2, 5000, 12 * MIB, 12 * MIB + 1] {
         let body = pattern(3, bytes);
-        let first = put(&gateway, "object", body.clone()).await.unwrap().summary.etag;
+        let first = put(&gateway, "object", body.clone())
+            .await
+            .unwrap()
+            .summary
+            .etag;
         assert_eq!(
-            put(&gateway, "object", body.clone()).await.unwrap().summary.etag,
+            put(&gateway, "object", body.clone())
+                .await
+                .unwrap()
+                .summary
+                .etag,
             first,
             "the same data should give the same ETag"
         );
-        assert!(first.to_string().ends_with("-1") && first.md5 != md5(&body), "{first}");
+        assert!(
+            first.to_string().ends_with("-1") && first.md5 != md5(&body),
+            "{first}"
+        );
         assert!(seen.insert(first.to_string()), "{bytes} bytes");
         if let Some(last) = bytes.checked_sub(1) {
             let mut other = body.clone();
@@ -88,9 +134,17 @@ async fn fast_etag_depends_on_content_and_md5_is_still_verified() {
             source.md5 = Some(md5);
             source
         };
-        gateway.try_update(&Root, object("object"), &mut with_md5(md5(&body))).await.unwrap();
-        let wrong = gateway.try_update(&Root, object("object"), &mut with_md5([0; 16])).await;
-        assert!(matches!(wrong, Err(WriteError::Source(SourceError::Md5Mismatch))), "{wrong:?}");
+        gateway
+            .try_update(&Root, object("object"), &mut with_md5(md5(&body)))
+            .await
+            .unwrap();
+        let wrong = gateway
+            .try_update(&Root, object("object"), &mut with_md5([0; 16]))
+            .await;
+        assert!(
+            matches!(wrong, Err(WriteError::Source(SourceError::Md5Mismatch))),
+            "{wrong:?}"
+        );
     }
     gateway.shutdown().await;
 }
@@ -102,22 +156,51 @@ async fn ranges_return_the_right_bytes() {
     let body = pattern(1, 21 * MIB + 12_345);
     let size = body.len() as u64;
     put(&gateway, "object", body.clone()).await.unwrap();
-    let edges =
-        [0, 1, MIB as u64, 10 * MIB as u64 - 1, 10 * MIB as u64, 15 * MIB as u64 + 77, size - 1, size];
+    let edges = [
+        0,
+        1,
+        MIB as u64,
+        10 * MIB as u64 - 1,
+        10 * MIB as u64,
+        15 * MIB as u64 + 77,
+        size - 1,
+        size,
+    ];
     for (number, first) in edges.iter().enumerate() {
         for end in edges.iter().skip(number + 1) {
-            let found = read(&gateway, "object", ReadRange::From(*first, Some(*end))).await.unwrap();
-            assert!(found == body[*first as usize..*end as usize], "{first}..{end}");
+            let found = read(&gateway, "object", ReadRange::From(*first, Some(*end)))
+                .await
+                .unwrap();
+            assert!(
+                found == body[*first as usize..*end as usize],
+                "{first}..{end}"
+            );
         }
     }
-    assert!(read(&gateway, "object", ReadRange::Last(10)).await.unwrap() == body[body.len() - 10..]);
     assert!(
-        read(&gateway, "object", ReadRange::From(size - 5, None)).await.unwrap() == body[body.len() - 5..]
+        read(&gateway, "object", ReadRange::Last(10)).await.unwrap() == body[body.len() - 10..]
+    );
+    assert!(
+        read(&gateway, "object", ReadRange::From(size - 5, None))
+            .await
+            .unwrap()
+            == body[body.len() - 5..]
     );
     let rejected = read(&gateway, "object", ReadRange::From(size, None)).await;
-    assert!(matches!(rejected, Err(ReadError::Range { size: reported }) if reported == size), "{rejected:?}");
-    assert!(read(&gateway, "object", ReadRange::Head).await.unwrap().is_empty());
-    assert!(matches!(read(&gateway, "none", ReadRange::All).await, Err(ReadError::NoSuchKey)));
+    assert!(
+        matches!(rejected, Err(ReadError::Range { size: reported }) if reported == size),
+        "{rejected:?}"
+    );
+    assert!(
+        read(&gateway, "object", ReadRange::Head)
+            .await
+            .unwrap()
+            .is_empty()
+    );
+    assert!(matches!(
+        read(&gateway, "none", ReadRange::All).await,
+        Err(ReadError::NoSuchKey)
+    ));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -125,7 +208,11 @@ async fn two_gateways_read_each_others_writes_at_once_from_three_replicas() {
     let cluster = Cluster::start(14, 3).await;
     let (one, other) = (cluster.gateway().await, cluster.gateway().await);
     for seed in 0..20 {
-        let (writer, reader) = if seed % 2 == 0 { (&one, &other) } else { (&other, &one) };
+        let (writer, reader) = if seed % 2 == 0 {
+            (&one, &other)
+        } else {
+            (&other, &one)
+        };
         let body = pattern(seed, 5000 + seed as usize);
         put(writer, "shared", body.clone()).await.unwrap();
         assert_same(reader, "shared", &body).await;
@@ -172,8 +259,12 @@ async fn slow_reader_pins_only_its_object_for_a_limited_time() {
 
     // Use enough keys to cover every metadata group.
     for seed in 0..8 {
-        put(&gateway, "other", pattern(seed, 100_000)).await.unwrap();
-        put(&gateway, &format!("other-{seed}"), pattern(seed, 100_000)).await.unwrap();
+        put(&gateway, "other", pattern(seed, 100_000))
+            .await
+            .unwrap();
+        put(&gateway, &format!("other-{seed}"), pattern(seed, 100_000))
+            .await
+            .unwrap();
         delete(&gateway, &format!("other-{seed}")).await;
     }
     delete(&gateway, "other").await;
@@ -207,29 +298,65 @@ async fn delete(gateway: &Gateway, key: &str) {
 async fn failed_uploads_are_not_visible() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let cut =
-        gateway.try_update(&Root, object("cut"), &mut Body::new(pattern(1, 11 * MIB)).truncated(1)).await;
-    assert!(matches!(cut, Err(WriteError::Source(SourceError::Truncated))), "{cut:?}");
+    let cut = gateway
+        .try_update(
+            &Root,
+            object("cut"),
+            &mut Body::new(pattern(1, 11 * MIB)).truncated(1),
+        )
+        .await;
+    assert!(
+        matches!(cut, Err(WriteError::Source(SourceError::Truncated))),
+        "{cut:?}"
+    );
     let mut wrong = Body::new(pattern(1, 5000));
     wrong.finish_result = Err(SourceError::Md5Mismatch);
     let wrong = gateway.try_update(&Root, object("wrong"), &mut wrong).await;
-    assert!(matches!(wrong, Err(WriteError::Source(SourceError::Md5Mismatch))), "{wrong:?}");
-    let large =
-        gateway.try_update(&Root, object("large"), &mut Body::new(Vec::new()).truncated(6 << 30)).await;
+    assert!(
+        matches!(wrong, Err(WriteError::Source(SourceError::Md5Mismatch))),
+        "{wrong:?}"
+    );
+    let large = gateway
+        .try_update(
+            &Root,
+            object("large"),
+            &mut Body::new(Vec::new()).truncated(6 << 30),
+        )
+        .await;
     assert!(matches!(large, Err(WriteError::TooLarge)), "{large:?}");
     let if_absent = Destination::Object {
         key: ObjectKey::new("once").unwrap(),
         headers: Headers::default(),
         precondition: Precondition::Absent,
     };
-    assert!(gateway.try_update(&Root, if_absent.clone(), &mut Body::new(pattern(3, 10))).await.is_ok());
-    let conflict = gateway.try_update(&Root, if_absent, &mut Body::new(pattern(4, 10))).await;
-    assert!(matches!(conflict, Err(WriteError::PreconditionFailed)), "{conflict:?}");
+    assert!(
+        gateway
+            .try_update(&Root, if_absent.clone(), &mut Body::new(pattern(3, 10)))
+            .await
+            .is_ok()
+    );
+    let conflict = gateway
+        .try_update(&Root, if_absent, &mut Body::new(pattern(4, 10)))
+        .await;
+    assert!(
+        matches!(conflict, Err(WriteError::PreconditionFailed)),
+        "{conflict:?}"
+    );
     assert_same(&gateway, "once", &pattern(3, 10)).await;
     for key in ["cut", "wrong", "large"] {
-        assert!(matches!(read(&gateway, key, ReadRange::All).await, Err(ReadError::NoSuchKey)), "{key}");
+        assert!(
+            matches!(
+                read(&gateway, key, ReadRange::All).await,
+                Err(ReadError::NoSuchKey)
+            ),
+            "{key}"
+        );
     }
-    assert_eq!(cluster.stripes().await.len(), 1, "only the committed object should have a stripe row");
+    assert_eq!(
+        cluster.stripes().await.len(),
+        1,
+        "only the committed object should have a stripe row"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -241,40 +368,91 @@ async fn parts_become_one_object_and_can_be_read_alone() {
     let create = |bucket: &OpenBucket, id: CommandId| {
         *created.lock().unwrap() = Some(UploadId(id));
         let (bucket, key, headers) = (bucket.id, key.clone(), Headers::default());
-        IndexCommand::CreateUpload { bucket, key, headers, checksum: None, created_ms: 1 }
+        IndexCommand::CreateUpload {
+            bucket,
+            key,
+            headers,
+            checksum: None,
+            created_ms: 1,
+        }
     };
     gateway.commit(&Root, &key, create).await.unwrap();
     let upload = created.lock().unwrap().take().unwrap();
-    let bodies = [pattern(1, 6 * MIB), pattern(2, 5 * MIB + 1), pattern(3, 12 * MIB)];
+    let bodies = [
+        pattern(1, 6 * MIB),
+        pattern(2, 5 * MIB + 1),
+        pattern(3, 12 * MIB),
+    ];
     let mut parts = Vec::new();
     for (number, body) in (1..).zip(&bodies) {
-        let to = Destination::Part { key: key.clone(), upload, number };
-        let stored = gateway.try_update(&Root, to, &mut Body::new(body.clone())).await.unwrap();
-        parts.push(PartRef { number, version: stored.version, bytes: body.len() as u64 });
+        let to = Destination::Part {
+            key: key.clone(),
+            upload,
+            number,
+        };
+        let stored = gateway
+            .try_update(&Root, to, &mut Body::new(body.clone()))
+            .await
+            .unwrap();
+        parts.push(PartRef {
+            number,
+            version: stored.version,
+            bytes: body.len() as u64,
+        });
     }
-    let lost = Destination::Part { key: key.clone(), upload: UploadId(parts[0].version), number: 1 };
-    let rejected = gateway.try_update(&Root, lost, &mut Body::new(pattern(1, 10))).await;
-    assert!(matches!(rejected, Err(WriteError::NoSuchUpload)), "{rejected:?}");
+    let lost = Destination::Part {
+        key: key.clone(),
+        upload: UploadId(parts[0].version),
+        number: 1,
+    };
+    let rejected = gateway
+        .try_update(&Root, lost, &mut Body::new(pattern(1, 10)))
+        .await;
+    assert!(
+        matches!(rejected, Err(WriteError::NoSuchUpload)),
+        "{rejected:?}"
+    );
     let whole = bodies.concat();
     let complete = |bucket: &OpenBucket, id: CommandId| {
         let manifest = Manifest {
             version: id,
             size: whole.len() as u64,
-            etag: ETag { md5: [2; 16], parts: Some(3) },
+            etag: ETag {
+                md5: [2; 16],
+                parts: Some(3),
+            },
             modified_ms: 1,
             checksums: Vec::new(),
             headers: Headers::default(),
-            body: tenfour_types::Body::Parts { upload, parts: parts.clone() },
+            body: tenfour_types::Body::Parts {
+                upload,
+                parts: parts.clone(),
+            },
         };
         let (bucket, key, precondition) = (bucket.id, key.clone(), Precondition::None);
-        IndexCommand::CompleteUpload { bucket, key, upload, precondition, manifest }
+        IndexCommand::CompleteUpload {
+            bucket,
+            key,
+            upload,
+            precondition,
+            manifest,
+        }
     };
     gateway.commit(&Root, &key, complete).await.unwrap();
     assert_same(&gateway, "object", &whole).await;
     for (number, body) in (1..).zip(&bodies) {
-        assert!(read(&gateway, "object", ReadRange::Part(number)).await.unwrap() == *body, "part {number}");
+        assert!(
+            read(&gateway, "object", ReadRange::Part(number))
+                .await
+                .unwrap()
+                == *body,
+            "part {number}"
+        );
     }
-    assert!(matches!(read(&gateway, "object", ReadRange::Part(4)).await, Err(ReadError::NoSuchPart)));
+    assert!(matches!(
+        read(&gateway, "object", ReadRange::Part(4)).await,
+        Err(ReadError::NoSuchPart)
+    ));
     let boundary = ReadRange::From(6 * MIB as u64 - 3, Some(6 * MIB as u64 + 3));
     assert!(read(&gateway, "object", boundary).await.unwrap() == whole[6 * MIB - 3..6 * MIB + 3]);
 }
@@ -288,7 +466,9 @@ async fn requests_exceeding_memory_all_finish() {
     let gateway = cluster.gateway_with(config).await;
     let requests = (0..8).map(|number| {
         let gateway = gateway.clone();
-        tokio::spawn(async move { round_trip(&gateway, &format!("object-{number}"), number, 12 * MIB).await })
+        tokio::spawn(async move {
+            round_trip(&gateway, &format!("object-{number}"), number, 12 * MIB).await
+        })
     });
     for request in requests.collect::<Vec<_>>() {
         request.await.unwrap();
@@ -308,7 +488,9 @@ async fn slow_uploads_leave_memory_for_others_and_finish() {
         tokio::spawn(async move {
             let mut body = Body::new(pattern(number, 11 * MIB));
             body.pause = Some(Duration::from_millis(100));
-            gateway.try_update(&Root, object(&format!("slow-{number}")), &mut body).await
+            gateway
+                .try_update(&Root, object(&format!("slow-{number}")), &mut body)
+                .await
         })
     });
     let slow: Vec<_> = slow.collect();
@@ -318,9 +500,17 @@ async fn slow_uploads_leave_memory_for_others_and_finish() {
     round_trip(&gateway, "fast", 7, 6 * MIB).await;
     for (number, slow) in (0..).zip(slow) {
         slow.await.unwrap().unwrap();
-        assert_same(&gateway, &format!("slow-{number}"), &pattern(number, 11 * MIB)).await;
+        assert_same(
+            &gateway,
+            &format!("slow-{number}"),
+            &pattern(number, 11 * MIB),
+        )
+        .await;
     }
-    assert!(cluster.stripes().await.len() > 5, "the slow uploads should have shorter stripes");
+    assert!(
+        cluster.stripes().await.len() > 5,
+        "the slow uploads should have shorter stripes"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -342,10 +532,19 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
         pausing.push((reading.body, first));
     }
     round_trip(&gateway, "other", 2, 12 * MIB).await;
-    let fetched = || gateway.counters().traffic.get(Provider::Shm).fetched_bytes.load(Ordering::Relaxed);
+    let fetched = || {
+        gateway
+            .counters()
+            .traffic
+            .get(Provider::Shm)
+            .fetched_bytes
+            .load(Ordering::Relaxed)
+    };
     let before = fetched();
     let (reader, first) = &mut pausing[0];
-    *first = [&first[..], &reader.next().await.unwrap().unwrap()].concat().into();
+    *first = [&first[..], &reader.next().await.unwrap().unwrap()]
+        .concat()
+        .into();
     let refetched = fetched() - before;
     assert!(
         refetched > 0 && refetched < MIB as u64,
@@ -372,7 +571,10 @@ async fn readers_that_are_slow_and_do_not_pause_leave_memory_for_others() {
     put(&gateway, "object", body.clone()).await.unwrap();
     let key = ObjectKey::new("object").unwrap();
     // Reach the limit on memory lent to connections, so that further data is copied.
-    let mut reading = gateway.get(&Root, &key, ReadRange::From(0, Some(10 * MIB as u64))).await.unwrap();
+    let mut reading = gateway
+        .get(&Root, &key, ReadRange::From(0, Some(10 * MIB as u64)))
+        .await
+        .unwrap();
     let mut held = Vec::new();
     while let Some(bytes) = reading.body.next().await {
         held.push(bytes.unwrap());
@@ -411,7 +613,13 @@ async fn nothing_leaks_over_many_operations() {
     let credits = gateway.free_credits();
     assert_eq!(credits, 14 * 16);
     for seed in 0..200_u64 {
-        round_trip(&gateway, &format!("object-{}", seed % 10), seed, 1 + seed as usize * 97).await;
+        round_trip(
+            &gateway,
+            &format!("object-{}", seed % 10),
+            seed,
+            1 + seed as usize * 97,
+        )
+        .await;
     }
     let settled = async {
         while gateway.free_bytes() != free || gateway.free_credits() != credits {
@@ -439,15 +647,20 @@ async fn fourteen_slow_nodes_are_awaited_in_parallel() {
         cluster.slow_disk(id, Duration::from_millis(50));
     }
     let mut shortest = Duration::MAX;
-    // Sequential flushes would take 700 ms. Other tests may be using the CPUs, so one fast PUT is enough.
+    // Sequential flushes would take 700 ms. Other tests may be using the CPUs, so one fast PUT is
+    // enough.
     let started = Instant::now();
     while shortest >= Duration::from_millis(350) {
         assert!(started.elapsed() < Duration::from_secs(60), "{shortest:?}");
         let before = gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed);
         put(&gateway, "object", pattern(2, 100_000)).await.unwrap();
-        let fanout =
-            Duration::from_nanos(gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed) - before);
-        assert!(fanout >= Duration::from_millis(50), "{fanout:?}: the fan-out did not wait for the flushes");
+        let fanout = Duration::from_nanos(
+            gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed) - before,
+        );
+        assert!(
+            fanout >= Duration::from_millis(50),
+            "{fanout:?}: the fan-out did not wait for the flushes"
+        );
         shortest = shortest.min(fanout);
     }
 }

@@ -1,4 +1,5 @@
-//! Tests of nodes that are reachable over two links: both are used, and either takes over when the other fails.
+//! Tests of nodes that are reachable over two links: both are used, and either takes over when the
+//! other fails.
 
 use crate::support::harness::{Cluster, round_trip};
 use std::net::SocketAddr;
@@ -33,7 +34,11 @@ struct Rail {
 
 impl Rail {
     fn new(address: &'static str) -> Self {
-        Self { address, state: watch::Sender::new(State::Up), connections: Arc::default() }
+        Self {
+            address,
+            state: watch::Sender::new(State::Up),
+            connections: Arc::default(),
+        }
     }
 
     /// Starts a proxy to `node` on this link, and returns its endpoint.
@@ -64,7 +69,9 @@ async fn relay(
     mut state: watch::Receiver<State>,
     connections: Arc<AtomicUsize>,
 ) {
-    let Ok(mut upstream) = TcpStream::connect(node).await else { return };
+    let Ok(mut upstream) = TcpStream::connect(node).await else {
+        return;
+    };
     connections.fetch_add(1, Ordering::Relaxed);
     tokio::select! {
         biased;
@@ -82,14 +89,21 @@ async fn eventually(what: &str, condition: impl Fn() -> bool) {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(90), waiting).await.unwrap_or_else(|_| panic!("never: {what}"));
+    timeout(Duration::from_secs(90), waiting)
+        .await
+        .unwrap_or_else(|_| panic!("never: {what}"));
 }
 
 /// Stores and reads back objects in a loop. Panics if any request fails.
 async fn requests(gateway: &Gateway, client: u64, served: &AtomicUsize) {
     for round in 0_u64.. {
-        round_trip(gateway, &format!("object-{client}-{}", round % 4), client << 32 | round, BODY_BYTES)
-            .await;
+        round_trip(
+            gateway,
+            &format!("object-{client}-{}", round % 4),
+            client << 32 | round,
+            BODY_BYTES,
+        )
+        .await;
         served.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -97,7 +111,9 @@ async fn requests(gateway: &Gateway, client: u64, served: &AtomicUsize) {
 async fn assert_failover(failure: State) {
     let rails = [Rail::new("127.0.0.2"), Rail::new("127.0.0.3")];
     let cluster = Cluster::start_hybrid(NODES, |_, endpoints| {
-        let Ok(Endpoint::Tcp(node)) = endpoints[1].parse() else { panic!("{endpoints:?}") };
+        let Ok(Endpoint::Tcp(node)) = endpoints[1].parse() else {
+            panic!("{endpoints:?}")
+        };
         rails.iter().map(|rail| rail.proxy_to(node)).collect()
     })
     .await;
@@ -115,7 +131,10 @@ async fn assert_failover(failure: State) {
     let scenario = async {
         let wait_for_requests = async |count: usize| {
             let before = served.load(Ordering::Relaxed);
-            eventually("requests are served", || served.load(Ordering::Relaxed) >= before + count).await;
+            eventually("requests are served", || {
+                served.load(Ordering::Relaxed) >= before + count
+            })
+            .await;
         };
         wait_for_requests(2).await;
         rails[0].state.send_replace(failure);

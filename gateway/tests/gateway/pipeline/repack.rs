@@ -33,12 +33,21 @@ async fn wait_for_stripe_count(cluster: &Cluster, stripes: usize) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), waited).await.expect("the old stripes were not released");
+    timeout(Duration::from_secs(60), waited)
+        .await
+        .expect("the old stripes were not released");
 }
 
 /// Reads all `images`, and returns the number of shards fetched.
 async fn shards_fetched(gateway: &Gateway, images: &[(String, Vec<u8>)]) -> u64 {
-    let fetched = || gateway.counters().traffic.get(Provider::Shm).fetched_shards.load(Ordering::Relaxed);
+    let fetched = || {
+        gateway
+            .counters()
+            .traffic
+            .get(Provider::Shm)
+            .fetched_shards
+            .load(Ordering::Relaxed)
+    };
     let before = fetched();
     for (key, image) in images {
         assert_same(gateway, key, image).await;
@@ -50,14 +59,18 @@ async fn shards_fetched(gateway: &Gateway, images: &[(String, Vec<u8>)]) -> u64 
 async fn repacked_lone_objects_are_read_from_one_node() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
-    let images: Vec<_> =
-        (0..36).map(|number| (format!("image-{number}"), pattern(number, IMAGE_BYTES))).collect();
+    let images: Vec<_> = (0..36)
+        .map(|number| (format!("image-{number}"), pattern(number, IMAGE_BYTES)))
+        .collect();
     for (key, image) in &images {
         put(&gateway, key, image.clone()).await.unwrap();
     }
     assert_eq!(shards_fetched(&gateway, &images).await, 360);
-    let version =
-        gateway.get(&Root, &ObjectKey::new("image-7").unwrap(), ReadRange::Head).await.unwrap().manifest;
+    let version = gateway
+        .get(&Root, &ObjectKey::new("image-7").unwrap(), ReadRange::Head)
+        .await
+        .unwrap()
+        .manifest;
 
     let moved = repack(&gateway).await;
     assert!(
@@ -65,11 +78,21 @@ async fn repacked_lone_objects_are_read_from_one_node() {
         "moved {moved} of 36; expected ten per stripe, per metadata group"
     );
     wait_for_stripe_count(&cluster, 36 - moved + moved / 10).await;
-    assert_eq!(shards_fetched(&gateway, &images).await as usize, moved + 10 * (36 - moved));
-    let same =
-        gateway.get(&Root, &ObjectKey::new("image-7").unwrap(), ReadRange::Head).await.unwrap().manifest;
+    assert_eq!(
+        shards_fetched(&gateway, &images).await as usize,
+        moved + 10 * (36 - moved)
+    );
+    let same = gateway
+        .get(&Root, &ObjectKey::new("image-7").unwrap(), ReadRange::Head)
+        .await
+        .unwrap()
+        .manifest;
     assert_eq!(same, version, "repacking should not change the manifest");
-    assert_eq!(repack(&gateway).await, 0, "a second round should move nothing");
+    assert_eq!(
+        repack(&gateway).await,
+        0,
+        "a second round should move nothing"
+    );
 }
 
 /// Returns an access request as root.
@@ -80,11 +103,20 @@ fn root_access() -> AccessRequest {
 /// Stores an object, optionally encrypted with SSE-S3.
 async fn store(gateway: &Gateway, key: &ObjectKey, image: &[u8], is_encrypted: bool) {
     let encryption_request = is_encrypted.then_some(EncryptionRequest::S3);
-    let encryption = WriteEncryption::new(gateway, &root_access(), encryption_request).await.unwrap();
+    let encryption = WriteEncryption::new(gateway, &root_access(), encryption_request)
+        .await
+        .unwrap();
     let mut headers = Headers::default();
     encryption.add_to_headers(&mut headers);
-    let to = Destination::Object { key: key.clone(), headers, precondition: Precondition::None };
-    encryption.store(gateway, &Root, to, &mut Body::new(image.to_vec())).await.unwrap();
+    let to = Destination::Object {
+        key: key.clone(),
+        headers,
+        precondition: Precondition::None,
+    };
+    encryption
+        .store(gateway, &Root, to, &mut Body::new(image.to_vec()))
+        .await
+        .unwrap();
 }
 
 async fn delete(gateway: &Gateway, key: &ObjectKey) {
@@ -100,37 +132,71 @@ async fn delete(gateway: &Gateway, key: &ObjectKey) {
 async fn repacking_frees_sparse_stripes_including_encrypted() {
     let cluster = Cluster::start(14, 1).await;
     let masters = MasterKeys::single(&DataKey::random());
-    let config =
-        GatewayConfig { keys: KeysConfig { masters, ..KeysConfig::default() }, ..cluster.gateway_config() };
+    let config = GatewayConfig {
+        keys: KeysConfig {
+            masters,
+            ..KeysConfig::default()
+        },
+        ..cluster.gateway_config()
+    };
     let gateway = cluster.gateway_with(config).await;
     // Store 100 objects in one metadata group, ten at a time, and keep two of every ten.
     let metadata = gateway.metadata();
     let bucket = metadata.config().buckets.values().next().unwrap().id;
     let group = metadata.index_groups()[0];
     let keys = (0..).map(|number| ObjectKey::new(&format!("image-{number}")).unwrap());
-    let keys: Vec<_> = keys.filter(|key| metadata.group_of(bucket, key) == group).take(100).collect();
+    let keys: Vec<_> = keys
+        .filter(|key| metadata.group_of(bucket, key) == group)
+        .take(100)
+        .collect();
     let images: Vec<_> = (0..100).map(|seed| pattern(seed, IMAGE_BYTES)).collect();
     let all: Vec<_> = keys.iter().zip(&images).enumerate().collect();
     for ten in all.chunks(10) {
-        join_all(ten.iter().map(|(number, (key, image))| store(&gateway, key, image, number % 2 == 0))).await;
+        join_all(
+            ten.iter()
+                .map(|(number, (key, image))| store(&gateway, key, image, number % 2 == 0)),
+        )
+        .await;
     }
-    let (survivors, deleted): (Vec<_>, Vec<_>) = all.into_iter().partition(|(number, _)| number % 10 < 2);
+    let (survivors, deleted): (Vec<_>, Vec<_>) =
+        all.into_iter().partition(|(number, _)| number % 10 < 2);
     for (_, (key, _)) in deleted {
         delete(&gateway, key).await;
     }
-    let live = async || -> usize { cluster.stripes().await.iter().map(|row| row.live_bytes as usize).sum() };
+    let live = async || -> usize {
+        cluster
+            .stripes()
+            .await
+            .iter()
+            .map(|row| row.live_bytes as usize)
+            .sum()
+    };
     let reclaimed = async {
         while live().await != survivors.len() * IMAGE_BYTES {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), reclaimed).await.expect("the deleted objects were not released");
+    timeout(Duration::from_secs(60), reclaimed)
+        .await
+        .expect("the deleted objects were not released");
 
     assert_eq!(repack(&gateway).await, 20);
     wait_for_stripe_count(&cluster, 2).await;
     for (_, (key, image)) in survivors {
-        let mut reading = gateway.get(&Root, key, ReadRange::All).await.unwrap().boxed();
-        unlock(&gateway, &root_access(), &mut reading, None, ReadScope::Bytes).await.unwrap();
+        let mut reading = gateway
+            .get(&Root, key, ReadRange::All)
+            .await
+            .unwrap()
+            .boxed();
+        unlock(
+            &gateway,
+            &root_access(),
+            &mut reading,
+            None,
+            ReadScope::Bytes,
+        )
+        .await
+        .unwrap();
         let mut found = Vec::new();
         while let Some(bytes) = reading.body.next().await {
             found.extend_from_slice(&bytes.unwrap());
@@ -143,14 +209,22 @@ async fn repacking_frees_sparse_stripes_including_encrypted() {
 async fn unreadable_object_does_not_block_repacking() {
     let cluster = Cluster::start(14, 1).await;
     let masters = MasterKeys::single(&DataKey::random());
-    let config =
-        GatewayConfig { keys: KeysConfig { masters, ..KeysConfig::default() }, ..cluster.gateway_config() };
+    let config = GatewayConfig {
+        keys: KeysConfig {
+            masters,
+            ..KeysConfig::default()
+        },
+        ..cluster.gateway_config()
+    };
     let gateway = cluster.gateway_with(config).await;
     let metadata = gateway.metadata();
     let bucket = metadata.config().buckets.values().next().unwrap().id;
     let group = metadata.index_groups()[0];
     let keys = (0..).map(|number| ObjectKey::new(&format!("image-{number:03}")).unwrap());
-    let keys: Vec<_> = keys.filter(|key| metadata.group_of(bucket, key) == group).take(11).collect();
+    let keys: Vec<_> = keys
+        .filter(|key| metadata.group_of(bucket, key) == group)
+        .take(11)
+        .collect();
     let images: Vec<_> = (0..11).map(|seed| pattern(seed, IMAGE_BYTES)).collect();
     for (number, (key, image)) in keys.iter().zip(&images).enumerate() {
         store(&gateway, key, image, number == 3).await;
@@ -159,8 +233,20 @@ async fn unreadable_object_does_not_block_repacking() {
     let without_key = cluster.gateway_with(cluster.gateway_config()).await;
     assert_eq!(repack(&without_key).await, 10);
     for (key, image) in keys.iter().zip(&images) {
-        let mut reading = gateway.get(&Root, key, ReadRange::All).await.unwrap().boxed();
-        unlock(&gateway, &root_access(), &mut reading, None, ReadScope::Bytes).await.unwrap();
+        let mut reading = gateway
+            .get(&Root, key, ReadRange::All)
+            .await
+            .unwrap()
+            .boxed();
+        unlock(
+            &gateway,
+            &root_access(),
+            &mut reading,
+            None,
+            ReadScope::Bytes,
+        )
+        .await
+        .unwrap();
         let mut found = Vec::new();
         while let Some(bytes) = reading.body.next().await {
             found.extend_from_slice(&bytes.unwrap());

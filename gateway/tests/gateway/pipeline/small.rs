@@ -8,20 +8,27 @@ use std::time::{Duration, Instant};
 use tenfour_gateway::Gateway;
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_node::Node;
-use tenfour_ops::transfer::{Destination, OpenBucket, ReadError, ReadRange, SourceError, WriteError};
+use tenfour_ops::transfer::{
+    Destination, OpenBucket, ReadError, ReadRange, SourceError, WriteError,
+};
 use tenfour_rdma::Provider;
 use tenfour_types::ObjectKey;
 use tokio::time::timeout;
 
-const SIZES: [usize; 10] = [1, 100, 3904, 4096, 4096, 5000, 20_000, 65_536, 65_537, 262_144];
+const SIZES: [usize; 10] = [
+    1, 100, 3904, 4096, 4096, 5000, 20_000, 65_536, 65_537, 262_144,
+];
 const IMAGE_BYTES: usize = 100 << 10;
 
 async fn put_all(gateway: &Gateway, objects: &[(String, Vec<u8>)]) {
     let putting = objects.iter().map(|(key, body)| {
         let (gateway, key, body) = (gateway.clone(), key.clone(), body.clone());
-        tokio::spawn(
-            async move { gateway.try_update(&Root, object(&key), &mut Body::new(body)).await.unwrap() },
-        )
+        tokio::spawn(async move {
+            gateway
+                .try_update(&Root, object(&key), &mut Body::new(body))
+                .await
+                .unwrap()
+        })
     });
     for put in join_all(putting).await {
         put.unwrap();
@@ -29,18 +36,31 @@ async fn put_all(gateway: &Gateway, objects: &[(String, Vec<u8>)]) {
 }
 
 async fn live_bytes(cluster: &Cluster) -> usize {
-    cluster.stripes().await.iter().map(|row| row.live_bytes as usize).sum()
+    cluster
+        .stripes()
+        .await
+        .iter()
+        .map(|row| row.live_bytes as usize)
+        .sum()
 }
 
 /// Returns the bytes used on all disks.
 fn used_bytes(cluster: &Cluster) -> usize {
-    cluster.nodes.values().flat_map(Node::targets).map(|target| target.used_bytes as usize).sum()
+    cluster
+        .nodes
+        .values()
+        .flat_map(Node::targets)
+        .map(|target| target.used_bytes as usize)
+        .sum()
 }
 
 /// Returns the number of shards fetched from nodes, and their bytes.
 fn fetched(gateway: &Gateway) -> (u64, u64) {
     let traffic = gateway.counters().traffic.get(Provider::Shm);
-    (traffic.fetched_shards.load(Ordering::Relaxed), traffic.fetched_bytes.load(Ordering::Relaxed))
+    (
+        traffic.fetched_shards.load(Ordering::Relaxed),
+        traffic.fetched_bytes.load(Ordering::Relaxed),
+    )
 }
 
 async fn delete(gateway: &Gateway, key: &str) {
@@ -58,19 +78,39 @@ async fn concurrent_objects_share_stripes_and_stay_independent() {
     let mut cluster = Cluster::start(14, 1).await;
     let (gateway, other) = (cluster.gateway().await, cluster.gateway().await);
     let objects: Vec<(String, Vec<u8>)> = (0..96)
-        .map(|number| (format!("object-{number}"), pattern(number, SIZES[number as usize % SIZES.len()])))
+        .map(|number| {
+            (
+                format!("object-{number}"),
+                pattern(number, SIZES[number as usize % SIZES.len()]),
+            )
+        })
         .collect();
     put_all(&gateway, &objects).await;
-    let (stripes, shared) = (&gateway.counters().stripes, &gateway.counters().shared_stripes);
+    let (stripes, shared) = (
+        &gateway.counters().stripes,
+        &gateway.counters().shared_stripes,
+    );
     assert!(shared.load(Ordering::Relaxed) > 0);
-    assert!(stripes.load(Ordering::Relaxed) < 48, "{stripes:?} stripes for 96 objects");
-    assert_eq!(cluster.stripes().await.len() as u64, stripes.load(Ordering::Relaxed));
-    assert_eq!(live_bytes(&cluster).await, objects.iter().map(|(_, body)| body.len()).sum::<usize>());
+    assert!(
+        stripes.load(Ordering::Relaxed) < 48,
+        "{stripes:?} stripes for 96 objects"
+    );
+    assert_eq!(
+        cluster.stripes().await.len() as u64,
+        stripes.load(Ordering::Relaxed)
+    );
+    assert_eq!(
+        live_bytes(&cluster).await,
+        objects.iter().map(|(_, body)| body.len()).sum::<usize>()
+    );
     for (key, body) in &objects {
         assert_same(&other, key, body).await;
         let (from, end) = (body.len() / 3, body.len() / 2 + 1);
         let range = ReadRange::From(from as u64, Some(end as u64));
-        assert!(read(&gateway, key, range).await.unwrap() == body[from..end], "{key}");
+        assert!(
+            read(&gateway, key, range).await.unwrap() == body[from..end],
+            "{key}"
+        );
     }
     // With four nodes down, objects are reconstructed from the stripe's other shards.
     for id in [0, 3, 7, 13] {
@@ -94,14 +134,18 @@ async fn failing_or_slow_clients_do_not_block_others() {
         }
     });
     let started = Instant::now();
-    let objects: Vec<(String, Vec<u8>)> =
-        (0..40).map(|number| (format!("object-{number}"), pattern(number, 4096))).collect();
+    let objects: Vec<(String, Vec<u8>)> = (0..40)
+        .map(|number| (format!("object-{number}"), pattern(number, 4096)))
+        .collect();
     let if_exists = Destination::Object {
         key: ObjectKey::new("refused").unwrap(),
         headers: tenfour_types::Headers::default(),
         precondition: Precondition::Present,
     };
-    let (mut rejected, mut cut) = (Body::new(pattern(2, 4096)), Body::new(pattern(3, 4096)).truncated(1));
+    let (mut rejected, mut cut) = (
+        Body::new(pattern(2, 4096)),
+        Body::new(pattern(3, 4096)).truncated(1),
+    );
     let mut wrong = Body::new(pattern(4, 4096));
     wrong.md5 = Some([0; 16]);
     let mut disconnected = Body::new(pattern(5, 4096));
@@ -110,22 +154,46 @@ async fn failing_or_slow_clients_do_not_block_others() {
         gateway.try_update(&Root, if_exists, &mut rejected),
         gateway.try_update(&Root, object("cut"), &mut cut),
         gateway.try_update(&Root, object("wrong"), &mut wrong),
-        timeout(Duration::from_micros(300), gateway.try_update(&Root, object("gone"), &mut disconnected)),
+        timeout(
+            Duration::from_micros(300),
+            gateway.try_update(&Root, object("gone"), &mut disconnected)
+        ),
     );
-    assert!(matches!(rejected, Err(WriteError::NoSuchKey)), "{rejected:?}");
-    assert!(matches!(cut, Err(WriteError::Source(SourceError::Truncated))), "{cut:?}");
-    assert!(matches!(wrong, Err(WriteError::Source(SourceError::Md5Mismatch))), "{wrong:?}");
-    assert!(started.elapsed() < Duration::from_secs(15), "{:?}", started.elapsed());
+    assert!(
+        matches!(rejected, Err(WriteError::NoSuchKey)),
+        "{rejected:?}"
+    );
+    assert!(
+        matches!(cut, Err(WriteError::Source(SourceError::Truncated))),
+        "{cut:?}"
+    );
+    assert!(
+        matches!(wrong, Err(WriteError::Source(SourceError::Md5Mismatch))),
+        "{wrong:?}"
+    );
+    assert!(
+        started.elapsed() < Duration::from_secs(15),
+        "{:?}",
+        started.elapsed()
+    );
     assert!(!slow.is_finished());
     slow.abort();
     for (key, body) in &objects {
         assert_same(&gateway, key, body).await;
     }
     for key in ["refused", "cut", "wrong", "slow"] {
-        assert!(matches!(read(&gateway, key, ReadRange::All).await, Err(ReadError::NoSuchKey)), "{key}");
+        assert!(
+            matches!(
+                read(&gateway, key, ReadRange::All).await,
+                Err(ReadError::NoSuchKey)
+            ),
+            "{key}"
+        );
     }
     // The cancelled PUT may already have been committed.
-    let disconnected = read(&gateway, "gone", ReadRange::All).await.map_or(0, |bytes| bytes.len());
+    let disconnected = read(&gateway, "gone", ReadRange::All)
+        .await
+        .map_or(0, |bytes| bytes.len());
     assert_eq!(live_bytes(&cluster).await, 40 * 4096 + disconnected);
 }
 
@@ -133,18 +201,27 @@ async fn failing_or_slow_clients_do_not_block_others() {
 async fn packed_objects_use_little_disk_and_few_nodes() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
-    let images: Vec<(String, Vec<u8>)> =
-        (0..80).map(|number| (format!("image-{number}"), pattern(number, IMAGE_BYTES))).collect();
+    let images: Vec<(String, Vec<u8>)> = (0..80)
+        .map(|number| (format!("image-{number}"), pattern(number, IMAGE_BYTES)))
+        .collect();
     put_all(&gateway, &images).await;
     let used = used_bytes(&cluster) as f64 / (images.len() * IMAGE_BYTES) as f64;
-    assert!(used < 1.6, "disk usage is {used} times the object size; {:?}", gateway.counters());
+    assert!(
+        used < 1.6,
+        "disk usage is {used} times the object size; {:?}",
+        gateway.counters()
+    );
 
     let before = fetched(&gateway);
     for (key, image) in &images {
         assert_same(&gateway, key, image).await;
     }
     let fetches = fetched(&gateway).0 - before.0;
-    assert!(fetches < 4 * images.len() as u64, "{fetches} shards for {} images", images.len());
+    assert!(
+        fetches < 4 * images.len() as u64,
+        "{fetches} shards for {} images",
+        images.len()
+    );
 
     let (before, (key, image)) = (fetched(&gateway), &images[40]);
     let byte = ReadRange::From(50_000, Some(50_001));
@@ -166,11 +243,15 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
         }
     };
     let limit = Duration::from_secs(60);
-    timeout(limit, rows(1)).await.expect("one stripe should remain");
+    timeout(limit, rows(1))
+        .await
+        .expect("one stripe should remain");
     assert_eq!(live_bytes(&cluster).await, IMAGE_BYTES);
     assert_same(&gateway, &last.0, &last.1).await;
     delete(&gateway, &last.0).await;
-    timeout(limit, rows(0)).await.expect("no stripe should remain");
+    timeout(limit, rows(0))
+        .await
+        .expect("no stripe should remain");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -179,10 +260,21 @@ async fn lone_object_is_split_over_ten_nodes() {
     let gateway = cluster.gateway_that_never_hedges().await;
     for bytes in [65_536, 65_537, IMAGE_BYTES, 262_144, 262_145] {
         let before = used_bytes(&cluster);
-        put(&gateway, &bytes.to_string(), pattern(bytes as u64, bytes)).await.unwrap();
+        put(&gateway, &bytes.to_string(), pattern(bytes as u64, bytes))
+            .await
+            .unwrap();
         let used = used_bytes(&cluster) - before;
-        assert!(used < 2 * bytes, "an object of {bytes} bytes uses {used} on disk");
-        assert!(cluster.stripes().await.iter().any(|row| row.data_bytes as usize == bytes));
+        assert!(
+            used < 2 * bytes,
+            "an object of {bytes} bytes uses {used} on disk"
+        );
+        assert!(
+            cluster
+                .stripes()
+                .await
+                .iter()
+                .any(|row| row.data_bytes as usize == bytes)
+        );
         assert_same(&gateway, &bytes.to_string(), &pattern(bytes as u64, bytes)).await;
     }
     assert_eq!(gateway.counters().shared_stripes.load(Ordering::Relaxed), 0);
@@ -199,7 +291,9 @@ async fn slow_large_uploads_leave_memory_for_small_ones() {
             let (gateway, mut body) = (gateway.clone(), Body::new(body.clone()));
             body.pause = Some(Duration::from_secs(600));
             tokio::spawn(async move {
-                gateway.try_update(&Root, object(&format!("slow-{number}")), &mut body).await
+                gateway
+                    .try_update(&Root, object(&format!("slow-{number}")), &mut body)
+                    .await
             })
         })
         .collect();
@@ -208,7 +302,10 @@ async fn slow_large_uploads_leave_memory_for_small_ones() {
     let limit = Duration::from_secs(10);
     for bytes in [4096, 65_536, 262_144] {
         let quick = put(&gateway, "quick", pattern(2, bytes));
-        timeout(limit, quick).await.unwrap_or_else(|_| panic!("a PUT of {bytes} bytes was blocked")).unwrap();
+        timeout(limit, quick)
+            .await
+            .unwrap_or_else(|_| panic!("a PUT of {bytes} bytes was blocked"))
+            .unwrap();
     }
     assert!(slow.iter().all(|slow| !slow.is_finished()));
     slow.iter().for_each(tokio::task::JoinHandle::abort);

@@ -8,13 +8,20 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_placement::NodeState;
 use tenfour_types::{Epoch, NodeId};
 
-/// Takes a node out and brings it back, which moves slots, until `gateway` has missed the latest map.
+/// Takes a node out and brings it back, which moves slots, until `gateway` has missed the latest
+/// map.
 async fn move_unnoticed(cluster: &Cluster, gateway: &Gateway) {
     let mut newest = Epoch(0);
     for _ in 0..20 {
         for state in [NodeState::Out, NodeState::Up] {
-            cluster.command(ClusterCommand::SetNodeState { node: NodeId(14), state }).await;
-            // Sync after each step; otherwise a slot that left and came back would appear not to have moved.
+            cluster
+                .command(ClusterCommand::SetNodeState {
+                    node: NodeId(14),
+                    state,
+                })
+                .await;
+            // Sync after each step; otherwise a slot that left and came back would appear not to
+            // have moved.
             newest = cluster.sync_nodes_to_map().await.epoch;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -28,10 +35,13 @@ async fn move_unnoticed(cluster: &Cluster, gateway: &Gateway) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stale_map_is_refreshed_transparently() {
     let cluster = Cluster::start(15, 1).await;
-    // Add a replica that never responds, so that waiting for map updates from it leaves the gateway behind.
+    // Add a replica that never responds, so that waiting for map updates from it leaves the gateway
+    // behind.
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut config = cluster.gateway_config();
-    config.metadata_peers.push(silent.local_addr().unwrap().into());
+    config
+        .metadata_peers
+        .push(silent.local_addr().unwrap().into());
     let (current, behind) = (cluster.gateway().await, cluster.gateway_with(config).await);
     let stale = || behind.counters().stale_views.load(Ordering::Relaxed);
 

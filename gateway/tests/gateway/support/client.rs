@@ -46,7 +46,9 @@ impl TestResponse {
     /// Returns the `<Code>` of an error response, or an empty string.
     pub fn code(&self) -> String {
         let text = self.text();
-        let code = text.split_once("<Code>").and_then(|(_, rest)| rest.split_once("</Code>"));
+        let code = text
+            .split_once("<Code>")
+            .and_then(|(_, rest)| rest.split_once("</Code>"));
         code.map_or_else(String::new, |(code, _)| code.to_owned())
     }
 }
@@ -123,12 +125,25 @@ impl Call {
         let mut pairs: Vec<String> = query
             .split('&')
             .filter(|pair| !pair.is_empty())
-            .map(|pair| if pair.contains('=') { pair.to_owned() } else { format!("{pair}=") })
+            .map(|pair| {
+                if pair.contains('=') {
+                    pair.to_owned()
+                } else {
+                    format!("{pair}=")
+                }
+            })
             .collect();
         pairs.sort();
-        let lines: String = headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
-        let canonical =
-            format!("{}\n{path}\n{}\n{lines}\n{names}\n{}", self.method, pairs.join("&"), self.payload);
+        let lines: String = headers
+            .iter()
+            .map(|(name, value)| format!("{name}:{value}\n"))
+            .collect();
+        let canonical = format!(
+            "{}\n{path}\n{}\n{lines}\n{names}\n{}",
+            self.method,
+            pairs.join("&"),
+            self.payload
+        );
         let text = format!(
             "AWS4-HMAC-SHA256\n{timestamp}\n{scope}\n{}",
             hex::encode(digest(&SHA256, canonical.as_bytes()))
@@ -138,8 +153,10 @@ impl Call {
             "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={signature}",
             self.user.0
         );
-        let mut request =
-            Request::builder().method(self.method).uri(&self.path).header("authorization", authorization);
+        let mut request = Request::builder()
+            .method(self.method)
+            .uri(&self.path)
+            .header("authorization", authorization);
         for (name, value) in headers.iter().chain(&self.unsigned) {
             request = request.header(name, HeaderValue::from_bytes(value.as_bytes()).unwrap());
         }
@@ -176,14 +193,19 @@ pub fn form(
         ("x-amz-credential", &credential),
         ("x-amz-date", &timestamp),
     ];
-    let conditions = fields.map(|(name, value)| format!("{{\"{name}\":\"{value}\"}}")).join(",");
+    let conditions = fields
+        .map(|(name, value)| format!("{{\"{name}\":\"{value}\"}}"))
+        .join(",");
     let until = until.format(&Rfc3339).unwrap();
-    let policy = STANDARD.encode(format!("{{\"expiration\":\"{until}\",\"conditions\":[{conditions}]}}"));
+    let policy = STANDARD.encode(format!(
+        "{{\"expiration\":\"{until}\",\"conditions\":[{conditions}]}}"
+    ));
     let signature = sign(user.1, &scope, &policy);
     let signed = [("policy", policy.as_str()), ("x-amz-signature", &signature)];
     let mut body = String::new();
     for (name, value) in fields.into_iter().chain(signed) {
-        body += &format!("--x\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n");
+        body +=
+            &format!("--x\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n");
     }
     body += "--x\r\nContent-Disposition: form-data; name=\"file\"; filename=\"f\"\r\n\r\nhello\r\n--x--\r\n";
     let request = Request::post(path).header("host", "localhost");
@@ -193,30 +215,56 @@ pub fn form(
 
 /// Returns the SigV4 timestamp and credential scope for `time`.
 fn timestamp_and_scope(time: OffsetDateTime) -> (String, String) {
-    let day = format!("{:04}{:02}{:02}", time.year(), u8::from(time.month()), time.day());
-    let timestamp = format!("{day}T{:02}{:02}{:02}Z", time.hour(), time.minute(), time.second());
+    let day = format!(
+        "{:04}{:02}{:02}",
+        time.year(),
+        u8::from(time.month()),
+        time.day()
+    );
+    let timestamp = format!(
+        "{day}T{:02}{:02}{:02}Z",
+        time.hour(),
+        time.minute(),
+        time.second()
+    );
     (timestamp, format!("{day}/us-east-1/s3/aws4_request"))
 }
 
 fn sign(secret_key: &str, scope: &str, text: &str) -> String {
     let secret = format!("AWS4{secret_key}").into_bytes();
-    let key = scope.split('/').fold(secret, |key, part| mac(&key, part.as_bytes()));
+    let key = scope
+        .split('/')
+        .fold(secret, |key, part| mac(&key, part.as_bytes()));
     hex::encode(mac(&key, text.as_bytes()))
 }
 
 fn mac(key: &[u8], text: &[u8]) -> Vec<u8> {
-    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text).as_ref().to_vec()
+    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text)
+        .as_ref()
+        .to_vec()
 }
 
 /// Sends a request on a new connection.
 pub async fn send(address: SocketAddr, request: Request<Full<Bytes>>) -> TestResponse {
     let stream = TcpStream::connect(address).await.unwrap();
     let mut client = hyper::client::conn::http1::Builder::new();
-    let (mut sender, connection) = client.max_headers(4096).handshake(TokioIo::new(stream)).await.unwrap();
+    let (mut sender, connection) = client
+        .max_headers(4096)
+        .handshake(TokioIo::new(stream))
+        .await
+        .unwrap();
     let driver = tokio::spawn(connection);
     let response = sender.send_request(request).await.unwrap();
     let (parts, body) = response.into_parts();
-    let body = body.collect().await.map(Collected::to_bytes).map_err(|error| error.to_string());
+    let body = body
+        .collect()
+        .await
+        .map(Collected::to_bytes)
+        .map_err(|error| error.to_string());
     driver.abort();
-    TestResponse { status: parts.status, headers: parts.headers, body }
+    TestResponse {
+        status: parts.status,
+        headers: parts.headers,
+        body,
+    }
 }

@@ -15,7 +15,13 @@ pub async fn open_http(gateway: Gateway, config: HttpConfig) -> Result<Server, S
 
 /// Serves on an ephemeral port until the task is aborted.
 pub async fn serve(gateway: &Gateway) -> (SocketAddr, JoinHandle<()>) {
-    let config = HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..HttpConfig::default() };
+    let config = HttpConfig {
+        listen: "127.0.0.1:0".parse().unwrap(),
+        ..HttpConfig::default()
+    };
     let server = open_http(gateway.clone(), config).await.unwrap();
-    (server.local_addr(), tokio::spawn(server.run(std::future::pending())))
+    (
+        server.local_addr(),
+        tokio::spawn(server.run(std::future::pending())),
+    )
 }

@@ -1,4 +1,5 @@
-//! An in-process cluster: metadata replicas on loopback TCP, nodes over shared memory with fault-injecting disks, and gateways. Uses only public interfaces.
+//! An in-process cluster: metadata replicas on loopback TCP, nodes over shared memory with
+//! fault-injecting disks, and gateways. Uses only public interfaces.
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -16,15 +17,16 @@ use tenfour_metadata_client::{Metadata, MetadataConfig};
 use tenfour_node::disk::{Faults, FaultyDisk};
 use tenfour_node::{Node, NodeConfig, TargetConfig};
 use tenfour_ops::transfer::{
-    AccessError, Authorise, ComputedDigests, Destination, ReadError, ReadRange, Sink, Source, SourceError,
-    Stored, Summary, WriteError,
+    AccessError, Authorise, ComputedDigests, Destination, ReadError, ReadRange, Sink, Source,
+    SourceError, Stored, Summary, WriteError,
 };
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{Advertised, ClusterKey, Endpoint, Fabric, Provider};
 use tenfour_types::{BucketName, ClusterId, Headers, NodeId, ObjectKey, StripeRow, TargetId};
 
 const CLUSTER: ClusterId = ClusterId(*b"pipeline cluster");
-/// Longer than any test. Nodes send no heartbeats here, and the tests cover the gateway's own failure detection.
+/// Longer than any test. Nodes send no heartbeats here, and the tests cover the gateway's own
+/// failure detection.
 const NODE_DOWN_AFTER: Duration = Duration::from_secs(3600);
 
 /// Returns the cluster key.
@@ -33,7 +35,10 @@ pub fn key() -> ClusterKey {
 }
 
 fn free_address() -> SocketAddr {
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+    std::net::TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
 }
 
 pub struct Cluster {
@@ -81,8 +86,12 @@ impl Cluster {
         })
     }
 
-    /// Starts nodes that listen on shared memory and TCP. `register` can alter the endpoints that a node registers in the map.
-    pub async fn start_hybrid(nodes: u32, register: impl Fn(u32, Vec<String>) -> Vec<String>) -> Self {
+    /// Starts nodes that listen on shared memory and TCP. `register` can alter the endpoints that a
+    /// node registers in the map.
+    pub async fn start_hybrid(
+        nodes: u32,
+        register: impl Fn(u32, Vec<String>) -> Vec<String>,
+    ) -> Self {
         Self::start_as(nodes, 1, 1, true, register).await
     }
 
@@ -94,10 +103,12 @@ impl Cluster {
         register: impl Fn(u32, Vec<String>) -> Vec<String>,
     ) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let peers: BTreeMap<u64, SocketAddr> = (1..=replicas).map(|id| (id, free_address())).collect();
+        let peers: BTreeMap<u64, SocketAddr> =
+            (1..=replicas).map(|id| (id, free_address())).collect();
         let servers = futures::future::join_all((1..=replicas).map(|id| {
             let at = dir.path().join(format!("meta-{id}"));
-            let mut config = MetadataServerConfig::new(id, CLUSTER, key(), peers.clone(), peers[&id], at);
+            let mut config =
+                MetadataServerConfig::new(id, CLUSTER, key(), peers.clone(), peers[&id], at);
             config.node_down_after = NODE_DOWN_AFTER;
             config.bootstrap = id == 1;
             config.root_user = Some(User {
@@ -117,8 +128,15 @@ impl Cluster {
                 _ => tokio::time::sleep(Duration::from_millis(20)).await,
             }
         };
-        let mut cluster =
-            Self { dir, peers, metadata, servers, hybrid, nodes: BTreeMap::new(), disks: BTreeMap::new() };
+        let mut cluster = Self {
+            dir,
+            peers,
+            metadata,
+            servers,
+            hybrid,
+            nodes: BTreeMap::new(),
+            disks: BTreeMap::new(),
+        };
         for id in 0..nodes {
             for target in (id..).step_by(100).take(disks_each) {
                 let index = cluster.dir.path().join(format!("index-{target}"));
@@ -126,7 +144,9 @@ impl Cluster {
             }
             cluster.start_node(id).await;
             let endpoints = cluster.nodes[&id].endpoints().iter();
-            let endpoints = endpoints.map(|at| Advertised::local(at.clone()).to_string()).collect();
+            let endpoints = endpoints
+                .map(|at| Advertised::local(at.clone()).to_string())
+                .collect();
             let command = ClusterCommand::RegisterNode {
                 node: NodeId(id),
                 endpoints: register(id, endpoints),
@@ -135,9 +155,17 @@ impl Cluster {
             };
             cluster.command(command).await;
         }
-        cluster.command(ClusterCommand::BuildGroups { count: Some(32) }).await;
+        cluster
+            .command(ClusterCommand::BuildGroups { count: Some(32) })
+            .await;
         let name = BucketName::new("bucket").unwrap();
-        cluster.command(ClusterCommand::CreateBucket { name, owner: "root".to_owned(), created_ms: 1 }).await;
+        cluster
+            .command(ClusterCommand::CreateBucket {
+                name,
+                owner: "root".to_owned(),
+                created_ms: 1,
+            })
+            .await;
         cluster
     }
 
@@ -164,14 +192,20 @@ impl Cluster {
     }
 
     fn targets_of(&self, node: u32) -> impl Iterator<Item = TargetId> {
-        self.disks.keys().filter(move |target| *target % 100 == node).copied().map(TargetId)
+        self.disks
+            .keys()
+            .filter(move |target| *target % 100 == node)
+            .copied()
+            .map(TargetId)
     }
 
     pub async fn start_node(&mut self, id: u32) {
         let mut config = NodeConfig::new(CLUSTER, key(), NodeId(id));
         config.fabric = vec![Endpoint::Shm(self.socket(id)).into()];
         if self.hybrid {
-            config.fabric.push(Endpoint::Tcp("127.0.0.1:0".parse().unwrap()).into());
+            config
+                .fabric
+                .push(Endpoint::Tcp("127.0.0.1:0".parse().unwrap()).into());
         }
         let target = |id| TargetConfig {
             id,
@@ -183,7 +217,9 @@ impl Cluster {
         config.staging_bytes = 48 << 20;
         config.segment_bytes = 8 << 20;
         let disks = self.disks.clone();
-        let node = Node::start_on(config, move |target| Ok(disks[&target.id.0].clone())).await.unwrap();
+        let node = Node::start_on(config, move |target| Ok(disks[&target.id.0].clone()))
+            .await
+            .unwrap();
         self.nodes.insert(id, node);
     }
 
@@ -192,7 +228,10 @@ impl Cluster {
     }
 
     pub fn slow_disk(&self, id: u32, flush_delay: Duration) {
-        self.disks[&id].set_faults(Faults { flush_delay, ..Faults::default() });
+        self.disks[&id].set_faults(Faults {
+            flush_delay,
+            ..Faults::default()
+        });
     }
 
     pub fn gateway_config(&self) -> GatewayConfig {
@@ -218,7 +257,11 @@ impl Cluster {
 
     pub async fn gateway_with(&self, config: GatewayConfig) -> Gateway {
         let gateway = Gateway::start(config).await.unwrap();
-        assert_eq!(gateway.connected_nodes(), self.nodes.len(), "not all nodes are connected");
+        assert_eq!(
+            gateway.connected_nodes(),
+            self.nodes.len(),
+            "not all nodes are connected"
+        );
         gateway
     }
 
@@ -236,7 +279,10 @@ impl Cluster {
     pub async fn stripes(&self) -> Vec<StripeRow> {
         let mut rows = Vec::new();
         for group in self.metadata.index_groups() {
-            let query = IndexQuery::Stripes { after: None, limit: 4096 };
+            let query = IndexQuery::Stripes {
+                after: None,
+                limit: 4096,
+            };
             match self.metadata.query(group, query).await.unwrap().response {
                 IndexResponse::Stripes(found) => rows.extend(found),
                 other => panic!("{other:?}"),
@@ -247,7 +293,11 @@ impl Cluster {
 
     /// Returns the number of shards on all disks.
     pub fn shards(&self) -> u64 {
-        self.nodes.values().flat_map(Node::targets).map(|status| status.shards).sum()
+        self.nodes
+            .values()
+            .flat_map(Node::targets)
+            .map(|status| status.shards)
+            .sum()
     }
 }
 
@@ -315,7 +365,9 @@ impl Source for Body {
         if let Some(pause) = self.pause {
             tokio::time::sleep(pause).await;
         }
-        let chunk = self.remaining.split_to(into.len().min(self.chunk_size).min(self.remaining.len()));
+        let chunk = self
+            .remaining
+            .split_to(into.len().min(self.chunk_size).min(self.remaining.len()));
         into[..chunk.len()].copy_from_slice(&chunk);
         Ok(chunk.len())
     }
@@ -329,7 +381,10 @@ impl Source for Body {
         if self.md5.is_some() && self.md5 != digested.md5 {
             return Err(SourceError::Md5Mismatch);
         }
-        Ok(Summary { etag: digested.etag, checksums: Vec::new() })
+        Ok(Summary {
+            etag: digested.etag,
+            checksums: Vec::new(),
+        })
     }
 }
 
@@ -342,11 +397,19 @@ pub fn object(key: &str) -> Destination {
 }
 
 pub async fn put(gateway: &Gateway, key: &str, bytes: Vec<u8>) -> Result<Stored, WriteError> {
-    gateway.try_update(&Root, object(key), &mut Body::new(bytes)).await
+    gateway
+        .try_update(&Root, object(key), &mut Body::new(bytes))
+        .await
 }
 
-pub async fn read(gateway: &Gateway, key: &str, requested: ReadRange) -> Result<Vec<u8>, ReadError> {
-    let mut reading = gateway.get(&Root, &ObjectKey::new(key).unwrap(), requested).await?;
+pub async fn read(
+    gateway: &Gateway,
+    key: &str,
+    requested: ReadRange,
+) -> Result<Vec<u8>, ReadError> {
+    let mut reading = gateway
+        .get(&Root, &ObjectKey::new(key).unwrap(), requested)
+        .await?;
     let mut all = Vec::new();
     while let Some(bytes) = reading.body.next().await {
         all.extend_from_slice(&bytes?);
@@ -358,11 +421,20 @@ pub async fn read(gateway: &Gateway, key: &str, requested: ReadRange) -> Result<
 /// Stores an object, and reads it back through the same gateway.
 pub async fn round_trip(gateway: &Gateway, key: &str, seed: u64, bytes: usize) {
     let body = pattern(seed, bytes);
-    put(gateway, key, body.clone()).await.unwrap_or_else(|error| panic!("{key}: {error}"));
+    put(gateway, key, body.clone())
+        .await
+        .unwrap_or_else(|error| panic!("{key}: {error}"));
     assert_same(gateway, key, &body).await;
 }
 
 pub async fn assert_same(gateway: &Gateway, key: &str, body: &[u8]) {
-    let found = read(gateway, key, ReadRange::All).await.unwrap_or_else(|error| panic!("{key}: {error}"));
-    assert!(found == body, "{key}: stored {} bytes, read back {} different bytes", body.len(), found.len());
+    let found = read(gateway, key, ReadRange::All)
+        .await
+        .unwrap_or_else(|error| panic!("{key}: {error}"));
+    assert!(
+        found == body,
+        "{key}: stored {} bytes, read back {} different bytes",
+        body.len(),
+        found.len()
+    );
 }

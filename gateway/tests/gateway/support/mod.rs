@@ -44,14 +44,26 @@ impl ModelServer {
     }
 
     pub async fn with_admin(model: Model, config: HttpConfig, admin: &AdminConfig) -> Self {
-        let config = HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..config };
-        let server = Server::bind(Arc::new(model.clone()), config, admin).await.unwrap();
+        let config = HttpConfig {
+            listen: "127.0.0.1:0".parse().unwrap(),
+            ..config
+        };
+        let server = Server::bind(Arc::new(model.clone()), config, admin)
+            .await
+            .unwrap();
         let (address, tokens, shortage) = (server.local_addr(), server.tokens(), server.shortage());
         let (stop, stopped) = oneshot::channel::<()>();
         let running = tokio::spawn(server.run(async move {
             let _ = stopped.await;
         }));
-        Self { model, address, tokens, shortage, stop, running }
+        Self {
+            model,
+            address,
+            tokens,
+            shortage,
+            stop,
+            running,
+        }
     }
 
     pub async fn stop(self) {

@@ -14,25 +14,27 @@ use tenfour_metadata_client::api::index::{
     AttributeChange, IndexDone, VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
 };
 use tenfour_metadata_client::api::{
-    Bucket, BucketState, ClusterCommand, ClusterRejection, Config, IndexCommand, IndexQuery, IndexResponse,
-    ListEntry, ListPage, ListRequest, Part, PartView, Precondition, UploadView, User,
+    Bucket, BucketState, ClusterCommand, ClusterRejection, Config, IndexCommand, IndexQuery,
+    IndexResponse, ListEntry, ListPage, ListRequest, Part, PartView, Precondition, UploadView,
+    User,
 };
 use tenfour_ops::attributes::split;
 use tenfour_ops::encryption::EncryptionRules;
 use tenfour_ops::transfer::{
-    Authorise, ComputedDigests, Destination, OpenBucket, OpenObject, ReadError, ReadRange, Sink, Source,
-    SourceError, Stored, WriteError,
+    Authorise, ComputedDigests, Destination, OpenBucket, OpenObject, ReadError, ReadRange, Sink,
+    Source, SourceError, Stored, WriteError,
 };
 use tenfour_ops::transport::Transports;
 use tenfour_ops::{Backend, IndexGroup, MakeCommand, MakeQuery, OpError};
 use tenfour_types::{
-    Attributes, Body, BucketId, CommandId, ConfigVersion, ETag, Headers, LeaseId, Manifest, MetaGroupId,
-    ObjectKey, UploadId, VersionId, VersionRef,
+    Attributes, Body, BucketId, CommandId, ConfigVersion, ETag, Headers, LeaseId, Manifest,
+    MetaGroupId, ObjectKey, UploadId, VersionId, VersionRef,
 };
 
 /// Reads of keys with this suffix fail midway.
 pub const READ_FAILS_SUFFIX: &str = ".breaks";
-/// Writes to keys with this suffix fail unless their data arrives promptly, like a pipeline that cannot store earlier stripes.
+/// Writes to keys with this suffix fail unless their data arrives promptly, like a pipeline that
+/// cannot store earlier stripes.
 pub const IMPATIENT_SUFFIX: &str = ".hasty";
 /// Uploads to keys with this suffix complete just before they would be aborted.
 pub const COMPLETES_SUFFIX: &str = ".completes";
@@ -81,7 +83,10 @@ struct Upload {
 impl State {
     fn next(&mut self) -> CommandId {
         self.sequence += 1;
-        CommandId { lease: LeaseId(1), sequence: self.sequence }
+        CommandId {
+            lease: LeaseId(1),
+            sequence: self.sequence,
+        }
     }
 
     fn change(&mut self, change: impl FnOnce(&mut Config)) {
@@ -91,16 +96,32 @@ impl State {
         self.config = Arc::new(config);
     }
 
-    fn check(&self, bucket: BucketId, key: &str, precondition: &Precondition) -> Result<(), OpError> {
-        let existing = self.objects.get(&(bucket, key.to_owned())).map(|object| &object.manifest);
+    fn check(
+        &self,
+        bucket: BucketId,
+        key: &str,
+        precondition: &Precondition,
+    ) -> Result<(), OpError> {
+        let existing = self
+            .objects
+            .get(&(bucket, key.to_owned()))
+            .map(|object| &object.manifest);
         let holds = match (precondition, existing) {
-            (Precondition::None, _) | (Precondition::Absent, None) | (Precondition::Present, Some(_)) => true,
-            (Precondition::Match(_) | Precondition::Present, None) => return Err(OpError::NoSuchKey),
+            (Precondition::None, _)
+            | (Precondition::Absent, None)
+            | (Precondition::Present, Some(_)) => true,
+            (Precondition::Match(_) | Precondition::Present, None) => {
+                return Err(OpError::NoSuchKey);
+            }
             (Precondition::Match(tags), Some(manifest)) => tags.contains(&manifest.etag),
             (Precondition::Version(version), Some(manifest)) => manifest.version == *version,
             (Precondition::Version(_), None) | (Precondition::Absent, Some(_)) => false,
         };
-        if holds { Ok(()) } else { Err(OpError::PreconditionFailed) }
+        if holds {
+            Ok(())
+        } else {
+            Err(OpError::PreconditionFailed)
+        }
     }
 
     fn complete(
@@ -110,24 +131,40 @@ impl State {
         attributes: Attributes,
     ) -> Result<IndexDone, OpError> {
         if let Some(&etag) = self.completed.get(&at.2) {
-            return Ok(IndexDone::Completed { version: manifest.version, etag });
+            return Ok(IndexDone::Completed {
+                version: manifest.version,
+                etag,
+            });
         }
-        let Some(upload) = self.uploads.get(&at) else { return Err(OpError::NoSuchUpload) };
+        let Some(upload) = self.uploads.get(&at) else {
+            return Err(OpError::NoSuchUpload);
+        };
         let Body::Parts { parts, .. } = &manifest.body else {
             return Err(OpError::Invalid("no parts".into()));
         };
         let (mut bytes, mut sizes) = (Vec::new(), Vec::new());
         for part in parts {
-            let stored = upload.parts.get(&part.number).filter(|(stored, _)| stored.version == part.version);
+            let stored = upload
+                .parts
+                .get(&part.number)
+                .filter(|(stored, _)| stored.version == part.version);
             let (_, data) = stored.ok_or(OpError::InvalidPart(part.number))?;
             bytes.extend_from_slice(data);
             sizes.push(data.len() as u64);
         }
         self.uploads.remove(&at);
         self.completed.insert(at.2, manifest.etag);
-        let done = IndexDone::Completed { version: manifest.version, etag: manifest.etag };
+        let done = IndexDone::Completed {
+            version: manifest.version,
+            etag: manifest.etag,
+        };
         let manifest = Arc::new(manifest);
-        let object = Object { manifest, attributes, bytes: bytes.into(), parts: Some(sizes) };
+        let object = Object {
+            manifest,
+            attributes,
+            bytes: bytes.into(),
+            parts: Some(sizes),
+        };
         self.objects.insert((at.0, at.1), object);
         Ok(done)
     }
@@ -136,7 +173,11 @@ impl State {
 impl Model {
     /// Creates a model with a master key.
     pub fn with_keys(encryption: EncryptionRules) -> Self {
-        Self { keys: Arc::new(KeyManager::new(&DataKey::random())), encryption, ..Self::default() }
+        Self {
+            keys: Arc::new(KeyManager::new(&DataKey::random())),
+            encryption,
+            ..Self::default()
+        }
     }
 
     pub fn add_user(&self, access_key: &str, secret_key: &str, root: bool) {
@@ -176,39 +217,87 @@ impl Model {
         let modified_ms = tenfour_ops::now_ms();
         let (etag, checksums, size) = (summary.etag, summary.checksums.clone(), bytes.len() as u64);
         match to {
-            Destination::Object { key, headers, precondition } => {
-                state.check(bucket.id, key.as_str(), &precondition).map_err(|error| match error {
-                    OpError::NoSuchKey => WriteError::NoSuchKey,
-                    _ => WriteError::PreconditionFailed,
-                })?;
+            Destination::Object {
+                key,
+                headers,
+                precondition,
+            } => {
+                state
+                    .check(bucket.id, key.as_str(), &precondition)
+                    .map_err(|error| match error {
+                        OpError::NoSuchKey => WriteError::NoSuchKey,
+                        _ => WriteError::PreconditionFailed,
+                    })?;
                 let (headers, attributes) = split(headers);
                 let body = Body::Extents(Vec::new());
-                let manifest = Manifest { version, size, etag, modified_ms, checksums, headers, body };
+                let manifest = Manifest {
+                    version,
+                    size,
+                    etag,
+                    modified_ms,
+                    checksums,
+                    headers,
+                    body,
+                };
                 let manifest = Arc::new(manifest);
-                let object = Object { manifest, attributes, bytes: bytes.into(), parts: None };
+                let object = Object {
+                    manifest,
+                    attributes,
+                    bytes: bytes.into(),
+                    parts: None,
+                };
                 state.objects.insert((bucket.id, key.to_string()), object);
             }
-            Destination::Part { key, upload, number } => {
+            Destination::Part {
+                key,
+                upload,
+                number,
+            } => {
                 let at = (bucket.id, key.to_string(), upload);
                 let upload = state.uploads.get_mut(&at).ok_or(WriteError::NoSuchUpload)?;
-                let part = Part { number, version, size, etag, checksums, modified_ms, extents: Vec::new() };
+                let part = Part {
+                    number,
+                    version,
+                    size,
+                    etag,
+                    checksums,
+                    modified_ms,
+                    extents: Vec::new(),
+                };
                 upload.parts.insert(number, (part, bytes.into()));
             }
         }
-        Ok(Stored { version, version_id: None, summary, modified_ms, transports: Transports::default() })
+        Ok(Stored {
+            version,
+            version_id: None,
+            summary,
+            modified_ms,
+            transports: Transports::default(),
+        })
     }
 
     fn apply(&self, bucket: &OpenBucket, command: &MakeCommand<'_>) -> Result<IndexDone, OpError> {
         let mut state = self.state.lock();
         let id = state.next();
         match command(bucket, id) {
-            IndexCommand::DeleteObject { bucket, key, precondition } => {
+            IndexCommand::DeleteObject {
+                bucket,
+                key,
+                precondition,
+            } => {
                 state.check(bucket, key.as_str(), &precondition)?;
                 let existed = state.objects.remove(&(bucket, key.to_string())).is_some();
                 Ok(IndexDone::Deleted { existed })
             }
-            // The null version is the only one. Conditions also cover size and modification time, unlike a precondition.
-            IndexCommand::DeleteVersion { bucket, key, version, conditions, .. } => {
+            // The null version is the only one. Conditions also cover size and modification time,
+            // unlike a precondition.
+            IndexCommand::DeleteVersion {
+                bucket,
+                key,
+                version,
+                conditions,
+                ..
+            } => {
                 state.check(bucket, key.as_str(), &conditions.object)?;
                 let at = (bucket, key.to_string());
                 let existing = state.objects.get(&at).map(|object| &object.manifest);
@@ -218,40 +307,94 @@ impl Model {
                     })
                 };
                 if !matches(conditions.size, |existing| existing.size)
-                    || !matches(conditions.modified_s, |existing| existing.modified_ms / 1000)
+                    || !matches(conditions.modified_s, |existing| {
+                        existing.modified_ms / 1000
+                    })
                 {
                     return Err(OpError::PreconditionFailed);
                 }
                 if !matches!(version, Some(VersionRef::Id(_))) {
                     state.objects.remove(&at);
                 }
-                Ok(IndexDone::VersionDeleted { id: None, is_marker: false })
+                Ok(IndexDone::VersionDeleted {
+                    id: None,
+                    is_marker: false,
+                })
             }
-            IndexCommand::CreateUpload { bucket, key, headers, checksum, created_ms } => {
+            IndexCommand::CreateUpload {
+                bucket,
+                key,
+                headers,
+                checksum,
+                created_ms,
+            } => {
                 let upload = UploadId(id);
-                let view = UploadView { key: key.to_string(), upload, created_ms, checksum, headers };
-                state
-                    .uploads
-                    .insert((bucket, key.to_string(), upload), Upload { view, parts: BTreeMap::new() });
+                let view = UploadView {
+                    key: key.to_string(),
+                    upload,
+                    created_ms,
+                    checksum,
+                    headers,
+                };
+                state.uploads.insert(
+                    (bucket, key.to_string(), upload),
+                    Upload {
+                        view,
+                        parts: BTreeMap::new(),
+                    },
+                );
                 Ok(IndexDone::Done)
             }
-            IndexCommand::CompleteUpload { bucket, key, upload, precondition, manifest } => {
-                if state.uploads.contains_key(&(bucket, key.to_string(), upload)) {
+            IndexCommand::CompleteUpload {
+                bucket,
+                key,
+                upload,
+                precondition,
+                manifest,
+            } => {
+                if state
+                    .uploads
+                    .contains_key(&(bucket, key.to_string(), upload))
+                {
                     state.check(bucket, key.as_str(), &precondition)?;
                 }
-                state.complete((bucket, key.to_string(), upload), manifest, Attributes::default())
+                state.complete(
+                    (bucket, key.to_string(), upload),
+                    manifest,
+                    Attributes::default(),
+                )
             }
-            IndexCommand::CompleteVersion { bucket, key, upload, precondition, manifest, new } => {
-                if state.uploads.contains_key(&(bucket, key.to_string(), upload)) {
+            IndexCommand::CompleteVersion {
+                bucket,
+                key,
+                upload,
+                precondition,
+                manifest,
+                new,
+            } => {
+                if state
+                    .uploads
+                    .contains_key(&(bucket, key.to_string(), upload))
+                {
                     state.check(bucket, key.as_str(), &precondition)?;
                 }
                 state.complete((bucket, key.to_string(), upload), manifest, new.attributes)
             }
-            IndexCommand::AbortUpload { bucket, key, upload } => {
+            IndexCommand::AbortUpload {
+                bucket,
+                key,
+                upload,
+            } => {
                 let at = (bucket, key.to_string(), upload);
                 if key.as_str().ends_with(COMPLETES_SUFFIX) {
-                    let etag = ETag { md5: [0; 16], parts: Some(0) };
-                    let body = Body::Parts { upload, parts: Vec::new() };
+                    let etag = ETag {
+                        md5: [0; 16],
+                        parts: Some(0),
+                    };
+                    let body = Body::Parts {
+                        upload,
+                        parts: Vec::new(),
+                    };
                     let manifest = Manifest {
                         version: id,
                         size: 0,
@@ -265,14 +408,26 @@ impl Model {
                     return Err(OpError::NoSuchUpload);
                 }
                 let removed = state.uploads.remove(&at);
-                removed.map(|_| IndexDone::Done).ok_or(OpError::NoSuchUpload)
+                removed
+                    .map(|_| IndexDone::Done)
+                    .ok_or(OpError::NoSuchUpload)
             }
-            IndexCommand::ChangeAttributes { bucket, key, change: AttributeChange::Tags(tags), .. } => {
-                let object = state.objects.get_mut(&(bucket, key.to_string())).ok_or(OpError::NoSuchKey)?;
+            IndexCommand::ChangeAttributes {
+                bucket,
+                key,
+                change: AttributeChange::Tags(tags),
+                ..
+            } => {
+                let object = state
+                    .objects
+                    .get_mut(&(bucket, key.to_string()))
+                    .ok_or(OpError::NoSuchKey)?;
                 object.attributes.tags = tags;
                 Ok(IndexDone::Version(VersionId::default()))
             }
-            other => Err(OpError::Invalid(format!("the front does not send {other:?}"))),
+            other => Err(OpError::Invalid(format!(
+                "the front does not send {other:?}"
+            ))),
         }
     }
 
@@ -286,7 +441,10 @@ impl Model {
         OpenBucket::new(bucket, &self.cached.lock())
     }
 
-    fn bucket(&self, authoriser: &dyn Authorise) -> Result<Bucket, tenfour_ops::transfer::AccessError> {
+    fn bucket(
+        &self,
+        authoriser: &dyn Authorise,
+    ) -> Result<Bucket, tenfour_ops::transfer::AccessError> {
         let config = self.state.lock().config.clone();
         authoriser.check(&config)
     }
@@ -306,7 +464,9 @@ impl Sink for ModelBody {
         }
         let chunk = self.bytes.split_to(self.bytes.len().min(100_000));
         if self.fails_midway && self.bytes.is_empty() {
-            return Some(Err(ReadError::Unavailable("the model breaks off here".into())));
+            return Some(Err(ReadError::Unavailable(
+                "the model breaks off here".into(),
+            )));
         }
         Some(Ok(chunk))
     }
@@ -376,7 +536,11 @@ impl Backend for Model {
         let md5: [u8; 16] = Md5::digest(&bytes).into();
         let etag = ETag { md5, parts: None };
         let summary = source
-            .finish(ComputedDigests { etag, md5: Some(md5), crc64: Some(tenfour_erasure::crc64(&bytes)) })
+            .finish(ComputedDigests {
+                etag,
+                md5: Some(md5),
+                crc64: Some(tenfour_erasure::crc64(&bytes)),
+            })
             .await?;
         let stored = self.store(bucket, to, bytes, summary)?;
         self.puts.fetch_add(1, Ordering::Relaxed);
@@ -392,14 +556,32 @@ impl Backend for Model {
         requested: ReadRange,
     ) -> Result<OpenObject, ReadError> {
         let bucket = self.bucket(authoriser)?;
-        let object = self.state.lock().objects.get(&(bucket.id, key.to_string())).cloned();
+        let object = self
+            .state
+            .lock()
+            .objects
+            .get(&(bucket.id, key.to_string()))
+            .cloned();
         let object = object.ok_or(ReadError::NoSuchKey)?;
         let range = range(requested, &object)?;
         let bytes = object.bytes.slice(range.0 as usize..range.1 as usize);
-        let body = ModelBody { bytes, fails_midway: key.as_str().ends_with(READ_FAILS_SUFFIX) };
+        let body = ModelBody {
+            bytes,
+            fails_midway: key.as_str().ends_with(READ_FAILS_SUFFIX),
+        };
         let parts = object.parts.as_ref().map(|parts| parts.len() as u32);
-        let (manifest, attributes, transports) = (object.manifest, object.attributes, Transports::default());
-        Ok(OpenObject { manifest, attributes, version_id: None, parts, range, transports, body }.boxed())
+        let (manifest, attributes, transports) =
+            (object.manifest, object.attributes, Transports::default());
+        Ok(OpenObject {
+            manifest,
+            attributes,
+            version_id: None,
+            parts,
+            range,
+            transports,
+            body,
+        }
+        .boxed())
     }
 
     async fn commit(
@@ -425,7 +607,12 @@ impl Backend for Model {
         let bucket = self.bucket(authoriser)?;
         let state = self.state.lock();
         match query(&self.open(bucket)) {
-            IndexQuery::Uploads { bucket, prefix, after, limit } => {
+            IndexQuery::Uploads {
+                bucket,
+                prefix,
+                after,
+                limit,
+            } => {
                 let is_after = |upload: &&UploadView| match &after {
                     None => true,
                     Some((key, None)) => upload.key > *key,
@@ -436,20 +623,36 @@ impl Backend for Model {
                     .iter()
                     .filter(|((known, ..), _)| *known == bucket)
                     .map(|(_, upload)| &upload.view);
-                let found = all.filter(|upload| upload.key.starts_with(&prefix)).filter(is_after);
-                Ok(IndexResponse::Uploads(found.take(limit as usize).cloned().collect()))
+                let found = all
+                    .filter(|upload| upload.key.starts_with(&prefix))
+                    .filter(is_after);
+                Ok(IndexResponse::Uploads(
+                    found.take(limit as usize).cloned().collect(),
+                ))
             }
-            IndexQuery::Parts { bucket, key, upload, after, limit } => {
-                let found = state.uploads.get(&(bucket, key.to_string(), upload)).map(|upload| {
-                    let all: Vec<Part> =
-                        upload.parts.range(after + 1..).map(|(_, (part, _))| part.clone()).collect();
-                    let more = all.len() > limit as usize;
-                    PartView {
-                        upload: upload.view.clone(),
-                        parts: all.into_iter().take(limit as usize).collect(),
-                        has_more: more,
-                    }
-                });
+            IndexQuery::Parts {
+                bucket,
+                key,
+                upload,
+                after,
+                limit,
+            } => {
+                let found = state
+                    .uploads
+                    .get(&(bucket, key.to_string(), upload))
+                    .map(|upload| {
+                        let all: Vec<Part> = upload
+                            .parts
+                            .range(after + 1..)
+                            .map(|(_, (part, _))| part.clone())
+                            .collect();
+                        let more = all.len() > limit as usize;
+                        PartView {
+                            upload: upload.view.clone(),
+                            parts: all.into_iter().take(limit as usize).collect(),
+                            has_more: more,
+                        }
+                    });
                 Ok(IndexResponse::Parts(found))
             }
             IndexQuery::IsEmpty { bucket } => {
@@ -457,15 +660,23 @@ impl Backend for Model {
                 let uploads = state.uploads.keys().any(|(known, ..)| *known == bucket);
                 Ok(IndexResponse::IsEmpty(!objects && !uploads))
             }
-            other => Err(OpError::Invalid(format!("the front does not ask {other:?}"))),
+            other => Err(OpError::Invalid(format!(
+                "the front does not ask {other:?}"
+            ))),
         }
     }
 
     async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), OpError> {
         let state = self.state.lock();
         let (mut page, mut seen) = (ListPage::default(), BTreeSet::new());
-        for ((_, key), object) in state.objects.iter().filter(|((bucket, _), _)| *bucket == request.bucket) {
-            let Some(rest) = key.strip_prefix(&request.prefix) else { continue };
+        for ((_, key), object) in state
+            .objects
+            .iter()
+            .filter(|((bucket, _), _)| *bucket == request.bucket)
+        {
+            let Some(rest) = key.strip_prefix(&request.prefix) else {
+                continue;
+            };
             let cut = request
                 .delimiter
                 .as_ref()
@@ -477,10 +688,18 @@ impl Backend for Model {
                     size: object.manifest.size,
                     etag: object.manifest.etag,
                     modified_ms: object.manifest.modified_ms,
-                    checksums: object.manifest.checksums.iter().map(|checksum| checksum.kind).collect(),
+                    checksums: object
+                        .manifest
+                        .checksums
+                        .iter()
+                        .map(|checksum| checksum.kind)
+                        .collect(),
                 },
             };
-            let is_after = request.after.as_deref().is_none_or(|after| entry.sort_key() > after);
+            let is_after = request
+                .after
+                .as_deref()
+                .is_none_or(|after| entry.sort_key() > after);
             if !is_after || !seen.insert(entry.sort_key().to_owned()) {
                 continue;
             }
@@ -493,40 +712,89 @@ impl Backend for Model {
         Ok((state.config.version, page))
     }
 
-    async fn list_versions(&self, request: VersionsRequest) -> Result<(ConfigVersion, VersionPage), OpError> {
+    async fn list_versions(
+        &self,
+        request: VersionsRequest,
+    ) -> Result<(ConfigVersion, VersionPage), OpError> {
         // Each object is its key's only version.
-        let VersionsRequest { bucket, prefix, delimiter, after, limit, .. } = request;
+        let VersionsRequest {
+            bucket,
+            prefix,
+            delimiter,
+            after,
+            limit,
+            ..
+        } = request;
         let after = after.map(|(key, _)| key);
-        let (version, page) = self.list(ListRequest { bucket, prefix, delimiter, after, limit }).await?;
+        let (version, page) = self
+            .list(ListRequest {
+                bucket,
+                prefix,
+                delimiter,
+                after,
+                limit,
+            })
+            .await?;
         let entry = |entry| match entry {
             ListEntry::CommonPrefix(prefix) => VersionListEntry::CommonPrefix(prefix),
-            ListEntry::Object { key, size, etag, modified_ms, checksums }
-            | ListEntry::ObjectInClass { key, size, etag, modified_ms, checksums, .. } => {
-                VersionListEntry::Version(VersionEntry {
-                    key,
-                    is_latest: true,
-                    size,
-                    etag,
-                    modified_ms,
-                    checksums,
-                    version: CommandId { lease: LeaseId(0), sequence: 0 },
-                    attributes: Attributes::default(),
-                })
+            ListEntry::Object {
+                key,
+                size,
+                etag,
+                modified_ms,
+                checksums,
             }
+            | ListEntry::ObjectInClass {
+                key,
+                size,
+                etag,
+                modified_ms,
+                checksums,
+                ..
+            } => VersionListEntry::Version(VersionEntry {
+                key,
+                is_latest: true,
+                size,
+                etag,
+                modified_ms,
+                checksums,
+                version: CommandId {
+                    lease: LeaseId(0),
+                    sequence: 0,
+                },
+                attributes: Attributes::default(),
+            }),
         };
         let entries = page.entries.into_iter().map(entry).collect();
-        Ok((version, VersionPage { entries, is_truncated: page.has_more }))
+        Ok((
+            version,
+            VersionPage {
+                entries,
+                is_truncated: page.has_more,
+            },
+        ))
     }
 
     async fn cluster(&self, command: ClusterCommand) -> Result<ClusterDone, OpError> {
         let mut state = self.state.lock();
         let settings = match &command {
-            ClusterCommand::CreateBucketWithSettings { settings, .. } => Some(Arc::new(settings.clone())),
+            ClusterCommand::CreateBucketWithSettings { settings, .. } => {
+                Some(Arc::new(settings.clone()))
+            }
             _ => None,
         };
         match command {
-            ClusterCommand::CreateBucket { name, owner, created_ms }
-            | ClusterCommand::CreateBucketWithSettings { name, owner, created_ms, .. } => {
+            ClusterCommand::CreateBucket {
+                name,
+                owner,
+                created_ms,
+            }
+            | ClusterCommand::CreateBucketWithSettings {
+                name,
+                owner,
+                created_ms,
+                ..
+            } => {
                 if let Some(bucket) = state.config.buckets.get(&name) {
                     let is_owner = bucket.owner == owner;
                     Err(if is_owner {
@@ -536,7 +804,13 @@ impl Backend for Model {
                     })?;
                 }
                 let id = BucketId(state.next().sequence);
-                let bucket = Bucket { id, name: name.clone(), owner, created_ms, state: BucketState::Open };
+                let bucket = Bucket {
+                    id,
+                    name: name.clone(),
+                    owner,
+                    created_ms,
+                    state: BucketState::Open,
+                };
                 state.change(|config| {
                     config.buckets.insert(name, bucket.clone());
                     if let Some(settings) = settings {
@@ -545,7 +819,10 @@ impl Backend for Model {
                 });
                 Ok(ClusterDone::Bucket(bucket))
             }
-            ClusterCommand::ChangeBucket { bucket, change: BucketChange::Document { name, text } } => {
+            ClusterCommand::ChangeBucket {
+                bucket,
+                change: BucketChange::Document { name, text },
+            } => {
                 state.change(|config| {
                     let mut settings = (*config.settings_of(bucket)).clone();
                     settings.documents.remove(&name);
@@ -561,7 +838,9 @@ impl Backend for Model {
                 }
                 Ok(ClusterDone::Done)
             }
-            other => Err(OpError::Invalid(format!("the front does not send {other:?}"))),
+            other => Err(OpError::Invalid(format!(
+                "the front does not send {other:?}"
+            ))),
         }
     }
 

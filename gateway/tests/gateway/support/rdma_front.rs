@@ -1,4 +1,5 @@
-//! Test support for S3 over RDMA: a server over any backend, SDK clients, and raw clients that can violate the protocol.
+//! Test support for S3 over RDMA: a server over any backend, SDK clients, and raw clients that can
+//! violate the protocol.
 
 use bytes::Bytes;
 use std::sync::Arc;
@@ -8,13 +9,13 @@ use tenfour_client::native::{Client, ClientConfig};
 use tenfour_gateway::Gateway;
 use tenfour_ops::Backend;
 use tenfour_rdma::{
-    ClusterKey, ConnectError, ConnectOptions, Connection, Domain, DomainConfig, Endpoint, Frozen, Provider,
-    Received,
+    ClusterKey, ConnectError, ConnectOptions, Connection, Domain, DomainConfig, Endpoint, Frozen,
+    Provider, Received,
 };
 use tenfour_types::native::login::{Secrets, SigningKey, format_date, transport_code};
 use tenfour_types::native::{
-    Greeting, Login, LoginResponse, Opener, PUBLIC_HANDSHAKE_KEY, Refusal, Request, Sealer, ToClient,
-    ToGateway, Welcome,
+    Greeting, Login, LoginResponse, Opener, PUBLIC_HANDSHAKE_KEY, Refusal, Request, Sealer,
+    ToClient, ToGateway, Welcome,
 };
 use tenfour_types::{TimeScale, Wire as _};
 use tokio::sync::oneshot;
@@ -52,7 +53,15 @@ impl RdmaFront {
         let verbs = endpoints.next();
         let (stop, stopped) = oneshot::channel::<()>();
         let running = tokio::spawn(server.run(async move { drop(stopped.await) }));
-        Self { shm, tcp, verbs, status, _dir: dir, stop, running }
+        Self {
+            shm,
+            tcp,
+            verbs,
+            status,
+            _dir: dir,
+            stop,
+            running,
+        }
     }
 
     pub async fn for_gateway(gateway: Gateway) -> Self {
@@ -64,7 +73,10 @@ impl RdmaFront {
         match provider {
             Provider::Shm => self.shm.clone(),
             Provider::Tcp => self.tcp.clone(),
-            Provider::Verbs => self.verbs.clone().expect("no RDMA device: run this test in tools/with-rxe"),
+            Provider::Verbs => self
+                .verbs
+                .clone()
+                .expect("no RDMA device: run this test in tools/with-rxe"),
         }
     }
 
@@ -103,18 +115,29 @@ pub fn scale_times() {
 fn device() -> Option<Endpoint> {
     let addresses = std::env::var("RXE_IPS").ok()?;
     Provider::Verbs.available().ok()?;
-    Some(format!("verbs:{}:0", addresses.split(' ').next()?).parse().unwrap())
+    Some(
+        format!("verbs:{}:0", addresses.split(' ').next()?)
+            .parse()
+            .unwrap(),
+    )
 }
 
 /// Scales a test's own timeout up in the virtual machine.
 pub fn scaled(time: Duration) -> Duration {
-    if std::env::var_os("RXE_GUEST").is_some() { time * 10 } else { time }
+    if std::env::var_os("RXE_GUEST").is_some() {
+        time * 10
+    } else {
+        time
+    }
 }
 
 pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < scaled(Duration::from_secs(20)), "{what}: not within 20 s");
+        assert!(
+            started.elapsed() < scaled(Duration::from_secs(20)),
+            "{what}: not within 20 s"
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -134,11 +157,14 @@ pub fn domain(provider: Provider) -> Domain {
 }
 
 pub fn today() -> String {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
+    let since = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap();
     format_date((since.as_secs() / 86_400) as i64)
 }
 
-/// Connects without logging in, and returns the connection and both greetings. Retries at the connection limit, since closed connections may not have been released yet.
+/// Connects without logging in, and returns the connection and both greetings. Retries at the
+/// connection limit, since closed connections may not have been released yet.
 pub async fn connect_unauthenticated(
     domain: &Domain,
     endpoint: &Endpoint,
@@ -146,8 +172,10 @@ pub async fn connect_unauthenticated(
     let started = Instant::now();
     loop {
         let client_greeting = Greeting::new(rand::random());
-        let options =
-            ConnectOptions { private_data: client_greeting.encode().to_vec(), ..ConnectOptions::default() };
+        let options = ConnectOptions {
+            private_data: client_greeting.encode().to_vec(),
+            ..ConnectOptions::default()
+        };
         match domain.connect(endpoint, options).await {
             Ok(connection) => {
                 let server_greeting = Greeting::decode(connection.peer_private_data()).unwrap();
@@ -171,7 +199,13 @@ pub fn secrets(
 ) -> Secrets {
     let key = SigningKey::derive(user.1, date, "us-east-1");
     let carrier = transport_code(&connection.provider().to_string());
-    Secrets::new(key, greetings.0, greetings.1, carrier, (user.0, date, "us-east-1"))
+    Secrets::new(
+        key,
+        greetings.0,
+        greetings.1,
+        carrier,
+        (user.0, date, "us-east-1"),
+    )
 }
 
 pub fn login(secrets: &Secrets, user: &str, date: &str) -> Login {
@@ -202,9 +236,15 @@ impl RawClient {
         endpoint: &Endpoint,
         user: (&str, &str),
     ) -> Result<Self, Refusal> {
-        let (connection, client_greeting, server_greeting) = connect_unauthenticated(&domain, endpoint).await;
+        let (connection, client_greeting, server_greeting) =
+            connect_unauthenticated(&domain, endpoint).await;
         let date = today();
-        let secrets = secrets(&connection, (&client_greeting, &server_greeting), user, &date);
+        let secrets = secrets(
+            &connection,
+            (&client_greeting, &server_greeting),
+            user,
+            &date,
+        );
         match send_login(&connection, &login(&secrets, user.0, &date)).await {
             Some(LoginResponse::Accepted(proof)) => assert!(secrets.verify_gateway_proof(proof)),
             Some(LoginResponse::Rejected(error)) => return Err(error),
@@ -212,8 +252,18 @@ impl RawClient {
         }
         let keys = secrets.session_keys();
         let (sealer, opener) = (Sealer::new(keys.to_gateway), Opener::new(keys.to_client));
-        let welcome = Welcome { slots: Vec::new(), requests_max: 0, carrier: String::new() };
-        let mut raw = Self { domain, connection, sealer, opener, welcome };
+        let welcome = Welcome {
+            slots: Vec::new(),
+            requests_max: 0,
+            carrier: String::new(),
+        };
+        let mut raw = Self {
+            domain,
+            connection,
+            sealer,
+            opener,
+            welcome,
+        };
         match raw.receive().await {
             Some(ToClient::Welcome(welcome)) => raw.welcome = welcome,
             other => panic!("{other:?}"),
@@ -246,11 +296,14 @@ impl RawClient {
                 assert!(rest.is_empty());
                 Some(ToClient::from_bytes(message).unwrap())
             }
-            Received::Immediate { .. } => panic!("unexpected WRITE with immediate from the gateway"),
+            Received::Immediate { .. } => {
+                panic!("unexpected WRITE with immediate from the gateway")
+            }
         }
     }
 
-    /// Sends a frame, and asserts that the gateway disconnects. The send itself may fail because of that.
+    /// Sends a frame, and asserts that the gateway disconnects. The send itself may fail because of
+    /// that.
     pub async fn assert_disconnected_by(&mut self, frame: impl Into<Bytes>) {
         let _ = self.connection.send(frame.into()).await;
         self.assert_disconnected().await;
@@ -258,7 +311,8 @@ impl RawClient {
 
     /// Asserts that the gateway closes the connection.
     pub async fn assert_disconnected(&mut self) {
-        let ended = tokio::time::timeout(scaled(Duration::from_secs(5)), self.connection.closed()).await;
+        let ended =
+            tokio::time::timeout(scaled(Duration::from_secs(5)), self.connection.closed()).await;
         assert!(ended.is_ok(), "the connection is still open");
     }
 

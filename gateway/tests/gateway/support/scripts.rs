@@ -6,10 +6,15 @@ use tokio::time::timeout;
 
 /// Whether Python can import these modules. If not, the test is skipped, or fails if `CI` is set.
 pub fn python_has(modules: &str) -> bool {
-    let imported = Command::new("python3").args(["-c", &format!("import {modules}")]).output();
+    let imported = Command::new("python3")
+        .args(["-c", &format!("import {modules}")])
+        .output();
     let has_all = imported.is_ok_and(|output| output.status.success());
     if !has_all {
-        assert!(std::env::var_os("CI").is_none(), "python3 lacks one of {modules}");
+        assert!(
+            std::env::var_os("CI").is_none(),
+            "python3 lacks one of {modules}"
+        );
         eprintln!("skipped: python3 lacks one of {modules}");
     }
     has_all
@@ -18,14 +23,25 @@ pub fn python_has(modules: &str) -> bool {
 /// Runs a script in `gateway/tests`. The variable `ONLY` selects a subset of its checks.
 pub async fn run(script: &str, arguments: &[&str]) {
     let mut command = tokio::process::Command::new("python3");
-    command.arg(format!("{}/tests/{script}", env!("CARGO_MANIFEST_DIR"))).args(arguments);
+    command
+        .arg(format!("{}/tests/{script}", env!("CARGO_MANIFEST_DIR")))
+        .args(arguments);
     if let Ok(filter) = std::env::var("ONLY") {
         command.args(["--only", &filter]);
     }
-    let output = timeout(Duration::from_secs(110), command.kill_on_drop(true).output()).await;
-    let output = output.unwrap_or_else(|_| panic!("{script} timed out")).unwrap();
-    let text =
-        format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let output = timeout(
+        Duration::from_secs(110),
+        command.kill_on_drop(true).output(),
+    )
+    .await;
+    let output = output
+        .unwrap_or_else(|_| panic!("{script} timed out"))
+        .unwrap();
+    let text = format!(
+        "{}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    );
     println!("{text}");
     assert!(output.status.success(), "{text}");
 }

@@ -1,4 +1,6 @@
-//! Tests S3 over RDMA requested through HTTP headers. The rejection tests run everywhere. Tests that move data need an RDMA device, such as the one in the VM of `tools/with-rxe`: `tools/with-rxe -- target/release/deps/gateway-… --ignored tokens::verbs::`.
+//! Tests S3 over RDMA requested through HTTP headers. The rejection tests run everywhere. Tests
+//! that move data need an RDMA device, such as the one in the VM of `tools/with-rxe`:
+//! `tools/with-rxe -- target/release/deps/gateway-… --ignored tokens::verbs::`.
 
 #[cfg(feature = "verbs")]
 mod dynamic;
@@ -12,7 +14,8 @@ use hyper::StatusCode;
 const TOKEN: &str = "x-amz-rdma-token";
 const REPLY: &str = "x-amz-rdma-reply";
 /// A DC descriptor as cuObject sends it, 81 characters long.
-const DC: &str = "00007f12a4000000:00100000:0001a2b3:0000:0012ab:1:00000000000000000000ffff0a4d0001";
+const DC: &str =
+    "00007f12a4000000:00100000:0001a2b3:0000:0012ab:1:00000000000000000000ffff0a4d0001";
 
 /// A queue pair as hipObject sends it.
 fn queue_pair() -> String {
@@ -23,7 +26,12 @@ fn queue_pair() -> String {
 
 async fn ok(call: Call, world: &ModelServer) -> TestResponse {
     let response = call.send(world.address).await;
-    assert!(response.status.is_success(), "{} {}", response.status, response.text());
+    assert!(
+        response.status.is_success(),
+        "{} {}",
+        response.status,
+        response.text()
+    );
     response
 }
 
@@ -33,12 +41,17 @@ async fn with_bucket(world: ModelServer) -> ModelServer {
 }
 
 fn put(path: &str, token: &str) -> Call {
-    Call::new("PUT", path, ALICE).header("content-length", "0").header(TOKEN, token)
+    Call::new("PUT", path, ALICE)
+        .header("content-length", "0")
+        .header(TOKEN, token)
 }
 
 /// Status, S3 code, and `x-amz-rdma-reply`.
 fn outcome(response: &TestResponse) -> (u16, String, Option<&str>) {
-    let reply = response.headers.get(REPLY).map(|value| value.to_str().unwrap());
+    let reply = response
+        .headers
+        .get(REPLY)
+        .map(|value| value.to_str().unwrap());
     (response.status.as_u16(), response.code(), reply)
 }
 
@@ -54,7 +67,11 @@ async fn read_over_http(world: &ModelServer, path: &str) -> Option<Vec<u8>> {
 
 /// Creates a multipart upload, and returns its id.
 async fn upload(world: &ModelServer, path: &str) -> String {
-    let text = ok(Call::new("POST", &format!("{path}?uploads"), ALICE), world).await.text();
-    let id = text.split_once("<UploadId>").and_then(|(_, rest)| rest.split_once("</UploadId>"));
+    let text = ok(Call::new("POST", &format!("{path}?uploads"), ALICE), world)
+        .await
+        .text();
+    let id = text
+        .split_once("<UploadId>")
+        .and_then(|(_, rest)| rest.split_once("</UploadId>"));
     id.unwrap().0.to_owned()
 }

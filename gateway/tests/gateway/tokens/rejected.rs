@@ -1,4 +1,5 @@
-//! Tests RDMA requests that are rejected, declined or ignored, using the reference model. Existing objects and uploads must be unchanged, and nothing may be stored.
+//! Tests RDMA requests that are rejected, declined or ignored, using the reference model. Existing
+//! objects and uploads must be unchanged, and nothing may be stored.
 
 use super::{DC, REPLY, TOKEN, ok, outcome, put, queue_pair, read_over_http, upload, with_bucket};
 use crate::support::client::Call;
@@ -44,18 +45,44 @@ async fn unservable_put_is_501_and_stores_nothing() {
     let world = start().await;
     ok(Call::new("PUT", "/photos/old", ALICE).body("old"), &world).await;
     let id = upload(&world, "/photos/parts").await;
-    let before = (world.model.counts(), world.model.puts.load(Ordering::SeqCst));
+    let before = (
+        world.model.counts(),
+        world.model.puts.load(Ordering::SeqCst),
+    );
     for token in unservable() {
-        for path in ["/photos/new", "/photos/old", &format!("/photos/parts?partNumber=1&uploadId={id}")] {
+        for path in [
+            "/photos/new",
+            "/photos/old",
+            &format!("/photos/parts?partNumber=1&uploadId={id}"),
+        ] {
             let response = put(path, &token).send(world.address).await;
-            assert_eq!(outcome(&response), (501, "RDMANotSupported".into(), Some("501")), "{path} {token}");
-            assert!(response.text().contains("over HTTP"), "the error suggests HTTP: {}", response.text());
+            assert_eq!(
+                outcome(&response),
+                (501, "RDMANotSupported".into(), Some("501")),
+                "{path} {token}"
+            );
+            assert!(
+                response.text().contains("over HTTP"),
+                "the error suggests HTTP: {}",
+                response.text()
+            );
         }
     }
-    assert_eq!((world.model.counts(), world.model.puts.load(Ordering::SeqCst)), before);
+    assert_eq!(
+        (
+            world.model.counts(),
+            world.model.puts.load(Ordering::SeqCst)
+        ),
+        before
+    );
     assert_eq!(read_over_http(&world, "/photos/new").await, None);
     assert_eq!(read_over_http(&world, "/photos/old").await.unwrap(), b"old");
-    let parts = ok(Call::new("GET", &format!("/photos/parts?uploadId={id}"), ALICE), &world).await.text();
+    let parts = ok(
+        Call::new("GET", &format!("/photos/parts?uploadId={id}"), ALICE),
+        &world,
+    )
+    .await
+    .text();
     assert!(!parts.contains("<Part>"), "{parts}");
     world.stop().await;
 }
@@ -65,21 +92,56 @@ async fn malformed_descriptor_is_400_on_all_data_paths() {
     let world = start().await;
     ok(Call::new("PUT", "/photos/old", ALICE).body("old"), &world).await;
     let id = upload(&world, "/photos/parts").await;
-    let before = (world.model.counts(), world.model.puts.load(Ordering::SeqCst));
+    let before = (
+        world.model.counts(),
+        world.model.puts.load(Ordering::SeqCst),
+    );
     let zero = format!("rc:{}:0:0:1", "00".repeat(16));
-    for token in ["nonsense", "rc:", "rc:12:0:1:2", &DC[1..], &zero, &"0".repeat(87), "MDAwMA=="] {
+    for token in [
+        "nonsense",
+        "rc:",
+        "rc:12:0:1:2",
+        &DC[1..],
+        &zero,
+        &"0".repeat(87),
+        "MDAwMA==",
+    ] {
         let part = format!("/photos/parts?partNumber=1&uploadId={id}");
         for path in ["/photos/new", "/photos/old", &part] {
             let response = put(path, token).send(world.address).await;
-            assert_eq!(outcome(&response), (400, "InvalidRDMAToken".into(), None), "{path} {token}");
+            assert_eq!(
+                outcome(&response),
+                (400, "InvalidRDMAToken".into(), None),
+                "{path} {token}"
+            );
         }
         let body = put("/photos/new", token).body("a body beside it");
-        let body = Call { headers: vec![(TOKEN.into(), token.into())], ..body };
-        assert_eq!(outcome(&body.send(world.address).await).1, "InvalidRDMAToken", "{token}");
-        let fetched = Call::new("GET", "/photos/old", ALICE).header(TOKEN, token).send(world.address).await;
-        assert_eq!(outcome(&fetched), (400, "InvalidRDMAToken".into(), None), "{token}");
+        let body = Call {
+            headers: vec![(TOKEN.into(), token.into())],
+            ..body
+        };
+        assert_eq!(
+            outcome(&body.send(world.address).await).1,
+            "InvalidRDMAToken",
+            "{token}"
+        );
+        let fetched = Call::new("GET", "/photos/old", ALICE)
+            .header(TOKEN, token)
+            .send(world.address)
+            .await;
+        assert_eq!(
+            outcome(&fetched),
+            (400, "InvalidRDMAToken".into(), None),
+            "{token}"
+        );
     }
-    assert_eq!((world.model.counts(), world.model.puts.load(Ordering::SeqCst)), before);
+    assert_eq!(
+        (
+            world.model.counts(),
+            world.model.puts.load(Ordering::SeqCst)
+        ),
+        before
+    );
     assert_eq!(read_over_http(&world, "/photos/old").await.unwrap(), b"old");
     world.stop().await;
 }
@@ -88,17 +150,33 @@ async fn malformed_descriptor_is_400_on_all_data_paths() {
 async fn descriptor_must_be_signed_and_unique() {
     let world = start().await;
     for token in unservable() {
-        let unsigned =
-            Call::new("PUT", "/photos/k", ALICE).header("content-length", "0").unsigned(TOKEN, &token);
+        let unsigned = Call::new("PUT", "/photos/k", ALICE)
+            .header("content-length", "0")
+            .unsigned(TOKEN, &token);
         let response = unsigned.send(world.address).await;
         assert_eq!(outcome(&response), (403, "AccessDenied".into(), None));
-        let fetched = Call::new("GET", "/photos/k", ALICE).unsigned(TOKEN, &token).send(world.address).await;
+        let fetched = Call::new("GET", "/photos/k", ALICE)
+            .unsigned(TOKEN, &token)
+            .send(world.address)
+            .await;
         assert_eq!(outcome(&fetched), (403, "AccessDenied".into(), None));
-        let duplicated = put("/photos/k", &token).unsigned(TOKEN, &token).send(world.address).await;
+        let duplicated = put("/photos/k", &token)
+            .unsigned(TOKEN, &token)
+            .send(world.address)
+            .await;
         assert_eq!(outcome(&duplicated).1, "InvalidRequest");
-        let wrong = Call { user: (ALICE.0.into(), "wrong".into()), ..put("/photos/k", &token) };
-        assert_eq!(outcome(&wrong.send(world.address).await).1, "SignatureDoesNotMatch");
-        let other = Call { user: (BOB.0.into(), BOB.1.into()), ..put("/photos/k", &token) };
+        let wrong = Call {
+            user: (ALICE.0.into(), "wrong".into()),
+            ..put("/photos/k", &token)
+        };
+        assert_eq!(
+            outcome(&wrong.send(world.address).await).1,
+            "SignatureDoesNotMatch"
+        );
+        let other = Call {
+            user: (BOB.0.into(), BOB.1.into()),
+            ..put("/photos/k", &token)
+        };
         assert_eq!(outcome(&other.send(world.address).await).1, "AccessDenied");
     }
     assert_eq!(world.model.counts(), (0, 0));
@@ -108,25 +186,61 @@ async fn descriptor_must_be_signed_and_unique() {
 #[tokio::test]
 async fn unservable_get_falls_back_to_http_with_reason() {
     let world = start().await;
-    ok(Call::new("PUT", "/photos/k", ALICE).body("hello world"), &world).await;
-    ok(Call::new("PUT", "/photos/empty", ALICE).header("content-length", "0"), &world).await;
+    ok(
+        Call::new("PUT", "/photos/k", ALICE).body("hello world"),
+        &world,
+    )
+    .await;
+    ok(
+        Call::new("PUT", "/photos/empty", ALICE).header("content-length", "0"),
+        &world,
+    )
+    .await;
     for token in unservable() {
         let get = |path: &str| Call::new("GET", path, ALICE).header(TOKEN, &token);
         let fetched = ok(get("/photos/k"), &world).await;
-        assert_eq!((fetched.status, fetched.text().as_str()), (StatusCode::OK, "hello world"), "{token}");
+        assert_eq!(
+            (fetched.status, fetched.text().as_str()),
+            (StatusCode::OK, "hello world"),
+            "{token}"
+        );
         assert_eq!(fetched.headers[REPLY], "501");
         assert_eq!(fetched.headers["content-length"], "11");
-        assert!(fetched.headers["x-tenfour-transport"].to_str().unwrap().starts_with("http"));
-        assert!(!fetched.headers["x-tenfour-transport"].to_str().unwrap().contains("verbs"));
-        assert!(fetched.headers["x-tenfour-rdma-reason"].to_str().unwrap().contains("over HTTP"));
+        assert!(
+            fetched.headers["x-tenfour-transport"]
+                .to_str()
+                .unwrap()
+                .starts_with("http")
+        );
+        assert!(
+            !fetched.headers["x-tenfour-transport"]
+                .to_str()
+                .unwrap()
+                .contains("verbs")
+        );
+        assert!(
+            fetched.headers["x-tenfour-rdma-reason"]
+                .to_str()
+                .unwrap()
+                .contains("over HTTP")
+        );
         assert!(!fetched.headers.contains_key("x-amz-rdma-bytes-transferred"));
         let part = ok(get("/photos/k").header("range", "bytes=6-"), &world).await;
-        assert_eq!((part.status, part.text().as_str()), (StatusCode::PARTIAL_CONTENT, "world"));
+        assert_eq!(
+            (part.status, part.text().as_str()),
+            (StatusCode::PARTIAL_CONTENT, "world")
+        );
         assert_eq!(part.headers[REPLY], "501");
         let whole = ok(get("/photos/k").header("range", "lines=1-2"), &world).await;
-        assert_eq!((whole.text().as_str(), &whole.headers[REPLY]), ("hello world", &"501".parse().unwrap()));
+        assert_eq!(
+            (whole.text().as_str(), &whole.headers[REPLY]),
+            ("hello world", &"501".parse().unwrap())
+        );
         assert_eq!(ok(get("/photos/empty"), &world).await.text(), "");
-        assert_eq!(outcome(&get("/photos/none").send(world.address).await).1, "NoSuchKey");
+        assert_eq!(
+            outcome(&get("/photos/none").send(world.address).await).1,
+            "NoSuchKey"
+        );
     }
     world.stop().await;
 }
@@ -138,10 +252,25 @@ async fn operations_without_a_data_path_ignore_the_descriptor() {
     for token in unservable().iter().map(String::as_str).chain(["nonsense"]) {
         let with = |method, path: &str| Call::new(method, path, ALICE).header(TOKEN, token);
         let head = ok(with("HEAD", "/photos/k"), &world).await;
-        assert_eq!((&head.headers["content-length"], head.headers.get(REPLY)), (&"5".parse().unwrap(), None));
-        ok(with("PUT", "/photos/copy").header("x-amz-copy-source", "/photos/k"), &world).await;
-        assert_eq!(read_over_http(&world, "/photos/copy").await.unwrap(), b"hello");
-        assert!(ok(with("GET", "/photos?list-type=2"), &world).await.text().contains("<KeyCount>2<"));
+        assert_eq!(
+            (&head.headers["content-length"], head.headers.get(REPLY)),
+            (&"5".parse().unwrap(), None)
+        );
+        ok(
+            with("PUT", "/photos/copy").header("x-amz-copy-source", "/photos/k"),
+            &world,
+        )
+        .await;
+        assert_eq!(
+            read_over_http(&world, "/photos/copy").await.unwrap(),
+            b"hello"
+        );
+        assert!(
+            ok(with("GET", "/photos?list-type=2"), &world)
+                .await
+                .text()
+                .contains("<KeyCount>2<")
+        );
         ok(with("POST", "/photos/up?uploads"), &world).await;
         ok(with("HEAD", "/photos"), &world).await;
         ok(with("DELETE", "/photos/copy"), &world).await;
@@ -154,30 +283,53 @@ async fn operations_without_a_data_path_ignore_the_descriptor() {
 #[tokio::test]
 async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
     let world = start().await;
-    let with = |token: &str, path: &str| Call::new("PUT", path, ALICE).header(TOKEN, token).body("by http");
+    let with = |token: &str, path: &str| {
+        Call::new("PUT", path, ALICE)
+            .header(TOKEN, token)
+            .body("by http")
+    };
     for token in [DC.to_owned(), queue_pair()] {
         let stored = ok(with(&token, "/photos/k"), &world).await;
         assert_eq!(stored.headers[REPLY], "501");
-        assert_eq!(read_over_http(&world, "/photos/k").await.unwrap(), b"by http");
+        assert_eq!(
+            read_over_http(&world, "/photos/k").await.unwrap(),
+            b"by http"
+        );
         ok(Call::new("DELETE", "/photos/k", ALICE), &world).await;
     }
     let rc = unservable().pop().unwrap();
-    assert_eq!(outcome(&with(&rc, "/photos/k").send(world.address).await).1, "InvalidRequest");
+    assert_eq!(
+        outcome(&with(&rc, "/photos/k").send(world.address).await).1,
+        "InvalidRequest"
+    );
     // An empty body in aws-chunked framing.
     let chunked = put("/photos/k", &rc);
-    let chunked = Call { headers: vec![(TOKEN.into(), rc.clone())], ..chunked };
+    let chunked = Call {
+        headers: vec![(TOKEN.into(), rc.clone())],
+        ..chunked
+    };
     let chunked = chunked
         .header("x-amz-decoded-content-length", "0")
         .header("x-amz-trailer", "x-amz-checksum-crc32")
         .payload("STREAMING-UNSIGNED-PAYLOAD-TRAILER")
         .body("0\r\nx-amz-checksum-crc32:AAAAAA==\r\n\r\n");
-    assert_eq!(outcome(&chunked.send(world.address).await).1, "InvalidRequest");
-    let hashed = put("/photos/k", &rc).payload(&"ab".repeat(32)).send(world.address).await;
+    assert_eq!(
+        outcome(&chunked.send(world.address).await).1,
+        "InvalidRequest"
+    );
+    let hashed = put("/photos/k", &rc)
+        .payload(&"ab".repeat(32))
+        .send(world.address)
+        .await;
     assert_eq!(outcome(&hashed).1, "InvalidRequest");
     // A trailing checksum, which cannot arrive without a body.
     for kind in ["crc32", "sha512"] {
         let late = put("/photos/k", &rc).header("x-amz-trailer", &format!("x-amz-checksum-{kind}"));
-        assert_eq!(outcome(&late.send(world.address).await).1, "InvalidRequest", "{kind}");
+        assert_eq!(
+            outcome(&late.send(world.address).await).1,
+            "InvalidRequest",
+            "{kind}"
+        );
     }
     assert_eq!(world.model.counts(), (0, 0));
     world.stop().await;
@@ -188,7 +340,9 @@ fn control(path: &str) -> Call {
 }
 
 fn connect() -> Call {
-    control("/.s3rdma-rc/connect").header(TOKEN, &queue_pair()).header("x-amz-rdma-psn", "00a1b2")
+    control("/.s3rdma-rc/connect")
+        .header(TOKEN, &queue_pair())
+        .header("x-amz-rdma-psn", "00a1b2")
 }
 
 fn prepare(target: &str, op: &str) -> Call {
@@ -214,26 +368,45 @@ async fn control_requests_are_signed_like_any_other() {
     let world = start().await;
     for path in CONTROL_PATHS {
         for method in ["POST", "GET", "PUT"] {
-            let wrong = Call::new(method, path, (ALICE.0, "wrong")).send(world.address).await;
+            let wrong = Call::new(method, path, (ALICE.0, "wrong"))
+                .send(world.address)
+                .await;
             assert_eq!(outcome(&wrong).1, "SignatureDoesNotMatch", "{path}");
-            let nobody = Call::new(method, path, ("NOBODY", "wrong")).send(world.address).await;
+            let nobody = Call::new(method, path, ("NOBODY", "wrong"))
+                .send(world.address)
+                .await;
             assert_eq!(outcome(&nobody).1, "InvalidAccessKeyId", "{path}");
-            let unsigned =
-                Call::new(method, path, ALICE).unsigned("x-amz-rdma-psn", "1").send(world.address).await;
+            let unsigned = Call::new(method, path, ALICE)
+                .unsigned("x-amz-rdma-psn", "1")
+                .send(world.address)
+                .await;
             assert_eq!(outcome(&unsigned).1, "AccessDenied", "{path}");
         }
         for method in ["GET", "PUT", "DELETE", "HEAD"] {
             let response = Call::new(method, path, ALICE).send(world.address).await;
-            assert_eq!(response.status, StatusCode::METHOD_NOT_ALLOWED, "{method} {path}");
+            assert_eq!(
+                response.status,
+                StatusCode::METHOD_NOT_ALLOWED,
+                "{method} {path}"
+            );
         }
-        let with_body = Call::new("POST", path, ALICE).body("x").send(world.address).await;
+        let with_body = Call::new("POST", path, ALICE)
+            .body("x")
+            .send(world.address)
+            .await;
         assert_eq!(outcome(&with_body).1, "InvalidRequest", "{path}");
-        let of_memory = control(path).header("x-amz-checksum-crc32", "DUoRhQ==").send(world.address).await;
+        let of_memory = control(path)
+            .header("x-amz-checksum-crc32", "DUoRhQ==")
+            .send(world.address)
+            .await;
         assert_eq!(outcome(&of_memory).1, "BadDigest", "{path}");
     }
     let other = control("/.s3rdma-rc/other").send(world.address).await;
     assert_eq!(other.status, StatusCode::NOT_FOUND);
-    assert_eq!(control("/.other/connect").send(world.address).await.code(), "InvalidBucketName");
+    assert_eq!(
+        control("/.other/connect").send(world.address).await.code(),
+        "InvalidBucketName"
+    );
     assert_eq!(world.model.counts(), (0, 0));
     world.stop().await;
 }
@@ -241,33 +414,66 @@ async fn control_requests_are_signed_like_any_other() {
 #[tokio::test]
 async fn gateway_without_rdma_declines_in_each_protocols_format() {
     let world = start().await;
-    ok(Call::new("PUT", "/photos/k", ALICE).body("hello world"), &world).await;
+    ok(
+        Call::new("PUT", "/photos/k", ALICE).body("hello world"),
+        &world,
+    )
+    .await;
     let declined = connect().send(world.address).await;
-    assert_eq!(outcome(&declined), (501, "RDMANotSupported".into(), Some("501")));
+    assert_eq!(
+        outcome(&declined),
+        (501, "RDMANotSupported".into(), Some("501"))
+    );
     for (target, op) in [("/photos/k", "GET"), ("/photos/new", "PUT")] {
         let declined = prepare(target, op).send(world.address).await;
-        assert_eq!(outcome(&declined), (501, "RDMANotSupported".into(), Some("501")), "{op}");
-        assert_eq!(declined.headers["x-amz-rdma-protocol-status"], "unsupported");
+        assert_eq!(
+            outcome(&declined),
+            (501, "RDMANotSupported".into(), Some("501")),
+            "{op}"
+        );
+        assert_eq!(
+            declined.headers["x-amz-rdma-protocol-status"],
+            "unsupported"
+        );
     }
     let other = control("/.hipobj-rc/prepare").header("x-amz-rdma-protocol", "hipobj-rc-v3");
     let other = other.send(world.address).await;
     assert_eq!(
-        (other.status.as_u16(), &other.headers["x-amz-rdma-protocol-status"]),
+        (
+            other.status.as_u16(),
+            &other.headers["x-amz-rdma-protocol-status"]
+        ),
         (501, &"unsupported".parse().unwrap())
     );
-    let ready = session("/.hipobj-rc/ready").header("x-amz-rdma-qpn", "12").send(world.address).await;
+    let ready = session("/.hipobj-rc/ready")
+        .header("x-amz-rdma-qpn", "12")
+        .send(world.address)
+        .await;
     assert_eq!(outcome(&ready), (404, "NoSuchRDMASession".into(), None));
     for path in ["/.hipobj-rc/cancel", "/.s3rdma-rc/disconnect"] {
-        assert_eq!(session(path).send(world.address).await.status, StatusCode::NO_CONTENT);
+        assert_eq!(
+            session(path).send(world.address).await.status,
+            StatusCode::NO_CONTENT
+        );
     }
-    assert_eq!((world.model.counts().0, read_over_http(&world, "/photos/new").await), (1, None));
+    assert_eq!(
+        (
+            world.model.counts().0,
+            read_over_http(&world, "/photos/new").await
+        ),
+        (1, None)
+    );
     world.stop().await;
 }
 
 #[tokio::test]
 async fn invalid_control_requests_get_specific_errors() {
     let world = start().await;
-    ok(Call::new("PUT", "/photos/k", ALICE).body("hello world"), &world).await;
+    ok(
+        Call::new("PUT", "/photos/k", ALICE).body("hello world"),
+        &world,
+    )
+    .await;
     let replaced = |call: Call, name: &str, value: &str| {
         let mut call = call;
         call.headers.retain(|(known, _)| known != name);
@@ -275,8 +481,14 @@ async fn invalid_control_requests_get_specific_errors() {
     };
     for (call, expected) in [
         (control("/.s3rdma-rc/connect"), (400, "InvalidArgument")),
-        (replaced(connect(), TOKEN, "nonsense"), (400, "InvalidRDMAToken")),
-        (replaced(connect(), "x-amz-rdma-psn", "0"), (400, "InvalidRDMAToken")),
+        (
+            replaced(connect(), TOKEN, "nonsense"),
+            (400, "InvalidRDMAToken"),
+        ),
+        (
+            replaced(connect(), "x-amz-rdma-psn", "0"),
+            (400, "InvalidRDMAToken"),
+        ),
         (replaced(connect(), TOKEN, DC), (501, "RDMANotSupported")),
         (control("/.s3rdma-rc/disconnect"), (400, "InvalidArgument")),
         (prepare("/nowhere/k", "PUT"), (404, "NoSuchBucket")),
@@ -285,16 +497,45 @@ async fn invalid_control_requests_get_specific_errors() {
         (prepare("/photos/", "PUT"), (400, "InvalidArgument")),
         (prepare("/photos/k%F", "PUT"), (400, "InvalidArgument")),
         (prepare("/photos/k?acl", "PUT"), (400, "InvalidArgument")),
-        (prepare("/photos/k?partNumber=1", "PUT"), (400, "InvalidArgument")),
+        (
+            prepare("/photos/k?partNumber=1", "PUT"),
+            (400, "InvalidArgument"),
+        ),
         (prepare("/photos/k", "DELETE"), (400, "InvalidArgument")),
-        (prepare("/photos/k", "PUT").header("x-amz-rdma-offset", "1"), (400, "InvalidArgument")),
-        (replaced(prepare("/photos/k", "PUT"), "x-amz-rdma-size", "0"), (400, "InvalidArgument")),
-        (replaced(prepare("/photos/k", "PUT"), "x-amz-rdma-cookie", "1"), (400, "InvalidArgument")),
-        (Call { user: (BOB.0.into(), BOB.1.into()), ..prepare("/photos/k", "GET") }, (403, "AccessDenied")),
-        (Call { user: (BOB.0.into(), BOB.1.into()), ..prepare("/photos/k", "PUT") }, (403, "AccessDenied")),
+        (
+            prepare("/photos/k", "PUT").header("x-amz-rdma-offset", "1"),
+            (400, "InvalidArgument"),
+        ),
+        (
+            replaced(prepare("/photos/k", "PUT"), "x-amz-rdma-size", "0"),
+            (400, "InvalidArgument"),
+        ),
+        (
+            replaced(prepare("/photos/k", "PUT"), "x-amz-rdma-cookie", "1"),
+            (400, "InvalidArgument"),
+        ),
+        (
+            Call {
+                user: (BOB.0.into(), BOB.1.into()),
+                ..prepare("/photos/k", "GET")
+            },
+            (403, "AccessDenied"),
+        ),
+        (
+            Call {
+                user: (BOB.0.into(), BOB.1.into()),
+                ..prepare("/photos/k", "PUT")
+            },
+            (403, "AccessDenied"),
+        ),
     ] {
         let response = call.send(world.address).await;
-        assert_eq!((response.status.as_u16(), response.code().as_str()), expected, "{:?}", call.headers);
+        assert_eq!(
+            (response.status.as_u16(), response.code().as_str()),
+            expected,
+            "{:?}",
+            call.headers
+        );
     }
     assert_eq!(world.model.counts(), (1, 0));
     world.stop().await;
@@ -305,14 +546,22 @@ async fn invalid_control_requests_get_specific_errors() {
 async fn virtual_hosted_key_may_match_a_control_path() {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    let config = HttpConfig { domain: Some("s3.test".to_owned()), ..HttpConfig::default() };
+    let config = HttpConfig {
+        domain: Some("s3.test".to_owned()),
+        ..HttpConfig::default()
+    };
     let world = with_bucket(ModelServer::with_model(model, config).await).await;
     let address = world.address;
     let mut call = Call::new("PUT", "/.s3rdma-rc/connect", ALICE).body("a key");
     call.headers.push(("host".into(), "photos.s3.test".into()));
     let stored = call.send(address).await;
     assert_eq!(stored.status, StatusCode::OK, "{}", stored.text());
-    assert_eq!(read_over_http(&world, "/photos/.s3rdma-rc/connect").await.unwrap(), b"a key");
+    assert_eq!(
+        read_over_http(&world, "/photos/.s3rdma-rc/connect")
+            .await
+            .unwrap(),
+        b"a key"
+    );
     world.stop().await;
 }
 
@@ -323,22 +572,47 @@ async fn missing_device_is_reported_with_reason() {
         println!("this machine has a device: nothing to see here");
         return;
     };
-    let tokens = TokenConfig { memory_bytes: 16 << 20, ..TokenConfig::default() };
+    let tokens = TokenConfig {
+        memory_bytes: 16 << 20,
+        ..TokenConfig::default()
+    };
     let counters = tokens.counters.clone();
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    let world =
-        with_bucket(ModelServer::with_model(model, HttpConfig { tokens, ..HttpConfig::default() }).await)
-            .await;
+    let world = with_bucket(
+        ModelServer::with_model(
+            model,
+            HttpConfig {
+                tokens,
+                ..HttpConfig::default()
+            },
+        )
+        .await,
+    )
+    .await;
     ok(Call::new("PUT", "/photos/k", ALICE).body("hello"), &world).await;
-    for call in [connect(), prepare("/photos/k", "GET"), put("/photos/new", &unservable().pop().unwrap())] {
+    for call in [
+        connect(),
+        prepare("/photos/k", "GET"),
+        put("/photos/new", &unservable().pop().unwrap()),
+    ] {
         let response = call.send(world.address).await;
-        assert_eq!(outcome(&response), (501, "RDMANotSupported".into(), Some("501")));
-        assert!(response.text().contains(&reason.to_string()), "{} says {reason}", response.text());
+        assert_eq!(
+            outcome(&response),
+            (501, "RDMANotSupported".into(), Some("501"))
+        );
+        assert!(
+            response.text().contains(&reason.to_string()),
+            "{} says {reason}",
+            response.text()
+        );
     }
     let fetched = Call::new("GET", "/photos/k", ALICE).header(TOKEN, &unservable().pop().unwrap());
     let fetched = ok(fetched, &world).await;
-    assert_eq!((fetched.text().as_str(), &fetched.headers[REPLY]), ("hello", &"501".parse().unwrap()));
+    assert_eq!(
+        (fetched.text().as_str(), &fetched.headers[REPLY]),
+        ("hello", &"501".parse().unwrap())
+    );
     assert_eq!(counters.declined.load(Ordering::SeqCst), 4);
     assert_eq!(world.model.counts(), (1, 0));
     world.stop().await;

@@ -1,4 +1,5 @@
-//! Transfers data over a real RDMA device with our client, using both public protocols, and compares it with what plain HTTP reads.
+//! Transfers data over a real RDMA device with our client, using both public protocols, and
+//! compares it with what plain HTTP reads.
 // Without verbs, the dropped values have no destructor.
 #![allow(clippy::drop_non_drop)]
 
@@ -17,8 +18,8 @@ use tenfour_api_rdma::token::TokenConfig;
 use tenfour_client::token::{TokenCallError, TokenClient, TokenClientConfig, TokenConnection};
 use tenfour_ops::encryption::EncryptionRules;
 use tenfour_rdma::{
-    Admits, Exposed, ForeignConfig, ForeignDomain, ForeignPair, Frozen, OperationError, PairAddress,
-    RemoteAddress, Tunables,
+    Admits, Exposed, ForeignConfig, ForeignDomain, ForeignPair, Frozen, OperationError,
+    PairAddress, RemoteAddress, Tunables,
 };
 use tenfour_s3::HttpConfig;
 use tenfour_types::TimeScale;
@@ -34,14 +35,22 @@ const DEADLINE: Duration = Duration::from_secs(60);
 fn time_scale() -> u32 {
     static TIME_SCALE: OnceLock<u32> = OnceLock::new();
     *TIME_SCALE.get_or_init(|| {
-        let slowness = if std::env::var_os("RXE_GUEST").is_some() { 8 } else { 1 };
-        TimeScale::try_from(f64::from(slowness)).unwrap().set_for_process();
+        let slowness = if std::env::var_os("RXE_GUEST").is_some() {
+            8
+        } else {
+            1
+        };
+        TimeScale::try_from(f64::from(slowness))
+            .unwrap()
+            .set_for_process();
         slowness
     })
 }
 
 async fn with_deadline<F: Future>(future: F) -> F::Output {
-    timeout(DEADLINE * time_scale(), future).await.expect(NEEDS_DEVICE)
+    timeout(DEADLINE * time_scale(), future)
+        .await
+        .expect(NEEDS_DEVICE)
 }
 
 async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
@@ -56,14 +65,27 @@ async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
 
 fn tokens() -> TokenConfig {
     time_scale();
-    TokenConfig { memory_bytes: 64 << 20, ..TokenConfig::default() }
+    TokenConfig {
+        memory_bytes: 64 << 20,
+        ..TokenConfig::default()
+    }
 }
 
 async fn start(tokens: TokenConfig) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
-    with_bucket(ModelServer::with_model(model, HttpConfig { tokens, ..HttpConfig::default() }).await).await
+    with_bucket(
+        ModelServer::with_model(
+            model,
+            HttpConfig {
+                tokens,
+                ..HttpConfig::default()
+            },
+        )
+        .await,
+    )
+    .await
 }
 
 fn client(address: SocketAddr, user: (&str, &str), pool_bytes: usize) -> TokenClient {
@@ -81,7 +103,10 @@ async fn memory(client: &TokenClient, bytes: &[u8]) -> Frozen {
 /// Waits until all client sessions and their memory are released.
 async fn wait_until_empty(world: &ModelServer) {
     let tokens = world.tokens.clone();
-    eventually("all sessions have ended", || tokens.session_count() == 0 && tokens.used_bytes() == 0).await;
+    eventually("all sessions have ended", || {
+        tokens.session_count() == 0 && tokens.used_bytes() == 0
+    })
+    .await;
 }
 
 /// Sends a PUT with a hand-built descriptor.
@@ -92,41 +117,69 @@ async fn put_with(
     bytes: u64,
     path: &str,
 ) -> TestResponse {
-    put(path, &connection.token(remote, bytes).to_string()).send(world.address).await
+    put(path, &connection.token(remote, bytes).to_string())
+        .send(world.address)
+        .await
 }
 
-async fn round_trip_objects(address: SocketAddr, user: (&str, &str), bucket: &str, sizes: &[usize]) {
+async fn round_trip_objects(
+    address: SocketAddr,
+    user: (&str, &str),
+    bucket: &str,
+    sizes: &[usize],
+) {
     let client = client(address, user, 80 << 20);
     let connection = client.connect().await.unwrap();
     for &size in sizes {
         let bytes = pattern(size as u64 + 1, size);
         let http = async |key: &str| {
-            let response = Call::new("GET", &format!("/{bucket}/{key}"), user).send(address).await;
+            let response = Call::new("GET", &format!("/{bucket}/{key}"), user)
+                .send(address)
+                .await;
             assert_eq!(response.status, StatusCode::OK, "{key}");
             response.body.unwrap().to_vec()
         };
         let body = memory(&client, &bytes).await;
         let connected = format!("connected-{size}");
-        let stored =
-            connection.put_object(bucket, &connected, &body, &[("x-amz-meta-of", "me")]).await.unwrap();
+        let stored = connection
+            .put_object(bucket, &connected, &body, &[("x-amz-meta-of", "me")])
+            .await
+            .unwrap();
         assert_eq!(
-            (&stored.headers["x-amz-rdma-reply"], stored.headers["content-length"].to_str().unwrap()),
+            (
+                &stored.headers["x-amz-rdma-reply"],
+                stored.headers["content-length"].to_str().unwrap()
+            ),
             (&"200".parse().unwrap(), "0")
         );
-        assert!(stored.headers["x-tenfour-transport"].to_str().unwrap().starts_with("http+verbs"));
+        assert!(
+            stored.headers["x-tenfour-transport"]
+                .to_str()
+                .unwrap()
+                .starts_with("http+verbs")
+        );
         assert!(stored.headers.contains_key("x-amz-checksum-crc64nvme"));
         assert!(http(&connected).await == bytes, "{connected} over HTTP");
         let agreed = format!("agreed/{size} of ä");
-        let stored_again = client.put_agreed((bucket, &agreed), None, &body).await.unwrap();
+        let stored_again = client
+            .put_agreed((bucket, &agreed), None, &body)
+            .await
+            .unwrap();
         assert_eq!(stored_again.etag, stored.etag);
         let path = format!("agreed/{size}%20of%20%C3%A4");
         assert!(http(&path).await == bytes, "{agreed} over HTTP");
         drop(body);
         // Read each object back with the other protocol.
         let into = client.buffer(size + 7).await.unwrap();
-        let read =
-            connection.get_object(bucket, &agreed, into, None).await.map_err(|(_, error)| error).unwrap();
-        assert!(read.bytes == size && read.buffer[..size] == bytes, "{agreed}");
+        let read = connection
+            .get_object(bucket, &agreed, into, None)
+            .await
+            .map_err(|(_, error)| error)
+            .unwrap();
+        assert!(
+            read.bytes == size && read.buffer[..size] == bytes,
+            "{agreed}"
+        );
         assert_eq!(read.headers["content-length"], "0");
         assert_eq!(read.headers["x-amz-rdma-reply"], "200");
         let into = {
@@ -134,10 +187,18 @@ async fn round_trip_objects(address: SocketAddr, user: (&str, &str), bucket: &st
             whole.truncate(size);
             whole
         };
-        let read =
-            client.get_agreed((bucket, &connected), into, 0).await.map_err(|(_, error)| error).unwrap();
-        assert!(read.bytes == size && read.buffer[..] == bytes, "{connected}");
-        let read = connection.get_object(bucket, &connected, read.buffer, Some(0..1)).await;
+        let read = client
+            .get_agreed((bucket, &connected), into, 0)
+            .await
+            .map_err(|(_, error)| error)
+            .unwrap();
+        assert!(
+            read.bytes == size && read.buffer[..] == bytes,
+            "{connected}"
+        );
+        let read = connection
+            .get_object(bucket, &connected, read.buffer, Some(0..1))
+            .await;
         let read = read.map_err(|(_, error)| error).unwrap();
         assert_eq!((read.bytes, read.buffer[0]), (1, bytes[0]));
         assert_eq!(read.headers["x-amz-rdma-reply"], "206");
@@ -153,7 +214,13 @@ async fn round_trip_objects(address: SocketAddr, user: (&str, &str), bucket: &st
 async fn objects_of_every_size_round_trip_in_both_protocols() {
     with_deadline(async {
         let world = start(tokens()).await;
-        round_trip_objects(world.address, ALICE, "photos", &[1, 4 << 10, 1 << 20, 32 << 20]).await;
+        round_trip_objects(
+            world.address,
+            ALICE,
+            "photos",
+            &[1, 4 << 10, 1 << 20, 32 << 20],
+        )
+        .await;
         wait_until_empty(&world).await;
         world.stop().await;
     })
@@ -168,7 +235,11 @@ async fn real_cluster_stores_rdma_uploads() {
         let cluster = Cluster::start(14, 1).await;
         let gateway = cluster.gateway().await;
         let listen = "127.0.0.1:0".parse().unwrap();
-        let config = HttpConfig { listen, tokens: tokens(), ..HttpConfig::default() };
+        let config = HttpConfig {
+            listen,
+            tokens: tokens(),
+            ..HttpConfig::default()
+        };
         let server = open_http(gateway.clone(), config).await.unwrap();
         let address = server.local_addr();
         let (stop, stopped) = oneshot::channel::<()>();
@@ -176,12 +247,34 @@ async fn real_cluster_stores_rdma_uploads() {
             let _ = stopped.await;
         }));
         let free_before = gateway.free_bytes();
-        round_trip_objects(address, ("root", "secret"), "bucket", &[1, 4 << 10, 1 << 20, 32 << 20]).await;
-        let counter =
-            |name: &str| gateway.counters().all().into_iter().find(|(known, _)| known == name).unwrap().1;
-        assert_eq!((counter("rdma_token_puts"), counter("rdma_token_gets")), (8, 12));
-        assert_eq!((counter("rdma_token_declined"), counter("rdma_token_failed")), (0, 0));
-        assert!(gateway.free_bytes() >= free_before, "the pipelines' memory is released");
+        round_trip_objects(
+            address,
+            ("root", "secret"),
+            "bucket",
+            &[1, 4 << 10, 1 << 20, 32 << 20],
+        )
+        .await;
+        let counter = |name: &str| {
+            gateway
+                .counters()
+                .all()
+                .into_iter()
+                .find(|(known, _)| known == name)
+                .unwrap()
+                .1
+        };
+        assert_eq!(
+            (counter("rdma_token_puts"), counter("rdma_token_gets")),
+            (8, 12)
+        );
+        assert_eq!(
+            (counter("rdma_token_declined"), counter("rdma_token_failed")),
+            (0, 0)
+        );
+        assert!(
+            gateway.free_bytes() >= free_before,
+            "the pipelines' memory is released"
+        );
         let _ = stop.send(());
         running.await.unwrap();
         gateway.shutdown().await;
@@ -209,21 +302,39 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
             ("x-amz-checksum-xxhash3", "AAAAAAAAAAA=".to_owned()),
         ];
         for (name, value) in &wrong {
-            let rejected = connection.put_object("photos", "k", &body, &[(name, value)]).await.unwrap_err();
+            let rejected = connection
+                .put_object("photos", "k", &body, &[(name, value)])
+                .await
+                .unwrap_err();
             assert!(rejected.to_string().contains("BadDigest"), "{rejected}");
             assert_eq!(read_over_http(&world, "/photos/k").await, None);
         }
         let checksum = crc(right);
-        let headers = [("x-amz-checksum-crc32c", checksum.as_str()), ("if-none-match", "*")];
-        let stored = connection.put_object("photos", "k", &body, &headers).await.unwrap();
+        let headers = [
+            ("x-amz-checksum-crc32c", checksum.as_str()),
+            ("if-none-match", "*"),
+        ];
+        let stored = connection
+            .put_object("photos", "k", &body, &headers)
+            .await
+            .unwrap();
         assert_eq!(stored.headers["x-amz-checksum-crc32c"], checksum);
-        let conflict = connection.put_object("photos", "k", &body, &headers).await.unwrap_err();
-        assert!(conflict.to_string().contains("PreconditionFailed"), "{conflict}");
-        // A range is written to the start of the buffer, whether it spans chunks or lies in the last one.
+        let conflict = connection
+            .put_object("photos", "k", &body, &headers)
+            .await
+            .unwrap_err();
+        assert!(
+            conflict.to_string().contains("PreconditionFailed"),
+            "{conflict}"
+        );
+        // A range is written to the start of the buffer, whether it spans chunks or lies in the
+        // last one.
         for range in [10..20, 1_000_000..2_500_000, 2_999_990..3_000_000] {
             let (start, end) = (range.start as usize, range.end as usize);
             let into = client.buffer(end - start).await.unwrap();
-            let read = connection.get_object("photos", "k", into, Some(range.clone())).await;
+            let read = connection
+                .get_object("photos", "k", into, Some(range.clone()))
+                .await;
             let read = read.map_err(|(_, error)| error).unwrap();
             assert!(read.buffer[..read.bytes] == bytes[start..end], "{range:?}");
             let into = {
@@ -240,33 +351,78 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
         }
         let code = |error: TokenCallError| error.to_string();
         let into = client.buffer(100).await.unwrap();
-        let (into, error) = connection.get_object("photos", "k", into, None).await.unwrap_err();
-        assert!(code(error).contains("InvalidRDMAToken"), "an object that does not fit");
-        let (into, error) = connection.get_object("photos", "none", into.unwrap(), None).await.unwrap_err();
+        let (into, error) = connection
+            .get_object("photos", "k", into, None)
+            .await
+            .unwrap_err();
+        assert!(
+            code(error).contains("InvalidRDMAToken"),
+            "an object that does not fit"
+        );
+        let (into, error) = connection
+            .get_object("photos", "none", into.unwrap(), None)
+            .await
+            .unwrap_err();
         assert!(code(error).contains("NoSuchKey"));
-        let (_, error) = client.get_agreed(("photos", "k"), into.unwrap(), 2_999_999).await.unwrap_err();
+        let (_, error) = client
+            .get_agreed(("photos", "k"), into.unwrap(), 2_999_999)
+            .await
+            .unwrap_err();
         assert!(code(error).contains("InvalidRange"));
         let into = client.buffer(5).await.unwrap();
-        let (_, error) = client.get_agreed(("photos", "none"), into, 0).await.unwrap_err();
+        let (_, error) = client
+            .get_agreed(("photos", "none"), into, 0)
+            .await
+            .unwrap_err();
         assert!(code(error).contains("NoSuchKey"));
         // Upload one part with each protocol.
         let id = upload(&world, "/photos/parts").await;
         let parts = [pattern(1, 5 << 20), pattern(2, 5 << 20), pattern(3, 1000)];
-        let memories = [memory(&client, &parts[0]).await, memory(&client, &parts[1]).await];
-        let first = connection.upload_part(("photos", "parts"), (&id, 1), &memories[0]).await.unwrap();
-        let second = client.put_agreed(("photos", "parts"), Some((&id, 2)), &memories[1]).await.unwrap();
-        let third = Call::new("PUT", &format!("/photos/parts?partNumber=3&uploadId={id}"), ALICE);
+        let memories = [
+            memory(&client, &parts[0]).await,
+            memory(&client, &parts[1]).await,
+        ];
+        let first = connection
+            .upload_part(("photos", "parts"), (&id, 1), &memories[0])
+            .await
+            .unwrap();
+        let second = client
+            .put_agreed(("photos", "parts"), Some((&id, 2)), &memories[1])
+            .await
+            .unwrap();
+        let third = Call::new(
+            "PUT",
+            &format!("/photos/parts?partNumber=3&uploadId={id}"),
+            ALICE,
+        );
         let third = ok(third.body(parts[2].clone()), &world).await;
-        let tags =
-            [first.etag, second.etag, third.headers["etag"].to_str().unwrap().trim_matches('"').to_owned()];
+        let tags = [
+            first.etag,
+            second.etag,
+            third.headers["etag"]
+                .to_str()
+                .unwrap()
+                .trim_matches('"')
+                .to_owned(),
+        ];
         let parts_xml: String = tags
             .iter()
             .enumerate()
-            .map(|(i, tag)| format!("<Part><PartNumber>{}</PartNumber><ETag>\"{tag}\"</ETag></Part>", i + 1))
+            .map(|(i, tag)| {
+                format!(
+                    "<Part><PartNumber>{}</PartNumber><ETag>\"{tag}\"</ETag></Part>",
+                    i + 1
+                )
+            })
             .collect();
         let complete = Call::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE);
-        ok(complete.body(format!("<CompleteMultipartUpload>{parts_xml}</CompleteMultipartUpload>")), &world)
-            .await;
+        ok(
+            complete.body(format!(
+                "<CompleteMultipartUpload>{parts_xml}</CompleteMultipartUpload>"
+            )),
+            &world,
+        )
+        .await;
         assert!(read_over_http(&world, "/photos/parts").await.unwrap() == parts.concat());
         drop((body, memories));
         connection.disconnect().await.unwrap();
@@ -294,31 +450,70 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
             let pair = connection.pair();
             let (remote, size): (fn(RemoteAddress) -> RemoteAddress, u64) = match wrong {
                 "right" => {
-                    let exposed = pair.expose_to_write(client.buffer(bytes.len()).await.unwrap()).unwrap();
-                    let response =
-                        put_with(&world, &connection, exposed.place(), bytes.len() as u64, "/photos/old")
-                            .await;
-                    assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None), "{wrong}");
+                    let exposed = pair
+                        .expose_to_write(client.buffer(bytes.len()).await.unwrap())
+                        .unwrap();
+                    let response = put_with(
+                        &world,
+                        &connection,
+                        exposed.place(),
+                        bytes.len() as u64,
+                        "/photos/old",
+                    )
+                    .await;
+                    assert_eq!(
+                        outcome(&response),
+                        (500, "RDMATransferFailed".into(), None),
+                        "{wrong}"
+                    );
                     failures += 1;
                     continue;
                 }
-                "key" => (|remote| RemoteAddress { key: remote.key ^ 0x5500, ..remote }, bytes.len() as u64),
+                "key" => (
+                    |remote| RemoteAddress {
+                        key: remote.key ^ 0x5500,
+                        ..remote
+                    },
+                    bytes.len() as u64,
+                ),
                 _ => (|remote| remote, bytes.len() as u64 + 1),
             };
             let exposed = pair.expose_to_read(body.clone()).unwrap();
-            let response = put_with(&world, &connection, remote(exposed.place()), size, "/photos/old").await;
-            assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None), "{wrong}");
+            let response = put_with(
+                &world,
+                &connection,
+                remote(exposed.place()),
+                size,
+                "/photos/old",
+            )
+            .await;
+            assert_eq!(
+                outcome(&response),
+                (500, "RDMATransferFailed".into(), None),
+                "{wrong}"
+            );
             failures += 1;
             // The failure has closed the connection.
-            let conflict =
-                put_with(&world, &connection, exposed.place(), bytes.len() as u64, "/photos/old").await;
+            let conflict = put_with(
+                &world,
+                &connection,
+                exposed.place(),
+                bytes.len() as u64,
+                "/photos/old",
+            )
+            .await;
             assert_eq!(outcome(&conflict).1, "InvalidRDMAToken");
         }
         // A GET into memory that is not writable.
         let connection = client.connect().await.unwrap();
         let exposed = connection.pair().expose_to_read(body.clone()).unwrap();
-        let token = connection.token(exposed.place(), bytes.len() as u64).to_string();
-        let fetched = Call::new("GET", "/photos/old", ALICE).header(TOKEN, &token).send(world.address).await;
+        let token = connection
+            .token(exposed.place(), bytes.len() as u64)
+            .to_string();
+        let fetched = Call::new("GET", "/photos/old", ALICE)
+            .header(TOKEN, &token)
+            .send(world.address)
+            .await;
         assert_eq!(outcome(&fetched), (500, "RDMATransferFailed".into(), None));
         assert!(exposed.end().unwrap()[..] == bytes, "untouched");
         failures += 1;
@@ -327,7 +522,10 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
         assert_eq!(world.model.counts(), (1, 0));
         // Later requests are unaffected.
         let connection = client.connect().await.unwrap();
-        connection.put_object("photos", "old", &body, &[]).await.unwrap();
+        connection
+            .put_object("photos", "old", &body, &[])
+            .await
+            .unwrap();
         assert!(read_over_http(&world, "/photos/old").await.unwrap() == bytes);
         connection.disconnect().await.unwrap();
         wait_until_empty(&world).await;
@@ -357,7 +555,13 @@ async fn vanished_client_fails_only_its_own_transfer() {
             tokio::time::sleep(Duration::from_millis(20)).await;
             pair.close();
         };
-        let call = put_with(&world, &connection, exposed.place(), bytes.len() as u64, "/photos/old");
+        let call = put_with(
+            &world,
+            &connection,
+            exposed.place(),
+            bytes.len() as u64,
+            "/photos/old",
+        );
         let (response, ()) = tokio::join!(call, vanishing);
         assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None));
         drop(exposed);
@@ -384,14 +588,21 @@ async fn vanished_client_fails_only_its_own_transfer() {
     .await;
 }
 
-/// Returns a queue pair, and the gateway's end that is connected to it. The gateway's operations wait until this pair is connected too.
+/// Returns a queue pair, and the gateway's end that is connected to it. The gateway's operations
+/// wait until this pair is connected too.
 async fn half_connected(world: &ModelServer, domain: &ForeignDomain) -> (ForeignPair, Connected) {
     let pair = domain.queue_pair(Admits::ReadWrite, None).unwrap();
     let local = pair.local();
     let token = QueuePairToken::new(local.number, local.gid, local.port, local.lid);
     let call = Call::new("POST", "/.s3rdma-rc/connect", ALICE).header("content-length", "0");
-    let headers = Connect { queue_pair: token, psn: Psn::new(local.psn) }.to_headers();
-    let call = headers.iter().fold(call, |call, (name, value)| call.header(name, value));
+    let headers = Connect {
+        queue_pair: token,
+        psn: Psn::new(local.psn),
+    }
+    .to_headers();
+    let call = headers
+        .iter()
+        .fold(call, |call, (name, value)| call.header(name, value));
     let response = ok(call, world).await;
     let headers: Vec<_> = ["x-amz-rdma-session", "x-amz-rdma-reply", "x-amz-rdma-psn"]
         .map(|name| (name, response.headers[name].to_str().unwrap().to_owned()))
@@ -405,8 +616,10 @@ async fn no_data_moves_after_an_error_response() {
     with_deadline(async {
         let world = start(tokens()).await;
         let bytes = pattern(11, 1_200_000);
-        let (broken, hasty) =
-            (format!("/photos/k{READ_FAILS_SUFFIX}"), format!("/photos/k{IMPATIENT_SUFFIX}"));
+        let (broken, hasty) = (
+            format!("/photos/k{READ_FAILS_SUFFIX}"),
+            format!("/photos/k{IMPATIENT_SUFFIX}"),
+        );
         ok(Call::new("PUT", &broken, ALICE).body(bytes.clone()), &world).await;
         let domain = raw_domain();
         for (method, path) in [("GET", &broken), ("PUT", &hasty)] {
@@ -416,9 +629,18 @@ async fn no_data_moves_after_an_error_response() {
                 "GET" => (Some(pair.expose_to_write(memory).unwrap()), None),
                 _ => (None, Some(pair.expose_to_read(memory.freeze()).unwrap())),
             };
-            let remote = written.as_ref().map(Exposed::place).or(read.as_ref().map(Exposed::place)).unwrap();
+            let remote = written
+                .as_ref()
+                .map(Exposed::place)
+                .or(read.as_ref().map(Exposed::place))
+                .unwrap();
             let (session, size) = (gateway_end.session, bytes.len() as u64);
-            let token = RcToken { session, address: remote.address, bytes: size, key: remote.key };
+            let token = RcToken {
+                session,
+                address: remote.address,
+                bytes: size,
+                key: remote.key,
+            };
             let call = |path: &str| {
                 let call = Call::new(method, path, ALICE).header("content-length", "0");
                 call.header(TOKEN, &token.to_string())
@@ -426,12 +648,29 @@ async fn no_data_moves_after_an_error_response() {
             let (failing, address) = (call(path), world.address);
             let request_task = tokio::spawn(async move { failing.send(address).await });
             tokio::time::sleep(Duration::from_millis(300) * time_scale()).await;
-            assert!(!request_task.is_finished(), "{method}: responded while transfers were in flight");
+            assert!(
+                !request_task.is_finished(),
+                "{method}: responded while transfers were in flight"
+            );
             let PairAddress { port, lid, .. } = pair.local();
-            let (number, gid, psn) =
-                (gateway_end.queue_pair.number, gateway_end.queue_pair.gid, gateway_end.psn.get());
-            pair.connect(PairAddress { number, gid, psn, port, lid }).await.unwrap();
-            assert!(request_task.await.unwrap().status.is_server_error(), "{method}");
+            let (number, gid, psn) = (
+                gateway_end.queue_pair.number,
+                gateway_end.queue_pair.gid,
+                gateway_end.psn.get(),
+            );
+            pair.connect(PairAddress {
+                number,
+                gid,
+                psn,
+                port,
+                lid,
+            })
+            .await
+            .unwrap();
+            assert!(
+                request_task.await.unwrap().status.is_server_error(),
+                "{method}"
+            );
             match written {
                 Some(written) => {
                     assert!(
@@ -451,7 +690,13 @@ async fn no_data_moves_after_an_error_response() {
 
 fn raw_domain() -> ForeignDomain {
     let (name, tunables) = ("by-hand".to_owned(), Tunables::default());
-    ForeignDomain::open(ForeignConfig { name, pool_bytes: 4 << 20, address: None, tunables }).unwrap()
+    ForeignDomain::open(ForeignConfig {
+        name,
+        pool_bytes: 4 << 20,
+        address: None,
+        tunables,
+    })
+    .unwrap()
 }
 
 /// A manually driven transfer, so that tests can violate the protocol.
@@ -481,7 +726,11 @@ impl Prepared {
         let response = ok(call, world).await;
         let text = |name: &str| response.headers[name].to_str().unwrap().to_owned();
         let number = |name: &str| u64::from_str_radix(&text(name), 16).unwrap();
-        let server: QueuePairToken = text("x-amz-rdma-reply").strip_prefix("200:").unwrap().parse().unwrap();
+        let server: QueuePairToken = text("x-amz-rdma-reply")
+            .strip_prefix("200:")
+            .unwrap()
+            .parse()
+            .unwrap();
         assert_eq!(u64::from(server.number), number("x-amz-rdma-qpn"));
         let peer = PairAddress {
             number: server.number,
@@ -491,9 +740,17 @@ impl Prepared {
             lid: server.lid,
         };
         pair.connect(peer).await.unwrap();
-        let to =
-            RemoteAddress { address: number("x-amz-rdma-mr-addr"), key: number("x-amz-rdma-mr-rkey") as u32 };
-        Self { domain, pair, session: text("x-amz-rdma-session"), to, bytes }
+        let to = RemoteAddress {
+            address: number("x-amz-rdma-mr-addr"),
+            key: number("x-amz-rdma-mr-rkey") as u32,
+        };
+        Self {
+            domain,
+            pair,
+            session: text("x-amz-rdma-session"),
+            to,
+            bytes,
+        }
     }
 
     async fn ready(&self, world: &ModelServer) -> TestResponse {
@@ -517,7 +774,11 @@ impl Prepared {
     ) -> Result<(), OperationError> {
         let mut buffer = self.domain.pool().try_lease(bytes).unwrap();
         buffer.fill(7);
-        self.pair.post_write(buffer.freeze(), to, immediate).await?.done().await
+        self.pair
+            .post_write(buffer.freeze(), to, immediate)
+            .await?
+            .done()
+            .await
     }
 
     async fn assert_cannot_write(&self) {
@@ -529,7 +790,11 @@ impl Prepared {
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn write_grant_is_private_and_exactly_bounded() {
     with_deadline(async {
-        let world = start(TokenConfig { ready_timeout: Duration::from_secs(2), ..tokens() }).await;
+        let world = start(TokenConfig {
+            ready_timeout: Duration::from_secs(2),
+            ..tokens()
+        })
+        .await;
         let client = client(world.address, ALICE, 4 << 20);
         let size = 8192;
         let failing = async |wrong: &str| {
@@ -542,7 +807,16 @@ async fn write_grant_is_private_and_exactly_bounded() {
             let to = prepared.to;
             let written = match wrong {
                 "beyond the end" => {
-                    prepared.write(size, RemoteAddress { address: to.address + 1, ..to }, Some(0xc00c)).await
+                    prepared
+                        .write(
+                            size,
+                            RemoteAddress {
+                                address: to.address + 1,
+                                ..to
+                            },
+                            Some(0xc00c),
+                        )
+                        .await
                 }
                 "another's memory" => prepared.write(size, other.to, Some(0xc00c)).await,
                 "too short" => prepared.write(size - 1, to, Some(0xc00c)).await,
@@ -555,33 +829,61 @@ async fn write_grant_is_private_and_exactly_bounded() {
                 assert_eq!(written, Err(OperationError::RemoteAccess), "{wrong}");
             }
             let response = request_task.await.unwrap();
-            assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None), "{wrong}");
+            assert_eq!(
+                outcome(&response),
+                (500, "RDMATransferFailed".into(), None),
+                "{wrong}"
+            );
             assert_eq!(read_over_http(&world, "/photos/k").await, None, "{wrong}");
             prepared.assert_cannot_write().await;
         };
-        for wrong in ["beyond the end", "another's memory", "too short", "without the cookie"] {
+        for wrong in [
+            "beyond the end",
+            "another's memory",
+            "too short",
+            "without the cookie",
+        ] {
             failing(wrong).await;
         }
-        // A wrong cookie ends the session before any data is written, and other users cannot see the session.
+        // A wrong cookie ends the session before any data is written, and other users cannot see
+        // the session.
         let prepared = Prepared::prepare(&world, &client, "/photos/k", size).await;
-        let stolen = Call { user: (BOB.0.into(), BOB.1.into()), ..prepared.ready_call("0000c00c") };
-        assert_eq!(outcome(&stolen.send(world.address).await), (404, "NoSuchRDMASession".into(), None));
-        assert_eq!(outcome(&prepared.ready_call("deadbeef").send(world.address).await).1, "AccessDenied");
-        assert_eq!(outcome(&prepared.ready(&world).await), (404, "NoSuchRDMASession".into(), None));
+        let stolen = Call {
+            user: (BOB.0.into(), BOB.1.into()),
+            ..prepared.ready_call("0000c00c")
+        };
+        assert_eq!(
+            outcome(&stolen.send(world.address).await),
+            (404, "NoSuchRDMASession".into(), None)
+        );
+        assert_eq!(
+            outcome(&prepared.ready_call("deadbeef").send(world.address).await).1,
+            "AccessDenied"
+        );
+        assert_eq!(
+            outcome(&prepared.ready(&world).await),
+            (404, "NoSuchRDMASession".into(), None)
+        );
         prepared.assert_cannot_write().await;
         // A correct transfer is stored, and its grant is revoked afterwards.
         let prepared = Prepared::prepare(&world, &client, "/photos/k", size).await;
         let (ready, address) = (prepared.ready_call("0000c00c"), world.address);
         let request_task = tokio::spawn(async move { ready.send(address).await });
         tokio::time::sleep(Duration::from_millis(100) * time_scale()).await;
-        prepared.write(size, prepared.to, Some(0xc00c)).await.unwrap();
+        prepared
+            .write(size, prepared.to, Some(0xc00c))
+            .await
+            .unwrap();
         let response = request_task.await.unwrap();
         assert_eq!(
             (response.status, &response.headers["x-amz-rdma-cookie"]),
             (StatusCode::OK, &"0000c00c".parse().unwrap())
         );
         assert_eq!(response.headers["x-amz-rdma-bytes-transferred"], "8192");
-        assert_eq!(read_over_http(&world, "/photos/k").await.unwrap(), vec![7; size]);
+        assert_eq!(
+            read_over_http(&world, "/photos/k").await.unwrap(),
+            vec![7; size]
+        );
         prepared.assert_cannot_write().await;
         // The other prepared transfers time out.
         wait_until_empty(&world).await;
@@ -594,16 +896,25 @@ async fn write_grant_is_private_and_exactly_bounded() {
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn prepared_transfer_uses_bucket_encryption() {
     with_deadline(async {
-        let model = Model::with_keys(EncryptionRules { by_default: true, ..EncryptionRules::default() });
+        let model = Model::with_keys(EncryptionRules {
+            by_default: true,
+            ..EncryptionRules::default()
+        });
         model.add_user(ALICE.0, ALICE.1, false);
-        let config = HttpConfig { tokens: tokens(), ..HttpConfig::default() };
+        let config = HttpConfig {
+            tokens: tokens(),
+            ..HttpConfig::default()
+        };
         let world = with_bucket(ModelServer::with_model(model, config).await).await;
         let client = client(world.address, ALICE, 4 << 20);
         let prepared = Prepared::prepare(&world, &client, "/photos/k", 8192).await;
         let (ready, address) = (prepared.ready_call("0000c00c"), world.address);
         let request_task = tokio::spawn(async move { ready.send(address).await });
         tokio::time::sleep(Duration::from_millis(100) * time_scale()).await;
-        prepared.write(8192, prepared.to, Some(0xc00c)).await.unwrap();
+        prepared
+            .write(8192, prepared.to, Some(0xc00c))
+            .await
+            .unwrap();
         assert_eq!(request_task.await.unwrap().status, StatusCode::OK);
         let fetched = ok(Call::new("GET", "/photos/k", ALICE), &world).await;
         assert_eq!(fetched.headers["x-amz-server-side-encryption"], "AES256");
@@ -621,29 +932,54 @@ async fn sessions_are_per_user_and_sessions_and_memory_are_bounded() {
         (tokens.sessions_max, tokens.memory_bytes) = (4, 2 << 20);
         let world = start(tokens).await;
         ok(Call::new("PUT", "/bobs", BOB), &world).await;
-        let (alice, bob) = (client(world.address, ALICE, 4 << 20), client(world.address, BOB, 4 << 20));
+        let (alice, bob) = (
+            client(world.address, ALICE, 4 << 20),
+            client(world.address, BOB, 4 << 20),
+        );
         let connection = alice.connect().await.unwrap();
         let body = memory(&alice, &pattern(6, 4096)).await;
         let exposed = connection.pair().expose_to_read(body.clone()).unwrap();
         let token = connection.token(exposed.place(), 4096).to_string();
-        let stolen = Call { user: (BOB.0.into(), BOB.1.into()), ..put("/bobs/k", &token) };
-        assert_eq!(outcome(&stolen.send(world.address).await), (400, "InvalidRDMAToken".into(), None));
+        let stolen = Call {
+            user: (BOB.0.into(), BOB.1.into()),
+            ..put("/bobs/k", &token)
+        };
+        assert_eq!(
+            outcome(&stolen.send(world.address).await),
+            (400, "InvalidRDMAToken".into(), None)
+        );
         drop(exposed);
         // Exceed the size limit of a transfer, and then the session limit.
-        let rejected =
-            alice.put_agreed(("photos", "k"), None, &memory(&alice, &vec![1; (1 << 20) + 1]).await).await;
+        let rejected = alice
+            .put_agreed(
+                ("photos", "k"),
+                None,
+                &memory(&alice, &vec![1; (1 << 20) + 1]).await,
+            )
+            .await;
         assert!(rejected.unwrap_err().to_string().contains("EntityTooLarge"));
-        let more =
-            [alice.connect().await.unwrap(), alice.connect().await.unwrap(), alice.connect().await.unwrap()];
-        let Err(rejected) = bob.connect().await else { panic!("a fifth session") };
-        assert!(rejected.to_string().contains("SlowDown") && rejected.is_retryable(), "{rejected}");
+        let more = [
+            alice.connect().await.unwrap(),
+            alice.connect().await.unwrap(),
+            alice.connect().await.unwrap(),
+        ];
+        let Err(rejected) = bob.connect().await else {
+            panic!("a fifth session")
+        };
+        assert!(
+            rejected.to_string().contains("SlowDown") && rejected.is_retryable(),
+            "{rejected}"
+        );
         for connection in more {
             connection.disconnect().await.unwrap();
         }
         // Objects larger than the whole memory pool are transferred in chunks.
         let bytes = pattern(8, 3 << 20);
         let body = memory(&alice, &bytes).await;
-        connection.put_object("photos", "large", &body, &[]).await.unwrap();
+        connection
+            .put_object("photos", "large", &body, &[])
+            .await
+            .unwrap();
         assert!(read_over_http(&world, "/photos/large").await.unwrap() == bytes);
         connection.disconnect().await.unwrap();
         let bobs = bob.connect().await.unwrap();

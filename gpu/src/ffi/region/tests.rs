@@ -1,4 +1,5 @@
-//! Tests regions with the mock driver in `tests/driver/cuda.cpp`, whose device memory kills the process on direct access.
+//! Tests regions with the mock driver in `tests/driver/cuda.cpp`, whose device memory kills the
+//! process on direct access.
 //!
 //! The loader's search path is fixed at process start, so the tests run in a child process.
 
@@ -30,7 +31,12 @@ impl Allocation {
         let _entered = context.enter_scoped().unwrap();
         // SAFETY: a context is current.
         let start = unsafe { result::malloc_sync(bytes) }.unwrap();
-        Self { context, start, bytes, is_freed: Arc::default() }
+        Self {
+            context,
+            start,
+            bytes,
+            is_freed: Arc::default(),
+        }
     }
 
     /// Returns a subrange, which must not outlive the allocation.
@@ -102,14 +108,29 @@ fn copies_both_ways_and_hashes_on_device() {
     let mut read_back = vec![0; longest];
     region.read(0, &mut read_back).unwrap();
     assert!(read_back == bytes);
-    for length in [0, 1, 1024, SUBTREE_BYTES, SUBTREE_BYTES + 1, 3 * SUBTREE_BYTES + 17, longest] {
+    for length in [
+        0,
+        1,
+        1024,
+        SUBTREE_BYTES,
+        SUBTREE_BYTES + 1,
+        3 * SUBTREE_BYTES + 17,
+        longest,
+    ] {
         let begin = (longest - length).min(48);
         let digest = region.blake3(begin..begin + length).unwrap();
-        assert_eq!(digest, *blake3::hash(&bytes[begin..begin + length]).as_bytes(), "{length} bytes");
+        assert_eq!(
+            digest,
+            *blake3::hash(&bytes[begin..begin + length]).as_bytes(),
+            "{length} bytes"
+        );
     }
     region.write(7, b"changed").unwrap();
     region.read(6, &mut read_back[..9]).unwrap();
-    assert_eq!(read_back[..9], [&bytes[6..7], b"changed", &bytes[14..15]].concat());
+    assert_eq!(
+        read_back[..9],
+        [&bytes[6..7], b"changed", &bytes[14..15]].concat()
+    );
 }
 
 #[test]
@@ -125,23 +146,43 @@ fn non_device_memory_is_rejected() {
     assert_eq!(rejected(BorrowedRange(0, 0)), PointerError::Unknown(0));
     let at = pinned.as_ptr().expose_provenance() as u64;
     assert_eq!(rejected(BorrowedRange(at, 100)), PointerError::Host(at));
-    let too_long = |address, bytes, space| PointerError::TooLong { address, bytes, room: space };
-    assert_eq!(rejected(allocation.part(0..10_001)), too_long(start, 10_001, 10_000));
-    assert_eq!(rejected(allocation.part(9_000..10_001)), too_long(start + 9_000, 1_001, 1_000));
-    assert_eq!(rejected(BorrowedRange(start, usize::MAX)), PointerError::Unknown(start));
+    let too_long = |address, bytes, space| PointerError::TooLong {
+        address,
+        bytes,
+        room: space,
+    };
+    assert_eq!(
+        rejected(allocation.part(0..10_001)),
+        too_long(start, 10_001, 10_000)
+    );
+    assert_eq!(
+        rejected(allocation.part(9_000..10_001)),
+        too_long(start + 9_000, 1_001, 1_000)
+    );
+    assert_eq!(
+        rejected(BorrowedRange(start, usize::MAX)),
+        PointerError::Unknown(start)
+    );
 
     let region = devices.region(allocation.part(100..200)).unwrap();
     let inside = too_long(start + 100, 101, 100);
     assert_eq!(region.read(1, &mut [0; 100]), Err(inside.clone()));
     assert_eq!(region.blake3(0..101), Err(inside));
-    assert_eq!(region.write(0, b"x"), Err(PointerError::ReadOnly(start + 100)));
+    assert_eq!(
+        region.write(0, b"x"),
+        Err(PointerError::ReadOnly(start + 100))
+    );
 
     let is_freed = allocation.is_freed.clone();
     let region = devices.region(allocation).unwrap();
     assert!(!is_freed.load(Ordering::Acquire));
     drop(region);
     assert!(is_freed.load(Ordering::Acquire));
-    assert_eq!(rejected(BorrowedRange(start, 1)), PointerError::Unknown(start), "it was freed");
+    assert_eq!(
+        rejected(BorrowedRange(start, 1)),
+        PointerError::Unknown(start),
+        "it was freed"
+    );
 }
 
 #[test]
@@ -151,7 +192,9 @@ fn dma_buf_exposes_the_same_bytes() {
     let whole = devices.region(Allocation::new(20_000)).unwrap();
     let bytes = random(20_000);
     whole.write(0, &bytes).unwrap();
-    let part = devices.region(BorrowedRange(whole.address() + 8_208, 9_000)).unwrap();
+    let part = devices
+        .region(BorrowedRange(whole.address() + 8_208, 9_000))
+        .unwrap();
     let shared = part.share().unwrap();
     // The mock driver reports the start of the range as the file position.
     let mut file = File::from(shared.file);
@@ -163,8 +206,15 @@ fn dma_buf_exposes_the_same_bytes() {
     part.order_writes().unwrap();
     part.read(3, &mut seen[..17]).unwrap();
     assert_eq!(&seen[..17], b"by another device");
-    let odd = devices.region(BorrowedRange(whole.address() + 1, 9_000)).unwrap();
-    assert!(odd.share().unwrap_err().to_string().contains("aligned to 16"));
+    let odd = devices
+        .region(BorrowedRange(whole.address() + 1, 9_000))
+        .unwrap();
+    assert!(
+        odd.share()
+            .unwrap_err()
+            .to_string()
+            .contains("aligned to 16")
+    );
 }
 
 #[test]
@@ -188,7 +238,11 @@ fn contiguous_mappings_form_one_region() {
     let rejected = devices.region(allocation.part(100..10_001)).unwrap_err();
     assert_eq!(
         rejected,
-        PointerError::TooLong { address: allocation.start + 100, bytes: 9_901, room: space }
+        PointerError::TooLong {
+            address: allocation.start + 100,
+            bytes: 9_901,
+            room: space
+        }
     );
 }
 
@@ -197,25 +251,51 @@ fn missing_driver_is_reported() {
     if driver_is_present() {
         return;
     }
-    let rejected = CudaDevices::default().region(BorrowedRange(4096, 1)).unwrap_err();
+    let rejected = CudaDevices::default()
+        .region(BorrowedRange(4096, 1))
+        .unwrap_err();
     assert!(rejected.to_string().contains("libcuda.so"), "{rejected}");
 }
 
 #[test]
 fn with_the_driver_of_the_tests() {
-    let Some(dir) = on_host::compile("tests/driver/cuda.cpp", "libcuda.so") else { return };
+    let Some(dir) = on_host::compile("tests/driver/cuda.cpp", "libcuda.so") else {
+        return;
+    };
     for (test, (variable, value)) in [
-        ("copies_both_ways_and_hashes_on_device", ("TENFOUR_TEST_HANGS", "never")),
-        ("non_device_memory_is_rejected", ("TENFOUR_TEST_HANGS", "never")),
-        ("dma_buf_exposes_the_same_bytes", ("TENFOUR_TEST_HANGS", "never")),
-        ("unshareable_memory_can_still_be_copied", ("TENFOUR_TEST_NO_DMA_BUF", "1")),
-        ("contiguous_mappings_form_one_region", ("TENFOUR_TEST_PIECES", "4096")),
+        (
+            "copies_both_ways_and_hashes_on_device",
+            ("TENFOUR_TEST_HANGS", "never"),
+        ),
+        (
+            "non_device_memory_is_rejected",
+            ("TENFOUR_TEST_HANGS", "never"),
+        ),
+        (
+            "dma_buf_exposes_the_same_bytes",
+            ("TENFOUR_TEST_HANGS", "never"),
+        ),
+        (
+            "unshareable_memory_can_still_be_copied",
+            ("TENFOUR_TEST_NO_DMA_BUF", "1"),
+        ),
+        (
+            "contiguous_mappings_form_one_region",
+            ("TENFOUR_TEST_PIECES", "4096"),
+        ),
     ] {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--ignored", test]).env("LD_LIBRARY_PATH", dir.path()).env(variable, value);
+        command
+            .args(["--ignored", test])
+            .env("LD_LIBRARY_PATH", dir.path())
+            .env(variable, value);
         let done = command.output().unwrap();
         let output = String::from_utf8_lossy(&done.stdout);
         let is_good = done.status.success() && output.contains("1 passed; 0 failed");
-        assert!(is_good, "{test}: {output}{}", String::from_utf8_lossy(&done.stderr));
+        assert!(
+            is_good,
+            "{test}: {output}{}",
+            String::from_utf8_lossy(&done.stderr)
+        );
     }
 }

@@ -1,11 +1,13 @@
-//! Group 0's record of metadata backups: their numbers and ages, which are retained, and which the next one can build on.
+//! Group 0's record of metadata backups: their numbers and ages, which are retained, and which the
+//! next one can build on.
 //!
 //! It is never needed to locate a backup, which is done by scanning the disks.
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::{MetaGroupId, TargetId};
 
-/// Holder name of the lease that pins the data referenced by the newest backup. It belongs to no gateway.
+/// Holder name of the lease that pins the data referenced by the newest backup. It belongs to no
+/// gateway.
 pub const BACKUP_HOLDER: &str = "the newest metadata backup";
 /// Number of complete backups retained below level 3. Older ones are deleted from the disks.
 pub const BACKUPS_KEPT: usize = 3;
@@ -29,12 +31,14 @@ impl Backups {
         self.kept.last()
     }
 
-    /// Returns the highest number of a complete backup. The newest may have a lower one, since full backups take long.
+    /// Returns the highest number of a complete backup. The newest may have a lower one, since full
+    /// backups take long.
     pub fn highest(&self) -> u64 {
         self.kept.iter().map(|kept| kept.number).max().unwrap_or(0)
     }
 
-    /// Whether a backup's stripes may be deleted: it is not retained, and a later one is complete. Backups that are in progress, or newer than this cluster knows of, are therefore kept.
+    /// Whether a backup's stripes may be deleted: it is not retained, and a later one is complete.
+    /// Backups that are in progress, or newer than this cluster knows of, are therefore kept.
     pub fn is_obsolete(&self, backup: u64) -> bool {
         backup < self.highest() && self.kept.iter().all(|kept| kept.number != backup)
     }
@@ -44,11 +48,13 @@ impl Backups {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BackupInfo {
     pub number: u64,
-    /// Time of the snapshot by the backing-up process's clock, in milliseconds since the Unix epoch.
+    /// Time of the snapshot by the backing-up process's clock, in milliseconds since the Unix
+    /// epoch.
     pub taken_ms: u64,
     /// Total size of all snapshots.
     pub bytes: u64,
-    /// The log index of each group's snapshot. From level 3 on, it is kept only for the newest backup.
+    /// The log index of each group's snapshot. From level 3 on, it is kept only for the newest
+    /// backup.
     pub applied: Vec<(MetaGroupId, u64)>,
 }
 
@@ -60,7 +66,8 @@ pub struct BackupSeries {
 }
 
 impl BackupSeries {
-    /// Like [`Backups::is_obsolete`], but also protects the latest full backup, which can run for hours while increments complete.
+    /// Like [`Backups::is_obsolete`], but also protects the latest full backup, which can run for
+    /// hours while increments complete.
     pub fn is_obsolete(&self, backup: u64) -> bool {
         backup != self.full.last_started && self.backups.is_obsolete(backup)
     }
@@ -76,9 +83,11 @@ impl BackupSeries {
 pub struct FullBackups {
     /// Number of the most recently started full backup.
     pub last_started: u64,
-    /// Highest number of a complete backup when it started. Increments based on it have higher numbers.
+    /// Highest number of a complete backup when it started. Increments based on it have higher
+    /// numbers.
     pub started_after: u64,
-    /// Random id of the newest backup's series; increments build only on backups of the same series. It is 0 just after a restore, which forces the next backup to be a full one.
+    /// Random id of the newest backup's series; increments build only on backups of the same
+    /// series. It is 0 just after a restore, which forces the next backup to be a full one.
     pub series: u128,
     /// Sorted by number.
     pub kept: Vec<FullBackup>,

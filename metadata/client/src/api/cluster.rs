@@ -1,6 +1,9 @@
 //! Commands and queries of group 0, which holds the cluster map, buckets, users and leases.
 //!
-//! A change that requests are authorised against (a bucket, a user) raises the [`ConfigVersion`], and is acknowledged only after every index group has committed its fence. A gateway that compares the version in an index group's response with its own therefore notices every change acknowledged before its request started, without querying group 0.
+//! A change that requests are authorised against (a bucket, a user) raises the [`ConfigVersion`],
+//! and is acknowledged only after every index group has committed its fence. A gateway that
+//! compares the version in an index group's response with its own therefore notices every change
+//! acknowledged before its request started, without querying group 0.
 
 #![allow(clippy::large_enum_variant)] // Responses are short-lived and never stored, so their size does not matter.
 
@@ -32,14 +35,15 @@ use tenfour_placement::{ClusterMap, MapDelta, NodeState};
 use tenfour_types::metrics::DiskMetrics;
 use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{
-    BucketId, BucketName, ClusterId, ConfigVersion, Epoch, GroupId, LeaseId, Level, MetaGroupId, NodeId,
-    ShardIndex, TargetId,
+    BucketId, BucketName, ClusterId, ConfigVersion, Epoch, GroupId, LeaseId, Level, MetaGroupId,
+    NodeId, ShardIndex, TargetId,
 };
 
 /// A change to group 0.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ClusterCommand {
-    /// Creates the cluster, with index groups 1 to `index_groups`, and distributes the key slots among them.
+    /// Creates the cluster, with index groups 1 to `index_groups`, and distributes the key slots
+    /// among them.
     Bootstrap {
         cluster: ClusterId,
         /// Number of index groups; at least 1.
@@ -47,7 +51,9 @@ pub enum ClusterCommand {
         /// The first user.
         root: Option<User>,
     },
-    /// Registers a node and its targets; sent at every start. Adds or updates the node in the map as Up, except that an Out node stays Out until `SetNodeState`. Rejected entirely if it lists another node's target. Poisoned targets stay poisoned, while the others are registered.
+    /// Registers a node and its targets; sent at every start. Adds or updates the node in the map
+    /// as Up, except that an Out node stays Out until `SetNodeState`. Rejected entirely if it lists
+    /// another node's target. Poisoned targets stay poisoned, while the others are registered.
     RegisterNode {
         node: NodeId,
         /// Fabric endpoints of the node's shard service, in order of preference.
@@ -58,7 +64,8 @@ pub enum ClusterCommand {
     },
     /// Records the failure detector's decision.
     SetNodeState { node: NodeId, state: NodeState },
-    /// Takes a target out of service permanently, after a failed flush or the loss of its directory.
+    /// Takes a target out of service permanently, after a failed flush or the loss of its
+    /// directory.
     PoisonTarget { target: TargetId },
     /// Creates the placement groups over the registered targets. Rejected if they already exist.
     BuildGroups {
@@ -72,74 +79,98 @@ pub enum ClusterCommand {
         /// Milliseconds since the Unix epoch.
         created_ms: u64,
     },
-    /// Starts deleting a bucket: after the fence, commits to this incarnation are rejected. The reply is [`ClusterDone::Closing`]. Closing a bucket that is already closing joins the current round.
+    /// Starts deleting a bucket: after the fence, commits to this incarnation are rejected. The
+    /// reply is [`ClusterDone::Closing`]. Closing a bucket that is already closing joins the
+    /// current round.
     CloseBucket { bucket: BucketId },
-    /// Finishes closing a bucket: removes it if every group found it empty, and otherwise reopens it.
+    /// Finishes closing a bucket: removes it if every group found it empty, and otherwise reopens
+    /// it.
     FinishCloseBucket {
         bucket: BucketId,
-        /// The round of closing in which the groups were checked. Results from an earlier round are not accepted.
+        /// The round of closing in which the groups were checked. Results from an earlier round are
+        /// not accepted.
         round: u64,
         /// Whether every group found it empty after the fence.
         empty: bool,
     },
-    /// Creates or updates the user with this access key. A new access key has at most `ACCESS_KEY_BYTES_MAX` bytes.
+    /// Creates or updates the user with this access key. A new access key has at most
+    /// `ACCESS_KEY_BYTES_MAX` bytes.
     PutUser { user: User },
     /// Removes a user. Its buckets remain, to be reassigned.
     RemoveUser { access_key: String },
-    /// Grants a lease to a gateway, and ends the holder's earlier leases, so that a gateway that restarts after a crash leaves nothing held forever.
+    /// Grants a lease to a gateway, and ends the holder's earlier leases, so that a gateway that
+    /// restarts after a crash leaves nothing held forever.
     GrantLease {
-        /// The gateway's name, which must be unique and stable across restarts. With an empty name no earlier lease is ended, and the new one lasts until it is ended explicitly.
+        /// The gateway's name, which must be unique and stable across restarts. With an empty name
+        /// no earlier lease is ended, and the new one lasts until it is ended explicitly.
         holder: String,
     },
-    /// Ends the lease of a gateway that has stopped or disappeared. After the fence, commits under it are rejected.
+    /// Ends the lease of a gateway that has stopped or disappeared. After the fence, commits under
+    /// it are rejected.
     EndLease { lease: LeaseId },
-    /// Records that an index group has committed all fences up to `number` (internal: sent by the fence driver).
+    /// Records that an index group has committed all fences up to `number` (internal: sent by the
+    /// fence driver).
     FenceDone { group: MetaGroupId, number: u64 },
-    /// Allocates the id of a target that replaces a lost one on the same node. The reply is [`ClusterDone::Target`], and stays the same until that target is registered. The registration poisons the lost target in the same epoch, so that its slots move only once.
+    /// Allocates the id of a target that replaces a lost one on the same node. The reply is
+    /// [`ClusterDone::Target`], and stays the same until that target is registered. The
+    /// registration poisons the lost target in the same epoch, so that its slots move only once.
     ReplaceTarget {
         node: NodeId,
         /// The lost target, or one that it had itself replaced.
         target: TargetId,
     },
-    /// Records that repair has found every shard of these slots on the target, using a map whose fences all index groups had committed, so their previous targets are no longer needed. Slots that have moved since are skipped.
+    /// Records that repair has found every shard of these slots on the target, using a map whose
+    /// fences all index groups had committed, so their previous targets are no longer needed. Slots
+    /// that have moved since are skipped.
     SlotsRepaired {
         target: TargetId,
         /// Epoch of the map that repair used.
         epoch: Epoch,
         slots: Vec<(GroupId, ShardIndex)>,
     },
-    /// Replaces the state mark, provided that the current one is `replaces`. The reply is [`ClusterDone::StateMark`], with the mark then in effect. A state that is restored over a newer one must get a new mark before nodes connect to it.
+    /// Replaces the state mark, provided that the current one is `replaces`. The reply is
+    /// [`ClusterDone::StateMark`], with the mark then in effect. A state that is restored over a
+    /// newer one must get a new mark before nodes connect to it.
     SetStateMark {
         /// The expected current mark; `None` if there is none yet.
         replaces: Option<u128>,
         state_mark: StateMark,
     },
-    /// Raises the cluster's level, which enables that level's messages and formats. A lower level is ignored. This is the only command allowed before `Bootstrap`, so that a new cluster starts at its level.
+    /// Raises the cluster's level, which enables that level's messages and formats. A lower level
+    /// is ignored. This is the only command allowed before `Bootstrap`, so that a new cluster
+    /// starts at its level.
     RaiseLevel { level: Level },
     /// Allocates a number for a metadata backup. The reply is [`ClusterDone::Backup`].
     BeginBackup {
-        /// The last allocated number that the caller knows: [`Backups::last_started`](super::Backups::last_started).
+        /// The last allocated number that the caller knows:
+        /// [`Backups::last_started`](super::Backups::last_started).
         after: u64,
     },
     /// Records that a backup is completely stored.
     FinishBackup { backup: BackupInfo },
     /// Requests that every node verify all its shards now. The reply is [`ClusterDone::Scrub`].
     Scrub,
-    /// Admits nodes that registered after the placement groups were created, or cancels their drain, so that slots move to them. All are admitted in one epoch, so that slots move only once.
+    /// Admits nodes that registered after the placement groups were created, or cancels their
+    /// drain, so that slots move to them. All are admitted in one epoch, so that slots move only
+    /// once.
     AdmitNodes { nodes: Vec<NodeId> },
     /// Starts draining a node. It serves its shards until they have moved.
     DrainNode { node: NodeId },
-    /// Replaces a node, slot by slot, with one that has not been admitted yet, which drains the old node.
+    /// Replaces a node, slot by slot, with one that has not been admitted yet, which drains the old
+    /// node.
     ReplaceNode { from: NodeId, to: NodeId },
     /// Removes a node from the map permanently. Rejected while any slot needs it.
     RemoveNode { node: NodeId },
-    /// Moves slots to other targets (internal: sent by the balancer). Rejected if the map has changed.
+    /// Moves slots to other targets (internal: sent by the balancer). Rejected if the map has
+    /// changed.
     MoveSlots {
         /// Epoch of the map from which the moves were planned.
         epoch: Epoch,
         moves: Vec<SlotMove>,
     },
-    /// Makes all index groups reject commits with shards on a drained node, so that a scan after the reply finds every shard that the node will ever hold. Rejected while any slot needs the node; undone by `AdmitNodes`.
+    /// Makes all index groups reject commits with shards on a drained node, so that a scan after
+    /// the reply finds every shard that the node will ever hold. Rejected while any slot needs the
+    /// node; undone by `AdmitNodes`.
     CloseNode { node: NodeId },
     /// Sets how fast slots move when no data is lost.
     SetRebalanceRate { rate: RebalanceRate },
@@ -153,15 +184,21 @@ pub enum ClusterCommand {
         settings: BucketSettings,
     },
     /// Changes one of a bucket's settings.
-    ChangeBucket { bucket: BucketId, change: BucketChange },
-    /// Advances the cluster time, according to the clocks of most nodes (internal: sent by the leader). It never decreases.
+    ChangeBucket {
+        bucket: BucketId,
+        change: BucketChange,
+    },
+    /// Advances the cluster time, according to the clocks of most nodes (internal: sent by the
+    /// leader). It never decreases.
     SetTime {
         /// Milliseconds since the Unix epoch.
         now_ms: u64,
     },
     /// Changes IAM users, groups, roles and policies.
     ChangeIdentities { change: IdentityChange },
-    /// Distributes a bucket's quota among the index groups. Rejected if the quota has been changed or redistributed in the meantime. Before raising one group's share, the caller must ensure that the others have given up theirs.
+    /// Distributes a bucket's quota among the index groups. Rejected if the quota has been changed
+    /// or redistributed in the meantime. Before raising one group's share, the caller must ensure
+    /// that the others have given up theirs.
     DistributeQuota {
         bucket: BucketId,
         quota: Quota,
@@ -170,23 +207,27 @@ pub enum ClusterCommand {
         /// A group that is not listed has no limit.
         shares: Vec<(MetaGroupId, QuotaShare)>,
     },
-    /// Starts splitting an index group: its replicas copy it, and half of its keys then pass to a new group. The reply is [`ClusterDone::Group`].
+    /// Starts splitting an index group: its replicas copy it, and half of its keys then pass to a
+    /// new group. The reply is [`ClusterDone::Group`].
     SplitGroup { group: MetaGroupId },
-    /// Reports that a replica has, or has lost, an up-to-date copy of the group being split (internal: sent by the replica).
+    /// Reports that a replica has, or has lost, an up-to-date copy of the group being split
+    /// (internal: sent by the replica).
     GroupCopied {
         /// The new group.
         group: MetaGroupId,
         replica: u64,
         has_copy: bool,
     },
-    /// Hands half of the keys to the new group (internal: sent by the leader). Does nothing unless all `voters` have their copies.
+    /// Hands half of the keys to the new group (internal: sent by the leader). Does nothing unless
+    /// all `voters` have their copies.
     DivideGroup {
         /// The new group.
         group: MetaGroupId,
         /// The voters of the group being split.
         voters: BTreeSet<u64>,
     },
-    /// Records that both groups have removed the rows of the other's keys (internal: sent by the leader).
+    /// Records that both groups have removed the rows of the other's keys (internal: sent by the
+    /// leader).
     SplitDone {
         /// The new group.
         group: MetaGroupId,
@@ -202,7 +243,9 @@ pub enum ClusterCommand {
     BeginFullBackup { after: u64 },
     /// Like `FinishBackup`, for a full or incremental backup of a series.
     FinishSeriesBackup(FinishedBackup),
-    /// Starts moving an index group between replicas: the new replica becomes a learner, and then replaces the old one as a voter. From the first move on, group 0 tracks which replicas host which group.
+    /// Starts moving an index group between replicas: the new replica becomes a learner, and then
+    /// replaces the old one as a voter. From the first move on, group 0 tracks which replicas host
+    /// which group.
     MoveGroup {
         group: MetaGroupId,
         /// The source replica.
@@ -210,7 +253,8 @@ pub enum ClusterCommand {
         /// The destination replica, which must be a member of group 0.
         to: u64,
     },
-    /// Records an index group's current voters, and ends the move that led to them (internal: sent by the leader).
+    /// Records an index group's current voters, and ends the move that led to them (internal: sent
+    /// by the leader).
     GroupLocated {
         group: MetaGroupId,
         replicas: BTreeSet<u64>,
@@ -219,7 +263,8 @@ pub enum ClusterCommand {
     },
     /// Cancels the current move, unless the new replica is already a voter.
     CancelMove,
-    /// Enables or disables automatic moves of index groups to replicas that host fewer. From then on, group 0 tracks which replicas host which group.
+    /// Enables or disables automatic moves of index groups to replicas that host fewer. From then
+    /// on, group 0 tracks which replicas host which group.
     SpreadGroups { is_enabled: bool },
 }
 
@@ -245,18 +290,22 @@ pub enum ClusterDone {
     StateMark(StateMark),
     /// The number allocated to a backup.
     Backup(u64),
-    /// The number of the scrub request, which is complete when every node's [`ScrubProgress::fulfilled`] has reached it.
+    /// The number of the scrub request, which is complete when every node's
+    /// [`ScrubProgress::fulfilled`] has reached it.
     Scrub(u64),
     /// The group that a split will create.
     Group(MetaGroupId),
 }
 
-/// Identifies a lineage of metadata states to the nodes. A service that was restored, or that lost everything and started over, has a different mark. Nodes delete shards only on the authority of a state with the mark that they know.
+/// Identifies a lineage of metadata states to the nodes. A service that was restored, or that lost
+/// everything and started over, has a different mark. Nodes delete shards only on the authority of
+/// a state with the mark that they know.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StateMark {
     /// Random.
     pub mark: u128,
-    /// Set by an operator to make this state authoritative for all shards, including those written under another mark.
+    /// Set by an operator to make this state authoritative for all shards, including those written
+    /// under another mark.
     pub adopts_all: bool,
 }
 
@@ -325,7 +374,8 @@ pub enum ClusterQuery {
     Backups,
     /// The rebalancing rate.
     Rebalancing,
-    /// Whether a lease still exists. Its holder sends this every few seconds, and it also counts as a heartbeat.
+    /// Whether a lease still exists. Its holder sends this every few seconds, and it also counts as
+    /// a heartbeat.
     LeaseAlive {
         lease: LeaseId,
     },
@@ -353,7 +403,8 @@ pub enum ClusterQuery {
     BackupSeries,
     /// Which replicas host which index group.
     Locations,
-    /// Asks the leader to commit the cluster time now, ahead of its regular interval. The time still comes from the nodes' clocks.
+    /// Asks the leader to commit the cluster time now, ahead of its regular interval. The time
+    /// still comes from the nodes' clocks.
     RefreshTime,
     /// A page of all entries of the config.
     ConfigPage {
@@ -385,7 +436,8 @@ pub enum ClusterResponse {
     Backups(Backups),
     Rebalancing(Rebalancing),
     LeaseAlive(bool),
-    /// Backups up to this number may predate the restore; `None` if the state was never restored from a backup.
+    /// Backups up to this number may predate the restore; `None` if the state was never restored
+    /// from a backup.
     BackupsBefore(Option<u64>),
     WasRemoved(bool),
     /// Both lists are sorted.
@@ -394,27 +446,32 @@ pub enum ClusterResponse {
         targets: Vec<TargetId>,
     },
     Splits(Splits),
-    /// For `MapSince`: the deltas from the caller's map to the newest. `Map` is returned instead if there are none, or too many.
+    /// For `MapSince`: the deltas from the caller's map to the newest. `Map` is returned instead if
+    /// there are none, or too many.
     MapChanges(Vec<Arc<MapDelta>>),
     Targets(Vec<TargetStatus>),
-    /// For `ConfigChangesSince`: the deltas from the caller's encoded config to the newest. `ConfigUpToDate` is returned instead if there are none, and `Config` if there are too many.
+    /// For `ConfigChangesSince`: the deltas from the caller's encoded config to the newest.
+    /// `ConfigUpToDate` is returned instead if there are none, and `Config` if there are too many.
     ConfigChanges(Vec<Arc<Delta>>),
     BackupSeries(BackupSeries),
     /// `None` if every replica hosts every group.
     Locations(Option<Locations>),
     /// To `RefreshTime`: the request was noted, and the commit follows.
     TimeRequested,
-    /// To `ConfigPage`, `ConfigUpdates` and `ConfigSlots`; `None` if the change log does not reach back to the caller's version.
+    /// To `ConfigPage`, `ConfigUpdates` and `ConfigSlots`; `None` if the change log does not reach
+    /// back to the caller's version.
     ConfigBatch(Option<ConfigBatch>),
-    /// To `Config`, `ConfigSince` and `ConfigChangesSince` from [`CONFIG_ENTRIES`](tenfour_types::level::CONFIG_ENTRIES) on: the config may not
-    /// fit into a response.
+    /// To `Config`, `ConfigSince` and `ConfigChangesSince` from
+    /// [`CONFIG_ENTRIES`](tenfour_types::level::CONFIG_ENTRIES) on: the config may not fit into a
+    /// response.
     ConfigIsPaged,
 }
 
 /// The operator's limits on slot moves when no data is lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RebalanceRate {
-    /// Maximum number of slots moving at once. 0 starts no new moves; `None` derives it from the size of the table.
+    /// Maximum number of slots moving at once. 0 starts no new moves; `None` derives it from the
+    /// size of the table.
     pub slots: Option<u32>,
     /// Read rate limit per node. 0 means unlimited; `None` uses the node's configuration.
     pub bytes_per_second: Option<u64>,
@@ -462,17 +519,24 @@ pub struct ClusterStatus {
 impl ClusterStatus {
     /// Returns the gateways' leases and names.
     pub fn gateways(&self) -> impl Iterator<Item = (LeaseId, &str)> {
-        let leases = self.leases.iter().map(|(lease, holder)| (*lease, holder.as_str()));
+        let leases = self
+            .leases
+            .iter()
+            .map(|(lease, holder)| (*lease, holder.as_str()));
         leases.filter(|(_, holder)| *holder != BACKUP_HOLDER)
     }
 
     /// Returns the lease that keeps the newest backup's data readable.
     pub fn backup_lease(&self) -> Option<LeaseId> {
-        self.leases.iter().find(|(_, holder)| holder == BACKUP_HOLDER).map(|(lease, _)| *lease)
+        self.leases
+            .iter()
+            .find(|(_, holder)| holder == BACKUP_HOLDER)
+            .map(|(lease, _)| *lease)
     }
 }
 
-/// Sent by a node to the leader of group 0 every `NODE_HEARTBEAT_MS`. Heartbeats are not Raft entries; only changes of state are.
+/// Sent by a node to the leader of group 0 every `NODE_HEARTBEAT_MS`. Heartbeats are not Raft
+/// entries; only changes of state are.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Heartbeat {
     pub node: NodeId,
@@ -483,7 +547,8 @@ pub struct Heartbeat {
     pub repair: RepairProgress,
     pub collect: GcProgress,
     pub scrub: ScrubProgress,
-    /// Not all of the node's targets are open yet. Leaders of earlier versions ignore this, and mark the node as up.
+    /// Not all of the node's targets are open yet. Leaders of earlier versions ignore this, and
+    /// mark the node as up.
     pub is_opening: bool,
     pub targets: Vec<TargetStatus>,
     /// Targets that the node is not serving. Not sent by earlier versions.

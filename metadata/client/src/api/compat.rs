@@ -1,6 +1,8 @@
 //! Encodings for processes of earlier levels, which omit the fields that were appended later.
 //!
-//! postcard is not self-describing, and level 1 rejects trailing bytes. Later levels accept both forms (`Frame::decode_extensible`), so messages from level 1 need no conversion. The tests pin the bytes that level 1 sent and expected.
+//! postcard is not self-describing, and level 1 rejects trailing bytes. Later levels accept both
+//! forms (`Frame::decode_extensible`), so messages from level 1 need no conversion. The tests pin
+//! the bytes that level 1 sent and expected.
 
 use crate::api::ClusterResponse;
 use crate::api::cluster::{ClusterStatus, Heartbeat, HeartbeatResponse};
@@ -12,7 +14,13 @@ pub struct AtLevel<'a, T>(pub Level, pub &'a T);
 
 impl Serialize for AtLevel<'_, Heartbeat> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Heartbeat { node, epoch, poisoned, repair, .. } = self.1;
+        let Heartbeat {
+            node,
+            epoch,
+            poisoned,
+            repair,
+            ..
+        } = self.1;
         match self.0 {
             Level::FIRST => (node, epoch, poisoned, repair).serialize(serializer),
             _ => self.1.serialize(serializer),
@@ -34,9 +42,24 @@ impl Serialize for AtLevel<'_, ClusterResponse> {
         match (self.0, self.1) {
             (Level::FIRST, ClusterResponse::Status(status)) => {
                 let ClusterStatus {
-                    cluster, map, leases, fences_pending, silent_ms, suspected, repair, ..
+                    cluster,
+                    map,
+                    leases,
+                    fences_pending,
+                    silent_ms,
+                    suspected,
+                    repair,
+                    ..
                 } = status;
-                let known = (cluster, map, leases, fences_pending, silent_ms, suspected, repair);
+                let known = (
+                    cluster,
+                    map,
+                    leases,
+                    fences_pending,
+                    silent_ms,
+                    suspected,
+                    repair,
+                );
                 serializer.serialize_newtype_variant("ClusterAnswer", 2, "Status", &known)
             }
             (_, response) => response.serialize(serializer),
@@ -66,15 +89,21 @@ mod tests {
     const HEARTBEAT: &[u8] = &[7, 0xac, 2, 1, 3, 1, 2, 3, 4, 5];
     /// Epoch 300.
     const HEARTBEAT_RESPONSE: &[u8] = &[0xac, 2];
-    /// `Status`; the cluster; epoch 300 and an empty map; a lease and its holder; a group that is not fenced; a silent node; a suspected one; its
-    /// repair.
+    /// `Status`; the cluster; epoch 300 and an empty map; a lease and its holder; a group that is
+    /// not fenced; a silent node; a suspected one; its repair.
     const STATUS: &[u8] = &[
-        2, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 0xac, 2, 0, 0, 0, 1, 1, 2, b'g', b'w', 1, 1, 1, 7,
-        30, 1, 7, 1, 7, 1, 2, 3, 4, 5,
+        2, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 0xac, 2, 0, 0, 0, 1, 1, 2, b'g', b'w',
+        1, 1, 1, 7, 30, 1, 7, 1, 7, 1, 2, 3, 4, 5,
     ];
 
     fn decode_extended<T: serde::de::DeserializeOwned>(bytes: &'static [u8]) -> Option<T> {
-        Frame { id: 1, kind: Kind::Done, group: 0, body: Bytes::from_static(bytes) }.decode_extensible()
+        Frame {
+            id: 1,
+            kind: Kind::Done,
+            group: 0,
+            body: Bytes::from_static(bytes),
+        }
+        .decode_extensible()
     }
 
     fn bytes_at<'a, T>(level: Level, value: &'a T) -> Vec<u8>
@@ -87,21 +116,48 @@ mod tests {
     #[test]
     fn level_one_encoding_is_compatible_both_ways() {
         let (node, epoch) = (NodeId(7), Epoch(300));
-        let short =
-            Heartbeat { node, epoch, poisoned: vec![TargetId(3)], repair: REPAIR, ..Heartbeat::default() };
+        let short = Heartbeat {
+            node,
+            epoch,
+            poisoned: vec![TargetId(3)],
+            repair: REPAIR,
+            ..Heartbeat::default()
+        };
         assert_eq!(decode_extended(HEARTBEAT), Some(short.clone()));
-        let collect = GcProgress { rounds: 8, ..GcProgress::default() };
-        let scrub = ScrubProgress { fulfilled: 9, ..ScrubProgress::default() };
-        let heartbeat = Heartbeat { collect, scrub, ..short };
+        let collect = GcProgress {
+            rounds: 8,
+            ..GcProgress::default()
+        };
+        let scrub = ScrubProgress {
+            fulfilled: 9,
+            ..ScrubProgress::default()
+        };
+        let heartbeat = Heartbeat {
+            collect,
+            scrub,
+            ..short
+        };
         assert_eq!(bytes_at(Level::FIRST, &heartbeat), HEARTBEAT);
-        assert_eq!(bytes_at(Level::NEWEST, &heartbeat), postcard::to_stdvec(&heartbeat).unwrap());
+        assert_eq!(
+            bytes_at(Level::NEWEST, &heartbeat),
+            postcard::to_stdvec(&heartbeat).unwrap()
+        );
 
-        assert_eq!(decode_extended(HEARTBEAT_RESPONSE), Some(HeartbeatResponse { epoch, scrub: 0 }));
-        assert_eq!(bytes_at(Level::FIRST, &HeartbeatResponse { epoch, scrub: 6 }), HEARTBEAT_RESPONSE);
+        assert_eq!(
+            decode_extended(HEARTBEAT_RESPONSE),
+            Some(HeartbeatResponse { epoch, scrub: 0 })
+        );
+        assert_eq!(
+            bytes_at(Level::FIRST, &HeartbeatResponse { epoch, scrub: 6 }),
+            HEARTBEAT_RESPONSE
+        );
 
         let short = ClusterStatus {
             cluster: ClusterId([9; 16]),
-            map: Arc::new(ClusterMap { epoch, ..ClusterMap::default() }),
+            map: Arc::new(ClusterMap {
+                epoch,
+                ..ClusterMap::default()
+            }),
             leases: vec![(LeaseId(1), "gw".to_owned())],
             fences_pending: vec![MetaGroupId(1)],
             silent_ms: BTreeMap::from([(node, 30)]),
@@ -109,13 +165,19 @@ mod tests {
             repair: BTreeMap::from([(node, REPAIR)]),
             ..ClusterStatus::default()
         };
-        assert_eq!(decode_extended(STATUS), Some(ClusterResponse::Status(short.clone())));
+        assert_eq!(
+            decode_extended(STATUS),
+            Some(ClusterResponse::Status(short.clone()))
+        );
         let status = ClusterStatus {
             collect: BTreeMap::from([(node, collect)]),
             scrub: BTreeMap::from([(node, scrub)]),
             holders_silent_ms: BTreeMap::from([(LeaseId(1), 5)]),
             ..short
         };
-        assert_eq!(bytes_at(Level::FIRST, &ClusterResponse::Status(status)), STATUS);
+        assert_eq!(
+            bytes_at(Level::FIRST, &ClusterResponse::Status(status)),
+            STATUS
+        );
     }
 }

@@ -31,7 +31,9 @@ enum DeltaOp {
 /// Omits the content, which may include secrets.
 impl fmt::Debug for Delta {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Delta").field("parts", &self.parts.len()).finish_non_exhaustive()
+        f.debug_struct("Delta")
+            .field("parts", &self.parts.len())
+            .finish_non_exhaustive()
     }
 }
 
@@ -39,8 +41,9 @@ impl Delta {
     /// The step from `old` to `new`.
     pub fn between(old: &[u8], new: &[u8]) -> Self {
         let windows = old.chunks_exact(WINDOW_BYTES).enumerate();
-        let offsets: HashMap<&[u8], usize> =
-            windows.map(|(number, window)| (window, number * WINDOW_BYTES)).collect();
+        let offsets: HashMap<&[u8], usize> = windows
+            .map(|(number, window)| (window, number * WINDOW_BYTES))
+            .collect();
         let (mut parts, mut literal) = (Vec::new(), Vec::new());
         // `expected` is the offset in `old` at which the next bytes are, unless they have moved.
         let (mut rest, mut expected) = (new, 0);
@@ -49,7 +52,8 @@ impl Delta {
                 if common_prefix_len(old, expected, rest) >= WINDOW_BYTES.min(rest.len()) {
                     Some(expected)
                 } else {
-                    rest.get(..WINDOW_BYTES).and_then(|window| offsets.get(window).copied())
+                    rest.get(..WINDOW_BYTES)
+                        .and_then(|window| offsets.get(window).copied())
                 };
             match offset {
                 Some(offset) => {
@@ -57,7 +61,10 @@ impl Delta {
                     if !literal.is_empty() {
                         parts.push(DeltaOp::Insert(std::mem::take(&mut literal)));
                     }
-                    parts.push(DeltaOp::Copy { first: offset as u32, bytes: bytes as u32 });
+                    parts.push(DeltaOp::Copy {
+                        first: offset as u32,
+                        bytes: bytes as u32,
+                    });
                     (rest, expected) = (rest.get(bytes..).unwrap_or_default(), offset + bytes);
                 }
                 None => {
@@ -69,7 +76,10 @@ impl Delta {
         if !literal.is_empty() {
             parts.push(DeltaOp::Insert(literal));
         }
-        Self { parts, digest: digest(new) }
+        Self {
+            parts,
+            digest: digest(new),
+        }
     }
 
     /// Returns the new bytes, or `None` if `old` is not the delta's base.
@@ -96,7 +106,10 @@ impl Delta {
 /// Returns the length of the common prefix of `old[offset..]` and `new`.
 fn common_prefix_len(old: &[u8], offset: usize, new: &[u8]) -> usize {
     let old: &[u8] = old.get(offset..).unwrap_or_default();
-    old.iter().zip(new).take_while(|(old, new)| old == new).count()
+    old.iter()
+        .zip(new)
+        .take_while(|(old, new)| old == new)
+        .count()
 }
 
 fn digest(bytes: &[u8]) -> [u8; DIGEST_BYTES] {
@@ -115,7 +128,9 @@ mod tests {
 
     #[test]
     fn small_change_gives_small_delta() {
-        let old: Vec<u8> = (0..20_000_u32).flat_map(|number| (number * number).to_le_bytes()).collect();
+        let old: Vec<u8> = (0..20_000_u32)
+            .flat_map(|number| (number * number).to_le_bytes())
+            .collect();
         let mut changed = old.clone();
         changed[0] += 1;
         changed[40_000] += 1;
@@ -126,8 +141,14 @@ mod tests {
         assert_eq!(delta.apply(&old), Some(changed.clone()));
         assert_eq!(delta.apply(&changed), None, "other bytes");
         assert_eq!(delta.apply(&[]), None);
-        let part = DeltaOp::Copy { first: 0, bytes: 80_000 };
-        let endless = Delta { parts: vec![part; 1000], digest: delta.digest };
+        let part = DeltaOp::Copy {
+            first: 0,
+            bytes: 80_000,
+        };
+        let endless = Delta {
+            parts: vec![part; 1000],
+            digest: delta.digest,
+        };
         assert_eq!(endless.apply(&old), None);
     }
 

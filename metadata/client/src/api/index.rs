@@ -1,4 +1,5 @@
-//! Commands and queries of the index groups (1..n), which hold objects, uploads and the stripe table.
+//! Commands and queries of the index groups (1..n), which hold objects, uploads and the stripe
+//! table.
 
 mod lifecycle;
 mod rejection;
@@ -11,27 +12,28 @@ pub use lifecycle::LifecycleRound;
 pub use rejection::IndexRejection;
 pub use repack::{RepackPage, Repackable};
 pub use responses::{
-    IndexResponse, IndexResponseAt, ListEntry, ListPage, ListRequest, ObjectView, PartPage, PartView,
-    PendingRelease, SEGMENTS_MAX, STRIPE_STATES_MAX, STRIPES_MAX, Segment, StripePage, StripeState,
-    UploadView,
+    IndexResponse, IndexResponseAt, ListEntry, ListPage, ListRequest, ObjectView, PartPage,
+    PartView, PendingRelease, SEGMENTS_MAX, STRIPE_STATES_MAX, STRIPES_MAX, Segment, StripePage,
+    StripeState, UploadView,
 };
 pub use usage::{BucketUsage, QuotaShare, USAGE_BUCKETS_MAX, Usage};
 pub use versions::{
-    AttributeChange, Backlog, Conditions, Event, EventKind, EventNotification, EventPage, NewVersion,
-    VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
+    AttributeChange, Backlog, Conditions, Event, EventKind, EventNotification, EventPage,
+    NewVersion, VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
 };
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::{
-    BucketId, Checksum, ChecksumKind, CommandId, ConfigVersion, ETag, Encryption, Epoch, Extent, GroupId,
-    Headers, LeaseId, Manifest, MetaGroupId, ObjectKey, ShardIndex, StripeId, StripeRow, TargetId, UploadId,
-    VersionId, VersionRef,
+    BucketId, Checksum, ChecksumKind, CommandId, ConfigVersion, ETag, Encryption, Epoch, Extent,
+    GroupId, Headers, LeaseId, Manifest, MetaGroupId, ObjectKey, ShardIndex, StripeId, StripeRow,
+    TargetId, UploadId, VersionId, VersionRef,
 };
 
 /// A change to an index group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum IndexCommand {
-    /// Atomically stores `manifest` as the object, and adds its stripe rows. The manifest's body consists of extents of `stripes`.
+    /// Atomically stores `manifest` as the object, and adds its stripe rows. The manifest's body
+    /// consists of extents of `stripes`.
     PutObject {
         bucket: BucketId,
         key: ObjectKey,
@@ -42,7 +44,11 @@ pub enum IndexCommand {
         stripes: Vec<StripeRow>,
     },
     /// Deletes the object. As in S3, deleting a missing object succeeds.
-    DeleteObject { bucket: BucketId, key: ObjectKey, precondition: Precondition },
+    DeleteObject {
+        bucket: BucketId,
+        key: ObjectKey,
+        precondition: Precondition,
+    },
     /// Starts a multipart upload, whose id is the command's id.
     CreateUpload {
         bucket: BucketId,
@@ -63,7 +69,9 @@ pub enum IndexCommand {
         /// The stripes that the extents reference.
         stripes: Vec<StripeRow>,
     },
-    /// Completes an upload. The manifest's body lists parts by number and version, all of which must be current; the upload's other parts are released. Completing it again returns the first reply.
+    /// Completes an upload. The manifest's body lists parts by number and version, all of which
+    /// must be current; the upload's other parts are released. Completing it again returns the
+    /// first reply.
     CompleteUpload {
         bucket: BucketId,
         key: ObjectKey,
@@ -73,24 +81,39 @@ pub enum IndexCommand {
         manifest: Manifest,
     },
     /// Aborts an upload, and releases its parts.
-    AbortUpload { bucket: BucketId, key: ObjectKey, upload: UploadId },
-    /// Applies a decision of group 0 (internal: sent by the fence driver). Fences are numbered, and repeating one has no effect.
+    AbortUpload {
+        bucket: BucketId,
+        key: ObjectKey,
+        upload: UploadId,
+    },
+    /// Applies a decision of group 0 (internal: sent by the fence driver). Fences are numbered, and
+    /// repeating one has no effect.
     Fence {
         /// The fence's sequence number in group 0.
         number: u64,
         fence: Fence,
     },
-    /// Advances a lease's watermark: replies below it are discarded, and data replaced before every reader's floor is released.
-    Watermark { lease: LeaseId, watermark: Watermark },
-    /// Removes the overrides of shards that repair has stored at their home. Sent by a node without a lease, and its reply is not recorded. A shard is skipped if its override has changed or its slot has moved since.
+    /// Advances a lease's watermark: replies below it are discarded, and data replaced before every
+    /// reader's floor is released.
+    Watermark {
+        lease: LeaseId,
+        watermark: Watermark,
+    },
+    /// Removes the overrides of shards that repair has stored at their home. Sent by a node without
+    /// a lease, and its reply is not recorded. A shard is skipped if its override has changed or
+    /// its slot has moved since.
     BringHome {
-        /// Epoch of the map that defines the homes; no later than the epoch that this group is fenced to.
+        /// Epoch of the map that defines the homes; no later than the epoch that this group is
+        /// fenced to.
         epoch: Epoch,
         shards: Vec<DisplacedShard>,
     },
-    /// Adds the next stripe rows to the secondary index for [`StripeSelector`] (internal: repeated by the group's leader until the index is complete).
+    /// Adds the next stripe rows to the secondary index for [`StripeSelector`] (internal: repeated
+    /// by the group's leader until the index is complete).
     ListStripes { limit: u32 },
-    /// Updates the overrides of shards that repair has moved to other targets, because one node held too many shards of their stripe. As with `BringHome`, a shard whose override has changed is skipped.
+    /// Updates the overrides of shards that repair has moved to other targets, because one node
+    /// held too many shards of their stripe. As with `BringHome`, a shard whose override has
+    /// changed is skipped.
     SpreadShards {
         /// The shards, and their new targets.
         shards: Vec<(DisplacedShard, TargetId)>,
@@ -116,7 +139,8 @@ pub enum IndexCommand {
         manifest: Manifest,
         new: NewVersion,
     },
-    /// Deletes the object, which adds a delete marker in a versioned bucket, or permanently deletes one version.
+    /// Deletes the object, which adds a delete marker in a versioned bucket, or permanently deletes
+    /// one version.
     DeleteVersion {
         bucket: BucketId,
         key: ObjectKey,
@@ -141,7 +165,8 @@ pub enum IndexCommand {
         /// The event to record, if any.
         notice: Option<EventNotification>,
     },
-    /// Removes events that were delivered or dropped. Sent by a gateway without a lease; it is idempotent, so its reply is not recorded.
+    /// Removes events that were delivered or dropped. Sent by a gateway without a lease; it is
+    /// idempotent, so its reply is not recorded.
     ForgetEvents {
         target: String,
         /// Events below this number are removed.
@@ -151,14 +176,17 @@ pub enum IndexCommand {
         /// Those of the removed events that were dropped rather than delivered.
         dropped: Vec<u64>,
     },
-    /// Records the progress of this group's lifecycle scan. Sent by a gateway without a lease, and its reply is not recorded. Ignored if later progress is already known.
+    /// Records the progress of this group's lifecycle scan. Sent by a gateway without a lease, and
+    /// its reply is not recorded. Ignored if later progress is already known.
     RecordLifecycle(LifecycleRound),
-    /// Adds the next rows to their buckets' usage (internal: repeated by the group's leader until all are counted).
+    /// Adds the next rows to their buckets' usage (internal: repeated by the group's leader until
+    /// all are counted).
     CountUsage {
         /// Approximate maximum number of rows.
         limit: u32,
     },
-    /// Rebinds a version to a new copy of its data, changing nothing else. Rejected if its extents are no longer `from`.
+    /// Rebinds a version to a new copy of its data, changing nothing else. Rejected if its extents
+    /// are no longer `from`.
     Repack {
         bucket: BucketId,
         key: ObjectKey,
@@ -170,24 +198,33 @@ pub enum IndexCommand {
         /// The stripes that `to` names.
         stripes: Vec<StripeRow>,
     },
-    /// Counts the usage of the next rows whose keys will leave in a split (internal: sent by the group's leader).
+    /// Counts the usage of the next rows whose keys will leave in a split (internal: sent by the
+    /// group's leader).
     CountLeaving {
         /// Approximate maximum number of rows.
         limit: u32,
     },
-    /// Removes the next rows whose keys belong to another group after a split (internal: sent by the group's leader).
+    /// Removes the next rows whose keys belong to another group after a split (internal: sent by
+    /// the group's leader).
     Trim {
         /// Maximum number of rows to scan.
         limit: u32,
     },
-    /// Rebinds a plaintext version to an encrypted copy of its bytes. Its id, ETag, dates, parts and other attributes stay, and no event is recorded.
-    Encrypt { bucket: BucketId, key: ObjectKey, version: VersionRef, copy: EncryptedCopy },
+    /// Rebinds a plaintext version to an encrypted copy of its bytes. Its id, ETag, dates, parts
+    /// and other attributes stay, and no event is recorded.
+    Encrypt {
+        bucket: BucketId,
+        key: ObjectKey,
+        version: VersionRef,
+        copy: EncryptedCopy,
+    },
 }
 
 /// The ciphertext of a version, durable but not yet committed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EncryptedCopy {
-    /// The [`Manifest::version`] that was read. The command fails with `PreconditionFailed` if the version has another one by now.
+    /// The [`Manifest::version`] that was read. The command fails with `PreconditionFailed` if the
+    /// version has another one by now.
     pub source: CommandId,
     /// The wrapped data key.
     pub encryption: Encryption,
@@ -209,9 +246,11 @@ pub struct DisplacedShard {
 /// A decision of group 0.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Fence {
-    /// Buckets or users changed. Commands authorised under an earlier version must be authorised again.
+    /// Buckets or users changed. Commands authorised under an earlier version must be authorised
+    /// again.
     Config(ConfigVersion),
-    /// A new map epoch. Shards written under an earlier one get overrides if their slot has moved. The moves precede it in `Moves` fences.
+    /// A new map epoch. Shards written under an earlier one get overrides if their slot has moved.
+    /// The moves precede it in `Moves` fences.
     Epoch(Epoch),
     /// A batch of an epoch's slot moves, followed by its `Epoch` fence.
     Moves {
@@ -230,11 +269,13 @@ pub enum Fence {
     BucketReopened(BucketId),
     /// The bucket was deleted.
     BucketRemoved(BucketId),
-    /// Commits with shards on these targets are rejected; they were written under a map in which the targets still had slots.
+    /// Commits with shards on these targets are rejected; they were written under a map in which
+    /// the targets still had slots.
     TargetsClosed(Vec<TargetId>),
     /// Reverses `TargetsClosed`.
     TargetsOpened(Vec<TargetId>),
-    /// The cluster time, according to most machines, in milliseconds since the Unix epoch. It never decreases.
+    /// The cluster time, according to most machines, in milliseconds since the Unix epoch. It never
+    /// decreases.
     Time(u64),
     /// Each group's share of a bucket's quota. Commits that exceed the share are rejected.
     QuotaShares {
@@ -304,7 +345,8 @@ pub enum Precondition {
     Version(CommandId),
 }
 
-/// The reply to an [`IndexCommand`]. It is stored, so that a retransmitted command gets the same reply.
+/// The reply to an [`IndexCommand`]. It is stored, so that a retransmitted command gets the same
+/// reply.
 pub type IndexReply = Result<IndexDone, IndexRejection>;
 
 /// The result of a successful command.
@@ -315,7 +357,8 @@ pub enum IndexDone {
     Deleted {
         existed: bool,
     },
-    /// For `CompleteUpload`: the object's version, which is the original one if the upload was already completed.
+    /// For `CompleteUpload`: the object's version, which is the original one if the upload was
+    /// already completed.
     Completed {
         version: CommandId,
         etag: ETag,
@@ -365,7 +408,8 @@ pub enum IndexQuery {
         /// The half-open byte range whose segments are returned; `None` for HEAD.
         range: Option<(u64, u64)>,
     },
-    /// Further segments of a version that is being read, even if it has been replaced since (until the reader's watermark passes).
+    /// Further segments of a version that is being read, even if it has been replaced since (until
+    /// the reader's watermark passes).
     Segments {
         bucket: BucketId,
         key: ObjectKey,
@@ -375,15 +419,30 @@ pub enum IndexQuery {
     },
     /// One page of a listing, of this group's keys only.
     List(ListRequest),
-    /// This group's uploads in progress after (key, upload), up to `limit` and `LIST_KEYS_MAX`. Of their headers, only the storage class is returned.
-    Uploads { bucket: BucketId, prefix: String, after: Option<(String, Option<UploadId>)>, limit: u32 },
+    /// This group's uploads in progress after (key, upload), up to `limit` and `LIST_KEYS_MAX`. Of
+    /// their headers, only the storage class is returned.
+    Uploads {
+        bucket: BucketId,
+        prefix: String,
+        after: Option<(String, Option<UploadId>)>,
+        limit: u32,
+    },
     /// An upload, with up to `limit` of its parts after part number `after`.
-    Parts { bucket: BucketId, key: ObjectKey, upload: UploadId, after: u32, limit: u32 },
+    Parts {
+        bucket: BucketId,
+        key: ObjectKey,
+        upload: UploadId,
+        after: u32,
+        limit: u32,
+    },
     /// Whether the bucket holds no object and no upload in this group.
     IsEmpty { bucket: BucketId },
-    /// Stripe rows in id order, for checks and repair. A result shorter than both `limit` and [`STRIPES_MAX`] is the last.
+    /// Stripe rows in id order, for checks and repair. A result shorter than both `limit` and
+    /// [`STRIPES_MAX`] is the last.
     Stripes { after: Option<StripeId>, limit: u32 },
-    /// An object's manifest, and the segments of one part. The manifest's body lists only this part, or none if it does not exist. For an object that was not uploaded in parts, the body is omitted as usual, and the segments cover all its bytes.
+    /// An object's manifest, and the segments of one part. The manifest's body lists only this
+    /// part, or none if it does not exist. For an object that was not uploaded in parts, the body
+    /// is omitted as usual, and the segments cover all its bytes.
     ObjectPart {
         bucket: BucketId,
         key: ObjectKey,
@@ -394,7 +453,8 @@ pub enum IndexQuery {
     StripesWithOverrides { after: Option<StripeId>, limit: u32 },
     /// The states of the first [`STRIPE_STATES_MAX`] of these stripes, in order.
     StripeStates { stripes: Vec<StripeId> },
-    /// The oldest data that is waiting to be released; for lease holders, whose readers may be blocking it.
+    /// The oldest data that is waiting to be released; for lease holders, whose readers may be
+    /// blocking it.
     PendingRelease,
     /// Like `Stripes`, but only rows that match a selector, each once.
     StripesAt {

@@ -10,6 +10,7 @@ pub struct LevelStatus {
     pub level: Level,
     /// The highest level that the responding replica supports.
     pub newest: Level,
-    /// Descriptions of the processes that support less, or have not reported; empty if the level can be raised.
+    /// Descriptions of the processes that support less, or have not reported; empty if the level
+    /// can be raised.
     pub behind: Vec<String>,
 }

@@ -5,7 +5,8 @@ use std::any::{Any, TypeId};
 use std::fmt;
 use std::sync::Arc;
 
-/// Caches one derived value per type. It is never serialized or compared, and a clone starts empty, because the cloned value may be modified.
+/// Caches one derived value per type. It is never serialized or compared, and a clone starts empty,
+/// because the cloned value may be modified.
 #[derive(Default)]
 pub struct Memo(RwLock<Vec<(TypeId, Arc<dyn Any + Send + Sync>)>>);
 
@@ -16,7 +17,10 @@ impl Memo {
     }
 
     /// Like [`Memo::get_or_init`], for a value that other memos may hold too.
-    pub fn get_or_init_shared<T: Send + Sync + 'static>(&self, init: impl FnOnce() -> Arc<T>) -> Arc<T> {
+    pub fn get_or_init_shared<T: Send + Sync + 'static>(
+        &self,
+        init: impl FnOnce() -> Arc<T>,
+    ) -> Arc<T> {
         let id = TypeId::of::<T>();
         let find = |cached: &[(TypeId, Arc<dyn Any + Send + Sync>)]| {
             let found = cached.iter().find(|(known, _)| *known == id);
@@ -59,7 +63,11 @@ mod tests {
     fn value_is_computed_once_and_not_cloned() {
         let memo = Memo::default();
         assert_eq!(
-            (*memo.get_or_init(|| 1u8), *memo.get_or_init(|| 2u8), *memo.get_or_init(|| "a")),
+            (
+                *memo.get_or_init(|| 1u8),
+                *memo.get_or_init(|| 2u8),
+                *memo.get_or_init(|| "a")
+            ),
             (1, 1, "a")
         );
         assert_eq!(*memo.clone().get_or_init(|| 3u8), 3);

@@ -1,6 +1,9 @@
-//! The metadata service's API: commands that change its state, queries that read it, and their responses.
+//! The metadata service's API: commands that change its state, queries that read it, and their
+//! responses.
 //!
-//! These are plain data types. Group 0 (the *cluster* group) holds the map, buckets, users and leases ([`cluster`]); groups 1..n (the *index* groups) hold objects, uploads and the stripe table of the keys whose slots map to them ([`index`]).
+//! These are plain data types. Group 0 (the *cluster* group) holds the map, buckets, users and
+//! leases ([`cluster`]); groups 1..n (the *index* groups) hold objects, uploads and the stripe
+//! table of the keys whose slots map to them ([`index`]).
 
 pub mod backup;
 pub mod cluster;
@@ -13,14 +16,15 @@ mod progress;
 
 pub use backup::{BackupInfo, BackupSeries, Backups};
 pub use cluster::{
-    Bucket, BucketState, ClusterCommand, ClusterQuery, ClusterRejection, ClusterReply, ClusterResponse,
-    Config, User,
+    Bucket, BucketState, ClusterCommand, ClusterQuery, ClusterRejection, ClusterReply,
+    ClusterResponse, Config, User,
 };
 pub use compat::AtLevel;
 pub use delta::Delta;
 pub use index::{
-    Fence, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse, ListEntry, ListPage,
-    ListRequest, ObjectView, Part, PartView, Precondition, Segment, UploadView, Watermark,
+    Fence, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse, ListEntry,
+    ListPage, ListRequest, ObjectView, Part, PartView, Precondition, Segment, UploadView,
+    Watermark,
 };
 pub use level::LevelStatus;
 pub use memo::Memo;
@@ -33,7 +37,9 @@ use tenfour_types::{CommandId, ConfigVersion};
 pub struct Envelope<C> {
     /// The reply is stored under this id until the lease's watermark passes it.
     pub id: CommandId,
-    /// The config version under which the sender authorised the command. An index group that is fenced to a later one rejects it with [`IndexRejection::StaleConfig`], and the sender authorises it again.
+    /// The config version under which the sender authorised the command. An index group that is
+    /// fenced to a later one rejects it with [`IndexRejection::StaleConfig`], and the sender
+    /// authorises it again.
     pub config: ConfigVersion,
     /// What to do.
     pub command: C,
@@ -42,7 +48,8 @@ pub struct Envelope<C> {
 /// The wire and log format of a command for group 0.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClusterEnvelope {
-    /// Set for commands that must not be applied twice. Internal commands that may be repeated have none.
+    /// Set for commands that must not be applied twice. Internal commands that may be repeated have
+    /// none.
     pub id: Option<CommandId>,
     /// The command to apply.
     pub command: ClusterCommand,

@@ -1,4 +1,5 @@
-//! Progress of background work, which nodes report in every heartbeat. It is shown by `status`, and drives no decisions.
+//! Progress of background work, which nodes report in every heartbeat. It is shown by `status`, and
+//! drives no decisions.
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::TargetId;
@@ -30,7 +31,8 @@ pub struct GcProgress {
     pub copies_open: u64,
     /// In the last round: copies that are unknown to the metadata service. They are kept.
     pub copies_unknown: u64,
-    /// Targets on which collection is suspended, because the metadata's state mark differs from theirs.
+    /// Targets on which collection is suspended, because the metadata's state mark differs from
+    /// theirs.
     pub targets_barred: u32,
     /// Bytes of tombstoned copies whose space has not been reclaimed yet.
     pub bytes_dead: u64,
@@ -41,7 +43,8 @@ pub struct GcProgress {
 /// Progress of a node's scrub, over all its targets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ScrubProgress {
-    /// The latest scrub request ([`super::cluster::ClusterDone::Scrub`]) after which all targets in service have been read completely.
+    /// The latest scrub request ([`super::cluster::ClusterDone::Scrub`]) after which all targets in
+    /// service have been read completely.
     pub fulfilled: u64,
     /// Number of targets being scrubbed.
     pub running: u32,
@@ -49,7 +52,8 @@ pub struct ScrubProgress {
     pub bytes_read: u64,
     /// Total bytes to read on those targets.
     pub bytes_to_read: u64,
-    /// Age of the oldest target's last completed cycle; `None` if some target has not completed one.
+    /// Age of the oldest target's last completed cycle; `None` if some target has not completed
+    /// one.
     pub ended_seconds_ago: Option<u64>,
     /// Shards found intact since the node started.
     pub whole: u64,

@@ -1,6 +1,11 @@
-//! Finds the backups needed to restore a point in time: a full one, and the increments on top of it.
+//! Finds the backups needed to restore a point in time: a full one, and the increments on top of
+//! it.
 //!
-//! An increment holds all rows that changed between two log indexes of each index group, with their values at the later one. It can therefore be applied to any backup of the same series whose snapshot lies in that range: its original base, or a full backup that was being stored at the time. The chain with the fewest bytes is chosen, and another chain may bypass a missing or damaged backup.
+//! An increment holds all rows that changed between two log indexes of each index group, with their
+//! values at the later one. It can therefore be applied to any backup of the same series whose
+//! snapshot lies in that range: its original base, or a full backup that was being stored at the
+//! time. The chain with the fewest bytes is chosen, and another chain may bypass a missing or
+//! damaged backup.
 
 use super::Backup;
 use std::cmp::Reverse;
@@ -15,7 +20,10 @@ pub struct Chain {
 impl From<Backup> for Chain {
     /// The backup must be a full one.
     fn from(newest: Backup) -> Self {
-        Self { earlier: Vec::new(), newest }
+        Self {
+            earlier: Vec::new(),
+            newest,
+        }
     }
 }
 
@@ -51,18 +59,34 @@ impl<'a> Chains<'a> {
     /// `complete` must contain only backups that have all their chunks.
     pub fn new(complete: impl IntoIterator<Item = &'a Backup>) -> Self {
         let mut backups: Vec<&Backup> = complete.into_iter().collect();
-        // Ignore group 0: every backup contains all of it, so its position does not constrain the order.
+        // Ignore group 0: every backup contains all of it, so its position does not constrain the
+        // order.
         let reach = |backup: &Backup| {
-            let index_groups = backup.catalogue.parts.iter().filter(|part| part.group.0 > 0);
-            index_groups.map(|part| u128::from(part.applied)).sum::<u128>()
+            let index_groups = backup
+                .catalogue
+                .parts
+                .iter()
+                .filter(|part| part.group.0 > 0);
+            index_groups
+                .map(|part| u128::from(part.applied))
+                .sum::<u128>()
         };
-        backups.sort_by_key(|backup| (reach(backup), Reverse(backup.is_full()), backup.catalogue.number));
+        backups.sort_by_key(|backup| {
+            (
+                reach(backup),
+                Reverse(backup.is_full()),
+                backup.catalogue.number,
+            )
+        });
         let mut links: Vec<Option<ChainLink>> = Vec::with_capacity(backups.len());
         for backup in &backups {
             let bytes = backup.catalogue.bytes();
             let mut link = backup.is_full().then_some((bytes, None));
-            for (at, (earlier, before)) in
-                links.iter().zip(&backups).enumerate().filter(|_| !backup.is_full())
+            for (at, (earlier, before)) in links
+                .iter()
+                .zip(&backups)
+                .enumerate()
+                .filter(|_| !backup.is_full())
             {
                 if let Some((earlier, _)) = earlier
                     && link.is_none_or(|(shortest, _)| earlier.saturating_add(bytes) < shortest)
@@ -76,7 +100,8 @@ impl<'a> Chains<'a> {
         Self { backups, links }
     }
 
-    /// Returns the shortest chain to a backup, or else the number of a required backup that is missing or incomplete.
+    /// Returns the shortest chain to a backup, or else the number of a required backup that is
+    /// missing or incomplete.
     pub fn chain_to(&self, number: u64) -> Result<Chain, u64> {
         let mut at = self.position(number).ok_or(number)?;
         let newest = self.backups.get(at).copied().ok_or(number)?;
@@ -90,14 +115,21 @@ impl<'a> Chains<'a> {
             earlier.extend(self.backups.get(at).copied().cloned());
         }
         earlier.reverse();
-        Ok(Chain { earlier, newest: newest.clone() })
+        Ok(Chain {
+            earlier,
+            newest: newest.clone(),
+        })
     }
 
     /// Returns the first missing ancestor of `backup`.
     fn missing_ancestor(&self, backup: &Backup) -> u64 {
         let mut last = backup;
-        while let Some(before) = self.position(last.parent).and_then(|at| self.backups.get(at)) {
-            // Parent numbers must decrease; stopping otherwise guarantees termination on damaged input.
+        while let Some(before) = self
+            .position(last.parent)
+            .and_then(|at| self.backups.get(at))
+        {
+            // Parent numbers must decrease; stopping otherwise guarantees termination on damaged
+            // input.
             if before.is_full() || before.parent >= last.parent {
                 break;
             }
@@ -107,7 +139,9 @@ impl<'a> Chains<'a> {
     }
 
     fn position(&self, number: u64) -> Option<usize> {
-        self.backups.iter().position(|backup| backup.catalogue.number == number)
+        self.backups
+            .iter()
+            .position(|backup| backup.catalogue.number == number)
     }
 }
 
@@ -115,7 +149,11 @@ impl<'a> Chains<'a> {
 fn can_apply_on(incremental: &Backup, base: &Backup) -> bool {
     let is_compatible = |part: &super::GroupSnapshot| match incremental.since(part.group) {
         Some(since) => {
-            let earlier = base.catalogue.parts.iter().find(|earlier| earlier.group == part.group);
+            let earlier = base
+                .catalogue
+                .parts
+                .iter()
+                .find(|earlier| earlier.group == part.group);
             earlier.is_some_and(|earlier| (since..=part.applied).contains(&earlier.applied))
         }
         // The backup contains the whole group.
@@ -132,7 +170,8 @@ mod tests {
     use crate::backup::{Catalogue, GroupSnapshot};
     use tenfour_types::{ClusterId, MetaGroupId, Wire};
 
-    /// Builds a backup of two index groups at these log indexes. With `since`, it is an increment on the given parent.
+    /// Builds a backup of two index groups at these log indexes. With `since`, it is an increment
+    /// on the given parent.
     fn backup(number: u64, applied: [u64; 2], since: Option<(u64, [u64; 2])>) -> Backup {
         let part = |(group, applied)| GroupSnapshot {
             group: MetaGroupId(group),
@@ -142,15 +181,29 @@ mod tests {
             bytes: 10,
         };
         let parts = (0..).zip([7, applied[0], applied[1]]).map(part).collect();
-        let catalogue = Catalogue { cluster: ClusterId([1; 16]), number, taken_ms: number, parts };
-        let (after, since) = since
-            .map_or((0, Vec::new()), |(after, since)| (after, (1..).map(MetaGroupId).zip(since).collect()));
-        Backup { catalogue, series: 5, parent: after, since }
+        let catalogue = Catalogue {
+            cluster: ClusterId([1; 16]),
+            number,
+            taken_ms: number,
+            parts,
+        };
+        let (after, since) = since.map_or((0, Vec::new()), |(after, since)| {
+            (after, (1..).map(MetaGroupId).zip(since).collect())
+        });
+        Backup {
+            catalogue,
+            series: 5,
+            parent: after,
+            since,
+        }
     }
 
     fn link(backups: &[Backup], to: u64) -> Result<Vec<u64>, u64> {
         let chain = Chains::new(backups).chain_to(to)?;
-        Ok(chain.backups().map(|backup| backup.catalogue.number).collect())
+        Ok(chain
+            .backups()
+            .map(|backup| backup.catalogue.number)
+            .collect())
     }
 
     #[test]
@@ -166,10 +219,19 @@ mod tests {
         assert_eq!(link(&all, 5), Ok(vec![3, 4, 5]));
         assert_eq!(link(&all[..2], 1), Ok(vec![1]));
         // A missing backup is bypassed if possible, and reported otherwise.
-        assert_eq!(link(&[first.clone(), two.clone(), four.clone(), five.clone()], 5), Ok(vec![1, 2, 4, 5]));
-        assert_eq!(link(&[full.clone(), four.clone(), five.clone()], 5), Ok(vec![3, 4, 5]));
+        assert_eq!(
+            link(&[first.clone(), two.clone(), four.clone(), five.clone()], 5),
+            Ok(vec![1, 2, 4, 5])
+        );
+        assert_eq!(
+            link(&[full.clone(), four.clone(), five.clone()], 5),
+            Ok(vec![3, 4, 5])
+        );
         assert_eq!(link(&[first.clone(), two.clone(), five.clone()], 5), Err(4));
-        assert_eq!(link(&[first.clone(), four.clone(), five.clone()], 5), Err(2));
+        assert_eq!(
+            link(&[first.clone(), four.clone(), five.clone()], 5),
+            Err(2)
+        );
         assert_eq!(link(&[two.clone(), four, five.clone()], 5), Err(1));
         assert_eq!(link(&[first, two], 5), Err(5));
         // A backup from another series cannot serve as a base.
@@ -184,7 +246,11 @@ mod tests {
             let mut full = backup(3, [20, 15], None);
             full.catalogue.parts[0].applied = zero;
             // The original base is missing.
-            assert_eq!(link(&[incremental.clone(), full], 2), Ok(vec![3, 2]), "group 0 was at {zero}");
+            assert_eq!(
+                link(&[incremental.clone(), full], 2),
+                Ok(vec![3, 2]),
+                "group 0 was at {zero}"
+            );
         }
     }
 

@@ -1,6 +1,11 @@
 //! Metadata backups: their stripe ids, catalogue and encryption.
 //!
-//! A backup is one snapshot of every Raft group, split into chunks that are stored as regular 10+4 stripes. It must be discoverable without any metadata, so no table references its stripes. Instead, their ids use a reserved metadata group ([`MetaGroupId::BACKUPS`]), the backup number as the lease, and the chunk number as the counter. Chunk 0 is the catalogue; it is written last, and a backup without one is incomplete. A [`Backup`] is either full, or an increment that is restored on top of others ([`Chains`]). See `docs/adr/0009-metadata-backup.md` for the reasons.
+//! A backup is one snapshot of every Raft group, split into chunks that are stored as regular 10+4
+//! stripes. It must be discoverable without any metadata, so no table references its stripes.
+//! Instead, their ids use a reserved metadata group ([`MetaGroupId::BACKUPS`]), the backup number
+//! as the lease, and the chunk number as the counter. Chunk 0 is the catalogue; it is written last,
+//! and a backup without one is incomplete. A [`Backup`] is either full, or an increment that is
+//! restored on top of others ([`Chains`]). See `docs/adr/0009-metadata-backup.md` for the reasons.
 //!
 //! This module does no I/O: gateways write the stripes, and the restore reads them from the disks.
 
@@ -17,7 +22,11 @@ use tenfour_types::{ClusterId, LeaseId, MetaGroupId, StripeId, Wire};
 
 /// Returns the stripe id of a backup's chunk. Chunk 0 is the catalogue.
 pub fn chunk_stripe_id(backup: u64, number: u64) -> StripeId {
-    StripeId { meta_group: MetaGroupId::BACKUPS, lease: LeaseId(backup), counter: number }
+    StripeId {
+        meta_group: MetaGroupId::BACKUPS,
+        lease: LeaseId(backup),
+        counter: number,
+    }
 }
 
 /// The content of chunk 0: the backup's catalogue, and what it builds on.
@@ -26,11 +35,13 @@ pub fn chunk_stripe_id(backup: u64, number: u64) -> StripeId {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Backup {
     pub catalogue: Catalogue,
-    /// The backup's series, or 0 if it was taken before level 3. Only backups of the same series build on each other, and a restore starts a new one.
+    /// The backup's series, or 0 if it was taken before level 3. Only backups of the same series
+    /// build on each other, and a restore starts a new one.
     pub series: u128,
     /// For an increment: the number of its base.
     pub parent: u64,
-    /// For an increment: the log index in each index group after which it holds the changes. Empty for a full backup.
+    /// For an increment: the log index in each index group after which it holds the changes. Empty
+    /// for a full backup.
     pub since: Vec<(MetaGroupId, u64)>,
 }
 
@@ -51,7 +62,12 @@ impl Wire for Backup {
 
 impl From<Catalogue> for Backup {
     fn from(catalogue: Catalogue) -> Self {
-        Self { catalogue, series: 0, parent: 0, since: Vec::new() }
+        Self {
+            catalogue,
+            series: 0,
+            parent: 0,
+            since: Vec::new(),
+        }
     }
 }
 
@@ -60,9 +76,13 @@ impl Backup {
         self.since.is_empty()
     }
 
-    /// Returns the log index after which the backup holds a group's changes, or `None` if it holds the whole group.
+    /// Returns the log index after which the backup holds a group's changes, or `None` if it holds
+    /// the whole group.
     pub fn since(&self, group: MetaGroupId) -> Option<u64> {
-        self.since.iter().find(|(of, _)| *of == group).map(|(_, since)| *since)
+        self.since
+            .iter()
+            .find(|(of, _)| *of == group)
+            .map(|(_, since)| *since)
     }
 }
 
@@ -97,13 +117,17 @@ pub struct GroupSnapshot {
 impl Catalogue {
     /// Returns the stripe ids of all chunks except the catalogue.
     pub fn chunks(&self) -> impl Iterator<Item = StripeId> {
-        let numbers =
-            self.parts.iter().flat_map(|part| part.first_chunk..part.first_chunk.saturating_add(part.chunks));
+        let numbers = self
+            .parts
+            .iter()
+            .flat_map(|part| part.first_chunk..part.first_chunk.saturating_add(part.chunks));
         numbers.map(|number| chunk_stripe_id(self.number, number))
     }
 
     /// Returns the total size of the snapshots.
     pub fn bytes(&self) -> u64 {
-        self.parts.iter().fold(0, |sum: u64, part| sum.saturating_add(part.bytes))
+        self.parts
+            .iter()
+            .fold(0, |sum: u64, part| sum.saturating_add(part.bytes))
     }
 }

@@ -8,7 +8,10 @@
 //!  16  salt                 [32]    random, the same in all chunks of a backup
 //!  48  ChaCha20-Poly1305 of the content, its tag (16) at the end
 //! ```
-//! Numbers are little-endian. The key is derived with BLAKE3 from the cluster key and the salt, so each backup has its own. The nonce is the stripe's counter, which is unique within a backup. The cluster id, stripe id and header are authenticated with the content, so a chunk that was modified, truncated or swapped fails to decrypt. The content is opaque to this module.
+//! Numbers are little-endian. The key is derived with BLAKE3 from the cluster key and the salt, so
+//! each backup has its own. The nonce is the stripe's counter, which is unique within a backup. The
+//! cluster id, stripe id and header are authenticated with the content, so a chunk that was
+//! modified, truncated or swapped fails to decrypt. The content is opaque to this module.
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use tenfour_rdma::ClusterKey;
@@ -48,10 +51,15 @@ impl Sealer {
     /// Creates a sealer for a new backup, with a fresh key.
     pub fn new(key: &ClusterKey, cluster: ClusterId) -> Self {
         let salt = rand::random();
-        Self { cluster, salt, cipher: cipher(key, &salt) }
+        Self {
+            cluster,
+            salt,
+            cipher: cipher(key, &salt),
+        }
     }
 
-    /// Encrypts a chunk for `stripe`. Call it only once per stripe, because the counter is the nonce.
+    /// Encrypts a chunk for `stripe`. Call it only once per stripe, because the counter is the
+    /// nonce.
     pub fn seal(&self, stripe: StripeId, content: &[u8]) -> Result<Vec<u8>, SealError> {
         if content.len() > CHUNK_BYTES_MAX {
             return Err(SealError::TooLong);
@@ -65,7 +73,9 @@ impl Sealer {
         let associated = associated_data(self.cluster, stripe, &out);
         out.extend_from_slice(content);
         let (_, body) = out.split_at_mut(HEADER_BYTES);
-        let tag = self.cipher.seal_in_place_separate_tag(nonce(stripe), Aad::from(associated), body);
+        let tag =
+            self.cipher
+                .seal_in_place_separate_tag(nonce(stripe), Aad::from(associated), body);
         out.extend_from_slice(tag.map_err(|_| SealError::TooLong)?.as_ref());
         Ok(out)
     }
@@ -78,15 +88,24 @@ pub fn open(
     stripe: StripeId,
     stored: &[u8],
 ) -> Result<Vec<u8>, SealError> {
-    let (header, rest) = stored.split_at_checked(HEADER_BYTES).ok_or(SealError::UnknownFormat)?;
+    let (header, rest) = stored
+        .split_at_checked(HEADER_BYTES)
+        .ok_or(SealError::UnknownFormat)?;
     let known = header.starts_with(MAGIC) && header.get(8..10) == Some(&VERSION.to_le_bytes()[..]);
-    let length = header.get(12..16).and_then(|bytes| bytes.try_into().ok()).map(u32::from_le_bytes);
+    let length = header
+        .get(12..16)
+        .and_then(|bytes| bytes.try_into().ok())
+        .map(u32::from_le_bytes);
     let salt: Option<[u8; SALT_BYTES]> = header.get(16..).and_then(|salt| salt.try_into().ok());
     let (Some(length), Some(salt), true) = (length, salt, known) else {
         return Err(SealError::UnknownFormat);
     };
-    let sealed = rest.get(..length as usize).ok_or(SealError::AuthenticationFailed)?;
-    let (content, tag) = sealed.split_last_chunk::<TAG_BYTES>().ok_or(SealError::AuthenticationFailed)?;
+    let sealed = rest
+        .get(..length as usize)
+        .ok_or(SealError::AuthenticationFailed)?;
+    let (content, tag) = sealed
+        .split_last_chunk::<TAG_BYTES>()
+        .ok_or(SealError::AuthenticationFailed)?;
     let mut content = content.to_vec();
     cipher(key, &salt)
         .open_in_place_separate_tag(
@@ -105,7 +124,8 @@ fn cipher(key: &ClusterKey, salt: &[u8; SALT_BYTES]) -> LessSafeKey {
     hasher.update(key.expose());
     hasher.update(salt);
     LessSafeKey::new(
-        UnboundKey::new(&CHACHA20_POLY1305, hasher.finalize().as_bytes()).expect("the key is 32 bytes"),
+        UnboundKey::new(&CHACHA20_POLY1305, hasher.finalize().as_bytes())
+            .expect("the key is 32 bytes"),
     )
 }
 
@@ -132,7 +152,11 @@ mod tests {
     }
 
     fn stripe(counter: u64) -> StripeId {
-        StripeId { meta_group: MetaGroupId::BACKUPS, lease: LeaseId(3), counter }
+        StripeId {
+            meta_group: MetaGroupId::BACKUPS,
+            lease: LeaseId(3),
+            counter,
+        }
     }
 
     proptest! {
@@ -162,7 +186,11 @@ mod tests {
 
     #[test]
     fn same_content_encrypts_differently_in_each_backup() {
-        let sealed = || Sealer::new(&key(1), CLUSTER).seal(stripe(1), &[0; 64]).unwrap();
+        let sealed = || {
+            Sealer::new(&key(1), CLUSTER)
+                .seal(stripe(1), &[0; 64])
+                .unwrap()
+        };
         let (one, other) = (sealed(), sealed());
         assert!(
             one[HEADER_BYTES..]
@@ -175,7 +203,16 @@ mod tests {
     #[test]
     fn largest_chunk_fills_exactly_one_stripe() {
         let sealer = Sealer::new(&key(1), CLUSTER);
-        assert_eq!(sealer.seal(stripe(1), &vec![0; CHUNK_BYTES_MAX]).unwrap().len(), STRIPE_DATA_BYTES_MAX);
-        assert_eq!(sealer.seal(stripe(1), &vec![0; CHUNK_BYTES_MAX + 1]), Err(SealError::TooLong));
+        assert_eq!(
+            sealer
+                .seal(stripe(1), &vec![0; CHUNK_BYTES_MAX])
+                .unwrap()
+                .len(),
+            STRIPE_DATA_BYTES_MAX
+        );
+        assert_eq!(
+            sealer.seal(stripe(1), &vec![0; CHUNK_BYTES_MAX + 1]),
+            Err(SealError::TooLong)
+        );
     }
 }

@@ -13,7 +13,8 @@ use tenfour_types::limits::CONFIG_LOG_VERSIONS;
 pub enum ConfigScope {
     /// Buckets, users, their settings, and the slots.
     Full,
-    /// The version and the slots, which suffice to route requests. Buckets and users may be missing.
+    /// The version and the slots, which suffice to route requests. Buckets and users may be
+    /// missing.
     Slots,
 }
 
@@ -25,7 +26,10 @@ impl Metadata {
             match self.fetch_full_config(&known).await? {
                 ClusterResponse::Config(config) => {
                     let lineage = Arc::clone(&known.lineage);
-                    return Ok(self.publish(Config { lineage, ..Arc::unwrap_or_clone(config) }));
+                    return Ok(self.publish(Config {
+                        lineage,
+                        ..Arc::unwrap_or_clone(config)
+                    }));
                 }
                 ClusterResponse::ConfigUpToDate => return Ok(self.config()),
                 ClusterResponse::ConfigIsPaged => self.require_level(CONFIG_ENTRIES).await?,
@@ -33,7 +37,10 @@ impl Metadata {
             }
         }
         if self.shared.scope == ConfigScope::Slots {
-            let batch = self.config_batch(ClusterQuery::ConfigSlots).await?.ok_or_else(invalid_response)?;
+            let batch = self
+                .config_batch(ClusterQuery::ConfigSlots)
+                .await?
+                .ok_or_else(invalid_response)?;
             return Ok(self.publish(Config::default().updated(batch)));
         }
         if let Some(config) = self.catch_up(Config::clone(&known)).await? {
@@ -44,26 +51,36 @@ impl Metadata {
         let known: Arc<Config> = self.config();
         let config = match self.catch_up(Config::clone(&known)).await? {
             Some(config) => config,
-            None => Config { lineage: Arc::clone(&known.lineage), ..self.load_pages().await? },
+            None => Config {
+                lineage: Arc::clone(&known.lineage),
+                ..self.load_pages().await?
+            },
         };
         Ok(self.publish(config))
     }
 
     /// Returns the newest config of the handle.
     fn publish(&self, config: Config) -> Arc<Config> {
-        replace_if_newer(&self.shared.config, Arc::new(config), |config| config.version);
+        replace_if_newer(&self.shared.config, Arc::new(config), |config| {
+            config.version
+        });
         self.config()
     }
 
-    /// Applies all changes after the version of `config`; `None` if the change log does not reach back to it.
+    /// Applies all changes after the version of `config`; `None` if the change log does not reach
+    /// back to it.
     async fn catch_up(&self, mut config: Config) -> Result<Option<Config>, MetadataError> {
         if config.version == ConfigVersion::default() {
             return Ok(None);
         }
         // Each batch covers at least one version.
         for _ in 0..CONFIG_LOG_VERSIONS {
-            let query = ClusterQuery::ConfigUpdates { known: config.version };
-            let Some(batch) = self.config_batch(query).await? else { return Ok(None) };
+            let query = ClusterQuery::ConfigUpdates {
+                known: config.version,
+            };
+            let Some(batch) = self.config_batch(query).await? else {
+                return Ok(None);
+            };
             let is_last = batch.is_last;
             config = config.updated(batch);
             if is_last {
@@ -73,12 +90,15 @@ impl Metadata {
         Err(too_many_changes())
     }
 
-    /// Pages are read at different versions. Replaying the changes since the first page makes the result consistent.
+    /// Pages are read at different versions. Replaying the changes since the first page makes the
+    /// result consistent.
     async fn load_pages(&self) -> Result<Config, MetadataError> {
         let (mut config, mut after, mut first_version) = (Config::default(), None, None);
         loop {
-            let page =
-                self.config_batch(ClusterQuery::ConfigPage { after }).await?.ok_or_else(invalid_response)?;
+            let page = self
+                .config_batch(ClusterQuery::ConfigPage { after })
+                .await?
+                .ok_or_else(invalid_response)?;
             let (version, is_last) = (*first_version.get_or_insert(page.version), page.is_last);
             after = page.entries.last().map(ConfigEntry::key);
             config = config.updated(page);
@@ -86,12 +106,18 @@ impl Metadata {
                 return Ok(config);
             }
             if is_last {
-                return self.catch_up(Config { version, ..config }).await?.ok_or_else(too_many_changes);
+                return self
+                    .catch_up(Config { version, ..config })
+                    .await?
+                    .ok_or_else(too_many_changes);
             }
         }
     }
 
-    async fn config_batch(&self, query: ClusterQuery) -> Result<Option<ConfigBatch>, MetadataError> {
+    async fn config_batch(
+        &self,
+        query: ClusterQuery,
+    ) -> Result<Option<ConfigBatch>, MetadataError> {
         match self.cluster_query(query).await? {
             ClusterResponse::ConfigBatch(batch) => Ok(batch),
             _ => Err(invalid_response()),
@@ -106,12 +132,16 @@ impl Metadata {
             query = ClusterQuery::ConfigSince { known: version };
         }
         let response: ClusterResponse = self.cluster_query(query).await?;
-        let ClusterResponse::ConfigChanges(steps) = &response else { return Ok(response) };
+        let ClusterResponse::ConfigChanges(steps) = &response else {
+            return Ok(response);
+        };
         if let Some(config) = apply_deltas(known, steps) {
             return Ok(ClusterResponse::Config(Arc::new(config)));
         }
-        tracing::warn!(%version, "failed to apply the bucket and user changes to the cached config; reloading it in full");
-        self.cluster_query(ClusterQuery::ConfigSince { known: version }).await
+        tracing::warn!(%version, "failed to apply the bucket and user changes to the cached config; reloading it in \
+             full");
+        self.cluster_query(ClusterQuery::ConfigSince { known: version })
+            .await
     }
 }
 
@@ -125,5 +155,7 @@ fn apply_deltas(config: &Config, steps: &[Arc<Delta>]) -> Option<Config> {
 }
 
 fn too_many_changes() -> MetadataError {
-    MetadataError::Unavailable("buckets and users changed faster than they could be loaded".to_owned())
+    MetadataError::Unavailable(
+        "buckets and users changed faster than they could be loaded".to_owned(),
+    )
 }

@@ -1,6 +1,13 @@
 //! A consistent snapshot of all Raft groups, read in chunks.
 //!
-//! **Why it is consistent.** The groups are linked only by fences: group 0 numbers its decisions, and each index group commits them in that order. All index groups are frozen first, then group 0. An index group's last fence never exceeds group 0's, and both only increase, so if they are equal, no fence was created or committed between the two freezes, and the states match. If any differs (a process joined or left, or a bucket changed), all groups are frozen again. Index groups share no keys, and each has its own row for a stripe that they share after a split, so the time between their freezes does not matter: an object written meanwhile is either completely in the snapshot or absent.
+//! **Why it is consistent.** The groups are linked only by fences: group 0 numbers its decisions,
+//! and each index group commits them in that order. All index groups are frozen first, then
+//! group 0. An index group's last fence never exceeds group 0's, and both only increase, so if they
+//! are equal, no fence was created or committed between the two freezes, and the states match. If
+//! any differs (a process joined or left, or a bucket changed), all groups are frozen again. Index
+//! groups share no keys, and each has its own row for a stripe that they share after a split, so
+//! the time between their freezes does not matter: an object written meanwhile is either completely
+//! in the snapshot or absent.
 
 use crate::api::IndexQuery;
 use crate::client::{Metadata, MetadataError, invalid_response};
@@ -37,21 +44,33 @@ type Connections = [Result<Arc<Connection>, LinkError>];
 pub type LogPositions = BTreeMap<MetaGroupId, u64>;
 
 impl Metadata {
-    /// Freezes a consistent snapshot of all groups, and returns group 0 followed by the index groups. It contains everything acknowledged before the call. Index groups are frozen on a follower if possible.
+    /// Freezes a consistent snapshot of all groups, and returns group 0 followed by the index
+    /// groups. It contains everything acknowledged before the call. Index groups are frozen on a
+    /// follower if possible.
     pub async fn export_all(&self) -> Result<Vec<Export>, MetadataError> {
-        self.consistent_export(None).await?.ok_or_else(invalid_response)
+        self.consistent_export(None)
+            .await?
+            .ok_or_else(invalid_response)
     }
 
-    /// Like `export_all`, but with only the index groups' changes after `since`. Returns `None` if no replica has them. Requires [`INCREMENTAL_BACKUPS`].
-    pub async fn export_since(&self, since: &LogPositions) -> Result<Option<Vec<Export>>, MetadataError> {
+    /// Like `export_all`, but with only the index groups' changes after `since`. Returns `None` if
+    /// no replica has them. Requires [`INCREMENTAL_BACKUPS`].
+    pub async fn export_since(
+        &self,
+        since: &LogPositions,
+    ) -> Result<Option<Vec<Export>>, MetadataError> {
         self.consistent_export(Some(since)).await
     }
 
-    /// Lets the replicas discard their change logs before these positions. Best effort: a replica that misses this just keeps more for a while.
+    /// Lets the replicas discard their change logs before these positions. Best effort: a replica
+    /// that misses this just keeps more for a while.
     pub async fn trim_change_logs(&self, before: &LogPositions) {
         for connection in self.dedicated_connections().await.into_iter().flatten() {
             for (group, reached) in before {
-                if send_request(&connection, *group, ExportRequest::TrimChangeLog(*reached)).await.is_err() {
+                if send_request(&connection, *group, ExportRequest::TrimChangeLog(*reached))
+                    .await
+                    .is_err()
+                {
                     break;
                 }
             }
@@ -68,11 +87,14 @@ impl Metadata {
             let reason = match self.try_export_all(since).await {
                 Ok(None) => return Ok(None),
                 Ok(Some(exports))
-                    if exports
-                        .iter()
-                        .all(|export| exports.first().is_some_and(|zero| zero.fence == export.fence)) =>
+                    if exports.iter().all(|export| {
+                        exports
+                            .first()
+                            .is_some_and(|zero| zero.fence == export.fence)
+                    }) =>
                 {
-                    // A group that was split before the snapshot has passed half its keys to one that this client may not have known.
+                    // A group that was split before the snapshot has passed half its keys to one
+                    // that this client may not have known.
                     self.refresh_config().await?;
                     let cut_groups = exports.iter().skip(1).map(|export| export.group);
                     if cut_groups.eq(self.index_groups()) {
@@ -96,9 +118,17 @@ impl Metadata {
         freeze(&self.dedicated_connections().await, group).await
     }
 
-    /// Uses separate connections, because the shared ones are closed at the first stall, which would abort a long backup.
+    /// Uses separate connections, because the shared ones are closed at the first stall, which
+    /// would abort a long backup.
     async fn dedicated_connections(&self) -> Vec<Result<Arc<Connection>, LinkError>> {
-        join_all(self.shared.router.all().iter().map(|link| link.dedicated_connection())).await
+        join_all(
+            self.shared
+                .router
+                .all()
+                .iter()
+                .map(|link| link.dedicated_connection()),
+        )
+        .await
     }
 
     async fn try_export_all(
@@ -126,7 +156,8 @@ impl Metadata {
         Ok(Some(exports))
     }
 
-    /// Freezes an index group on any replica, preferring followers. Returns `None` if none has the changes after `since`.
+    /// Freezes an index group on any replica, preferring followers. Returns `None` if none has the
+    /// changes after `since`.
     async fn freeze_index(
         &self,
         connections: &Connections,
@@ -137,23 +168,58 @@ impl Metadata {
             return freeze(connections, group).await.map(Some);
         }
         // The leader's applied index covers everything acknowledged so far.
-        let reached = self.query(group, IndexQuery::IsEmpty { bucket: BucketId(0) }).await?.applied;
+        let reached = self
+            .query(
+                group,
+                IndexQuery::IsEmpty {
+                    bucket: BucketId(0),
+                },
+            )
+            .await?
+            .applied;
         // Start at a random replica, in case one is damaged.
         let first = rand::random_range(0..connections.len().max(1));
         let (mut reason, mut is_known) = ("no replica responded".to_owned(), true);
         for allow_leader in [false, true] {
-            let request = ExportRequest::BeginAt(ExportOptions { min_applied: reached, since, allow_leader });
-            for connection in connections.iter().cycle().skip(first).take(connections.len()) {
+            let request = ExportRequest::BeginAt(ExportOptions {
+                min_applied: reached,
+                since,
+                allow_leader,
+            });
+            for connection in connections
+                .iter()
+                .cycle()
+                .skip(first)
+                .take(connections.len())
+            {
                 match start_export(connection, group, request).await {
                     Ok((_, ExportStarted::CHANGES_UNKNOWN)) => is_known = false,
-                    Ok((connection, ExportStarted { export, applied, fence })) => {
-                        return Ok(Some(Export { group, applied, since, fence, export, connection }));
+                    Ok((
+                        connection,
+                        ExportStarted {
+                            export,
+                            applied,
+                            fence,
+                        },
+                    )) => {
+                        return Ok(Some(Export {
+                            group,
+                            applied,
+                            since,
+                            fence,
+                            export,
+                            connection,
+                        }));
                     }
                     Err(error) => reason = error.to_string(),
                 }
             }
         }
-        if is_known { Err(MetadataError::Unavailable(reason)) } else { Ok(None) }
+        if is_known {
+            Err(MetadataError::Unavailable(reason))
+        } else {
+            Ok(None)
+        }
     }
 }
 
@@ -162,8 +228,22 @@ async fn freeze(connections: &Connections, group: MetaGroupId) -> Result<Export,
     let mut reason = "no replica responded".to_owned();
     for connection in connections {
         match start_export(connection, group, ExportRequest::Begin).await {
-            Ok((connection, ExportStarted { export, applied, fence })) => {
-                return Ok(Export { group, applied, since: None, fence, export, connection });
+            Ok((
+                connection,
+                ExportStarted {
+                    export,
+                    applied,
+                    fence,
+                },
+            )) => {
+                return Ok(Export {
+                    group,
+                    applied,
+                    since: None,
+                    fence,
+                    export,
+                    connection,
+                });
             }
             Err(error) => reason = error.to_string(),
         }
@@ -200,7 +280,9 @@ async fn start_export(
             Ok((connection, started))
         }
         Kind::NotLeader => Err(FreezeError::NoLeader(group)),
-        _ => Err(response.decode().map_or(FreezeError::ActiveRequest, FreezeError::Rejected)),
+        _ => Err(response
+            .decode()
+            .map_or(FreezeError::ActiveRequest, FreezeError::Rejected)),
     }
 }
 
@@ -210,11 +292,17 @@ impl Export {
         let interrupted = |error: LinkError| {
             MetadataError::Unavailable(format!("snapshot transfer was interrupted: {error}"))
         };
-        let response = send_request(&self.connection, self.group, ExportRequest::Next(self.export))
-            .await
-            .map_err(interrupted)?;
+        let response = send_request(
+            &self.connection,
+            self.group,
+            ExportRequest::Next(self.export),
+        )
+        .await
+        .map_err(interrupted)?;
         if response.kind != Kind::Done {
-            let reason = response.decode().unwrap_or_else(|| "the replica is busy".to_owned());
+            let reason = response
+                .decode()
+                .unwrap_or_else(|| "the replica is busy".to_owned());
             return Err(MetadataError::Unavailable(reason));
         }
         let bytes: Vec<u8> = response.decode().ok_or_else(invalid_response)?;
@@ -234,7 +322,11 @@ impl Drop for Export {
 }
 
 fn encode_request(request: ExportRequest) -> impl FnOnce(&mut Vec<u8>) -> std::io::Result<()> {
-    move |out| postcard::to_io(&request, out).map(drop).map_err(|_| ErrorKind::InvalidInput.into())
+    move |out| {
+        postcard::to_io(&request, out)
+            .map(drop)
+            .map_err(|_| ErrorKind::InvalidInput.into())
+    }
 }
 
 async fn send_request(
@@ -243,6 +335,11 @@ async fn send_request(
     request: ExportRequest,
 ) -> Result<crate::net::Frame, LinkError> {
     connection
-        .request_with_timeout(RESPONSE_TIMEOUT.scaled(), Kind::Export, group.0, encode_request(request))
+        .request_with_timeout(
+            RESPONSE_TIMEOUT.scaled(),
+            Kind::Export,
+            group.0,
+            encode_request(request),
+        )
         .await
 }

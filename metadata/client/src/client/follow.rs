@@ -1,8 +1,12 @@
-//! Keeps a client's map and config up to date: a long poll detects changes, and a linearizable read fetches them.
+//! Keeps a client's map and config up to date: a long poll detects changes, and a linearizable read
+//! fetches them.
 //!
-//! A poll is served from one replica's applied state, which may lag or be partitioned, so polls rotate through the replicas, and the map is also read periodically. The replica that responds is also asked for the current members, which may have moved.
+//! A poll is served from one replica's applied state, which may lag or be partitioned, so polls
+//! rotate through the replicas, and the map is also read periodically. The replica that responds is
+//! also asked for the current members, which may have moved.
 //!
-//! Only deltas are transferred where possible, because a thousand processes may request the same change at once.
+//! Only deltas are transferred where possible, because a thousand processes may request the same
+//! change at once.
 
 use crate::api::{ClusterQuery, ClusterResponse};
 use crate::client::{Metadata, MetadataError, Shared, invalid_response};
@@ -19,7 +23,8 @@ use tenfour_types::{ConfigVersion, Epoch, Scaled};
 const POLL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Backoff after a failed poll, so that restarting replicas are not overwhelmed.
 const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(2));
-/// Maximum random delay between polls, per node in the cluster. When many nodes start, each creates an epoch, and following them one by one would cost the replicas a thousand queries per epoch.
+/// Maximum random delay between polls, per node in the cluster. When many nodes start, each creates
+/// an epoch, and following them one by one would cost the replicas a thousand queries per epoch.
 const JITTER_PER_NODE: Duration = Duration::from_micros(500);
 const JITTER_MAX: Duration = Duration::from_millis(500);
 /// Approximate interval at which the map is read even if no poll reports a change.
@@ -38,9 +43,14 @@ pub(super) async fn run(shared: Weak<Shared>) {
         Metadata { shared }.discover_replicas().await;
     }
     loop {
-        let Some(strong) = shared.upgrade() else { return };
+        let Some(strong) = shared.upgrade() else {
+            return;
+        };
         let metadata = Metadata { shared: strong };
-        let known = (metadata.shared.map.load().epoch, metadata.shared.config.load().version);
+        let known = (
+            metadata.shared.map.load().epoch,
+            metadata.shared.config.load().version,
+        );
         let links = metadata.shared.router.all();
         let link = links.get(next % links.len().max(1)).cloned();
         next = next.wrapping_add(1);
@@ -50,9 +60,12 @@ pub(super) async fn run(shared: Weak<Shared>) {
             Some(link) => poll(link, known).await,
             None => None,
         };
-        let Some(strong) = shared.upgrade() else { return };
+        let Some(strong) = shared.upgrade() else {
+            return;
+        };
         let metadata = Metadata { shared: strong };
-        // Do this before reading the new state, so that a process with that state also knows the replicas of that time.
+        // Do this before reading the new state, so that a process with that state also knows the
+        // replicas of that time.
         if let Some(link) = link.as_ref().filter(|_| polled.is_some()) {
             metadata.discover_from(link).await;
         }
@@ -67,7 +80,10 @@ pub(super) async fn run(shared: Weak<Shared>) {
         drop(metadata);
         let delay: Duration = if refreshed {
             backoff.reset();
-            jitter(JITTER_PER_NODE.saturating_mul(nodes).min(JITTER_MAX), rand::random())
+            jitter(
+                JITTER_PER_NODE.saturating_mul(nodes).min(JITTER_MAX),
+                rand::random(),
+            )
         } else {
             backoff.next_delay(rand::random())
         };
@@ -90,7 +106,8 @@ impl Metadata {
                 match MapDelta::apply_all(steps.iter().map(AsRef::as_ref), &known) {
                     Ok(map) => Ok(Some(Arc::new(map))),
                     Err(error) => {
-                        tracing::warn!(?error, epoch = %known.epoch, "failed to apply the changes to the cached cluster map; reloading it in full");
+                        tracing::warn!(?error, epoch = %known.epoch, "failed to apply the changes to the cached cluster map; reloading it \
+                             in full");
                         self.fetch_full_map(Epoch::default()).await
                     }
                 }
@@ -107,9 +124,14 @@ impl Metadata {
     }
 }
 
-async fn poll(link: &crate::net::Link, known: (Epoch, ConfigVersion)) -> Option<(Epoch, ConfigVersion)> {
+async fn poll(
+    link: &crate::net::Link,
+    known: (Epoch, ConfigVersion),
+) -> Option<(Epoch, ConfigVersion)> {
     let fill = |out: &mut Vec<u8>| {
-        postcard::to_io(&known, out).map(drop).map_err(|_| std::io::ErrorKind::InvalidInput.into())
+        postcard::to_io(&known, out)
+            .map(drop)
+            .map_err(|_| std::io::ErrorKind::InvalidInput.into())
     };
     let response = link
         .connection()
@@ -118,7 +140,9 @@ async fn poll(link: &crate::net::Link, known: (Epoch, ConfigVersion)) -> Option<
         .request_with_timeout(POLL_TIMEOUT.scaled(), Kind::Watch, 0, fill)
         .await
         .ok()?;
-    (response.kind == Kind::Done).then(|| response.decode()).flatten()
+    (response.kind == Kind::Done)
+        .then(|| response.decode())
+        .flatten()
 }
 
 async fn refresh(

@@ -1,11 +1,19 @@
 //! Routes requests to index groups, including during a split.
 //!
-//! Each response carries the version of the last split that its group knows. If this client's differs, a request for a key is sent to the key's current group. A response about a whole group is valid only if both versions match, since a new group's rows could otherwise be missing or duplicated. A scan over all groups has therefore seen all rows if the set of groups is unchanged at the end ([`Metadata::index_groups`]).
+//! Each response carries the version of the last split that its group knows. If this client's
+//! differs, a request for a key is sent to the key's current group. A response about a whole group
+//! is valid only if both versions match, since a new group's rows could otherwise be missing or
+//! duplicated. A scan over all groups has therefore seen all rows if the set of groups is unchanged
+//! at the end ([`Metadata::index_groups`]).
 //!
-//! A stripe's id names the group that it was written for, but after splits its objects may belong to several groups. Queries about its state, and repair's updates, therefore go to that group and all its descendants.
+//! A stripe's id names the group that it was written for, but after splits its objects may belong
+//! to several groups. Queries about its state, and repair's updates, therefore go to that group and
+//! all its descendants.
 
 use crate::api::index::{IndexResponseAt, StripeState};
-use crate::api::{Config, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse};
+use crate::api::{
+    Config, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse,
+};
 use crate::client::{Metadata, MetadataError, invalid_response};
 use crate::net::Kind;
 use futures::future::try_join_all;
@@ -69,7 +77,10 @@ fn key_of_command(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
 }
 
 fn group_in(config: &Config, (bucket, key): (BucketId, &ObjectKey)) -> Option<MetaGroupId> {
-    config.slots.get(usize::from(key_slot(bucket, key.as_str()))).copied()
+    config
+        .slots
+        .get(usize::from(key_slot(bucket, key.as_str())))
+        .copied()
 }
 
 impl Metadata {
@@ -86,20 +97,27 @@ impl Metadata {
         groups
     }
 
-    /// Returns the groups that may hold rows of stripes whose ids name this group, starting with the group itself.
+    /// Returns the groups that may hold rows of stripes whose ids name this group, starting with
+    /// the group itself.
     pub fn groups_of_stripes(&self, named: MetaGroupId) -> Vec<MetaGroupId> {
         self.config().grouping.with_descendants(named)
     }
 
-    /// Commits a command to an index group. It is retransmitted under the same id to the current leader until it is decided or the deadline passes, and redirected if its key has moved in a split.
+    /// Commits a command to an index group. It is retransmitted under the same id to the current
+    /// leader until it is decided or the deadline passes, and redirected if its key has moved in a
+    /// split.
     pub async fn commit(
         &self,
         group: MetaGroupId,
         envelope: Envelope<IndexCommand>,
     ) -> Result<IndexReply, MetadataError> {
-        self.require_level(INDEX_COMMANDS.level_of(&envelope.command)).await?;
+        self.require_level(INDEX_COMMANDS.level_of(&envelope.command))
+            .await?;
         let router = &self.shared.router;
-        if matches!(envelope.command, IndexCommand::BringHome { .. } | IndexCommand::SpreadShards { .. }) {
+        if matches!(
+            envelope.command,
+            IndexCommand::BringHome { .. } | IndexCommand::SpreadShards { .. }
+        ) {
             let mut first = None;
             for member in self.groups_of_stripes(group) {
                 let reply: IndexReply = router.command(Kind::Commit, member, &envelope).await?;
@@ -125,7 +143,9 @@ impl Metadata {
 
     /// Returns the current group of the query's key, or else `group`.
     pub(super) fn group_for(&self, query: &IndexQuery, group: MetaGroupId) -> MetaGroupId {
-        key_of(query).and_then(|key| group_in(&self.config(), key)).unwrap_or(group)
+        key_of(query)
+            .and_then(|key| group_in(&self.config(), key))
+            .unwrap_or(group)
     }
 
     /// Reads an index group linearizably. A query about a key goes to the key's current group.
@@ -134,7 +154,9 @@ impl Metadata {
         group: MetaGroupId,
         query: IndexQuery,
     ) -> Result<IndexResponseAt, MetadataError> {
-        self.query_at(group, query).await.map(|(_, response)| response)
+        self.query_at(group, query)
+            .await
+            .map(|(_, response)| response)
     }
 
     /// Like `query`, but also returns the group that responded.
@@ -157,17 +179,26 @@ impl Metadata {
         group: MetaGroupId,
         query: &IndexQuery,
     ) -> Result<(MetaGroupId, IndexResponseAt), MetadataError> {
-        let (key, deadline) = (key_of(query), Instant::now() + self.shared.router.deadline());
+        let (key, deadline) = (
+            key_of(query),
+            Instant::now() + self.shared.router.deadline(),
+        );
         loop {
             let config = self.config();
             let at = key.and_then(|key| group_in(&config, key)).unwrap_or(group);
             let response: IndexResponseAt = self.shared.router.read(Kind::Query, at, query).await?;
             let known = config.grouping.since;
-            if response.grouping_version == known || !(key.is_some() || depends_on_key_ownership(query)) {
+            if response.grouping_version == known
+                || !(key.is_some() || depends_on_key_ownership(query))
+            {
                 return Ok((at, response));
             }
             let is_behind = response.grouping_version < known;
-            let config = if is_behind { config } else { self.refresh_config().await? };
+            let config = if is_behind {
+                config
+            } else {
+                self.refresh_config().await?
+            };
             match key {
                 // The key belongs to this group under both versions.
                 Some(key) if group_in(&config, key).is_none_or(|group| group == at) => {
@@ -188,7 +219,9 @@ impl Metadata {
         let deadline = Instant::now() + self.shared.router.deadline();
         loop {
             let groups = self.index_groups();
-            let queries = groups.iter().map(|group| self.query_at(*group, query.clone()));
+            let queries = groups
+                .iter()
+                .map(|group| self.query_at(*group, query.clone()));
             match try_join_all(queries).await {
                 Ok(responses) if self.index_groups() == groups => return Ok(responses),
                 Ok(_) | Err(MetadataError::GroupSplit) if Instant::now() < deadline => {}
@@ -204,8 +237,12 @@ impl Metadata {
         group: MetaGroupId,
         stripes: &[StripeId],
     ) -> Result<IndexResponseAt, MetadataError> {
-        let (family, query) =
-            (self.groups_of_stripes(group), IndexQuery::StripeStates { stripes: stripes.to_vec() });
+        let (family, query) = (
+            self.groups_of_stripes(group),
+            IndexQuery::StripeStates {
+                stripes: stripes.to_vec(),
+            },
+        );
         let mut all: Option<(IndexResponseAt, Vec<StripeState>)> = None;
         for member in &family {
             let (_, mut response) = self.query_index(*member, &query).await?;
@@ -218,7 +255,11 @@ impl Metadata {
                 None => (response, reported),
                 Some((first, known)) if known.len() == reported.len() => (
                     first,
-                    known.into_iter().zip(reported).map(|(one, other)| merge_outcomes(one, other)).collect(),
+                    known
+                        .into_iter()
+                        .zip(reported)
+                        .map(|(one, other)| merge_outcomes(one, other))
+                        .collect(),
                 ),
                 Some(_) => return Err(invalid_response()),
             });
@@ -227,20 +268,32 @@ impl Metadata {
             return Err(MetadataError::GroupSplit);
         }
         let (first, stripe_outcomes) = all.ok_or_else(invalid_response)?;
-        Ok(IndexResponseAt { response: IndexResponse::StripeStates(stripe_outcomes), ..first })
+        Ok(IndexResponseAt {
+            response: IndexResponse::StripeStates(stripe_outcomes),
+            ..first
+        })
     }
 }
 
-/// Merges two related groups' states of a stripe. A shard is needed if either group's row needs it, or a row may still be committed.
+/// Merges two related groups' states of a stripe. A shard is needed if either group's row needs it,
+/// or a row may still be committed.
 fn merge_outcomes(one: StripeState, other: StripeState) -> StripeState {
     match (one, other) {
         (StripeState::Garbage, StripeState::Garbage) => StripeState::Garbage,
         (StripeState::Unknown, StripeState::Unknown) => StripeState::Unknown,
         (
-            StripeState::Referenced { group, mut overrides },
-            StripeState::Referenced { overrides: others, .. },
+            StripeState::Referenced {
+                group,
+                mut overrides,
+            },
+            StripeState::Referenced {
+                overrides: others, ..
+            },
         ) => {
-            let more: Vec<_> = others.into_iter().filter(|entry| !overrides.contains(entry)).collect();
+            let more: Vec<_> = others
+                .into_iter()
+                .filter(|entry| !overrides.contains(entry))
+                .collect();
             overrides.extend(more);
             StripeState::Referenced { group, overrides }
         }
@@ -258,11 +311,20 @@ mod tests {
     #[test]
     fn shard_is_garbage_only_if_no_related_group_needs_it() {
         let named = |targets: &[u32]| {
-            let entry =
-                |target: &u32| Override { index: ShardIndex::new(3).unwrap(), target: TargetId(*target) };
-            StripeState::Referenced { group: GroupId(1), overrides: targets.iter().map(entry).collect() }
+            let entry = |target: &u32| Override {
+                index: ShardIndex::new(3).unwrap(),
+                target: TargetId(*target),
+            };
+            StripeState::Referenced {
+                group: GroupId(1),
+                overrides: targets.iter().map(entry).collect(),
+            }
         };
-        let (gone, open, unknown) = (StripeState::Garbage, StripeState::Undecided, StripeState::Unknown);
+        let (gone, open, unknown) = (
+            StripeState::Garbage,
+            StripeState::Undecided,
+            StripeState::Unknown,
+        );
         for (one, other, both) in [
             (gone.clone(), gone.clone(), gone.clone()),
             (gone.clone(), named(&[7]), named(&[7])),

@@ -1,4 +1,5 @@
-//! Client side of joining, by which a machine that has a token but no cluster key fetches its configuration.
+//! Client side of joining, by which a machine that has a token but no cluster key fetches its
+//! configuration.
 
 use crate::net::{Frame, JoinToken, Keys, Kind};
 use std::io;
@@ -19,7 +20,8 @@ pub enum JoinError {
     Unreachable(HostPort, String),
     /// The replica could not prove that it knows the token.
     #[error(
-        "the replica at {0} does not recognise this token: it belongs to another cluster, it is incomplete, or the replica's version does not support tokens"
+        "the replica at {0} does not recognise this token: it belongs to another cluster, it is \
+         incomplete, or the replica's version does not support tokens"
     )]
     UnknownToken(HostPort),
     /// The token is no longer valid, or not valid for this request.
@@ -35,24 +37,39 @@ pub struct JoinResponse {
     pub local_address: IpAddr,
 }
 
-/// Authenticates mutually with a replica by a token, and sends a request over the encrypted connection.
+/// Authenticates mutually with a replica by a token, and sends a request over the encrypted
+/// connection.
 pub async fn request_join(
     address: &HostPort,
     token: &JoinToken,
     request: &[u8],
 ) -> Result<JoinResponse, JoinError> {
-    let timed_out = || JoinError::Unreachable(address.clone(), "timed out waiting for a response".to_owned());
-    let response = tokio::time::timeout(RESPONSE_TIMEOUT.scaled(), exchange(address, token, request));
+    let timed_out = || {
+        JoinError::Unreachable(
+            address.clone(),
+            "timed out waiting for a response".to_owned(),
+        )
+    };
+    let response =
+        tokio::time::timeout(RESPONSE_TIMEOUT.scaled(), exchange(address, token, request));
     response.await.unwrap_or_else(|_| Err(timed_out()))
 }
 
-async fn exchange(address: &HostPort, token: &JoinToken, request: &[u8]) -> Result<JoinResponse, JoinError> {
+async fn exchange(
+    address: &HostPort,
+    token: &JoinToken,
+    request: &[u8],
+) -> Result<JoinResponse, JoinError> {
     let unreachable = |reason: String| JoinError::Unreachable(address.clone(), reason);
     let failed = |error: io::Error| unreachable(error.to_string());
-    let connected =
-        tokio::time::timeout(CONNECT_TIMEOUT.scaled(), connect_stream(address, CONNECT_TIMEOUT.scaled()));
-    let mut stream =
-        connected.await.map_err(|_| unreachable("timed out connecting".to_owned()))?.map_err(failed)?;
+    let connected = tokio::time::timeout(
+        CONNECT_TIMEOUT.scaled(),
+        connect_stream(address, CONNECT_TIMEOUT.scaled()),
+    );
+    let mut stream = connected
+        .await
+        .map_err(|_| unreachable("timed out connecting".to_owned()))?
+        .map_err(failed)?;
     prepare_stream(&stream).map_err(failed)?;
     let local_address = stream.local_addr().map_err(failed)?.ip();
     let proved = handshake::initiate_session(&mut stream, &token.key(), &token.hello()).await;
@@ -60,8 +77,9 @@ async fn exchange(address: &HostPort, token: &JoinToken, request: &[u8]) -> Resu
         HandshakeError::WrongKey => JoinError::UnknownToken(address.clone()),
         other => unreachable(other.to_string()),
     })?;
-    let keys =
-        Keys::always_encrypted(session, &mut stream).await.map_err(|error| unreachable(error.to_string()))?;
+    let keys = Keys::always_encrypted(session, &mut stream)
+        .await
+        .map_err(|error| unreachable(error.to_string()))?;
     let (outbox, mut frames) = keys.split(stream);
     let fill = |out: &mut Vec<u8>| {
         out.extend_from_slice(request);
@@ -73,12 +91,17 @@ async fn exchange(address: &HostPort, token: &JoinToken, request: &[u8]) -> Resu
         () = outbox.run() => None,
         response = frames.next() => response.map_err(failed)?,
     };
-    let response = response.ok_or_else(|| unreachable("connection closed by the replica".to_owned()))?;
+    let response =
+        response.ok_or_else(|| unreachable("connection closed by the replica".to_owned()))?;
     match response.kind {
         Kind::Done => {
-            let payload =
-                response.decode().ok_or_else(|| unreachable("failed to decode the response".to_owned()))?;
-            Ok(JoinResponse { payload, local_address })
+            let payload = response
+                .decode()
+                .ok_or_else(|| unreachable("failed to decode the response".to_owned()))?;
+            Ok(JoinResponse {
+                payload,
+                local_address,
+            })
         }
         _ => Err(JoinError::Rejected(response.decode().unwrap_or_default())),
     }

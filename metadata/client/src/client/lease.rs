@@ -1,6 +1,9 @@
-//! A gateway's lease: numbers commands and stripes, tracks which are undecided, and publishes watermarks.
+//! A gateway's lease: numbers commands and stripes, tracks which are undecided, and publishes
+//! watermarks.
 //!
-//! Invariant: a watermark never passes a command or stripe with an unknown outcome, or a read in progress. A ticket that is dropped undecided therefore holds the watermark back until the lease ends, either explicitly or when its holder acquires another, as a gateway does after a crash.
+//! Invariant: a watermark never passes a command or stripe with an unknown outcome, or a read in
+//! progress. A ticket that is dropped undecided therefore holds the watermark back until the lease
+//! ends, either explicitly or when its holder acquires another, as a gateway does after a crash.
 
 mod numbers;
 mod tickets;
@@ -10,8 +13,8 @@ pub use tickets::{CommandTicket, ReadTicket, StripeTicket};
 use crate::api::cluster::ClusterDone;
 use crate::api::index::{IndexResponseAt, PendingRelease};
 use crate::api::{
-    ClusterCommand, ClusterQuery, ClusterResponse, Envelope, IndexCommand, IndexQuery, IndexRejection,
-    IndexResponse, Watermark,
+    ClusterCommand, ClusterQuery, ClusterResponse, Envelope, IndexCommand, IndexQuery,
+    IndexRejection, IndexResponse, Watermark,
 };
 use crate::client::{Metadata, MetadataError, invalid_response};
 use numbers::SequenceTracker;
@@ -28,7 +31,8 @@ const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_ROUNDS: u64 = 10;
 /// It does so only if the group has advanced by this many entries, or a release is waiting for it.
 const IDLE_ENTRIES: u64 = 64;
-/// Maximum number of watermarks per round for a group with pending releases. Each releases a bounded batch, and millions may be pending after a backup.
+/// Maximum number of watermarks per round for a group with pending releases. Each releases a
+/// bounded batch, and millions may be pending after a backup.
 const RELEASE_BATCHES_MAX: usize = 32;
 /// A group that takes longer than this for a batch is busy, and gets no more in this round.
 const RELEASE_TIME_MAX: Duration = Duration::from_millis(20);
@@ -48,7 +52,8 @@ struct Shared {
 #[derive(Default)]
 struct State {
     commands: SequenceTracker,
-    /// One sequence for all groups, because a stripe may be committed in a descendant of the group that its id names.
+    /// One sequence for all groups, because a stripe may be committed in a descendant of the group
+    /// that its id names.
     stripes: SequenceTracker,
     /// Reads in progress, numbered in the order in which they started.
     reads: SequenceTracker,
@@ -80,7 +85,8 @@ struct GroupState {
     reads: BTreeMap<u64, usize>,
     /// The highest log index that was seen.
     highest_seen: u64,
-    /// The floor of the previous round. Any read that had its response by then holds a ticket by now.
+    /// The floor of the previous round. Any read that had its response by then holds a ticket by
+    /// now.
     previous_floor: u64,
     published: Watermark,
 }
@@ -102,29 +108,46 @@ impl GroupState {
     }
 
     fn read_floor(&self) -> u64 {
-        self.reads.keys().next().copied().unwrap_or(u64::MAX).min(self.highest_seen)
+        self.reads
+            .keys()
+            .next()
+            .copied()
+            .unwrap_or(u64::MAX)
+            .min(self.highest_seen)
     }
 }
 
 impl State {
     fn group(&mut self, group: MetaGroupId) -> &mut GroupState {
         let first_read = self.reads.next();
-        self.groups.entry(group).or_insert_with(|| GroupState { first_read, ..GroupState::default() })
+        self.groups.entry(group).or_insert_with(|| GroupState {
+            first_read,
+            ..GroupState::default()
+        })
     }
 }
 
 impl Lease {
     pub(super) async fn acquire(metadata: &Metadata, holder: &str) -> Result<Self, MetadataError> {
-        let command = ClusterCommand::GrantLease { holder: holder.to_owned() };
+        let command = ClusterCommand::GrantLease {
+            holder: holder.to_owned(),
+        };
         match metadata.cluster(command).await? {
             Ok(ClusterDone::Lease(id)) => {
                 let mut state = State::default();
-                // Register the existing groups now: groups that appear later may hold data of reads in progress.
+                // Register the existing groups now: groups that appear later may hold data of reads
+                // in progress.
                 for group in metadata.index_groups() {
                     state.group(group);
                 }
-                let shared = Shared { id, metadata: metadata.clone(), state: Mutex::new(state) };
-                let lease = Self { shared: Arc::new(shared) };
+                let shared = Shared {
+                    id,
+                    metadata: metadata.clone(),
+                    state: Mutex::new(state),
+                };
+                let lease = Self {
+                    shared: Arc::new(shared),
+                };
                 tokio::spawn(publish_while_held(Arc::downgrade(&lease.shared)));
                 Ok(lease)
             }
@@ -145,25 +168,46 @@ impl Lease {
     /// Allocates the next command id.
     pub fn command(&self) -> CommandTicket {
         let sequence = self.shared.state.lock().commands.allocate();
-        CommandTicket { id: CommandId { lease: self.id(), sequence }, lease: self.clone() }
+        CommandTicket {
+            id: CommandId {
+                lease: self.id(),
+                sequence,
+            },
+            lease: self.clone(),
+        }
     }
 
     /// Allocates the next stripe id, for objects of `group`.
     pub fn stripe(&self, group: MetaGroupId) -> StripeTicket {
         let counter = self.shared.state.lock().stripes.allocate();
-        let id = StripeId { meta_group: group, lease: self.id(), counter };
-        StripeTicket { id, lease: self.clone(), state: TicketState::Open }
+        let id = StripeId {
+            meta_group: group,
+            lease: self.id(),
+            counter,
+        };
+        StripeTicket {
+            id,
+            lease: self.clone(),
+            state: TicketState::Open,
+        }
     }
 
-    /// Keeps the data that a read saw at this log index until the ticket is dropped. Must be called immediately after the response, with no await in between; [`Lease::query`] avoids that gap.
+    /// Keeps the data that a read saw at this log index until the ticket is dropped. Must be called
+    /// immediately after the response, with no await in between; [`Lease::query`] avoids that gap.
     pub fn read(&self, group: MetaGroupId, applied: u64) -> ReadTicket {
         let mut state = self.shared.state.lock();
         state.group(group).hold(applied);
         let number = state.reads.allocate();
-        ReadTicket { number, group, applied, lease: self.clone() }
+        ReadTicket {
+            number,
+            group,
+            applied,
+            lease: self.clone(),
+        }
     }
 
-    /// Reads linearizably, and keeps the result's data from being released until the ticket is dropped.
+    /// Reads linearizably, and keeps the result's data from being released until the ticket is
+    /// dropped.
     pub async fn query(
         &self,
         group: MetaGroupId,
@@ -178,10 +222,16 @@ impl Lease {
         Ok((response, ticket))
     }
 
-    /// Ends the lease, which rejects further commits and releases whatever it left undecided. Call it only when nothing is in flight.
+    /// Ends the lease, which rejects further commits and releases whatever it left undecided. Call
+    /// it only when nothing is in flight.
     pub async fn end(self) -> Result<(), MetadataError> {
         self.shared.state.lock().ended = true;
-        match self.shared.metadata.cluster(ClusterCommand::EndLease { lease: self.id() }).await? {
+        match self
+            .shared
+            .metadata
+            .cluster(ClusterCommand::EndLease { lease: self.id() })
+            .await?
+        {
             Ok(_) => Ok(()),
             Err(error) => Err(MetadataError::Rejected(error.to_string())),
         }
@@ -197,7 +247,9 @@ async fn publish_while_held(shared: Weak<Shared>) {
     let mut round = 0;
     loop {
         tokio::time::sleep(PUBLISH_INTERVAL.scaled()).await;
-        let Some(shared) = shared.upgrade() else { return };
+        let Some(shared) = shared.upgrade() else {
+            return;
+        };
         round += 1;
         if let Err(error) = shared.publish(round % IDLE_ROUNDS == 0).await {
             tracing::debug!(%error, "failed to publish the watermark; will retry");
@@ -209,12 +261,16 @@ async fn publish_while_held(shared: Weak<Shared>) {
 }
 
 impl Shared {
-    /// Sends a heartbeat, and checks that the lease is still alive, which a read-only gateway would not otherwise notice.
+    /// Sends a heartbeat, and checks that the lease is still alive, which a read-only gateway would
+    /// not otherwise notice.
     async fn keep_alive(&self) {
         if self.state.lock().ended {
             return;
         }
-        let response = self.metadata.cluster_query(ClusterQuery::LeaseAlive { lease: self.id }).await;
+        let response = self
+            .metadata
+            .cluster_query(ClusterQuery::LeaseAlive { lease: self.id })
+            .await;
         if response == Ok(ClusterResponse::LeaseAlive(false)) {
             self.state.lock().ended = true;
         }
@@ -229,7 +285,10 @@ impl Shared {
             if state.ended {
                 return Ok(());
             }
-            (std::mem::take(&mut state.has_new_decisions), state.blocks_release)
+            (
+                std::mem::take(&mut state.has_new_decisions),
+                state.blocks_release,
+            )
         };
         if !has_new_decisions && !blocks_release && !include_idle {
             return Ok(());
@@ -277,7 +336,14 @@ impl Shared {
         let response = match self.metadata.query(group, IndexQuery::PendingRelease).await {
             // During an upgrade, the cluster may not support this query yet.
             Err(MetadataError::Level { .. }) => {
-                self.metadata.query(group, IndexQuery::IsEmpty { bucket: BucketId(0) }).await?
+                self.metadata
+                    .query(
+                        group,
+                        IndexQuery::IsEmpty {
+                            bucket: BucketId(0),
+                        },
+                    )
+                    .await?
             }
             response => response?,
         };
@@ -288,12 +354,22 @@ impl Shared {
         Ok((waiting, response.applied))
     }
 
-    /// Repeats a watermark while more can be released. It is not advanced, because reads that have just completed get a round to register. Pauses for as long as each batch took, to leave the group time for other work.
-    async fn drain_releases(&self, group: MetaGroupId, watermark: Watermark) -> Result<(), MetadataError> {
+    /// Repeats a watermark while more can be released. It is not advanced, because reads that have
+    /// just completed get a round to register. Pauses for as long as each batch took, to leave the
+    /// group time for other work.
+    async fn drain_releases(
+        &self,
+        group: MetaGroupId,
+        watermark: Watermark,
+    ) -> Result<(), MetadataError> {
         for _ in 0..RELEASE_BATCHES_MAX {
             let took = self.send(group, watermark).await?;
             if took > RELEASE_TIME_MAX.scaled()
-                || !self.pending_releases(group).await?.0.is_some_and(|waiting| waiting.is_releasable)
+                || !self
+                    .pending_releases(group)
+                    .await?
+                    .0
+                    .is_some_and(|waiting| waiting.is_releasable)
             {
                 break;
             }
@@ -303,9 +379,15 @@ impl Shared {
     }
 
     /// Returns the next watermark, if it is worth publishing.
-    fn next_watermark(&self, group: MetaGroupId, applied: u64, reason: PublishReason) -> Option<Watermark> {
+    fn next_watermark(
+        &self,
+        group: MetaGroupId,
+        applied: u64,
+        reason: PublishReason,
+    ) -> Option<Watermark> {
         let mut state = self.state.lock();
-        let (commands_below, stripes_below) = (state.commands.watermark(), state.stripes.watermark());
+        let (commands_below, stripes_below) =
+            (state.commands.watermark(), state.stripes.watermark());
         let first_read = state.reads.watermark();
         let group_state = state.group(group);
         let is_held = first_read < group_state.first_read;
@@ -314,7 +396,9 @@ impl Shared {
         let watermark = Watermark {
             commands_below,
             stripes_below,
-            reads_below: floor.min(group_state.previous_floor).max(group_state.published.reads_below),
+            reads_below: floor
+                .min(group_state.previous_floor)
+                .max(group_state.published.reads_below),
         };
         group_state.previous_floor = floor;
         let known = group_state.published;
@@ -329,18 +413,29 @@ impl Shared {
     }
 
     /// Commits a watermark, and returns how long that took.
-    async fn send(&self, group: MetaGroupId, watermark: Watermark) -> Result<Duration, MetadataError> {
+    async fn send(
+        &self,
+        group: MetaGroupId,
+        watermark: Watermark,
+    ) -> Result<Duration, MetadataError> {
         let sequence = self.state.lock().commands.allocate();
         let envelope = Envelope {
-            id: CommandId { lease: self.id, sequence },
+            id: CommandId {
+                lease: self.id,
+                sequence,
+            },
             config: ConfigVersion(u64::MAX),
-            command: IndexCommand::Watermark { lease: self.id, watermark },
+            command: IndexCommand::Watermark {
+                lease: self.id,
+                watermark,
+            },
         };
         let started = Instant::now();
         let sent = self.metadata.commit(group, envelope).await;
         let took = started.elapsed();
         let mut state = self.state.lock();
-        // The command is idempotent, so decide it regardless of its outcome; otherwise it would hold the watermark back.
+        // The command is idempotent, so decide it regardless of its outcome; otherwise it would
+        // hold the watermark back.
         state.commands.close(sequence);
         match sent? {
             Ok(_) => state.group(group).published = watermark,

@@ -1,6 +1,8 @@
-//! The client's view of the cluster's level. It only increases, so whatever was allowed stays allowed.
+//! The client's view of the cluster's level. It only increases, so whatever was allowed stays
+//! allowed.
 //!
-//! Invariant: a client sends nothing from a newer level until the cluster has reached it, because an older replica could not apply it.
+//! Invariant: a client sends nothing from a newer level until the cluster has reached it, because
+//! an older replica could not apply it.
 
 use crate::api::{ClusterCommand, ClusterQuery, ClusterResponse, LevelStatus};
 use crate::client::{Metadata, MetadataError};
@@ -18,28 +20,40 @@ impl Metadata {
         Level(self.shared.level.load(Ordering::Relaxed))
     }
 
-    /// Reads the cluster's level, and what prevents raising it. Replicas that predate levels count as level 1.
+    /// Reads the cluster's level, and what prevents raising it. Replicas that predate levels count
+    /// as level 1.
     pub async fn refresh_level(&self) -> Result<LevelStatus, MetadataError> {
         match self.query_cluster(ClusterQuery::Level).await {
             Ok(ClusterResponse::Level(mut status)) => {
-                self.shared.level.fetch_max(status.level.0, Ordering::Relaxed);
+                self.shared
+                    .level
+                    .fetch_max(status.level.0, Ordering::Relaxed);
                 let ours = Level::process_max();
                 if status.newest < ours {
-                    status.behind.push(format!("the metadata leader supports only level {}", status.newest));
+                    status.behind.push(format!(
+                        "the metadata leader supports only level {}",
+                        status.newest
+                    ));
                     status.newest = ours;
                 }
                 Ok(status)
             }
             Ok(_) => Err(super::invalid_response()),
             Err(MetadataError::Rejected(_)) => {
-                let blockers = vec!["a metadata replica: its version does not support levels".to_owned()];
-                Ok(LevelStatus { level: Level::FIRST, newest: Level::process_max(), behind: blockers })
+                let blockers =
+                    vec!["a metadata replica: its version does not support levels".to_owned()];
+                Ok(LevelStatus {
+                    level: Level::FIRST,
+                    newest: Level::process_max(),
+                    behind: blockers,
+                })
             }
             Err(error) => Err(error),
         }
     }
 
-    /// Raises the cluster to the highest level that all its processes support. The error names those that prevent it.
+    /// Raises the cluster to the highest level that all its processes support. The error names
+    /// those that prevent it.
     pub async fn raise_level(&self) -> Result<Level, MetadataError> {
         let status = self.refresh_level().await?;
         if !status.behind.is_empty() {
@@ -49,8 +63,13 @@ impl Metadata {
                 status.behind.join("; ")
             )));
         }
-        let id = CommandId { lease: LeaseId(0), sequence: rand::random() };
-        let command = ClusterCommand::RaiseLevel { level: status.newest };
+        let id = CommandId {
+            lease: LeaseId(0),
+            sequence: rand::random(),
+        };
+        let command = ClusterCommand::RaiseLevel {
+            level: status.newest,
+        };
         self.cluster_with_id(Some(id), command)
             .await?
             .map_err(|error| MetadataError::Rejected(error.to_string()))?;
@@ -83,11 +102,20 @@ mod tests {
 
     #[tokio::test]
     async fn opening_node_is_not_mistaken_for_serving_level_1_node() {
-        let config =
-            MetadataConfig::new(ClusterId([9; 16]), ClusterKey::from_bytes([7; 32]), Vec::<HostPort>::new());
+        let config = MetadataConfig::new(
+            ClusterId([9; 16]),
+            ClusterKey::from_bytes([7; 32]),
+            Vec::<HostPort>::new(),
+        );
         let metadata = Metadata::unconnected(&config);
-        let opening = Heartbeat { is_opening: true, ..Heartbeat::default() };
+        let opening = Heartbeat {
+            is_opening: true,
+            ..Heartbeat::default()
+        };
         let rejected = metadata.heartbeat(opening).await;
-        assert!(matches!(rejected, Err(MetadataError::Level { .. })), "{rejected:?}");
+        assert!(
+            matches!(rejected, Err(MetadataError::Level { .. })),
+            "{rejected:?}"
+        );
     }
 }

@@ -6,15 +6,27 @@ use crate::client::{Metadata, MetadataError, invalid_response};
 use tenfour_types::ConfigVersion;
 
 impl Metadata {
-    /// Returns one page over all groups, and the newest config version that any of them is fenced to. It reflects everything acknowledged before the call.
-    pub async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), MetadataError> {
+    /// Returns one page over all groups, and the newest config version that any of them is fenced
+    /// to. It reflects everything acknowledged before the call.
+    pub async fn list(
+        &self,
+        request: ListRequest,
+    ) -> Result<(ConfigVersion, ListPage), MetadataError> {
         let page = |response| match response {
             IndexResponse::List(page) => Some((page.entries, page.has_more)),
             _ => None,
         };
-        let (version, pages) = self.query_pages(&IndexQuery::List(request.clone()), page).await?;
+        let (version, pages) = self
+            .query_pages(&IndexQuery::List(request.clone()), page)
+            .await?;
         let (entries, more) = merge(pages, request.limit as usize);
-        Ok((version, ListPage { entries, has_more: more }))
+        Ok((
+            version,
+            ListPage {
+                entries,
+                has_more: more,
+            },
+        ))
     }
 
     /// Like `list`, for all versions.
@@ -26,9 +38,17 @@ impl Metadata {
             IndexResponse::Versions(page) => Some((page.entries, page.is_truncated)),
             _ => None,
         };
-        let (version, pages) = self.query_pages(&IndexQuery::Versions(request.clone()), page).await?;
+        let (version, pages) = self
+            .query_pages(&IndexQuery::Versions(request.clone()), page)
+            .await?;
         let (entries, more) = merge(pages, request.limit as usize);
-        Ok((version, VersionPage { entries, is_truncated: more }))
+        Ok((
+            version,
+            VersionPage {
+                entries,
+                is_truncated: more,
+            },
+        ))
     }
 
     async fn query_pages<P>(
@@ -69,13 +89,18 @@ impl Entry for VersionListEntry {
     }
 }
 
-/// Merges sorted pages, each with its truncation flag, and deduplicates common prefixes. All versions of a key are in one group, so their order is preserved.
+/// Merges sorted pages, each with its truncation flag, and deduplicates common prefixes. All
+/// versions of a key are in one group, so their order is preserved.
 fn merge<E: Entry>(pages: Vec<(Vec<E>, bool)>, limit: usize) -> (Vec<E>, bool) {
     // Stop at the earliest end of a truncated page, since that group's later entries are unknown.
     let bound = pages
         .iter()
         .filter(|(_, more)| *more)
-        .map(|(entries, _)| entries.last().map_or(String::new(), |entry| entry.sort_key().to_owned()))
+        .map(|(entries, _)| {
+            entries
+                .last()
+                .map_or(String::new(), |entry| entry.sort_key().to_owned())
+        })
         .min();
     let mut more = pages.iter().any(|(_, more)| *more);
     let mut entries: Vec<E> = pages.into_iter().flat_map(|(entries, _)| entries).collect();
@@ -96,7 +121,13 @@ mod tests {
     use super::*;
 
     fn page(prefixes: &[&str], more: bool) -> (Vec<ListEntry>, bool) {
-        (prefixes.iter().map(|text| ListEntry::CommonPrefix((*text).to_owned())).collect(), more)
+        (
+            prefixes
+                .iter()
+                .map(|text| ListEntry::CommonPrefix((*text).to_owned()))
+                .collect(),
+            more,
+        )
     }
 
     #[test]
@@ -121,6 +152,9 @@ mod tests {
 
     #[test]
     fn merged_page_respects_limit() {
-        assert_eq!(merge(vec![page(&["a", "b"], false), page(&["c"], false)], 2), page(&["a", "b"], true));
+        assert_eq!(
+            merge(vec![page(&["a", "b"], false), page(&["c"], false)], 2),
+            page(&["a", "b"], true)
+        );
     }
 }

@@ -24,16 +24,26 @@ impl Metadata {
         }
     }
 
-    /// Adds a replica as a learner of group 0 only; it votes in no group until groups move to it. It must be running with an empty directory and an unused id. Also enables automatic moves, unless an operator has configured them before. Idempotent.
-    pub async fn add_host(&self, id: u64, address: impl Into<HostPort>) -> Result<(), MetadataError> {
+    /// Adds a replica as a learner of group 0 only; it votes in no group until groups move to it.
+    /// It must be running with an empty directory and an unused id. Also enables automatic moves,
+    /// unless an operator has configured them before. Idempotent.
+    pub async fn add_host(
+        &self,
+        id: u64,
+        address: impl Into<HostPort>,
+    ) -> Result<(), MetadataError> {
         if self.locations().await?.is_none() {
-            let spread = self.cluster(ClusterCommand::SpreadGroups { is_enabled: true }).await?;
+            let spread = self
+                .cluster(ClusterCommand::SpreadGroups { is_enabled: true })
+                .await?;
             spread.map_err(|error| MetadataError::Rejected(error.to_string()))?;
         }
-        self.add_learner(id, address.into(), &[MetaGroupId(0)]).await
+        self.add_learner(id, address.into(), &[MetaGroupId(0)])
+            .await
     }
 
-    /// Replaces a replica in all its groups: the new one joins as a learner, and then votes wherever the old one did. Idempotent.
+    /// Replaces a replica in all its groups: the new one joins as a learner, and then votes
+    /// wherever the old one did. Idempotent.
     pub async fn replace_replica(
         &self,
         old: u64,
@@ -57,7 +67,8 @@ impl Metadata {
         Ok(())
     }
 
-    /// Returns a group's members once no change is in progress. The group's leader completes an interrupted change.
+    /// Returns a group's members once no change is in progress. The group's leader completes an
+    /// interrupted change.
     async fn stable_members_of(&self, group: MetaGroupId) -> Result<Members, MetadataError> {
         let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT.scaled();
         loop {
@@ -80,7 +91,8 @@ impl Metadata {
         added: Option<u64>,
         removed: Option<u64>,
     ) -> Result<(), MetadataError> {
-        self.change_members(group, &MembersRequest::ChangeVoters { added, removed }).await
+        self.change_members(group, &MembersRequest::ChangeVoters { added, removed })
+            .await
     }
 
     /// Like `change_voters_of`, but only if the membership is still that of log index `since`.
@@ -91,7 +103,15 @@ impl Metadata {
         added: Option<u64>,
         removed: u64,
     ) -> Result<(), MetadataError> {
-        self.change_members(group, &MembersRequest::ChangeVotersIfUnchanged { since, added, removed }).await
+        self.change_members(
+            group,
+            &MembersRequest::ChangeVotersIfUnchanged {
+                since,
+                added,
+                removed,
+            },
+        )
+        .await
     }
 
     /// Adds a learner to one group, and waits until it has caught up.

@@ -20,7 +20,8 @@ const LAG_BACKOFF: Duration = Duration::from_millis(8);
 const GREET_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a digest, for which a replica reads all its tables.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
-/// Time allowed for a new replica to catch up with one group, after which the call must be repeated.
+/// Time allowed for a new replica to catch up with one group, after which the call must be
+/// repeated.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long a replica's pending flush of a group's tables has been waiting.
@@ -32,18 +33,25 @@ pub struct FlushWait {
 }
 
 impl Metadata {
-    /// Queries all known replicas concurrently. Voters that lag behind their leader get up to a second to reach the position that it reported.
+    /// Queries all known replicas concurrently. Voters that lag behind their leader get up to a
+    /// second to reach the position that it reported.
     pub async fn status(&self) -> Result<MetadataStatus, MetadataError> {
         let deadline = Instant::now() + STATUS_TIMEOUT.scaled();
         let known = self.shared.router.all();
         let fetch_status = async |link: &Link| (link.address().clone(), status_of(link).await);
-        let learn = async |link: &Link| futures::join!(fetch_status(link), self.discover_from(link)).0;
+        let learn =
+            async |link: &Link| futures::join!(fetch_status(link), self.discover_from(link)).0;
         let mut responses = join_all(known.iter().map(|link| learn(link))).await;
         let links = self.shared.router.all();
         // Also query the replicas that were just discovered.
-        let learned = links.iter().filter(|link| !known.iter().any(|known| Arc::ptr_eq(known, link)));
+        let learned = links
+            .iter()
+            .filter(|link| !known.iter().any(|known| Arc::ptr_eq(known, link)));
         responses.extend(join_all(learned.map(|link| fetch_status(link))).await);
-        let mut status = MetadataStatus { replicas: Vec::new(), unreachable: Vec::new() };
+        let mut status = MetadataStatus {
+            replicas: Vec::new(),
+            unreachable: Vec::new(),
+        };
         for (address, response) in responses {
             match response {
                 Some(replica) => status.replicas.push((address, replica)),
@@ -52,10 +60,14 @@ impl Metadata {
         }
         // Ignore configured addresses that no longer belong to a member.
         let members = self.shared.replicas.borrow().addresses.clone();
-        status.unreachable.retain(|at| members.is_empty() || members.values().any(|member| member == at));
+        status
+            .unreachable
+            .retain(|at| members.is_empty() || members.values().any(|member| member == at));
         status.replicas.sort_by_key(|(_, replica)| replica.replica);
         if status.replicas.is_empty() {
-            return Err(MetadataError::Unavailable("no replica responded".to_owned()));
+            return Err(MetadataError::Unavailable(
+                "no replica responded".to_owned(),
+            ));
         }
         let targets = status.progress_targets();
         let followed = status.replicas.iter_mut().filter_map(|(address, replica)| {
@@ -66,7 +78,9 @@ impl Metadata {
         Ok(status)
     }
 
-    /// Returns how long full memtables have waited to be flushed, on each replica that reports it. The value is sampled periodically, and is near zero unless flushing has stalled and the replica's memory and disk are filling up.
+    /// Returns how long full memtables have waited to be flushed, on each replica that reports it.
+    /// The value is sampled periodically, and is near zero unless flushing has stalled and the
+    /// replica's memory and disk are filling up.
     pub async fn flush_waits(&self) -> Vec<FlushWait> {
         let links = self.shared.router.all();
         // Any non-empty request body makes the replica append the flush waits to its status.
@@ -78,11 +92,19 @@ impl Metadata {
         // Deduplicate replicas that have several addresses.
         let mut waits = BTreeMap::new();
         for (status, groups) in join_all(requests).await.into_iter().flatten() {
-            waits.extend(groups.into_iter().map(|(group, waits)| ((status.replica, group), waits)));
+            waits.extend(
+                groups
+                    .into_iter()
+                    .map(|(group, waits)| ((status.replica, group), waits)),
+            );
         }
         waits
             .into_iter()
-            .map(|((replica, group), waits)| FlushWait { replica, group, duration: waits })
+            .map(|((replica, group), waits)| FlushWait {
+                replica,
+                group,
+                duration: waits,
+            })
             .collect()
     }
 
@@ -90,8 +112,14 @@ impl Metadata {
     pub async fn metrics(&self) -> BTreeMap<u64, ReplicaMetrics> {
         let links = self.shared.router.all();
         let requests = links.iter().map(|link| async move {
-            let response =
-                call_replica(link, Kind::Status, 0, &METRICS_REQUEST, STATUS_TIMEOUT.scaled()).await?;
+            let response = call_replica(
+                link,
+                Kind::Status,
+                0,
+                &METRICS_REQUEST,
+                STATUS_TIMEOUT.scaled(),
+            )
+            .await?;
             // An earlier version responds with another type, which fails to decode.
             response.decode::<(u64, ReplicaMetrics)>()
         });
@@ -99,7 +127,8 @@ impl Metadata {
         join_all(requests).await.into_iter().flatten().collect()
     }
 
-    /// Returns each responding replica's address, applied index and digest of a group's tables. Digests at the same index must be equal. Each replica reads all its rows.
+    /// Returns each responding replica's address, applied index and digest of a group's tables.
+    /// Digests at the same index must be equal. Each replica reads all its rows.
     pub async fn digests(&self, group: MetaGroupId) -> Vec<(HostPort, u64, [u8; 16])> {
         let links = self.shared.router.all();
         let requests = links.iter().map(|link| async move {
@@ -123,8 +152,13 @@ impl Metadata {
         }
     }
 
-    /// Adds a replica to all groups as a learner, and waits until it has caught up. It must be running with an empty directory and an unused id. Idempotent.
-    pub async fn add_replica(&self, id: u64, address: impl Into<HostPort>) -> Result<(), MetadataError> {
+    /// Adds a replica to all groups as a learner, and waits until it has caught up. It must be
+    /// running with an empty directory and an unused id. Idempotent.
+    pub async fn add_replica(
+        &self,
+        id: u64,
+        address: impl Into<HostPort>,
+    ) -> Result<(), MetadataError> {
         let (address, mut next) = (address.into(), Some(MetaGroupId(0)));
         while let Some(group) = next {
             self.add_learner(id, address.clone(), &[group]).await?;
@@ -147,8 +181,9 @@ impl Metadata {
             }
             HostPort::Name(name) => {
                 let unknown = |reason: String| MetadataError::Unavailable(reason);
-                let resolved =
-                    tenfour_rdma::resolve(&name).await.map_err(|error| unknown(error.to_string()))?;
+                let resolved = tenfour_rdma::resolve(&name)
+                    .await
+                    .map_err(|error| unknown(error.to_string()))?;
                 let address = *resolved
                     .first()
                     .ok_or_else(|| unknown(format!("{name} does not resolve to any address")))?;
@@ -161,13 +196,20 @@ impl Metadata {
         Ok(())
     }
 
-    /// Promotes a learner and removes another replica, in one change per group. The removed replica may then be stopped. Idempotent.
-    pub async fn change_voters(&self, added: Option<u64>, removed: Option<u64>) -> Result<(), MetadataError> {
+    /// Promotes a learner and removes another replica, in one change per group. The removed replica
+    /// may then be stopped. Idempotent.
+    pub async fn change_voters(
+        &self,
+        added: Option<u64>,
+        removed: Option<u64>,
+    ) -> Result<(), MetadataError> {
         let mut next = Some(MetaGroupId(0));
         while let Some(group) = next {
             let request = match self.level() {
                 // Level 1 replicas need the full set of voters, and remove all other members.
-                Level::FIRST => MembersRequest::SetVoters(self.voters_with(group, added, removed).await?),
+                Level::FIRST => {
+                    MembersRequest::SetVoters(self.voters_with(group, added, removed).await?)
+                }
                 _ => MembersRequest::ChangeVoters { added, removed },
             };
             self.change_members(group, &request).await?;
@@ -183,19 +225,31 @@ impl Metadata {
         removed: Option<u64>,
     ) -> Result<BTreeSet<u64>, MetadataError> {
         let status = self.status().await?;
-        let unknown =
-            || MetadataError::Unavailable(format!("no replica reported the voters of group {group}"));
+        let unknown = || {
+            MetadataError::Unavailable(format!("no replica reported the voters of group {group}"))
+        };
         let voters = &status.group(group).ok_or_else(unknown)?.voters;
-        Ok(voters.iter().copied().filter(|voter| Some(*voter) != removed).chain(added).collect())
+        Ok(voters
+            .iter()
+            .copied()
+            .filter(|voter| Some(*voter) != removed)
+            .chain(added)
+            .collect())
     }
 
     /// Lets a replica that lost its store rejoin a group under its new id. Idempotent.
     pub async fn rejoin_group(&self, group: MetaGroupId, id: u64) -> Result<(), MetadataError> {
-        self.change_members(group, &MembersRequest::Rejoin { id }).await
+        self.change_members(group, &MembersRequest::Rejoin { id })
+            .await
     }
 
-    /// Returns the next group whose membership must be changed. After the last known one, refreshes the config, because concurrent splits may have created groups with the old members. Groups created later inherit the new ones.
-    pub(super) async fn group_after(&self, group: MetaGroupId) -> Result<Option<MetaGroupId>, MetadataError> {
+    /// Returns the next group whose membership must be changed. After the last known one, refreshes
+    /// the config, because concurrent splits may have created groups with the old members. Groups
+    /// created later inherit the new ones.
+    pub(super) async fn group_after(
+        &self,
+        group: MetaGroupId,
+    ) -> Result<Option<MetaGroupId>, MetadataError> {
         let next = || self.index_groups().into_iter().find(|other| *other > group);
         if next().is_none() {
             self.refresh_config().await?;
@@ -211,12 +265,20 @@ impl Metadata {
         let timeout_error = MetadataError::OutcomeUnknown;
         self.shared
             .router
-            .request(Kind::Members, group, request, CATCH_UP_TIMEOUT.scaled(), timeout_error)
+            .request(
+                Kind::Members,
+                group,
+                request,
+                CATCH_UP_TIMEOUT.scaled(),
+                timeout_error,
+            )
             .await
     }
 }
 
-/// Polls a replica at least once, until it has reached the targets of the groups in which it votes, and updates the positions of those that lagged. Under load every follower is always a few entries behind; only one that stays behind cannot replace another.
+/// Polls a replica at least once, until it has reached the targets of the groups in which it votes,
+/// and updates the positions of those that lagged. Under load every follower is always a few
+/// entries behind; only one that stays behind cannot replace another.
 async fn await_catch_up(
     link: &Link,
     replica: &mut ReplicaStatus,
@@ -231,10 +293,13 @@ async fn await_catch_up(
     };
     while replica.groups.iter().any(lags) {
         tokio::time::sleep(pause.min(deadline.saturating_duration_since(Instant::now()))).await;
-        let Some(newer) = status_of(link).await.filter(|newer| newer.replica == id) else { return };
+        let Some(newer) = status_of(link).await.filter(|newer| newer.replica == id) else {
+            return;
+        };
         for view in replica.groups.iter_mut().filter(|view| lags(view)) {
             if let Some(newer) = newer.groups.iter().find(|newer| newer.group == view.group) {
-                (view.last_log_index, view.applied_index) = (newer.last_log_index, newer.applied_index);
+                (view.last_log_index, view.applied_index) =
+                    (newer.last_log_index, newer.applied_index);
             }
         }
         if Instant::now() >= deadline {
@@ -256,7 +321,9 @@ pub(super) async fn query_replica<T: DeserializeOwned>(
     request: &impl Serialize,
     timeout: Duration,
 ) -> Option<T> {
-    call_replica(link, kind, group, request, timeout).await?.decode()
+    call_replica(link, kind, group, request, timeout)
+        .await?
+        .decode()
 }
 
 async fn call_replica(
@@ -267,10 +334,18 @@ async fn call_replica(
     timeout: Duration,
 ) -> Option<Frame> {
     let fill = |out: &mut Vec<u8>| {
-        postcard::to_io(request, out).map(drop).map_err(|_| std::io::ErrorKind::InvalidInput.into())
+        postcard::to_io(request, out)
+            .map(drop)
+            .map_err(|_| std::io::ErrorKind::InvalidInput.into())
     };
-    let requests =
-        async { link.connection().await.ok()?.request_with_timeout(timeout, kind, group, fill).await.ok() };
+    let requests = async {
+        link.connection()
+            .await
+            .ok()?
+            .request_with_timeout(timeout, kind, group, fill)
+            .await
+            .ok()
+    };
     let response = tokio::time::timeout(timeout, requests).await.ok()??;
     (response.kind == Kind::Done).then_some(response)
 }

@@ -1,6 +1,9 @@
-//! The metadata client, which finds leaders, reconnects, and retransmits commands under the same id.
+//! The metadata client, which finds leaders, reconnects, and retransmits commands under the same
+//! id.
 //!
-//! It holds only versioned caches of the cluster's state, and each linearizable response carries the version under which it was produced. A command whose outcome is unknown at the deadline is reported as [`MetadataError::OutcomeUnknown`], never as failed.
+//! It holds only versioned caches of the cluster's state, and each linearizable response carries
+//! the version under which it was produced. A command whose outcome is unknown at the deadline is
+//! reported as [`MetadataError::OutcomeUnknown`], never as failed.
 
 mod config;
 mod export;
@@ -29,8 +32,8 @@ pub use status::{GroupStatus, MetadataStatus, ReplicaStatus};
 
 use crate::api::cluster::{BucketChange, Heartbeat, HeartbeatResponse};
 use crate::api::{
-    AtLevel, ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterRejection, ClusterReply, ClusterResponse,
-    Config,
+    AtLevel, ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterRejection, ClusterReply,
+    ClusterResponse, Config,
 };
 use crate::net::Kind;
 use arc_swap::ArcSwap;
@@ -62,9 +65,18 @@ pub struct MetadataConfig {
 
 impl MetadataConfig {
     /// With the default deadline of 10 seconds.
-    pub fn new(cluster: ClusterId, cluster_key: ClusterKey, peers: Vec<impl Into<HostPort>>) -> Self {
+    pub fn new(
+        cluster: ClusterId,
+        cluster_key: ClusterKey,
+        peers: Vec<impl Into<HostPort>>,
+    ) -> Self {
         let peers = peers.into_iter().map(Into::into).collect();
-        Self { cluster, cluster_key, peers, deadline: Duration::from_secs(10) }
+        Self {
+            cluster,
+            cluster_key,
+            peers,
+            deadline: Duration::from_secs(10),
+        }
     }
 }
 
@@ -75,7 +87,9 @@ pub enum MetadataError {
     #[error("the metadata service is unavailable: {0}")]
     Unavailable(String),
     /// The deadline passed after the command was sent. It may have been applied, or may still be.
-    #[error("timed out waiting for the metadata service: the command may or may not have been applied")]
+    #[error(
+        "timed out waiting for the metadata service: the command may or may not have been applied"
+    )]
     OutcomeUnknown,
     /// No replica has this cluster id and key; the request had no effect.
     #[error("no replica matches this cluster id and cluster key: {0}")]
@@ -85,7 +99,8 @@ pub enum MetadataError {
     Rejected(String),
     /// Some process in the cluster does not support the request yet; it had no effect.
     #[error(
-        "this requires level {needed}, but the cluster is at level {level} until its upgrade completes: run `tenfour admin level` to see what it is waiting for"
+        "this requires level {needed}, but the cluster is at level {level} until its upgrade \
+         completes: run `tenfour admin level` to see what it is waiting for"
     )]
     Level {
         /// The level that the request requires.
@@ -93,7 +108,8 @@ pub enum MetadataError {
         /// The cluster's level.
         level: Level,
     },
-    /// A group was split during a request to all groups; it had no effect. The client now knows the new groups.
+    /// A group was split during a request to all groups; it had no effect. The client now knows the
+    /// new groups.
     #[error("a metadata group was just split: retry the request")]
     GroupSplit,
 }
@@ -101,7 +117,10 @@ pub enum MetadataError {
 impl MetadataError {
     /// Whether a retry can succeed. A command must be retried under the same id.
     pub fn is_retryable(&self) -> bool {
-        matches!(self, Self::Unavailable(_) | Self::OutcomeUnknown | Self::Level { .. } | Self::GroupSplit)
+        matches!(
+            self,
+            Self::Unavailable(_) | Self::OutcomeUnknown | Self::Level { .. } | Self::GroupSplit
+        )
     }
 }
 
@@ -146,7 +165,8 @@ impl Metadata {
         })
     }
 
-    /// Creates a handle without contacting the cluster. Its map and config stay empty until refreshed, and it loads only the config's slots.
+    /// Creates a handle without contacting the cluster. Its map and config stay empty until
+    /// refreshed, and it loads only the config's slots.
     pub fn unconnected(config: &MetadataConfig) -> Self {
         Self::unconnected_with(config, ConfigScope::Slots)
     }
@@ -163,7 +183,9 @@ impl Metadata {
             replicas: watch::Sender::default(),
             level: AtomicU16::new(Level::FIRST.0),
         };
-        Self { shared: Arc::new(shared) }
+        Self {
+            shared: Arc::new(shared),
+        }
     }
 
     /// Returns the cached map.
@@ -174,13 +196,20 @@ impl Metadata {
     /// Waits for a map newer than `epoch`.
     pub async fn map_after(&self, epoch: Epoch) -> Arc<ClusterMap> {
         // This cannot fail, because `self` keeps the sender alive.
-        let _ = self.shared.epoch.subscribe().wait_for(|known| *known > epoch).await;
+        let _ = self
+            .shared
+            .epoch
+            .subscribe()
+            .wait_for(|known| *known > epoch)
+            .await;
         self.map()
     }
 
     /// Reads the current map linearizably.
     pub async fn refresh_map(&self) -> Result<Arc<ClusterMap>, MetadataError> {
-        let Some(map) = self.newer_map().await? else { return Ok(self.map()) };
+        let Some(map) = self.newer_map().await? else {
+            return Ok(self.map());
+        };
         replace_if_newer(&self.shared.map, map, |map| map.epoch);
         let map = self.map();
         self.shared
@@ -194,12 +223,17 @@ impl Metadata {
         self.shared.config.load_full()
     }
 
-    /// Sends a command to group 0, and returns once its fences are committed in every index group. If a leader is lost, it is retransmitted under the same random id, so it is applied once.
+    /// Sends a command to group 0, and returns once its fences are committed in every index group.
+    /// If a leader is lost, it is retransmitted under the same random id, so it is applied once.
     pub async fn cluster(&self, command: ClusterCommand) -> Result<ClusterReply, MetadataError> {
-        self.require_level(CLUSTER_COMMANDS.level_of(&command)).await?;
+        self.require_level(CLUSTER_COMMANDS.level_of(&command))
+            .await?;
         // Such a document might not fit into a Raft entry, so the state machine would never see it.
         if let ClusterCommand::ChangeBucket {
-            change: BucketChange::Document { text: Some(text), .. }, ..
+            change: BucketChange::Document {
+                text: Some(text), ..
+            },
+            ..
         } = &command
             && text.len() > BUCKET_SETTINGS_BYTES_MAX
         {
@@ -210,48 +244,80 @@ impl Metadata {
                 ClusterRejection::BucketSettingsTooLarge
             }));
         }
-        let id = CommandId { lease: LeaseId(0), sequence: rand::random() };
+        let id = CommandId {
+            lease: LeaseId(0),
+            sequence: rand::random(),
+        };
         self.cluster_with_id(Some(id), command).await
     }
 
-    /// Sends a command to group 0. With an `id` it is applied at most once, however often it is sent.
+    /// Sends a command to group 0. With an `id` it is applied at most once, however often it is
+    /// sent.
     pub async fn cluster_with_id(
         &self,
         id: Option<CommandId>,
         command: ClusterCommand,
     ) -> Result<ClusterReply, MetadataError> {
         let envelope = ClusterEnvelope { id, command };
-        self.shared.router.command(Kind::Cluster, MetaGroupId(0), &envelope).await
+        self.shared
+            .router
+            .command(Kind::Cluster, MetaGroupId(0), &envelope)
+            .await
     }
 
     /// A linearizable read of group 0.
-    pub async fn cluster_query(&self, query: ClusterQuery) -> Result<ClusterResponse, MetadataError> {
+    pub async fn cluster_query(
+        &self,
+        query: ClusterQuery,
+    ) -> Result<ClusterResponse, MetadataError> {
         self.require_level(CLUSTER_QUERIES.level_of(&query)).await?;
         self.query_cluster(query).await
     }
 
     async fn query_cluster(&self, query: ClusterQuery) -> Result<ClusterResponse, MetadataError> {
-        self.shared.router.read(Kind::ClusterQuery, MetaGroupId(0), &query).await
+        self.shared
+            .router
+            .read(Kind::ClusterQuery, MetaGroupId(0), &query)
+            .await
     }
 
     /// Sends a node's heartbeat. The timeout is short, since the next heartbeat follows anyway.
     ///
-    /// At level 1, a heartbeat with `is_opening` fails with [`MetadataError::Level`], because the leader would take it to mean that the node is serving.
-    pub async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<HeartbeatResponse, MetadataError> {
+    /// At level 1, a heartbeat with `is_opening` fails with [`MetadataError::Level`], because the
+    /// leader would take it to mean that the node is serving.
+    pub async fn heartbeat(
+        &self,
+        heartbeat: Heartbeat,
+    ) -> Result<HeartbeatResponse, MetadataError> {
         let level = self.level();
         if heartbeat.is_opening && level == Level::FIRST {
-            return Err(MetadataError::Level { needed: Level(2), level });
+            return Err(MetadataError::Level {
+                needed: Level(2),
+                level,
+            });
         }
-        let timeout_error = MetadataError::Unavailable("timed out waiting for a response".to_owned());
-        let time_limit = self.shared.router.deadline().min(HEARTBEAT_DEADLINE.scaled());
+        let timeout_error =
+            MetadataError::Unavailable("timed out waiting for a response".to_owned());
+        let time_limit = self
+            .shared
+            .router
+            .deadline()
+            .min(HEARTBEAT_DEADLINE.scaled());
         let heartbeat = AtLevel(level, &heartbeat);
         self.shared
             .router
-            .request(Kind::Heartbeat, MetaGroupId(0), &heartbeat, time_limit, timeout_error)
+            .request(
+                Kind::Heartbeat,
+                MetaGroupId(0),
+                &heartbeat,
+                time_limit,
+                timeout_error,
+            )
             .await
     }
 
-    /// Acquires a lease, and ends the earlier ones of `holder`, a gateway name that is unique and stable across restarts. An empty name ends none.
+    /// Acquires a lease, and ends the earlier ones of `holder`, a gateway name that is unique and
+    /// stable across restarts. An empty name ends none.
     pub async fn lease(&self, holder: &str) -> Result<Lease, MetadataError> {
         Lease::acquire(self, holder).await
     }
@@ -259,7 +325,13 @@ impl Metadata {
 
 /// Stores `new` in the cache, unless the cached value is at least as new.
 fn replace_if_newer<T, V: Ord>(cache: &ArcSwap<T>, new: Arc<T>, version: impl Fn(&T) -> V) {
-    cache.rcu(|known| if version(known) < version(&new) { Arc::clone(&new) } else { Arc::clone(known) });
+    cache.rcu(|known| {
+        if version(known) < version(&new) {
+            Arc::clone(&new)
+        } else {
+            Arc::clone(known)
+        }
+    });
 }
 
 fn invalid_response() -> MetadataError {

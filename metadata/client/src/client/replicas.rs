@@ -1,4 +1,5 @@
-//! Discovers the replicas' current addresses, which may differ from the configured ones, and publishes them to subscribers.
+//! Discovers the replicas' current addresses, which may differ from the configured ones, and
+//! publishes them to subscribers.
 
 use super::Metadata;
 use super::members::{STATUS_TIMEOUT, query_replica};
@@ -13,7 +14,8 @@ const MEMBERSHIP_LOG_ID_LEVEL: Level = Level(3);
 /// The members of the metadata service.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Replicas {
-    /// Term and index of the membership entry, needed because a removed replica keeps reporting an older membership.
+    /// Term and index of the membership entry, needed because a removed replica keeps reporting an
+    /// older membership.
     since: (u64, u64),
     /// Addresses by replica id.
     pub addresses: BTreeMap<u64, HostPort>,
@@ -27,24 +29,51 @@ impl Metadata {
 
     /// Queries the replicas that are already connected.
     pub(super) async fn discover_replicas(&self) {
-        for link in self.shared.router.all().iter().filter(|link| link.connected().is_some()) {
+        for link in self
+            .shared
+            .router
+            .all()
+            .iter()
+            .filter(|link| link.connected().is_some())
+        {
             self.discover_from(link).await;
         }
     }
 
-    /// Learns all member addresses from a replica, so that the service can be found even if all configured replicas have moved.
+    /// Learns all member addresses from a replica, so that the service can be found even if all
+    /// configured replicas have moved.
     pub(super) async fn discover_from(&self, link: &Link) {
-        let Ok(pipe) = link.connection().await else { return };
+        let Ok(pipe) = link.connection().await else {
+            return;
+        };
         let time_limit = STATUS_TIMEOUT.scaled();
         let reported: Option<VersionedMembers> = if pipe.max_level < MEMBERSHIP_LOG_ID_LEVEL {
-            let members = query_replica(link, Kind::Members, 0, &MembersRequest::List, time_limit).await;
-            members.map(|members| VersionedMembers { since: (0, 0), members })
+            let members =
+                query_replica(link, Kind::Members, 0, &MembersRequest::List, time_limit).await;
+            members.map(|members| VersionedMembers {
+                since: (0, 0),
+                members,
+            })
         } else {
-            query_replica(link, Kind::Members, 0, &MembersRequest::ListVersioned, time_limit).await
+            query_replica(
+                link,
+                Kind::Members,
+                0,
+                &MembersRequest::ListVersioned,
+                time_limit,
+            )
+            .await
         };
-        let Some(VersionedMembers { since, members }) = reported else { return };
-        let addresses = members.into_iter().filter_map(|(id, address)| Some((id, address.parse().ok()?)));
-        let reported = Replicas { since, addresses: addresses.collect() };
+        let Some(VersionedMembers { since, members }) = reported else {
+            return;
+        };
+        let addresses = members
+            .into_iter()
+            .filter_map(|(id, address)| Some((id, address.parse().ok()?)));
+        let reported = Replicas {
+            since,
+            addresses: addresses.collect(),
+        };
         self.shared.router.reserve(reported.addresses.len());
         for address in reported.addresses.values() {
             self.shared.router.learn(address);

@@ -1,9 +1,13 @@
 //! Finds each group's leader, and routes requests to it.
 //!
-//! The replica that last responded for a group is tried first. A follower redirects to the leader, and a replica that is silent for [`ATTEMPT_TIMEOUT`] is skipped. All attempts of a command carry the same bytes, so it is applied once.
+//! The replica that last responded for a group is tried first. A follower redirects to the leader,
+//! and a replica that is silent for [`ATTEMPT_TIMEOUT`] is skipped. All attempts of a command carry
+//! the same bytes, so it is applied once.
 
 use crate::client::{MetadataConfig, MetadataError};
-use crate::net::{ATTEMPT_TIMEOUT, ExpectedPeer, Frame, Hello, Identity, Kind, Link, LinkError, Role};
+use crate::net::{
+    ATTEMPT_TIMEOUT, ExpectedPeer, Frame, Hello, Identity, Kind, Link, LinkError, Role,
+};
 use parking_lot::RwLock;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -18,9 +22,11 @@ use tenfour_types::{HostPort, MetaGroupId, Scaled};
 const CLUSTER_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Longer, because a membership change waits for the new replica to catch up.
 const MEMBERS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Short enough to try other replicas within the same heartbeat if the leader vanishes. Otherwise the new leader might mark the node down before hearing from it.
+/// Short enough to try other replicas within the same heartbeat if the leader vanishes. Otherwise
+/// the new leader might mark the node down before hearing from it.
 const HEARTBEAT_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
-/// Bounds of the backoff between rounds over the replicas while there is no leader. It doubles, with jitter, since all clients wait for the same leader.
+/// Bounds of the backoff between rounds over the replicas while there is no leader. It doubles,
+/// with jitter, since all clients wait for the same leader.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(100));
 /// Default limit on the addresses remembered beyond the configured ones.
 const LEARNED_MAX: usize = 16;
@@ -57,10 +63,13 @@ impl Router {
     pub(super) fn new(config: &MetadataConfig) -> Self {
         let hello = Hello::new(config.cluster, Role::Client);
         let identity = Identity::new(config.cluster_key.clone(), hello);
-        let links = config
-            .peers
-            .iter()
-            .map(|peer| Arc::new(Link::new(peer.clone(), identity.clone(), ExpectedPeer::AnyReplica)));
+        let links = config.peers.iter().map(|peer| {
+            Arc::new(Link::new(
+                peer.clone(),
+                identity.clone(),
+                ExpectedPeer::AnyReplica,
+            ))
+        });
         let links: Vec<_> = links.collect();
         Self {
             identity,
@@ -80,7 +89,14 @@ impl Router {
         group: MetaGroupId,
         request: &impl Serialize,
     ) -> Result<T, MetadataError> {
-        self.request(kind, group, request, self.deadline, MetadataError::OutcomeUnknown).await
+        self.request(
+            kind,
+            group,
+            request,
+            self.deadline,
+            MetadataError::OutcomeUnknown,
+        )
+        .await
     }
 
     /// Retries a read until it succeeds or the deadline passes.
@@ -90,11 +106,15 @@ impl Router {
         group: MetaGroupId,
         request: &impl Serialize,
     ) -> Result<T, MetadataError> {
-        let timeout_error = MetadataError::Unavailable("timed out waiting for a response".to_owned());
-        self.request(kind, group, request, self.deadline, timeout_error).await
+        let timeout_error =
+            MetadataError::Unavailable("timed out waiting for a response".to_owned());
+        self.request(kind, group, request, self.deadline, timeout_error)
+            .await
     }
 
-    /// `timeout_error` is returned if a replica may have received the request without responding. If it is [`MetadataError::OutcomeUnknown`], no later error is reported as a definite failure.
+    /// `timeout_error` is returned if a replica may have received the request without responding.
+    /// If it is [`MetadataError::OutcomeUnknown`], no later error is reported as a definite
+    /// failure.
     pub(super) async fn request<T: DeserializeOwned>(
         &self,
         kind: Kind,
@@ -104,8 +124,11 @@ impl Router {
         timeout_error: MetadataError,
     ) -> Result<T, MetadataError> {
         let deadline = Instant::now() + timeout;
-        let (mut lost, mut backoff, mut reason) =
-            (false, Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1), String::new());
+        let (mut lost, mut backoff, mut reason) = (
+            false,
+            Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1),
+            String::new(),
+        );
         let is_command = timeout_error == MetadataError::OutcomeUnknown;
         let (mut at, mut turn) = (self.leader(group), 0);
         if is_planted(Bug::FollowerRead) && !is_command {
@@ -118,9 +141,16 @@ impl Router {
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() {
-                return Err(if lost { timeout_error } else { MetadataError::Unavailable(reason) });
+                return Err(if lost {
+                    timeout_error
+                } else {
+                    MetadataError::Unavailable(reason)
+                });
             }
-            match self.attempt(&self.link(at), kind, group, request, remaining).await {
+            match self
+                .attempt(&self.link(at), kind, group, request, remaining)
+                .await
+            {
                 Ok(Attempt::Response(frame)) => {
                     self.set_leader(group, at);
                     // A command that got a reply was applied, even if the reply cannot be decoded.
@@ -131,7 +161,13 @@ impl Router {
                     });
                 }
                 // A rejection says nothing about an earlier attempt that was lost.
-                Err(error) => return Err(if lost && is_command { timeout_error } else { error }),
+                Err(error) => {
+                    return Err(if lost && is_command {
+                        timeout_error
+                    } else {
+                        error
+                    });
+                }
                 Ok(Attempt::Redirect(hint, text)) => {
                     failed_replicas.push(at);
                     reason = text;
@@ -181,16 +217,22 @@ impl Router {
         });
         let pipe = match tokio::time::timeout(wait, link.connection()).await {
             Ok(Ok(pipe)) => pipe,
-            Ok(Err(error @ LinkError::WrongPeer(..))) => return Ok(Attempt::WrongPeer(error.to_string())),
+            Ok(Err(error @ LinkError::WrongPeer(..))) => {
+                return Ok(Attempt::WrongPeer(error.to_string()));
+            }
             Ok(Err(error)) => return Ok(Attempt::Redirect(None, error.to_string())),
             Err(_) => return Ok(Attempt::Redirect(None, "timed out connecting".to_owned())),
         };
         let fill = |out: &mut Vec<u8>| {
-            postcard::to_io(request, out).map(drop).map_err(|_| std::io::ErrorKind::InvalidInput.into())
+            postcard::to_io(request, out)
+                .map(drop)
+                .map_err(|_| std::io::ErrorKind::InvalidInput.into())
         };
         let frame = match pipe.request_with_timeout(wait, kind, group.0, fill).await {
             Ok(frame) => frame,
-            Err(LinkError::NotSent) => return Err(MetadataError::Rejected(LinkError::NotSent.to_string())),
+            Err(LinkError::NotSent) => {
+                return Err(MetadataError::Rejected(LinkError::NotSent.to_string()));
+            }
             Err(LinkError::ConnectionLost) => return Ok(Attempt::OutcomeUnknown),
             Err(error) => return Ok(Attempt::Redirect(None, error.to_string())),
         };
@@ -210,7 +252,9 @@ impl Router {
     /// Returns a replica's position, by its id if it is connected, or else by learning its address.
     fn find(&self, id: u64, address: &str) -> Option<usize> {
         let links = self.links.read();
-        let by_id = links.iter().position(|link| link.connected().is_some_and(|pipe| pipe.replica == id));
+        let by_id = links
+            .iter()
+            .position(|link| link.connected().is_some_and(|pipe| pipe.replica == id));
         if by_id.is_some() {
             return by_id;
         }
@@ -223,7 +267,8 @@ impl Router {
         self.learned_max.fetch_max(2 * replicas, Ordering::Relaxed);
     }
 
-    /// Remembers an address, and returns its position. At the limit, evicts the oldest one that is not connected.
+    /// Remembers an address, and returns its position. At the limit, evicts the oldest one that is
+    /// not connected.
     pub(super) fn learn(&self, address: &HostPort) -> usize {
         let known = |links: &[Arc<Link>]| links.iter().position(|link| link.address() == address);
         let at = known(&self.links.read());
@@ -244,7 +289,9 @@ impl Router {
         }
         let oldest = self.oldest.load(Ordering::Relaxed) % count;
         let mut by_age = (oldest..oldest + count).map(|at| at % count);
-        let at = by_age.find(|at| learned.get(*at).is_some_and(is_idle)).unwrap_or(oldest);
+        let at = by_age
+            .find(|at| learned.get(*at).is_some_and(is_idle))
+            .unwrap_or(oldest);
         if let Some(link) = learned.get_mut(at) {
             *link = new;
         }
@@ -254,7 +301,11 @@ impl Router {
 
     /// Creates a separate link to whichever replica is at `address`.
     pub(super) fn link_to(&self, address: &HostPort) -> Link {
-        Link::new(address.clone(), self.identity.clone(), ExpectedPeer::AnyReplica)
+        Link::new(
+            address.clone(),
+            self.identity.clone(),
+            ExpectedPeer::AnyReplica,
+        )
     }
 
     pub(super) fn all(&self) -> Vec<Arc<Link>> {
@@ -274,12 +325,18 @@ impl Router {
         match links.get(at % links.len().max(1)) {
             Some(link) => Arc::clone(link),
             // No addresses are known, so use one that refuses connections.
-            None => Arc::new(Link::new(([127, 0, 0, 1], 0), self.identity.clone(), ExpectedPeer::AnyReplica)),
+            None => Arc::new(Link::new(
+                ([127, 0, 0, 1], 0),
+                self.identity.clone(),
+                ExpectedPeer::AnyReplica,
+            )),
         }
     }
 
     fn leader(&self, group: MetaGroupId) -> usize {
-        self.leaders.get(usize::from(group.0)).map_or(0, |leader| leader.load(Ordering::Relaxed))
+        self.leaders
+            .get(usize::from(group.0))
+            .map_or(0, |leader| leader.load(Ordering::Relaxed))
     }
 
     fn set_leader(&self, group: MetaGroupId, at: usize) {
@@ -303,7 +360,8 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId([3; 16]);
 
-    /// Starts a mock replica that responds to every request with `response`, or disconnects if it is `None`.
+    /// Starts a mock replica that responds to every request with `response`, or disconnects if it
+    /// is `None`.
     async fn replica(id: u64, response: Option<Kind>) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -311,7 +369,9 @@ mod tests {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let hello = Hello::new(CLUSTER, Role::Replica { id, incarnation: 1 });
                 let key = ClusterKey::from_bytes([7; 32]);
-                handshake::accept(&mut stream, &key, &hello.to_bytes()).await.unwrap();
+                handshake::accept(&mut stream, &key, &hello.to_bytes())
+                    .await
+                    .unwrap();
                 let (read, write) = stream.into_split();
                 let (mut frames, outbox) = (FrameReader::new(read, None), Outbox::new(write, None));
                 while let Ok(Some(frame)) = frames.next().await {
@@ -331,9 +391,17 @@ mod tests {
         tokio::spawn(async move {
             let mut held = Vec::new();
             while let Ok((mut stream, _)) = listener.accept().await {
-                let hello = Hello::new(CLUSTER, Role::Replica { id: 9, incarnation: 1 });
+                let hello = Hello::new(
+                    CLUSTER,
+                    Role::Replica {
+                        id: 9,
+                        incarnation: 1,
+                    },
+                );
                 let key = ClusterKey::from_bytes([7; 32]);
-                handshake::accept(&mut stream, &key, &hello.to_bytes()).await.unwrap();
+                handshake::accept(&mut stream, &key, &hello.to_bytes())
+                    .await
+                    .unwrap();
                 held.push(stream);
             }
         });
@@ -343,33 +411,67 @@ mod tests {
     #[tokio::test]
     async fn heartbeat_fails_over_from_unresponsive_leader() {
         let peers = vec![silent_replica().await, replica(2, Some(Kind::Done)).await];
-        let router = Router::new(&MetadataConfig::new(CLUSTER, ClusterKey::from_bytes([7; 32]), peers));
+        let router = Router::new(&MetadataConfig::new(
+            CLUSTER,
+            ClusterKey::from_bytes([7; 32]),
+            peers,
+        ));
         let timeout_error = MetadataError::Unavailable("late".to_owned());
         let timeout = crate::client::HEARTBEAT_DEADLINE;
-        let response =
-            router.request::<String>(Kind::Heartbeat, MetaGroupId(0), &1, timeout, timeout_error).await;
+        let response = router
+            .request::<String>(Kind::Heartbeat, MetaGroupId(0), &1, timeout, timeout_error)
+            .await;
         assert_eq!(response, Ok("no".to_owned()));
-        assert_eq!(router.leader(MetaGroupId(0)), 1, "the next request starts at the new leader");
+        assert_eq!(
+            router.leader(MetaGroupId(0)),
+            1,
+            "the next request starts at the new leader"
+        );
     }
 
-    async fn request_error(responses: [Option<Kind>; 2], timeout_error: MetadataError) -> MetadataError {
-        let peers = vec![replica(1, responses[0]).await, replica(2, responses[1]).await];
-        let router = Router::new(&MetadataConfig::new(CLUSTER, ClusterKey::from_bytes([7; 32]), peers));
+    async fn request_error(
+        responses: [Option<Kind>; 2],
+        timeout_error: MetadataError,
+    ) -> MetadataError {
+        let peers = vec![
+            replica(1, responses[0]).await,
+            replica(2, responses[1]).await,
+        ];
+        let router = Router::new(&MetadataConfig::new(
+            CLUSTER,
+            ClusterKey::from_bytes([7; 32]),
+            peers,
+        ));
         let timeout = Duration::from_secs(5);
-        router.request::<bool>(Kind::Commit, MetaGroupId(1), &1, timeout, timeout_error).await.unwrap_err()
+        router
+            .request::<bool>(Kind::Commit, MetaGroupId(1), &1, timeout, timeout_error)
+            .await
+            .unwrap_err()
     }
 
     #[tokio::test]
     async fn possibly_delivered_command_stays_outcome_unknown() {
         let unknown = || MetadataError::OutcomeUnknown;
         let rejected = MetadataError::Rejected("no".to_owned());
-        assert_eq!(request_error([None, Some(Kind::Rejected)], unknown()).await, unknown());
-        assert_eq!(request_error([Some(Kind::Rejected), None], unknown()).await, rejected);
+        assert_eq!(
+            request_error([None, Some(Kind::Rejected)], unknown()).await,
+            unknown()
+        );
+        assert_eq!(
+            request_error([Some(Kind::Rejected), None], unknown()).await,
+            rejected
+        );
         // A reply means that the command was applied, although it cannot be decoded as a `bool`.
-        assert_eq!(request_error([Some(Kind::NotLeader), Some(Kind::Done)], unknown()).await, unknown());
+        assert_eq!(
+            request_error([Some(Kind::NotLeader), Some(Kind::Done)], unknown()).await,
+            unknown()
+        );
         // A read never has an unknown outcome.
         let timeout_error = MetadataError::Unavailable("late".to_owned());
-        assert_eq!(request_error([None, Some(Kind::Rejected)], timeout_error).await, rejected);
+        assert_eq!(
+            request_error([None, Some(Kind::Rejected)], timeout_error).await,
+            rejected
+        );
     }
 
     #[tokio::test]
@@ -378,13 +480,27 @@ mod tests {
         let config = MetadataConfig::new(CLUSTER, ClusterKey::from_bytes([7; 32]), vec![connected]);
         let router = Router::new(&config);
         let stays = HostPort::from(replica(2, Some(Kind::Done)).await);
-        let pipe = router.link(router.learn(&stays)).connection().await.unwrap();
+        let pipe = router
+            .link(router.learn(&stays))
+            .connection()
+            .await
+            .unwrap();
         for port in 1..=3 * LEARNED_MAX as u16 {
             let address = HostPort::from(([127, 0, 0, 1], port));
             assert_eq!(*router.link(router.learn(&address)).address(), address);
-            assert_eq!(router.link(router.learn(&stays)).connected().unwrap().replica, pipe.replica);
+            assert_eq!(
+                router
+                    .link(router.learn(&stays))
+                    .connected()
+                    .unwrap()
+                    .replica,
+                pipe.replica
+            );
         }
         let all = router.all();
-        assert_eq!((all.len(), all[0].address()), (1 + LEARNED_MAX, &connected.into()));
+        assert_eq!(
+            (all.len(), all[0].address()),
+            (1 + LEARNED_MAX, &connected.into())
+        );
     }
 }

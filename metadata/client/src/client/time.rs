@@ -1,4 +1,5 @@
-//! Brings the cluster time up to date on demand. Without a request it lags real time by up to half a minute.
+//! Brings the cluster time up to date on demand. Without a request it lags real time by up to half
+//! a minute.
 
 use crate::api::{ClusterQuery, IndexQuery, IndexResponse};
 use crate::client::Metadata;
@@ -11,7 +12,8 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Metadata {
-    /// Asks for the cluster time to be committed soon. Returns false if the request failed or the cluster's level does not support it.
+    /// Asks for the cluster time to be committed soon. Returns false if the request failed or the
+    /// cluster's level does not support it.
     pub async fn refresh_time(&self) -> bool {
         let query = ClusterQuery::RefreshTime;
         CLUSTER_QUERIES.level_of(&query) <= self.level() && self.cluster_query(query).await.is_ok()
@@ -21,7 +23,11 @@ impl Metadata {
     pub async fn wait_for_time(&self, group: MetaGroupId, at_ms: u64) -> bool {
         let wait = async {
             loop {
-                match self.query(group, IndexQuery::Time).await.map(|reply| reply.response) {
+                match self
+                    .query(group, IndexQuery::Time)
+                    .await
+                    .map(|reply| reply.response)
+                {
                     Ok(IndexResponse::Time(now_ms)) if now_ms >= at_ms => return true,
                     Ok(_) if self.refresh_time().await => sleep(POLL_INTERVAL).await,
                     _ => return false,

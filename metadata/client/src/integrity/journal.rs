@@ -1,6 +1,10 @@
 //! Truncates fjall's newest journal after its last intact batch.
 //!
-//! Commits since the last checkpoint were never synced, so a power cut may leave any of their pages unwritten. fjall drops an incomplete last batch, but refuses to open if a complete batch has a wrong checksum, as after a zeroed page within a value. The Raft log replays everything after the last intact batch anyway. Older journals are not truncated: they were synced when sealed, so damage to them is not from a power cut.
+//! Commits since the last checkpoint were never synced, so a power cut may leave any of their pages
+//! unwritten. fjall drops an incomplete last batch, but refuses to open if a complete batch has a
+//! wrong checksum, as after a zeroed page within a value. The Raft log replays everything after the
+//! last intact batch anyway. Older journals are not truncated: they were synced when sealed, so
+//! damage to them is not from a power cut.
 //!
 //! The format is that of fjall 3 (`journal/entry.rs`); numbers are little-endian:
 //! ```text
@@ -24,9 +28,12 @@ const MAGIC: [u8; 4] = [b'F', b'J', b'L', 3];
 /// Maximum plausible length of a stored value; far above any row.
 const VALUE_BYTES_MAX: u32 = 1 << 28;
 
-/// Truncates the database's newest journal. Returns the number of bytes removed, including trailing zeros.
+/// Truncates the database's newest journal. Returns the number of bytes removed, including trailing
+/// zeros.
 pub fn truncate_torn_tail(database: &Path) -> io::Result<u64> {
-    let Some(path) = newest(database)? else { return Ok(0) };
+    let Some(path) = newest(database)? else {
+        return Ok(0);
+    };
     let intact = intact_bytes(BufReader::new(File::open(&path)?))?;
     let file = OpenOptions::new().write(true).open(&path)?;
     let torn = file.metadata()?.len().saturating_sub(intact);
@@ -41,18 +48,27 @@ fn newest(database: &Path) -> io::Result<Option<PathBuf>> {
     let mut newest = None;
     for entry in fs::read_dir(database)? {
         let path = entry?.path();
-        let number =
-            path.file_name().and_then(|name| name.to_str()?.strip_suffix(".jnl")?.parse::<u64>().ok());
+        let number = path
+            .file_name()
+            .and_then(|name| name.to_str()?.strip_suffix(".jnl")?.parse::<u64>().ok());
         newest = newest.max(number.map(|number| (number, path)));
     }
     Ok(newest.map(|(_, path)| path))
 }
 
-/// Returns the first sequence number that is missing from the newest journal, or `None` if the journal is new and has no batches.
+/// Returns the first sequence number that is missing from the newest journal, or `None` if the
+/// journal is new and has no batches.
 pub fn missing_from(database: &Path) -> io::Result<Option<u64>> {
-    let Some(path) = newest(database)? else { return Ok(None) };
-    let (mut reader, mut from) =
-        (CountingReader { input: BufReader::new(File::open(&path)?), offset: 0 }, None);
+    let Some(path) = newest(database)? else {
+        return Ok(None);
+    };
+    let (mut reader, mut from) = (
+        CountingReader {
+            input: BufReader::new(File::open(&path)?),
+            offset: 0,
+        },
+        None,
+    );
     loop {
         let mut started = None;
         match read_batch(&mut reader, &mut started)? {
@@ -72,10 +88,18 @@ pub fn intact_bytes(input: impl Read) -> io::Result<u64> {
     Ok(intact)
 }
 
-/// Reads one batch, or returns `None` if it is not intact. Sets `number` to its sequence number, if that could be read.
-fn read_batch(reader: &mut CountingReader<impl Read>, number: &mut Option<u64>) -> io::Result<Option<()>> {
-    let Some([START]) = reader.take()? else { return Ok(None) };
-    let Some(count) = reader.take::<4>()?.map(u32::from_le_bytes) else { return Ok(None) };
+/// Reads one batch, or returns `None` if it is not intact. Sets `number` to its sequence number, if
+/// that could be read.
+fn read_batch(
+    reader: &mut CountingReader<impl Read>,
+    number: &mut Option<u64>,
+) -> io::Result<Option<()>> {
+    let Some([START]) = reader.take()? else {
+        return Ok(None);
+    };
+    let Some(count) = reader.take::<4>()?.map(u32::from_le_bytes) else {
+        return Ok(None);
+    };
     *number = reader.take::<8>()?.map(u64::from_le_bytes);
     let mut hasher = Xxh3::new();
     for _ in 0..count {
@@ -83,21 +107,33 @@ fn read_batch(reader: &mut CountingReader<impl Read>, number: &mut Option<u64>) 
             return Ok(None);
         }
     }
-    let Some([END]) = reader.take()? else { return Ok(None) };
-    let (Some(checksum), Some(magic)) = (reader.take::<8>()?, reader.take::<4>()?) else { return Ok(None) };
+    let Some([END]) = reader.take()? else {
+        return Ok(None);
+    };
+    let (Some(checksum), Some(magic)) = (reader.take::<8>()?, reader.take::<4>()?) else {
+        return Ok(None);
+    };
     let intact = u64::from_le_bytes(checksum) == hasher.digest() && magic == MAGIC;
     Ok(intact.then_some(()))
 }
 
 fn read_item(reader: &mut CountingReader<impl Read>, hasher: &mut Xxh3) -> io::Result<Option<()>> {
-    let Some([tag]) = reader.take()? else { return Ok(None) };
+    let Some([tag]) = reader.take()? else {
+        return Ok(None);
+    };
     hasher.update(&[tag]);
     if tag == CLEAR {
-        let Some(keyspace) = reader.take::<8>()? else { return Ok(None) };
+        let Some(keyspace) = reader.take::<8>()? else {
+            return Ok(None);
+        };
         hasher.update(&keyspace);
         return Ok(Some(()));
     }
-    let head = if tag == ITEM { reader.take::<20>()? } else { None };
+    let head = if tag == ITEM {
+        reader.take::<20>()?
+    } else {
+        None
+    };
     let Some(head) = head else { return Ok(None) };
     hasher.update(&head);
     let [.., k0, k1, _, _, _, _, s0, s1, s2, s3] = head;

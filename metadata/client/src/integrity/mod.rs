@@ -1,6 +1,9 @@
-//! Checks a fjall database's files before opening it, since fjall 3 does not verify these checksums itself.
+//! Checks a fjall database's files before opening it, since fjall 3 does not verify these checksums
+//! itself.
 //!
-//! Each table and each table list has a checksum over its own metadata. fjall trusts a damaged list, and silently omits tables. It also allocates whatever a damaged length says, which kills the process at every start.
+//! Each table and each table list has a checksum over its own metadata. fjall trusts a damaged
+//! list, and silently omits tables. It also allocates whatever a damaged length says, which kills
+//! the process at every start.
 //!
 //! ```text
 //! keyspaces/N/current    number of the list u64 | its XXH3 u128 | 0 u8
@@ -24,16 +27,23 @@ const TRAILER_MAGIC: &[u8] = b"SFA!\x01\0";
 /// Far larger than any valid table of contents.
 const CONTENTS_BYTES_MAX: u64 = 1 << 20;
 
-/// Verifies the checksums of the table lists, and of each listed table's table of contents. Unlisted tables are ignored: a power cut leaves them half written, and fjall removes them. Blocks.
+/// Verifies the checksums of the table lists, and of each listed table's table of contents.
+/// Unlisted tables are ignored: a power cut leaves them half written, and fjall removes them.
+/// Blocks.
 pub fn check_tables(database: &Path) -> io::Result<()> {
     for keyspace in entries(&database.join("keyspaces"))? {
         let table_ids = check_list(&keyspace)?;
         let is_listed = |table: &&PathBuf| {
-            let number = table.file_name().and_then(|name| name.to_str()?.parse().ok());
+            let number = table
+                .file_name()
+                .and_then(|name| name.to_str()?.parse().ok());
             number.is_some_and(|number| table_ids.contains(&number))
         };
         let tables = entries(&keyspace.join("tables"))?;
-        tables.iter().filter(is_listed).try_for_each(|table| check_contents(table))?;
+        tables
+            .iter()
+            .filter(is_listed)
+            .try_for_each(|table| check_contents(table))?;
     }
     Ok(())
 }
@@ -53,23 +63,37 @@ fn check_list(keyspace: &Path) -> io::Result<BTreeSet<u64>> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeSet::new()),
         current => current?,
     };
-    let Some((number, checksum)) = current.split_first_chunk() else { return Err(damaged(keyspace)) };
-    let Some((checksum, [0])) = checksum.split_first_chunk() else { return Err(damaged(keyspace)) };
+    let Some((number, checksum)) = current.split_first_chunk() else {
+        return Err(damaged(keyspace));
+    };
+    let Some((checksum, [0])) = checksum.split_first_chunk() else {
+        return Err(damaged(keyspace));
+    };
     let list = keyspace.join(format!("v{}", u64::from_le_bytes(*number)));
     let bytes = fs::read(&list)?;
     let is_intact = xxh3_128(&bytes) == u128::from_le_bytes(*checksum);
-    is_intact.then(|| parse_table_ids(&bytes)).flatten().ok_or_else(|| damaged(&list))
+    is_intact
+        .then(|| parse_table_ids(&bytes))
+        .flatten()
+        .ok_or_else(|| damaged(&list))
 }
 
 /// Returns the table ids in a list.
 fn parse_table_ids(list: &[u8]) -> Option<BTreeSet<u64>> {
     let trailer = list.get(list.len().checked_sub(TRAILER_BYTES as usize)?..)?;
-    let begin = trailer.strip_prefix(TRAILER_MAGIC)?.get(16..)?.first_chunk()?;
-    let mut sections = list.get(u64::from_le_bytes(*begin) as usize..)?.strip_prefix(b"TOC!")?;
+    let begin = trailer
+        .strip_prefix(TRAILER_MAGIC)?
+        .get(16..)?
+        .first_chunk()?;
+    let mut sections = list
+        .get(u64::from_le_bytes(*begin) as usize..)?
+        .strip_prefix(b"TOC!")?;
     let mut tables: &[u8] = &[];
     for _ in 0..u32::from_le_bytes(take(&mut sections)?) {
-        let (begin, length) =
-            (u64::from_le_bytes(take(&mut sections)?), u64::from_le_bytes(take(&mut sections)?));
+        let (begin, length) = (
+            u64::from_le_bytes(take(&mut sections)?),
+            u64::from_le_bytes(take(&mut sections)?),
+        );
         let name_bytes = u16::from_le_bytes(take(&mut sections)?);
         let (name, rest) = sections.split_at_checked(name_bytes.into())?;
         if name == b"tables" {
@@ -99,15 +123,26 @@ fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
 
 fn check_contents(table: &Path) -> io::Result<()> {
     let file = File::open(table)?;
-    let Some(end) = file.metadata()?.len().checked_sub(TRAILER_BYTES) else { return Ok(()) };
+    let Some(end) = file.metadata()?.len().checked_sub(TRAILER_BYTES) else {
+        return Ok(());
+    };
     let mut trailer = [0; TRAILER_BYTES as usize];
     file.read_exact_at(&mut trailer, end)?;
-    // Without the magic number, the table is either unfinished and unlisted, or fjall reports the error itself.
-    let Some(fields) = trailer.strip_prefix(TRAILER_MAGIC) else { return Ok(()) };
-    let Some((checksum, fields)) = fields.split_first_chunk() else { return Ok(()) };
-    let Some((begin, _)) = fields.split_first_chunk() else { return Ok(()) };
+    // Without the magic number, the table is either unfinished and unlisted, or fjall reports the
+    // error itself.
+    let Some(fields) = trailer.strip_prefix(TRAILER_MAGIC) else {
+        return Ok(());
+    };
+    let Some((checksum, fields)) = fields.split_first_chunk() else {
+        return Ok(());
+    };
+    let Some((begin, _)) = fields.split_first_chunk() else {
+        return Ok(());
+    };
     let begin = u64::from_le_bytes(*begin);
-    let length = end.checked_sub(begin).filter(|length| *length <= CONTENTS_BYTES_MAX);
+    let length = end
+        .checked_sub(begin)
+        .filter(|length| *length <= CONTENTS_BYTES_MAX);
     let mut contents = vec![0; length.ok_or_else(|| damaged(table))? as usize];
     file.read_exact_at(&mut contents, begin)?;
     match xxh3_128(&contents) == u128::from_le_bytes(*checksum) {
@@ -117,7 +152,10 @@ fn check_contents(table: &Path) -> io::Result<()> {
 }
 
 fn damaged(path: &Path) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, format!("{} is damaged", path.display()))
+    io::Error::new(
+        ErrorKind::InvalidData,
+        format!("{} is damaged", path.display()),
+    )
 }
 
 #[cfg(test)]
@@ -131,8 +169,14 @@ mod tests {
         check_tables(dir.path()).unwrap();
         for round in 0..3 {
             let database = Database::builder(dir.path()).open().unwrap();
-            let keyspace = database.keyspace("rows", KeyspaceCreateOptions::default).unwrap();
-            (0..500).for_each(|key| keyspace.insert(format!("{key}"), format!("{round}")).unwrap());
+            let keyspace = database
+                .keyspace("rows", KeyspaceCreateOptions::default)
+                .unwrap();
+            (0..500).for_each(|key| {
+                keyspace
+                    .insert(format!("{key}"), format!("{round}"))
+                    .unwrap()
+            });
             keyspace.rotate_memtable_and_wait().unwrap();
             drop((keyspace, database));
             check_tables(dir.path()).unwrap();
@@ -144,11 +188,17 @@ mod tests {
         for (path, from) in [(&list, 0), (&table, 60)] {
             let intact = fs::read(path).unwrap();
             let first = if from == 0 { 0 } else { intact.len() - from };
-            for at in (first..intact.len()).filter(|at| from == 0 || !trailer_only(intact.len() - at)) {
+            for at in
+                (first..intact.len()).filter(|at| from == 0 || !trailer_only(intact.len() - at))
+            {
                 let mut flipped = intact.clone();
                 flipped[at] ^= 1;
                 fs::write(path, flipped).unwrap();
-                assert!(check_tables(dir.path()).is_err(), "{} at {at}", path.display());
+                assert!(
+                    check_tables(dir.path()).is_err(),
+                    "{} at {at}",
+                    path.display()
+                );
             }
             fs::write(path, intact).unwrap();
         }
@@ -159,7 +209,8 @@ mod tests {
         check_tables(dir.path()).expect("unlisted tables are ignored");
     }
 
-    /// Whether this offset from the end is in a trailer field that fjall checks itself or nothing uses: the magic number, versions and contents length.
+    /// Whether this offset from the end is in a trailer field that fjall checks itself or nothing
+    /// uses: the magic number, versions and contents length.
     fn trailer_only(from_end: usize) -> bool {
         from_end <= 8 || (33..=38).contains(&from_end)
     }

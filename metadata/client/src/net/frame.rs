@@ -1,6 +1,9 @@
-//! The frame format: length of the rest (4 bytes), request id (8), kind (1), metadata group (2), body. Numbers are little-endian.
+//! The frame format: length of the rest (4 bytes), request id (8), kind (1), metadata group (2),
+//! body. Numbers are little-endian.
 //!
-//! The body is postcard, or raw bytes where it is only forwarded. The parser never panics, and never allocates for a length above `MESSAGE_BYTES_MAX`, or above `RESPONSE_BYTES_MAX` when reading responses.
+//! The body is postcard, or raw bytes where it is only forwarded. The parser never panics, and
+//! never allocates for a length above `MESSAGE_BYTES_MAX`, or above `RESPONSE_BYTES_MAX` when
+//! reading responses.
 
 use bytes::{Buf, Bytes, BytesMut};
 use serde::{Serialize, de::DeserializeOwned};
@@ -132,9 +135,20 @@ impl Frame {
         Self::write_with(out, id, kind, group, postcard_encoder(value))
     }
 
-    /// Like `write`, for a response that grows with the cluster. The reader must accept it ([`FrameReader::for_responses`]).
-    pub fn write_large<T: Serialize>(out: &mut Vec<u8>, id: u64, group: u16, value: &T) -> io::Result<()> {
-        Self::write_up_to(RESPONSE_BYTES_MAX, out, (id, Kind::Done, group), postcard_encoder(value))
+    /// Like `write`, for a response that grows with the cluster. The reader must accept it
+    /// ([`FrameReader::for_responses`]).
+    pub fn write_large<T: Serialize>(
+        out: &mut Vec<u8>,
+        id: u64,
+        group: u16,
+        value: &T,
+    ) -> io::Result<()> {
+        Self::write_up_to(
+            RESPONSE_BYTES_MAX,
+            out,
+            (id, Kind::Done, group),
+            postcard_encoder(value),
+        )
     }
 
     /// Appends a frame whose body is written by `fill`. On error, `out` is unchanged.
@@ -161,7 +175,10 @@ impl Frame {
         out.extend_from_slice(&group.to_le_bytes());
         let filled = fill(out).and_then(|()| {
             let bytes = out.len() - start - LENGTH_BYTES;
-            u32::try_from(bytes).ok().filter(|_| bytes <= max_bytes).ok_or_else(too_long)
+            u32::try_from(bytes)
+                .ok()
+                .filter(|_| bytes <= max_bytes)
+                .ok_or_else(too_long)
         });
         match filled {
             Ok(bytes) => {
@@ -185,23 +202,35 @@ impl Frame {
         }
     }
 
-    /// Like `decode`, for a type that has more or fewer trailing fields in the sender's version. Missing fields decode as zero, empty or `None`, and unknown ones are ignored.
+    /// Like `decode`, for a type that has more or fewer trailing fields in the sender's version.
+    /// Missing fields decode as zero, empty or `None`, and unknown ones are ignored.
     pub fn decode_extensible<T: DeserializeOwned>(&self) -> Option<T> {
-        let whole = postcard::take_from_bytes(&self.body).ok().map(|(value, _)| value);
+        let whole = postcard::take_from_bytes(&self.body)
+            .ok()
+            .map(|(value, _)| value);
         whole.or_else(|| {
             let mut longer = self.body.to_vec();
             longer.resize(longer.len() + EXTENSION_BYTES_MAX, 0);
-            postcard::take_from_bytes(&longer).ok().map(|(value, _)| value)
+            postcard::take_from_bytes(&longer)
+                .ok()
+                .map(|(value, _)| value)
         })
     }
 }
 
 fn postcard_encoder<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io::Result<()> {
-    move |out| postcard::to_io(value, out).map(drop).map_err(|_| io::ErrorKind::InvalidInput.into())
+    move |out| {
+        postcard::to_io(value, out)
+            .map(drop)
+            .map_err(|_| io::ErrorKind::InvalidInput.into())
+    }
 }
 
 fn too_long() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "message exceeds the maximum frame size")
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        "message exceeds the maximum frame size",
+    )
 }
 
 /// Reads frames from a connection.
@@ -216,12 +245,20 @@ pub struct FrameReader {
 
 impl FrameReader {
     pub fn new(read_half: OwnedReadHalf, opener: Option<Opener>) -> Self {
-        Self { read_half, opener, buffer: BytesMut::with_capacity(READ_BYTES), max_bytes: MESSAGE_BYTES_MAX }
+        Self {
+            read_half,
+            opener,
+            buffer: BytesMut::with_capacity(READ_BYTES),
+            max_bytes: MESSAGE_BYTES_MAX,
+        }
     }
 
     /// Raises the size limit for the client side, since some responses grow with the cluster.
     pub fn for_responses(self) -> Self {
-        Self { max_bytes: RESPONSE_BYTES_MAX, ..self }
+        Self {
+            max_bytes: RESPONSE_BYTES_MAX,
+            ..self
+        }
     }
 
     /// Returns the next frame, or `None` at a clean end of stream. Cancel-safe.
@@ -242,7 +279,12 @@ impl FrameReader {
 
     /// Appends received data to the buffer, and returns its size; 0 only at the end of the stream.
     async fn receive(&mut self) -> io::Result<usize> {
-        let Self { read_half, opener, buffer, .. } = self;
+        let Self {
+            read_half,
+            opener,
+            buffer,
+            ..
+        } = self;
         let Some(opener) = opener else {
             buffer.reserve(READ_BYTES);
             return read_half.read_buf(buffer).await;
@@ -254,7 +296,9 @@ impl FrameReader {
             };
             match opener.read_with(|records| read_half.try_read(records), append) {
                 Ok(bytes) => return Ok(bytes),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => read_half.readable().await?,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    read_half.readable().await?
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -263,7 +307,9 @@ impl FrameReader {
 
 /// Takes the next frame from `buffer` if it is complete. Fails if it exceeds `max_bytes`.
 pub fn take_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Result<Option<Frame>> {
-    let Some((length, _)) = buffer.split_first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
+    let Some((length, _)) = buffer.split_first_chunk::<LENGTH_BYTES>() else {
+        return Ok(None);
+    };
     let bytes = u32::from_le_bytes(*length) as usize;
     if !(HEADER_BYTES..=max_bytes).contains(&bytes) {
         return Err(too_long());
@@ -277,7 +323,12 @@ pub fn take_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Result<Option<
     let (id, kind, group) = (frame.get_u64_le(), frame.get_u8(), frame.get_u16_le());
     let kind = Kind::from_byte(kind)
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "unknown message kind"))?;
-    Ok(Some(Frame { id, kind, group, body: frame }))
+    Ok(Some(Frame {
+        id,
+        kind,
+        group,
+        body: frame,
+    }))
 }
 
 #[cfg(test)]
@@ -289,10 +340,19 @@ mod tests {
     fn missing_fields_default_and_unknown_fields_are_ignored() {
         let mut out = Vec::new();
         Frame::write(&mut out, 1, Kind::Done, 0, &(7u8, "name", vec![3u64])).unwrap();
-        let frame = take_frame(&mut BytesMut::from(&out[..]), MESSAGE_BYTES_MAX).unwrap().unwrap();
+        let frame = take_frame(&mut BytesMut::from(&out[..]), MESSAGE_BYTES_MAX)
+            .unwrap()
+            .unwrap();
         assert_eq!(frame.decode::<(u8, String)>(), None);
         assert_eq!(frame.decode_extensible(), Some((7u8, "name".to_owned())));
-        let newer = (7u8, "name".to_owned(), vec![3u64], 0u64, None::<u32>, Vec::<u8>::new());
+        let newer = (
+            7u8,
+            "name".to_owned(),
+            vec![3u64],
+            0u64,
+            None::<u32>,
+            Vec::<u8>::new(),
+        );
         assert_eq!(frame.decode_extensible(), Some(newer));
     }
 

@@ -13,10 +13,12 @@ pub struct Hello {
     pub protocol: u16,
     pub cluster: ClusterId,
     pub role: Role,
-    /// The newest level that the sender supports. Appended after the other fields, where older versions ignore it.
+    /// The newest level that the sender supports. Appended after the other fields, where older
+    /// versions ignore it.
     #[serde(skip)]
     pub max_level: Level,
-    /// The sender's encryption offer for this connection. Appended after the level, for the same reason.
+    /// The sender's encryption offer for this connection. Appended after the level, for the same
+    /// reason.
     #[serde(skip)]
     pub encryption: EncryptionOffer,
 }
@@ -56,11 +58,20 @@ pub enum HelloError {
 impl Hello {
     pub fn new(cluster: ClusterId, role: Role) -> Self {
         let (max_level, encryption) = (Level::process_max(), EncryptionOffer::PlainText);
-        Self { protocol: PROTOCOL, cluster, role, max_level, encryption }
+        Self {
+            protocol: PROTOCOL,
+            cluster,
+            role,
+            max_level,
+            encryption,
+        }
     }
 
     pub fn with_encryption(&self, encryption: EncryptionOffer) -> Self {
-        Self { encryption, ..self.clone() }
+        Self {
+            encryption,
+            ..self.clone()
+        }
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {
@@ -77,13 +88,22 @@ impl Hello {
         let (mut theirs, rest): (Self, _) =
             postcard::take_from_bytes(theirs).map_err(|_| HelloError::Malformed)?;
         let (max_level, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-        let encryption = rest.first().copied().map_or(EncryptionOffer::PlainText, EncryptionOffer::from_code);
+        let encryption = rest
+            .first()
+            .copied()
+            .map_or(EncryptionOffer::PlainText, EncryptionOffer::from_code);
         (theirs.max_level, theirs.encryption) = (max_level, encryption);
         if theirs.protocol != self.protocol {
-            return Err(HelloError::Protocol { theirs: theirs.protocol, ours: self.protocol });
+            return Err(HelloError::Protocol {
+                theirs: theirs.protocol,
+                ours: self.protocol,
+            });
         }
         if theirs.cluster != self.cluster {
-            return Err(HelloError::Cluster { theirs: theirs.cluster, ours: self.cluster });
+            return Err(HelloError::Cluster {
+                theirs: theirs.cluster,
+                ours: self.cluster,
+            });
         }
         Ok(theirs)
     }
@@ -102,14 +122,24 @@ mod tests {
     #[test]
     fn peer_without_encryption_support_decodes_hello() {
         let ours = Hello::new(ClusterId([7; 16]), Role::Client);
-        for offer in [EncryptionOffer::PlainText, EncryptionOffer::Supported, EncryptionOffer::Preferred] {
+        for offer in [
+            EncryptionOffer::PlainText,
+            EncryptionOffer::Supported,
+            EncryptionOffer::Preferred,
+        ] {
             let sent = ours.with_encryption(offer);
             assert_eq!(ours.check(&sent.to_bytes()), Ok(sent.clone()));
             let (released, level) = as_released(&sent.to_bytes()).expect("a hello");
-            assert_eq!((released.cluster, released.role, level), (ours.cluster, ours.role, ours.max_level));
+            assert_eq!(
+                (released.cluster, released.role, level),
+                (ours.cluster, ours.role, ours.max_level)
+            );
         }
         let released = postcard::to_stdvec(&(&ours, Level(2))).expect("a hello");
         let received = ours.check(&released).expect("a hello");
-        assert_eq!((received.max_level, received.encryption), (Level(2), EncryptionOffer::PlainText));
+        assert_eq!(
+            (received.max_level, received.encryption),
+            (Level(2), EncryptionOffer::PlainText)
+        );
     }
 }

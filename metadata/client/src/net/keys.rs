@@ -1,4 +1,5 @@
-//! Negotiates a connection's encryption after the handshake. Both ends reach the same decision from the offers in their hellos.
+//! Negotiates a connection's encryption after the handshake. Both ends reach the same decision from
+//! the offers in their hellos.
 
 use crate::net::{FrameReader, Hello, Outbox};
 use tenfour_rdma::handshake::Session;
@@ -41,7 +42,10 @@ impl Keys {
     }
 
     /// Derives keys regardless of the process's encryption setting.
-    pub async fn always_encrypted(session: Session, stream: &mut TcpStream) -> Result<Self, KeysError> {
+    pub async fn always_encrypted(
+        session: Session,
+        stream: &mut TcpStream,
+    ) -> Result<Self, KeysError> {
         Ok(Self(Some(session.encrypt(stream).await?)))
     }
 
@@ -64,12 +68,18 @@ mod tests {
 
     type End = Result<(Outbox, FrameReader), KeysError>;
 
-    /// Connects two ends as links and listeners do. Also returns whether the connection is encrypted.
+    /// Connects two ends as links and listeners do. Also returns whether the connection is
+    /// encrypted.
     async fn connected(initiator: WireEncryption, acceptor: WireEncryption) -> (End, End, bool) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let near = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         let far = listener.accept().await.unwrap().0;
-        let (key, hello) = (ClusterKey::generate(), Hello::new(ClusterId([1; 16]), Role::Client));
+        let (key, hello) = (
+            ClusterKey::generate(),
+            Hello::new(ClusterId([1; 16]), Role::Client),
+        );
         let hellos = [(&near, initiator), (&far, acceptor)].map(|(stream, encryption)| {
             hello.with_encryption(EncryptionOffer::for_stream(stream, encryption).unwrap())
         });
@@ -88,14 +98,21 @@ mod tests {
             negotiate(accepted.unwrap(), &mut far, &hellos[1]),
         );
         let is_encrypted = near_keys.as_ref().is_ok_and(|keys| keys.0.is_some());
-        (near_keys.map(|keys| keys.split(near)), far_keys.map(|keys| keys.split(far)), is_encrypted)
+        (
+            near_keys.map(|keys| keys.split(near)),
+            far_keys.map(|keys| keys.split(far)),
+            is_encrypted,
+        )
     }
 
     #[tokio::test]
     async fn frames_arrive_with_any_negotiated_encryption() {
-        for (initiator, acceptor, encrypts) in
-            [(Always, Auto, true), (Auto, Always, true), (Auto, Auto, false), (Never, Auto, false)]
-        {
+        for (initiator, acceptor, encrypts) in [
+            (Always, Auto, true),
+            (Auto, Always, true),
+            (Auto, Auto, false),
+            (Never, Auto, false),
+        ] {
             let (near, far, is_encrypted) = connected(initiator, acceptor).await;
             assert_eq!(is_encrypted, encrypts, "{initiator}, {acceptor}");
             let ((to_far, mut from_far), (to_near, mut from_near)) = (near.unwrap(), far.unwrap());
@@ -107,7 +124,11 @@ mod tests {
                 for id in 0..20u64 {
                     let body = vec![id as u8; 1 + id as usize * 50_000];
                     assert!(outbox.enqueue(|out| Frame::write(out, id, Kind::Done, 3, &body)));
-                    if id % 3 == 0 { outbox.try_flush() } else { outbox.schedule_flush() }
+                    if id % 3 == 0 {
+                        outbox.try_flush()
+                    } else {
+                        outbox.schedule_flush()
+                    }
                 }
             }
             for frames in [&mut from_near, &mut from_far] {
@@ -126,7 +147,11 @@ mod tests {
         for (initiator, acceptor) in [(Always, Never), (Never, Always)] {
             let (near, far, _) = connected(initiator, acceptor).await;
             for error in [near.err(), far.err()] {
-                assert!(error.is_some_and(|error| error.to_string().contains("supports only plain text")));
+                assert!(
+                    error.is_some_and(|error| error
+                        .to_string()
+                        .contains("supports only plain text"))
+                );
             }
         }
     }

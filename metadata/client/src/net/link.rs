@@ -1,6 +1,9 @@
-//! The client side of a pipelined connection to one replica, opened on demand and reopened after it breaks.
+//! The client side of a pipelined connection to one replica, opened on demand and reopened after it
+//! breaks.
 //!
-//! Many requests can be in flight. Responses arrive in any order and are matched by id, and callers enforce their own deadlines. A connection is closed if several requests are abandoned while nothing is received, so that a peer that vanished silently does not block later requests.
+//! Many requests can be in flight. Responses arrive in any order and are matched by id, and callers
+//! enforce their own deadlines. A connection is closed if several requests are abandoned while
+//! nothing is received, so that a peer that vanished silently does not block later requests.
 
 use crate::net::{Frame, FrameReader, Hello, Keys, Kind, Outbox, Role};
 use parking_lot::Mutex;
@@ -20,9 +23,11 @@ use tokio::task::JoinHandle;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Minimum delay after a failed connection attempt.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
-/// Upper bound of the exponential backoff after reaching the wrong peer, which only an operator can fix.
+/// Upper bound of the exponential backoff after reaching the wrong peer, which only an operator can
+/// fix.
 const WRONG_PEER_BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// The connection is closed after this many consecutive abandoned requests, if nothing was received for [`SILENCE_TIMEOUT`].
+/// The connection is closed after this many consecutive abandoned requests, if nothing was received
+/// for [`SILENCE_TIMEOUT`].
 const UNANSWERED_MAX: u64 = 4;
 /// See [`UNANSWERED_MAX`].
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(800);
@@ -69,7 +74,11 @@ pub struct Identity {
 impl Identity {
     /// Uses the process's wire encryption setting.
     pub fn new(key: ClusterKey, hello: Hello) -> Self {
-        Self { key, hello, encryption: WireEncryption::of_process() }
+        Self {
+            key,
+            hello,
+            encryption: WireEncryption::of_process(),
+        }
     }
 }
 
@@ -107,13 +116,19 @@ impl ConnectFailures {
     }
 
     fn backoff(&self) -> Duration {
-        let doubled = RECONNECT_DELAY.saturating_mul(1 << self.wrong_peers.saturating_sub(1).min(16));
+        let doubled =
+            RECONNECT_DELAY.saturating_mul(1 << self.wrong_peers.saturating_sub(1).min(16));
         doubled.min(WRONG_PEER_BACKOFF_MAX).scaled()
     }
 
-    /// Records a failure. A wrong peer is logged from the second time on: the first error goes to the caller, which may not retry.
+    /// Records a failure. A wrong peer is logged from the second time on: the first error goes to
+    /// the caller, which may not retry.
     fn add(&mut self, error: LinkError, now: Instant) {
-        self.wrong_peers = if matches!(error, LinkError::WrongPeer(..)) { self.wrong_peers + 1 } else { 0 };
+        self.wrong_peers = if matches!(error, LinkError::WrongPeer(..)) {
+            self.wrong_peers + 1
+        } else {
+            0
+        };
         if self.wrong_peers > 1 {
             error.log(now);
         }
@@ -122,7 +137,11 @@ impl ConnectFailures {
 }
 
 impl Link {
-    pub fn new(address: impl Into<HostPort>, identity: Identity, expected_peer: ExpectedPeer) -> Self {
+    pub fn new(
+        address: impl Into<HostPort>,
+        identity: Identity,
+        expected_peer: ExpectedPeer,
+    ) -> Self {
         Self {
             address: address.into(),
             identity,
@@ -138,10 +157,15 @@ impl Link {
 
     /// The live connection, if there is one.
     pub fn connected(&self) -> Option<Arc<Connection>> {
-        self.current.lock().as_ref().filter(|connection| connection.is_open()).cloned()
+        self.current
+            .lock()
+            .as_ref()
+            .filter(|connection| connection.is_open())
+            .cloned()
     }
 
-    /// Returns the live connection, connecting if needed. One caller connects while the others wait, and a failure is cached for the backoff period.
+    /// Returns the live connection, connecting if needed. One caller connects while the others
+    /// wait, and a failure is cached for the backoff period.
     pub async fn connection(&self) -> Result<Arc<Connection>, LinkError> {
         if let Some(connection) = self.connected() {
             return Ok(connection);
@@ -166,46 +190,71 @@ impl Link {
         }
     }
 
-    /// Opens an unshared connection that the caller must keep alive. Other callers' abandoned requests cannot close it.
+    /// Opens an unshared connection that the caller must keep alive. Other callers' abandoned
+    /// requests cannot close it.
     pub async fn dedicated_connection(&self) -> Result<Arc<Connection>, LinkError> {
         tokio::time::timeout(CONNECT_TIMEOUT.scaled(), self.connect())
             .await
-            .unwrap_or_else(|_| Err(LinkError::Unreachable(self.address.clone(), "timed out".to_owned())))
+            .unwrap_or_else(|_| {
+                Err(LinkError::Unreachable(
+                    self.address.clone(),
+                    "timed out".to_owned(),
+                ))
+            })
     }
 
     async fn connect(&self) -> Result<Arc<Connection>, LinkError> {
-        let unreachable = |error: io::Error| LinkError::Unreachable(self.address.clone(), error.to_string());
+        let unreachable =
+            |error: io::Error| LinkError::Unreachable(self.address.clone(), error.to_string());
         let wrong_peer = |text: String| LinkError::WrongPeer(self.address.clone(), text);
-        let mut stream =
-            connect_stream(&self.address, CONNECT_TIMEOUT.scaled()).await.map_err(unreachable)?;
+        let mut stream = connect_stream(&self.address, CONNECT_TIMEOUT.scaled())
+            .await
+            .map_err(unreachable)?;
         prepare_stream(&stream).map_err(unreachable)?;
-        let Identity { key, hello, encryption } = &self.identity;
-        let ours =
-            hello.with_encryption(EncryptionOffer::for_stream(&stream, *encryption).map_err(unreachable)?);
-        let handshake_result = handshake::initiate_session(&mut stream, key, &ours.to_bytes()).await;
+        let Identity {
+            key,
+            hello,
+            encryption,
+        } = &self.identity;
+        let ours = hello.with_encryption(
+            EncryptionOffer::for_stream(&stream, *encryption).map_err(unreachable)?,
+        );
+        let handshake_result =
+            handshake::initiate_session(&mut stream, key, &ours.to_bytes()).await;
         let session = handshake_result.map_err(|error| match error.is_retryable() {
             true => LinkError::Unreachable(self.address.clone(), error.to_string()),
             false => wrong_peer(error.to_string()),
         })?;
-        let theirs = ours.check(session.peer_hello()).map_err(|error| wrong_peer(error.to_string()))?;
+        let theirs = ours
+            .check(session.peer_hello())
+            .map_err(|error| wrong_peer(error.to_string()))?;
         let keys = Keys::negotiate(session, &mut stream, &ours, &theirs).await;
         let keys = keys.map_err(|error| match error.is_retryable() {
             true => LinkError::Unreachable(self.address.clone(), error.to_string()),
             false => wrong_peer(error.to_string()),
         })?;
         let Role::Replica { id, incarnation } = theirs.role else {
-            return Err(wrong_peer("the peer is not a replica of the metadata service".to_owned()));
+            return Err(wrong_peer(
+                "the peer is not a replica of the metadata service".to_owned(),
+            ));
         };
         match self.expected_peer {
-            ExpectedPeer::Replica { id: expected, .. } if expected != id => {
-                Err(wrong_peer(format!("found replica {id} at the address of replica {expected}")))
-            }
-            ExpectedPeer::Replica { incarnation: expected, .. } if expected != incarnation => {
-                Err(wrong_peer(format!(
-                    "replica {id} lost its store and created a new one; it must not rejoin under its old id"
-                )))
-            }
-            _ => Ok(Connection::start(stream, keys, (id, incarnation), theirs.max_level)),
+            ExpectedPeer::Replica { id: expected, .. } if expected != id => Err(wrong_peer(
+                format!("found replica {id} at the address of replica {expected}"),
+            )),
+            ExpectedPeer::Replica {
+                incarnation: expected,
+                ..
+            } if expected != incarnation => Err(wrong_peer(format!(
+                "replica {id} lost its store and created a new one; it must not rejoin under its \
+                 old id"
+            ))),
+            _ => Ok(Connection::start(
+                stream,
+                keys,
+                (id, incarnation),
+                theirs.max_level,
+            )),
         }
     }
 }
@@ -314,10 +363,21 @@ impl Connection {
             Some(_) => return Err(LinkError::NotSent),
             None => return Err(LinkError::ConnectionLost),
         };
-        let request = PendingRequest { id, receiver, shared: Arc::clone(&self.shared) };
-        if !self.outbox.enqueue(|out| Frame::write_with(out, id, kind, group, encode)) {
+        let request = PendingRequest {
+            id,
+            receiver,
+            shared: Arc::clone(&self.shared),
+        };
+        if !self
+            .outbox
+            .enqueue(|out| Frame::write_with(out, id, kind, group, encode))
+        {
             // The outbox may close just before the connection is marked closed.
-            return Err(if self.outbox.is_closed() { LinkError::ConnectionLost } else { LinkError::NotSent });
+            return Err(if self.outbox.is_closed() {
+                LinkError::ConnectionLost
+            } else {
+                LinkError::NotSent
+            });
         }
         self.outbox.schedule_flush();
         Ok(request)
@@ -332,7 +392,9 @@ impl Connection {
         encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> Result<Frame, LinkError> {
         let request = self.request(kind, group, encode)?;
-        tokio::time::timeout(timeout, request.response()).await.unwrap_or(Err(LinkError::ConnectionLost))
+        tokio::time::timeout(timeout, request.response())
+            .await
+            .unwrap_or(Err(LinkError::ConnectionLost))
     }
 }
 
@@ -351,7 +413,9 @@ pub struct PendingRequest {
 
 impl PendingRequest {
     pub async fn response(mut self) -> Result<Frame, LinkError> {
-        (&mut self.receiver).await.map_err(|_| LinkError::ConnectionLost)
+        (&mut self.receiver)
+            .await
+            .map_err(|_| LinkError::ConnectionLost)
     }
 }
 
@@ -368,7 +432,8 @@ impl Drop for PendingRequest {
 impl Shared {
     async fn read(&self, mut frames: FrameReader) {
         while let Ok(Some(frame)) = frames.next().await {
-            self.last_received_ms.store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
+            self.last_received_ms
+                .store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
             self.unanswered.store(0, Ordering::Relaxed);
             let waiting = match self.pending.lock().as_mut() {
                 Some(pending) => pending.remove(&frame.id),
@@ -401,10 +466,19 @@ mod tests {
     #[tokio::test]
     async fn wrong_key_causes_increasing_backoff() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, attempts) = (listener.local_addr().unwrap(), Arc::<AtomicUsize>::default());
+        let (address, attempts) = (
+            listener.local_addr().unwrap(),
+            Arc::<AtomicUsize>::default(),
+        );
         let count = Arc::clone(&attempts);
         tokio::spawn(async move {
-            let hello = Hello::new(ClusterId([3; 16]), Role::Replica { id: 1, incarnation: 1 });
+            let hello = Hello::new(
+                ClusterId([3; 16]),
+                Role::Replica {
+                    id: 1,
+                    incarnation: 1,
+                },
+            );
             while let Ok((mut stream, _)) = listener.accept().await {
                 count.fetch_add(1, Ordering::Relaxed);
                 let key = ClusterKey::from_bytes([7; 32]);
@@ -416,11 +490,17 @@ mod tests {
         let link = Link::new(address, identity, ExpectedPeer::AnyReplica);
         let until = Instant::now() + Duration::from_secs(2);
         while Instant::now() < until {
-            assert!(matches!(link.connection().await, Err(LinkError::WrongPeer(..))));
+            assert!(matches!(
+                link.connection().await,
+                Err(LinkError::WrongPeer(..))
+            ));
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         // Attempts are made no earlier than at 0, 100, 300, 700 and 1,500 ms.
-        assert!((1..=5).contains(&attempts.load(Ordering::Relaxed)), "{attempts:?}");
+        assert!(
+            (1..=5).contains(&attempts.load(Ordering::Relaxed)),
+            "{attempts:?}"
+        );
     }
 
     #[test]
@@ -434,7 +514,13 @@ mod tests {
             })
         };
         let wrong_peer = |at| LinkError::WrongPeer(at, String::new());
-        assert_eq!(pauses(wrong_peer), [100, 200, 400, 800, 1600, 3200, 5000, 5000, 5000]);
-        assert_eq!(pauses(|at| LinkError::Unreachable(at, String::new())), [100; 9]);
+        assert_eq!(
+            pauses(wrong_peer),
+            [100, 200, 400, 800, 1600, 3200, 5000, 5000, 5000]
+        );
+        assert_eq!(
+            pauses(|at| LinkError::Unreachable(at, String::new())),
+            [100; 9]
+        );
     }
 }

@@ -1,6 +1,10 @@
-//! The sending side of a connection, which batches frames from many producers into few system calls.
+//! The sending side of a connection, which batches frames from many producers into few system
+//! calls.
 //!
-//! Frames are encoded directly into one buffer under a short lock. A producer either leaves the write to the connection's task, which first yields to other producers, or flushes a complete batch itself without blocking. On an encrypted connection the writer seals the data outside the lock. Invariant: bytes are sent in the order in which they were queued, by one writer at a time.
+//! Frames are encoded directly into one buffer under a short lock. A producer either leaves the
+//! write to the connection's task, which first yields to other producers, or flushes a complete
+//! batch itself without blocking. On an encrypted connection the writer seals the data outside the
+//! lock. Invariant: bytes are sent in the order in which they were queued, by one writer at a time.
 
 use parking_lot::Mutex;
 use std::io;
@@ -8,7 +12,8 @@ use tenfour_rdma::Sealer;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::Notify;
 
-/// Backpressure threshold in bytes: while more than this is unsent, the connection is not read from.
+/// Backpressure threshold in bytes: while more than this is unsent, the connection is not read
+/// from.
 const QUEUED_BYTES_HIGH: usize = 8 << 20;
 
 pub struct Outbox {
@@ -35,10 +40,17 @@ struct State {
 impl Outbox {
     pub fn new(write_half: OwnedWriteHalf, sealer: Option<Sealer>) -> Self {
         let (sealer, state) = (sealer.map(Mutex::new), Mutex::default());
-        Self { write_half, sealer, state, work: Notify::new(), drained: Notify::new() }
+        Self {
+            write_half,
+            sealer,
+            state,
+            work: Notify::new(),
+            drained: Notify::new(),
+        }
     }
 
-    /// Queues what `encode` writes, without sending it. Returns `false` if the connection is closed or encoding fails.
+    /// Queues what `encode` writes, without sending it. Returns `false` if the connection is closed
+    /// or encoding fails.
     pub fn enqueue(&self, encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>) -> bool {
         let mut state = self.state.lock();
         !state.closed && encode(&mut state.queued).is_ok()
@@ -55,7 +67,9 @@ impl Outbox {
 
     /// Sends as much as the socket accepts without blocking. The connection's task sends the rest.
     pub fn try_flush(&self) {
-        let Some(bytes) = self.begin_write() else { return };
+        let Some(bytes) = self.begin_write() else {
+            return;
+        };
         let mut sent = 0;
         while sent < bytes.len() {
             match self.write_half.try_write(&bytes[sent..]) {
@@ -119,7 +133,9 @@ impl Outbox {
             match self.write_half.try_write(bytes) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(count) => return Ok(count),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.write_half.writable().await?,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.write_half.writable().await?
+                }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
@@ -137,7 +153,9 @@ impl Outbox {
         }
         let queued = std::mem::take(&mut state.queued);
         drop(state);
-        let Some(sealer) = &self.sealer else { return Some(queued) };
+        let Some(sealer) = &self.sealer else {
+            return Some(queued);
+        };
         let mut sealed = Vec::with_capacity(queued.len() + queued.len() / 512 + 64);
         sealer.lock().seal([&queued[..]], usize::MAX, &mut sealed);
         Some(sealed)

@@ -10,7 +10,8 @@ pub const RESUMABLE_SNAPSHOTS: Level = Level(3);
 /// From this level on, replicas combine the heartbeats of all groups in one message.
 pub const GROUP_HEARTBEATS: Level = Level(3);
 
-/// Sent instead of the empty status request to get the replica's latency metrics. Older versions respond with a status.
+/// Sent instead of the empty status request to get the replica's latency metrics. Older versions
+/// respond with a status.
 pub const METRICS_REQUEST: u8 = 2;
 
 /// A change to, or a query of, a group's membership.
@@ -20,18 +21,28 @@ pub enum MembersRequest {
     AddLearner { id: u64, address: SocketAddr },
     /// Makes exactly these replicas the voters. All others leave the group.
     SetVoters(BTreeSet<u64>),
-    /// Replaces the member at a replica's address with that replica, which lost its store and now has this id.
+    /// Replaces the member at a replica's address with that replica, which lost its store and now
+    /// has this id.
     Rejoin { id: u64 },
     /// Lists the members and their addresses, as known to any replica.
     List,
     /// Promotes a learner and removes another member in one change. Other members are unaffected.
-    ChangeVoters { added: Option<u64>, removed: Option<u64> },
+    ChangeVoters {
+        added: Option<u64>,
+        removed: Option<u64>,
+    },
     /// Like `AddLearner`, but the address may be a host name. Requires level 3.
     AddLearnerAt { id: u64, address: HostPort },
-    /// Like `List`, with the membership's log entry, so that the newer of two lists can be chosen. Requires level 3.
+    /// Like `List`, with the membership's log entry, so that the newer of two lists can be chosen.
+    /// Requires level 3.
     ListVersioned,
-    /// Like `ChangeVoters`, but only if the membership is still that of log index `since`, so that a delayed or duplicate request has no effect. Requires level 3.
-    ChangeVotersIfUnchanged { since: u64, added: Option<u64>, removed: u64 },
+    /// Like `ChangeVoters`, but only if the membership is still that of log index `since`, so that
+    /// a delayed or duplicate request has no effect. Requires level 3.
+    ChangeVotersIfUnchanged {
+        since: u64,
+        added: Option<u64>,
+        removed: u64,
+    },
 }
 
 /// The response to [`MembersRequest::ListVersioned`].
@@ -78,7 +89,8 @@ pub enum ExportRequest {
 pub struct ExportOptions {
     /// The export must include at least this log index.
     pub min_applied: u64,
-    /// Export only the changes after this log index. If they are not known, the response is [`ExportStarted::CHANGES_UNKNOWN`].
+    /// Export only the changes after this log index. If they are not known, the response is
+    /// [`ExportStarted::CHANGES_UNKNOWN`].
     pub since: Option<u64>,
     /// Whether the group's leader may serve the export.
     pub allow_leader: bool,
@@ -96,5 +108,9 @@ pub struct ExportStarted {
 
 impl ExportStarted {
     /// No export was started, because this replica does not know all of the requested changes.
-    pub const CHANGES_UNKNOWN: Self = Self { export: 0, applied: 0, fence: 0 };
+    pub const CHANGES_UNKNOWN: Self = Self {
+        export: 0,
+        applied: 0,
+        fence: 0,
+    };
 }

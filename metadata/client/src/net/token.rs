@@ -1,13 +1,16 @@
 //! Join tokens, which authenticate a machine that does not have the cluster key yet.
 //!
-//! A token is derived from the cluster key and its id, so every replica can compute it and none has to store it. The machine sends the id in its hello, and both ends prove the token as members prove the cluster key. The replica then checks that the token is still valid.
+//! A token is derived from the cluster key and its id, so every replica can compute it and none has
+//! to store it. The machine sends the id in its hello, and both ends prove the token as members
+//! prove the cluster key. The replica then checks that the token is still valid.
 
 use std::fmt;
 use std::str::FromStr;
 use tenfour_rdma::ClusterKey;
 use thiserror::Error;
 
-/// Prefix of a joining machine's hello. A member's hello starts with the protocol version, which is a small number.
+/// Prefix of a joining machine's hello. A member's hello starts with the protocol version, which is
+/// a small number.
 const JOIN_HELLO_PREFIX: &[u8; 8] = b"join v1\n";
 const CONTEXT: &str = "tenfour token to join v1";
 const KEY_CONTEXT: &str = "tenfour key of a token to join v1";
@@ -16,7 +19,9 @@ const DIGITS: usize = ID_DIGITS + 32;
 
 /// A malformed token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("invalid token: expected 48 hexadecimal digits, as printed by `tenfour admin token create`")]
+#[error(
+    "invalid token: expected 48 hexadecimal digits, as printed by `tenfour admin token create`"
+)]
 pub struct TokenError;
 
 /// A join token. Its secret is hidden from `Debug`.
@@ -30,8 +35,16 @@ impl JoinToken {
     /// Derives the token with this id from the cluster key.
     pub fn new(key: &ClusterKey, id: u64) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
-        let digest = *hasher.update(key.expose()).update(&id.to_le_bytes()).finalize().as_bytes();
-        let secret = digest.first_chunk().copied().map(u128::from_le_bytes).unwrap_or_default();
+        let digest = *hasher
+            .update(key.expose())
+            .update(&id.to_le_bytes())
+            .finalize()
+            .as_bytes();
+        let secret = digest
+            .first_chunk()
+            .copied()
+            .map(u128::from_le_bytes)
+            .unwrap_or_default();
         Self { id, secret }
     }
 
@@ -97,7 +110,10 @@ mod tests {
         assert_eq!((text.len(), text.parse()), (48, Ok(token.clone())));
         assert_eq!(JoinToken::new(&key, 0xab), token);
         assert_ne!(JoinToken::new(&other, 0xab), token);
-        assert_ne!(JoinToken::new(&key, 0xac).key().expose(), token.key().expose());
+        assert_ne!(
+            JoinToken::new(&key, 0xac).key().expose(),
+            token.key().expose()
+        );
         assert!(!format!("{token:?}").contains(&text[16..]));
         for wrong in ["", &text[1..], &text.replace('a', "g"), &format!("{text}0")] {
             assert_eq!(wrong.parse::<JoinToken>(), Err(TokenError), "{wrong}");
@@ -108,7 +124,14 @@ mod tests {
     fn member_hello_has_no_token_id() {
         let token = JoinToken::new(&ClusterKey::from_bytes([7; 32]), 5);
         assert_eq!(JoinToken::id_from_hello(&token.hello()), Some(5));
-        assert_eq!(JoinToken::id_from_hello(&Hello::new(ClusterId([7; 16]), Role::Client).to_bytes()), None);
-        assert!(Hello::new(ClusterId([7; 16]), Role::Client).check(&token.hello()).is_err());
+        assert_eq!(
+            JoinToken::id_from_hello(&Hello::new(ClusterId([7; 16]), Role::Client).to_bytes()),
+            None
+        );
+        assert!(
+            Hello::new(ClusterId([7; 16]), Role::Client)
+                .check(&token.hello())
+                .is_err()
+        );
     }
 }

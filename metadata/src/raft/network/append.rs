@@ -1,10 +1,13 @@
 //! Sends log entries over links of any speed.
 //!
-//! openraft gives every `AppendEntries` one heartbeat interval, whatever its size, and then sends it again. On a slow link the copies queue up behind
-//! each other and none is ever acknowledged in time. Therefore:
-//! - a request outlives openraft's timeout, and the retry waits for its response instead of sending a copy;
+//! openraft gives every `AppendEntries` one heartbeat interval, whatever its size, and then sends
+//! it again. On a slow link the copies queue up behind each other and none is ever acknowledged in
+//! time. Therefore:
+//! - a request outlives openraft's timeout, and the retry waits for its response instead of sending
+//!   a copy;
 //! - requests are cut to what the link has recently delivered within that timeout ([`SizeLimit`]);
-//! - large requests use a connection of their own, so that heartbeats, votes and reads do not queue behind them.
+//! - large requests use a connection of their own, so that heartbeats, votes and reads do not queue
+//!   behind them.
 
 use super::{CallError, Client, Peer, TimeoutLogger, encode, response};
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
@@ -31,8 +34,9 @@ pub(super) fn transfer_timeout(bytes: usize) -> Duration {
     (BASE_TIMEOUT + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN)).scaled()
 }
 
-/// Bytes of entries per request to one peer. All groups share it, and the latency of a request includes its wait behind those of other groups, so the limit
-/// also shrinks when many groups lag at once.
+/// Bytes of entries per request to one peer. All groups share it, and the latency of a request
+/// includes its wait behind those of other groups, so the limit also shrinks when many groups lag
+/// at once.
 pub(super) struct SizeLimit(AtomicUsize);
 
 impl Default for SizeLimit {
@@ -55,7 +59,8 @@ impl SizeLimit {
         bytes
     }
 
-    /// Moves the limit towards the size that would have taken `target`. It grows only while it holds entries back, and at most doubles.
+    /// Moves the limit towards the size that would have taken `target`. It grows only while it
+    /// holds entries back, and at most doubles.
     fn adapt(&self, bytes: usize, was_truncated: bool, elapsed: Duration, target: Duration) {
         let limit = self.0.load(Ordering::Relaxed);
         let fitting = (bytes as f64 * target.div_duration_f64(elapsed)) as usize;
@@ -66,7 +71,8 @@ impl SizeLimit {
         } else {
             return;
         };
-        self.0.store(adapted.clamp(LIMIT_MIN, LIMIT_MAX), Ordering::Relaxed);
+        self.0
+            .store(adapted.clamp(LIMIT_MIN, LIMIT_MAX), Ordering::Relaxed);
     }
 
     fn reset(&self) {
@@ -98,15 +104,26 @@ impl InFlight {
             let started = Instant::now();
             let outcome = send(&peer, group, &rpc, bytes, timeout).await;
             match &outcome {
-                Ok(_) => peer.limit.adapt(bytes, was_truncated, started.elapsed(), timeout.mul_f64(0.75)),
+                Ok(_) => peer.limit.adapt(
+                    bytes,
+                    was_truncated,
+                    started.elapsed(),
+                    timeout.mul_f64(0.75),
+                ),
                 Err(_) => peer.limit.reset(),
             }
             outcome
         });
-        Self { vote, prev, last, task }
+        Self {
+            vote,
+            prev,
+            last,
+            task,
+        }
     }
 
-    /// Whether this request carries the first entries of `rpc`. A leader never changes its own log, so positions are enough to tell.
+    /// Whether this request carries the first entries of `rpc`. A leader never changes its own log,
+    /// so positions are enough to tell.
     fn is_prefix_of(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> bool {
         (self.vote, self.prev) == (rpc.vote, rpc.prev_log_id) && self.last <= last_of(rpc)
     }
@@ -124,7 +141,11 @@ async fn send(
     timeout: Duration,
 ) -> Result<Frame, LinkError> {
     let (control, is_bulk) = (peer.link.connection().await?, bytes > BULK_BYTES);
-    let pipe = if is_bulk { peer.bulk.connection().await? } else { Arc::clone(&control) };
+    let pipe = if is_bulk {
+        peer.bulk.connection().await?
+    } else {
+        Arc::clone(&control)
+    };
     let outcome = tokio::select! {
         biased;
         outcome = pipe.request_with_timeout(transfer_timeout(bytes), Kind::Append, group, encode(rpc)) => outcome,
@@ -136,7 +157,8 @@ async fn send(
     outcome
 }
 
-/// Sends heartbeats, which openraft suspends while entries are in flight. Returns when the connection closes, which unanswered heartbeats cause.
+/// Sends heartbeats, which openraft suspends while entries are in flight. Returns when the
+/// connection closes, which unanswered heartbeats cause.
 async fn keep_alive(control: &Connection, group: u16, vote: Vote, interval: Duration) {
     let heartbeat = AppendEntriesRequest::<TypeConfig> {
         vote,
@@ -152,22 +174,34 @@ async fn keep_alive(control: &Connection, group: u16, vote: Vote, interval: Dura
 }
 
 impl Client {
-    /// Sends a prefix of the entries in `rpc`, which must not be empty, unless it is already in flight. openraft drops this future after `timeout`.
+    /// Sends a prefix of the entries in `rpc`, which must not be empty, unless it is already in
+    /// flight. openraft drops this future after `timeout`.
     pub(super) async fn replicate(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         timeout: Duration,
     ) -> Result<AppendEntriesResponse<u64>, CallError> {
-        let (peer, group, requested) = (Arc::clone(self.connections()?), self.shared.group, last_of(&rpc));
+        let (peer, group, requested) = (
+            Arc::clone(self.connections()?),
+            self.shared.group,
+            last_of(&rpc),
+        );
         let timeout_logger = TimeoutLogger::new(peer.link.address(), timeout);
-        self.in_flight.take_if(|in_flight| !in_flight.is_prefix_of(&rpc));
-        let in_flight = self.in_flight.get_or_insert_with(|| InFlight::start(peer, group, rpc, timeout));
+        self.in_flight
+            .take_if(|in_flight| !in_flight.is_prefix_of(&rpc));
+        let in_flight = self
+            .in_flight
+            .get_or_insert_with(|| InFlight::start(peer, group, rpc, timeout));
         let (last, joined) = (in_flight.last, in_flight.task.join_next().await);
         self.in_flight = None;
         drop(timeout_logger);
-        let frame = joined.and_then(Result::ok).unwrap_or(Err(LinkError::ConnectionLost))?;
+        let frame = joined
+            .and_then(Result::ok)
+            .unwrap_or(Err(LinkError::ConnectionLost))?;
         Ok(match response(&frame)? {
-            AppendEntriesResponse::Success if last < requested => AppendEntriesResponse::PartialSuccess(last),
+            AppendEntriesResponse::Success if last < requested => {
+                AppendEntriesResponse::PartialSuccess(last)
+            }
             other => other,
         })
     }
@@ -183,7 +217,12 @@ mod tests {
     fn settle(limit: &SizeLimit, bytes_per_second: f64) -> usize {
         for _ in 0..20 {
             let bytes = limit.0.load(Ordering::Relaxed);
-            limit.adapt(bytes, true, Duration::from_secs_f64(bytes as f64 / bytes_per_second), TARGET);
+            limit.adapt(
+                bytes,
+                true,
+                Duration::from_secs_f64(bytes as f64 / bytes_per_second),
+                TARGET,
+            );
         }
         limit.0.load(Ordering::Relaxed)
     }
@@ -195,6 +234,10 @@ mod tests {
         assert!(settle(&limit, 1e6).abs_diff(200_000) < 100);
         assert_eq!(settle(&limit, 1e4), LIMIT_MIN);
         limit.adapt(100, false, Duration::from_micros(1), TARGET);
-        assert_eq!(limit.0.load(Ordering::Relaxed), LIMIT_MIN, "small requests say nothing about bandwidth");
+        assert_eq!(
+            limit.0.load(Ordering::Relaxed),
+            LIMIT_MIN,
+            "small requests say nothing about bandwidth"
+        );
     }
 }

@@ -1,13 +1,18 @@
 //! Catches up a replica that needs entries which Raft's log no longer has.
 //!
-//! To openraft this is sending a snapshot, after which it assumes that the replica's log matches up to the snapshot's last entry. There are three ways:
-//! - from the log archive, if that reaches back far enough. The replica gets the same messages as any follower;
-//! - by resuming an interrupted copy of the tables, and then sending the later entries from the archive;
+//! To openraft this is sending a snapshot, after which it assumes that the replica's log matches up
+//! to the snapshot's last entry. There are three ways:
+//! - from the log archive, if that reaches back far enough. The replica gets the same messages as
+//!   any follower;
+//! - by resuming an interrupted copy of the tables, and then sending the later entries from the
+//!   archive;
 //! - by a new copy of the tables.
 //!
-//! Success never rests on the replica's own report: after the first two, it must pass Raft's check that its log has the snapshot's last entry. Two logs that share an entry are identical up to it.
+//! Success never rests on the replica's own report: after the first two, it must pass Raft's check
+//! that its log has the snapshot's last entry. Two logs that share an entry are identical up to it.
 //!
-//! Each step is followed by a pause as long as the step took, so the transfer uses at most half of the link, the disks and the other replica.
+//! Each step is followed by a pause as long as the step took, so the transfer uses at most half of
+//! the link, the disks and the other replica.
 
 use super::append::transfer_timeout;
 use super::transfers::TableCopy;
@@ -31,13 +36,15 @@ use tokio::time::{sleep, timeout};
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between heartbeats to a replica that is catching up.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
-/// Timeout for installing a snapshot of any size. It can be long, because losing the peer closes the connection.
+/// Timeout for installing a snapshot of any size. It can be long, because losing the peer closes
+/// the connection.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Maximum pause after a step.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// Bytes of entries per message. The last entry may exceed the limit.
 const MESSAGE_BYTES: usize = 2 << 20;
-/// After this many messages, wait for the replica to apply them, since openraft keeps unapplied entries in memory.
+/// After this many messages, wait for the replica to apply them, since openraft keeps unapplied
+/// entries in memory.
 const UNAPPLIED_MESSAGES_MAX: usize = 8;
 /// The transfer fails if the replica applies nothing for this long.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -58,7 +65,8 @@ enum TransferError {
 }
 
 impl Client {
-    /// Returns the vote that the peer follows. If the transfer fails or is dropped, `copy` holds the unfinished table copy.
+    /// Returns the vote that the peer follows. If the transfer fails or is dropped, `copy` holds
+    /// the unfinished table copy.
     pub(super) async fn catch_up_peer(
         &self,
         vote: Vote,
@@ -68,9 +76,12 @@ impl Client {
         match self.transfer(vote, snapshot, copy).await {
             Ok(()) => Ok(vote),
             Err(TransferError::Deposed(newer)) => Ok(newer),
-            Err(TransferError::Call(error)) => Err(StreamingError::Unreachable(Unreachable::new(&error))),
+            Err(TransferError::Call(error)) => {
+                Err(StreamingError::Unreachable(Unreachable::new(&error)))
+            }
             Err(TransferError::Read(error)) => {
-                let error: StorageIOError<u64> = StorageIOError::read_snapshot(None, AnyError::new(&error));
+                let error: StorageIOError<u64> =
+                    StorageIOError::read_snapshot(None, AnyError::new(&error));
                 Err(StreamingError::StorageError(error.into()))
             }
         }
@@ -86,20 +97,26 @@ impl Client {
         // Connect first, so that an unreachable peer takes no permit.
         link.connection().await.map_err(CallError::from)?;
         let _permit = self.acquire_permit(link, vote).await?;
-        // A replica that is installing a snapshot ignores that group's heartbeats, which repeatedly closes the shared connection.
+        // A replica that is installing a snapshot ignores that group's heartbeats, which repeatedly
+        // closes the shared connection.
         let connection = &*link.dedicated_connection().await.map_err(CallError::from)?;
         let last = snapshot.meta.last_log_id;
         if self.send_log(connection, vote, last).await? {
             return Ok(());
         }
-        *copy = self.shared.links.transfers.take(self.shared.group, self.peer, vote);
+        *copy = self
+            .shared
+            .links
+            .transfers
+            .take(self.shared.group, self.peer, vote);
         if let Some(started) = copy
             && self.resume(connection, started).await?
         {
             let index = started.meta.last_log_id.map_or(0, |id| id.index);
             self.send_tables(connection, started).await?;
             *copy = None;
-            // The peer's status may lag behind its response, and acting on it could start another full copy.
+            // The peer's status may lag behind its response, and acting on it could start another
+            // full copy.
             self.wait_until_applied(connection, vote, index).await?;
             if self.send_log(connection, vote, last).await? {
                 return Ok(());
@@ -112,8 +129,13 @@ impl Client {
         Ok(())
     }
 
-    /// Waits for a transfer permit. Sends heartbeats meanwhile, since openraft does not and the peer would start an election.
-    async fn acquire_permit(&self, link: &Link, vote: Vote) -> Result<SemaphorePermit<'_>, TransferError> {
+    /// Waits for a transfer permit. Sends heartbeats meanwhile, since openraft does not and the
+    /// peer would start an election.
+    async fn acquire_permit(
+        &self,
+        link: &Link,
+        vote: Vote,
+    ) -> Result<SemaphorePermit<'_>, TransferError> {
         let mut acquire = pin!(self.shared.links.transfers.permits.acquire());
         loop {
             match timeout(HEARTBEAT_INTERVAL.scaled(), &mut acquire).await {
@@ -126,18 +148,26 @@ impl Client {
         }
     }
 
-    /// Sends the entries that the peer lacks, up to `last`. Returns `false` if some are unavailable or the peer's log does not match.
+    /// Sends the entries that the peer lacks, up to `last`. Returns `false` if some are unavailable
+    /// or the peer's log does not match.
     async fn send_log(
         &self,
         connection: &Connection,
         vote: Vote,
         last: Option<LogId>,
     ) -> Result<bool, TransferError> {
-        // Start from the applied index: applied entries are committed and so match ours, but later ones may not.
-        let (Some(last), Some(applied)) = (last, self.applied(connection).await?) else { return Ok(false) };
+        // Start from the applied index: applied entries are committed and so match ours, but later
+        // ones may not.
+        let (Some(last), Some(applied)) = (last, self.applied(connection).await?) else {
+            return Ok(false);
+        };
         if applied < last.index {
             let (mut source, started) = (LogSource::new(self), Instant::now());
-            let Some(mut prev) = source.read(applied, applied + 1).await?.pop().map(|entry| entry.log_id)
+            let Some(mut prev) = source
+                .read(applied, applied + 1)
+                .await?
+                .pop()
+                .map(|entry| entry.log_id)
             else {
                 return Ok(false);
             };
@@ -145,14 +175,17 @@ impl Client {
             while prev.index < last.index {
                 let step = Instant::now();
                 let entries = source.read(prev.index + 1, last.index + 1).await?;
-                let Some(end) = entries.last().map(|entry| entry.log_id) else { return Ok(false) };
+                let Some(end) = entries.last().map(|entry| entry.log_id) else {
+                    return Ok(false);
+                };
                 if !self.append(connection, vote, Some(prev), entries).await? {
                     return Ok(false);
                 }
                 prev = end;
                 messages += 1;
                 if messages % UNAPPLIED_MESSAGES_MAX == 0 {
-                    self.wait_until_applied(connection, vote, prev.index).await?;
+                    self.wait_until_applied(connection, vote, prev.index)
+                        .await?;
                 }
                 pause(step).await;
             }
@@ -171,10 +204,14 @@ impl Client {
     /// Returns the peer's applied index, or `None` if its tables are empty.
     async fn applied(&self, connection: &Connection) -> Result<Option<u64>, CallError> {
         let status =
-            self.call_on::<ReplicaStatus>(connection, STEP_TIMEOUT.scaled(), Kind::Status, |_| Ok(()));
+            self.call_on::<ReplicaStatus>(connection, STEP_TIMEOUT.scaled(), Kind::Status, |_| {
+                Ok(())
+            });
         let groups = status.await?.groups;
-        let applied =
-            groups.iter().find(|view| view.group.0 == self.shared.group).map(|view| view.applied_index);
+        let applied = groups
+            .iter()
+            .find(|view| view.group.0 == self.shared.group)
+            .map(|view| view.applied_index);
         Ok(applied.filter(|index| *index > 0))
     }
 
@@ -203,7 +240,8 @@ impl Client {
         }
     }
 
-    /// Appends committed entries after `prev`, and returns whether the peer's log matched. Without `prev` and entries, this is a heartbeat.
+    /// Appends committed entries after `prev`, and returns whether the peer's log matched. Without
+    /// `prev` and entries, this is a heartbeat.
     async fn append(
         &self,
         connection: &Connection,
@@ -214,8 +252,16 @@ impl Client {
         self.ensure_leader(vote)?;
         let leader_commit = entries.last().map(|entry| entry.log_id).or(prev);
         let wait = transfer_timeout(entries.iter().map(entry_bytes).sum());
-        let rpc = AppendEntriesRequest::<TypeConfig> { vote, prev_log_id: prev, entries, leader_commit };
-        match self.call_on(connection, wait, Kind::Append, encode(&rpc)).await? {
+        let rpc = AppendEntriesRequest::<TypeConfig> {
+            vote,
+            prev_log_id: prev,
+            entries,
+            leader_commit,
+        };
+        match self
+            .call_on(connection, wait, Kind::Append, encode(&rpc))
+            .await?
+        {
             AppendEntriesResponse::Success => Ok(true),
             AppendEntriesResponse::PartialSuccess(_) | AppendEntriesResponse::Conflict => Ok(false),
             AppendEntriesResponse::HigherVote(newer) => Err(TransferError::Deposed(newer)),
@@ -230,9 +276,18 @@ impl Client {
         snapshot: Snapshot<TypeConfig>,
     ) -> Result<TableCopy, TransferError> {
         let Snapshot { meta, snapshot } = snapshot;
-        let request = SnapshotBegin { vote, meta: meta.clone() };
-        let session =
-            self.call_on(connection, STEP_TIMEOUT.scaled(), Kind::SnapshotBegin, encode(&request)).await?;
+        let request = SnapshotBegin {
+            vote,
+            meta: meta.clone(),
+        };
+        let session = self
+            .call_on(
+                connection,
+                STEP_TIMEOUT.scaled(),
+                Kind::SnapshotBegin,
+                encode(&request),
+            )
+            .await?;
         let copy = TableCopy {
             vote,
             meta,
@@ -246,12 +301,20 @@ impl Client {
     }
 
     /// Tries to resume an interrupted copy, and returns whether that is possible.
-    async fn resume(&self, connection: &Connection, copy: &mut TableCopy) -> Result<bool, TransferError> {
+    async fn resume(
+        &self,
+        connection: &Connection,
+        copy: &mut TableCopy,
+    ) -> Result<bool, TransferError> {
         if connection.max_level.min(Level::process_max()) < RESUMABLE_SNAPSHOTS {
             return Ok(false);
         }
-        let response =
-            self.call_on(connection, STEP_TIMEOUT.scaled(), Kind::SnapshotResume, encode(&copy.session));
+        let response = self.call_on(
+            connection,
+            STEP_TIMEOUT.scaled(),
+            Kind::SnapshotResume,
+            encode(&copy.session),
+        );
         match response.await {
             Ok((session, received)) => {
                 copy.session = session;
@@ -263,15 +326,24 @@ impl Client {
     }
 
     /// Sends the rest of a copy, and has the peer install it.
-    async fn send_tables(&self, connection: &Connection, copy: &mut TableCopy) -> Result<(), TransferError> {
-        self.shared.catching_up.begin(self.peer, copy.meta.last_log_id.map_or(0, |id| id.index));
+    async fn send_tables(
+        &self,
+        connection: &Connection,
+        copy: &mut TableCopy,
+    ) -> Result<(), TransferError> {
+        self.shared
+            .catching_up
+            .begin(self.peer, copy.meta.last_log_id.map_or(0, |id| id.index));
         let mut last_heartbeat = Instant::now();
         loop {
             if copy.pending.is_none() {
                 copy.pending = copy.stream.next_chunk().await?;
             }
-            let Some(chunk) = copy.pending.clone() else { break };
-            // openraft sends no heartbeats meanwhile, so in an idle group the peer would start an election.
+            let Some(chunk) = copy.pending.clone() else {
+                break;
+            };
+            // openraft sends no heartbeats meanwhile, so in an idle group the peer would start an
+            // election.
             if last_heartbeat.elapsed() > HEARTBEAT_INTERVAL.scaled() {
                 self.append(connection, copy.vote, None, Vec::new()).await?;
                 last_heartbeat = Instant::now();
@@ -283,17 +355,30 @@ impl Client {
             };
             let step = Instant::now();
             let () = self
-                .call_on(connection, transfer_timeout(chunk.len()), Kind::SnapshotChunk, with_session)
+                .call_on(
+                    connection,
+                    transfer_timeout(chunk.len()),
+                    Kind::SnapshotChunk,
+                    with_session,
+                )
                 .await?;
             copy.acknowledged += chunk.len() as u64;
             copy.pending = None;
             pause(step).await;
         }
         copy.is_fully_sent = true;
-        let installed =
-            self.call_on(connection, INSTALL_TIMEOUT.scaled(), Kind::SnapshotEnd, encode(&copy.session));
+        let installed = self.call_on(
+            connection,
+            INSTALL_TIMEOUT.scaled(),
+            Kind::SnapshotEnd,
+            encode(&copy.session),
+        );
         let follows: Vote = installed.await?;
-        if follows > copy.vote { Err(TransferError::Deposed(follows)) } else { Ok(()) }
+        if follows > copy.vote {
+            Err(TransferError::Deposed(follows))
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -310,14 +395,19 @@ struct LogSource {
 
 impl LogSource {
     fn new(client: &Client) -> Self {
-        Self { archive: Some(client.shared.archive.reader()), log: client.shared.log.reader() }
+        Self {
+            archive: Some(client.shared.archive.reader()),
+            log: client.shared.log.reader(),
+        }
     }
 
-    /// Reads as many entries of `from..to` as fit in a message. Returns none if the first is unavailable.
+    /// Reads as many entries of `from..to` as fit in a message. Returns none if the first is
+    /// unavailable.
     async fn read(&mut self, from: u64, to: u64) -> Result<Vec<Entry>, TransferError> {
         if let Some(mut archive) = self.archive.take() {
-            let reading =
-                tokio::task::spawn_blocking(move || (archive.read(from, to, MESSAGE_BYTES), archive));
+            let reading = tokio::task::spawn_blocking(move || {
+                (archive.read(from, to, MESSAGE_BYTES), archive)
+            });
             let (entries, archive) = reading.await.map_err(io::Error::other)?;
             self.archive = Some(archive);
             if !entries.is_empty() {

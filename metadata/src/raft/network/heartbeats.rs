@@ -1,17 +1,37 @@
-//! Combined heartbeats: one message per peer for all groups that this process leads and the peer is a member of.
+//! Combined heartbeats: one message per peer for all groups that this process leads and the peer is
+//! a member of.
 //!
-//! openraft sends an empty `AppendEntries` per group and follower several times a second, which costs an idle group about 2 ms of CPU per second across its three replicas. Instead, the leader's process sends each peer the vote and last applied index of its groups, and the peer replies with the groups that need a real `AppendEntries`. openraft's heartbeats and ticks are off while a group is quiet. The functions of an empty `AppendEntries` are replaced as follows:
+//! openraft sends an empty `AppendEntries` per group and follower several times a second, which
+//! costs an idle group about 2 ms of CPU per second across its three replicas. Instead, the
+//! leader's process sends each peer the vote and last applied index of its groups, and the peer
+//! replies with the groups that need a real `AppendEntries`. openraft's heartbeats and ticks are
+//! off while a group is quiet. The functions of an empty `AppendEntries` are replaced as follows:
 //!
-//! - *Renewing the leader's lease*, during which a follower neither campaigns nor votes for others. [`GroupLiveness`] records when the leader was last heard, `election` applies openraft's timeouts to that, and [`GroupLiveness::lease_rejection`] rejects candidates as openraft would. Reads never rely on the lease: they are confirmed by their own round of messages ([`read_index`]), sent after the read arrived.
-//! - *Announcing a new vote to followers, or to a deposed leader.* A follower accepts the heartbeat only if its persisted vote matches. Otherwise the leader sends a real `AppendEntries`, and openraft resolves the difference.
-//! - *Propagating the commit index* after a lost message. A follower that has applied less than its leader requests a real `AppendEntries`.
-//! - *Resending entries that a follower did not take.* A leader with unapplied entries, which a majority may lack, is not quiet.
-//! - *Detecting a follower that lost log entries.* One that was rolled back has applied less or has just started, and requests a real `AppendEntries`.
-//! - *Confirming the leader's quorum.* [`GroupLiveness::has_quorum`] counts responses by the send time of their requests. A new vote that is not persisted yet does not matter, since the follower could equally have responded just before voting.
-//! - *Showing that the leader's core is alive.* The core waits for each log flush, so a leader with a hung disk goes silent and is replaced. Likewise, no heartbeat is sent for a group whose core has been stalled for longer than a heartbeat interval, or that has lost a task.
-//! - *Keeping a removed leader running* until the others know of the change. That is done on ticks, and a leader whose membership is changing is not quiet.
+//! - *Renewing the leader's lease*, during which a follower neither campaigns nor votes for others.
+//!   [`GroupLiveness`] records when the leader was last heard, `election` applies openraft's
+//!   timeouts to that, and [`GroupLiveness::lease_rejection`] rejects candidates as openraft would.
+//!   Reads never rely on the lease: they are confirmed by their own round of messages
+//!   ([`read_index`]), sent after the read arrived.
+//! - *Announcing a new vote to followers, or to a deposed leader.* A follower accepts the heartbeat
+//!   only if its persisted vote matches. Otherwise the leader sends a real `AppendEntries`, and
+//!   openraft resolves the difference.
+//! - *Propagating the commit index* after a lost message. A follower that has applied less than its
+//!   leader requests a real `AppendEntries`.
+//! - *Resending entries that a follower did not take.* A leader with unapplied entries, which a
+//!   majority may lack, is not quiet.
+//! - *Detecting a follower that lost log entries.* One that was rolled back has applied less or has
+//!   just started, and requests a real `AppendEntries`.
+//! - *Confirming the leader's quorum.* [`GroupLiveness::has_quorum`] counts responses by the send
+//!   time of their requests. A new vote that is not persisted yet does not matter, since the
+//!   follower could equally have responded just before voting.
+//! - *Showing that the leader's core is alive.* The core waits for each log flush, so a leader with
+//!   a hung disk goes silent and is replaced. Likewise, no heartbeat is sent for a group whose core
+//!   has been stalled for longer than a heartbeat interval, or that has lost a task.
+//! - *Keeping a removed leader running* until the others know of the change. That is done on ticks,
+//!   and a leader whose membership is changing is not quiet.
 //!
-//! Peers below level 3 do not support this message. A group with such a member uses openraft's heartbeats for all members.
+//! Peers below level 3 do not support this message. A group with such a member uses openraft's
+//! heartbeats for all members.
 
 mod read_index;
 
@@ -52,7 +72,8 @@ enum HeartbeatReply {
     NotFollowing,
 }
 
-/// The groups that need openraft's own heartbeat, each with whether it follows the leader nevertheless.
+/// The groups that need openraft's own heartbeat, each with whether it follows the leader
+/// nevertheless.
 pub(crate) type FallbackGroups = Vec<(u16, bool)>;
 
 /// Links by replica id.
@@ -72,7 +93,8 @@ pub(crate) struct GroupLiveness {
     heartbeat: Duration,
     /// How long the leader's lease lasts after each heartbeat.
     lease: Duration,
-    /// Delay after the lease expires, randomized per replica so that they do not all campaign at once.
+    /// Delay after the lease expires, randomized per replica so that they do not all campaign at
+    /// once.
     election_delay: Duration,
     /// When this follower last heard from its leader.
     last_heard: Mutex<Option<Instant>>,
@@ -109,14 +131,23 @@ impl GroupLiveness {
             last_heard,
             leadership,
         });
-        this.network.links.liveness.0.lock().insert(group, Arc::downgrade(&this));
+        this.network
+            .links
+            .liveness
+            .0
+            .lock()
+            .insert(group, Arc::downgrade(&this));
         this
     }
 
-    /// Returns the time since the leader's last combined heartbeat, or `None` if there is no leader or it sends none.
+    /// Returns the time since the leader's last combined heartbeat, or `None` if there is no leader
+    /// or it sends none.
     pub(crate) fn leader_silence(&self) -> Option<Duration> {
         let has_leader = self.network.vote.lock().is_some_and(|vote| vote.committed);
-        self.last_heard.lock().filter(|_| has_leader).map(|last_heard| last_heard.elapsed())
+        self.last_heard
+            .lock()
+            .filter(|_| has_leader)
+            .map(|last_heard| last_heard.elapsed())
     }
 
     /// Whether a follower should campaign after this much silence.
@@ -132,22 +163,36 @@ impl GroupLiveness {
 
     /// Returns the rejection for a candidate while the leader's lease is valid.
     pub(crate) fn lease_rejection(&self) -> Option<VoteResponse<u64>> {
-        self.leader_silence().filter(|leader_silence| *leader_silence <= self.lease)?;
+        self.leader_silence()
+            .filter(|leader_silence| *leader_silence <= self.lease)?;
         let last_log_id = self.raft.data_metrics().borrow().last_log;
         let vote = (*self.network.vote.lock())?;
-        Some(VoteResponse { vote, vote_granted: false, last_log_id })
+        Some(VoteResponse {
+            vote,
+            vote_granted: false,
+            last_log_id,
+        })
     }
 
-    /// Whether a majority has acknowledged this leader within `within`. Returns `None` if openraft's own heartbeats are in use.
+    /// Whether a majority has acknowledged this leader within `within`. Returns `None` if
+    /// openraft's own heartbeats are in use.
     pub(crate) fn has_quorum(&self, within: Duration) -> Option<bool> {
         let metrics = self.raft.server_metrics().borrow().clone();
         let leadership = self.leadership.lock();
         let leadership = leadership.as_ref()?;
         let follows = |id: &u64| {
             *id == metrics.id
-                || leadership.acknowledged_at.get(id).unwrap_or(&leadership.since).elapsed() <= within
+                || leadership
+                    .acknowledged_at
+                    .get(id)
+                    .unwrap_or(&leadership.since)
+                    .elapsed()
+                    <= within
         };
-        Some(has_majority(metrics.membership_config.membership(), follows))
+        Some(has_majority(
+            metrics.membership_config.membership(),
+            follows,
+        ))
     }
 
     /// Whether `leader` is a committed vote that equals this replica's persisted vote.
@@ -169,22 +214,39 @@ impl GroupLiveness {
         }
     }
 
-    /// Why the group cannot continue in this process: its core has stopped, or one of its tasks has failed.
+    /// Why the group cannot continue in this process: its core has stopped, or one of its tasks has
+    /// failed.
     pub(crate) fn failure(&self) -> Option<String> {
-        let failed = self.network.supervisor.failure().filter(|_| !is_planted(Bug::DeadCoreIgnored));
-        let stopped = || self.raft.metrics().borrow().running_state.as_ref().err().map(ToString::to_string);
+        let failed = self
+            .network
+            .supervisor
+            .failure()
+            .filter(|_| !is_planted(Bug::DeadCoreIgnored));
+        let stopped = || {
+            self.raft
+                .metrics()
+                .borrow()
+                .running_state
+                .as_ref()
+                .err()
+                .map(ToString::to_string)
+        };
         failed.map(str::to_owned).or_else(stopped)
     }
 
-    /// Whether openraft is making no progress, because its log write is stuck or it has failed. It still reports itself as leader then.
+    /// Whether openraft is making no progress, because its log write is stuck or it has failed. It
+    /// still reports itself as leader then.
     fn is_stalled(&self) -> bool {
         self.network.log.stall_duration() > self.heartbeat || self.failure().is_some()
     }
 
-    /// Returns the heartbeat and its recipients, if this replica leads and all connected members support combined heartbeats. Enables openraft's own heartbeats and ticks when they are needed.
+    /// Returns the heartbeat and its recipients, if this replica leads and all connected members
+    /// support combined heartbeats. Enables openraft's own heartbeats and ticks when they are
+    /// needed.
     fn next_heartbeat(&self) -> Option<(GroupHeartbeat, Peers)> {
         if self.failure().is_some() {
-            // The core may have outlived the failed task. Without ticks it sends no heartbeats and starts no election.
+            // The core may have outlived the failed task. Without ticks it sends no heartbeats and
+            // starts no election.
             self.raft.runtime_config().tick(false);
         }
         if self.is_stalled() {
@@ -202,7 +264,10 @@ impl GroupLiveness {
             }
             return None;
         };
-        if leadership.as_ref().is_none_or(|leadership| leadership.vote != metrics.vote) {
+        if leadership
+            .as_ref()
+            .is_none_or(|leadership| leadership.vote != metrics.vote)
+        {
             *leadership = Some(Leadership {
                 vote: metrics.vote,
                 since: Instant::now(),
@@ -210,26 +275,49 @@ impl GroupLiveness {
             });
         }
         let applied = *self.applied.borrow();
-        let last = self.raft.data_metrics().borrow().last_log.map_or(0, |last| last.index);
-        let is_quiet = last <= applied && is_stable(metrics.membership_config.membership(), metrics.id);
+        let last = self
+            .raft
+            .data_metrics()
+            .borrow()
+            .last_log
+            .map_or(0, |last| last.index);
+        let is_quiet =
+            last <= applied && is_stable(metrics.membership_config.membership(), metrics.id);
         self.raft.runtime_config().heartbeat(!is_quiet);
         self.raft.runtime_config().tick(!is_quiet);
-        Some((GroupHeartbeat { group: self.network.group, vote: metrics.vote, applied }, peers))
+        Some((
+            GroupHeartbeat {
+                group: self.network.group,
+                vote: metrics.vote,
+                applied,
+            },
+            peers,
+        ))
     }
 
     /// Returns the other members, or `None` if one of them does not support combined heartbeats.
     fn peers(&self, metrics: &RaftServerMetrics<u64, Replica>) -> Option<Peers> {
-        let others = metrics.membership_config.membership().nodes().filter(|(id, _)| **id != metrics.id);
-        let links =
-            others.filter_map(|(id, replica)| Some((*id, self.network.links.link(*id, replica).ok()?)));
+        let others = metrics
+            .membership_config
+            .membership()
+            .nodes()
+            .filter(|(id, _)| **id != metrics.id);
+        let links = others
+            .filter_map(|(id, replica)| Some((*id, self.network.links.link(*id, replica).ok()?)));
         let links: Peers = links.collect();
-        let is_older =
-            |link: &Link| link.connected().is_some_and(|connection| connection.max_level < GROUP_HEARTBEATS);
+        let is_older = |link: &Link| {
+            link.connected()
+                .is_some_and(|connection| connection.max_level < GROUP_HEARTBEATS)
+        };
         (!links.iter().any(|(_, link)| is_older(link))).then_some(links)
     }
 
     fn record_ack(&self, peer: u64, vote: Vote, sent: Instant) {
-        if let Some(leadership) = self.leadership.lock().as_mut().filter(|leadership| leadership.vote == vote)
+        if let Some(leadership) = self
+            .leadership
+            .lock()
+            .as_mut()
+            .filter(|leadership| leadership.vote == vote)
         {
             leadership.acknowledged_at.insert(peer, sent);
         }
@@ -255,7 +343,9 @@ impl PeerLinks {
     /// Handles the combined heartbeats from another process.
     pub(crate) fn on_heartbeats(&self, from: u64, heartbeats: &[GroupHeartbeat]) -> FallbackGroups {
         let fallbacks = heartbeats.iter().filter_map(|heartbeat| {
-            let reply = self.liveness(heartbeat.group).map(|liveness| liveness.on_heartbeat(from, heartbeat));
+            let reply = self
+                .liveness(heartbeat.group)
+                .map(|liveness| liveness.on_heartbeat(from, heartbeat));
             let is_up_to_date = reply == Some(HeartbeatReply::UpToDate);
             (!is_up_to_date).then_some((heartbeat.group, reply == Some(HeartbeatReply::Behind)))
         });
@@ -266,15 +356,28 @@ impl PeerLinks {
         self.liveness.0.lock().get(&group)?.upgrade()
     }
 
-    /// Groups the heartbeats by peer and address, since groups may temporarily disagree on a member's address.
+    /// Groups the heartbeats by peer and address, since groups may temporarily disagree on a
+    /// member's address.
     fn heartbeats(&self) -> BTreeMap<(u64, HostPort), (Arc<Link>, Vec<GroupHeartbeat>)> {
-        let groups: Vec<Arc<GroupLiveness>> =
-            self.liveness.0.lock().values().filter_map(Weak::upgrade).collect();
+        let groups: Vec<Arc<GroupLiveness>> = self
+            .liveness
+            .0
+            .lock()
+            .values()
+            .filter_map(Weak::upgrade)
+            .collect();
         let mut messages = BTreeMap::new();
-        for (heartbeat, peers) in groups.iter().filter_map(|liveness| liveness.next_heartbeat()) {
+        for (heartbeat, peers) in groups
+            .iter()
+            .filter_map(|liveness| liveness.next_heartbeat())
+        {
             for (peer, link) in peers {
                 let to = (peer, link.address().clone());
-                messages.entry(to).or_insert_with(|| (link, Vec::new())).1.push(heartbeat);
+                messages
+                    .entry(to)
+                    .or_insert_with(|| (link, Vec::new()))
+                    .1
+                    .push(heartbeat);
             }
         }
         messages
@@ -288,12 +391,17 @@ impl PeerLinks {
         };
         let sent = Instant::now();
         let timeout_logger = TimeoutLogger::new(link.address(), timeout);
-        let response =
-            connection.request_with_timeout(timeout, Kind::GroupHeartbeats, 0, encode(&heartbeats)).await;
+        let response = connection
+            .request_with_timeout(timeout, Kind::GroupHeartbeats, 0, encode(&heartbeats))
+            .await;
         drop(timeout_logger);
-        let Some(fallbacks) = response.ok().as_ref().and_then(fallback_groups) else { return };
+        let Some(fallbacks) = response.ok().as_ref().and_then(fallback_groups) else {
+            return;
+        };
         for heartbeat in heartbeats {
-            let Some(liveness) = self.liveness(heartbeat.group) else { continue };
+            let Some(liveness) = self.liveness(heartbeat.group) else {
+                continue;
+            };
             let fallback = fallbacks.get(&heartbeat.group);
             if fallback.is_none_or(|follows| *follows) {
                 liveness.record_ack(peer, heartbeat.vote, sent);
@@ -306,11 +414,14 @@ impl PeerLinks {
 }
 
 fn fallback_groups(response: &Frame) -> Option<BTreeMap<u16, bool>> {
-    let groups = (response.kind == Kind::Done).then(|| response.decode::<FallbackGroups>()).flatten()?;
+    let groups = (response.kind == Kind::Done)
+        .then(|| response.decode::<FallbackGroups>())
+        .flatten()?;
     Some(groups.into_iter().collect())
 }
 
-/// Sends heartbeats for the lifetime of the process. Each peer has its own task, so an unresponsive one delays no others.
+/// Sends heartbeats for the lifetime of the process. Each peer has its own task, so an unresponsive
+/// one delays no others.
 pub(crate) async fn send_heartbeats(links: Arc<PeerLinks>, timing: RaftTiming) {
     if Level::process_max() < GROUP_HEARTBEATS {
         return std::future::pending().await;
@@ -337,9 +448,13 @@ mod tests {
     use std::collections::BTreeSet;
 
     fn membership(sets: &[&[u64]]) -> Membership<u64, Replica> {
-        let sets: Vec<BTreeSet<u64>> = sets.iter().map(|set| set.iter().copied().collect()).collect();
+        let sets: Vec<BTreeSet<u64>> = sets
+            .iter()
+            .map(|set| set.iter().copied().collect())
+            .collect();
         let all: BTreeSet<u64> = sets.iter().flatten().copied().collect();
-        let nodes: BTreeMap<u64, Replica> = all.into_iter().map(|id| (id, Replica::default())).collect();
+        let nodes: BTreeMap<u64, Replica> =
+            all.into_iter().map(|id| (id, Replica::default())).collect();
         Membership::new(sets, nodes)
     }
 

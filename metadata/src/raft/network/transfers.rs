@@ -1,4 +1,5 @@
-//! Table copies being sent to other replicas, across all groups of the process. Limits their concurrency, and keeps interrupted copies for resumption.
+//! Table copies being sent to other replicas, across all groups of the process. Limits their
+//! concurrency, and keeps interrupted copies for resumption.
 
 use crate::raft::RESUME_TIMEOUT;
 use crate::raft_types::{SnapshotMeta, SnapshotStream, Vote};
@@ -31,9 +32,13 @@ pub(super) struct TableCopy {
 }
 
 impl TableCopy {
-    /// Resumes at the offset that the replica reports. Returns `false` if that offset is not usable.
+    /// Resumes at the offset that the replica reports. Returns `false` if that offset is not
+    /// usable.
     pub(super) fn resume(&mut self, received: u64) -> bool {
-        let pending = self.pending.as_ref().map_or(0, |pending| pending.len() as u64);
+        let pending = self
+            .pending
+            .as_ref()
+            .map_or(0, |pending| pending.len() as u64);
         if received == self.acknowledged + pending {
             (self.acknowledged, self.pending) = (received, None);
         }
@@ -53,7 +58,10 @@ pub(super) struct Transfers {
 
 impl Default for Transfers {
     fn default() -> Self {
-        Self { permits: Semaphore::new(CONCURRENCY_MAX), interrupted: Mutex::new(Some(BTreeMap::new())) }
+        Self {
+            permits: Semaphore::new(CONCURRENCY_MAX),
+            interrupted: Mutex::new(Some(BTreeMap::new())),
+        }
     }
 }
 
@@ -61,10 +69,15 @@ impl Transfers {
     /// Keeps an interrupted copy for up to `RESUME_TIMEOUT`.
     pub(super) fn suspend(self: &Arc<Self>, group: u16, peer: u64, copy: TableCopy) {
         let mut interrupted = self.interrupted.lock();
-        let Some(suspended) = &mut *interrupted else { return };
+        let Some(suspended) = &mut *interrupted else {
+            return;
+        };
         suspended.insert((group, peer), (Instant::now(), copy));
         if suspended.len() > INTERRUPTED_MAX
-            && let Some(oldest) = suspended.iter().min_by_key(|(_, (since, _))| *since).map(|(name, _)| *name)
+            && let Some(oldest) = suspended
+                .iter()
+                .min_by_key(|(_, (since, _))| *since)
+                .map(|(name, _)| *name)
         {
             suspended.remove(&oldest);
         }
@@ -90,7 +103,9 @@ impl Transfers {
 
     fn expire(&self, now: Instant) {
         if let Some(suspended) = &mut *self.interrupted.lock() {
-            suspended.retain(|_, (since, _)| now.saturating_duration_since(*since) < RESUME_TIMEOUT.scaled());
+            suspended.retain(|_, (since, _)| {
+                now.saturating_duration_since(*since) < RESUME_TIMEOUT.scaled()
+            });
         }
     }
 }
@@ -126,9 +141,20 @@ mod tests {
         let transfers = Arc::<Transfers>::default();
         let peers = INTERRUPTED_MAX as u64 + 1;
         (1..=peers).for_each(|peer| transfers.suspend(1, peer, copy(peer)));
-        assert!(transfers.take(1, 1, Vote::new(1, 1)).is_none(), "the oldest");
-        assert!(transfers.take(1, 2, Vote::new(2, 1)).is_none(), "a copy from another term must not resume");
-        assert_eq!(transfers.take(1, 3, Vote::new(1, 1)).map(|copy| copy.session), Some(3));
+        assert!(
+            transfers.take(1, 1, Vote::new(1, 1)).is_none(),
+            "the oldest"
+        );
+        assert!(
+            transfers.take(1, 2, Vote::new(2, 1)).is_none(),
+            "a copy from another term must not resume"
+        );
+        assert_eq!(
+            transfers
+                .take(1, 3, Vote::new(1, 1))
+                .map(|copy| copy.session),
+            Some(3)
+        );
         transfers.expire(Instant::now() + 2 * RESUME_TIMEOUT.scaled());
         assert!(transfers.take(1, 4, Vote::new(1, 1)).is_none());
         transfers.close();

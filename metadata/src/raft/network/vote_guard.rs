@@ -1,10 +1,16 @@
-//! Keeps a replica whose directory was rolled back (restored from a volume snapshot, say) from electing a leader that lacks committed entries.
+//! Keeps a replica whose directory was rolled back (restored from a volume snapshot, say) from
+//! electing a leader that lacks committed entries.
 //!
-//! Raft's election rule compares a candidate's log with the voter's own, and so relies on voters never forgetting. A replica cannot detect its own rollback, so every replica also requires candidates, including itself, to have:
-//! - once it has heard from a leader, that leader's commit position. No candidate that lacks it could win a correct election;
-//! - until then, the most recent log among the voters that respond. That voter may be unable to win, so this applies only for a while after startup.
+//! Raft's election rule compares a candidate's log with the voter's own, and so relies on voters
+//! never forgetting. A replica cannot detect its own rollback, so every replica also requires
+//! candidates, including itself, to have:
+//! - once it has heard from a leader, that leader's commit position. No candidate that lacks it
+//!   could win a correct election;
+//! - until then, the most recent log among the voters that respond. That voter may be unable to
+//!   win, so this applies only for a while after startup.
 //!
-//! Neither helps if the only replicas that still have the entries are down when the rolled-back one starts.
+//! Neither helps if the only replicas that still have the entries are down when the rolled-back one
+//! starts.
 
 use super::{GroupNetwork, encode, response};
 use crate::raft::timing::RaftTiming;
@@ -17,7 +23,8 @@ use std::time::{Duration, Instant};
 use tenfour_metadata_client::net::Kind;
 use tenfour_types::Scaled;
 
-/// Number of election timeouts after startup during which a replica defers to peers with more recent logs.
+/// Number of election timeouts after startup during which a replica defers to peers with more
+/// recent logs.
 const DEFER_ELECTION_TIMEOUTS: u32 = 10;
 
 /// What one group of this replica knows about the logs of its peers.
@@ -39,7 +46,8 @@ impl VoteGuard {
         known.committed = known.committed.max(committed);
     }
 
-    /// Rejects a candidate whose log is known to be too old, and any candidate during the first survey. `None` leaves the decision to openraft. `vote` is this replica's.
+    /// Rejects a candidate whose log is known to be too old, and any candidate during the first
+    /// survey. `None` leaves the decision to openraft. `vote` is this replica's.
     pub(in crate::raft) fn rejection(
         &self,
         request: &VoteRequest<u64>,
@@ -56,17 +64,31 @@ impl VoteGuard {
     }
 }
 
-/// Polls the other voters for the ends of their logs, from startup until the group has a leader or the deferral period ends. Never returns.
-pub(in crate::raft) async fn survey(raft: Raft, network: Arc<GroupNetwork>, id: u64, timing: RaftTiming) {
+/// Polls the other voters for the ends of their logs, from startup until the group has a leader or
+/// the deferral period ends. Never returns.
+pub(in crate::raft) async fn survey(
+    raft: Raft,
+    network: Arc<GroupNetwork>,
+    id: u64,
+    timing: RaftTiming,
+) {
     let (guard, interval) = (&network.vote_guard, timing.heartbeat.scaled());
     let end = Instant::now() + DEFER_ELECTION_TIMEOUTS * timing.election_max.scaled();
-    while Instant::now() < end && guard.0.lock().committed.is_none() && network.log.committed().is_none() {
-        let members = raft.with_raft_state(|state| Arc::clone(state.membership_state.effective())).await;
+    while Instant::now() < end
+        && guard.0.lock().committed.is_none()
+        && network.log.committed().is_none()
+    {
+        let members = raft
+            .with_raft_state(|state| Arc::clone(state.membership_state.effective()))
+            .await;
         let Ok(members) = members else { break };
         let others = members.voter_ids().filter(|voter| *voter != id);
-        let others: Vec<(u64, Replica)> =
-            others.filter_map(|voter| Some((voter, members.get_node(&voter)?.clone()))).collect();
-        let probes = others.iter().map(|(voter, replica)| last_log_of(&network, *voter, replica, interval));
+        let others: Vec<(u64, Replica)> = others
+            .filter_map(|voter| Some((voter, members.get_node(&voter)?.clone())))
+            .collect();
+        let probes = others
+            .iter()
+            .map(|(voter, replica)| last_log_of(&network, *voter, replica, interval));
         let newest = join_all(probes).await.into_iter().max().flatten();
         {
             let mut known = guard.0.lock();
@@ -81,11 +103,20 @@ pub(in crate::raft) async fn survey(raft: Raft, network: Arc<GroupNetwork>, id: 
     std::future::pending::<()>().await;
 }
 
-/// A request for the lowest possible vote changes nothing, and replicas of every level reject it with the end of their log.
-async fn last_log_of(network: &GroupNetwork, id: u64, replica: &Replica, timeout: Duration) -> Option<LogId> {
+/// A request for the lowest possible vote changes nothing, and replicas of every level reject it
+/// with the end of their log.
+async fn last_log_of(
+    network: &GroupNetwork,
+    id: u64,
+    replica: &Replica,
+    timeout: Duration,
+) -> Option<LogId> {
     let probes = async {
         let link = network.links.link(id, replica).ok()?;
-        let (connection, request) = (link.connection().await.ok()?, VoteRequest::new(Vote::default(), None));
+        let (connection, request) = (
+            link.connection().await.ok()?,
+            VoteRequest::new(Vote::default(), None),
+        );
         let frame = connection
             .request_with_timeout(timeout, Kind::Vote, network.group, encode(&request))
             .await

@@ -1,6 +1,8 @@
 //! One-time backfill of each index group's derived data, which tables from older versions lack.
 //!
-//! The derived data are the stripe table's secondary index and the bucket usage counters. The group's leader commits one command per batch of rows until all are done; a new leader resumes from the cursor in the table. In a new cluster, this takes a few commands on an empty table.
+//! The derived data are the stripe table's secondary index and the bucket usage counters. The
+//! group's leader commits one command per batch of rows until all are done; a new leader resumes
+//! from the cursor in the table. In a new cluster, this takes a few commands on an empty table.
 
 use crate::raft::Group;
 use crate::server::Core;
@@ -36,7 +38,10 @@ const BACKFILLS: [(&str, Backfill); 2] = [
     ),
     (
         "bucket usage backfill",
-        Backfill { is_done: is_usage_counted, command: |most| IndexCommand::CountUsage { limit: most } },
+        Backfill {
+            is_done: is_usage_counted,
+            command: |most| IndexCommand::CountUsage { limit: most },
+        },
     ),
 ];
 
@@ -54,9 +59,16 @@ impl Backfill {
         let level = INDEX_COMMANDS.level_of(&(self.command)(0));
         loop {
             // Older replicas cannot decode the command.
-            let is_known = || core.cluster.local_view().is_ok_and(|view| view.overview.level >= level);
+            let is_known = || {
+                core.cluster
+                    .local_view()
+                    .is_ok_and(|view| view.overview.level >= level)
+            };
             // The group may have moved to other replicas, and may move back.
-            let Some(group) = core.group(number).filter(|_| core.is_leader(number) && is_known()) else {
+            let Some(group) = core
+                .group(number)
+                .filter(|_| core.is_leader(number) && is_known())
+            else {
                 tokio::time::sleep(POLL_INTERVAL.scaled()).await;
                 continue;
             };
@@ -84,11 +96,16 @@ impl Backfill {
 
     async fn step(self, group: &Group) -> bool {
         let envelope = Envelope {
-            id: CommandId { lease: LeaseId(0), sequence: 0 },
+            id: CommandId {
+                lease: LeaseId(0),
+                sequence: 0,
+            },
             config: ConfigVersion(u64::MAX),
             command: (self.command)(BATCH_ROWS),
         };
-        let Ok(envelope) = postcard::to_stdvec(&envelope) else { return false };
+        let Ok(envelope) = postcard::to_stdvec(&envelope) else {
+            return false;
+        };
         group.commit_local(Bytes::from(envelope)).await.is_ok()
     }
 }

@@ -1,6 +1,11 @@
-//! The balancer, with which the leader of group 0 moves slots to their desired targets, a few at a time.
+//! The balancer, with which the leader of group 0 moves slots to their desired targets, a few at a
+//! time.
 //!
-//! `tenfour_placement::next_moves` chooses the moves. The balancer keeps no essential state: a new leader continues from the map. Each step names the epoch that it was planned for, so two leaders or a concurrent change cannot move a slot twice. It waits until the fences of the last change are committed, and until half of the moving slots are complete. Only targets with few incoming moves are exempt from the latter.
+//! `tenfour_placement::next_moves` chooses the moves. The balancer keeps no essential state: a new
+//! leader continues from the map. Each step names the epoch that it was planned for, so two leaders
+//! or a concurrent change cannot move a slot twice. It waits until the fences of the last change
+//! are committed, and until half of the moving slots are complete. Only targets with few incoming
+//! moves are exempt from the latter.
 
 use crate::server::Core;
 use crate::server::repair_rate::RepairRate;
@@ -29,11 +34,17 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         }
         {
             let heartbeats = core.cluster.heartbeats.lock();
-            let rebuilt =
-                heartbeats.iter().map(|(node, heartbeats)| (*node, heartbeats.repair.bytes_rebuilt));
-            core.cluster.repair_rate.lock().sample(Instant::now(), rebuilt);
+            let rebuilt = heartbeats
+                .iter()
+                .map(|(node, heartbeats)| (*node, heartbeats.repair.bytes_rebuilt));
+            core.cluster
+                .repair_rate
+                .lock()
+                .sample(Instant::now(), rebuilt);
         }
-        let Ok(view) = core.cluster.local_view() else { continue };
+        let Ok(view) = core.cluster.local_view() else {
+            continue;
+        };
         let decided_by = Some((view.map.epoch, view.pace));
         // An older replica would not support the command, and its map would diverge.
         let is_too_old = view.overview.level == Level::FIRST;
@@ -42,36 +53,57 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         }
         let (map, pace) = (Arc::clone(&view.map), view.pace);
         // Planning a large table takes a while.
-        let Ok(command) = tokio::task::spawn_blocking(move || step(&map, pace)).await else { continue };
+        let Ok(command) = tokio::task::spawn_blocking(move || step(&map, pace)).await else {
+            continue;
+        };
         let Some(command) = command else {
             settled = decided_by;
             continue;
         };
-        let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else { continue };
-        let _ = core.cluster_group().commit_local(Bytes::from(envelope)).await;
+        let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
+            continue;
+        };
+        let _ = core
+            .cluster_group()
+            .commit_local(Bytes::from(envelope))
+            .await;
     }
 }
 
-/// Plans the next moves, if any. While most earlier moves are incomplete, only a few extra ones are allowed.
+/// Plans the next moves, if any. While most earlier moves are incomplete, only a few extra ones are
+/// allowed.
 fn step(map: &ClusterMap, pace: RebalanceRate) -> Option<ClusterCommand> {
-    let concurrency = pace
-        .slots
-        .map_or_else(|| map.max_concurrent_moves(), |slots| (slots as usize).min(SLOTS_PER_STEP_MAX));
+    let concurrency = pace.slots.map_or_else(
+        || map.max_concurrent_moves(),
+        |slots| (slots as usize).min(SLOTS_PER_STEP_MAX),
+    );
     if concurrency == 0 || map.groups.is_empty() {
         return None;
     }
     let is_busy = map.slots_moving() > concurrency / 2;
-    let rest = if is_busy { extra_moves(map, concurrency) } else { next_moves(map, concurrency) };
+    let rest = if is_busy {
+        extra_moves(map, concurrency)
+    } else {
+        next_moves(map, concurrency)
+    };
     let moves: Vec<SlotMove> = rest
         .next
         .iter()
-        .map(|step| SlotMove { group: step.group, index: step.index, from: step.from, to: step.to })
+        .map(|step| SlotMove {
+            group: step.group,
+            index: step.index,
+            from: step.from,
+            to: step.to,
+        })
         .collect();
     if moves.is_empty() {
         return None;
     }
     tracing::info!(slots = moves.len(), left = rest.remaining, epoch = %map.epoch, "started moving slots");
-    Some(ClusterCommand::MoveSlots { epoch: map.epoch, moves })
+    Some(ClusterCommand::MoveSlots {
+        epoch: map.epoch,
+        moves,
+    })
 }
 
 #[cfg(test)]
@@ -83,20 +115,55 @@ mod tests {
 
     #[test]
     fn step_fits_log_entry_at_any_pace() {
-        let node = |state| Node { endpoints: Vec::new(), rack: "r".to_owned(), state };
-        let target = |id: u32, state| (TargetId(id), Target { node: NodeId(id), weight: 1, state });
+        let node = |state| Node {
+            endpoints: Vec::new(),
+            rack: "r".to_owned(),
+            state,
+        };
+        let target = |id: u32, state| {
+            (
+                TargetId(id),
+                Target {
+                    node: NodeId(id),
+                    weight: 1,
+                    state,
+                },
+            )
+        };
         let old = (1..=14).map(|at| target(u32::MAX - at, TargetState::Draining));
         let new = (1..=14).map(|at| target(u32::MAX / 2 - at, TargetState::Up));
         let targets: std::collections::BTreeMap<_, _> = old.chain(new).collect();
-        let slot = |at: usize| Slot { target: TargetId(u32::MAX - 1 - at as u32), sources: Vec::new() };
+        let slot = |at: usize| Slot {
+            target: TargetId(u32::MAX - 1 - at as u32),
+            sources: Vec::new(),
+        };
         let map = ClusterMap {
             epoch: Epoch(u64::MAX),
-            nodes: targets.values().map(|target| (target.node, node(NodeState::Up))).collect(),
+            nodes: targets
+                .values()
+                .map(|target| (target.node, node(NodeState::Up)))
+                .collect(),
             targets,
-            groups: vec![PlacementGroup { slots: std::array::from_fn(slot) }; 8192],
+            groups: vec![
+                PlacementGroup {
+                    slots: std::array::from_fn(slot)
+                };
+                8192
+            ],
         };
-        let command = step(&map, RebalanceRate { slots: Some(u32::MAX), bytes_per_second: None }).unwrap();
+        let command = step(
+            &map,
+            RebalanceRate {
+                slots: Some(u32::MAX),
+                bytes_per_second: None,
+            },
+        )
+        .unwrap();
         let envelope = postcard::to_stdvec(&ClusterEnvelope { id: None, command }).unwrap();
-        assert!((100_000..ENVELOPE_BYTES_MAX).contains(&envelope.len()), "{}", envelope.len());
+        assert!(
+            (100_000..ENVELOPE_BYTES_MAX).contains(&envelope.len()),
+            "{}",
+            envelope.len()
+        );
     }
 }

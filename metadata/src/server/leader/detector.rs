@@ -1,12 +1,25 @@
-//! The failure detector. The leader of group 0 marks silent nodes down and later out, marks responding nodes up, takes poisoned targets out of service, and ends the leases of silent gateways.
+//! The failure detector. The leader of group 0 marks silent nodes down and later out, marks
+//! responding nodes up, takes poisoned targets out of service, and ends the leases of silent
+//! gateways.
 //!
-//! Heartbeats are kept in memory; only state changes are written to the log. A new leader has no heartbeats, so it restarts all timeouts from its election, and doubles the down timeout because nodes must first discover it. The states are placement hints: safety never depends on them.
+//! Heartbeats are kept in memory; only state changes are written to the log. A new leader has no
+//! heartbeats, so it restarts all timeouts from its election, and doubles the down timeout because
+//! nodes must first discover it. The states are placement hints: safety never depends on them.
 //!
-//! A node becomes *suspect* (for display only), then *down* (it gets no requests, but keeps its shards), then *out* (its shards are rebuilt elsewhere). It is marked out only if every placement group keeps ten shards in service without it: with fewer, nothing can be rebuilt, and moving slots away from the shards would only hide them. Only an operator can bring back a node that is out.
+//! A node becomes *suspect* (for display only), then *down* (it gets no requests, but keeps its
+//! shards), then *out* (its shards are rebuilt elsewhere). It is marked out only if every placement
+//! group keeps ten shards in service without it: with fewer, nothing can be rebuilt, and moving
+//! slots away from the shards would only hide them. Only an operator can bring back a node that is
+//! out.
 //!
-//! A node reports it if none of its disks is open yet, which can take long with large disks. Meanwhile it is down but never out, because it monitors its own disks and reports an unresponsive one as poisoned. Nodes of earlier versions do not, and are marked out after six times the normal timeout.
+//! A node reports it if none of its disks is open yet, which can take long with large disks.
+//! Meanwhile it is down but never out, because it monitors its own disks and reports an
+//! unresponsive one as poisoned. Nodes of earlier versions do not, and are marked out after six
+//! times the normal timeout.
 //!
-//! A gateway's lease delays garbage collection of everything deleted since its last heartbeat. A lease that expires while its gateway is suspended is fenced like any other: later commits under it are rejected, and the gateway acquires a new one.
+//! A gateway's lease delays garbage collection of everything deleted since its last heartbeat. A
+//! lease that expires while its gateway is suspended is fenced like any other: later commits under
+//! it are rejected, and the gateway acquires a new one.
 
 use crate::server::Core;
 use crate::server::cluster::LastHeartbeat;
@@ -22,7 +35,8 @@ use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{LeaseId, Level, NodeId, Scaled, TargetId};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Multiplies the out timeout for a node that is opening its targets and reports no per-disk status: one of its disks may hang.
+/// Multiplies the out timeout for a node that is opening its targets and reports no per-disk
+/// status: one of its disks may hang.
 const OPENING_FACTOR: u32 = 6;
 /// Multiplies the down timeout for a node that has not yet sent a heartbeat to this leader.
 const UNHEARD_FACTOR: u32 = 2;
@@ -51,17 +65,26 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             continue;
         }
         let since = *leading_since.get_or_insert_with(Instant::now);
-        let Ok(view) = core.cluster.local_view() else { continue };
+        let Ok(view) = core.cluster.local_view() else {
+            continue;
+        };
         let mut commands = {
             let heartbeats = core.cluster.heartbeats.lock();
             node_commands(
                 &view.map,
-                &Observations { heartbeats: &heartbeats, since, now: Instant::now() },
+                &Observations {
+                    heartbeats: &heartbeats,
+                    since,
+                    now: Instant::now(),
+                },
                 core.silence_limits,
             )
         };
         // At the first level, gateways send no heartbeats.
-        let limits = core.silence_limits.gateway_out.filter(|_| view.overview.level > Level::FIRST);
+        let limits = core
+            .silence_limits
+            .gateway_out
+            .filter(|_| view.overview.level > Level::FIRST);
         commands.extend(expire_leases(
             &mut core.cluster.lease_heartbeats.lock(),
             &view.overview.leases,
@@ -70,8 +93,13 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         ));
         for command in commands {
             tracing::info!(?command, "failure detector issued a command");
-            let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else { continue };
-            let _ = core.cluster_group().commit_local(Bytes::from(envelope)).await;
+            let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
+                continue;
+            };
+            let _ = core
+                .cluster_group()
+                .commit_local(Bytes::from(envelope))
+                .await;
         }
     }
 }
@@ -86,7 +114,8 @@ struct Observations<'a> {
 
 impl Observations<'_> {
     fn since(&self, last_seen: Option<Instant>) -> Duration {
-        self.now.saturating_duration_since(last_seen.unwrap_or(self.since))
+        self.now
+            .saturating_duration_since(last_seen.unwrap_or(self.since))
     }
 }
 
@@ -102,25 +131,39 @@ fn node_commands(
     let mut heartbeats = observations.heartbeats.iter().peekable();
     for (&node, known) in &map.nodes {
         while heartbeats.next_if(|(other, _)| **other < node).is_some() {}
-        let last = heartbeats.next_if(|(other, _)| **other == node).map(|(_, last)| last);
+        let last = heartbeats
+            .next_if(|(other, _)| **other == node)
+            .map(|(_, last)| last);
         let last_serving = last.and_then(|heartbeats| heartbeats.last_serving);
-        let (silence, absence) =
-            (observations.since(last.map(|heartbeats| heartbeats.at)), observations.since(last_serving));
+        let (silence, absence) = (
+            observations.since(last.map(|heartbeats| heartbeats.at)),
+            observations.since(last_serving),
+        );
         let reports_disks = last.is_some_and(|heartbeats| !heartbeats.offline_disks.is_empty());
         let hangs = |out: Duration| !reports_disks && absence > out * OPENING_FACTOR;
         let is_overdue = limits.out.is_some_and(|out| silence > out || hangs(out));
-        let down = if last.is_some() { limits.down } else { limits.down * UNHEARD_FACTOR };
+        let down = if last.is_some() {
+            limits.down
+        } else {
+            limits.down * UNHEARD_FACTOR
+        };
         let state = match known.state {
             NodeState::Up if absence > down => Some(NodeState::Down),
-            NodeState::Down if absence <= limits.down && last_serving.is_some() => Some(NodeState::Up),
+            NodeState::Down if absence <= limits.down && last_serving.is_some() => {
+                Some(NodeState::Up)
+            }
             NodeState::Down if is_overdue && *leaves_enough => Some(NodeState::Out),
             _ => None,
         };
         commands.extend(state.map(|state| ClusterCommand::SetNodeState { node, state }));
-        let poisoned = last.into_iter().flat_map(|heartbeats| &heartbeats.poisoned).filter(|target| {
-            let known = map.targets.get(target);
-            known.is_some_and(|known| known.node == node && known.state != TargetState::Poisoned)
-        });
+        let poisoned = last
+            .into_iter()
+            .flat_map(|heartbeats| &heartbeats.poisoned)
+            .filter(|target| {
+                let known = map.targets.get(target);
+                known
+                    .is_some_and(|known| known.node == node && known.state != TargetState::Poisoned)
+            });
         commands.extend(poisoned.map(|&target| ClusterCommand::PoisonTarget { target }));
     }
     commands
@@ -134,10 +177,19 @@ pub(in crate::server) fn detect(
     (since, now): (Instant, Instant),
     limits: SilenceLimits,
 ) -> Vec<ClusterCommand> {
-    node_commands(map, &Observations { heartbeats, since, now }, limits)
+    node_commands(
+        map,
+        &Observations {
+            heartbeats,
+            since,
+            now,
+        },
+        limits,
+    )
 }
 
-/// Returns commands that end the leases of silent gateways. The timeout of a newly seen lease starts now.
+/// Returns commands that end the leases of silent gateways. The timeout of a newly seen lease
+/// starts now.
 fn expire_leases(
     holders: &mut BTreeMap<LeaseId, Instant>,
     leases: &[(LeaseId, String)],
@@ -150,42 +202,73 @@ fn expire_leases(
         timeout.is_some_and(|timeout| now.saturating_duration_since(last_seen) > timeout)
     };
     let leases = leases.iter().map(|(lease, _)| *lease);
-    leases.filter(is_expired).map(|lease| ClusterCommand::EndLease { lease }).collect()
+    leases
+        .filter(is_expired)
+        .map(|lease| ClusterCommand::EndLease { lease })
+        .collect()
 }
 
-/// Returns whether every placement group has ten shards in service, not counting down nodes or disks that are reported unhealthy.
+/// Returns whether every placement group has ten shards in service, not counting down nodes or
+/// disks that are reported unhealthy.
 fn enough_shards_remain(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHeartbeat>) -> bool {
     let served = serving_targets(map, heartbeats);
-    // Shards written since a slot moved are only on its new target; older ones may be on any of its sources.
-    let is_available =
-        |slot: &&Slot| iter::once(&slot.target).chain(&slot.sources).all(|target| served.contains(target));
+    // Shards written since a slot moved are only on its new target; older ones may be on any of its
+    // sources.
+    let is_available = |slot: &&Slot| {
+        iter::once(&slot.target)
+            .chain(&slot.sources)
+            .all(|target| served.contains(target))
+    };
     let available = |row: &PlacementGroup| row.slots.iter().filter(is_available).count();
     map.groups.iter().all(|row| available(row) >= DATA_SHARDS)
 }
 
-/// Returns the reachable targets. Computed once, since there are a hundred times as many slots as targets. A node that has sent this leader no heartbeat by now is assumed to have failed with the previous leader, even if the map still shows it as up.
-fn serving_targets(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHeartbeat>) -> HashSet<TargetId> {
-    let reported = heartbeats.values().flat_map(|heartbeats| &heartbeats.targets);
-    let unhealthy: HashSet<TargetId> =
-        reported.filter(|target| !target.healthy).map(|target| target.target).collect();
+/// Returns the reachable targets. Computed once, since there are a hundred times as many slots as
+/// targets. A node that has sent this leader no heartbeat by now is assumed to have failed with the
+/// previous leader, even if the map still shows it as up.
+fn serving_targets(
+    map: &ClusterMap,
+    heartbeats: &BTreeMap<NodeId, LastHeartbeat>,
+) -> HashSet<TargetId> {
+    let reported = heartbeats
+        .values()
+        .flat_map(|heartbeats| &heartbeats.targets);
+    let unhealthy: HashSet<TargetId> = reported
+        .filter(|target| !target.healthy)
+        .map(|target| target.target)
+        .collect();
     let is_available =
         |(id, node): &(&NodeId, &Node)| node.state == NodeState::Up && heartbeats.contains_key(id);
-    let nodes: HashSet<NodeId> = map.nodes.iter().filter(is_available).map(|(id, _)| *id).collect();
+    let nodes: HashSet<NodeId> = map
+        .nodes
+        .iter()
+        .filter(is_available)
+        .map(|(id, _)| *id)
+        .collect();
     let is_served = |(id, target): &(&TargetId, &Target)| {
         target.state.is_in_service() && nodes.contains(&target.node) && !unhealthy.contains(id)
     };
-    map.targets.iter().filter(is_served).map(|(id, _)| *id).collect()
+    map.targets
+        .iter()
+        .filter(is_served)
+        .map(|(id, _)| *id)
+        .collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata_client::api::cluster::{GcProgress, OfflineDisk, RepairProgress, ScrubProgress};
+    use tenfour_metadata_client::api::cluster::{
+        GcProgress, OfflineDisk, RepairProgress, ScrubProgress,
+    };
     use tenfour_placement::{plan, rebalance};
     use tenfour_types::shard_service::TargetStatus;
 
-    const LIMITS: SilenceLimits =
-        SilenceLimits { down: Duration::from_secs(3), out: Some(Duration::from_secs(60)), gateway_out: None };
+    const LIMITS: SilenceLimits = SilenceLimits {
+        down: Duration::from_secs(3),
+        out: Some(Duration::from_secs(60)),
+        gateway_out: None,
+    };
 
     /// A leader with a manual clock, whose commands are applied immediately.
     struct MockLeader {
@@ -199,14 +282,27 @@ mod tests {
         fn new(nodes: u32) -> Self {
             let mut map = ClusterMap::default();
             for id in 1..=nodes {
-                let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
+                let node = Node {
+                    endpoints: Vec::new(),
+                    rack: "r".to_owned(),
+                    state: NodeState::Up,
+                };
                 map.nodes.insert(NodeId(id), node);
-                let target = Target { node: NodeId(id), weight: 1, state: TargetState::Up };
+                let target = Target {
+                    node: NodeId(id),
+                    weight: 1,
+                    state: TargetState::Up,
+                };
                 map.targets.insert(TargetId(id), target);
             }
             map.groups = plan(&map, 16);
             let now = Instant::now();
-            Self { map, heartbeats: BTreeMap::new(), since: now, now }
+            Self {
+                map,
+                heartbeats: BTreeMap::new(),
+                since: now,
+                now,
+            }
         }
 
         fn heartbeat(&mut self, node: u32, poisoned: &[u32]) {
@@ -254,8 +350,11 @@ mod tests {
         }
 
         fn detect(&mut self) {
-            let observations =
-                Observations { heartbeats: &self.heartbeats, since: self.since, now: self.now };
+            let observations = Observations {
+                heartbeats: &self.heartbeats,
+                since: self.since,
+                now: self.now,
+            };
             for command in node_commands(&self.map, &observations, LIMITS) {
                 match command {
                     ClusterCommand::SetNodeState { node, state } => {
@@ -279,7 +378,11 @@ mod tests {
         }
 
         fn count(&self, state: NodeState) -> usize {
-            self.map.nodes.values().filter(|node| node.state == state).count()
+            self.map
+                .nodes
+                .values()
+                .filter(|node| node.state == state)
+                .count()
         }
     }
 
@@ -293,13 +396,21 @@ mod tests {
         leader.advance(1, &[5]);
         assert_eq!(leader.state(5), NodeState::Down);
         leader.advance(1, &[]);
-        assert_eq!(leader.state(5), NodeState::Up, "a briefly silent node is up again");
+        assert_eq!(
+            leader.state(5),
+            NodeState::Up,
+            "a briefly silent node is up again"
+        );
         leader.advance(60, &[5]);
         assert_eq!(leader.state(5), NodeState::Down);
         leader.advance(1, &[5]);
         assert_eq!(leader.state(5), NodeState::Out);
         leader.advance(10, &[]);
-        assert_eq!(leader.state(5), NodeState::Out, "only an operator brings it back");
+        assert_eq!(
+            leader.state(5),
+            NodeState::Out,
+            "only an operator brings it back"
+        );
     }
 
     #[test]
@@ -307,7 +418,11 @@ mod tests {
         let mut leader = MockLeader::new(14);
         leader.advance(10, &[]);
         leader.advance_opening(3, 5, &[]);
-        assert_eq!(leader.state(5), NodeState::Up, "a short delay does not mark the node down");
+        assert_eq!(
+            leader.state(5),
+            NodeState::Up,
+            "a short delay does not mark the node down"
+        );
         leader.advance_opening(350, 5, &[]);
         assert_eq!(leader.state(5), NodeState::Down);
         leader.advance(1, &[]);
@@ -323,24 +438,45 @@ mod tests {
         leader.advance_opening(
             7200,
             5,
-            &[OfflineDisk { target: TargetId(5), is_late: true, ..OfflineDisk::default() }],
+            &[OfflineDisk {
+                target: TargetId(5),
+                is_late: true,
+                ..OfflineDisk::default()
+            }],
         );
         assert_eq!(leader.state(5), NodeState::Down);
         leader.advance(61, &[5]);
-        assert_eq!(leader.state(5), NodeState::Out, "a silent node is marked out");
+        assert_eq!(
+            leader.state(5),
+            NodeState::Out,
+            "a silent node is marked out"
+        );
     }
 
     #[test]
     fn no_node_is_marked_out_if_too_few_shards_would_remain() {
         let mut leader = MockLeader::new(14);
         leader.advance(120, &[1, 2, 3, 4, 5]);
-        assert_eq!((leader.count(NodeState::Down), leader.count(NodeState::Out)), (5, 0));
+        assert_eq!(
+            (leader.count(NodeState::Down), leader.count(NodeState::Out)),
+            (5, 0)
+        );
         leader.advance(1, &[1, 2, 3, 4]);
-        assert_eq!((leader.state(5), leader.count(NodeState::Out)), (NodeState::Up, 4), "ten shards remain");
-        // Nothing has been rebuilt yet, so marking a fifth node out would remove shards that repair needs.
+        assert_eq!(
+            (leader.state(5), leader.count(NodeState::Out)),
+            (NodeState::Up, 4),
+            "ten shards remain"
+        );
+        // Nothing has been rebuilt yet, so marking a fifth node out would remove shards that repair
+        // needs.
         leader.advance(120, &[1, 2, 3, 4, 6]);
         assert_eq!(leader.state(6), NodeState::Down);
-        leader.map.groups.iter_mut().flat_map(|row| &mut row.slots).for_each(|slot| slot.sources.clear());
+        leader
+            .map
+            .groups
+            .iter_mut()
+            .flat_map(|row| &mut row.slots)
+            .for_each(|slot| slot.sources.clear());
         leader.advance(1, &[1, 2, 3, 4, 6]);
         assert_eq!(leader.state(6), NodeState::Out);
     }
@@ -410,7 +546,11 @@ mod tests {
         assert_eq!(leader.state(5), NodeState::Down);
         (leader.since, leader.heartbeats) = (leader.now, BTreeMap::new());
         leader.detect();
-        assert_eq!(leader.state(5), NodeState::Down, "the node has sent no heartbeat");
+        assert_eq!(
+            leader.state(5),
+            NodeState::Down,
+            "the node has sent no heartbeat"
+        );
         leader.advance(60, &[5]);
         assert_eq!(leader.state(5), NodeState::Down);
         leader.advance(1, &[5]);
@@ -430,7 +570,11 @@ mod tests {
             "the node failed with the previous leader"
         );
         leader.advance(4, &[6]);
-        assert_eq!(leader.state(6), NodeState::Down, "the normal timeout applies after the first heartbeat");
+        assert_eq!(
+            leader.state(6),
+            NodeState::Down,
+            "the normal timeout applies after the first heartbeat"
+        );
     }
 
     #[test]
@@ -453,7 +597,11 @@ mod tests {
         let mut leader = MockLeader::new(14);
         leader.heartbeat(5, &[5, 6, 99]);
         leader.detect();
-        let poisoned = leader.map.targets.iter().filter(|(_, target)| target.state == TargetState::Poisoned);
+        let poisoned = leader
+            .map
+            .targets
+            .iter()
+            .filter(|(_, target)| target.state == TargetState::Poisoned);
         assert_eq!(poisoned.map(|(id, _)| id.0).collect::<Vec<_>>(), [5]);
     }
 }

@@ -1,6 +1,8 @@
-//! The fence driver: commits group 0's fences to the index groups, in order, and reports their completion to group 0.
+//! The fence driver: commits group 0's fences to the index groups, in order, and reports their
+//! completion to group 0.
 //!
-//! Every replica runs one task per index group, but only the leader of group 0 acts. Fences are idempotent, so an old and a new leader may both send the same one.
+//! Every replica runs one task per index group, but only the leader of group 0 acts. Fences are
+//! idempotent, so an old and a new leader may both send the same one.
 
 use crate::server::Core;
 use crate::state::pending_fences;
@@ -63,11 +65,16 @@ async fn propagate(core: &Core, metadata: &Metadata, group: MetaGroupId) -> bool
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
         pending => pending,
     };
-    let Ok(Ok(pending)) = pending else { return false };
+    let Ok(Ok(pending)) = pending else {
+        return false;
+    };
     let mut last = None;
     for (number, fence) in pending {
         let envelope = Envelope {
-            id: CommandId { lease: LeaseId(0), sequence: number },
+            id: CommandId {
+                lease: LeaseId(0),
+                sequence: number,
+            },
             config: ConfigVersion(u64::MAX),
             command: IndexCommand::Fence { number, fence },
         };
@@ -84,7 +91,15 @@ async fn propagate(core: &Core, metadata: &Metadata, group: MetaGroupId) -> bool
         }
     }
     let Some(number) = last else { return false };
-    let done = ClusterEnvelope { id: None, command: ClusterCommand::FenceDone { group, number } };
-    let Ok(done) = postcard::to_stdvec(&done) else { return false };
-    core.cluster_group().commit_local(Bytes::from(done)).await.is_ok()
+    let done = ClusterEnvelope {
+        id: None,
+        command: ClusterCommand::FenceDone { group, number },
+    };
+    let Ok(done) = postcard::to_stdvec(&done) else {
+        return false;
+    };
+    core.cluster_group()
+        .commit_local(Bytes::from(done))
+        .await
+        .is_ok()
 }

@@ -1,6 +1,9 @@
 //! Completes interrupted membership changes.
 //!
-//! In joint consensus, a group needs a majority of both the old and the new voters. Normally the requester of a change takes the second step as soon as the first is committed. If the requester or the leader fails in between, the group would keep depending on removed replicas, so its leader takes the second step instead.
+//! In joint consensus, a group needs a majority of both the old and the new voters. Normally the
+//! requester of a change takes the second step as soon as the first is committed. If the requester
+//! or the leader fails in between, the group would keep depending on removed replicas, so its
+//! leader takes the second step instead.
 
 use crate::raft::Group;
 use crate::raft_types::LogId;
@@ -14,7 +17,8 @@ use tokio::sync::Mutex;
 /// Time allowed for the requester to take the second step, or to retry with the next leader.
 const SECOND_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// For each group in joint consensus, the log id of the joint configuration and when it was first seen.
+/// For each group in joint consensus, the log id of the joint configuration and when it was first
+/// seen.
 #[derive(Default)]
 pub(in crate::server) struct JointConsensus(BTreeMap<u16, (LogId, Instant)>);
 
@@ -38,23 +42,33 @@ impl JointConsensus {
     }
 }
 
-/// Takes the second step and returns whether it succeeded. Does nothing during another membership change, which starts from the current configuration anyway.
+/// Takes the second step and returns whether it succeeded. Does nothing during another membership
+/// change, which starts from the current configuration anyway.
 async fn complete(core: Arc<Core>, group: MetaGroupId) -> bool {
-    let guard = core.membership_locks.get(usize::from(group.0)).map(Mutex::try_lock);
-    let (Some(group), Some(Ok(_guard))) = (core.group(group.0), guard) else { return false };
-    let Some((_, voters)) = joint_config(&group) else { return false };
+    let guard = core
+        .membership_locks
+        .get(usize::from(group.0))
+        .map(Mutex::try_lock);
+    let (Some(group), Some(Ok(_guard))) = (core.group(group.0), guard) else {
+        return false;
+    };
+    let Some((_, voters)) = joint_config(&group) else {
+        return false;
+    };
     tracing::warn!(group = %group.id, ?voters, "completing an interrupted membership change");
     group.raft.change_membership(voters, false).await.is_ok()
 }
 
-/// Returns the log id and new voters of a committed joint configuration, if this replica leads with a quorum. Without a majority of both sets, the operator may still choose to roll back.
+/// Returns the log id and new voters of a committed joint configuration, if this replica leads with
+/// a quorum. Without a majority of both sets, the operator may still choose to roll back.
 fn joint_config(group: &Group) -> Option<(LogId, BTreeSet<u64>)> {
     if !group.has_quorum() {
         return None;
     }
     let metrics = group.raft.metrics();
     let metrics = metrics.borrow();
-    let step = (*metrics.membership_config.log_id()).filter(|step| metrics.last_applied >= Some(*step))?;
+    let step =
+        (*metrics.membership_config.log_id()).filter(|step| metrics.last_applied >= Some(*step))?;
     match &metrics.membership_config.membership().get_joint_config()[..] {
         [_, .., voters] => Some((step, voters.clone())),
         _ => None,
@@ -73,7 +87,8 @@ mod tests {
     use tenfour_metadata_client::api::ClusterEnvelope;
     use tokio::time::{sleep, timeout};
 
-    /// Takes only the first step of removing the current leader. Returns the leader and the other replica.
+    /// Takes only the first step of removing the current leader. Returns the leader and the other
+    /// replica.
     async fn half_remove_the_leader([one, other]: [&MetadataServer; 2]) -> [&MetadataServer; 2] {
         loop {
             for [leader, other] in [[one, other], [other, one]] {
@@ -88,14 +103,25 @@ mod tests {
                 };
                 if is_ready {
                     // Submit the change without waiting for it.
-                    let _ = raft.change_membership(BTreeSet::from([other.core.id]), false).now_or_never();
+                    let _ = raft
+                        .change_membership(BTreeSet::from([other.core.id]), false)
+                        .now_or_never();
                     let is_joint = |metrics: &openraft::RaftMetrics<_, _>| {
-                        metrics.membership_config.membership().get_joint_config().len() == 2
+                        metrics
+                            .membership_config
+                            .membership()
+                            .get_joint_config()
+                            .len()
+                            == 2
                     };
                     let is_done = |metrics: &openraft::RaftMetrics<_, _>| {
                         is_joint(metrics) || metrics.state != ServerState::Leader
                     };
-                    let metrics = raft.wait(Some(TIMEOUT)).metrics(is_done, "the first step").await.unwrap();
+                    let metrics = raft
+                        .wait(Some(TIMEOUT))
+                        .metrics(is_done, "the first step")
+                        .await
+                        .unwrap();
                     if is_joint(&metrics) {
                         return [leader, other];
                     }
@@ -110,7 +136,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let peers = BTreeMap::from([(1, free_address()), (2, free_address())]);
         let (one, two) = futures::join!(start(1, &peers, dir.path()), start(2, &peers, dir.path()));
-        let [removed, left] = timeout(TIMEOUT, half_remove_the_leader([&one, &two])).await.unwrap();
+        let [removed, left] = timeout(TIMEOUT, half_remove_the_leader([&one, &two]))
+            .await
+            .unwrap();
 
         // The change is not completed while an operator holds the membership lock.
         let guard = removed.core.membership_locks[0].lock().await;
@@ -121,28 +149,44 @@ mod tests {
             let mut monitors = [JointConsensus::default(), JointConsensus::default()];
             let voters = || {
                 let metrics = left.core.cluster_group().raft.metrics();
-                metrics.borrow().membership_config.membership().get_joint_config().clone()
+                metrics
+                    .borrow()
+                    .membership_config
+                    .membership()
+                    .get_joint_config()
+                    .clone()
             };
             while voters() != [BTreeSet::from([left.core.id])] {
                 for (server, monitor) in [removed, left].into_iter().zip(&mut monitors) {
                     monitor.poll(&server.core, Instant::now());
-                    monitor.poll(&server.core, Instant::now() + 2 * SECOND_STEP_TIMEOUT.scaled());
+                    monitor.poll(
+                        &server.core,
+                        Instant::now() + 2 * SECOND_STEP_TIMEOUT.scaled(),
+                    );
                 }
                 sleep(POLL_INTERVAL).await;
             }
         };
         // Every command gets a response, including those in flight while the leader steps down.
         let reported = async {
-            let command = ClusterCommand::RemoveUser { access_key: "nobody".to_owned() };
+            let command = ClusterCommand::RemoveUser {
+                access_key: "nobody".to_owned(),
+            };
             let envelope = postcard::to_stdvec(&ClusterEnvelope { id: None, command }).unwrap();
             loop {
-                let outcome = removed.core.cluster_group().commit_local(envelope.clone().into()).await;
+                let outcome = removed
+                    .core
+                    .cluster_group()
+                    .commit_local(envelope.clone().into())
+                    .await;
                 if let Err(RequestError::NotLeader(leader)) = outcome {
                     return leader.map(|(leader, _)| leader);
                 }
             }
         };
-        let reported = timeout(TIMEOUT, async { futures::join!(completed, reported).1 }).await.unwrap();
+        let reported = timeout(TIMEOUT, async { futures::join!(completed, reported).1 })
+            .await
+            .unwrap();
         assert_ne!(reported, Some(removed.core.id));
         let gone = async {
             while removed.core.is_leader(0) {

@@ -1,4 +1,5 @@
-//! Background tasks of group leaders: failure detection, slot balancing, fence propagation, backfills, cluster time, and completion of interrupted membership changes.
+//! Background tasks of group leaders: failure detection, slot balancing, fence propagation,
+//! backfills, cluster time, and completion of interrupted membership changes.
 
 pub(super) mod backfill;
 pub(super) mod balancer;

@@ -1,8 +1,22 @@
-//! Cluster time, which object lock and lifecycle rules use. The leader of group 0 commits it about twice a minute, and fences propagate it to the index groups. It is maintained only while a bucket needs it or an encryption key is scheduled for deletion. A gateway that needs a later time, because a retention or a lifecycle day has just ended, requests an extra commit (`ClusterQuery::RefreshTime`).
+//! Cluster time, which object lock and lifecycle rules use. The leader of group 0 commits it about
+//! twice a minute, and fences propagate it to the index groups. It is maintained only while a
+//! bucket needs it or an encryption key is scheduled for deletion. A gateway that needs a later
+//! time, because a retention or a lifecycle day has just ended, requests an extra commit
+//! (`ClusterQuery::RefreshTime`).
 //!
-//! Nodes report their clocks in heartbeats. Cluster time is the time that a majority of all nodes have reached, so no single machine can advance it, and it stops while half of the nodes are silent. It never decreases. Once a replica has observed it advancing, that replica limits it to [`SPEEDUP_MAX`] times the rate of its own monotonic clock, whatever the nodes report. So if all clocks jump ahead because of a faulty time server, cluster time gains at most the duration of the fault.
+//! Nodes report their clocks in heartbeats. Cluster time is the time that a majority of all nodes
+//! have reached, so no single machine can advance it, and it stops while half of the nodes are
+//! silent. It never decreases. Once a replica has observed it advancing, that replica limits it to
+//! [`SPEEDUP_MAX`] times the rate of its own monotonic clock, whatever the nodes report. So if all
+//! clocks jump ahead because of a faulty time server, cluster time gains at most the duration of
+//! the fault.
 //!
-//! **Remaining risk.** A leader that has not seen cluster time advance since its process started cannot know how long the cluster was down, and trusts the nodes. If all replicas restart while most nodes' clocks are ahead, cluster time jumps ahead and stays there until real time catches up: retention periods that end before that time expire, and lifecycle rules overestimate the age of objects. Unset clocks are harmless: a node whose clock predates this program counts as silent.
+//! **Remaining risk.** A leader that has not seen cluster time advance since its process started
+//! cannot know how long the cluster was down, and trusts the nodes. If all replicas restart while
+//! most nodes' clocks are ahead, cluster time jumps ahead and stays there until real time catches
+//! up: retention periods that end before that time expire, and lifecycle rules overestimate the age
+//! of objects. Unset clocks are harmless: a node whose clock predates this program counts as
+//! silent.
 
 use crate::server::Core;
 use crate::server::cluster::LastHeartbeat;
@@ -21,13 +35,15 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const COMMIT_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum interval between commits on request: each one costs a fence in every index group.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum rate of cluster time relative to the replica's own clock. Above 1, so that it can catch up after clocks were behind.
+/// Maximum rate of cluster time relative to the replica's own clock. Above 1, so that it can catch
+/// up after clocks were behind.
 const SPEEDUP_MAX: u32 = 2;
 /// The start of 2025, in Unix milliseconds. An earlier clock is considered unset.
 const EARLIEST_MS: u64 = 1_735_689_600_000;
 /// A warning is logged if node clocks are ahead of cluster time by more than this.
 const SKEW_WARNING_THRESHOLD: Duration = Duration::from_secs(3600);
-/// The name prefix of encryption keys among the identity documents, and the field that only keys scheduled for deletion have.
+/// The name prefix of encryption keys among the identity documents, and the field that only keys
+/// scheduled for deletion have.
 const KEY_PREFIX: &str = "key/";
 const KEY_DELETION_FIELD: &str = "\"delete_at_s\"";
 
@@ -49,20 +65,31 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         if is_requested {
             next_request = tokio::time::Instant::now() + REQUEST_INTERVAL;
         }
-        let Ok(view) = core.cluster.local_view() else { continue };
+        let Ok(view) = core.cluster.local_view() else {
+            continue;
+        };
         let now = Instant::now();
         tracker.observe(view.overview.time_ms, now);
-        if !core.is_leader(0) || !(is_requested || tracker.is_due(now)) || !is_needed(&view.config) {
+        if !core.is_leader(0) || !(is_requested || tracker.is_due(now)) || !is_needed(&view.config)
+        {
             continue;
         }
-        let reached =
-            majority_time(&view.map, &core.cluster.heartbeats.lock(), now, core.silence_limits.down);
-        let Some(now_ms) = reached.and_then(|reached| tracker.next(reached, now)) else { continue };
+        let reached = majority_time(
+            &view.map,
+            &core.cluster.heartbeats.lock(),
+            now,
+            core.silence_limits.down,
+        );
+        let Some(now_ms) = reached.and_then(|reached| tracker.next(reached, now)) else {
+            continue;
+        };
         let ahead = Duration::from_millis(reached.unwrap_or(now_ms).saturating_sub(now_ms));
         if ahead > SKEW_WARNING_THRESHOLD && log_limiter.admit("clocks are ahead", now).is_some() {
             tracing::warn!(
                 ahead_s = ahead.as_secs(),
-                "the clocks of most nodes are ahead of the cluster time, which is catching up at twice real time. Check the clocks; if they are correct, restart all metadata replicas at the same time to adopt their time immediately"
+                "the clocks of most nodes are ahead of the cluster time, which is catching up at \
+                 twice real time. Check the clocks; if they are correct, restart all metadata \
+                 replicas at the same time to adopt their time immediately"
             );
         }
         let command = ClusterCommand::SetTime { now_ms };
@@ -70,8 +97,15 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         if view.overview.level < CLUSTER_COMMANDS.level_of(&command) {
             continue;
         }
-        let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else { continue };
-        if core.cluster_group().commit_local(Bytes::from(envelope)).await.is_ok() {
+        let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
+            continue;
+        };
+        if core
+            .cluster_group()
+            .commit_local(Bytes::from(envelope))
+            .await
+            .is_ok()
+        {
             tracker.set(now_ms, now);
         }
     }
@@ -90,7 +124,8 @@ fn is_needed(config: &Config) -> bool {
         || keys.any(|(_, text)| text.contains(KEY_DELETION_FIELD))
 }
 
-/// Returns the time that the clocks of a majority of nodes have reached. Nodes without a recent heartbeat count as having reached no time.
+/// Returns the time that the clocks of a majority of nodes have reached. Nodes without a recent
+/// heartbeat count as having reached no time.
 fn majority_time(
     map: &ClusterMap,
     heartbeats: &BTreeMap<NodeId, LastHeartbeat>,
@@ -98,11 +133,17 @@ fn majority_time(
     max_age: Duration,
 ) -> Option<u64> {
     let clock = |node: &NodeId| {
-        let (clock_ms, at) = heartbeats.get(node)?.clock.filter(|(clock_ms, _)| *clock_ms >= EARLIEST_MS)?;
+        let (clock_ms, at) = heartbeats
+            .get(node)?
+            .clock
+            .filter(|(clock_ms, _)| *clock_ms >= EARLIEST_MS)?;
         let age = now.saturating_duration_since(at);
         (age <= max_age).then(|| clock_ms.saturating_add(age.as_millis() as u64))
     };
-    let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Out);
+    let members = map
+        .nodes
+        .iter()
+        .filter(|(_, node)| node.state != NodeState::Out);
     let mut clocks: Vec<Option<u64>> = members.map(|(node, _)| clock(node)).collect();
     clocks.sort_unstable();
     let majority = clocks.len() / 2 + 1;
@@ -126,7 +167,8 @@ impl TimeTracker {
             Some((known_ms, since)) => {
                 // During log replay, the time advances much faster than the limit.
                 let elapsed = now.saturating_duration_since(since) + 2 * POLL_INTERVAL.scaled();
-                // The flag stays set: a commit observed late followed by one observed on time must not lift the rate limit.
+                // The flag stays set: a commit observed late followed by one observed on time must
+                // not lift the rate limit.
                 self.is_fresh |= time_ms - known_ms <= max_advance_ms(elapsed);
                 self.known = Some((time_ms, now));
             }
@@ -146,7 +188,8 @@ impl TimeTracker {
         self.known.is_none_or(is_old)
     }
 
-    /// Returns the next time to commit, given the nodes' majority time, or `None` if it would not advance.
+    /// Returns the next time to commit, given the nodes' majority time, or `None` if it would not
+    /// advance.
     fn next(&self, reached_ms: u64, now: Instant) -> Option<u64> {
         let (known_ms, since) = self.known?;
         let max_ms = if self.is_fresh {
@@ -186,9 +229,17 @@ mod tests {
         let now = Instant::now() + secs(100);
         let (mut map, mut heartbeats) = (ClusterMap::default(), BTreeMap::new());
         for (id, clock) in (1..).map(NodeId).zip(clocks) {
-            let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
+            let node = Node {
+                endpoints: Vec::new(),
+                rack: "r".to_owned(),
+                state: NodeState::Up,
+            };
             map.nodes.insert(id, node);
-            let at = if clock.is_some() { now - secs(2) } else { now - secs(4) };
+            let at = if clock.is_some() {
+                now - secs(2)
+            } else {
+                now - secs(4)
+            };
             let last = LastHeartbeat {
                 at,
                 last_serving: Some(at),
@@ -212,9 +263,20 @@ mod tests {
         // Each clock was reported two seconds ago.
         let noon = Some(NOON_MS + 2000);
         assert_eq!(reached(&[right; 5]), noon);
-        for wrong in [0, 1, EARLIEST_MS, NOON_MS - DAY_MS, NOON_MS + 3650 * DAY_MS, u64::MAX] {
+        for wrong in [
+            0,
+            1,
+            EARLIEST_MS,
+            NOON_MS - DAY_MS,
+            NOON_MS + 3650 * DAY_MS,
+            u64::MAX,
+        ] {
             assert_eq!(reached(&[right, Some(wrong), right]), noon, "{wrong}");
-            assert_eq!(reached(&[right, Some(wrong), right, right, Some(wrong)]), noon, "{wrong}");
+            assert_eq!(
+                reached(&[right, Some(wrong), right, right, Some(wrong)]),
+                noon,
+                "{wrong}"
+            );
         }
         // Seven of fourteen are not a majority.
         let ahead = Some(NOON_MS + DAY_MS);
@@ -247,7 +309,11 @@ mod tests {
         let mut tracker = TimeTracker::default();
         tracker.observe(0, started);
         assert!(tracker.is_due(started));
-        assert_eq!(tracker.next(NOON_MS, started), Some(NOON_MS), "the first time is taken from the nodes");
+        assert_eq!(
+            tracker.next(NOON_MS, started),
+            Some(NOON_MS),
+            "the first time is taken from the nodes"
+        );
         tracker.set(NOON_MS, started);
         assert!(!tracker.is_due(at(29)) && tracker.is_due(at(30)));
         let ahead = NOON_MS + 3650 * DAY_MS;
@@ -259,7 +325,10 @@ mod tests {
         assert_eq!(time, NOON_MS + 2 * 3_600_000, "one hour later");
         // The clocks are corrected: cluster time stops until they catch up.
         assert_eq!(tracker.next(NOON_MS + 3_630_000, at(3630)), None);
-        assert_eq!(tracker.next(NOON_MS + 7_230_000, at(7230)), Some(NOON_MS + 7_230_000));
+        assert_eq!(
+            tracker.next(NOON_MS + 7_230_000, at(7230)),
+            Some(NOON_MS + 7_230_000)
+        );
     }
 
     #[test]
@@ -272,7 +341,10 @@ mod tests {
             follower.observe(NOON_MS + 30_000 * round, at(30 * round + 1));
         }
         let ahead = NOON_MS + DAY_MS;
-        assert_eq!(follower.next(ahead, at(90)), Some(NOON_MS + 60_000 + 60_000));
+        assert_eq!(
+            follower.next(ahead, at(90)),
+            Some(NOON_MS + 60_000 + 60_000)
+        );
         // Replay a log whose last entry is a month old.
         for round in 0..3u64 {
             started.observe(NOON_MS + 30_000 * round, at(round));
@@ -289,20 +361,42 @@ mod tests {
             config.settings.insert(BucketId(1), Arc::new(settings));
             is_needed(&config.clone())
         };
-        let versioned = BucketSettings { versioning: Versioning::Enabled, ..BucketSettings::default() };
+        let versioned = BucketSettings {
+            versioning: Versioning::Enabled,
+            ..BucketSettings::default()
+        };
         assert!(!has(versioned.clone()));
-        assert!(has(BucketSettings { object_lock: Some(ObjectLock::default()), ..versioned }));
+        assert!(has(BucketSettings {
+            object_lock: Some(ObjectLock::default()),
+            ..versioned
+        }));
         let of = |name: &str| BTreeMap::from([(name.to_owned(), String::new())]);
-        assert!(!has(BucketSettings { documents: of("cors"), ..BucketSettings::default() }));
-        assert!(has(BucketSettings { documents: of("lifecycle"), ..BucketSettings::default() }));
+        assert!(!has(BucketSettings {
+            documents: of("cors"),
+            ..BucketSettings::default()
+        }));
+        assert!(has(BucketSettings {
+            documents: of("lifecycle"),
+            ..BucketSettings::default()
+        }));
         for (name, text, needed) in [
             ("key/a", "{\"id\":\"a\"}", false),
             ("key/a", "{\"delete_at_s\":1}", true),
             ("user/a", "{\"delete_at_s\":1}", false),
         ] {
             let documents = [(name.to_owned(), text.to_owned())].into();
-            let identities = Arc::new(Identities { documents, ..Identities::default() });
-            assert_eq!(is_needed(&Config { identities, ..Config::default() }), needed, "{name} {text}");
+            let identities = Arc::new(Identities {
+                documents,
+                ..Identities::default()
+            });
+            assert_eq!(
+                is_needed(&Config {
+                    identities,
+                    ..Config::default()
+                }),
+                needed,
+                "{name} {text}"
+            );
         }
     }
 
@@ -313,6 +407,9 @@ mod tests {
             tracker.observe(NOON_MS + step * 60_000, started + secs(observed_s));
         }
         let next = tracker.next(NOON_MS + 40 * DAY_MS, started + secs(120));
-        assert!(next.is_some_and(|next| next <= NOON_MS + 4 * 60_000), "{next:?}");
+        assert!(
+            next.is_some_and(|next| next <= NOON_MS + 4 * 60_000),
+            "{next:?}"
+        );
     }
 }

@@ -1,8 +1,14 @@
 //! Starts groups that move to this replica, and removes those that move away.
 //!
-//! **Lost state.** A replica that leaves a group keeps only its vote. If it returned as a voter with an empty log, it could help elect a leader that lacks entries it had acknowledged. So it records a log index at which it was not a member, and takes no part in elections until its log has a later entry that makes it one (`Group::may_vote`).
+//! **Lost state.** A replica that leaves a group keeps only its vote. If it returned as a voter
+//! with an empty log, it could help elect a leader that lacks entries it had acknowledged. So it
+//! records a log index at which it was not a member, and takes no part in elections until its log
+//! has a later entry that makes it one (`Group::may_vote`).
 //!
-//! **When a group may be removed.** Only when the group's leader confirms that this replica is not a member, in response to a query sent while the replica accepts nothing from peers. Anything it accepted as a member was sent before that query, so the leader would still list it. No data that a leader relies on is ever removed.
+//! **When a group may be removed.** Only when the group's leader confirms that this replica is not
+//! a member, in response to a query sent while the replica accepts nothing from peers. Anything it
+//! accepted as a member was sent before that query, so the leader would still list it. No data that
+//! a leader relies on is ever removed.
 
 use crate::raft::Group;
 use crate::server::Core;
@@ -15,7 +21,8 @@ use tenfour_types::{LogLimiter, MetaGroupId, Scaled};
 use tokio::task::JoinSet;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between checks for departed groups. A group that is left running longer starts an election, and its vote disrupts the group if it moves back.
+/// Interval between checks for departed groups. A group that is left running longer starts an
+/// election, and its vote disrupts the group if it moves back.
 const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for a membership query to a group's leader.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,7 +30,10 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(in crate::server) async fn run(core: Arc<Core>, factory: Arc<GroupFactory>) {
-    futures::join!(start_incoming_groups(&core, &factory), release_departed_groups(&core, &factory));
+    futures::join!(
+        start_incoming_groups(&core, &factory),
+        release_departed_groups(&core, &factory)
+    );
 }
 
 /// Starts the groups that are moving to this replica.
@@ -32,8 +42,18 @@ async fn start_incoming_groups(core: &Core, factory: &GroupFactory) {
     loop {
         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
         let requested = core.groups.startable();
-        let Some(view) = core.cluster.local_view().ok().filter(|_| !requested.is_empty()) else { continue };
-        for group in requested.into_iter().filter(|group| view.overview.index_groups.contains(group)) {
+        let Some(view) = core
+            .cluster
+            .local_view()
+            .ok()
+            .filter(|_| !requested.is_empty())
+        else {
+            continue;
+        };
+        for group in requested
+            .into_iter()
+            .filter(|group| view.overview.index_groups.contains(group))
+        {
             if let Err(reason) = start_group(core, factory, &view, group).await
                 && let Some(suppressed) = log_limiter.admit(&reason.to_string(), Instant::now())
             {
@@ -54,21 +74,34 @@ async fn release_departed_groups(core: &Arc<Core>, factory: &Arc<GroupFactory>) 
     // Resume removals that a restart interrupted.
     let mut clearing = JoinSet::new();
     for group in core.groups.pending_cleanup() {
-        clearing.spawn(remove_group(Arc::clone(core), Arc::clone(factory), group, None));
+        clearing.spawn(remove_group(
+            Arc::clone(core),
+            Arc::clone(factory),
+            group,
+            None,
+        ));
     }
     loop {
         tokio::time::sleep(MEMBERSHIP_CHECK_INTERVAL.scaled()).await;
         while let Some(cleared) = clearing.try_join_next() {
             if let Err(error) = cleared {
-                core.fail(format!("failed to remove a metadata group that has moved away: {error}"));
+                core.fail(format!(
+                    "failed to remove a metadata group that has moved away: {error}"
+                ));
             }
         }
-        let Some(view) = core.cluster.local_view().ok().filter(|view| view.locations.is_some()) else {
+        let Some(view) = core
+            .cluster
+            .local_view()
+            .ok()
+            .filter(|view| view.locations.is_some())
+        else {
             continue;
         };
         let is_elsewhere = |group: &Arc<Group>| {
             let locations = view.locations.as_ref();
-            group.id.0 > 0 && locations.is_some_and(|locations| locations.is_elsewhere(group.id, core.id))
+            group.id.0 > 0
+                && locations.is_some_and(|locations| locations.is_elsewhere(group.id, core.id))
         };
         for group in core.groups.iter().filter(is_elsewhere) {
             // If the leader does not respond, keep the group and retry later.
@@ -80,7 +113,8 @@ async fn release_departed_groups(core: &Arc<Core>, factory: &Arc<GroupFactory>) 
     }
 }
 
-/// Starts an empty group whose leader has contacted this replica. A group created by a split starts from its copy instead.
+/// Starts an empty group whose leader has contacted this replica. A group created by a split starts
+/// from its copy instead.
 async fn start_group(
     core: &Core,
     factory: &GroupFactory,
@@ -90,15 +124,22 @@ async fn start_group(
     if core.is_created_by_split(view, group) {
         return Ok(());
     }
-    let Some(_guard) = core.groups.lock_for_start(group.0).await else { return Ok(()) };
+    let Some(_guard) = core.groups.lock_for_start(group.0).await else {
+        return Ok(());
+    };
     let started = factory.start_empty(group).await?;
     tracing::info!(%group, "started receiving a metadata group on this replica");
     core.groups.add(started);
     Ok(())
 }
 
-/// Unregisters the group if its leader confirms that this replica is not a member. Returns the log index of that membership.
-async fn leave(core: &Core, metadata: &Metadata, group: &Group) -> Result<Option<u64>, MetadataError> {
+/// Unregisters the group if its leader confirms that this replica is not a member. Returns the log
+/// index of that membership.
+async fn leave(
+    core: &Core,
+    metadata: &Metadata,
+    group: &Group,
+) -> Result<Option<u64>, MetadataError> {
     if removed_at_index(core, metadata, group.id).await?.is_none() {
         return Ok(None);
     }
@@ -117,7 +158,9 @@ async fn removed_at_index(
     group: MetaGroupId,
 ) -> Result<Option<u64>, MetadataError> {
     let members = metadata.members_of(group).await?;
-    Ok(members.filter(|members| !members.contains(core.id)).map(|members| members.since))
+    Ok(members
+        .filter(|members| !members.contains(core.id))
+        .map(|members| members.since))
 }
 
 /// Stops a departed group and deletes its data.
@@ -149,8 +192,8 @@ async fn remove_group(
             tracing::info!(group = %id, "removed a metadata group that moved off this replica");
             core.groups.mark_cleaned_up(id.0);
         }
-        Err(reason) => {
-            core.fail(format!("failed to remove the remaining data of metadata group {id}: {reason}"))
-        }
+        Err(reason) => core.fail(format!(
+            "failed to remove the remaining data of metadata group {id}: {reason}"
+        )),
     }
 }

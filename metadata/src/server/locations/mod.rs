@@ -1,6 +1,8 @@
 //! Placement of index groups on a subset of the replicas, and moves between replicas.
 //!
-//! A group's own log determines its voters. The leader of group 0 moves one group at a time and records the locations ([`mover`]). A replica starts a group when the group's leader treats it as a member, and removes a group of which it is no longer a member ([`host`]).
+//! A group's own log determines its voters. The leader of group 0 moves one group at a time and
+//! records the locations ([`mover`]). A replica starts a group when the group's leader treats it as
+//! a member, and removes a group of which it is no longer a member ([`host`]).
 
 mod host;
 mod mover;
@@ -31,11 +33,17 @@ pub(super) fn not_hosted(core: &Core, kind: Kind, group: u16, from_peer: bool) -
     RequestError::NotLeader(None)
 }
 
-/// Returns the id and address of another replica known to host the group. Returns `None` during a split, whose new group starts on some replicas before others.
+/// Returns the id and address of another replica known to host the group. Returns `None` during a
+/// split, whose new group starts on some replicas before others.
 fn find_host(core: &Core, group: MetaGroupId) -> Option<(u64, String)> {
     let view = core.cluster.local_view().ok()?;
     let location = view.locations.as_ref()?.groups.get(&group)?;
-    let others = location.replicas.iter().filter(|replica| **replica != core.id);
-    let others: Vec<(u64, String)> = others.filter_map(|id| Some((*id, core.member(*id)?.address))).collect();
+    let others = location
+        .replicas
+        .iter()
+        .filter(|replica| **replica != core.id);
+    let others: Vec<(u64, String)> = others
+        .filter_map(|id| Some((*id, core.member(*id)?.address)))
+        .collect();
     others.choose(&mut rand::rng()).cloned()
 }

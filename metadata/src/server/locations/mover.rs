@@ -1,6 +1,9 @@
 //! Moves groups between replicas and records their locations. Runs on the leader of group 0.
 //!
-//! The mover has no essential state. Each step follows from the current membership as reported by the group's own leader, so a new leader of group 0 can resume after any failure. Late or duplicate requests have no effect. The mover only tracks stalled moves ([`StalledMoves`]), which it aborts as an operator would.
+//! The mover has no essential state. Each step follows from the current membership as reported by
+//! the group's own leader, so a new leader of group 0 can resume after any failure. Late or
+//! duplicate requests have no effect. The mover only tracks stalled moves ([`StalledMoves`]), which
+//! it aborts as an operator would.
 
 use super::plan::{self, Step};
 use super::stalled::StalledMoves;
@@ -30,11 +33,14 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         peers: core.peers.values().cloned().collect(),
         deadline: QUERY_TIMEOUT,
     });
-    let (mut last_sync, mut idle_since, mut log_limiter) = (None, Instant::now(), LogLimiter::default());
+    let (mut last_sync, mut idle_since, mut log_limiter) =
+        (None, Instant::now(), LogLimiter::default());
     let mut stalled = StalledMoves::default();
     loop {
         tokio::time::sleep(MOVER_POLL_INTERVAL.scaled()).await;
-        let Ok(view) = core.cluster.local_view() else { continue };
+        let Ok(view) = core.cluster.local_view() else {
+            continue;
+        };
         let Some(locations) = view.locations.as_ref().filter(|_| core.is_leader(0)) else {
             (last_sync, idle_since, stalled) = (None, Instant::now(), StalledMoves::default());
             continue;
@@ -56,7 +62,11 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         if let Err(reason) = done.map_err(|error| error.to_string())
             && let Some(left_out) = log_limiter.admit(&reason, Instant::now())
         {
-            tracing::warn!(why = reason, left_out, "failed to update metadata group locations; will retry");
+            tracing::warn!(
+                why = reason,
+                left_out,
+                "failed to update metadata group locations; will retry"
+            );
         }
     }
 }
@@ -74,7 +84,9 @@ async fn advance_move(
         && is_current(core, current)
         && let Err(reason) = &done
     {
-        let GroupMove { group, from, to, .. } = *current;
+        let GroupMove {
+            group, from, to, ..
+        } = *current;
         tracing::warn!(
             %group, from, to, why = %reason,
             "aborting the move of a metadata group: it has been rejected for ten minutes"
@@ -90,9 +102,13 @@ async fn take_step(
     current: &GroupMove,
     stalled: &StalledMoves,
 ) -> Result<(), MetadataError> {
-    let GroupMove { group, from, to, .. } = *current;
+    let GroupMove {
+        group, from, to, ..
+    } = *current;
     // A membership change in progress is completed by its requester or by the group's leader.
-    let Some(members) = metadata.members_of(group).await? else { return Ok(()) };
+    let Some(members) = metadata.members_of(group).await? else {
+        return Ok(());
+    };
     match plan::step(&members, current) {
         Step::Join => {
             let address = address_of(core, to)?;
@@ -104,27 +120,48 @@ async fn take_step(
                 added = metadata.add_learner_to_group(group, to, address) => added?,
                 () = wait_for_change(core, current) => return Ok(()),
             }
-            // The membership may have changed meanwhile, so make the change conditional on the one read here.
-            let latest = metadata.members_of(group).await?.filter(|latest| latest.learners.contains(&to));
+            // The membership may have changed meanwhile, so make the change conditional on the one
+            // read here.
+            let latest = metadata
+                .members_of(group)
+                .await?
+                .filter(|latest| latest.learners.contains(&to));
             if let Some(latest) = latest.filter(|latest| plan::step(latest, current) == Step::Join)
                 && is_current(core, current)
             {
-                metadata.change_voters_at(group, latest.since, Some(to), from).await?;
+                metadata
+                    .change_voters_at(group, latest.since, Some(to), from)
+                    .await?;
             }
         }
-        Step::RollBack => metadata.change_voters_at(group, members.since, None, to).await?,
+        Step::RollBack => {
+            metadata
+                .change_voters_at(group, members.since, None, to)
+                .await?
+        }
         Step::Finish => {
             tracing::info!(%group, voters = ?members.voters, "finished the move of a metadata group");
             let (replicas, since) = (members.voters, members.since);
-            commit_command(core, ClusterCommand::GroupLocated { group, replicas, since }).await;
+            commit_command(
+                core,
+                ClusterCommand::GroupLocated {
+                    group,
+                    replicas,
+                    since,
+                },
+            )
+            .await;
         }
     }
     Ok(())
 }
 
 fn address_of(core: &Core, replica: u64) -> Result<HostPort, MetadataError> {
-    let unknown = || MetadataError::Rejected(format!("replica {replica} is not in group 0: add it first"));
-    core.member(replica).and_then(|known| known.address.parse().ok()).ok_or_else(unknown)
+    let unknown =
+        || MetadataError::Rejected(format!("replica {replica} is not in group 0: add it first"));
+    core.member(replica)
+        .and_then(|known| known.address.parse().ok())
+        .ok_or_else(unknown)
 }
 
 /// Returns whether the move is still in progress and this replica still leads group 0.
@@ -141,7 +178,8 @@ async fn wait_for_change(core: &Core, current: &GroupMove) {
     }
 }
 
-/// Records locations that changed without a move: by an operator, or because a replica lost its store.
+/// Records locations that changed without a move: by an operator, or because a replica lost its
+/// store.
 async fn sync_locations(
     core: &Core,
     metadata: &Metadata,
@@ -158,9 +196,21 @@ async fn sync_locations(
                 continue;
             }
         };
-        if locations.groups.get(&group).is_none_or(|known| known.replicas != members.voters) {
+        if locations
+            .groups
+            .get(&group)
+            .is_none_or(|known| known.replicas != members.voters)
+        {
             let (replicas, since) = (members.voters, members.since);
-            commit_command(core, ClusterCommand::GroupLocated { group, replicas, since }).await;
+            commit_command(
+                core,
+                ClusterCommand::GroupLocated {
+                    group,
+                    replicas,
+                    since,
+                },
+            )
+            .await;
         }
     }
     failed
@@ -174,19 +224,33 @@ async fn rebalance(
     locations: &Locations,
     stalled: &StalledMoves,
 ) -> Result<(), MetadataError> {
-    let all_known = view.overview.index_groups.iter().all(|group| locations.groups.contains_key(group));
+    let all_known = view
+        .overview
+        .index_groups
+        .iter()
+        .all(|group| locations.groups.contains_key(group));
     if !locations.is_spread || !all_known || view.splits.current.is_some() {
         return Ok(());
     }
     let status = metadata.status().await?;
     // Eligible hosts respond, and are not still catching up with group 0.
-    let zero = status.group(MetaGroupId(0)).map_or(0, |zero| zero.purged_index);
+    let zero = status
+        .group(MetaGroupId(0))
+        .map_or(0, |zero| zero.purged_index);
     let is_ready = |groups: &[GroupStatus]| {
-        groups.iter().any(|view| view.group.0 == 0 && view.applied_index >= zero && !view.voters.is_empty())
+        groups
+            .iter()
+            .any(|view| view.group.0 == 0 && view.applied_index >= zero && !view.voters.is_empty())
     };
-    let ready = status.replicas.iter().filter(|(_, replica)| is_ready(&replica.groups));
+    let ready = status
+        .replicas
+        .iter()
+        .filter(|(_, replica)| is_ready(&replica.groups));
     let is_eligible = |id: &u64| core.member(*id).is_some() && !stalled.avoids(*id, Instant::now());
-    let hosts: BTreeSet<u64> = ready.map(|(_, replica)| replica.replica).filter(is_eligible).collect();
+    let hosts: BTreeSet<u64> = ready
+        .map(|(_, replica)| replica.replica)
+        .filter(is_eligible)
+        .collect();
     if let Some((group, from, to)) = plan::next_move(&locations.groups, &hosts) {
         commit_command(core, ClusterCommand::MoveGroup { group, from, to }).await;
     }
@@ -195,7 +259,10 @@ async fn rebalance(
 
 async fn commit_command(core: &Core, command: ClusterCommand) {
     if let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) {
-        let _ = core.cluster_group().commit_local(Bytes::from(envelope)).await;
+        let _ = core
+            .cluster_group()
+            .commit_local(Bytes::from(envelope))
+            .await;
     }
 }
 
@@ -207,7 +274,12 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     fn locations(core: &Core) -> Locations {
-        core.cluster.local_view().unwrap().locations.clone().unwrap_or_default()
+        core.cluster
+            .local_view()
+            .unwrap()
+            .locations
+            .clone()
+            .unwrap_or_default()
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -218,20 +290,37 @@ mod tests {
         let two = start(2, &peers, dir.path()).await;
         let (core, group) = (&one.core, MetaGroupId(1));
         let key = core.identity.key.clone();
-        let metadata = Metadata::unconnected(&MetadataConfig::new(core.hello.cluster, key, vec![peers[&1]]));
+        let metadata = Metadata::unconnected(&MetadataConfig::new(
+            core.hello.cluster,
+            key,
+            vec![peers[&1]],
+        ));
         let aborted = async {
-            while metadata.add_learner_to_group(MetaGroupId(0), 2, peers[&2].into()).await.is_err() {
+            while metadata
+                .add_learner_to_group(MetaGroupId(0), 2, peers[&2].into())
+                .await
+                .is_err()
+            {
                 sleep(POLL_INTERVAL).await;
             }
             two.shutdown().await;
             let current = loop {
-                commit_command(core, ClusterCommand::MoveGroup { group, from: 1, to: 2 }).await;
+                commit_command(
+                    core,
+                    ClusterCommand::MoveGroup {
+                        group,
+                        from: 1,
+                        to: 2,
+                    },
+                )
+                .await;
                 match locations(core).current {
                     Some(current) => break current,
                     None => sleep(POLL_INTERVAL).await,
                 }
             };
-            let (mut stalled, started, mut minutes) = (StalledMoves::default(), Instant::now(), 0u32);
+            let (mut stalled, started, mut minutes) =
+                (StalledMoves::default(), Instant::now(), 0u32);
             while locations(core).current.as_ref() == Some(&current) {
                 let now = started + minutes * Duration::from_secs(60);
                 let _rejected = advance_move(core, &metadata, &current, &mut stalled, now).await;

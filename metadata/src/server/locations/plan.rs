@@ -18,7 +18,12 @@ pub(super) enum Step {
 
 /// Derives the next step from the current membership alone.
 pub(super) fn step(members: &Members, current: &GroupMove) -> Step {
-    let GroupMove { from, to, is_cancelled, .. } = current;
+    let GroupMove {
+        from,
+        to,
+        is_cancelled,
+        ..
+    } = current;
     let can_continue = members.voters.contains(from) && !members.voters.contains(to);
     match (can_continue, members.learners.contains(to)) {
         (true, _) if !is_cancelled => Step::Join,
@@ -28,21 +33,32 @@ pub(super) fn step(members: &Members, current: &GroupMove) -> Step {
     }
 }
 
-/// Returns the next group to move, with its source and destination: from a replica with many groups to one with at least two fewer. Prefers the newest group.
+/// Returns the next group to move, with its source and destination: from a replica with many groups
+/// to one with at least two fewer. Prefers the newest group.
 pub(super) fn next_move(
     groups: &BTreeMap<MetaGroupId, Location>,
     hosts: &BTreeSet<u64>,
 ) -> Option<(MetaGroupId, u64, u64)> {
-    let group_count =
-        |host: u64| groups.values().filter(|location| location.replicas.contains(&host)).count();
-    let mut by_load: Vec<(usize, u64)> = hosts.iter().map(|host| (group_count(*host), *host)).collect();
+    let group_count = |host: u64| {
+        groups
+            .values()
+            .filter(|location| location.replicas.contains(&host))
+            .count()
+    };
+    let mut by_load: Vec<(usize, u64)> = hosts
+        .iter()
+        .map(|host| (group_count(*host), *host))
+        .collect();
     by_load.sort_unstable();
     for (target_load, to) in &by_load {
-        for (source_load, from) in
-            by_load.iter().rev().take_while(|(source_load, _)| *source_load > target_load + 1)
+        for (source_load, from) in by_load
+            .iter()
+            .rev()
+            .take_while(|(source_load, _)| *source_load > target_load + 1)
         {
-            let may_move =
-                |location: &Location| location.replicas.contains(from) && !location.replicas.contains(to);
+            let may_move = |location: &Location| {
+                location.replicas.contains(from) && !location.replicas.contains(to)
+            };
             if let Some((group, _)) = groups.iter().rev().find(|(_, location)| may_move(location)) {
                 tracing::debug!(%group, many = source_load, few = target_load, "planned the move of a metadata group");
                 return Some((*group, *from, *to));
@@ -62,10 +78,15 @@ mod tests {
     use tenfour_metadata_client::api::ClusterCommand;
     use tenfour_types::ClusterId;
 
-    /// A request from a leader of group 0, which may take effect long after that leader was replaced.
+    /// A request from a leader of group 0, which may take effect long after that leader was
+    /// replaced.
     enum DelayedRequest {
         AddLearner(GroupMove),
-        Change { since: u64, added: Option<u64>, removed: u64 },
+        Change {
+            since: u64,
+            added: Option<u64>,
+            removed: u64,
+        },
         Finish(Members),
     }
 
@@ -76,13 +97,22 @@ mod tests {
 
     impl Simulation {
         fn new() -> Self {
-            let mut this = Self { group_0: MemoryTable::default(), members: members(&[1, 2, 3], &[]) };
-            this.run(&ClusterCommand::Bootstrap { cluster: ClusterId([1; 16]), index_groups: 1, root: None });
+            let mut this = Self {
+                group_0: MemoryTable::default(),
+                members: members(&[1, 2, 3], &[]),
+            };
+            this.run(&ClusterCommand::Bootstrap {
+                cluster: ClusterId([1; 16]),
+                index_groups: 1,
+                root: None,
+            });
             this
         }
 
         fn run(&mut self, command: &ClusterCommand) {
-            let _rejected_or_not = apply_cluster(&mut self.group_0, None, command).unwrap().reply;
+            let _rejected_or_not = apply_cluster(&mut self.group_0, None, command)
+                .unwrap()
+                .reply;
         }
 
         fn current(&self) -> Option<GroupMove> {
@@ -94,9 +124,19 @@ mod tests {
             let (current, members) = (self.current()?, self.members.clone());
             let GroupMove { from, to, .. } = current;
             Some(match step(&members, &current) {
-                Step::Join if !members.learners.contains(&to) => DelayedRequest::AddLearner(current),
-                Step::Join => DelayedRequest::Change { since: members.since, added: Some(to), removed: from },
-                Step::RollBack => DelayedRequest::Change { since: members.since, added: None, removed: to },
+                Step::Join if !members.learners.contains(&to) => {
+                    DelayedRequest::AddLearner(current)
+                }
+                Step::Join => DelayedRequest::Change {
+                    since: members.since,
+                    added: Some(to),
+                    removed: from,
+                },
+                Step::RollBack => DelayedRequest::Change {
+                    since: members.since,
+                    added: None,
+                    removed: to,
+                },
                 Step::Finish => DelayedRequest::Finish(members),
             })
         }
@@ -107,14 +147,28 @@ mod tests {
                     self.members.learners.insert(to);
                     self.members.since += 1;
                 }
-                DelayedRequest::Change { since, added, removed } if since == self.members.since => {
+                DelayedRequest::Change {
+                    since,
+                    added,
+                    removed,
+                } if since == self.members.since => {
                     self.members.voters.remove(&removed);
                     self.members.voters.extend(added);
-                    self.members.learners.retain(|learner| *learner != removed && Some(*learner) != added);
+                    self.members
+                        .learners
+                        .retain(|learner| *learner != removed && Some(*learner) != added);
                     self.members.since += 1;
                 }
-                DelayedRequest::Finish(Members { since, voters: replicas, .. }) => {
-                    self.run(&ClusterCommand::GroupLocated { group: MetaGroupId(1), replicas, since });
+                DelayedRequest::Finish(Members {
+                    since,
+                    voters: replicas,
+                    ..
+                }) => {
+                    self.run(&ClusterCommand::GroupLocated {
+                        group: MetaGroupId(1),
+                        replicas,
+                        since,
+                    });
                 }
                 _ => {}
             }
@@ -131,7 +185,11 @@ mod tests {
                 match random.random_range(0..10) {
                     0 => {
                         let [from, to] = [(); 2].map(|()| random.random_range(1..=5));
-                        simulated.run(&ClusterCommand::MoveGroup { group: MetaGroupId(1), from, to });
+                        simulated.run(&ClusterCommand::MoveGroup {
+                            group: MetaGroupId(1),
+                            from,
+                            to,
+                        });
                     }
                     1 if random.random_ratio(1, 4) => simulated.run(&ClusterCommand::CancelMove),
                     1..=5 => late.extend(simulated.next_request()),
@@ -144,24 +202,45 @@ mod tests {
             }
             // Without further faults, the last leader completes the move.
             for _ in 0..10 {
-                simulated.next_request().into_iter().for_each(|request| simulated.apply(request));
+                simulated
+                    .next_request()
+                    .into_iter()
+                    .for_each(|request| simulated.apply(request));
             }
             assert_eq!(simulated.current(), None, "seed {seed}");
             let recorded = locations(&simulated.group_0).unwrap().unwrap_or_default();
-            let known = recorded.groups.get(&MetaGroupId(1)).map(|location| &location.replicas);
-            assert!(known.is_none_or(|known| *known == simulated.members.voters), "seed {seed}");
+            let known = recorded
+                .groups
+                .get(&MetaGroupId(1))
+                .map(|location| &location.replicas);
+            assert!(
+                known.is_none_or(|known| *known == simulated.members.voters),
+                "seed {seed}"
+            );
         }
     }
 
     fn members(voters: &[u64], learners: &[u64]) -> Members {
         let set = |ids: &[u64]| ids.iter().copied().collect();
-        Members { since: 9, voters: set(voters), learners: set(learners) }
+        Members {
+            since: 9,
+            voters: set(voters),
+            learners: set(learners),
+        }
     }
 
     #[test]
     fn move_resumes_from_any_membership() {
-        let active = GroupMove { group: MetaGroupId(2), from: 1, to: 4, is_cancelled: false };
-        let aborted = GroupMove { is_cancelled: true, ..active.clone() };
+        let active = GroupMove {
+            group: MetaGroupId(2),
+            from: 1,
+            to: 4,
+            is_cancelled: false,
+        };
+        let aborted = GroupMove {
+            is_cancelled: true,
+            ..active.clone()
+        };
         for (now, forward_step, rollback_step) in [
             (members(&[1, 2, 3], &[]), Step::Join, Step::Finish),
             (members(&[1, 2, 3], &[4]), Step::Join, Step::RollBack),
@@ -171,7 +250,11 @@ mod tests {
             (members(&[2, 3, 5], &[]), Step::Finish, Step::Finish),
             (members(&[1, 2, 3, 4], &[]), Step::Finish, Step::Finish),
         ] {
-            assert_eq!((step(&now, &active), step(&now, &aborted)), (forward_step, rollback_step), "{now:?}");
+            assert_eq!(
+                (step(&now, &active), step(&now, &aborted)),
+                (forward_step, rollback_step),
+                "{now:?}"
+            );
         }
     }
 
@@ -179,21 +262,38 @@ mod tests {
     fn groups_rebalance_until_loads_differ_by_at_most_one() {
         for (hosts, count) in [(4, 2), (4, 8), (7, 5), (100, 64), (3, 9)] {
             let hosts: BTreeSet<u64> = (1..=hosts).collect();
-            let location = || Location { replicas: [1, 2, 3].into(), since: 1 };
-            let mut groups: BTreeMap<_, _> =
-                (1..=count).map(|group| (MetaGroupId(group), location())).collect();
+            let location = || Location {
+                replicas: [1, 2, 3].into(),
+                since: 1,
+            };
+            let mut groups: BTreeMap<_, _> = (1..=count)
+                .map(|group| (MetaGroupId(group), location()))
+                .collect();
             let mut moves = 0;
             while let Some((group, from, to)) = next_move(&groups, &hosts) {
                 let replicas = &mut groups.get_mut(&group).unwrap().replicas;
                 assert!(replicas.remove(&from) && replicas.insert(to));
                 moves += 1;
-                assert!(moves <= 3 * usize::from(count), "rebalancing does not converge");
+                assert!(
+                    moves <= 3 * usize::from(count),
+                    "rebalancing does not converge"
+                );
             }
-            let group_count =
-                |host: &u64| groups.values().filter(|group| group.replicas.contains(host)).count();
-            let (min, max) =
-                (hosts.iter().map(group_count).min().unwrap(), hosts.iter().map(group_count).max().unwrap());
-            assert!(max <= min + 1, "{count} groups on {} hosts: {min} to {max}", hosts.len());
+            let group_count = |host: &u64| {
+                groups
+                    .values()
+                    .filter(|group| group.replicas.contains(host))
+                    .count()
+            };
+            let (min, max) = (
+                hosts.iter().map(group_count).min().unwrap(),
+                hosts.iter().map(group_count).max().unwrap(),
+            );
+            assert!(
+                max <= min + 1,
+                "{count} groups on {} hosts: {min} to {max}",
+                hosts.len()
+            );
             assert!(groups.values().all(|group| group.replicas.len() == 3));
         }
     }

@@ -1,6 +1,9 @@
 //! Detection of stalled group moves.
 //!
-//! A copy may take hours, and only the two replicas involved know its progress. However, the group's leader contacts the new replica on every request to add it as a learner, and rejects the request immediately if the replica does not respond. So a move counts as stalled based on rejections, not on its duration.
+//! A copy may take hours, and only the two replicas involved know its progress. However, the
+//! group's leader contacts the new replica on every request to add it as a learner, and rejects the
+//! request immediately if the replica does not respond. So a move counts as stalled based on
+//! rejections, not on its duration.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,7 +13,8 @@ use tenfour_types::Scaled;
 
 /// A move is aborted once all its steps have been rejected for this long.
 const ABORT_AFTER: Duration = Duration::from_secs(600);
-/// How long automatic moves avoid the destination of an aborted move. The leader of group 0 may reach it when the group's leader cannot, and would otherwise start the same move again.
+/// How long automatic moves avoid the destination of an aborted move. The leader of group 0 may
+/// reach it when the group's leader cannot, and would otherwise start the same move again.
 const AVOID_PERIOD: Duration = Duration::from_secs(3600);
 
 /// Stalled moves seen by the leader of group 0 since its election.
@@ -30,7 +34,10 @@ impl StalledMoves {
         step: &Result<(), MetadataError>,
         now: Instant,
     ) -> bool {
-        let known = self.rejected.take().filter(|(rejected, _)| rejected == current);
+        let known = self
+            .rejected
+            .take()
+            .filter(|(rejected, _)| rejected == current);
         if current.is_cancelled || !matches!(step, Err(MetadataError::Rejected(_))) {
             return false;
         }
@@ -63,7 +70,12 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
 
     fn move_to(replica: u64) -> GroupMove {
-        GroupMove { group: MetaGroupId(1), from: 1, to: replica, is_cancelled: false }
+        GroupMove {
+            group: MetaGroupId(1),
+            from: 1,
+            to: replica,
+            is_cancelled: false,
+        }
     }
 
     fn rejected() -> Result<(), MetadataError> {
@@ -86,8 +98,14 @@ mod tests {
             stalled.should_abort(&move_to(4), &rejected(), end),
             "group 0 may not have committed the abort"
         );
-        let aborted = GroupMove { is_cancelled: true, ..move_to(4) };
-        assert!(!stalled.should_abort(&aborted, &rejected(), end), "a rollback is never aborted");
+        let aborted = GroupMove {
+            is_cancelled: true,
+            ..move_to(4)
+        };
+        assert!(
+            !stalled.should_abort(&aborted, &rejected(), end),
+            "a rollback is never aborted"
+        );
         // An operator requests the same move again.
         assert!(!stalled.should_abort(&move_to(4), &rejected(), end + MINUTE));
         assert!(stalled.avoids(4, end + 59 * MINUTE) && !stalled.avoids(5, end));
@@ -99,16 +117,25 @@ mod tests {
         let (mut stalled, start) = (StalledMoves::default(), Instant::now());
         for minute in 0u32..3000 {
             // The learner is catching up, and restarts occasionally.
-            let step = if minute % 9 == 0 { Err(MetadataError::OutcomeUnknown) } else { rejected() };
+            let step = if minute % 9 == 0 {
+                Err(MetadataError::OutcomeUnknown)
+            } else {
+                rejected()
+            };
             assert!(
                 !stalled.should_abort(&move_to(4), &step, start + minute * MINUTE),
                 "after {minute} minutes"
             );
         }
         // While the group has no leader, the new replica's state is unknown.
-        let no_leader = Err(MetadataError::Unavailable("the group has no leader".to_owned()));
+        let no_leader = Err(MetadataError::Unavailable(
+            "the group has no leader".to_owned(),
+        ));
         assert!(!stalled.should_abort(&move_to(4), &no_leader, start + 4000 * MINUTE));
         assert!(!stalled.should_abort(&move_to(4), &rejected(), start + 4001 * MINUTE));
-        assert!(!stalled.should_abort(&move_to(5), &rejected(), start + 4020 * MINUTE), "another move");
+        assert!(
+            !stalled.should_abort(&move_to(5), &rejected(), start + 4020 * MINUTE),
+            "another move"
+        );
     }
 }

@@ -1,6 +1,11 @@
 //! Snapshot exports for backups: frozen on request, then fetched in chunks with bounded memory.
 //!
-//! A snapshot contains every write acknowledged before the request. The leader freezes its tables after a majority has confirmed its leadership; a follower does so once it has applied the index that the client obtained from the leader. An index group can also export only the changes since an earlier snapshot. The response includes the number of the last fence, so that the client can check that its snapshots of all groups are consistent. An export ends when its connection closes, when the client ends it, or after a day without requests.
+//! A snapshot contains every write acknowledged before the request. The leader freezes its tables
+//! after a majority has confirmed its leadership; a follower does so once it has applied the index
+//! that the client obtained from the leader. An index group can also export only the changes since
+//! an earlier snapshot. The response includes the number of the last fence, so that the client can
+//! check that its snapshots of all groups are consistent. An export ends when its connection
+//! closes, when the client ends it, or after a day without requests.
 
 use crate::raft::{RequestError, Tables};
 use crate::raft_types::SnapshotStream;
@@ -18,7 +23,8 @@ use tokio::sync::mpsc;
 
 /// Maximum number of concurrent exports per replica. Further requests fail as busy.
 const EXPORTS_MAX: usize = 256;
-/// Idle time after which an export expires. It is long because a backup reads its groups in sequence, and a large one takes hours.
+/// Idle time after which an export expires. It is long because a backup reads its groups in
+/// sequence, and a large one takes hours.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Timeout for confirming leadership, or for catching up with the leader.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -48,7 +54,10 @@ pub(in crate::server) async fn serve(request: Request) {
         }
         Some(ExportRequest::BeginAt(options)) => begin_at(request, options).await,
         Some(ExportRequest::TrimChangeLog(upto)) => {
-            let tables = request.core.group(request.frame.group).map(|group| group.machine.tables());
+            let tables = request
+                .core
+                .group(request.frame.group)
+                .map(|group| group.machine.tables());
             // Best effort: the next trim request removes whatever is left.
             tokio::task::spawn_blocking(move || {
                 if let Some(Tables::Index(store)) = tables.as_deref() {
@@ -64,16 +73,25 @@ pub(in crate::server) async fn serve(request: Request) {
 /// Freezes the group's tables on the leader, and serves the snapshot until the export ends.
 async fn begin(request: Request) {
     let (core, group) = (Arc::clone(&request.core), request.frame.group);
-    let Some(raft_group) = core.group(group) else { return };
+    let Some(raft_group) = core.group(group) else {
+        return;
+    };
     let confirmed = raft_group.raft.ensure_linearizable();
-    if !matches!(tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), confirmed).await, Ok(Ok(_))) {
+    if !matches!(
+        tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), confirmed).await,
+        Ok(Ok(_))
+    ) {
         let leader = core.leader_of(group).filter(|(id, _)| *id != core.id);
         return request.fail(&RequestError::NotLeader(leader));
     }
     let machine = raft_group.machine.clone();
     let frozen = tokio::task::spawn_blocking(move || {
         let (table, applied) = machine.freeze()?;
-        let fence = if group == 0 { query_cluster(&*table)?.last_fence } else { last_fence(&*table)? };
+        let fence = if group == 0 {
+            query_cluster(&*table)?.last_fence
+        } else {
+            last_fence(&*table)?
+        };
         Ok::<_, TableError>((SnapshotStream::outgoing(table), applied, fence))
     });
     match frozen.await {
@@ -95,7 +113,10 @@ async fn begin_at(request: Request, options: ExportOptions) {
     let machine = raft_group.machine.clone();
     let mut applied = machine.applied();
     let reached = applied.wait_for(|applied| *applied >= options.min_applied);
-    if !matches!(tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), reached).await, Ok(Ok(_))) {
+    if !matches!(
+        tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), reached).await,
+        Ok(Ok(_))
+    ) {
         return request.fail(&RequestError::Busy);
     }
     let frozen = tokio::task::spawn_blocking(move || {
@@ -113,7 +134,9 @@ async fn begin_at(request: Request, options: ExportOptions) {
             Tables::Cluster(_) => None,
         };
         let stream = changed.map(|changed| {
-            SnapshotStream::from_writer(move |out| write_increment(&*table, &changed, out).map(drop))
+            SnapshotStream::from_writer(move |out| {
+                write_increment(&*table, &changed, out).map(drop)
+            })
         });
         Ok::<_, TableError>(stream.map(|stream| (stream, applied, fence)))
     });
@@ -133,7 +156,11 @@ async fn stream_export(request: Request, (mut stream, applied, fence): (Snapshot
     let Some(_registration) = Registration::register(&core, export, sender) else {
         return request.fail(&RequestError::Busy);
     };
-    request.respond(&ExportStarted { export, applied, fence });
+    request.respond(&ExportStarted {
+        export,
+        applied,
+        fence,
+    });
     drop(request);
     while let Ok(Some(next)) = tokio::time::timeout(IDLE_TIMEOUT.scaled(), requests.recv()).await {
         match stream.next_chunk().await {
@@ -157,7 +184,10 @@ impl Registration {
             return None;
         }
         exports.insert(export, task);
-        Some(Self { core: Arc::clone(core), export })
+        Some(Self {
+            core: Arc::clone(core),
+            export,
+        })
     }
 }
 
@@ -174,15 +204,22 @@ mod tests {
     use std::collections::BTreeMap;
     use std::io::ErrorKind;
     use std::time::Instant;
-    use tenfour_metadata_client::net::{Connection, ExpectedPeer, Frame, Hello, Identity, Kind, Link, Role};
+    use tenfour_metadata_client::net::{
+        Connection, ExpectedPeer, Frame, Hello, Identity, Kind, Link, Role,
+    };
     use tenfour_rdma::ClusterKey;
     use tenfour_types::ClusterId;
 
     async fn send_request(connection: &Connection, request: ExportRequest) -> Frame {
         let fill = |out: &mut Vec<u8>| {
-            postcard::to_io(&request, out).map(drop).map_err(|_| ErrorKind::InvalidInput.into())
+            postcard::to_io(&request, out)
+                .map(drop)
+                .map_err(|_| ErrorKind::InvalidInput.into())
         };
-        connection.request_with_timeout(TIMEOUT, Kind::Export, 1, fill).await.unwrap()
+        connection
+            .request_with_timeout(TIMEOUT, Kind::Export, 1, fill)
+            .await
+            .unwrap()
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -207,7 +244,9 @@ mod tests {
             };
             if reads {
                 assert_eq!(
-                    send_request(&connection, ExportRequest::Next(export.export)).await.kind,
+                    send_request(&connection, ExportRequest::Next(export.export))
+                        .await
+                        .kind,
                     Kind::Done
                 );
             }

@@ -1,6 +1,8 @@
-//! Serves machines that have a join token but not the cluster key. Such a connection permits one request, for the data needed to join.
+//! Serves machines that have a join token but not the cluster key. Such a connection permits one
+//! request, for the data needed to join.
 //!
-//! The hosting process validates the token and builds the response, since it has the configuration and the keys.
+//! The hosting process validates the token and builds the response, since it has the configuration
+//! and the keys.
 
 use super::error::ConnectionError;
 use crate::raft::{RequestError, enqueue_response};
@@ -40,11 +42,14 @@ pub(super) async fn serve(
     session: Session,
     token: u64,
 ) -> Result<(), ConnectionError> {
-    let (outbox, mut frames) = Keys::always_encrypted(session, &mut stream).await?.split(stream);
+    let (outbox, mut frames) = Keys::always_encrypted(session, &mut stream)
+        .await?
+        .split(stream);
     let served = async {
         let request = frames.next().await?;
-        let request =
-            request.filter(|frame| frame.kind == Kind::Join).ok_or(ConnectionError::NotAJoinRequest)?;
+        let request = request
+            .filter(|frame| frame.kind == Kind::Join)
+            .ok_or(ConnectionError::NotAJoinRequest)?;
         match join_payload(core, token, request.body.to_vec()).await {
             Ok(payload) => {
                 tracing::info!(
@@ -55,7 +60,11 @@ pub(super) async fn serve(
             }
             Err(error) => {
                 let reason = error.to_string();
-                tracing::warn!(token = format!("{token:016x}"), why = reason, "rejected a join request");
+                tracing::warn!(
+                    token = format!("{token:016x}"),
+                    why = reason,
+                    "rejected a join request"
+                );
                 outbox.enqueue(|out| RequestError::Rejected(reason).write(out, request.id, 0));
             }
         }
@@ -67,7 +76,9 @@ pub(super) async fn serve(
         }
         Ok::<(), ConnectionError>(())
     };
-    tokio::time::timeout(REQUEST_TIMEOUT.scaled(), served).await.map_err(|_| ConnectionError::JoinTimeout)?
+    tokio::time::timeout(REQUEST_TIMEOUT.scaled(), served)
+        .await
+        .map_err(|_| ConnectionError::JoinTimeout)?
 }
 
 /// Why a machine is given nothing.
@@ -86,11 +97,17 @@ enum GrantError {
 async fn join_payload(core: &Core, token: u64, request: Vec<u8>) -> Result<Vec<u8>, GrantError> {
     let handler = core.join_handler.clone().ok_or(GrantError::Disabled)?;
     let (cluster, key) = (core.hello.cluster, core.identity.key.clone());
-    let metadata =
-        Metadata::unconnected_with(&MetadataConfig::new(cluster, key, core.replicas()), ConfigScope::Full);
+    let metadata = Metadata::unconnected_with(
+        &MetadataConfig::new(cluster, key, core.replicas()),
+        ConfigScope::Full,
+    );
     // The local view may not show yet that the token was revoked.
     let config = metadata.refresh_config().await?;
-    let joiner = JoinRequest { token, request, config };
+    let joiner = JoinRequest {
+        token,
+        request,
+        config,
+    };
     let payload = tokio::task::spawn_blocking(move || handler(&joiner));
     payload.await?.map_err(GrantError::Denied)
 }

@@ -1,6 +1,9 @@
-//! Group membership changes. A new replica joins as a learner, and becomes a voter once it has caught up.
+//! Group membership changes. A new replica joins as a learner, and becomes a voter once it has
+//! caught up.
 //!
-//! Changes are made one at a time by the group's leader, which alone knows the current membership. A learner must be empty and have a new id: ids are never reused. A replica that lost its store rejoins as a new learner, and its old id is removed in the same change that makes it a voter.
+//! Changes are made one at a time by the group's leader, which alone knows the current membership.
+//! A learner must be empty and have a new id: ids are never reused. A replica that lost its store
+//! rejoins as a new learner, and its old id is removed in the same change that makes it a voter.
 
 use crate::raft::{Group, RequestError};
 use crate::raft_types::{LogId, Replica};
@@ -20,7 +23,8 @@ use tokio::sync::{Mutex, MutexGuard};
 /// How long a change waits for the previous one to commit before it is rejected.
 const PENDING_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const PENDING_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Timeout for a membership change. Clients retry after this long, so without it requests would pile up behind a replica that never catches up.
+/// Timeout for a membership change. Clients retry after this long, so without it requests would
+/// pile up behind a replica that never catches up.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for confirming leadership.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -31,7 +35,9 @@ fn members_of(group: &Group) -> Vec<(u64, String)> {
     let metrics = group.raft.metrics();
     let metrics = metrics.borrow();
     let members = metrics.membership_config.membership().nodes();
-    members.map(|(id, replica)| (*id, replica.address.clone())).collect()
+    members
+        .map(|(id, replica)| (*id, replica.address.clone()))
+        .collect()
 }
 
 /// Returns the term and index of the current membership entry.
@@ -43,17 +49,31 @@ fn membership_log_id(group: &Group) -> (u64, u64) {
 
 /// Returns the current voters: two sets during a change, or after an interrupted one.
 fn voters_of(group: &Group) -> Vec<BTreeSet<u64>> {
-    group.raft.metrics().borrow().membership_config.membership().get_joint_config().clone()
+    group
+        .raft
+        .metrics()
+        .borrow()
+        .membership_config
+        .membership()
+        .get_joint_config()
+        .clone()
 }
 
-/// Returns the voters after a change. After an interrupted change, it starts from that change's new voters. The exception is removing the replica that was joining: this rolls the interrupted change back, and keeps the replica that was to be replaced.
+/// Returns the voters after a change. After an interrupted change, it starts from that change's new
+/// voters. The exception is removing the replica that was joining: this rolls the interrupted
+/// change back, and keeps the replica that was to be replaced.
 fn voters_after_change(
     voters: &[BTreeSet<u64>],
     added: Option<u64>,
     removed: &BTreeSet<u64>,
 ) -> BTreeSet<u64> {
-    let (Some(old), Some(new)) = (voters.first(), voters.last()) else { return added.into_iter().collect() };
-    let is_rollback = added.is_none() && removed.iter().any(|id| new.contains(id) && !old.contains(id));
+    let (Some(old), Some(new)) = (voters.first(), voters.last()) else {
+        return added.into_iter().collect();
+    };
+    let is_rollback = added.is_none()
+        && removed
+            .iter()
+            .any(|id| new.contains(id) && !old.contains(id));
     let before = if is_rollback { old } else { new };
     before.difference(removed).copied().chain(added).collect()
 }
@@ -67,13 +87,17 @@ pub(in crate::server) async fn change(incoming: &Request) {
     let Some(request) = incoming.frame.decode::<MembersRequest>() else {
         return incoming.reject("failed to decode the membership change request");
     };
-    let Some(group) = incoming.core.group(incoming.frame.group) else { return };
+    let Some(group) = incoming.core.group(incoming.frame.group) else {
+        return;
+    };
     let group = &*group;
     match request {
         MembersRequest::List => return incoming.respond(&members_of(group)),
         MembersRequest::ListVersioned => {
-            return incoming
-                .respond(&VersionedMembers { since: membership_log_id(group), members: members_of(group) });
+            return incoming.respond(&VersionedMembers {
+                since: membership_log_id(group),
+                members: members_of(group),
+            });
         }
         _ => {}
     }
@@ -82,7 +106,10 @@ pub(in crate::server) async fn change(incoming: &Request) {
     if !is_leader(group) {
         return incoming.fail(&not_leader());
     }
-    let result = tokio::time::timeout(CHANGE_TIMEOUT.scaled(), apply_change(&incoming.core, group, request));
+    let result = tokio::time::timeout(
+        CHANGE_TIMEOUT.scaled(),
+        apply_change(&incoming.core, group, request),
+    );
     match result.await.unwrap_or(Err(RequestError::OutcomeUnknown)) {
         Ok(()) => incoming.respond(&()),
         Err(RequestError::Rejected(_)) if !is_leader(group) => incoming.fail(&not_leader()),
@@ -92,18 +119,24 @@ pub(in crate::server) async fn change(incoming: &Request) {
 
 /// Responds with the current membership, read linearizably.
 pub(in crate::server) async fn confirm(incoming: &Request) {
-    let Some(group) = incoming.core.group(incoming.frame.group) else { return };
+    let Some(group) = incoming.core.group(incoming.frame.group) else {
+        return;
+    };
     match confirmed_members(&group).await {
         Ok(members) => incoming.respond(&members),
-        Err(()) => incoming.fail(&RequestError::NotLeader(incoming.core.leader_of(incoming.frame.group))),
+        Err(()) => incoming.fail(&RequestError::NotLeader(
+            incoming.core.leader_of(incoming.frame.group),
+        )),
     }
 }
 
-/// Returns the membership as confirmed by a majority, or `None` during a change. Fails if this replica is not the leader.
+/// Returns the membership as confirmed by a majority, or `None` during a change. Fails if this
+/// replica is not the leader.
 async fn confirmed_members(group: &Group) -> Result<Option<Members>, ()> {
     let confirmation = async {
         group.raft.ensure_linearizable().await.map_err(drop)?;
-        // Ask the Raft core directly. Its metrics may lag behind what it has sent, and a replica that is reported as a non-member deletes its data.
+        // Ask the Raft core directly. Its metrics may lag behind what it has sent, and a replica
+        // that is reported as a non-member deletes its data.
         let known = group.raft.with_raft_state(|state| {
             let known = &state.membership_state;
             let is_committed = known.committed().log_id() == known.effective().log_id();
@@ -111,18 +144,30 @@ async fn confirmed_members(group: &Group) -> Result<Option<Members>, ()> {
         });
         known.await.map_err(drop)
     };
-    let Some(known) = tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), confirmation).await.map_err(drop)??
+    let Some(known) = tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), confirmation)
+        .await
+        .map_err(drop)??
     else {
         return Ok(None);
     };
     let membership = known.membership();
-    let [voters] = &membership.get_joint_config()[..] else { return Ok(None) };
+    let [voters] = &membership.get_joint_config()[..] else {
+        return Ok(None);
+    };
     let learners = membership.learner_ids().collect();
-    let members = |entry: LogId| Members { since: entry.index, voters: voters.clone(), learners };
+    let members = |entry: LogId| Members {
+        since: entry.index,
+        voters: voters.clone(),
+        learners,
+    };
     Ok((*known.log_id()).map(members))
 }
 
-async fn apply_change(core: &Core, group: &Group, request: MembersRequest) -> Result<(), RequestError> {
+async fn apply_change(
+    core: &Core,
+    group: &Group,
+    request: MembersRequest,
+) -> Result<(), RequestError> {
     let result = match request {
         MembersRequest::AddLearner { id, address } => {
             let learner = new_member(core, group, id, &address.into()).await?;
@@ -136,10 +181,16 @@ async fn apply_change(core: &Core, group: &Group, request: MembersRequest) -> Re
         MembersRequest::ChangeVoters { added, removed } => {
             change_voters(core, group, added, removed.into_iter().collect()).await
         }
-        MembersRequest::ChangeVotersIfUnchanged { since: index, added, removed } => {
+        MembersRequest::ChangeVotersIfUnchanged {
+            since: index,
+            added,
+            removed,
+        } => {
             let _guard = lock_membership(core, group).await;
             match membership_log_id(group) {
-                (_, now) if now == index => replace_voters(group, added, BTreeSet::from([removed])).await,
+                (_, now) if now == index => {
+                    replace_voters(group, added, BTreeSet::from([removed])).await
+                }
                 _ => Ok(()),
             }
         }
@@ -151,7 +202,10 @@ async fn apply_change(core: &Core, group: &Group, request: MembersRequest) -> Re
     };
     result.map_err(|error| match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
-            let address = forward.leader_node.map(|node| node.address).unwrap_or_default();
+            let address = forward
+                .leader_node
+                .map(|node| node.address)
+                .unwrap_or_default();
             RequestError::NotLeader(forward.leader_id.map(|id| (id, address)))
         }
         RaftError::APIError(error) => RequestError::Rejected(error.to_string()),
@@ -167,13 +221,17 @@ async fn new_member(
     address: &HostPort,
 ) -> Result<Replica, RequestError> {
     let learner = greet(core, id, address).await?;
-    if group.member(id).is_some_and(|known| known.incarnation != learner.incarnation) {
+    if group
+        .member(id)
+        .is_some_and(|known| known.incarnation != learner.incarnation)
+    {
         return Err(MemberError::IdInUse(id).into());
     }
     Ok(learner)
 }
 
-/// Retries while openraft rejects the change because an earlier one is uncommitted: another operator's, or one that a new leader found in its log.
+/// Retries while openraft rejects the change because an earlier one is uncommitted: another
+/// operator's, or one that a new leader found in its log.
 async fn retry_while_change_pending<T, F: Future<Output = Result<T, ChangeError>>>(
     group: &Group,
     change: impl Fn() -> F,
@@ -196,13 +254,23 @@ async fn change_members(
     change: impl Into<ChangeMembers<u64, Replica>>,
 ) -> Result<(), ChangeError> {
     let change = change.into();
-    retry_while_change_pending(group, || group.raft.change_membership(change.clone(), false)).await
+    retry_while_change_pending(group, || {
+        group.raft.change_membership(change.clone(), false)
+    })
+    .await
 }
 
 async fn set_voters(core: &Core, group: &Group, voters: BTreeSet<u64>) -> Result<(), ChangeError> {
     let _guard = lock_membership(core, group).await;
     change_members(group, voters).await?;
-    let learners = group.raft.metrics().borrow().membership_config.membership().learner_ids().collect();
+    let learners = group
+        .raft
+        .metrics()
+        .borrow()
+        .membership_config
+        .membership()
+        .learner_ids()
+        .collect();
     remove_learners(group, learners).await
 }
 
@@ -222,13 +290,23 @@ async fn replace_voters(
     added: Option<u64>,
     removed: BTreeSet<u64>,
 ) -> Result<(), ChangeError> {
-    change_members(group, voters_after_change(&voters_of(group), added, &removed)).await?;
+    change_members(
+        group,
+        voters_after_change(&voters_of(group), added, &removed),
+    )
+    .await?;
     remove_learners(group, removed).await
 }
 
-/// Serializes a group's membership changes, so that each starts from the result of the previous one.
+/// Serializes a group's membership changes, so that each starts from the result of the previous
+/// one.
 async fn lock_membership<'a>(core: &'a Core, group: &Group) -> Option<MutexGuard<'a, ()>> {
-    OptionFuture::from(core.membership_locks.get(usize::from(group.id.0)).map(Mutex::lock)).await
+    OptionFuture::from(
+        core.membership_locks
+            .get(usize::from(group.id.0))
+            .map(Mutex::lock),
+    )
+    .await
 }
 
 /// Removes those of `removed` that are learners, which a voter change leaves in place.
@@ -253,14 +331,19 @@ async fn apply_replacement(
     replacement: Replacement,
 ) -> Result<(), ChangeError> {
     add_learner(group, id, replacement.replica.clone()).await?;
-    if group.member(id).is_some_and(|member| member != replacement.replica) {
+    if group
+        .member(id)
+        .is_some_and(|member| member != replacement.replica)
+    {
         // Another replica claimed the same id first. The requester detects this itself.
         return Ok(());
     }
     let voters = voters_of(group);
     let is_voter = |lost: &u64| voters.iter().any(|voters| voters.contains(lost));
-    // If the lost replica was only a learner of group 0, its replacement stays one. After a restore, all joining replicas become voters.
-    if !replacement.lost.is_empty() && !replacement.lost.iter().any(is_voter) && has_locations(core) {
+    // If the lost replica was only a learner of group 0, its replacement stays one. After a
+    // restore, all joining replicas become voters.
+    if !replacement.lost.is_empty() && !replacement.lost.iter().any(is_voter) && has_locations(core)
+    {
         return remove_learners(group, replacement.lost).await;
     }
     change_voters(core, group, Some(id), replacement.lost).await
@@ -268,23 +351,37 @@ async fn apply_replacement(
 
 /// Returns whether groups may be hosted on a subset of the replicas.
 fn has_locations(core: &Core) -> bool {
-    core.cluster.local_view().is_ok_and(|view| view.locations.is_some())
+    core.cluster
+        .local_view()
+        .is_ok_and(|view| view.locations.is_some())
 }
 
-/// Adds a learner and waits until it has caught up. An existing learner is not added again: openraft would rewrite the membership and restart all of the group's replication, including any snapshot transfer to the learner.
+/// Adds a learner and waits until it has caught up. An existing learner is not added again:
+/// openraft would rewrite the membership and restart all of the group's replication, including any
+/// snapshot transfer to the learner.
 ///
-/// openraft only checks for a small lag, which even an empty learner of a young group satisfies. It would become a voter that does not run the group or cannot vote yet, and one more failure would cost the group its majority. So the learner must also have the entry that added it.
+/// openraft only checks for a small lag, which even an empty learner of a young group satisfies. It
+/// would become a voter that does not run the group or cannot vote yet, and one more failure would
+/// cost the group its majority. So the learner must also have the entry that added it.
 async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), ChangeError> {
     let lag = group.raft.config().replication_lag_threshold;
     loop {
         if !is_leader(group) || group.member(id).as_ref() != Some(&learner) {
             // On a follower, this fails with a redirect to the leader.
-            retry_while_change_pending(group, || group.raft.add_learner(id, learner.clone(), false)).await?;
+            retry_while_change_pending(group, || {
+                group.raft.add_learner(id, learner.clone(), false)
+            })
+            .await?;
         }
         // Ask the Raft core, because its metrics may not show the change yet.
-        let added = group.raft.with_raft_state(|state| *state.membership_state.effective().log_id()).await?;
+        let added = group
+            .raft
+            .with_raft_state(|state| *state.membership_state.effective().log_id())
+            .await?;
         let is_done = |metrics: &RaftMetrics<u64, Replica>| {
-            let Some(members) = &metrics.replication else { return true };
+            let Some(members) = &metrics.replication else {
+                return true;
+            };
             let Some(matching) = members.get(&id) else {
                 // The learner may have been removed again.
                 return *metrics.membership_config.log_id() >= added;
@@ -292,8 +389,16 @@ async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), Cha
             let last = metrics.last_log_index.unwrap_or(0);
             *matching >= added && matching.is_some_and(|matching| matching.index + lag >= last)
         };
-        let waited = group.raft.wait(None).metrics(is_done, "the learner has caught up").await;
-        if waited.map_err(|_| ChangeError::Fatal(Fatal::Stopped))?.replication.is_some() {
+        let waited = group
+            .raft
+            .wait(None)
+            .metrics(is_done, "the learner has caught up")
+            .await;
+        if waited
+            .map_err(|_| ChangeError::Fatal(Fatal::Stopped))?
+            .replication
+            .is_some()
+        {
             return Ok(());
         }
         tokio::time::sleep(PENDING_CHANGE_POLL_INTERVAL.scaled()).await;
@@ -308,7 +413,8 @@ enum MemberError {
     #[error("id {0} already belongs to a member with a different store incarnation: use a new id")]
     IdInUse(u64),
     #[error(
-        "replica {id} is not a member of group 0 according to replica {seen_by}: if it was removed, stop it"
+        "replica {id} is not a member of group 0 according to replica {seen_by}: if it was \
+         removed, stop it"
     )]
     NotInClusterGroup { id: u64, seen_by: u64 },
     #[error("replica {0} is not at the address of any member: add it with `tenfour admin replica`")]
@@ -316,7 +422,11 @@ enum MemberError {
     #[error("replica {0} has left the cluster: move its directory aside so that it can rejoin")]
     Removed(u64),
     #[error("found replica {found} at {address}, expected replica {id}")]
-    WrongReplica { id: u64, found: u64, address: HostPort },
+    WrongReplica {
+        id: u64,
+        found: u64,
+        address: HostPort,
+    },
     #[error("the replica has {theirs} metadata groups for objects, but the cluster has {ours}")]
     TooManyGroups { theirs: u16, ours: usize },
 }
@@ -327,20 +437,32 @@ impl From<MemberError> for RequestError {
     }
 }
 
-/// Finds the member that the replica with the new `id` replaces: the one at whose address it responds. Returns `None` if nothing is left to do.
+/// Finds the member that the replica with the new `id` replaces: the one at whose address it
+/// responds. Returns `None` if nothing is left to do.
 ///
-/// If several replicas lost their stores together and chose the same id, every group accepts only the one that group 0 admitted. Index groups accept it even if its old id has already left them. They reject all others, since a removed replica keeps trying to rejoin for as long as it runs.
-async fn find_replacement(core: &Core, group: &Group, id: u64) -> Result<Option<Replacement>, MemberError> {
+/// If several replicas lost their stores together and chose the same id, every group accepts only
+/// the one that group 0 admitted. Index groups accept it even if its old id has already left them.
+/// They reject all others, since a removed replica keeps trying to rejoin for as long as it runs.
+async fn find_replacement(
+    core: &Core,
+    group: &Group,
+    id: u64,
+) -> Result<Option<Replacement>, MemberError> {
     let responses = greet_members(core, group, id).await;
     let is_index_group = group.id != MetaGroupId(0);
     let known = core.member(id).map(|known| known.incarnation);
     if is_index_group && known.is_none() {
-        return Err(MemberError::NotInClusterGroup { id, seen_by: core.id });
+        return Err(MemberError::NotInClusterGroup {
+            id,
+            seen_by: core.id,
+        });
     }
     let is_known = |response: &GreetedPeer| known.is_none_or(|known| known == response.incarnation);
     let elsewhere = || responses.iter().filter(|(member, ..)| *member != id);
     let Some((_, lost, new_member)) = elsewhere().find(|(.., response)| is_known(response)) else {
-        let itself = responses.iter().find(|(member, _, response)| *member == id && is_known(response));
+        let itself = responses
+            .iter()
+            .find(|(member, _, response)| *member == id && is_known(response));
         return if elsewhere().next().is_some() {
             Err(MemberError::IdInUse(id))
         } else if (is_index_group && has_locations(core))
@@ -349,30 +471,52 @@ async fn find_replacement(core: &Core, group: &Group, id: u64) -> Result<Option<
             // Either it is already a voter, or the lost replica did not host this group.
             Ok(None)
         } else if let Some((_, replica, _)) = itself.filter(|_| is_index_group) {
-            Ok(Some(Replacement { replica: replica.clone(), lost: BTreeSet::new() }))
+            Ok(Some(Replacement {
+                replica: replica.clone(),
+                lost: BTreeSet::new(),
+            }))
         } else {
             Err(MemberError::UnknownAddress(id))
         };
     };
-    let was_member = new_member.greeting.members.iter().any(|(member, _)| *member == id);
+    let was_member = new_member
+        .greeting
+        .members
+        .iter()
+        .any(|(member, _)| *member == id);
     if known.is_none() && was_member {
         return Err(MemberError::Removed(id));
     }
-    let replica = Replica { address: lost.address.clone(), incarnation: new_member.incarnation };
-    let matching = elsewhere().filter(|(.., response)| response.incarnation == new_member.incarnation);
+    let replica = Replica {
+        address: lost.address.clone(),
+        incarnation: new_member.incarnation,
+    };
+    let matching =
+        elsewhere().filter(|(.., response)| response.incarnation == new_member.incarnation);
     let lost = matching.map(|(member, ..)| *member).collect();
     Ok(Some(Replacement { replica, lost }))
 }
 
-/// Returns the members at whose addresses a replica responds with `id`. Also tries the address that group 0 has for `id`.
+/// Returns the members at whose addresses a replica responds with `id`. Also tries the address that
+/// group 0 has for `id`.
 async fn greet_members(core: &Core, group: &Group, id: u64) -> Vec<(u64, Replica, GreetedPeer)> {
-    let membership = group.raft.metrics().borrow().membership_config.membership().clone();
-    let members = membership.nodes().map(|(member, known)| (*member, known.clone()));
+    let membership = group
+        .raft
+        .metrics()
+        .borrow()
+        .membership_config
+        .membership()
+        .clone();
+    let members = membership
+        .nodes()
+        .map(|(member, known)| (*member, known.clone()));
     let mut members: BTreeMap<u64, Replica> = members.collect();
     members.extend(core.member(id).map(|itself| (id, itself)));
     members.remove(&core.id);
     let greetings = members.into_iter().map(|(member, known)| async move {
-        let response = greeting::greet(&core.identity, &known.address.parse().ok()?).await.ok()?;
+        let response = greeting::greet(&core.identity, &known.address.parse().ok()?)
+            .await
+            .ok()?;
         (response.id == id).then_some((member, known, response))
     });
     join_all(greetings).await.into_iter().flatten().collect()
@@ -381,15 +525,28 @@ async fn greet_members(core: &Core, group: &Group, id: u64) -> Vec<(u64, Replica
 async fn greet(core: &Core, id: u64, address: &HostPort) -> Result<Replica, MemberError> {
     let response = greeting::greet(&core.identity, address).await?;
     if response.id != id {
-        return Err(MemberError::WrongReplica { id, found: response.id, address: address.clone() });
+        return Err(MemberError::WrongReplica {
+            id,
+            found: response.id,
+            address: address.clone(),
+        });
     }
     // The replica may have fewer groups: it starts those created by splits itself.
-    let known = core.cluster.local_view().map_or(0, |view| view.overview.index_groups.len());
-    let (theirs, ours) = (response.greeting.index_groups, core.index_groups().count().max(known));
+    let known = core
+        .cluster
+        .local_view()
+        .map_or(0, |view| view.overview.index_groups.len());
+    let (theirs, ours) = (
+        response.greeting.index_groups,
+        core.index_groups().count().max(known),
+    );
     if usize::from(theirs) > ours {
         return Err(MemberError::TooManyGroups { theirs, ours });
     }
-    Ok(Replica { address: address.to_string(), incarnation: response.incarnation })
+    Ok(Replica {
+        address: address.to_string(),
+        incarnation: response.incarnation,
+    })
 }
 
 #[cfg(test)]
@@ -405,12 +562,27 @@ mod tests {
     fn interrupted_replacement_is_rolled_back_or_resumed() {
         let set = |ids: &[u64]| ids.iter().copied().collect::<BTreeSet<_>>();
         let replacing = [set(&[1, 2, 3]), set(&[1, 2, 4])];
-        assert_eq!(voters_after_change(&replacing, None, &set(&[4])), set(&[1, 2, 3]));
-        assert_eq!(voters_after_change(&replacing, None, &set(&[3])), set(&[1, 2, 4]));
-        assert_eq!(voters_after_change(&replacing, Some(5), &set(&[4])), set(&[1, 2, 5]));
+        assert_eq!(
+            voters_after_change(&replacing, None, &set(&[4])),
+            set(&[1, 2, 3])
+        );
+        assert_eq!(
+            voters_after_change(&replacing, None, &set(&[3])),
+            set(&[1, 2, 4])
+        );
+        assert_eq!(
+            voters_after_change(&replacing, Some(5), &set(&[4])),
+            set(&[1, 2, 5])
+        );
         let removing = [set(&[1, 2, 3, 4]), set(&[1, 2, 3])];
-        assert_eq!(voters_after_change(&removing, None, &set(&[3])), set(&[1, 2]));
-        assert_eq!(voters_after_change(&replacing[..1], Some(4), &set(&[3])), set(&[1, 2, 4]));
+        assert_eq!(
+            voters_after_change(&removing, None, &set(&[3])),
+            set(&[1, 2])
+        );
+        assert_eq!(
+            voters_after_change(&replacing[..1], Some(4), &set(&[3])),
+            set(&[1, 2, 4])
+        );
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -426,15 +598,27 @@ mod tests {
                 sleep(POLL_INTERVAL).await;
             }
             // Replica 3 responds at the address of a member whose store was lost.
-            let lost = Replica { address: peers[&3].to_string(), incarnation: 1 };
+            let lost = Replica {
+                address: peers[&3].to_string(),
+                incarnation: 1,
+            };
             retry_while_change_pending(group, || group.raft.add_learner(2, lost.clone(), false))
                 .await
                 .unwrap();
             let reason = find_replacement(core, group, 3).await.err().unwrap();
-            assert!(matches!(reason, MemberError::NotInClusterGroup { id: 3, .. }), "{reason}");
+            assert!(
+                matches!(reason, MemberError::NotInClusterGroup { id: 3, .. }),
+                "{reason}"
+            );
 
-            let added = MembersRequest::AddLearner { id: 3, address: peers[&3] };
-            while apply_change(core, core.cluster_group(), added.clone()).await.is_err() {
+            let added = MembersRequest::AddLearner {
+                id: 3,
+                address: peers[&3],
+            };
+            while apply_change(core, core.cluster_group(), added.clone())
+                .await
+                .is_err()
+            {
                 sleep(POLL_INTERVAL).await;
             }
             let replacement = async || loop {
@@ -445,9 +629,14 @@ mod tests {
             };
             assert_eq!(replacement().await.lost, BTreeSet::from([2]));
             // An operator removes the lost member first.
-            change_voters(core, group, None, BTreeSet::from([2])).await.unwrap();
+            change_voters(core, group, None, BTreeSet::from([2]))
+                .await
+                .unwrap();
             let replacement = replacement().await;
-            assert_eq!((Some(replacement.replica), replacement.lost), (core.member(3), BTreeSet::new()));
+            assert_eq!(
+                (Some(replacement.replica), replacement.lost),
+                (core.member(3), BTreeSet::new())
+            );
         };
         timeout(TIMEOUT, checked).await.unwrap();
         drop(held);
@@ -459,19 +648,26 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
         let initial_peers = BTreeMap::from([(1, peers[&1]), (2, peers[&2])]);
-        let (one, two) =
-            futures::join!(start(1, &initial_peers, dir.path()), start(2, &initial_peers, dir.path()));
+        let (one, two) = futures::join!(
+            start(1, &initial_peers, dir.path()),
+            start(2, &initial_peers, dir.path())
+        );
         let three = start(3, &peers, dir.path()).await;
         let core = &one.core;
         let (cluster, key) = (core.hello.cluster, core.identity.key.clone());
         let config = MetadataConfig::new(cluster, key, peers.values().copied().collect());
         // The first client fetches its list of groups before the split.
-        let (metadata, other) = (Metadata::unconnected(&config), Metadata::unconnected(&config));
+        let (metadata, other) = (
+            Metadata::unconnected(&config),
+            Metadata::unconnected(&config),
+        );
         let replaced = async {
             while metadata.refresh_config().await.is_err() || metadata.index_groups().is_empty() {
                 sleep(POLL_INTERVAL).await;
             }
-            let split = ClusterCommand::SplitGroup { group: MetaGroupId(1) };
+            let split = ClusterCommand::SplitGroup {
+                group: MetaGroupId(1),
+            };
             let groups = loop {
                 let _rejected_while_it_is_split = other.cluster(split.clone()).await;
                 let view = core.cluster.local_view().unwrap();

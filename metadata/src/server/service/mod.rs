@@ -1,6 +1,8 @@
 //! The listener and its connections: authentication, peer roles and request dispatch.
 //!
-//! Commands and reads for index groups go directly to their group without a task, and whichever task completes them enqueues the response. Rarer requests run in tasks of their own, so that they do not block the connection.
+//! Commands and reads for index groups go directly to their group without a task, and whichever
+//! task completes them enqueues the response. Rarer requests run in tasks of their own, so that
+//! they do not block the connection.
 
 mod error;
 pub(super) mod export;
@@ -23,21 +25,25 @@ use tenfour_metadata_client::api::cluster::{
     GcProgress, Heartbeat, HeartbeatResponse, RepairProgress, ScrubProgress,
 };
 use tenfour_metadata_client::api::{
-    AtLevel, ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterRejection, ClusterReply, IndexQuery,
+    AtLevel, ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterRejection, ClusterReply,
+    IndexQuery,
 };
 use tenfour_metadata_client::client::status::{GroupStatus, ReplicaStatus};
 use tenfour_metadata_client::net::{
     Frame, FrameReader, Hello, JoinToken, Keys, Kind, METRICS_REQUEST, Outbox, Role,
 };
 use tenfour_placement::NodeState;
-use tenfour_rdma::{EncryptionOffer, UnauthenticatedPeer, UnauthenticatedPeers, handshake, prepare_stream};
+use tenfour_rdma::{
+    EncryptionOffer, UnauthenticatedPeer, UnauthenticatedPeers, handshake, prepare_stream,
+};
 use tenfour_types::metrics::ReplicaMetrics;
 use tenfour_types::{ConfigVersion, Epoch, Level, LogLimiter, NodeId, Scaled};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-/// Maximum number of authenticated connections. Every process of the cluster has one to each replica.
+/// Maximum number of authenticated connections. Every process of the cluster has one to each
+/// replica.
 const CONNECTIONS_MAX: usize = 4096;
 /// Maximum number of unauthenticated connections. A new one evicts the oldest.
 const UNAUTHENTICATED_MAX: usize = 256;
@@ -60,8 +66,11 @@ pub(super) async fn listen(core: Arc<Core>, listener: TcpListener) {
         while connections.try_join_next().is_some() {}
         match listener.accept().await {
             Ok((stream, from)) => {
-                let (core, permits, peer) =
-                    (Arc::clone(&core), Arc::clone(&permits), unauthenticated.admit());
+                let (core, permits, peer) = (
+                    Arc::clone(&core),
+                    Arc::clone(&permits),
+                    unauthenticated.admit(),
+                );
                 let log_limiter = Arc::clone(&log_limiter);
                 connections.spawn(async move {
                     if let Err(reason) = serve(&core, stream, peer, &permits).await
@@ -88,7 +97,9 @@ async fn serve(
 ) -> Result<(), ConnectionError> {
     prepare_stream(&stream)?;
     let encryption = core.identity.encryption;
-    let ours = core.hello.with_encryption(EncryptionOffer::for_stream(&stream, encryption)?);
+    let ours = core
+        .hello
+        .with_encryption(EncryptionOffer::for_stream(&stream, encryption)?);
     let hello = ours.to_bytes();
     let key = &core.identity.key;
     let key_of = |hello: &[u8]| match JoinToken::id_from_hello(hello) {
@@ -96,11 +107,16 @@ async fn serve(
         None => key.clone(),
     };
     let handshake = handshake::accept_session_with(&mut stream, key_of, &hello);
-    let handshake = peer.unless_evicted(tokio::time::timeout(HANDSHAKE_TIMEOUT.scaled(), handshake)).await;
-    let session =
-        handshake.ok_or(ConnectionError::Evicted)?.map_err(|_| ConnectionError::HandshakeTimeout)?;
+    let handshake = peer
+        .unless_evicted(tokio::time::timeout(HANDSHAKE_TIMEOUT.scaled(), handshake))
+        .await;
+    let session = handshake
+        .ok_or(ConnectionError::Evicted)?
+        .map_err(|_| ConnectionError::HandshakeTimeout)?;
     drop(peer);
-    let _permit = permits.try_acquire().map_err(|_| ConnectionError::TooManyConnections)?;
+    let _permit = permits
+        .try_acquire()
+        .map_err(|_| ConnectionError::TooManyConnections)?;
     let session = session?;
     if let Some(token) = JoinToken::id_from_hello(session.peer_hello()) {
         return joining::serve(core, stream, session, token).await;
@@ -115,22 +131,31 @@ async fn serve(
     tasks.spawn(async move { writer.run().await });
     let max_level = theirs.max_level;
     let _connected = matches!(role, Role::Client).then(|| ClientGuard::new(core, max_level));
-    let mut connection =
-        Connection { core: Arc::clone(core), role, max_level, outbox: Arc::clone(&outbox), tasks };
+    let mut connection = Connection {
+        core: Arc::clone(core),
+        role,
+        max_level,
+        outbox: Arc::clone(&outbox),
+        tasks,
+    };
     let result = connection.run(frames).await;
     outbox.close();
     result
 }
 
-/// Returns the connection's role. A replica that lost its store is not a peer, whatever its id; it is treated as a client, so that it can learn of the loss.
+/// Returns the connection's role. A replica that lost its store is not a peer, whatever its id; it
+/// is treated as a client, so that it can learn of the loss.
 fn role_of(core: &Core, theirs: &Hello) -> Role {
     match theirs.role {
         Role::Replica { id, incarnation }
-            if core.member(id).is_some_and(|member| member.incarnation != incarnation) =>
+            if core
+                .member(id)
+                .is_some_and(|member| member.incarnation != incarnation) =>
         {
             tracing::warn!(
                 id,
-                "not accepting a replica as a peer: it lost its store and came back under its old id"
+                "not accepting a replica as a peer: it lost its store and came back under its old \
+                 id"
             );
             Role::Client
         }
@@ -159,7 +184,9 @@ impl Connection {
     }
 
     fn dispatch(&mut self, frame: Frame) {
-        let Frame { id, kind, group, .. } = frame;
+        let Frame {
+            id, kind, group, ..
+        } = frame;
         if let Some(reason) = self.core.cluster.levels.refusal(self.max_level) {
             return self.reject(id, group, &reason);
         }
@@ -174,7 +201,13 @@ impl Connection {
         };
         match kind {
             Kind::Commit if group > 0 => {
-                raft_group.commit(frame.body, ReplyTo::Connection { outbox: Arc::clone(&self.outbox), id });
+                raft_group.commit(
+                    frame.body,
+                    ReplyTo::Connection {
+                        outbox: Arc::clone(&self.outbox),
+                        id,
+                    },
+                );
             }
             Kind::Query if group > 0 => match frame.decode::<IndexQuery>() {
                 Some(query) => self.submit_read(&frame, ReadQuery::Index(query)),
@@ -196,53 +229,78 @@ impl Connection {
                 self.spawn(frame, |request| async move { peers::serve(&request).await });
             }
             Kind::Initialise if from_peer => {
-                self.spawn(frame, |request| async move { peers::initialise(&request).await });
-            }
-            Kind::Greet => {
                 self.spawn(
                     frame,
-                    |request| async move { request.respond(&greeting::greeting(&request.core)) },
+                    |request| async move { peers::initialise(&request).await },
                 );
             }
+            Kind::Greet => {
+                self.spawn(frame, |request| async move {
+                    request.respond(&greeting::greeting(&request.core))
+                });
+            }
             Kind::Cluster if group == 0 => {
-                self.spawn(frame, |request| async move { cluster_command(&request).await });
+                self.spawn(
+                    frame,
+                    |request| async move { cluster_command(&request).await },
+                );
             }
             Kind::Heartbeat if group == 0 => match frame.decode_extensible::<Heartbeat>() {
                 Some(heartbeat) => self.heartbeat(id, heartbeat),
                 None => self.reject(id, group, "failed to decode the heartbeat"),
             },
-            Kind::Watch if group == 0 => self.spawn(frame, |request| async move { watch(&request).await }),
+            Kind::Watch if group == 0 => {
+                self.spawn(frame, |request| async move { watch(&request).await })
+            }
             Kind::Status => self.spawn(frame, |request| async move { send_status(&request) }),
             Kind::Digest => self.spawn(frame, |request| async move { digest(&request).await }),
             Kind::Export => self.spawn(frame, export::serve),
-            Kind::Members => self.spawn(frame, |request| async move { members::change(&request).await }),
-            Kind::Confirm => self.spawn(frame, |request| async move { members::confirm(&request).await }),
+            Kind::Members => self.spawn(
+                frame,
+                |request| async move { members::change(&request).await },
+            ),
+            Kind::Confirm => {
+                self.spawn(
+                    frame,
+                    |request| async move { members::confirm(&request).await },
+                )
+            }
             _ => self.reject(id, group, "unsupported request kind"),
         }
     }
 
     fn submit_read(&self, frame: &Frame, query: ReadQuery) {
         if let Some(group) = self.core.group(frame.group) {
-            let reply =
-                ReadReply { outbox: Arc::clone(&self.outbox), id: frame.id, max_level: self.max_level };
+            let reply = ReadReply {
+                outbox: Arc::clone(&self.outbox),
+                id: frame.id,
+                max_level: self.max_level,
+            };
             group.read(query, reply);
         }
     }
 
-    /// Responds inline, regardless of load: a peer that gets no response considers this replica failed.
+    /// Responds inline, regardless of load: a peer that gets no response considers this replica
+    /// failed.
     fn group_heartbeats(&self, peer: u64, frame: &Frame) {
         match frame.decode::<Vec<GroupHeartbeat>>() {
             Some(heartbeats) => {
                 let groups = self.core.links.on_heartbeats(peer, &heartbeats);
-                self.outbox.enqueue(|out| Frame::write(out, frame.id, Kind::Done, frame.group, &groups));
+                self.outbox
+                    .enqueue(|out| Frame::write(out, frame.id, Kind::Done, frame.group, &groups));
                 self.outbox.schedule_flush();
             }
-            None => self.reject(frame.id, frame.group, "failed to decode the group heartbeats"),
+            None => self.reject(
+                frame.id,
+                frame.group,
+                "failed to decode the group heartbeats",
+            ),
         }
     }
 
     fn reject(&self, id: u64, group: u16, reason: &str) {
-        self.outbox.enqueue(|out| RequestError::Rejected(reason.to_owned()).write(out, id, group));
+        self.outbox
+            .enqueue(|out| RequestError::Rejected(reason.to_owned()).write(out, id, group));
         self.outbox.schedule_flush();
     }
 
@@ -277,7 +335,8 @@ impl Connection {
             } = heartbeat;
             let (at, mut all) = (Instant::now(), self.core.cluster.heartbeats.lock());
             let last_serving = if is_opening {
-                all.get(&node).and_then(|last_heartbeat| last_heartbeat.last_serving)
+                all.get(&node)
+                    .and_then(|last_heartbeat| last_heartbeat.last_serving)
             } else {
                 Some(at)
             };
@@ -296,15 +355,23 @@ impl Connection {
             };
             all.insert(node, last_heartbeat);
             drop(all);
-            self.core.cluster.levels.set_node_level(node, self.max_level);
+            self.core
+                .cluster
+                .levels
+                .set_node_level(node, self.max_level);
         }
         if leads && self.core.cluster_group().has_quorum() {
             let known = *self.core.cluster.versions().borrow();
-            let response = HeartbeatResponse { epoch: known.epoch, scrub: known.scrub };
-            self.outbox
-                .enqueue(|out| Frame::write(out, id, Kind::Done, 0, &AtLevel(self.max_level, &response)));
+            let response = HeartbeatResponse {
+                epoch: known.epoch,
+                scrub: known.scrub,
+            };
+            self.outbox.enqueue(|out| {
+                Frame::write(out, id, Kind::Done, 0, &AtLevel(self.max_level, &response))
+            });
         } else {
-            // A leader without a quorum may have been replaced, and cannot name its successor. The node must find the new leader, or it will be marked down.
+            // A leader without a quorum may have been replaced, and cannot name its successor. The
+            // node must find the new leader, or it will be marked down.
             let failure = RequestError::NotLeader(self.core.leader_of(0).filter(|_| !leads));
             self.outbox.enqueue(|out| failure.write(out, id, 0));
         }
@@ -314,22 +381,41 @@ impl Connection {
 
 /// Commits a group 0 command, and responds once its fences are committed in all groups.
 async fn cluster_command(request: &Request) {
-    let command = request.frame.decode::<ClusterEnvelope>().map(|envelope| envelope.command);
-    if command.as_ref().is_some_and(|command| quota::is_exceeded_by(&request.core, command)) {
+    let command = request
+        .frame
+        .decode::<ClusterEnvelope>()
+        .map(|envelope| envelope.command);
+    if command
+        .as_ref()
+        .is_some_and(|command| quota::is_exceeded_by(&request.core, command))
+    {
         let changes = matches!(command, Some(ClusterCommand::ChangeBucket { .. }));
-        let error = if changes { ClusterRejection::SettingTooLong } else { ClusterRejection::TooManyBuckets };
+        let error = if changes {
+            ClusterRejection::SettingTooLong
+        } else {
+            ClusterRejection::TooManyBuckets
+        };
         return request.respond(&ClusterReply::Err(error));
     }
     let returning = match command {
         Some(
             ClusterCommand::RegisterNode { node, .. }
-            | ClusterCommand::SetNodeState { node, state: NodeState::Up },
+            | ClusterCommand::SetNodeState {
+                node,
+                state: NodeState::Up,
+            },
         ) => Some(node),
         _ => None,
     };
-    // Reset before the commit, so that the failure detector cannot act in between, and again afterwards, since the commit may be slow.
+    // Reset before the commit, so that the failure detector cannot act in between, and again
+    // afterwards, since the commit may be slow.
     reset_heartbeat(&request.core, returning);
-    match request.core.cluster_group().commit_local(request.frame.body.clone()).await {
+    match request
+        .core
+        .cluster_group()
+        .commit_local(request.frame.body.clone())
+        .await
+    {
         Ok(CommandReply::Cluster(reply, fence)) => {
             reset_heartbeat(&request.core, returning);
             let mut versions = request.core.cluster.versions();
@@ -344,7 +430,8 @@ async fn cluster_command(request: &Request) {
     }
 }
 
-/// Restarts the silence timer of a node that registers or that an operator brings back, so that its old heartbeat does not count against it.
+/// Restarts the silence timer of a node that registers or that an operator brings back, so that its
+/// old heartbeat does not count against it.
 fn reset_heartbeat(core: &Core, node: Option<NodeId>) {
     if let Some(node) = node
         && core.is_leader(0)
@@ -367,7 +454,8 @@ fn reset_heartbeat(core: &Core, node: Option<NodeId>) {
     }
 }
 
-/// Responds when the map or the config is newer than the client's. Only a hint, based on what this replica has applied.
+/// Responds when the map or the config is newer than the client's. Only a hint, based on what this
+/// replica has applied.
 async fn watch(request: &Request) {
     let Some((epoch, config)) = request.frame.decode::<(Epoch, ConfigVersion)>() else {
         return request.reject("failed to decode the watch request");
@@ -379,9 +467,14 @@ async fn watch(request: &Request) {
     request.respond(&(now.epoch, now.config));
 }
 
-/// Responds with a digest of this replica's tables and their applied index. Also works on followers.
+/// Responds with a digest of this replica's tables and their applied index. Also works on
+/// followers.
 async fn digest(request: &Request) {
-    let Some(machine) = request.core.group(request.frame.group).map(|group| group.machine.clone()) else {
+    let Some(machine) = request
+        .core
+        .group(request.frame.group)
+        .map(|group| group.machine.clone())
+    else {
         return request.reject("no such metadata group");
     };
     match tokio::task::spawn_blocking(move || machine.digest()).await {
@@ -391,7 +484,8 @@ async fn digest(request: &Request) {
     }
 }
 
-/// An empty request gets only the status, and `METRICS_REQUEST` gets the metrics. Any other body gets the status and how long each group's full memtables have waited for a flush.
+/// An empty request gets only the status, and `METRICS_REQUEST` gets the metrics. Any other body
+/// gets the status and how long each group's full memtables have waited for a flush.
 fn send_status(request: &Request) {
     let status = status(&request.core);
     if request.frame.body.is_empty() {
@@ -401,14 +495,20 @@ fn send_status(request: &Request) {
         return request.respond(&(status.replica, metrics(&request.core)));
     }
     let (now, groups) = (Instant::now(), &request.core.groups);
-    let waits = groups.iter().map(|group| (group.id, group.machine.tables().flush_wait(now)));
+    let waits = groups
+        .iter()
+        .map(|group| (group.id, group.machine.tables().flush_wait(now)));
     request.respond(&(status, waits.collect::<Vec<_>>()));
 }
 
 fn metrics(core: &Core) -> ReplicaMetrics {
     ReplicaMetrics {
         flushes: core.cluster_group().log_flush_latency(),
-        commits: core.groups.iter().map(|group| (group.id, group.commit_latency())).collect(),
+        commits: core
+            .groups
+            .iter()
+            .map(|group| (group.id, group.commit_latency()))
+            .collect(),
     }
 }
 
@@ -429,5 +529,8 @@ fn status(core: &Core) -> ReplicaStatus {
             purged_index: metrics.purged.map_or(0, |id| id.index),
         }
     });
-    ReplicaStatus { replica: core.id, groups: groups.collect() }
+    ReplicaStatus {
+        replica: core.id,
+        groups: groups.collect(),
+    }
 }

@@ -1,4 +1,5 @@
-//! Requests from peer replicas: appends and heartbeats, votes, leadership checks, snapshots and group initialization.
+//! Requests from peer replicas: appends and heartbeats, votes, leadership checks, snapshots and
+//! group initialization.
 
 use crate::raft::{RESUME_TIMEOUT, SnapshotBegin};
 use crate::raft_types::{Replica, SnapshotStream, Vote};
@@ -14,11 +15,13 @@ use tenfour_metadata_client::net::Kind;
 use tenfour_types::Scaled;
 use tokio::sync::Mutex;
 
-/// Idle time after which an incoming snapshot is discarded: its sender has failed, or has switched to log replication.
+/// Idle time after which an incoming snapshot is discarded: its sender has failed, or has switched
+/// to log replication.
 const IDLE_TIMEOUT: Duration = RESUME_TIMEOUT;
 /// Free disk space that snapshots must leave. The replica exits if it cannot write its log.
 const FREE_BYTES_MIN: u64 = 64 << 20;
-/// How long a group rejects snapshots after one did not fit, since every retry starts from the beginning.
+/// How long a group rejects snapshots after one did not fit, since every retry starts from the
+/// beginning.
 const DISK_FULL_BACKOFF: Duration = Duration::from_secs(60);
 
 /// A snapshot being received.
@@ -32,18 +35,24 @@ struct IncomingSnapshot {
     last_activity: Instant,
 }
 
-/// Disk space used by one incoming snapshot. Counts toward the total of all snapshots until dropped.
+/// Disk space used by one incoming snapshot. Counts toward the total of all snapshots until
+/// dropped.
 struct SpaceReservation {
     bytes: u64,
     total_bytes: Arc<AtomicU64>,
 }
 
 impl SpaceReservation {
-    /// Adds `bytes`. Fails unless `free_disk` can hold all incoming snapshots a second time: the installed tables are about as large, and openraft stops the group if they cannot be written.
+    /// Adds `bytes`. Fails unless `free_disk` can hold all incoming snapshots a second time: the
+    /// installed tables are about as large, and openraft stops the group if they cannot be written.
     fn add(&mut self, bytes: u64, free_disk: u64) -> io::Result<()> {
         self.bytes += bytes;
         let total_bytes = self.total_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        if total_bytes + FREE_BYTES_MIN > free_disk { Err(disk_full_error()) } else { Ok(()) }
+        if total_bytes + FREE_BYTES_MIN > free_disk {
+            Err(disk_full_error())
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -65,7 +74,8 @@ type Slot = Arc<Mutex<Option<IncomingSnapshot>>>;
 
 /// The snapshots being received, for all groups.
 pub(in crate::server) struct IncomingSnapshots {
-    /// At most one snapshot per group. A new transfer replaces the old one, whose late requests are then rejected.
+    /// At most one snapshot per group. A new transfer replaces the old one, whose late requests are
+    /// then rejected.
     slots: Vec<Slot>,
     /// Disk space used by all incoming snapshots.
     total_bytes: Arc<AtomicU64>,
@@ -76,12 +86,19 @@ pub(in crate::server) struct IncomingSnapshots {
 impl IncomingSnapshots {
     pub(in crate::server) fn new(groups: usize) -> Self {
         let slots = (0..groups).map(|_| Slot::default()).collect();
-        Self { slots, total_bytes: Arc::default(), disk_full_at: parking_lot::Mutex::default() }
+        Self {
+            slots,
+            total_bytes: Arc::default(),
+            disk_full_at: parking_lot::Mutex::default(),
+        }
     }
 
     /// Returns an empty reservation for a new snapshot.
     fn reservation(&self) -> SpaceReservation {
-        SpaceReservation { bytes: 0, total_bytes: Arc::clone(&self.total_bytes) }
+        SpaceReservation {
+            bytes: 0,
+            total_bytes: Arc::clone(&self.total_bytes),
+        }
     }
 
     /// Deletes abandoned snapshots to free their disk space.
@@ -100,13 +117,16 @@ impl IncomingSnapshots {
 }
 
 pub(in crate::server) async fn serve(peer_request: &Request) {
-    let Some(group) = peer_request.core.group(peer_request.frame.group) else { return };
+    let Some(group) = peer_request.core.group(peer_request.frame.group) else {
+        return;
+    };
     if group.is_paused() {
         return peer_request.reject("this replica is leaving the group");
     }
     match peer_request.frame.kind {
         Kind::Vote if !group.may_vote() => {
-            peer_request.reject("this replica rejoined the group and cannot vote until it has caught up");
+            peer_request
+                .reject("this replica rejoined the group and cannot vote until it has caught up");
         }
         Kind::Append => match peer_request.frame.decode::<AppendEntriesRequest<_>>() {
             Some(request) => match group.append(request).await {
@@ -146,7 +166,9 @@ async fn snapshot(request: &Request) -> io::Result<()> {
             let begin: SnapshotBegin = request.frame.decode().ok_or_else(unknown)?;
             let ours = group.raft.metrics().borrow().vote;
             if begin.vote < ours {
-                return Err(io::Error::other("the snapshot's sender is no longer the leader"));
+                return Err(io::Error::other(
+                    "the snapshot's sender is no longer the leader",
+                ));
             }
             let disk_full_at = snapshots.disk_full_at.lock().get(&number).copied();
             if disk_full_at.is_some_and(|at| at.elapsed() < DISK_FULL_BACKOFF.scaled()) {
@@ -158,8 +180,13 @@ async fn snapshot(request: &Request) -> io::Result<()> {
                 .map_err(io::Error::other)??;
             let session = rand::random();
             let reservation = snapshots.reservation();
-            *slot =
-                Some(IncomingSnapshot { session, begin, stream, reservation, last_activity: Instant::now() });
+            *slot = Some(IncomingSnapshot {
+                session,
+                begin,
+                stream,
+                reservation,
+                last_activity: Instant::now(),
+            });
             request.respond(&session);
         }
         Kind::SnapshotChunk => {
@@ -167,21 +194,29 @@ async fn snapshot(request: &Request) -> io::Result<()> {
             let (session, _) = body.split_first_chunk::<8>().ok_or_else(unknown)?;
             let session = u64::from_le_bytes(*session);
             let appended = tokio::task::spawn_blocking(move || {
-                // Take the snapshot out, so that an error drops it: after a partial write it can be neither resumed nor installed.
-                let mut incoming =
-                    slot.take_if(|incoming| incoming.session == session).ok_or_else(unknown)?;
-                incoming.reservation.add(body.len() as u64 - 8, group.free_disk_bytes())?;
+                // Take the snapshot out, so that an error drops it: after a partial write it can be
+                // neither resumed nor installed.
+                let mut incoming = slot
+                    .take_if(|incoming| incoming.session == session)
+                    .ok_or_else(unknown)?;
+                incoming
+                    .reservation
+                    .add(body.len() as u64 - 8, group.free_disk_bytes())?;
                 incoming.stream.append(&body[8..])?;
                 incoming.last_activity = Instant::now();
                 *slot = Some(incoming);
                 io::Result::Ok(())
             });
             let appended = appended.await.map_err(io::Error::other)?;
-            if appended.as_ref().is_err_and(|error| error.kind() == ErrorKind::StorageFull) {
+            if appended
+                .as_ref()
+                .is_err_and(|error| error.kind() == ErrorKind::StorageFull)
+            {
                 snapshots.disk_full_at.lock().insert(number, Instant::now());
                 tracing::warn!(
                     group = number,
-                    "not enough free disk space to receive a snapshot of a metadata group; this replica will lag in that group until space is freed"
+                    "not enough free disk space to receive a snapshot of a metadata group; this \
+                     replica will lag in that group until space is freed"
                 );
             }
             appended?;
@@ -198,9 +233,17 @@ async fn snapshot(request: &Request) -> io::Result<()> {
         _ => {
             let session: u64 = request.frame.decode().ok_or_else(unknown)?;
             // The reservation is held until the snapshot is installed.
-            let arrived = slot.take_if(|incoming| incoming.session == session).ok_or_else(unknown)?;
-            let snapshot = Snapshot { meta: arrived.begin.meta, snapshot: Box::new(arrived.stream) };
-            let installed = group.raft.install_full_snapshot(arrived.begin.vote, snapshot).await;
+            let arrived = slot
+                .take_if(|incoming| incoming.session == session)
+                .ok_or_else(unknown)?;
+            let snapshot = Snapshot {
+                meta: arrived.begin.meta,
+                snapshot: Box::new(arrived.stream),
+            };
+            let installed = group
+                .raft
+                .install_full_snapshot(arrived.begin.vote, snapshot)
+                .await;
             request.respond(&installed.map_err(io::Error::other)?.vote);
         }
     }
@@ -231,7 +274,9 @@ mod tests {
     use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start};
     use openraft::{CommittedLeaderId, RaftState};
     use std::net::SocketAddr;
-    use tenfour_metadata_client::net::{Connection, ExpectedPeer, Frame, Hello, Identity, Link, Role};
+    use tenfour_metadata_client::net::{
+        Connection, ExpectedPeer, Frame, Hello, Identity, Link, Role,
+    };
     use tenfour_rdma::ClusterKey;
     use tenfour_types::ClusterId;
     use tokio::sync::oneshot;
@@ -248,11 +293,16 @@ mod tests {
             loop {
                 for server in &servers {
                     let group = server.core.group(1).unwrap();
-                    let follows = group.leader().is_some_and(|leader| leader != server.core.id);
-                    let last_activity =
-                        group.raft.with_raft_state(RaftState::vote_last_modified).await.unwrap();
-                    let silence =
-                        last_activity.map_or(Duration::ZERO, |last_activity| last_activity.elapsed());
+                    let follows = group
+                        .leader()
+                        .is_some_and(|leader| leader != server.core.id);
+                    let last_activity = group
+                        .raft
+                        .with_raft_state(RaftState::vote_last_modified)
+                        .await
+                        .unwrap();
+                    let silence = last_activity
+                        .map_or(Duration::ZERO, |last_activity| last_activity.elapsed());
                     if follows && silence > Duration::from_secs(4).scaled() {
                         return;
                     }
@@ -262,7 +312,11 @@ mod tests {
         };
         timeout(TIMEOUT, quiet).await.unwrap();
         let followed = servers.iter().filter(|server| server.core.is_leader(1));
-        assert!(followed.map(|server| server.core.group(1).unwrap().has_quorum()).eq([true]));
+        assert!(
+            followed
+                .map(|server| server.core.group(1).unwrap().has_quorum())
+                .eq([true])
+        );
         futures::future::join_all(servers.into_iter().map(MetadataServer::shutdown)).await;
     }
 
@@ -273,7 +327,10 @@ mod tests {
         let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
         let started = (1..=3).map(|id| start(id, &peers, dir.path()));
         let servers = futures::future::join_all(started).await;
-        let groups: Vec<Arc<Group>> = servers.iter().map(|server| server.core.group(1).unwrap()).collect();
+        let groups: Vec<Arc<Group>> = servers
+            .iter()
+            .map(|server| server.core.group(1).unwrap())
+            .collect();
         let confirmed = async || loop {
             for group in &groups {
                 if group.liveness().confirm_leadership().await {
@@ -296,13 +353,24 @@ mod tests {
         }
         let leader = timeout(TIMEOUT, confirmed()).await.unwrap();
 
-        let (vote, another) = (leader.raft.server_metrics().borrow().vote, Vote::new(100, 9));
+        let (vote, another) = (
+            leader.raft.server_metrics().borrow().vote,
+            Vote::new(100, 9),
+        );
         let newest = Some(LogId::new(CommittedLeaderId::new(99, 9), 1000));
-        for (group, unblock) in groups.iter().zip(&held).filter(|(group, _)| !Arc::ptr_eq(group, &leader)) {
+        for (group, unblock) in groups
+            .iter()
+            .zip(&held)
+            .filter(|(group, _)| !Arc::ptr_eq(group, &leader))
+        {
             unblock.send(()).unwrap();
             let voted = async {
                 while group.follows(vote) {
-                    group.raft.vote(VoteRequest::new(another, newest)).await.unwrap();
+                    group
+                        .raft
+                        .vote(VoteRequest::new(another, newest))
+                        .await
+                        .unwrap();
                     sleep(POLL_INTERVAL).await;
                 }
             };
@@ -321,11 +389,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (snapshots, last_activity) = (IncomingSnapshots::new(2), Instant::now());
         for slot in &snapshots.slots {
-            let begin = SnapshotBegin { vote: Vote::new(1, 1), meta: SnapshotMeta::default() };
+            let begin = SnapshotBegin {
+                vote: Vote::new(1, 1),
+                meta: SnapshotMeta::default(),
+            };
             let stream = SnapshotStream::incoming(&dir.path().join("incoming")).unwrap();
             let reservation = snapshots.reservation();
-            *slot.lock().await =
-                Some(IncomingSnapshot { session: 1, begin, stream, reservation, last_activity });
+            *slot.lock().await = Some(IncomingSnapshot {
+                session: 1,
+                begin,
+                stream,
+                reservation,
+                last_activity,
+            });
         }
         snapshots.expire(last_activity + IDLE_TIMEOUT.scaled());
         let busy = snapshots.slots[0].lock().await;
@@ -340,20 +416,33 @@ mod tests {
             out.extend_from_slice(body);
             Ok(())
         };
-        connection.request_with_timeout(TIMEOUT, kind, 1, fill).await.unwrap()
+        connection
+            .request_with_timeout(TIMEOUT, kind, 1, fill)
+            .await
+            .unwrap()
     }
 
-    /// Starts a snapshot of group 1 and sends its first chunk. Returns the chunk's response kind, or `Err` if the transfer could not start.
+    /// Starts a snapshot of group 1 and sends its first chunk. Returns the chunk's response kind,
+    /// or `Err` if the transfer could not start.
     async fn send_first_chunk(connection: &Connection) -> Result<Kind, Kind> {
-        let begin = SnapshotBegin { vote: Vote::new(100, 2), meta: SnapshotMeta::default() };
-        let started =
-            send_request(connection, Kind::SnapshotBegin, &postcard::to_stdvec(&begin).unwrap()).await;
+        let begin = SnapshotBegin {
+            vote: Vote::new(100, 2),
+            meta: SnapshotMeta::default(),
+        };
+        let started = send_request(
+            connection,
+            Kind::SnapshotBegin,
+            &postcard::to_stdvec(&begin).unwrap(),
+        )
+        .await;
         if started.kind != Kind::Done {
             return Err(started.kind);
         }
         let mut chunk = started.decode::<u64>().unwrap().to_le_bytes().to_vec();
         chunk.resize(1000, 7);
-        Ok(send_request(connection, Kind::SnapshotChunk, &chunk).await.kind)
+        Ok(send_request(connection, Kind::SnapshotChunk, &chunk)
+            .await
+            .kind)
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -361,7 +450,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let peers = BTreeMap::from([(1, free_address())]);
         let server = start(1, &peers, dir.path()).await;
-        let hello = Hello::new(ClusterId([1; 16]), Role::Replica { id: 2, incarnation: 2 });
+        let hello = Hello::new(
+            ClusterId([1; 16]),
+            Role::Replica {
+                id: 2,
+                incarnation: 2,
+            },
+        );
         let identity = Identity::new(ClusterKey::from_bytes([7; 32]), hello);
         let link = Link::new(peers[&1], identity, ExpectedPeer::AnyReplica);
         let connection = link.dedicated_connection().await.unwrap();
@@ -370,7 +465,11 @@ mod tests {
         let mut others = snapshots.reservation();
         others.add(1 << 60, u64::MAX).unwrap();
         assert_eq!(send_first_chunk(&connection).await, Ok(Kind::Rejected));
-        assert_eq!(snapshots.total_bytes.load(Ordering::Relaxed), 1 << 60, "the reservation is released");
+        assert_eq!(
+            snapshots.total_bytes.load(Ordering::Relaxed),
+            1 << 60,
+            "the reservation is released"
+        );
         assert_eq!(
             send_first_chunk(&connection).await,
             Err(Kind::Rejected),

@@ -1,6 +1,8 @@
-//! Size limit for the configuration below level 4, where all buckets and users are sent in a single message. If they exceeded it, the cluster could not even be asked to remove any.
+//! Size limit for the configuration below level 4, where all buckets and users are sent in a single
+//! message. If they exceeded it, the cluster could not even be asked to remove any.
 //!
-//! The leader checks before it proposes a command, so the check need not be deterministic across replicas. The rest of the message is headroom for commands in flight.
+//! The leader checks before it proposes a command, so the check need not be deterministic across
+//! replicas. The rest of the message is headroom for commands in flight.
 
 use crate::server::Core;
 use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, IdentityChange};
@@ -19,7 +21,10 @@ pub(in crate::server) fn is_exceeded_by(core: &Core, command: &ClusterCommand) -
             | ClusterCommand::PutUser { .. }
             | ClusterCommand::CreateBucketWithSettings { .. }
             | ClusterCommand::ChangeIdentities { .. }
-            | ClusterCommand::ChangeBucket { change: BucketChange::Document { text: Some(_), .. }, .. }
+            | ClusterCommand::ChangeBucket {
+                change: BucketChange::Document { text: Some(_), .. },
+                ..
+            }
     );
     may_add
         && core.is_leader(0)
@@ -33,7 +38,9 @@ pub(in crate::server) fn is_exceeded_by(core: &Core, command: &ClusterCommand) -
 fn fits(config: &Config, command: &ClusterCommand) -> bool {
     let mut added_bytes = 0;
     let (bucket, user) = match command {
-        ClusterCommand::CreateBucket { name, .. } if !config.buckets.contains_key(name) => (Some(name), None),
+        ClusterCommand::CreateBucket { name, .. } if !config.buckets.contains_key(name) => {
+            (Some(name), None)
+        }
         ClusterCommand::CreateBucketWithSettings { name, settings, .. }
             if !config.buckets.contains_key(name) =>
         {
@@ -42,9 +49,16 @@ fn fits(config: &Config, command: &ClusterCommand) -> bool {
         }
         ClusterCommand::ChangeBucket {
             bucket,
-            change: BucketChange::Document { name, text: Some(text) },
+            change:
+                BucketChange::Document {
+                    name,
+                    text: Some(text),
+                },
         } => {
-            let known = config.settings.get(bucket).and_then(|settings| settings.documents.get(name));
+            let known = config
+                .settings
+                .get(bucket)
+                .and_then(|settings| settings.documents.get(name));
             added_bytes = text.len().saturating_sub(known.map_or(0, String::len));
             if added_bytes == 0 {
                 return true;
@@ -52,9 +66,12 @@ fn fits(config: &Config, command: &ClusterCommand) -> bool {
             (None, None)
         }
         ClusterCommand::ChangeIdentities { change } => {
-            let texts =
-                change.documents.iter().filter_map(|(name, text)| Some(name.len() + text.as_ref()?.len()));
-            let new_bytes = texts.sum::<usize>() + change.put_users.iter().map(user_bytes).sum::<usize>();
+            let texts = change
+                .documents
+                .iter()
+                .filter_map(|(name, text)| Some(name.len() + text.as_ref()?.len()));
+            let new_bytes =
+                texts.sum::<usize>() + change.put_users.iter().map(user_bytes).sum::<usize>();
             added_bytes = new_bytes.saturating_sub(replaced_bytes(config, change));
             if added_bytes == 0 {
                 return true;
@@ -68,29 +85,59 @@ fn fits(config: &Config, command: &ClusterCommand) -> bool {
     };
     let users = config.users.values().chain(user);
     // Assume the longest owner: any user may inherit a bucket when its owner is removed.
-    let owner_bytes = users.clone().map(|user| user.access_key.len()).max().unwrap_or(0);
+    let owner_bytes = users
+        .clone()
+        .map(|user| user.access_key.len())
+        .max()
+        .unwrap_or(0);
     let names = config.buckets.keys().chain(bucket);
-    let buckets_bytes: usize =
-        names.map(|name| 2 * name.as_str().len() + owner_bytes + FIXED_FIELDS_BYTES).sum();
-    let settings_bytes: usize = config.settings.values().map(|settings| settings_bytes(settings)).sum();
+    let buckets_bytes: usize = names
+        .map(|name| 2 * name.as_str().len() + owner_bytes + FIXED_FIELDS_BYTES)
+        .sum();
+    let settings_bytes: usize = config
+        .settings
+        .values()
+        .map(|settings| settings_bytes(settings))
+        .sum();
     let identities = config.identities.documents.iter();
-    let identity_bytes: usize = identities.map(|(name, text)| name.len() + text.len() + 8).sum();
-    let all =
-        buckets_bytes + settings_bytes + identity_bytes + added_bytes + users.map(user_bytes).sum::<usize>();
+    let identity_bytes: usize = identities
+        .map(|(name, text)| name.len() + text.len() + 8)
+        .sum();
+    let all = buckets_bytes
+        + settings_bytes
+        + identity_bytes
+        + added_bytes
+        + users.map(user_bytes).sum::<usize>();
     all <= CONFIG_BYTES_MAX
 }
 
 fn settings_bytes(settings: &BucketSettings) -> usize {
     let documents = settings.documents.iter();
-    FIXED_FIELDS_BYTES + documents.map(|(name, text)| name.len() + text.len() + 8).sum::<usize>()
+    FIXED_FIELDS_BYTES
+        + documents
+            .map(|(name, text)| name.len() + text.len() + 8)
+            .sum::<usize>()
 }
 
 /// Returns the size of the entries that `change` replaces or removes.
 fn replaced_bytes(config: &Config, change: &IdentityChange) -> usize {
-    let known = |name: &String| config.identities.documents.get(name).map(|text| name.len() + text.len());
+    let known = |name: &String| {
+        config
+            .identities
+            .documents
+            .get(name)
+            .map(|text| name.len() + text.len())
+    };
     let documents = change.documents.iter().filter_map(|(name, _)| known(name));
-    let removed = change.removed_users.iter().filter_map(|key| config.users.get(key)).map(user_bytes);
-    let changed = change.put_users.iter().map(|user| existing_bytes(config, user));
+    let removed = change
+        .removed_users
+        .iter()
+        .filter_map(|key| config.users.get(key))
+        .map(user_bytes);
+    let changed = change
+        .put_users
+        .iter()
+        .map(|user| existing_bytes(config, user));
     documents.chain(removed).chain(changed).sum()
 }
 
@@ -112,11 +159,21 @@ mod tests {
 
     fn user(access_key: &str, display_name: &str) -> User {
         let (access_key, display_name) = (access_key.to_owned(), display_name.to_owned());
-        User { access_key, display_name, secret_key: "secret".to_owned(), enabled: true, root: false }
+        User {
+            access_key,
+            display_name,
+            secret_key: "secret".to_owned(),
+            enabled: true,
+            root: false,
+        }
     }
 
     fn create(name: &BucketName) -> ClusterCommand {
-        ClusterCommand::CreateBucket { name: name.clone(), owner: "a".to_owned(), created_ms: u64::MAX }
+        ClusterCommand::CreateBucket {
+            name: name.clone(),
+            owner: "a".to_owned(),
+            created_ms: u64::MAX,
+        }
     }
 
     #[test]
@@ -131,17 +188,31 @@ mod tests {
         // Check only every 100 buckets, since the check is linear in the config's size.
         while count % 100 != 0 || fits(&config, &create(&name(count))) {
             let (id, name, owner) = (BucketId(count), name(count), new_owner.clone());
-            let bucket =
-                Bucket { id, name: name.clone(), owner, created_ms: u64::MAX, state: BucketState::Closing };
+            let bucket = Bucket {
+                id,
+                name: name.clone(),
+                owner,
+                created_ms: u64::MAX,
+                state: BucketState::Closing,
+            };
             config.buckets.insert(name, bucket);
             count += 1;
         }
         let bytes = postcard::to_stdvec(&config).unwrap().len();
-        assert!((CONFIG_BYTES_MAX * 9 / 10..MESSAGE_BYTES_MAX * 4 / 5).contains(&bytes), "{bytes}");
+        assert!(
+            (CONFIG_BYTES_MAX * 9 / 10..MESSAGE_BYTES_MAX * 4 / 5).contains(&bytes),
+            "{bytes}"
+        );
 
         let put = |user| ClusterCommand::PutUser { user };
         assert!(fits(&config, &create(&name(0))), "a retry always fits");
-        assert!(fits(&config, &put(User { enabled: false, ..user("a", "short") })));
+        assert!(fits(
+            &config,
+            &put(User {
+                enabled: false,
+                ..user("a", "short")
+            })
+        ));
         let long = "long".repeat(100);
         assert!(!fits(&config, &put(user("a", &long))));
         assert!(!fits(&config, &put(user("b", &long))));
@@ -149,19 +220,35 @@ mod tests {
     #[test]
     fn full_config_allows_revoking_but_not_granting_permissions() {
         let name = |name: &str| (name.to_owned(), Some("x".repeat(CONFIG_BYTES_MAX / 2)));
-        let documents =
-            [name("user/a"), name("user/b")].into_iter().filter_map(|(name, text)| Some((name, text?)));
-        let identities = Arc::new(Identities { revision: 1, documents: documents.collect() });
-        let config = Config { identities, ..Config::default() };
+        let documents = [name("user/a"), name("user/b")]
+            .into_iter()
+            .filter_map(|(name, text)| Some((name, text?)));
+        let identities = Arc::new(Identities {
+            revision: 1,
+            documents: documents.collect(),
+        });
+        let config = Config {
+            identities,
+            ..Config::default()
+        };
         let change = |text: Option<String>| {
             let documents = vec![("user/a".to_owned(), text)];
             ClusterCommand::ChangeIdentities {
-                change: IdentityChange { documents, ..IdentityChange::default() },
+                change: IdentityChange {
+                    documents,
+                    ..IdentityChange::default()
+                },
             }
         };
-        assert!(fits(&config, &change(Some("x".repeat(CONFIG_BYTES_MAX / 2)))));
+        assert!(fits(
+            &config,
+            &change(Some("x".repeat(CONFIG_BYTES_MAX / 2)))
+        ));
         assert!(fits(&config, &change(Some("short".to_owned()))));
         assert!(fits(&config, &change(None)));
-        assert!(!fits(&config, &change(Some("x".repeat(CONFIG_BYTES_MAX / 2 + 1)))));
+        assert!(!fits(
+            &config,
+            &change(Some("x".repeat(CONFIG_BYTES_MAX / 2 + 1)))
+        ));
     }
 }

@@ -14,16 +14,27 @@ pub(in crate::server) struct Request {
 
 impl Request {
     pub(super) fn new(core: &Arc<Core>, outbox: &Arc<Outbox>, frame: Frame) -> Self {
-        Self { core: Arc::clone(core), outbox: Arc::clone(outbox), frame }
+        Self {
+            core: Arc::clone(core),
+            outbox: Arc::clone(outbox),
+            frame,
+        }
     }
 
     pub(super) fn respond<T: Serialize>(&self, value: &T) {
-        enqueue_response(&self.outbox, self.frame.id, self.frame.group, value, &RequestError::too_large());
+        enqueue_response(
+            &self.outbox,
+            self.frame.id,
+            self.frame.group,
+            value,
+            &RequestError::too_large(),
+        );
         self.outbox.schedule_flush();
     }
 
     pub(super) fn fail(&self, failure: &RequestError) {
-        self.outbox.enqueue(|out| failure.write(out, self.frame.id, self.frame.group));
+        self.outbox
+            .enqueue(|out| failure.write(out, self.frame.id, self.frame.group));
         self.outbox.schedule_flush();
     }
 

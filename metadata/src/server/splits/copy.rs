@@ -1,6 +1,8 @@
-//! The copy of a parent group's tables from which a split creates the child group: a snapshot, followed by the parent's log entries up to the split entry.
+//! The copy of a parent group's tables from which a split creates the child group: a snapshot,
+//! followed by the parent's log entries up to the split entry.
 //!
-//! Invariant: the copy equals the parent's table as of some entry, even after a crash, since the last applied entry is stored with the rows. All functions here block.
+//! Invariant: the copy equals the parent's table as of some entry, even after a crash, since the
+//! last applied entry is stored with the rows. All functions here block.
 
 use super::FREE_BYTES_MIN;
 use super::factory::{GroupFactory, remove_dir};
@@ -19,14 +21,17 @@ use thiserror::Error;
 
 /// Number of entries read and applied per batch.
 const BATCH_ENTRIES: u64 = 64;
-/// Maximum duration of one replay call, so that the caller can check for cancellation and free space while the copy is far behind.
+/// Maximum duration of one replay call, so that the caller can check for cancellation and free
+/// space while the copy is far behind.
 const REPLAY_TIME_SLICE: Duration = Duration::from_secs(1);
-/// The copy is checkpointed after this many entries or bytes, so that the parent's log can be purged meanwhile.
+/// The copy is checkpointed after this many entries or bytes, so that the parent's log can be
+/// purged meanwhile.
 const CHECKPOINT_ENTRIES: u64 = 20_000;
 const CHECKPOINT_BYTES: u64 = 64 << 20;
 /// Rate limit for copying the snapshot, which leaves disk bandwidth to clients.
 const BYTES_PER_SECOND: u64 = 128 << 20;
-/// After this many bytes, the copy pauses for as long as it has worked, which leaves half of the CPU time to clients.
+/// After this many bytes, the copy pauses for as long as it has worked, which leaves half of the
+/// CPU time to clients.
 const BYTES_BETWEEN_PAUSES: u64 = 1 << 20;
 
 /// Failure to create or advance a copy.
@@ -92,7 +97,14 @@ impl GroupCopy {
             found => found?,
         };
         let is_expected_group = group == parent || group == child;
-        let copy = |last: LogId| Self { parent, child, tables, applied: last.index, durable: 0, bytes: 0 };
+        let copy = |last: LogId| Self {
+            parent,
+            child,
+            tables,
+            applied: last.index,
+            durable: 0,
+            bytes: 0,
+        };
         Ok(last.filter(|_| is_expected_group).map(copy))
     }
 
@@ -111,7 +123,9 @@ impl GroupCopy {
         }
         let tables = Tables::open(child.0, &factory.database, &factory.dir)?;
         let (frozen, applied) = machine.freeze()?;
-        let snapshot = SnapshotStream::outgoing(frozen).into_reader().map_err(TableError::Io)?;
+        let snapshot = SnapshotStream::outgoing(frozen)
+            .into_reader()
+            .map_err(TableError::Io)?;
         let database = Arc::clone(&factory.database);
         tables.install(&mut ThrottledReader {
             snapshot,
@@ -120,10 +134,18 @@ impl GroupCopy {
             busy_since: Instant::now(),
             bytes: 0,
         })?;
-        Ok(Self { parent, child, tables, applied, durable: applied, bytes: 0 })
+        Ok(Self {
+            parent,
+            child,
+            tables,
+            applied,
+            durable: applied,
+            bytes: 0,
+        })
     }
 
-    /// Applies the parent's newer entries. `purged` returns the last index purged from the parent's log.
+    /// Applies the parent's newer entries. `purged` returns the last index purged from the parent's
+    /// log.
     pub(super) fn replay(
         &mut self,
         machine: &StateMachine,
@@ -136,12 +158,17 @@ impl GroupCopy {
                 let split = split_at(table, self.child)?;
                 Ok((split.unwrap_or(applied), split.is_some()))
             })?;
-            // The copy was made after the split entry, before this replica learned of the split from group 0. The child's rows may already be deleted from it.
+            // The copy was made after the split entry, before this replica learned of the split
+            // from group 0. The child's rows may already be deleted from it.
             if is_divided && self.applied > upto {
                 return Err(CopyError::Gap);
             }
             if self.applied >= upto {
-                return Ok(if is_divided { Progress::SplitReached } else { Progress::CaughtUp });
+                return Ok(if is_divided {
+                    Progress::SplitReached
+                } else {
+                    Progress::CaughtUp
+                });
             }
             if started.elapsed() > REPLAY_TIME_SLICE.scaled() {
                 return Ok(Progress::Behind);
@@ -149,7 +176,8 @@ impl GroupCopy {
             let next = self.applied + 1;
             let end = (upto + 1).min(next + BATCH_ENTRIES);
             let entries = database.read_entries(self.parent.0, next, end)?;
-            // Check after reading: if a snapshot was installed meanwhile, the entries just read may never have been committed.
+            // Check after reading: if a snapshot was installed meanwhile, the entries just read may
+            // never have been committed.
             if next <= purged() {
                 return Err(CopyError::Gap);
             }
@@ -161,7 +189,8 @@ impl GroupCopy {
             }
             let last = last.log_id.index;
             self.bytes += entries.iter().map(|(_, bytes)| *bytes as u64).sum::<u64>();
-            self.tables.apply(entries.into_iter().map(|(entry, _)| entry).collect())?;
+            self.tables
+                .apply(entries.into_iter().map(|(entry, _)| entry).collect())?;
             self.applied = last;
         }
     }
@@ -257,14 +286,29 @@ mod tests {
         let machine = StateMachine::open(parent, open(parent), dir.path()).unwrap();
         // One byte short of the checkpoint threshold.
         let bytes = CHECKPOINT_BYTES - 1;
-        let mut copy = GroupCopy { parent, child, tables: open(child), applied: 0, durable: 0, bytes };
+        let mut copy = GroupCopy {
+            parent,
+            child,
+            tables: open(child),
+            applied: 0,
+            durable: 0,
+            bytes,
+        };
         assert!(!copy.is_checkpoint_due());
         for (index, is_checkpoint_due) in [(1, true), (2, false)] {
             let log_id = LogId::new(CommittedLeaderId::new(1, 1), index);
-            let entry = Entry { log_id, payload: EntryPayload::Blank };
-            database.put_entry(parent.0, index, &postcard::to_stdvec(&entry).unwrap()).unwrap();
+            let entry = Entry {
+                log_id,
+                payload: EntryPayload::Blank,
+            };
+            database
+                .put_entry(parent.0, index, &postcard::to_stdvec(&entry).unwrap())
+                .unwrap();
             machine.tables().apply(vec![entry]).unwrap();
-            assert_eq!(copy.replay(&machine, &database, || 0).unwrap(), Progress::CaughtUp);
+            assert_eq!(
+                copy.replay(&machine, &database, || 0).unwrap(),
+                Progress::CaughtUp
+            );
             assert_eq!(copy.is_checkpoint_due(), is_checkpoint_due, "entry {index}");
             copy.checkpoint().unwrap();
             assert_eq!(copy.durable(), index);

@@ -1,8 +1,8 @@
 //! Starts and removes Raft groups, both at replica startup and later.
 
 use crate::raft::{
-    ClusterQueryHandler, Group, GroupConfig, GroupError, PeerLinks, RaftTiming, StateMachine, Tables,
-    tables_dir,
+    ClusterQueryHandler, Group, GroupConfig, GroupError, PeerLinks, RaftTiming, StateMachine,
+    Tables, tables_dir,
 };
 use crate::raft_types::Vote;
 use crate::store::{Database, Departure, LogStore, StoreError, Writer};
@@ -66,7 +66,9 @@ impl GroupFactory {
         Ok(Group::start(config).await?)
     }
 
-    /// Starts a group from complete tables. Its log continues after their last entry, in that entry's term. Every replica that has the tables does the same. The group counts as started once its vote is on disk; after an earlier crash, this step is repeated.
+    /// Starts a group from complete tables. Its log continues after their last entry, in that
+    /// entry's term. Every replica that has the tables does the same. The group counts as started
+    /// once its vote is on disk; after an earlier crash, this step is repeated.
     pub(super) async fn start_from_tables(
         &self,
         group: MetaGroupId,
@@ -81,8 +83,12 @@ impl GroupFactory {
         self.start(group, log, machine).await
     }
 
-    /// Starts an empty group that receives its state from the other replicas. With no membership, it never starts an election.
-    pub(in crate::server) async fn start_empty(&self, group: MetaGroupId) -> Result<Group, BootstrapError> {
+    /// Starts an empty group that receives its state from the other replicas. With no membership,
+    /// it never starts an election.
+    pub(in crate::server) async fn start_empty(
+        &self,
+        group: MetaGroupId,
+    ) -> Result<Group, BootstrapError> {
         let (database, dir) = (Arc::clone(&self.database), self.dir.clone());
         let empty = move |path: PathBuf| {
             remove_dir(&path)?;
@@ -96,17 +102,31 @@ impl GroupFactory {
     /// Creates an empty log, which keeps the previous vote if this replica hosted the group before.
     fn new_log(&self, group: MetaGroupId) -> Result<LogStore, StoreError> {
         let kept = self.database.load_departed(group.0)?;
-        Ok(LogStore::new(group.0, Arc::clone(&self.database), self.writer.clone(), kept))
+        Ok(LogStore::new(
+            group.0,
+            Arc::clone(&self.database),
+            self.writer.clone(),
+            kept,
+        ))
     }
 
-    /// Deletes a departed group's data, except for its vote. `since` is the log index at which this replica was no longer a member. The removal is repeated if a crash interrupts it.
+    /// Deletes a departed group's data, except for its vote. `since` is the log index at which this
+    /// replica was no longer a member. The removal is repeated if a crash interrupts it.
     pub(in crate::server) async fn remove_group(
         &self,
         group: MetaGroupId,
         since: u64,
     ) -> Result<(), BootstrapError> {
-        let (pending, cleaned_up) =
-            (Departure { since, is_cleaned_up: false }, Departure { since, is_cleaned_up: true });
+        let (pending, cleaned_up) = (
+            Departure {
+                since,
+                is_cleaned_up: false,
+            },
+            Departure {
+                since,
+                is_cleaned_up: true,
+            },
+        );
         self.writer.leave(group.0, pending).await?;
         let dir = tables_dir(&self.dir, group.0);
         let removed = tokio::task::spawn_blocking(move || remove_dir(&dir)).await;

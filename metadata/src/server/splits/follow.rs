@@ -1,4 +1,5 @@
-//! Every replica's part in a split, whether or not it leads: maintaining a copy of the parent group, and starting the child group.
+//! Every replica's part in a split, whether or not it leads: maintaining a copy of the parent
+//! group, and starting the child group.
 
 use super::copy::{CopyError, GroupCopy, Progress};
 use super::factory::{BootstrapError, GroupFactory, remove_dir};
@@ -13,7 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::{Split, SplitPhase, Splits};
-use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse};
+use tenfour_metadata_client::api::{
+    ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse,
+};
 use tenfour_metadata_client::client::{Metadata, MetadataConfig, MetadataError};
 use tenfour_types::{LogLimiter, MetaGroupId, Scaled};
 use tokio::task::{JoinError, JoinSet, spawn_blocking};
@@ -104,12 +107,20 @@ impl Drop for StopOnDrop {
 impl SplitFollower {
     async fn step(&mut self) -> Result<(), SplitError> {
         let view = self.core.cluster.local_view()?;
-        view.overview.index_groups.iter().for_each(|group| self.spawn_fence_driver(*group));
+        view.overview
+            .index_groups
+            .iter()
+            .for_each(|group| self.spawn_fence_driver(*group));
         let is_missing = |group: &&MetaGroupId| {
             self.core.is_created_by_split(&view, **group) && self.core.group(group.0).is_none()
         };
-        let missing: Vec<MetaGroupId> =
-            view.overview.index_groups.iter().filter(is_missing).copied().collect();
+        let missing: Vec<MetaGroupId> = view
+            .overview
+            .index_groups
+            .iter()
+            .filter(is_missing)
+            .copied()
+            .collect();
         for group in missing {
             self.start_child(&view, group).await?;
         }
@@ -128,19 +139,28 @@ impl SplitFollower {
         });
     }
 
-    /// Starts a fence driver for a newly added group. The leader of group 0 must run it even if it cannot start the group itself, since all bucket and user changes wait for fences.
+    /// Starts a fence driver for a newly added group. The leader of group 0 must run it even if it
+    /// cannot start the group itself, since all bucket and user changes wait for fences.
     fn spawn_fence_driver(&mut self, group: MetaGroupId) {
         if self.fenced_groups.insert(group) {
             let driver = fences::drive_new_group(Arc::clone(&self.core), group);
-            self.fence_drivers.spawn(Arc::clone(&self.core).supervise("fence driver", driver));
+            self.fence_drivers
+                .spawn(Arc::clone(&self.core).supervise("fence driver", driver));
         }
     }
 
     /// Starts a child group that has taken over half of its parent's keys.
-    async fn start_child(&mut self, view: &ClusterView, child: MetaGroupId) -> Result<(), SplitError> {
+    async fn start_child(
+        &mut self,
+        view: &ClusterView,
+        child: MetaGroupId,
+    ) -> Result<(), SplitError> {
         let core = Arc::clone(&self.core);
-        let Some(_guard) = core.groups.lock_for_start(child.0).await else { return Ok(()) };
-        // A group without a parent dates from bootstrap. If it is missing here, it is fetched in full from other replicas.
+        let Some(_guard) = core.groups.lock_for_start(child.0).await else {
+            return Ok(());
+        };
+        // A group without a parent dates from bootstrap. If it is missing here, it is fetched in
+        // full from other replicas.
         let parent = view.config.grouping.parents.get(&child).copied();
         match parent {
             Some(parent) => self.resume_copy(parent, child).await?,
@@ -150,13 +170,16 @@ impl SplitFollower {
             // The local parent or its copy has not reached the split entry yet.
             Ok(Some(Progress::CaughtUp | Progress::Behind)) => return Ok(()),
             Ok(Some(Progress::SplitReached)) => {
-                let Some(copy) = self.copy.take() else { return Ok(()) };
+                let Some(copy) = self.copy.take() else {
+                    return Ok(());
+                };
                 let tables = run_blocking(move || copy.split_off()).await?;
                 self.factory.start_from_tables(child, tables).await?
             }
             Ok(None) | Err(CopyError::Gap) => {
                 self.copy = None;
-                tracing::warn!(%child, "this replica has no local copy for a new metadata group; fetching it from the other replicas");
+                tracing::warn!(%child, "this replica has no local copy for a new metadata group; fetching it from \
+                     the other replicas");
                 self.factory.start_empty(child).await?
             }
             Err(error) => return Err(error.into()),
@@ -167,9 +190,18 @@ impl SplitFollower {
     }
 
     /// Reopens the copy on disk, if there is one and it is not open yet.
-    async fn resume_copy(&mut self, parent: MetaGroupId, child: MetaGroupId) -> Result<(), SplitError> {
-        // The child id of an aborted split is reused by the next split, which may have a different parent.
-        if self.copy.as_ref().is_none_or(|copy| (copy.parent, copy.child) != (parent, child)) {
+    async fn resume_copy(
+        &mut self,
+        parent: MetaGroupId,
+        child: MetaGroupId,
+    ) -> Result<(), SplitError> {
+        // The child id of an aborted split is reused by the next split, which may have a different
+        // parent.
+        if self
+            .copy
+            .as_ref()
+            .is_none_or(|copy| (copy.parent, copy.child) != (parent, child))
+        {
             let factory = Arc::clone(&self.factory);
             self.copy = None;
             self.copy = run_blocking(move || GroupCopy::resume(&factory, parent, child)).await?;
@@ -177,10 +209,16 @@ impl SplitFollower {
         Ok(())
     }
 
-    /// Replays new entries into the copy; returns `None` if there is no copy. An error closes the copy: tables that have failed once keep failing, and reopening them shows whether the copy is still usable.
+    /// Replays new entries into the copy; returns `None` if there is no copy. An error closes the
+    /// copy: tables that have failed once keep failing, and reopening them shows whether the copy
+    /// is still usable.
     async fn replay(&mut self) -> Result<Option<Progress>, CopyError> {
-        let Some(mut copy) = self.copy.take() else { return Ok(None) };
-        let Some(group) = self.core.group(copy.parent.0) else { return Ok(None) };
+        let Some(mut copy) = self.copy.take() else {
+            return Ok(None);
+        };
+        let Some(group) = self.core.group(copy.parent.0) else {
+            return Ok(None);
+        };
         let metrics = group.raft.metrics();
         let (machine, factory) = (group.machine.clone(), Arc::clone(&self.factory));
         let replayed = spawn_blocking(move || {
@@ -197,13 +235,17 @@ impl SplitFollower {
     async fn maintain_copy(&mut self, split: &Split) -> Result<(), SplitError> {
         let (parent, child, core) = (split.parent, split.child, Arc::clone(&self.core));
         // A replica that has not received the parent group yet has nothing to copy.
-        let Some(group) = core.group(parent.0).filter(|group| group.member(core.id).is_some()) else {
+        let Some(group) = core
+            .group(parent.0)
+            .filter(|group| group.member(core.id).is_some())
+        else {
             return Ok(());
         };
         self.is_cleaned_up = false;
         self.resume_copy(parent, child).await?;
         let is_reported = split.copied.contains(&core.id);
-        let has_space = self.factory.database.free_disk_bytes().unwrap_or(u64::MAX) > FREE_BYTES_MIN;
+        let has_space =
+            self.factory.database.free_disk_bytes().unwrap_or(u64::MAX) > FREE_BYTES_MIN;
         if is_reported && (self.copy.is_none() || !has_space) {
             return self.report_copy(child, false).await;
         }
@@ -211,10 +253,14 @@ impl SplitFollower {
             self.has_failed = false;
             self.update_log_pin();
             tracing::info!(%parent, %child, "copying a metadata group for a split");
-            let (stop, machine, factory) =
-                (StopOnDrop::default(), group.machine.clone(), Arc::clone(&self.factory));
+            let (stop, machine, factory) = (
+                StopOnDrop::default(),
+                group.machine.clone(),
+                Arc::clone(&self.factory),
+            );
             let flag = Arc::clone(&stop.0);
-            let copying = run_blocking(move || GroupCopy::create(&factory, &machine, (parent, child), flag));
+            let copying =
+                run_blocking(move || GroupCopy::create(&factory, &machine, (parent, child), flag));
             let copied = tokio::select! {
                 copied = copying => copied.map(Some),
                 () = wait_until_cancelled(&core, (parent, child)) => Ok(None),
@@ -228,7 +274,9 @@ impl SplitFollower {
                 self.checkpoint().await?;
                 self.report_copy(child, true).await
             }
-            Ok(_) if self.copy.as_ref().is_some_and(GroupCopy::is_checkpoint_due) => self.checkpoint().await,
+            Ok(_) if self.copy.as_ref().is_some_and(GroupCopy::is_checkpoint_due) => {
+                self.checkpoint().await
+            }
             Ok(_) => Ok(()),
             Err(CopyError::Gap) => self.remove(child).await,
             Err(error) => Err(error.into()),
@@ -237,21 +285,29 @@ impl SplitFollower {
 
     /// Makes the copy's current state durable.
     async fn checkpoint(&mut self) -> Result<(), SplitError> {
-        let Some(mut copy) = self.copy.take() else { return Ok(()) };
+        let Some(mut copy) = self.copy.take() else {
+            return Ok(());
+        };
         self.copy = Some(run_blocking(move || copy.checkpoint().map(|()| copy)).await?);
         Ok(())
     }
 
     /// Deletes the files of a closed copy, unless its group is running or starting here.
     async fn remove(&self, child: MetaGroupId) -> Result<(), SplitError> {
-        let Some(_guard) = self.core.groups.lock_for_start(child.0).await else { return Ok(()) };
+        let Some(_guard) = self.core.groups.lock_for_start(child.0).await else {
+            return Ok(());
+        };
         let dir = tables_dir(&self.factory.dir, child.0);
         run_blocking(move || Ok(remove_dir(&dir)?)).await
     }
 
     /// Reports to group 0 whether this replica has a durable copy.
     async fn report_copy(&self, child: MetaGroupId, has_copy: bool) -> Result<(), SplitError> {
-        let command = ClusterCommand::GroupCopied { group: child, replica: self.core.id, has_copy };
+        let command = ClusterCommand::GroupCopied {
+            group: child,
+            replica: self.core.id,
+            has_copy,
+        };
         let reply = self.metadata.cluster_with_id(None, command).await?;
         Ok(reply.map(drop)?)
     }
@@ -261,17 +317,28 @@ impl SplitFollower {
         if self.is_cleaned_up || view.splits.current.is_some() {
             return Ok(());
         }
-        // Groups that moved to other replicas while this one was down. If they move back, they are fetched from those replicas.
+        // Groups that moved to other replicas while this one was down. If they move back, they are
+        // fetched from those replicas.
         let is_stale = |group: &&MetaGroupId| !self.core.is_created_by_split(view, **group);
-        let stale: Vec<MetaGroupId> = view.overview.index_groups.iter().filter(is_stale).copied().collect();
+        let stale: Vec<MetaGroupId> = view
+            .overview
+            .index_groups
+            .iter()
+            .filter(is_stale)
+            .copied()
+            .collect();
         for group in stale {
             self.remove(group).await?;
         }
-        // The copy of a split that was aborted during copying, or while this replica was down. The local view of group 0 may be stale, so query the leader.
+        // The copy of a split that was aborted during copying, or while this replica was down. The
+        // local view of group 0 may be stale, so query the leader.
         let next = MetaGroupId(view.overview.index_groups.len() as u16 + 1);
         if self.core.group(next.0).is_none() && tables_dir(&self.factory.dir, next.0).exists() {
             let response = self.metadata.cluster_query(ClusterQuery::Splits).await?;
-            if !matches!(response, ClusterResponse::Splits(Splits { current: None, .. })) {
+            if !matches!(
+                response,
+                ClusterResponse::Splits(Splits { current: None, .. })
+            ) {
                 return Ok(());
             }
             self.remove(next).await?;
@@ -286,7 +353,9 @@ impl SplitFollower {
             let exists = view.overview.index_groups.contains(&copy.child);
             !exists || !self.core.is_created_by_split(view, copy.child)
         };
-        let Some(copy) = self.copy.take_if(is_unwanted) else { return self.remove_stale_copies(view).await };
+        let Some(copy) = self.copy.take_if(is_unwanted) else {
+            return self.remove_stale_copies(view).await;
+        };
         let child = copy.child;
         run_blocking(move || {
             drop(copy);
@@ -300,8 +369,9 @@ impl SplitFollower {
 /// Resolves when this split is no longer in its copying phase.
 async fn wait_until_cancelled(core: &Core, groups: (MetaGroupId, MetaGroupId)) {
     let is_requested = |view: Arc<ClusterView>| {
-        let is_same_split =
-            |split: &Split| (split.parent, split.child) == groups && split.phase == SplitPhase::Copying;
+        let is_same_split = |split: &Split| {
+            (split.parent, split.child) == groups && split.phase == SplitPhase::Copying
+        };
         view.splits.current.as_ref().is_some_and(is_same_split)
     };
     while core.cluster.local_view().is_ok_and(is_requested) {

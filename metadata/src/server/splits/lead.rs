@@ -1,11 +1,15 @@
-//! The leaders' part in a split: counting the usage that moves, dividing the keys once every voter has its copy, and then trimming the other group's rows from both groups.
+//! The leaders' part in a split: counting the usage that moves, dividing the keys once every voter
+//! has its copy, and then trimming the other group's rows from both groups.
 //!
-//! The parent group's leader coordinates, because the leader of group 0 may not host that group. A new leader resumes from the state in the tables. Groups that exceed the object limit are split automatically.
+//! The parent group's leader coordinates, because the leader of group 0 may not host that group. A
+//! new leader resumes from the state in the tables. Groups that exceed the object limit are split
+//! automatically.
 
 use crate::server::Core;
 use crate::server::cluster::ClusterView;
 use crate::state::{
-    cluster_level, is_leaving_counted, is_stripe_index_complete, is_trimmed, is_usage_counted, object_count,
+    cluster_level, is_leaving_counted, is_stripe_index_complete, is_trimmed, is_usage_counted,
+    object_count,
 };
 use crate::table::{Table, TableError};
 use bytes::Bytes;
@@ -24,11 +28,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks of the groups' sizes.
 const SIZE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Rows per command. Applying one takes about 10 ms, during which client commands wait. With smaller batches, a large group would spend most of its split waiting for commits.
+/// Rows per command. Applying one takes about 10 ms, during which client commands wait. With
+/// smaller batches, a large group would spend most of its split waiting for commits.
 const BATCH_ROWS: u32 = 2048;
 /// Number of commands in flight at once.
 const PIPELINE_DEPTH: usize = 4;
-/// How long the parent group and group 0 must have had their leaders before keys are divided. A power loss may destroy all reported copies, and replicas tell group 0 so within this time.
+/// How long the parent group and group 0 must have had their leaders before keys are divided. A
+/// power loss may destroy all reported copies, and replicas tell group 0 so within this time.
 const LEADER_TENURE_MIN: Duration = Duration::from_secs(3);
 
 pub(in crate::server) async fn run(core: Arc<Core>) {
@@ -47,7 +53,11 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             continue;
         };
         leader_since.retain(|group, _| core.is_leader(*group));
-        for group in core.groups.iter().filter(|group| core.is_leader(group.id.0)) {
+        for group in core
+            .groups
+            .iter()
+            .filter(|group| core.is_leader(group.id.0))
+        {
             leader_since.entry(group.id.0).or_insert(started);
         }
         let leader = core.leader_of(0).map(|(leader, _)| leader);
@@ -56,7 +66,9 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         }
         let has_worked = match &view.splits.current {
             Some(split) => {
-                let since = leader_since.get(&split.parent.0).filter(|_| leader.is_some());
+                let since = leader_since
+                    .get(&split.parent.0)
+                    .filter(|_| leader.is_some());
                 let may_divide = since.is_some_and(|since| {
                     started - cluster_leader.1.max(*since) >= LEADER_TENURE_MIN.scaled()
                 });
@@ -70,7 +82,11 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             None => false,
         };
         // Leave half of the time to clients.
-        let pause = if has_worked { started.elapsed() } else { POLL_INTERVAL.scaled() };
+        let pause = if has_worked {
+            started.elapsed()
+        } else {
+            POLL_INTERVAL.scaled()
+        };
         tokio::time::sleep(pause).await;
     }
 }
@@ -87,27 +103,42 @@ async fn advance_split(
     match split.phase {
         SplitPhase::Bootstrapping => false,
         SplitPhase::Copying => {
-            let is_counted = check_table(core, parent, move |table| is_leaving_counted(table, child)).await;
+            let is_counted =
+                check_table(core, parent, move |table| is_leaving_counted(table, child)).await;
             if is_counted == Some(false) && core.is_leader(parent.0) {
-                return commit(core, parent, IndexCommand::CountLeaving { limit: BATCH_ROWS }).await;
+                return commit(
+                    core,
+                    parent,
+                    IndexCommand::CountLeaving { limit: BATCH_ROWS },
+                )
+                .await;
             }
-            let is_backfilled =
-                |table: &dyn Table| Ok(is_usage_counted(table)? && is_stripe_index_complete(table)?);
+            let is_backfilled = |table: &dyn Table| {
+                Ok(is_usage_counted(table)? && is_stripe_index_complete(table)?)
+            };
             let voters = voters_of(core, parent);
             // With a copy on every voter, the child is as redundant as its parent from the start.
             let all_have_copies = !voters.is_empty() && voters.is_subset(&split.copied);
             let is_due = may_divide && is_counted == Some(true) && all_have_copies;
             if is_due && check_table(core, parent, is_backfilled).await == Some(true) {
                 tracing::info!(%parent, %child, "dividing the keys of a metadata group");
-                commit_cluster_command(metadata, ClusterCommand::DivideGroup { group: child, voters }).await;
+                commit_cluster_command(
+                    metadata,
+                    ClusterCommand::DivideGroup {
+                        group: child,
+                        voters,
+                    },
+                )
+                .await;
             }
             false
         }
         SplitPhase::Trimming => {
             let (mut next, mut is_done) = (Vec::new(), true);
             for group in [parent, child] {
-                let is_trimmed =
-                    check_table(core, group, move |table| is_trimmed(table, since)).await == Some(true);
+                let is_trimmed = check_table(core, group, move |table| is_trimmed(table, since))
+                    .await
+                    == Some(true);
                 // If the moving usage was not counted beforehand, both groups recount theirs.
                 let is_counted = check_table(core, group, is_usage_counted).await == Some(true);
                 is_done &= is_trimmed && is_counted;
@@ -132,8 +163,17 @@ async fn advance_split(
 
 /// Returns a group's voters according to the local membership.
 fn voters_of(core: &Core, group: MetaGroupId) -> BTreeSet<u64> {
-    let Some(group) = core.group(group.0) else { return BTreeSet::new() };
-    group.raft.metrics().borrow().membership_config.membership().voter_ids().collect()
+    let Some(group) = core.group(group.0) else {
+        return BTreeSet::new();
+    };
+    group
+        .raft
+        .metrics()
+        .borrow()
+        .membership_config
+        .membership()
+        .voter_ids()
+        .collect()
 }
 
 /// Evaluates `read` on the group's local table, which may lag.
@@ -143,41 +183,66 @@ async fn check_table(
     read: impl FnOnce(&dyn Table) -> Result<bool, TableError> + Send + 'static,
 ) -> Option<bool> {
     let machine = core.group(group.0)?.machine.clone();
-    tokio::task::spawn_blocking(move || machine.read(|table, _| read(table))).await.ok()?.ok()
+    tokio::task::spawn_blocking(move || machine.read(|table, _| read(table)))
+        .await
+        .ok()?
+        .ok()
 }
 
-/// Commits several copies of a batch command at once, so that their log entries share a flush; otherwise a large group would mostly wait for disks. Commands past the last row do nothing.
+/// Commits several copies of a batch command at once, so that their log entries share a flush;
+/// otherwise a large group would mostly wait for disks. Commands past the last row do nothing.
 async fn commit(core: &Core, group: MetaGroupId, command: IndexCommand) -> bool {
-    let id = CommandId { lease: LeaseId(0), sequence: 0 };
-    let envelope = postcard::to_stdvec(&Envelope { id, config: ConfigVersion(u64::MAX), command });
-    let (Some(group), Ok(envelope)) = (core.group(group.0), envelope) else { return false };
+    let id = CommandId {
+        lease: LeaseId(0),
+        sequence: 0,
+    };
+    let envelope = postcard::to_stdvec(&Envelope {
+        id,
+        config: ConfigVersion(u64::MAX),
+        command,
+    });
+    let (Some(group), Ok(envelope)) = (core.group(group.0), envelope) else {
+        return false;
+    };
     let envelope = Bytes::from(envelope);
     let commits = (0..PIPELINE_DEPTH).map(|_| group.commit_local(envelope.clone()));
     join_all(commits).await.iter().any(Result::is_ok)
 }
 
-/// Sends a command to the leader of group 0. Errors are ignored: a later pass resends a command that did not take effect.
+/// Sends a command to the leader of group 0. Errors are ignored: a later pass resends a command
+/// that did not take effect.
 async fn commit_cluster_command(metadata: &Metadata, command: ClusterCommand) {
     let _ = metadata.cluster_with_id(None, command).await;
 }
 
 /// Starts splitting the largest group that this replica leads, if it exceeds the object limit.
 async fn split_largest(core: &Core, metadata: &Metadata, view: &ClusterView) {
-    let Some(objects_max) = view.splits.objects_max else { return };
+    let Some(objects_max) = view.splits.objects_max else {
+        return;
+    };
     if view.overview.index_groups.len() >= usize::from(INDEX_GROUPS_MAX) {
         return;
     }
     // Older processes cannot locate keys that a split has moved.
-    let needed = CLUSTER_COMMANDS.level_of(&ClusterCommand::SplitGroup { group: MetaGroupId(1) });
-    if check_table(core, MetaGroupId(0), move |table| Ok(cluster_level(table)? >= needed)).await != Some(true)
+    let needed = CLUSTER_COMMANDS.level_of(&ClusterCommand::SplitGroup {
+        group: MetaGroupId(1),
+    });
+    if check_table(core, MetaGroupId(0), move |table| {
+        Ok(cluster_level(table)? >= needed)
+    })
+    .await
+        != Some(true)
     {
         return;
     }
     let mut largest = None;
     for group in &view.overview.index_groups {
         let led_group = core.group(group.0).filter(|_| core.is_leader(group.0));
-        let Some(machine) = led_group.map(|group| group.machine.clone()) else { continue };
-        let counted = tokio::task::spawn_blocking(move || machine.read(|table, _| object_count(table)));
+        let Some(machine) = led_group.map(|group| group.machine.clone()) else {
+            continue;
+        };
+        let counted =
+            tokio::task::spawn_blocking(move || machine.read(|table, _| object_count(table)));
         let Ok(Ok(count)) = counted.await else { return };
         largest = largest.max(Some((count, *group)));
     }

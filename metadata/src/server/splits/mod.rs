@@ -1,6 +1,10 @@
 //! A replica's part in splitting an index group.
 //!
-//! Every replica copies the parent group, and replays the parent's commits into the copy ([`copy`]). At the fence that divides the keys, the copy becomes the child group ([`follow`]). It is identical on every replica and ends at the same entry, so each starts the child independently. A replica without a copy starts the child empty and fetches it from the others. Steps that must happen only once are taken by the leaders ([`lead`]).
+//! Every replica copies the parent group, and replays the parent's commits into the copy
+//! ([`copy`]). At the fence that divides the keys, the copy becomes the child group ([`follow`]).
+//! It is identical on every replica and ends at the same entry, so each starts the child
+//! independently. A replica without a copy starts the child empty and fetches it from the others.
+//! Steps that must happen only once are taken by the leaders ([`lead`]).
 
 mod copy;
 mod factory;
@@ -26,7 +30,8 @@ enum LogRequirement {
     /// The entire log: a copy is being created, or the disk has not been checked for one yet.
     #[default]
     All,
-    /// The entries after the copy's last checkpoint. The fields are parent, child and checkpoint index.
+    /// The entries after the copy's last checkpoint. The fields are parent, child and checkpoint
+    /// index.
     After(MetaGroupId, MetaGroupId, u64),
     /// No entries: creating the copy failed. The next attempt starts from a new snapshot.
     Nothing,
@@ -45,7 +50,9 @@ impl SplitLogPin {
     fn pinned_after(&self, parent: MetaGroupId, child: MetaGroupId) -> Option<u64> {
         match *self.0.lock() {
             LogRequirement::Nothing => None,
-            LogRequirement::After(group, pinned_child, entry) if (group, pinned_child) == (parent, child) => {
+            LogRequirement::After(group, pinned_child, entry)
+                if (group, pinned_child) == (parent, child) =>
+            {
                 Some(entry)
             }
             _ => Some(0),
@@ -53,16 +60,27 @@ impl SplitLogPin {
     }
 }
 
-/// Returns the index after which a group's log must be retained for a split's copy, if any. The pin lasts until the child has started here. While others rely on the copy, it holds however full the disk is: the replica must first withdraw its report.
+/// Returns the index after which a group's log must be retained for a split's copy, if any. The pin
+/// lasts until the child has started here. While others rely on the copy, it holds however full the
+/// disk is: the replica must first withdraw its report.
 pub(super) fn pinned_log_index(core: &Core, group: &Group, free_disk_bytes: u64) -> Option<u64> {
     if group.id.0 == 0 {
         return None;
     }
     let view = core.cluster.local_view().ok()?;
-    let split = view.splits.current.as_ref().filter(|split| split.parent == group.id)?;
+    let split = view
+        .splits
+        .current
+        .as_ref()
+        .filter(|split| split.parent == group.id)?;
     let is_relied_on = split.phase != SplitPhase::Copying || split.copied.contains(&core.id);
-    let is_needed = core.group(split.child.0).is_none() && (is_relied_on || free_disk_bytes > FREE_BYTES_MIN);
-    if is_needed { core.split_log_pin.pinned_after(split.parent, split.child) } else { None }
+    let is_needed =
+        core.group(split.child.0).is_none() && (is_relied_on || free_disk_bytes > FREE_BYTES_MIN);
+    if is_needed {
+        core.split_log_pin.pinned_after(split.parent, split.child)
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]
@@ -74,7 +92,10 @@ mod tests {
         let (log, [one, two, child]) = (SplitLogPin::default(), [1, 2, 3].map(MetaGroupId));
         assert_eq!(log.pinned_after(one, child), Some(0));
         log.set(LogRequirement::After(one, child, 70));
-        assert_eq!((log.pinned_after(one, child), log.pinned_after(two, child)), (Some(70), Some(0)));
+        assert_eq!(
+            (log.pinned_after(one, child), log.pinned_after(two, child)),
+            (Some(70), Some(0))
+        );
         log.set(LogRequirement::Nothing);
         assert_eq!(
             log.pinned_after(one, child),

@@ -1,6 +1,9 @@
 //! Cluster bootstrap.
 //!
-//! One replica, configured to do so, bootstraps a new cluster after *all* its peers have confirmed that they know of none: an unreachable peer might. This happens only once (`bootstrap_marker`). The first entry of every group includes the members' incarnations, so a replica that later loses its store is never mistaken for its former self. Initial leaders are spread across the replicas.
+//! One replica, configured to do so, bootstraps a new cluster after *all* its peers have confirmed
+//! that they know of none: an unreachable peer might. This happens only once (`bootstrap_marker`).
+//! The first entry of every group includes the members' incarnations, so a replica that later loses
+//! its store is never mistaken for its former self. Initial leaders are spread across the replicas.
 
 use crate::raft::InvalidAddress;
 use crate::raft_types::Replica;
@@ -23,7 +26,8 @@ const GATHER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a new cluster's first command, after which it is resent.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs after the groups have started. Bootstraps the cluster if configured, and fails if the replica's id belongs to another incarnation.
+/// Runs after the groups have started. Bootstraps the cluster if configured, and fails if the
+/// replica's id belongs to another incarnation.
 pub(in crate::server) async fn run(
     core: &Arc<Core>,
     config: &MetadataServerConfig,
@@ -44,7 +48,8 @@ pub(in crate::server) async fn run(
     }
     if bootstrap_marker::has_marker(config) {
         let outcome = bootstrap_marker::resolve_empty_store(core, config, policy).await?;
-        // If this replica is configured to bootstrap but the cluster exists without it, that is rejected below.
+        // If this replica is configured to bootstrap but the cluster exists without it, that is
+        // rejected below.
         if outcome == EmptyStoreOutcome::Member || !config.bootstrap {
             return Ok(());
         }
@@ -53,7 +58,9 @@ pub(in crate::server) async fn run(
     }
     let plan = gather_peers(core, config).await?;
     bootstrap_marker::require_root_user(config)?;
-    core.initialise(0, plan).await.map_err(|error| StartError::Raft(error.to_string()))?;
+    core.initialise(0, plan)
+        .await
+        .map_err(|error| StartError::Raft(error.to_string()))?;
     spawn_bootstrap(core, config, tasks);
     Ok(())
 }
@@ -61,9 +68,17 @@ pub(in crate::server) async fn run(
 /// Returns the members in group 0's first entry, waiting until Raft has loaded it.
 async fn initial_members(core: &Core) -> BTreeMap<u64, Replica> {
     let mut metrics = core.cluster_group().raft.metrics();
-    let is_read = metrics.wait_for(|now| now.membership_config.membership().nodes().next().is_some());
-    let Ok(metrics) = is_read.await else { return BTreeMap::new() };
-    metrics.membership_config.membership().nodes().map(|(id, replica)| (*id, replica.clone())).collect()
+    let is_read =
+        metrics.wait_for(|now| now.membership_config.membership().nodes().next().is_some());
+    let Ok(metrics) = is_read.await else {
+        return BTreeMap::new();
+    };
+    metrics
+        .membership_config
+        .membership()
+        .nodes()
+        .map(|(id, replica)| (*id, replica.clone()))
+        .collect()
 }
 
 /// Greets every peer. All must respond, and none may belong to a cluster.
@@ -75,7 +90,13 @@ async fn gather_peers(
     let mut plan = BTreeMap::new();
     for (&id, address) in &config.peers {
         if id == core.id {
-            plan.insert(id, Replica { address: address.to_string(), incarnation: core.incarnation });
+            plan.insert(
+                id,
+                Replica {
+                    address: address.to_string(),
+                    incarnation: core.incarnation,
+                },
+            );
             continue;
         }
         let (incarnation, greeting) = loop {
@@ -85,25 +106,35 @@ async fn gather_peers(
                     break (response.incarnation, response.greeting);
                 }
                 Ok(response) => {
-                    let reason = format!("found replica {} at {address}, expected replica {id}", response.id);
+                    let reason = format!(
+                        "found replica {} at {address}, expected replica {id}",
+                        response.id
+                    );
                     return Err(StartError::Config(reason));
                 }
                 Err(LinkError::WrongPeer(_, reason)) => return Err(StartError::Config(reason)),
                 Err(error) if Instant::now() > deadline => {
-                    let reason =
-                        format!("all replicas must be reachable to bootstrap a new cluster: {error}");
+                    let reason = format!(
+                        "all replicas must be reachable to bootstrap a new cluster: {error}"
+                    );
                     return Err(StartError::PeersUnreachable(reason));
                 }
                 Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         };
-        if let Some((_, known)) = greeting.members.iter().find(|(member, _)| *member == core.id)
+        if let Some((_, known)) = greeting
+            .members
+            .iter()
+            .find(|(member, _)| *member == core.id)
             && *known != core.incarnation
         {
             return Err(StartError::LostStore { id: core.id });
         }
         if greeting.is_bootstrapped {
-            return Err(StartError::ClusterExists { peer: id, address: address.clone() });
+            return Err(StartError::ClusterExists {
+                peer: id,
+                address: address.clone(),
+            });
         }
         if greeting.index_groups != config.index_groups {
             return Err(StartError::Config(format!(
@@ -111,12 +142,19 @@ async fn gather_peers(
                 greeting.index_groups
             )));
         }
-        plan.insert(id, Replica { address: address.to_string(), incarnation });
+        plan.insert(
+            id,
+            Replica {
+                address: address.to_string(),
+                incarnation,
+            },
+        );
     }
     Ok(plan)
 }
 
-/// Spawns the rest of the bootstrap: initializing the index groups on different replicas, and committing the cluster's first command.
+/// Spawns the rest of the bootstrap: initializing the index groups on different replicas, and
+/// committing the cluster's first command.
 fn spawn_bootstrap(core: &Arc<Core>, config: &MetadataServerConfig, tasks: &mut JoinSet<()>) {
     let command = ClusterCommand::Bootstrap {
         cluster: config.cluster,
@@ -127,7 +165,10 @@ fn spawn_bootstrap(core: &Arc<Core>, config: &MetadataServerConfig, tasks: &mut 
     tasks.spawn(Arc::clone(&core).supervise("bootstrap", async move {
         let plan = initial_members(&core).await;
         while let Err(reason) = finish_bootstrap(&core, &plan, &command).await {
-            tracing::warn!(why = reason.to_string(), "cluster bootstrap is not complete yet; will retry");
+            tracing::warn!(
+                why = reason.to_string(),
+                "cluster bootstrap is not complete yet; will retry"
+            );
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }));
@@ -163,7 +204,9 @@ async fn finish_bootstrap(
             Some((id, replica)) if *id != core.id => {
                 let pipe = core.links.link(*id, replica)?.connection().await?;
                 let fill = |out: &mut Vec<u8>| {
-                    postcard::to_io(plan, out).map(drop).map_err(|_| std::io::ErrorKind::InvalidInput.into())
+                    postcard::to_io(plan, out)
+                        .map(drop)
+                        .map_err(|_| std::io::ErrorKind::InvalidInput.into())
                 };
                 let response = pipe
                     .request_with_timeout(GREET_TIMEOUT.scaled(), Kind::Initialise, group.0, fill)
@@ -182,13 +225,20 @@ async fn finish_bootstrap(
         deadline: BOOTSTRAP_TIMEOUT,
     });
     // Raise the level first, so that no client sees the new cluster at an unnecessarily old level.
-    let level = levels::lowest_level(core, plan).await.ok_or(BootstrapError::ReplicaUnreachable)?;
+    let level = levels::lowest_level(core, plan)
+        .await
+        .ok_or(BootstrapError::ReplicaUnreachable)?;
     if level > Level::FIRST {
-        let raised = metadata.cluster_with_id(None, ClusterCommand::RaiseLevel { level }).await;
+        let raised = metadata
+            .cluster_with_id(None, ClusterCommand::RaiseLevel { level })
+            .await;
         raised??;
     }
     // Every attempt uses the same command id, so it is applied only once.
-    let id = CommandId { lease: LeaseId(0), sequence: 0 };
+    let id = CommandId {
+        lease: LeaseId(0),
+        sequence: 0,
+    };
     match metadata.cluster_with_id(Some(id), command.clone()).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(rejection)) => {

@@ -1,6 +1,11 @@
-//! Bootstrap markers: files that record that the cluster was bootstrapped. They are outside the replicas' stores, which may all be lost at once.
+//! Bootstrap markers: files that record that the cluster was bootstrapped. They are outside the
+//! replicas' stores, which may all be lost at once.
 //!
-//! Unmounted disks look like new ones, in which case no replica knows of the cluster. So each member writes markers to separate locations, and never bootstraps a cluster with that id while one exists. The process configures one next to the data directory and one next to its configuration file, since either may be read-only or on the missing disk. Thus `bootstrap` takes effect once, whichever replica has it, even if it is left in the configuration.
+//! Unmounted disks look like new ones, in which case no replica knows of the cluster. So each
+//! member writes markers to separate locations, and never bootstraps a cluster with that id while
+//! one exists. The process configures one next to the data directory and one next to its
+//! configuration file, since either may be read-only or on the missing disk. Thus `bootstrap` takes
+//! effect once, whichever replica has it, even if it is left in the configuration.
 
 use crate::server::start::error::StartError;
 use crate::server::start::lost_store::{EmptyStorePolicy, PeerVerdict, query_peers};
@@ -15,19 +20,28 @@ use tokio::time::timeout;
 
 /// How long to wait for the remaining replicas once one has reported an existing cluster.
 const PEERS_TIMEOUT: Duration = Duration::from_millis(1500);
-/// When all replicas respond and are empty, how long to wait for one of them to bootstrap the cluster again.
+/// When all replicas respond and are empty, how long to wait for one of them to bootstrap the
+/// cluster again.
 const REBOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Writes the markers to all writable locations once this replica belongs to a cluster.
-pub(in crate::server) async fn write_when_bootstrapped(core: Arc<Core>, config: MetadataServerConfig) {
+pub(in crate::server) async fn write_when_bootstrapped(
+    core: Arc<Core>,
+    config: MetadataServerConfig,
+) {
     let mut applied = core.cluster_group().machine.applied();
-    while !core.cluster.local_view().is_ok_and(|view| view.overview.cluster.is_some()) {
+    while !core
+        .cluster
+        .local_view()
+        .is_ok_and(|view| view.overview.cluster.is_some())
+    {
         if applied.changed().await.is_err() {
             return;
         }
     }
-    let written =
-        tokio::task::spawn_blocking(move || write_markers(&config.bootstrap_markers, config.cluster));
+    let written = tokio::task::spawn_blocking(move || {
+        write_markers(&config.bootstrap_markers, config.cluster)
+    });
     if let Err(error) = written.await {
         tracing::error!(%error, "failed to write the bootstrap markers");
     }
@@ -45,7 +59,9 @@ fn write_markers(paths: &[PathBuf], cluster: ClusterId) {
     if result == 0 && !paths.is_empty() {
         tracing::warn!(
             places = ?paths,
-            "failed to write any bootstrap marker: make sure that no replica is configured with `bootstrap = true`, or an empty cluster will be created if all replicas lose their stores"
+            "failed to write any bootstrap marker: make sure that no replica is configured with \
+             `bootstrap = true`, or an empty cluster will be created if all replicas lose their \
+             stores"
         );
     }
 }
@@ -64,7 +80,9 @@ pub(in crate::server) enum EmptyStoreOutcome {
     NotMember,
 }
 
-/// Determines why the data directory is empty although a marker exists: this is a new replica on a reused machine, its store was lost, or all replicas' stores were lost. Waits indefinitely for the peers, and does not serve meanwhile.
+/// Determines why the data directory is empty although a marker exists: this is a new replica on a
+/// reused machine, its store was lost, or all replicas' stores were lost. Waits indefinitely for
+/// the peers, and does not serve meanwhile.
 pub(in crate::server) async fn resolve_empty_store(
     core: &Core,
     config: &MetadataServerConfig,
@@ -75,7 +93,8 @@ pub(in crate::server) async fn resolve_empty_store(
         loop {
             tracing::warn!(
                 folder = %dir, notes = ?marker_paths,
-                "this replica's store is empty, but the cluster was already bootstrapped: check that its disk is mounted. Querying the other replicas"
+                "this replica's store is empty, but the cluster was already bootstrapped: check \
+                 that its disk is mounted. Querying the other replicas"
             );
             tokio::time::sleep(REPEAT_INTERVAL).await;
         }
@@ -96,13 +115,20 @@ pub(in crate::server) async fn resolve_empty_store(
             Ok(EmptyStoreOutcome::NotMember)
         }
         PeerVerdict::NoCluster => {
-            // Another replica whose markers were removed may bootstrap the cluster again, including this one.
-            let max_wait = if config.bootstrap { Duration::ZERO } else { REBOOTSTRAP_TIMEOUT.scaled() };
+            // Another replica whose markers were removed may bootstrap the cluster again, including
+            // this one.
+            let max_wait = if config.bootstrap {
+                Duration::ZERO
+            } else {
+                REBOOTSTRAP_TIMEOUT.scaled()
+            };
             let is_bootstrapped_again = timeout(max_wait, wait_until_member(core)).await.is_ok();
             if is_bootstrapped_again {
                 Ok(EmptyStoreOutcome::Member)
             } else {
-                Err(StartError::AlreadyBootstrapped { markers: marker_paths })
+                Err(StartError::AlreadyBootstrapped {
+                    markers: marker_paths,
+                })
             }
         }
     }
@@ -111,21 +137,38 @@ pub(in crate::server) async fn resolve_empty_store(
 /// Resolves once this replica is a member of the cluster.
 async fn wait_until_member(core: &Core) {
     let mut metrics = core.cluster_group().raft.metrics();
-    let is_member = metrics.wait_for(|now| now.membership_config.membership().get_node(&core.id).is_some());
+    let is_member = metrics.wait_for(|now| {
+        now.membership_config
+            .membership()
+            .get_node(&core.id)
+            .is_some()
+    });
     if is_member.await.is_err() {
         std::future::pending::<()>().await;
     }
 }
 
-/// Rejects a bootstrap without a root user, since the cluster could never get one. If a marker exists, the cluster already has its root user, even if this replica has not applied that entry.
-pub(in crate::server) fn require_root_user(config: &MetadataServerConfig) -> Result<(), StartError> {
+/// Rejects a bootstrap without a root user, since the cluster could never get one. If a marker
+/// exists, the cluster already has its root user, even if this replica has not applied that entry.
+pub(in crate::server) fn require_root_user(
+    config: &MetadataServerConfig,
+) -> Result<(), StartError> {
     let is_missing = config.root_user.is_none() && markers(config).is_empty();
-    if is_missing { Err(StartError::NoRootUser) } else { Ok(()) }
+    if is_missing {
+        Err(StartError::NoRootUser)
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns the paths that may hold a marker for this cluster.
 fn markers(config: &MetadataServerConfig) -> Vec<PathBuf> {
-    config.bootstrap_markers.iter().filter(|path| may_be_marker(path, config.cluster)).cloned().collect()
+    config
+        .bootstrap_markers
+        .iter()
+        .filter(|path| may_be_marker(path, config.cluster))
+        .cloned()
+        .collect()
 }
 
 /// Returns whether `path` may be a marker. Unreadable and partially written files count as markers.
@@ -144,6 +187,9 @@ fn write(path: &Path, cluster: ClusterId) -> io::Result<()> {
     let mut file = File::create(path)?;
     file.write_all(marker_text(cluster).as_bytes())?;
     file.sync_all()?;
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let dir = path
+        .parent()
+        .filter(|dir| !dir.as_os_str().is_empty())
+        .unwrap_or(Path::new("."));
     File::open(dir)?.sync_all()
 }

@@ -1,6 +1,10 @@
 //! Replaces an index group's corrupt tables with a copy from the other replicas.
 //!
-//! A replica that detects corruption keeps running while the others have no majority without it, since most of its data is still readable. Once they have one, it stops so that others take over, and fetches the group's tables from the leader at its next start. Its votes and log are intact, so it keeps its identity. The leader's copy contains only committed state, and is no older than this replica's last purged log entry.
+//! A replica that detects corruption keeps running while the others have no majority without it,
+//! since most of its data is still readable. Once they have one, it stops so that others take over,
+//! and fetches the group's tables from the leader at its next start. Its votes and log are intact,
+//! so it keeps its identity. The leader's copy contains only committed state, and is no older than
+//! this replica's last purged log entry.
 
 use crate::raft::tables_dir;
 use crate::raft_types::SnapshotStream;
@@ -21,14 +25,17 @@ use tokio::sync::mpsc;
 /// How long to wait for the others to have a leader before starting with the damaged tables.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Maximum random pause between quorum checks, so that replicas with damaged tables stop one at a time.
+/// Maximum random pause between quorum checks, so that replicas with damaged tables stop one at a
+/// time.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(10);
-/// Maximum random pause after a start that failed to fetch the tables: the others may have restarted for the same reason, or the disk may be full.
+/// Maximum random pause after a start that failed to fetch the tables: the others may have
+/// restarted for the same reason, or the disk may be full.
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of snapshot chunks queued for installation.
 const QUEUED_CHUNKS_MAX: usize = 2;
 
-/// Watches for damaged tables, and then stops this replica as soon as the others have a majority without it.
+/// Watches for damaged tables, and then stops this replica as soon as the others have a majority
+/// without it.
 pub(in crate::server) async fn run(core: Arc<Core>) {
     let pause = |max| tokio::time::sleep(rand::random_range(Duration::ZERO..max).scaled());
     let mut log_limiter = LogLimiter::default();
@@ -37,12 +44,20 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
     }
     loop {
         tokio::time::sleep(MONITOR_INTERVAL.scaled()).await;
-        let Some((group, reason)) = first_damaged_group(&core) else { continue };
-        let missing = match peers_client(core.hello.cluster, &core.identity.key, core.other_peers.clone()) {
+        let Some((group, reason)) = first_damaged_group(&core) else {
+            continue;
+        };
+        let missing = match peers_client(
+            core.hello.cluster,
+            &core.identity.key,
+            core.other_peers.clone(),
+        ) {
             Some(peers) => peers.status().await.map_or_else(
                 |error| Some(error.to_string()),
                 |mut status| {
-                    status.replicas.retain(|(_, replica)| replica.replica != core.id);
+                    status
+                        .replicas
+                        .retain(|(_, replica)| replica.replica != core.id);
                     describe_missing_quorum(&status)
                 },
             ),
@@ -50,11 +65,13 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         };
         let Some(missing) = missing else {
             return core.fail(format!(
-                "the tables of metadata group {group} are damaged ({reason}); the replica will fetch them from the others when it restarts"
+                "the tables of metadata group {group} are damaged ({reason}); the replica will \
+                 fetch them from the others when it restarts"
             ));
         };
         if let Some(suppressed) = log_limiter.admit(&missing, Instant::now()) {
-            tracing::error!(%group, why = reason, missing, left_out = suppressed, "this replica's tables are damaged: some objects cannot be read. {DAMAGED_TABLES_HELP}");
+            tracing::error!(%group, why = reason, missing, left_out = suppressed, "this replica's tables are damaged: some objects cannot be read. \
+                 {DAMAGED_TABLES_HELP}");
         }
         pause(POLL_INTERVAL_MAX).await;
     }
@@ -62,15 +79,22 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
 
 /// Returns the first group with damaged tables, and a description of the damage.
 fn first_damaged_group(core: &Core) -> Option<(MetaGroupId, String)> {
-    core.groups.iter().find_map(|group| Some((group.id, group.machine.tables().damage()?)))
+    core.groups
+        .iter()
+        .find_map(|group| Some((group.id, group.machine.tables().damage()?)))
 }
 
 /// Adds any table damage to a fatal error's `reason`, as a possible cause.
 pub(in crate::server) fn explain_failure(core: &Core, reason: String) -> String {
-    let Some((group, damage)) = first_damaged_group(core) else { return reason };
+    let Some((group, damage)) = first_damaged_group(core) else {
+        return reason;
+    };
     let help = match core.peers.len() {
         1 => DAMAGED_TABLES_HELP,
-        _ => "The replica will fetch them from the others when it restarts, once a majority is reachable",
+        _ => {
+            "The replica will fetch them from the others when it restarts, once a majority is \
+             reachable"
+        }
     };
     format!("the tables of metadata group {group} are damaged ({damage}). {help}. {reason}")
 }
@@ -110,11 +134,16 @@ async fn install(config: &MetadataServerConfig, mut export: Export) -> Result<()
     let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let dir = tables_dir(&config.dir, group.0);
     let installed = tokio::task::spawn_blocking(move || {
-        FjallStore::replace(&dir, &mut *SnapshotStream::from_chunks(chunks).into_reader()?)
+        FjallStore::replace(
+            &dir,
+            &mut *SnapshotStream::from_chunks(chunks).into_reader()?,
+        )
     });
     while let Some(chunk) = export.next().await.transpose() {
         let has_failed = chunk.is_err();
-        let chunk = chunk.map(Bytes::from).map_err(|error| io::Error::other(error.to_string()));
+        let chunk = chunk
+            .map(Bytes::from)
+            .map_err(|error| io::Error::other(error.to_string()));
         // If the channel is closed, the installer's result has the reason.
         if sender.send(chunk).await.is_err() || has_failed {
             break;
@@ -138,17 +167,31 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let peers = BTreeMap::from([(1, free_address())]);
         let server = start(1, &peers, dir.path()).await;
-        while !server.core.cluster.local_view().is_ok_and(|view| view.overview.cluster.is_some()) {
+        while !server
+            .core
+            .cluster
+            .local_view()
+            .is_ok_and(|view| view.overview.cluster.is_some())
+        {
             sleep(POLL_INTERVAL).await;
         }
         let mut snapshot = Vec::new();
-        write_snapshot(&*server.core.group(1).unwrap().machine.freeze().unwrap().0, &mut snapshot).unwrap();
+        write_snapshot(
+            &*server.core.group(1).unwrap().machine.freeze().unwrap().0,
+            &mut snapshot,
+        )
+        .unwrap();
         server.shutdown().await;
         let tables = dir.path().join("1/group-1");
         FjallStore::replace(&tables, &mut &snapshot[..]).unwrap();
         // Corrupt the keyspace of small state rows, which every command reads.
         let state = tables.join("gen-2/keyspaces/2/tables");
-        let file = std::fs::read_dir(&state).unwrap().next().unwrap().unwrap().path();
+        let file = std::fs::read_dir(&state)
+            .unwrap()
+            .next()
+            .unwrap()
+            .unwrap()
+            .path();
         let mut bytes = std::fs::read(&file).unwrap();
         bytes[60..68].iter_mut().for_each(|byte| *byte ^= 0xff);
         std::fs::write(&file, &bytes).unwrap();
@@ -160,9 +203,12 @@ mod tests {
             assert!(super::first_damaged_group(&server.core).is_some());
             // The replica serves what is readable until it must write to the table.
             let ended = timeout(3 * super::MONITOR_INTERVAL, server.fatal()).await;
-            let reason =
-                ended.unwrap_or_else(|_| super::explain_failure(&server.core, "it ended".to_owned()));
-            assert!(reason.contains("metadata group mg1") && reason.contains("restore-metadata"), "{reason}");
+            let reason = ended
+                .unwrap_or_else(|_| super::explain_failure(&server.core, "it ended".to_owned()));
+            assert!(
+                reason.contains("metadata group mg1") && reason.contains("restore-metadata"),
+                "{reason}"
+            );
             timeout(TIMEOUT, server.shutdown()).await.unwrap();
             assert_eq!(std::fs::read(&file).unwrap(), bytes);
         }

@@ -1,4 +1,5 @@
-//! Opens a replica's data directory at startup: checks its identity, opens the log and tables, and verifies that they are consistent.
+//! Opens a replica's data directory at startup: checks its identity, opens the log and tables, and
+//! verifies that they are consistent.
 
 use crate::raft::{StateMachine, Tables, tables_dir};
 use crate::raft_types::LogId;
@@ -40,7 +41,10 @@ impl ReplicaDirectory {
         let log_dir = dir.join("log");
         let known = Identity::read(dir, &expected)?;
         if known.is_some() && !log_dir.join("db").exists() {
-            return Err(IdentityError::LostStore { dir: dir.to_owned() }.into());
+            return Err(IdentityError::LostStore {
+                dir: dir.to_owned(),
+            }
+            .into());
         }
         let database = Arc::new(Database::open(&log_dir)?);
         let identity = match known {
@@ -54,42 +58,73 @@ impl ReplicaDirectory {
         let writer = Writer::start(Arc::clone(&database))?;
         let mut groups = Vec::new();
         // A group created by a split counts as started once it has a vote.
-        let has_started = |group: &&u16| loaded.get(*group).is_some_and(|found| found.vote.is_some());
-        let split_groups = loaded.keys().filter(|group| **group > identity.index_groups).filter(has_started);
-        let numbers: Vec<u16> = (0..=identity.index_groups).chain(split_groups.copied()).collect();
-        // A group that has moved back has tables or a log again. It may have acknowledged entries in that log, even if the tables are missing.
+        let has_started =
+            |group: &&u16| loaded.get(*group).is_some_and(|found| found.vote.is_some());
+        let split_groups = loaded
+            .keys()
+            .filter(|group| **group > identity.index_groups)
+            .filter(has_started);
+        let numbers: Vec<u16> = (0..=identity.index_groups)
+            .chain(split_groups.copied())
+            .collect();
+        // A group that has moved back has tables or a log again. It may have acknowledged entries
+        // in that log, even if the tables are missing.
         let has_left = |group: &u16| {
-            let Some(found) = loaded.get(group) else { return false };
+            let Some(found) = loaded.get(group) else {
+                return false;
+            };
             let is_empty = || {
                 let has_log = found.last.is_some() || found.purged.is_some();
                 !has_log && !tables_dir(dir, *group).exists()
             };
-            found.departure.is_some_and(|departed| !departed.is_cleaned_up || is_empty())
+            found
+                .departure
+                .is_some_and(|departed| !departed.is_cleaned_up || is_empty())
         };
-        let (departed, numbers): (BTreeSet<u16>, BTreeSet<u16>) = numbers.into_iter().partition(has_left);
+        let (departed, numbers): (BTreeSet<u16>, BTreeSet<u16>) =
+            numbers.into_iter().partition(has_left);
         for group in numbers.into_iter().map(MetaGroupId) {
             let found = loaded.remove(&group.0).unwrap_or_default();
-            let damaged = |reason| StartError::DamagedTables { group, dir: dir.to_owned(), reason };
+            let damaged = |reason| StartError::DamagedTables {
+                group,
+                dir: dir.to_owned(),
+                reason,
+            };
             let opened = open_tables(group, &database, dir, found.purged);
-            let (machine, applied) = opened.map_err(|error| match error {
-                StartError::Table(TableError::Damaged(reason) | TableError::Corrupt(reason))
-                    if group.0 > 0 =>
-                {
-                    damaged(reason)
-                }
-                error => error,
-            })?;
-            if let Some(reason) = machine.tables().damage().filter(|_| !tolerated_damage.contains(&group)) {
+            let (machine, applied) =
+                opened.map_err(|error| match error {
+                    StartError::Table(
+                        TableError::Damaged(reason) | TableError::Corrupt(reason),
+                    ) if group.0 > 0 => damaged(reason),
+                    error => error,
+                })?;
+            if let Some(reason) = machine
+                .tables()
+                .damage()
+                .filter(|_| !tolerated_damage.contains(&group))
+            {
                 return Err(damaged(reason));
             }
             let log = LogStore::new(group.0, Arc::clone(&database), writer.clone(), found);
-            groups.push(OpenGroup { group, log, machine, applied });
+            groups.push(OpenGroup {
+                group,
+                log,
+                machine,
+                applied,
+            });
         }
-        Ok(Self { identity, database, writer, groups, departed })
+        Ok(Self {
+            identity,
+            database,
+            writer,
+            groups,
+            departed,
+        })
     }
 }
 
-/// Opens a group's tables, checks that the log continues from them, and returns them with their last applied entry. Blocks.
+/// Opens a group's tables, checks that the log continues from them, and returns them with their
+/// last applied entry. Blocks.
 fn open_tables(
     group: MetaGroupId,
     database: &Arc<Database>,
@@ -103,9 +138,11 @@ fn open_tables(
     }
     let what = "they are older than the start of the retained log";
     Err(match group.0 {
-        0 => {
-            StoreError::Damaged { dir: dir.to_owned(), what: format!("the tables of group 0: {what}") }.into()
+        0 => StoreError::Damaged {
+            dir: dir.to_owned(),
+            what: format!("the tables of group 0: {what}"),
         }
+        .into(),
         _ => TableError::Damaged(what.to_owned()).into(),
     })
 }

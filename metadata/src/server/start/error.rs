@@ -9,7 +9,9 @@ use tenfour_types::{HostPort, Level, MetaGroupId};
 use thiserror::Error;
 
 /// Advice for when no other replica can supply a copy of damaged tables.
-pub(super) const DAMAGED_TABLES_HELP: &str = "Start the other replicas, so that this one can fetch the tables from them. If there are none, put back an intact copy of its directory, or restore the metadata from a backup (`tenfour admin restore-metadata`)";
+pub(super) const DAMAGED_TABLES_HELP: &str = "Start the other replicas, so that this one can fetch the tables from them. If there are \
+     none, put back an intact copy of its directory, or restore the metadata from a backup \
+     (`tenfour admin restore-metadata`)";
 
 /// Failure to start a replica.
 #[derive(Debug, Error)]
@@ -19,7 +21,10 @@ pub enum StartError {
     Config(String),
     /// The port is in use, or the address is not local.
     #[error("failed to listen on {address}: {error}")]
-    Listen { address: SocketAddr, error: io::Error },
+    Listen {
+        address: SocketAddr,
+        error: io::Error,
+    },
     /// The directory belongs to another replica, or its store was lost.
     #[error(transparent)]
     Identity(#[from] IdentityError),
@@ -43,7 +48,8 @@ pub enum StartError {
     Raft(String),
     /// Bootstrap was requested, but a cluster already exists.
     #[error(
-        "cannot bootstrap a new cluster: replica {peer} at {address} already belongs to one. Start without bootstrap, or give the replicas new directories"
+        "cannot bootstrap a new cluster: replica {peer} at {address} already belongs to one. \
+         Start without bootstrap, or give the replicas new directories"
     )]
     ClusterExists {
         /// The replica that belongs to the existing cluster.
@@ -52,7 +58,10 @@ pub enum StartError {
     },
     /// Bootstrap would replace a cluster whose data all replicas have lost.
     #[error(
-        "this cluster was already bootstrapped, but no replica has its data; refusing to replace it with an empty cluster. Check that the disks of the metadata service are mounted. If they are lost, restore a backup with `tenfour admin restore-metadata`. A new cluster needs a new id; to bootstrap this one again, empty, remove its bootstrap markers: {}",
+        "this cluster was already bootstrapped, but no replica has its data; refusing to replace \
+         it with an empty cluster. Check that the disks of the metadata service are mounted. If \
+         they are lost, restore a backup with `tenfour admin restore-metadata`. A new cluster \
+         needs a new id; to bootstrap this one again, empty, remove its bootstrap markers: {}",
         markers.iter().map(|marker| marker.display().to_string()).collect::<Vec<_>>().join(" and ")
     )]
     AlreadyBootstrapped {
@@ -61,12 +70,15 @@ pub enum StartError {
     },
     /// Bootstrap was requested without a root user.
     #[error(
-        "`bootstrap = true` requires `credentials_file`, or the cluster would never have a root user: name a file with the root `access_key` and `secret_key`, or remove `bootstrap` if the cluster already exists"
+        "`bootstrap = true` requires `credentials_file`, or the cluster would never have a root \
+         user: name a file with the root `access_key` and `secret_key`, or remove `bootstrap` if \
+         the cluster already exists"
     )]
     NoRootUser,
     /// The id belongs to a member, but its store is missing.
     #[error(
-        "replica {id} is a member of the cluster, but this directory is empty: its store was lost. If the store cannot be recovered, {REJOIN_HELP}"
+        "replica {id} is a member of the cluster, but this directory is empty: its store was \
+         lost. If the store cannot be recovered, {REJOIN_HELP}"
     )]
     LostStore { id: u64 },
     /// Startup needs other replicas that are unreachable.
@@ -74,7 +86,8 @@ pub enum StartError {
     PeersUnreachable(String),
     /// The cluster's stores may contain data that this version cannot read.
     #[error(
-        "the cluster is at level {cluster}, but this process supports only level {max_level}: run a newer version of tenfour. Nothing was changed"
+        "the cluster is at level {cluster}, but this process supports only level {max_level}: run \
+         a newer version of tenfour. Nothing was changed"
     )]
     Level {
         /// The cluster's level.
@@ -89,10 +102,15 @@ pub enum StartError {
 impl StartError {
     /// Returns whether a retry can succeed without a configuration change.
     pub fn is_retryable(&self) -> bool {
-        matches!(self, Self::PeersUnreachable(_) | Self::Listen { .. } | Self::DamagedTables { .. })
+        matches!(
+            self,
+            Self::PeersUnreachable(_) | Self::Listen { .. } | Self::DamagedTables { .. }
+        )
     }
 
-    /// Returns whether the replica's store is missing or damaged, so that it must not return under its id. For a replica configured as part of an existing cluster, an empty store counts as lost.
+    /// Returns whether the replica's store is missing or damaged, so that it must not return under
+    /// its id. For a replica configured as part of an existing cluster, an empty store counts as
+    /// lost.
     pub(super) fn is_store_lost(&self) -> bool {
         match self {
             Self::LostStore { .. }

@@ -21,7 +21,8 @@ pub(super) enum EmptyStorePolicy {
     Replacement,
 }
 
-/// Fails if the empty directory has a member's id. If the peers do not respond in time, startup proceeds and the check continues in the background; they would reject this incarnation anyway.
+/// Fails if the empty directory has a member's id. If the peers do not respond in time, startup
+/// proceeds and the check continues in the background; they would reject this incarnation anyway.
 pub(super) async fn check_for_lost_store(
     core: &Arc<Core>,
     policy: EmptyStorePolicy,
@@ -48,13 +49,18 @@ async fn retry_lost_store_check(core: Arc<Core>, policy: EmptyStorePolicy) {
     }
 }
 
-/// Returns whether a peer knows this id with another incarnation, or `None` if that cannot be determined yet. The local membership, once it includes this replica, overrides the peers.
+/// Returns whether a peer knows this id with another incarnation, or `None` if that cannot be
+/// determined yet. The local membership, once it includes this replica, overrides the peers.
 pub(super) async fn was_store_lost(core: &Core, policy: EmptyStorePolicy) -> Option<bool> {
     if core.member(core.id).is_some() {
         return Some(false);
     }
-    let verdict =
-        tokio::time::timeout(GREET_TIMEOUT.scaled(), query_peers(core, policy, Duration::MAX)).await.ok()?;
+    let verdict = tokio::time::timeout(
+        GREET_TIMEOUT.scaled(),
+        query_peers(core, policy, Duration::MAX),
+    )
+    .await
+    .ok()?;
     Some(verdict == PeerVerdict::OtherIncarnation)
 }
 
@@ -71,18 +77,26 @@ pub(super) enum PeerVerdict {
     NoCluster,
 }
 
-/// Waits until a peer knows this id, or all have responded. Once one reports a cluster, waits at most `grace_period` for each further response.
+/// Waits until a peer knows this id, or all have responded. Once one reports a cluster, waits at
+/// most `grace_period` for each further response.
 pub(super) async fn query_peers(
     core: &Core,
     policy: EmptyStorePolicy,
     grace_period: Duration,
 ) -> PeerVerdict {
     // Query concurrently, so that an unresponsive peer does not delay the others.
-    let mut greetings: FuturesUnordered<_> =
-        core.other_peers.iter().map(|address| wait_for_greeting(&core.identity, address)).collect();
+    let mut greetings: FuturesUnordered<_> = core
+        .other_peers
+        .iter()
+        .map(|address| wait_for_greeting(&core.identity, address))
+        .collect();
     let (mut verdict, mut timeout) = (PeerVerdict::NoCluster, Duration::MAX);
     while let Ok(Some(greeting)) = tokio::time::timeout(timeout, greetings.next()).await {
-        if let Some((_, incarnation)) = greeting.members.iter().find(|(member, _)| *member == core.id) {
+        if let Some((_, incarnation)) = greeting
+            .members
+            .iter()
+            .find(|(member, _)| *member == core.id)
+        {
             let is_same_incarnation = *incarnation == core.incarnation;
             return if is_same_incarnation {
                 PeerVerdict::SameIncarnation

@@ -1,4 +1,5 @@
-//! Replica startup: data directory, identity, stores, groups, listener and, if configured, cluster bootstrap.
+//! Replica startup: data directory, identity, stores, groups, listener and, if configured, cluster
+//! bootstrap.
 
 mod bootstrap;
 mod bootstrap_marker;
@@ -20,7 +21,8 @@ use crate::server::service::export::Exports;
 use crate::server::service::peers::IncomingSnapshots;
 use crate::server::splits::{self, GroupFactory};
 use crate::server::{
-    Core, MONITOR_INTERVAL, MetadataServer, MetadataServerConfig, levels, locations, service, shrink,
+    Core, MONITOR_INTERVAL, MetadataServer, MetadataServerConfig, levels, locations, service,
+    shrink,
 };
 use crate::state::cluster_level;
 use crate::store::{Database, Identity, Writer};
@@ -50,7 +52,11 @@ pub(super) async fn start(mut config: MetadataServerConfig) -> Result<MetadataSe
     if !config.replace_lost {
         return start_with_table_repair(
             config,
-            if has_rejoined { EmptyStorePolicy::Replacement } else { EmptyStorePolicy::LostIfMember },
+            if has_rejoined {
+                EmptyStorePolicy::Replacement
+            } else {
+                EmptyStorePolicy::LostIfMember
+            },
         )
         .await;
     }
@@ -64,7 +70,8 @@ pub(super) async fn start(mut config: MetadataServerConfig) -> Result<MetadataSe
     }
 }
 
-/// Starts the replica, replacing damaged tables with copies from other replicas. If no copy is available, it serves what is still readable.
+/// Starts the replica, replacing damaged tables with copies from other replicas. If no copy is
+/// available, it serves what is still readable.
 async fn start_with_table_repair(
     config: MetadataServerConfig,
     policy: EmptyStorePolicy,
@@ -91,7 +98,10 @@ async fn start_once(
 ) -> Result<MetadataServer, StartError> {
     let listener = TcpListener::bind(config.listen)
         .await
-        .map_err(|error| StartError::Listen { address: config.listen, error })?;
+        .map_err(|error| StartError::Listen {
+            address: config.listen,
+            error,
+        })?;
     let local_addr = listener.local_addr()?;
     let opened = {
         let expected = Identity {
@@ -101,16 +111,35 @@ async fn start_once(
             index_groups: config.index_groups,
         };
         let dir = config.dir.clone();
-        tokio::task::spawn_blocking(move || ReplicaDirectory::open(&dir, expected, &tolerated_damage))
-            .await
-            .map_err(io::Error::other)??
+        tokio::task::spawn_blocking(move || {
+            ReplicaDirectory::open(&dir, expected, &tolerated_damage)
+        })
+        .await
+        .map_err(io::Error::other)??
     };
-    let ReplicaDirectory { identity, database, writer, groups: mut opened, departed } = opened;
-    let cluster_group = opened.first().ok_or_else(|| io::Error::other("the replica has no groups"))?;
-    let (machine, bootstrapped) = (cluster_group.machine.clone(), cluster_group.log.is_initialised());
-    let (level, max_level) = (machine.read(|table, _| cluster_level(table))?, Level::process_max());
+    let ReplicaDirectory {
+        identity,
+        database,
+        writer,
+        groups: mut opened,
+        departed,
+    } = opened;
+    let cluster_group = opened
+        .first()
+        .ok_or_else(|| io::Error::other("the replica has no groups"))?;
+    let (machine, bootstrapped) = (
+        cluster_group.machine.clone(),
+        cluster_group.log.is_initialised(),
+    );
+    let (level, max_level) = (
+        machine.read(|table, _| cluster_level(table))?,
+        Level::process_max(),
+    );
     if level > max_level {
-        return Err(StartError::Level { cluster: level, max_level });
+        return Err(StartError::Level {
+            cluster: level,
+            max_level,
+        });
     }
     for group in &mut opened {
         group
@@ -119,8 +148,13 @@ async fn start_once(
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?;
     }
-    let hello =
-        Hello::new(config.cluster, Role::Replica { id: config.id, incarnation: identity.incarnation });
+    let hello = Hello::new(
+        config.cluster,
+        Role::Replica {
+            id: config.id,
+            incarnation: identity.incarnation,
+        },
+    );
     let introduction = Introduction::new(config.cluster_key.clone(), hello.clone());
     let mut others = config.peers.clone();
     others.remove(&config.id);
@@ -145,14 +179,29 @@ async fn start_once(
         dir: config.dir.clone(),
     });
     let mut started = Vec::new();
-    for OpenGroup { group, log, machine, .. } in opened {
+    for OpenGroup {
+        group,
+        log,
+        machine,
+        ..
+    } in opened
+    {
         started.push(
-            factory.start(group, log, machine).await.map_err(|error| StartError::Raft(error.to_string()))?,
+            factory
+                .start(group, log, machine)
+                .await
+                .map_err(|error| StartError::Raft(error.to_string()))?,
         );
     }
     let known = (1..=identity.index_groups).chain(departed.iter().copied());
-    let known: BTreeSet<u16> = known.chain(started.iter().map(|group| group.id.0)).collect();
-    let known_groups = known.into_iter().filter(|group| *group > 0).map(MetaGroupId).collect();
+    let known: BTreeSet<u16> = known
+        .chain(started.iter().map(|group| group.id.0))
+        .collect();
+    let known_groups = known
+        .into_iter()
+        .filter(|group| *group > 0)
+        .map(MetaGroupId)
+        .collect();
     let groups = Groups::new(started.remove(0), started, departed);
     let core = Arc::new(Core {
         id: config.id,
@@ -178,30 +227,66 @@ async fn start_once(
         fatal: watch::Sender::new(None),
     });
     let mut tasks = JoinSet::new();
-    let supervised =
-        |name, task: Pin<Box<dyn Future<Output = ()> + Send>>| Arc::clone(&core).supervise(name, task);
-    tasks.spawn(supervised("listener", Box::pin(service::listen(Arc::clone(&core), listener))));
+    let supervised = |name, task: Pin<Box<dyn Future<Output = ()> + Send>>| {
+        Arc::clone(&core).supervise(name, task)
+    };
+    tasks.spawn(supervised(
+        "listener",
+        Box::pin(service::listen(Arc::clone(&core), listener)),
+    ));
     tasks.spawn(supervised(
         "group monitor",
-        Box::pin(monitor(Arc::clone(&core), Arc::clone(&database), writer.clone(), config.dir.clone())),
+        Box::pin(monitor(
+            Arc::clone(&core),
+            Arc::clone(&database),
+            writer.clone(),
+            config.dir.clone(),
+        )),
     ));
     let heartbeats = send_heartbeats(Arc::clone(&core.links), config.timing);
     tasks.spawn(supervised("heartbeats", Box::pin(heartbeats)));
-    tasks.spawn(supervised("table damage monitor", Box::pin(damaged_tables::run(Arc::clone(&core)))));
-    tasks.spawn(supervised("group 0 view updater", Box::pin(Arc::clone(&core.cluster).watch_applied())));
-    tasks.spawn(supervised("failure detector", Box::pin(detector::run(Arc::clone(&core)))));
-    tasks.spawn(supervised("level monitor", Box::pin(levels::run(Arc::clone(&core)))));
+    tasks.spawn(supervised(
+        "table damage monitor",
+        Box::pin(damaged_tables::run(Arc::clone(&core))),
+    ));
+    tasks.spawn(supervised(
+        "group 0 view updater",
+        Box::pin(Arc::clone(&core.cluster).watch_applied()),
+    ));
+    tasks.spawn(supervised(
+        "failure detector",
+        Box::pin(detector::run(Arc::clone(&core))),
+    ));
+    tasks.spawn(supervised(
+        "level monitor",
+        Box::pin(levels::run(Arc::clone(&core))),
+    ));
     let shrink_task = shrink::run(Arc::clone(&core), Arc::clone(&database));
     tasks.spawn(supervised("table compactor", Box::pin(shrink_task)));
-    tasks.spawn(supervised("balancer", Box::pin(balancer::run(Arc::clone(&core)))));
-    tasks.spawn(supervised("cluster clock", Box::pin(time::run(Arc::clone(&core)))));
-    tasks.spawn(supervised("split coordinator", Box::pin(splits::lead(Arc::clone(&core)))));
+    tasks.spawn(supervised(
+        "balancer",
+        Box::pin(balancer::run(Arc::clone(&core))),
+    ));
+    tasks.spawn(supervised(
+        "cluster clock",
+        Box::pin(time::run(Arc::clone(&core))),
+    ));
+    tasks.spawn(supervised(
+        "split coordinator",
+        Box::pin(splits::lead(Arc::clone(&core))),
+    ));
     tasks.spawn(supervised(
         "split follower",
         Box::pin(splits::follow(Arc::clone(&core), Arc::clone(&factory))),
     ));
-    tasks.spawn(supervised("group host", Box::pin(locations::host(Arc::clone(&core), factory))));
-    tasks.spawn(supervised("group mover", Box::pin(locations::lead(Arc::clone(&core)))));
+    tasks.spawn(supervised(
+        "group host",
+        Box::pin(locations::host(Arc::clone(&core), factory)),
+    ));
+    tasks.spawn(supervised(
+        "group mover",
+        Box::pin(locations::lead(Arc::clone(&core))),
+    ));
     let marker_task = bootstrap_marker::write_when_bootstrapped(Arc::clone(&core), config.clone());
     tasks.spawn(supervised("bootstrap marker writer", Box::pin(marker_task)));
     fences::spawn(&core, &mut tasks);
@@ -211,7 +296,13 @@ async fn start_once(
         let rejoin_task = rejoin::rejoin_groups(Arc::clone(&core));
         tasks.spawn(supervised("rejoin task", Box::pin(rejoin_task)));
     }
-    let server = MetadataServer { core, database, writer, local_addr, tasks };
+    let server = MetadataServer {
+        core,
+        database,
+        writer,
+        local_addr,
+        tasks,
+    };
     match bootstrapped {
         Ok(()) => Ok(server),
         Err(error) => {
@@ -239,7 +330,8 @@ fn check(config: &MetadataServerConfig) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Detects failed groups and stores, triggers checkpoints and log purges, completes interrupted membership changes, and expires abandoned snapshots.
+/// Detects failed groups and stores, triggers checkpoints and log purges, completes interrupted
+/// membership changes, and expires abandoned snapshots.
 async fn monitor(core: Arc<Core>, database: Arc<Database>, writer: Writer, dir: PathBuf) {
     let writer_failure = writer.failure();
     drop(writer);
@@ -250,8 +342,12 @@ async fn monitor(core: Arc<Core>, database: Arc<Database>, writer: Writer, dir: 
             reason = writer_failure.wait() => Some(reason.to_string()),
             _ = ticks.tick() => core.groups.iter().find_map(|group| group.fatal_error()),
         };
-        // Checked even when idle. A missing directory takes precedence, since it explains any other failure.
-        let dir_error = database.check_dir_exists().err().map(|reason| reason.to_string());
+        // Checked even when idle. A missing directory takes precedence, since it explains any other
+        // failure.
+        let dir_error = database
+            .check_dir_exists()
+            .err()
+            .map(|reason| reason.to_string());
         if let Some(reason) = dir_error.or(failed) {
             return core.fail(damaged_tables::explain_failure(&core, reason));
         }

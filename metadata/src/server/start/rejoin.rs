@@ -1,8 +1,14 @@
-//! Rejoins the cluster after the replica's store was lost or damaged: under a new id, with an empty directory, and as a learner before it votes.
+//! Rejoins the cluster after the replica's store was lost or damaged: under a new id, with an empty
+//! directory, and as a learner before it votes.
 //!
-//! The lost store's votes and acknowledgements are unknown, so the old id is never reused. The other replicas have all acknowledged writes as long as they form a majority of every group; they add the new replica and remove the old one. Nothing is moved aside until that majority has responded, since otherwise the damaged store may hold the last copy of some data.
+//! The lost store's votes and acknowledgements are unknown, so the old id is never reused. The
+//! other replicas have all acknowledged writes as long as they form a majority of every group; they
+//! add the new replica and remove the old one. Nothing is moved aside until that majority has
+//! responded, since otherwise the damaged store may hold the last copy of some data.
 //!
-//! The most recent old store is kept in the directory's `lost/`. The directory also records its configured replica id: a copy of it on another machine would duplicate the original replica, and must not vote.
+//! The most recent old store is kept in the directory's `lost/`. The directory also records its
+//! configured replica id: a copy of it on another machine would duplicate the original replica, and
+//! must not vote.
 
 use crate::server::cluster::ClusterView;
 use crate::server::start::error::StartError;
@@ -14,14 +20,17 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::client::{GroupStatus, Metadata, MetadataConfig, MetadataError, MetadataStatus};
+use tenfour_metadata_client::client::{
+    GroupStatus, Metadata, MetadataConfig, MetadataError, MetadataStatus,
+};
 use tenfour_types::{MetaGroupId, Scaled};
 
 /// Subdirectory for the remains of a lost store.
 const LOST_DIR: &str = "lost";
 /// File that records the configured id of a replica that has rejoined under a new one.
 const CONFIGURED_ID_FILE: &str = "configured-id";
-/// How long to wait for a majority of the other replicas. After that, the start fails and should be retried.
+/// How long to wait for a majority of the other replicas. After that, the start fails and should be
+/// retried.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for a group to admit the new replica, after which the request is retried.
@@ -29,7 +38,8 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay before retrying a rejected request.
 const REJECTION_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Moves the lost store aside and switches `config` to a new replica id. `configured` is the id from the configuration file.
+/// Moves the lost store aside and switches `config` to a new replica id. `configured` is the id
+/// from the configuration file.
 pub(in crate::server) async fn reset_with_new_id(
     config: &mut MetadataServerConfig,
     configured: u64,
@@ -41,20 +51,38 @@ pub(in crate::server) async fn reset_with_new_id(
             .and_then(|()| write_configured_id(&dir, configured))
             .map_err(tenfour_metadata_client::dir::with_path(&dir))
     };
-    tokio::task::spawn_blocking(move_old_store).await.map_err(io::Error::other)??;
-    tracing::warn!(was = config.id, id, "the store was lost; rejoining the cluster under a new replica id");
+    tokio::task::spawn_blocking(move_old_store)
+        .await
+        .map_err(io::Error::other)??;
+    tracing::warn!(
+        was = config.id,
+        id,
+        "the store was lost; rejoining the cluster under a new replica id"
+    );
     config.bootstrap = false;
     set_replica_id(config, id);
     Ok(())
 }
 
-/// Switches `config` to the directory's id if the replica has rejoined under a new one, and returns whether it did.
+/// Switches `config` to the directory's id if the replica has rejoined under a new one, and returns
+/// whether it did.
 ///
-/// This also applies without `replace_lost`, provided that the directory records this replica's configured id, and the configuration does not assign the stored id to another peer. Any other directory is rejected later. Earlier versions did not record the configured id; it is added while `replace_lost` is set.
+/// This also applies without `replace_lost`, provided that the directory records this replica's
+/// configured id, and the configuration does not assign the stored id to another peer. Any other
+/// directory is rejected later. Earlier versions did not record the configured id; it is added
+/// while `replace_lost` is set.
 pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> bool {
     let found = Identity::peek(&config.dir).filter(|found| found.cluster == config.cluster);
-    let Some(id) = found.map(|found| found.replica).filter(|id| *id != config.id) else { return false };
-    let (recorded, is_other_peer) = (read_configured_id(&config.dir), config.peers.contains_key(&id));
+    let Some(id) = found
+        .map(|found| found.replica)
+        .filter(|id| *id != config.id)
+    else {
+        return false;
+    };
+    let (recorded, is_other_peer) = (
+        read_configured_id(&config.dir),
+        config.peers.contains_key(&id),
+    );
     let is_own = match recorded {
         Some(recorded) => recorded == config.id && (config.replace_lost || !is_other_peer),
         None => config.replace_lost,
@@ -73,7 +101,11 @@ pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> b
 }
 
 fn read_configured_id(dir: &Path) -> Option<u64> {
-    fs::read_to_string(dir.join(CONFIGURED_ID_FILE)).ok()?.trim().parse().ok()
+    fs::read_to_string(dir.join(CONFIGURED_ID_FILE))
+        .ok()?
+        .trim()
+        .parse()
+        .ok()
 }
 
 fn write_configured_id(dir: &Path, configured: u64) -> io::Result<()> {
@@ -92,7 +124,8 @@ fn set_replica_id(config: &mut MetadataServerConfig, id: u64) {
     }
 }
 
-/// Waits until every group has a majority without this replica, and returns an id above all known ones.
+/// Waits until every group has a majority without this replica, and returns an id above all known
+/// ones.
 async fn unused_id(config: &MetadataServerConfig) -> Result<u64, StartError> {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: config.cluster,
@@ -111,7 +144,10 @@ async fn unused_id(config: &MetadataServerConfig) -> Result<u64, StartError> {
         };
         if Instant::now() > deadline {
             return Err(StartError::PeersUnreachable(format!(
-                "the store of replica {} was lost, and the other replicas have no majority: {missing}. Start them; if they are permanently lost, a surviving replica can continue alone: run `tenfour admin restore-metadata --from-replica FOLDER` on its host",
+                "the store of replica {} was lost, and the other replicas have no majority: \
+                 {missing}. Start them; if they are permanently lost, a surviving replica can \
+                 continue alone: run `tenfour admin restore-metadata --from-replica FOLDER` on \
+                 its host",
                 config.id
             )));
         }
@@ -119,10 +155,13 @@ async fn unused_id(config: &MetadataServerConfig) -> Result<u64, StartError> {
     }
 }
 
-/// Describes the first group that has no majority, if any. Learners and removed replicas do not count.
+/// Describes the first group that has no majority, if any. Learners and removed replicas do not
+/// count.
 pub(in crate::server) fn describe_missing_quorum(status: &MetadataStatus) -> Option<String> {
     let caught_up = |group: &GroupStatus| status.voters(group).0;
-    let group = status.groups().find(|group| caught_up(group) <= group.voters.len() / 2)?;
+    let group = status
+        .groups()
+        .find(|group| caught_up(group) <= group.voters.len() / 2)?;
     Some(format!(
         "{} of {} voters of {} are reachable and up to date",
         caught_up(group),
@@ -135,15 +174,22 @@ fn next_free_id(status: &MetadataStatus, config: &MetadataServerConfig) -> u64 {
     let replicas = status.replicas.iter().map(|(_, replica)| replica);
     let members = replicas.clone().flat_map(|replica| &replica.groups);
     let members = members.flat_map(|group| group.voters.iter().chain(&group.learners));
-    let known = members.chain(config.peers.keys()).copied().chain(replicas.map(|replica| replica.replica));
+    let known = members
+        .chain(config.peers.keys())
+        .copied()
+        .chain(replicas.map(|replica| replica.replica));
     known.max().unwrap_or(0) + 1
 }
 
-/// Moves the directory's contents into `lost/`. The directory itself stays, since it may be a mount point.
+/// Moves the directory's contents into `lost/`. The directory itself stays, since it may be a mount
+/// point.
 fn move_aside(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     let entries: Vec<_> = fs::read_dir(dir)?.collect::<io::Result<_>>()?;
-    let to_move: Vec<_> = entries.into_iter().filter(|entry| entry.file_name() != LOST_DIR).collect();
+    let to_move: Vec<_> = entries
+        .into_iter()
+        .filter(|entry| entry.file_name() != LOST_DIR)
+        .collect();
     if to_move.is_empty() {
         return Ok(());
     }
@@ -153,8 +199,9 @@ fn move_aside(dir: &Path) -> io::Result<()> {
         _ => fs::create_dir(&aside)?,
     }
     // Move the identity last, so that the start after a crash here detects the lost store again.
-    let (identity, others): (Vec<_>, Vec<_>) =
-        to_move.into_iter().partition(|entry| Identity::is_identity_file(&entry.file_name()));
+    let (identity, others): (Vec<_>, Vec<_>) = to_move
+        .into_iter()
+        .partition(|entry| Identity::is_identity_file(&entry.file_name()));
     for entry in others.into_iter().chain(identity) {
         fs::rename(entry.path(), aside.join(entry.file_name()))?;
     }
@@ -171,7 +218,13 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<Core>) {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
         cluster_key: core.identity.key.clone(),
-        peers: core.peers.get(&core.id).into_iter().chain(&core.other_peers).cloned().collect(),
+        peers: core
+            .peers
+            .get(&core.id)
+            .into_iter()
+            .chain(&core.other_peers)
+            .cloned()
+            .collect(),
         deadline: ADMISSION_TIMEOUT,
     });
     let mut next = 0;
@@ -180,7 +233,8 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<Core>) {
         let mut last_logged = String::new();
         loop {
             let result = metadata.rejoin_group(group, core.id).await;
-            // Another replica that lost its store at the same time may have claimed the same id first.
+            // Another replica that lost its store at the same time may have claimed the same id
+            // first.
             if was_store_lost(&core, EmptyStorePolicy::Replacement).await == Some(true) {
                 return core.fail(StartError::LostStore { id: core.id }.to_string());
             }
@@ -217,15 +271,25 @@ mod tests {
         };
         let missing = |index_voters: &[u64]| {
             let groups = vec![view(0, &[1, 2, 3]), view(1, index_voters)];
-            let replica =
-                |replica| (([127, 0, 0, 1], 9).into(), ReplicaStatus { replica, groups: groups.clone() });
+            let replica = |replica| {
+                (
+                    ([127, 0, 0, 1], 9).into(),
+                    ReplicaStatus {
+                        replica,
+                        groups: groups.clone(),
+                    },
+                )
+            };
             describe_missing_quorum(&MetadataStatus {
                 replicas: [1, 2].map(replica).into(),
                 unreachable: Vec::new(),
             })
         };
         assert_eq!(missing(&[1, 2, 3]), None);
-        assert_eq!(missing(&[2, 3, 4]).unwrap(), "1 of 3 voters of mg1 are reachable and up to date");
+        assert_eq!(
+            missing(&[2, 3, 4]).unwrap(),
+            "1 of 3 voters of mg1 are reachable and up to date"
+        );
     }
 
     #[test]
@@ -233,15 +297,24 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = dir.path().join("data");
         move_aside(&data_dir).unwrap();
-        assert!(!data_dir.join(LOST_DIR).exists(), "there was nothing to move");
+        assert!(
+            !data_dir.join(LOST_DIR).exists(),
+            "there was nothing to move"
+        );
         for generation in ["first", "second"] {
             fs::create_dir(data_dir.join("log")).unwrap();
             fs::write(data_dir.join("log/db"), generation).unwrap();
             fs::write(data_dir.join("identity"), generation).unwrap();
             move_aside(&data_dir).unwrap();
             assert_eq!(fs::read_dir(&data_dir).unwrap().count(), 1);
-            assert_eq!(fs::read_to_string(data_dir.join("lost/log/db")).unwrap(), generation);
-            assert_eq!(fs::read_to_string(data_dir.join("lost/identity")).unwrap(), generation);
+            assert_eq!(
+                fs::read_to_string(data_dir.join("lost/log/db")).unwrap(),
+                generation
+            );
+            assert_eq!(
+                fs::read_to_string(data_dir.join("lost/identity")).unwrap(),
+                generation
+            );
         }
     }
 }

@@ -1,6 +1,9 @@
-//! Numbering and retention of metadata backups. Numbers are never reused, so stripes of different backups cannot be confused.
+//! Numbering and retention of metadata backups. Numbers are never reused, so stripes of different
+//! backups cannot be confused.
 //!
-//! An incremental backup is kept as long as its full backup, and a full backup as long as an incremental one needs it: from level 3 on, the oldest backups expire together, up to the next full one. Invariant: once a restorable backup exists, there always is one.
+//! An incremental backup is kept as long as its full backup, and a full backup as long as an
+//! incremental one needs it: from level 3 on, the oldest backups expire together, up to the next
+//! full one. Invariant: once a restorable backup exists, there always is one.
 
 use super::ClusterTxn;
 use crate::state::keys::{self, tag};
@@ -20,22 +23,33 @@ pub fn backups(table: &dyn Table) -> Result<Backups, TableError> {
 /// Returns the backups with their dependencies on full backups.
 pub fn backup_series(table: &dyn Table) -> Result<BackupSeries, TableError> {
     let full = rows::get(table, Space::State, &keys::state(tag::FULL_BACKUPS))?.unwrap_or_default();
-    Ok(BackupSeries { backups: backups(table)?, full })
+    Ok(BackupSeries {
+        backups: backups(table)?,
+        full,
+    })
 }
 
-/// Returns the highest backup number at the time this state was restored; higher numbers were taken since. Returns `None` if it was never restored.
+/// Returns the highest backup number at the time this state was restored; higher numbers were taken
+/// since. Returns `None` if it was never restored.
 pub fn last_backup_before_restore(table: &dyn Table) -> Result<Option<u64>, TableError> {
     rows::get(table, Space::State, &keys::state(tag::BACKUPS_BEFORE))
 }
 
-/// Records in restored tables the complete, older backups that they depend on, some of which they may not list. Abandons any backup that was in progress, and ends the series, so that no incremental backup builds on it.
+/// Records in restored tables the complete, older backups that they depend on, some of which they
+/// may not list. Abandons any backup that was in progress, and ends the series, so that no
+/// incremental backup builds on it.
 pub fn restore_series(table: &mut dyn TableMut, needed: &[BackupInfo]) -> Result<(), TableError> {
-    let BackupSeries { backups: mut known, mut full } = backup_series(table)?;
+    let BackupSeries {
+        backups: mut known,
+        mut full,
+    } = backup_series(table)?;
     if full != FullBackups::default() {
         (full.last_started, full.series) = (0, 0);
         save_full(table, &full)?;
     }
-    let missing = needed.iter().filter(|needed| known.kept.iter().all(|kept| kept.number != needed.number));
+    let missing = needed
+        .iter()
+        .filter(|needed| known.kept.iter().all(|kept| kept.number != needed.number));
     let missing: Vec<BackupInfo> = missing.cloned().collect();
     known.kept.splice(..0, missing);
     save(table, &known)
@@ -49,7 +63,8 @@ fn save_full(table: &mut dyn TableMut, full: &FullBackups) -> Result<(), TableEr
     rows::put(table, Space::State, keys::state(tag::FULL_BACKUPS), full)
 }
 
-/// Allocates the next backup number if `after` is the last one, so that only one of several concurrent callers succeeds.
+/// Allocates the next backup number if `after` is the last one, so that only one of several
+/// concurrent callers succeeds.
 pub(super) fn begin(cluster: &mut ClusterTxn<'_>, after: u64) -> Result<ClusterReply, TableError> {
     let mut known = backups(cluster.table)?;
     if known.last_started != after {
@@ -60,8 +75,12 @@ pub(super) fn begin(cluster: &mut ClusterTxn<'_>, after: u64) -> Result<ClusterR
     Ok(Ok(ClusterDone::Backup(known.last_started)))
 }
 
-/// Like `begin`, for a full backup, which stays valid even if later backups finish first. Abandons any earlier unfinished full backup.
-pub(super) fn begin_full(cluster: &mut ClusterTxn<'_>, after: u64) -> Result<ClusterReply, TableError> {
+/// Like `begin`, for a full backup, which stays valid even if later backups finish first. Abandons
+/// any earlier unfinished full backup.
+pub(super) fn begin_full(
+    cluster: &mut ClusterTxn<'_>,
+    after: u64,
+) -> Result<ClusterReply, TableError> {
     let reply = begin(cluster, after)?;
     if let Ok(ClusterDone::Backup(number)) = reply {
         let BackupSeries { backups, mut full } = backup_series(cluster.table)?;
@@ -71,10 +90,18 @@ pub(super) fn begin_full(cluster: &mut ClusterTxn<'_>, after: u64) -> Result<Clu
     Ok(reply)
 }
 
-/// Records a completed backup. Rejects one that a later backup has overtaken, since its chunks may already be being deleted.
-pub(super) fn finish(cluster: &mut ClusterTxn<'_>, backup: &BackupInfo) -> Result<ClusterReply, TableError> {
-    let BackupSeries { backups: mut known, full } = backup_series(cluster.table)?;
-    // The cluster has reached level 3 since this backup started, and incremental backups may depend on others.
+/// Records a completed backup. Rejects one that a later backup has overtaken, since its chunks may
+/// already be being deleted.
+pub(super) fn finish(
+    cluster: &mut ClusterTxn<'_>,
+    backup: &BackupInfo,
+) -> Result<ClusterReply, TableError> {
+    let BackupSeries {
+        backups: mut known,
+        full,
+    } = backup_series(cluster.table)?;
+    // The cluster has reached level 3 since this backup started, and incremental backups may depend
+    // on others.
     let is_late = !full.kept.is_empty();
     if is_late || known.highest() >= backup.number || backup.number > known.last_started {
         return Ok(Err(ClusterRejection::BackupSuperseded));
@@ -91,11 +118,20 @@ pub(super) fn finish_in_series(
     cluster: &mut ClusterTxn<'_>,
     finished: &FinishedBackup,
 ) -> Result<ClusterReply, TableError> {
-    let BackupSeries { backups: mut known, mut full } = backup_series(cluster.table)?;
-    let FinishedBackup { backup, series, lost, keep_from_ms } = finished;
+    let BackupSeries {
+        backups: mut known,
+        mut full,
+    } = backup_series(cluster.table)?;
+    let FinishedBackup {
+        backup,
+        series,
+        lost,
+        keep_from_ms,
+    } = finished;
     let is_safe = match lost {
         Some(_) => {
-            backup.number == full.last_started && known.kept.iter().all(|kept| kept.number != backup.number)
+            backup.number == full.last_started
+                && known.kept.iter().all(|kept| kept.number != backup.number)
         }
         None => backup.number > known.highest() && *series == full.series && *series != 0,
     };
@@ -103,14 +139,32 @@ pub(super) fn finish_in_series(
         return Ok(Err(ClusterRejection::BackupSuperseded));
     }
     if let Some(lost) = lost {
-        let BackupInfo { number, taken_ms, bytes, .. } = *backup;
-        full.kept.push(FullBackup { number, after: full.started_after, taken_ms, bytes, lost: lost.clone() });
+        let BackupInfo {
+            number,
+            taken_ms,
+            bytes,
+            ..
+        } = *backup;
+        full.kept.push(FullBackup {
+            number,
+            after: full.started_after,
+            taken_ms,
+            bytes,
+            lost: lost.clone(),
+        });
     }
     // A full backup is older than the incremental backups taken while it was being stored.
-    let applied_total =
-        |backup: &BackupInfo| backup.applied.iter().map(|(_, applied)| u128::from(*applied)).sum::<u128>();
+    let applied_total = |backup: &BackupInfo| {
+        backup
+            .applied
+            .iter()
+            .map(|(_, applied)| u128::from(*applied))
+            .sum::<u128>()
+    };
     let is_newest = full.series != *series
-        || known.newest().is_none_or(|newest| applied_total(newest) <= applied_total(backup));
+        || known
+            .newest()
+            .is_none_or(|newest| applied_total(newest) <= applied_total(backup));
     full.series = *series;
     known.kept.push(backup.clone());
     if !is_newest {
@@ -118,7 +172,9 @@ pub(super) fn finish_in_series(
         known.kept.swap(last - 1, last);
     }
     if let Some((_, older)) = known.kept.split_last_mut() {
-        older.iter_mut().for_each(|older| older.applied = Vec::new());
+        older
+            .iter_mut()
+            .for_each(|older| older.applied = Vec::new());
     }
     let unneeded = count_expired(&full.kept, *keep_from_ms);
     full.kept.drain(..unneeded);
@@ -130,8 +186,14 @@ pub(super) fn finish_in_series(
     Ok(Ok(ClusterDone::Done))
 }
 
-/// Returns how many of the oldest full backups are not needed to restore to `keep_from_ms` or later, within the minimum and maximum counts.
+/// Returns how many of the oldest full backups are not needed to restore to `keep_from_ms` or
+/// later, within the minimum and maximum counts.
 fn count_expired(full: &[FullBackup], keep_from_ms: u64) -> usize {
-    let by_time = full.iter().rposition(|full| full.taken_ms <= keep_from_ms).unwrap_or(0);
-    by_time.max(full.len().saturating_sub(FULL_KEPT_MAX)).min(full.len().saturating_sub(FULL_KEPT_MIN))
+    let by_time = full
+        .iter()
+        .rposition(|full| full.taken_ms <= keep_from_ms)
+        .unwrap_or(0);
+    by_time
+        .max(full.len().saturating_sub(FULL_KEPT_MAX))
+        .min(full.len().saturating_sub(FULL_KEPT_MIN))
 }

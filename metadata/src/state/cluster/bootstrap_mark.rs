@@ -1,6 +1,7 @@
 //! The mark by which nodes recognise this state of the metadata service ([`StateMark`]).
 //!
-//! Invariant: the mark is replaced by compare-and-swap, so one of several concurrent requests wins, and all of them receive the winning mark.
+//! Invariant: the mark is replaced by compare-and-swap, so one of several concurrent requests wins,
+//! and all of them receive the winning mark.
 
 use super::ClusterTxn;
 use crate::state::keys::{self, tag};
@@ -22,6 +23,11 @@ pub(super) fn set_mark(
     if let Some(known) = known.filter(|known| Some(known.mark) != replaces) {
         return Ok(Ok(ClusterDone::StateMark(known)));
     }
-    rows::put(cluster.table, Space::State, keys::state(tag::BOOTSTRAP_MARK), &bootstrap)?;
+    rows::put(
+        cluster.table,
+        Space::State,
+        keys::state(tag::BOOTSTRAP_MARK),
+        &bootstrap,
+    )?;
     Ok(Ok(ClusterDone::StateMark(bootstrap)))
 }

@@ -1,6 +1,10 @@
-//! Bucket creation and removal. Names are unique in the cluster, and a recreated bucket gets a new id.
+//! Bucket creation and removal. Names are unique in the cluster, and a recreated bucket gets a new
+//! id.
 //!
-//! Removal has two steps. First the bucket is closed, which a fence propagates to every index group. The caller then asks every group whether the bucket is empty, and finishes the close with the result. Nothing is committed to a closed bucket, so the result holds for that round of closing, but only for that round: a late finish from another round is rejected.
+//! Removal has two steps. First the bucket is closed, which a fence propagates to every index
+//! group. The caller then asks every group whether the bucket is empty, and finishes the close with
+//! the result. Nothing is committed to a closed bucket, so the result holds for that round of
+//! closing, but only for that round: a late finish from another round is rejected.
 
 use super::owners::{self, Usage};
 use super::{ClusterTxn, for_each_row, identities, settings, shares};
@@ -33,7 +37,11 @@ pub(super) fn create(
     if let Err(error) = settings::check(cluster, owner, None, initial_settings)? {
         return Ok(Err(error));
     }
-    if cluster.table.get(Space::State, &keys::state_text(tag::USER, owner))?.is_none() {
+    if cluster
+        .table
+        .get(Space::State, &keys::state_text(tag::USER, owner))?
+        .is_none()
+    {
         return Ok(Err(ClusterRejection::NoSuchUser));
     }
     let key = keys::state_text(tag::BUCKET_NAME, name.as_str());
@@ -45,14 +53,27 @@ pub(super) fn create(
             ClusterRejection::BucketExists
         }));
     }
-    if !may_own_another(cluster, owner)? || cluster.is_full_for([ConfigKey::Bucket(name.clone())])? {
+    if !may_own_another(cluster, owner)?
+        || cluster.is_full_for([ConfigKey::Bucket(name.clone())])?
+    {
         return Ok(Err(ClusterRejection::TooManyBuckets));
     }
     cluster.counters.bucket += 1;
     let id = BucketId(cluster.counters.bucket);
-    let bucket =
-        Bucket { id, name: name.clone(), owner: owner.to_owned(), created_ms, state: BucketState::Open };
-    save(cluster, &BucketRow { bucket: bucket.clone(), round: 0 })?;
+    let bucket = Bucket {
+        id,
+        name: name.clone(),
+        owner: owner.to_owned(),
+        created_ms,
+        state: BucketState::Open,
+    };
+    save(
+        cluster,
+        &BucketRow {
+            bucket: bucket.clone(),
+            round: 0,
+        },
+    )?;
     settings::save(cluster, id, initial_settings)?;
     index(cluster, &bucket)?;
     cluster.config_changed()?;
@@ -88,7 +109,10 @@ pub(super) fn allocate_quota(
     shares::allocate(cluster, bucket, revision, shares)
 }
 
-pub(super) fn close(cluster: &mut ClusterTxn<'_>, bucket: BucketId) -> Result<ClusterReply, TableError> {
+pub(super) fn close(
+    cluster: &mut ClusterTxn<'_>,
+    bucket: BucketId,
+) -> Result<ClusterReply, TableError> {
     let Some(mut row) = find(cluster, bucket)? else {
         return Ok(Err(ClusterRejection::NoSuchBucket));
     };
@@ -132,7 +156,8 @@ pub(super) fn finish_close(
     Ok(Ok(ClusterDone::Done))
 }
 
-/// Transfers a removed user's buckets to another user, so that a later user with the same access key does not inherit them.
+/// Transfers a removed user's buckets to another user, so that a later user with the same access
+/// key does not inherit them.
 pub(super) fn transfer_ownership(
     cluster: &mut ClusterTxn<'_>,
     from: &str,
@@ -149,7 +174,9 @@ pub(super) fn transfer_ownership(
 
 /// Indexes the buckets that were created before the level was raised.
 pub(super) fn index_all(cluster: &mut ClusterTxn<'_>) -> Result<(), TableError> {
-    scan(cluster.table, |_| true)?.iter().try_for_each(|row| index(cluster, &row.bucket))
+    scan(cluster.table, |_| true)?
+        .iter()
+        .try_for_each(|row| index(cluster, &row.bucket))
 }
 
 /// Adds a bucket to the index by id and to its owner's usage.
@@ -157,7 +184,12 @@ fn index(cluster: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableError
     if !cluster.tracks_entries() {
         return Ok(());
     }
-    rows::put(cluster.table, Space::State, keys::state_number(tag::BUCKET_ID, bucket.id.0), &bucket.name)?;
+    rows::put(
+        cluster.table,
+        Space::State,
+        keys::state_number(tag::BUCKET_ID, bucket.id.0),
+        &bucket.name,
+    )?;
     let usage = Usage::for_bucket(&settings::load(cluster.table, bucket.id)?);
     owners::record(cluster, &bucket.owner, Usage::default(), usage)
 }
@@ -166,13 +198,18 @@ fn unindex(cluster: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableErr
     if !cluster.tracks_entries() {
         return Ok(());
     }
-    cluster.table.remove(Space::State, &keys::state_number(tag::BUCKET_ID, bucket.id.0));
+    cluster.table.remove(
+        Space::State,
+        &keys::state_number(tag::BUCKET_ID, bucket.id.0),
+    );
     let usage = Usage::for_bucket(&settings::load(cluster.table, bucket.id)?);
     owners::record(cluster, &bucket.owner, usage, Usage::default())
 }
 
 fn may_own_another(cluster: &ClusterTxn<'_>, owner: &str) -> Result<bool, TableError> {
-    let limit = identities::quota(cluster.table, owner)?.buckets.unwrap_or(BUCKETS_PER_USER_MAX as u64);
+    let limit = identities::quota(cluster.table, owner)?
+        .buckets
+        .unwrap_or(BUCKETS_PER_USER_MAX as u64);
     if cluster.tracks_entries() {
         return Ok(owners::usage(cluster.table, owner)?.buckets < limit);
     }
@@ -186,15 +223,20 @@ fn find(cluster: &ClusterTxn<'_>, bucket: BucketId) -> Result<Option<BucketRow>,
     }
     let key = keys::state_number(tag::BUCKET_ID, bucket.0);
     match rows::get::<BucketName>(cluster.table, Space::State, &key)? {
-        Some(name) => {
-            rows::get(cluster.table, Space::State, &keys::state_text(tag::BUCKET_NAME, name.as_str()))
-        }
+        Some(name) => rows::get(
+            cluster.table,
+            Space::State,
+            &keys::state_text(tag::BUCKET_NAME, name.as_str()),
+        ),
         None => Ok(None),
     }
 }
 
 /// Reads all buckets, and returns those that match.
-fn scan(table: &dyn Table, matches: impl Fn(&Bucket) -> bool) -> Result<Vec<BucketRow>, TableError> {
+fn scan(
+    table: &dyn Table,
+    matches: impl Fn(&Bucket) -> bool,
+) -> Result<Vec<BucketRow>, TableError> {
     let mut found = Vec::new();
     for_each_row(table, tag::BUCKET_NAME, |_, row: BucketRow| {
         if matches(&row.bucket) {

@@ -1,4 +1,5 @@
-//! Reads the config in batches of bounded size: all entries in pages, or only those listed in the change log.
+//! Reads the config in batches of bounded size: all entries in pages, or only those listed in the
+//! change log.
 
 use super::buckets::BucketRow;
 use super::entries::{TAGS, row_key};
@@ -16,11 +17,18 @@ const BATCH_BYTES: usize = 1 << 20;
 
 /// Returns the whole config: buckets, users and slots.
 pub fn cluster_config(table: &dyn Table) -> Result<Arc<Config>, TableError> {
-    Ok(Arc::new(Config::default().updated(page(table, None, usize::MAX)?)))
+    Ok(Arc::new(Config::default().updated(page(
+        table,
+        None,
+        usize::MAX,
+    )?)))
 }
 
 /// The current config, built from an earlier one if the change log reaches back to it.
-pub fn cluster_config_after(table: &dyn Table, known: &Arc<Config>) -> Result<Arc<Config>, TableError> {
+pub fn cluster_config_after(
+    table: &dyn Table,
+    known: &Arc<Config>,
+) -> Result<Arc<Config>, TableError> {
     match updates(table, known.version, usize::MAX)? {
         Some(batch) if batch.version == known.version => Ok(Arc::clone(known)),
         Some(batch) => Ok(Arc::new(Config::clone(known).updated(batch))),
@@ -29,34 +37,60 @@ pub fn cluster_config_after(table: &dyn Table, known: &Arc<Config>) -> Result<Ar
 }
 
 /// The entries that follow `after`, or the first ones.
-pub fn config_page(table: &dyn Table, after: Option<&ConfigKey>) -> Result<ConfigBatch, TableError> {
+pub fn config_page(
+    table: &dyn Table,
+    after: Option<&ConfigKey>,
+) -> Result<ConfigBatch, TableError> {
     page(table, after, BATCH_BYTES)
 }
 
 /// The entries that changed after a version; `None` if the change log does not reach back to it.
-pub fn config_updates(table: &dyn Table, known: ConfigVersion) -> Result<Option<ConfigBatch>, TableError> {
+pub fn config_updates(
+    table: &dyn Table,
+    known: ConfigVersion,
+) -> Result<Option<ConfigBatch>, TableError> {
     updates(table, known, BATCH_BYTES)
 }
 
 /// A final batch with the current version and the slots only.
 pub fn config_slots(table: &dyn Table) -> Result<ConfigBatch, TableError> {
-    Ok(ConfigBatch { entries: vec![slots(table)?], ..empty_batch(table)? })
+    Ok(ConfigBatch {
+        entries: vec![slots(table)?],
+        ..empty_batch(table)?
+    })
 }
 
 fn empty_batch(table: &dyn Table) -> Result<ConfigBatch, TableError> {
-    let (version, identities_revision) = (Counters::load(table)?.config, identities::revision(table)?);
-    Ok(ConfigBatch { version, identities_revision, entries: Vec::new(), is_last: true })
+    let (version, identities_revision) =
+        (Counters::load(table)?.config, identities::revision(table)?);
+    Ok(ConfigBatch {
+        version,
+        identities_revision,
+        entries: Vec::new(),
+        is_last: true,
+    })
 }
 
 fn slots(table: &dyn Table) -> Result<ConfigEntry, TableError> {
     splitting::slots(table).map(|(slots, grouping)| ConfigEntry::Slots(slots, grouping))
 }
 
-fn page(table: &dyn Table, after: Option<&ConfigKey>, bytes_max: usize) -> Result<ConfigBatch, TableError> {
-    let mut batch = if after.is_none() { config_slots(table)? } else { empty_batch(table)? };
+fn page(
+    table: &dyn Table,
+    after: Option<&ConfigKey>,
+    bytes_max: usize,
+) -> Result<ConfigBatch, TableError> {
+    let mut batch = if after.is_none() {
+        config_slots(table)?
+    } else {
+        empty_batch(table)?
+    };
     let after = after.filter(|key| **key != ConfigKey::Slots).map(row_key);
     let mut bytes = 0;
-    for tag in TAGS.into_iter().skip_while(|tag| after.as_ref().is_some_and(|key| key.first() != Some(tag))) {
+    for tag in TAGS
+        .into_iter()
+        .skip_while(|tag| after.as_ref().is_some_and(|key| key.first() != Some(tag)))
+    {
         let start = match &after {
             Some(key) if key.first() == Some(&tag) => [&key[..], &[0]].concat(),
             _ => vec![tag],
@@ -113,7 +147,9 @@ fn decode(key: &[u8], row: &[u8]) -> Result<ConfigEntry, TableError> {
             let bucket = rows::decode::<BucketRow>(row)?.bucket;
             ConfigEntry::Bucket(bucket.name.clone(), Some(bucket))
         }
-        Some(&tag::SETTINGS) => ConfigEntry::Settings(BucketId(number_of(key)?), Some(rows::decode(row)?)),
+        Some(&tag::SETTINGS) => {
+            ConfigEntry::Settings(BucketId(number_of(key)?), Some(rows::decode(row)?))
+        }
         Some(&tag::USER) => {
             let user: User = rows::decode(row)?;
             ConfigEntry::User(user.access_key.clone(), Some(user))

@@ -1,4 +1,5 @@
-//! Writes the rows that make up the config. From [`CONFIG_ENTRIES`] on, they are counted, and each version's keys are appended to a change log.
+//! Writes the rows that make up the config. From [`CONFIG_ENTRIES`] on, they are counted, and each
+//! version's keys are appended to a change log.
 
 use super::{ClusterTxn, number_of};
 use crate::state::keys::{self, tag};
@@ -10,7 +11,12 @@ use tenfour_types::level::CONFIG_ENTRIES;
 use tenfour_types::limits::{CONFIG_ENTRIES_MAX, CONFIG_LOG_VERSIONS};
 
 /// The tags of all entries except the slots, in the order of [`ConfigKey`].
-pub(super) const TAGS: [u8; 4] = [tag::BUCKET_NAME, tag::SETTINGS, tag::USER, tag::IDENTITY_DOCUMENT];
+pub(super) const TAGS: [u8; 4] = [
+    tag::BUCKET_NAME,
+    tag::SETTINGS,
+    tag::USER,
+    tag::IDENTITY_DOCUMENT,
+];
 
 pub(super) fn row_key(key: &ConfigKey) -> Vec<u8> {
     match key {
@@ -43,8 +49,17 @@ impl ClusterTxn<'_> {
             let existed = self.has_entry(&key)?;
             if existed != row.is_some() && key != ConfigKey::Slots {
                 let count = count(self.table)?;
-                let count = if existed { count.saturating_sub(1) } else { count + 1 };
-                rows::put(self.table, Space::State, keys::state(tag::ENTRY_COUNT), &count)?;
+                let count = if existed {
+                    count.saturating_sub(1)
+                } else {
+                    count + 1
+                };
+                rows::put(
+                    self.table,
+                    Space::State,
+                    keys::state(tag::ENTRY_COUNT),
+                    &count,
+                )?;
             }
             self.changed.insert(key);
         }
@@ -63,8 +78,12 @@ impl ClusterTxn<'_> {
         Ok(self.table.get(Space::State, &row_key(key))?.is_some())
     }
 
-    /// Whether writing these entries would exceed [`CONFIG_ENTRIES_MAX`]. Existing ones can always be changed.
-    pub(super) fn is_full_for(&self, keys: impl IntoIterator<Item = ConfigKey>) -> Result<bool, TableError> {
+    /// Whether writing these entries would exceed [`CONFIG_ENTRIES_MAX`]. Existing ones can always
+    /// be changed.
+    pub(super) fn is_full_for(
+        &self,
+        keys: impl IntoIterator<Item = ConfigKey>,
+    ) -> Result<bool, TableError> {
         if !self.tracks_entries() {
             return Ok(false);
         }
@@ -84,7 +103,12 @@ impl ClusterTxn<'_> {
                 Ok(Scan::Continue)
             })?;
         }
-        rows::put(self.table, Space::State, keys::state(tag::ENTRY_COUNT), &count)
+        rows::put(
+            self.table,
+            Space::State,
+            keys::state(tag::ENTRY_COUNT),
+            &count,
+        )
     }
 
     /// Logs the keys that changed in the current version, and trims the log.
@@ -93,7 +117,12 @@ impl ClusterTxn<'_> {
             return Ok(());
         }
         let (version, changed) = (self.counters.config.0, std::mem::take(&mut self.changed));
-        rows::put(self.table, Space::State, keys::state_number(tag::CONFIG_LOG, version), &changed)?;
+        rows::put(
+            self.table,
+            Space::State,
+            keys::state_number(tag::CONFIG_LOG, version),
+            &changed,
+        )?;
         let mut expired = Vec::new();
         rows::scan_prefix(
             self.table,

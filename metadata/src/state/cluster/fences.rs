@@ -8,7 +8,9 @@ use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterReply};
 use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::MetaGroupId;
 
-/// Returns up to `limit` fences that `group` has not committed, in order. The driver commits each to the group as `IndexCommand::Fence`, and then reports the last one with `ClusterCommand::FenceDone`.
+/// Returns up to `limit` fences that `group` has not committed, in order. The driver commits each
+/// to the group as `IndexCommand::Fence`, and then reports the last one with
+/// `ClusterCommand::FenceDone`.
 pub fn pending_fences(
     table: &dyn Table,
     group: MetaGroupId,
@@ -16,13 +18,19 @@ pub fn pending_fences(
 ) -> Result<Vec<(u64, Fence)>, TableError> {
     let start = keys::state_number(tag::FENCE, last_committed(table, group)? + 1);
     let mut found = Vec::new();
-    rows::scan_prefix(table, Space::State, &[tag::FENCE], &start, &mut |key, value| {
-        if found.len() == limit {
-            return Ok(Scan::Stop);
-        }
-        found.push((number_of(key)?, rows::decode(value)?));
-        Ok(Scan::Continue)
-    })?;
+    rows::scan_prefix(
+        table,
+        Space::State,
+        &[tag::FENCE],
+        &start,
+        &mut |key, value| {
+            if found.len() == limit {
+                return Ok(Scan::Stop);
+            }
+            found.push((number_of(key)?, rows::decode(value)?));
+            Ok(Scan::Continue)
+        },
+    )?;
     Ok(found)
 }
 
@@ -31,7 +39,9 @@ pub(super) fn last_committed(table: &dyn Table, group: MetaGroupId) -> Result<u6
     Ok(rows::get(table, Space::State, &keys::fence_done(group))?.unwrap_or(0))
 }
 
-/// Sets each index group's fence position to the one in its own tables, when all tables come from one replica, whose groups may have applied different fences. Returns the first group that cannot resume, if any: it has a fence that group 0 lacks, or lacks fences that group 0 has discarded.
+/// Sets each index group's fence position to the one in its own tables, when all tables come from
+/// one replica, whose groups may have applied different fences. Returns the first group that cannot
+/// resume, if any: it has a fence that group 0 lacks, or lacks fences that group 0 has discarded.
 pub fn resume_fences(
     table: &mut dyn TableMut,
     fenced: &[(MetaGroupId, u64)],
@@ -53,7 +63,8 @@ pub fn resume_fences(
     Ok(None)
 }
 
-/// Records that `group` has committed all fences up to `number`, and discards those that all groups have committed.
+/// Records that `group` has committed all fences up to `number`, and discards those that all groups
+/// have committed.
 pub(super) fn mark_committed(
     cluster: &mut ClusterTxn<'_>,
     group: MetaGroupId,
@@ -64,19 +75,30 @@ pub(super) fn mark_committed(
     if !(1..=groups).contains(&group.0) || number <= last_committed(cluster.table, group)? {
         return Ok(Ok(ClusterDone::Done));
     }
-    rows::put(cluster.table, Space::State, keys::fence_done(group), &number)?;
+    rows::put(
+        cluster.table,
+        Space::State,
+        keys::fence_done(group),
+        &number,
+    )?;
     let mut committed_by_all = number;
     for group in 1..=groups {
         committed_by_all = committed_by_all.min(last_committed(cluster.table, MetaGroupId(group))?);
     }
     let mut old = Vec::new();
-    rows::scan_prefix(cluster.table, Space::State, &[tag::FENCE], &[tag::FENCE], &mut |key, _| {
-        if number_of(key)? > committed_by_all {
-            return Ok(Scan::Stop);
-        }
-        old.push(key.to_vec());
-        Ok(Scan::Continue)
-    })?;
+    rows::scan_prefix(
+        cluster.table,
+        Space::State,
+        &[tag::FENCE],
+        &[tag::FENCE],
+        &mut |key, _| {
+            if number_of(key)? > committed_by_all {
+                return Ok(Scan::Stop);
+            }
+            old.push(key.to_vec());
+            Ok(Scan::Continue)
+        },
+    )?;
     for key in old {
         cluster.table.remove(Space::State, &key);
     }
@@ -84,7 +106,8 @@ pub(super) fn mark_committed(
 }
 
 impl ClusterTxn<'_> {
-    /// Makes the response wait for all fences so far. Used by commands whose change was already made.
+    /// Makes the response wait for all fences so far. Used by commands whose change was already
+    /// made.
     pub(super) fn wait_for_all(&mut self) {
         let Counters { fence, .. } = self.counters;
         self.awaited_fence = fence;

@@ -1,58 +1,93 @@
-//! Cluster growth and shrinking: admits, drains, replaces and removes nodes, and moves slots a few at a time.
+//! Cluster growth and shrinking: admits, drains, replaces and removes nodes, and moves slots a few
+//! at a time.
 //!
-//! Invariants: a target gets slots only after it has been admitted. A draining target keeps serving its shards. A node leaves the map only when no slot references its targets, as home or as source. The ids of a removed node and its targets are never reused, because an in-flight commit may still reference them.
+//! Invariants: a target gets slots only after it has been admitted. A draining target keeps serving
+//! its shards. A node leaves the map only when no slot references its targets, as home or as
+//! source. The ids of a removed node and its targets are never reused, because an in-flight commit
+//! may still reference them.
 
 use super::ClusterTxn;
 use super::map::{load, publish};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Scan, Space, Table, TableError};
-use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRejection, ClusterReply, RebalanceRate};
+use tenfour_metadata_client::api::cluster::{
+    ClusterDone, ClusterRejection, ClusterReply, RebalanceRate,
+};
 use tenfour_metadata_client::api::index::{Fence, SlotMove};
 use tenfour_placement::{ClusterMap, NodeState, TargetState, replace_node};
 use tenfour_types::{Epoch, NodeId, TargetId};
 
-/// Admits the nodes in a single epoch, making their targets eligible for slots. Also cancels a drain.
-pub(super) fn admit(cluster: &mut ClusterTxn<'_>, nodes: &[NodeId]) -> Result<ClusterReply, TableError> {
+/// Admits the nodes in a single epoch, making their targets eligible for slots. Also cancels a
+/// drain.
+pub(super) fn admit(
+    cluster: &mut ClusterTxn<'_>,
+    nodes: &[NodeId],
+) -> Result<ClusterReply, TableError> {
     let old = load(cluster.table)?;
     let mut map = old.clone();
     for &node in nodes {
-        let Some(known) = map.nodes.get(&node) else { return Ok(Err(ClusterRejection::NoSuchNode)) };
+        let Some(known) = map.nodes.get(&node) else {
+            return Ok(Err(ClusterRejection::NoSuchNode));
+        };
         if known.state == NodeState::Out {
             return Ok(Err(ClusterRejection::NodeIsOut(node)));
         }
-        transition_targets(&mut map, node, &[TargetState::Held, TargetState::Draining], TargetState::Up);
+        transition_targets(
+            &mut map,
+            node,
+            &[TargetState::Held, TargetState::Draining],
+            TargetState::Up,
+        );
     }
     reopen(cluster, &old, nodes)?;
     publish(cluster, &old, map)
 }
 
-/// Accepts commits with shards on these nodes again, in case an unfinished removal closed their targets.
+/// Accepts commits with shards on these nodes again, in case an unfinished removal closed their
+/// targets.
 pub(super) fn reopen(
     cluster: &mut ClusterTxn<'_>,
     map: &ClusterMap,
     nodes: &[NodeId],
 ) -> Result<(), TableError> {
-    let node_targets = map.targets.iter().filter(|(_, target)| nodes.contains(&target.node));
+    let node_targets = map
+        .targets
+        .iter()
+        .filter(|(_, target)| nodes.contains(&target.node));
     let targets: Vec<TargetId> = node_targets.map(|(id, _)| *id).collect();
-    if targets.is_empty() { Ok(()) } else { cluster.fence(&Fence::TargetsOpened(targets)) }
+    if targets.is_empty() {
+        Ok(())
+    } else {
+        cluster.fence(&Fence::TargetsOpened(targets))
+    }
 }
 
-/// Starts draining a node: it keeps serving its shards, gets no new slots, and loses its slots a few at a time.
-pub(super) fn drain(cluster: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
+/// Starts draining a node: it keeps serving its shards, gets no new slots, and loses its slots a
+/// few at a time.
+pub(super) fn drain(
+    cluster: &mut ClusterTxn<'_>,
+    node: NodeId,
+) -> Result<ClusterReply, TableError> {
     let old = load(cluster.table)?;
     let mut map = old.clone();
     if !map.nodes.contains_key(&node) {
         return Ok(Err(ClusterRejection::NoSuchNode));
     }
-    transition_targets(&mut map, node, &[TargetState::Held, TargetState::Up], TargetState::Draining);
+    transition_targets(
+        &mut map,
+        node,
+        &[TargetState::Held, TargetState::Up],
+        TargetState::Draining,
+    );
     if !has_eligible_target(&map) {
         return Ok(Err(ClusterRejection::LastNode));
     }
     publish(cluster, &old, map)
 }
 
-/// Moves the slots of `from` to `to`, which must not have been admitted yet. This admits `to` and drains `from`.
+/// Moves the slots of `from` to `to`, which must not have been admitted yet. This admits `to` and
+/// drains `from`.
 pub(super) fn replace(
     cluster: &mut ClusterTxn<'_>,
     from: NodeId,
@@ -63,7 +98,11 @@ pub(super) fn replace(
     if !map.nodes.contains_key(&from) || !map.nodes.contains_key(&to) {
         return Ok(Err(ClusterRejection::NoSuchNode));
     }
-    let mut new_targets = map.targets.values().filter(|target| target.node == to).peekable();
+    let mut new_targets = map
+        .targets
+        .values()
+        .filter(|target| target.node == to)
+        .peekable();
     if from == to
         || new_targets.peek().is_none()
         || new_targets.any(|target| target.state != TargetState::Held)
@@ -71,13 +110,22 @@ pub(super) fn replace(
         return Ok(Err(ClusterRejection::NotWaiting(to)));
     }
     transition_targets(&mut map, to, &[TargetState::Held], TargetState::Up);
-    transition_targets(&mut map, from, &[TargetState::Up, TargetState::Held], TargetState::Draining);
+    transition_targets(
+        &mut map,
+        from,
+        &[TargetState::Up, TargetState::Held],
+        TargetState::Draining,
+    );
     map.groups = replace_node(&map, from, to);
     publish(cluster, &old, map)
 }
 
-/// Appends a fence after which commits with shards on this node are rejected. The node must be empty.
-pub(super) fn close(cluster: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
+/// Appends a fence after which commits with shards on this node are rejected. The node must be
+/// empty.
+pub(super) fn close(
+    cluster: &mut ClusterTxn<'_>,
+    node: NodeId,
+) -> Result<ClusterReply, TableError> {
     let map = load(cluster.table)?;
     Ok(match empty_targets(&map, node) {
         Ok(targets) => {
@@ -89,7 +137,10 @@ pub(super) fn close(cluster: &mut ClusterTxn<'_>, node: NodeId) -> Result<Cluste
 }
 
 /// Removes an empty node from the map permanently.
-pub(super) fn remove(cluster: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
+pub(super) fn remove(
+    cluster: &mut ClusterTxn<'_>,
+    node: NodeId,
+) -> Result<ClusterReply, TableError> {
     let old = load(cluster.table)?;
     let mut map = old.clone();
     let targets = match empty_targets(&map, node) {
@@ -100,39 +151,62 @@ pub(super) fn remove(cluster: &mut ClusterTxn<'_>, node: NodeId) -> Result<Clust
     map.targets.retain(|id, _| !targets.contains(id));
     rows::put(cluster.table, Space::State, keys::removed_node(node), &())?;
     for target in &targets {
-        rows::put(cluster.table, Space::State, keys::removed_target(*target), &())?;
+        rows::put(
+            cluster.table,
+            Space::State,
+            keys::removed_target(*target),
+            &(),
+        )?;
     }
     cluster.fence(&Fence::TargetsClosed(targets))?;
     publish(cluster, &old, map)
 }
 
-/// Returns the node's targets, provided that the node is out or drained and no slot references them.
+/// Returns the node's targets, provided that the node is out or drained and no slot references
+/// them.
 fn empty_targets(map: &ClusterMap, node: NodeId) -> Result<Vec<TargetId>, ClusterRejection> {
     let known = map.nodes.get(&node).ok_or(ClusterRejection::NoSuchNode)?;
     let node_targets = || map.targets.iter().filter(|(_, target)| target.node == node);
-    if known.state != NodeState::Out && node_targets().any(|(_, target)| target.state == TargetState::Up) {
+    if known.state != NodeState::Out
+        && node_targets().any(|(_, target)| target.state == TargetState::Up)
+    {
         return Err(ClusterRejection::NotDrained(node));
     }
     let targets: Vec<TargetId> = node_targets().map(|(id, _)| *id).collect();
     match map.slots_referencing(&targets) {
         0 => Ok(targets),
-        slots => Err(ClusterRejection::NodeStillNeeded { node, slots: slots as u32 }),
+        slots => Err(ClusterRejection::NodeStillNeeded {
+            node,
+            slots: slots as u32,
+        }),
     }
 }
 
 /// Whether the node or any of the targets has been removed. Removed ids are never reused.
-pub fn was_removed(table: &dyn Table, node: NodeId, targets: &[(TargetId, u32)]) -> Result<bool, TableError> {
-    let mut removed = table.get(Space::State, &keys::removed_node(node))?.is_some();
+pub fn was_removed(
+    table: &dyn Table,
+    node: NodeId,
+    targets: &[(TargetId, u32)],
+) -> Result<bool, TableError> {
+    let mut removed = table
+        .get(Space::State, &keys::removed_node(node))?
+        .is_some();
     for (target, _) in targets {
-        removed |= table.get(Space::State, &keys::removed_target(*target))?.is_some();
+        removed |= table
+            .get(Space::State, &keys::removed_target(*target))?
+            .is_some();
     }
     Ok(removed)
 }
 
 /// Returns the ids of all removed nodes and targets, sorted.
 pub fn removed_ids(table: &dyn Table) -> Result<(Vec<NodeId>, Vec<TargetId>), TableError> {
-    let nodes = ids_with_tag(table, tag::REMOVED_NODE)?.into_iter().map(NodeId);
-    let targets = ids_with_tag(table, tag::REMOVED_TARGET)?.into_iter().map(TargetId);
+    let nodes = ids_with_tag(table, tag::REMOVED_NODE)?
+        .into_iter()
+        .map(NodeId);
+    let targets = ids_with_tag(table, tag::REMOVED_TARGET)?
+        .into_iter()
+        .map(TargetId);
     Ok((nodes.collect(), targets.collect()))
 }
 
@@ -140,15 +214,22 @@ pub fn removed_ids(table: &dyn Table) -> Result<(Vec<NodeId>, Vec<TargetId>), Ta
 fn ids_with_tag(table: &dyn Table, tag: u8) -> Result<Vec<u32>, TableError> {
     let mut numbers = Vec::new();
     rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, _| {
-        let number = key.get(1..).and_then(|bytes| bytes.try_into().ok()).map(u32::from_be_bytes);
-        numbers
-            .push(number.ok_or_else(|| TableError::Corrupt("invalid key of a removed node or disk".into()))?);
+        let number = key
+            .get(1..)
+            .and_then(|bytes| bytes.try_into().ok())
+            .map(u32::from_be_bytes);
+        numbers.push(
+            number.ok_or_else(|| {
+                TableError::Corrupt("invalid key of a removed node or disk".into())
+            })?,
+        );
         Ok(Scan::Continue)
     })?;
     Ok(numbers)
 }
 
-/// Applies one balancer step, planned against the map at `epoch`. Rejected if the map has changed since.
+/// Applies one balancer step, planned against the map at `epoch`. Rejected if the map has changed
+/// since.
 pub(super) fn move_slots(
     cluster: &mut ClusterTxn<'_>,
     epoch: Epoch,
@@ -160,10 +241,17 @@ pub(super) fn move_slots(
     }
     let mut map = old.clone();
     for step in moves {
-        let is_up = old.targets.get(&step.to).is_some_and(|target| target.state == TargetState::Up);
-        let slot =
-            map.groups.get_mut(step.group.0 as usize).and_then(|row| row.slots.get_mut(step.index.get()));
-        if let Some(slot) = slot.filter(|slot| is_up && slot.target == step.from && slot.sources.is_empty()) {
+        let is_up = old
+            .targets
+            .get(&step.to)
+            .is_some_and(|target| target.state == TargetState::Up);
+        let slot = map
+            .groups
+            .get_mut(step.group.0 as usize)
+            .and_then(|row| row.slots.get_mut(step.index.get()));
+        if let Some(slot) =
+            slot.filter(|slot| is_up && slot.target == step.from && slot.sources.is_empty())
+        {
             *slot = slot.moved_to(step.to, &old);
         }
     }
@@ -174,7 +262,12 @@ pub(super) fn set_rebalance_rate(
     cluster: &mut ClusterTxn<'_>,
     rate: &RebalanceRate,
 ) -> Result<ClusterReply, TableError> {
-    rows::put(cluster.table, Space::State, keys::state(tag::REBALANCE_RATE), rate)?;
+    rows::put(
+        cluster.table,
+        Space::State,
+        keys::state(tag::REBALANCE_RATE),
+        rate,
+    )?;
     Ok(Ok(ClusterDone::Done))
 }
 
@@ -184,13 +277,21 @@ pub fn rebalance_rate(table: &dyn Table) -> Result<RebalanceRate, TableError> {
 }
 
 fn transition_targets(map: &mut ClusterMap, node: NodeId, from: &[TargetState], to: TargetState) {
-    let targets =
-        map.targets.values_mut().filter(|target| target.node == node && from.contains(&target.state));
+    let targets = map
+        .targets
+        .values_mut()
+        .filter(|target| target.node == node && from.contains(&target.state));
     targets.for_each(|target| target.state = to);
 }
 
 /// Whether any target is eligible for slots.
 fn has_eligible_target(map: &ClusterMap) -> bool {
-    let is_in = |node: &NodeId| map.nodes.get(node).is_some_and(|node| node.state != NodeState::Out);
-    map.targets.values().any(|target| target.state == TargetState::Up && is_in(&target.node))
+    let is_in = |node: &NodeId| {
+        map.nodes
+            .get(node)
+            .is_some_and(|node| node.state != NodeState::Out)
+    };
+    map.targets
+        .values()
+        .any(|target| target.state == TargetState::Up && is_in(&target.node))
 }

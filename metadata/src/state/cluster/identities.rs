@@ -5,7 +5,8 @@ use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use tenfour_metadata_client::api::cluster::{
-    ClusterDone, ClusterRejection, ClusterReply, ConfigKey, IDENTITY_BYTES_MAX, IdentityChange, Quota,
+    ClusterDone, ClusterRejection, ClusterReply, ConfigKey, IDENTITY_BYTES_MAX, IdentityChange,
+    Quota,
 };
 
 /// Returns the revision of the last identity change, or 0 if there has been none.
@@ -13,11 +14,18 @@ pub(super) fn revision(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::IDENTITIES))?.unwrap_or_default())
 }
 
-/// Bumps the revision after access keys were changed outside an `IdentityChange`, so that concurrent identity changes are rejected and re-evaluated. Stores nothing while the revision is 0.
+/// Bumps the revision after access keys were changed outside an `IdentityChange`, so that
+/// concurrent identity changes are rejected and re-evaluated. Stores nothing while the revision is
+/// 0.
 pub(super) fn keys_changed(cluster: &mut ClusterTxn<'_>) -> Result<(), TableError> {
     match revision(cluster.table)? {
         0 => Ok(()),
-        revision => rows::put(cluster.table, Space::State, keys::state(tag::IDENTITIES), &(revision + 1)),
+        revision => rows::put(
+            cluster.table,
+            Space::State,
+            keys::state(tag::IDENTITIES),
+            &(revision + 1),
+        ),
     }
 }
 
@@ -25,11 +33,17 @@ pub(super) fn keys_changed(cluster: &mut ClusterTxn<'_>) -> Result<(), TableErro
 pub(super) fn quota(table: &dyn Table, access_key: &str) -> Result<Quota, TableError> {
     let key = keys::state_text(tag::IDENTITY_DOCUMENT, &Quota::user_document(access_key));
     let known: Option<(String, String)> = rows::get(table, Space::State, &key)?;
-    Ok(known.map(|(_, text)| Quota::parse(&text)).unwrap_or_default())
+    Ok(known
+        .map(|(_, text)| Quota::parse(&text))
+        .unwrap_or_default())
 }
 
-/// Removes a deleted user's quota, so that a later user with the same access key does not inherit it.
-pub(super) fn remove_quota(cluster: &mut ClusterTxn<'_>, access_key: &str) -> Result<(), TableError> {
+/// Removes a deleted user's quota, so that a later user with the same access key does not inherit
+/// it.
+pub(super) fn remove_quota(
+    cluster: &mut ClusterTxn<'_>,
+    access_key: &str,
+) -> Result<(), TableError> {
     cluster.remove_entry(ConfigKey::Document(Quota::user_document(access_key)))
 }
 
@@ -60,7 +74,12 @@ pub(super) fn change(
         let row = text.as_ref().map(|text| (name, text));
         cluster.set_entry(ConfigKey::Document(name.clone()), row.as_ref())?;
     }
-    rows::put(cluster.table, Space::State, keys::state(tag::IDENTITIES), &(revision + 1))?;
+    rows::put(
+        cluster.table,
+        Space::State,
+        keys::state(tag::IDENTITIES),
+        &(revision + 1),
+    )?;
     cluster.config_changed()?;
     Ok(Ok(ClusterDone::Done))
 }
@@ -69,7 +88,10 @@ fn exceeded_limit(
     cluster: &ClusterTxn<'_>,
     change: &IdentityChange,
 ) -> Result<Option<ClusterRejection>, TableError> {
-    let texts = change.documents.iter().filter_map(|(name, text)| Some((name, text.as_ref()?)));
+    let texts = change
+        .documents
+        .iter()
+        .filter_map(|(name, text)| Some((name, text.as_ref()?)));
     let lengths = texts.clone().map(|(name, text)| name.len() + text.len());
     let is_too_large = lengths.clone().any(|bytes| bytes > IDENTITY_BYTES_MAX);
     if cluster.tracks_entries() {
@@ -77,13 +99,21 @@ fn exceeded_limit(
             return Ok(Some(ClusterRejection::IdentityTooLarge));
         }
         let documents = texts.map(|(name, _)| ConfigKey::Document(name.clone()));
-        let users = change.put_users.iter().map(|user| ConfigKey::User(user.access_key.clone()));
-        return Ok(cluster.is_full_for(documents.chain(users))?.then_some(ClusterRejection::TooManyBuckets));
+        let users = change
+            .put_users
+            .iter()
+            .map(|user| ConfigKey::User(user.access_key.clone()));
+        return Ok(cluster
+            .is_full_for(documents.chain(users))?
+            .then_some(ClusterRejection::TooManyBuckets));
     }
     let mut replaced = 0;
     for (name, _) in &change.documents {
-        let known: Option<(String, String)> =
-            rows::get(cluster.table, Space::State, &keys::state_text(tag::IDENTITY_DOCUMENT, name))?;
+        let known: Option<(String, String)> = rows::get(
+            cluster.table,
+            Space::State,
+            &keys::state_text(tag::IDENTITY_DOCUMENT, name),
+        )?;
         replaced += known.map_or(0, |(name, text)| name.len() + text.len());
     }
     let added = lengths.sum::<usize>().saturating_sub(replaced);

@@ -1,13 +1,16 @@
 //! Tracks which replicas host each index group.
 //!
-//! A group's own log is authoritative for its voters; this is a copy used to locate the group. Until the first move there is no row, and every replica hosts every group.
+//! A group's own log is authoritative for its voters; this is a copy used to locate the group.
+//! Until the first move there is no row, and every replica hosts every group.
 
 use super::ClusterTxn;
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use std::collections::BTreeSet;
-use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterReply, GroupMove, Location, Locations};
+use tenfour_metadata_client::api::cluster::{
+    ClusterDone, ClusterReply, GroupMove, Location, Locations,
+};
 use tenfour_types::MetaGroupId;
 
 /// Returns the locations of the index groups. `None` means that every replica hosts every group.
@@ -15,20 +18,35 @@ pub fn locations(table: &dyn Table) -> Result<Option<Locations>, TableError> {
     rows::get(table, Space::State, &keys::state(tag::LOCATIONS))
 }
 
-pub(super) fn save(cluster: &mut ClusterTxn<'_>, locations: &Locations) -> Result<ClusterReply, TableError> {
-    rows::put(cluster.table, Space::State, keys::state(tag::LOCATIONS), locations)?;
+pub(super) fn save(
+    cluster: &mut ClusterTxn<'_>,
+    locations: &Locations,
+) -> Result<ClusterReply, TableError> {
+    rows::put(
+        cluster.table,
+        Space::State,
+        keys::state(tag::LOCATIONS),
+        locations,
+    )?;
     Ok(Ok(ClusterDone::Done))
 }
 
-/// Records a group's voters. Of two reports, the one from the later position in the group's log wins.
+/// Records a group's voters. Of two reports, the one from the later position in the group's log
+/// wins.
 pub(super) fn record_location(
     cluster: &mut ClusterTxn<'_>,
     group: MetaGroupId,
     replicas: &BTreeSet<u64>,
     since: u64,
 ) -> Result<ClusterReply, TableError> {
-    let Some(mut locations) = locations(cluster.table)? else { return Ok(Ok(ClusterDone::Done)) };
-    if locations.groups.get(&group).is_some_and(|known| known.since > since) {
+    let Some(mut locations) = locations(cluster.table)? else {
+        return Ok(Ok(ClusterDone::Done));
+    };
+    if locations
+        .groups
+        .get(&group)
+        .is_some_and(|known| known.since > since)
+    {
         return Ok(Ok(ClusterDone::Done));
     }
     // A membership read before the move started must not finish the move.
@@ -37,7 +55,13 @@ pub(super) fn record_location(
         current.group == group && (current.is_cancelled || is_done)
     };
     locations.current.take_if(is_finished);
-    locations.groups.insert(group, Location { replicas: replicas.clone(), since });
+    locations.groups.insert(
+        group,
+        Location {
+            replicas: replicas.clone(),
+            since,
+        },
+    );
     save(cluster, &locations)
 }
 
@@ -47,7 +71,13 @@ pub(super) fn set_auto_balance(
     enabled: bool,
 ) -> Result<ClusterReply, TableError> {
     let locations = locations(cluster.table)?.unwrap_or_default();
-    save(cluster, &Locations { is_spread: enabled, ..locations })
+    save(
+        cluster,
+        &Locations {
+            is_spread: enabled,
+            ..locations
+        },
+    )
 }
 
 pub(super) fn is_moving(table: &dyn Table, group: MetaGroupId) -> Result<bool, TableError> {
@@ -65,12 +95,19 @@ pub(super) fn inherit(
         && let Some(location) = locations.groups.get(&parent).cloned()
     {
         locations.groups.insert(child, location);
-        rows::put(cluster.table, Space::State, keys::state(tag::LOCATIONS), &locations)?;
+        rows::put(
+            cluster.table,
+            Space::State,
+            keys::state(tag::LOCATIONS),
+            &locations,
+        )?;
     }
     Ok(())
 }
 
 /// Clears the locations: after a restore, every replica hosts every group again.
 pub(super) fn reset(cluster: &mut ClusterTxn<'_>) {
-    cluster.table.remove(Space::State, &keys::state(tag::LOCATIONS));
+    cluster
+        .table
+        .remove(Space::State, &keys::state(tag::LOCATIONS));
 }

@@ -1,6 +1,12 @@
-//! The cluster map. Every change creates a new epoch and appends fences with that epoch and the slots it moves.
+//! The cluster map. Every change creates a new epoch and appends fences with that epoch and the
+//! slots it moves.
 //!
-//! Slots move immediately when their target is lost (poisoned, or its node marked out). Moves caused by growth, drains, weights and racks happen in steps (`metadata/src/state/cluster/growth.rs`). A node that is only down keeps its slots. A moved slot counts as repaired only when repair reports so for the epoch of the move or a later one. At the first level, every change moves all slots at once, as replicas of that level do, because all replicas must compute the same map.
+//! Slots move immediately when their target is lost (poisoned, or its node marked out). Moves
+//! caused by growth, drains, weights and racks happen in steps
+//! (`metadata/src/state/cluster/growth.rs`). A node that is only down keeps its slots. A moved slot
+//! counts as repaired only when repair reports so for the epoch of the move or a later one. At the
+//! first level, every change moves all slots at once, as replicas of that level do, because all
+//! replicas must compute the same map.
 
 use super::{ClusterTxn, cluster_level};
 use crate::state::keys::{self, tag};
@@ -22,7 +28,8 @@ pub(super) fn supports_gradual_moves(cluster: &ClusterTxn<'_>) -> Result<bool, T
     Ok(cluster_level(cluster.table)? > Level::FIRST)
 }
 
-/// Returns the placement groups after the immediate moves: lost slots are reassigned. At the first level, does a full rebalance if `needs_rebalance` is set, and nothing otherwise.
+/// Returns the placement groups after the immediate moves: lost slots are reassigned. At the first
+/// level, does a full rebalance if `needs_rebalance` is set, and nothing otherwise.
 pub(super) fn plan_groups(
     cluster: &ClusterTxn<'_>,
     map: &ClusterMap,
@@ -45,8 +52,13 @@ pub(super) fn mark_slots_repaired(
     let old = load(cluster.table)?;
     let mut map = old.clone();
     for &(group, index) in slots {
-        let slot = map.groups.get_mut(group.0 as usize).and_then(|row| row.slots.get_mut(index.get()));
-        let Some(slot) = slot.filter(|slot| slot.target == target) else { continue };
+        let slot = map
+            .groups
+            .get_mut(group.0 as usize)
+            .and_then(|row| row.slots.get_mut(index.get()));
+        let Some(slot) = slot.filter(|slot| slot.target == target) else {
+            continue;
+        };
         let key = keys::slot_moved(group, index);
         let moved: Option<Epoch> = rows::get(cluster.table, Space::State, &key)?;
         if moved.is_none_or(|moved| moved <= epoch) {
@@ -71,7 +83,10 @@ pub(super) fn build_groups(
         return Ok(Err(ClusterRejection::GroupCount));
     }
     let mut map = old.clone();
-    let count = count.map_or_else(|| default_group_count(map.targets.len()), |count| count as usize);
+    let count = count.map_or_else(
+        || default_group_count(map.targets.len()),
+        |count| count as usize,
+    );
     map.groups = plan(&map, count);
     if map.groups.is_empty() {
         return Ok(Err(ClusterRejection::NoTargets));
@@ -79,7 +94,8 @@ pub(super) fn build_groups(
     publish(cluster, &old, map)
 }
 
-/// Stores `new` as the map under a new epoch, unless nothing changed, and notifies the index groups of the moved slots.
+/// Stores `new` as the map under a new epoch, unless nothing changed, and notifies the index groups
+/// of the moved slots.
 pub(super) fn publish(
     cluster: &mut ClusterTxn<'_>,
     old: &ClusterMap,
@@ -92,14 +108,22 @@ pub(super) fn publish(
     new.epoch = epoch;
     let moved: Vec<SlotMove> = diff(&old.groups, &new.groups)
         .into_iter()
-        .map(|moved| SlotMove { group: moved.group, index: moved.index, from: moved.from, to: moved.to })
+        .map(|moved| SlotMove {
+            group: moved.group,
+            index: moved.index,
+            from: moved.from,
+            to: moved.to,
+        })
         .collect();
     for slot in &moved {
         let key = keys::slot_moved(slot.group, slot.index);
         rows::put(cluster.table, Space::State, key, &epoch)?;
     }
     for moves in moved.chunks(MOVES_MAX) {
-        cluster.fence(&Fence::Moves { epoch, moves: moves.to_vec() })?;
+        cluster.fence(&Fence::Moves {
+            epoch,
+            moves: moves.to_vec(),
+        })?;
     }
     cluster.fence(&Fence::Epoch(epoch))?;
     rows::put(cluster.table, Space::State, keys::state(tag::MAP), &new)?;

@@ -1,6 +1,9 @@
-//! State machine of group 0: cluster identity, map, buckets, users and leases, and the fences that propagate changes to the index groups.
+//! State machine of group 0: cluster identity, map, buckets, users and leases, and the fences that
+//! propagate changes to the index groups.
 //!
-//! A change that affects the index groups appends fences, numbered without gaps, which every group commits in order. The server holds back the reply until every group has committed the change's fences, so a caller that has the reply may rely on them.
+//! A change that affects the index groups appends fences, numbered without gaps, which every group
+//! commits in order. The server holds back the reply until every group has committed the change's
+//! fences, so a caller that has the reply may rely on them.
 
 mod backups;
 mod bootstrap_mark;
@@ -37,7 +40,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::{
-    BucketSettings, ClusterCommand, ClusterDone, ClusterRejection, ClusterReply, ConfigKey, StateMark, User,
+    BucketSettings, ClusterCommand, ClusterDone, ClusterRejection, ClusterReply, ConfigKey,
+    StateMark, User,
 };
 use tenfour_metadata_client::api::index::Fence;
 use tenfour_placement::ClusterMap;
@@ -51,11 +55,13 @@ const REPLIES_MAX: u64 = 4096;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClusterApplied {
     pub reply: ClusterReply,
-    /// The reply must be held back until every index group has committed all fences up to this number; 0 for none.
+    /// The reply must be held back until every index group has committed all fences up to this
+    /// number; 0 for none.
     pub fence: u64,
 }
 
-/// Applies a command. A command with an id is applied at most once: a retry gets the original reply (the last 4,096 ids are kept).
+/// Applies a command. A command with an id is applied at most once: a retry gets the original reply
+/// (the last 4,096 ids are kept).
 pub fn apply_cluster(
     table: &mut dyn TableMut,
     id: Option<CommandId>,
@@ -73,7 +79,10 @@ pub fn apply_cluster(
         // A rejection reveals state whose fences may not have reached every group yet.
         cluster.wait_for_all();
     }
-    let applied = ClusterApplied { reply, fence: cluster.awaited_fence };
+    let applied = ClusterApplied {
+        reply,
+        fence: cluster.awaited_fence,
+    };
     if let Some(id) = id {
         cluster.record_reply(id, &applied)?;
     }
@@ -83,7 +92,8 @@ pub fn apply_cluster(
     Ok(applied)
 }
 
-/// The part of `ClusterStatus` that comes from group 0's tables. The server adds the last-heard times.
+/// The part of `ClusterStatus` that comes from group 0's tables. The server adds the last-heard
+/// times.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterOverview {
     /// `None` before bootstrap.
@@ -108,19 +118,31 @@ pub struct ClusterOverview {
 
 /// Returns the cluster's identity, leases and fence progress.
 pub fn query_cluster(table: &dyn Table) -> Result<ClusterOverview, TableError> {
-    let index_groups: Vec<MetaGroupId> = (1..=splitting::group_count(table)?).map(MetaGroupId).collect();
+    let index_groups: Vec<MetaGroupId> = (1..=splitting::group_count(table)?)
+        .map(MetaGroupId)
+        .collect();
     let last_fence = Counters::load(table)?.fence;
     let done = |&group: &MetaGroupId| Ok((group, fences::last_committed(table, group)?));
-    let fences_done = index_groups.iter().map(done).collect::<Result<Vec<_>, TableError>>()?;
-    let fences_pending =
-        fences_done.iter().filter(|(_, done)| *done < last_fence).map(|(group, _)| *group).collect();
+    let fences_done = index_groups
+        .iter()
+        .map(done)
+        .collect::<Result<Vec<_>, TableError>>()?;
+    let fences_pending = fences_done
+        .iter()
+        .filter(|(_, done)| *done < last_fence)
+        .map(|(group, _)| *group)
+        .collect();
     let mut leases = Vec::new();
     for_each_row(table, tag::HOLDER, |key, holder: String| {
         leases.push((LeaseId(number_of(key)?), holder));
         Ok(())
     })?;
     let cluster = ClusterIdentity::load(table)?.map(|identity| identity.cluster);
-    let (bootstrap, level, scrub) = (bootstrap_mark::load(table)?, cluster_level(table)?, last_scrub(table)?);
+    let (bootstrap, level, scrub) = (
+        bootstrap_mark::load(table)?,
+        cluster_level(table)?,
+        last_scrub(table)?,
+    );
     let time_ms = settings::time(table)?;
     Ok(ClusterOverview {
         cluster,
@@ -158,11 +180,22 @@ struct ClusterTxn<'a> {
 impl<'a> ClusterTxn<'a> {
     fn load(table: &'a mut dyn TableMut) -> Result<Self, TableError> {
         let (counters, level) = (Counters::load(table)?, cluster_level(table)?);
-        Ok(Self { table, counters, awaited_fence: 0, level, changed: BTreeSet::new() })
+        Ok(Self {
+            table,
+            counters,
+            awaited_fence: 0,
+            level,
+            changed: BTreeSet::new(),
+        })
     }
 
     fn run(&mut self, command: &ClusterCommand) -> Result<ClusterReply, TableError> {
-        if let ClusterCommand::Bootstrap { cluster, index_groups, root } = command {
+        if let ClusterCommand::Bootstrap {
+            cluster,
+            index_groups,
+            root,
+        } = command
+        {
             return self.bootstrap(*cluster, *index_groups, root.as_ref());
         }
         if let ClusterCommand::RaiseLevel { level } = command {
@@ -175,44 +208,70 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::Bootstrap { .. } | ClusterCommand::RaiseLevel { .. } => {
                 Ok(Err(ClusterRejection::Bootstrapped))
             }
-            ClusterCommand::RegisterNode { node, endpoints, rack, targets } => {
-                nodes::register(self, *node, endpoints, rack, targets)
+            ClusterCommand::RegisterNode {
+                node,
+                endpoints,
+                rack,
+                targets,
+            } => nodes::register(self, *node, endpoints, rack, targets),
+            ClusterCommand::SetNodeState { node, state } => {
+                nodes::set_node_state(self, *node, *state)
             }
-            ClusterCommand::SetNodeState { node, state } => nodes::set_node_state(self, *node, *state),
             ClusterCommand::PoisonTarget { target } => nodes::poison(self, *target),
             ClusterCommand::BuildGroups { count } => map::build_groups(self, *count),
-            ClusterCommand::CreateBucket { name, owner, created_ms } => {
-                buckets::create(self, name, owner, *created_ms, &BucketSettings::default())
+            ClusterCommand::CreateBucket {
+                name,
+                owner,
+                created_ms,
+            } => buckets::create(self, name, owner, *created_ms, &BucketSettings::default()),
+            ClusterCommand::CreateBucketWithSettings {
+                name,
+                owner,
+                created_ms,
+                settings,
+            } => buckets::create(self, name, owner, *created_ms, settings),
+            ClusterCommand::ChangeBucket { bucket, change } => {
+                buckets::change(self, *bucket, change)
             }
-            ClusterCommand::CreateBucketWithSettings { name, owner, created_ms, settings } => {
-                buckets::create(self, name, owner, *created_ms, settings)
-            }
-            ClusterCommand::ChangeBucket { bucket, change } => buckets::change(self, *bucket, change),
             ClusterCommand::ChangeIdentities { change } => identities::change(self, change),
-            ClusterCommand::DistributeQuota { bucket, quota, revision, shares } => {
-                buckets::allocate_quota(self, *bucket, *quota, *revision, shares)
-            }
+            ClusterCommand::DistributeQuota {
+                bucket,
+                quota,
+                revision,
+                shares,
+            } => buckets::allocate_quota(self, *bucket, *quota, *revision, shares),
             ClusterCommand::SetTime { now_ms } => settings::set_time(self, *now_ms),
             ClusterCommand::CloseBucket { bucket } => buckets::close(self, *bucket),
-            ClusterCommand::FinishCloseBucket { bucket, round, empty } => {
-                buckets::finish_close(self, *bucket, *round, *empty)
-            }
+            ClusterCommand::FinishCloseBucket {
+                bucket,
+                round,
+                empty,
+            } => buckets::finish_close(self, *bucket, *round, *empty),
             ClusterCommand::PutUser { user } => self.put_user(user),
             ClusterCommand::RemoveUser { access_key } => self.remove_user(access_key),
             ClusterCommand::GrantLease { holder } => self.grant_lease(holder),
             ClusterCommand::EndLease { lease } => self.end_lease(*lease),
-            ClusterCommand::FenceDone { group, number } => fences::mark_committed(self, *group, *number),
-            ClusterCommand::ReplaceTarget { node, target } => replaced::replace(self, *node, *target),
-            ClusterCommand::SlotsRepaired { target, epoch, slots } => {
-                map::mark_slots_repaired(self, *target, *epoch, slots)
+            ClusterCommand::FenceDone { group, number } => {
+                fences::mark_committed(self, *group, *number)
             }
-            ClusterCommand::SetStateMark { replaces, state_mark: bootstrap } => {
-                bootstrap_mark::set_mark(self, *replaces, *bootstrap)
+            ClusterCommand::ReplaceTarget { node, target } => {
+                replaced::replace(self, *node, *target)
             }
+            ClusterCommand::SlotsRepaired {
+                target,
+                epoch,
+                slots,
+            } => map::mark_slots_repaired(self, *target, *epoch, slots),
+            ClusterCommand::SetStateMark {
+                replaces,
+                state_mark: bootstrap,
+            } => bootstrap_mark::set_mark(self, *replaces, *bootstrap),
             ClusterCommand::BeginBackup { after } => backups::begin(self, *after),
             ClusterCommand::FinishBackup { backup } => backups::finish(self, backup),
             ClusterCommand::BeginFullBackup { after } => backups::begin_full(self, *after),
-            ClusterCommand::FinishSeriesBackup(finished) => backups::finish_in_series(self, finished),
+            ClusterCommand::FinishSeriesBackup(finished) => {
+                backups::finish_in_series(self, finished)
+            }
             ClusterCommand::Scrub => self.scrub(),
             ClusterCommand::AdmitNodes { nodes } => growth::admit(self, nodes),
             ClusterCommand::DrainNode { node } => growth::drain(self, *node),
@@ -220,21 +279,33 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::RemoveNode { node } => growth::remove(self, *node),
             ClusterCommand::MoveSlots { epoch, moves } => growth::move_slots(self, *epoch, moves),
             ClusterCommand::CloseNode { node } => growth::close(self, *node),
-            ClusterCommand::SetRebalanceRate { rate: pace } => growth::set_rebalance_rate(self, pace),
-            ClusterCommand::SplitGroup { group } => splitting::begin(self, *group),
-            ClusterCommand::GroupCopied { group, replica, has_copy } => {
-                splitting::set_copied(self, *group, *replica, *has_copy)
+            ClusterCommand::SetRebalanceRate { rate: pace } => {
+                growth::set_rebalance_rate(self, pace)
             }
-            ClusterCommand::DivideGroup { group, voters } => splitting::divide(self, *group, voters),
+            ClusterCommand::SplitGroup { group } => splitting::begin(self, *group),
+            ClusterCommand::GroupCopied {
+                group,
+                replica,
+                has_copy,
+            } => splitting::set_copied(self, *group, *replica, *has_copy),
+            ClusterCommand::DivideGroup { group, voters } => {
+                splitting::divide(self, *group, voters)
+            }
             ClusterCommand::SplitDone { group } => splitting::finish(self, *group),
             ClusterCommand::CancelSplit => splitting::cancel(self),
             ClusterCommand::LimitGroups { objects } => splitting::set_objects_max(self, *objects),
-            ClusterCommand::MoveGroup { group, from, to } => moving::begin(self, *group, *from, *to),
-            ClusterCommand::GroupLocated { group, replicas, since } => {
-                locations::record_location(self, *group, replicas, *since)
+            ClusterCommand::MoveGroup { group, from, to } => {
+                moving::begin(self, *group, *from, *to)
             }
+            ClusterCommand::GroupLocated {
+                group,
+                replicas,
+                since,
+            } => locations::record_location(self, *group, replicas, *since),
             ClusterCommand::CancelMove => moving::cancel(self),
-            ClusterCommand::SpreadGroups { is_enabled: is_on } => locations::set_auto_balance(self, *is_on),
+            ClusterCommand::SpreadGroups { is_enabled: is_on } => {
+                locations::set_auto_balance(self, *is_on)
+            }
         }
     }
 
@@ -252,8 +323,16 @@ impl<'a> ClusterTxn<'a> {
         if !(1..=KEY_SLOTS).contains(&index_groups) {
             return Ok(Err(ClusterRejection::GroupCount));
         }
-        let identity = ClusterIdentity { cluster, index_groups };
-        rows::put(self.table, Space::State, keys::state(tag::IDENTITY), &identity)?;
+        let identity = ClusterIdentity {
+            cluster,
+            index_groups,
+        };
+        rows::put(
+            self.table,
+            Space::State,
+            keys::state(tag::IDENTITY),
+            &identity,
+        )?;
         self.fence(&Fence::Slots(identity.slots()))?;
         self.changed.insert(ConfigKey::Slots);
         if let Some(user) = root {
@@ -283,7 +362,12 @@ impl<'a> ClusterTxn<'a> {
     /// Requests a scrub. Needs no fence: nodes learn of it from heartbeat responses.
     fn scrub(&mut self) -> Result<ClusterReply, TableError> {
         let request_number = last_scrub(self.table)? + 1;
-        rows::put(self.table, Space::State, keys::state(tag::SCRUB), &request_number)?;
+        rows::put(
+            self.table,
+            Space::State,
+            keys::state(tag::SCRUB),
+            &request_number,
+        )?;
         Ok(Ok(ClusterDone::Scrub(request_number)))
     }
 
@@ -323,11 +407,13 @@ impl<'a> ClusterTxn<'a> {
     }
 
     fn remove_lease(&mut self, lease: LeaseId) -> Result<(), TableError> {
-        self.table.remove(Space::State, &keys::state_number(tag::HOLDER, lease.0));
+        self.table
+            .remove(Space::State, &keys::state_number(tag::HOLDER, lease.0));
         self.fence(&Fence::LeaseEnded(lease))
     }
 
-    /// Bumps the config version after a change to buckets or users, and sends it to every group in a fence.
+    /// Bumps the config version after a change to buckets or users, and sends it to every group in
+    /// a fence.
     fn config_changed(&mut self) -> Result<(), TableError> {
         self.counters.config.0 += 1;
         self.log_changed_entries()?;
@@ -338,7 +424,12 @@ impl<'a> ClusterTxn<'a> {
     fn fence(&mut self, fence: &Fence) -> Result<(), TableError> {
         self.counters.fence += 1;
         self.awaited_fence = self.counters.fence;
-        rows::put(self.table, Space::State, keys::state_number(tag::FENCE, self.counters.fence), fence)
+        rows::put(
+            self.table,
+            Space::State,
+            keys::state_number(tag::FENCE, self.counters.fence),
+            fence,
+        )
     }
 
     /// Records a reply, and evicts the oldest beyond `REPLIES_MAX`.
@@ -346,7 +437,11 @@ impl<'a> ClusterTxn<'a> {
         let number = self.counters.replies;
         self.counters.replies += 1;
         rows::put(self.table, Space::Replies, keys::command(id), applied)?;
-        self.table.put(Space::State, keys::state_number(tag::REPLY_ORDER, number), keys::command(id));
+        self.table.put(
+            Space::State,
+            keys::state_number(tag::REPLY_ORDER, number),
+            keys::command(id),
+        );
         if let Some(oldest) = number.checked_sub(REPLIES_MAX) {
             let key = keys::state_number(tag::REPLY_ORDER, oldest);
             if let Some(evicted) = self.table.get(Space::State, &key)? {
@@ -374,7 +469,9 @@ impl ClusterIdentity {
     }
     /// Returns the initial round-robin assignment of key slots to groups.
     fn slots(&self) -> Vec<MetaGroupId> {
-        (0..KEY_SLOTS).map(|slot| MetaGroupId(slot % self.index_groups + 1)).collect()
+        (0..KEY_SLOTS)
+            .map(|slot| MetaGroupId(slot % self.index_groups + 1))
+            .collect()
     }
 }
 
@@ -412,6 +509,9 @@ fn for_each_row<T: serde::de::DeserializeOwned>(
 
 /// Parses the number in a row's key.
 fn number_of(key: &[u8]) -> Result<u64, TableError> {
-    let number = key.get(1..).and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
+    let number = key
+        .get(1..)
+        .and_then(|bytes| bytes.try_into().ok())
+        .map(u64::from_be_bytes);
     number.ok_or_else(|| TableError::Corrupt("invalid key of a numbered row".into()))
 }

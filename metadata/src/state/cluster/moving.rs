@@ -1,4 +1,5 @@
-//! Moves of an index group between replicas. Only one group moves at a time, and never one that is being split.
+//! Moves of an index group between replicas. Only one group moves at a time, and never one that is
+//! being split.
 
 use super::locations::{locations, save};
 use super::{ClusterTxn, splitting};
@@ -27,14 +28,21 @@ pub(super) fn begin(
     if !exists || from == to || !locations.groups.get(&group).is_none_or(can_move) {
         return Ok(Err(ClusterRejection::CannotMove(group)));
     }
-    locations.current = Some(GroupMove { group, from, to, is_cancelled: false });
+    locations.current = Some(GroupMove {
+        group,
+        from,
+        to,
+        is_cancelled: false,
+    });
     save(cluster, &locations)
 }
 
 /// Cancels the move in progress.
 pub(super) fn cancel(cluster: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
     let mut locations = locations(cluster.table)?.unwrap_or_default();
-    let Some(current) = &mut locations.current else { return Ok(Err(ClusterRejection::NoMoveToCancel)) };
+    let Some(current) = &mut locations.current else {
+        return Ok(Err(ClusterRejection::NoMoveToCancel));
+    };
     current.is_cancelled = true;
     save(cluster, &locations)
 }

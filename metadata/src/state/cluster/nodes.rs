@@ -7,7 +7,9 @@ use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply};
 use tenfour_placement::{Node, NodeState, Target, TargetState, return_slots};
 use tenfour_types::{NodeId, TargetId};
 
-/// Registers a node and its targets. A node that is out stays out until an operator brings it back. A poisoned target stays poisoned permanently, but does not block the node's other targets. Once the cluster has placement groups, new targets wait for admission, unless they replace lost ones.
+/// Registers a node and its targets. A node that is out stays out until an operator brings it back.
+/// A poisoned target stays poisoned permanently, but does not block the node's other targets. Once
+/// the cluster has placement groups, new targets wait for admission, unless they replace lost ones.
 pub(super) fn register(
     cluster: &mut ClusterTxn<'_>,
     id: NodeId,
@@ -36,8 +38,16 @@ pub(super) fn register(
     for &(target, weight) in targets {
         let entry = map.targets.entry(target).or_insert_with(|| {
             new_targets.push(target);
-            let state = if is_admitted { TargetState::Up } else { TargetState::Held };
-            Target { node: id, weight, state }
+            let state = if is_admitted {
+                TargetState::Up
+            } else {
+                TargetState::Held
+            };
+            Target {
+                node: id,
+                weight,
+                state,
+            }
         });
         if entry.node != id {
             return Ok(Err(ClusterRejection::TargetRejected(target)));
@@ -48,7 +58,8 @@ pub(super) fn register(
     }
     needs_rebalance |= !new_targets.is_empty();
     for (lost, next) in replaced::replaced_by(cluster.table, &new_targets)? {
-        // The replacement inherits a draining or held state from the lost target; otherwise it is admitted.
+        // The replacement inherits a draining or held state from the lost target; otherwise it is
+        // admitted.
         let state = match map.targets.get(&lost).map(|target| target.state) {
             Some(state @ (TargetState::Draining | TargetState::Held)) => state,
             _ => TargetState::Up,
@@ -70,22 +81,33 @@ pub(super) fn set_node_state(
 ) -> Result<ClusterReply, TableError> {
     let old = load(cluster.table)?;
     let mut map = old.clone();
-    let Some(node) = map.nodes.get_mut(&id) else { return Ok(Err(ClusterRejection::NoSuchNode)) };
+    let Some(node) = map.nodes.get_mut(&id) else {
+        return Ok(Err(ClusterRejection::NoSuchNode));
+    };
     let previous = std::mem::replace(&mut node.state, state);
     let is_returning = previous == NodeState::Out && state != NodeState::Out;
     map.groups = if is_returning && supports_gradual_moves(cluster)? {
         growth::reopen(cluster, &old, &[id])?;
         return_slots(&map, id)
     } else {
-        plan_groups(cluster, &map, previous != state && (is_returning || state == NodeState::Out))?
+        plan_groups(
+            cluster,
+            &map,
+            previous != state && (is_returning || state == NodeState::Out),
+        )?
     };
     publish(cluster, &old, map)
 }
 
-pub(super) fn poison(cluster: &mut ClusterTxn<'_>, id: TargetId) -> Result<ClusterReply, TableError> {
+pub(super) fn poison(
+    cluster: &mut ClusterTxn<'_>,
+    id: TargetId,
+) -> Result<ClusterReply, TableError> {
     let old = load(cluster.table)?;
     let mut map = old.clone();
-    let Some(target) = map.targets.get_mut(&id) else { return Ok(Err(ClusterRejection::TargetRejected(id))) };
+    let Some(target) = map.targets.get_mut(&id) else {
+        return Ok(Err(ClusterRejection::TargetRejected(id)));
+    };
     target.state = TargetState::Poisoned;
     map.groups = plan_groups(cluster, &map, true)?;
     publish(cluster, &old, map)

@@ -1,4 +1,5 @@
-//! Per-owner usage counted against the bucket limits. Tracked from level [`CONFIG_ENTRIES`](tenfour_types::level::CONFIG_ENTRIES) on.
+//! Per-owner usage counted against the bucket limits. Tracked from level
+//! [`CONFIG_ENTRIES`](tenfour_types::level::CONFIG_ENTRIES) on.
 
 use super::ClusterTxn;
 use crate::state::keys::{self, tag};
@@ -6,7 +7,9 @@ use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use serde::{Deserialize, Serialize};
 use tenfour_metadata_client::api::cluster::{BucketSettings, ClusterRejection, User};
-use tenfour_types::limits::{BUCKET_ALLOWANCE_BYTES, OWNER_SETTINGS_BYTES_MAX, ROOT_SETTINGS_BYTES_MAX};
+use tenfour_types::limits::{
+    BUCKET_ALLOWANCE_BYTES, OWNER_SETTINGS_BYTES_MAX, ROOT_SETTINGS_BYTES_MAX,
+};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Usage {
@@ -17,15 +20,26 @@ pub(super) struct Usage {
 
 impl Usage {
     pub(super) fn for_bucket(settings: &BucketSettings) -> Self {
-        Self { buckets: 1, bytes: settings.limited_bytes().saturating_sub(BUCKET_ALLOWANCE_BYTES) as u64 }
+        Self {
+            buckets: 1,
+            bytes: settings
+                .limited_bytes()
+                .saturating_sub(BUCKET_ALLOWANCE_BYTES) as u64,
+        }
     }
 }
 
 pub(super) fn usage(table: &dyn Table, owner: &str) -> Result<Usage, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state_text(tag::OWNER_USAGE, owner))?.unwrap_or_default())
+    Ok(rows::get(
+        table,
+        Space::State,
+        &keys::state_text(tag::OWNER_USAGE, owner),
+    )?
+    .unwrap_or_default())
 }
 
-/// Rejects a bucket's change from `old` to `new` if it increases the owner's usage beyond the limit.
+/// Rejects a bucket's change from `old` to `new` if it increases the owner's usage beyond the
+/// limit.
 pub(super) fn check(
     table: &dyn Table,
     owner: &str,
@@ -37,9 +51,17 @@ pub(super) fn check(
     }
     let user: Option<User> = rows::get(table, Space::State, &keys::state_text(tag::USER, owner))?;
     let is_root = user.is_some_and(|user| user.root);
-    let limit_bytes = if is_root { ROOT_SETTINGS_BYTES_MAX } else { OWNER_SETTINGS_BYTES_MAX };
+    let limit_bytes = if is_root {
+        ROOT_SETTINGS_BYTES_MAX
+    } else {
+        OWNER_SETTINGS_BYTES_MAX
+    };
     let fits = usage(table, owner)?.bytes + (new.bytes - old.bytes) <= limit_bytes;
-    Ok(if fits { Ok(()) } else { Err(ClusterRejection::OwnerSettingsFull { limit_bytes }) })
+    Ok(if fits {
+        Ok(())
+    } else {
+        Err(ClusterRejection::OwnerSettingsFull { limit_bytes })
+    })
 }
 
 /// Records that one bucket of `owner` changed from `old` to `new`.

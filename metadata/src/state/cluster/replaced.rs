@@ -1,6 +1,8 @@
 //! Allocates ids for targets that replace lost ones.
 //!
-//! Invariant: an id is never allocated again once a target has registered with it. Until then, every request to replace the same target gets the same id, so a node that crashes in between wastes none.
+//! Invariant: an id is never allocated again once a target has registered with it. Until then,
+//! every request to replace the same target gets the same id, so a node that crashes in between
+//! wastes none.
 
 use super::{ClusterTxn, for_each_row, map};
 use crate::state::keys::{self, tag};
@@ -23,7 +25,9 @@ pub(super) fn replace(
         return Ok(Err(ClusterRejection::TargetRejected(target)));
     }
     let mut last = target;
-    while let Some(next) = rows::get::<TargetId>(cluster.table, Space::State, &keys::replaced(last))? {
+    while let Some(next) =
+        rows::get::<TargetId>(cluster.table, Space::State, &keys::replaced(last))?
+    {
         if !map.targets.contains_key(&next) {
             return Ok(Ok(ClusterDone::Target(next)));
         }
@@ -51,8 +55,12 @@ pub(super) fn replaced_by(
         return Ok(lost);
     }
     for_each_row(table, tag::REPLACED, |key, next: TargetId| {
-        let target = key.get(1..).and_then(|bytes| bytes.try_into().ok()).map(u32::from_be_bytes);
-        let target = target.ok_or_else(|| TableError::Corrupt("invalid key of a replaced disk".into()))?;
+        let target = key
+            .get(1..)
+            .and_then(|bytes| bytes.try_into().ok())
+            .map(u32::from_be_bytes);
+        let target =
+            target.ok_or_else(|| TableError::Corrupt("invalid key of a replaced disk".into()))?;
         if new_targets.contains(&next) {
             lost.push((TargetId(target), next));
         }

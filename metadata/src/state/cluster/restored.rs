@@ -1,8 +1,14 @@
-//! Prepares group 0 after a restore from a backup or from the last surviving replica, so that no id is allocated twice.
+//! Prepares group 0 after a restore from a backup or from the last surviving replica, so that no id
+//! is allocated twice.
 //!
-//! The cluster kept running between the restored state and the loss. It created leases, epochs, versions and targets that this state does not know, whose numbers appear in records on disk and possibly in running processes. So all counters skip far past any value that may have been used, and all leases end. This uses ordinary fences, so the index groups need no special handling.
+//! The cluster kept running between the restored state and the loss. It created leases, epochs,
+//! versions and targets that this state does not know, whose numbers appear in records on disk and
+//! possibly in running processes. So all counters skip far past any value that may have been used,
+//! and all leases end. This uses ordinary fences, so the index groups need no special handling.
 
-use super::{ClusterTxn, backups, for_each_row, last_scrub, locations, map, number_of, replaced, splitting};
+use super::{
+    ClusterTxn, backups, for_each_row, last_scrub, locations, map, number_of, replaced, splitting,
+};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, TableError, TableMut};
@@ -13,7 +19,8 @@ use tenfour_types::{Epoch, LeaseId, NodeId, TargetId};
 
 /// Far more versions, epochs or buckets than can have been created since the backup.
 const ID_GAP: u64 = 1 << 32;
-/// The same bound per second. Deriving a minimum from the clock keeps a second restore of the same state above the ids allocated after the first.
+/// The same bound per second. Deriving a minimum from the clock keeps a second restore of the same
+/// state above the ids allocated after the first.
 const IDS_PER_SECOND: u64 = 1 << 16;
 /// Gap for lease ids, of which stripes store only 48 bits.
 const LEASE_GAP: u64 = 1 << 24;
@@ -21,7 +28,8 @@ const LEASE_GAP: u64 = 1 << 24;
 /// Gap for backup numbers. Small, because backups are minutes apart and operators read the numbers.
 const BACKUP_GAP: u64 = 1000;
 
-/// Prepares restored tables for use. `backup` is the backup they came from, or `None` if they came from a replica. `now_s` is in seconds since the Unix epoch.
+/// Prepares restored tables for use. `backup` is the backup they came from, or `None` if they came
+/// from a replica. `now_s` is in seconds since the Unix epoch.
 pub fn prepare_restored_state(
     table: &mut dyn TableMut,
     in_use: &UsedIds,
@@ -39,9 +47,15 @@ pub fn prepare_restored_state(
         known.last_started += BACKUP_GAP;
     }
     backups::save(table, &known)?;
-    rows::put(table, Space::State, keys::state(tag::BACKUPS_BEFORE), &known.last_started)?;
+    rows::put(
+        table,
+        Space::State,
+        keys::state(tag::BACKUPS_BEFORE),
+        &known.last_started,
+    )?;
 
-    // Without the mark, nodes treat this as a different state, and delete nothing based on it until an operator confirms.
+    // Without the mark, nodes treat this as a different state, and delete nothing based on it until
+    // an operator confirms.
     table.remove(Space::State, &keys::state(tag::BOOTSTRAP_MARK));
     let mut cluster = ClusterTxn::load(table)?;
     let mut leases = Vec::new();
@@ -67,29 +81,46 @@ pub fn prepare_restored_state(
     record_replacements(&mut cluster, &in_use.targets)?;
     let mut map = map::load(cluster.table)?;
     map.epoch = Epoch(skip_ahead(map.epoch.0));
-    cluster.fence(&tenfour_metadata_client::api::index::Fence::Epoch(map.epoch))?;
+    cluster.fence(&tenfour_metadata_client::api::index::Fence::Epoch(
+        map.epoch,
+    ))?;
     rows::put(cluster.table, Space::State, keys::state(tag::MAP), &map)?;
     let counters = cluster.counters;
     counters.save(cluster.table)
 }
 
-/// Records target replacements made since the backup. The map has the lost target but not its replacement; when the replacement registers, the lost target is poisoned and its slots move. Only unambiguous pairs are recorded, because a disk that is temporarily absent is not lost.
-fn record_replacements(cluster: &mut ClusterTxn<'_>, found: &[(NodeId, TargetId)]) -> Result<(), TableError> {
+/// Records target replacements made since the backup. The map has the lost target but not its
+/// replacement; when the replacement registers, the lost target is poisoned and its slots move.
+/// Only unambiguous pairs are recorded, because a disk that is temporarily absent is not lost.
+fn record_replacements(
+    cluster: &mut ClusterTxn<'_>,
+    found: &[(NodeId, TargetId)],
+) -> Result<(), TableError> {
     let map = map::load(cluster.table)?;
     let present: BTreeSet<TargetId> = found.iter().map(|(_, target)| *target).collect();
     let nodes: BTreeSet<NodeId> = found.iter().map(|(node, _)| *node).collect();
     let known: Vec<TargetId> = map.targets.keys().copied().collect();
-    let replaced: BTreeSet<TargetId> =
-        replaced::replaced_by(cluster.table, &known)?.into_iter().map(|(lost, _)| lost).collect();
+    let replaced: BTreeSet<TargetId> = replaced::replaced_by(cluster.table, &known)?
+        .into_iter()
+        .map(|(lost, _)| lost)
+        .collect();
     for node in nodes {
         let is_missing = |id: &TargetId| !present.contains(id) && !replaced.contains(id);
         let is_lost = |id: &TargetId| map.node_of(*id) == Some(node) && is_missing(id);
         let lost: Vec<TargetId> = map.targets.keys().copied().filter(is_lost).collect();
-        let is_new = |id: &TargetId| *id >= replaced::FIRST_ASSIGNED_ID && !map.targets.contains_key(id);
-        let new = found.iter().filter(|(owner, id)| *owner == node && is_new(id));
+        let is_new =
+            |id: &TargetId| *id >= replaced::FIRST_ASSIGNED_ID && !map.targets.contains_key(id);
+        let new = found
+            .iter()
+            .filter(|(owner, id)| *owner == node && is_new(id));
         let new: Vec<TargetId> = new.map(|(_, id)| *id).collect();
         if let ([lost], [successor]) = (&lost[..], &new[..]) {
-            rows::put(cluster.table, Space::State, keys::replaced(*lost), successor)?;
+            rows::put(
+                cluster.table,
+                Space::State,
+                keys::replaced(*lost),
+                successor,
+            )?;
         }
     }
     Ok(())

@@ -6,17 +6,24 @@ use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Scan, Space, Table, TableError};
 use tenfour_metadata_client::api::cluster::{
-    BucketChange, BucketSettings, ClusterDone, ClusterRejection, ClusterReply, ConfigKey, SETTING_BYTES_MAX,
+    BucketChange, BucketSettings, ClusterDone, ClusterRejection, ClusterReply, ConfigKey,
+    SETTING_BYTES_MAX,
 };
 use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::limits::{BUCKET_SETTINGS_BYTES_MAX, MESSAGE_BYTES_MAX};
 use tenfour_types::{BucketId, Versioning};
 
-/// Below level 4, the maximum total size of all bucket, user and settings rows. The leader enforces a lower limit, but cannot see in-flight commands.
+/// Below level 4, the maximum total size of all bucket, user and settings rows. The leader enforces
+/// a lower limit, but cannot see in-flight commands.
 const CONFIG_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 8 * 7;
 
 pub(super) fn load(table: &dyn Table, bucket: BucketId) -> Result<BucketSettings, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state_number(tag::SETTINGS, bucket.0))?.unwrap_or_default())
+    Ok(rows::get(
+        table,
+        Space::State,
+        &keys::state_number(tag::SETTINGS, bucket.0),
+    )?
+    .unwrap_or_default())
 }
 
 /// Stores a bucket's settings. Default settings have no row.
@@ -29,7 +36,8 @@ pub(super) fn save(
     cluster.set_entry(ConfigKey::Settings(bucket), row)
 }
 
-/// Checks whether a bucket of `owner` may change from `old` to `new` settings. `old` is `None` for a new bucket.
+/// Checks whether a bucket of `owner` may change from `old` to `new` settings. `old` is `None` for
+/// a new bucket.
 pub(super) fn check(
     cluster: &ClusterTxn<'_>,
     owner: &str,
@@ -43,8 +51,15 @@ pub(super) fn check(
         return Ok(Err(ClusterRejection::VersioningOff));
     }
     if !cluster.tracks_entries() {
-        let fits = fits_in_message(cluster.table, bytes_of(new).saturating_sub(old.map_or(0, bytes_of)))?;
-        return Ok(if fits { Ok(()) } else { Err(ClusterRejection::SettingTooLong) });
+        let fits = fits_in_message(
+            cluster.table,
+            bytes_of(new).saturating_sub(old.map_or(0, bytes_of)),
+        )?;
+        return Ok(if fits {
+            Ok(())
+        } else {
+            Err(ClusterRejection::SettingTooLong)
+        });
     }
     if new.limited_bytes() > BUCKET_SETTINGS_BYTES_MAX {
         return Ok(Err(ClusterRejection::BucketSettingsTooLarge));
@@ -58,7 +73,11 @@ pub(super) fn check(
 }
 
 fn bytes_of(settings: &BucketSettings) -> usize {
-    settings.documents.iter().map(|(name, text)| name.len() + text.len()).sum()
+    settings
+        .documents
+        .iter()
+        .map(|(name, text)| name.len() + text.len())
+        .sum()
 }
 
 /// Whether all buckets and users still fit into one message after adding `bytes`.
@@ -67,7 +86,12 @@ pub(super) fn fits_in_message(table: &dyn Table, bytes: usize) -> Result<bool, T
         return Ok(true);
     }
     let mut total = bytes;
-    for tag in [tag::SETTINGS, tag::BUCKET_NAME, tag::USER, tag::IDENTITY_DOCUMENT] {
+    for tag in [
+        tag::SETTINGS,
+        tag::BUCKET_NAME,
+        tag::USER,
+        tag::IDENTITY_DOCUMENT,
+    ] {
         rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, value| {
             total += key.len() + value.len();
             Ok(Scan::Continue)
@@ -93,7 +117,10 @@ pub(super) fn change(
         BucketChange::Versioning(versioning) => settings.versioning = *versioning,
         BucketChange::ObjectLock(lock) => settings.object_lock = Some(*lock),
         BucketChange::Document { name, text: None } => drop(settings.documents.remove(name)),
-        BucketChange::Document { name, text: Some(text) } => {
+        BucketChange::Document {
+            name,
+            text: Some(text),
+        } => {
             settings.documents.insert(name.clone(), text.clone());
         }
     }
@@ -107,7 +134,12 @@ pub(super) fn change(
         cluster.wait_for_all();
     } else {
         save(cluster, bucket, &settings)?;
-        owners::record(cluster, owner, Usage::for_bucket(&before), Usage::for_bucket(&settings))?;
+        owners::record(
+            cluster,
+            owner,
+            Usage::for_bucket(&before),
+            Usage::for_bucket(&settings),
+        )?;
         cluster.config_changed()?;
     }
     Ok(Ok(ClusterDone::Done))
@@ -119,9 +151,17 @@ pub(super) fn time(table: &dyn Table) -> Result<u64, TableError> {
 }
 
 /// Advances the cluster time and sends it to every group.
-pub(super) fn set_time(cluster: &mut ClusterTxn<'_>, now_ms: u64) -> Result<ClusterReply, TableError> {
+pub(super) fn set_time(
+    cluster: &mut ClusterTxn<'_>,
+    now_ms: u64,
+) -> Result<ClusterReply, TableError> {
     if now_ms > time(cluster.table)? {
-        rows::put(cluster.table, Space::State, keys::state(tag::CLUSTER_TIME), &now_ms)?;
+        rows::put(
+            cluster.table,
+            Space::State,
+            keys::state(tag::CLUSTER_TIME),
+            &now_ms,
+        )?;
         cluster.fence(&Fence::Time(now_ms))?;
     }
     Ok(Ok(ClusterDone::Done))

@@ -1,4 +1,6 @@
-//! Distributes bucket quotas to the index groups. Only the groups store their shares; group 0 stores the revision of the last distribution, in order to reject distributions based on stale data.
+//! Distributes bucket quotas to the index groups. Only the groups store their shares; group 0
+//! stores the revision of the last distribution, in order to reject distributions based on stale
+//! data.
 
 use super::{ClusterTxn, splitting};
 use crate::state::keys::{self, tag};
@@ -8,7 +10,8 @@ use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRejection, Clust
 use tenfour_metadata_client::api::index::{Fence, QuotaShare};
 use tenfour_types::{BucketId, MetaGroupId};
 
-/// Distributes the quota of an existing bucket, unless another distribution has happened since `revision`.
+/// Distributes the quota of an existing bucket, unless another distribution has happened since
+/// `revision`.
 pub(super) fn allocate(
     cluster: &mut ClusterTxn<'_>,
     bucket: BucketId,
@@ -17,19 +20,30 @@ pub(super) fn allocate(
 ) -> Result<ClusterReply, TableError> {
     let key = keys::state_number(tag::SHARES, bucket.0);
     let known: u64 = rows::get(cluster.table, Space::State, &key)?.unwrap_or(0);
-    // The groups may have a later revision than group 0 after a restore from a backup that started before that revision. A caller that is unaware of a split would leave the new group without a limit.
-    let (groups, was_split) = (splitting::group_count(cluster.table)?, splitting::was_split(cluster.table)?);
+    // The groups may have a later revision than group 0 after a restore from a backup that started
+    // before that revision. A caller that is unaware of a split would leave the new group without a
+    // limit.
+    let (groups, was_split) = (
+        splitting::group_count(cluster.table)?,
+        splitting::was_split(cluster.table)?,
+    );
     let includes = |group| shares.iter().any(|(listed, _)| *listed == group);
     if revision < known || (was_split && !(1..=groups).map(MetaGroupId).all(includes)) {
         return Ok(Err(ClusterRejection::QuotaChanged));
     }
     let revision = revision.saturating_add(1);
     rows::put(cluster.table, Space::State, key, &revision)?;
-    cluster.fence(&Fence::QuotaShares { bucket, revision, shares: shares.to_vec() })?;
+    cluster.fence(&Fence::QuotaShares {
+        bucket,
+        revision,
+        shares: shares.to_vec(),
+    })?;
     Ok(Ok(ClusterDone::Done))
 }
 
 /// Deletes the revision of a removed bucket.
 pub(super) fn remove(cluster: &mut ClusterTxn<'_>, bucket: BucketId) {
-    cluster.table.remove(Space::State, &keys::state_number(tag::SHARES, bucket.0));
+    cluster
+        .table
+        .remove(Space::State, &keys::state_number(tag::SHARES, bucket.0));
 }

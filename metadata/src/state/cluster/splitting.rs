@@ -1,6 +1,8 @@
 //! The assignment of key slots to index groups, and the split in progress.
 //!
-//! One group is split at a time. While the replicas copy it, nothing changes and the split can be cancelled. Then a single command assigns half of its slots to the new group, through a fence that every group commits in order with all other fences.
+//! One group is split at a time. While the replicas copy it, nothing changes and the split can be
+//! cancelled. Then a single command assigns half of its slots to the new group, through a fence
+//! that every group commits in order with all other fences.
 
 use super::{ClusterIdentity, ClusterTxn, locations};
 use crate::state::keys::{self, tag};
@@ -9,8 +11,8 @@ use crate::table::{Space, Table, TableError};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::cluster::{
-    ClusterDone, ClusterRejection, ClusterReply, ConfigKey, Grouping, INDEX_GROUPS_MAX, OBJECTS_MAX_DEFAULT,
-    Split, SplitPhase, Splits,
+    ClusterDone, ClusterRejection, ClusterReply, ConfigKey, Grouping, INDEX_GROUPS_MAX,
+    OBJECTS_MAX_DEFAULT, Split, SplitPhase, Splits,
 };
 use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::{ConfigVersion, MetaGroupId};
@@ -39,8 +41,13 @@ fn slot_assignment(table: &dyn Table) -> Result<SlotAssignment, TableError> {
     if let Some(assignment) = rows::get(table, Space::State, &keys::state(tag::GROUPING))? {
         return Ok(assignment);
     }
-    let slots = ClusterIdentity::load(table)?.map(|identity| identity.slots()).unwrap_or_default();
-    Ok(SlotAssignment { slots, grouping: Grouping::default() })
+    let slots = ClusterIdentity::load(table)?
+        .map(|identity| identity.slots())
+        .unwrap_or_default();
+    Ok(SlotAssignment {
+        slots,
+        grouping: Grouping::default(),
+    })
 }
 
 /// Returns the metadata group of each key slot, and the groups' split history.
@@ -73,20 +80,42 @@ fn save(cluster: &mut ClusterTxn<'_>, row: &SplitRow) -> Result<ClusterReply, Ta
 pub fn splits(table: &dyn Table) -> Result<Splits, TableError> {
     let configured: Option<u64> = rows::get(table, Space::State, &keys::state(tag::OBJECTS_MAX))?;
     let objects_max = Some(configured.unwrap_or(OBJECTS_MAX_DEFAULT)).filter(|limit| *limit > 0);
-    let Some(SplitRow { parent, child, copied, fence, .. }) = current(table)? else {
-        return Ok(Splits { current: None, objects_max });
+    let Some(SplitRow {
+        parent,
+        child,
+        copied,
+        fence,
+        ..
+    }) = current(table)?
+    else {
+        return Ok(Splits {
+            current: None,
+            objects_max,
+        });
     };
     let child_fence: Option<u64> = rows::get(table, Space::State, &keys::fence_done(child))?;
     let phase = match fence {
         None => SplitPhase::Copying,
-        // The child has committed a later fence, so a majority of its replicas has its whole initial state.
+        // The child has committed a later fence, so a majority of its replicas has its whole
+        // initial state.
         Some(_) if child_fence > fence => SplitPhase::Trimming,
         Some(_) => SplitPhase::Bootstrapping,
     };
-    Ok(Splits { current: Some(Split { parent, child, phase, copied }), objects_max })
+    Ok(Splits {
+        current: Some(Split {
+            parent,
+            child,
+            phase,
+            copied,
+        }),
+        objects_max,
+    })
 }
 
-pub(super) fn begin(cluster: &mut ClusterTxn<'_>, parent: MetaGroupId) -> Result<ClusterReply, TableError> {
+pub(super) fn begin(
+    cluster: &mut ClusterTxn<'_>,
+    parent: MetaGroupId,
+) -> Result<ClusterReply, TableError> {
     if let Some(row) = current(cluster.table)? {
         return Ok(Err(ClusterRejection::SplitInProgress(row.parent)));
     }
@@ -95,7 +124,10 @@ pub(super) fn begin(cluster: &mut ClusterTxn<'_>, parent: MetaGroupId) -> Result
     if groups >= INDEX_GROUPS_MAX {
         return Ok(Err(ClusterRejection::GroupCount));
     }
-    let parent_slots = (0..).zip(&slots).filter(|(_, group)| **group == parent).map(|(slot, _)| slot);
+    let parent_slots = (0..)
+        .zip(&slots)
+        .filter(|(_, group)| **group == parent)
+        .map(|(slot, _)| slot);
     let moved_slots: Vec<u16> = parent_slots.skip(1).step_by(2).collect();
     if moved_slots.is_empty() {
         return Ok(Err(ClusterRejection::CannotSplit(parent)));
@@ -104,8 +136,18 @@ pub(super) fn begin(cluster: &mut ClusterTxn<'_>, parent: MetaGroupId) -> Result
         return Ok(Err(ClusterRejection::MoveInProgress(parent)));
     }
     let child = MetaGroupId(groups + 1);
-    cluster.fence(&Fence::SplitStarted { parent, child, slots: moved_slots.clone() })?;
-    let row = SplitRow { parent, child, slots: moved_slots, copied: BTreeSet::new(), fence: None };
+    cluster.fence(&Fence::SplitStarted {
+        parent,
+        child,
+        slots: moved_slots.clone(),
+    })?;
+    let row = SplitRow {
+        parent,
+        child,
+        slots: moved_slots,
+        copied: BTreeSet::new(),
+        fence: None,
+    };
     Ok(save(cluster, &row)?.map(|_| ClusterDone::Group(child)))
 }
 
@@ -116,7 +158,9 @@ pub(super) fn set_copied(
     replica: u64,
     has_copy: bool,
 ) -> Result<ClusterReply, TableError> {
-    let Some(mut row) = cancellable_split(cluster.table, child)? else { return Ok(Ok(ClusterDone::Done)) };
+    let Some(mut row) = cancellable_split(cluster.table, child)? else {
+        return Ok(Ok(ClusterDone::Done));
+    };
     if has_copy {
         row.copied.insert(replica);
     } else {
@@ -126,7 +170,10 @@ pub(super) fn set_copied(
 }
 
 /// Returns the split that creates `child`, if it can still be cancelled.
-fn cancellable_split(table: &dyn Table, child: MetaGroupId) -> Result<Option<SplitRow>, TableError> {
+fn cancellable_split(
+    table: &dyn Table,
+    child: MetaGroupId,
+) -> Result<Option<SplitRow>, TableError> {
     Ok(current(table)?.filter(|row| row.child == child && row.fence.is_none()))
 }
 
@@ -151,10 +198,20 @@ pub(super) fn divide(
     assignment.grouping.since = since;
     assignment.grouping.parents.insert(child, row.parent);
     let (parent, slots) = (row.parent, assignment.slots.clone());
-    cluster.fence(&Fence::Split { parent, child, slots, since })?;
+    cluster.fence(&Fence::Split {
+        parent,
+        child,
+        slots,
+        since,
+    })?;
     // The child starts with the parent's state as of this fence.
     row.fence = Some(cluster.counters.fence);
-    rows::put(cluster.table, Space::State, keys::fence_done(child), &cluster.counters.fence)?;
+    rows::put(
+        cluster.table,
+        Space::State,
+        keys::fence_done(child),
+        &cluster.counters.fence,
+    )?;
     cluster.set_entry(ConfigKey::Slots, Some(&assignment))?;
     locations::inherit(cluster, parent, child)?;
     // This is the child's first fence, and announces the split to all other processes.
@@ -163,7 +220,10 @@ pub(super) fn divide(
 }
 
 /// Ends the split, once neither group has rows for the other's keys.
-pub(super) fn finish(cluster: &mut ClusterTxn<'_>, child: MetaGroupId) -> Result<ClusterReply, TableError> {
+pub(super) fn finish(
+    cluster: &mut ClusterTxn<'_>,
+    child: MetaGroupId,
+) -> Result<ClusterReply, TableError> {
     if current(cluster.table)?.is_some_and(|row| row.child == child && row.fence.is_some()) {
         cluster.table.remove(Space::State, &keys::state(tag::SPLIT));
     }
@@ -180,14 +240,22 @@ pub(super) fn cancel(cluster: &mut ClusterTxn<'_>) -> Result<ClusterReply, Table
     Ok(Ok(ClusterDone::Done))
 }
 
-/// Sets the object count above which a group is split automatically. 0 disables this; `None` restores the default.
+/// Sets the object count above which a group is split automatically. 0 disables this; `None`
+/// restores the default.
 pub(super) fn set_objects_max(
     cluster: &mut ClusterTxn<'_>,
     objects: Option<u64>,
 ) -> Result<ClusterReply, TableError> {
     match objects {
-        Some(objects) => rows::put(cluster.table, Space::State, keys::state(tag::OBJECTS_MAX), &objects)?,
-        None => cluster.table.remove(Space::State, &keys::state(tag::OBJECTS_MAX)),
+        Some(objects) => rows::put(
+            cluster.table,
+            Space::State,
+            keys::state(tag::OBJECTS_MAX),
+            &objects,
+        )?,
+        None => cluster
+            .table
+            .remove(Space::State, &keys::state(tag::OBJECTS_MAX)),
     }
     Ok(Ok(ClusterDone::Done))
 }

@@ -22,9 +22,15 @@ impl ClusterTxn<'_> {
         Ok(Ok(ClusterDone::Done))
     }
 
-    /// Rejects an access key that no client could log in with, or an oversized user. Such a user that already exists can still be changed, for example to disable it.
-    pub(super) fn check_user(&self, user: &User) -> Result<Result<(), ClusterRejection>, TableError> {
-        let stored = self.table.get(Space::State, &keys::state_text(tag::USER, &user.access_key))?;
+    /// Rejects an access key that no client could log in with, or an oversized user. Such a user
+    /// that already exists can still be changed, for example to disable it.
+    pub(super) fn check_user(
+        &self,
+        user: &User,
+    ) -> Result<Result<(), ClusterRejection>, TableError> {
+        let stored = self
+            .table
+            .get(Space::State, &keys::state_text(tag::USER, &user.access_key))?;
         if stored.is_none() && !(1..=ACCESS_KEY_BYTES_MAX).contains(&user.access_key.len()) {
             return Ok(Err(ClusterRejection::AccessKeyLength));
         }
@@ -40,7 +46,11 @@ impl ClusterTxn<'_> {
     }
 
     pub(super) fn remove_user(&mut self, access_key: &str) -> Result<ClusterReply, TableError> {
-        if self.table.get(Space::State, &keys::state_text(tag::USER, access_key))?.is_none() {
+        if self
+            .table
+            .get(Space::State, &keys::state_text(tag::USER, access_key))?
+            .is_none()
+        {
             return Ok(Err(ClusterRejection::NoSuchUser));
         }
         self.delete_user_rows(access_key)?;

@@ -9,11 +9,19 @@ pub(super) fn satisfies(
     precondition: &Precondition,
 ) -> Result<(), IndexRejection> {
     let holds = match (precondition, existing) {
-        (Precondition::None, _) | (Precondition::Absent, None) | (Precondition::Present, Some(_)) => true,
-        (Precondition::Match(_) | Precondition::Present, None) => return Err(IndexRejection::NoSuchKey),
+        (Precondition::None, _)
+        | (Precondition::Absent, None)
+        | (Precondition::Present, Some(_)) => true,
+        (Precondition::Match(_) | Precondition::Present, None) => {
+            return Err(IndexRejection::NoSuchKey);
+        }
         (Precondition::Absent, Some(_)) | (Precondition::Version(_), None) => false,
         (Precondition::Match(etags), Some(head)) => etags.contains(&head.etag),
         (Precondition::Version(version), Some(head)) => head.version == *version,
     };
-    if holds { Ok(()) } else { Err(IndexRejection::PreconditionFailed) }
+    if holds {
+        Ok(())
+    } else {
+        Err(IndexRejection::PreconditionFailed)
+    }
 }

@@ -1,6 +1,8 @@
 //! Clamps the dates in commands, which come from the sending gateway's clock.
 //!
-//! Lifecycle and retention periods count from these dates, so a gateway with a slow clock would store objects that are already old. Dates are therefore raised to the group's cluster time. If no bucket needs the cluster time, it is unset and dates are left unchanged.
+//! Lifecycle and retention periods count from these dates, so a gateway with a slow clock would
+//! store objects that are already old. Dates are therefore raised to the group's cluster time. If
+//! no bucket needs the cluster time, it is unset and dates are left unchanged.
 
 use std::borrow::Cow;
 use tenfour_metadata_client::api::index::{IndexCommand, NewVersion};
@@ -18,11 +20,18 @@ pub(in crate::state) fn clamp_dates(command: &IndexCommand, now_ms: u64) -> Cow<
             extend_retention(new, now_ms - manifest.modified_ms);
             manifest.modified_ms = now_ms;
         }
-        IndexCommand::PutObject { manifest, .. } | IndexCommand::CompleteUpload { manifest, .. } => {
+        IndexCommand::PutObject { manifest, .. }
+        | IndexCommand::CompleteUpload { manifest, .. } => {
             manifest.modified_ms = now_ms;
         }
-        IndexCommand::CreateUpload { created_ms: date_ms, .. }
-        | IndexCommand::DeleteVersion { deleted_ms: date_ms, .. } => *date_ms = now_ms,
+        IndexCommand::CreateUpload {
+            created_ms: date_ms,
+            ..
+        }
+        | IndexCommand::DeleteVersion {
+            deleted_ms: date_ms,
+            ..
+        } => *date_ms = now_ms,
         _ => {}
     }
     Cow::Owned(command)
@@ -34,15 +43,24 @@ fn date_of(command: &IndexCommand) -> Option<u64> {
         | IndexCommand::PutVersion { manifest, .. }
         | IndexCommand::CompleteUpload { manifest, .. }
         | IndexCommand::CompleteVersion { manifest, .. } => Some(manifest.modified_ms),
-        IndexCommand::CreateUpload { created_ms: date_ms, .. }
-        | IndexCommand::DeleteVersion { deleted_ms: date_ms, .. } => Some(*date_ms),
+        IndexCommand::CreateUpload {
+            created_ms: date_ms,
+            ..
+        }
+        | IndexCommand::DeleteVersion {
+            deleted_ms: date_ms,
+            ..
+        } => Some(*date_ms),
         _ => None,
     }
 }
 
 fn extend_retention(new: &mut NewVersion, by_ms: u64) {
-    if let Some(Retention { until_ms, .. }) =
-        new.attributes.retention.as_mut().filter(|_| new.is_retained_by_default)
+    if let Some(Retention { until_ms, .. }) = new
+        .attributes
+        .retention
+        .as_mut()
+        .filter(|_| new.is_retained_by_default)
     {
         *until_ms = until_ms.saturating_add(by_ms);
     }
@@ -52,29 +70,46 @@ fn extend_retention(new: &mut NewVersion, by_ms: u64) {
 mod tests {
     use super::*;
     use tenfour_types::{
-        Attributes, Body, BucketId, CommandId, ETag, Headers, LeaseId, Manifest, ObjectKey, RetentionMode,
+        Attributes, Body, BucketId, CommandId, ETag, Headers, LeaseId, Manifest, ObjectKey,
+        RetentionMode,
     };
 
     #[test]
     fn dates_are_clamped_to_cluster_time() {
         let put = |modified_ms, until_ms, is_retained_by_default| {
-            let retention = Some(Retention { mode: RetentionMode::Compliance, until_ms });
-            let attributes = Attributes { retention, ..Attributes::default() };
+            let retention = Some(Retention {
+                mode: RetentionMode::Compliance,
+                until_ms,
+            });
+            let attributes = Attributes {
+                retention,
+                ..Attributes::default()
+            };
             IndexCommand::PutVersion {
                 bucket: BucketId(1),
                 key: ObjectKey::new("k").unwrap(),
                 precondition: tenfour_metadata_client::api::index::Precondition::None,
                 manifest: Manifest {
-                    version: CommandId { lease: LeaseId(1), sequence: 1 },
+                    version: CommandId {
+                        lease: LeaseId(1),
+                        sequence: 1,
+                    },
                     size: 0,
-                    etag: ETag { md5: [0; 16], parts: None },
+                    etag: ETag {
+                        md5: [0; 16],
+                        parts: None,
+                    },
                     modified_ms,
                     checksums: Vec::new(),
                     headers: Headers::default(),
                     body: Body::Extents(Vec::new()),
                 },
                 stripes: Vec::new(),
-                new: NewVersion { attributes, is_retained_by_default, ..NewVersion::default() },
+                new: NewVersion {
+                    attributes,
+                    is_retained_by_default,
+                    ..NewVersion::default()
+                },
             }
         };
         assert_eq!(
@@ -87,6 +122,9 @@ mod tests {
             put(100, 170, false),
             "an explicit retention date is unchanged"
         );
-        assert!(matches!(clamp_dates(&put(100, 130, true), 100), Cow::Borrowed(_)));
+        assert!(matches!(
+            clamp_dates(&put(100, 130, true), 100),
+            Cow::Borrowed(_)
+        ));
     }
 }

@@ -1,7 +1,8 @@
 //! Rebinds a plaintext version to an encrypted copy of its bytes.
 //!
-//! Unlike repacking, this gives the manifest a new `version` and retires the old one as an overwrite does. Readers look up segments by that
-//! field, and one that opened the plaintext must never be directed to ciphertext. Clients do not see the field.
+//! Unlike repacking, this gives the manifest a new `version` and retires the old one as an
+//! overwrite does. Readers look up segments by that field, and one that opened the plaintext must
+//! never be directed to ciphertext. Clients do not see the field.
 
 use super::query::part_row;
 use super::versions::{self, FoundVersion};
@@ -9,7 +10,9 @@ use super::{IndexTxn, check_bucket_and_key, malformed, reject, stripes};
 use crate::state::keys;
 use crate::state::rows::{self, LeaseRow};
 use crate::table::{Space, TableError};
-use tenfour_metadata_client::api::index::{EncryptedCopy, IndexDone, IndexRejection, IndexReply, Part};
+use tenfour_metadata_client::api::index::{
+    EncryptedCopy, IndexDone, IndexRejection, IndexReply, Part,
+};
 use tenfour_types::{Body, BucketId, CommandId, Extent, ObjectKey, PartRef, UploadId, VersionRef};
 
 pub(super) fn encrypt(
@@ -29,20 +32,41 @@ pub(super) fn encrypt(
     let Some(found) = versions::find(group.table, object, Some(version))?.filter(is_source) else {
         return Ok(Err(IndexRejection::PreconditionFailed));
     };
-    let FoundVersion { row: old, is_current } = found;
-    let admitted =
-        reject!(stripes::check(group, id, lease, old.manifest.size, &copy.extents, &copy.stripes)?);
+    let FoundVersion {
+        row: old,
+        is_current,
+    } = found;
+    let admitted = reject!(stripes::check(
+        group,
+        id,
+        lease,
+        old.manifest.size,
+        &copy.extents,
+        &copy.stripes
+    )?);
 
     let mut new = old.clone();
     new.attributes.encryption = Some(Box::new(copy.encryption.clone()));
     new.manifest.version = id;
     match &mut new.manifest.body {
         Body::Extents(extents) => extents.clone_from(&copy.extents),
-        // The old part rows belong to the retired manifest, so the new ones go under another upload id.
+        // The old part rows belong to the retired manifest, so the new ones go under another upload
+        // id.
         Body::Parts { upload, parts } => {
-            for (part_ref, extents) in parts.iter().zip(reject!(split_by_part(&copy.extents, parts))) {
-                let part = Part { extents, ..part_row(group.table, *upload, part_ref)? };
-                rows::put(group.table, Space::Parts, keys::part(UploadId(id), part.number), &part)?;
+            for (part_ref, extents) in parts
+                .iter()
+                .zip(reject!(split_by_part(&copy.extents, parts)))
+            {
+                let part = Part {
+                    extents,
+                    ..part_row(group.table, *upload, part_ref)?
+                };
+                rows::put(
+                    group.table,
+                    Space::Parts,
+                    keys::part(UploadId(id), part.number),
+                    &part,
+                )?;
             }
             *upload = UploadId(id);
         }
@@ -53,7 +77,10 @@ pub(super) fn encrypt(
     Ok(Ok(IndexDone::Done))
 }
 
-fn split_by_part(extents: &[Extent], parts: &[PartRef]) -> Result<Vec<Vec<Extent>>, IndexRejection> {
+fn split_by_part(
+    extents: &[Extent],
+    parts: &[PartRef],
+) -> Result<Vec<Vec<Extent>>, IndexRejection> {
     let mut extents = extents.iter();
     let take = |part: &PartRef| {
         let (mut taken, mut missing) = (Vec::new(), part.bytes);
@@ -64,5 +91,9 @@ fn split_by_part(extents: &[Extent], parts: &[PartRef]) -> Result<Vec<Vec<Extent
         }
         Some(taken)
     };
-    parts.iter().map(take).collect::<Option<_>>().ok_or_else(|| malformed("an extent spans two parts"))
+    parts
+        .iter()
+        .map(take)
+        .collect::<Option<_>>()
+        .ok_or_else(|| malformed("an extent spans two parts"))
 }

@@ -1,6 +1,8 @@
-//! Outbox of event notifications. An event is written atomically with the change that causes it, so none is lost and they are in commit order.
+//! Outbox of event notifications. An event is written atomically with the change that causes it, so
+//! none is lost and they are in commit order.
 //!
-//! Each target has its own bounded backlog. If it fills up, new events for that target are dropped and counted; other targets are unaffected.
+//! Each target has its own bounded backlog. If it fills up, new events for that target are dropped
+//! and counted; other targets are unaffected.
 
 use super::IndexTxn;
 use crate::state::keys::{self, tag};
@@ -48,7 +50,10 @@ pub(super) fn enqueue(
     manifest: &Manifest,
 ) -> Result<(), TableError> {
     let mut outbox = Outbox::load(group.table)?;
-    let backlog = outbox.backlogs.entry(notification.target.clone()).or_default();
+    let backlog = outbox
+        .backlogs
+        .entry(notification.target.clone())
+        .or_default();
     if backlog.waiting >= BACKLOG_MAX {
         backlog.dropped += 1;
         return outbox.save(group);
@@ -73,7 +78,8 @@ pub(super) fn enqueue(
     outbox.save(group)
 }
 
-/// Removes a target's delivered or abandoned events with numbers below `below`. Anything beyond `REMOVE_BATCH` is left for the next call.
+/// Removes a target's delivered or abandoned events with numbers below `below`. Anything beyond
+/// `REMOVE_BATCH` is left for the next call.
 pub(super) fn acknowledge(
     group: &mut IndexTxn<'_>,
     target: &str,
@@ -82,7 +88,9 @@ pub(super) fn acknowledge(
     dropped: &[u64],
 ) -> Result<IndexReply, TableError> {
     let mut outbox = Outbox::load(group.table)?;
-    let Some(backlog) = outbox.backlogs.get_mut(target) else { return Ok(Ok(IndexDone::Done)) };
+    let Some(backlog) = outbox.backlogs.get_mut(target) else {
+        return Ok(Ok(IndexDone::Done));
+    };
     let before = backlog.clone();
     let (start, end) = (keys::event(target, None), keys::event(target, Some(below)));
     let mut removed = Vec::new();
@@ -94,16 +102,24 @@ pub(super) fn acknowledge(
         Ok(Scan::Continue)
     })?;
     // Count only the events removed now, so that a repeated command does not count them twice.
-    let dropped: BTreeSet<Vec<u8>> =
-        dropped.iter().map(|number| keys::event(target, Some(*number))).collect();
+    let dropped: BTreeSet<Vec<u8>> = dropped
+        .iter()
+        .map(|number| keys::event(target, Some(*number)))
+        .collect();
     backlog.dropped += removed.iter().filter(|key| dropped.contains(*key)).count() as u64;
     backlog.waiting = backlog.waiting.saturating_sub(removed.len() as u64);
     backlog.delivered_below = backlog.delivered_below.max(below);
-    // A late sender may report a failure for events that another has delivered, so an empty backlog keeps no error.
+    // A late sender may report a failure for events that another has delivered, so an empty backlog
+    // keeps no error.
     let is_empty = backlog.waiting == 0;
-    backlog.error = error.chars().take(if is_empty { 0 } else { ERROR_CHARS_MAX }).collect();
+    backlog.error = error
+        .chars()
+        .take(if is_empty { 0 } else { ERROR_CHARS_MAX })
+        .collect();
     let changed = *backlog != before;
-    removed.iter().for_each(|key| group.table.remove(Space::State, key));
+    removed
+        .iter()
+        .for_each(|key| group.table.remove(Space::State, key));
     if changed {
         outbox.save(group)?;
     }
@@ -113,14 +129,25 @@ pub(super) fn acknowledge(
 /// Removes all pending events, but keeps the counter so that event numbers are not reused.
 pub(super) fn clear(table: &mut dyn TableMut) -> Result<(), TableError> {
     let mut removed = Vec::new();
-    rows::scan_prefix(table, Space::State, &[tag::EVENT], &[tag::EVENT], &mut |key, _| {
-        removed.push(key.to_vec());
-        Ok(Scan::Continue)
-    })?;
-    removed.iter().for_each(|key| table.remove(Space::State, key));
+    rows::scan_prefix(
+        table,
+        Space::State,
+        &[tag::EVENT],
+        &[tag::EVENT],
+        &mut |key, _| {
+            removed.push(key.to_vec());
+            Ok(Scan::Continue)
+        },
+    )?;
+    removed
+        .iter()
+        .for_each(|key| table.remove(Space::State, key));
     let Outbox { next, .. } = Outbox::load(table)?;
     if next > 0 {
-        let outbox = Outbox { next, backlogs: BTreeMap::new() };
+        let outbox = Outbox {
+            next,
+            backlogs: BTreeMap::new(),
+        };
         rows::put(table, Space::State, keys::state(tag::OUTBOX), &outbox)?;
     }
     Ok(())

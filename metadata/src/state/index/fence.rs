@@ -12,13 +12,18 @@ use tenfour_types::{CommandId, ConfigVersion, Epoch, LeaseId};
 
 /// Maximum number of replies pruned per watermark; the next watermark continues.
 const REPLIES_PER_ROUND: usize = 8192;
-/// Number of ended leases whose replies are kept. A gateway that stalls for longer can no longer learn the outcome of its commands.
+/// Number of ended leases whose replies are kept. A gateway that stalls for longer can no longer
+/// learn the outcome of its commands.
 const ENDED_LEASES_MAX: usize = 64;
 /// Number of epochs whose slot moves are kept for late commits.
 const MOVE_EPOCHS_MAX: usize = 256;
 
 /// Applies a fence. Fences must arrive in order and without gaps; duplicates are ignored.
-pub(super) fn apply(group: &mut IndexTxn<'_>, number: u64, fence: &Fence) -> Result<IndexReply, TableError> {
+pub(super) fn apply(
+    group: &mut IndexTxn<'_>,
+    number: u64,
+    fence: &Fence,
+) -> Result<IndexReply, TableError> {
     if number <= group.head.fence {
         return Ok(Ok(IndexDone::Done));
     }
@@ -38,38 +43,77 @@ pub(super) fn apply(group: &mut IndexTxn<'_>, number: u64, fence: &Fence) -> Res
             slots::SlotMap::new(group.head.group, assignment).save(group.table);
         }
         Fence::Slots(_) => {}
-        Fence::SplitStarted { parent, child, slots } => split::begin(group, *parent, *child, slots)?,
+        Fence::SplitStarted {
+            parent,
+            child,
+            slots,
+        } => split::begin(group, *parent, *child, slots)?,
         Fence::SplitCancelled { parent } => split::cancel(group, *parent)?,
-        Fence::Split { parent: _, child, slots, since } => split::divide(group, *child, slots, *since)?,
+        Fence::Split {
+            parent: _,
+            child,
+            slots,
+            since,
+        } => split::divide(group, *child, slots, *since)?,
         Fence::LeaseGranted(lease) => {
             // The new lease has read nothing yet, and can only read this state or a later one.
-            let watermark = Watermark { reads_below: group.at_index, ..Watermark::default() };
-            let row = LeaseRow { ended: None, watermark, pruned_below: 0 };
+            let watermark = Watermark {
+                reads_below: group.at_index,
+                ..Watermark::default()
+            };
+            let row = LeaseRow {
+                ended: None,
+                watermark,
+                pruned_below: 0,
+            };
             rows::put(group.table, Space::State, keys::lease(*lease), &row)?;
         }
         Fence::LeaseEnded(lease) => end_lease(group, number, *lease)?,
         Fence::BucketClosed(bucket) => {
-            rows::put(group.table, Space::State, keys::bucket_fence(*bucket), &BucketFence::Closed)?;
+            rows::put(
+                group.table,
+                Space::State,
+                keys::bucket_fence(*bucket),
+                &BucketFence::Closed,
+            )?;
         }
-        Fence::BucketReopened(bucket) => group.table.remove(Space::State, &keys::bucket_fence(*bucket)),
+        Fence::BucketReopened(bucket) => group
+            .table
+            .remove(Space::State, &keys::bucket_fence(*bucket)),
         Fence::BucketRemoved(bucket) => {
-            rows::put(group.table, Space::State, keys::bucket_fence(*bucket), &BucketFence::Removed)?;
+            rows::put(
+                group.table,
+                Space::State,
+                keys::bucket_fence(*bucket),
+                &BucketFence::Removed,
+            )?;
             usage::set_share(group, *bucket, 0, &[])?;
         }
-        Fence::QuotaShares { bucket, revision, shares } => {
-            usage::set_share(group, *bucket, *revision, shares)?
-        }
+        Fence::QuotaShares {
+            bucket,
+            revision,
+            shares,
+        } => usage::set_share(group, *bucket, *revision, shares)?,
         Fence::TargetsClosed(targets) => {
             for target in targets {
                 rows::put(group.table, Space::State, keys::closed_target(*target), &())?;
             }
         }
         Fence::TargetsOpened(targets) => {
-            targets.iter().for_each(|target| group.table.remove(Space::State, &keys::closed_target(*target)));
+            targets.iter().for_each(|target| {
+                group
+                    .table
+                    .remove(Space::State, &keys::closed_target(*target))
+            });
         }
         Fence::Time(now_ms) => {
             let known = versions::time(group.table)?;
-            rows::put(group.table, Space::State, keys::state(tag::TIME), &known.max(*now_ms))?;
+            rows::put(
+                group.table,
+                Space::State,
+                keys::state(tag::TIME),
+                &known.max(*now_ms),
+            )?;
         }
     }
     group.head.save(group.table)?;
@@ -101,8 +145,13 @@ pub(super) fn watermark(
     Ok(Ok(IndexDone::Done))
 }
 
-/// Removes replies below the watermark and records the progress in `row`. Returns whether `row` changed.
-fn prune_replies(group: &mut IndexTxn<'_>, lease: LeaseId, row: &mut LeaseRow) -> Result<bool, TableError> {
+/// Removes replies below the watermark and records the progress in `row`. Returns whether `row`
+/// changed.
+fn prune_replies(
+    group: &mut IndexTxn<'_>,
+    lease: LeaseId,
+    row: &mut LeaseRow,
+) -> Result<bool, TableError> {
     let below = row.watermark.commands_below;
     let from = row.pruned_below;
     if from >= below {
@@ -117,8 +166,10 @@ fn prune_replies(group: &mut IndexTxn<'_>, lease: LeaseId, row: &mut LeaseRow) -
         pruned.push(key.to_vec());
         Ok(Scan::Continue)
     })?;
-    let last =
-        pruned.last().filter(|_| pruned.len() == REPLIES_PER_ROUND).and_then(|key| keys::parse_command(key));
+    let last = pruned
+        .last()
+        .filter(|_| pruned.len() == REPLIES_PER_ROUND)
+        .and_then(|key| keys::parse_command(key));
     row.pruned_below = last.map_or(below, |id| id.sequence + 1);
     for key in pruned {
         group.table.remove(Space::Replies, &key);
@@ -126,20 +177,29 @@ fn prune_replies(group: &mut IndexTxn<'_>, lease: LeaseId, row: &mut LeaseRow) -
     Ok(true)
 }
 
-/// Ends a lease: its commits are rejected from now on, and its reads no longer hold back releases. Its replies are kept for a while, so that retries of earlier commands still get their original outcome.
+/// Ends a lease: its commits are rejected from now on, and its reads no longer hold back releases.
+/// Its replies are kept for a while, so that retries of earlier commands still get their original
+/// outcome.
 fn end_lease(group: &mut IndexTxn<'_>, number: u64, lease: LeaseId) -> Result<(), TableError> {
     let mut all = rows::leases(group.table)?;
-    let Some(row) = all.get_mut(&lease).filter(|row| row.ended.is_none()) else { return Ok(()) };
+    let Some(row) = all.get_mut(&lease).filter(|row| row.ended.is_none()) else {
+        return Ok(());
+    };
     row.ended = Some(number);
     rows::put(group.table, Space::State, keys::lease(lease), row)?;
-    let mut ended: Vec<(u64, LeaseId)> =
-        all.iter().filter_map(|(&lease, row)| Some((row.ended?, lease))).collect();
+    let mut ended: Vec<(u64, LeaseId)> = all
+        .iter()
+        .filter_map(|(&lease, row)| Some((row.ended?, lease)))
+        .collect();
     ended.sort_unstable();
     // Older leases were released by earlier calls.
     if ended.len() > ENDED_LEASES_MAX {
         let oldest = ended.len() - ENDED_LEASES_MAX - 1;
         for &(_, lease) in ended.get(oldest..=oldest).unwrap_or_default() {
-            let id = CommandId { lease: LeaseId(0), sequence: number };
+            let id = CommandId {
+                lease: LeaseId(0),
+                sequence: number,
+            };
             release(group, id, 0, Released::Lease(lease))?;
         }
     }
@@ -166,7 +226,10 @@ fn record_moves(
     if epochs.len() > MOVE_EPOCHS_MAX {
         let oldest = epochs.remove(0);
         group.head.moves_since = oldest;
-        let id = CommandId { lease: LeaseId(0), sequence: number };
+        let id = CommandId {
+            lease: LeaseId(0),
+            sequence: number,
+        };
         release(group, id, 0, Released::Moves(oldest))?;
     }
     rows::put(group.table, Space::State, key, &epochs)

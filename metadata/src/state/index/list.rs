@@ -1,6 +1,7 @@
 //! Lists a page of one group's keys in byte order, which is how S3 orders UTF-8 keys.
 //!
-//! Costs one seek per page plus one per common prefix: the keys under a common prefix are skipped, not read.
+//! Costs one seek per page plus one per common prefix: the keys under a common prefix are skipped,
+//! not read.
 
 use super::slots;
 use crate::state::keys;
@@ -15,30 +16,45 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
     if limit == 0 {
         return Ok(page);
     }
-    let delimiter = request.delimiter.as_deref().filter(|delimiter| !delimiter.is_empty());
+    let delimiter = request
+        .delimiter
+        .as_deref()
+        .filter(|delimiter| !delimiter.is_empty());
     let key_prefix = keys::object(request.bucket, &request.prefix);
-    let (mut start, owned_slots) =
-        (start_key(request, delimiter, &key_prefix), slots::ownership_filter(table)?);
+    let (mut start, owned_slots) = (
+        start_key(request, delimiter, &key_prefix),
+        slots::ownership_filter(table)?,
+    );
     loop {
         let mut jump = None;
-        rows::scan_prefix(table, Space::Objects, &key_prefix, &start, &mut |row, value| {
-            if owned_slots.as_ref().is_some_and(|owned_slots| !owned_slots.owns_row(row)) {
-                return Ok(Scan::Continue);
-            }
-            if page.entries.len() == limit {
-                page.has_more = true;
-                return Ok(Scan::Stop);
-            }
-            let key = row.get(8..).and_then(|key| std::str::from_utf8(key).ok());
-            let key = key.ok_or_else(|| TableError::Corrupt("invalid object key".into()))?;
-            if let Some(common) = common_prefix(key, &request.prefix, delimiter) {
-                jump = Some(keys::prefix_end(keys::object(request.bucket, common)));
-                page.entries.push(ListEntry::CommonPrefix(common.to_owned()));
-                return Ok(Scan::Stop);
-            }
-            page.entries.push(entry(key, value)?);
-            Ok(Scan::Continue)
-        })?;
+        rows::scan_prefix(
+            table,
+            Space::Objects,
+            &key_prefix,
+            &start,
+            &mut |row, value| {
+                if owned_slots
+                    .as_ref()
+                    .is_some_and(|owned_slots| !owned_slots.owns_row(row))
+                {
+                    return Ok(Scan::Continue);
+                }
+                if page.entries.len() == limit {
+                    page.has_more = true;
+                    return Ok(Scan::Stop);
+                }
+                let key = row.get(8..).and_then(|key| std::str::from_utf8(key).ok());
+                let key = key.ok_or_else(|| TableError::Corrupt("invalid object key".into()))?;
+                if let Some(common) = common_prefix(key, &request.prefix, delimiter) {
+                    jump = Some(keys::prefix_end(keys::object(request.bucket, common)));
+                    page.entries
+                        .push(ListEntry::CommonPrefix(common.to_owned()));
+                    return Ok(Scan::Stop);
+                }
+                page.entries.push(entry(key, value)?);
+                Ok(Scan::Continue)
+            },
+        )?;
         match jump {
             Some(next_start) => start = next_start,
             None => return Ok(page),
@@ -46,9 +62,13 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
     }
 }
 
-/// Returns the page's start key: the prefix, or just past the last entry of the previous page. If `after` falls under a common prefix, that whole prefix is skipped, since it was already listed or does not sort after `after`.
+/// Returns the page's start key: the prefix, or just past the last entry of the previous page. If
+/// `after` falls under a common prefix, that whole prefix is skipped, since it was already listed
+/// or does not sort after `after`.
 fn start_key(request: &ListRequest, delimiter: Option<&str>, key_prefix: &[u8]) -> Vec<u8> {
-    let Some(after) = &request.after else { return key_prefix.to_vec() };
+    let Some(after) = &request.after else {
+        return key_prefix.to_vec();
+    };
     let next_start = match common_prefix(after, &request.prefix, delimiter) {
         Some(common) => keys::prefix_end(keys::object(request.bucket, common)),
         None => {
@@ -60,19 +80,48 @@ fn start_key(request: &ListRequest, delimiter: Option<&str>, key_prefix: &[u8]) 
     next_start.max(key_prefix.to_vec())
 }
 
-/// Returns the common prefix that a key rolls up into: up to and including the first delimiter after `prefix`.
-pub(super) fn common_prefix<'a>(key: &'a str, prefix: &str, delimiter: Option<&str>) -> Option<&'a str> {
+/// Returns the common prefix that a key rolls up into: up to and including the first delimiter
+/// after `prefix`.
+pub(super) fn common_prefix<'a>(
+    key: &'a str,
+    prefix: &str,
+    delimiter: Option<&str>,
+) -> Option<&'a str> {
     let (delimiter, rest) = (delimiter?, key.strip_prefix(prefix)?);
     let at = rest.find(delimiter)?;
     key.get(..prefix.len() + at + delimiter.len())
 }
 
 fn entry(key: &str, value: &[u8]) -> Result<ListEntry, TableError> {
-    let (attributes, ManifestHead { size, etag, modified_ms, checksums, .. }) =
-        VersionRow::decode_head(value)?;
-    let (key, checksums) = (key.to_owned(), checksums.iter().map(|checksum| checksum.kind).collect());
+    let (
+        attributes,
+        ManifestHead {
+            size,
+            etag,
+            modified_ms,
+            checksums,
+            ..
+        },
+    ) = VersionRow::decode_head(value)?;
+    let (key, checksums) = (
+        key.to_owned(),
+        checksums.iter().map(|checksum| checksum.kind).collect(),
+    );
     Ok(match attributes.storage_class {
-        None => ListEntry::Object { key, size, etag, modified_ms, checksums },
-        Some(class) => ListEntry::ObjectInClass { key, size, etag, modified_ms, checksums, class },
+        None => ListEntry::Object {
+            key,
+            size,
+            etag,
+            modified_ms,
+            checksums,
+        },
+        Some(class) => ListEntry::ObjectInClass {
+            key,
+            size,
+            etag,
+            modified_ms,
+            checksums,
+            class,
+        },
     })
 }

@@ -1,6 +1,8 @@
-//! Lists a page of one group's object versions. Merges current and noncurrent versions in key order, newest first within a key.
+//! Lists a page of one group's object versions. Merges current and noncurrent versions in key
+//! order, newest first within a key.
 //!
-//! Costs one seek per cursor for the page, plus two per common prefix. The versions under a common prefix are skipped, except for a few that were read ahead.
+//! Costs one seek per cursor for the page, plus two per common prefix. The versions under a common
+//! prefix are skipped, except for a few that were read ahead.
 
 use super::list::common_prefix;
 use super::slots::{self, SlotMap};
@@ -9,27 +11,49 @@ use crate::state::keys;
 use crate::state::rows::{self, ManifestHead, VersionRow};
 use crate::table::{Scan, Space, Table, TableError};
 use std::collections::VecDeque;
-use tenfour_metadata_client::api::index::{VersionEntry, VersionListEntry, VersionPage, VersionsRequest};
+use tenfour_metadata_client::api::index::{
+    VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
+};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{Attributes, ObjectKey, VersionId, VersionRef};
 
 /// Size at which a page is truncated. Needed because tags can be long.
 const PAGE_BYTES: usize = 1 << 20;
-/// Initial readahead in rows when the next key may roll up into a common prefix. It grows with each batch that does not.
+/// Initial readahead in rows when the next key may roll up into a common prefix. It grows with each
+/// batch that does not.
 const INITIAL_READAHEAD: usize = 4;
 
-pub(super) fn list(table: &dyn Table, request: &VersionsRequest) -> Result<VersionPage, TableError> {
+pub(super) fn list(
+    table: &dyn Table,
+    request: &VersionsRequest,
+) -> Result<VersionPage, TableError> {
     let limit = (request.limit as usize).min(LIST_KEYS_MAX);
     let mut page = VersionPage::default();
     if limit == 0 {
         return Ok(page);
     }
-    let delimiter = request.delimiter.as_deref().filter(|delimiter| !delimiter.is_empty());
-    let mut cursors =
-        Cursors::new(table, request, if delimiter.is_some() { INITIAL_READAHEAD } else { limit + 1 })?;
+    let delimiter = request
+        .delimiter
+        .as_deref()
+        .filter(|delimiter| !delimiter.is_empty());
+    let mut cursors = Cursors::new(
+        table,
+        request,
+        if delimiter.is_some() {
+            INITIAL_READAHEAD
+        } else {
+            limit + 1
+        },
+    )?;
     cursors.seek_to_start(delimiter)?;
     let (mut last_key, mut bytes) = (None, 0);
-    while let Some(Row { key, mut attributes, head, .. }) = cursors.next()? {
+    while let Some(Row {
+        key,
+        mut attributes,
+        head,
+        ..
+    }) = cursors.next()?
+    {
         if page.entries.len() == limit || bytes >= PAGE_BYTES {
             page.is_truncated = true;
             break;
@@ -37,7 +61,8 @@ pub(super) fn list(table: &dyn Table, request: &VersionsRequest) -> Result<Versi
         if let Some(common) = common_prefix(&key, &request.prefix, delimiter) {
             cursors.skip_prefix(common);
             bytes += common.len();
-            page.entries.push(VersionListEntry::CommonPrefix(common.to_owned()));
+            page.entries
+                .push(VersionListEntry::CommonPrefix(common.to_owned()));
             continue;
         }
         let is_latest = match &cursors.resume_at {
@@ -47,7 +72,11 @@ pub(super) fn list(table: &dyn Table, request: &VersionsRequest) -> Result<Versi
         last_key = Some(key.clone());
         let tags = std::mem::take(&mut attributes.tags);
         let tags = if request.with_tags { tags } else { Vec::new() };
-        bytes += key.len() + tags.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
+        bytes += key.len()
+            + tags
+                .iter()
+                .map(|(name, value)| name.len() + value.len())
+                .sum::<usize>();
         let owner = attributes.owner().map(str::to_owned);
         attributes.set_access(owner, None);
         page.entries.push(VersionListEntry::Version(VersionEntry {
@@ -56,7 +85,11 @@ pub(super) fn list(table: &dyn Table, request: &VersionsRequest) -> Result<Versi
             size: head.size,
             etag: head.etag,
             modified_ms: head.modified_ms,
-            checksums: head.checksums.iter().map(|checksum| checksum.kind).collect(),
+            checksums: head
+                .checksums
+                .iter()
+                .map(|checksum| checksum.kind)
+                .collect(),
             version: head.version,
             attributes: Attributes { tags, ..attributes },
         }));
@@ -97,20 +130,43 @@ impl Cursor {
         }
     }
 
-    fn peek(&mut self, table: &dyn Table, owned_slots: Option<&SlotMap>) -> Result<Option<&Row>, TableError> {
+    fn peek(
+        &mut self,
+        table: &dyn Table,
+        owned_slots: Option<&SlotMap>,
+    ) -> Result<Option<&Row>, TableError> {
         if self.buffered.is_empty() && !self.is_done {
-            let Self { key_prefix, start, buffered, readahead: limit, is_done, key_of } = self;
+            let Self {
+                key_prefix,
+                start,
+                buffered,
+                readahead: limit,
+                is_done,
+                key_of,
+            } = self;
             *is_done = true;
-            rows::scan_prefix(table, Space::Objects, key_prefix, start, &mut |row_key, value| {
-                if owned_slots.is_some_and(|owned_slots| !owned_slots.owns_row(row_key)) {
-                    return Ok(Scan::Continue);
-                }
-                let key = key_of(row_key).ok_or_else(|| TableError::Corrupt("invalid version key".into()))?;
-                let (attributes, head) = VersionRow::decode_head(value)?;
-                buffered.push_back(Row { row_key: row_key.to_vec(), key, attributes, head });
-                *is_done = buffered.len() < *limit;
-                Ok(if *is_done { Scan::Continue } else { Scan::Stop })
-            })?;
+            rows::scan_prefix(
+                table,
+                Space::Objects,
+                key_prefix,
+                start,
+                &mut |row_key, value| {
+                    if owned_slots.is_some_and(|owned_slots| !owned_slots.owns_row(row_key)) {
+                        return Ok(Scan::Continue);
+                    }
+                    let key = key_of(row_key)
+                        .ok_or_else(|| TableError::Corrupt("invalid version key".into()))?;
+                    let (attributes, head) = VersionRow::decode_head(value)?;
+                    buffered.push_back(Row {
+                        row_key: row_key.to_vec(),
+                        key,
+                        attributes,
+                        head,
+                    });
+                    *is_done = buffered.len() < *limit;
+                    Ok(if *is_done { Scan::Continue } else { Scan::Stop })
+                },
+            )?;
             *limit = (*limit * INITIAL_READAHEAD).min(LIST_KEYS_MAX + 1);
             if let Some(last) = buffered.back() {
                 *start = [last.row_key.as_slice(), &[0]].concat();
@@ -140,12 +196,22 @@ struct Cursors<'a> {
 }
 
 impl<'a> Cursors<'a> {
-    fn new(table: &'a dyn Table, request: &'a VersionsRequest, rows: usize) -> Result<Self, TableError> {
+    fn new(
+        table: &'a dyn Table,
+        request: &'a VersionsRequest,
+        rows: usize,
+    ) -> Result<Self, TableError> {
         let (bucket, prefix) = (request.bucket, request.prefix.as_str());
-        let plain = |row: &[u8]| row.get(8..).and_then(|key| String::from_utf8(key.to_vec()).ok());
+        let plain = |row: &[u8]| {
+            row.get(8..)
+                .and_then(|key| String::from_utf8(key.to_vec()).ok())
+        };
         let current = Cursor::new(keys::object(bucket, prefix), rows, plain);
-        let noncurrent =
-            Cursor::new(keys::noncurrent_of_prefix(bucket, prefix), rows, keys::parse_noncurrent);
+        let noncurrent = Cursor::new(
+            keys::noncurrent_of_prefix(bucket, prefix),
+            rows,
+            keys::parse_noncurrent,
+        );
         Ok(Self {
             table,
             request,
@@ -159,7 +225,9 @@ impl<'a> Cursors<'a> {
     /// Positions both cursors at the start of the page.
     fn seek_to_start(&mut self, delimiter: Option<&str>) -> Result<(), TableError> {
         let request = self.request;
-        let Some((key, version)) = &request.after else { return Ok(()) };
+        let Some((key, version)) = &request.after else {
+            return Ok(());
+        };
         if let Some(common) = common_prefix(key, &request.prefix, delimiter) {
             self.skip_prefix(common);
             return Ok(());
@@ -168,18 +236,19 @@ impl<'a> Cursors<'a> {
         let past_key = [keys::object(bucket, key), vec![0]].concat();
         let (Some(version), Ok(name)) = (*version, ObjectKey::new(key)) else {
             self.current.seek(past_key);
-            self.noncurrent.seek(keys::prefix_end(keys::noncurrent_of_key(bucket, key)));
+            self.noncurrent
+                .seek(keys::prefix_end(keys::noncurrent_of_key(bucket, key)));
             return Ok(());
         };
         let newest = versions::find(self.table, (bucket, &name), None)?;
         let after = match version {
             VersionRef::Id(id) => Some(id),
-            VersionRef::Null => {
-                versions::find(self.table, (bucket, &name), Some(version))?.map(|null| null.row.attributes.id)
-            }
+            VersionRef::Null => versions::find(self.table, (bucket, &name), Some(version))?
+                .map(|null| null.row.attributes.id),
         };
         let Some(after) = after else {
-            // The position of the deleted null version is unknown. Restart at the key: duplicates are better than omissions.
+            // The position of the deleted null version is unknown. Restart at the key: duplicates
+            // are better than omissions.
             self.current.seek(keys::object(bucket, key));
             self.noncurrent.seek(keys::noncurrent_of_key(bucket, key));
             return Ok(());
@@ -192,7 +261,8 @@ impl<'a> Cursors<'a> {
         } else {
             past_key
         });
-        self.noncurrent.seek([keys::noncurrent(bucket, key, after), vec![0]].concat());
+        self.noncurrent
+            .seek([keys::noncurrent(bucket, key, after), vec![0]].concat());
         self.resume_at = newest.map(|newest| (key.clone(), newest.row.attributes.id));
         Ok(())
     }
@@ -200,21 +270,33 @@ impl<'a> Cursors<'a> {
     /// Skips all rows under `prefix`.
     fn skip_prefix(&mut self, prefix: &str) {
         let bucket = self.request.bucket;
-        self.current.seek(keys::prefix_end(keys::object(bucket, prefix)));
-        self.noncurrent.seek(keys::prefix_end(keys::noncurrent_of_prefix(bucket, prefix)));
-        (self.current.readahead, self.noncurrent.readahead) = (INITIAL_READAHEAD, INITIAL_READAHEAD);
+        self.current
+            .seek(keys::prefix_end(keys::object(bucket, prefix)));
+        self.noncurrent
+            .seek(keys::prefix_end(keys::noncurrent_of_prefix(bucket, prefix)));
+        (self.current.readahead, self.noncurrent.readahead) =
+            (INITIAL_READAHEAD, INITIAL_READAHEAD);
     }
 
     /// Returns the next version. A key's current version precedes its noncurrent ones.
     fn next(&mut self) -> Result<Option<Row>, TableError> {
-        let noncurrent =
-            self.noncurrent.peek(self.table, self.owned_slots.as_ref())?.map(|row| row.key.as_str());
-        let current = self.current.peek(self.table, self.owned_slots.as_ref())?.map(|row| row.key.as_str());
+        let noncurrent = self
+            .noncurrent
+            .peek(self.table, self.owned_slots.as_ref())?
+            .map(|row| row.key.as_str());
+        let current = self
+            .current
+            .peek(self.table, self.owned_slots.as_ref())?
+            .map(|row| row.key.as_str());
         let is_current = match (current, noncurrent) {
             (Some(current), Some(noncurrent)) => current <= noncurrent,
             (current, _) => current.is_some(),
         };
-        let cursor = if is_current { &mut self.current } else { &mut self.noncurrent };
+        let cursor = if is_current {
+            &mut self.current
+        } else {
+            &mut self.noncurrent
+        };
         Ok(cursor.buffered.pop_front())
     }
 }

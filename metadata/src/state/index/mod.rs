@@ -1,10 +1,22 @@
 //! State machine of the index groups.
 //!
-//! Every client command passes the same admission check: its lease is live, it has not been decided before, and it was authorised against the latest buckets and users. It is then run, and its reply is recorded under its id atomically with its changes, so a retry gets the same reply and changes nothing.
+//! Every client command passes the same admission check: its lease is live, it has not been decided
+//! before, and it was authorised against the latest buckets and users. It is then run, and its
+//! reply is recorded under its id atomically with its changes, so a retry gets the same reply and
+//! changes nothing.
 //!
-//! **Which rejections are recorded.** Those that a later state could turn into a success: a failed precondition, a missing upload, a closed bucket (which may be reopened). Otherwise a duplicate could take effect after the sender was told that the command failed. Permanent rejections are not recorded, since the same envelope always gets them again: `StaleConfig` (versions only increase), `LeaseEnded` (a lease never comes back), `BelowWatermark` and `StaleEpoch`. The sender retries those under a new id. `Moved` is not recorded either: the same command is resent to the group that now owns the key.
+//! **Which rejections are recorded.** Those that a later state could turn into a success: a failed
+//! precondition, a missing upload, a closed bucket (which may be reopened). Otherwise a duplicate
+//! could take effect after the sender was told that the command failed. Permanent rejections are
+//! not recorded, since the same envelope always gets them again: `StaleConfig` (versions only
+//! increase), `LeaseEnded` (a lease never comes back), `BelowWatermark` and `StaleEpoch`. The
+//! sender retries those under a new id. `Moved` is not recorded either: the same command is resent
+//! to the group that now owns the key.
 //!
-//! Internal commands need no recorded reply. Fences, watermarks and lifecycle progress are monotonic. Repair clears overrides by compare-and-swap. The backfills of the stripe index and of bucket usage resume from their stored position. Event acknowledgements remove the events below a number.
+//! Internal commands need no recorded reply. Fences, watermarks and lifecycle progress are
+//! monotonic. Repair clears overrides by compare-and-swap. The backfills of the stripe index and of
+//! bucket usage resume from their stored position. Event acknowledgements remove the events below a
+//! number.
 
 mod conditions;
 pub(super) mod dates;
@@ -34,7 +46,9 @@ pub use restored::{relocate, was_decided};
 pub use secondary_index::is_stripe_index_complete;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use secondary_index::is_stripe_index_consistent;
-pub use split::{group_of_tables, is_leaving_counted, is_trimmed, may_hold_stripes_of, split_at, split_off};
+pub use split::{
+    group_of_tables, is_leaving_counted, is_trimmed, may_hold_stripes_of, split_at, split_off,
+};
 #[cfg(any(test, feature = "fuzzing"))]
 pub use usage::is_usage_consistent;
 pub use usage::{is_usage_counted, object_count};
@@ -47,7 +61,8 @@ use tenfour_metadata_client::api::index::{IndexCommand, IndexRejection, IndexRep
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId, ObjectKey};
 
-/// Records which group the tables belong to. Must be called before anything is applied. Every replica does this locally, with the same result.
+/// Records which group the tables belong to. Must be called before anything is applied. Every
+/// replica does this locally, with the same result.
 pub fn init_index(table: &mut dyn TableMut, group: MetaGroupId) -> Result<(), TableError> {
     let head = GroupHead::load(table)?;
     if head == GroupHead::default() {
@@ -55,12 +70,15 @@ pub fn init_index(table: &mut dyn TableMut, group: MetaGroupId) -> Result<(), Ta
     } else if head.group == group {
         Ok(())
     } else {
-        Err(TableError::Corrupt(format!("the tables belong to {}, not to {group}", head.group)))
+        Err(TableError::Corrupt(format!(
+            "the tables belong to {}, not to {group}",
+            head.group
+        )))
     }
 }
 
-/// Applies one command of the entry at log index `at_index` (an entry may hold many commands: call it for each, in order,
-/// on one overlay).
+/// Applies one command of the entry at log index `at_index` (an entry may hold many commands: call
+/// it for each, in order, on one overlay).
 pub fn apply_index(
     table: &mut dyn TableMut,
     at_index: u64,
@@ -68,42 +86,112 @@ pub fn apply_index(
 ) -> Result<IndexReply, TableError> {
     let head = GroupHead::load(table)?;
     match &envelope.command {
-        IndexCommand::Fence { number, fence } => {
-            fence::apply(&mut IndexTxn { table, head, at_index }, *number, fence)
-        }
-        IndexCommand::Watermark { lease, watermark } => {
-            fence::watermark(&mut IndexTxn { table, head, at_index }, *lease, *watermark)
-        }
-        IndexCommand::BringHome { epoch, shards } => {
-            overrides::clear(&mut IndexTxn { table, head, at_index }, *epoch, shards)
-        }
-        IndexCommand::SpreadShards { shards } => {
-            overrides::relocate(&mut IndexTxn { table, head, at_index }, shards)
-        }
-        IndexCommand::ListStripes { limit } => {
-            secondary_index::backfill(&mut IndexTxn { table, head, at_index }, *limit)
-        }
-        IndexCommand::CountUsage { limit } => {
-            usage::backfill(&mut IndexTxn { table, head, at_index }, *limit)
-        }
-        IndexCommand::CountLeaving { limit } => {
-            usage::leaving::backfill(&mut IndexTxn { table, head, at_index }, *limit)
-        }
-        IndexCommand::Trim { limit } => split::trim(&mut IndexTxn { table, head, at_index }, *limit),
+        IndexCommand::Fence { number, fence } => fence::apply(
+            &mut IndexTxn {
+                table,
+                head,
+                at_index,
+            },
+            *number,
+            fence,
+        ),
+        IndexCommand::Watermark { lease, watermark } => fence::watermark(
+            &mut IndexTxn {
+                table,
+                head,
+                at_index,
+            },
+            *lease,
+            *watermark,
+        ),
+        IndexCommand::BringHome { epoch, shards } => overrides::clear(
+            &mut IndexTxn {
+                table,
+                head,
+                at_index,
+            },
+            *epoch,
+            shards,
+        ),
+        IndexCommand::SpreadShards { shards } => overrides::relocate(
+            &mut IndexTxn {
+                table,
+                head,
+                at_index,
+            },
+            shards,
+        ),
+        IndexCommand::ListStripes { limit } => secondary_index::backfill(
+            &mut IndexTxn {
+                table,
+                head,
+                at_index,
+            },
+            *limit,
+        ),
+        IndexCommand::CountUsage { limit } => usage::backfill(
+            &mut IndexTxn {
+                table,
+                head,
+                at_index,
+            },
+            *limit,
+        ),
+        IndexCommand::CountLeaving { limit } => usage::leaving::backfill(
+            &mut IndexTxn {
+                table,
+                head,
+                at_index,
+            },
+            *limit,
+        ),
+        IndexCommand::Trim { limit } => split::trim(
+            &mut IndexTxn {
+                table,
+                head,
+                at_index,
+            },
+            *limit,
+        ),
         IndexCommand::RecordLifecycle(round) => lifecycle::record_progress(table, round),
-        IndexCommand::ForgetEvents { target, below, error, dropped } => {
-            events::acknowledge(&mut IndexTxn { table, head, at_index }, target, *below, error, dropped)
-        }
+        IndexCommand::ForgetEvents {
+            target,
+            below,
+            error,
+            dropped,
+        } => events::acknowledge(
+            &mut IndexTxn {
+                table,
+                head,
+                at_index,
+            },
+            target,
+            *below,
+            error,
+            dropped,
+        ),
         command => {
             let lease = match admit(table, &head, envelope)? {
                 Admission::Run(lease) => lease,
                 Admission::Reply(reply) => return Ok(reply),
             };
-            let mut group = IndexTxn { table, head, at_index };
+            let mut group = IndexTxn {
+                table,
+                head,
+                at_index,
+            };
             let command = dates::clamp_dates(command, versions::time(group.table)?);
             let reply = run(&mut group, envelope.id, &lease, &command)?;
-            if !matches!(reply, Err(IndexRejection::StaleEpoch { .. } | IndexRejection::Moved)) {
-                rows::put(group.table, Space::Replies, keys::command(envelope.id), &reply)?;
+            if !matches!(
+                reply,
+                Err(IndexRejection::StaleEpoch { .. } | IndexRejection::Moved)
+            ) {
+                rows::put(
+                    group.table,
+                    Space::Replies,
+                    keys::command(envelope.id),
+                    &reply,
+                )?;
             }
             Ok(reply)
         }
@@ -147,7 +235,9 @@ fn admit(
     } else if id.sequence < lease.watermark.commands_below {
         IndexRejection::BelowWatermark
     } else if envelope.config < head.config {
-        IndexRejection::StaleConfig { current: head.config }
+        IndexRejection::StaleConfig {
+            current: head.config,
+        }
     } else {
         return Ok(Admission::Run(lease));
     };
@@ -165,29 +255,96 @@ fn run(
     command: &IndexCommand,
 ) -> Result<IndexReply, TableError> {
     match command {
-        IndexCommand::PutObject { bucket, key, precondition, manifest, stripes } => {
-            object::put(group, id, lease, (*bucket, key), precondition, manifest, stripes, None)
-        }
-        IndexCommand::PutVersion { bucket, key, precondition, manifest, stripes, new } => {
-            object::put(group, id, lease, (*bucket, key), precondition, manifest, stripes, Some(new))
-        }
-        IndexCommand::DeleteObject { bucket, key, precondition } => {
-            object::delete(group, id, (*bucket, key), precondition)
-        }
-        IndexCommand::CreateUpload { bucket, key, headers, checksum, created_ms } => {
-            let row =
-                rows::UploadRow { created_ms: *created_ms, checksum: *checksum, headers: headers.clone() };
+        IndexCommand::PutObject {
+            bucket,
+            key,
+            precondition,
+            manifest,
+            stripes,
+        } => object::put(
+            group,
+            id,
+            lease,
+            (*bucket, key),
+            precondition,
+            manifest,
+            stripes,
+            None,
+        ),
+        IndexCommand::PutVersion {
+            bucket,
+            key,
+            precondition,
+            manifest,
+            stripes,
+            new,
+        } => object::put(
+            group,
+            id,
+            lease,
+            (*bucket, key),
+            precondition,
+            manifest,
+            stripes,
+            Some(new),
+        ),
+        IndexCommand::DeleteObject {
+            bucket,
+            key,
+            precondition,
+        } => object::delete(group, id, (*bucket, key), precondition),
+        IndexCommand::CreateUpload {
+            bucket,
+            key,
+            headers,
+            checksum,
+            created_ms,
+        } => {
+            let row = rows::UploadRow {
+                created_ms: *created_ms,
+                checksum: *checksum,
+                headers: headers.clone(),
+            };
             multipart::create(group, id, (*bucket, key), &row)
         }
-        IndexCommand::PutPart { bucket, key, upload, part, stripes } => {
-            multipart::put_part(group, id, lease, (*bucket, key), *upload, part, stripes)
-        }
-        IndexCommand::CompleteUpload { bucket, key, upload, precondition, manifest } => {
-            multipart::complete(group, id, (*bucket, key), *upload, precondition, manifest, None)
-        }
-        IndexCommand::CompleteVersion { bucket, key, upload, precondition, manifest, new } => {
-            multipart::complete(group, id, (*bucket, key), *upload, precondition, manifest, Some(new))
-        }
+        IndexCommand::PutPart {
+            bucket,
+            key,
+            upload,
+            part,
+            stripes,
+        } => multipart::put_part(group, id, lease, (*bucket, key), *upload, part, stripes),
+        IndexCommand::CompleteUpload {
+            bucket,
+            key,
+            upload,
+            precondition,
+            manifest,
+        } => multipart::complete(
+            group,
+            id,
+            (*bucket, key),
+            *upload,
+            precondition,
+            manifest,
+            None,
+        ),
+        IndexCommand::CompleteVersion {
+            bucket,
+            key,
+            upload,
+            precondition,
+            manifest,
+            new,
+        } => multipart::complete(
+            group,
+            id,
+            (*bucket, key),
+            *upload,
+            precondition,
+            manifest,
+            Some(new),
+        ),
         IndexCommand::DeleteVersion {
             bucket,
             key,
@@ -196,19 +353,50 @@ fn run(
             marker,
             deleted_ms,
             bypass_governance: bypass,
-        } => versions::delete(group, id, (*bucket, key), *version, conditions, marker, *deleted_ms, *bypass),
-        IndexCommand::ChangeAttributes { bucket, key, version, change, notice } => {
-            versions::change(group, (*bucket, key), *version, change, notice.as_ref())
-        }
-        IndexCommand::AbortUpload { bucket, key, upload } => {
-            multipart::abort(group, id, (*bucket, key), *upload)
-        }
-        IndexCommand::Repack { bucket, key, version, from, to, stripes } => {
-            repack::repack(group, id, lease, (*bucket, key), *version, (from, to), stripes)
-        }
-        IndexCommand::Encrypt { bucket, key, version, copy } => {
-            encrypt::encrypt(group, id, lease, (*bucket, key), *version, copy)
-        }
+        } => versions::delete(
+            group,
+            id,
+            (*bucket, key),
+            *version,
+            conditions,
+            marker,
+            *deleted_ms,
+            *bypass,
+        ),
+        IndexCommand::ChangeAttributes {
+            bucket,
+            key,
+            version,
+            change,
+            notice,
+        } => versions::change(group, (*bucket, key), *version, change, notice.as_ref()),
+        IndexCommand::AbortUpload {
+            bucket,
+            key,
+            upload,
+        } => multipart::abort(group, id, (*bucket, key), *upload),
+        IndexCommand::Repack {
+            bucket,
+            key,
+            version,
+            from,
+            to,
+            stripes,
+        } => repack::repack(
+            group,
+            id,
+            lease,
+            (*bucket, key),
+            *version,
+            (from, to),
+            stripes,
+        ),
+        IndexCommand::Encrypt {
+            bucket,
+            key,
+            version,
+            copy,
+        } => encrypt::encrypt(group, id, lease, (*bucket, key), *version, copy),
         IndexCommand::Fence { .. }
         | IndexCommand::Watermark { .. }
         | IndexCommand::BringHome { .. }
@@ -234,12 +422,20 @@ fn check_bucket_and_key(
     if !slots::SlotMap::load(group.table, group.head.group)?.is_none_or(owns_key) {
         // Older releases do not know `Moved`, and no group is split while any of them is running.
         let was_split = slots::grouping_version(group.table)? > ConfigVersion(0);
-        let error =
-            if was_split { IndexRejection::Moved } else { malformed("the key belongs to another group") };
+        let error = if was_split {
+            IndexRejection::Moved
+        } else {
+            malformed("the key belongs to another group")
+        };
         return Ok(Err(error));
     }
-    let fence: Option<BucketFence> = rows::get(group.table, Space::State, &keys::bucket_fence(bucket))?;
-    Ok(if fence.is_some() { Err(IndexRejection::BucketClosed) } else { Ok(()) })
+    let fence: Option<BucketFence> =
+        rows::get(group.table, Space::State, &keys::bucket_fence(bucket))?;
+    Ok(if fence.is_some() {
+        Err(IndexRejection::BucketClosed)
+    } else {
+        Ok(())
+    })
 }
 
 fn malformed(what: &str) -> IndexRejection {

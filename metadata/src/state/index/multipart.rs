@@ -1,13 +1,19 @@
-//! Multipart uploads. Parts are committed as they arrive, and Complete atomically turns an ordered list of them into the object.
+//! Multipart uploads. Parts are committed as they arrive, and Complete atomically turns an ordered
+//! list of them into the object.
 //!
-//! Parts stay in their own table after Complete: the object's manifest references them by number and version. A completed upload is remembered until its object is released, so a repeated Complete gets the original reply, even under a new command id (as when a client retries after a lost response).
+//! Parts stay in their own table after Complete: the object's manifest references them by number
+//! and version. A completed upload is remembered until its object is released, so a repeated
+//! Complete gets the original reply, even under a new command id (as when a client retries after a
+//! lost response).
 
 use super::object::CurrentObject;
 use super::release::release;
 use super::usage::{self, UsageRow};
 use super::{IndexTxn, check_bucket_and_key, malformed, reject, stripes, versions};
 use crate::state::keys::{self, upload_tag};
-use crate::state::rows::{self, CompletedRow, CompletedVersionRow, LeaseRow, PartHead, Released, UploadRow};
+use crate::state::rows::{
+    self, CompletedRow, CompletedVersionRow, LeaseRow, PartHead, Released, UploadRow,
+};
 use crate::table::{Scan, Space, TableError};
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::{
@@ -25,7 +31,12 @@ pub(super) fn create(
     row: &UploadRow,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(group, object)?);
-    rows::put(group.table, Space::Uploads, open_key(object, UploadId(id)), row)?;
+    rows::put(
+        group.table,
+        Space::Uploads,
+        open_key(object, UploadId(id)),
+        row,
+    )?;
     Ok(Ok(IndexDone::Done))
 }
 
@@ -40,19 +51,39 @@ pub(super) fn put_part(
     stripes: &[StripeRow],
 ) -> Result<IndexReply, TableError> {
     if part.version != id || !(1..=PARTS_MAX).contains(&part.number) {
-        return Ok(Err(malformed("invalid part number, or the part's version is not the command id")));
+        return Ok(Err(malformed(
+            "invalid part number, or the part's version is not the command id",
+        )));
     }
     reject!(check_bucket_and_key(group, object)?);
     reject!(check_open(group, object, upload)?);
-    let admitted = reject!(stripes::check(group, id, lease, part.size, &part.extents, stripes)?);
+    let admitted = reject!(stripes::check(
+        group,
+        id,
+        lease,
+        part.size,
+        &part.extents,
+        stripes
+    )?);
 
     let key = keys::part(upload, part.number);
     let old: Option<Part> = rows::get(group.table, Space::Parts, &key)?;
     let before = Usage::parts(old.as_ref().map_or(0, |old| old.size));
-    reject!(usage::check_quota(group.table, object.0, before, Usage::parts(part.size))?);
+    reject!(usage::check_quota(
+        group.table,
+        object.0,
+        before,
+        Usage::parts(part.size)
+    )?);
     admitted.write(group.table)?;
     let at = open_key(object, upload);
-    usage::record_change(group.table, object.0, UsageRow::Upload(&at), before, Usage::parts(part.size))?;
+    usage::record_change(
+        group.table,
+        object.0,
+        UsageRow::Upload(&at),
+        before,
+        Usage::parts(part.size),
+    )?;
     rows::put(group.table, Space::Parts, key, part)?;
     if let Some(old) = old {
         release(group, id, 0, Released::Extents(old.extents))?;
@@ -72,11 +103,16 @@ pub(super) fn complete(
     new: Option<&NewVersion>,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(group, bucket_and_key)?);
-    let completed_key =
-        keys::upload(upload_tag::COMPLETED, bucket_and_key.0, bucket_and_key.1.as_str(), upload);
+    let completed_key = keys::upload(
+        upload_tag::COMPLETED,
+        bucket_and_key.0,
+        bucket_and_key.1.as_str(),
+        upload,
+    );
     if let Some(row) = group.table.get(Space::Uploads, &completed_key)? {
         let CompletedRow { version, etag } = rows::decode_head(&row)?;
-        let id = rows::decode(&row).map_or(VersionId::default(), |CompletedVersionRow { id, .. }| id);
+        let id =
+            rows::decode(&row).map_or(VersionId::default(), |CompletedVersionRow { id, .. }| id);
         return Ok(Ok(match new {
             None => IndexDone::Completed { version, etag },
             Some(_) => IndexDone::CompletedVersion { version, etag, id },
@@ -84,14 +120,14 @@ pub(super) fn complete(
     }
     reject!(check_open(group, bucket_and_key, upload)?);
     let parts = match &manifest.body {
-        Body::Parts { upload: body_upload, parts }
-            if *body_upload == upload && manifest.version == id && !parts.is_empty() =>
-        {
-            parts
-        }
+        Body::Parts {
+            upload: body_upload,
+            parts,
+        } if *body_upload == upload && manifest.version == id && !parts.is_empty() => parts,
         _ => {
             return Ok(Err(malformed(
-                "a completed object must consist of its upload's parts, and its version must be the command id",
+                "a completed object must consist of its upload's parts, and its version must be \
+                 the command id",
             )));
         }
     };
@@ -99,18 +135,33 @@ pub(super) fn complete(
     let current = CurrentObject::load(group.table, bucket_and_key)?;
     reject!(current.satisfies(precondition));
 
-    let completed = CompletedRow { version: id, etag: manifest.etag };
+    let completed = CompletedRow {
+        version: id,
+        etag: manifest.etag,
+    };
     let (parts, object) = (Usage::parts(all_parts_bytes), Usage::object(manifest.size));
     let done = match new {
         None => {
             reject!(current.check_replaceable(group)?);
-            reject!(usage::check_quota(group.table, bucket_and_key.0, current.usage().plus(parts), object)?);
+            reject!(usage::check_quota(
+                group.table,
+                bucket_and_key.0,
+                current.usage().plus(parts),
+                object
+            )?);
             current.replace(group, id, bucket_and_key, Some(manifest))?;
             rows::put(group.table, Space::Uploads, completed_key, &completed)?;
-            IndexDone::Completed { version: id, etag: manifest.etag }
+            IndexDone::Completed {
+                version: id,
+                etag: manifest.etag,
+            }
         }
         Some(new) => {
-            let before = reject!(versions::prior_versions(group, bucket_and_key, new.versioning)?);
+            let before = reject!(versions::prior_versions(
+                group,
+                bucket_and_key,
+                new.versioning
+            )?);
             reject!(usage::check_quota(
                 group.table,
                 bucket_and_key.0,
@@ -118,16 +169,37 @@ pub(super) fn complete(
                 object
             )?);
             let version = versions::add_object(group, id, bucket_and_key, before, new, manifest)?;
-            let row = CompletedVersionRow { completed, id: version };
+            let row = CompletedVersionRow {
+                completed,
+                id: version,
+            };
             rows::put(group.table, Space::Uploads, completed_key, &row)?;
-            IndexDone::CompletedVersion { version: id, etag: manifest.etag, id: version }
+            IndexDone::CompletedVersion {
+                version: id,
+                etag: manifest.etag,
+                id: version,
+            }
         }
     };
     let at = open_key(bucket_and_key, upload);
-    usage::record_change(group.table, bucket_and_key.0, UsageRow::Upload(&at), parts, Usage::default())?;
+    usage::record_change(
+        group.table,
+        bucket_and_key.0,
+        UsageRow::Upload(&at),
+        parts,
+        Usage::default(),
+    )?;
     group.table.remove(Space::Uploads, &at);
     if !leftover.is_empty() {
-        release(group, id, 1, Released::Parts { upload, numbers: leftover })?;
+        release(
+            group,
+            id,
+            1,
+            Released::Parts {
+                upload,
+                numbers: leftover,
+            },
+        )?;
     }
     Ok(Ok(done))
 }
@@ -141,9 +213,18 @@ pub(super) fn abort(
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(group, object)?);
     reject!(check_open(group, object, upload)?);
-    let (at, (bytes, _)) = (open_key(object, upload), usage::parts_bytes(group.table, upload)?);
+    let (at, (bytes, _)) = (
+        open_key(object, upload),
+        usage::parts_bytes(group.table, upload)?,
+    );
     let parts = Usage::parts(bytes);
-    usage::record_change(group.table, object.0, UsageRow::Upload(&at), parts, Usage::default())?;
+    usage::record_change(
+        group.table,
+        object.0,
+        UsageRow::Upload(&at),
+        parts,
+        Usage::default(),
+    )?;
     group.table.remove(Space::Uploads, &at);
     release(group, id, 0, Released::Upload(upload))?;
     Ok(Ok(IndexDone::Done))
@@ -159,10 +240,15 @@ fn check_open(
     upload: UploadId,
 ) -> Result<Result<(), IndexRejection>, TableError> {
     let open = group.table.get(Space::Uploads, &open_key(object, upload))?;
-    Ok(if open.is_some() { Ok(()) } else { Err(IndexRejection::NoSuchUpload) })
+    Ok(if open.is_some() {
+        Ok(())
+    } else {
+        Err(IndexRejection::NoSuchUpload)
+    })
 }
 
-/// Validates the listed parts. Returns the numbers of the upload's unlisted parts, and the total size of all its parts.
+/// Validates the listed parts. Returns the numbers of the upload's unlisted parts, and the total
+/// size of all its parts.
 fn check_parts(
     group: &IndexTxn<'_>,
     upload: UploadId,
@@ -174,13 +260,20 @@ fn check_parts(
     }
     let mut stored: BTreeMap<u32, PartHead> = BTreeMap::new();
     let prefix = keys::command(upload.0);
-    rows::scan_prefix(group.table, Space::Parts, &prefix, &prefix, &mut |_, value| {
-        let head: PartHead = rows::decode_head(value)?;
-        stored.insert(head.number, head);
-        Ok(Scan::Continue)
-    })?;
-    let all_parts_bytes =
-        stored.values().fold(0u64, |all_parts_bytes, head| all_parts_bytes.saturating_add(head.size));
+    rows::scan_prefix(
+        group.table,
+        Space::Parts,
+        &prefix,
+        &prefix,
+        &mut |_, value| {
+            let head: PartHead = rows::decode_head(value)?;
+            stored.insert(head.number, head);
+            Ok(Scan::Continue)
+        },
+    )?;
+    let all_parts_bytes = stored.values().fold(0u64, |all_parts_bytes, head| {
+        all_parts_bytes.saturating_add(head.size)
+    });
     let mut total = 0u64;
     for (at, part) in listed.iter().enumerate() {
         match stored.remove(&part.number) {
@@ -193,7 +286,9 @@ fn check_parts(
         total = total.saturating_add(part.bytes);
     }
     if total != size {
-        return Ok(Err(malformed("the part sizes do not add up to the object size")));
+        return Ok(Err(malformed(
+            "the part sizes do not add up to the object size",
+        )));
     }
     Ok(Ok((stored.into_keys().collect(), all_parts_bytes)))
 }

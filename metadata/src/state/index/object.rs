@@ -1,7 +1,9 @@
 //! Atomic PUT and DELETE of objects, with preconditions.
 
 use super::release::release;
-use super::{IndexTxn, check_bucket_and_key, conditions, malformed, reject, stripes, usage, versions};
+use super::{
+    IndexTxn, check_bucket_and_key, conditions, malformed, reject, stripes, usage, versions,
+};
 use crate::state::keys;
 use crate::state::rows::{self, LeaseRow, ManifestHead, Released, ReplacedRow, VersionRow};
 use crate::table::{Space, Table, TableError};
@@ -23,7 +25,9 @@ pub(super) fn put(
     new: Option<&NewVersion>,
 ) -> Result<IndexReply, TableError> {
     let Body::Extents(extents) = &manifest.body else {
-        return Ok(Err(malformed("the body of a PUT must be extents, not parts")));
+        return Ok(Err(malformed(
+            "the body of a PUT must be extents, not parts",
+        )));
     };
     if manifest.version != id {
         return Ok(Err(malformed("the version is not the command id")));
@@ -31,20 +35,39 @@ pub(super) fn put(
     reject!(check_bucket_and_key(group, object)?);
     let current = CurrentObject::load(group.table, object)?;
     reject!(current.satisfies(precondition));
-    let admitted = reject!(stripes::check(group, id, lease, manifest.size, extents, stripes)?);
+    let admitted = reject!(stripes::check(
+        group,
+        id,
+        lease,
+        manifest.size,
+        extents,
+        stripes
+    )?);
 
     // Write the stripe rows before releasing anything, because a release may modify the same rows.
     let Some(new) = new else {
         reject!(current.check_replaceable(group)?);
-        reject!(usage::check_quota(group.table, object.0, current.usage(), Usage::object(manifest.size))?);
+        reject!(usage::check_quota(
+            group.table,
+            object.0,
+            current.usage(),
+            Usage::object(manifest.size)
+        )?);
         admitted.write(group.table)?;
         current.replace(group, id, object, Some(manifest))?;
         return Ok(Ok(IndexDone::Done));
     };
     let before = reject!(versions::prior_versions(group, object, new.versioning)?);
-    reject!(usage::check_quota(group.table, object.0, before.displaced(), Usage::object(manifest.size))?);
+    reject!(usage::check_quota(
+        group.table,
+        object.0,
+        before.displaced(),
+        Usage::object(manifest.size)
+    )?);
     admitted.write(group.table)?;
-    Ok(Ok(IndexDone::Version(versions::add_object(group, id, object, before, new, manifest)?)))
+    Ok(Ok(IndexDone::Version(versions::add_object(
+        group, id, object, before, new, manifest,
+    )?)))
 }
 
 /// Removes the object, if there is one.
@@ -73,13 +96,24 @@ pub(super) struct CurrentObject {
 }
 
 impl CurrentObject {
-    pub(super) fn load(table: &dyn Table, (bucket, key): (BucketId, &ObjectKey)) -> Result<Self, TableError> {
+    pub(super) fn load(
+        table: &dyn Table,
+        (bucket, key): (BucketId, &ObjectKey),
+    ) -> Result<Self, TableError> {
         let key = keys::object(bucket, key.as_str());
         let Some(row) = table.get(Space::Objects, &key)? else {
-            return Ok(Self { key, attributes: Attributes::default(), row: None });
+            return Ok(Self {
+                key,
+                attributes: Attributes::default(),
+                row: None,
+            });
         };
         let (attributes, head) = VersionRow::decode_head(&row)?;
-        Ok(Self { key, attributes, row: Some((head, row)) })
+        Ok(Self {
+            key,
+            attributes,
+            row: Some((head, row)),
+        })
     }
 
     pub(super) fn satisfies(&self, precondition: &Precondition) -> Result<(), IndexRejection> {
@@ -87,7 +121,9 @@ impl CurrentObject {
     }
 
     pub(super) fn usage(&self) -> Usage {
-        self.row.as_ref().map_or(Usage::default(), |(head, _)| Usage::object(head.size))
+        self.row
+            .as_ref()
+            .map_or(Usage::default(), |(head, _)| Usage::object(head.size))
     }
 
     /// Rejects an unversioned command that would destroy a non-null or locked version.
@@ -101,7 +137,8 @@ impl CurrentObject {
         versions::check_lock(group, &self.attributes, false)
     }
 
-    /// Replaces the object with `new`, or deletes it. The old version moves to `Space::Past`, and is released once no reader needs it.
+    /// Replaces the object with `new`, or deletes it. The old version moves to `Space::Past`, and
+    /// is released once no reader needs it.
     pub(super) fn replace(
         self,
         group: &mut IndexTxn<'_>,
@@ -110,19 +147,32 @@ impl CurrentObject {
         new: Option<&Manifest>,
     ) -> Result<(), TableError> {
         let after = new.map_or(Usage::default(), |manifest| Usage::object(manifest.size));
-        usage::record_change(group.table, bucket, usage::UsageRow::Version(&self.key), self.usage(), after)?;
+        usage::record_change(
+            group.table,
+            bucket,
+            usage::UsageRow::Version(&self.key),
+            self.usage(),
+            after,
+        )?;
         match new {
             Some(manifest) => rows::put(group.table, Space::Objects, self.key, manifest)?,
             None => group.table.remove(Space::Objects, &self.key),
         }
-        let Some((head, old)) = self.row else { return Ok(()) };
+        let Some((head, old)) = self.row else {
+            return Ok(());
+        };
         let replaced = ReplacedRow {
             replaced_at: group.at_index,
             bucket,
             key: key.as_str().to_owned(),
             manifest: VersionRow::decode(&old)?.manifest,
         };
-        rows::put(group.table, Space::Past, keys::command(head.version), &replaced)?;
+        rows::put(
+            group.table,
+            Space::Past,
+            keys::command(head.version),
+            &replaced,
+        )?;
         release(group, id, 0, Released::Version(head.version))
     }
 }

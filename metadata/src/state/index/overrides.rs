@@ -1,8 +1,14 @@
-//! Overrides: finds the stripes with shards away from home, and clears their overrides once repair has moved the shards home.
+//! Overrides: finds the stripes with shards away from home, and clears their overrides once repair
+//! has moved the shards home.
 //!
-//! Invariant: a stripe has a mark exactly while its row has overrides, so these few stripes can be found without a full scan. (Rows written by an older release have no mark until they next change.)
+//! Invariant: a stripe has a mark exactly while its row has overrides, so these few stripes can be
+//! found without a full scan. (Rows written by an older release have no mark until they next
+//! change.)
 //!
-//! An override is cleared by compare-and-swap: only if it is the one that repair saw, and only if the shard's home is still where repair stored it. The epoch establishes the latter. A slot that has moved since has a new home, whose repair started after this group committed the move, and will therefore find the row.
+//! An override is cleared by compare-and-swap: only if it is the one that repair saw, and only if
+//! the shard's home is still where repair stored it. The epoch establishes the latter. A slot that
+//! has moved since has a new home, whose repair started after this group committed the move, and
+//! will therefore find the row.
 
 use super::{IndexTxn, malformed, secondary_index, stripes};
 use crate::state::keys::{self, tag};
@@ -20,12 +26,21 @@ pub(super) fn clear(
     shards: &[DisplacedShard],
 ) -> Result<IndexReply, TableError> {
     if epoch > group.head.epoch {
-        return Ok(Err(malformed("the map epoch is newer than this group's last fence")));
+        return Ok(Err(malformed(
+            "the map epoch is newer than this group's last fence",
+        )));
     }
     if epoch < group.head.moves_since {
-        return Ok(Err(IndexRejection::StaleEpoch { oldest: group.head.moves_since }));
+        return Ok(Err(IndexRejection::StaleEpoch {
+            oldest: group.head.moves_since,
+        }));
     }
-    for DisplacedShard { stripe, index, target } in shards {
+    for DisplacedShard {
+        stripe,
+        index,
+        target,
+    } in shards
+    {
         let key = stripe.to_bytes();
         let Some(mut row): Option<StripeRow> = rows::get(group.table, Space::Stripes, &key)? else {
             continue;
@@ -45,20 +60,37 @@ pub(super) fn clear(
     Ok(Ok(IndexDone::Done))
 }
 
-/// Points overrides at new targets, for shards that moved but are still away from home. Skips closed targets, and overrides that have changed or been cleared since.
+/// Points overrides at new targets, for shards that moved but are still away from home. Skips
+/// closed targets, and overrides that have changed or been cleared since.
 pub(super) fn relocate(
     group: &mut IndexTxn<'_>,
     shards: &[(DisplacedShard, TargetId)],
 ) -> Result<IndexReply, TableError> {
-    for (DisplacedShard { stripe, index, target }, to) in shards {
+    for (
+        DisplacedShard {
+            stripe,
+            index,
+            target,
+        },
+        to,
+    ) in shards
+    {
         let key = stripe.to_bytes();
         let Some(mut row): Option<StripeRow> = rows::get(group.table, Space::Stripes, &key)? else {
             continue;
         };
-        let is_closed = group.table.get(Space::State, &keys::closed_target(*to))?.is_some();
+        let is_closed = group
+            .table
+            .get(Space::State, &keys::closed_target(*to))?
+            .is_some();
         let before = row.clone();
-        let entry = row.overrides.iter_mut().find(|entry| entry.index == *index && entry.target == *target);
-        let Some(entry) = entry.filter(|_| !is_closed) else { continue };
+        let entry = row
+            .overrides
+            .iter_mut()
+            .find(|entry| entry.index == *index && entry.target == *target);
+        let Some(entry) = entry.filter(|_| !is_closed) else {
+            continue;
+        };
         entry.target = *to;
         secondary_index::update(group.table, Some(&before), Some(&row))?;
         rows::put(group.table, Space::Stripes, key.to_vec(), &row)?;
@@ -78,15 +110,21 @@ pub(super) fn list(
     }
     let limit = (limit as usize).min(STRIPES_MAX);
     let mut found = Vec::new();
-    rows::scan_prefix(table, Space::State, &[tag::OVERRIDDEN], &start, &mut |key, _| {
-        if found.len() == limit {
-            return Ok(Scan::Stop);
-        }
-        found.push(keys::parse_overridden(key).ok_or_else(|| {
-            TableError::Corrupt("invalid key in the index of stripes with overrides".into())
-        })?);
-        Ok(Scan::Continue)
-    })?;
+    rows::scan_prefix(
+        table,
+        Space::State,
+        &[tag::OVERRIDDEN],
+        &start,
+        &mut |key, _| {
+            if found.len() == limit {
+                return Ok(Scan::Stop);
+            }
+            found.push(keys::parse_overridden(key).ok_or_else(|| {
+                TableError::Corrupt("invalid key in the index of stripes with overrides".into())
+            })?);
+            Ok(Scan::Continue)
+        },
+    )?;
     found
         .into_iter()
         .map(|stripe| rows::get(table, Space::Stripes, &stripe.to_bytes()))

@@ -1,16 +1,16 @@
 //! Queries of an index group. Every response is bounded in rows, and therefore in bytes.
 
 use super::{
-    events, lifecycle, list, list_versions, outcome, overrides, release, repack, secondary_index, slots,
-    usage, versions,
+    events, lifecycle, list, list_versions, outcome, overrides, release, repack, secondary_index,
+    slots, usage, versions,
 };
 use crate::state::keys::{self, upload_tag};
 use crate::state::rows::{self, GroupHead, ReplacedRow, UploadRow, VersionRow};
 use crate::table::{MemoryTable, Scan, Space, Table, TableError};
 use std::sync::Arc;
 use tenfour_metadata_client::api::index::{
-    IndexQuery, IndexResponse, IndexResponseAt, ObjectView, Part, PartPage, PartView, SEGMENTS_MAX, Segment,
-    UploadView,
+    IndexQuery, IndexResponse, IndexResponseAt, ObjectView, Part, PartPage, PartView, SEGMENTS_MAX,
+    Segment, UploadView,
 };
 use tenfour_types::limits::{LIST_KEYS_MAX, PARTS_MAX};
 use tenfour_types::{
@@ -33,8 +33,11 @@ pub fn query_index(
 ) -> Result<IndexResponseAt, TableError> {
     // Invalid bucket ids are key prefixes of other kinds of rows, which must not be returned.
     let is_invalid_bucket = bucket_of(query).is_some_and(|bucket| !keys::is_bucket(bucket));
-    let response =
-        if is_invalid_bucket { execute(&MemoryTable::default(), query)? } else { execute(table, query)? };
+    let response = if is_invalid_bucket {
+        execute(&MemoryTable::default(), query)?
+    } else {
+        execute(table, query)?
+    };
     Ok(IndexResponseAt {
         config: GroupHead::load(table)?.config,
         applied,
@@ -66,56 +69,116 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
         IndexQuery::Object { bucket, key, range } => {
             IndexResponse::Object(object(table, (*bucket, key), *range)?)
         }
-        IndexQuery::ObjectPart { bucket, key, number } => {
-            IndexResponse::Object(object_part(table, (*bucket, key), *number)?)
-        }
-        IndexQuery::Segments { bucket, key, version, range } => {
+        IndexQuery::ObjectPart {
+            bucket,
+            key,
+            number,
+        } => IndexResponse::Object(object_part(table, (*bucket, key), *number)?),
+        IndexQuery::Segments {
+            bucket,
+            key,
+            version,
+            range,
+        } => {
             let manifest = version_of(table, (*bucket, key), *version, None)?;
-            IndexResponse::Segments(manifest.map(|manifest| segments(table, &manifest, *range)).transpose()?)
+            IndexResponse::Segments(
+                manifest
+                    .map(|manifest| segments(table, &manifest, *range))
+                    .transpose()?,
+            )
         }
         IndexQuery::List(request) => IndexResponse::List(list::list(table, request)?),
-        IndexQuery::Uploads { bucket, prefix, after, limit } => {
-            IndexResponse::Uploads(uploads(table, *bucket, prefix, after.as_ref(), *limit)?)
-        }
-        IndexQuery::Parts { bucket, key, upload, after, limit } => {
-            IndexResponse::Parts(parts(table, (*bucket, key), *upload, *after, *limit)?)
-        }
+        IndexQuery::Uploads {
+            bucket,
+            prefix,
+            after,
+            limit,
+        } => IndexResponse::Uploads(uploads(table, *bucket, prefix, after.as_ref(), *limit)?),
+        IndexQuery::Parts {
+            bucket,
+            key,
+            upload,
+            after,
+            limit,
+        } => IndexResponse::Parts(parts(table, (*bucket, key), *upload, *after, *limit)?),
         IndexQuery::IsEmpty { bucket } => IndexResponse::IsEmpty(is_empty(table, *bucket)?),
-        IndexQuery::Stripes { after, limit } => IndexResponse::Stripes(rows::stripes(table, *after, *limit)?),
+        IndexQuery::Stripes { after, limit } => {
+            IndexResponse::Stripes(rows::stripes(table, *after, *limit)?)
+        }
         IndexQuery::StripesWithOverrides { after, limit } => {
             IndexResponse::Stripes(overrides::list(table, *after, *limit)?)
         }
-        IndexQuery::StripesAt { selectors, after, limit } => {
-            IndexResponse::StripesAt(secondary_index::rows_at(table, selectors, *after, *limit)?)
+        IndexQuery::StripesAt {
+            selectors,
+            after,
+            limit,
+        } => IndexResponse::StripesAt(secondary_index::rows_at(table, selectors, *after, *limit)?),
+        IndexQuery::StripeIds {
+            groups,
+            after,
+            up_to: upto,
+            limit,
+        } => IndexResponse::StripeIds(secondary_index::ids_of(
+            table,
+            groups,
+            (*after, *upto),
+            *limit,
+        )?),
+        IndexQuery::PendingRelease => {
+            IndexResponse::PendingRelease(release::oldest_pending(table)?)
         }
-        IndexQuery::StripeIds { groups, after, up_to: upto, limit } => {
-            IndexResponse::StripeIds(secondary_index::ids_of(table, groups, (*after, *upto), *limit)?)
-        }
-        IndexQuery::PendingRelease => IndexResponse::PendingRelease(release::oldest_pending(table)?),
         IndexQuery::StripeStates { stripes } => {
             IndexResponse::StripeStates(outcome::stripe_states(table, stripes)?)
         }
-        IndexQuery::Version { bucket, key, version: requested, range, part } => {
-            IndexResponse::Object(version(table, (*bucket, key), *requested, *range, *part)?)
-        }
-        IndexQuery::VersionSegments { bucket, key, version, id, range } => {
+        IndexQuery::Version {
+            bucket,
+            key,
+            version: requested,
+            range,
+            part,
+        } => IndexResponse::Object(version(table, (*bucket, key), *requested, *range, *part)?),
+        IndexQuery::VersionSegments {
+            bucket,
+            key,
+            version,
+            id,
+            range,
+        } => {
             let manifest = version_of(table, (*bucket, key), *version, Some(*id))?;
-            IndexResponse::Segments(manifest.map(|manifest| segments(table, &manifest, *range)).transpose()?)
+            IndexResponse::Segments(
+                manifest
+                    .map(|manifest| segments(table, &manifest, *range))
+                    .transpose()?,
+            )
         }
-        IndexQuery::Versions(request) => IndexResponse::Versions(list_versions::list(table, request)?),
+        IndexQuery::Versions(request) => {
+            IndexResponse::Versions(list_versions::list(table, request)?)
+        }
         IndexQuery::Time => IndexResponse::Time(versions::time(table)?),
-        IndexQuery::Events { target, limit } => IndexResponse::Events(events::page(table, target, *limit)?),
-        IndexQuery::ObjectParts { bucket, key, version, id, after, limit } => {
+        IndexQuery::Events { target, limit } => {
+            IndexResponse::Events(events::page(table, target, *limit)?)
+        }
+        IndexQuery::ObjectParts {
+            bucket,
+            key,
+            version,
+            id,
+            after,
+            limit,
+        } => {
             let manifest = version_of(table, (*bucket, key), *version, Some(*id))?;
-            let parts =
-                manifest.map(|manifest| object_parts(table, &manifest, *after, *limit)).transpose()?;
+            let parts = manifest
+                .map(|manifest| object_parts(table, &manifest, *after, *limit))
+                .transpose()?;
             IndexResponse::ObjectParts(parts)
         }
         IndexQuery::Lifecycle => IndexResponse::Lifecycle(lifecycle::round(table)?),
         IndexQuery::Usage { buckets } => IndexResponse::Usage(usage::bucket_usage(table, buckets)?),
-        IndexQuery::Repackable { after, limit, bytes_max } => {
-            IndexResponse::Repackable(repack::find(table, after.as_deref(), *limit, *bytes_max)?)
-        }
+        IndexQuery::Repackable {
+            after,
+            limit,
+            bytes_max,
+        } => IndexResponse::Repackable(repack::find(table, after.as_deref(), *limit, *bytes_max)?),
     })
 }
 
@@ -155,7 +218,10 @@ fn version(
 
 fn view(
     table: &dyn Table,
-    VersionRow { attributes, mut manifest }: VersionRow,
+    VersionRow {
+        attributes,
+        mut manifest,
+    }: VersionRow,
     range: Option<(u64, u64)>,
 ) -> Result<ObjectView, TableError> {
     let segments = range.map_or(Ok(Vec::new()), |range| segments(table, &manifest, range))?;
@@ -164,7 +230,12 @@ fn view(
         Body::Parts { parts, .. } => Some(parts.len() as u32),
     };
     manifest.body = Body::Extents(Vec::new());
-    Ok(ObjectView { manifest, parts, segments, attributes })
+    Ok(ObjectView {
+        manifest,
+        parts,
+        segments,
+        attributes,
+    })
 }
 
 fn part_view(table: &dyn Table, row: VersionRow, number: u32) -> Result<ObjectView, TableError> {
@@ -180,12 +251,22 @@ fn part_view(table: &dyn Table, row: VersionRow, number: u32) -> Result<ObjectVi
         offset += part.bytes;
     }
     let range = found.map(|part| (offset, offset + part.bytes));
-    let body = Body::Parts { upload: *upload, parts: found.into_iter().collect() };
+    let body = Body::Parts {
+        upload: *upload,
+        parts: found.into_iter().collect(),
+    };
     let view = view(table, row, range)?;
-    Ok(ObjectView { manifest: Manifest { body, ..view.manifest }, ..view })
+    Ok(ObjectView {
+        manifest: Manifest {
+            body,
+            ..view.manifest
+        },
+        ..view
+    })
 }
 
-/// Finds a manifest by the command that created it: the current version, a noncurrent one, or a replaced one that is still readable.
+/// Finds a manifest by the command that created it: the current version, a noncurrent one, or a
+/// replaced one that is still readable.
 fn version_of(
     table: &dyn Table,
     (bucket, key): (BucketId, &ObjectKey),
@@ -202,13 +283,18 @@ fn version_of(
         Some(id) => VersionRow::get(table, &keys::noncurrent(bucket, key.as_str(), id)),
     };
     let matches = |row: &VersionRow| row.manifest.version == version;
-    if let Some(row) = current.filter(matches).map_or_else(noncurrent, |row| Ok(Some(row)))?.filter(matches) {
+    if let Some(row) = current
+        .filter(matches)
+        .map_or_else(noncurrent, |row| Ok(Some(row)))?
+        .filter(matches)
+    {
         return Ok(Some(row.manifest));
     }
     let past: Option<ReplacedRow> = rows::get(table, Space::Past, &keys::command(version))?;
     let floor = GroupHead::load(table)?.floor;
-    let readable =
-        |past: &ReplacedRow| past.replaced_at > floor && past.bucket == bucket && past.key == key.as_str();
+    let readable = |past: &ReplacedRow| {
+        past.replaced_at > floor && past.bucket == bucket && past.key == key.as_str()
+    };
     Ok(past.filter(readable).map(|past| past.manifest))
 }
 
@@ -218,28 +304,48 @@ fn object_parts(
     after: u32,
     limit: u32,
 ) -> Result<PartPage, TableError> {
-    let Body::Parts { upload, parts } = &manifest.body else { return Ok(PartPage::default()) };
+    let Body::Parts { upload, parts } = &manifest.body else {
+        return Ok(PartPage::default());
+    };
     let mut remaining = parts.iter().filter(|part| part.number > after).peekable();
     let mut page = PartPage::default();
     while page.parts.len() < (limit as usize).min(LIST_KEYS_MAX)
         && let Some(part_ref) = remaining.next()
     {
-        page.parts.push(Part { extents: Vec::new(), ..part_row(table, *upload, part_ref)? });
+        page.parts.push(Part {
+            extents: Vec::new(),
+            ..part_row(table, *upload, part_ref)?
+        });
     }
     page.has_more = remaining.peek().is_some();
     Ok(page)
 }
 
 /// Returns the row of a part that a manifest references.
-pub(super) fn part_row(table: &dyn Table, upload: UploadId, part_ref: &PartRef) -> Result<Part, TableError> {
+pub(super) fn part_row(
+    table: &dyn Table,
+    upload: UploadId,
+    part_ref: &PartRef,
+) -> Result<Part, TableError> {
     let row: Option<Part> = rows::get(table, Space::Parts, &keys::part(upload, part_ref.number))?;
     row.filter(|row| row.version == part_ref.version)
-        .ok_or_else(|| TableError::Corrupt(format!("part {} of {upload} is missing", part_ref.number)))
+        .ok_or_else(|| {
+            TableError::Corrupt(format!("part {} of {upload} is missing", part_ref.number))
+        })
 }
 
 /// Returns up to `SEGMENTS_MAX` segments that overlap a byte range of the object.
-fn segments(table: &dyn Table, manifest: &Manifest, range: (u64, u64)) -> Result<Vec<Segment>, TableError> {
-    let mut found = SegmentCollector { table, range, offset: 0, found: Vec::new() };
+fn segments(
+    table: &dyn Table,
+    manifest: &Manifest,
+    range: (u64, u64),
+) -> Result<Vec<Segment>, TableError> {
+    let mut found = SegmentCollector {
+        table,
+        range,
+        offset: 0,
+        found: Vec::new(),
+    };
     match &manifest.body {
         Body::Extents(extents) => found.add(extents)?,
         Body::Parts { upload, parts } => {
@@ -279,7 +385,11 @@ impl SegmentCollector<'_> {
             let end = self.offset + u64::from(extent.bytes);
             if end > self.range.0 {
                 let row = self.row(extent.stripe)?;
-                self.found.push(Segment { object_offset: self.offset, extent: *extent, row });
+                self.found.push(Segment {
+                    object_offset: self.offset,
+                    extent: *extent,
+                    row,
+                });
             }
             self.offset = end;
         }
@@ -291,7 +401,8 @@ impl SegmentCollector<'_> {
             return Ok(Arc::clone(&last.row));
         }
         let row: Option<StripeRow> = rows::get(self.table, Space::Stripes, &id.to_bytes())?;
-        row.map(Arc::new).ok_or_else(|| TableError::Corrupt(format!("{id:?} is missing")))
+        row.map(Arc::new)
+            .ok_or_else(|| TableError::Corrupt(format!("{id:?} is missing")))
     }
 }
 
@@ -314,29 +425,49 @@ fn uploads(
     };
     let limit = (limit as usize).min(LIST_KEYS_MAX);
     let (mut found, owned_slots) = (Vec::new(), slots::ownership_filter(table)?);
-    rows::scan_prefix(table, Space::Uploads, &within, &within.clone().max(start), &mut |key, value| {
-        if owned_slots.as_ref().is_some_and(|owned_slots| !owned_slots.owns_upload(key)) {
-            return Ok(Scan::Continue);
-        }
-        if found.len() == limit {
-            return Ok(Scan::Stop);
-        }
-        let mut view = upload_view(key, value)?;
-        // Drop the headers that listings do not show: with them, a page could exceed the message size.
-        view.headers.0.retain(|(name, value)| {
-            name == STORAGE_CLASS || (name == ACL && value.len() <= LISTED_ACL_BYTES_MAX)
-        });
-        found.push(view);
-        Ok(Scan::Continue)
-    })?;
+    rows::scan_prefix(
+        table,
+        Space::Uploads,
+        &within,
+        &within.clone().max(start),
+        &mut |key, value| {
+            if owned_slots
+                .as_ref()
+                .is_some_and(|owned_slots| !owned_slots.owns_upload(key))
+            {
+                return Ok(Scan::Continue);
+            }
+            if found.len() == limit {
+                return Ok(Scan::Stop);
+            }
+            let mut view = upload_view(key, value)?;
+            // Drop the headers that listings do not show: with them, a page could exceed the
+            // message size.
+            view.headers.0.retain(|(name, value)| {
+                name == STORAGE_CLASS || (name == ACL && value.len() <= LISTED_ACL_BYTES_MAX)
+            });
+            found.push(view);
+            Ok(Scan::Continue)
+        },
+    )?;
     Ok(found)
 }
 
 fn upload_view(key: &[u8], value: &[u8]) -> Result<UploadView, TableError> {
     let (key, upload) =
         keys::parse_upload(key).ok_or_else(|| TableError::Corrupt("invalid upload key".into()))?;
-    let UploadRow { created_ms, checksum, headers } = rows::decode(value)?;
-    Ok(UploadView { key, upload, created_ms, checksum, headers })
+    let UploadRow {
+        created_ms,
+        checksum,
+        headers,
+    } = rows::decode(value)?;
+    Ok(UploadView {
+        key,
+        upload,
+        created_ms,
+        checksum,
+        headers,
+    })
 }
 
 fn parts(
@@ -347,19 +478,34 @@ fn parts(
     limit: u32,
 ) -> Result<Option<PartView>, TableError> {
     let row = keys::upload(upload_tag::OPEN, bucket, key.as_str(), upload);
-    let Some(value) = table.get(Space::Uploads, &row)? else { return Ok(None) };
+    let Some(value) = table.get(Space::Uploads, &row)? else {
+        return Ok(None);
+    };
     let limit = limit.min(PARTS_MAX) as usize;
     let (mut parts, mut more) = (Vec::new(), false);
     let start = keys::part(upload, after.saturating_add(1));
-    rows::scan_prefix(table, Space::Parts, &keys::command(upload.0), &start, &mut |_, value| {
-        if parts.len() == limit {
-            more = limit > 0;
-            return Ok(Scan::Stop);
-        }
-        parts.push(Part { extents: Vec::new(), ..rows::decode(value)? });
-        Ok(Scan::Continue)
-    })?;
-    Ok(Some(PartView { upload: upload_view(&row, &value)?, parts, has_more: more }))
+    rows::scan_prefix(
+        table,
+        Space::Parts,
+        &keys::command(upload.0),
+        &start,
+        &mut |_, value| {
+            if parts.len() == limit {
+                more = limit > 0;
+                return Ok(Scan::Stop);
+            }
+            parts.push(Part {
+                extents: Vec::new(),
+                ..rows::decode(value)?
+            });
+            Ok(Scan::Continue)
+        },
+    )?;
+    Ok(Some(PartView {
+        upload: upload_view(&row, &value)?,
+        parts,
+        has_more: more,
+    }))
 }
 
 fn is_empty(table: &dyn Table, bucket: BucketId) -> Result<bool, TableError> {
@@ -367,8 +513,11 @@ fn is_empty(table: &dyn Table, bucket: BucketId) -> Result<bool, TableError> {
     let object = keys::object(bucket, "");
     let noncurrent = keys::noncurrent_of_prefix(bucket, "");
     let upload = keys::uploads_of_prefix(upload_tag::OPEN, bucket, "");
-    for (space, prefix) in [(Space::Objects, object), (Space::Objects, noncurrent), (Space::Uploads, upload)]
-    {
+    for (space, prefix) in [
+        (Space::Objects, object),
+        (Space::Objects, noncurrent),
+        (Space::Uploads, upload),
+    ] {
         rows::scan_prefix(table, space, &prefix, &prefix, &mut |key, _| {
             let is_owned = |owned_slots: &slots::SlotMap| match space {
                 Space::Uploads => owned_slots.owns_upload(key),

@@ -1,6 +1,9 @@
-//! Deferred release. Data replaced at a log index stays readable until all gateways have finished the reads they started before that index. Then its parts and stripe bytes are freed.
+//! Deferred release. Data replaced at a log index stays readable until all gateways have finished
+//! the reads they started before that index. Then its parts and stripe bytes are freed.
 //!
-//! The work per command is bounded, and later commands do the rest. Each command that queues an item also frees slightly more than one item's worth of rows, so the queue cannot grow without bound between watermarks.
+//! The work per command is bounded, and later commands do the rest. Each command that queues an
+//! item also frees slightly more than one item's worth of rows, so the queue cannot grow without
+//! bound between watermarks.
 
 use super::{IndexTxn, stripes};
 use crate::state::keys::{self, tag, upload_tag};
@@ -22,7 +25,12 @@ pub(super) fn release(
     what: Released,
 ) -> Result<(), TableError> {
     let key = keys::released(group.at_index, id, ordinal);
-    rows::put(group.table, Space::Released, key, &ReleasedRow { what, done: 0 })?;
+    rows::put(
+        group.table,
+        Space::Released,
+        key,
+        &ReleasedRow { what, done: 0 },
+    )?;
     drain(group, ROWS_PER_COMMAND)
 }
 
@@ -31,7 +39,10 @@ pub(super) fn advance(group: &mut IndexTxn<'_>) -> Result<(), TableError> {
     let leases = rows::leases(group.table)?;
     let live = leases.values().filter(|lease| lease.ended.is_none());
     // With no live lease there are no readers, so everything so far can be freed.
-    let floor = live.map(|lease| lease.watermark.reads_below).min().unwrap_or(group.at_index);
+    let floor = live
+        .map(|lease| lease.watermark.reads_below)
+        .min()
+        .unwrap_or(group.at_index);
     if floor > group.head.floor {
         group.head.floor = floor;
         group.head.save(group.table)?;
@@ -45,7 +56,9 @@ fn drain(group: &mut IndexTxn<'_>, mut budget: usize) -> Result<(), TableError> 
         return Ok(());
     }
     while budget > 0 {
-        let Some((key, index, row)) = next_releasable(group)? else { break };
+        let Some((key, index, row)) = next_releasable(group)? else {
+            break;
+        };
         group.head.released_from = index;
         match free(group, row, &mut budget)? {
             None => group.table.remove(Space::Released, &key),
@@ -62,28 +75,39 @@ fn drain(group: &mut IndexTxn<'_>, mut budget: usize) -> Result<(), TableError> 
 }
 
 /// Returns the oldest queued item, if it is at or below the floor.
-fn next_releasable(group: &IndexTxn<'_>) -> Result<Option<(Vec<u8>, u64, ReleasedRow)>, TableError> {
+fn next_releasable(
+    group: &IndexTxn<'_>,
+) -> Result<Option<(Vec<u8>, u64, ReleasedRow)>, TableError> {
     let mut found = None;
     let start = group.head.released_from.to_be_bytes();
-    group.table.scan(Space::Released, &start, &mut |key, value| {
-        let index = keys::released_index(key)
-            .ok_or_else(|| TableError::Corrupt("invalid key of a released row".into()))?;
-        if index <= group.head.floor {
-            found = Some((key.to_vec(), index, rows::decode(value)?));
-        }
-        Ok(Scan::Stop)
-    })?;
+    group
+        .table
+        .scan(Space::Released, &start, &mut |key, value| {
+            let index = keys::released_index(key)
+                .ok_or_else(|| TableError::Corrupt("invalid key of a released row".into()))?;
+            if index <= group.head.floor {
+                found = Some((key.to_vec(), index, rows::decode(value)?));
+            }
+            Ok(Scan::Stop)
+        })?;
     Ok(found)
 }
 
 /// Returns the oldest item that is still queued for release.
 pub(super) fn oldest_pending(table: &dyn Table) -> Result<Option<PendingRelease>, TableError> {
     let (head, mut since) = (GroupHead::load(table)?, None);
-    table.scan(Space::Released, &head.released_from.to_be_bytes(), &mut |key, _| {
-        since = keys::released_index(key);
-        Ok(Scan::Stop)
-    })?;
-    Ok(since.map(|since| PendingRelease { since, is_releasable: since <= head.floor }))
+    table.scan(
+        Space::Released,
+        &head.released_from.to_be_bytes(),
+        &mut |key, _| {
+            since = keys::released_index(key);
+            Ok(Scan::Stop)
+        },
+    )?;
+    Ok(since.map(|since| PendingRelease {
+        since,
+        is_releasable: since <= head.floor,
+    }))
 }
 
 /// Frees as much of the item as the budget allows, and returns the remainder, if any.
@@ -99,7 +123,12 @@ fn free(
         Released::Parts { upload, numbers } => free_parts(group, *upload, numbers, done, budget)?,
         Released::Upload(upload) => free_upload(group, *upload, budget)?,
         Released::Lease(lease) => free_lease(group, *lease, budget)?,
-        Released::Moves(epoch) => free_rows(group, Space::State, &keys::moves(*epoch, None, None), budget)?,
+        Released::Moves(epoch) => free_rows(
+            group,
+            Space::State,
+            &keys::moves(*epoch, None, None),
+            budget,
+        )?,
     };
     Ok(progress.map(|done| ReleasedRow { what, done }))
 }
@@ -111,7 +140,12 @@ fn free_version(
     budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
     let key = keys::command(version);
-    let Some(ReplacedRow { bucket, key: name, manifest, .. }) = rows::get(group.table, Space::Past, &key)?
+    let Some(ReplacedRow {
+        bucket,
+        key: name,
+        manifest,
+        ..
+    }) = rows::get(group.table, Space::Past, &key)?
     else {
         return Ok(None);
     };
@@ -183,7 +217,8 @@ fn free_upload(
 
 /// Frees a part in one step: it has at most a few hundred extents.
 fn free_part(group: &mut IndexTxn<'_>, key: &[u8], budget: &mut usize) -> Result<(), TableError> {
-    let part: Option<tenfour_metadata_client::api::index::Part> = rows::get(group.table, Space::Parts, key)?;
+    let part: Option<tenfour_metadata_client::api::index::Part> =
+        rows::get(group.table, Space::Parts, key)?;
     for extent in part.iter().flat_map(|part| &part.extents) {
         stripes::release_extent(group.table, extent)?;
     }
@@ -199,7 +234,9 @@ fn free_lease(
 ) -> Result<Option<u32>, TableError> {
     let left = free_rows(group, Space::Replies, &lease.0.to_be_bytes(), budget)?;
     if left.is_none() {
-        group.table.remove(Space::State, &keys::state_number(tag::LEASE, lease.0));
+        group
+            .table
+            .remove(Space::State, &keys::state_number(tag::LEASE, lease.0));
     }
     Ok(left)
 }

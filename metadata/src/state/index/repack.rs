@@ -1,4 +1,5 @@
-//! Repacking of small objects: finds those that would be better stored in a shared stripe, and rebinds them to new extents. Clients see no change.
+//! Repacking of small objects: finds those that would be better stored in a shared stripe, and
+//! rebinds them to new extents. Clients see no change.
 
 use super::release::release;
 use super::versions::{self, FoundVersion};
@@ -6,11 +7,14 @@ use super::{IndexTxn, check_bucket_and_key, reject, slots, stripes};
 use crate::state::keys;
 use crate::state::rows::{self, LeaseRow, Released, VersionRow};
 use crate::table::{Scan, Space, Table, TableError};
-use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, IndexReply, RepackPage, Repackable};
+use tenfour_metadata_client::api::index::{
+    IndexDone, IndexRejection, IndexReply, RepackPage, Repackable,
+};
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::record::record_bytes;
 use tenfour_types::{
-    Body, BucketId, CommandId, EncryptionKind, Extent, ObjectKey, StripeRow, VersionRef, shard_bytes,
+    Body, BucketId, CommandId, EncryptionKind, Extent, ObjectKey, StripeRow, VersionRef,
+    shard_bytes,
 };
 
 /// Maximum number of rows scanned per query.
@@ -38,27 +42,42 @@ pub(super) fn find(
         }
         (rows, last) = (rows + 1, Some(at.to_vec()));
         // `parse_version` skips the rows that only point to a key's null version.
-        let is_owned = owned_slots.as_ref().is_none_or(|owned_slots| owned_slots.owns_row(at));
+        let is_owned = owned_slots
+            .as_ref()
+            .is_none_or(|owned_slots| owned_slots.owns_row(at));
         if let Some((bucket, key)) = keys::parse_version(at).filter(|_| is_owned) {
-            let VersionRow { attributes, manifest } = VersionRow::decode(value)?;
+            let VersionRow {
+                attributes,
+                manifest,
+            } = VersionRow::decode(value)?;
             // Skip SSE-C objects: only the client has their key.
-            let is_sse_c =
-                attributes.encryption.is_some_and(|encryption| encryption.kind == EncryptionKind::Customer);
+            let is_sse_c = attributes
+                .encryption
+                .is_some_and(|encryption| encryption.kind == EncryptionKind::Customer);
             if let Body::Extents(extents) = manifest.body
                 && let [extent] = extents[..]
                 && extent.bytes <= bytes_max
                 && !is_sse_c
             {
-                let key =
-                    ObjectKey::new(&key).map_err(|_| TableError::Corrupt("invalid version key".into()))?;
-                small.push(Repackable { bucket, key, id: attributes.id, extent });
+                let key = ObjectKey::new(&key)
+                    .map_err(|_| TableError::Corrupt("invalid version key".into()))?;
+                small.push(Repackable {
+                    bucket,
+                    key,
+                    id: attributes.id,
+                    extent,
+                });
             }
         }
         Ok(Scan::Continue)
     })?;
-    let mut page = RepackPage { candidates: Vec::new(), after: last.filter(|_| more) };
+    let mut page = RepackPage {
+        candidates: Vec::new(),
+        after: last.filter(|_| more),
+    };
     for object in small {
-        let row: Option<StripeRow> = rows::get(table, Space::Stripes, &object.extent.stripe.to_bytes())?;
+        let row: Option<StripeRow> =
+            rows::get(table, Space::Stripes, &object.extent.stripe.to_bytes())?;
         if row.is_some_and(|row| is_poorly_packed(&object.extent, &row)) {
             page.candidates.push(object);
         }
@@ -66,7 +85,8 @@ pub(super) fn find(
     Ok(page)
 }
 
-/// Whether the object spans too many shards, or its share of the stripe's disk space (by live bytes) is too large.
+/// Whether the object spans too many shards, or its share of the stripe's disk space (by live
+/// bytes) is too large.
 fn is_poorly_packed(Extent { offset, bytes, .. }: &Extent, row: &StripeRow) -> bool {
     let shard_bytes = shard_bytes(row.data_bytes as usize);
     let shard_of = |at: u32| at / shard_bytes as u32;
@@ -87,13 +107,23 @@ pub(super) fn repack(
     stripes: &[StripeRow],
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(group, object)?);
-    let is_unchanged =
-        |found: &FoundVersion| matches!(&found.row.manifest.body, Body::Extents(known) if known == from);
-    let Some(found) = versions::find(group.table, object, Some(version))?.filter(is_unchanged) else {
+    let is_unchanged = |found: &FoundVersion| matches!(&found.row.manifest.body, Body::Extents(known) if known == from);
+    let Some(found) = versions::find(group.table, object, Some(version))?.filter(is_unchanged)
+    else {
         return Ok(Err(IndexRejection::PreconditionFailed));
     };
-    let FoundVersion { mut row, is_current } = found;
-    let admitted = reject!(stripes::check(group, id, lease, row.manifest.size, to, stripes)?);
+    let FoundVersion {
+        mut row,
+        is_current,
+    } = found;
+    let admitted = reject!(stripes::check(
+        group,
+        id,
+        lease,
+        row.manifest.size,
+        to,
+        stripes
+    )?);
     admitted.write(group.table)?;
     row.manifest.body = Body::Extents(to.to_vec());
     row.put(group.table, row.key_at(object, is_current))?;

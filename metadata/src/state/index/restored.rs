@@ -1,6 +1,8 @@
 //! Adjusts a restored index group, so that its rows point to where the shards actually are.
 //!
-//! Shards that moved between the backup and the loss are not where the restored map expects them. Stripes written since the backup have no row, and must be distinguished from those already released at the time of the backup.
+//! Shards that moved between the backup and the loss are not where the restored map expects them.
+//! Stripes written since the backup have no row, and must be distinguished from those already
+//! released at the time of the backup.
 
 use super::outcome::state_without_row;
 use super::secondary_index;
@@ -15,12 +17,21 @@ pub fn relocate(
     row: &StripeRow,
     overrides: Vec<Override>,
 ) -> Result<(), TableError> {
-    let relocated = StripeRow { overrides, ..row.clone() };
+    let relocated = StripeRow {
+        overrides,
+        ..row.clone()
+    };
     secondary_index::update(table, Some(row), Some(&relocated))?;
-    rows::put(table, Space::Stripes, row.id.to_bytes().to_vec(), &relocated)
+    rows::put(
+        table,
+        Space::Stripes,
+        row.id.to_bytes().to_vec(),
+        &relocated,
+    )
 }
 
-/// Whether a stripe without a row was abandoned or released before the backup, and so is garbage rather than newer data.
+/// Whether a stripe without a row was abandoned or released before the backup, and so is garbage
+/// rather than newer data.
 pub fn was_decided(table: &dyn Table, stripe: StripeId) -> Result<bool, TableError> {
     Ok(state_without_row(&rows::leases(table)?, stripe) == StripeState::Garbage)
 }

@@ -1,15 +1,22 @@
-//! Secondary index of the stripe table, which lets a node find the stripes of a disk without a full scan.
+//! Secondary index of the stripe table, which lets a node find the stripes of a disk without a full
+//! scan.
 //!
-//! Invariant: once [`ListStripes`](crate::api::IndexCommand::ListStripes) has covered the whole table, the index matches the rows exactly. From the first such command on, every row change also updates the index. Before that there is no index, because an older replica would not maintain it.
+//! Invariant: once [`ListStripes`](crate::api::IndexCommand::ListStripes) has covered the whole
+//! table, the index matches the rows exactly. From the first such command on, every row change also
+//! updates the index. Before that there is no index, because an older replica would not maintain
+//! it.
 
 use super::IndexTxn;
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Scan, Space, Table, TableError, TableMut};
-use tenfour_metadata_client::api::index::{IndexDone, IndexReply, STRIPES_MAX, StripePage, StripeSelector};
+use tenfour_metadata_client::api::index::{
+    IndexDone, IndexReply, STRIPES_MAX, StripePage, StripeSelector,
+};
 use tenfour_types::{GroupId, StripeId, StripeRow};
 
-/// Minimum initial number of stripes scanned per selector. With many selectors, a few each fill a page.
+/// Minimum initial number of stripes scanned per selector. With many selectors, a few each fill a
+/// page.
 const PER_SELECTOR_MIN: usize = 16;
 
 /// Returns the selectors under which a row is indexed.
@@ -21,16 +28,22 @@ fn selectors_of(row: &StripeRow) -> Vec<StripeSelector> {
             StripeSelector::OverrideOn(overrides.target),
         ]
     });
-    let mut selectors: Vec<StripeSelector> =
-        std::iter::once(StripeSelector::Group(row.group)).chain(overrides).collect();
+    let mut selectors: Vec<StripeSelector> = std::iter::once(StripeSelector::Group(row.group))
+        .chain(overrides)
+        .collect();
     selectors.sort_unstable();
     selectors.dedup();
     selectors
 }
 
-/// Returns the backfill progress: `None` if not started, `Some(None)` if complete, otherwise the last stripe indexed.
+/// Returns the backfill progress: `None` if not started, `Some(None)` if complete, otherwise the
+/// last stripe indexed.
 fn indexed_upto(table: &dyn Table) -> Result<Option<Option<StripeId>>, TableError> {
-    rows::get(table, Space::State, &keys::state(tag::STRIPE_INDEX_PROGRESS))
+    rows::get(
+        table,
+        Space::State,
+        &keys::state(tag::STRIPE_INDEX_PROGRESS),
+    )
 }
 
 /// Whether stripes can be queried by selector.
@@ -66,12 +79,19 @@ pub(super) fn update(
         return Ok(());
     }
     let [old, new] = [before, after].map(|row| row.map_or_else(Vec::new, selectors_of));
-    let Some(stripe) = before.or(after).map(|row| row.id) else { return Ok(()) };
+    let Some(stripe) = before.or(after).map(|row| row.id) else {
+        return Ok(());
+    };
     for selector in old.iter().filter(|selector| !new.contains(selector)) {
         table.remove(Space::State, &keys::stripe_index(*selector, Some(stripe)));
     }
     for selector in new.iter().filter(|selector| !old.contains(selector)) {
-        rows::put(table, Space::State, keys::stripe_index(*selector, Some(stripe)), &())?;
+        rows::put(
+            table,
+            Space::State,
+            keys::stripe_index(*selector, Some(stripe)),
+            &(),
+        )?;
     }
     Ok(())
 }
@@ -85,8 +105,16 @@ pub(super) fn backfill(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexRepl
     };
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
     let found = rows::stripes(group.table, upto, limit as u32)?;
-    let upto = found.last().map(|row| row.id).filter(|_| found.len() == limit);
-    rows::put(group.table, Space::State, keys::state(tag::STRIPE_INDEX_PROGRESS), &upto)?;
+    let upto = found
+        .last()
+        .map(|row| row.id)
+        .filter(|_| found.len() == limit);
+    rows::put(
+        group.table,
+        Space::State,
+        keys::state(tag::STRIPE_INDEX_PROGRESS),
+        &upto,
+    )?;
     for row in &found {
         update(group.table, None, Some(row))?;
     }
@@ -103,14 +131,27 @@ pub(super) fn rows_at(
     if !is_stripe_index_complete(table)? {
         return Ok(None);
     }
-    let StripePage { items: mut found, up_to: upto } = scan_range(table, selectors, (after, None), limit)?;
+    let StripePage {
+        items: mut found,
+        up_to: upto,
+    } = scan_range(table, selectors, (after, None), limit)?;
     found.dedup_by_key(|(stripe, _)| *stripe);
-    let row = |(stripe, _): (StripeId, StripeSelector)| rows::get(table, Space::Stripes, &stripe.to_bytes());
-    let found: Result<_, TableError> = found.into_iter().map(row).filter_map(Result::transpose).collect();
-    Ok(Some(StripePage { items: found?, up_to: upto }))
+    let row = |(stripe, _): (StripeId, StripeSelector)| {
+        rows::get(table, Space::Stripes, &stripe.to_bytes())
+    };
+    let found: Result<_, TableError> = found
+        .into_iter()
+        .map(row)
+        .filter_map(Result::transpose)
+        .collect();
+    Ok(Some(StripePage {
+        items: found?,
+        up_to: upto,
+    }))
 }
 
-/// Returns the stripe ids of the placement groups without reading their rows, or `None` while the index is incomplete.
+/// Returns the stripe ids of the placement groups without reading their rows, or `None` while the
+/// index is incomplete.
 pub(super) fn ids_of(
     table: &dyn Table,
     groups: &[GroupId],
@@ -120,16 +161,24 @@ pub(super) fn ids_of(
     if !is_stripe_index_complete(table)? {
         return Ok(None);
     }
-    let selectors: Vec<StripeSelector> = groups.iter().copied().map(StripeSelector::Group).collect();
-    let StripePage { items: found, up_to: upto } = scan_range(table, &selectors, range, limit)?;
+    let selectors: Vec<StripeSelector> =
+        groups.iter().copied().map(StripeSelector::Group).collect();
+    let StripePage {
+        items: found,
+        up_to: upto,
+    } = scan_range(table, &selectors, range, limit)?;
     let of_group = |(stripe, selector)| match selector {
         StripeSelector::Group(group) => Some((stripe, group)),
         StripeSelector::OverrideFrom(..) | StripeSelector::OverrideOn(_) => None,
     };
-    Ok(Some(StripePage { items: found.into_iter().filter_map(of_group).collect(), up_to: upto }))
+    Ok(Some(StripePage {
+        items: found.into_iter().filter_map(of_group).collect(),
+        up_to: upto,
+    }))
 }
 
-/// Returns about `limit` index entries for the selectors, with ids in `(after, upto]`, sorted by id.
+/// Returns about `limit` index entries for the selectors, with ids in `(after, upto]`, sorted by
+/// id.
 fn scan_range(
     table: &dyn Table,
     selectors: &[StripeSelector],
@@ -140,7 +189,8 @@ fn scan_range(
     selectors.sort_unstable();
     selectors.dedup();
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
-    let mut per_selector = (2 * limit / selectors.len().max(1)).clamp(PER_SELECTOR_MIN.min(limit), limit);
+    let mut per_selector =
+        (2 * limit / selectors.len().max(1)).clamp(PER_SELECTOR_MIN.min(limit), limit);
     loop {
         let mut page = scan_selectors(table, &selectors, (after, upto), per_selector)?;
         // If most selectors are empty, a few entries each do not fill the page: retry with more.
@@ -159,14 +209,16 @@ fn scan_range(
     }
 }
 
-/// Scans at most `per_selector` entries per selector. The result is complete up to the lowest id at which a selector was cut off.
+/// Scans at most `per_selector` entries per selector. The result is complete up to the lowest id at
+/// which a selector was cut off.
 fn scan_selectors(
     table: &dyn Table,
     selectors: &[StripeSelector],
     (after, upto): (Option<StripeId>, Option<StripeId>),
     per_selector: usize,
 ) -> Result<StripePage<(StripeId, StripeSelector)>, TableError> {
-    let (mut found, mut cutoff, mut at): (Vec<(StripeId, StripeSelector)>, _, _) = (Vec::new(), None, 0);
+    let (mut found, mut cutoff, mut at): (Vec<(StripeId, StripeSelector)>, _, _) =
+        (Vec::new(), None, 0);
     while let Some(selector) = selectors.get(at).copied() {
         let mut start = keys::stripe_index(selector, after);
         if after.is_some() {
@@ -174,10 +226,14 @@ fn scan_selectors(
         }
         let (mut count, mut next) = (0, selectors.len());
         table.scan(Space::State, &start, &mut |key, _| {
-            let Some((entry_selector, stripe)) = keys::parse_stripe_index(key) else { return Ok(Scan::Stop) };
+            let Some((entry_selector, stripe)) = keys::parse_stripe_index(key) else {
+                return Ok(Scan::Stop);
+            };
             if entry_selector != selector {
                 // Selectors without stripes are skipped, however many they are.
-                next = selectors.partition_point(|selector| *selector < entry_selector).max(at + 1);
+                next = selectors
+                    .partition_point(|selector| *selector < entry_selector)
+                    .max(at + 1);
                 return Ok(Scan::Stop);
             }
             next = at + 1;
@@ -195,25 +251,43 @@ fn scan_selectors(
         at = next;
     }
     found.retain(|(stripe, _)| cutoff.is_none_or(|end| *stripe <= end));
-    Ok(StripePage { items: found, up_to: cutoff })
+    Ok(StripePage {
+        items: found,
+        up_to: cutoff,
+    })
 }
 
-/// Whether the index matches the rows exactly. During the backfill, checks only that it has no stale entries.
+/// Whether the index matches the rows exactly. During the backfill, checks only that it has no
+/// stale entries.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn is_stripe_index_consistent(table: &dyn Table) -> Result<bool, TableError> {
-    let Some(upto) = indexed_upto(table)? else { return Ok(true) };
+    let Some(upto) = indexed_upto(table)? else {
+        return Ok(true);
+    };
     let (mut expected, mut found) = (Vec::new(), Vec::new());
     table.scan(Space::Stripes, &[], &mut |_, value| {
         let row: StripeRow = rows::decode(value)?;
         expected.extend(
-            selectors_of(&row).into_iter().map(|selector| keys::stripe_index(selector, Some(row.id))),
+            selectors_of(&row)
+                .into_iter()
+                .map(|selector| keys::stripe_index(selector, Some(row.id))),
         );
         Ok(Scan::Continue)
     })?;
-    rows::scan_prefix(table, Space::State, &[tag::STRIPE_INDEX], &[tag::STRIPE_INDEX], &mut |key, _| {
-        found.push(key.to_vec());
-        Ok(Scan::Continue)
-    })?;
+    rows::scan_prefix(
+        table,
+        Space::State,
+        &[tag::STRIPE_INDEX],
+        &[tag::STRIPE_INDEX],
+        &mut |key, _| {
+            found.push(key.to_vec());
+            Ok(Scan::Continue)
+        },
+    )?;
     expected.sort_unstable();
-    Ok(if upto.is_none() { found == expected } else { found.iter().all(|key| expected.contains(key)) })
+    Ok(if upto.is_none() {
+        found == expected
+    } else {
+        found.iter().all(|key| expected.contains(key))
+    })
 }

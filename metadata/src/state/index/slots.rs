@@ -21,7 +21,13 @@ impl SlotMap {
     }
 
     pub(super) fn new(own: MetaGroupId, groups: &[MetaGroupId]) -> Self {
-        Self { group: own, groups: groups.iter().flat_map(|group| group.0.to_be_bytes()).collect() }
+        Self {
+            group: own,
+            groups: groups
+                .iter()
+                .flat_map(|group| group.0.to_be_bytes())
+                .collect(),
+        }
     }
 
     pub(super) fn save(&self, table: &mut dyn crate::table::TableMut) {
@@ -62,7 +68,8 @@ pub(super) fn grouping_version(table: &dyn Table) -> Result<ConfigVersion, Table
     Ok(rows::get(table, Space::State, &keys::state(tag::GROUPING_VERSION))?.unwrap_or_default())
 }
 
-/// Whether stripes created in `origin` may have rows here: `origin` is this group or one of its ancestors.
+/// Whether stripes created in `origin` may have rows here: `origin` is this group or one of its
+/// ancestors.
 pub(super) fn may_hold_stripes_of(
     table: &dyn Table,
     group: MetaGroupId,

@@ -1,8 +1,14 @@
-//! Group splits: half of a group's keys move to a new group, and both start with all rows that the parent had at that point.
+//! Group splits: half of a group's keys move to a new group, and both start with all rows that the
+//! parent had at that point.
 //!
-//! The split takes effect at the fence [`Fence::Split`](crate::api::index::Fence::Split). Every replica keeps a copy of the parent's tables that applies the same entries up to that fence, and [`split_off`] turns the copy into the child's tables. Afterwards each group removes the rows of the other's keys.
+//! The split takes effect at the fence [`Fence::Split`](crate::api::index::Fence::Split). Every
+//! replica keeps a copy of the parent's tables that applies the same entries up to that fence, and
+//! [`split_off`] turns the copy into the child's tables. Afterwards each group removes the rows of
+//! the other's keys.
 //!
-//! **Stripes** may hold objects of both groups. Both then have a row for the stripe, under its original id, which names the parent. A shard is garbage only when neither group needs it, so stripe state queries go to the parent and all its descendants.
+//! **Stripes** may hold objects of both groups. Both then have a row for the stripe, under its
+//! original id, which names the parent. A shard is garbage only when neither group needs it, so
+//! stripe state queries go to the parent and all its descendants.
 
 use super::release::release;
 use super::slots::{self, LeavingKeys, SlotMap};
@@ -16,7 +22,8 @@ use tenfour_metadata_client::api::index::{IndexDone, IndexReply, STRIPES_MAX};
 use tenfour_types::limits::KEY_SLOTS;
 use tenfour_types::{Body, ConfigVersion, MetaGroupId};
 
-/// Objects with at most this many extents are freed immediately. Larger ones go through the release queue, like replaced versions.
+/// Objects with at most this many extents are freed immediately. Larger ones go through the release
+/// queue, like replaced versions.
 const INLINE_RELEASE_EXTENTS_MAX: usize = 4;
 
 /// Progress of removing the rows whose keys belong to another group.
@@ -38,8 +45,16 @@ pub(super) fn begin(
     if parent != group.head.group {
         return Ok(());
     }
-    let leaving = LeavingKeys { child, slots: slots.to_vec() };
-    rows::put(group.table, Space::State, keys::state(tag::LEAVING), &leaving)?;
+    let leaving = LeavingKeys {
+        child,
+        slots: slots.to_vec(),
+    };
+    rows::put(
+        group.table,
+        Space::State,
+        keys::state(tag::LEAVING),
+        &leaving,
+    )?;
     leaving::begin(group.table)
 }
 
@@ -52,7 +67,8 @@ pub(super) fn cancel(group: &mut IndexTxn<'_>, parent: MetaGroupId) -> Result<()
     leaving::clear(group.table)
 }
 
-/// Applies the new slot assignment. Commands for keys that this group no longer owns are rejected from now on.
+/// Applies the new slot assignment. Commands for keys that this group no longer owns are rejected
+/// from now on.
 pub(super) fn divide(
     group: &mut IndexTxn<'_>,
     child: MetaGroupId,
@@ -60,11 +76,21 @@ pub(super) fn divide(
     since: ConfigVersion,
 ) -> Result<(), TableError> {
     let this_group = group.head.group;
-    let (before, after) = (SlotMap::load(group.table, this_group)?, SlotMap::new(this_group, assignment));
+    let (before, after) = (
+        SlotMap::load(group.table, this_group)?,
+        SlotMap::new(this_group, assignment),
+    );
     let had = |slot| before.as_ref().is_none_or(|before| before.owns(slot));
-    let changed: Vec<u16> = (0..KEY_SLOTS).filter(|slot| had(*slot) != after.owns(*slot)).collect();
+    let changed: Vec<u16> = (0..KEY_SLOTS)
+        .filter(|slot| had(*slot) != after.owns(*slot))
+        .collect();
     after.save(group.table);
-    rows::put(group.table, Space::State, keys::state(tag::GROUPING_VERSION), &since)?;
+    rows::put(
+        group.table,
+        Space::State,
+        keys::state(tag::GROUPING_VERSION),
+        &since,
+    )?;
     group.head.config = group.head.config.max(since);
     if changed.is_empty() {
         return Ok(());
@@ -79,11 +105,22 @@ pub(super) fn divide(
         leaving::recount(group.table)?;
     }
     group.table.remove(Space::State, &keys::state(tag::LEAVING));
-    rows::put(group.table, Space::State, keys::state(tag::TRIM), &TrimProgress::Versions(Vec::new()))?;
-    rows::put(group.table, Space::State, keys::split_at(child), &group.at_index)
+    rows::put(
+        group.table,
+        Space::State,
+        keys::state(tag::TRIM),
+        &TrimProgress::Versions(Vec::new()),
+    )?;
+    rows::put(
+        group.table,
+        Space::State,
+        keys::split_at(child),
+        &group.at_index,
+    )
 }
 
-/// Turns a copy of the parent's tables, as of the split, into the child's tables. Idempotent. Every replica does this locally, with the same result.
+/// Turns a copy of the parent's tables, as of the split, into the child's tables. Idempotent. Every
+/// replica does this locally, with the same result.
 pub fn split_off(table: &mut dyn TableMut, child: MetaGroupId) -> Result<(), TableError> {
     let head = GroupHead::load(table)?;
     if head.group == child {
@@ -92,7 +129,11 @@ pub fn split_off(table: &mut dyn TableMut, child: MetaGroupId) -> Result<(), Tab
     let mut ancestors = slots::ancestors(table)?;
     ancestors.push(head.group);
     rows::put(table, Space::State, keys::state(tag::ANCESTORS), &ancestors)?;
-    GroupHead { group: child, ..head }.save(table)?;
+    GroupHead {
+        group: child,
+        ..head
+    }
+    .save(table)?;
     leaving::take_over(table)?;
     // The parent delivers the pending events.
     super::events::clear(table)
@@ -125,12 +166,15 @@ pub fn is_trimmed(table: &dyn Table, since: ConfigVersion) -> Result<bool, Table
         && table.get(Space::State, &keys::state(tag::TRIM))?.is_none())
 }
 
-/// Removes the next batch of rows whose keys belong to another group. Reads of these keys now go to that group.
+/// Removes the next batch of rows whose keys belong to another group. Reads of these keys now go to
+/// that group.
 pub(super) fn trim(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
     let at: Option<TrimProgress> = rows::get(group.table, Space::State, &keys::state(tag::TRIM))?;
     let owned_slots = slots::ownership_filter(group.table)?;
-    let (Some(at), Some(owned_slots)) = (at, owned_slots) else { return Ok(Ok(IndexDone::Done)) };
+    let (Some(at), Some(owned_slots)) = (at, owned_slots) else {
+        return Ok(Ok(IndexDone::Done));
+    };
     let next = match at {
         TrimProgress::Versions(upto) => trim_versions(group, &owned_slots, &upto, limit)?,
         TrimProgress::Uploads(upto) => trim_uploads(group, &owned_slots, &upto, limit)?,
@@ -147,7 +191,8 @@ pub(super) fn trim(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, T
 
 type Row = (Vec<u8>, Vec<u8>);
 
-/// Scans up to `limit` rows after `upto`. Returns those that the group no longer owns, and the last key scanned if more rows remain.
+/// Scans up to `limit` rows after `upto`. Returns those that the group no longer owns, and the last
+/// key scanned if more rows remain.
 fn foreign_rows(
     table: &dyn Table,
     space: Space,
@@ -155,7 +200,11 @@ fn foreign_rows(
     limit: usize,
     is_owned: impl Fn(&[u8]) -> bool,
 ) -> Result<(Vec<Row>, Option<Vec<u8>>), TableError> {
-    let start = if upto.is_empty() { prefix.to_vec() } else { [upto, &[0]].concat() };
+    let start = if upto.is_empty() {
+        prefix.to_vec()
+    } else {
+        [upto, &[0]].concat()
+    };
     let (mut found, mut last, mut count, mut more) = (Vec::new(), None, 0, false);
     rows::scan_prefix(table, space, prefix, &start, &mut |key, value| {
         more = count == limit;
@@ -177,13 +226,19 @@ fn trim_versions(
     upto: &[u8],
     limit: usize,
 ) -> Result<Option<TrimProgress>, TableError> {
-    let (found, last) =
-        foreign_rows(group.table, Space::Objects, (&[], upto), limit, |key| owned_slots.owns_row(key))?;
+    let (found, last) = foreign_rows(group.table, Space::Objects, (&[], upto), limit, |key| {
+        owned_slots.owns_row(key)
+    })?;
     for (at, value) in found {
         group.table.remove(Space::Objects, &at);
         // Skip the rows that only point to a key's null version.
-        let Some((bucket, key)) = keys::parse_version(&at) else { continue };
-        let VersionRow { attributes, manifest } = VersionRow::decode(&value)?;
+        let Some((bucket, key)) = keys::parse_version(&at) else {
+            continue;
+        };
+        let VersionRow {
+            attributes,
+            manifest,
+        } = VersionRow::decode(&value)?;
         if attributes.is_marker {
             continue;
         }
@@ -196,11 +251,19 @@ fn trim_versions(
             continue;
         }
         let version = manifest.version;
-        let past = ReplacedRow { replaced_at: group.at_index, bucket, key, manifest };
+        let past = ReplacedRow {
+            replaced_at: group.at_index,
+            bucket,
+            key,
+            manifest,
+        };
         rows::put(group.table, Space::Past, keys::command(version), &past)?;
         release(group, version, 0, Released::Version(version))?;
     }
-    Ok(Some(last.map_or(TrimProgress::Uploads(Vec::new()), TrimProgress::Versions)))
+    Ok(Some(last.map_or(
+        TrimProgress::Uploads(Vec::new()),
+        TrimProgress::Versions,
+    )))
 }
 
 fn trim_uploads(
@@ -210,8 +273,9 @@ fn trim_uploads(
     limit: usize,
 ) -> Result<Option<TrimProgress>, TableError> {
     let within = (&[upload_tag::OPEN][..], upto);
-    let (found, last) =
-        foreign_rows(group.table, Space::Uploads, within, limit, |key| owned_slots.owns_upload(key))?;
+    let (found, last) = foreign_rows(group.table, Space::Uploads, within, limit, |key| {
+        owned_slots.owns_upload(key)
+    })?;
     for (at, _) in found {
         group.table.remove(Space::Uploads, &at);
         if let Some((_, upload)) = keys::parse_upload(&at) {

@@ -1,8 +1,17 @@
-//! The stripe table. A row is created by the first commit that references the stripe, and removed with the last reference.
+//! The stripe table. A row is created by the first commit that references the stripe, and removed
+//! with the last reference.
 //!
-//! Invariant: a row's `live_bytes` is the total length of all extents that reference it, from objects, parts and replaced versions not yet released. No row has zero live bytes. (The sender's value of `live_bytes` is ignored.)
+//! Invariant: a row's `live_bytes` is the total length of all extents that reference it, from
+//! objects, parts and replaced versions not yet released. No row has zero live bytes. (The sender's
+//! value of `live_bytes` is ignored.)
 //!
-//! **Late commits.** A commit's shards may have been written using a map older than this group's last fence. If a slot of the placement group has moved since, repair may already have marked it repaired, and the shard would be missing from its new home. Such a shard therefore gets an override to its target in the older map. Fences carry each epoch's moves, and the last `MOVE_EPOCHS_MAX` epochs with moves are kept; older commits are rejected. So are commits with a shard on a target that has since been emptied and closed, because it may leave the cluster at any moment.
+//! **Late commits.** A commit's shards may have been written using a map older than this group's
+//! last fence. If a slot of the placement group has moved since, repair may already have marked it
+//! repaired, and the shard would be missing from its new home. Such a shard therefore gets an
+//! override to its target in the older map. Fences carry each epoch's moves, and the last
+//! `MOVE_EPOCHS_MAX` epochs with moves are kept; older commits are rejected. So are commits with a
+//! shard on a target that has since been emptied and closed, because it may leave the cluster at
+//! any moment.
 
 use super::{IndexTxn, malformed, reject, secondary_index, slots};
 use crate::state::keys;
@@ -12,7 +21,9 @@ use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::IndexRejection;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
-use tenfour_types::{CommandId, Epoch, Extent, GroupId, Override, ShardIndex, StripeId, StripeRow, TargetId};
+use tenfour_types::{
+    CommandId, Epoch, Extent, GroupId, Override, ShardIndex, StripeId, StripeRow, TargetId,
+};
 
 /// Validated stripe rows, to be written once the rest of the command has passed its checks.
 pub(super) struct Admitted(Vec<AdmittedRow>);
@@ -48,7 +59,9 @@ pub(super) fn check(
             || row.id.lease != id.lease
             || !data_bytes.contains(&row.data_bytes)
         {
-            return Ok(Err(malformed("a stripe belongs to another group or lease, or is empty")));
+            return Ok(Err(malformed(
+                "a stripe belongs to another group or lease, or is empty",
+            )));
         }
         if referenced.insert(row.id, (row, 0)).is_some() {
             return Ok(Err(malformed("duplicate stripe")));
@@ -57,17 +70,23 @@ pub(super) fn check(
     let mut total = 0u64;
     for extent in extents {
         let Some((row, live)) = referenced.get_mut(&extent.stripe) else {
-            return Ok(Err(malformed("an extent refers to a stripe that is not in the command")));
+            return Ok(Err(malformed(
+                "an extent refers to a stripe that is not in the command",
+            )));
         };
         let end = u64::from(extent.offset) + u64::from(extent.bytes);
         if extent.bytes == 0 || end > u64::from(row.data_bytes) {
-            return Ok(Err(malformed("an extent is empty or extends beyond its stripe")));
+            return Ok(Err(malformed(
+                "an extent is empty or extends beyond its stripe",
+            )));
         }
         *live += u64::from(extent.bytes);
         total = total.saturating_add(u64::from(extent.bytes));
     }
     if total != size {
-        return Ok(Err(malformed("the extents do not add up to the object size")));
+        return Ok(Err(malformed(
+            "the extents do not add up to the object size",
+        )));
     }
     let mut admitted = Vec::with_capacity(referenced.len());
     for (row, live) in referenced.into_values() {
@@ -84,7 +103,10 @@ fn admit(
     live: u64,
 ) -> Result<Result<AdmittedRow, IndexRejection>, TableError> {
     let known: Option<StripeRow> = rows::get(group.table, Space::Stripes, &sent.id.to_bytes())?;
-    let live = known.as_ref().map_or(0, |row| u64::from(row.live_bytes)).saturating_add(live);
+    let live = known
+        .as_ref()
+        .map_or(0, |row| u64::from(row.live_bytes))
+        .saturating_add(live);
     let Ok(live_bytes) = u32::try_from(live) else {
         return Ok(Err(malformed("a stripe's live byte count overflows")));
     };
@@ -92,10 +114,17 @@ fn admit(
         return Ok(Err(malformed("a stripe is not referenced by any extent")));
     }
     if let Some(known) = known {
-        let same =
-            known.digests == sent.digests && known.data_bytes == sent.data_bytes && known.group == sent.group;
+        let same = known.digests == sent.digests
+            && known.data_bytes == sent.data_bytes
+            && known.group == sent.group;
         return Ok(if same {
-            Ok(AdmittedRow { row: StripeRow { live_bytes, ..known }, is_known: true })
+            Ok(AdmittedRow {
+                row: StripeRow {
+                    live_bytes,
+                    ..known
+                },
+                is_known: true,
+            })
         } else {
             Err(malformed("a stripe differs from its existing row"))
         });
@@ -104,9 +133,14 @@ fn admit(
         return Ok(Err(malformed("a stripe was already abandoned")));
     }
     if sent.epoch < group.head.moves_since {
-        return Ok(Err(IndexRejection::StaleEpoch { oldest: group.head.moves_since }));
+        return Ok(Err(IndexRejection::StaleEpoch {
+            oldest: group.head.moves_since,
+        }));
     }
-    let mut row = StripeRow { live_bytes, ..sent.clone() };
+    let mut row = StripeRow {
+        live_bytes,
+        ..sent.clone()
+    };
     if row.epoch < group.head.moves_until && !is_planted(Bug::NoEpochCheck) {
         let late = moved_since(group.table, &group.head, row.group, row.epoch)?;
         row.overrides.extend(
@@ -117,14 +151,24 @@ fn admit(
         row.overrides.sort_by_key(|entry| entry.index);
     }
     for entry in &row.overrides {
-        if group.table.get(Space::State, &keys::closed_target(entry.target))?.is_some() {
-            return Ok(Err(IndexRejection::StaleEpoch { oldest: group.head.epoch }));
+        if group
+            .table
+            .get(Space::State, &keys::closed_target(entry.target))?
+            .is_some()
+        {
+            return Ok(Err(IndexRejection::StaleEpoch {
+                oldest: group.head.epoch,
+            }));
         }
     }
-    Ok(Ok(AdmittedRow { row, is_known: false }))
+    Ok(Ok(AdmittedRow {
+        row,
+        is_known: false,
+    }))
 }
 
-/// Returns the placement group's slots whose target has changed since `epoch`, each with its target at `epoch`.
+/// Returns the placement group's slots whose target has changed since `epoch`, each with its target
+/// at `epoch`.
 pub(super) fn moved_since(
     table: &dyn Table,
     head: &GroupHead,
@@ -134,18 +178,25 @@ pub(super) fn moved_since(
     let mut moved: BTreeMap<ShardIndex, (TargetId, TargetId)> = BTreeMap::new();
     let mut at = Epoch(epoch.0 + 1);
     while at <= head.moves_until {
-        // One seek per epoch: it finds the group's moves in that epoch, or else the next epoch that has moves.
+        // One seek per epoch: it finds the group's moves in that epoch, or else the next epoch that
+        // has moves.
         let mut next = None;
-        table.scan(Space::State, &keys::moves(at, Some(group), None), &mut |key, value| {
-            let Some((epoch, move_group, index)) = keys::parse_move(key) else { return Ok(Scan::Stop) };
-            if epoch != at || move_group != group {
-                next = Some(epoch);
-                return Ok(Scan::Stop);
-            }
-            let (from, to): (TargetId, TargetId) = rows::decode(value)?;
-            moved.entry(index).or_insert((from, to)).1 = to;
-            Ok(Scan::Continue)
-        })?;
+        table.scan(
+            Space::State,
+            &keys::moves(at, Some(group), None),
+            &mut |key, value| {
+                let Some((epoch, move_group, index)) = keys::parse_move(key) else {
+                    return Ok(Scan::Stop);
+                };
+                if epoch != at || move_group != group {
+                    next = Some(epoch);
+                    return Ok(Scan::Stop);
+                }
+                let (from, to): (TargetId, TargetId) = rows::decode(value)?;
+                moved.entry(index).or_insert((from, to)).1 = to;
+                Ok(Scan::Continue)
+            },
+        )?;
         at = match next {
             Some(epoch) => epoch.max(Epoch(at.0 + 1)),
             None => break,
@@ -160,10 +211,13 @@ pub(super) fn moved_since(
 
 /// Subtracts an extent from its stripe's live bytes, and removes the row when they reach zero.
 ///
-/// A missing row is not an error here: that would stop every replica at the same entry, permanently, over an accounting mismatch.
+/// A missing row is not an error here: that would stop every replica at the same entry,
+/// permanently, over an accounting mismatch.
 pub(super) fn release_extent(table: &mut dyn TableMut, extent: &Extent) -> Result<(), TableError> {
     let key = extent.stripe.to_bytes();
-    let Some(mut row): Option<StripeRow> = rows::get(table, Space::Stripes, &key)? else { return Ok(()) };
+    let Some(mut row): Option<StripeRow> = rows::get(table, Space::Stripes, &key)? else {
+        return Ok(());
+    };
     row.live_bytes = row.live_bytes.saturating_sub(extent.bytes);
     if is_planted(Bug::CreditTwice) {
         row.live_bytes = row.live_bytes.saturating_sub(extent.bytes);

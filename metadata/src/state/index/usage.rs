@@ -1,6 +1,12 @@
-//! Per-bucket usage in this group, maintained incrementally, and the group's shares of the buckets' quotas.
+//! Per-bucket usage in this group, maintained incrementally, and the group's shares of the buckets'
+//! quotas.
 //!
-//! Invariant: a bucket's usage is the sum over its counted rows: versions up to one key, and unfinished uploads up to another. [`CountUsage`](crate::api::IndexCommand::CountUsage) backfills tables that predate usage counting. Changes behind its cursor update the sum immediately; rows ahead of it are counted when it reaches them. Nothing is counted before the first such command, because an older replica would not count. After a split, rows count only in the group that owns their key.
+//! Invariant: a bucket's usage is the sum over its counted rows: versions up to one key, and
+//! unfinished uploads up to another. [`CountUsage`](crate::api::IndexCommand::CountUsage) backfills
+//! tables that predate usage counting. Changes behind its cursor update the sum immediately; rows
+//! ahead of it are counted when it reaches them. Nothing is counted before the first such command,
+//! because an older replica would not count. After a split, rows count only in the group that owns
+//! their key.
 
 pub(super) mod leaving;
 
@@ -12,7 +18,8 @@ use crate::table::{Scan, Space, Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::{
-    BucketUsage, IndexDone, IndexRejection, IndexReply, QuotaShare, STRIPES_MAX, USAGE_BUCKETS_MAX, Usage,
+    BucketUsage, IndexDone, IndexRejection, IndexReply, QuotaShare, STRIPES_MAX, USAGE_BUCKETS_MAX,
+    Usage,
 };
 use tenfour_types::{BucketId, MetaGroupId, UploadId};
 
@@ -38,9 +45,8 @@ impl CountProgress {
     fn covers(&self, row: UsageRow<'_>) -> bool {
         match (self, row) {
             (Self::All, _) | (Self::Uploads(_), UsageRow::Version(_)) => true,
-            (Self::Versions(upto), UsageRow::Version(key)) | (Self::Uploads(upto), UsageRow::Upload(key)) => {
-                key <= upto.as_slice()
-            }
+            (Self::Versions(upto), UsageRow::Version(key))
+            | (Self::Uploads(upto), UsageRow::Upload(key)) => key <= upto.as_slice(),
             (Self::Versions(_), UsageRow::Upload(_)) => false,
         }
     }
@@ -58,7 +64,11 @@ fn progress_with_tag(table: &dyn Table, tag: u8) -> Result<Option<CountProgress>
 fn all_usage(table: &dyn Table, tag: u8) -> Result<Vec<(BucketId, BucketUsage)>, TableError> {
     let mut found = Vec::new();
     rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, value| {
-        let number = key.get(1..).and_then(|number| number.first_chunk()).copied().map(u64::from_be_bytes);
+        let number = key
+            .get(1..)
+            .and_then(|number| number.first_chunk())
+            .copied()
+            .map(u64::from_be_bytes);
         found.push((BucketId(number.unwrap_or(0)), rows::decode(value)?));
         Ok(Scan::Continue)
     })?;
@@ -68,7 +78,9 @@ fn all_usage(table: &dyn Table, tag: u8) -> Result<Vec<(BucketId, BucketUsage)>,
 /// Returns the number of objects counted so far in the group.
 pub fn object_count(table: &dyn Table) -> Result<u64, TableError> {
     let all = all_usage(table, tag::USAGE)?;
-    Ok(all.iter().fold(0u64, |sum, (_, usage)| sum.saturating_add(usage.used.objects)))
+    Ok(all.iter().fold(0u64, |sum, (_, usage)| {
+        sum.saturating_add(usage.used.objects)
+    }))
 }
 
 /// Whether all rows are counted.
@@ -77,7 +89,12 @@ pub fn is_usage_counted(table: &dyn Table) -> Result<bool, TableError> {
 }
 
 fn load(table: &dyn Table, bucket: BucketId) -> Result<BucketUsage, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state_number(tag::USAGE, bucket.0))?.unwrap_or_default())
+    Ok(rows::get(
+        table,
+        Space::State,
+        &keys::state_number(tag::USAGE, bucket.0),
+    )?
+    .unwrap_or_default())
 }
 
 fn save(table: &mut dyn TableMut, bucket: BucketId, usage: &BucketUsage) -> Result<(), TableError> {
@@ -96,7 +113,14 @@ fn change(
     added: Usage,
 ) -> Result<(), TableError> {
     let known = load(table, bucket)?;
-    save(table, bucket, &BucketUsage { used: known.used.plus(added).minus(removed), ..known })
+    save(
+        table,
+        bucket,
+        &BucketUsage {
+            used: known.used.plus(added).minus(removed),
+            ..known
+        },
+    )
 }
 
 /// Records that a row's usage changed from `before` to `after`, including insertion and removal.
@@ -117,7 +141,8 @@ pub(super) fn record_change(
     change(table, bucket, before, after)
 }
 
-/// Records that a version moved to another row key. Usage changes only if the backfill has covered exactly one of the two keys.
+/// Records that a version moved to another row key. Usage changes only if the backfill has covered
+/// exactly one of the two keys.
 pub(super) fn record_move(
     table: &mut dyn TableMut,
     bucket: BucketId,
@@ -125,10 +150,20 @@ pub(super) fn record_move(
     bytes: u64,
 ) -> Result<(), TableError> {
     leaving::record_move(table, bucket, [from, to], bytes)?;
-    let Some(counted) = count_progress(table)? else { return Ok(()) };
-    let (was_counted, is_counted) =
-        (counted.covers(UsageRow::Version(from)), counted.covers(UsageRow::Version(to)));
-    let usage = |counts: bool| if counts { Usage::object(bytes) } else { Usage::default() };
+    let Some(counted) = count_progress(table)? else {
+        return Ok(());
+    };
+    let (was_counted, is_counted) = (
+        counted.covers(UsageRow::Version(from)),
+        counted.covers(UsageRow::Version(to)),
+    );
+    let usage = |counts: bool| {
+        if counts {
+            Usage::object(bytes)
+        } else {
+            Usage::default()
+        }
+    };
     if was_counted == is_counted {
         Ok(())
     } else {
@@ -136,20 +171,30 @@ pub(super) fn record_move(
     }
 }
 
-/// Rejects a change that would take the bucket's usage above the group's quota share. A change that reduces usage is never rejected.
+/// Rejects a change that would take the bucket's usage above the group's quota share. A change that
+/// reduces usage is never rejected.
 pub(super) fn check_quota(
     table: &dyn Table,
     bucket: BucketId,
     before: Usage,
     after: Usage,
 ) -> Result<Result<(), IndexRejection>, TableError> {
-    let BucketUsage { used, share: QuotaShare { objects, bytes }, .. } = load(table, bucket)?;
+    let BucketUsage {
+        used,
+        share: QuotaShare { objects, bytes },
+        ..
+    } = load(table, bucket)?;
     let (added, total) = (after.minus(before), used.plus(after).minus(before));
-    let exceeds =
-        |added: u64, total: u64, limit: Option<u64>| added > 0 && limit.is_some_and(|limit| total > limit);
+    let exceeds = |added: u64, total: u64, limit: Option<u64>| {
+        added > 0 && limit.is_some_and(|limit| total > limit)
+    };
     let is_rejected =
         exceeds(added.objects, total.objects, objects) || exceeds(added.bytes, total.bytes, bytes);
-    Ok(if is_rejected { Err(IndexRejection::QuotaExceeded(added)) } else { Ok(()) })
+    Ok(if is_rejected {
+        Err(IndexRejection::QuotaExceeded(added))
+    } else {
+        Ok(())
+    })
 }
 
 /// Sets the group's share of a bucket's quota.
@@ -159,10 +204,20 @@ pub(super) fn set_share(
     revision: u64,
     shares: &[(MetaGroupId, QuotaShare)],
 ) -> Result<(), TableError> {
-    let share =
-        shares.iter().find(|(share_group, _)| *share_group == group.head.group).map(|(_, share)| *share);
+    let share = shares
+        .iter()
+        .find(|(share_group, _)| *share_group == group.head.group)
+        .map(|(_, share)| *share);
     let known = load(group.table, bucket)?;
-    save(group.table, bucket, &BucketUsage { share: share.unwrap_or_default(), revision, ..known })
+    save(
+        group.table,
+        bucket,
+        &BucketUsage {
+            share: share.unwrap_or_default(),
+            revision,
+            ..known
+        },
+    )
 }
 
 /// Returns the usage of the buckets, or `None` while the backfill is incomplete.
@@ -210,7 +265,12 @@ pub(super) fn backfill(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexRepl
     for (bucket, usage) in found {
         change(group.table, bucket, Usage::default(), usage)?;
     }
-    rows::put(group.table, Space::State, keys::state(tag::COUNT_PROGRESS), &upto)?;
+    rows::put(
+        group.table,
+        Space::State,
+        keys::state(tag::COUNT_PROGRESS),
+        &upto,
+    )?;
     Ok(Ok(IndexDone::Done))
 }
 
@@ -250,13 +310,26 @@ fn count_versions(
             is_end = false;
             return Ok(Scan::Stop);
         }
-        if let Some(bucket) = keys::bucket_of_version(key).filter(|_| filter(UsageRow::Version(key))) {
-            add(&mut sums, bucket, Usage::object(VersionRow::decode_head(value)?.1.size));
+        if let Some(bucket) =
+            keys::bucket_of_version(key).filter(|_| filter(UsageRow::Version(key)))
+        {
+            add(
+                &mut sums,
+                bucket,
+                Usage::object(VersionRow::decode_head(value)?.1.size),
+            );
         }
         (last, rows) = (key.to_vec(), rows + 1);
         Ok(Scan::Continue)
     })?;
-    Ok((sums, if is_end { CountProgress::Uploads(Vec::new()) } else { CountProgress::Versions(last) }))
+    Ok((
+        sums,
+        if is_end {
+            CountProgress::Uploads(Vec::new())
+        } else {
+            CountProgress::Versions(last)
+        },
+    ))
 }
 
 /// Counts at least one upload, since all parts of an upload are counted in one step.
@@ -276,41 +349,84 @@ fn count_uploads(
             return Ok(Scan::Stop);
         }
         let id = keys::parse_upload(key).zip(keys::bucket_of_upload(key));
-        let ((_, upload), bucket) = id.ok_or_else(|| TableError::Corrupt("invalid upload key".into()))?;
-        let (bytes, rows) = if filter(UsageRow::Upload(key)) { parts_bytes(table, upload)? } else { (0, 0) };
+        let ((_, upload), bucket) =
+            id.ok_or_else(|| TableError::Corrupt("invalid upload key".into()))?;
+        let (bytes, rows) = if filter(UsageRow::Upload(key)) {
+            parts_bytes(table, upload)?
+        } else {
+            (0, 0)
+        };
         add(&mut sums, bucket, Usage::parts(bytes));
         left = left.saturating_sub(1 + rows);
         last = key.to_vec();
         Ok(Scan::Continue)
     })?;
-    Ok((sums, if is_end { CountProgress::All } else { CountProgress::Uploads(last) }))
+    Ok((
+        sums,
+        if is_end {
+            CountProgress::All
+        } else {
+            CountProgress::Uploads(last)
+        },
+    ))
 }
 
 /// Whether the stored usage matches a full scan of the rows counted so far.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
-    let Some(counted) = count_progress(table)? else { return Ok(true) };
+    let Some(counted) = count_progress(table)? else {
+        return Ok(true);
+    };
     let owned_slots = slots::ownership_filter(table)?;
     let counts = |row: UsageRow<'_>| counted.covers(row) && is_owned(owned_slots.as_ref(), row);
     let (mut expected, mut found) = (Sums::new(), Sums::new());
     table.scan(Space::Objects, &[], &mut |key, value| {
-        if let Some(bucket) = keys::bucket_of_version(key).filter(|_| counts(UsageRow::Version(key))) {
-            add(&mut expected, bucket, Usage::object(VersionRow::decode(value)?.manifest.size));
+        if let Some(bucket) =
+            keys::bucket_of_version(key).filter(|_| counts(UsageRow::Version(key)))
+        {
+            add(
+                &mut expected,
+                bucket,
+                Usage::object(VersionRow::decode(value)?.manifest.size),
+            );
         }
         Ok(Scan::Continue)
     })?;
-    rows::scan_prefix(table, Space::Uploads, &[upload_tag::OPEN], &[], &mut |key, _| {
-        let parsed = keys::parse_upload(key).zip(keys::bucket_of_upload(key));
-        if let Some(((_, upload), bucket)) = parsed.filter(|_| counts(UsageRow::Upload(key))) {
-            add(&mut expected, bucket, Usage::parts(parts_bytes(table, upload)?.0));
-        }
-        Ok(Scan::Continue)
-    })?;
-    rows::scan_prefix(table, Space::State, &[tag::USAGE], &[tag::USAGE], &mut |key, value| {
-        let number = key.get(1..).and_then(|number| number.first_chunk()).copied().map(u64::from_be_bytes);
-        found.insert(BucketId(number.unwrap_or(0)), rows::decode::<BucketUsage>(value)?.used);
-        Ok(Scan::Continue)
-    })?;
+    rows::scan_prefix(
+        table,
+        Space::Uploads,
+        &[upload_tag::OPEN],
+        &[],
+        &mut |key, _| {
+            let parsed = keys::parse_upload(key).zip(keys::bucket_of_upload(key));
+            if let Some(((_, upload), bucket)) = parsed.filter(|_| counts(UsageRow::Upload(key))) {
+                add(
+                    &mut expected,
+                    bucket,
+                    Usage::parts(parts_bytes(table, upload)?.0),
+                );
+            }
+            Ok(Scan::Continue)
+        },
+    )?;
+    rows::scan_prefix(
+        table,
+        Space::State,
+        &[tag::USAGE],
+        &[tag::USAGE],
+        &mut |key, value| {
+            let number = key
+                .get(1..)
+                .and_then(|number| number.first_chunk())
+                .copied()
+                .map(u64::from_be_bytes);
+            found.insert(
+                BucketId(number.unwrap_or(0)),
+                rows::decode::<BucketUsage>(value)?.used,
+            );
+            Ok(Scan::Continue)
+        },
+    )?;
     for sums in [&mut expected, &mut found] {
         sums.retain(|_, usage| *usage != Usage::default());
     }

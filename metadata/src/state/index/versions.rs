@@ -1,8 +1,12 @@
 //! Object versioning.
 //!
-//! The current version is stored in the same place as in an unversioned bucket, so that GET, PUT and LIST cost the same however many versions there are. Noncurrent versions and delete markers are stored in a separate key range, newest first within a key.
+//! The current version is stored in the same place as in an unversioned bucket, so that GET, PUT
+//! and LIST cost the same however many versions there are. Noncurrent versions and delete markers
+//! are stored in a separate key range, newest first within a key.
 //!
-//! Invariant: a key without a current object either has no noncurrent versions, or the newest is a delete marker. A key has at most one null version; if that is noncurrent, a separate row points to it.
+//! Invariant: a key without a current object either has no noncurrent versions, or the newest is a
+//! delete marker. A key has at most one null version; if that is noncurrent, a separate row points
+//! to it.
 
 use super::conditions::satisfies;
 use super::events;
@@ -13,13 +17,13 @@ use crate::state::keys::{self, tag};
 use crate::state::rows::{self, ManifestHead, Released, ReplacedRow, VersionRow};
 use crate::table::{Scan, Space, Table, TableError};
 use tenfour_metadata_client::api::index::{
-    AttributeChange, Conditions, EventKind, EventNotification, IndexDone, IndexRejection, IndexReply,
-    NewVersion, Usage,
+    AttributeChange, Conditions, EventKind, EventNotification, IndexDone, IndexRejection,
+    IndexReply, NewVersion, Usage,
 };
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{
-    Attributes, Body, BucketId, CommandId, ETag, Headers, Manifest, ObjectKey, VersionId, VersionRef,
-    Versioning,
+    Attributes, Body, BucketId, CommandId, ETag, Headers, Manifest, ObjectKey, VersionId,
+    VersionRef, Versioning,
 };
 
 type ObjectPath<'a> = (BucketId, &'a ObjectKey);
@@ -44,7 +48,8 @@ pub(super) struct FoundVersion {
     pub(super) is_current: bool,
 }
 
-/// Finds a version of a key. If `version` is `None`, finds the newest, which may be a delete marker.
+/// Finds a version of a key. If `version` is `None`, finds the newest, which may be a delete
+/// marker.
 pub(super) fn find(
     table: &dyn Table,
     object: ObjectPath<'_>,
@@ -58,16 +63,24 @@ pub(super) fn find(
         Some(VersionRef::Id(requested)) => id == requested,
     };
     if let Some(row) = current.filter(|row| is_requested(row.attributes.id)) {
-        return Ok(Some(FoundVersion { row, is_current: true }));
+        return Ok(Some(FoundVersion {
+            row,
+            is_current: true,
+        }));
     }
     let id = match version {
         None => newest_noncurrent(table, object)?,
-        Some(VersionRef::Null) => rows::get(table, Space::Objects, &keys::null_version(bucket, key))?,
+        Some(VersionRef::Null) => {
+            rows::get(table, Space::Objects, &keys::null_version(bucket, key))?
+        }
         Some(VersionRef::Id(id)) => Some(id),
     };
     let Some(id) = id else { return Ok(None) };
     let noncurrent = VersionRow::get(table, &keys::noncurrent(bucket, key, id))?;
-    Ok(noncurrent.map(|row| FoundVersion { row, is_current: false }))
+    Ok(noncurrent.map(|row| FoundVersion {
+        row,
+        is_current: false,
+    }))
 }
 
 fn newest_noncurrent(
@@ -102,7 +115,8 @@ impl PriorVersions {
     }
 }
 
-/// Looks up the versions that a new version affects. Rejects it if it would replace a locked version.
+/// Looks up the versions that a new version affects. Rejects it if it would replace a locked
+/// version.
 pub(super) fn prior_versions(
     group: &IndexTxn<'_>,
     object: ObjectPath<'_>,
@@ -110,16 +124,34 @@ pub(super) fn prior_versions(
 ) -> Result<Result<PriorVersions, IndexRejection>, TableError> {
     let newest = find(group.table, object, None)?;
     if versioning == Versioning::Enabled {
-        return Ok(Ok(PriorVersions { newest, null: None, displaced: Usage::default() }));
+        return Ok(Ok(PriorVersions {
+            newest,
+            null: None,
+            displaced: Usage::default(),
+        }));
     }
-    let is_newest_null = newest.as_ref().is_none_or(|found| found.row.attributes.id.is_null());
-    let null = if is_newest_null { None } else { find(group.table, object, Some(VersionRef::Null))? };
-    let displaced = if is_newest_null { newest.as_ref() } else { null.as_ref() };
+    let is_newest_null = newest
+        .as_ref()
+        .is_none_or(|found| found.row.attributes.id.is_null());
+    let null = if is_newest_null {
+        None
+    } else {
+        find(group.table, object, Some(VersionRef::Null))?
+    };
+    let displaced = if is_newest_null {
+        newest.as_ref()
+    } else {
+        null.as_ref()
+    };
     if let Some(found) = displaced {
         reject!(check_lock(group, &found.row.attributes, false)?);
     }
     let displaced = displaced.map_or(Usage::default(), |found| found.row.usage());
-    Ok(Ok(PriorVersions { newest, null, displaced }))
+    Ok(Ok(PriorVersions {
+        newest,
+        null,
+        displaced,
+    }))
 }
 
 /// Makes `manifest` the current version, and queues the event notification.
@@ -131,16 +163,23 @@ pub(super) fn add_object(
     new: &NewVersion,
     manifest: &Manifest,
 ) -> Result<VersionId, TableError> {
-    let row = VersionRow { attributes: new.attributes.clone(), manifest: manifest.clone() };
+    let row = VersionRow {
+        attributes: new.attributes.clone(),
+        manifest: manifest.clone(),
+    };
     let version = add(group, id, object, prior, new, row, false)?;
     if let Some(notification) = &new.notification {
-        let attributes = Attributes { id: version, ..Attributes::default() };
+        let attributes = Attributes {
+            id: version,
+            ..Attributes::default()
+        };
         events::enqueue(group, notification.clone(), object, &attributes, manifest)?;
     }
     Ok(version)
 }
 
-/// Makes an object or delete marker the newest version of its key. The previous version becomes noncurrent or is released, depending on the bucket's versioning state.
+/// Makes an object or delete marker the newest version of its key. The previous version becomes
+/// noncurrent or is released, depending on the bucket's versioning state.
 fn add(
     group: &mut IndexTxn<'_>,
     id: CommandId,
@@ -151,9 +190,15 @@ fn add(
     is_marker: bool,
 ) -> Result<VersionId, TableError> {
     let is_versioned = new.versioning == Versioning::Enabled;
-    let order = prior.newest.as_ref().map_or(0, |newest| newest.row.attributes.id.order.saturating_add(1));
+    let order = prior
+        .newest
+        .as_ref()
+        .map_or(0, |newest| newest.row.attributes.id.order.saturating_add(1));
     let nonce = if is_versioned { new.nonce.max(1) } else { 0 };
-    let version = VersionId { order: order.max(group.at_index), nonce };
+    let version = VersionId {
+        order: order.max(group.at_index),
+        nonce,
+    };
 
     if let Some(null) = prior.null {
         unlink(group, id, object, null)?;
@@ -162,21 +207,45 @@ fn add(
         Some(newest) if !is_versioned && newest.row.attributes.id.is_null() => {
             unlink(group, id, object, newest)?
         }
-        Some(FoundVersion { row: newest, is_current }) => {
+        Some(FoundVersion {
+            row: newest,
+            is_current,
+        }) => {
             if is_current {
                 let [from, to] = [true, false].map(|is_current| newest.key_at(object, is_current));
                 usage::record_move(group.table, object.0, [&from, &to], newest.manifest.size)?;
                 group.table.remove(Space::Objects, &from);
             }
-            let attributes = Attributes { replaced_ms: row.manifest.modified_ms, ..newest.attributes };
-            put_noncurrent(group, object, &VersionRow { attributes, ..newest })?;
+            let attributes = Attributes {
+                replaced_ms: row.manifest.modified_ms,
+                ..newest.attributes
+            };
+            put_noncurrent(
+                group,
+                object,
+                &VersionRow {
+                    attributes,
+                    ..newest
+                },
+            )?;
         }
         None => {}
     }
-    let attributes = Attributes { id: version, is_marker, replaced_ms: 0, ..row.attributes };
+    let attributes = Attributes {
+        id: version,
+        is_marker,
+        replaced_ms: 0,
+        ..row.attributes
+    };
     let row = VersionRow { attributes, ..row };
     let at = row.key_at(object, !is_marker);
-    usage::record_change(group.table, object.0, UsageRow::Version(&at), Usage::default(), row.usage())?;
+    usage::record_change(
+        group.table,
+        object.0,
+        UsageRow::Version(&at),
+        Usage::default(),
+        row.usage(),
+    )?;
     if !is_marker {
         row.put(group.table, at)?;
     } else if !is_planted(Bug::MarkerLost) {
@@ -199,36 +268,56 @@ pub(super) fn delete(
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(group, object)?);
     // Without a version id, the request refers to the current object.
-    let found = find(group.table, object, version)?.filter(|found| version.is_some() || found.is_current);
+    let found =
+        find(group.table, object, version)?.filter(|found| version.is_some() || found.is_current);
     reject!(check_conditions(group, object, conditions, found.as_ref())?);
 
     let is_permanent = version.is_some() || marker.versioning == Versioning::Off;
     let removed = if is_permanent {
         let Some(found) = found else {
-            return Ok(Ok(IndexDone::VersionDeleted { id: None, is_marker: false }));
+            return Ok(Ok(IndexDone::VersionDeleted {
+                id: None,
+                is_marker: false,
+            }));
         };
         reject!(check_lock(group, &found.row.attributes, bypass)?);
         let attributes = &found.row.attributes;
         let deleted = (attributes.id, attributes.is_marker);
         if let Some(notification) = &marker.notification {
-            events::enqueue(group, notification.clone(), object, attributes, &found.row.manifest)?;
+            events::enqueue(
+                group,
+                notification.clone(),
+                object,
+                attributes,
+                &found.row.manifest,
+            )?;
         }
         remove(group, id, object, found)?;
         deleted
     } else {
         let before = reject!(prior_versions(group, object, marker.versioning)?);
         let manifest = marker_manifest(id, deleted_ms);
-        let row = VersionRow { attributes: Attributes::default(), manifest: manifest.clone() };
+        let row = VersionRow {
+            attributes: Attributes::default(),
+            manifest: manifest.clone(),
+        };
         let version = add(group, id, object, before, marker, row, true)?;
         if let Some(notification) = &marker.notification {
             let kind = match notification.kind {
                 EventKind::Expired => EventKind::ExpiredMarkerCreated,
                 _ => EventKind::MarkerCreated,
             };
-            let attributes = Attributes { id: version, is_marker: true, ..Attributes::default() };
+            let attributes = Attributes {
+                id: version,
+                is_marker: true,
+                ..Attributes::default()
+            };
             events::enqueue(
                 group,
-                EventNotification { kind, ..notification.clone() },
+                EventNotification {
+                    kind,
+                    ..notification.clone()
+                },
                 object,
                 &attributes,
                 &manifest,
@@ -236,7 +325,10 @@ pub(super) fn delete(
         }
         (version, true)
     };
-    Ok(Ok(IndexDone::VersionDeleted { id: Some(removed.0), is_marker: removed.1 }))
+    Ok(Ok(IndexDone::VersionDeleted {
+        id: Some(removed.0),
+        is_marker: removed.1,
+    }))
 }
 
 /// Changes a version's tags, grants, legal hold or retention.
@@ -248,12 +340,24 @@ pub(super) fn change(
     notification: Option<&EventNotification>,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(group, object)?);
-    let missing = if version.is_some() { IndexRejection::NoSuchVersion } else { IndexRejection::NoSuchKey };
-    let Some(FoundVersion { mut row, is_current }) = find(group.table, object, version)? else {
+    let missing = if version.is_some() {
+        IndexRejection::NoSuchVersion
+    } else {
+        IndexRejection::NoSuchKey
+    };
+    let Some(FoundVersion {
+        mut row,
+        is_current,
+    }) = find(group.table, object, version)?
+    else {
         return Ok(Err(missing));
     };
     if row.attributes.is_marker {
-        return Ok(Err(if version.is_some() { IndexRejection::IsMarker } else { missing }));
+        return Ok(Err(if version.is_some() {
+            IndexRejection::IsMarker
+        } else {
+            missing
+        }));
     }
     match change {
         AttributeChange::Tags(tags) => row.attributes.tags.clone_from(tags),
@@ -264,8 +368,15 @@ pub(super) fn change(
         AttributeChange::LegalHold(is_held) => {
             (row.attributes.legal_hold, row.attributes.hold_was_set) = (*is_held, true);
         }
-        AttributeChange::Retention { retention, bypass_governance } => {
-            if !row.attributes.can_change_retention(*retention, time(group.table)?, *bypass_governance) {
+        AttributeChange::Retention {
+            retention,
+            bypass_governance,
+        } => {
+            if !row.attributes.can_change_retention(
+                *retention,
+                time(group.table)?,
+                *bypass_governance,
+            ) {
                 return Ok(Err(IndexRejection::Locked));
             }
             row.attributes.retention = *retention;
@@ -274,7 +385,13 @@ pub(super) fn change(
     let id = row.attributes.id;
     row.put(group.table, row.key_at(object, is_current))?;
     if let Some(notification) = notification {
-        events::enqueue(group, notification.clone(), object, &row.attributes, &row.manifest)?;
+        events::enqueue(
+            group,
+            notification.clone(),
+            object,
+            &row.attributes,
+            &row.manifest,
+        )?;
     }
     Ok(Ok(IndexDone::Version(id)))
 }
@@ -283,7 +400,10 @@ fn marker_manifest(id: CommandId, modified_ms: u64) -> Manifest {
     Manifest {
         version: id,
         size: 0,
-        etag: ETag { md5: [0; 16], parts: None },
+        etag: ETag {
+            md5: [0; 16],
+            parts: None,
+        },
         modified_ms,
         checksums: Vec::new(),
         headers: Headers::default(),
@@ -301,23 +421,38 @@ fn check_conditions(
     reject!(satisfies(head.as_ref(), &conditions.object));
     let is = |requested: Option<u64>, is: fn(&Manifest) -> u64| {
         // As in S3, these conditions hold for a missing object.
-        requested.is_none_or(|requested| found.is_none_or(|found| is(&found.row.manifest) == requested))
+        requested
+            .is_none_or(|requested| found.is_none_or(|found| is(&found.row.manifest) == requested))
     };
     let has = |tags: &Vec<_>| found.is_none_or(|found| found.row.attributes.tags == *tags);
     let holds = is(conditions.size, |manifest| manifest.size)
         && conditions.tags.as_ref().is_none_or(has)
-        && is(conditions.modified_s, |manifest| manifest.modified_ms / 1000)
+        && is(conditions.modified_s, |manifest| {
+            manifest.modified_ms / 1000
+        })
         && (!conditions.is_only_version || is_only_version(group.table, object)?)
         && (!conditions.is_noncurrent || is_noncurrent(group.table, object, found)?);
-    Ok(if holds { Ok(()) } else { Err(IndexRejection::PreconditionFailed) })
+    Ok(if holds {
+        Ok(())
+    } else {
+        Err(IndexRejection::PreconditionFailed)
+    })
 }
 
 fn is_only_version(table: &dyn Table, (bucket, key): ObjectPath<'_>) -> Result<bool, TableError> {
     let (prefix, mut count) = (keys::noncurrent_of_key(bucket, key.as_str()), 0);
-    count += u32::from(table.get(Space::Objects, &keys::object(bucket, key.as_str()))?.is_some());
+    count += u32::from(
+        table
+            .get(Space::Objects, &keys::object(bucket, key.as_str()))?
+            .is_some(),
+    );
     rows::scan_prefix(table, Space::Objects, &prefix, &prefix, &mut |_, _| {
         count += 1;
-        Ok(if count > 1 { Scan::Stop } else { Scan::Continue })
+        Ok(if count > 1 {
+            Scan::Stop
+        } else {
+            Scan::Continue
+        })
     })?;
     Ok(count <= 1)
 }
@@ -342,10 +477,15 @@ pub(super) fn check_lock(
         return Ok(Ok(()));
     }
     let can_delete = attributes.is_deletable(time(group.table)?, bypass);
-    Ok(if can_delete { Ok(()) } else { Err(IndexRejection::Locked) })
+    Ok(if can_delete {
+        Ok(())
+    } else {
+        Err(IndexRejection::Locked)
+    })
 }
 
-/// Removes a version permanently. The newest remaining version becomes current, unless it is a delete marker.
+/// Removes a version permanently. The newest remaining version becomes current, unless it is a
+/// delete marker.
 fn remove(
     group: &mut IndexTxn<'_>,
     id: CommandId,
@@ -355,10 +495,17 @@ fn remove(
     let newest = find(group.table, object, None)?.map(|newest| newest.row.attributes.id);
     let is_newest = newest == Some(found.row.attributes.id);
     unlink(group, id, object, found)?;
-    let Some(FoundVersion { row, .. }) = find(group.table, object, None)?.filter(|_| is_newest) else {
+    let Some(FoundVersion { row, .. }) = find(group.table, object, None)?.filter(|_| is_newest)
+    else {
         return Ok(());
     };
-    let row = VersionRow { attributes: Attributes { replaced_ms: 0, ..row.attributes }, ..row };
+    let row = VersionRow {
+        attributes: Attributes {
+            replaced_ms: 0,
+            ..row.attributes
+        },
+        ..row
+    };
     if row.attributes.is_marker {
         return put_noncurrent(group, object, &row);
     }
@@ -376,9 +523,17 @@ fn unlink(
     FoundVersion { row, is_current }: FoundVersion,
 ) -> Result<(), TableError> {
     let at = row.key_at(object, is_current);
-    usage::record_change(group.table, object.0, UsageRow::Version(&at), row.usage(), Usage::default())?;
+    usage::record_change(
+        group.table,
+        object.0,
+        UsageRow::Version(&at),
+        row.usage(),
+        Usage::default(),
+    )?;
     if is_current {
-        group.table.remove(Space::Objects, &keys::object(object.0, object.1.as_str()));
+        group
+            .table
+            .remove(Space::Objects, &keys::object(object.0, object.1.as_str()));
     } else {
         remove_noncurrent(group, object, row.attributes.id);
     }
@@ -392,30 +547,48 @@ fn put_noncurrent(
 ) -> Result<(), TableError> {
     let id = row.attributes.id;
     if id.is_null() {
-        rows::put(group.table, Space::Objects, keys::null_version(bucket, key.as_str()), &id)?;
+        rows::put(
+            group.table,
+            Space::Objects,
+            keys::null_version(bucket, key.as_str()),
+            &id,
+        )?;
     }
     row.put(group.table, keys::noncurrent(bucket, key.as_str(), id))
 }
 
 fn remove_noncurrent(group: &mut IndexTxn<'_>, (bucket, key): ObjectPath<'_>, id: VersionId) {
     if id.is_null() {
-        group.table.remove(Space::Objects, &keys::null_version(bucket, key.as_str()));
+        group
+            .table
+            .remove(Space::Objects, &keys::null_version(bucket, key.as_str()));
     }
-    group.table.remove(Space::Objects, &keys::noncurrent(bucket, key.as_str(), id));
+    group
+        .table
+        .remove(Space::Objects, &keys::noncurrent(bucket, key.as_str(), id));
 }
 
-/// Queues a removed version's data for release once no reader needs it. Called at most once per command, since a key has only one null version.
+/// Queues a removed version's data for release once no reader needs it. Called at most once per
+/// command, since a key has only one null version.
 pub(super) fn retire(
     group: &mut IndexTxn<'_>,
     id: CommandId,
     (bucket, key): ObjectPath<'_>,
-    VersionRow { attributes, manifest }: VersionRow,
+    VersionRow {
+        attributes,
+        manifest,
+    }: VersionRow,
 ) -> Result<(), TableError> {
     if attributes.is_marker {
         return Ok(());
     }
     let version = manifest.version;
-    let past = ReplacedRow { replaced_at: group.at_index, bucket, key: key.as_str().to_owned(), manifest };
+    let past = ReplacedRow {
+        replaced_at: group.at_index,
+        bucket,
+        key: key.as_str().to_owned(),
+        manifest,
+    };
     rows::put(group.table, Space::Past, keys::command(version), &past)?;
     release(group, id, 0, Released::Version(version))
 }

@@ -1,17 +1,22 @@
-//! Tests that backup numbers are never reused, even after a restore, and that incremental backups are complete.
+//! Tests that backup numbers are never reused, even after a restore, and that incremental backups
+//! are complete.
 
 use super::cluster::GroupZero;
 use super::model::{ops, replay};
 use crate::state::{
-    backup_series, backups, cluster_config, cluster_map, init_index, last_backup_before_restore, last_fence,
-    pending_fences, prepare_restored_state, query_cluster, restore_series, resume_fences,
+    backup_series, backups, cluster_config, cluster_map, init_index, last_backup_before_restore,
+    last_fence, pending_fences, prepare_restored_state, query_cluster, restore_series,
+    resume_fences,
 };
 use crate::table::{
-    FjallStore, MemoryStore, Overlay, Store, digest, read_increment, write_increment, write_snapshot,
+    FjallStore, MemoryStore, Overlay, Store, digest, read_increment, write_increment,
+    write_snapshot,
 };
 use proptest::prelude::*;
 use std::collections::BTreeSet;
-use tenfour_metadata_client::api::backup::{BACKUPS_KEPT, BackupInfo, FULL_KEPT_MAX, FinishedBackup};
+use tenfour_metadata_client::api::backup::{
+    BACKUPS_KEPT, BackupInfo, FULL_KEPT_MAX, FinishedBackup,
+};
 use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterDone, ClusterRejection};
 use tenfour_metadata_client::backup::UsedIds;
 use tenfour_types::{LeaseId, MetaGroupId, NodeId, TargetId};
@@ -57,38 +62,73 @@ proptest! {
 }
 
 fn info(number: u64) -> BackupInfo {
-    BackupInfo { number, taken_ms: 1, bytes: 1, applied: Vec::new() }
+    BackupInfo {
+        number,
+        taken_ms: 1,
+        bytes: 1,
+        applied: Vec::new(),
+    }
 }
 
 #[test]
 fn one_concurrent_begin_wins_and_newest_complete_backups_are_kept() {
     let mut zero = GroupZero::new();
-    assert_eq!(zero.run(ClusterCommand::BeginBackup { after: 0 }), Ok(ClusterDone::Backup(1)));
+    assert_eq!(
+        zero.run(ClusterCommand::BeginBackup { after: 0 }),
+        Ok(ClusterDone::Backup(1))
+    );
     assert_eq!(
         zero.run(ClusterCommand::BeginBackup { after: 0 }),
         Err(ClusterRejection::BackupAlreadyStarted)
     );
     for number in 2..=9 {
-        zero.run(ClusterCommand::BeginBackup { after: number - 1 }).unwrap();
+        zero.run(ClusterCommand::BeginBackup { after: number - 1 })
+            .unwrap();
         if number != 8 {
-            zero.run(ClusterCommand::FinishBackup { backup: info(number) }).unwrap();
+            zero.run(ClusterCommand::FinishBackup {
+                backup: info(number),
+            })
+            .unwrap();
         }
     }
     let overtaken = zero.run(ClusterCommand::FinishBackup { backup: info(8) });
     assert_eq!(overtaken, Err(ClusterRejection::BackupSuperseded));
     let known = backups(&zero.table).unwrap();
-    assert_eq!(known.kept.iter().map(|kept| kept.number).collect::<Vec<_>>(), [6, 7, 9]);
+    assert_eq!(
+        known
+            .kept
+            .iter()
+            .map(|kept| kept.number)
+            .collect::<Vec<_>>(),
+        [6, 7, 9]
+    );
     assert_eq!((known.kept.len(), known.last_started), (BACKUPS_KEPT, 9));
-    let obsolete: Vec<u64> = (1..=12).filter(|number| known.is_obsolete(*number)).collect();
-    assert_eq!(obsolete, [1, 2, 3, 4, 5, 8], "kept and newer backups are not obsolete");
+    let obsolete: Vec<u64> = (1..=12)
+        .filter(|number| known.is_obsolete(*number))
+        .collect();
+    assert_eq!(
+        obsolete,
+        [1, 2, 3, 4, 5, 8],
+        "kept and newer backups are not obsolete"
+    );
 }
 
 /// Returns the command that finishes a backup taken at log index `applied`.
 fn finished(number: u64, applied: u64, is_full: bool, keep_from_ms: u64) -> ClusterCommand {
     let applied_at = vec![(MetaGroupId(1), applied)];
-    let backup = BackupInfo { number, taken_ms: applied, bytes: 1, applied: applied_at };
+    let backup = BackupInfo {
+        number,
+        taken_ms: applied,
+        bytes: 1,
+        applied: applied_at,
+    };
     let lost = is_full.then(Vec::new);
-    ClusterCommand::FinishSeriesBackup(FinishedBackup { backup, series: 7, lost, keep_from_ms })
+    ClusterCommand::FinishSeriesBackup(FinishedBackup {
+        backup,
+        series: 7,
+        lost,
+        keep_from_ms,
+    })
 }
 
 impl GroupZero {
@@ -102,7 +142,12 @@ impl GroupZero {
         after + 1
     }
     fn kept(&self) -> Vec<u64> {
-        backups(&self.table).unwrap().kept.iter().map(|kept| kept.number).collect()
+        backups(&self.table)
+            .unwrap()
+            .kept
+            .iter()
+            .map(|kept| kept.number)
+            .collect()
     }
 }
 
@@ -111,7 +156,11 @@ fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
     let mut zero = GroupZero::new();
     let increment = zero.begin(false);
     let rejected = zero.run(finished(increment, 1, false, 0));
-    assert_eq!(rejected, Err(ClusterRejection::BackupSuperseded), "an incremental backup needs a full one");
+    assert_eq!(
+        rejected,
+        Err(ClusterRejection::BackupSuperseded),
+        "an incremental backup needs a full one"
+    );
     let first = zero.begin(true);
     zero.run(finished(first, 10, true, 0)).unwrap();
     for applied in [20, 30] {
@@ -123,26 +172,56 @@ fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
     let next = zero.begin(false);
     zero.run(finished(next, 40, false, 0)).unwrap();
     let series = backup_series(&zero.table).unwrap();
-    assert!(series.is_full_in_progress() && !series.is_obsolete(second) && series.is_obsolete(increment));
+    assert!(
+        series.is_full_in_progress()
+            && !series.is_obsolete(second)
+            && series.is_obsolete(increment)
+    );
     zero.run(finished(second, 35, true, 0)).unwrap();
     let series = backup_series(&zero.table).unwrap();
     assert!(!series.is_full_in_progress());
     let newest = series.backups.newest().unwrap();
-    assert_eq!((newest.number, newest.applied.len()), (next, 1), "the incremental backup was taken later");
+    assert_eq!(
+        (newest.number, newest.applied.len()),
+        (next, 1),
+        "the incremental backup was taken later"
+    );
     assert_eq!(zero.kept(), [2, 3, 4, 5, 6]);
     // A full backup that was presumed dead and superseded.
     let (dead, third) = (zero.begin(true), zero.begin(true));
-    assert_eq!(zero.run(finished(dead, 50, true, 0)), Err(ClusterRejection::BackupSuperseded));
+    assert_eq!(
+        zero.run(finished(dead, 50, true, 0)),
+        Err(ClusterRejection::BackupSuperseded)
+    );
     zero.run(finished(third, 50, true, 45)).unwrap();
-    assert_eq!(zero.kept(), [5, 6, 8], "restoring to 45 needs the second full backup and its successors");
+    assert_eq!(
+        zero.kept(),
+        [5, 6, 8],
+        "restoring to 45 needs the second full backup and its successors"
+    );
     // At least two full backups are kept whatever the retention, and at most `FULL_KEPT_MAX`.
     for at in 0..10 {
         let number = zero.begin(true);
-        zero.run(finished(number, 60 + at, true, if at < 8 { 0 } else { u64::MAX })).unwrap();
+        zero.run(finished(
+            number,
+            60 + at,
+            true,
+            if at < 8 { 0 } else { u64::MAX },
+        ))
+        .unwrap();
         let full = backup_series(&zero.table).unwrap().full.kept.len();
-        assert_eq!(full, if at < 8 { (3 + at as usize).min(FULL_KEPT_MAX) } else { 2 });
+        assert_eq!(
+            full,
+            if at < 8 {
+                (3 + at as usize).min(FULL_KEPT_MAX)
+            } else {
+                2
+            }
+        );
     }
-    let late = ClusterCommand::FinishBackup { backup: info(zero.begin(false)) };
+    let late = ClusterCommand::FinishBackup {
+        backup: info(zero.begin(false)),
+    };
     assert_eq!(
         zero.run(late),
         Err(ClusterRejection::BackupSuperseded),
@@ -159,14 +238,27 @@ fn restore_keeps_needed_backups_and_starts_new_series() {
     // The restored state predates the second full backup, on which it depends.
     let (second, increment) = (zero.begin(true), zero.begin(false));
     zero.table = cut;
-    let newest = BackupInfo { applied: vec![(MetaGroupId(1), 30)], ..info(increment) };
+    let newest = BackupInfo {
+        applied: vec![(MetaGroupId(1), 30)],
+        ..info(increment)
+    };
     prepare_restored_state(&mut zero.table, &UsedIds::default(), Some(newest), 0).unwrap();
     restore_series(&mut zero.table, &[info(second)]).unwrap();
     let series = backup_series(&zero.table).unwrap();
-    assert_eq!((series.backups.newest().unwrap().number, series.full.series), (increment, 0));
-    assert!([full, second, increment].iter().all(|needed| !series.is_obsolete(*needed)));
+    assert_eq!(
+        (series.backups.newest().unwrap().number, series.full.series),
+        (increment, 0)
+    );
+    assert!(
+        [full, second, increment]
+            .iter()
+            .all(|needed| !series.is_obsolete(*needed))
+    );
     let next = zero.begin(false);
-    assert_eq!(zero.run(finished(next, 40, false, 0)), Err(ClusterRejection::BackupSuperseded));
+    assert_eq!(
+        zero.run(finished(next, 40, false, 0)),
+        Err(ClusterRejection::BackupSuperseded)
+    );
 }
 
 #[test]
@@ -174,12 +266,17 @@ fn restore_never_reissues_ids() {
     let mut zero = GroupZero::new();
     zero.register(1, &[11]).unwrap();
     zero.register(2, &[21]).unwrap();
-    let Ok(ClusterDone::Lease(old)) = zero.run(ClusterCommand::GrantLease { holder: "a".into() }) else {
+    let Ok(ClusterDone::Lease(old)) = zero.run(ClusterCommand::GrantLease { holder: "a".into() })
+    else {
         panic!("no lease")
     };
     let epoch = cluster_map(&zero.table).unwrap().epoch;
     let targets = vec![(NodeId(1), TargetId(11)), (NodeId(2), TargetId(1_000_003))];
-    let in_use = UsedIds { lease: LeaseId(old.0 + 50), backup: 30, targets };
+    let in_use = UsedIds {
+        lease: LeaseId(old.0 + 50),
+        backup: 30,
+        targets,
+    };
     assert_eq!(last_backup_before_restore(&zero.table).unwrap(), None);
     let backup = zero.table.clone();
     prepare_restored_state(&mut zero.table, &in_use, Some(info(12)), 0).unwrap();
@@ -188,38 +285,65 @@ fn restore_never_reissues_ids() {
     let overview = query_cluster(&zero.table).unwrap();
     assert!(overview.leases.is_empty() && !overview.fences_pending.is_empty());
     assert!(cluster_map(&zero.table).unwrap().epoch > epoch);
-    let Ok(ClusterDone::Lease(new)) = zero.run(ClusterCommand::GrantLease { holder: "a".into() }) else {
+    let Ok(ClusterDone::Lease(new)) = zero.run(ClusterCommand::GrantLease { holder: "a".into() })
+    else {
         panic!("no lease")
     };
     assert!(new > in_use.lease);
-    assert_eq!(zero.run(ClusterCommand::BeginBackup { after: 30 }), Ok(ClusterDone::Backup(31)));
+    assert_eq!(
+        zero.run(ClusterCommand::BeginBackup { after: 30 }),
+        Ok(ClusterDone::Backup(31))
+    );
     // A second restore of the same backup must look newer to processes that saw the first.
     let numbers = |now_s| {
         let mut table = backup.clone();
         prepare_restored_state(&mut table, &in_use, Some(info(12)), now_s).unwrap();
-        (cluster_map(&table).unwrap().epoch.0, cluster_config(&table).unwrap().version.0)
+        (
+            cluster_map(&table).unwrap().epoch.0,
+            cluster_config(&table).unwrap().version.0,
+        )
     };
     let (first, second) = (numbers(1_800_000_000), numbers(1_800_000_001));
-    assert!(first.0 + 60_000 < second.0 && first.1 + 60_000 < second.1, "{first:?} {second:?}");
+    assert!(
+        first.0 + 60_000 < second.0 && first.1 + 60_000 < second.1,
+        "{first:?} {second:?}"
+    );
     // A disk that replaced a lost one after the backup is recognised when it registers.
     zero.register(2, &[1_000_003]).unwrap();
     let map = cluster_map(&zero.table).unwrap();
-    assert!(map.is_lost(TargetId(21)) && !map.is_lost(TargetId(11)) && !map.is_lost(TargetId(1_000_003)));
+    assert!(
+        map.is_lost(TargetId(21))
+            && !map.is_lost(TargetId(11))
+            && !map.is_lost(TargetId(1_000_003))
+    );
 }
 
 #[test]
 fn restore_detects_replaced_disk_after_earlier_replacements() {
     let mut zero = GroupZero::new();
     zero.register(1, &[11, 12]).unwrap();
-    let replace = ClusterCommand::ReplaceTarget { node: NodeId(1), target: TargetId(11) };
-    let Ok(ClusterDone::Target(second)) = zero.run(replace) else { panic!("no new id") };
+    let replace = ClusterCommand::ReplaceTarget {
+        node: NodeId(1),
+        target: TargetId(11),
+    };
+    let Ok(ClusterDone::Target(second)) = zero.run(replace) else {
+        panic!("no new id")
+    };
     zero.register(1, &[second.0, 12]).unwrap();
     assert!(cluster_map(&zero.table).unwrap().is_lost(TargetId(11)));
     // The replacement was also lost, after the backup.
     let third = TargetId(second.0 + 1);
     let targets = vec![(NodeId(1), TargetId(12)), (NodeId(1), third)];
-    prepare_restored_state(&mut zero.table, &UsedIds { targets, ..UsedIds::default() }, Some(info(1)), 0)
-        .unwrap();
+    prepare_restored_state(
+        &mut zero.table,
+        &UsedIds {
+            targets,
+            ..UsedIds::default()
+        },
+        Some(info(1)),
+        0,
+    )
+    .unwrap();
     zero.register(1, &[12, third.0]).unwrap();
     let map = cluster_map(&zero.table).unwrap();
     assert!(map.is_lost(second) && !map.is_lost(third) && !map.is_lost(TargetId(12)));
@@ -254,7 +378,13 @@ fn fences_resume_unless_a_group_is_too_far_behind() {
 
     // A group is ahead of group 0; then a group needs fences that group 0 has already pruned.
     let inconsistent = [(groups[0], ahead + 1), (groups[1], behind)];
-    assert_eq!(resume_fences(&mut zero.table.clone(), &inconsistent).unwrap(), Some(groups[0]));
+    assert_eq!(
+        resume_fences(&mut zero.table.clone(), &inconsistent).unwrap(),
+        Some(groups[0])
+    );
     zero.apply_fences(groups[1], &mut replicas[1]);
-    assert_eq!(resume_fences(&mut zero.table, &fenced).unwrap(), Some(groups[1]));
+    assert_eq!(
+        resume_fences(&mut zero.table, &fenced).unwrap(),
+        Some(groups[1])
+    );
 }

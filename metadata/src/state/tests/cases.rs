@@ -9,10 +9,21 @@ fn duplicate_commit_after_another_put_applies_once() {
     let mut replica = Replica::new();
     let first = put_envelope(id(1, 1), "k", 100, etag(1));
     assert_eq!(replica.apply(&first), Ok(IndexDone::Done));
-    assert_eq!(replica.apply(&put_envelope(id(2, 1), "k", 200, etag(2))), Ok(IndexDone::Done));
+    assert_eq!(
+        replica.apply(&put_envelope(id(2, 1), "k", 200, etag(2))),
+        Ok(IndexDone::Done)
+    );
     let before = replica.table.clone();
-    assert_eq!(replica.apply(&first), Ok(IndexDone::Done), "a duplicate should get the original reply");
-    assert_eq!(replica.object("k"), Some((id(2, 1), 200)), "the second PUT should remain");
+    assert_eq!(
+        replica.apply(&first),
+        Ok(IndexDone::Done),
+        "a duplicate should get the original reply"
+    );
+    assert_eq!(
+        replica.object("k"),
+        Some((id(2, 1), 200)),
+        "the second PUT should remain"
+    );
     assert_eq!(replica.table, before, "a duplicate should change no rows");
 }
 
@@ -23,11 +34,24 @@ fn repeated_command_returns_original_reply() {
     assert_eq!(replica.run(id(1, 1), absent.clone()), Ok(IndexDone::Done));
     assert_eq!(replica.run(id(1, 1), absent), Ok(IndexDone::Done));
     let rejected = put_command(id(1, 2), "k", 5, etag(1), Precondition::Absent);
-    assert_eq!(replica.run(id(1, 2), rejected.clone()), Err(IndexRejection::PreconditionFailed));
-    assert_eq!(replica.run(id(1, 3), delete_command("k")), Ok(IndexDone::Deleted { existed: true }));
-    assert_eq!(replica.run(id(1, 2), rejected), Err(IndexRejection::PreconditionFailed), "recorded");
+    assert_eq!(
+        replica.run(id(1, 2), rejected.clone()),
+        Err(IndexRejection::PreconditionFailed)
+    );
+    assert_eq!(
+        replica.run(id(1, 3), delete_command("k")),
+        Ok(IndexDone::Deleted { existed: true })
+    );
+    assert_eq!(
+        replica.run(id(1, 2), rejected),
+        Err(IndexRejection::PreconditionFailed),
+        "recorded"
+    );
     assert_eq!(replica.object("k"), None);
-    assert_eq!(replica.run(id(1, 4), delete_command("k")), Ok(IndexDone::Deleted { existed: false }));
+    assert_eq!(
+        replica.run(id(1, 4), delete_command("k")),
+        Ok(IndexDone::Deleted { existed: false })
+    );
 }
 
 #[test]
@@ -42,9 +66,15 @@ fn late_duplicate_is_not_applied_after_bucket_reopens() {
         Err(IndexRejection::BucketClosed),
         "a duplicate should get the recorded rejection"
     );
-    assert_eq!(replica.apply(&put_envelope(id(1, 2), "k", 5, etag(1))), Ok(IndexDone::Done));
+    assert_eq!(
+        replica.apply(&put_envelope(id(1, 2), "k", 5, etag(1))),
+        Ok(IndexDone::Done)
+    );
     replica.fence(Fence::BucketRemoved(BUCKET));
-    assert_eq!(replica.apply(&put_envelope(id(1, 3), "k", 5, etag(1))), Err(IndexRejection::BucketClosed));
+    assert_eq!(
+        replica.apply(&put_envelope(id(1, 3), "k", 5, etag(1))),
+        Err(IndexRejection::BucketClosed)
+    );
 }
 
 #[test]
@@ -53,7 +83,9 @@ fn stale_config_is_rejected_without_recording_reply() {
     replica.fence(Fence::Config(ConfigVersion(3)));
     let mut put = put_envelope(id(1, 1), "k", 5, etag(1));
     put.config = ConfigVersion(2);
-    let stale = Err(IndexRejection::StaleConfig { current: ConfigVersion(3) });
+    let stale = Err(IndexRejection::StaleConfig {
+        current: ConfigVersion(3),
+    });
     let before = replica.table.clone();
     assert_eq!(replica.apply(&put), stale);
     assert_eq!(replica.table, before);
@@ -68,10 +100,17 @@ fn ended_lease_gets_recorded_replies_but_cannot_commit() {
     assert_eq!(replica.apply(&done), Ok(IndexDone::Done));
     replica.fence(Fence::LeaseEnded(LeaseId(1)));
     assert_eq!(replica.apply(&done), Ok(IndexDone::Done));
-    assert_eq!(replica.apply(&put_envelope(id(1, 2), "k", 5, etag(1))), Err(IndexRejection::LeaseEnded));
+    assert_eq!(
+        replica.apply(&put_envelope(id(1, 2), "k", 5, etag(1))),
+        Err(IndexRejection::LeaseEnded)
+    );
     assert_eq!(replica.watermark(1, 9, 9), Err(IndexRejection::LeaseEnded));
-    assert_eq!(replica.apply(&put_envelope(id(77, 1), "k", 5, etag(1))), Err(IndexRejection::LeaseEnded));
-    // After 64 more leases have ended, its replies and its row are pruned, but it is still rejected.
+    assert_eq!(
+        replica.apply(&put_envelope(id(77, 1), "k", 5, etag(1))),
+        Err(IndexRejection::LeaseEnded)
+    );
+    // After 64 more leases have ended, its replies and its row are pruned, but it is still
+    // rejected.
     for lease in 100..164 {
         replica.fence(Fence::LeaseGranted(LeaseId(lease)));
         replica.fence(Fence::LeaseEnded(LeaseId(lease)));
@@ -84,15 +123,27 @@ fn ended_lease_gets_recorded_replies_but_cannot_commit() {
 fn watermark_prunes_replies_and_rejects_older_ids() {
     let mut replica = Replica::new();
     for sequence in 1..=10 {
-        replica.apply(&put_envelope(id(1, sequence), "k", 5, etag(1))).unwrap();
+        replica
+            .apply(&put_envelope(id(1, sequence), "k", 5, etag(1)))
+            .unwrap();
     }
     assert_eq!(replica.rows(Space::Replies), 10);
     replica.watermark(1, 8, 0).unwrap();
     assert_eq!(replica.rows(Space::Replies), 3);
-    assert_eq!(replica.apply(&put_envelope(id(1, 7), "k", 5, etag(1))), Err(IndexRejection::BelowWatermark));
-    assert_eq!(replica.apply(&put_envelope(id(1, 8), "k", 5, etag(1))), Ok(IndexDone::Done), "still known");
+    assert_eq!(
+        replica.apply(&put_envelope(id(1, 7), "k", 5, etag(1))),
+        Err(IndexRejection::BelowWatermark)
+    );
+    assert_eq!(
+        replica.apply(&put_envelope(id(1, 8), "k", 5, etag(1))),
+        Ok(IndexDone::Done),
+        "still known"
+    );
     let mut late = put_envelope(id(1, 11), "k", 5, etag(1));
-    if let IndexCommand::PutObject { manifest, stripes, .. } = &mut late.command {
+    if let IndexCommand::PutObject {
+        manifest, stripes, ..
+    } = &mut late.command
+    {
         let (row, extent) = stripe(id(1, 7), 5, 5);
         (*stripes, manifest.body) = (vec![row], Body::Extents(vec![extent]));
     }
@@ -112,12 +163,21 @@ fn preconditions() {
     let mut sequence = 0;
     let mut put = |replica: &mut Replica, precondition| {
         sequence += 1;
-        replica.run(id(1, sequence), put_command(id(1, sequence), "k", 5, etag(1), precondition))
+        replica.run(
+            id(1, sequence),
+            put_command(id(1, sequence), "k", 5, etag(1), precondition),
+        )
     };
     for precondition in [Precondition::Present, Precondition::Match(vec![etag(1)])] {
-        assert_eq!(put(&mut replica, precondition), Err(IndexRejection::NoSuchKey));
+        assert_eq!(
+            put(&mut replica, precondition),
+            Err(IndexRejection::NoSuchKey)
+        );
     }
-    assert_eq!(put(&mut replica, Precondition::Version(id(1, 1))), Err(IndexRejection::PreconditionFailed));
+    assert_eq!(
+        put(&mut replica, Precondition::Version(id(1, 1))),
+        Err(IndexRejection::PreconditionFailed)
+    );
     assert_eq!(put(&mut replica, Precondition::Absent), Ok(IndexDone::Done));
     let (version, _) = replica.object("k").unwrap();
     for (precondition, holds) in [
@@ -129,16 +189,28 @@ fn preconditions() {
         (Precondition::Present, true),
         (Precondition::None, true),
     ] {
-        let expected = if holds { Ok(IndexDone::Done) } else { Err(IndexRejection::PreconditionFailed) };
-        assert_eq!(put(&mut replica, precondition.clone()), expected, "{precondition:?}");
+        let expected = if holds {
+            Ok(IndexDone::Done)
+        } else {
+            Err(IndexRejection::PreconditionFailed)
+        };
+        assert_eq!(
+            put(&mut replica, precondition.clone()),
+            expected,
+            "{precondition:?}"
+        );
     }
 }
 
 #[test]
 fn foreign_key_is_rejected_once_slots_are_known() {
     let mut replica = Replica::new();
-    replica.apply(&put_envelope(id(1, 1), "a", 5, etag(1))).unwrap();
-    replica.fence(Fence::Slots((0..1024).map(|slot| MetaGroupId(slot % 2 + 1)).collect()));
+    replica
+        .apply(&put_envelope(id(1, 1), "a", 5, etag(1)))
+        .unwrap();
+    replica.fence(Fence::Slots(
+        (0..1024).map(|slot| MetaGroupId(slot % 2 + 1)).collect(),
+    ));
     let outcomes: Vec<bool> = (2..40)
         .map(|sequence| {
             let name = format!("key-{sequence}");
@@ -158,25 +230,47 @@ fn inconsistent_commands_are_rejected() {
         ("another version", |manifest, _| manifest.version = id(9, 9)),
         ("another size", |manifest, _| manifest.size += 1),
         ("no stripe", |_, stripes| stripes.clear()),
-        ("a stripe twice", |_, stripes| stripes.extend_from_within(..)),
-        ("a stripe of another group", |_, stripes| stripes[0].id.meta_group = MetaGroupId(2)),
-        ("a stripe of another lease", |_, stripes| stripes[0].id.lease = LeaseId(2)),
-        ("an unused stripe", |_, stripes| stripes.push(stripe(id(1, 50), 0, 5).0)),
-        ("an extent beyond its stripe", |_, stripes| stripes[0].data_bytes -= 1),
+        ("a stripe twice", |_, stripes| {
+            stripes.extend_from_within(..)
+        }),
+        ("a stripe of another group", |_, stripes| {
+            stripes[0].id.meta_group = MetaGroupId(2)
+        }),
+        ("a stripe of another lease", |_, stripes| {
+            stripes[0].id.lease = LeaseId(2)
+        }),
+        ("an unused stripe", |_, stripes| {
+            stripes.push(stripe(id(1, 50), 0, 5).0)
+        }),
+        ("an extent beyond its stripe", |_, stripes| {
+            stripes[0].data_bytes -= 1
+        }),
         ("parts of nothing", |manifest, _| {
-            manifest.body = Body::Parts { upload: UploadId(id(1, 1)), parts: Vec::new() };
+            manifest.body = Body::Parts {
+                upload: UploadId(id(1, 1)),
+                parts: Vec::new(),
+            };
         }),
     ];
     let mut replica = Replica::new();
     for (sequence, (what, mutate)) in mutations.into_iter().enumerate() {
         let id = id(1, sequence as u64 + 1);
         let mut command = put_command(id, "k", 5, etag(1), Precondition::None);
-        if let IndexCommand::PutObject { manifest, stripes, .. } = &mut command {
+        if let IndexCommand::PutObject {
+            manifest, stripes, ..
+        } = &mut command
+        {
             mutate(manifest, stripes);
         }
-        assert!(matches!(replica.run(id, command), Err(IndexRejection::Malformed(_))), "{what}");
+        assert!(
+            matches!(replica.run(id, command), Err(IndexRejection::Malformed(_))),
+            "{what}"
+        );
     }
-    assert_eq!((replica.rows(Space::Stripes), replica.rows(Space::Objects)), (0, 0));
+    assert_eq!(
+        (replica.rows(Space::Stripes), replica.rows(Space::Objects)),
+        (0, 0)
+    );
 }
 
 #[test]
@@ -185,7 +279,11 @@ fn objects_can_share_a_stripe() {
     let (row, extent) = stripe(id(1, 1), 0, 30);
     for (at, name) in ["a", "b", "c"].into_iter().enumerate() {
         let id = id(1, at as u64 + 1);
-        let extent = Extent { offset: at as u32 * 10, bytes: 10, ..extent };
+        let extent = Extent {
+            offset: at as u32 * 10,
+            bytes: 10,
+            ..extent
+        };
         let manifest = manifest(id, 10, etag(1), Body::Extents(vec![extent]));
         let (key, stripes) = (key(name), vec![row.clone()]);
         let put = IndexCommand::PutObject {
@@ -198,10 +296,17 @@ fn objects_can_share_a_stripe() {
         assert_eq!(replica.run(id, put), Ok(IndexDone::Done));
     }
     assert_eq!(replica.live(), [(row.id, 30)]);
-    for (at, (name, left)) in
-        [("b", vec![(row.id, 20)]), ("a", vec![(row.id, 10)]), ("c", Vec::new())].into_iter().enumerate()
+    for (at, (name, left)) in [
+        ("b", vec![(row.id, 20)]),
+        ("a", vec![(row.id, 10)]),
+        ("c", Vec::new()),
+    ]
+    .into_iter()
+    .enumerate()
     {
-        replica.run(id(1, at as u64 + 10), delete_command(name)).unwrap();
+        replica
+            .run(id(1, at as u64 + 10), delete_command(name))
+            .unwrap();
         replica.release_all();
         assert_eq!(replica.live(), left);
     }
@@ -218,11 +323,18 @@ fn shard_written_by_old_map_gets_override_if_slot_moved() {
         to: TargetId(to),
     };
     let moved = |replica: &mut Replica, epoch, moves| {
-        replica.fence(Fence::Moves { epoch: Epoch(epoch), moves });
+        replica.fence(Fence::Moves {
+            epoch: Epoch(epoch),
+            moves,
+        });
         replica.fence(Fence::Epoch(Epoch(epoch)));
     };
     moved(&mut replica, 2, vec![slot(0, 3, 30, 31), slot(1, 3, 5, 6)]);
-    moved(&mut replica, 5, vec![slot(0, 3, 31, 32), slot(0, 4, 40, 41), slot(0, 9, 90, 91)]);
+    moved(
+        &mut replica,
+        5,
+        vec![slot(0, 3, 31, 32), slot(0, 4, 40, 41), slot(0, 9, 90, 91)],
+    );
     moved(&mut replica, 6, vec![slot(0, 4, 41, 40), slot(2, 1, 1, 2)]);
     let mut overrides = |sequence, epoch, own: Vec<Override>| {
         let id = id(1, sequence);
@@ -231,19 +343,42 @@ fn shard_written_by_old_map_gets_override_if_slot_moved() {
             (stripes[0].epoch, stripes[0].overrides) = (Epoch(epoch), own);
         }
         replica.run(id, command).unwrap();
-        let row = StripeId { meta_group: GROUP, lease: LeaseId(1), counter: sequence * 1000 };
+        let row = StripeId {
+            meta_group: GROUP,
+            lease: LeaseId(1),
+            counter: sequence * 1000,
+        };
         let row: StripeRow =
-            crate::state::rows::get(&replica.table, Space::Stripes, &row.to_bytes()).unwrap().unwrap();
-        row.overrides.iter().map(|entry| (entry.index.get(), entry.target.0)).collect::<Vec<_>>()
+            crate::state::rows::get(&replica.table, Space::Stripes, &row.to_bytes())
+                .unwrap()
+                .unwrap();
+        row.overrides
+            .iter()
+            .map(|entry| (entry.index.get(), entry.target.0))
+            .collect::<Vec<_>>()
     };
-    assert_eq!(overrides(1, 1, Vec::new()), [(3, 30), (9, 90)], "slot 4 moved back, so it needs no override");
+    assert_eq!(
+        overrides(1, 1, Vec::new()),
+        [(3, 30), (9, 90)],
+        "slot 4 moved back, so it needs no override"
+    );
     assert_eq!(overrides(2, 2, Vec::new()), [(3, 31), (9, 90)]);
     assert_eq!(overrides(3, 5, Vec::new()), [(4, 41)]);
     assert_eq!(overrides(4, 6, Vec::new()), []);
-    assert_eq!(overrides(5, 9, Vec::new()), [], "a newer epoch than the group's needs no overrides");
+    assert_eq!(
+        overrides(5, 9, Vec::new()),
+        [],
+        "a newer epoch than the group's needs no overrides"
+    );
     let own = vec![
-        Override { index: at(3), target: TargetId(77) },
-        Override { index: at(13), target: TargetId(78) },
+        Override {
+            index: at(3),
+            target: TargetId(77),
+        },
+        Override {
+            index: at(13),
+            target: TargetId(78),
+        },
     ];
     assert_eq!(
         overrides(6, 1, own),
@@ -259,7 +394,10 @@ fn shard_written_by_old_map_gets_override_if_slot_moved() {
         stripes[0].epoch = Epoch(5);
     }
     let before = replica.table.clone();
-    assert_eq!(replica.run(id(1, 7), command), Err(IndexRejection::StaleEpoch { oldest: Epoch(6) }));
+    assert_eq!(
+        replica.run(id(1, 7), command),
+        Err(IndexRejection::StaleEpoch { oldest: Epoch(6) })
+    );
     assert_eq!(replica.table, before);
 }
 
@@ -282,20 +420,37 @@ fn shared_stripe_lives_until_last_object_is_deleted() {
     let (row, whole) = stripe(id(1, 9), 0, 39_040);
     let put = |sequence, name, offset, bytes, precondition| {
         let id = id(1, sequence);
-        let body = Body::Extents(vec![Extent { offset, bytes, ..whole }]);
+        let body = Body::Extents(vec![Extent {
+            offset,
+            bytes,
+            ..whole
+        }]);
         let manifest = manifest(id, u64::from(bytes), etag(1), body);
         let stripes = vec![row.clone()];
         envelope(
             id,
-            IndexCommand::PutObject { bucket: BUCKET, key: key(name), precondition, manifest, stripes },
+            IndexCommand::PutObject {
+                bucket: BUCKET,
+                key: key(name),
+                precondition,
+                manifest,
+                stripes,
+            },
         )
     };
     let first = put(1, "a", 0, 10, Precondition::None);
     assert_eq!(replica.apply(&first), Ok(IndexDone::Done));
     let rejected = put(2, "b", 3904, 20, Precondition::Present);
     assert_eq!(replica.apply(&rejected), Err(IndexRejection::NoSuchKey));
-    assert_eq!(replica.apply(&put(3, "c", 7808, 30, Precondition::None)), Ok(IndexDone::Done));
-    assert_eq!(replica.apply(&first), Ok(IndexDone::Done), "delivered again");
+    assert_eq!(
+        replica.apply(&put(3, "c", 7808, 30, Precondition::None)),
+        Ok(IndexDone::Done)
+    );
+    assert_eq!(
+        replica.apply(&first),
+        Ok(IndexDone::Done),
+        "delivered again"
+    );
     assert_eq!(replica.live(), [(row.id, 40)]);
     for (sequence, name) in [(4, "a"), (5, "c")] {
         replica.run(id(1, sequence), delete_command(name)).unwrap();
@@ -303,7 +458,10 @@ fn shared_stripe_lives_until_last_object_is_deleted() {
     replica.release_all();
     assert_eq!(replica.live(), []);
     // The stripe's last object is committed after the others have been created and deleted.
-    assert_eq!(replica.apply(&put(6, "d", 11_712, 50, Precondition::None)), Ok(IndexDone::Done));
+    assert_eq!(
+        replica.apply(&put(6, "d", 11_712, 50, Precondition::None)),
+        Ok(IndexDone::Done)
+    );
     assert_eq!(replica.live(), [(row.id, 50)]);
     assert_eq!(replica.object("d"), Some((id(1, 6), 50)));
     let mut other = put(7, "e", 0, 1, Precondition::None);

@@ -12,7 +12,13 @@ use tenfour_types::{BucketName, ClusterId, Level, NodeId, TargetId};
 
 fn user(name: &str) -> User {
     let [access_key, secret_key, display_name] = [name, "secret", name].map(str::to_owned);
-    User { access_key, secret_key, display_name, enabled: true, root: false }
+    User {
+        access_key,
+        secret_key,
+        display_name,
+        enabled: true,
+        root: false,
+    }
 }
 
 pub(super) struct GroupZero {
@@ -25,11 +31,18 @@ impl GroupZero {
         Self::at_level(Level::NEWEST)
     }
     pub(super) fn at_level(level: Level) -> Self {
-        let mut group_0 = Self { table: MemoryTable::default(), sequence: 0 };
+        let mut group_0 = Self {
+            table: MemoryTable::default(),
+            sequence: 0,
+        };
         let cluster = ClusterId([1; 16]);
         group_0.run(ClusterCommand::RaiseLevel { level }).unwrap();
         group_0
-            .run(ClusterCommand::Bootstrap { cluster, index_groups: 2, root: Some(user("root")) })
+            .run(ClusterCommand::Bootstrap {
+                cluster,
+                index_groups: 2,
+                root: Some(user("root")),
+            })
             .unwrap();
         group_0
     }
@@ -38,26 +51,48 @@ impl GroupZero {
         self.send(self.sequence, &command)
     }
     fn send(&mut self, sequence: u64, command: &ClusterCommand) -> ClusterReply {
-        apply_cluster(&mut self.table, Some(id(1 << 40, sequence)), command).unwrap().reply
+        apply_cluster(&mut self.table, Some(id(1 << 40, sequence)), command)
+            .unwrap()
+            .reply
     }
     fn create(&mut self, name: &str, owner: &str) -> ClusterReply {
         let name = BucketName::new(name).unwrap();
-        self.run(ClusterCommand::CreateBucket { name, owner: owner.into(), created_ms: 1 })
+        self.run(ClusterCommand::CreateBucket {
+            name,
+            owner: owner.into(),
+            created_ms: 1,
+        })
     }
     pub(super) fn register(&mut self, node: u32, targets: &[u32]) -> ClusterReply {
-        let targets = targets.iter().map(|&target| (TargetId(target), 10)).collect();
+        let targets = targets
+            .iter()
+            .map(|&target| (TargetId(target), 10))
+            .collect();
         let endpoints = vec![format!("tcp:127.0.0.1:{node}")];
-        self.run(ClusterCommand::RegisterNode { node: NodeId(node), endpoints, rack: "r".into(), targets })
+        self.run(ClusterCommand::RegisterNode {
+            node: NodeId(node),
+            endpoints,
+            rack: "r".into(),
+            targets,
+        })
     }
     /// Applies a group's pending fences to its replica.
     pub(super) fn apply_fences(&mut self, group: MetaGroupId, replica: &mut Replica) {
         loop {
             let pending = pending_fences(&self.table, group, 3).unwrap();
-            let Some(&(last, _)) = pending.last() else { break };
+            let Some(&(last, _)) = pending.last() else {
+                break;
+            };
             for (number, fence) in pending {
-                replica.run(id(0, 0), IndexCommand::Fence { number, fence }).unwrap();
+                replica
+                    .run(id(0, 0), IndexCommand::Fence { number, fence })
+                    .unwrap();
             }
-            self.run(ClusterCommand::FenceDone { group, number: last }).unwrap();
+            self.run(ClusterCommand::FenceDone {
+                group,
+                number: last,
+            })
+            .unwrap();
         }
     }
 }
@@ -65,7 +100,12 @@ impl GroupZero {
 pub(super) fn empty_replica(group: MetaGroupId) -> Replica {
     let mut table = MemoryTable::default();
     init_index(&mut table, group).unwrap();
-    Replica { table, index: 0, changes: Vec::new(), fences: 0 }
+    Replica {
+        table,
+        index: 0,
+        changes: Vec::new(),
+        fences: 0,
+    }
 }
 
 #[test]
@@ -89,15 +129,30 @@ fn cluster_is_bootstrapped_once() {
 #[test]
 fn bucket_names_are_unique_and_ids_are_not_reused() {
     let mut group_0 = GroupZero::new();
-    group_0.run(ClusterCommand::PutUser { user: user("eve") }).unwrap();
-    assert_eq!(group_0.create("photos", "nobody"), Err(ClusterRejection::NoSuchUser));
-    let Ok(ClusterDone::Bucket(bucket)) = group_0.create("photos", "root") else { panic!() };
-    assert_eq!(group_0.create("photos", "root"), Err(ClusterRejection::BucketOwnedByYou));
-    assert_eq!(group_0.create("photos", "eve"), Err(ClusterRejection::BucketExists));
+    group_0
+        .run(ClusterCommand::PutUser { user: user("eve") })
+        .unwrap();
+    assert_eq!(
+        group_0.create("photos", "nobody"),
+        Err(ClusterRejection::NoSuchUser)
+    );
+    let Ok(ClusterDone::Bucket(bucket)) = group_0.create("photos", "root") else {
+        panic!()
+    };
+    assert_eq!(
+        group_0.create("photos", "root"),
+        Err(ClusterRejection::BucketOwnedByYou)
+    );
+    assert_eq!(
+        group_0.create("photos", "eve"),
+        Err(ClusterRejection::BucketExists)
+    );
     let version = cluster_config(&group_0.table).unwrap().version;
 
     let close = ClusterCommand::CloseBucket { bucket: bucket.id };
-    let Ok(ClusterDone::Closing { round }) = group_0.run(close.clone()) else { panic!() };
+    let Ok(ClusterDone::Closing { round }) = group_0.run(close.clone()) else {
+        panic!()
+    };
     assert_eq!(
         group_0.run(close.clone()),
         Ok(ClusterDone::Closing { round }),
@@ -106,22 +161,33 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
     let config = cluster_config(&group_0.table).unwrap();
     assert_eq!(config.buckets[&bucket.name].state, BucketState::Closing);
     assert!(config.version > version);
-    let finish = |round, empty| ClusterCommand::FinishCloseBucket { bucket: bucket.id, round, empty };
+    let finish = |round, empty| ClusterCommand::FinishCloseBucket {
+        bucket: bucket.id,
+        round,
+        empty,
+    };
     assert_eq!(group_0.run(finish(round, false)), Ok(ClusterDone::Done));
     assert_eq!(
         group_0.run(finish(round, true)),
         Err(ClusterRejection::NotClosing),
         "the bucket should have been reopened"
     );
-    let Ok(ClusterDone::Closing { round: second }) = group_0.run(close) else { panic!() };
+    let Ok(ClusterDone::Closing { round: second }) = group_0.run(close) else {
+        panic!()
+    };
     assert_eq!(
         group_0.run(finish(round, true)),
         Err(ClusterRejection::NotClosing),
         "the result of an earlier round should be rejected"
     );
     assert_eq!(group_0.run(finish(second, true)), Ok(ClusterDone::Done));
-    assert_eq!(group_0.run(finish(second, true)), Err(ClusterRejection::NoSuchBucket));
-    let Ok(ClusterDone::Bucket(next)) = group_0.create("photos", "eve") else { panic!() };
+    assert_eq!(
+        group_0.run(finish(second, true)),
+        Err(ClusterRejection::NoSuchBucket)
+    );
+    let Ok(ClusterDone::Bucket(next)) = group_0.create("photos", "eve") else {
+        panic!()
+    };
     assert_ne!(next.id, bucket.id);
 }
 
@@ -129,60 +195,119 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
 fn access_key_length_is_limited() {
     let mut group_0 = GroupZero::new();
     let put = |group_0: &mut GroupZero, bytes: usize| {
-        group_0.run(ClusterCommand::PutUser { user: user(&"k".repeat(bytes)) })
+        group_0.run(ClusterCommand::PutUser {
+            user: user(&"k".repeat(bytes)),
+        })
     };
-    assert_eq!(put(&mut group_0, ACCESS_KEY_BYTES_MAX), Ok(ClusterDone::Done));
+    assert_eq!(
+        put(&mut group_0, ACCESS_KEY_BYTES_MAX),
+        Ok(ClusterDone::Done)
+    );
     let version = cluster_config(&group_0.table).unwrap().version;
     for bytes in [0, ACCESS_KEY_BYTES_MAX + 1, 5000] {
-        assert_eq!(put(&mut group_0, bytes), Err(ClusterRejection::AccessKeyLength), "{bytes}");
+        assert_eq!(
+            put(&mut group_0, bytes),
+            Err(ClusterRejection::AccessKeyLength),
+            "{bytes}"
+        );
     }
     let config = cluster_config(&group_0.table).unwrap();
-    assert_eq!((config.version, config.users.len()), (version, 2), "nothing happened");
-    assert!(ClusterRejection::AccessKeyLength.to_string().contains("1 to 128 bytes"));
+    assert_eq!(
+        (config.version, config.users.len()),
+        (version, 2),
+        "nothing happened"
+    );
+    assert!(
+        ClusterRejection::AccessKeyLength
+            .to_string()
+            .contains("1 to 128 bytes")
+    );
     // An existing user with an overlong key, from an older release, can still be disabled.
     let long = "k".repeat(ACCESS_KEY_BYTES_MAX + 1);
     let key = crate::state::keys::state_text(crate::state::keys::tag::USER, &long);
     crate::state::rows::put(&mut group_0.table, Space::State, key, &user(&long)).unwrap();
-    let disabled = User { enabled: false, ..user(&long) };
-    assert_eq!(group_0.run(ClusterCommand::PutUser { user: disabled }), Ok(ClusterDone::Done));
+    let disabled = User {
+        enabled: false,
+        ..user(&long)
+    };
+    assert_eq!(
+        group_0.run(ClusterCommand::PutUser { user: disabled }),
+        Ok(ClusterDone::Done)
+    );
     assert!(!cluster_config(&group_0.table).unwrap().users[&long].enabled);
 }
 
 #[test]
 fn removed_users_buckets_go_to_root() {
     let mut group_0 = GroupZero::new();
-    group_0.run(ClusterCommand::PutUser { user: user("eve") }).unwrap();
-    group_0.run(ClusterCommand::PutUser { user: User { root: true, ..user("boss") } }).unwrap();
+    group_0
+        .run(ClusterCommand::PutUser { user: user("eve") })
+        .unwrap();
+    group_0
+        .run(ClusterCommand::PutUser {
+            user: User {
+                root: true,
+                ..user("boss")
+            },
+        })
+        .unwrap();
     group_0.create("photos", "eve").unwrap();
     group_0.create("others", "root").unwrap();
-    group_0.run(ClusterCommand::RemoveUser { access_key: "eve".into() }).unwrap();
-    group_0.run(ClusterCommand::PutUser { user: user("eve") }).unwrap();
+    group_0
+        .run(ClusterCommand::RemoveUser {
+            access_key: "eve".into(),
+        })
+        .unwrap();
+    group_0
+        .run(ClusterCommand::PutUser { user: user("eve") })
+        .unwrap();
     let config = cluster_config(&group_0.table).unwrap();
-    let owner = |name: &str| config.buckets[&BucketName::new(name).unwrap()].owner.as_str();
+    let owner = |name: &str| {
+        config.buckets[&BucketName::new(name).unwrap()]
+            .owner
+            .as_str()
+    };
     assert_eq!((owner("photos"), owner("others")), ("boss", "root"));
 }
 
 #[test]
 fn buckets_per_owner_are_limited() {
     let mut group_0 = GroupZero::new();
-    group_0.run(ClusterCommand::PutUser { user: user("eve") }).unwrap();
+    group_0
+        .run(ClusterCommand::PutUser { user: user("eve") })
+        .unwrap();
     for number in 0..1000 {
         group_0.create(&format!("bucket-{number}"), "root").unwrap();
     }
-    assert_eq!(group_0.create("one-more", "root"), Err(ClusterRejection::TooManyBuckets));
+    assert_eq!(
+        group_0.create("one-more", "root"),
+        Err(ClusterRejection::TooManyBuckets)
+    );
     assert!(group_0.create("one-more", "eve").is_ok());
 }
 
 #[test]
 fn duplicate_command_applies_once() {
     let mut group_0 = GroupZero::new();
-    let grant = ClusterCommand::GrantLease { holder: "gateway".into() };
+    let grant = ClusterCommand::GrantLease {
+        holder: "gateway".into(),
+    };
     let first = group_0.send(1000, &grant);
     assert_eq!(group_0.send(1000, &grant), first);
-    assert_eq!(query_cluster(&group_0.table).unwrap().leases, [(LeaseId(1), "gateway".to_owned())]);
+    assert_eq!(
+        query_cluster(&group_0.table).unwrap().leases,
+        [(LeaseId(1), "gateway".to_owned())]
+    );
     // The reply is forgotten after 4,096 more commands.
     for sequence in 2000..2000 + 4096 {
-        group_0.send(sequence, &ClusterCommand::RemoveUser { access_key: "none".into() }).unwrap_err();
+        group_0
+            .send(
+                sequence,
+                &ClusterCommand::RemoveUser {
+                    access_key: "none".into(),
+                },
+            )
+            .unwrap_err();
     }
     assert_ne!(group_0.send(1000, &grant), first);
     assert_eq!(group_0.table.len(Space::Replies), 4096);
@@ -192,9 +317,15 @@ fn duplicate_command_applies_once() {
 fn scrub_requests_are_numbered_and_deduplicated() {
     let mut group_0 = GroupZero::new();
     assert_eq!(query_cluster(&group_0.table).unwrap().scrub, 0);
-    assert_eq!(group_0.run(ClusterCommand::Scrub), Ok(ClusterDone::Scrub(1)));
+    assert_eq!(
+        group_0.run(ClusterCommand::Scrub),
+        Ok(ClusterDone::Scrub(1))
+    );
     let last = group_0.sequence;
-    assert_eq!(group_0.run(ClusterCommand::Scrub), Ok(ClusterDone::Scrub(2)));
+    assert_eq!(
+        group_0.run(ClusterCommand::Scrub),
+        Ok(ClusterDone::Scrub(2))
+    );
     assert_eq!(
         group_0.send(last, &ClusterCommand::Scrub),
         Ok(ClusterDone::Scrub(1)),
@@ -207,12 +338,19 @@ fn scrub_requests_are_numbered_and_deduplicated() {
 fn new_lease_ends_only_same_holders_leases() {
     let mut group_0 = GroupZero::new();
     let mut replica = empty_replica(GROUP);
-    let mut grant = |holder: &str| match group_0.run(ClusterCommand::GrantLease { holder: holder.into() }) {
+    let mut grant = |holder: &str| match group_0.run(ClusterCommand::GrantLease {
+        holder: holder.into(),
+    }) {
         Ok(ClusterDone::Lease(lease)) => lease,
         other => panic!("{other:?}"),
     };
     let leases = ["a", "b", "", "a", "", "a"].map(&mut grant);
-    let live = [(leases[1], "b"), (leases[2], ""), (leases[4], ""), (leases[5], "a")];
+    let live = [
+        (leases[1], "b"),
+        (leases[2], ""),
+        (leases[4], ""),
+        (leases[5], "a"),
+    ];
     let live = live.map(|(lease, holder)| (lease, holder.to_owned()));
     assert_eq!(query_cluster(&group_0.table).unwrap().leases, live);
     // Index groups reject commands under the ended leases.
@@ -221,7 +359,8 @@ fn new_lease_ends_only_same_holders_leases() {
     for (at, lease) in leases.into_iter().enumerate() {
         let mut put = put_envelope(CommandId { lease, sequence: 1 }, "k", 0, etag(1));
         put.config = version;
-        let ended = replica.apply(&put) == Err(tenfour_metadata_client::api::IndexRejection::LeaseEnded);
+        let ended =
+            replica.apply(&put) == Err(tenfour_metadata_client::api::IndexRejection::LeaseEnded);
         assert_eq!(ended, at == 0 || at == 3, "lease {lease}");
     }
 }
@@ -230,25 +369,47 @@ fn new_lease_ends_only_same_holders_leases() {
 fn fences_reach_all_groups_in_order_and_are_pruned() {
     let mut group_0 = GroupZero::new();
     let (mut one, mut two) = (empty_replica(MetaGroupId(1)), empty_replica(MetaGroupId(2)));
-    let Ok(ClusterDone::Lease(lease)) = group_0.run(ClusterCommand::GrantLease { holder: "g".into() }) else {
+    let Ok(ClusterDone::Lease(lease)) =
+        group_0.run(ClusterCommand::GrantLease { holder: "g".into() })
+    else {
         panic!()
     };
-    let Ok(ClusterDone::Bucket(bucket)) = group_0.create("photos", "root") else { panic!() };
-    assert_eq!(query_cluster(&group_0.table).unwrap().fences_pending, [MetaGroupId(1), MetaGroupId(2)]);
+    let Ok(ClusterDone::Bucket(bucket)) = group_0.create("photos", "root") else {
+        panic!()
+    };
+    assert_eq!(
+        query_cluster(&group_0.table).unwrap().fences_pending,
+        [MetaGroupId(1), MetaGroupId(2)]
+    );
     group_0.apply_fences(MetaGroupId(1), &mut one);
-    assert_eq!(query_cluster(&group_0.table).unwrap().fences_pending, [MetaGroupId(2)]);
-    assert!(!pending_fences(&group_0.table, MetaGroupId(2), 99).unwrap().is_empty());
+    assert_eq!(
+        query_cluster(&group_0.table).unwrap().fences_pending,
+        [MetaGroupId(2)]
+    );
+    assert!(
+        !pending_fences(&group_0.table, MetaGroupId(2), 99)
+            .unwrap()
+            .is_empty()
+    );
     group_0.apply_fences(MetaGroupId(2), &mut two);
     let overview = query_cluster(&group_0.table).unwrap();
-    assert_eq!((overview.fences_pending, overview.last_fence), (Vec::new(), overview.fences_done[0].1));
+    assert_eq!(
+        (overview.fences_pending, overview.last_fence),
+        (Vec::new(), overview.fences_done[0].1)
+    );
     let config = cluster_config(&group_0.table).unwrap();
     for replica in [&mut one, &mut two] {
-        assert_eq!(GroupHead::load(&replica.table).unwrap().config, config.version);
+        assert_eq!(
+            GroupHead::load(&replica.table).unwrap().config,
+            config.version
+        );
     }
     // The slot table assigns each key to exactly one group.
     let name = (0..)
         .map(|at| format!("k{at}"))
-        .find(|name| config.slots[usize::from(tenfour_types::key_slot(bucket.id, name))] == MetaGroupId(1))
+        .find(|name| {
+            config.slots[usize::from(tenfour_types::key_slot(bucket.id, name))] == MetaGroupId(1)
+        })
         .unwrap();
     let mut put = put_envelope(CommandId { lease, sequence: 1 }, &name, 0, etag(1));
     put.config = config.version;
@@ -256,23 +417,48 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
     assert!(one.apply(&put).is_ok());
     assert!(two.apply(&put).is_err());
     group_0.run(ClusterCommand::EndLease { lease }).unwrap();
-    assert_eq!(group_0.run(ClusterCommand::EndLease { lease }), Err(ClusterRejection::NoSuchLease));
+    assert_eq!(
+        group_0.run(ClusterCommand::EndLease { lease }),
+        Err(ClusterRejection::NoSuchLease)
+    );
     group_0.apply_fences(MetaGroupId(1), &mut one);
     put.id.sequence = 2;
-    assert_eq!(one.apply(&put), Err(tenfour_metadata_client::api::IndexRejection::LeaseEnded));
+    assert_eq!(
+        one.apply(&put),
+        Err(tenfour_metadata_client::api::IndexRejection::LeaseEnded)
+    );
 }
 
 #[test]
 fn placement_group_count_is_limited_by_level() {
-    let mut group_0 = GroupZero { table: MemoryTable::default(), sequence: 0 };
+    let mut group_0 = GroupZero {
+        table: MemoryTable::default(),
+        sequence: 0,
+    };
     let cluster = ClusterId([1; 16]);
-    group_0.run(ClusterCommand::RaiseLevel { level: Level(2) }).unwrap();
-    group_0.run(ClusterCommand::Bootstrap { cluster, index_groups: 1, root: None }).unwrap();
+    group_0
+        .run(ClusterCommand::RaiseLevel { level: Level(2) })
+        .unwrap();
+    group_0
+        .run(ClusterCommand::Bootstrap {
+            cluster,
+            index_groups: 1,
+            root: None,
+        })
+        .unwrap();
     group_0.register(1, &[1]).unwrap();
     let build = |count| ClusterCommand::BuildGroups { count: Some(count) };
-    assert_eq!(group_0.run(build(16_385)), Err(ClusterRejection::GroupCount));
-    group_0.run(ClusterCommand::RaiseLevel { level: Level(3) }).unwrap();
-    assert_eq!(group_0.run(build(131_073)), Err(ClusterRejection::GroupCount));
+    assert_eq!(
+        group_0.run(build(16_385)),
+        Err(ClusterRejection::GroupCount)
+    );
+    group_0
+        .run(ClusterCommand::RaiseLevel { level: Level(3) })
+        .unwrap();
+    assert_eq!(
+        group_0.run(build(131_073)),
+        Err(ClusterRejection::GroupCount)
+    );
     assert_eq!(group_0.run(build(0)), Err(ClusterRejection::GroupCount));
     group_0.run(build(16_385)).unwrap();
     assert_eq!(cluster_map(&group_0.table).unwrap().groups.len(), 16_385);
@@ -281,12 +467,25 @@ fn placement_group_count_is_limited_by_level() {
 #[test]
 fn each_node_change_creates_epoch_with_its_moves() {
     let mut group_0 = GroupZero::new();
-    assert_eq!(group_0.run(ClusterCommand::BuildGroups { count: None }), Err(ClusterRejection::NoTargets));
+    assert_eq!(
+        group_0.run(ClusterCommand::BuildGroups { count: None }),
+        Err(ClusterRejection::NoTargets)
+    );
     for node in 1..=14 {
-        assert_eq!(group_0.register(node, &[node]), Ok(ClusterDone::Epoch(Epoch(u64::from(node)))));
+        assert_eq!(
+            group_0.register(node, &[node]),
+            Ok(ClusterDone::Epoch(Epoch(u64::from(node))))
+        );
     }
-    assert_eq!(group_0.register(3, &[3]), Ok(ClusterDone::Epoch(Epoch(14))), "nothing new");
-    assert_eq!(group_0.register(3, &[4]), Err(ClusterRejection::TargetRejected(TargetId(4))));
+    assert_eq!(
+        group_0.register(3, &[3]),
+        Ok(ClusterDone::Epoch(Epoch(14))),
+        "nothing new"
+    );
+    assert_eq!(
+        group_0.register(3, &[4]),
+        Err(ClusterRejection::TargetRejected(TargetId(4)))
+    );
     assert_eq!(
         group_0.run(ClusterCommand::BuildGroups { count: Some(64) }),
         Ok(ClusterDone::Epoch(Epoch(15)))
@@ -299,35 +498,67 @@ fn each_node_change_creates_epoch_with_its_moves() {
     assert_eq!(built.groups_at_full_width(), 64);
 
     // Marking a node down and up again moves nothing.
-    let state = |node, state| ClusterCommand::SetNodeState { node: NodeId(node), state };
-    assert_eq!(group_0.run(state(99, NodeState::Down)), Err(ClusterRejection::NoSuchNode));
-    assert_eq!(group_0.run(state(5, NodeState::Down)), Ok(ClusterDone::Epoch(Epoch(16))));
-    assert_eq!(group_0.run(state(5, NodeState::Down)), Ok(ClusterDone::Epoch(Epoch(16))));
+    let state = |node, state| ClusterCommand::SetNodeState {
+        node: NodeId(node),
+        state,
+    };
+    assert_eq!(
+        group_0.run(state(99, NodeState::Down)),
+        Err(ClusterRejection::NoSuchNode)
+    );
+    assert_eq!(
+        group_0.run(state(5, NodeState::Down)),
+        Ok(ClusterDone::Epoch(Epoch(16)))
+    );
+    assert_eq!(
+        group_0.run(state(5, NodeState::Down)),
+        Ok(ClusterDone::Epoch(Epoch(16)))
+    );
     assert_eq!(group_0.register(5, &[5]), Ok(ClusterDone::Epoch(Epoch(17))));
     assert_eq!(cluster_map(&group_0.table).unwrap().groups, built.groups);
 
-    // A fifteenth node awaits admission, and a poisoned target loses all its slots. Fences carry the moves to the index groups.
+    // A fifteenth node awaits admission, and a poisoned target loses all its slots. Fences carry
+    // the moves to the index groups.
     let mut replica = empty_replica(GROUP);
     group_0.apply_fences(GROUP, &mut replica);
     group_0.register(15, &[15]).unwrap();
-    group_0.run(ClusterCommand::PoisonTarget { target: TargetId(2) }).unwrap();
+    group_0
+        .run(ClusterCommand::PoisonTarget {
+            target: TargetId(2),
+        })
+        .unwrap();
     let map = cluster_map(&group_0.table).unwrap();
     assert_eq!(map.targets[&TargetId(2)].state, TargetState::Poisoned);
-    assert!(map.groups.iter().all(|row| row.slots.iter().all(|slot| slot.target != TargetId(2))));
+    assert!(
+        map.groups
+            .iter()
+            .all(|row| row.slots.iter().all(|slot| slot.target != TargetId(2)))
+    );
     let fenced_moves: usize = pending_fences(&group_0.table, GROUP, 99)
         .unwrap()
         .iter()
-        .map(|(_, fence)| if let Fence::Moves { moves, .. } = fence { moves.len() } else { 0 })
+        .map(|(_, fence)| {
+            if let Fence::Moves { moves, .. } = fence {
+                moves.len()
+            } else {
+                0
+            }
+        })
         .sum();
     assert!(fenced_moves >= 64, "{fenced_moves}");
-    // A poisoned target is never used again. Its node may still list it, and comes back with its other targets.
+    // A poisoned target is never used again. Its node may still list it, and comes back with its
+    // other targets.
     group_0.run(state(2, NodeState::Down)).unwrap();
     group_0.register(2, &[2, 16]).unwrap();
     let map = cluster_map(&group_0.table).unwrap();
     assert_eq!(map.nodes[&NodeId(2)].state, NodeState::Up);
     let states = [2, 16].map(|target| map.targets[&TargetId(target)].state);
     assert_eq!(states, [TargetState::Poisoned, TargetState::Held]);
-    assert!(map.groups.iter().all(|row| row.slots.iter().all(|slot| slot.target != TargetId(2))));
+    assert!(
+        map.groups
+            .iter()
+            .all(|row| row.slots.iter().all(|slot| slot.target != TargetId(2)))
+    );
     assert_eq!(
         group_0.register(3, &[2]),
         Err(ClusterRejection::TargetRejected(TargetId(2))),
@@ -338,5 +569,8 @@ fn each_node_change_creates_epoch_with_its_moves() {
     // A node that was marked out does not return by registering.
     group_0.run(state(7, NodeState::Out)).unwrap();
     group_0.register(7, &[7]).unwrap();
-    assert_eq!(cluster_map(&group_0.table).unwrap().nodes[&NodeId(7)].state, NodeState::Out);
+    assert_eq!(
+        cluster_map(&group_0.table).unwrap().nodes[&NodeId(7)].state,
+        NodeState::Out
+    );
 }

@@ -5,8 +5,8 @@ use super::*;
 use crate::state::keys::{self, tag};
 use crate::state::{cluster_config, cluster_config_after, config_page, config_updates, rows};
 use tenfour_metadata_client::api::cluster::{
-    BucketChange, ClusterCommand, ClusterDone, ClusterRejection, ClusterReply, Config, IdentityChange, Quota,
-    User,
+    BucketChange, ClusterCommand, ClusterDone, ClusterRejection, ClusterReply, Config,
+    IdentityChange, Quota, User,
 };
 use tenfour_types::limits::{
     BUCKET_ALLOWANCE_BYTES, BUCKET_SETTINGS_BYTES_MAX, CONFIG_ENTRIES_MAX, CONFIG_LOG_VERSIONS,
@@ -15,45 +15,78 @@ use tenfour_types::limits::{
 use tenfour_types::{BucketName, ConfigVersion, Level};
 
 const DONE: ClusterReply = Ok(ClusterDone::Done);
-const OWNER_FULL: ClusterReply =
-    Err(ClusterRejection::OwnerSettingsFull { limit_bytes: OWNER_SETTINGS_BYTES_MAX });
+const OWNER_FULL: ClusterReply = Err(ClusterRejection::OwnerSettingsFull {
+    limit_bytes: OWNER_SETTINGS_BYTES_MAX,
+});
 
 fn put_user(group_0: &mut GroupZero, name: &str) -> ClusterReply {
     let [access_key, secret_key, display_name] = [name, "secret", name].map(str::to_owned);
-    let user = User { access_key, secret_key, display_name, enabled: true, root: name == "admin" };
+    let user = User {
+        access_key,
+        secret_key,
+        display_name,
+        enabled: true,
+        root: name == "admin",
+    };
     group_0.run(ClusterCommand::PutUser { user })
 }
 
-fn try_create(group_0: &mut GroupZero, name: &str, owner: &str) -> Result<BucketId, ClusterRejection> {
+fn try_create(
+    group_0: &mut GroupZero,
+    name: &str,
+    owner: &str,
+) -> Result<BucketId, ClusterRejection> {
     let name = BucketName::new(name).unwrap();
-    match group_0.run(ClusterCommand::CreateBucket { name, owner: owner.into(), created_ms: 1 })? {
+    match group_0.run(ClusterCommand::CreateBucket {
+        name,
+        owner: owner.into(),
+        created_ms: 1,
+    })? {
         ClusterDone::Bucket(bucket) => Ok(bucket.id),
         other => panic!("{other:?}"),
     }
 }
 
 fn create(group_0: &mut GroupZero, count: usize, owner: &str) -> Vec<BucketId> {
-    (0..count).map(|number| try_create(group_0, &format!("{owner}-{number}"), owner).unwrap()).collect()
+    (0..count)
+        .map(|number| try_create(group_0, &format!("{owner}-{number}"), owner).unwrap())
+        .collect()
 }
 
 fn remove(group_0: &mut GroupZero, bucket: BucketId) {
-    let Ok(ClusterDone::Closing { round }) = group_0.run(ClusterCommand::CloseBucket { bucket }) else {
+    let Ok(ClusterDone::Closing { round }) = group_0.run(ClusterCommand::CloseBucket { bucket })
+    else {
         panic!()
     };
-    group_0.run(ClusterCommand::FinishCloseBucket { bucket, round, empty: true }).unwrap();
+    group_0
+        .run(ClusterCommand::FinishCloseBucket {
+            bucket,
+            round,
+            empty: true,
+        })
+        .unwrap();
 }
 
 /// Sets a document that takes `bytes` together with its name.
 fn set(group_0: &mut GroupZero, bucket: BucketId, name: &str, bytes: usize) -> ClusterReply {
-    let change = BucketChange::Document { name: name.to_owned(), text: Some("x".repeat(bytes - name.len())) };
+    let change = BucketChange::Document {
+        name: name.to_owned(),
+        text: Some("x".repeat(bytes - name.len())),
+    };
     group_0.run(ClusterCommand::ChangeBucket { bucket, change })
 }
 
 fn set_identity(group_0: &mut GroupZero, name: &str, text: Option<&str>) -> ClusterReply {
-    let revision = config_page(&group_0.table, None).unwrap().identities_revision;
+    let revision = config_page(&group_0.table, None)
+        .unwrap()
+        .identities_revision;
     let documents = vec![(name.to_owned(), text.map(str::to_owned))];
     group_0.run(ClusterCommand::ChangeIdentities {
-        change: IdentityChange { revision, documents, ..Default::default() },
+        change: IdentityChange {
+            revision,
+            documents,
+            ..Default::default()
+        },
     })
 }
 
@@ -63,32 +96,63 @@ fn a_full_owner_blocks_neither_access_control_nor_other_owners() {
     for name in ["team", "admin"] {
         put_user(&mut group_0, name).unwrap();
     }
-    let (buckets, other) = (create(&mut group_0, 66, "team"), create(&mut group_0, 1, "root")[0]);
+    let (buckets, other) = (
+        create(&mut group_0, 66, "team"),
+        create(&mut group_0, 1, "root")[0],
+    );
     let large = BUCKET_ALLOWANCE_BYTES + OWNER_SETTINGS_BYTES_MAX as usize / 64;
     for bucket in &buckets[..64] {
         assert_eq!(set(&mut group_0, *bucket, "lifecycle", large), DONE);
     }
-    assert_eq!(set(&mut group_0, buckets[64], "lifecycle", BUCKET_ALLOWANCE_BYTES), DONE);
+    assert_eq!(
+        set(
+            &mut group_0,
+            buckets[64],
+            "lifecycle",
+            BUCKET_ALLOWANCE_BYTES
+        ),
+        DONE
+    );
     assert_eq!(set(&mut group_0, buckets[64], "cors", 10), OWNER_FULL);
 
     assert_eq!(set(&mut group_0, buckets[0], "policy", 20 << 10), DONE);
-    assert_eq!(set(&mut group_0, buckets[0], "publicAccessBlock", 300), DONE);
-    assert_eq!(set_identity(&mut group_0, "user/team", Some("a Deny")), DONE);
+    assert_eq!(
+        set(&mut group_0, buckets[0], "publicAccessBlock", 300),
+        DONE
+    );
+    assert_eq!(
+        set_identity(&mut group_0, "user/team", Some("a Deny")),
+        DONE
+    );
     assert_eq!(put_user(&mut group_0, "new"), DONE);
-    assert_eq!(set(&mut group_0, other, "lifecycle", BUCKET_SETTINGS_BYTES_MAX), DONE);
-    assert_eq!(set(&mut group_0, other, "cors", 10), Err(ClusterRejection::BucketSettingsTooLarge));
+    assert_eq!(
+        set(&mut group_0, other, "lifecycle", BUCKET_SETTINGS_BYTES_MAX),
+        DONE
+    );
+    assert_eq!(
+        set(&mut group_0, other, "cors", 10),
+        Err(ClusterRejection::BucketSettingsTooLarge)
+    );
     assert_eq!(set(&mut group_0, other, "policy", 20 << 10), DONE);
 
     // Removing a bucket or shrinking its rules frees exactly that much.
     remove(&mut group_0, buckets[0]);
-    assert_eq!(set(&mut group_0, buckets[64], "lifecycle", large + 1), OWNER_FULL);
+    assert_eq!(
+        set(&mut group_0, buckets[64], "lifecycle", large + 1),
+        OWNER_FULL
+    );
     assert_eq!(set(&mut group_0, buckets[64], "lifecycle", large), DONE);
     assert_eq!(set(&mut group_0, buckets[1], "lifecycle", large - 10), DONE);
     assert_eq!(set(&mut group_0, buckets[2], "cors", 11), OWNER_FULL);
     assert_eq!(set(&mut group_0, buckets[2], "cors", 10), DONE);
 
-    // Root inherits the buckets and has a higher limit; a new user of the same key starts from zero.
-    group_0.run(ClusterCommand::RemoveUser { access_key: "team".into() }).unwrap();
+    // Root inherits the buckets and has a higher limit; a new user of the same key starts from
+    // zero.
+    group_0
+        .run(ClusterCommand::RemoveUser {
+            access_key: "team".into(),
+        })
+        .unwrap();
     assert_eq!(set(&mut group_0, buckets[65], "lifecycle", large), DONE);
     put_user(&mut group_0, "team").unwrap();
     let fresh = try_create(&mut group_0, "fresh", "team").unwrap();
@@ -98,32 +162,74 @@ fn a_full_owner_blocks_neither_access_control_nor_other_owners() {
 #[test]
 fn level_3_keeps_its_limits_and_rows_until_it_is_raised() {
     let mut group_0 = GroupZero::at_level(Level(3));
-    set_identity(&mut group_0, &Quota::user_document("root"), Some("buckets=20")).unwrap();
+    set_identity(
+        &mut group_0,
+        &Quota::user_document("root"),
+        Some("buckets=20"),
+    )
+    .unwrap();
     let buckets = create(&mut group_0, 20, "root");
-    assert_eq!(set(&mut group_0, buckets[0], "lifecycle", 300 << 10), Err(ClusterRejection::SettingTooLong));
-    let replies: Vec<_> =
-        buckets.iter().map(|bucket| set(&mut group_0, *bucket, "lifecycle", 200 << 10)).collect();
-    assert_eq!(replies[16..18], [DONE, Err(ClusterRejection::SettingTooLong)]);
-    for tag in [tag::CONFIG_LOG, tag::ENTRY_COUNT, tag::BUCKET_ID, tag::OWNER_USAGE] {
-        rows::scan_prefix(&group_0.table, Space::State, &[tag], &[tag], &mut |key, _| panic!("{key:?}"))
-            .unwrap();
+    assert_eq!(
+        set(&mut group_0, buckets[0], "lifecycle", 300 << 10),
+        Err(ClusterRejection::SettingTooLong)
+    );
+    let replies: Vec<_> = buckets
+        .iter()
+        .map(|bucket| set(&mut group_0, *bucket, "lifecycle", 200 << 10))
+        .collect();
+    assert_eq!(
+        replies[16..18],
+        [DONE, Err(ClusterRejection::SettingTooLong)]
+    );
+    for tag in [
+        tag::CONFIG_LOG,
+        tag::ENTRY_COUNT,
+        tag::BUCKET_ID,
+        tag::OWNER_USAGE,
+    ] {
+        rows::scan_prefix(
+            &group_0.table,
+            Space::State,
+            &[tag],
+            &[tag],
+            &mut |key, _| panic!("{key:?}"),
+        )
+        .unwrap();
     }
 
-    group_0.run(ClusterCommand::RaiseLevel { level: Level(4) }).unwrap();
+    group_0
+        .run(ClusterCommand::RaiseLevel { level: Level(4) })
+        .unwrap();
     assert_eq!(set(&mut group_0, buckets[19], "lifecycle", 300 << 10), DONE);
-    assert_eq!(try_create(&mut group_0, "more", "root"), Err(ClusterRejection::TooManyBuckets));
+    assert_eq!(
+        try_create(&mut group_0, "more", "root"),
+        Err(ClusterRejection::TooManyBuckets)
+    );
     remove(&mut group_0, buckets[0]);
     assert!(try_create(&mut group_0, "more", "root").is_ok());
-    let count = rows::get::<u64>(&group_0.table, Space::State, &keys::state(tag::ENTRY_COUNT)).unwrap();
-    assert_eq!(count, Some(20 + 17 + 2), "buckets, their settings, root and its quota");
+    let count =
+        rows::get::<u64>(&group_0.table, Space::State, &keys::state(tag::ENTRY_COUNT)).unwrap();
+    assert_eq!(
+        count,
+        Some(20 + 17 + 2),
+        "buckets, their settings, root and its quota"
+    );
 }
 
 #[test]
 fn a_quota_can_raise_the_number_of_buckets() {
     let mut group_0 = GroupZero::new();
-    set_identity(&mut group_0, &Quota::user_document("root"), Some("buckets=1001")).unwrap();
+    set_identity(
+        &mut group_0,
+        &Quota::user_document("root"),
+        Some("buckets=1001"),
+    )
+    .unwrap();
     create(&mut group_0, 1001, "root");
-    assert_eq!(try_create(&mut group_0, "more", "root"), Err(ClusterRejection::TooManyBuckets));
+    assert_eq!(
+        try_create(&mut group_0, "more", "root"),
+        Err(ClusterRejection::TooManyBuckets)
+    );
 }
 
 #[test]
@@ -131,12 +237,30 @@ fn a_full_cluster_still_changes_what_exists() {
     let mut group_0 = GroupZero::new();
     let bucket = create(&mut group_0, 1, "root")[0];
     set_identity(&mut group_0, "user/a", Some("old")).unwrap();
-    rows::put(&mut group_0.table, Space::State, keys::state(tag::ENTRY_COUNT), &CONFIG_ENTRIES_MAX).unwrap();
-    assert_eq!(put_user(&mut group_0, "new"), Err(ClusterRejection::TooManyBuckets));
-    assert_eq!(set_identity(&mut group_0, "user/b", Some("new")), Err(ClusterRejection::TooManyBuckets));
-    assert_eq!(try_create(&mut group_0, "more", "root"), Err(ClusterRejection::TooManyBuckets));
+    rows::put(
+        &mut group_0.table,
+        Space::State,
+        keys::state(tag::ENTRY_COUNT),
+        &CONFIG_ENTRIES_MAX,
+    )
+    .unwrap();
+    assert_eq!(
+        put_user(&mut group_0, "new"),
+        Err(ClusterRejection::TooManyBuckets)
+    );
+    assert_eq!(
+        set_identity(&mut group_0, "user/b", Some("new")),
+        Err(ClusterRejection::TooManyBuckets)
+    );
+    assert_eq!(
+        try_create(&mut group_0, "more", "root"),
+        Err(ClusterRejection::TooManyBuckets)
+    );
     assert_eq!(put_user(&mut group_0, "root"), DONE);
-    assert_eq!(set_identity(&mut group_0, "user/a", Some("a longer Deny")), DONE);
+    assert_eq!(
+        set_identity(&mut group_0, "user/a", Some("a longer Deny")),
+        DONE
+    );
     assert_eq!(set_identity(&mut group_0, "user/a", None), DONE);
     assert_eq!(put_user(&mut group_0, "new"), DONE);
     assert_eq!(set(&mut group_0, bucket, "policy", 100), DONE);
@@ -152,17 +276,45 @@ fn updates_hold_only_what_changed_and_lead_to_the_current_config() {
     type Step<'a> = (&'a dyn Fn(&mut GroupZero), usize);
     let steps: [Step<'_>; 7] = [
         (&|group_0| drop(set(group_0, buckets[0], "policy", 100)), 1),
-        (&|group_0| drop(set_identity(group_0, &Quota::user_document("team"), Some("bytes=1"))), 1),
+        (
+            &|group_0| {
+                drop(set_identity(
+                    group_0,
+                    &Quota::user_document("team"),
+                    Some("bytes=1"),
+                ))
+            },
+            1,
+        ),
         (&|group_0| drop(put_user(group_0, "other")), 1),
         (&|group_0| remove(group_0, buckets[0]), 2),
-        (&|group_0| drop(group_0.run(ClusterCommand::RemoveUser { access_key: "team".into() })), 4),
+        (
+            &|group_0| {
+                drop(group_0.run(ClusterCommand::RemoveUser {
+                    access_key: "team".into(),
+                }))
+            },
+            4,
+        ),
         (&|group_0| drop(try_create(group_0, "team-0", "other")), 2),
         (
             &|group_0| {
                 let (group, voters) = (MetaGroupId(3), [1].into());
-                group_0.run(ClusterCommand::SplitGroup { group: MetaGroupId(1) }).unwrap();
-                group_0.run(ClusterCommand::GroupCopied { group, replica: 1, has_copy: true }).unwrap();
-                group_0.run(ClusterCommand::DivideGroup { group, voters }).unwrap();
+                group_0
+                    .run(ClusterCommand::SplitGroup {
+                        group: MetaGroupId(1),
+                    })
+                    .unwrap();
+                group_0
+                    .run(ClusterCommand::GroupCopied {
+                        group,
+                        replica: 1,
+                        has_copy: true,
+                    })
+                    .unwrap();
+                group_0
+                    .run(ClusterCommand::DivideGroup { group, voters })
+                    .unwrap();
             },
             1,
         ),
@@ -171,20 +323,38 @@ fn updates_hold_only_what_changed_and_lead_to_the_current_config() {
     let mut known = first.clone();
     for (step, entries) in steps {
         step(&mut group_0);
-        assert_eq!(config_updates(&group_0.table, known.version).unwrap().unwrap().entries.len(), entries);
+        assert_eq!(
+            config_updates(&group_0.table, known.version)
+                .unwrap()
+                .unwrap()
+                .entries
+                .len(),
+            entries
+        );
         known = cluster_config_after(&group_0.table, &known).unwrap();
         assert_eq!(known, cluster_config(&group_0.table).unwrap());
         assert_eq!(known, cluster_config_after(&group_0.table, &first).unwrap());
         // Both configurations share their derived indexes, so these are updated in both directions.
         for config in [&known, &std::sync::Arc::new(Config::clone(&first))] {
             for id in (1..6).map(BucketId) {
-                assert_eq!(config.bucket_by_id(id), config.buckets.values().find(|bucket| bucket.id == id));
+                assert_eq!(
+                    config.bucket_by_id(id),
+                    config.buckets.values().find(|bucket| bucket.id == id)
+                );
             }
             for owner in ["admin", "team", "other"] {
-                let owned = config.buckets.values().filter(|bucket| bucket.owner == owner);
+                let owned = config
+                    .buckets
+                    .values()
+                    .filter(|bucket| bucket.owner == owner);
                 assert_eq!(config.buckets_of(owner), owned.collect::<Vec<_>>());
             }
-            assert!(config.buckets_with("policy").keys().eq(config.settings.keys()));
+            assert!(
+                config
+                    .buckets_with("policy")
+                    .keys()
+                    .eq(config.settings.keys())
+            );
         }
     }
 }
@@ -213,7 +383,9 @@ fn pages_and_updates_are_bounded() {
 
     let (mut config, mut batches) = (Config::clone(&before), 0);
     while config.version < current.version {
-        let batch = config_updates(&group_0.table, config.version).unwrap().unwrap();
+        let batch = config_updates(&group_0.table, config.version)
+            .unwrap()
+            .unwrap();
         assert_eq!(batch.is_last, batch.version == current.version);
         (config, batches) = (config.updated(batch), batches + 1);
     }
@@ -227,8 +399,11 @@ fn the_change_log_is_trimmed_and_reports_gaps() {
         put_user(&mut group_0, "team").unwrap();
     }
     let version = cluster_config(&group_0.table).unwrap().version.0;
-    let reaches =
-        |group_0: &GroupZero, known| config_updates(&group_0.table, ConfigVersion(known)).unwrap().is_some();
+    let reaches = |group_0: &GroupZero, known| {
+        config_updates(&group_0.table, ConfigVersion(known))
+            .unwrap()
+            .is_some()
+    };
     assert!(
         reaches(&group_0, version - CONFIG_LOG_VERSIONS)
             && !reaches(&group_0, version - CONFIG_LOG_VERSIONS - 1)

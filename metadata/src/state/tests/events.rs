@@ -2,8 +2,8 @@
 
 use super::{BUCKET, Replica, id, key, manifest, stripes};
 use tenfour_metadata_client::api::index::{
-    Backlog, Conditions, EventKind, EventNotification, EventPage, IndexCommand, IndexQuery, IndexResponse,
-    NewVersion, Precondition,
+    Backlog, Conditions, EventKind, EventNotification, EventPage, IndexCommand, IndexQuery,
+    IndexResponse, NewVersion, Precondition,
 };
 use tenfour_types::{Body, Versioning};
 
@@ -32,13 +32,22 @@ fn put(replica: &mut Replica, sequence: u64, name: &str, target: &str) {
     let (stripes, extents) = stripes(id, 10);
     let manifest = manifest(id, 10, super::etag(1), Body::Extents(extents));
     let (precondition, new) = (Precondition::None, new_version(target, EventKind::Put));
-    let command =
-        IndexCommand::PutVersion { bucket: BUCKET, key: key(name), precondition, manifest, stripes, new };
+    let command = IndexCommand::PutVersion {
+        bucket: BUCKET,
+        key: key(name),
+        precondition,
+        manifest,
+        stripes,
+        new,
+    };
     replica.run(id, command).unwrap();
 }
 
 fn page(replica: &Replica, target: &str, limit: u32) -> EventPage {
-    match replica.query(&IndexQuery::Events { target: target.into(), limit }) {
+    match replica.query(&IndexQuery::Events {
+        target: target.into(),
+        limit,
+    }) {
         IndexResponse::Events(page) => page,
         other => panic!("{other:?}"),
     }
@@ -46,19 +55,33 @@ fn page(replica: &Replica, target: &str, limit: u32) -> EventPage {
 
 fn acknowledge(replica: &mut Replica, target: &str, below: u64, error: &str, dropped: &[u64]) {
     let (target, error, dropped) = (target.into(), error.into(), dropped.to_vec());
-    let command = IndexCommand::ForgetEvents { target, below, error, dropped };
+    let command = IndexCommand::ForgetEvents {
+        target,
+        below,
+        error,
+        dropped,
+    };
     replica.run(id(0, 0), command).unwrap();
 }
 
 #[test]
 fn events_queue_per_target_in_commit_order() {
     let mut replica = Replica::new();
-    for (sequence, (name, target)) in
-        (1..).zip([("a", "one"), ("b", "two"), ("a", "one"), ("c", "on"), ("a", "one")])
-    {
+    for (sequence, (name, target)) in (1..).zip([
+        ("a", "one"),
+        ("b", "two"),
+        ("a", "one"),
+        ("c", "on"),
+        ("a", "one"),
+    ]) {
         put(&mut replica, sequence, name, target);
     }
-    let numbers = |page: EventPage| page.events.iter().map(|event| event.number).collect::<Vec<_>>();
+    let numbers = |page: EventPage| {
+        page.events
+            .iter()
+            .map(|event| event.number)
+            .collect::<Vec<_>>()
+    };
     assert_eq!(numbers(page(&replica, "one", 9)), [0, 2, 4]);
     assert_eq!(numbers(page(&replica, "one", 2)), [0, 2]);
     assert_eq!(numbers(page(&replica, "on", 9)), [3]);
@@ -76,8 +99,17 @@ fn events_queue_per_target_in_commit_order() {
         delivered_below,
         error: error.into(),
     };
-    let expected = [("on", backlog(0, 0, "")), ("one", backlog(1, 3, "")), ("two", backlog(0, 0, "away"))];
-    assert_eq!(backlogs, expected.map(|(target, backlog)| (target.to_owned(), backlog)).into());
+    let expected = [
+        ("on", backlog(0, 0, "")),
+        ("one", backlog(1, 3, "")),
+        ("two", backlog(0, 0, "away")),
+    ];
+    assert_eq!(
+        backlogs,
+        expected
+            .map(|(target, backlog)| (target.to_owned(), backlog))
+            .into()
+    );
 }
 
 #[test]
@@ -94,11 +126,18 @@ fn delete_emits_event_unless_object_is_missing() {
         bypass_governance: false,
     };
     replica.run(id(1, 2), delete(None)).unwrap();
-    replica.run(id(1, 3), delete(Some(tenfour_types::VersionRef::Null))).unwrap();
+    replica
+        .run(id(1, 3), delete(Some(tenfour_types::VersionRef::Null)))
+        .unwrap();
     // A duplicate command emits no second event.
     replica.run(id(1, 2), delete(None)).unwrap();
     let events = page(&replica, "one", 9).events;
-    let reported: Vec<_> =
-        events.iter().map(|event| (event.notification.kind, event.etag.is_some())).collect();
-    assert_eq!(reported, [(EventKind::Put, true), (EventKind::MarkerCreated, false)]);
+    let reported: Vec<_> = events
+        .iter()
+        .map(|event| (event.notification.kind, event.etag.is_some()))
+        .collect();
+    assert_eq!(
+        reported,
+        [(EventKind::Put, true), (EventKind::MarkerCreated, false)]
+    );
 }

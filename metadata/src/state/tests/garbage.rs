@@ -1,4 +1,5 @@
-//! Tests of the stripe states reported to nodes for garbage collection, and of the mark that identifies the metadata state.
+//! Tests of the stripe states reported to nodes for garbage collection, and of the mark that
+//! identifies the metadata state.
 
 use super::cluster::GroupZero;
 use super::*;
@@ -8,11 +9,17 @@ use tenfour_metadata_client::api::index::{PendingRelease, StripeState};
 use tenfour_types::{Override, ShardIndex, TargetId};
 
 fn stripe_id(lease: u64, counter: u64) -> StripeId {
-    StripeId { meta_group: GROUP, lease: LeaseId(lease), counter }
+    StripeId {
+        meta_group: GROUP,
+        lease: LeaseId(lease),
+        counter,
+    }
 }
 
 fn stripe_states(replica: &Replica, stripes: &[StripeId]) -> Vec<StripeState> {
-    match replica.query(&IndexQuery::StripeStates { stripes: stripes.to_vec() }) {
+    match replica.query(&IndexQuery::StripeStates {
+        stripes: stripes.to_vec(),
+    }) {
         IndexResponse::StripeStates(dispositions) => dispositions,
         other => panic!("{other:?}"),
     }
@@ -22,11 +29,17 @@ fn stripe_states(replica: &Replica, stripes: &[StripeId]) -> Vec<StripeState> {
 fn stripe_is_gone_only_when_no_commit_can_reference_it() {
     let mut replica = Replica::new();
     let mut put = put_command(id(1, 3), "k", 5, etag(1), Precondition::None);
-    let shard_override = Override { index: ShardIndex::new(4).unwrap(), target: TargetId(77) };
+    let shard_override = Override {
+        index: ShardIndex::new(4).unwrap(),
+        target: TargetId(77),
+    };
     if let IndexCommand::PutObject { stripes, .. } = &mut put {
         stripes[0].overrides = vec![shard_override];
     }
-    let referenced = StripeState::Referenced { group: GroupId(0), overrides: vec![shard_override] };
+    let referenced = StripeState::Referenced {
+        group: GroupId(0),
+        overrides: vec![shard_override],
+    };
     assert_eq!(
         stripe_states(&replica, &[stripe_id(1, 3000), stripe_id(1, 1)]),
         [StripeState::Undecided, StripeState::Undecided]
@@ -39,21 +52,52 @@ fn stripe_is_gone_only_when_no_commit_can_reference_it() {
 
     // All stripes below 4000 are decided: one without a row can no longer get one.
     replica.watermark(1, 4, 0).unwrap();
-    let queried =
-        [stripe_id(1, 3000), stripe_id(1, 2999), stripe_id(1, 3999), stripe_id(1, 4000), stripe_id(2, 1)];
+    let queried = [
+        stripe_id(1, 3000),
+        stripe_id(1, 2999),
+        stripe_id(1, 3999),
+        stripe_id(1, 4000),
+        stripe_id(2, 1),
+    ];
     let (open, gone) = (StripeState::Undecided, StripeState::Garbage);
     assert_eq!(
         stripe_states(&replica, &queried),
-        [referenced.clone(), gone.clone(), gone.clone(), open.clone(), open]
+        [
+            referenced.clone(),
+            gone.clone(),
+            gone.clone(),
+            open.clone(),
+            open
+        ]
     );
     let late = put_command(id(1, 5), "l", 5, etag(1), Precondition::None);
-    let IndexCommand::PutObject { bucket, key, precondition, mut manifest, mut stripes } = late else {
+    let IndexCommand::PutObject {
+        bucket,
+        key,
+        precondition,
+        mut manifest,
+        mut stripes,
+    } = late
+    else {
         panic!()
     };
     stripes[0].id = stripe_id(1, 3999);
-    manifest.body = Body::Extents(vec![Extent { stripe: stripe_id(1, 3999), offset: 0, bytes: 5 }]);
-    let late = IndexCommand::PutObject { bucket, key, precondition, manifest, stripes };
-    assert!(replica.run(id(1, 5), late).is_err(), "a stripe reported as garbage must never be committed");
+    manifest.body = Body::Extents(vec![Extent {
+        stripe: stripe_id(1, 3999),
+        offset: 0,
+        bytes: 5,
+    }]);
+    let late = IndexCommand::PutObject {
+        bucket,
+        key,
+        precondition,
+        manifest,
+        stripes,
+    };
+    assert!(
+        replica.run(id(1, 5), late).is_err(),
+        "a stripe reported as garbage must never be committed"
+    );
 
     // A deleted object's stripe row stays for as long as it may have readers.
     replica.run(id(1, 6), delete_command("k")).unwrap();
@@ -65,16 +109,41 @@ fn stripe_is_gone_only_when_no_commit_can_reference_it() {
 #[test]
 fn ended_lease_decides_its_stripes_and_unknown_stripes_are_not_gone() {
     let mut replica = Replica::new();
-    replica.run(id(1, 3), put_command(id(1, 3), "k", 5, etag(1), Precondition::None)).unwrap();
+    replica
+        .run(
+            id(1, 3),
+            put_command(id(1, 3), "k", 5, etag(1), Precondition::None),
+        )
+        .unwrap();
     replica.fence(Fence::LeaseEnded(LeaseId(1)));
-    let referenced = StripeState::Referenced { group: GroupId(0), overrides: Vec::new() };
-    let queried = [stripe_id(1, 3000), stripe_id(1, u64::MAX), stripe_id(2, 1), stripe_id(3, 1)];
+    let referenced = StripeState::Referenced {
+        group: GroupId(0),
+        overrides: Vec::new(),
+    };
+    let queried = [
+        stripe_id(1, 3000),
+        stripe_id(1, u64::MAX),
+        stripe_id(2, 1),
+        stripe_id(3, 1),
+    ];
     assert_eq!(
         stripe_states(&replica, &queried),
-        [referenced, StripeState::Garbage, StripeState::Undecided, StripeState::Unknown]
+        [
+            referenced,
+            StripeState::Garbage,
+            StripeState::Undecided,
+            StripeState::Unknown
+        ]
     );
-    let elsewhere = StripeId { meta_group: MetaGroupId(2), ..stripe_id(1, 1) };
-    assert_eq!(stripe_states(&replica, &[elsewhere]), [StripeState::Unknown], "another group's");
+    let elsewhere = StripeId {
+        meta_group: MetaGroupId(2),
+        ..stripe_id(1, 1)
+    };
+    assert_eq!(
+        stripe_states(&replica, &[elsewhere]),
+        [StripeState::Unknown],
+        "another group's"
+    );
     // Even after the first leases have been pruned, their stripes are still garbage.
     for lease in 3..200 {
         replica.fence(Fence::LeaseGranted(LeaseId(lease)));
@@ -82,10 +151,20 @@ fn ended_lease_decides_its_stripes_and_unknown_stripes_are_not_gone() {
     }
     replica.release_all();
     assert_eq!(
-        stripe_states(&replica, &[stripe_id(3, 1), stripe_id(1, 1), stripe_id(2, 1)]),
-        [StripeState::Garbage, StripeState::Garbage, StripeState::Undecided]
+        stripe_states(
+            &replica,
+            &[stripe_id(3, 1), stripe_id(1, 1), stripe_id(2, 1)]
+        ),
+        [
+            StripeState::Garbage,
+            StripeState::Garbage,
+            StripeState::Undecided
+        ]
     );
-    assert_eq!(stripe_states(&replica, &[stripe_id(200, 1)]), [StripeState::Unknown]);
+    assert_eq!(
+        stripe_states(&replica, &[stripe_id(200, 1)]),
+        [StripeState::Unknown]
+    );
 }
 
 #[test]
@@ -93,10 +172,14 @@ fn bootstrap_mark_is_replaced_only_by_compare_and_swap() {
     let mut group_0 = GroupZero::new();
     let bootstrap = |group_0: &GroupZero| query_cluster(&group_0.table).unwrap().state_mark;
     assert_eq!(bootstrap(&group_0), None);
-    let [first, second, all] =
-        [(1, false), (2, false), (1, true)].map(|(mark, adopts_all)| StateMark { mark, adopts_all });
-    let mut set_mark =
-        |replaces, bootstrap| group_0.run(ClusterCommand::SetStateMark { replaces, state_mark: bootstrap });
+    let [first, second, all] = [(1, false), (2, false), (1, true)]
+        .map(|(mark, adopts_all)| StateMark { mark, adopts_all });
+    let mut set_mark = |replaces, bootstrap| {
+        group_0.run(ClusterCommand::SetStateMark {
+            replaces,
+            state_mark: bootstrap,
+        })
+    };
     assert_eq!(set_mark(None, first), Ok(ClusterDone::StateMark(first)));
     assert_eq!(
         set_mark(None, second),
@@ -105,7 +188,10 @@ fn bootstrap_mark_is_replaced_only_by_compare_and_swap() {
     );
     assert_eq!(set_mark(Some(9), second), Ok(ClusterDone::StateMark(first)));
     assert_eq!(set_mark(Some(1), all), Ok(ClusterDone::StateMark(all)));
-    assert_eq!(set_mark(Some(1), second), Ok(ClusterDone::StateMark(second)));
+    assert_eq!(
+        set_mark(Some(1), second),
+        Ok(ClusterDone::StateMark(second))
+    );
     assert_eq!(bootstrap(&group_0), Some(second));
 }
 
@@ -116,21 +202,42 @@ fn lease_holder_sees_pending_and_releasable_rows() {
         IndexResponse::PendingRelease(waiting) => waiting,
         other => panic!("{other:?}"),
     };
-    replica.run(id(1, 1), put_command(id(1, 1), "k", 9000 * MIB, etag(1), Precondition::None)).unwrap();
+    replica
+        .run(
+            id(1, 1),
+            put_command(id(1, 1), "k", 9000 * MIB, etag(1), Precondition::None),
+        )
+        .unwrap();
     assert_eq!(waiting(&replica), None);
     replica.run(id(1, 2), delete_command("k")).unwrap();
     let since = replica.index;
-    let held = Some(PendingRelease { since, is_releasable: false });
+    let held = Some(PendingRelease {
+        since,
+        is_releasable: false,
+    });
     assert_eq!(waiting(&replica), held);
     replica.watermark(1, 0, since).unwrap();
-    assert_eq!(waiting(&replica), held, "the other lease may still be reading");
+    assert_eq!(
+        waiting(&replica),
+        held,
+        "the other lease may still be reading"
+    );
     replica.watermark(2, 0, since).unwrap();
     let mut rounds = 0;
     while let Some(left) = waiting(&replica) {
-        assert_eq!(left, PendingRelease { since, is_releasable: true });
+        assert_eq!(
+            left,
+            PendingRelease {
+                since,
+                is_releasable: true
+            }
+        );
         replica.watermark(2, 0, since).unwrap();
         rounds += 1;
     }
-    assert!((2..9).contains(&rounds), "900 stripes should be released in batches: {rounds}");
+    assert!(
+        (2..9).contains(&rounds),
+        "900 stripes should be released in batches: {rounds}"
+    );
     assert_eq!(replica.live(), []);
 }

@@ -1,4 +1,5 @@
-//! Tests of admitting, draining, replacing and removing nodes, and the effects on slots and on commits in flight.
+//! Tests of admitting, draining, replacing and removing nodes, and the effects on slots and on
+//! commits in flight.
 
 use super::cluster::{GroupZero, empty_replica};
 use super::*;
@@ -15,7 +16,9 @@ fn fourteen_nodes() -> GroupZero {
     for node in 1..=14 {
         group_0.register(node, &[node]).unwrap();
     }
-    group_0.run(ClusterCommand::BuildGroups { count: Some(64) }).unwrap();
+    group_0
+        .run(ClusterCommand::BuildGroups { count: Some(64) })
+        .unwrap();
     group_0
 }
 
@@ -24,24 +27,40 @@ fn map(group_0: &GroupZero) -> Arc<ClusterMap> {
 }
 
 fn slots_of(map: &ClusterMap, node: u32) -> usize {
-    map.groups.iter().flat_map(|row| &row.slots).filter(|slot| slot.target == TargetId(node)).count()
+    map.groups
+        .iter()
+        .flat_map(|row| &row.slots)
+        .filter(|slot| slot.target == TargetId(node))
+        .count()
 }
 
 /// Reports all moving slots as repaired.
 fn repair_all(group_0: &mut GroupZero) {
     let now = map(group_0);
     for &target in now.targets.keys() {
-        let slots = (0..).map(GroupId).zip(&now.groups).flat_map(|(group, row)| {
-            ShardIndex::all().zip(&row.slots).map(move |(index, slot)| (group, index, slot))
-        });
+        let slots = (0..)
+            .map(GroupId)
+            .zip(&now.groups)
+            .flat_map(|(group, row)| {
+                ShardIndex::all()
+                    .zip(&row.slots)
+                    .map(move |(index, slot)| (group, index, slot))
+            });
         let moving = slots.filter(|(_, _, slot)| slot.target == target && !slot.sources.is_empty());
         let slots = moving.map(|(group, index, _)| (group, index)).collect();
-        group_0.run(ClusterCommand::SlotsRepaired { target, epoch: now.epoch, slots }).unwrap();
+        group_0
+            .run(ClusterCommand::SlotsRepaired {
+                target,
+                epoch: now.epoch,
+                slots,
+            })
+            .unwrap();
     }
     assert_eq!(map(group_0).slots_moving(), 0);
 }
 
-/// Runs balancer steps, repairing after each, until no moves remain. Returns the number of slots moved.
+/// Runs balancer steps, repairing after each, until no moves remain. Returns the number of slots
+/// moved.
 fn rebalance(group_0: &mut GroupZero) -> usize {
     let mut moved = 0;
     loop {
@@ -49,13 +68,23 @@ fn rebalance(group_0: &mut GroupZero) -> usize {
         let moves: Vec<SlotMove> = next_moves(&now, 40)
             .next
             .iter()
-            .map(|step| SlotMove { group: step.group, index: step.index, from: step.from, to: step.to })
+            .map(|step| SlotMove {
+                group: step.group,
+                index: step.index,
+                from: step.from,
+                to: step.to,
+            })
             .collect();
         if moves.is_empty() {
             return moved;
         }
         moved += moves.len();
-        group_0.run(ClusterCommand::MoveSlots { epoch: now.epoch, moves }).unwrap();
+        group_0
+            .run(ClusterCommand::MoveSlots {
+                epoch: now.epoch,
+                moves,
+            })
+            .unwrap();
         repair_all(group_0);
     }
 }
@@ -68,9 +97,13 @@ fn new_nodes_get_slots_only_after_admission() {
     group_0.register(16, &[16]).unwrap();
     assert_eq!(map(&group_0).groups, before.groups);
     assert_eq!(rebalance(&mut group_0), 0, "no node has been admitted yet");
-    let admit =
-        |nodes: &[u32]| ClusterCommand::AdmitNodes { nodes: nodes.iter().copied().map(NodeId).collect() };
-    assert_eq!(group_0.run(admit(&[15, 99])), Err(ClusterRejection::NoSuchNode));
+    let admit = |nodes: &[u32]| ClusterCommand::AdmitNodes {
+        nodes: nodes.iter().copied().map(NodeId).collect(),
+    };
+    assert_eq!(
+        group_0.run(admit(&[15, 99])),
+        Err(ClusterRejection::NoSuchNode)
+    );
     assert_eq!(
         map(&group_0).targets[&TargetId(15)].state,
         TargetState::Held,
@@ -80,7 +113,10 @@ fn new_nodes_get_slots_only_after_admission() {
     let moved = rebalance(&mut group_0);
     let after = map(&group_0);
     let share = slots_of(&after, 15) + slots_of(&after, 16);
-    assert!((90..=130).contains(&share) && moved * 10 <= share * 13, "{moved} moved for {share}");
+    assert!(
+        (90..=130).contains(&share) && moved * 10 <= share * 13,
+        "{moved} moved for {share}"
+    );
     assert_eq!(after.groups_at_full_width(), 64);
 }
 
@@ -89,55 +125,107 @@ fn stale_or_invalid_step_moves_nothing() {
     let mut group_0 = fourteen_nodes();
     group_0.register(15, &[15]).unwrap();
     group_0.register(16, &[16]).unwrap();
-    group_0.run(ClusterCommand::AdmitNodes { nodes: vec![NodeId(15)] }).unwrap();
+    group_0
+        .run(ClusterCommand::AdmitNodes {
+            nodes: vec![NodeId(15)],
+        })
+        .unwrap();
     let now = map(&group_0);
     let (group, index) = (GroupId(0), ShardIndex::new(0).unwrap());
     let from = now.groups[0].slots[0].target;
     let step = |epoch, from, to| ClusterCommand::MoveSlots {
         epoch,
-        moves: vec![SlotMove { group, index, from, to: TargetId(to) }],
+        moves: vec![SlotMove {
+            group,
+            index,
+            from,
+            to: TargetId(to),
+        }],
     };
-    assert_eq!(group_0.run(step(Epoch(now.epoch.0 - 1), from, 15)), Err(ClusterRejection::StaleMap));
-    for no_op in [step(now.epoch, TargetId(99), 15), step(now.epoch, from, 99), step(now.epoch, from, 16)] {
+    assert_eq!(
+        group_0.run(step(Epoch(now.epoch.0 - 1), from, 15)),
+        Err(ClusterRejection::StaleMap)
+    );
+    for no_op in [
+        step(now.epoch, TargetId(99), 15),
+        step(now.epoch, from, 99),
+        step(now.epoch, from, 16),
+    ] {
         assert_eq!(group_0.run(no_op), Ok(ClusterDone::Epoch(now.epoch)));
     }
     group_0.run(step(now.epoch, from, 15)).unwrap();
     let then = map(&group_0);
     assert_eq!(
-        (then.groups[0].slots[0].target, &then.groups[0].slots[0].sources[..]),
+        (
+            then.groups[0].slots[0].target,
+            &then.groups[0].slots[0].sources[..]
+        ),
         (TargetId(15), &[from][..])
     );
     group_0.run(step(then.epoch, TargetId(15), from.0)).unwrap();
-    assert_eq!(map(&group_0).groups, then.groups, "an unrepaired slot should not move again");
+    assert_eq!(
+        map(&group_0).groups,
+        then.groups,
+        "an unrepaired slot should not move again"
+    );
 }
 
 #[test]
 fn draining_node_serves_and_is_removable_only_when_empty() {
     let mut group_0 = fourteen_nodes();
     group_0.register(15, &[15]).unwrap();
-    group_0.run(ClusterCommand::AdmitNodes { nodes: vec![NodeId(15)] }).unwrap();
+    group_0
+        .run(ClusterCommand::AdmitNodes {
+            nodes: vec![NodeId(15)],
+        })
+        .unwrap();
     rebalance(&mut group_0);
     let remove = ClusterCommand::RemoveNode { node: NodeId(5) };
-    assert_eq!(group_0.run(remove.clone()), Err(ClusterRejection::NotDrained(NodeId(5))));
-    let held = slots_of(&map(&group_0), 5);
-    group_0.run(ClusterCommand::DrainNode { node: NodeId(5) }).unwrap();
-    assert!(map(&group_0).is_usable(TargetId(5)) && !map(&group_0).accepts_shards(TargetId(5)));
-    assert_eq!(map(&group_0).groups_at_full_width(), 64, "draining should not degrade any group");
     assert_eq!(
         group_0.run(remove.clone()),
-        Err(ClusterRejection::NodeStillNeeded { node: NodeId(5), slots: held as u32 })
+        Err(ClusterRejection::NotDrained(NodeId(5)))
+    );
+    let held = slots_of(&map(&group_0), 5);
+    group_0
+        .run(ClusterCommand::DrainNode { node: NodeId(5) })
+        .unwrap();
+    assert!(map(&group_0).is_usable(TargetId(5)) && !map(&group_0).accepts_shards(TargetId(5)));
+    assert_eq!(
+        map(&group_0).groups_at_full_width(),
+        64,
+        "draining should not degrade any group"
+    );
+    assert_eq!(
+        group_0.run(remove.clone()),
+        Err(ClusterRejection::NodeStillNeeded {
+            node: NodeId(5),
+            slots: held as u32
+        })
     );
     let moved = rebalance(&mut group_0);
-    assert!(moved >= held && moved * 10 <= held * 13, "{moved} moved for {held}");
+    assert!(
+        moved >= held && moved * 10 <= held * 13,
+        "{moved} moved for {held}"
+    );
     group_0.run(remove.clone()).unwrap();
     assert!(
-        !map(&group_0).nodes.contains_key(&NodeId(5)) && !map(&group_0).targets.contains_key(&TargetId(5))
+        !map(&group_0).nodes.contains_key(&NodeId(5))
+            && !map(&group_0).targets.contains_key(&TargetId(5))
     );
     assert_eq!(group_0.run(remove), Err(ClusterRejection::NoSuchNode));
-    assert_eq!(group_0.register(5, &[77]), Err(ClusterRejection::WasRemoved));
-    assert_eq!(group_0.register(77, &[5]), Err(ClusterRejection::WasRemoved));
+    assert_eq!(
+        group_0.register(5, &[77]),
+        Err(ClusterRejection::WasRemoved)
+    );
+    assert_eq!(
+        group_0.register(77, &[5]),
+        Err(ClusterRejection::WasRemoved)
+    );
     assert!(group_0.register(77, &[77]).is_ok());
-    assert_eq!(removed_ids(&group_0.table).unwrap(), (vec![NodeId(5)], vec![TargetId(5)]));
+    assert_eq!(
+        removed_ids(&group_0.table).unwrap(),
+        (vec![NodeId(5)], vec![TargetId(5)])
+    );
 }
 
 #[test]
@@ -145,11 +233,22 @@ fn drain_can_be_cancelled_and_last_node_cannot_drain() {
     let mut group_0 = GroupZero::new();
     group_0.register(1, &[1, 2]).unwrap();
     group_0.register(2, &[3]).unwrap();
-    group_0.run(ClusterCommand::BuildGroups { count: Some(8) }).unwrap();
+    group_0
+        .run(ClusterCommand::BuildGroups { count: Some(8) })
+        .unwrap();
     let before = map(&group_0);
-    group_0.run(ClusterCommand::DrainNode { node: NodeId(1) }).unwrap();
-    assert_eq!(group_0.run(ClusterCommand::DrainNode { node: NodeId(2) }), Err(ClusterRejection::LastNode));
-    group_0.run(ClusterCommand::AdmitNodes { nodes: vec![NodeId(1)] }).unwrap();
+    group_0
+        .run(ClusterCommand::DrainNode { node: NodeId(1) })
+        .unwrap();
+    assert_eq!(
+        group_0.run(ClusterCommand::DrainNode { node: NodeId(2) }),
+        Err(ClusterRejection::LastNode)
+    );
+    group_0
+        .run(ClusterCommand::AdmitNodes {
+            nodes: vec![NodeId(1)],
+        })
+        .unwrap();
     assert_eq!(rebalance(&mut group_0), 0);
     assert_eq!(map(&group_0).groups, before.groups);
 }
@@ -158,18 +257,31 @@ fn drain_can_be_cancelled_and_last_node_cannot_drain() {
 fn replacement_takes_only_the_replaced_nodes_slots() {
     let mut group_0 = fourteen_nodes();
     group_0.register(15, &[15, 16]).unwrap();
-    let replace = |from, to| ClusterCommand::ReplaceNode { from: NodeId(from), to: NodeId(to) };
-    assert_eq!(group_0.run(replace(5, 6)), Err(ClusterRejection::NotWaiting(NodeId(6))));
+    let replace = |from, to| ClusterCommand::ReplaceNode {
+        from: NodeId(from),
+        to: NodeId(to),
+    };
+    assert_eq!(
+        group_0.run(replace(5, 6)),
+        Err(ClusterRejection::NotWaiting(NodeId(6)))
+    );
     let before = map(&group_0);
     group_0.run(replace(5, 15)).unwrap();
     let after = map(&group_0);
     let moves = diff(&before.groups, &after.groups);
     assert_eq!((moves.len(), slots_of(&after, 5)), (64, 0));
-    assert!(moves.iter().all(|step| step.from == TargetId(5) && after.node_of(step.to) == Some(NodeId(15))));
+    assert!(
+        moves
+            .iter()
+            .all(|step| step.from == TargetId(5) && after.node_of(step.to) == Some(NodeId(15)))
+    );
     assert_eq!((slots_of(&after, 15), slots_of(&after, 16)), (32, 32));
     let remove = ClusterCommand::RemoveNode { node: NodeId(5) };
     assert!(
-        matches!(group_0.run(remove.clone()), Err(ClusterRejection::NodeStillNeeded { slots: 64, .. })),
+        matches!(
+            group_0.run(remove.clone()),
+            Err(ClusterRejection::NodeStillNeeded { slots: 64, .. })
+        ),
         "the node should still be needed as a repair source"
     );
     repair_all(&mut group_0);
@@ -180,7 +292,10 @@ fn replacement_takes_only_the_replaced_nodes_slots() {
 fn unrepaired_slots_return_to_readmitted_node() {
     let mut group_0 = fourteen_nodes();
     let before = map(&group_0);
-    let state = |state| ClusterCommand::SetNodeState { node: NodeId(5), state };
+    let state = |state| ClusterCommand::SetNodeState {
+        node: NodeId(5),
+        state,
+    };
     group_0.run(state(NodeState::Out)).unwrap();
     assert_eq!(slots_of(&map(&group_0), 5), 0);
     group_0.run(state(NodeState::Up)).unwrap();
@@ -189,19 +304,30 @@ fn unrepaired_slots_return_to_readmitted_node() {
     assert_eq!(rebalance(&mut group_0), 0);
 }
 
-/// A commit based on a map in which a drained node still had slots would reference that node, which may be gone by then.
+/// A commit based on a map in which a drained node still had slots would reference that node, which
+/// may be gone by then.
 #[test]
 fn commit_with_shards_on_closed_node_is_rejected() {
     let mut group_0 = fourteen_nodes();
     let mut replica = empty_replica(GROUP);
-    let Ok(ClusterDone::Lease(lease)) = group_0.run(ClusterCommand::GrantLease { holder: "g".into() }) else {
+    let Ok(ClusterDone::Lease(lease)) =
+        group_0.run(ClusterCommand::GrantLease { holder: "g".into() })
+    else {
         panic!()
     };
     group_0.register(15, &[15]).unwrap();
     let before = map(&group_0).epoch;
-    group_0.run(ClusterCommand::ReplaceNode { from: NodeId(5), to: NodeId(15) }).unwrap();
+    group_0
+        .run(ClusterCommand::ReplaceNode {
+            from: NodeId(5),
+            to: NodeId(15),
+        })
+        .unwrap();
     let close = ClusterCommand::CloseNode { node: NodeId(5) };
-    assert!(matches!(group_0.run(close.clone()), Err(ClusterRejection::NodeStillNeeded { .. })));
+    assert!(matches!(
+        group_0.run(close.clone()),
+        Err(ClusterRejection::NodeStillNeeded { .. })
+    ));
     repair_all(&mut group_0);
     let now = map(&group_0).epoch;
     group_0.apply_fences(GROUP, &mut replica);
@@ -214,21 +340,48 @@ fn commit_with_shards_on_closed_node_is_rejected() {
         }
         replica.apply(&put)
     };
-    assert!(put(&mut replica, 1, before).is_ok(), "the shard on node 5 should become an override");
+    assert!(
+        put(&mut replica, 1, before).is_ok(),
+        "the shard on node 5 should become an override"
+    );
     group_0.run(close).unwrap();
     group_0.apply_fences(GROUP, &mut replica);
-    assert!(matches!(put(&mut replica, 2, before), Err(IndexRejection::StaleEpoch { .. })));
-    assert!(put(&mut replica, 3, now).is_ok(), "a stripe placed by the current map has no shard on node 5");
-    group_0.run(ClusterCommand::AdmitNodes { nodes: vec![NodeId(5)] }).unwrap();
+    assert!(matches!(
+        put(&mut replica, 2, before),
+        Err(IndexRejection::StaleEpoch { .. })
+    ));
+    assert!(
+        put(&mut replica, 3, now).is_ok(),
+        "a stripe placed by the current map has no shard on node 5"
+    );
+    group_0
+        .run(ClusterCommand::AdmitNodes {
+            nodes: vec![NodeId(5)],
+        })
+        .unwrap();
     group_0.apply_fences(GROUP, &mut replica);
-    assert!(put(&mut replica, 4, before).is_ok(), "readmitting the node should reopen it");
-    let state = |state| ClusterCommand::SetNodeState { node: NodeId(5), state };
+    assert!(
+        put(&mut replica, 4, before).is_ok(),
+        "readmitting the node should reopen it"
+    );
+    let state = |state| ClusterCommand::SetNodeState {
+        node: NodeId(5),
+        state,
+    };
     group_0.run(state(NodeState::Out)).unwrap();
     repair_all(&mut group_0);
-    group_0.run(ClusterCommand::CloseNode { node: NodeId(5) }).unwrap();
+    group_0
+        .run(ClusterCommand::CloseNode { node: NodeId(5) })
+        .unwrap();
     group_0.apply_fences(GROUP, &mut replica);
-    assert!(matches!(put(&mut replica, 5, before), Err(IndexRejection::StaleEpoch { .. })));
+    assert!(matches!(
+        put(&mut replica, 5, before),
+        Err(IndexRejection::StaleEpoch { .. })
+    ));
     group_0.run(state(NodeState::Up)).unwrap();
     group_0.apply_fences(GROUP, &mut replica);
-    assert!(put(&mut replica, 6, before).is_ok(), "returning the node to service should reopen it");
+    assert!(
+        put(&mut replica, 6, before).is_ok(),
+        "returning the node to service should reopen it"
+    );
 }

@@ -19,23 +19,57 @@ fn lifecycle_progress_is_monotonic() {
         }
     };
     let after = |name: &str| Some(ObjectKey::new(name).expect("a key"));
-    let started = LifecycleRound { midnight_ms: 5, bucket: BUCKET, after: after("b"), ..Default::default() };
+    let started = LifecycleRound {
+        midnight_ms: 5,
+        bucket: BUCKET,
+        after: after("b"),
+        ..Default::default()
+    };
     assert_eq!(record(&started), started);
-    assert_eq!(record(&LifecycleRound { after: after("a"), rows: 9, ..started.clone() }), started);
-    let done = LifecycleRound { is_done: true, after: None, ..started.clone() };
+    assert_eq!(
+        record(&LifecycleRound {
+            after: after("a"),
+            rows: 9,
+            ..started.clone()
+        }),
+        started
+    );
+    let done = LifecycleRound {
+        is_done: true,
+        after: None,
+        ..started.clone()
+    };
     assert_eq!((record(&done), record(&started)), (done.clone(), done));
-    let next = LifecycleRound { midnight_ms: 6, ..Default::default() };
+    let next = LifecycleRound {
+        midnight_ms: 6,
+        ..Default::default()
+    };
     assert_eq!(record(&next), next);
 }
 
 #[test]
 fn version_that_is_current_again_is_not_expired_as_noncurrent() {
     let mut replica = Replica::new();
-    let new = |nonce| NewVersion { versioning: Versioning::Enabled, nonce, ..Default::default() };
+    let new = |nonce| NewVersion {
+        versioning: Versioning::Enabled,
+        nonce,
+        ..Default::default()
+    };
     let put = |sequence| match put_command(id(1, sequence), "k", 1, etag(1), Precondition::None) {
-        IndexCommand::PutObject { bucket, key, precondition, manifest, stripes } => {
-            IndexCommand::PutVersion { bucket, key, precondition, manifest, stripes, new: new(sequence) }
-        }
+        IndexCommand::PutObject {
+            bucket,
+            key,
+            precondition,
+            manifest,
+            stripes,
+        } => IndexCommand::PutVersion {
+            bucket,
+            key,
+            precondition,
+            manifest,
+            stripes,
+            new: new(sequence),
+        },
         other => panic!("{other:?}"),
     };
     let mut version = |sequence, command| match replica.run(id(1, sequence), command) {
@@ -47,13 +81,22 @@ fn version_that_is_current_again_is_not_expired_as_noncurrent() {
         bucket: BUCKET,
         key: key("k"),
         version: Some(VersionRef::Id(version)),
-        conditions: Conditions { is_noncurrent: is_replaced, ..Conditions::default() },
+        conditions: Conditions {
+            is_noncurrent: is_replaced,
+            ..Conditions::default()
+        },
         marker: new(9),
         deleted_ms: 1,
         bypass_governance: false,
     };
-    assert_eq!(replica.run(id(1, 3), delete(second, true)), Err(IndexRejection::PreconditionFailed));
+    assert_eq!(
+        replica.run(id(1, 3), delete(second, true)),
+        Err(IndexRejection::PreconditionFailed)
+    );
     assert!(replica.run(id(1, 4), delete(second, false)).is_ok());
-    assert_eq!(replica.run(id(1, 5), delete(first, true)), Err(IndexRejection::PreconditionFailed));
+    assert_eq!(
+        replica.run(id(1, 5), delete(first, true)),
+        Err(IndexRejection::PreconditionFailed)
+    );
     assert!(replica.object("k").is_some());
 }

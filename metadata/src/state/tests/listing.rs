@@ -19,8 +19,9 @@ fn table_of<'a>(keys: impl IntoIterator<Item = &'a str>) -> MemoryTable {
 }
 
 fn list(table: &dyn Table, request: &ListRequest) -> ListPage {
-    let IndexResponse::List(page) =
-        query_index(table, 1, &IndexQuery::List(request.clone())).unwrap().response
+    let IndexResponse::List(page) = query_index(table, 1, &IndexQuery::List(request.clone()))
+        .unwrap()
+        .response
     else {
         panic!("another answer")
     };
@@ -32,14 +33,23 @@ fn naive(keys: &BTreeSet<String>, request: &ListRequest) -> (Vec<String>, bool) 
     let roll = |key: &String| {
         let rest = key.strip_prefix(&request.prefix)?;
         let delimiter = request.delimiter.as_deref().unwrap_or_default();
-        let common = if delimiter.is_empty() { None } else { rest.find(delimiter) };
-        Some(common.map_or(key.clone(), |at| key[..request.prefix.len() + at + delimiter.len()].to_owned()))
+        let common = if delimiter.is_empty() {
+            None
+        } else {
+            rest.find(delimiter)
+        };
+        Some(common.map_or(key.clone(), |at| {
+            key[..request.prefix.len() + at + delimiter.len()].to_owned()
+        }))
     };
     let entries: BTreeSet<String> = keys.iter().filter_map(roll).collect();
     let after = |entry: &&String| request.after.as_ref().is_none_or(|after| *entry > after);
     let entries: Vec<String> = entries.iter().filter(after).cloned().collect();
     let limit = request.limit as usize;
-    (entries.iter().take(limit).cloned().collect(), limit > 0 && entries.len() > limit)
+    (
+        entries.iter().take(limit).cloned().collect(),
+        limit > 0 && entries.len() > limit,
+    )
 }
 
 proptest! {
@@ -112,9 +122,15 @@ impl Table for CountingTable<'_> {
 
 #[test]
 fn delimited_listing_costs_one_seek_per_prefix() {
-    let keys: Vec<String> = (0..100_000).map(|at| format!("p{}/{at:06}", at % 10)).collect();
+    let keys: Vec<String> = (0..100_000)
+        .map(|at| format!("p{}/{at:06}", at % 10))
+        .collect();
     let table = table_of(keys.iter().map(String::as_str));
-    let counting = CountingTable { table: &table, seeks: Cell::new(0), rows: Cell::new(0) };
+    let counting = CountingTable {
+        table: &table,
+        seeks: Cell::new(0),
+        rows: Cell::new(0),
+    };
     let request = ListRequest {
         bucket: BUCKET,
         prefix: String::new(),
@@ -130,7 +146,11 @@ fn delimited_listing_costs_one_seek_per_prefix() {
     // A page of keys reads as many rows as it returns, plus one.
     let (seeks, rows) = (counting.seeks.take(), counting.rows.take());
     assert!(seeks > 0 && rows > 0);
-    let request = ListRequest { prefix: "p3/".into(), after: Some("p3/050003".into()), ..request };
+    let request = ListRequest {
+        prefix: "p3/".into(),
+        after: Some("p3/050003".into()),
+        ..request
+    };
     let page = list(&counting, &request);
     assert_eq!((page.entries.len(), page.has_more), (1000, true));
     assert!(counting.seeks.get() <= 4 && counting.rows.get() <= 1001);
@@ -139,8 +159,16 @@ fn delimited_listing_costs_one_seek_per_prefix() {
 #[test]
 fn listing_matches_manifest() {
     let mut replica = Replica::new();
-    replica.apply(&put_envelope(id(1, 1), "k", 300, etag(9))).unwrap();
-    let request = ListRequest { bucket: BUCKET, prefix: "k".into(), delimiter: None, after: None, limit: 5 };
+    replica
+        .apply(&put_envelope(id(1, 1), "k", 300, etag(9)))
+        .unwrap();
+    let request = ListRequest {
+        bucket: BUCKET,
+        prefix: "k".into(),
+        delimiter: None,
+        after: None,
+        limit: 5,
+    };
     let object = ListEntry::Object {
         key: "k".into(),
         size: 300,
@@ -154,12 +182,24 @@ fn listing_matches_manifest() {
 #[test]
 fn listing_shows_requested_storage_class() {
     let mut table = table_of(["a"]);
-    let attributes = Attributes { storage_class: Some("STANDARD_IA".into()), ..Attributes::default() };
+    let attributes = Attributes {
+        storage_class: Some("STANDARD_IA".into()),
+        ..Attributes::default()
+    };
     let manifest = manifest(id(1, 1), 3, etag(1), Body::Extents(Vec::new()));
-    let row = crate::state::rows::VersionRow { attributes, manifest };
-    row.put(&mut table, crate::state::keys::object(BUCKET, "b")).unwrap();
-    let request =
-        ListRequest { bucket: BUCKET, prefix: String::new(), delimiter: None, after: None, limit: 5 };
+    let row = crate::state::rows::VersionRow {
+        attributes,
+        manifest,
+    };
+    row.put(&mut table, crate::state::keys::object(BUCKET, "b"))
+        .unwrap();
+    let request = ListRequest {
+        bucket: BUCKET,
+        prefix: String::new(),
+        delimiter: None,
+        after: None,
+        limit: 5,
+    };
     let entries = list(&table, &request).entries;
     assert!(matches!(&entries[0], ListEntry::Object { key, .. } if key == "a"));
     assert!(

@@ -1,4 +1,5 @@
-//! Tests of the state machine: against a naive model, on all three stores, and by individual scenario.
+//! Tests of the state machine: against a naive model, on all three stores, and by individual
+//! scenario.
 
 mod backups;
 mod cases;
@@ -26,11 +27,12 @@ use crate::state::{apply_index, init_index, query_index};
 use crate::table::{Changes, MemoryTable, Overlay, Space, Table};
 use tenfour_metadata_client::api::Envelope;
 use tenfour_metadata_client::api::index::{
-    Fence, IndexCommand, IndexQuery, IndexReply, IndexResponse, Part, Precondition, Segment, Usage, Watermark,
+    Fence, IndexCommand, IndexQuery, IndexReply, IndexResponse, Part, Precondition, Segment, Usage,
+    Watermark,
 };
 use tenfour_types::{
-    Body, BucketId, CommandId, ConfigVersion, Digest, ETag, Epoch, Extent, GroupId, Headers, LeaseId,
-    Manifest, MetaGroupId, ObjectKey, PartRef, StripeId, StripeRow, UploadId, VersionRef,
+    Body, BucketId, CommandId, ConfigVersion, Digest, ETag, Epoch, Extent, GroupId, Headers,
+    LeaseId, Manifest, MetaGroupId, ObjectKey, PartRef, StripeId, StripeRow, UploadId, VersionRef,
 };
 
 pub(super) const GROUP: MetaGroupId = MetaGroupId(1);
@@ -38,7 +40,10 @@ pub(super) const BUCKET: BucketId = BucketId(1);
 pub(super) const MIB: u64 = 1 << 20;
 
 pub(super) fn id(lease: u64, sequence: u64) -> CommandId {
-    CommandId { lease: LeaseId(lease), sequence }
+    CommandId {
+        lease: LeaseId(lease),
+        sequence,
+    }
 }
 
 pub(super) fn key(name: &str) -> ObjectKey {
@@ -46,12 +51,20 @@ pub(super) fn key(name: &str) -> ObjectKey {
 }
 
 pub(super) fn etag(seed: u64) -> ETag {
-    ETag { md5: [seed as u8; 16], parts: None }
+    ETag {
+        md5: [seed as u8; 16],
+        parts: None,
+    }
 }
 
-/// Builds a stripe whose id derives from a command id. `number` distinguishes the stripes of one command.
+/// Builds a stripe whose id derives from a command id. `number` distinguishes the stripes of one
+/// command.
 pub(super) fn stripe(id: CommandId, number: u64, bytes: u32) -> (StripeRow, Extent) {
-    let stripe = StripeId { meta_group: GROUP, lease: id.lease, counter: id.sequence * 1000 + number };
+    let stripe = StripeId {
+        meta_group: GROUP,
+        lease: id.lease,
+        counter: id.sequence * 1000 + number,
+    };
     let row = StripeRow {
         id: stripe,
         group: GroupId(0),
@@ -61,19 +74,37 @@ pub(super) fn stripe(id: CommandId, number: u64, bytes: u32) -> (StripeRow, Exte
         digests: [Digest([7; 16]); 14],
         overrides: Vec::new(),
     };
-    (row, Extent { stripe, offset: 0, bytes })
+    (
+        row,
+        Extent {
+            stripe,
+            offset: 0,
+            bytes,
+        },
+    )
 }
 
 /// Builds enough stripes to hold `bytes` bytes.
 pub(super) fn stripes(id: CommandId, bytes: u64) -> (Vec<StripeRow>, Vec<Extent>) {
     let full = 10 * MIB;
     let lengths = (0..bytes.div_ceil(full)).map(|at| (bytes - at * full).min(full) as u32);
-    lengths.enumerate().map(|(number, bytes)| stripe(id, number as u64, bytes)).unzip()
+    lengths
+        .enumerate()
+        .map(|(number, bytes)| stripe(id, number as u64, bytes))
+        .unzip()
 }
 
 pub(super) fn manifest(id: CommandId, size: u64, tag: ETag, body: Body) -> Manifest {
     let headers = Headers(vec![("content-type".into(), "text/plain".into())]);
-    Manifest { version: id, size, etag: tag, modified_ms: id.sequence, checksums: Vec::new(), headers, body }
+    Manifest {
+        version: id,
+        size,
+        etag: tag,
+        modified_ms: id.sequence,
+        checksums: Vec::new(),
+        headers,
+        body,
+    }
 }
 
 pub(super) fn put_command(
@@ -85,10 +116,21 @@ pub(super) fn put_command(
 ) -> IndexCommand {
     let (stripes, extents) = stripes(id, size);
     let manifest = manifest(id, size, tag, Body::Extents(extents));
-    IndexCommand::PutObject { bucket: BUCKET, key: key(name), precondition, manifest, stripes }
+    IndexCommand::PutObject {
+        bucket: BUCKET,
+        key: key(name),
+        precondition,
+        manifest,
+        stripes,
+    }
 }
 
-pub(super) fn put_envelope(id: CommandId, name: &str, size: u64, tag: ETag) -> Envelope<IndexCommand> {
+pub(super) fn put_envelope(
+    id: CommandId,
+    name: &str,
+    size: u64,
+    tag: ETag,
+) -> Envelope<IndexCommand> {
     envelope(id, put_command(id, name, size, tag, Precondition::None))
 }
 
@@ -100,9 +142,22 @@ pub(super) fn part_command(
     size: u64,
 ) -> IndexCommand {
     let (stripes, extents) = stripes(id, size);
-    let part =
-        Part { number, version: id, size, etag: etag(0), checksums: Vec::new(), modified_ms: 0, extents };
-    IndexCommand::PutPart { bucket: BUCKET, key: key(name), upload, part, stripes }
+    let part = Part {
+        number,
+        version: id,
+        size,
+        etag: etag(0),
+        checksums: Vec::new(),
+        modified_ms: 0,
+        extents,
+    };
+    IndexCommand::PutPart {
+        bucket: BUCKET,
+        key: key(name),
+        upload,
+        part,
+        stripes,
+    }
 }
 
 pub(super) fn complete_command(
@@ -111,10 +166,28 @@ pub(super) fn complete_command(
     upload: UploadId,
     parts: &[(u32, CommandId, u64)],
 ) -> IndexCommand {
-    let refs = parts.iter().map(|&(number, version, bytes)| PartRef { number, version, bytes }).collect();
+    let refs = parts
+        .iter()
+        .map(|&(number, version, bytes)| PartRef {
+            number,
+            version,
+            bytes,
+        })
+        .collect();
     let size = parts.iter().map(|(_, _, bytes)| bytes).sum();
-    let tag = ETag { parts: Some(parts.len() as u32), ..etag(id.sequence) };
-    let manifest = manifest(id, size, tag, Body::Parts { upload, parts: refs });
+    let tag = ETag {
+        parts: Some(parts.len() as u32),
+        ..etag(id.sequence)
+    };
+    let manifest = manifest(
+        id,
+        size,
+        tag,
+        Body::Parts {
+            upload,
+            parts: refs,
+        },
+    );
     IndexCommand::CompleteUpload {
         bucket: BUCKET,
         key: key(name),
@@ -125,26 +198,53 @@ pub(super) fn complete_command(
 }
 
 pub(super) fn delete_command(name: &str) -> IndexCommand {
-    IndexCommand::DeleteObject { bucket: BUCKET, key: key(name), precondition: Precondition::None }
+    IndexCommand::DeleteObject {
+        bucket: BUCKET,
+        key: key(name),
+        precondition: Precondition::None,
+    }
 }
 
 pub(super) fn create_command(name: &str) -> IndexCommand {
     let (headers, checksum) = (Headers::default(), None);
-    IndexCommand::CreateUpload { bucket: BUCKET, key: key(name), headers, checksum, created_ms: 5 }
+    IndexCommand::CreateUpload {
+        bucket: BUCKET,
+        key: key(name),
+        headers,
+        checksum,
+        created_ms: 5,
+    }
 }
 
 /// Builds a command that moves an object's data into new stripes.
 pub(super) fn repack_command(replica: &Replica, id: CommandId, name: &str) -> IndexCommand {
-    let query = IndexQuery::Object { bucket: BUCKET, key: key(name), range: Some((0, u64::MAX)) };
-    let IndexResponse::Object(view) = replica.query(&query) else { panic!("another answer") };
+    let query = IndexQuery::Object {
+        bucket: BUCKET,
+        key: key(name),
+        range: Some((0, u64::MAX)),
+    };
+    let IndexResponse::Object(view) = replica.query(&query) else {
+        panic!("another answer")
+    };
     let segments = view.map(|view| view.segments).unwrap_or_default();
     let from: Vec<Extent> = segments.iter().map(|segment| segment.extent).collect();
     let (stripes, to) = stripes(id, from.iter().map(|extent| u64::from(extent.bytes)).sum());
-    IndexCommand::Repack { bucket: BUCKET, key: key(name), version: VersionRef::Null, from, to, stripes }
+    IndexCommand::Repack {
+        bucket: BUCKET,
+        key: key(name),
+        version: VersionRef::Null,
+        from,
+        to,
+        stripes,
+    }
 }
 
 pub(super) fn envelope(id: CommandId, command: IndexCommand) -> Envelope<IndexCommand> {
-    Envelope { id, config: ConfigVersion(0), command }
+    Envelope {
+        id,
+        config: ConfigVersion(0),
+        command,
+    }
 }
 
 /// An in-memory replica of an index group.
@@ -161,7 +261,12 @@ impl Replica {
     pub(super) fn new() -> Self {
         let mut table = MemoryTable::default();
         init_index(&mut table, GROUP).unwrap();
-        let mut replica = Self { table, index: 0, changes: Vec::new(), fences: 0 };
+        let mut replica = Self {
+            table,
+            index: 0,
+            changes: Vec::new(),
+            fences: 0,
+        };
         replica.fence(Fence::LeaseGranted(LeaseId(1)));
         replica.fence(Fence::LeaseGranted(LeaseId(2)));
         replica
@@ -184,22 +289,46 @@ impl Replica {
     pub(super) fn fence(&mut self, fence: Fence) {
         self.fences += 1;
         let number = self.fences;
-        self.run(id(0, 0), IndexCommand::Fence { number, fence }).unwrap();
+        self.run(id(0, 0), IndexCommand::Fence { number, fence })
+            .unwrap();
     }
 
-    pub(super) fn watermark(&mut self, lease: u64, commands_below: u64, reads_below: u64) -> IndexReply {
-        let watermark = Watermark { commands_below, stripes_below: commands_below * 1000, reads_below };
-        self.run(id(0, 0), IndexCommand::Watermark { lease: LeaseId(lease), watermark })
+    pub(super) fn watermark(
+        &mut self,
+        lease: u64,
+        commands_below: u64,
+        reads_below: u64,
+    ) -> IndexReply {
+        let watermark = Watermark {
+            commands_below,
+            stripes_below: commands_below * 1000,
+            reads_below,
+        };
+        self.run(
+            id(0, 0),
+            IndexCommand::Watermark {
+                lease: LeaseId(lease),
+                watermark,
+            },
+        )
     }
 
     pub(super) fn query(&self, query: &IndexQuery) -> IndexResponse {
-        query_index(&self.table, self.index, query).unwrap().response
+        query_index(&self.table, self.index, query)
+            .unwrap()
+            .response
     }
 
     /// Returns an object's version and size, and asserts that its segments cover exactly its bytes.
     pub(super) fn object(&self, name: &str) -> Option<(CommandId, u64)> {
-        let query = IndexQuery::Object { bucket: BUCKET, key: key(name), range: Some((0, u64::MAX)) };
-        let IndexResponse::Object(view) = self.query(&query) else { panic!("another answer") };
+        let query = IndexQuery::Object {
+            bucket: BUCKET,
+            key: key(name),
+            range: Some((0, u64::MAX)),
+        };
+        let IndexResponse::Object(view) = self.query(&query) else {
+            panic!("another answer")
+        };
         let view = view?;
         assert_eq!(
             covered(&view.segments),
@@ -212,33 +341,43 @@ impl Replica {
     /// Returns the number of readable bytes of a version, or `None` if it is unknown.
     pub(super) fn readable(&self, name: &str, version: CommandId) -> Option<u64> {
         let range = (0, u64::MAX);
-        let IndexResponse::Segments(segments) =
-            self.query(&IndexQuery::Segments { bucket: BUCKET, key: key(name), version, range })
-        else {
+        let IndexResponse::Segments(segments) = self.query(&IndexQuery::Segments {
+            bucket: BUCKET,
+            key: key(name),
+            version,
+            range,
+        }) else {
             panic!("another answer")
         };
         segments.map(|segments| covered(&segments))
     }
 
     pub(super) fn live(&self) -> Vec<(StripeId, u32)> {
-        let IndexResponse::Stripes(rows) = self.query(&IndexQuery::Stripes { after: None, limit: u32::MAX })
-        else {
+        let IndexResponse::Stripes(rows) = self.query(&IndexQuery::Stripes {
+            after: None,
+            limit: u32::MAX,
+        }) else {
             panic!("another answer")
         };
-        rows.into_iter().map(|row| (row.id, row.live_bytes)).collect()
+        rows.into_iter()
+            .map(|row| (row.id, row.live_bytes))
+            .collect()
     }
 
     /// Counts the usage of up to `limit` more rows, or of all rows if `limit` is `u32::MAX`.
     pub(super) fn count(&mut self, limit: u32) {
         let commands = if limit == u32::MAX { 9 } else { 1 };
         for _ in 0..commands {
-            self.run(id(0, 0), IndexCommand::CountUsage { limit }).unwrap();
+            self.run(id(0, 0), IndexCommand::CountUsage { limit })
+                .unwrap();
         }
     }
 
     /// Returns the bucket's usage, or `None` while counting is incomplete.
     pub(super) fn used(&self) -> Option<Usage> {
-        let IndexResponse::Usage(usage) = self.query(&IndexQuery::Usage { buckets: vec![BUCKET] }) else {
+        let IndexResponse::Usage(usage) = self.query(&IndexQuery::Usage {
+            buckets: vec![BUCKET],
+        }) else {
             panic!("another answer")
         };
         usage.map(|usage| usage[0].used)
@@ -255,7 +394,9 @@ impl Replica {
                 return;
             }
             let index = self.index;
-            let responded: Vec<bool> = [1, 2].map(|lease| self.watermark(lease, 0, index).is_ok()).to_vec();
+            let responded: Vec<bool> = [1, 2]
+                .map(|lease| self.watermark(lease, 0, index).is_ok())
+                .to_vec();
             if !responded.contains(&true) {
                 // With no live lease, any fence triggers the release.
                 self.fence(Fence::Epoch(Epoch(1)));
@@ -268,7 +409,10 @@ impl Replica {
 pub(super) fn covered(segments: &[Segment]) -> u64 {
     let mut at = 0;
     for segment in segments {
-        assert_eq!((segment.object_offset, segment.row.id), (at, segment.extent.stripe));
+        assert_eq!(
+            (segment.object_offset, segment.row.id),
+            (at, segment.extent.stripe)
+        );
         at += u64::from(segment.extent.bytes);
     }
     at

@@ -1,4 +1,5 @@
-//! Property tests that apply arbitrary, repeated and reordered commands, and compare the results with a simple map-based model.
+//! Property tests that apply arbitrary, repeated and reordered commands, and compare the results
+//! with a simple map-based model.
 
 use super::*;
 use crate::state::{is_stripe_index_consistent, is_usage_consistent};
@@ -10,21 +11,59 @@ const NAMES: [&str; 4] = ["a", "a/b", "b", "ü"];
 
 #[derive(Clone, Debug)]
 pub(super) enum Op {
-    Put { lease: u64, name: usize, tag: u64, precondition: usize },
-    Delete { lease: u64, name: usize, tag: u64, precondition: usize },
-    Create { lease: u64, name: usize },
-    Part { lease: u64, upload: usize, number: u32, bytes: u64 },
-    Complete { lease: u64, upload: usize, skip: usize },
-    Abort { lease: u64, upload: usize },
-    Repack { lease: u64, name: usize },
-    Repeat { index: usize },
-    Watermark { lease: u64, commands: bool, reads: bool },
+    Put {
+        lease: u64,
+        name: usize,
+        tag: u64,
+        precondition: usize,
+    },
+    Delete {
+        lease: u64,
+        name: usize,
+        tag: u64,
+        precondition: usize,
+    },
+    Create {
+        lease: u64,
+        name: usize,
+    },
+    Part {
+        lease: u64,
+        upload: usize,
+        number: u32,
+        bytes: u64,
+    },
+    Complete {
+        lease: u64,
+        upload: usize,
+        skip: usize,
+    },
+    Abort {
+        lease: u64,
+        upload: usize,
+    },
+    Repack {
+        lease: u64,
+        name: usize,
+    },
+    Repeat {
+        index: usize,
+    },
+    Watermark {
+        lease: u64,
+        commands: bool,
+        reads: bool,
+    },
     EndLease,
     Close,
     Reopen,
     Config,
-    List { limit: u32 },
-    Count { limit: u32 },
+    List {
+        limit: u32,
+    },
+    Count {
+        limit: u32,
+    },
 }
 
 pub(super) fn ops(limit: usize) -> impl Strategy<Value = Vec<Op>> {
@@ -80,48 +119,82 @@ impl Model {
             return Err(IndexRejection::BelowWatermark);
         }
         if envelope.config.0 < self.config {
-            return Err(IndexRejection::StaleConfig { current: ConfigVersion(self.config) });
+            return Err(IndexRejection::StaleConfig {
+                current: ConfigVersion(self.config),
+            });
         }
-        let reply = if self.closed { Err(IndexRejection::BucketClosed) } else { self.run(envelope) };
+        let reply = if self.closed {
+            Err(IndexRejection::BucketClosed)
+        } else {
+            self.run(envelope)
+        };
         self.replies.insert(envelope.id, reply.clone());
         reply
     }
 
     fn run(&mut self, envelope: &Envelope<IndexCommand>) -> IndexReply {
         match &envelope.command {
-            IndexCommand::PutObject { key, precondition, manifest, .. } => {
+            IndexCommand::PutObject {
+                key,
+                precondition,
+                manifest,
+                ..
+            } => {
                 self.check(key, precondition)?;
                 self.put(key, manifest);
                 Ok(IndexDone::Done)
             }
-            IndexCommand::DeleteObject { key, precondition, .. } => {
+            IndexCommand::DeleteObject {
+                key, precondition, ..
+            } => {
                 self.check(key, precondition)?;
-                Ok(IndexDone::Deleted { existed: self.objects.remove(key.as_str()).is_some() })
+                Ok(IndexDone::Deleted {
+                    existed: self.objects.remove(key.as_str()).is_some(),
+                })
             }
             IndexCommand::CreateUpload { key, .. } => {
-                self.uploads.insert(UploadId(envelope.id), (key.as_str().to_owned(), Parts::new()));
+                self.uploads.insert(
+                    UploadId(envelope.id),
+                    (key.as_str().to_owned(), Parts::new()),
+                );
                 Ok(IndexDone::Done)
             }
             IndexCommand::PutPart { upload, part, .. } => {
-                let (_, parts) = self.uploads.get_mut(upload).ok_or(IndexRejection::NoSuchUpload)?;
+                let (_, parts) = self
+                    .uploads
+                    .get_mut(upload)
+                    .ok_or(IndexRejection::NoSuchUpload)?;
                 parts.insert(part.number, (part.version, part.size));
                 Ok(IndexDone::Done)
             }
             IndexCommand::AbortUpload { upload, .. } => {
-                self.uploads.remove(upload).ok_or(IndexRejection::NoSuchUpload)?;
+                self.uploads
+                    .remove(upload)
+                    .ok_or(IndexRejection::NoSuchUpload)?;
                 Ok(IndexDone::Done)
             }
-            IndexCommand::CompleteUpload { key, upload, precondition, manifest, .. } => {
+            IndexCommand::CompleteUpload {
+                key,
+                upload,
+                precondition,
+                manifest,
+                ..
+            } => {
                 if let Some(&(version, etag)) = self.completed.get(upload) {
                     return Ok(IndexDone::Completed { version, etag });
                 }
-                let (_, stored) = self.uploads.get(upload).ok_or(IndexRejection::NoSuchUpload)?;
+                let (_, stored) = self
+                    .uploads
+                    .get(upload)
+                    .ok_or(IndexRejection::NoSuchUpload)?;
                 let Body::Parts { parts, .. } = &manifest.body else {
                     panic!("a completion must have a body of parts")
                 };
                 if parts.is_empty() {
                     return Err(IndexRejection::Malformed(
-                        "a completed object must consist of its upload's parts, and its version must be the command id".into(),
+                        "a completed object must consist of its upload's parts, and its version \
+                         must be the command id"
+                            .into(),
                     ));
                 }
                 for (at, part) in parts.iter().enumerate() {
@@ -134,14 +207,23 @@ impl Model {
                 }
                 self.check(key, precondition)?;
                 self.uploads.remove(upload);
-                self.completed.insert(*upload, (manifest.version, manifest.etag));
+                self.completed
+                    .insert(*upload, (manifest.version, manifest.etag));
                 self.put(key, manifest);
-                Ok(IndexDone::Completed { version: manifest.version, etag: manifest.etag })
+                Ok(IndexDone::Completed {
+                    version: manifest.version,
+                    etag: manifest.etag,
+                })
             }
             IndexCommand::Repack { key, .. } => {
                 // Multipart objects are not repacked.
-                let stored = self.objects.get(key.as_str()).filter(|(_, _, etag)| etag.parts.is_none());
-                stored.map(|_| IndexDone::Done).ok_or(IndexRejection::PreconditionFailed)
+                let stored = self
+                    .objects
+                    .get(key.as_str())
+                    .filter(|(_, _, etag)| etag.parts.is_none());
+                stored
+                    .map(|_| IndexDone::Done)
+                    .ok_or(IndexRejection::PreconditionFailed)
             }
             IndexCommand::Fence { .. }
             | IndexCommand::Watermark { .. }
@@ -154,7 +236,10 @@ impl Model {
     }
 
     fn put(&mut self, key: &ObjectKey, manifest: &Manifest) {
-        self.objects.insert(key.as_str().to_owned(), (manifest.version, manifest.size, manifest.etag));
+        self.objects.insert(
+            key.as_str().to_owned(),
+            (manifest.version, manifest.size, manifest.etag),
+        );
     }
 
     fn check(&self, key: &ObjectKey, precondition: &Precondition) -> Result<(), IndexRejection> {
@@ -163,8 +248,12 @@ impl Model {
             Precondition::None => (true, false),
             Precondition::Absent => (stored.is_none(), false),
             Precondition::Present => (stored.is_some(), true),
-            Precondition::Match(tags) => (stored.is_some_and(|(_, _, tag)| tags.contains(tag)), true),
-            Precondition::Version(version) => (stored.is_some_and(|(known, _, _)| known == version), false),
+            Precondition::Match(tags) => {
+                (stored.is_some_and(|(_, _, tag)| tags.contains(tag)), true)
+            }
+            Precondition::Version(version) => {
+                (stored.is_some_and(|(known, _, _)| known == version), false)
+            }
         };
         match (holds, stored) {
             (true, _) => Ok(()),
@@ -177,14 +266,26 @@ impl Model {
 /// Rewrites a PUT of a one-byte object to use a stripe that neighbouring commands share.
 pub(super) fn into_shared_stripe(id: CommandId, mut command: IndexCommand) -> IndexCommand {
     const OBJECTS: u64 = 16;
-    if let IndexCommand::PutObject { manifest, stripes, .. }
-    | IndexCommand::PutVersion { manifest, stripes, .. } = &mut command
+    if let IndexCommand::PutObject {
+        manifest, stripes, ..
+    }
+    | IndexCommand::PutVersion {
+        manifest, stripes, ..
+    } = &mut command
         && manifest.size == 1
     {
-        // Derive the stripe id from the last of those commands, so that the watermark has not passed it.
-        let last = CommandId { sequence: id.sequence / OBJECTS * OBJECTS + OBJECTS - 1, ..id };
+        // Derive the stripe id from the last of those commands, so that the watermark has not
+        // passed it.
+        let last = CommandId {
+            sequence: id.sequence / OBJECTS * OBJECTS + OBJECTS - 1,
+            ..id
+        };
         let (row, extent) = stripe(last, 999, OBJECTS as u32);
-        let extent = Extent { offset: (id.sequence % OBJECTS) as u32, bytes: 1, ..extent };
+        let extent = Extent {
+            offset: (id.sequence % OBJECTS) as u32,
+            bytes: 1,
+            ..extent
+        };
         (*stripes, manifest.body) = (vec![row], Body::Extents(vec![extent]));
     }
     command
@@ -203,13 +304,21 @@ impl Harness {
     fn step(&mut self, op: &Op) {
         match *op {
             Op::Repeat { index } => {
-                if let Some(envelope) =
-                    self.sent.len().checked_sub(1 + index).and_then(|at| self.sent.get(at)).cloned()
+                if let Some(envelope) = self
+                    .sent
+                    .len()
+                    .checked_sub(1 + index)
+                    .and_then(|at| self.sent.get(at))
+                    .cloned()
                 {
                     self.compare(&envelope);
                 }
             }
-            Op::Watermark { lease, commands, reads } => self.watermark(lease, commands, reads),
+            Op::Watermark {
+                lease,
+                commands,
+                reads,
+            } => self.watermark(lease, commands, reads),
             Op::EndLease => {
                 self.replica.fence(Fence::LeaseEnded(LeaseId(2)));
                 self.model.ended = true;
@@ -224,10 +333,13 @@ impl Harness {
             }
             Op::Config => {
                 self.model.config += 1;
-                self.replica.fence(Fence::Config(ConfigVersion(self.model.config)));
+                self.replica
+                    .fence(Fence::Config(ConfigVersion(self.model.config)));
             }
             Op::List { limit } => {
-                self.replica.run(id(0, 0), IndexCommand::ListStripes { limit }).unwrap();
+                self.replica
+                    .run(id(0, 0), IndexCommand::ListStripes { limit })
+                    .unwrap();
             }
             Op::Count { limit } => self.replica.count(limit),
             ref client => {
@@ -235,7 +347,11 @@ impl Harness {
                     // Every seventh command uses the previous configuration version.
                     let old = u64::from(id.sequence.is_multiple_of(7));
                     let config = ConfigVersion(self.model.config.saturating_sub(old));
-                    let envelope = Envelope { id, config, command };
+                    let envelope = Envelope {
+                        id,
+                        config,
+                        command,
+                    };
                     self.sent.push(envelope.clone());
                     self.compare(&envelope);
                 }
@@ -259,7 +375,11 @@ impl Harness {
     }
 
     fn watermark(&mut self, lease: u64, commands: bool, reads: bool) {
-        let below = if commands { self.next.saturating_sub(5) } else { 0 };
+        let below = if commands {
+            self.next.saturating_sub(5)
+        } else {
+            0
+        };
         let reads_below = if reads { self.replica.index } else { 0 };
         let reply = self.replica.watermark(lease, below, reads_below);
         assert_eq!(reply.is_err(), self.model.ended && lease == 2);
@@ -267,7 +387,9 @@ impl Harness {
             let known = self.model.below.entry(lease).or_default();
             *known = (*known).max(below);
             let known = *known;
-            self.model.replies.retain(|id, _| id.lease.0 != lease || id.sequence >= known);
+            self.model
+                .replies
+                .retain(|id, _| id.lease.0 != lease || id.sequence >= known);
         }
     }
 
@@ -279,22 +401,45 @@ impl Harness {
             2 => Precondition::Present,
             3 => Precondition::Match(vec![etag(tag)]),
             4 => Precondition::Version(
-                self.model.objects.get(NAMES[name]).map_or(id(9, 9), |(version, _, _)| *version),
+                self.model
+                    .objects
+                    .get(NAMES[name])
+                    .map_or(id(9, 9), |(version, _, _)| *version),
             ),
             _ => Precondition::None,
         };
         Some(match *op {
-            Op::Put { lease, name, tag, precondition: index } => {
+            Op::Put {
+                lease,
+                name,
+                tag,
+                precondition: index,
+            } => {
                 let size = [0, 1, 13 * MIB][sequence as usize % 3];
                 let id = id(lease, sequence);
-                let command = put_command(id, NAMES[name], size, etag(tag), precondition(name, tag, index));
+                let command = put_command(
+                    id,
+                    NAMES[name],
+                    size,
+                    etag(tag),
+                    precondition(name, tag, index),
+                );
                 (id, into_shared_stripe(id, command))
             }
-            Op::Delete { lease, name, tag, precondition: index } => {
+            Op::Delete {
+                lease,
+                name,
+                tag,
+                precondition: index,
+            } => {
                 let precondition = precondition(name, tag, index);
                 (
                     id(lease, sequence),
-                    IndexCommand::DeleteObject { bucket: BUCKET, key: key(NAMES[name]), precondition },
+                    IndexCommand::DeleteObject {
+                        bucket: BUCKET,
+                        key: key(NAMES[name]),
+                        precondition,
+                    },
                 )
             }
             Op::Create { lease, name } => {
@@ -302,15 +447,28 @@ impl Harness {
                 self.uploads.push((UploadId(id), NAMES[name]));
                 (id, create_command(NAMES[name]))
             }
-            Op::Part { lease, upload, number, bytes } => {
+            Op::Part {
+                lease,
+                upload,
+                number,
+                bytes,
+            } => {
                 let (upload, name) = self.upload(upload)?;
                 let id = id(lease, sequence);
                 (id, part_command(id, name, upload, number, bytes))
             }
-            Op::Complete { lease, upload, skip } => {
+            Op::Complete {
+                lease,
+                upload,
+                skip,
+            } => {
                 let (upload, name) = self.upload(upload)?;
-                let stored =
-                    self.model.uploads.get(&upload).map(|(_, parts)| parts.clone()).unwrap_or_default();
+                let stored = self
+                    .model
+                    .uploads
+                    .get(&upload)
+                    .map(|(_, parts)| parts.clone())
+                    .unwrap_or_default();
                 let parts: Vec<_> = stored
                     .into_iter()
                     .skip(skip)
@@ -321,7 +479,14 @@ impl Harness {
             }
             Op::Abort { lease, upload } => {
                 let (upload, name) = self.upload(upload)?;
-                (id(lease, sequence), IndexCommand::AbortUpload { bucket: BUCKET, key: key(name), upload })
+                (
+                    id(lease, sequence),
+                    IndexCommand::AbortUpload {
+                        bucket: BUCKET,
+                        key: key(name),
+                        upload,
+                    },
+                )
             }
             Op::Repack { lease, name } => {
                 let id = id(lease, sequence);
@@ -333,28 +498,50 @@ impl Harness {
 
     /// Returns the `age`-th most recent upload.
     fn upload(&self, age: usize) -> Option<(UploadId, &'static str)> {
-        self.uploads.len().checked_sub(1 + age).and_then(|at| self.uploads.get(at)).copied()
+        self.uploads
+            .len()
+            .checked_sub(1 + age)
+            .and_then(|at| self.uploads.get(at))
+            .copied()
     }
 
     fn assert_same_objects(&self) {
         for name in NAMES {
-            let expected = self.model.objects.get(name).map(|(version, size, _)| (*version, *size));
+            let expected = self
+                .model
+                .objects
+                .get(name)
+                .map(|(version, size, _)| (*version, *size));
             assert_eq!(self.replica.object(name), expected, "{name}");
         }
     }
 
-    /// Releases all replaced data, and checks that the stripe table holds exactly the bytes of objects and open uploads.
+    /// Releases all replaced data, and checks that the stripe table holds exactly the bytes of
+    /// objects and open uploads.
     fn release_and_check(&mut self) {
         self.replica.release_all();
         self.assert_same_objects();
         let objects: u64 = self.model.objects.values().map(|(_, size, _)| size).sum();
-        let parts: u64 =
-            self.model.uploads.values().flat_map(|(_, parts)| parts.values()).map(|(_, bytes)| bytes).sum();
+        let parts: u64 = self
+            .model
+            .uploads
+            .values()
+            .flat_map(|(_, parts)| parts.values())
+            .map(|(_, bytes)| bytes)
+            .sum();
         assert!(is_stripe_index_consistent(&self.replica.table).unwrap());
         self.replica.count(u32::MAX);
-        let held = Usage { objects: self.model.objects.len() as u64, bytes: objects + parts };
+        let held = Usage {
+            objects: self.model.objects.len() as u64,
+            bytes: objects + parts,
+        };
         assert_eq!(self.replica.used(), Some(held));
-        let live: u64 = self.replica.live().iter().map(|(_, bytes)| u64::from(*bytes)).sum();
+        let live: u64 = self
+            .replica
+            .live()
+            .iter()
+            .map(|(_, bytes)| u64::from(*bytes))
+            .sum();
         assert_eq!(live, objects + parts);
         assert_eq!(self.replica.rows(Space::Past), 0);
         assert_eq!(self.replica.rows(Space::Objects), self.model.objects.len());
@@ -364,10 +551,19 @@ impl Harness {
 /// Applies `ops` to a new replica, checking it against the model, and returns the replica.
 pub(super) fn replay(ops: &[Op]) -> Replica {
     let (replica, model) = (Replica::new(), Model::default());
-    let mut harness = Harness { replica, model, sent: Vec::new(), uploads: Vec::new(), next: 0 };
+    let mut harness = Harness {
+        replica,
+        model,
+        sent: Vec::new(),
+        uploads: Vec::new(),
+        next: 0,
+    };
     for op in ops {
         harness.step(op);
-        assert!(is_usage_consistent(&harness.replica.table).unwrap(), "after {op:?}");
+        assert!(
+            is_usage_consistent(&harness.replica.table).unwrap(),
+            "after {op:?}"
+        );
     }
     harness.assert_same_objects();
     harness.release_and_check();

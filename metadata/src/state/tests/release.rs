@@ -12,18 +12,29 @@ fn open(replica: &mut Replica, sequence: u64, name: &str) -> UploadId {
 #[test]
 fn replaced_version_is_readable_until_all_leases_advance() {
     let mut replica = Replica::new();
-    replica.apply(&put_envelope(id(1, 1), "k", 25 * MIB, etag(1))).unwrap();
-    replica.apply(&put_envelope(id(1, 2), "k", 7, etag(2))).unwrap();
+    replica
+        .apply(&put_envelope(id(1, 1), "k", 25 * MIB, etag(1)))
+        .unwrap();
+    replica
+        .apply(&put_envelope(id(1, 2), "k", 7, etag(2)))
+        .unwrap();
     let replaced_at = replica.index;
     assert_eq!(replica.readable("k", id(1, 1)), Some(25 * MIB));
     assert_eq!(replica.readable("other", id(1, 1)), None);
     replica.watermark(1, 0, replaced_at).unwrap();
     replica.watermark(2, 0, replaced_at - 1).unwrap();
-    assert_eq!(replica.readable("k", id(1, 1)), Some(25 * MIB), "a read of lease 2 may still be running");
+    assert_eq!(
+        replica.readable("k", id(1, 1)),
+        Some(25 * MIB),
+        "a read of lease 2 may still be running"
+    );
     replica.watermark(2, 0, replaced_at).unwrap();
     assert_eq!(replica.readable("k", id(1, 1)), None);
     assert_eq!(replica.live().len(), 1);
-    assert_eq!((replica.rows(Space::Past), replica.rows(Space::Released)), (0, 0));
+    assert_eq!(
+        (replica.rows(Space::Past), replica.rows(Space::Released)),
+        (0, 0)
+    );
 
     // An ended lease holds nothing back, and neither does one granted after the replacement.
     replica.run(id(1, 3), delete_command("k")).unwrap();
@@ -40,8 +51,12 @@ fn a_watermark_cannot_run_ahead_of_the_log() {
     let mut replica = Replica::new();
     replica.watermark(1, 0, u64::MAX).unwrap();
     replica.watermark(2, 0, u64::MAX).unwrap();
-    replica.apply(&put_envelope(id(1, 1), "k", 7, etag(1))).unwrap();
-    replica.apply(&put_envelope(id(1, 2), "k", 7, etag(1))).unwrap();
+    replica
+        .apply(&put_envelope(id(1, 1), "k", 7, etag(1)))
+        .unwrap();
+    replica
+        .apply(&put_envelope(id(1, 2), "k", 7, etag(1)))
+        .unwrap();
     assert_eq!(replica.readable("k", id(1, 1)), Some(7));
 }
 
@@ -49,12 +64,18 @@ fn a_watermark_cannot_run_ahead_of_the_log() {
 fn release_is_bounded_per_command_and_keeps_up_without_watermarks() {
     let mut replica = Replica::new();
     let huge = 4000 * 10 * MIB;
-    replica.apply(&put_envelope(id(1, 1), "huge", huge, etag(1))).unwrap();
+    replica
+        .apply(&put_envelope(id(1, 1), "huge", huge, etag(1)))
+        .unwrap();
     replica.run(id(1, 2), delete_command("huge")).unwrap();
     let index = replica.index;
     replica.watermark(1, 0, index).unwrap();
     replica.watermark(2, 0, index).unwrap();
-    assert_eq!(replica.readable("huge", id(1, 1)), None, "a partly released version should be unreadable");
+    assert_eq!(
+        replica.readable("huge", id(1, 1)),
+        None,
+        "a partly released version should be unreadable"
+    );
     let left = replica.rows(Space::Stripes);
     assert_eq!(left, 4000 - 256, "one round");
     replica.watermark(1, 0, index).unwrap();
@@ -62,16 +83,23 @@ fn release_is_bounded_per_command_and_keeps_up_without_watermarks() {
     replica.release_all();
     assert_eq!((replica.live().len(), replica.rows(Space::Past)), (0, 0));
 
-    // Even if leases rarely publish watermarks, the release queue holds no more than what they hold back.
+    // Even if leases rarely publish watermarks, the release queue holds no more than what they hold
+    // back.
     for sequence in 3..2003 {
-        replica.apply(&put_envelope(id(1, sequence), "k", 5, etag(1))).unwrap();
+        replica
+            .apply(&put_envelope(id(1, sequence), "k", 5, etag(1)))
+            .unwrap();
         if sequence == 1000 {
             let index = replica.index;
             replica.watermark(1, 0, index).unwrap();
             replica.watermark(2, 0, index).unwrap();
         }
     }
-    assert!(replica.rows(Space::Released) <= 1003, "{}", replica.rows(Space::Released));
+    assert!(
+        replica.rows(Space::Released) <= 1003,
+        "{}",
+        replica.rows(Space::Released)
+    );
 }
 
 #[test]
@@ -79,54 +107,112 @@ fn complete_upload_is_atomic() {
     let mut replica = Replica::new();
     let upload = open(&mut replica, 1, "k");
     let part = |number, sequence, bytes| (number, id(1, sequence), bytes);
-    for (sequence, number, bytes) in
-        [(2, 1, 12 * MIB), (3, 2, PART_BYTES_MIN), (4, 7, 3), (5, 9, 8), (6, 1, 15 * MIB)]
-    {
-        replica.run(id(1, sequence), part_command(id(1, sequence), "k", upload, number, bytes)).unwrap();
+    for (sequence, number, bytes) in [
+        (2, 1, 12 * MIB),
+        (3, 2, PART_BYTES_MIN),
+        (4, 7, 3),
+        (5, 9, 8),
+        (6, 1, 15 * MIB),
+    ] {
+        replica
+            .run(
+                id(1, sequence),
+                part_command(id(1, sequence), "k", upload, number, bytes),
+            )
+            .unwrap();
     }
     let rejections: [(Vec<_>, IndexRejection); 5] = [
-        (vec![part(2, 3, PART_BYTES_MIN), part(1, 6, 15 * MIB)], IndexRejection::InvalidPartOrder),
+        (
+            vec![part(2, 3, PART_BYTES_MIN), part(1, 6, 15 * MIB)],
+            IndexRejection::InvalidPartOrder,
+        ),
         (vec![part(1, 2, 12 * MIB)], IndexRejection::InvalidPart(1)),
         (vec![part(3, 2, 12 * MIB)], IndexRejection::InvalidPart(3)),
-        (vec![part(7, 4, 3), part(9, 5, 8)], IndexRejection::PartTooSmall(7)),
+        (
+            vec![part(7, 4, 3), part(9, 5, 8)],
+            IndexRejection::PartTooSmall(7),
+        ),
         (vec![part(7, 4, 4)], IndexRejection::InvalidPart(7)),
     ];
     for (at, (parts, error)) in rejections.into_iter().enumerate() {
         let id = id(1, 10 + at as u64);
-        assert_eq!(replica.run(id, complete_command(id, "k", upload, &parts)), Err(error));
+        assert_eq!(
+            replica.run(id, complete_command(id, "k", upload, &parts)),
+            Err(error)
+        );
     }
     assert_eq!(replica.object("k"), None);
-    let parts = [part(1, 6, 15 * MIB), part(2, 3, PART_BYTES_MIN), part(7, 4, 3)];
-    let tag = ETag { parts: Some(3), ..etag(20) };
-    let completed = Ok(IndexDone::Completed { version: id(1, 20), etag: tag });
-    assert_eq!(replica.run(id(1, 20), complete_command(id(1, 20), "k", upload, &parts)), completed);
+    let parts = [
+        part(1, 6, 15 * MIB),
+        part(2, 3, PART_BYTES_MIN),
+        part(7, 4, 3),
+    ];
+    let tag = ETag {
+        parts: Some(3),
+        ..etag(20)
+    };
+    let completed = Ok(IndexDone::Completed {
+        version: id(1, 20),
+        etag: tag,
+    });
+    assert_eq!(
+        replica.run(id(1, 20), complete_command(id(1, 20), "k", upload, &parts)),
+        completed
+    );
     assert_eq!(replica.object("k"), Some((id(1, 20), 20 * MIB + 3)));
-    // A repeated completion, with another id and from another gateway, gets the original reply and changes nothing.
-    assert_eq!(replica.run(id(2, 1), complete_command(id(2, 1), "k", upload, &parts)), completed);
+    // A repeated completion, with another id and from another gateway, gets the original reply and
+    // changes nothing.
+    assert_eq!(
+        replica.run(id(2, 1), complete_command(id(2, 1), "k", upload, &parts)),
+        completed
+    );
     assert_eq!(
         replica.run(id(1, 21), part_command(id(1, 21), "k", upload, 1, 5)),
         Err(IndexRejection::NoSuchUpload)
     );
-    let abort = IndexCommand::AbortUpload { bucket: BUCKET, key: key("k"), upload };
-    assert_eq!(replica.run(id(1, 22), abort), Err(IndexRejection::NoSuchUpload));
+    let abort = IndexCommand::AbortUpload {
+        bucket: BUCKET,
+        key: key("k"),
+        upload,
+    };
+    assert_eq!(
+        replica.run(id(1, 22), abort),
+        Err(IndexRejection::NoSuchUpload)
+    );
     // The replaced part and the unlisted part are released; the others stay live.
     replica.release_all();
-    let live: u64 = replica.live().iter().map(|(_, bytes)| u64::from(*bytes)).sum();
+    let live: u64 = replica
+        .live()
+        .iter()
+        .map(|(_, bytes)| u64::from(*bytes))
+        .sum();
     assert_eq!((live, replica.rows(Space::Parts)), (20 * MIB + 3, 3));
     let view = replica.query(&IndexQuery::Object {
         bucket: BUCKET,
         key: key("k"),
         range: Some((15 * MIB - 1, 15 * MIB + 1)),
     });
-    let IndexResponse::Object(Some(view)) = view else { panic!("{view:?}") };
-    let offsets: Vec<u64> = view.segments.iter().map(|segment| segment.object_offset).collect();
+    let IndexResponse::Object(Some(view)) = view else {
+        panic!("{view:?}")
+    };
+    let offsets: Vec<u64> = view
+        .segments
+        .iter()
+        .map(|segment| segment.object_offset)
+        .collect();
     assert_eq!((view.parts, offsets), (Some(3), vec![10 * MIB, 15 * MIB]));
     // Once the object is deleted and released, no rows remain, and the upload is forgotten.
     replica.run(id(1, 23), delete_command("k")).unwrap();
-    assert_eq!(replica.run(id(2, 2), complete_command(id(2, 2), "k", upload, &parts)), completed);
+    assert_eq!(
+        replica.run(id(2, 2), complete_command(id(2, 2), "k", upload, &parts)),
+        completed
+    );
     replica.release_all();
     assert_eq!(replica.live(), []);
-    assert_eq!((replica.rows(Space::Parts), replica.rows(Space::Uploads)), (0, 0));
+    assert_eq!(
+        (replica.rows(Space::Parts), replica.rows(Space::Uploads)),
+        (0, 0)
+    );
     let late = replica.run(id(2, 3), complete_command(id(2, 3), "k", upload, &parts));
     assert_eq!(late, Err(IndexRejection::NoSuchUpload));
 }
@@ -137,17 +223,33 @@ fn an_aborted_upload_leaves_nothing() {
     let upload = open(&mut replica, 1, "k");
     for number in 1..=600 {
         let id = id(1, 1 + u64::from(number));
-        replica.run(id, part_command(id, "k", upload, number, 5)).unwrap();
+        replica
+            .run(id, part_command(id, "k", upload, number, 5))
+            .unwrap();
     }
-    let IndexResponse::IsEmpty(false) = replica.query(&IndexQuery::IsEmpty { bucket: BUCKET }) else {
+    let IndexResponse::IsEmpty(false) = replica.query(&IndexQuery::IsEmpty { bucket: BUCKET })
+    else {
         panic!()
     };
-    replica.run(id(1, 700), IndexCommand::AbortUpload { bucket: BUCKET, key: key("k"), upload }).unwrap();
-    let IndexResponse::IsEmpty(true) = replica.query(&IndexQuery::IsEmpty { bucket: BUCKET }) else {
+    replica
+        .run(
+            id(1, 700),
+            IndexCommand::AbortUpload {
+                bucket: BUCKET,
+                key: key("k"),
+                upload,
+            },
+        )
+        .unwrap();
+    let IndexResponse::IsEmpty(true) = replica.query(&IndexQuery::IsEmpty { bucket: BUCKET })
+    else {
         panic!()
     };
     let late = part_command(id(1, 701), "k", upload, 1, 5);
-    assert_eq!(replica.run(id(1, 701), late), Err(IndexRejection::NoSuchUpload));
+    assert_eq!(
+        replica.run(id(1, 701), late),
+        Err(IndexRejection::NoSuchUpload)
+    );
     replica.release_all();
     assert_eq!((replica.live().len(), replica.rows(Space::Parts)), (0, 0));
 }
@@ -156,35 +258,69 @@ fn an_aborted_upload_leaves_nothing() {
 fn partly_released_multipart_object_is_unreadable() {
     let mut replica = Replica::new();
     let upload = open(&mut replica, 1, "k");
-    let parts: Vec<_> =
-        (1..=400).map(|number| (number, id(1, 1 + u64::from(number)), PART_BYTES_MIN)).collect();
+    let parts: Vec<_> = (1..=400)
+        .map(|number| (number, id(1, 1 + u64::from(number)), PART_BYTES_MIN))
+        .collect();
     for &(number, id, bytes) in &parts {
-        replica.run(id, part_command(id, "k", upload, number, bytes)).unwrap();
+        replica
+            .run(id, part_command(id, "k", upload, number, bytes))
+            .unwrap();
     }
-    replica.run(id(1, 500), complete_command(id(1, 500), "k", upload, &parts)).unwrap();
+    replica
+        .run(
+            id(1, 500),
+            complete_command(id(1, 500), "k", upload, &parts),
+        )
+        .unwrap();
     replica.run(id(1, 501), delete_command("k")).unwrap();
     // One response holds only a page of segments.
-    assert_eq!(replica.readable("k", id(1, 500)), Some(256 * PART_BYTES_MIN));
+    assert_eq!(
+        replica.readable("k", id(1, 500)),
+        Some(256 * PART_BYTES_MIN)
+    );
     let index = replica.index;
     replica.watermark(1, 0, index).unwrap();
     replica.watermark(2, 0, index).unwrap();
-    assert!((1..400).contains(&replica.rows(Space::Parts)), "{}", replica.rows(Space::Parts));
+    assert!(
+        (1..400).contains(&replica.rows(Space::Parts)),
+        "{}",
+        replica.rows(Space::Parts)
+    );
     assert_eq!(replica.readable("k", id(1, 500)), None);
     replica.release_all();
-    assert_eq!((replica.live().len(), replica.rows(Space::Parts), replica.rows(Space::Uploads)), (0, 0, 0));
+    assert_eq!(
+        (
+            replica.live().len(),
+            replica.rows(Space::Parts),
+            replica.rows(Space::Uploads)
+        ),
+        (0, 0, 0)
+    );
 }
 
 #[test]
 fn uploads_and_parts_are_listed_in_pages() {
     let mut replica = Replica::new();
     let names = ["a", "a", "a/1", "b", "a\0x"];
-    let uploads: Vec<UploadId> =
-        (1..).zip(names).map(|(sequence, name)| open(&mut replica, sequence, name)).collect();
+    let uploads: Vec<UploadId> = (1..)
+        .zip(names)
+        .map(|(sequence, name)| open(&mut replica, sequence, name))
+        .collect();
     let page = |prefix: &str, after: Option<(&str, Option<UploadId>)>, limit| {
         let after = after.map(|(key, upload)| (key.to_owned(), upload));
-        let query = IndexQuery::Uploads { bucket: BUCKET, prefix: prefix.into(), after, limit };
-        let IndexResponse::Uploads(found) = replica.query(&query) else { panic!() };
-        found.into_iter().map(|view| (view.key, view.upload)).collect::<Vec<_>>()
+        let query = IndexQuery::Uploads {
+            bucket: BUCKET,
+            prefix: prefix.into(),
+            after,
+            limit,
+        };
+        let IndexResponse::Uploads(found) = replica.query(&query) else {
+            panic!()
+        };
+        found
+            .into_iter()
+            .map(|view| (view.key, view.upload))
+            .collect::<Vec<_>>()
     };
     let at = |index: usize| (names[index].to_owned(), uploads[index]);
     assert_eq!(page("", None, 100), [at(0), at(1), at(4), at(2), at(3)]);
@@ -196,17 +332,39 @@ fn uploads_and_parts_are_listed_in_pages() {
 
     for number in 1..=5 {
         let id = id(1, 10 + u64::from(number));
-        replica.run(id, part_command(id, "b", uploads[3], number, 5)).unwrap();
+        replica
+            .run(id, part_command(id, "b", uploads[3], number, 5))
+            .unwrap();
     }
     let parts = |after, limit| {
-        let query = IndexQuery::Parts { bucket: BUCKET, key: key("b"), upload: uploads[3], after, limit };
-        let IndexResponse::Parts(Some(view)) = replica.query(&query) else { panic!() };
-        (view.parts.iter().map(|part| part.number).collect::<Vec<_>>(), view.has_more)
+        let query = IndexQuery::Parts {
+            bucket: BUCKET,
+            key: key("b"),
+            upload: uploads[3],
+            after,
+            limit,
+        };
+        let IndexResponse::Parts(Some(view)) = replica.query(&query) else {
+            panic!()
+        };
+        (
+            view.parts
+                .iter()
+                .map(|part| part.number)
+                .collect::<Vec<_>>(),
+            view.has_more,
+        )
     };
     assert_eq!(parts(0, 2), (vec![1, 2], true));
     assert_eq!(parts(2, 3), (vec![3, 4, 5], false));
     assert_eq!(parts(9, 3), (vec![], false));
-    let other = IndexQuery::Parts { bucket: BUCKET, key: key("a"), upload: uploads[3], after: 0, limit: 1 };
+    let other = IndexQuery::Parts {
+        bucket: BUCKET,
+        key: key("a"),
+        upload: uploads[3],
+        after: 0,
+        limit: 1,
+    };
     assert_eq!(replica.query(&other), IndexResponse::Parts(None));
 }
 
@@ -214,27 +372,59 @@ fn uploads_and_parts_are_listed_in_pages() {
 fn upload_listing_keeps_only_storage_class_and_acl() {
     let mut replica = Replica::new();
     let class = ("x-amz-storage-class".to_owned(), "STANDARD_IA".to_owned());
-    let acl = ("x-amz-access-control-policy".to_owned(), r#"["BOB",null]"#.to_owned());
-    let headers =
-        Headers(vec![("content-type".to_owned(), "text/plain".to_owned()), class.clone(), acl.clone()]);
-    let create =
-        IndexCommand::CreateUpload { bucket: BUCKET, key: key("k"), headers, checksum: None, created_ms: 5 };
+    let acl = (
+        "x-amz-access-control-policy".to_owned(),
+        r#"["BOB",null]"#.to_owned(),
+    );
+    let headers = Headers(vec![
+        ("content-type".to_owned(), "text/plain".to_owned()),
+        class.clone(),
+        acl.clone(),
+    ]);
+    let create = IndexCommand::CreateUpload {
+        bucket: BUCKET,
+        key: key("k"),
+        headers,
+        checksum: None,
+        created_ms: 5,
+    };
     replica.run(id(1, 1), create).unwrap();
-    let query = IndexQuery::Uploads { bucket: BUCKET, prefix: String::new(), after: None, limit: 9 };
-    let IndexResponse::Uploads(found) = replica.query(&query) else { panic!() };
-    assert_eq!(found.into_iter().map(|view| view.headers).collect::<Vec<_>>(), [Headers(vec![class, acl])]);
+    let query = IndexQuery::Uploads {
+        bucket: BUCKET,
+        prefix: String::new(),
+        after: None,
+        limit: 9,
+    };
+    let IndexResponse::Uploads(found) = replica.query(&query) else {
+        panic!()
+    };
+    assert_eq!(
+        found
+            .into_iter()
+            .map(|view| view.headers)
+            .collect::<Vec<_>>(),
+        [Headers(vec![class, acl])]
+    );
 }
 
 #[test]
 fn large_object_segments_are_paginated() {
     let mut replica = Replica::new();
     let size = 600 * 10 * MIB - 5;
-    replica.apply(&put_envelope(id(1, 1), "k", size, etag(1))).unwrap();
+    replica
+        .apply(&put_envelope(id(1, 1), "k", size, etag(1)))
+        .unwrap();
     let (mut at, mut pages) = (0, 0);
     while at < size {
-        let query =
-            IndexQuery::Segments { bucket: BUCKET, key: key("k"), version: id(1, 1), range: (at, size) };
-        let IndexResponse::Segments(Some(segments)) = replica.query(&query) else { panic!() };
+        let query = IndexQuery::Segments {
+            bucket: BUCKET,
+            key: key("k"),
+            version: id(1, 1),
+            range: (at, size),
+        };
+        let IndexResponse::Segments(Some(segments)) = replica.query(&query) else {
+            panic!()
+        };
         assert_eq!(segments[0].object_offset, at);
         let last = segments.last().unwrap();
         at = last.object_offset + u64::from(last.extent.bytes);

@@ -10,10 +10,22 @@ const IMAGE_BYTES: u32 = 100 << 10;
 fn repackable(replica: &Replica, rows: u32) -> Vec<String> {
     let (mut found, mut after) = (Vec::new(), None);
     loop {
-        let query = IndexQuery::Repackable { after, limit: rows, bytes_max: 256 << 10 };
-        let IndexResponse::Repackable(page) = replica.query(&query) else { panic!("another answer") };
-        let RepackPage { candidates: more, after: next } = page;
-        found.extend(more.into_iter().map(|object| object.key.as_str().to_owned()));
+        let query = IndexQuery::Repackable {
+            after,
+            limit: rows,
+            bytes_max: 256 << 10,
+        };
+        let IndexResponse::Repackable(page) = replica.query(&query) else {
+            panic!("another answer")
+        };
+        let RepackPage {
+            candidates: more,
+            after: next,
+        } = page;
+        found.extend(
+            more.into_iter()
+                .map(|object| object.key.as_str().to_owned()),
+        );
         if next.is_none() {
             return found;
         }
@@ -26,10 +38,25 @@ fn put_ten(replica: &mut Replica) {
     for number in 0..10 {
         let id = id(1, 100 + number);
         let (row, extent) = stripe(super::id(1, 100), 0, 10 * IMAGE_BYTES);
-        let extent = Extent { offset: number as u32 * IMAGE_BYTES, bytes: IMAGE_BYTES, ..extent };
-        let manifest = manifest(id, u64::from(IMAGE_BYTES), etag(1), Body::Extents(vec![extent]));
+        let extent = Extent {
+            offset: number as u32 * IMAGE_BYTES,
+            bytes: IMAGE_BYTES,
+            ..extent
+        };
+        let manifest = manifest(
+            id,
+            u64::from(IMAGE_BYTES),
+            etag(1),
+            Body::Extents(vec![extent]),
+        );
         let (key, precondition) = (key(&format!("ten/{number}")), Precondition::None);
-        let put = IndexCommand::PutObject { bucket: BUCKET, key, precondition, manifest, stripes: vec![row] };
+        let put = IndexCommand::PutObject {
+            bucket: BUCKET,
+            key,
+            precondition,
+            manifest,
+            stripes: vec![row],
+        };
         assert_eq!(replica.run(id, put), Ok(IndexDone::Done));
     }
 }
@@ -38,44 +65,97 @@ fn put_ten(replica: &mut Replica) {
 fn scattered_and_space_pinning_objects_are_found() {
     let mut replica = Replica::new();
     put_ten(&mut replica);
-    for (sequence, (name, bytes)) in
-        (1..).zip([("alone", IMAGE_BYTES), ("empty", 0), ("large", 300 << 10), ("tiny", 1)])
-    {
-        replica.apply(&put_envelope(id(1, sequence), name, u64::from(bytes), etag(1))).unwrap();
+    for (sequence, (name, bytes)) in (1..).zip([
+        ("alone", IMAGE_BYTES),
+        ("empty", 0),
+        ("large", 300 << 10),
+        ("tiny", 1),
+    ]) {
+        replica
+            .apply(&put_envelope(
+                id(1, sequence),
+                name,
+                u64::from(bytes),
+                etag(1),
+            ))
+            .unwrap();
     }
     for rows in [1, 3, 1000] {
-        assert_eq!(repackable(&replica, rows), ["alone", "tiny"], "{rows} rows at a time");
+        assert_eq!(
+            repackable(&replica, rows),
+            ["alone", "tiny"],
+            "{rows} rows at a time"
+        );
     }
     for number in 0..6 {
-        replica.run(id(1, 200 + number), delete_command(&format!("ten/{number}"))).unwrap();
+        replica
+            .run(
+                id(1, 200 + number),
+                delete_command(&format!("ten/{number}")),
+            )
+            .unwrap();
     }
     replica.release_all();
-    assert_eq!(repackable(&replica, 1000), ["alone", "ten/6", "ten/7", "ten/8", "ten/9", "tiny"]);
+    assert_eq!(
+        repackable(&replica, 1000),
+        ["alone", "ten/6", "ten/7", "ten/8", "ten/9", "tiny"]
+    );
 }
 
 #[test]
 fn noncurrent_versions_are_found_and_customer_encrypted_ones_skipped() {
     let mut replica = Replica::new();
-    for (sequence, kind) in (1..).zip([None, None, Some(EncryptionKind::Customer), Some(EncryptionKind::S3)])
-    {
+    for (sequence, kind) in (1..).zip([
+        None,
+        None,
+        Some(EncryptionKind::Customer),
+        Some(EncryptionKind::S3),
+    ]) {
         let id = id(1, sequence);
         let encryption = kind.map(|kind| {
             let (data_key, key_id) = (vec![1], String::new());
-            Box::new(Encryption { kind, data_key, key_id, context: None, bucket_key: false })
+            Box::new(Encryption {
+                kind,
+                data_key,
+                key_id,
+                context: None,
+                bucket_key: false,
+            })
         });
-        let IndexCommand::PutObject { bucket, key, precondition, manifest, stripes } =
-            put_command(id, "versions", u64::from(IMAGE_BYTES), etag(1), Precondition::None)
+        let IndexCommand::PutObject {
+            bucket,
+            key,
+            precondition,
+            manifest,
+            stripes,
+        } = put_command(
+            id,
+            "versions",
+            u64::from(IMAGE_BYTES),
+            etag(1),
+            Precondition::None,
+        )
         else {
             panic!("another command")
         };
-        let attributes = Attributes { encryption, ..Attributes::default() };
+        let attributes = Attributes {
+            encryption,
+            ..Attributes::default()
+        };
         let new = NewVersion {
             versioning: Versioning::Enabled,
             nonce: sequence,
             attributes,
             ..NewVersion::default()
         };
-        let put = IndexCommand::PutVersion { bucket, key, precondition, manifest, stripes, new };
+        let put = IndexCommand::PutVersion {
+            bucket,
+            key,
+            precondition,
+            manifest,
+            stripes,
+            new,
+        };
         replica.run(id, put).unwrap();
     }
     assert_eq!(repackable(&replica, 2), ["versions"; 3]);
@@ -85,26 +165,51 @@ fn noncurrent_versions_are_found_and_customer_encrypted_ones_skipped() {
 fn repack_preserves_object_and_releases_old_extents() {
     let mut replica = Replica::new();
     let image = u64::from(IMAGE_BYTES);
-    replica.apply(&put_envelope(id(1, 1), "k", image, etag(1))).unwrap();
-    let (repack, late) = (repack_command(&replica, id(1, 2), "k"), repack_command(&replica, id(2, 3), "k"));
+    replica
+        .apply(&put_envelope(id(1, 1), "k", image, etag(1)))
+        .unwrap();
+    let (repack, late) = (
+        repack_command(&replica, id(1, 2), "k"),
+        repack_command(&replica, id(2, 3), "k"),
+    );
     assert_eq!(replica.run(id(1, 2), repack), Ok(IndexDone::Done));
-    assert_eq!(replica.object("k"), Some((id(1, 1), image)), "the version should be unchanged");
-    assert_eq!(replica.live().len(), 2, "the old stripe should stay for readers");
+    assert_eq!(
+        replica.object("k"),
+        Some((id(1, 1), image)),
+        "the version should be unchanged"
+    );
+    assert_eq!(
+        replica.live().len(),
+        2,
+        "the old stripe should stay for readers"
+    );
     assert_eq!(
         replica.run(id(2, 3), late),
         Err(IndexRejection::PreconditionFailed),
         "a repack from the old extents should fail"
     );
     replica.release_all();
-    assert_eq!(replica.live(), [(stripe(id(1, 2), 0, IMAGE_BYTES).0.id, IMAGE_BYTES)]);
+    assert_eq!(
+        replica.live(),
+        [(stripe(id(1, 2), 0, IMAGE_BYTES).0.id, IMAGE_BYTES)]
+    );
 
     let repack = repack_command(&replica, id(1, 4), "k");
-    replica.apply(&put_envelope(id(1, 5), "k", 7, etag(1))).unwrap();
+    replica
+        .apply(&put_envelope(id(1, 5), "k", 7, etag(1)))
+        .unwrap();
     assert_eq!(
         replica.run(id(1, 4), repack),
         Err(IndexRejection::PreconditionFailed),
         "a repack of a replaced object should fail"
     );
     replica.release_all();
-    assert_eq!(replica.live().iter().map(|(_, bytes)| *bytes).collect::<Vec<_>>(), [7]);
+    assert_eq!(
+        replica
+            .live()
+            .iter()
+            .map(|(_, bytes)| *bytes)
+            .collect::<Vec<_>>(),
+        [7]
+    );
 }

@@ -1,4 +1,5 @@
-//! Tests of the commands that repair sends: replacing targets, marking slots as repaired, and clearing overrides.
+//! Tests of the commands that repair sends: replacing targets, marking slots as repaired, and
+//! clearing overrides.
 
 use super::cluster::{GroupZero, empty_replica};
 use super::*;
@@ -15,7 +16,9 @@ fn fourteen_nodes() -> GroupZero {
     for node in 1..=14 {
         group_0.register(node, &[node]).unwrap();
     }
-    group_0.run(ClusterCommand::BuildGroups { count: Some(16) }).unwrap();
+    group_0
+        .run(ClusterCommand::BuildGroups { count: Some(16) })
+        .unwrap();
     group_0
 }
 
@@ -24,7 +27,10 @@ fn map(group_0: &GroupZero) -> Arc<ClusterMap> {
 }
 
 fn replace(group_0: &mut GroupZero, node: u32, target: u32) -> TargetId {
-    let command = ClusterCommand::ReplaceTarget { node: NodeId(node), target: TargetId(target) };
+    let command = ClusterCommand::ReplaceTarget {
+        node: NodeId(node),
+        target: TargetId(target),
+    };
     match group_0.run(command) {
         Ok(ClusterDone::Target(id)) => id,
         other => panic!("{other:?}"),
@@ -33,25 +39,49 @@ fn replace(group_0: &mut GroupZero, node: u32, target: u32) -> TargetId {
 
 /// Returns the target's slots that still await repair.
 fn moving(map: &ClusterMap, target: TargetId) -> Vec<(GroupId, ShardIndex)> {
-    let slots = (0..).map(GroupId).zip(&map.groups).flat_map(|(group, row)| {
-        ShardIndex::all().zip(&row.slots).map(move |(index, slot)| ((group, index), slot))
-    });
-    let is_moving = |slot: &tenfour_placement::Slot| slot.target == target && !slot.sources.is_empty();
-    slots.filter(|(_, slot)| is_moving(slot)).map(|(at, _)| at).collect()
+    let slots = (0..)
+        .map(GroupId)
+        .zip(&map.groups)
+        .flat_map(|(group, row)| {
+            ShardIndex::all()
+                .zip(&row.slots)
+                .map(move |(index, slot)| ((group, index), slot))
+        });
+    let is_moving =
+        |slot: &tenfour_placement::Slot| slot.target == target && !slot.sources.is_empty();
+    slots
+        .filter(|(_, slot)| is_moving(slot))
+        .map(|(at, _)| at)
+        .collect()
 }
 
 #[test]
 fn lost_target_is_replaced_in_one_epoch_with_unique_id() {
     let mut group_0 = fourteen_nodes();
     let before = map(&group_0);
-    let rejected = ClusterCommand::ReplaceTarget { node: NodeId(4), target: TargetId(5) };
-    assert_eq!(group_0.run(rejected), Err(ClusterRejection::TargetRejected(TargetId(5))), "another node's");
+    let rejected = ClusterCommand::ReplaceTarget {
+        node: NodeId(4),
+        target: TargetId(5),
+    };
+    assert_eq!(
+        group_0.run(rejected),
+        Err(ClusterRejection::TargetRejected(TargetId(5))),
+        "another node's"
+    );
     let first = replace(&mut group_0, 5, 5);
     assert!(!before.targets.contains_key(&first));
-    assert_eq!(replace(&mut group_0, 5, 5), first, "an unregistered replacement id should be reused");
+    assert_eq!(
+        replace(&mut group_0, 5, 5),
+        first,
+        "an unregistered replacement id should be reused"
+    );
     let other = replace(&mut group_0, 6, 6);
     assert_ne!(other, first);
-    assert_eq!(map(&group_0), before, "the map should not change before registration");
+    assert_eq!(
+        map(&group_0),
+        before,
+        "the map should not change before registration"
+    );
 
     group_0.register(5, &[first.0]).unwrap();
     let after = map(&group_0);
@@ -59,10 +89,17 @@ fn lost_target_is_replaced_in_one_epoch_with_unique_id() {
     assert_eq!(after.targets[&TargetId(5)].state, TargetState::Poisoned);
     let slots = moving(&after, first);
     assert_eq!(slots.len(), 16, "one slot per placement group should move");
-    assert_eq!(tenfour_placement::diff(&before.groups, &after.groups).len(), 16, "no other slot should move");
+    assert_eq!(
+        tenfour_placement::diff(&before.groups, &after.groups).len(),
+        16,
+        "no other slot should move"
+    );
     assert_eq!(after.groups_at_full_width(), 0);
     for (group, index) in slots {
-        assert_eq!(after.groups[group.0 as usize].slot(index).sources, [TargetId(5)]);
+        assert_eq!(
+            after.groups[group.0 as usize].slot(index).sources,
+            [TargetId(5)]
+        );
     }
 
     // The replacement is lost too, and is replaced under the originally configured id.
@@ -72,8 +109,19 @@ fn lost_target_is_replaced_in_one_epoch_with_unique_id() {
     group_0.register(5, &[second.0]).unwrap();
     let map = map(&group_0);
     assert_eq!(map.targets[&first].state, TargetState::Poisoned);
-    assert_eq!(map.groups[0].slots.iter().filter(|slot| slot.target == second).count(), 1);
-    let slot = map.groups[0].slots.iter().find(|slot| slot.target == second).unwrap();
+    assert_eq!(
+        map.groups[0]
+            .slots
+            .iter()
+            .filter(|slot| slot.target == second)
+            .count(),
+        1
+    );
+    let slot = map.groups[0]
+        .slots
+        .iter()
+        .find(|slot| slot.target == second)
+        .unwrap();
     assert_eq!(slot.sources, [first, TargetId(5)]);
 }
 
@@ -93,13 +141,22 @@ fn slot_is_repaired_only_by_report_from_move_epoch_or_later() {
     for no_op in [
         repaired(early, next, &slots),
         repaired(moved.epoch, TargetId(6), &slots),
-        repaired(moved.epoch, next, &[(GroupId(99), ShardIndex::new(0).unwrap())]),
+        repaired(
+            moved.epoch,
+            next,
+            &[(GroupId(99), ShardIndex::new(0).unwrap())],
+        ),
     ] {
         assert_eq!(group_0.run(no_op), Ok(ClusterDone::Epoch(moved.epoch)));
     }
-    let state = |node, state| ClusterCommand::SetNodeState { node: NodeId(node), state };
+    let state = |node, state| ClusterCommand::SetNodeState {
+        node: NodeId(node),
+        state,
+    };
     group_0.run(state(9, NodeState::Down)).unwrap();
-    group_0.run(repaired(moved.epoch, next, &slots[..10])).unwrap();
+    group_0
+        .run(repaired(moved.epoch, next, &slots[..10]))
+        .unwrap();
     assert_eq!(moving(&map(&group_0), next), slots[10..]);
 
     // The remaining slots move away and back, so the earlier repair report no longer applies.
@@ -123,28 +180,54 @@ fn repaired_slots_create_epoch_without_moves() {
     let moved = map(&group_0);
     group_0.apply_fences(GROUP, &mut replica);
     let slots = moving(&moved, next);
-    group_0.run(ClusterCommand::SlotsRepaired { target: next, epoch: moved.epoch, slots }).unwrap();
+    group_0
+        .run(ClusterCommand::SlotsRepaired {
+            target: next,
+            epoch: moved.epoch,
+            slots,
+        })
+        .unwrap();
     assert_eq!(map(&group_0).groups_at_full_width(), 16);
-    let fences: Vec<Fence> =
-        pending_fences(&group_0.table, GROUP, 99).unwrap().into_iter().map(|(_, fences)| fences).collect();
+    let fences: Vec<Fence> = pending_fences(&group_0.table, GROUP, 99)
+        .unwrap()
+        .into_iter()
+        .map(|(_, fences)| fences)
+        .collect();
     assert_eq!(fences, [Fence::Epoch(Epoch(moved.epoch.0 + 1))]);
 }
 
-/// Creates an index group at epoch 5, in which slot 4 of placement group 0 moved, with stripes that have overrides for shards 3 and 4.
+/// Creates an index group at epoch 5, in which slot 4 of placement group 0 moved, with stripes that
+/// have overrides for shards 3 and 4.
 fn replica_with_overrides() -> Replica {
     let mut replica = Replica::new();
     let at = |index| ShardIndex::new(index).unwrap();
-    let moves = vec![SlotMove { group: GroupId(0), index: at(4), from: TargetId(40), to: TargetId(41) }];
-    replica.fence(Fence::Moves { epoch: Epoch(5), moves });
+    let moves = vec![SlotMove {
+        group: GroupId(0),
+        index: at(4),
+        from: TargetId(40),
+        to: TargetId(41),
+    }];
+    replica.fence(Fence::Moves {
+        epoch: Epoch(5),
+        moves,
+    });
     replica.fence(Fence::Epoch(Epoch(5)));
     for sequence in 1..=3 {
-        let mut command =
-            put_command(id(1, sequence), &format!("k{sequence}"), 5, etag(1), Precondition::None);
+        let mut command = put_command(
+            id(1, sequence),
+            &format!("k{sequence}"),
+            5,
+            etag(1),
+            Precondition::None,
+        );
         if let IndexCommand::PutObject { stripes, .. } = &mut command {
             stripes[0].epoch = Epoch(5);
             if sequence < 3 {
                 stripes[0].overrides = [(3, 77), (4, 78)]
-                    .map(|(index, target)| Override { index: at(index), target: TargetId(target) })
+                    .map(|(index, target)| Override {
+                        index: at(index),
+                        target: TargetId(target),
+                    })
                     .to_vec();
             }
         }
@@ -154,16 +237,31 @@ fn replica_with_overrides() -> Replica {
 }
 
 fn stripe_of(sequence: u64) -> StripeId {
-    StripeId { meta_group: GROUP, lease: LeaseId(1), counter: sequence * 1000 }
+    StripeId {
+        meta_group: GROUP,
+        lease: LeaseId(1),
+        counter: sequence * 1000,
+    }
 }
 
 /// Lists the stripes with overrides, each with its overridden shard indexes.
 fn listed(replica: &Replica, after: Option<StripeId>, limit: u32) -> Vec<(StripeId, Vec<usize>)> {
     let query = IndexQuery::StripesWithOverrides { after, limit };
-    let IndexResponse::Stripes(rows) = query_index(&replica.table, 1, &query).unwrap().response else {
+    let IndexResponse::Stripes(rows) = query_index(&replica.table, 1, &query).unwrap().response
+    else {
         panic!()
     };
-    rows.iter().map(|row| (row.id, row.overrides.iter().map(|entry| entry.index.get()).collect())).collect()
+    rows.iter()
+        .map(|row| {
+            (
+                row.id,
+                row.overrides
+                    .iter()
+                    .map(|entry| entry.index.get())
+                    .collect(),
+            )
+        })
+        .collect()
 }
 
 fn clear_overrides_command(epoch: u64, shards: &[(u64, usize, u32)]) -> IndexCommand {
@@ -172,7 +270,10 @@ fn clear_overrides_command(epoch: u64, shards: &[(u64, usize, u32)]) -> IndexCom
         index: ShardIndex::new(index).unwrap(),
         target: TargetId(target),
     };
-    IndexCommand::BringHome { epoch: Epoch(epoch), shards: shards.iter().map(shard).collect() }
+    IndexCommand::BringHome {
+        epoch: Epoch(epoch),
+        shards: shards.iter().map(shard).collect(),
+    }
 }
 
 #[test]
@@ -183,20 +284,45 @@ fn override_is_cleared_only_if_it_and_home_are_unchanged() {
     assert_eq!(listed(&replica, None, 1), both[..1]);
     assert_eq!(listed(&replica, Some(stripe_of(1)), 9), both[1..]);
     let mut send = |command| replica.run(id(0, 0), command);
-    // All are no-ops: a different override, an unknown stripe, a stripe without overrides, and a slot that has since moved.
-    assert_eq!(send(clear_overrides_command(5, &[(1, 3, 78), (9, 3, 77), (3, 3, 77)])), Ok(IndexDone::Done));
-    assert_eq!(send(clear_overrides_command(4, &[(1, 4, 78)])), Ok(IndexDone::Done));
+    // All are no-ops: a different override, an unknown stripe, a stripe without overrides, and a
+    // slot that has since moved.
+    assert_eq!(
+        send(clear_overrides_command(
+            5,
+            &[(1, 3, 78), (9, 3, 77), (3, 3, 77)]
+        )),
+        Ok(IndexDone::Done)
+    );
+    assert_eq!(
+        send(clear_overrides_command(4, &[(1, 4, 78)])),
+        Ok(IndexDone::Done)
+    );
     assert!(
-        matches!(send(clear_overrides_command(6, &[(1, 3, 77)])), Err(IndexRejection::Malformed(_))),
+        matches!(
+            send(clear_overrides_command(6, &[(1, 3, 77)])),
+            Err(IndexRejection::Malformed(_))
+        ),
         "an epoch newer than the group's should be rejected"
     );
     assert_eq!(listed(&replica, None, 9), both);
 
     let mut send = |command| replica.run(id(0, 0), command);
-    assert_eq!(send(clear_overrides_command(5, &[(1, 3, 77), (2, 4, 78)])), Ok(IndexDone::Done));
-    assert_eq!(send(clear_overrides_command(5, &[(1, 3, 77)])), Ok(IndexDone::Done), "sent twice");
-    assert_eq!(listed(&replica, None, 9), [(stripe_of(1), vec![4]), (stripe_of(2), vec![3])]);
-    replica.run(id(0, 0), clear_overrides_command(4, &[(2, 3, 77)])).unwrap();
+    assert_eq!(
+        send(clear_overrides_command(5, &[(1, 3, 77), (2, 4, 78)])),
+        Ok(IndexDone::Done)
+    );
+    assert_eq!(
+        send(clear_overrides_command(5, &[(1, 3, 77)])),
+        Ok(IndexDone::Done),
+        "sent twice"
+    );
+    assert_eq!(
+        listed(&replica, None, 9),
+        [(stripe_of(1), vec![4]), (stripe_of(2), vec![3])]
+    );
+    replica
+        .run(id(0, 0), clear_overrides_command(4, &[(2, 3, 77)]))
+        .unwrap();
     assert_eq!(
         listed(&replica, None, 9),
         [(stripe_of(1), vec![4])],
@@ -211,12 +337,27 @@ fn override_is_relocated_unless_it_changed_meanwhile() {
     let spread = |shards: &[(u64, usize, u32, u32)]| {
         let shard = |&(sequence, index, target, to): &(u64, usize, u32, u32)| {
             let index = ShardIndex::new(index).unwrap();
-            (DisplacedShard { stripe: stripe_of(sequence), index, target: TargetId(target) }, TargetId(to))
+            (
+                DisplacedShard {
+                    stripe: stripe_of(sequence),
+                    index,
+                    target: TargetId(target),
+                },
+                TargetId(to),
+            )
         };
-        IndexCommand::SpreadShards { shards: shards.iter().map(shard).collect() }
+        IndexCommand::SpreadShards {
+            shards: shards.iter().map(shard).collect(),
+        }
     };
-    // All are no-ops: a different override, an unknown stripe, a stripe without overrides, and a closed target.
-    let no_op = spread(&[(1, 3, 78, 50), (9, 3, 77, 50), (3, 3, 77, 50), (1, 3, 77, 60)]);
+    // All are no-ops: a different override, an unknown stripe, a stripe without overrides, and a
+    // closed target.
+    let no_op = spread(&[
+        (1, 3, 78, 50),
+        (9, 3, 77, 50),
+        (3, 3, 77, 50),
+        (1, 3, 77, 60),
+    ]);
     assert_eq!(replica.run(id(0, 0), no_op), Ok(IndexDone::Done));
     for _ in 0..2 {
         assert_eq!(
@@ -225,12 +366,18 @@ fn override_is_relocated_unless_it_changed_meanwhile() {
             "the command should be idempotent"
         );
     }
-    let query = IndexQuery::StripesWithOverrides { after: None, limit: 9 };
-    let IndexResponse::Stripes(rows) = query_index(&replica.table, 1, &query).unwrap().response else {
+    let query = IndexQuery::StripesWithOverrides {
+        after: None,
+        limit: 9,
+    };
+    let IndexResponse::Stripes(rows) = query_index(&replica.table, 1, &query).unwrap().response
+    else {
         panic!()
     };
-    let targets: Vec<Vec<u32>> =
-        rows.iter().map(|row| row.overrides.iter().map(|away| away.target.0).collect()).collect();
+    let targets: Vec<Vec<u32>> = rows
+        .iter()
+        .map(|row| row.overrides.iter().map(|away| away.target.0).collect())
+        .collect();
     assert_eq!(targets, [[50, 78], [77, 78]]);
 }
 

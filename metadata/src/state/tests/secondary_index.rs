@@ -21,29 +21,45 @@ fn put(replica: &mut Replica, sequence: u64) {
         stripes[0].group = GroupId((sequence % GROUPS) as u32);
         if sequence.is_multiple_of(5) {
             let index = sequence as usize % 14;
-            stripes[0].overrides = vec![Override { index: shard(index), target: TargetId(index as u32 % 3) }];
+            stripes[0].overrides = vec![Override {
+                index: shard(index),
+                target: TargetId(index as u32 % 3),
+            }];
         }
     }
     replica.run(id(1, sequence), command).unwrap();
 }
 
 fn backfill(replica: &mut Replica, limit: u32) {
-    replica.run(id(0, 0), IndexCommand::ListStripes { limit }).unwrap();
+    replica
+        .run(id(0, 0), IndexCommand::ListStripes { limit })
+        .unwrap();
     assert!(is_stripe_index_consistent(&replica.table).unwrap());
 }
 
 fn rows(replica: &Replica) -> Vec<StripeRow> {
-    match replica.query(&IndexQuery::Stripes { after: None, limit: u32::MAX }) {
+    match replica.query(&IndexQuery::Stripes {
+        after: None,
+        limit: u32::MAX,
+    }) {
         IndexResponse::Stripes(rows) => rows,
         other => panic!("{other:?}"),
     }
 }
 
 /// Collects all pages of a `StripesAt` query. Returns `None` until the index has been backfilled.
-fn stripes_at(table: &dyn Table, selectors: &[StripeSelector], limit: u32) -> Option<Vec<StripeId>> {
+fn stripes_at(
+    table: &dyn Table,
+    selectors: &[StripeSelector],
+    limit: u32,
+) -> Option<Vec<StripeId>> {
     let (mut found, mut after) = (Vec::new(), None);
     loop {
-        let query = IndexQuery::StripesAt { selectors: selectors.to_vec(), after, limit };
+        let query = IndexQuery::StripesAt {
+            selectors: selectors.to_vec(),
+            after,
+            limit,
+        };
         let IndexResponse::StripesAt(page) = query_index(table, 1, &query).unwrap().response else {
             panic!()
         };
@@ -72,16 +88,26 @@ fn index_is_backfilled_during_concurrent_changes() {
         // Delete rows on both sides of the backfill position.
         for deleted in [sequence - 40, 100 - sequence] {
             replica
-                .run(id(2, 2 * sequence + u64::from(deleted > 40)), delete_command(&format!("k{deleted}")))
+                .run(
+                    id(2, 2 * sequence + u64::from(deleted > 40)),
+                    delete_command(&format!("k{deleted}")),
+                )
                 .unwrap();
         }
-        let overridden = rows(&replica).into_iter().find(|row| !row.overrides.is_empty());
-        let overridden = overridden.filter(|_| sequence % 4 == 0).map(|row| DisplacedShard {
-            stripe: row.id,
-            index: row.overrides[0].index,
-            target: row.overrides[0].target,
-        });
-        let home = IndexCommand::BringHome { epoch: Epoch(0), shards: overridden.into_iter().collect() };
+        let overridden = rows(&replica)
+            .into_iter()
+            .find(|row| !row.overrides.is_empty());
+        let overridden = overridden
+            .filter(|_| sequence % 4 == 0)
+            .map(|row| DisplacedShard {
+                stripe: row.id,
+                index: row.overrides[0].index,
+                target: row.overrides[0].target,
+            });
+        let home = IndexCommand::BringHome {
+            epoch: Epoch(0),
+            shards: overridden.into_iter().collect(),
+        };
         replica.run(id(0, 0), home).unwrap();
         replica.watermark(2, 0, replica.index).unwrap();
         replica.watermark(1, 0, replica.index).unwrap();
@@ -92,21 +118,28 @@ fn index_is_backfilled_during_concurrent_changes() {
     assert!(rows.len() > 9 && rows.iter().any(|row| !row.overrides.is_empty()));
     let is_at = |row: &StripeRow, selector: &StripeSelector| match *selector {
         StripeSelector::Group(group) => row.group == group,
-        StripeSelector::OverrideFrom(group, index) => row.group == group && row.override_for(index).is_some(),
-        StripeSelector::OverrideOn(target) => {
-            row.overrides.iter().any(|overridden| overridden.target == target)
+        StripeSelector::OverrideFrom(group, index) => {
+            row.group == group && row.override_for(index).is_some()
         }
+        StripeSelector::OverrideOn(target) => row
+            .overrides
+            .iter()
+            .any(|overridden| overridden.target == target),
     };
     let groups = (0..GROUPS as u32).map(GroupId);
-    let slots = groups
-        .clone()
-        .flat_map(|group| (0..14).map(move |index| StripeSelector::OverrideFrom(group, shard(index))));
+    let slots = groups.clone().flat_map(|group| {
+        (0..14).map(move |index| StripeSelector::OverrideFrom(group, shard(index)))
+    });
     let all: Vec<StripeSelector> = groups
         .map(StripeSelector::Group)
         .chain(slots)
         .chain((0..3).map(TargetId).map(StripeSelector::OverrideOn))
         .collect();
-    for selectors in all.chunks(7).chain(all.chunks(100)).chain([all.as_slice(), &[]]) {
+    for selectors in all
+        .chunks(7)
+        .chain(all.chunks(100))
+        .chain([all.as_slice(), &[]])
+    {
         let expected: Vec<StripeId> = rows
             .iter()
             .filter(|row| selectors.iter().any(|selector| is_at(row, selector)))
@@ -132,13 +165,25 @@ fn id_range_query_does_not_read_rows() {
     let (from, to) = (rows[20].id, rows[170].id);
     let (mut found, mut after) = (Vec::new(), Some(from));
     while after.is_some() {
-        let query = IndexQuery::StripeIds { groups: groups.clone(), after, up_to: Some(to), limit: 4 };
-        let IndexResponse::StripeIds(Some(page)) = replica.query(&query) else { panic!() };
+        let query = IndexQuery::StripeIds {
+            groups: groups.clone(),
+            after,
+            up_to: Some(to),
+            limit: 4,
+        };
+        let IndexResponse::StripeIds(Some(page)) = replica.query(&query) else {
+            panic!()
+        };
         found.extend(page.items);
         after = page.up_to;
     }
-    let expected = rows[21..=170].iter().filter(|row| groups.contains(&row.group));
-    assert_eq!(found, expected.map(|row| (row.id, row.group)).collect::<Vec<_>>());
+    let expected = rows[21..=170]
+        .iter()
+        .filter(|row| groups.contains(&row.group));
+    assert_eq!(
+        found,
+        expected.map(|row| (row.id, row.group)).collect::<Vec<_>>()
+    );
 }
 
 /// Counts the seeks and rows read from a table.
@@ -174,18 +219,28 @@ fn disk_query_reads_only_that_disks_rows() {
     (1..=8000).for_each(|sequence| put(&mut replica, sequence));
     let read = |selectors: &[StripeSelector]| {
         let (rows, seeks) = (Cell::default(), Cell::default());
-        let counting = CountingTable { table: &replica.table, rows, seeks };
+        let counting = CountingTable {
+            table: &replica.table,
+            rows,
+            seeks,
+        };
         let found = stripes_at(&counting, selectors, 512).unwrap().len() as u64;
         (found, counting.rows.get(), counting.seeks.get())
     };
     let (found, rows, seeks) = read(&[StripeSelector::Group(GroupId(3))]);
     assert_eq!(found, 500);
-    assert!(rows < 3 * found && seeks < 5, "{rows} rows and {seeks} seeks for {found} stripes");
+    assert!(
+        rows < 3 * found && seeks < 5,
+        "{rows} rows and {seeks} seeks for {found} stripes"
+    );
 
     // The query that a node repeats while none of its shards is displaced.
     let slots: BTreeSet<StripeSelector> = (100..700)
         .map(|group| StripeSelector::OverrideFrom(GroupId(group), shard(group as usize % 14)))
         .collect();
     let (found, rows, seeks) = read(&slots.into_iter().collect::<Vec<_>>());
-    assert!((found, seeks) == (0, 1) && rows < 10, "{rows} rows and {seeks} seeks for an empty result");
+    assert!(
+        (found, seeks) == (0, 1) && rows < 10,
+        "{rows} rows and {seeks} seeks for an empty result"
+    );
 }

@@ -1,20 +1,24 @@
-//! Tests of group splits: every row ends up in exactly one of the two groups, and each serves its half.
+//! Tests of group splits: every row ends up in exactly one of the two groups, and each serves its
+//! half.
 
 use super::{
-    BUCKET, GROUP, MIB, Replica, complete_command, create_command, delete_command, etag, id, key, manifest,
-    part_command, put_command, stripe,
+    BUCKET, GROUP, MIB, Replica, complete_command, create_command, delete_command, etag, id, key,
+    manifest, part_command, put_command, stripe,
 };
 use crate::state::{
-    is_leaving_counted, is_stripe_index_consistent, is_trimmed, is_usage_consistent, split_at, split_off,
+    is_leaving_counted, is_stripe_index_consistent, is_trimmed, is_usage_consistent, split_at,
+    split_off,
 };
 use crate::table::Space;
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::{
-    BucketUsage, Fence, IndexCommand, IndexQuery, IndexRejection, IndexResponse, ListEntry, ListRequest,
-    Precondition, QuotaShare, StripeState, Usage,
+    BucketUsage, Fence, IndexCommand, IndexQuery, IndexRejection, IndexResponse, ListEntry,
+    ListRequest, Precondition, QuotaShare, StripeState, Usage,
 };
 use tenfour_types::limits::KEY_SLOTS;
-use tenfour_types::{Body, ConfigVersion, Extent, MetaGroupId, ObjectKey, StripeId, UploadId, key_slot};
+use tenfour_types::{
+    Body, ConfigVersion, Extent, MetaGroupId, ObjectKey, StripeId, UploadId, key_slot,
+};
 
 const CHILD: MetaGroupId = MetaGroupId(2);
 
@@ -36,12 +40,21 @@ fn names(count: usize, is_leaving: bool) -> Vec<String> {
 }
 
 fn listed(replica: &Replica) -> Vec<String> {
-    let request =
-        ListRequest { bucket: BUCKET, prefix: String::new(), delimiter: None, after: None, limit: 1000 };
+    let request = ListRequest {
+        bucket: BUCKET,
+        prefix: String::new(),
+        delimiter: None,
+        after: None,
+        limit: 1000,
+    };
     let IndexResponse::List(page) = replica.query(&IndexQuery::List(request)) else {
         panic!("another answer")
     };
-    page.entries.iter().map(ListEntry::sort_key).map(str::to_owned).collect()
+    page.entries
+        .iter()
+        .map(ListEntry::sort_key)
+        .map(str::to_owned)
+        .collect()
 }
 
 fn live(replicas: &[&Replica]) -> BTreeMap<StripeId, u32> {
@@ -53,8 +66,9 @@ fn live(replicas: &[&Replica]) -> BTreeMap<StripeId, u32> {
 }
 
 fn used(replica: &Replica) -> BucketUsage {
-    let IndexResponse::Usage(Some(usage)) = replica.query(&IndexQuery::Usage { buckets: vec![BUCKET] })
-    else {
+    let IndexResponse::Usage(Some(usage)) = replica.query(&IndexQuery::Usage {
+        buckets: vec![BUCKET],
+    }) else {
         panic!("not counted")
     };
     usage[0]
@@ -65,17 +79,33 @@ fn check(replica: &Replica) {
     assert!(is_stripe_index_consistent(&replica.table).unwrap());
 }
 
-/// Starts a split, counts the leaving usage while `meanwhile` writes, and divides the group. Returns the child.
+/// Starts a split, counts the leaving usage while `meanwhile` writes, and divides the group.
+/// Returns the child.
 fn split(parent: &mut Replica, meanwhile: impl FnOnce(&mut Replica)) -> Replica {
-    parent.fence(Fence::SplitStarted { parent: GROUP, child: CHILD, slots: slots() });
-    parent.run(id(0, 0), IndexCommand::CountLeaving { limit: 3 }).unwrap();
+    parent.fence(Fence::SplitStarted {
+        parent: GROUP,
+        child: CHILD,
+        slots: slots(),
+    });
+    parent
+        .run(id(0, 0), IndexCommand::CountLeaving { limit: 3 })
+        .unwrap();
     meanwhile(parent);
     while !is_leaving_counted(&parent.table, CHILD).unwrap() {
-        parent.run(id(0, 0), IndexCommand::CountLeaving { limit: 3 }).unwrap();
+        parent
+            .run(id(0, 0), IndexCommand::CountLeaving { limit: 3 })
+            .unwrap();
     }
     assert_eq!(split_at(&parent.table, CHILD).unwrap(), None);
-    let assignment = (0..KEY_SLOTS).map(|slot| if slot % 2 == 1 { CHILD } else { GROUP }).collect();
-    parent.fence(Fence::Split { parent: GROUP, child: CHILD, slots: assignment, since: ConfigVersion(0) });
+    let assignment = (0..KEY_SLOTS)
+        .map(|slot| if slot % 2 == 1 { CHILD } else { GROUP })
+        .collect();
+    parent.fence(Fence::Split {
+        parent: GROUP,
+        child: CHILD,
+        slots: assignment,
+        since: ConfigVersion(0),
+    });
     assert_eq!(split_at(&parent.table, CHILD).unwrap(), Some(parent.index));
     let mut child = Replica {
         table: parent.table.clone(),
@@ -94,7 +124,9 @@ fn trim(replica: &mut Replica) {
         if is_trimmed(&replica.table, ConfigVersion(0)).unwrap() {
             return;
         }
-        replica.run(id(0, 0), IndexCommand::Trim { limit: 3 }).unwrap();
+        replica
+            .run(id(0, 0), IndexCommand::Trim { limit: 3 })
+            .unwrap();
         check(replica);
     }
     panic!("never trimmed");
@@ -104,7 +136,9 @@ fn trim(replica: &mut Replica) {
 fn split_partitions_keys_without_loss_or_duplicates() {
     let mut parent = Replica::new();
     parent.fence(Fence::Slots(vec![GROUP; usize::from(KEY_SLOTS)]));
-    parent.run(id(0, 0), IndexCommand::ListStripes { limit: 9 }).unwrap();
+    parent
+        .run(id(0, 0), IndexCommand::ListStripes { limit: 9 })
+        .unwrap();
     parent.count(u32::MAX);
     let (stay, leave) = (names(9, false), names(9, true));
     let mut sequence = 0;
@@ -114,17 +148,28 @@ fn split_partitions_keys_without_loss_or_duplicates() {
     };
     for name in stay.iter().chain(&leave) {
         let put = next();
-        parent.run(put, put_command(put, name, 7, etag(1), Precondition::None)).unwrap();
+        parent
+            .run(put, put_command(put, name, 7, etag(1), Precondition::None))
+            .unwrap();
     }
     // Two objects in one stripe, one from each half.
     let (row, _) = stripe(id(1, 500), 0, 100);
     for (name, offset) in [(&stay[0], 0), (&leave[0], 40)] {
         let put = next();
-        let extent = Extent { stripe: row.id, offset, bytes: 40 };
+        let extent = Extent {
+            stripe: row.id,
+            offset,
+            bytes: 40,
+        };
         let manifest = manifest(put, 40, etag(2), Body::Extents(vec![extent]));
         let (precondition, stripes) = (Precondition::None, vec![row.clone()]);
-        let command =
-            IndexCommand::PutObject { bucket: BUCKET, key: key(name), precondition, manifest, stripes };
+        let command = IndexCommand::PutObject {
+            bucket: BUCKET,
+            key: key(name),
+            precondition,
+            manifest,
+            stripes,
+        };
         parent.run(put, command).unwrap();
     }
     // One completed multipart object, and two uploads in progress.
@@ -133,11 +178,15 @@ fn split_partitions_keys_without_loss_or_duplicates() {
             let (create, part) = (next(), next());
             parent.run(create, create_command(name)).unwrap();
             let upload = UploadId(create);
-            parent.run(part, part_command(part, name, upload, 1, 11 * MIB)).unwrap();
+            parent
+                .run(part, part_command(part, name, upload, 1, 11 * MIB))
+                .unwrap();
             if *name == leave[1] {
                 let complete = next();
                 let parts = [(1, part, 11 * MIB)];
-                parent.run(complete, complete_command(complete, name, upload, &parts)).unwrap();
+                parent
+                    .run(complete, complete_command(complete, name, upload, &parts))
+                    .unwrap();
             }
             upload
         })
@@ -145,7 +194,12 @@ fn split_partitions_keys_without_loss_or_duplicates() {
 
     let later = next();
     let mut child = split(&mut parent, |parent| {
-        parent.run(later, put_command(later, &leave[3], 9, etag(3), Precondition::None)).unwrap();
+        parent
+            .run(
+                later,
+                put_command(later, &leave[3], 9, etag(3), Precondition::None),
+            )
+            .unwrap();
     });
     let mut whole = Replica {
         table: parent.table.clone(),
@@ -163,7 +217,10 @@ fn split_partitions_keys_without_loss_or_duplicates() {
     assert_eq!(ours.bytes, 8 * 7 + 40 + 11 * MIB);
     assert_eq!(theirs.bytes, 6 * 7 + 40 + 9 + 22 * MIB);
     for _ in 0..2 {
-        assert_eq!((listed(&parent), listed(&child)), (stay.clone(), leave.clone()));
+        assert_eq!(
+            (listed(&parent), listed(&child)),
+            (stay.clone(), leave.clone())
+        );
         assert_eq!(child.object(&leave[3]), Some((later, 9)));
         trim(&mut parent);
         trim(&mut child);
@@ -172,9 +229,16 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         replica.release_all();
         check(replica);
     }
-    assert_eq!(live(&[&parent, &child]), all, "every extent should be counted in exactly one group");
+    assert_eq!(
+        live(&[&parent, &child]),
+        all,
+        "every extent should be counted in exactly one group"
+    );
     assert_eq!((used(&parent).used, used(&child).used), (ours, theirs));
-    assert_eq!((parent.rows(Space::Parts), child.rows(Space::Parts)), (1, 2));
+    assert_eq!(
+        (parent.rows(Space::Parts), child.rows(Space::Parts)),
+        (1, 2)
+    );
 
     // The upload continues in its key's new group, even with stripe ids that name the parent.
     let part = next();
@@ -185,7 +249,10 @@ fn split_partitions_keys_without_loss_or_duplicates() {
     // The rejection is not recorded, so that the same command can be resent to the right group.
     for _ in 0..2 {
         let error = parent.run(rejected, again.clone()).unwrap_err();
-        assert!(matches!(error, IndexRejection::Malformed(_) | IndexRejection::Moved), "{error}");
+        assert!(
+            matches!(error, IndexRejection::Malformed(_) | IndexRejection::Moved),
+            "{error}"
+        );
     }
 }
 
@@ -198,7 +265,10 @@ fn replies_survive_split_and_child_accepts_new_commands() {
     let put = put_command(first, name, 7, etag(1), Precondition::Absent);
     let done = parent.run(first, put.clone());
     let mut child = split(&mut parent, |_| {});
-    assert_eq!([parent.run(first, put.clone()), child.run(first, put)], [done.clone(), done]);
+    assert_eq!(
+        [parent.run(first, put.clone()), child.run(first, put)],
+        [done.clone(), done]
+    );
     child.run(second, delete_command(name)).unwrap();
     assert_eq!(child.object(name), None);
     assert_eq!(
@@ -207,12 +277,16 @@ fn replies_survive_split_and_child_accepts_new_commands() {
         "a read that started in the parent should be able to continue"
     );
     let stripes = vec![stripe(first, 0, 7).0.id];
-    let outcomes =
-        |replica: &Replica| match replica.query(&IndexQuery::StripeStates { stripes: stripes.clone() }) {
-            IndexResponse::StripeStates(outcomes) => outcomes,
-            other => panic!("{other:?}"),
-        };
-    assert!(matches!(outcomes(&child)[..], [StripeState::Referenced { .. }]));
+    let outcomes = |replica: &Replica| match replica.query(&IndexQuery::StripeStates {
+        stripes: stripes.clone(),
+    }) {
+        IndexResponse::StripeStates(outcomes) => outcomes,
+        other => panic!("{other:?}"),
+    };
+    assert!(matches!(
+        outcomes(&child)[..],
+        [StripeState::Referenced { .. }]
+    ));
     for replica in [&mut parent, &mut child] {
         trim(replica);
         replica.release_all();
@@ -227,14 +301,29 @@ fn split_preserves_total_quota() {
     parent.count(u32::MAX);
     for (sequence, name) in (1..).zip(names(2, false).iter().chain(&names(4, true))) {
         let put = id(1, sequence);
-        parent.run(put, put_command(put, name, 10, etag(1), Precondition::None)).unwrap();
+        parent
+            .run(put, put_command(put, name, 10, etag(1), Precondition::None))
+            .unwrap();
     }
-    let share = QuotaShare { objects: Some(10), bytes: None };
-    parent.fence(Fence::QuotaShares { bucket: BUCKET, revision: 4, shares: vec![(GROUP, share)] });
+    let share = QuotaShare {
+        objects: Some(10),
+        bytes: None,
+    };
+    parent.fence(Fence::QuotaShares {
+        bucket: BUCKET,
+        revision: 4,
+        shares: vec![(GROUP, share)],
+    });
     let child = split(&mut parent, |_| {});
     let usage = |objects, limit| BucketUsage {
-        used: Usage { objects, bytes: 10 * objects },
-        share: QuotaShare { objects: Some(limit), bytes: None },
+        used: Usage {
+            objects,
+            bytes: 10 * objects,
+        },
+        share: QuotaShare {
+            objects: Some(limit),
+            bytes: None,
+        },
         revision: 4,
     };
     assert_eq!([used(&parent), used(&child)], [usage(2, 4), usage(4, 6)]);
@@ -246,10 +335,19 @@ fn both_groups_recount_if_leaving_usage_is_unknown() {
     parent.count(u32::MAX);
     for (sequence, name) in (1..).zip(names(2, false).iter().chain(&names(3, true))) {
         let put = id(1, sequence);
-        parent.run(put, put_command(put, name, 10, etag(1), Precondition::None)).unwrap();
+        parent
+            .run(put, put_command(put, name, 10, etag(1), Precondition::None))
+            .unwrap();
     }
-    let assignment = (0..KEY_SLOTS).map(|slot| if slot % 2 == 1 { CHILD } else { GROUP }).collect();
-    parent.fence(Fence::Split { parent: GROUP, child: CHILD, slots: assignment, since: ConfigVersion(7) });
+    let assignment = (0..KEY_SLOTS)
+        .map(|slot| if slot % 2 == 1 { CHILD } else { GROUP })
+        .collect();
+    parent.fence(Fence::Split {
+        parent: GROUP,
+        child: CHILD,
+        slots: assignment,
+        since: ConfigVersion(7),
+    });
     let mut child = Replica {
         table: parent.table.clone(),
         index: parent.index,
@@ -260,13 +358,29 @@ fn both_groups_recount_if_leaving_usage_is_unknown() {
     assert_eq!(parent.used(), None);
     for (replica, objects) in [(&mut parent, 2), (&mut child, 3)] {
         replica.count(u32::MAX);
-        assert_eq!(replica.used(), Some(Usage { objects, bytes: 10 * objects }));
+        assert_eq!(
+            replica.used(),
+            Some(Usage {
+                objects,
+                bytes: 10 * objects
+            })
+        );
         check(replica);
     }
     let moved = ObjectKey::new(&names(1, true)[0]).unwrap();
-    let command = IndexCommand::DeleteObject { bucket: BUCKET, key: moved, precondition: Precondition::None };
-    let envelope =
-        tenfour_metadata_client::api::Envelope { id: id(1, 99), config: ConfigVersion(7), command };
+    let command = IndexCommand::DeleteObject {
+        bucket: BUCKET,
+        key: moved,
+        precondition: Precondition::None,
+    };
+    let envelope = tenfour_metadata_client::api::Envelope {
+        id: id(1, 99),
+        config: ConfigVersion(7),
+        command,
+    };
     assert_eq!(parent.apply(&envelope), Err(IndexRejection::Moved));
-    assert!(child.apply(&envelope).is_ok(), "the child should accept the same command id");
+    assert!(
+        child.apply(&envelope).is_ok(),
+        "the child should accept the same command id"
+    );
 }

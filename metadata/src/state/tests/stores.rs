@@ -22,16 +22,37 @@ fn fill(store: &impl Store) -> Vec<IndexReply> {
         store.commit(changes.unwrap()).unwrap();
     };
     let fence = |number, fence| envelope(id(0, 0), IndexCommand::Fence { number, fence });
-    batch(vec![fence(1, Fence::LeaseGranted(LeaseId(1))), fence(2, Fence::Config(ConfigVersion(0)))]);
+    batch(vec![
+        fence(1, Fence::LeaseGranted(LeaseId(1))),
+        fence(2, Fence::Config(ConfigVersion(0))),
+    ]);
     for round in 0..40u64 {
         let puts = (0..8).map(|at| {
             let id = id(1, round * 8 + at + 1);
-            put_envelope(id, &format!("key-{}", (round * 5 + at * 3) % 50), 1 + at * 4 * MIB, etag(at))
+            put_envelope(
+                id,
+                &format!("key-{}", (round * 5 + at * 3) % 50),
+                1 + at * 4 * MIB,
+                etag(at),
+            )
         });
         batch(puts.collect());
-        batch(vec![envelope(id(1, 10_000 + round), delete_command(&format!("key-{round}")))]);
-        let watermark = Watermark { commands_below: round * 8, stripes_below: 0, reads_below: round * 2 };
-        batch(vec![envelope(id(0, 0), IndexCommand::Watermark { lease: LeaseId(1), watermark })]);
+        batch(vec![envelope(
+            id(1, 10_000 + round),
+            delete_command(&format!("key-{round}")),
+        )]);
+        let watermark = Watermark {
+            commands_below: round * 8,
+            stripes_below: 0,
+            reads_below: round * 2,
+        };
+        batch(vec![envelope(
+            id(0, 0),
+            IndexCommand::Watermark {
+                lease: LeaseId(1),
+                watermark,
+            },
+        )]);
     }
     let upload = UploadId(id(1, 20_000));
     batch(vec![envelope(upload.0, create_command("big"))]);
@@ -41,9 +62,13 @@ fn fill(store: &impl Store) -> Vec<IndexReply> {
     });
     batch(parts.collect());
     // A manifest with many parts exercises large values.
-    let parts: Vec<_> =
-        (1..=900).map(|number| (number, id(1, 20_000 + u64::from(number)), 5 * MIB)).collect();
-    batch(vec![envelope(id(1, 30_000), complete_command(id(1, 30_000), "big", upload, &parts))]);
+    let parts: Vec<_> = (1..=900)
+        .map(|number| (number, id(1, 20_000 + u64::from(number)), 5 * MIB))
+        .collect();
+    batch(vec![envelope(
+        id(1, 30_000),
+        complete_command(id(1, 30_000), "big", upload, &parts),
+    )]);
     replies
 }
 
@@ -54,7 +79,11 @@ fn stream(store: &impl Store) -> Vec<u8> {
 }
 
 fn sled_store(dir: &std::path::Path) -> SledStore {
-    let database = sled::Config::default().path(dir).segment_size(16 << 20).open().unwrap();
+    let database = sled::Config::default()
+        .path(dir)
+        .segment_size(16 << 20)
+        .open()
+        .unwrap();
     let file = std::fs::File::open(dir.join("db")).unwrap();
     SledStore::open(database, "cluster", Arc::new(move || file.sync_data())).unwrap()
 }
@@ -73,9 +102,11 @@ fn stores_produce_identical_replies_and_interchangeable_snapshots() {
     assert!(snapshot == stream(&fjall) && snapshot == stream(&sled));
 
     let expected = memory.read(|table| digest(table)).unwrap();
-    for (name, into) in
-        [("memory", &MemoryStore::new() as &dyn SnapshotTarget), ("fjall", &fjall), ("sled", &sled)]
-    {
+    for (name, into) in [
+        ("memory", &MemoryStore::new() as &dyn SnapshotTarget),
+        ("fjall", &fjall),
+        ("sled", &sled),
+    ] {
         let summary = into.install_snapshot(&mut snapshot.as_slice());
         assert_eq!(summary, expected, "{name}");
         assert_eq!(into.digest(), expected, "{name}");

@@ -1,18 +1,27 @@
-//! Tests of bucket usage and quota shares. The model tests check that usage is correct after arbitrary histories.
+//! Tests of bucket usage and quota shares. The model tests check that usage is correct after
+//! arbitrary histories.
 
 use super::cluster::{GroupZero, empty_replica};
 use super::versions::{delete_version, put_version};
 use super::*;
 use crate::state::{cluster_config, is_usage_consistent};
 use tenfour_metadata_client::api::cluster::{
-    BucketChange, ClusterCommand, ClusterDone, ClusterRejection, Identities, IdentityChange, Quota, User,
+    BucketChange, ClusterCommand, ClusterDone, ClusterRejection, Identities, IdentityChange, Quota,
+    User,
 };
 use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, QuotaShare};
 use tenfour_types::{Attributes, BucketName, VersionRef, Versioning};
 
 fn share(replica: &mut Replica, objects: Option<u64>, bytes: Option<u64>) {
-    let shares = vec![(MetaGroupId(2), QuotaShare::default()), (GROUP, QuotaShare { objects, bytes })];
-    replica.fence(Fence::QuotaShares { bucket: BUCKET, revision: 1, shares });
+    let shares = vec![
+        (MetaGroupId(2), QuotaShare::default()),
+        (GROUP, QuotaShare { objects, bytes }),
+    ];
+    replica.fence(Fence::QuotaShares {
+        bucket: BUCKET,
+        revision: 1,
+        shares,
+    });
 }
 
 fn rejected(objects: u64, bytes: u64) -> IndexReply {
@@ -31,7 +40,11 @@ fn quota_share_is_enforced_to_the_byte() {
     assert_eq!(put(&mut replica, 1, "a", 11), rejected(1, 11));
     put(&mut replica, 2, "a", 7).unwrap();
     assert_eq!(put(&mut replica, 3, "b", 4), rejected(1, 4));
-    assert_eq!(replica.rows(Space::Stripes), 1, "a rejected PUT should leave no stripe row");
+    assert_eq!(
+        replica.rows(Space::Stripes),
+        1,
+        "a rejected PUT should leave no stripe row"
+    );
     put(&mut replica, 4, "a", 10).unwrap();
     assert_eq!(put(&mut replica, 5, "a", 11), rejected(0, 1));
     put(&mut replica, 6, "b", 0).unwrap();
@@ -48,7 +61,11 @@ fn quota_share_is_enforced_to_the_byte() {
     assert_eq!(put(&mut replica, 9, "a", 10), rejected(0, 1));
     replica.run(id(1, 10), delete_command("a")).unwrap();
     assert_eq!(replica.used(), Some(Usage::object(0)));
-    replica.fence(Fence::QuotaShares { bucket: BUCKET, revision: 2, shares: Vec::new() });
+    replica.fence(Fence::QuotaShares {
+        bucket: BUCKET,
+        revision: 2,
+        shares: Vec::new(),
+    });
     put(&mut replica, 11, "a", 100).unwrap();
 }
 
@@ -60,7 +77,10 @@ fn parts_count_on_upload_and_not_again_on_complete() {
     let upload = UploadId(id(1, 1));
     replica.run(upload.0, create_command("k")).unwrap();
     let mut part = |sequence, number, size| {
-        replica.run(id(1, sequence), part_command(id(1, sequence), "k", upload, number, size))
+        replica.run(
+            id(1, sequence),
+            part_command(id(1, sequence), "k", upload, number, size),
+        )
     };
     part(2, 1, 6 * MIB).unwrap();
     assert_eq!(part(3, 2, 5 * MIB), rejected(0, 5 * MIB));
@@ -72,7 +92,9 @@ fn parts_count_on_upload_and_not_again_on_complete() {
     assert_eq!(replica.used(), Some(Usage::object(5 * MIB)));
     let other = UploadId(id(1, 7));
     replica.run(other.0, create_command("l")).unwrap();
-    replica.run(id(1, 8), part_command(id(1, 8), "l", other, 1, 3)).unwrap();
+    replica
+        .run(id(1, 8), part_command(id(1, 8), "l", other, 1, 3))
+        .unwrap();
     let complete = complete_command(id(1, 9), "l", other, &[(1, id(1, 8), 3)]);
     assert_eq!(
         replica.run(id(1, 9), complete),
@@ -80,7 +102,12 @@ fn parts_count_on_upload_and_not_again_on_complete() {
         "completion should be rejected, but keep the parts"
     );
     replica.run(id(1, 10), delete_command("k")).unwrap();
-    replica.run(id(1, 11), complete_command(id(1, 11), "l", other, &[(1, id(1, 8), 3)])).unwrap();
+    replica
+        .run(
+            id(1, 11),
+            complete_command(id(1, 11), "l", other, &[(1, id(1, 8), 3)]),
+        )
+        .unwrap();
     assert_eq!(replica.used(), Some(Usage::object(3)));
 }
 
@@ -91,19 +118,35 @@ fn replaced_versions_count_and_a_delete_is_never_rejected() {
     share(&mut replica, Some(2), Some(10));
     let put = |replica: &mut Replica, sequence| {
         let id = id(1, sequence);
-        replica.run(id, put_version(id, "k", Versioning::Enabled, Attributes::default()))
+        replica.run(
+            id,
+            put_version(id, "k", Versioning::Enabled, Attributes::default()),
+        )
     };
-    let Ok(IndexDone::Version(first)) = put(&mut replica, 1) else { panic!() };
+    let Ok(IndexDone::Version(first)) = put(&mut replica, 1) else {
+        panic!()
+    };
     put(&mut replica, 2).unwrap();
     assert_eq!(put(&mut replica, 3), rejected(1, 5));
     replica.run(id(1, 4), delete_version("k", None)).unwrap();
     assert_eq!(
         replica.used(),
-        Some(Usage { objects: 3, bytes: 10 }),
+        Some(Usage {
+            objects: 3,
+            bytes: 10
+        }),
         "a delete marker should count as an object of zero bytes"
     );
-    replica.run(id(1, 5), delete_version("k", Some(VersionRef::Id(first)))).unwrap();
-    assert_eq!(replica.used(), Some(Usage { objects: 2, bytes: 5 }));
+    replica
+        .run(id(1, 5), delete_version("k", Some(VersionRef::Id(first))))
+        .unwrap();
+    assert_eq!(
+        replica.used(),
+        Some(Usage {
+            objects: 2,
+            bytes: 5
+        })
+    );
 }
 
 #[test]
@@ -114,20 +157,42 @@ fn usage_is_backfilled_during_concurrent_changes() {
     }
     let upload = UploadId(id(1, 41));
     replica.run(upload.0, create_command("u")).unwrap();
-    replica.run(id(1, 42), part_command(id(1, 42), "u", upload, 1, 1000)).unwrap();
+    replica
+        .run(id(1, 42), part_command(id(1, 42), "u", upload, 1, 1000))
+        .unwrap();
     assert_eq!(replica.used(), None);
     let mut changes_meanwhile = 0;
     for sequence in 43..=82 {
         changes_meanwhile += u64::from(replica.used().is_none());
         replica.count(1);
-        put(&mut replica, sequence, &format!("k{}", 3 * sequence % 60), 1).unwrap();
-        replica.run(id(2, sequence), delete_command(&format!("k{}", 7 * sequence % 60))).unwrap();
-        replica.run(id(2, 100 + sequence), part_command(id(2, 100 + sequence), "u", upload, 2, 5)).unwrap();
+        put(
+            &mut replica,
+            sequence,
+            &format!("k{}", 3 * sequence % 60),
+            1,
+        )
+        .unwrap();
+        replica
+            .run(
+                id(2, sequence),
+                delete_command(&format!("k{}", 7 * sequence % 60)),
+            )
+            .unwrap();
+        replica
+            .run(
+                id(2, 100 + sequence),
+                part_command(id(2, 100 + sequence), "u", upload, 2, 5),
+            )
+            .unwrap();
         assert!(is_usage_consistent(&replica.table).unwrap());
     }
     assert!(changes_meanwhile > 9, "{changes_meanwhile}");
     replica.count(u32::MAX);
-    assert!(replica.used().is_some_and(|usage| usage.bytes > 1005 && usage.objects > 10));
+    assert!(
+        replica
+            .used()
+            .is_some_and(|usage| usage.bytes > 1005 && usage.objects > 10)
+    );
     assert!(is_usage_consistent(&replica.table).unwrap());
 }
 
@@ -139,7 +204,9 @@ fn upload_with_many_parts_is_counted_in_its_own_step() {
         replica.run(upload.0, create_command(name)).unwrap();
         for number in 1..=3 {
             let id = id(1, first + u64::from(number));
-            replica.run(id, part_command(id, name, upload, number, 1)).unwrap();
+            replica
+                .run(id, part_command(id, name, upload, number, 1))
+                .unwrap();
         }
     }
     // These steps count the (empty) versions and the first upload.
@@ -155,19 +222,41 @@ fn quota_allocation_needs_latest_revision_and_is_removed_with_bucket() {
     let mut group_0 = GroupZero::new();
     let mut replica = empty_replica(GROUP);
     let name = BucketName::new("photos").unwrap();
-    let create = ClusterCommand::CreateBucket { name, owner: "root".into(), created_ms: 1 };
-    let Ok(ClusterDone::Bucket(bucket)) = group_0.run(create) else { panic!("no bucket") };
+    let create = ClusterCommand::CreateBucket {
+        name,
+        owner: "root".into(),
+        created_ms: 1,
+    };
+    let Ok(ClusterDone::Bucket(bucket)) = group_0.run(create) else {
+        panic!("no bucket")
+    };
     let bucket = bucket.id;
     let allocate_quota = |quota, bucket, revision, bytes| {
-        let share = QuotaShare { objects: None, bytes: Some(bytes) };
-        ClusterCommand::DistributeQuota { bucket, quota, revision, shares: vec![(GROUP, share)] }
+        let share = QuotaShare {
+            objects: None,
+            bytes: Some(bytes),
+        };
+        ClusterCommand::DistributeQuota {
+            bucket,
+            quota,
+            revision,
+            shares: vec![(GROUP, share)],
+        }
     };
-    let old = Quota { bytes: Some(100), ..Quota::default() };
-    let new = Quota { bytes: Some(60), ..Quota::default() };
+    let old = Quota {
+        bytes: Some(100),
+        ..Quota::default()
+    };
+    let new = Quota {
+        bytes: Some(60),
+        ..Quota::default()
+    };
     for quota in [old, new] {
         let (name, text) = (Quota::BUCKET_DOCUMENT.to_owned(), Some(quota.to_string()));
         let change = BucketChange::Document { name, text };
-        group_0.run(ClusterCommand::ChangeBucket { bucket, change }).unwrap();
+        group_0
+            .run(ClusterCommand::ChangeBucket { bucket, change })
+            .unwrap();
     }
     let allocate = |bucket, revision, bytes| allocate_quota(new, bucket, revision, bytes);
     assert_eq!(
@@ -176,21 +265,36 @@ fn quota_allocation_needs_latest_revision_and_is_removed_with_bucket() {
         "a distribution of the old quota should be rejected"
     );
     assert_eq!(group_0.run(allocate(bucket, 0, 5)), Ok(ClusterDone::Done));
-    assert_eq!(group_0.run(allocate(bucket, 0, 50)), Err(ClusterRejection::QuotaChanged));
+    assert_eq!(
+        group_0.run(allocate(bucket, 0, 50)),
+        Err(ClusterRejection::QuotaChanged)
+    );
     assert_eq!(group_0.run(allocate(bucket, 1, 6)), Ok(ClusterDone::Done));
-    assert_eq!(group_0.run(allocate(BucketId(99), 0, 5)), Err(ClusterRejection::NoSuchBucket));
+    assert_eq!(
+        group_0.run(allocate(BucketId(99), 0, 5)),
+        Err(ClusterRejection::NoSuchBucket)
+    );
     group_0.apply_fences(GROUP, &mut replica);
     replica.count(u32::MAX);
-    let known = |replica: &Replica| match replica.query(&IndexQuery::Usage { buckets: vec![bucket] }) {
+    let known = |replica: &Replica| match replica.query(&IndexQuery::Usage {
+        buckets: vec![bucket],
+    }) {
         IndexResponse::Usage(Some(usage)) => (usage[0].revision, usage[0].share.bytes),
         other => panic!("{other:?}"),
     };
     assert_eq!(known(&replica), (2, Some(6)));
 
-    let Ok(ClusterDone::Closing { round }) = group_0.run(ClusterCommand::CloseBucket { bucket }) else {
+    let Ok(ClusterDone::Closing { round }) = group_0.run(ClusterCommand::CloseBucket { bucket })
+    else {
         panic!()
     };
-    group_0.run(ClusterCommand::FinishCloseBucket { bucket, round, empty: true }).unwrap();
+    group_0
+        .run(ClusterCommand::FinishCloseBucket {
+            bucket,
+            round,
+            empty: true,
+        })
+        .unwrap();
     group_0.apply_fences(GROUP, &mut replica);
     assert_eq!(known(&replica), (0, None));
 }
@@ -200,23 +304,55 @@ fn user_bucket_quota_is_enforced_and_not_inherited() {
     let mut group_0 = GroupZero::new();
     let user = || {
         let [access_key, secret_key, display_name] = ["eve", "secret", "eve"].map(str::to_owned);
-        User { access_key, secret_key, display_name, enabled: true, root: false }
+        User {
+            access_key,
+            secret_key,
+            display_name,
+            enabled: true,
+            root: false,
+        }
     };
-    group_0.run(ClusterCommand::PutUser { user: user() }).unwrap();
-    let quota = Quota { buckets: Some(1), ..Quota::default() };
+    group_0
+        .run(ClusterCommand::PutUser { user: user() })
+        .unwrap();
+    let quota = Quota {
+        buckets: Some(1),
+        ..Quota::default()
+    };
     let documents = vec![(Quota::user_document("eve"), Some(quota.to_string()))];
-    let change = IdentityChange { documents, ..IdentityChange::default() };
-    group_0.run(ClusterCommand::ChangeIdentities { change }).unwrap();
+    let change = IdentityChange {
+        documents,
+        ..IdentityChange::default()
+    };
+    group_0
+        .run(ClusterCommand::ChangeIdentities { change })
+        .unwrap();
     let create = |group_0: &mut GroupZero, name: &str| {
         let name = BucketName::new(name).unwrap();
-        group_0.run(ClusterCommand::CreateBucket { name, owner: "eve".into(), created_ms: 1 })
+        group_0.run(ClusterCommand::CreateBucket {
+            name,
+            owner: "eve".into(),
+            created_ms: 1,
+        })
     };
     create(&mut group_0, "one").unwrap();
-    assert_eq!(create(&mut group_0, "two"), Err(ClusterRejection::TooManyBuckets));
-    group_0.run(ClusterCommand::RemoveUser { access_key: "eve".into() }).unwrap();
-    group_0.run(ClusterCommand::PutUser { user: user() }).unwrap();
+    assert_eq!(
+        create(&mut group_0, "two"),
+        Err(ClusterRejection::TooManyBuckets)
+    );
+    group_0
+        .run(ClusterCommand::RemoveUser {
+            access_key: "eve".into(),
+        })
+        .unwrap();
+    group_0
+        .run(ClusterCommand::PutUser { user: user() })
+        .unwrap();
     let quotas = |identities: &Identities| Quota::user_quotas(identities).count();
-    assert_eq!(quotas(&cluster_config(&group_0.table).unwrap().identities), 0);
+    assert_eq!(
+        quotas(&cluster_config(&group_0.table).unwrap().identities),
+        0
+    );
     for name in ["two", "three"] {
         create(&mut group_0, name).unwrap();
     }

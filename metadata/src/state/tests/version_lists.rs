@@ -8,7 +8,9 @@ use crate::state::rows::VersionRow;
 use proptest::prelude::*;
 use proptest::sample::Index;
 use std::cell::Cell;
-use tenfour_metadata_client::api::index::{ListRequest, VersionListEntry, VersionPage, VersionsRequest};
+use tenfour_metadata_client::api::index::{
+    ListRequest, VersionListEntry, VersionPage, VersionsRequest,
+};
 use tenfour_types::{Attributes, VersionId, VersionRef, Versioning};
 
 /// Creates a replica by writing versions and delete markers in the given order.
@@ -16,7 +18,11 @@ fn replica_of(steps: &[(String, u8)]) -> Replica {
     let mut replica = Replica::new();
     for (sequence, (name, step)) in (1..).zip(steps) {
         let id = id(1, sequence);
-        let versioning = if *step == 0 { Versioning::Suspended } else { Versioning::Enabled };
+        let versioning = if *step == 0 {
+            Versioning::Suspended
+        } else {
+            Versioning::Enabled
+        };
         let command = match step {
             1 => delete_version(name, None),
             _ => put_version(id, name, versioning, Attributes::default()),
@@ -27,7 +33,10 @@ fn replica_of(steps: &[(String, u8)]) -> Replica {
 }
 
 fn list(table: &dyn Table, request: &VersionsRequest) -> VersionPage {
-    match query_index(table, 1, &IndexQuery::Versions(request.clone())).unwrap().response {
+    match query_index(table, 1, &IndexQuery::Versions(request.clone()))
+        .unwrap()
+        .response
+    {
         IndexResponse::Versions(page) => page,
         other => panic!("{other:?}"),
     }
@@ -35,11 +44,21 @@ fn list(table: &dyn Table, request: &VersionsRequest) -> VersionPage {
 
 fn request(delimiter: Option<&str>, limit: u32) -> VersionsRequest {
     let (prefix, delimiter) = (String::new(), delimiter.map(str::to_owned));
-    VersionsRequest { bucket: BUCKET, prefix, delimiter, after: None, limit, with_tags: true }
+    VersionsRequest {
+        bucket: BUCKET,
+        prefix,
+        delimiter,
+        after: None,
+        limit,
+        with_tags: true,
+    }
 }
 
 fn common_prefix(key: &str, request: &VersionsRequest) -> Option<String> {
-    let delimiter = request.delimiter.as_deref().filter(|delimiter| !delimiter.is_empty())?;
+    let delimiter = request
+        .delimiter
+        .as_deref()
+        .filter(|delimiter| !delimiter.is_empty())?;
     let at = key.strip_prefix(&request.prefix)?.find(delimiter)?;
     Some(key[..request.prefix.len() + at + delimiter.len()].to_owned())
 }
@@ -47,12 +66,16 @@ fn common_prefix(key: &str, request: &VersionsRequest) -> Option<String> {
 /// Computes a page as S3 defines it, from the ordered list of all versions.
 fn naive(all: &[VersionListEntry], request: &VersionsRequest) -> (Vec<VersionListEntry>, bool) {
     let is_after = |key: &str, id: VersionId| {
-        let Some((after, version)) = &request.after else { return true };
+        let Some((after, version)) = &request.after else {
+            return true;
+        };
         if let Some(passed) = common_prefix(after, request) {
             return !key.starts_with(&passed) && key > after.as_str();
         }
         let null = all.iter().find_map(|entry| match entry {
-            VersionListEntry::Version(entry) if entry.key == *after && entry.attributes.id.is_null() => {
+            VersionListEntry::Version(entry)
+                if entry.key == *after && entry.attributes.id.is_null() =>
+            {
                 Some(entry.attributes.id)
             }
             _ => None,
@@ -70,11 +93,13 @@ fn naive(all: &[VersionListEntry], request: &VersionsRequest) -> (Vec<VersionLis
         let VersionListEntry::Version(version) = entry else {
             panic!("the full listing should have no common prefixes")
         };
-        if !version.key.starts_with(&request.prefix) || !is_after(&version.key, version.attributes.id) {
+        if !version.key.starts_with(&request.prefix)
+            || !is_after(&version.key, version.attributes.id)
+        {
             continue;
         }
-        let entry =
-            common_prefix(&version.key, request).map_or(entry.clone(), VersionListEntry::CommonPrefix);
+        let entry = common_prefix(&version.key, request)
+            .map_or(entry.clone(), VersionListEntry::CommonPrefix);
         if entries.last() != Some(&entry) {
             entries.push(entry);
         }
@@ -106,7 +131,8 @@ proptest! {
             let VersionListEntry::Version(entry) = index.get(&all) else { unreachable!() };
             let version = VersionRef::Id(entry.attributes.id);
             if kind == 4 {
-                // A client that empties a bucket deletes the listed versions, and continues after the last one.
+                // A client that empties a bucket deletes the listed versions, and continues after
+                // the last one.
                 replica.run(id(1, 1000), delete_version(&entry.key, Some(version))).unwrap();
             }
             let version = match kind {
@@ -151,14 +177,26 @@ fn rows_under_common_prefix_or_marker_are_skipped() {
         let (name, version) = (format!("p{}/{at:05}", at % 10), id(1, at));
         let manifest = manifest(version, 0, etag(1), Body::Extents(Vec::new()));
         let attributes = Attributes {
-            id: VersionId { order: at + 1, nonce: 5 },
+            id: VersionId {
+                order: at + 1,
+                nonce: 5,
+            },
             is_marker: true,
             ..Attributes::default()
         };
         let key = keys::noncurrent(BUCKET, &name, attributes.id);
-        VersionRow { attributes, manifest }.put(&mut table, key).unwrap();
+        VersionRow {
+            attributes,
+            manifest,
+        }
+        .put(&mut table, key)
+        .unwrap();
     }
-    let counting = CountingTable { table: &table, seeks: Cell::new(0), rows: Cell::new(0) };
+    let counting = CountingTable {
+        table: &table,
+        seeks: Cell::new(0),
+        rows: Cell::new(0),
+    };
     let page = list(&counting, &request(Some("/"), 1000));
     assert_eq!((page.entries.len(), page.is_truncated), (10, false));
     let (seeks, rows) = (counting.seeks.take(), counting.rows.take());
@@ -169,12 +207,22 @@ fn rows_under_common_prefix_or_marker_are_skipped() {
     assert!(counting.seeks.take() <= 5 && counting.rows.take() <= 1002);
 
     // An object listing skips deleted keys without reading them.
-    let objects =
-        ListRequest { bucket: BUCKET, prefix: String::new(), delimiter: None, after: None, limit: 1000 };
-    let IndexResponse::List(page) = query_index(&counting, 1, &IndexQuery::List(objects)).unwrap().response
+    let objects = ListRequest {
+        bucket: BUCKET,
+        prefix: String::new(),
+        delimiter: None,
+        after: None,
+        limit: 1000,
+    };
+    let IndexResponse::List(page) = query_index(&counting, 1, &IndexQuery::List(objects))
+        .unwrap()
+        .response
     else {
         panic!("another answer")
     };
     assert_eq!((page.entries.len(), page.has_more), (0, false));
-    assert!(counting.rows.take() <= 1, "the cost should not depend on the number of markers");
+    assert!(
+        counting.rows.take() <= 1,
+        "the cost should not depend on the number of markers"
+    );
 }

@@ -7,8 +7,8 @@ use crate::state::{is_stripe_index_consistent, is_usage_consistent};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::{
-    AttributeChange, Conditions, EventKind, EventNotification, IndexDone, IndexRejection, NewVersion,
-    VersionEntry, VersionListEntry, VersionsRequest,
+    AttributeChange, Conditions, EventKind, EventNotification, IndexDone, IndexRejection,
+    NewVersion, VersionEntry, VersionListEntry, VersionsRequest,
 };
 use tenfour_types::{Attributes, Retention, RetentionMode, VersionId, VersionRef, Versioning};
 
@@ -20,18 +20,51 @@ const RETAINED_MS: u64 = 100;
 
 #[derive(Clone, Debug)]
 enum Op {
-    Put { name: usize, kind: usize, precondition: usize },
-    Delete { name: usize, which: usize, condition: usize, bypass: bool },
-    Change { name: usize, which: usize, change: usize, bypass: bool },
-    Create { name: usize },
-    Part { upload: usize, number: u32, bytes: u64 },
-    Complete { upload: usize, kind: usize },
-    Repeat { which: usize },
-    Watermark { lease: u64 },
-    Versioning { keeps: bool },
+    Put {
+        name: usize,
+        kind: usize,
+        precondition: usize,
+    },
+    Delete {
+        name: usize,
+        which: usize,
+        condition: usize,
+        bypass: bool,
+    },
+    Change {
+        name: usize,
+        which: usize,
+        change: usize,
+        bypass: bool,
+    },
+    Create {
+        name: usize,
+    },
+    Part {
+        upload: usize,
+        number: u32,
+        bytes: u64,
+    },
+    Complete {
+        upload: usize,
+        kind: usize,
+    },
+    Repeat {
+        which: usize,
+    },
+    Watermark {
+        lease: u64,
+    },
+    Versioning {
+        keeps: bool,
+    },
     AdvanceTime,
-    AcknowledgeEvents { upto: u64 },
-    Count { limit: u32 },
+    AcknowledgeEvents {
+        upto: u64,
+    },
+    Count {
+        limit: u32,
+    },
 }
 
 fn ops() -> impl Strategy<Value = Vec<Op>> {
@@ -69,13 +102,38 @@ struct Version {
 
 impl Version {
     fn from_manifest(manifest: &Manifest, attributes: Attributes) -> Self {
-        let Manifest { version: command, size, etag, modified_ms, .. } = *manifest;
-        Self { command, size, etag, modified_ms, attributes }
+        let Manifest {
+            version: command,
+            size,
+            etag,
+            modified_ms,
+            ..
+        } = *manifest;
+        Self {
+            command,
+            size,
+            etag,
+            modified_ms,
+            attributes,
+        }
     }
 
     fn marker(command: CommandId, modified_ms: u64, id: VersionId) -> Self {
-        let attributes = Attributes { id, is_marker: true, ..Attributes::default() };
-        Self { command, size: 0, etag: ETag { md5: [0; 16], parts: None }, modified_ms, attributes }
+        let attributes = Attributes {
+            id,
+            is_marker: true,
+            ..Attributes::default()
+        };
+        Self {
+            command,
+            size: 0,
+            etag: ETag {
+                md5: [0; 16],
+                parts: None,
+            },
+            modified_ms,
+            attributes,
+        }
     }
 }
 
@@ -104,8 +162,14 @@ struct Model {
 }
 
 impl Model {
-    /// `assigned_id` is the id that the group assigned to a new version. The model accepts any unused id.
-    fn apply(&mut self, envelope: &Envelope<IndexCommand>, assigned_id: VersionId, index: u64) -> IndexReply {
+    /// `assigned_id` is the id that the group assigned to a new version. The model accepts any
+    /// unused id.
+    fn apply(
+        &mut self,
+        envelope: &Envelope<IndexCommand>,
+        assigned_id: VersionId,
+        index: u64,
+    ) -> IndexReply {
         // Acknowledging events is idempotent, so the reply is not recorded.
         if matches!(envelope.command, IndexCommand::ForgetEvents { .. }) {
             return self.run(envelope, assigned_id);
@@ -116,14 +180,25 @@ impl Model {
         self.index = index;
         // Date clamping is tested separately.
         let command = clamp_dates(&envelope.command, self.now_ms).into_owned();
-        let reply = self.run(&Envelope { command, ..*envelope }, assigned_id);
+        let reply = self.run(
+            &Envelope {
+                command,
+                ..*envelope
+            },
+            assigned_id,
+        );
         self.replies.insert(envelope.id, reply.clone());
         reply
     }
 
     fn run(&mut self, envelope: &Envelope<IndexCommand>, assigned_id: VersionId) -> IndexReply {
         match &envelope.command {
-            IndexCommand::PutObject { key, precondition, manifest, .. } => {
+            IndexCommand::PutObject {
+                key,
+                precondition,
+                manifest,
+                ..
+            } => {
                 satisfies(self.current(key.as_str()), precondition)?;
                 self.add(
                     key.as_str(),
@@ -133,14 +208,33 @@ impl Model {
                 )?;
                 Ok(IndexDone::Done)
             }
-            IndexCommand::PutVersion { key, precondition, manifest, new, .. } => {
+            IndexCommand::PutVersion {
+                key,
+                precondition,
+                manifest,
+                new,
+                ..
+            } => {
                 satisfies(self.current(key.as_str()), precondition)?;
-                let attributes = Attributes { id: assigned_id, ..new.attributes.clone() };
-                let kind = new.notification.as_ref().map(|notification| notification.kind);
-                self.add(key.as_str(), Version::from_manifest(manifest, attributes), new, kind)?;
+                let attributes = Attributes {
+                    id: assigned_id,
+                    ..new.attributes.clone()
+                };
+                let kind = new
+                    .notification
+                    .as_ref()
+                    .map(|notification| notification.kind);
+                self.add(
+                    key.as_str(),
+                    Version::from_manifest(manifest, attributes),
+                    new,
+                    kind,
+                )?;
                 Ok(IndexDone::Version(assigned_id))
             }
-            IndexCommand::DeleteObject { key, precondition, .. } => {
+            IndexCommand::DeleteObject {
+                key, precondition, ..
+            } => {
                 satisfies(self.current(key.as_str()), precondition)?;
                 let existed = self.current(key.as_str()).is_some();
                 if existed {
@@ -159,46 +253,84 @@ impl Model {
             } => {
                 let name = key.as_str();
                 let at = self.position(name, *version);
-                let at = at.filter(|at| version.is_some() || !self.keys[name][*at].attributes.is_marker);
+                let at =
+                    at.filter(|at| version.is_some() || !self.keys[name][*at].attributes.is_marker);
                 let found = at.map(|at| &self.keys[name][at]);
                 satisfies(found, &conditions.object)?;
                 let matches_condition = |requested: Option<u64>, value: fn(&Version) -> u64| {
                     requested.is_none() || found.is_none() || requested == found.map(value)
                 };
-                let is_only_version = self.keys.get(name).is_none_or(|versions| versions.len() < 2);
+                let is_only_version = self
+                    .keys
+                    .get(name)
+                    .is_none_or(|versions| versions.len() < 2);
                 if !matches_condition(conditions.size, |version| version.size)
-                    || !matches_condition(conditions.modified_s, |version| version.modified_ms / 1000)
+                    || !matches_condition(conditions.modified_s, |version| {
+                        version.modified_ms / 1000
+                    })
                     || (conditions.is_only_version && !is_only_version)
                     || (conditions.is_noncurrent && at.is_none_or(|at| at == 0))
-                    || conditions
-                        .tags
-                        .as_ref()
-                        .is_some_and(|tags| found.is_some_and(|version| version.attributes.tags != *tags))
+                    || conditions.tags.as_ref().is_some_and(|tags| {
+                        found.is_some_and(|version| version.attributes.tags != *tags)
+                    })
                 {
                     return Err(IndexRejection::PreconditionFailed);
                 }
-                let kind = marker.notification.as_ref().map(|notification| notification.kind);
+                let kind = marker
+                    .notification
+                    .as_ref()
+                    .map(|notification| notification.kind);
                 if version.is_none() && marker.versioning != Versioning::Off {
                     let version = Version::marker(envelope.id, *deleted_ms, assigned_id);
-                    self.add(name, version, marker, kind.map(|_| EventKind::MarkerCreated))?;
-                    return Ok(IndexDone::VersionDeleted { id: Some(assigned_id), is_marker: true });
+                    self.add(
+                        name,
+                        version,
+                        marker,
+                        kind.map(|_| EventKind::MarkerCreated),
+                    )?;
+                    return Ok(IndexDone::VersionDeleted {
+                        id: Some(assigned_id),
+                        is_marker: true,
+                    });
                 }
                 let Some(at) = at else {
-                    return Ok(IndexDone::VersionDeleted { id: None, is_marker: false });
+                    return Ok(IndexDone::VersionDeleted {
+                        id: None,
+                        is_marker: false,
+                    });
                 };
                 let Attributes { id, is_marker, .. } = self.keys[name][at].attributes;
                 self.remove(name, at, *bypass_governance)?;
-                self.events.extend(kind.map(|kind| (name.to_owned(), id, kind)));
-                Ok(IndexDone::VersionDeleted { id: Some(id), is_marker })
+                self.events
+                    .extend(kind.map(|kind| (name.to_owned(), id, kind)));
+                Ok(IndexDone::VersionDeleted {
+                    id: Some(id),
+                    is_marker,
+                })
             }
-            IndexCommand::ChangeAttributes { key, version, change, notice: notification, .. } => {
+            IndexCommand::ChangeAttributes {
+                key,
+                version,
+                change,
+                notice: notification,
+                ..
+            } => {
                 let now_ms = self.now_ms;
-                let missing =
-                    if version.is_some() { IndexRejection::NoSuchVersion } else { IndexRejection::NoSuchKey };
-                let at = self.position(key.as_str(), *version).ok_or(missing.clone())?;
+                let missing = if version.is_some() {
+                    IndexRejection::NoSuchVersion
+                } else {
+                    IndexRejection::NoSuchKey
+                };
+                let at = self
+                    .position(key.as_str(), *version)
+                    .ok_or(missing.clone())?;
                 let attributes = &mut self.keys.get_mut(key.as_str()).unwrap()[at].attributes;
                 if attributes.is_marker {
-                    return Err(if version.is_some() { IndexRejection::IsMarker } else { missing });
+                    return Err(if version.is_some() {
+                        IndexRejection::IsMarker
+                    } else {
+                        missing
+                    });
                 }
                 match change {
                     AttributeChange::Tags(tags) => attributes.tags = tags.clone(),
@@ -206,8 +338,12 @@ impl Model {
                     AttributeChange::LegalHold(is_held) => {
                         (attributes.legal_hold, attributes.hold_was_set) = (*is_held, true);
                     }
-                    AttributeChange::Retention { retention, bypass_governance } => {
-                        if !attributes.can_change_retention(*retention, now_ms, *bypass_governance) {
+                    AttributeChange::Retention {
+                        retention,
+                        bypass_governance,
+                    } => {
+                        if !attributes.can_change_retention(*retention, now_ms, *bypass_governance)
+                        {
                             return Err(IndexRejection::Locked);
                         }
                         attributes.retention = *retention;
@@ -215,20 +351,33 @@ impl Model {
                 }
                 let id = attributes.id;
                 self.events.extend(
-                    notification.iter().map(|notification| (key.as_str().to_owned(), id, notification.kind)),
+                    notification
+                        .iter()
+                        .map(|notification| (key.as_str().to_owned(), id, notification.kind)),
                 );
                 Ok(IndexDone::Version(id))
             }
             IndexCommand::CreateUpload { key, .. } => {
-                self.uploads.insert(UploadId(envelope.id), (key.as_str().to_owned(), Parts::new()));
+                self.uploads.insert(
+                    UploadId(envelope.id),
+                    (key.as_str().to_owned(), Parts::new()),
+                );
                 Ok(IndexDone::Done)
             }
             IndexCommand::PutPart { upload, part, .. } => {
-                let (_, parts) = self.uploads.get_mut(upload).ok_or(IndexRejection::NoSuchUpload)?;
+                let (_, parts) = self
+                    .uploads
+                    .get_mut(upload)
+                    .ok_or(IndexRejection::NoSuchUpload)?;
                 parts.insert(part.number, (part.version, part.size));
                 Ok(IndexDone::Done)
             }
-            IndexCommand::CompleteUpload { key, upload, manifest, .. } => {
+            IndexCommand::CompleteUpload {
+                key,
+                upload,
+                manifest,
+                ..
+            } => {
                 if let Some(&(version, etag, _)) = self.completed.get(upload) {
                     return Ok(IndexDone::Completed { version, etag });
                 }
@@ -238,14 +387,31 @@ impl Model {
                     Version::from_manifest(manifest, Attributes::default()),
                     &NewVersion::default(),
                 )?;
-                Ok(IndexDone::Completed { version: manifest.version, etag: manifest.etag })
+                Ok(IndexDone::Completed {
+                    version: manifest.version,
+                    etag: manifest.etag,
+                })
             }
-            IndexCommand::CompleteVersion { key, upload, manifest, new, .. } => {
+            IndexCommand::CompleteVersion {
+                key,
+                upload,
+                manifest,
+                new,
+                ..
+            } => {
                 if let Some(&(version, etag, id)) = self.completed.get(upload) {
                     return Ok(IndexDone::CompletedVersion { version, etag, id });
                 }
-                let attributes = Attributes { id: assigned_id, ..new.attributes.clone() };
-                self.complete(*upload, key.as_str(), Version::from_manifest(manifest, attributes), new)?;
+                let attributes = Attributes {
+                    id: assigned_id,
+                    ..new.attributes.clone()
+                };
+                self.complete(
+                    *upload,
+                    key.as_str(),
+                    Version::from_manifest(manifest, attributes),
+                    new,
+                )?;
                 Ok(IndexDone::CompletedVersion {
                     version: manifest.version,
                     etag: manifest.etag,
@@ -253,7 +419,9 @@ impl Model {
                 })
             }
             IndexCommand::ForgetEvents { below, .. } => {
-                self.acknowledged = self.acknowledged.max((*below as usize).min(self.events.len()));
+                self.acknowledged = self
+                    .acknowledged
+                    .max((*below as usize).min(self.events.len()));
                 Ok(IndexDone::Done)
             }
             other => panic!("not sent here: {other:?}"),
@@ -267,19 +435,34 @@ impl Model {
         version: Version,
         new: &NewVersion,
     ) -> Result<(), IndexRejection> {
-        let (_, parts) = self.uploads.get(&upload).ok_or(IndexRejection::NoSuchUpload)?;
+        let (_, parts) = self
+            .uploads
+            .get(&upload)
+            .ok_or(IndexRejection::NoSuchUpload)?;
         if parts.is_empty() {
             return Err(IndexRejection::Malformed(
-                "a completed object must consist of its upload's parts, and its version must be the command id"
+                "a completed object must consist of its upload's parts, and its version must be \
+                 the command id"
                     .into(),
             ));
         }
-        let small = parts.iter().rev().skip(1).rfind(|(_, (_, bytes))| *bytes < 5 * MIB);
+        let small = parts
+            .iter()
+            .rev()
+            .skip(1)
+            .rfind(|(_, (_, bytes))| *bytes < 5 * MIB);
         if let Some((number, _)) = small {
             return Err(IndexRejection::PartTooSmall(*number));
         }
         let completed = (version.command, version.etag, version.attributes.id);
-        self.add(name, version, new, new.notification.as_ref().map(|notification| notification.kind))?;
+        self.add(
+            name,
+            version,
+            new,
+            new.notification
+                .as_ref()
+                .map(|notification| notification.kind),
+        )?;
         self.uploads.remove(&upload);
         self.completed.insert(upload, completed);
         Ok(())
@@ -295,7 +478,9 @@ impl Model {
     ) -> Result<(), IndexRejection> {
         let id = version.attributes.id;
         let keeps = new.versioning == Versioning::Enabled;
-        let null = self.position(name, Some(VersionRef::Null)).filter(|_| !keeps);
+        let null = self
+            .position(name, Some(VersionRef::Null))
+            .filter(|_| !keeps);
         if let Some(at) = null {
             self.check_lock(&self.keys[name][at], false)?;
         }
@@ -303,7 +488,9 @@ impl Model {
         if id != VersionId::default() {
             assert_eq!(id.nonce, if keeps { new.nonce } else { 0 });
             assert!(
-                versions.iter().all(|known| known.attributes.id.order < id.order),
+                versions
+                    .iter()
+                    .all(|known| known.attributes.id.order < id.order),
                 "{id:?} is the newest"
             );
         }
@@ -312,10 +499,15 @@ impl Model {
         }
         if let Some(at) = null {
             let removed = versions.remove(at);
-            self.removed.push(RemovedVersion { name: name.to_owned(), version: removed, at: self.index });
+            self.removed.push(RemovedVersion {
+                name: name.to_owned(),
+                version: removed,
+                at: self.index,
+            });
         }
         versions.insert(0, version);
-        self.events.extend(event.map(|kind| (name.to_owned(), id, kind)));
+        self.events
+            .extend(event.map(|kind| (name.to_owned(), id, kind)));
         Ok(())
     }
 
@@ -327,16 +519,29 @@ impl Model {
         if let Some(newest) = versions.first_mut() {
             newest.attributes.replaced_ms = 0;
         }
-        self.removed.push(RemovedVersion { name: name.to_owned(), version: removed, at: self.index });
+        self.removed.push(RemovedVersion {
+            name: name.to_owned(),
+            version: removed,
+            at: self.index,
+        });
         Ok(())
     }
 
     fn check_lock(&self, version: &Version, bypass: bool) -> Result<(), IndexRejection> {
-        let Attributes { legal_hold, retention, .. } = &version.attributes;
+        let Attributes {
+            legal_hold,
+            retention,
+            ..
+        } = &version.attributes;
         let is_retained = retention.is_some_and(|retention| {
-            retention.until_ms > self.now_ms && !(bypass && retention.mode == RetentionMode::Governance)
+            retention.until_ms > self.now_ms
+                && !(bypass && retention.mode == RetentionMode::Governance)
         });
-        if *legal_hold || is_retained { Err(IndexRejection::Locked) } else { Ok(()) }
+        if *legal_hold || is_retained {
+            Err(IndexRejection::Locked)
+        } else {
+            Ok(())
+        }
     }
 
     fn position(&self, name: &str, version: Option<VersionRef>) -> Option<usize> {
@@ -349,11 +554,17 @@ impl Model {
     }
 
     fn current(&self, name: &str) -> Option<&Version> {
-        self.keys.get(name)?.first().filter(|version| !version.attributes.is_marker)
+        self.keys
+            .get(name)?
+            .first()
+            .filter(|version| !version.attributes.is_marker)
     }
 
     fn is_live(&self, command: CommandId) -> bool {
-        self.keys.values().flatten().any(|version| version.command == command)
+        self.keys
+            .values()
+            .flatten()
+            .any(|version| version.command == command)
     }
 
     /// Returns all versions as a listing would.
@@ -380,15 +591,22 @@ impl Model {
     }
 }
 
-fn satisfies(existing: Option<&Version>, precondition: &Precondition) -> Result<(), IndexRejection> {
+fn satisfies(
+    existing: Option<&Version>,
+    precondition: &Precondition,
+) -> Result<(), IndexRejection> {
     let (holds, requires_object) = match precondition {
         Precondition::None => (true, false),
         Precondition::Absent => (existing.is_none(), false),
         Precondition::Present => (existing.is_some(), true),
-        Precondition::Match(tags) => (existing.is_some_and(|version| tags.contains(&version.etag)), true),
-        Precondition::Version(command) => {
-            (existing.is_some_and(|version| version.command == *command), false)
-        }
+        Precondition::Match(tags) => (
+            existing.is_some_and(|version| tags.contains(&version.etag)),
+            true,
+        ),
+        Precondition::Version(command) => (
+            existing.is_some_and(|version| version.command == *command),
+            false,
+        ),
     };
     match (holds, existing) {
         (true, _) => Ok(()),
@@ -410,16 +628,35 @@ struct Harness {
 
 impl Harness {
     fn new() -> Self {
-        let (mut replica, model) = (Replica::new(), Model { now_ms: NOW_MS, ..Model::default() });
+        let (mut replica, model) = (
+            Replica::new(),
+            Model {
+                now_ms: NOW_MS,
+                ..Model::default()
+            },
+        );
         replica.fence(Fence::Time(NOW_MS));
         let (versioning, sent, uploads) = (Versioning::Off, Vec::new(), Vec::new());
-        Self { replica, model, versioning, sent, uploads, reads_below: [0; 2], next: 0 }
+        Self {
+            replica,
+            model,
+            versioning,
+            sent,
+            uploads,
+            reads_below: [0; 2],
+            next: 0,
+        }
     }
 
     fn step(&mut self, op: &Op) {
         match *op {
             Op::Repeat { which } => {
-                let again = self.sent.len().checked_sub(1 + which).and_then(|at| self.sent.get(at)).cloned();
+                let again = self
+                    .sent
+                    .len()
+                    .checked_sub(1 + which)
+                    .and_then(|at| self.sent.get(at))
+                    .cloned();
                 again.iter().for_each(|envelope| self.compare(envelope));
             }
             Op::Watermark { lease } => {
@@ -429,7 +666,11 @@ impl Harness {
             }
             Op::Count { limit } => self.replica.count(limit),
             Op::Versioning { keeps } => {
-                self.versioning = if keeps { Versioning::Enabled } else { Versioning::Suspended };
+                self.versioning = if keeps {
+                    Versioning::Enabled
+                } else {
+                    Versioning::Suspended
+                };
             }
             Op::AdvanceTime => {
                 self.model.now_ms += RETAINED_MS / 2;
@@ -447,7 +688,10 @@ impl Harness {
             }
         }
         self.assert_same_versions();
-        assert!(is_usage_consistent(&self.replica.table).unwrap(), "after {op:?}");
+        assert!(
+            is_usage_consistent(&self.replica.table).unwrap(),
+            "after {op:?}"
+        );
     }
 
     fn compare(&mut self, envelope: &Envelope<IndexCommand>) {
@@ -462,11 +706,13 @@ impl Harness {
         };
         let expected = self.model.apply(envelope, assigned_id, self.replica.index);
         if reply != expected {
-            // The replica forgets a completed upload once the resulting version is deleted and released.
+            // The replica forgets a completed upload once the resulting version is deleted and
+            // released.
             let is_forgotten = match expected {
-                Ok(IndexDone::Completed { version, .. } | IndexDone::CompletedVersion { version, .. }) => {
-                    !self.model.is_live(version)
-                }
+                Ok(
+                    IndexDone::Completed { version, .. }
+                    | IndexDone::CompletedVersion { version, .. },
+                ) => !self.model.is_live(version),
                 _ => false,
             };
             assert!(
@@ -480,7 +726,11 @@ impl Harness {
     fn command(&mut self, id: CommandId, op: &Op) -> Option<IndexCommand> {
         let bucket = BUCKET;
         Some(match *op {
-            Op::Put { name, kind, precondition } => {
+            Op::Put {
+                name,
+                kind,
+                precondition,
+            } => {
                 let size = [0, 1, 1, 13 * MIB][id.sequence as usize % 4];
                 let precondition = self.precondition(self.model.current(NAMES[name]), precondition);
                 let put = put_command(id, NAMES[name], size, etag(id.sequence % 3), precondition);
@@ -489,16 +739,35 @@ impl Harness {
                     && new.notification.is_none()
                     && new.attributes == Attributes::default();
                 match put {
-                    IndexCommand::PutObject { bucket, key, precondition, manifest, stripes } if !is_plain => {
-                        IndexCommand::PutVersion { bucket, key, precondition, manifest, stripes, new }
-                    }
+                    IndexCommand::PutObject {
+                        bucket,
+                        key,
+                        precondition,
+                        manifest,
+                        stripes,
+                    } if !is_plain => IndexCommand::PutVersion {
+                        bucket,
+                        key,
+                        precondition,
+                        manifest,
+                        stripes,
+                        new,
+                    },
                     put => put,
                 }
             }
-            Op::Delete { name, which, condition, bypass } => {
+            Op::Delete {
+                name,
+                which,
+                condition,
+                bypass,
+            } => {
                 let version = self.pick_version(NAMES[name], which);
                 let marker = self.new_version(id, 0, EventKind::Deleted);
-                if self.versioning == Versioning::Off && version.is_none() && marker.notification.is_none() {
+                if self.versioning == Versioning::Off
+                    && version.is_none()
+                    && marker.notification.is_none()
+                {
                     return Some(delete_command(NAMES[name]));
                 }
                 let at = self.model.position(NAMES[name], version);
@@ -507,13 +776,17 @@ impl Harness {
                     object: self.precondition(found, condition),
                     modified_s: (condition == 6).then_some(id.sequence % 2),
                     size: (condition == 7).then(|| {
-                        found.map_or(0, |found| found.size + u64::from(id.sequence.is_multiple_of(3)))
+                        found.map_or(0, |found| {
+                            found.size + u64::from(id.sequence.is_multiple_of(3))
+                        })
                     }),
                     is_only_version: condition == 8,
                     is_noncurrent: condition == 9,
                     tags: (condition == 10).then(|| {
                         let found = found.filter(|_| !id.sequence.is_multiple_of(3));
-                        found.map(|found| found.attributes.tags.clone()).unwrap_or_default()
+                        found
+                            .map(|found| found.attributes.tags.clone())
+                            .unwrap_or_default()
                     }),
                 };
                 IndexCommand::DeleteVersion {
@@ -526,7 +799,12 @@ impl Harness {
                     bypass_governance: bypass,
                 }
             }
-            Op::Change { name, which, change, bypass } => {
+            Op::Change {
+                name,
+                which,
+                change,
+                bypass,
+            } => {
                 let retention = |mode, until_ms| AttributeChange::Retention {
                     retention: Some(Retention { mode, until_ms }),
                     bypass_governance: bypass,
@@ -539,33 +817,61 @@ impl Harness {
                     3 => retention(RetentionMode::Governance, until_ms),
                     4 => retention(RetentionMode::Compliance, until_ms),
                     5 => AttributeChange::Grants(Some("[]".into())),
-                    _ => AttributeChange::Retention { retention: None, bypass_governance: bypass },
+                    _ => AttributeChange::Retention {
+                        retention: None,
+                        bypass_governance: bypass,
+                    },
                 };
                 let notice = notification(id, EventKind::TagsPut);
                 let version = self.pick_version(NAMES[name], which);
-                IndexCommand::ChangeAttributes { bucket, key: key(NAMES[name]), version, change, notice }
+                IndexCommand::ChangeAttributes {
+                    bucket,
+                    key: key(NAMES[name]),
+                    version,
+                    change,
+                    notice,
+                }
             }
             Op::Create { name } => {
                 self.uploads.push((UploadId(id), NAMES[name]));
                 create_command(NAMES[name])
             }
-            Op::Part { upload, number, bytes } => {
+            Op::Part {
+                upload,
+                number,
+                bytes,
+            } => {
                 let (upload, name) = self.upload(upload)?;
                 part_command(id, name, upload, number, bytes)
             }
             Op::Complete { upload, kind } => {
                 let (upload, name) = self.upload(upload)?;
-                let parts =
-                    self.model.uploads.get(&upload).map(|(_, parts)| parts.clone()).unwrap_or_default();
-                let parts: Vec<_> =
-                    parts.into_iter().map(|(number, (version, bytes))| (number, version, bytes)).collect();
+                let parts = self
+                    .model
+                    .uploads
+                    .get(&upload)
+                    .map(|(_, parts)| parts.clone())
+                    .unwrap_or_default();
+                let parts: Vec<_> = parts
+                    .into_iter()
+                    .map(|(number, (version, bytes))| (number, version, bytes))
+                    .collect();
                 let new = self.new_version(id, kind, EventKind::Complete);
                 match complete_command(id, name, upload, &parts) {
-                    IndexCommand::CompleteUpload { bucket, key, upload, precondition, manifest }
-                        if self.versioning != Versioning::Off =>
-                    {
-                        IndexCommand::CompleteVersion { bucket, key, upload, precondition, manifest, new }
-                    }
+                    IndexCommand::CompleteUpload {
+                        bucket,
+                        key,
+                        upload,
+                        precondition,
+                        manifest,
+                    } if self.versioning != Versioning::Off => IndexCommand::CompleteVersion {
+                        bucket,
+                        key,
+                        upload,
+                        precondition,
+                        manifest,
+                        new,
+                    },
                     complete => complete,
                 }
             }
@@ -580,14 +886,34 @@ impl Harness {
     }
 
     fn new_version(&self, id: CommandId, kind: usize, event: EventKind) -> NewVersion {
-        let retention = |mode| Some(Retention { mode, until_ms: self.model.now_ms + RETAINED_MS });
+        let retention = |mode| {
+            Some(Retention {
+                mode,
+                until_ms: self.model.now_ms + RETAINED_MS,
+            })
+        };
         let none = Attributes::default();
         let attributes = match kind {
-            1 => Attributes { tags: vec![("made by".into(), id.sequence.to_string())], ..none },
-            2 => Attributes { retention: retention(RetentionMode::Governance), ..none },
-            3 => Attributes { retention: retention(RetentionMode::Compliance), ..none },
-            4 => Attributes { legal_hold: true, ..none },
-            5 => Attributes { storage_class: Some("STANDARD_IA".into()), ..none },
+            1 => Attributes {
+                tags: vec![("made by".into(), id.sequence.to_string())],
+                ..none
+            },
+            2 => Attributes {
+                retention: retention(RetentionMode::Governance),
+                ..none
+            },
+            3 => Attributes {
+                retention: retention(RetentionMode::Compliance),
+                ..none
+            },
+            4 => Attributes {
+                legal_hold: true,
+                ..none
+            },
+            5 => Attributes {
+                storage_class: Some("STANDARD_IA".into()),
+                ..none
+            },
             _ => none,
         };
         let (versioning, nonce) = (self.versioning, 1 + id.sequence * 7919);
@@ -618,15 +944,27 @@ impl Harness {
             0 | 1 => None,
             2 => Some(VersionRef::Null),
             3 => Some(
-                self.model.removed.last().map_or(VersionRef::Null, |removed| version_ref(&removed.version)),
+                self.model
+                    .removed
+                    .last()
+                    .map_or(VersionRef::Null, |removed| version_ref(&removed.version)),
             ),
-            _ => self.model.keys.get(name).and_then(|versions| versions.get(which - 4)).map(version_ref),
+            _ => self
+                .model
+                .keys
+                .get(name)
+                .and_then(|versions| versions.get(which - 4))
+                .map(version_ref),
         }
     }
 
     /// Returns a recent upload; `age` 0 is the newest.
     fn upload(&self, age: usize) -> Option<(UploadId, &'static str)> {
-        self.uploads.len().checked_sub(1 + age).and_then(|at| self.uploads.get(at)).copied()
+        self.uploads
+            .len()
+            .checked_sub(1 + age)
+            .and_then(|at| self.uploads.get(at))
+            .copied()
     }
 
     fn readable(&self, name: &str, version: &Version) -> Option<u64> {
@@ -638,14 +976,19 @@ impl Harness {
             id,
             range,
         };
-        let IndexResponse::Segments(segments) = self.replica.query(&query) else { panic!("another answer") };
+        let IndexResponse::Segments(segments) = self.replica.query(&query) else {
+            panic!("another answer")
+        };
         segments.map(|segments| covered(&segments))
     }
 
     fn assert_same_versions(&self) {
         assert_eq!(versions(&self.replica), self.model.entries());
         for name in NAMES {
-            let current = self.model.current(name).map(|version| (version.command, version.size));
+            let current = self
+                .model
+                .current(name)
+                .map(|version| (version.command, version.size));
             assert_eq!(self.replica.object(name), current, "{name:?}");
             for version in self.model.keys.get(name).into_iter().flatten() {
                 let id = Some(VersionRef::Id(version.attributes.id));
@@ -656,10 +999,14 @@ impl Harness {
                     range: None,
                     part: None,
                 };
-                let IndexResponse::Object(Some(view)) = self.replica.query(&version_query(id)) else {
+                let IndexResponse::Object(Some(view)) = self.replica.query(&version_query(id))
+                else {
                     panic!("{version:?}")
                 };
-                assert_eq!((view.manifest.version, &view.attributes), (version.command, &version.attributes));
+                assert_eq!(
+                    (view.manifest.version, &view.attributes),
+                    (version.command, &version.attributes)
+                );
                 if version.attributes.id.is_null() {
                     assert_eq!(
                         self.replica.query(&version_query(Some(VersionRef::Null))),
@@ -673,37 +1020,72 @@ impl Harness {
         let floor = self.reads_below.into_iter().min().unwrap_or(0);
         for RemovedVersion { name, version, at } in &self.model.removed {
             let is_readable = *at > floor && !version.attributes.is_marker;
-            assert_eq!(self.readable(name, version), is_readable.then_some(version.size), "{version:?}");
+            assert_eq!(
+                self.readable(name, version),
+                is_readable.then_some(version.size),
+                "{version:?}"
+            );
         }
         let is_empty = self.model.keys.values().all(Vec::is_empty) && self.model.uploads.is_empty();
         assert_eq!(
             self.replica.query(&IndexQuery::IsEmpty { bucket: BUCKET }),
             IndexResponse::IsEmpty(is_empty)
         );
-        let IndexResponse::Events(page) =
-            self.replica.query(&IndexQuery::Events { target: TARGET.into(), limit: 500 })
-        else {
+        let IndexResponse::Events(page) = self.replica.query(&IndexQuery::Events {
+            target: TARGET.into(),
+            limit: 500,
+        }) else {
             panic!()
         };
         let events = page.events.into_iter().map(|event| {
-            (event.number, event.key.as_str().to_owned(), event.version, event.notification.kind)
+            (
+                event.number,
+                event.key.as_str().to_owned(),
+                event.version,
+                event.notification.kind,
+            )
         });
-        let waiting = (0u64..).zip(&self.model.events).skip(self.model.acknowledged);
+        let waiting = (0u64..)
+            .zip(&self.model.events)
+            .skip(self.model.acknowledged);
         let waiting = waiting.map(|(number, (name, id, kind))| (number, name.clone(), *id, *kind));
         assert!(events.eq(waiting), "{:?}", self.model.events);
     }
 
-    /// Releases all removed data, then checks that the stripe table holds exactly the bytes of all versions and open uploads.
+    /// Releases all removed data, then checks that the stripe table holds exactly the bytes of all
+    /// versions and open uploads.
     fn release_and_check(&mut self) {
         self.replica.release_all();
-        let versions: u64 = self.model.keys.values().flatten().map(|version| version.size).sum();
-        let parts: u64 =
-            self.model.uploads.values().flat_map(|(_, parts)| parts.values()).map(|(_, bytes)| bytes).sum();
-        let live: u64 = self.replica.live().iter().map(|(_, bytes)| u64::from(*bytes)).sum();
+        let versions: u64 = self
+            .model
+            .keys
+            .values()
+            .flatten()
+            .map(|version| version.size)
+            .sum();
+        let parts: u64 = self
+            .model
+            .uploads
+            .values()
+            .flat_map(|(_, parts)| parts.values())
+            .map(|(_, bytes)| bytes)
+            .sum();
+        let live: u64 = self
+            .replica
+            .live()
+            .iter()
+            .map(|(_, bytes)| u64::from(*bytes))
+            .sum();
         assert_eq!(live, versions + parts);
         self.replica.count(u32::MAX);
         let objects = self.model.keys.values().map(Vec::len).sum::<usize>() as u64;
-        assert_eq!(self.replica.used(), Some(Usage { objects, bytes: versions + parts }));
+        assert_eq!(
+            self.replica.used(),
+            Some(Usage {
+                objects,
+                bytes: versions + parts
+            })
+        );
         assert!(is_stripe_index_consistent(&self.replica.table).unwrap());
         assert_eq!(self.replica.rows(Space::Past), 0);
         // A null version that is noncurrent or a delete marker has an extra row that points to it.
@@ -711,9 +1093,17 @@ impl Harness {
             version.attributes.id.is_null() && (*at > 0 || version.attributes.is_marker)
         };
         let count = |versions: &Vec<Version>| {
-            versions.len() + versions.iter().enumerate().filter(is_noncurrent_null).count()
+            versions.len()
+                + versions
+                    .iter()
+                    .enumerate()
+                    .filter(is_noncurrent_null)
+                    .count()
         };
-        assert_eq!(self.replica.rows(Space::Objects), self.model.keys.values().map(count).sum::<usize>());
+        assert_eq!(
+            self.replica.rows(Space::Objects),
+            self.model.keys.values().map(count).sum::<usize>()
+        );
     }
 }
 
@@ -775,11 +1165,27 @@ pub(super) fn put_version(
     versioning: Versioning,
     attributes: Attributes,
 ) -> IndexCommand {
-    let new = NewVersion { versioning, nonce: 7, attributes, ..NewVersion::default() };
+    let new = NewVersion {
+        versioning,
+        nonce: 7,
+        attributes,
+        ..NewVersion::default()
+    };
     match put_command(id, name, 5, etag(1), Precondition::None) {
-        IndexCommand::PutObject { bucket, key, precondition, manifest, stripes } => {
-            IndexCommand::PutVersion { bucket, key, precondition, manifest, stripes, new }
-        }
+        IndexCommand::PutObject {
+            bucket,
+            key,
+            precondition,
+            manifest,
+            stripes,
+        } => IndexCommand::PutVersion {
+            bucket,
+            key,
+            precondition,
+            manifest,
+            stripes,
+            new,
+        },
         other => other,
     }
 }
@@ -790,7 +1196,11 @@ pub(super) fn delete_version(name: &str, version: Option<VersionRef>) -> IndexCo
         key: key(name),
         version,
         conditions: Conditions::default(),
-        marker: NewVersion { versioning: Versioning::Enabled, nonce: 8, ..NewVersion::default() },
+        marker: NewVersion {
+            versioning: Versioning::Enabled,
+            nonce: 8,
+            ..NewVersion::default()
+        },
         deleted_ms: 6,
         bypass_governance: false,
     }
@@ -799,47 +1209,81 @@ pub(super) fn delete_version(name: &str, version: Option<VersionRef>) -> IndexCo
 #[test]
 fn only_cluster_time_expires_retention() {
     let mut replica = Replica::new();
-    let retention = Some(Retention { mode: RetentionMode::Compliance, until_ms: 500 });
-    let locked = Attributes { retention, ..Attributes::default() };
-    let Ok(IndexDone::Version(version)) =
-        replica.run(id(1, 1), put_version(id(1, 1), "k", Versioning::Enabled, locked))
-    else {
+    let retention = Some(Retention {
+        mode: RetentionMode::Compliance,
+        until_ms: 500,
+    });
+    let locked = Attributes {
+        retention,
+        ..Attributes::default()
+    };
+    let Ok(IndexDone::Version(version)) = replica.run(
+        id(1, 1),
+        put_version(id(1, 1), "k", Versioning::Enabled, locked),
+    ) else {
         panic!("no version")
     };
     let delete = || delete_version("k", Some(VersionRef::Id(version)));
-    assert_eq!(replica.run(id(1, 2), delete()), Err(IndexRejection::Locked), "cluster time has not been set");
+    assert_eq!(
+        replica.run(id(1, 2), delete()),
+        Err(IndexRejection::Locked),
+        "cluster time has not been set"
+    );
     replica.fence(Fence::Time(499));
     assert_eq!(replica.run(id(1, 3), delete()), Err(IndexRejection::Locked));
     // Commands that are unaware of versioning cannot destroy the locked version either.
     let plain = replica.run(id(1, 4), delete_command("k"));
-    assert!(matches!(plain, Err(IndexRejection::Malformed(_))), "{plain:?}");
+    assert!(
+        matches!(plain, Err(IndexRejection::Malformed(_))),
+        "{plain:?}"
+    );
     let put = replica.apply(&put_envelope(id(1, 5), "k", 3, etag(2)));
     assert!(matches!(put, Err(IndexRejection::Malformed(_))), "{put:?}");
     replica.fence(Fence::Time(500));
     replica.fence(Fence::Time(3));
-    assert_eq!(replica.query(&IndexQuery::Time), IndexResponse::Time(500), "cluster time must be monotonic");
+    assert_eq!(
+        replica.query(&IndexQuery::Time),
+        IndexResponse::Time(500),
+        "cluster time must be monotonic"
+    );
     assert_eq!(
         replica.run(id(1, 3), delete()),
         Err(IndexRejection::Locked),
         "a retry must get the recorded rejection"
     );
-    let removed = IndexDone::VersionDeleted { id: Some(version), is_marker: false };
+    let removed = IndexDone::VersionDeleted {
+        id: Some(version),
+        is_marker: false,
+    };
     assert_eq!(replica.run(id(1, 6), delete()), Ok(removed.clone()));
-    assert_eq!(replica.run(id(1, 6), delete()), Ok(removed), "a retry must get the recorded result");
+    assert_eq!(
+        replica.run(id(1, 6), delete()),
+        Ok(removed),
+        "a retry must get the recorded result"
+    );
 }
 
 #[test]
 fn bucket_with_only_noncurrent_versions_is_not_empty() {
     let mut replica = Replica::new();
-    replica.run(id(1, 1), put_version(id(1, 1), "k", Versioning::Enabled, Attributes::default())).unwrap();
+    replica
+        .run(
+            id(1, 1),
+            put_version(id(1, 1), "k", Versioning::Enabled, Attributes::default()),
+        )
+        .unwrap();
     replica.run(id(1, 2), delete_version("k", None)).unwrap();
     assert_eq!(replica.object("k"), None);
     let is_empty = |replica: &Replica| replica.query(&IndexQuery::IsEmpty { bucket: BUCKET });
     for sequence in 3..5 {
         assert_eq!(is_empty(&replica), IndexResponse::IsEmpty(false));
-        let VersionListEntry::Version(newest) = versions(&replica).remove(0) else { panic!() };
+        let VersionListEntry::Version(newest) = versions(&replica).remove(0) else {
+            panic!()
+        };
         let newest = Some(VersionRef::Id(newest.attributes.id));
-        replica.run(id(1, sequence), delete_version("k", newest)).unwrap();
+        replica
+            .run(id(1, sequence), delete_version("k", newest))
+            .unwrap();
     }
     assert_eq!(is_empty(&replica), IndexResponse::IsEmpty(true));
     assert_eq!(replica.rows(Space::Objects), 0);
@@ -851,9 +1295,15 @@ fn object_without_attributes_uses_level_2_format() {
     let mut replica = Replica::new();
     let put = put_envelope(id(1, 1), "k", 5, etag(1));
     replica.apply(&put).unwrap();
-    let IndexCommand::PutObject { manifest, .. } = &put.command else { unreachable!() };
+    let IndexCommand::PutObject { manifest, .. } = &put.command else {
+        unreachable!()
+    };
     let row = |replica: &Replica| {
-        replica.table.get(Space::Objects, &crate::state::keys::object(BUCKET, "k")).unwrap().unwrap()
+        replica
+            .table
+            .get(Space::Objects, &crate::state::keys::object(BUCKET, "k"))
+            .unwrap()
+            .unwrap()
     };
     assert_eq!(row(&replica), manifest.to_bytes());
     // Adding and then removing tags restores the original encoding.
@@ -864,28 +1314,61 @@ fn object_without_attributes_uses_level_2_format() {
         change: AttributeChange::Tags(tags),
         notice: None,
     };
-    replica.run(id(1, 2), tag(vec![("a".into(), "b".into())])).unwrap();
+    replica
+        .run(id(1, 2), tag(vec![("a".into(), "b".into())]))
+        .unwrap();
     assert_ne!(row(&replica), manifest.to_bytes());
     replica.run(id(1, 3), tag(Vec::new())).unwrap();
     assert_eq!(row(&replica), manifest.to_bytes());
     // Once versioning is enabled, the object becomes the null version and is the oldest.
-    replica.run(id(1, 4), put_version(id(1, 4), "k", Versioning::Enabled, Attributes::default())).unwrap();
-    let VersionListEntry::Version(oldest) = versions(&replica).remove(1) else { panic!() };
-    assert_eq!((oldest.version, oldest.attributes.id), (id(1, 1), VersionId::default()));
+    replica
+        .run(
+            id(1, 4),
+            put_version(id(1, 4), "k", Versioning::Enabled, Attributes::default()),
+        )
+        .unwrap();
+    let VersionListEntry::Version(oldest) = versions(&replica).remove(1) else {
+        panic!()
+    };
+    assert_eq!(
+        (oldest.version, oldest.attributes.id),
+        (id(1, 1), VersionId::default())
+    );
 }
 
 #[test]
 fn reserved_bucket_ids_are_empty() {
     let mut replica = Replica::new();
-    replica.apply(&put_envelope(id(1, 1), "k", 5, etag(1))).unwrap();
-    replica.run(id(1, 2), put_version(id(1, 2), "k", Versioning::Enabled, Attributes::default())).unwrap();
+    replica
+        .apply(&put_envelope(id(1, 1), "k", 5, etag(1)))
+        .unwrap();
+    replica
+        .run(
+            id(1, 2),
+            put_version(id(1, 2), "k", Versioning::Enabled, Attributes::default()),
+        )
+        .unwrap();
     for bit in [61, 62, 63] {
         let bucket = BucketId(BUCKET.0 | 1 << bit);
-        let object = IndexQuery::Object { bucket, key: key("k"), range: None };
+        let object = IndexQuery::Object {
+            bucket,
+            key: key("k"),
+            range: None,
+        };
         assert_eq!(replica.query(&object), IndexResponse::Object(None));
-        assert_eq!(replica.query(&IndexQuery::IsEmpty { bucket }), IndexResponse::IsEmpty(true));
-        let delete = IndexCommand::DeleteObject { bucket, key: key("k"), precondition: Precondition::None };
-        assert!(matches!(replica.run(id(1, bit), delete), Err(IndexRejection::Malformed(_))));
+        assert_eq!(
+            replica.query(&IndexQuery::IsEmpty { bucket }),
+            IndexResponse::IsEmpty(true)
+        );
+        let delete = IndexCommand::DeleteObject {
+            bucket,
+            key: key("k"),
+            precondition: Precondition::None,
+        };
+        assert!(matches!(
+            replica.run(id(1, bit), delete),
+            Err(IndexRejection::Malformed(_))
+        ));
     }
 }
 
@@ -894,14 +1377,27 @@ fn live_bytes_are_correct_when_put_releases_objects_in_same_stripe() {
     let mut replica = Replica::new();
     let (row, whole) = stripe(id(1, 900), 0, 100);
     let put = |sequence: u64, name| {
-        let mut put = put_version(id(1, sequence), name, Versioning::Suspended, Attributes::default());
-        if let IndexCommand::PutVersion { manifest, stripes, .. } = &mut put {
+        let mut put = put_version(
+            id(1, sequence),
+            name,
+            Versioning::Suspended,
+            Attributes::default(),
+        );
+        if let IndexCommand::PutVersion {
+            manifest, stripes, ..
+        } = &mut put
+        {
             *stripes = vec![row.clone()];
-            manifest.body = Body::Extents(vec![Extent { offset: sequence as u32, bytes: 5, ..whole }]);
+            manifest.body = Body::Extents(vec![Extent {
+                offset: sequence as u32,
+                bytes: 5,
+                ..whole
+            }]);
         }
         put
     };
-    // Queue so much data for release ahead of the object in the shared stripe that the watermark does not reach it, and the later PUTs release it instead.
+    // Queue so much data for release ahead of the object in the shared stripe that the watermark
+    // does not reach it, and the later PUTs release it instead.
     let long = put_command(id(1, 1), "long", 3000 * MIB, etag(1), Precondition::None);
     replica.run(id(1, 1), long).unwrap();
     replica.run(id(1, 2), put(2, "a")).unwrap();
@@ -911,7 +1407,10 @@ fn live_bytes_are_correct_when_put_releases_objects_in_same_stripe() {
     for lease in [1, 2] {
         replica.watermark(lease, 0, index).unwrap();
     }
-    assert!(replica.rows(Space::Past) > 1, "the watermark should not have released everything");
+    assert!(
+        replica.rows(Space::Past) > 1,
+        "the watermark should not have released everything"
+    );
     for sequence in 5..40 {
         replica.run(id(1, sequence), put(sequence, "b")).unwrap();
     }

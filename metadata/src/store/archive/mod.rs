@@ -1,12 +1,20 @@
 //! The log archive: applied entries, kept in separate files so that lagging replicas can catch up.
 //!
-//! The Raft log itself is kept short: a replica reads all of it at startup, sled needs memory for each row, and its file never shrinks. The entries needed by a replica that was offline for an hour have therefore been purged, and are read from the archive.
+//! The Raft log itself is kept short: a replica reads all of it at startup, sled needs memory for
+//! each row, and its file never shrinks. The entries needed by a replica that was offline for an
+//! hour have therefore been purged, and are read from the archive.
 //!
-//! The archive is a cache. Nothing waits for it to be durable, checksums detect what a power failure destroys, and a snapshot is sent if an entry is missing. All groups of a process share one size limit. The oldest segment of any group is evicted first, so that all groups reach about equally far back. On a full disk, even segments being written are evicted.
+//! The archive is a cache. Nothing waits for it to be durable, checksums detect what a power
+//! failure destroys, and a snapshot is sent if an entry is missing. All groups of a process share
+//! one size limit. The oldest segment of any group is evicted first, so that all groups reach about
+//! equally far back. On a full disk, even segments being written are evicted.
 //!
-//! Invariant: a group's segments hold only committed entries (only applied entries are written) of a single log (a new replica removes any existing archive). A replica that has committed an entry does not compare it with the copy it is sent.
+//! Invariant: a group's segments hold only committed entries (only applied entries are written) of
+//! a single log (a new replica removes any existing archive). A replica that has committed an entry
+//! does not compare it with the copy it is sent.
 //!
-//! On-disk layout: `archive/<group>-<index of the first entry>.entries` in the log store directory, a sequence of records:
+//! On-disk layout: `archive/<group>-<index of the first entry>.entries` in the log store directory,
+//! a sequence of records:
 //! ```text
 //! length u32 of the entry, CRC-32C u32 of group (u16), index (u64) and entry, entry (postcard); numbers are little-endian
 //! ```
@@ -65,13 +73,23 @@ struct OpenSegment {
 impl GroupArchive {
     pub(super) fn new(group: u16, segments: Arc<Segments>) -> Self {
         let (begin, end) = (AtomicU64::new(u64::MAX), AtomicU64::new(0));
-        Self(Arc::new(Shared { group, segments, writer: Mutex::default(), end, begin }))
+        Self(Arc::new(Shared {
+            group,
+            segments,
+            writer: Mutex::default(),
+            end,
+            begin,
+        }))
     }
 
-    /// Appends consecutive committed entries. If a snapshot left a gap before them, the group's archive restarts. Blocks for the write but does not sync. On a write error the entries are not archived, and the caller is unaffected.
+    /// Appends consecutive committed entries. If a snapshot left a gap before them, the group's
+    /// archive restarts. Blocks for the write but does not sync. On a write error the entries are
+    /// not archived, and the caller is unaffected.
     pub(crate) fn append(&self, entries: &[Entry]) {
         let (shared, mut writer) = (&*self.0, self.0.writer.lock());
-        let is_paused = writer.paused_until.is_some_and(|until| Instant::now() < until);
+        let is_paused = writer
+            .paused_until
+            .is_some_and(|until| Instant::now() < until);
         if is_paused || !shared.segments.is_enabled() {
             return;
         }
@@ -79,18 +97,28 @@ impl GroupArchive {
             tracing::warn!(group = shared.group, %error, "failed to write to the log archive; restarting it in a minute");
             // The failed write leaves a gap, so report no coverage until the archive restarts.
             shared.begin.store(u64::MAX, Ordering::Release);
-            *writer =
-                Writer { next: Some(0), paused_until: Some(Instant::now() + FAILURE_BACKOFF), open: None };
+            *writer = Writer {
+                next: Some(0),
+                paused_until: Some(Instant::now() + FAILURE_BACKOFF),
+                open: None,
+            };
         }
     }
 
     /// Returns whether the archive holds all entries starting at `from`.
     pub(crate) fn covers(&self, from: u64) -> bool {
-        let Shared { group, segments, begin, .. } = &*self.0;
-        begin.load(Ordering::Acquire) <= from && segments.first(*group).is_some_and(|first| first <= from)
+        let Shared {
+            group,
+            segments,
+            begin,
+            ..
+        } = &*self.0;
+        begin.load(Ordering::Acquire) <= from
+            && segments.first(*group).is_some_and(|first| first <= from)
     }
 
-    /// Pins the entries starting at `from` for a replica that cannot be served yet. Pinned entries are evicted last.
+    /// Pins the entries starting at `from` for a replica that cannot be served yet. Pinned entries
+    /// are evicted last.
     pub(crate) fn pin_from(&self, from: Option<u64>) {
         self.0.segments.pin_from(self.0.group, from);
     }
@@ -111,12 +139,18 @@ impl Shared {
         for entry in entries {
             let index = entry.log_id.index;
             let is_gap = writer.next.is_some_and(|next| next != index);
-            let is_full =
-                writer.open.as_ref().is_none_or(|open| open.bytes + records.len() as u64 >= SEGMENT_BYTES);
+            let is_full = writer
+                .open
+                .as_ref()
+                .is_none_or(|open| open.bytes + records.len() as u64 >= SEGMENT_BYTES);
             if is_gap || is_full {
                 self.write_records(writer, &mut records)?;
                 let file = self.segments.create(self.group, index, is_gap)?;
-                writer.open = Some(OpenSegment { file, first: index, bytes: 0 });
+                writer.open = Some(OpenSegment {
+                    file,
+                    first: index,
+                    bytes: 0,
+                });
                 if is_gap || writer.next.is_none() {
                     self.begin.store(index, Ordering::Release);
                 }
@@ -128,10 +162,13 @@ impl Shared {
     }
 
     fn write_records(&self, writer: &mut Writer, records: &mut Vec<u8>) -> io::Result<()> {
-        let (Some(open), Some(next)) = (&mut writer.open, writer.next) else { return Ok(()) };
+        let (Some(open), Some(next)) = (&mut writer.open, writer.next) else {
+            return Ok(());
+        };
         open.file.write_all(records)?;
         open.bytes += records.len() as u64;
-        self.segments.record_write(self.group, open.first, records.len() as u64)?;
+        self.segments
+            .record_write(self.group, open.first, records.len() as u64)?;
         self.end.store(next, Ordering::Release);
         records.clear();
         Ok(())
@@ -146,7 +183,8 @@ fn push_record(records: &mut Vec<u8>, group: u16, entry: &Entry) -> io::Result<(
     Ok(())
 }
 
-/// Returns the key that a record's checksum covers in addition to the entry, so that misplaced records are detected.
+/// Returns the key that a record's checksum covers in addition to the entry, so that misplaced
+/// records are detected.
 fn key(group: u16, index: u64) -> [u8; 10] {
     let mut key = [0; 10];
     key[..2].copy_from_slice(&group.to_le_bytes());
@@ -165,7 +203,10 @@ mod tests {
         let mut batch = BatchBuilder::new();
         assert!(batch.push(&vec![index as u8; bytes]));
         let log_id = LogId::new(CommittedLeaderId::new(1, 1), index);
-        Entry { log_id, payload: EntryPayload::Normal(batch.build()) }
+        Entry {
+            log_id,
+            payload: EntryPayload::Normal(batch.build()),
+        }
     }
 
     fn open(dir: &Path, bytes_max: u64) -> Arc<Segments> {
@@ -206,11 +247,21 @@ mod tests {
 
         // After the restart the tables are behind the archive, so some entries are applied again.
         let archive = GroupArchive::new(1, open(dir.path(), 1 << 30));
-        assert!(read(&archive, 10, 100).is_empty(), "the end of the log is unknown until the first append");
+        assert!(
+            read(&archive, 10, 100).is_empty(),
+            "the end of the log is unknown until the first append"
+        );
         archive.append(&[entry(35, 10), entry(36, 10), entry(37, 10)]);
         assert_eq!(read(&archive, 10, 100), (10..38).collect::<Vec<_>>());
-        assert_eq!(archive.reader().read(35, 36, 1), [entry(35, 10)], "the newer record takes precedence");
-        assert!(archive.covers(35) && !archive.covers(34), "entries from before the restart are unverified");
+        assert_eq!(
+            archive.reader().read(35, 36, 1),
+            [entry(35, 10)],
+            "the newer record takes precedence"
+        );
+        assert!(
+            archive.covers(35) && !archive.covers(34),
+            "entries from before the restart are unverified"
+        );
     }
 
     #[test]
@@ -219,7 +270,10 @@ mod tests {
         let archive = GroupArchive::new(1, open(dir.path(), 1 << 30));
         archive.append(&[entry(1, 10), entry(2, 10)]);
         archive.append(&[entry(90, 10), entry(91, 10)]);
-        assert_eq!((read(&archive, 1, 100), read(&archive, 90, 100)), (vec![], vec![90, 91]));
+        assert_eq!(
+            (read(&archive, 1, 100), read(&archive, 90, 100)),
+            (vec![], vec![90, 91])
+        );
         // A gap across a restart is only detected while reading.
         drop(archive);
         let archive = GroupArchive::new(1, open(dir.path(), 1 << 30));
@@ -245,7 +299,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let archive = GroupArchive::new(1, open(dir.path(), 1 << 30));
         (0..10).for_each(|index| archive.append(&[entry(index, 100)]));
-        let path = std::fs::read_dir(dir.path().join("archive")).unwrap().next().unwrap().unwrap().path();
+        let path = std::fs::read_dir(dir.path().join("archive"))
+            .unwrap()
+            .next()
+            .unwrap()
+            .unwrap()
+            .path();
         let mut bytes = std::fs::read(&path).unwrap();
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
@@ -262,9 +321,15 @@ mod tests {
         archives[0].pin_from(Some(0));
         // Five segments per group.
         for index in 0..45 {
-            archives.iter().for_each(|archive| archive.append(&[entry(index, 1_000_000)]));
+            archives
+                .iter()
+                .for_each(|archive| archive.append(&[entry(index, 1_000_000)]));
         }
-        assert!(segments.bytes() <= 7 * SEGMENT_BYTES, "{}", segments.bytes());
+        assert!(
+            segments.bytes() <= 7 * SEGMENT_BYTES,
+            "{}",
+            segments.bytes()
+        );
         assert!(archives[0].covers(0) && !archives[1].covers(0));
         archives[0].pin_from(None);
         segments.set_limit(2 * SEGMENT_BYTES);
@@ -280,14 +345,26 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let segments = open(dir.path(), 1 << 30);
         let archives = [1, 2, 3].map(|group| GroupArchive::new(group, Arc::clone(&segments)));
-        archives.iter().for_each(|archive| archive.append(&[entry(7, 1_000_000)]));
+        archives
+            .iter()
+            .for_each(|archive| archive.append(&[entry(7, 1_000_000)]));
         // Simulate a disk filling up.
         segments.set_limit(400_000);
         assert_eq!(segments.bytes(), 0);
-        let held = archives[0].0.writer.lock().open.as_ref().map(|open| open.file.metadata().unwrap().len());
+        let held = archives[0]
+            .0
+            .writer
+            .lock()
+            .open
+            .as_ref()
+            .map(|open| open.file.metadata().unwrap().len());
         assert_eq!(held, Some(0), "an open handle must not hold disk space");
         archives[0].append(&[entry(8, 10)]);
         assert!(!archives[0].covers(8) && read(&archives[0], 7, 9).is_empty());
-        assert_eq!(segments.bytes(), 0, "writes are suspended after the failure");
+        assert_eq!(
+            segments.bytes(),
+            0,
+            "writes are suspended after the failure"
+        );
     }
 }

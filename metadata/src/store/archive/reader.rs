@@ -28,10 +28,14 @@ struct OpenSegment {
 
 impl ArchiveReader {
     pub(super) fn new(archive: GroupArchive) -> Self {
-        Self { archive, open: None }
+        Self {
+            archive,
+            open: None,
+        }
     }
 
-    /// Reads `from..to`, stopping at the first unavailable entry. The last entry may take the total over `bytes_max`. Blocking.
+    /// Reads `from..to`, stopping at the first unavailable entry. The last entry may take the total
+    /// over `bytes_max`. Blocking.
     pub(crate) fn read(&mut self, from: u64, to: u64, bytes_max: usize) -> Vec<Entry> {
         let (mut entries, mut bytes) = (Vec::new(), 0);
         // A record past the end may be partially written.
@@ -55,8 +59,10 @@ impl ArchiveReader {
     }
 
     fn entry(&mut self, index: u64) -> io::Result<(Entry, usize)> {
-        let is_sequential =
-            self.open.as_ref().is_some_and(|open| open.next == index && open.next_segment != Some(index));
+        let is_sequential = self
+            .open
+            .as_ref()
+            .is_some_and(|open| open.next == index && open.next_segment != Some(index));
         if !is_sequential {
             self.open = Some(self.find(index)?);
         }
@@ -64,10 +70,16 @@ impl ArchiveReader {
         let open = self.open.as_mut().ok_or(ErrorKind::NotFound)?;
         match open.read_record(group, index) {
             // This was the last segment when it was opened, but it may have filled up since.
-            Err(error) if error.kind() == ErrorKind::UnexpectedEof && open.next_segment.is_none() => {
+            Err(error)
+                if error.kind() == ErrorKind::UnexpectedEof && open.next_segment.is_none() =>
+            {
                 let found = self.find(index)?;
                 let open = self.open.insert(found);
-                if open.first == index { open.read_record(group, index) } else { Err(error) }
+                if open.first == index {
+                    open.read_record(group, index)
+                } else {
+                    Err(error)
+                }
             }
             read => read,
         }
@@ -75,7 +87,10 @@ impl ArchiveReader {
 
     fn find(&self, index: u64) -> io::Result<OpenSegment> {
         let shared = &*self.archive.0;
-        let (first, next_segment) = shared.segments.find(shared.group, index).ok_or(ErrorKind::NotFound)?;
+        let (first, next_segment) = shared
+            .segments
+            .find(shared.group, index)
+            .ok_or(ErrorKind::NotFound)?;
         let file = File::open(shared.segments.path((shared.group, first)))?;
         let mut open = OpenSegment {
             file: BufReader::with_capacity(BUFFER_BYTES, file),
@@ -99,7 +114,11 @@ impl OpenSegment {
         self.file.read_exact(&mut length)?;
         self.file.read_exact(&mut crc)?;
         let length = u32::from_le_bytes(length) as usize;
-        if length > ENTRY_BYTES_MAX { Err(ErrorKind::InvalidData.into()) } else { Ok((length, crc)) }
+        if length > ENTRY_BYTES_MAX {
+            Err(ErrorKind::InvalidData.into())
+        } else {
+            Ok((length, crc))
+        }
     }
 
     fn read_record(&mut self, group: u16, index: u64) -> io::Result<(Entry, usize)> {
@@ -111,6 +130,10 @@ impl OpenSegment {
             return Err(ErrorKind::InvalidData.into());
         }
         let entry: Entry = postcard::from_bytes(&bytes).map_err(io::Error::other)?;
-        if entry.log_id.index == index { Ok((entry, length)) } else { Err(ErrorKind::InvalidData.into()) }
+        if entry.log_id.index == index {
+            Ok((entry, length))
+        } else {
+            Err(ErrorKind::InvalidData.into())
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! Tracks the log archive's segment files for all groups of a process, and evicts them when the archive exceeds its limit.
+//! Tracks the log archive's segment files for all groups of a process, and evicts them when the
+//! archive exceeds its limit.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -18,7 +19,8 @@ const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Group and index of the segment's first entry.
 type SegmentId = (u16, u64);
 
-/// The segments of all groups. A reader can finish an open segment after its removal, unless it was still being written.
+/// The segments of all groups. A reader can finish an open segment after its removal, unless it was
+/// still being written.
 pub(crate) struct Segments {
     dir: PathBuf,
     bytes_max: AtomicU64,
@@ -40,19 +42,32 @@ struct Segment {
 }
 
 impl Segments {
-    /// Loads the segments in a log store directory. Writes are disabled until [`Segments::set_limit`] is called.
+    /// Loads the segments in a log store directory. Writes are disabled until
+    /// [`Segments::set_limit`] is called.
     pub(crate) fn open(log_dir: &Path) -> Self {
         let (dir, mut inventory) = (log_dir.join(DIR), SegmentIndex::default());
         for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
-            let (Some(name), Ok(metadata)) = (parse(&entry.file_name().to_string_lossy()), entry.metadata())
-            else {
+            let (Some(name), Ok(metadata)) = (
+                parse(&entry.file_name().to_string_lossy()),
+                entry.metadata(),
+            ) else {
                 continue;
             };
             let created = metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH);
             inventory.bytes += metadata.len();
-            inventory.segments.insert(name, Segment { bytes: metadata.len(), created });
+            inventory.segments.insert(
+                name,
+                Segment {
+                    bytes: metadata.len(),
+                    created,
+                },
+            );
         }
-        Self { dir, bytes_max: AtomicU64::new(0), inventory: Mutex::new(inventory) }
+        Self {
+            dir,
+            bytes_max: AtomicU64::new(0),
+            inventory: Mutex::new(inventory),
+        }
     }
 
     /// Sets the size limit. Zero disables the archive and removes all segments.
@@ -61,7 +76,8 @@ impl Segments {
         let mut inventory = self.inventory.lock();
         if bytes_max == 0 {
             let all: Vec<SegmentId> = inventory.segments.keys().copied().collect();
-            all.into_iter().for_each(|name| self.remove(&mut inventory, name));
+            all.into_iter()
+                .for_each(|name| self.remove(&mut inventory, name));
         }
         self.trim(&mut inventory);
     }
@@ -70,27 +86,44 @@ impl Segments {
         self.bytes_max.load(Ordering::Relaxed) > 0
     }
 
-    /// Creates a segment. Removes the group's segments that start at or after `first`, whose entries are being reapplied after a restart. With `is_gap`, removes all of the group's segments.
+    /// Creates a segment. Removes the group's segments that start at or after `first`, whose
+    /// entries are being reapplied after a restart. With `is_gap`, removes all of the group's
+    /// segments.
     pub(super) fn create(&self, group: u16, first: u64, is_gap: bool) -> io::Result<File> {
         let mut inventory = self.inventory.lock();
         let from = if is_gap { 0 } else { first };
-        let outdated: Vec<SegmentId> =
-            inventory.segments.range((group, from)..=(group, u64::MAX)).map(|(name, _)| *name).collect();
-        outdated.into_iter().for_each(|name| self.remove(&mut inventory, name));
+        let outdated: Vec<SegmentId> = inventory
+            .segments
+            .range((group, from)..=(group, u64::MAX))
+            .map(|(name, _)| *name)
+            .collect();
+        outdated
+            .into_iter()
+            .for_each(|name| self.remove(&mut inventory, name));
         match fs::create_dir(&self.dir) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
         let file = File::create(self.path((group, first)))?;
-        inventory.segments.insert((group, first), Segment { bytes: 0, created: SystemTime::now() });
+        inventory.segments.insert(
+            (group, first),
+            Segment {
+                bytes: 0,
+                created: SystemTime::now(),
+            },
+        );
         self.trim(&mut inventory);
         Ok(file)
     }
 
-    /// Accounts for bytes written to a segment. Fails if the segment was evicted, in which case the write is lost.
+    /// Accounts for bytes written to a segment. Fails if the segment was evicted, in which case the
+    /// write is lost.
     pub(super) fn record_write(&self, group: u16, first: u64, bytes: u64) -> io::Result<()> {
         let mut inventory = self.inventory.lock();
-        let segment = inventory.segments.get_mut(&(group, first)).ok_or(ErrorKind::StorageFull)?;
+        let segment = inventory
+            .segments
+            .get_mut(&(group, first))
+            .ok_or(ErrorKind::StorageFull)?;
         segment.bytes += bytes;
         inventory.bytes += bytes;
         Ok(())
@@ -113,14 +146,26 @@ impl Segments {
     /// Returns the index of a group's oldest archived entry.
     pub(super) fn first(&self, group: u16) -> Option<u64> {
         let inventory = self.inventory.lock();
-        inventory.segments.range((group, 0)..=(group, u64::MAX)).next().map(|((_, first), _)| *first)
+        inventory
+            .segments
+            .range((group, 0)..=(group, u64::MAX))
+            .next()
+            .map(|((_, first), _)| *first)
     }
 
-    /// Finds the segment that would hold `index`. Returns its first index and that of the following segment.
+    /// Finds the segment that would hold `index`. Returns its first index and that of the following
+    /// segment.
     pub(super) fn find(&self, group: u16, index: u64) -> Option<(u64, Option<u64>)> {
         let inventory = self.inventory.lock();
-        let (_, first) = *inventory.segments.range((group, 0)..=(group, index)).next_back()?.0;
-        let following = inventory.segments.range((group, first)..=(group, u64::MAX)).nth(1);
+        let (_, first) = *inventory
+            .segments
+            .range((group, 0)..=(group, index))
+            .next_back()?
+            .0;
+        let following = inventory
+            .segments
+            .range((group, first)..=(group, u64::MAX))
+            .nth(1);
         Some((first, following.map(|((_, next), _)| *next)))
     }
 
@@ -134,13 +179,18 @@ impl Segments {
         {
             tracing::warn!(%error, "failed to remove a log archive segment; it stays until the next start");
         }
-        inventory.bytes -= inventory.segments.remove(&name).map_or(0, |segment| segment.bytes);
+        inventory.bytes -= inventory
+            .segments
+            .remove(&name)
+            .map_or(0, |segment| segment.bytes);
     }
 
-    /// Evicts segments to enforce the size limit. Pinned and open segments are evicted only above twice the limit.
+    /// Evicts segments to enforce the size limit. Pinned and open segments are evicted only above
+    /// twice the limit.
     fn trim(&self, inventory: &mut SegmentIndex) {
         inventory.last_space_check = Some(Instant::now());
-        let free = rustix::fs::statvfs(&self.dir).map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+        let free =
+            rustix::fs::statvfs(&self.dir).map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize));
         let disk_limit = free.map_or(u64::MAX, |free| (free + inventory.bytes) / DISK_SHARE);
         let bytes_max = self.bytes_max.load(Ordering::Relaxed).min(disk_limit);
         while inventory.bytes > bytes_max {
@@ -150,11 +200,18 @@ impl Segments {
                 self.remove(inventory, oldest);
                 continue;
             }
-            let Some(last) = inventory.oldest_open().filter(|_| is_far_over_limit) else { return };
-            // The writer may keep the file open for a long time, so truncate it to free the space now.
-            let emptied = File::options().write(true).open(self.path(last)).and_then(|file| file.set_len(0));
+            let Some(last) = inventory.oldest_open().filter(|_| is_far_over_limit) else {
+                return;
+            };
+            // The writer may keep the file open for a long time, so truncate it to free the space
+            // now.
+            let emptied = File::options()
+                .write(true)
+                .open(self.path(last))
+                .and_then(|file| file.set_len(0));
             if let Err(error) = emptied {
-                tracing::debug!(%error, "failed to truncate a log archive segment; its space is freed when it is closed");
+                tracing::debug!(%error, "failed to truncate a log archive segment; its space is freed when it is \
+                     closed");
             }
             self.remove(inventory, last);
         }
@@ -167,25 +224,41 @@ impl Segments {
 
     #[cfg(test)]
     pub(super) fn count(&self, group: u16) -> usize {
-        self.inventory.lock().segments.keys().filter(|(segment_group, _)| *segment_group == group).count()
+        self.inventory
+            .lock()
+            .segments
+            .keys()
+            .filter(|(segment_group, _)| *segment_group == group)
+            .count()
     }
 }
 
 impl SegmentIndex {
-    /// Returns the oldest segment that is not being written. Skips pinned segments unless `include_pinned` is set.
+    /// Returns the oldest segment that is not being written. Skips pinned segments unless
+    /// `include_pinned` is set.
     fn oldest(&self, include_pinned: bool) -> Option<SegmentId> {
         let pairs = self.segments.iter().zip(self.segments.keys().skip(1));
         let removable = pairs.filter(|((name, _), next)| {
-            let is_pinned = self.pinned_from.get(&name.0).is_some_and(|from| next.1 > *from);
+            let is_pinned = self
+                .pinned_from
+                .get(&name.0)
+                .is_some_and(|from| next.1 > *from);
             name.0 == next.0 && (include_pinned || !is_pinned)
         });
-        removable.min_by_key(|((_, segment), _)| segment.created).map(|((name, _), _)| *name)
+        removable
+            .min_by_key(|((_, segment), _)| segment.created)
+            .map(|((name, _), _)| *name)
     }
 
     /// Returns the oldest non-empty segment. Used when each group has only its open segment left.
     fn oldest_open(&self) -> Option<SegmentId> {
-        let filled = self.segments.iter().filter(|(_, segment)| segment.bytes > 0);
-        filled.min_by_key(|(_, segment)| segment.created).map(|(name, _)| *name)
+        let filled = self
+            .segments
+            .iter()
+            .filter(|(_, segment)| segment.bytes > 0);
+        filled
+            .min_by_key(|(_, segment)| segment.created)
+            .map(|(name, _)| *name)
     }
 }
 

@@ -1,6 +1,10 @@
 //! Checks that acknowledged entries survive a power cut.
 //!
-//! A child process appends entries of 1 B to 1 MiB to a log store, and prints each acknowledged index. The store is on a loop-mounted ext4 whose journal commits only every ten minutes. The child is stopped midway, and the image, which holds only what the kernel was told to write, is copied, mounted and read. Requires root and loop devices; without them the test is skipped with a message.
+//! A child process appends entries of 1 B to 1 MiB to a log store, and prints each acknowledged
+//! index. The store is on a loop-mounted ext4 whose journal commits only every ten minutes. The
+//! child is stopped midway, and the image, which holds only what the kernel was told to write, is
+//! copied, mounted and read. Requires root and loop devices; without them the test is skipped with
+//! a message.
 
 use crate::raft_types::{BatchBuilder, Entry, LogId, Vote};
 use crate::store::{Database, LogStore, Writer};
@@ -19,17 +23,24 @@ const GROUPS: u16 = 2;
 
 /// Builds a deterministic batch of 1 B to 1 MiB, usually small, whose content identifies its entry.
 fn batch_of(group: u16, index: u64) -> BatchBuilder {
-    let sizes = [1, 100, 700, 16_300, 40_000, 4_000, 300_000, 1, 1_048_000, 2_000];
+    let sizes = [
+        1, 100, 700, 16_300, 40_000, 4_000, 300_000, 1, 1_048_000, 2_000,
+    ];
     let size: usize = sizes[(index as usize * 7 + usize::from(group)) % sizes.len()];
     let mut batch = BatchBuilder::new();
-    let bytes: Vec<u8> = (0..size).map(|at| (at as u64 ^ index ^ u64::from(group) << 3) as u8).collect();
+    let bytes: Vec<u8> = (0..size)
+        .map(|at| (at as u64 ^ index ^ u64::from(group) << 3) as u8)
+        .collect();
     assert!(batch.push(&bytes));
     batch
 }
 
 fn entry(group: u16, index: u64) -> Entry {
     let log_id = LogId::new(openraft::CommittedLeaderId::new(1, 1), index);
-    Entry { log_id, payload: EntryPayload::Normal(batch_of(group, index).build()) }
+    Entry {
+        log_id,
+        payload: EntryPayload::Normal(batch_of(group, index).build()),
+    }
 }
 
 fn open(dir: &Path) -> Vec<LogStore> {
@@ -37,7 +48,12 @@ fn open(dir: &Path) -> Vec<LogStore> {
     let mut loaded = database.load().unwrap();
     let writer = Writer::start(Arc::clone(&database)).unwrap();
     let stores = (0..GROUPS).map(|group| {
-        LogStore::new(group, Arc::clone(&database), writer.clone(), loaded.remove(&group).unwrap_or_default())
+        LogStore::new(
+            group,
+            Arc::clone(&database),
+            writer.clone(),
+            loaded.remove(&group).unwrap_or_default(),
+        )
     });
     stores.collect()
 }
@@ -45,15 +61,27 @@ fn open(dir: &Path) -> Vec<LogStore> {
 /// Appends until killed, printing the group and index of each acknowledged entry.
 #[test]
 fn child_that_appends() {
-    let Some(dir) = std::env::var_os(CHILD) else { return };
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let Some(dir) = std::env::var_os(CHILD) else {
+        return;
+    };
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .unwrap();
     runtime.block_on(async {
         let mut tasks = Vec::new();
         for (group, mut store) in open(Path::new(&dir)).into_iter().enumerate() {
             tasks.push(tokio::spawn(async move {
-                store.save_vote(&Vote::new(group as u64 + 5, 1)).await.unwrap();
+                store
+                    .save_vote(&Vote::new(group as u64 + 5, 1))
+                    .await
+                    .unwrap();
                 for index in 0.. {
-                    store.blocking_append([entry(group as u16, index)]).await.unwrap();
+                    store
+                        .blocking_append([entry(group as u16, index)])
+                        .await
+                        .unwrap();
                     let line = format!("acked {group} {index}\n");
                     std::io::stdout().write_all(line.as_bytes()).unwrap();
                     if index % 50 == 49 {
@@ -91,7 +119,11 @@ fn path(path: &Path) -> &str {
 }
 
 fn run(program: &str, arguments: &[&str]) -> bool {
-    let ran = Command::new(program).args(arguments).stdout(Stdio::null()).stderr(Stdio::null()).status();
+    let ran = Command::new(program)
+        .args(arguments)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .status();
     ran.is_ok_and(|status| status.success())
 }
 
@@ -108,17 +140,25 @@ impl Drop for KillOnDrop {
 fn every_acknowledged_entry_survives_a_power_cut() {
     let dir = tempfile::tempdir().unwrap();
     let (image, copy) = (dir.path().join("disk"), dir.path().join("copy"));
-    std::fs::File::create(&image).unwrap().set_len(IMAGE_BYTES).unwrap();
+    std::fs::File::create(&image)
+        .unwrap()
+        .set_len(IMAGE_BYTES)
+        .unwrap();
     let at = dir.path().join("mounted");
     let made = run("mkfs.ext4", &["-q", "-F", path(&image)]);
     let Some(mounted) = made.then(|| Mounted::new(&image, &at)).flatten() else {
-        let needs = "the power-cut test needs root, mkfs.ext4 and loop devices; run it where they are";
+        let needs =
+            "the power-cut test needs root, mkfs.ext4 and loop devices; run it where they are";
         assert!(std::env::var_os("TENFOUR_MUST_RUN").is_none(), "{needs}");
         eprintln!("SKIPPED: {needs}");
         return;
     };
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "store::tests::power_cut::child_that_appends", "--nocapture"])
+        .args([
+            "--exact",
+            "store::tests::power_cut::child_that_appends",
+            "--nocapture",
+        ])
         .env(CHILD, at.join("log"))
         .stdout(Stdio::piped())
         .spawn()
@@ -129,10 +169,14 @@ fn every_acknowledged_entry_survives_a_power_cut() {
     let (mut acked, mut count) = ([None; GROUPS as usize], 0);
     for line in lines.by_ref() {
         let line = line.unwrap();
-        let mut words = line.split_whitespace().skip_while(|word| !word.ends_with("acked")).skip(1);
-        let (Some(Ok(group)), Some(Ok(index))) =
-            (words.next().map(str::parse::<usize>), words.next().map(str::parse::<u64>))
-        else {
+        let mut words = line
+            .split_whitespace()
+            .skip_while(|word| !word.ends_with("acked"))
+            .skip(1);
+        let (Some(Ok(group)), Some(Ok(index))) = (
+            words.next().map(str::parse::<usize>),
+            words.next().map(str::parse::<u64>),
+        ) else {
             continue;
         };
         acked[group] = Some(index);
@@ -150,14 +194,23 @@ fn every_acknowledged_entry_survives_a_power_cut() {
 
     let copied = dir.path().join("after");
     let _mounted = Mounted::new(&copy, &copied).expect("the copy cannot be mounted");
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     for (group, mut store) in open(&copied.join("log")).into_iter().enumerate() {
         runtime.block_on(async {
             let last = acked[group].expect("nothing was acknowledged");
-            assert_eq!(store.read_vote().await.unwrap(), Some(Vote::new(group as u64 + 5, 1)));
+            assert_eq!(
+                store.read_vote().await.unwrap(),
+                Some(Vote::new(group as u64 + 5, 1))
+            );
             let state = store.get_log_state().await.unwrap();
             let first = state.last_purged_log_id.map_or(0, |id| id.index + 1);
-            assert!(first <= last, "group {group}: {first} entries are purged, {last} was the last");
+            assert!(
+                first <= last,
+                "group {group}: {first} entries are purged, {last} was the last"
+            );
             for index in first..=last {
                 let found = store.try_get_log_entries(index..index + 1).await.unwrap();
                 assert_eq!(

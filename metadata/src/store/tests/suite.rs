@@ -1,4 +1,5 @@
-//! Runs openraft's storage test suite on the log store and state machine, with both kinds of tables.
+//! Runs openraft's storage test suite on the log store and state machine, with both kinds of
+//! tables.
 
 use crate::raft::{StateMachine, Tables};
 use crate::raft_types::{StorageError, TypeConfig};
@@ -31,7 +32,9 @@ pub(super) fn open(dir: &Path, group: u16) -> (LogStore, StateMachine) {
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError> {
         // Prefer tmpfs: the suite opens a hundred stores, and durability is tested elsewhere.
-        let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        let dir = tempfile::tempdir_in("/dev/shm")
+            .or_else(|_| tempfile::tempdir())
+            .unwrap();
         let (log, machine) = open(dir.path(), self.group);
         Ok((dir, log, machine))
     }
@@ -64,14 +67,19 @@ mod reopened {
     fn entry(index: u64, bytes: usize) -> Entry {
         let mut batch = BatchBuilder::new();
         assert!(batch.push(&vec![index as u8; bytes]));
-        Entry { log_id: id(index), payload: EntryPayload::Normal(batch.build()) }
+        Entry {
+            log_id: id(index),
+            payload: EntryPayload::Normal(batch.build()),
+        }
     }
 
     /// Saves a vote, appends entries 0 to 19, purges up to 4, and truncates from 15.
     async fn fill(dir: &Path) {
         let (mut log, _machine) = open(dir, 1);
         log.save_vote(&Vote::new(3, 1)).await.unwrap();
-        log.blocking_append((0..20).map(|index| entry(index, 40_000))).await.unwrap();
+        log.blocking_append((0..20).map(|index| entry(index, 40_000)))
+            .await
+            .unwrap();
         log.purge(id(4)).await.unwrap();
         log.truncate(id(15)).await.unwrap();
     }
@@ -86,7 +94,10 @@ mod reopened {
         let dir = tempfile::tempdir().unwrap();
         let (mut log, machine) = open(dir.path(), 1);
         log.save_vote(&Vote::new_committed(3, 1)).await.unwrap();
-        assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new_committed(3, 1)));
+        assert_eq!(
+            log.read_vote().await.unwrap(),
+            Some(Vote::new_committed(3, 1))
+        );
         drop((log, machine));
         wait_for_release(dir.path()).await;
         let (mut log, _machine) = open(dir.path(), 1);
@@ -102,7 +113,12 @@ mod reopened {
         assert_eq!(log_bounds(&mut log).await, (Some(id(4)), Some(id(14))));
         assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(3, 1)));
         let entries = log.try_get_log_entries(0..100).await.unwrap();
-        assert_eq!(entries, (5..15).map(|index| entry(index, 40_000)).collect::<Vec<_>>());
+        assert_eq!(
+            entries,
+            (5..15)
+                .map(|index| entry(index, 40_000))
+                .collect::<Vec<_>>()
+        );
         let some = log.limited_get_log_entries(5, 15).await.unwrap();
         assert!(!some.is_empty() && some.len() <= 10);
     }
@@ -130,13 +146,22 @@ mod reopened {
             log.purge(id(50)).await.unwrap();
             assert_eq!(log_bounds(&mut log).await, (Some(id(50)), Some(id(50))));
             if is_installed {
-                machine.apply([Entry { log_id: id(50), payload: EntryPayload::Blank }]).await.unwrap();
+                machine
+                    .apply([Entry {
+                        log_id: id(50),
+                        payload: EntryPayload::Blank,
+                    }])
+                    .await
+                    .unwrap();
             }
         }
         wait_for_release(dir.path()).await;
         let (mut log, mut machine) = open(dir.path(), 1);
         assert_eq!(log_bounds(&mut log).await, (Some(id(4)), Some(id(14))));
-        StorageHelper::new(&mut log, &mut machine).get_initial_state().await.unwrap();
+        StorageHelper::new(&mut log, &mut machine)
+            .get_initial_state()
+            .await
+            .unwrap();
         log.blocking_append([entry(51, 1)]).await.unwrap();
         drop((log, machine));
         wait_for_release(dir.path()).await;
@@ -150,11 +175,16 @@ mod reopened {
         for end in [10, 20] {
             let dir = tempfile::tempdir().unwrap();
             let (mut log, _machine) = open(dir.path(), 1);
-            log.blocking_append((0..end).map(|index| entry(index, 100))).await.unwrap();
+            log.blocking_append((0..end).map(|index| entry(index, 100)))
+                .await
+                .unwrap();
             log.truncate_conflicts(Some(applied)).await.unwrap();
             assert_eq!(log_bounds(&mut log).await, (Some(applied), Some(applied)));
             log.blocking_append([entry(16, 100)]).await.unwrap();
-            assert_eq!(log.try_get_log_entries(0..100).await.unwrap(), [entry(16, 100)]);
+            assert_eq!(
+                log.try_get_log_entries(0..100).await.unwrap(),
+                [entry(16, 100)]
+            );
         }
     }
 
@@ -162,7 +192,9 @@ mod reopened {
     async fn follower_read_fits_message_across_cache_boundary() {
         let dir = tempfile::tempdir().unwrap();
         let (mut log, _machine) = open(dir.path(), 1);
-        log.blocking_append((0..12).map(|index| entry(index, 1_040_000))).await.unwrap();
+        log.blocking_append((0..12).map(|index| entry(index, 1_040_000)))
+            .await
+            .unwrap();
         // This evicts the oldest entries from the cache.
         log.blocking_append([entry(12, 1)]).await.unwrap();
         for from in 0..12 {
@@ -176,7 +208,9 @@ mod reopened {
     async fn follower_read_is_contiguous_or_empty() {
         let dir = tempfile::tempdir().unwrap();
         let (mut log, _machine) = open(dir.path(), 1);
-        log.blocking_append((0..20).map(|index| entry(index, 100))).await.unwrap();
+        log.blocking_append((0..20).map(|index| entry(index, 100)))
+            .await
+            .unwrap();
         let mut reader = log.get_log_reader().await;
         log.purge(id(4)).await.unwrap();
         assert_eq!(
@@ -184,20 +218,29 @@ mod reopened {
             [],
             "the range starts with purged entries"
         );
-        assert_eq!(reader.limited_get_log_entries(5, 7).await.unwrap(), [entry(5, 100), entry(6, 100)]);
+        assert_eq!(
+            reader.limited_get_log_entries(5, 7).await.unwrap(),
+            [entry(5, 100), entry(6, 100)]
+        );
         // A new leader replaces the entries from here on.
         log.truncate(id(15)).await.unwrap();
-        log.blocking_append((15..20).map(|index| entry(index, 200))).await.unwrap();
+        log.blocking_append((15..20).map(|index| entry(index, 200)))
+            .await
+            .unwrap();
         assert_eq!(
             reader.limited_get_log_entries(17, 20).await.unwrap(),
             [],
             "the log was truncated since this reader was created"
         );
         let mut reader = log.get_log_reader().await;
-        assert_eq!(reader.limited_get_log_entries(19, 20).await.unwrap(), [entry(19, 200)]);
+        assert_eq!(
+            reader.limited_get_log_entries(19, 20).await.unwrap(),
+            [entry(19, 200)]
+        );
     }
 
-    /// Waits until the writer thread has released the database, shortly after the last handle is dropped.
+    /// Waits until the writer thread has released the database, shortly after the last handle is
+    /// dropped.
     async fn wait_for_release(dir: &Path) {
         for _ in 0..200 {
             if Database::open(&dir.join("log")).is_ok() {

@@ -1,6 +1,10 @@
 //! Reports moved slots as complete, unless that would reduce a stripe's fault tolerance.
 //!
-//! A stripe written while a node was down has several shards on one node. In a small cluster, a slot may move to that node before those shards are home, leaving it with more of the stripe than can be lost. So the slot keeps its previous holders until the misplaced shards are home. This waits only briefly; the next round checks again. An unrecoverable stripe stays misplaced forever, so a slot blocked only by such stripes is eventually reported anyway.
+//! A stripe written while a node was down has several shards on one node. In a small cluster, a
+//! slot may move to that node before those shards are home, leaving it with more of the stripe than
+//! can be lost. So the slot keeps its previous holders until the misplaced shards are home. This
+//! waits only briefly; the next round checks again. An unrecoverable stripe stays misplaced
+//! forever, so a slot blocked only by such stripes is eventually reported anyway.
 
 use super::super::RoundError;
 use super::super::assignment::Assignment;
@@ -19,7 +23,8 @@ const BATCH_SLOTS: usize = 1024;
 /// Maximum wait for misplaced shards in one round.
 const MISPLACED_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A slot is reported anyway once the number of stripes blocking it has not decreased for this long.
+/// A slot is reported anyway once the number of stripes blocking it has not decreased for this
+/// long.
 const STUCK_AFTER: Duration = Duration::from_secs(3600);
 
 /// Slots of this node, with their targets.
@@ -27,9 +32,12 @@ type Slots = BTreeMap<(GroupId, ShardIndex), TargetId>;
 /// For each slot, the number of stripes whose tolerance its completion would reduce.
 type WeakenedStripes = BTreeMap<(GroupId, ShardIndex), usize>;
 
-/// Deferred slots, kept between rounds: the lowest number of blocking stripes seen, and when it was reached.
+/// Deferred slots, kept between rounds: the lowest number of blocking stripes seen, and when it was
+/// reached.
 #[derive(Default)]
-pub(in crate::repair) struct DeferredSlots(Mutex<BTreeMap<(GroupId, ShardIndex), (usize, Instant)>>);
+pub(in crate::repair) struct DeferredSlots(
+    Mutex<BTreeMap<(GroupId, ShardIndex), (usize, Instant)>>,
+);
 
 impl DeferredSlots {
     pub(in crate::repair) fn clear(&self) {
@@ -37,7 +45,11 @@ impl DeferredSlots {
     }
 
     /// Returns the slots that must stay deferred.
-    fn still_deferred(&self, weakened: &WeakenedStripes, now: Instant) -> BTreeSet<(GroupId, ShardIndex)> {
+    fn still_deferred(
+        &self,
+        weakened: &WeakenedStripes,
+        now: Instant,
+    ) -> BTreeSet<(GroupId, ShardIndex)> {
         let mut waiting = self.0.lock();
         waiting.retain(|slot, _| weakened.contains_key(slot));
         let is_deferred = |(slot, stripes): (&(GroupId, ShardIndex), &usize)| {
@@ -60,21 +72,29 @@ impl Round<'_> {
         epoch: Epoch,
         full: &BTreeSet<TargetId>,
     ) -> Result<(), RoundError> {
-        let finished = assignment.moving().iter().filter(|(slot, _)| !unfinished.contains(slot));
+        let finished = assignment
+            .moving()
+            .iter()
+            .filter(|(slot, _)| !unfinished.contains(slot));
         let mut left: Slots = finished.map(|(slot, target)| (*slot, *target)).collect();
         let end = Instant::now() + MISPLACED_TIMEOUT.scaled();
         while !left.is_empty() {
             let weakened = self.weakened_stripes(&left, full).await?;
-            let deferred = self.worker.deferred_slots.still_deferred(&weakened, Instant::now());
+            let deferred = self
+                .worker
+                .deferred_slots
+                .still_deferred(&weakened, Instant::now());
             if deferred.len() < weakened.len() {
                 let slots = weakened.len() - deferred.len();
                 tracing::warn!(
                     slots,
-                    "marking slots as repaired although misplaced shards are not returning to their home disks"
+                    "marking slots as repaired although misplaced shards are not returning to \
+                     their home disks"
                 );
             }
-            let (waiting, complete): (Slots, Slots) =
-                left.into_iter().partition(|(slot, _)| deferred.contains(slot));
+            let (waiting, complete): (Slots, Slots) = left
+                .into_iter()
+                .partition(|(slot, _)| deferred.contains(slot));
             self.report_complete(&complete, epoch).await?;
             left = waiting;
             if left.is_empty() {
@@ -83,7 +103,8 @@ impl Round<'_> {
             if Instant::now() >= end || assignment.misses_losses_in(&self.worker.metadata.map()) {
                 tracing::info!(
                     slots = left.len(),
-                    "waiting for misplaced shards to return to their home disks before marking slots as repaired"
+                    "waiting for misplaced shards to return to their home disks before marking \
+                     slots as repaired"
                 );
                 break;
             }
@@ -92,7 +113,8 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Counts, per slot, the stripes with misplaced shards whose tolerance its completion would reduce.
+    /// Counts, per slot, the stripes with misplaced shards whose tolerance its completion would
+    /// reduce.
     async fn weakened_stripes(
         &self,
         slots: &Slots,
@@ -102,18 +124,25 @@ impl Round<'_> {
         let map = metadata.refresh_map().await?;
         // If the previous holders are lost, deferring gains nothing.
         let has_sources = |(group, index): &&(GroupId, ShardIndex)| {
-            map.row(*group).is_some_and(|row| map.guaranteed_holder(row.slot(*index)).is_some())
+            map.row(*group)
+                .is_some_and(|row| map.guaranteed_holder(row.slot(*index)).is_some())
         };
-        let moved: BTreeSet<(GroupId, ShardIndex)> = slots.keys().filter(has_sources).copied().collect();
+        let moved: BTreeSet<(GroupId, ShardIndex)> =
+            slots.keys().filter(has_sources).copied().collect();
         let groups: BTreeSet<GroupId> = moved.iter().map(|(group, _)| *group).collect();
-        let of_group = |group| ShardIndex::all().map(move |index| StripeSelector::OverrideFrom(group, index));
-        let mut rows =
-            RowScan::new(metadata, groups.into_iter().flat_map(of_group).collect(), Fallback::Overridden);
+        let of_group =
+            |group| ShardIndex::all().map(move |index| StripeSelector::OverrideFrom(group, index));
+        let mut rows = RowScan::new(
+            metadata,
+            groups.into_iter().flat_map(of_group).collect(),
+            Fallback::Overridden,
+        );
         let mut weakened = WeakenedStripes::new();
         while let Some(page) = rows.next().await? {
             for row in page {
-                let affected =
-                    ShardIndex::all().map(|index| (row.group, index)).filter(|slot| moved.contains(slot));
+                let affected = ShardIndex::all()
+                    .map(|index| (row.group, index))
+                    .filter(|slot| moved.contains(slot));
                 let narrowed = affected.filter(|(_, index)| {
                     map.move_reduces_tolerance(&row, *index, |home| !full.contains(&home))
                 });
@@ -130,7 +159,11 @@ impl Round<'_> {
         }
         for (target, slots) in complete {
             for slots in slots.chunks(BATCH_SLOTS) {
-                let command = ClusterCommand::SlotsRepaired { target, epoch, slots: slots.to_vec() };
+                let command = ClusterCommand::SlotsRepaired {
+                    target,
+                    epoch,
+                    slots: slots.to_vec(),
+                };
                 if let Err(error) = self.worker.metadata.cluster(command).await? {
                     tracing::warn!(%target, refusal = %error, "failed to mark slots as repaired");
                 }
@@ -146,15 +179,28 @@ mod tests {
 
     #[test]
     fn slot_is_deferred_only_while_progress_is_made() {
-        let (waiting, started, half) = (DeferredSlots::default(), Instant::now(), STUCK_AFTER.scaled() / 2);
+        let (waiting, started, half) = (
+            DeferredSlots::default(),
+            Instant::now(),
+            STUCK_AFTER.scaled() / 2,
+        );
         let slot = (GroupId(1), ShardIndex::new(3).unwrap());
         let waits = |stripes: usize, halves: u32| {
             let weakened = WeakenedStripes::from([(slot, stripes)]);
-            !waiting.still_deferred(&weakened, started + half * halves).is_empty()
+            !waiting
+                .still_deferred(&weakened, started + half * halves)
+                .is_empty()
         };
-        assert!(waits(9, 0) && waits(9, 1) && waits(8, 2) && waits(8, 3), "the count is still decreasing");
+        assert!(
+            waits(9, 0) && waits(9, 1) && waits(8, 2) && waits(8, 3),
+            "the count is still decreasing"
+        );
         assert!(!waits(8, 5) && !waits(9, 6), "no progress for too long");
-        assert!(waiting.still_deferred(&WeakenedStripes::new(), started).is_empty());
+        assert!(
+            waiting
+                .still_deferred(&WeakenedStripes::new(), started)
+                .is_empty()
+        );
         assert!(waits(8, 7), "a new deferral restarts the timer");
     }
 }

@@ -29,7 +29,8 @@ const IDLE_FACTOR: u32 = 3;
 const IDLE_MAX: Duration = Duration::from_secs(1);
 /// Interval between checks whether a cycle is due. Requests are noticed immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Scrub pauses while more bad shards than this await repair, for at most `REPAIR_WAIT_MAX` without progress per cycle.
+/// Scrub pauses while more bad shards than this await repair, for at most `REPAIR_WAIT_MAX` without
+/// progress per cycle.
 const PENDING_REPAIRS_MAX: usize = 1024;
 const REPAIR_WAIT_MAX: Duration = Duration::from_secs(600);
 /// Interval between checkpoints.
@@ -94,8 +95,15 @@ impl Scrubber {
 
     /// Runs cycles until the target is poisoned.
     pub(super) async fn run(mut self) {
-        let saved = self.target.run_blocking(|target| target.load_value(STATE_KEY)).await.ok().flatten();
-        self.state = saved.and_then(|bytes| ScrubState::from_bytes(&bytes)).unwrap_or_default();
+        let saved = self
+            .target
+            .run_blocking(|target| target.load_value(STATE_KEY))
+            .await
+            .ok()
+            .flatten();
+        self.state = saved
+            .and_then(|bytes| ScrubState::from_bytes(&bytes))
+            .unwrap_or_default();
         self.safe_state = self.state;
         self.since = (Instant::now(), self.state.uptime_s);
         while !self.target.is_poisoned() {
@@ -106,7 +114,10 @@ impl Scrubber {
                 continue;
             }
             let requested = *self.requested.borrow();
-            if self.state.is_due(self.target.id(), requested, self.config.cycle) {
+            if self
+                .state
+                .is_due(self.target.id(), requested, self.config.cycle)
+            {
                 tracing::info!(target_id = %self.target.id(), wish = requested, "scrub started");
                 self.state.begin(requested, self.target.next_sequence());
                 (self.table, self.repair_wait_budget) = (None, REPAIR_WAIT_MAX);
@@ -138,11 +149,18 @@ impl Scrubber {
     async fn read(&mut self, after: Option<ShardKey>) -> Result<(), ScrubError> {
         self.used_bytes = self.target.status().used_bytes;
         self.wait_for_repair().await;
-        let listing = self.target.run_blocking(move |target| target.copies(after, PAGE_COPIES)).await??;
+        let listing = self
+            .target
+            .run_blocking(move |target| target.copies(after, PAGE_COPIES))
+            .await??;
         let limiter = RateLimiter::new(self.bytes_per_second());
         let before = self.state.sequence_limit;
-        for StoredCopy { key, record_bytes, .. } in
-            listing.copies.into_iter().filter(|copy| copy.sequence < before)
+        for StoredCopy {
+            key, record_bytes, ..
+        } in listing
+            .copies
+            .into_iter()
+            .filter(|copy| copy.sequence < before)
         {
             let requests = self.target.requests();
             limiter.acquire(record_bytes as usize).await;
@@ -185,15 +203,28 @@ impl Scrubber {
 
     fn finish_cycle(&mut self) {
         self.state.end();
-        let (target_id, ScrubState { uptime_s: served, started, read, .. }) = (self.target.id(), self.state);
+        let (
+            target_id,
+            ScrubState {
+                uptime_s: served,
+                started,
+                read,
+                ..
+            },
+        ) = (self.target.id(), self.state);
         let seconds = served - started;
         tracing::info!(%target_id, seconds, bytes = read, "scrub finished");
-        if self.config.cycle.is_some_and(|cycle| seconds > cycle.as_secs()) {
+        if self
+            .config
+            .cycle
+            .is_some_and(|cycle| seconds > cycle.as_secs())
+        {
             tracing::warn!(%target_id, seconds, "the scrub took longer than its configured cycle: raise scrub_bandwidth");
         }
     }
 
-    /// Waits for repair to catch up, since findings are kept in memory. The wait is bounded, so that unrepairable shards cannot block a cycle.
+    /// Waits for repair to catch up, since findings are kept in memory. The wait is bounded, so
+    /// that unrepairable shards cannot block a cycle.
     async fn wait_for_repair(&mut self) {
         let mut before = usize::MAX;
         loop {
@@ -212,7 +243,9 @@ impl Scrubber {
     /// Returns the maximum rate for a requested cycle, or else the rate needed to finish on time.
     fn bytes_per_second(&self) -> u64 {
         let max = self.config.bytes_per_second;
-        let Some(cycle) = self.config.cycle.filter(|_| !self.state.is_requested()) else { return max };
+        let Some(cycle) = self.config.cycle.filter(|_| !self.state.is_requested()) else {
+            return max;
+        };
         let seconds = (cycle.as_secs() * CYCLE_FRACTION.0 / CYCLE_FRACTION.1).max(1);
         let needed = (self.used_bytes / seconds).max(BYTES_PER_SECOND_MIN);
         if max == 0 { needed } else { needed.min(max) }
@@ -220,10 +253,12 @@ impl Scrubber {
 
     fn publish_progress(&mut self) {
         self.state.uptime_s = self.since.1 + self.since.0.elapsed().as_secs();
-        self.counters.set_state(self.target.id(), self.state, self.used_bytes);
+        self.counters
+            .set_state(self.target.id(), self.state, self.used_bytes);
     }
 
-    /// Saves a checkpoint. While findings await repair, saves the position from before them, since a restart would forget them.
+    /// Saves a checkpoint. While findings await repair, saves the position from before them, since
+    /// a restart would forget them.
     async fn save_state(&mut self) {
         if self.last_saved.elapsed() < SAVE_INTERVAL {
             return;
@@ -235,6 +270,9 @@ impl Scrubber {
         self.safe_state.uptime_s = self.state.uptime_s;
         let bytes = self.safe_state.to_bytes();
         // Best effort.
-        let _ = self.target.run_blocking(move |target| target.save_value(STATE_KEY, &bytes)).await;
+        let _ = self
+            .target
+            .run_blocking(move |target| target.save_value(STATE_KEY, &bytes))
+            .await;
     }
 }

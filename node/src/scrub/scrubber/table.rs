@@ -1,6 +1,9 @@
 //! Compares the stripe table with the index, to find shards that are missing from the target.
 //!
-//! Invariant: a shard is reported missing only if its row, read again after the index miss, still places it here under the newest map, and the index still lacks it. A shard is durable before any row references it, so one in flight is never mistaken for lost. Slots that are still moving are left to repair.
+//! Invariant: a shard is reported missing only if its row, read again after the index miss, still
+//! places it here under the newest map, and the index still lacks it. A shard is durable before any
+//! row references it, so one in flight is never mistaken for lost. Slots that are still moving are
+//! left to repair.
 
 use super::{ScrubError, Scrubber};
 use crate::scrub::progress::Finding;
@@ -19,7 +22,8 @@ pub(super) struct TableScan {
 }
 
 impl Scrubber {
-    /// Compares the next page, or resumes the last one after an error. Returns whether the scan is finished.
+    /// Compares the next page, or resumes the last one after an error. Returns whether the scan is
+    /// finished.
     pub(super) async fn compare(&mut self) -> Result<bool, ScrubError> {
         let started = Instant::now();
         let mut table = match self.table.take() {
@@ -46,10 +50,18 @@ impl Scrubber {
 
     async fn compare_page(&self, table: &mut TableScan) -> Result<bool, ScrubError> {
         if table.missing.is_empty() {
-            let Some(page) = table.rows.next().await? else { return Ok(true) };
+            let Some(page) = table.rows.next().await? else {
+                return Ok(true);
+            };
             let (map, target) = (self.metadata.map(), self.target.id());
-            let expected = page.iter().flat_map(|row| expected_shards(&map, row, target)).collect();
-            table.missing = self.target.run_blocking(|target| target.missing(expected)).await??;
+            let expected = page
+                .iter()
+                .flat_map(|row| expected_shards(&map, row, target))
+                .collect();
+            table.missing = self
+                .target
+                .run_blocking(|target| target.missing(expected))
+                .await??;
         }
         if !table.missing.is_empty() {
             self.confirm(&table.missing).await?;
@@ -62,13 +74,26 @@ impl Scrubber {
     async fn confirm(&self, missing: &[ShardKey]) -> Result<(), ScrubError> {
         let mut rows = Vec::new();
         for key in missing {
-            rows.extend(row_of(&self.metadata, key.stripe).await?.map(|row| (*key, row)));
+            rows.extend(
+                row_of(&self.metadata, key.stripe)
+                    .await?
+                    .map(|row| (*key, row)),
+            );
         }
         let map = self.metadata.refresh_map().await?;
-        let is_expected =
-            |(key, row): &(ShardKey, StripeRow)| expected_shards(&map, row, self.target.id()).contains(key);
-        let still = rows.into_iter().filter(is_expected).map(|(key, _)| key).collect();
-        for key in self.target.run_blocking(|target| target.missing(still)).await?? {
+        let is_expected = |(key, row): &(ShardKey, StripeRow)| {
+            expected_shards(&map, row, self.target.id()).contains(key)
+        };
+        let still = rows
+            .into_iter()
+            .filter(is_expected)
+            .map(|(key, _)| key)
+            .collect();
+        for key in self
+            .target
+            .run_blocking(|target| target.missing(still))
+            .await??
+        {
             self.target.mark_missing(key);
             self.report_finding(&key, Finding::Missing);
         }
@@ -95,7 +120,11 @@ fn expected_shards(map: &ClusterMap, row: &StripeRow, target: TargetId) -> Vec<S
             .map(|group| group.slot(*index))
             .is_some_and(|slot| slot.target == target && slot.sources.is_empty()),
     };
-    let key = |index: ShardIndex| ShardKey { stripe: row.id, index, digest: row.digests[index.get()] };
+    let key = |index: ShardIndex| ShardKey {
+        stripe: row.id,
+        index,
+        digest: row.digests[index.get()],
+    };
     ShardIndex::all().filter(is_local).map(key).collect()
 }
 
@@ -107,14 +136,26 @@ mod tests {
 
     #[test]
     fn shard_is_expected_at_override_or_at_repaired_home() {
-        let slot = |id: usize| Slot { target: TargetId(id as u32), sources: Vec::new() };
+        let slot = |id: usize| Slot {
+            target: TargetId(id as u32),
+            sources: Vec::new(),
+        };
         let mut map = ClusterMap {
-            groups: vec![PlacementGroup { slots: std::array::from_fn(slot) }],
+            groups: vec![PlacementGroup {
+                slots: std::array::from_fn(slot),
+            }],
             ..ClusterMap::default()
         };
-        let id = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 1 };
+        let id = StripeId {
+            meta_group: MetaGroupId(1),
+            lease: LeaseId(1),
+            counter: 1,
+        };
         let digests = std::array::from_fn(|index| Digest([index as u8; 16]));
-        let overrides = vec![Override { index: ShardIndex::new(3).unwrap(), target: TargetId(4) }];
+        let overrides = vec![Override {
+            index: ShardIndex::new(3).unwrap(),
+            target: TargetId(4),
+        }];
         let row = StripeRow {
             id,
             group: GroupId(0),
@@ -133,10 +174,20 @@ mod tests {
         assert_eq!(on(&map, 4), [(3, 3), (4, 4)]);
         assert_eq!(on(&map, 3), []);
         map.groups[0].slots[4].sources = vec![TargetId(14)];
-        assert_eq!(on(&map, 4), [(3, 3)], "the other shard's slot is still moving");
+        assert_eq!(
+            on(&map, 4),
+            [(3, 3)],
+            "the other shard's slot is still moving"
+        );
         assert_eq!(on(&map, 14), []);
         let group = StripeSelector::Group(GroupId(0));
-        assert_eq!(selectors(&map, TargetId(4)), [group, StripeSelector::OverrideOn(TargetId(4))]);
-        assert_eq!(selectors(&map, TargetId(14)), [StripeSelector::OverrideOn(TargetId(14))]);
+        assert_eq!(
+            selectors(&map, TargetId(4)),
+            [group, StripeSelector::OverrideOn(TargetId(4))]
+        );
+        assert_eq!(
+            selectors(&map, TargetId(14)),
+            [StripeSelector::OverrideOn(TargetId(14))]
+        );
     }
 }

@@ -1,6 +1,7 @@
 //! Reconstructs a lost shard from ten others on a peer's behalf, and sends it like a local shard.
 //!
-//! This is best effort: a peer whose request is rejected reconstructs the shard itself. So it never waits for memory.
+//! This is best effort: a peer whose request is rejected reconstructs the shard itself. So it never
+//! waits for memory.
 
 use super::{FETCHES_MAX, Session, SessionError, StorageResponse};
 use crate::store::{Fetched, fetch_buffer_bytes};
@@ -9,7 +10,8 @@ use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::shard_service::{FromNode, ShardError};
 use tenfour_types::{ShardIndex, StripeRow};
 
-/// One part in this many of the staging memory stays free. Otherwise two nodes that reconstruct for each other could deadlock on memory, and block clients too.
+/// One part in this many of the staging memory stays free. Otherwise two nodes that reconstruct for
+/// each other could deadlock on memory, and block clients too.
 const RESERVE_DIVISOR: usize = 8;
 
 impl Session {
@@ -21,13 +23,22 @@ impl Session {
         into: Remote,
     ) -> Result<(), SessionError> {
         let bytes = row.shard_bytes();
-        let is_low_on_memory = self.pool.free_bytes() < self.pool.capacity_bytes() / RESERVE_DIVISOR + bytes;
-        let is_overloaded = is_low_on_memory || !self.waiting.is_empty() || self.fetching >= FETCHES_MAX;
-        let rejection = |error| FromNode::Fetched { request, result: Err(error) };
+        let is_low_on_memory =
+            self.pool.free_bytes() < self.pool.capacity_bytes() / RESERVE_DIVISOR + bytes;
+        let is_overloaded =
+            is_low_on_memory || !self.waiting.is_empty() || self.fetching >= FETCHES_MAX;
+        let rejection = |error| FromNode::Fetched {
+            request,
+            result: Err(error),
+        };
         if into.bytes as usize != bytes || bytes > SHARD_BYTES_MAX {
             return self.send(&rejection(ShardError::Malformed)).await;
         }
-        let memory = if is_overloaded { None } else { self.pool.try_lease(fetch_buffer_bytes(bytes)) };
+        let memory = if is_overloaded {
+            None
+        } else {
+            self.pool.try_lease(fetch_buffer_bytes(bytes))
+        };
         let (Some(helper), Some(memory)) = (self.inner.helper(), memory) else {
             return self.send(&rejection(ShardError::Overloaded)).await;
         };
@@ -36,7 +47,11 @@ impl Session {
         // The task always terminates, since each of its shard fetches has a timeout.
         tokio::spawn(async move {
             let result = helper.compute(row, index, memory).await;
-            pending.send(StorageResponse::Computed { request, into, result });
+            pending.send(StorageResponse::Computed {
+                request,
+                into,
+                result,
+            });
         });
         Ok(())
     }
@@ -50,7 +65,13 @@ impl Session {
         self.fetching = self.fetching.saturating_sub(1);
         match result {
             Ok(fetched) => self.send_shard(request, into, fetched).await,
-            Err(error) => self.send(&FromNode::Fetched { request, result: Err(error) }).await,
+            Err(error) => {
+                self.send(&FromNode::Fetched {
+                    request,
+                    result: Err(error),
+                })
+                .await
+            }
         }
     }
 }

@@ -1,6 +1,9 @@
-//! Applies backfill batches (records scanned from unindexed segments) between group commits, since only the appender changes the index.
+//! Applies backfill batches (records scanned from unindexed segments) between group commits, since
+//! only the appender changes the index.
 //!
-//! Invariant: the gap shrinks only through records scanned for that same gap. An index that was damaged meanwhile starts over with a gap that may have the same bounds, so the index's generation is compared too.
+//! Invariant: the gap shrinks only through records scanned for that same gap. An index that was
+//! damaged meanwhile starts over with a gap that may have the same bounds, so the index's
+//! generation is compared too.
 
 use super::Appender;
 use crate::disk::Disk;
@@ -26,9 +29,20 @@ pub(in crate::store) struct BackfillBatch {
 }
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
-    /// Adds the batch to the index. Returns tombstones for copies of shards that were stored again while these copies were unindexed. Without them, a later rebuild would resurrect the old copies once the new ones are deleted.
-    pub(super) fn apply_backfill(&self, batch: BackfillBatch) -> Result<Vec<Tombstone>, ShardError> {
-        let BackfillBatch { gap, generation, remaining_gap, segment, found } = batch;
+    /// Adds the batch to the index. Returns tombstones for copies of shards that were stored again
+    /// while these copies were unindexed. Without them, a later rebuild would resurrect the old
+    /// copies once the new ones are deleted.
+    pub(super) fn apply_backfill(
+        &self,
+        batch: BackfillBatch,
+    ) -> Result<Vec<Tombstone>, ShardError> {
+        let BackfillBatch {
+            gap,
+            generation,
+            remaining_gap,
+            segment,
+            found,
+        } = batch;
         let Shared { index, space, .. } = &*self.shared;
         if space.lock().gap != Some(gap) || index.generation() != generation {
             return Err(ShardError::Overloaded);
@@ -36,15 +50,22 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         let mut superseded = Vec::new();
         for found in &found {
             // Outside the lock, since this may block on index I/O.
-            let redo = Redo::new(index, segment, found).map_err(|error| self.shared.index_failed(&error))?;
+            let redo = Redo::new(index, segment, found)
+                .map_err(|error| self.shared.index_failed(&error))?;
             let mut state = space.lock();
             if let Some((key, newest)) = redo.newest
                 && newest.sequence > found.sequence
                 && was_written_since(&state, &gap, &newest)
             {
-                let segment_generation =
-                    state.segments.get(&segment).map_or(0, |segment| segment.header.generation);
-                superseded.push(Tombstone { key, generation: segment_generation, sequence: found.sequence });
+                let segment_generation = state
+                    .segments
+                    .get(&segment)
+                    .map_or(0, |segment| segment.header.generation);
+                superseded.push(Tombstone {
+                    key,
+                    generation: segment_generation,
+                    sequence: found.sequence,
+                });
             }
             redo.apply(index, &mut state, segment);
         }
@@ -62,6 +83,9 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
 
 /// Returns whether `copy` was written after the end of the gap.
 fn was_written_since<F>(state: &State<F>, gap: &Gap, copy: &IndexRow) -> bool {
-    let order = state.segments.get(&copy.segment).map_or(0, |segment| segment.header.order);
+    let order = state
+        .segments
+        .get(&copy.segment)
+        .map_or(0, |segment| segment.header.order);
     (order, copy.offset) >= (gap.to, gap.end)
 }

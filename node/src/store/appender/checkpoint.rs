@@ -1,4 +1,5 @@
-//! Decides when the index's new rows are frozen for the maintenance thread to write, and when appends must wait for that.
+//! Decides when the index's new rows are frozen for the maintenance thread to write, and when
+//! appends must wait for that.
 
 use super::Appender;
 use crate::disk::Disk;
@@ -9,9 +10,11 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of segments between checkpoints.
 const SEGMENTS_BEFORE_CHECKPOINT: u64 = 16;
-/// Interval at which a waiting appender requests another checkpoint, since the one in progress may not cover enough.
+/// Interval at which a waiting appender requests another checkpoint, since the one in progress may
+/// not cover enough.
 const CHECKPOINT_POLL: Duration = Duration::from_millis(50);
-/// How long a closing target waits for a checkpoint in progress. Without a final checkpoint, the next start only has to replay more.
+/// How long a closing target waits for a checkpoint in progress. Without a final checkpoint, the
+/// next start only has to replay more.
 const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
@@ -19,7 +22,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         let rows = self.shared.index.recent_rows();
         let segments_behind = {
             let state = self.shared.space.lock();
-            state.position().order.saturating_sub(state.checkpointed_order)
+            state
+                .position()
+                .order
+                .saturating_sub(state.checkpointed_order)
         };
         if rows < ROWS_BEFORE_CHECKPOINT && segments_behind < SEGMENTS_BEFORE_CHECKPOINT {
             return;
@@ -30,9 +36,12 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
     }
 
-    /// Freezes the new rows for the maintenance thread to write. Does nothing while an earlier checkpoint is being written.
+    /// Freezes the new rows for the maintenance thread to write. Does nothing while an earlier
+    /// checkpoint is being written.
     ///
-    /// Only the appender may call this, and only between group commits, when everything before the log position is in the index. It is skipped after a failed write, whose torn records the next start must find and erase.
+    /// Only the appender may call this, and only between group commits, when everything before the
+    /// log position is in the index. It is skipped after a failed write, whose torn records the
+    /// next start must find and erase.
     pub(super) fn checkpoint(&self) {
         self.try_checkpoint();
     }
@@ -47,7 +56,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             return false;
         }
         let position = state.position();
-        state.checkpoint = self.shared.index.freeze(position, || state.checkpoint_meta());
+        state.checkpoint = self
+            .shared
+            .index
+            .freeze(position, || state.checkpoint_meta());
         self.shared.space.work.notify_one();
         state.checkpoint.is_some()
     }
@@ -60,7 +72,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             if !self.can_checkpoint(&state) {
                 return;
             }
-            self.shared.space.ready.wait_for(&mut state, CHECKPOINT_POLL);
+            self.shared
+                .space
+                .ready
+                .wait_for(&mut state, CHECKPOINT_POLL);
         }
     }
 
@@ -69,7 +84,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         !state.stopping && !state.is_checkpoint_blocked && is_in_service
     }
 
-    /// Waits until a durable checkpoint covers the log so far, then lets maintenance look for space again.
+    /// Waits until a durable checkpoint covers the log so far, then lets maintenance look for space
+    /// again.
     pub(super) fn checkpoint_now(&self) {
         let order = self.shared.space.lock().position().order;
         self.wait_until(|state| state.checkpointed_order >= order);
@@ -87,7 +103,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             if done(&state) || !self.can_checkpoint(&state) {
                 return;
             }
-            self.shared.space.ready.wait_for(&mut state, CHECKPOINT_POLL);
+            self.shared
+                .space
+                .ready
+                .wait_for(&mut state, CHECKPOINT_POLL);
         }
     }
 }
@@ -109,9 +128,21 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(&dir.path().join("index"));
         let (cluster, target, node) = (ClusterId([9; 16]), TargetId(7), NodeId(3));
-        let superblock = Superblock { cluster, target, node, generation: 5, segment_bytes: 1 << 20 };
+        let superblock = Superblock {
+            cluster,
+            target,
+            node,
+            generation: 5,
+            segment_bytes: 1 << 20,
+        };
         let held = create(&disk, superblock).unwrap();
-        let recovered = recover(&disk, &superblock, 16 << 20, &Progress::default(), usize::MAX);
+        let recovered = recover(
+            &disk,
+            &superblock,
+            16 << 20,
+            &Progress::default(),
+            usize::MAX,
+        );
         let Recovered { index, space, torn } = recovered.unwrap();
         let health = Arc::new(Health::new(target, dir.path().to_owned(), Arc::new(|_| {})));
         let shared = Arc::new(Shared {

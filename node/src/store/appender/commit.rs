@@ -1,6 +1,9 @@
-//! Group commit: records that arrived together are written contiguously, flushed once, and only then acknowledged.
+//! Group commit: records that arrived together are written contiguously, flushed once, and only
+//! then acknowledged.
 //!
-//! Each step is a type: [`Batch`] is in memory, [`Written`] is written but can still be lost, and [`Flushed`] cannot. Only [`Flushed::confirm`] creates a [`Durable`], and a successful response requires one, so an early acknowledgement does not compile.
+//! Each step is a type: [`Batch`] is in memory, [`Written`] is written but can still be lost, and
+//! [`Flushed`] cannot. Only [`Flushed::confirm`] creates a [`Durable`], and a successful response
+//! requires one, so an early acknowledgement does not compile.
 
 use crate::disk::{Disk, Engine};
 use crate::store::index::IndexRow;
@@ -12,7 +15,8 @@ use std::sync::atomic::Ordering;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::shard_service::ShardError;
 
-/// Proof of durability: `fdatasync` returned after the write, and the target's directory still existed afterwards.
+/// Proof of durability: `fdatasync` returned after the write, and the target's directory still
+/// existed afterwards.
 #[derive(Debug)]
 pub struct Durable(());
 
@@ -61,7 +65,13 @@ pub(in crate::store) struct IndexUpdate {
 
 impl<F, M: RecordMemory> Batch<F, M> {
     pub(in crate::store) fn new() -> Self {
-        Self { position: None, records: Vec::new(), keys: HashSet::new(), duplicates: Vec::new(), bytes: 0 }
+        Self {
+            position: None,
+            records: Vec::new(),
+            keys: HashSet::new(),
+            duplicates: Vec::new(),
+            bytes: 0,
+        }
     }
 
     pub(in crate::store) fn is_empty(&self) -> bool {
@@ -87,10 +97,18 @@ impl<F, M: RecordMemory> Batch<F, M> {
         replaces: Option<IndexRow>,
         callback: StoreCallback<M>,
     ) {
-        let update = IndexUpdate { key: verified.key(), row, replaces };
+        let update = IndexUpdate {
+            key: verified.key(),
+            row,
+            replaces,
+        };
         self.bytes += verified.bytes().len();
         self.keys.insert(update.key);
-        self.records.push(Record { verified, update, callback });
+        self.records.push(Record {
+            verified,
+            update,
+            callback,
+        });
     }
 
     /// Writes all records contiguously, straight from their buffers.
@@ -99,13 +117,22 @@ impl<F, M: RecordMemory> Batch<F, M> {
         engine: &mut D::Engine,
         shared: &Shared<D>,
     ) -> Result<Written<F, M>, FailedBatch<M>> {
-        let Some(position) = &self.position else { return Ok(Written(self)) };
-        let parts: Vec<&[u8]> = self.records.iter().map(|record| record.verified.bytes()).collect();
+        let Some(position) = &self.position else {
+            return Ok(Written(self));
+        };
+        let parts: Vec<&[u8]> = self
+            .records
+            .iter()
+            .map(|record| record.verified.bytes())
+            .collect();
         let timing = &shared.health.timing;
-        let written = timing.writes.run(|| engine.write(&position.file, u64::from(position.offset), &parts));
+        let written = timing
+            .writes
+            .run(|| engine.write(&position.file, u64::from(position.offset), &parts));
         match timing.count_errors(written) {
             Ok(()) => Ok(Written(self)),
-            // ENOSPC is fatal like any other error here, since the segment's space was already written once.
+            // ENOSPC is fatal like any other error here, since the segment's space was already
+            // written once.
             Err(error) => {
                 shared.health.poison("writing records", &error);
                 Err(self.fail(ShardError::TargetOut))
@@ -114,8 +141,14 @@ impl<F, M: RecordMemory> Batch<F, M> {
     }
 
     pub(in crate::store) fn fail(self, error: ShardError) -> FailedBatch<M> {
-        let records = self.records.into_iter().map(|record| (record.verified.into_memory(), record.callback));
-        FailedBatch { callbacks: records.chain(self.duplicates).collect(), error }
+        let records = self
+            .records
+            .into_iter()
+            .map(|record| (record.verified.into_memory(), record.callback));
+        FailedBatch {
+            callbacks: records.chain(self.duplicates).collect(),
+            error,
+        }
     }
 }
 
@@ -150,15 +183,23 @@ impl<F, M: RecordMemory> Flushed<F, M> {
         shared: &Shared<D>,
     ) -> Result<Confirmed<M>, FailedBatch<M>> {
         if let Err(reason) = shared.check_dir() {
-            shared.health.poison("checking the disk's directory", &reason);
+            shared
+                .health
+                .poison("checking the disk's directory", &reason);
         }
         if shared.health.is_poisoned() {
             return Err(self.0.fail(ShardError::TargetOut));
         }
         let rows = self.0.records.iter().map(|record| record.update).collect();
-        let records =
-            self.0.records.into_iter().map(|record| (record.verified.into_memory(), record.callback));
-        Ok(Confirmed { rows, callbacks: records.chain(self.0.duplicates).collect() })
+        let records = self
+            .0
+            .records
+            .into_iter()
+            .map(|record| (record.verified.into_memory(), record.callback));
+        Ok(Confirmed {
+            rows,
+            callbacks: records.chain(self.0.duplicates).collect(),
+        })
     }
 }
 
@@ -171,7 +212,10 @@ pub(in crate::store) struct Confirmed<M> {
 impl<M> Confirmed<M> {
     pub(in crate::store) fn complete(self) {
         for (memory, callback) in self.callbacks {
-            callback(StoreOutcome { memory, result: Ok(Durable(())) });
+            callback(StoreOutcome {
+                memory,
+                result: Ok(Durable(())),
+            });
         }
     }
 }
@@ -185,12 +229,16 @@ pub(in crate::store) struct FailedBatch<M> {
 impl<M> FailedBatch<M> {
     pub(in crate::store) fn complete(self) {
         for (memory, callback) in self.callbacks {
-            callback(StoreOutcome { memory, result: Err(self.error) });
+            callback(StoreOutcome {
+                memory,
+                result: Err(self.error),
+            });
         }
     }
 }
 
-/// Writes and flushes records that the target itself produced. `what` names the operation in error messages.
+/// Writes and flushes records that the target itself produced. `what` names the operation in error
+/// messages.
 pub(in crate::store) fn write_durably<D: Disk>(
     engine: &mut D::Engine,
     shared: &Shared<D>,
@@ -199,16 +247,25 @@ pub(in crate::store) fn write_durably<D: Disk>(
     what: &str,
 ) -> Result<Durable, ShardError> {
     let timing = &shared.health.timing;
-    let written = timing.writes.run(|| engine.write(&position.file, u64::from(position.offset), records));
-    if let Err(error) =
-        timing.count_errors(written).and_then(|()| flush_counted(engine, position.file.as_ref(), shared))
+    let written = timing
+        .writes
+        .run(|| engine.write(&position.file, u64::from(position.offset), records));
+    if let Err(error) = timing
+        .count_errors(written)
+        .and_then(|()| flush_counted(engine, position.file.as_ref(), shared))
     {
         shared.health.poison(what, &error);
     }
     if let Err(reason) = shared.check_dir() {
-        shared.health.poison("checking the disk's directory", &reason);
+        shared
+            .health
+            .poison("checking the disk's directory", &reason);
     }
-    if shared.health.is_poisoned() { Err(ShardError::TargetOut) } else { Ok(Durable(())) }
+    if shared.health.is_poisoned() {
+        Err(ShardError::TargetOut)
+    } else {
+        Ok(Durable(()))
+    }
 }
 
 /// Returns a `Durable` for an empty deletion, which has nothing to write.
@@ -216,7 +273,11 @@ pub(in crate::store) fn durable_if_empty(tombstones: &[Tombstone]) -> Option<Dur
     tombstones.is_empty().then_some(Durable(()))
 }
 
-fn flush_counted<D: Disk>(engine: &mut D::Engine, file: &D::File, shared: &Shared<D>) -> std::io::Result<()> {
+fn flush_counted<D: Disk>(
+    engine: &mut D::Engine,
+    file: &D::File,
+    shared: &Shared<D>,
+) -> std::io::Result<()> {
     let timing = &shared.health.timing;
     timing.count_errors(timing.flushes.run(|| engine.flush(file)))?;
     shared.health.flushes.fetch_add(1, Ordering::Relaxed);

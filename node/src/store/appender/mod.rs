@@ -1,6 +1,9 @@
-//! The appender thread: takes all queued jobs, allocates space for them, and commits them as a group.
+//! The appender thread: takes all queued jobs, allocates space for them, and commits them as a
+//! group.
 //!
-//! The next batch accumulates while one is flushed, so batches grow with the load and a lone record never waits. Invariants: sequence numbers increase with log position; a batch never spans two segments; and the old segment is flushed before anything is written to the new one.
+//! The next batch accumulates while one is flushed, so batches grow with the load and a lone record
+//! never waits. Invariants: sequence numbers increase with log position; a batch never spans two
+//! segments; and the old segment is flushed before anything is written to the new one.
 
 mod backfill;
 mod checkpoint;
@@ -13,7 +16,9 @@ pub(super) use moves::{MoveBatch, MovedRecord};
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine};
 use crate::store::index::{IndexRow, ROWS_IN_MEMORY_MAX};
 use crate::store::queue::Queue;
-use crate::store::record::{RecordMemory, ShardKey, TOMBSTONES_MAX, Tombstone, Verified, write_tombstones};
+use crate::store::record::{
+    RecordMemory, ShardKey, TOMBSTONES_MAX, Tombstone, Verified, write_tombstones,
+};
 use crate::store::segment::FIRST_RECORD;
 use crate::store::shared::Shared;
 use crate::store::space::{Allocation, Purpose};
@@ -39,7 +44,8 @@ pub(super) enum AppendJob<M> {
     Delete(Vec<ShardKey>, DeleteCallback),
     /// Records relocated by the target's compactor.
     Move(MoveBatch, MoveResultSender),
-    /// Records that the compactor scanned from unindexed segments. `None` only checks whether a checkpoint is due.
+    /// Records that the compactor scanned from unindexed segments. `None` only checks whether a
+    /// checkpoint is due.
     Backfill(Option<BackfillBatch>, MoveResultSender),
 }
 
@@ -47,11 +53,16 @@ impl<M: RecordMemory> AppendJob<M> {
     pub(super) fn reject(self, error: ShardError) {
         match self {
             Self::Store(record, callback) => {
-                callback(StoreOutcome { memory: record.into_memory(), result: Err(error) });
+                callback(StoreOutcome {
+                    memory: record.into_memory(),
+                    result: Err(error),
+                });
             }
             Self::Delete(_, callback) => callback(Err(error)),
             // The receiver may be gone.
-            Self::Move(_, callback) | Self::Backfill(_, callback) => drop(callback.send(Err(error))),
+            Self::Move(_, callback) | Self::Backfill(_, callback) => {
+                drop(callback.send(Err(error)))
+            }
         }
     }
 }
@@ -72,10 +83,17 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         torn: Vec<u32>,
     ) -> std::io::Result<Self> {
         let (engine, next_sequence) = (shared.disk.engine()?, shared.space.lock().next_sequence);
-        Ok(Self { shared, engine, queue, next_sequence, torn })
+        Ok(Self {
+            shared,
+            engine,
+            queue,
+            next_sequence,
+            torn,
+        })
     }
 
-    /// Commits batches until the queue is closed, then leaves a final checkpoint for the maintenance thread to write.
+    /// Commits batches until the queue is closed, then leaves a final checkpoint for the
+    /// maintenance thread to write.
     pub(super) fn run(mut self) {
         let mut jobs = Vec::new();
         if let Err(error) = self.erase_torn() {
@@ -84,7 +102,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         self.shared.space.end_append();
         while self.queue.take(&mut jobs, BATCH_JOBS_MAX) {
             if self.shared.index.is_broken() || !self.shared.space.begin_append() {
-                jobs.drain(..).for_each(|job| job.reject(ShardError::Overloaded));
+                jobs.drain(..)
+                    .for_each(|job| job.reject(ShardError::Overloaded));
                 continue;
             }
             self.append(&mut jobs);
@@ -116,7 +135,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                     }
                 }
                 AppendJob::Delete(keys, callback) => {
-                    // Commit deletes separately: earlier stores must be in the index, and later ones must not see the deleted copies.
+                    // Commit deletes separately: earlier stores must be in the index, and later
+                    // ones must not see the deleted copies.
                     self.commit(batch);
                     batch = Batch::new();
                     callback(self.delete(&keys));
@@ -150,7 +170,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
         let located = self.shared.locate_indexed(&key);
         if let Err(error @ (ShardError::TargetOut | ShardError::Overloaded)) = located {
-            callback(StoreOutcome { memory: record.into_memory(), result: Err(error) });
+            callback(StoreOutcome {
+                memory: record.into_memory(),
+                result: Err(error),
+            });
             return batch;
         }
         let is_marked = self.shared.index.take_damaged(&key);
@@ -167,7 +190,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 if is_marked {
                     self.shared.index.mark_damaged(key);
                 }
-                callback(StoreOutcome { memory: record.into_memory(), result: Err(error) });
+                callback(StoreOutcome {
+                    memory: record.into_memory(),
+                    result: Err(error),
+                });
                 return batch;
             }
         };
@@ -181,12 +207,16 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         if record.stamp(stamp) {
             batch.add(record, row, replaces, callback);
         } else {
-            callback(StoreOutcome { memory: record.into_memory(), result: Err(ShardError::Malformed) });
+            callback(StoreOutcome {
+                memory: record.into_memory(),
+                result: Err(ShardError::Malformed),
+            });
         }
         batch
     }
 
-    /// Allocates `length` bytes directly after the batch. If they do not fit there, commits the batch first.
+    /// Allocates `length` bytes directly after the batch. If they do not fit there, commits the
+    /// batch first.
     pub(super) fn allocate(
         &mut self,
         mut batch: Batch<D::File, M>,
@@ -211,12 +241,22 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 return (batch, Err(ShardError::TargetFull));
             }
             match self.shared.space.allocate(length, purpose) {
-                Allocation::At { number, generation, offset, file } => {
+                Allocation::At {
+                    number,
+                    generation,
+                    offset,
+                    file,
+                } => {
                     if batch.position.is_none() {
                         batch.position = Some(BatchPosition { file, offset });
                     }
                     let (sequence, record_bytes) = (self.next_sequence, length);
-                    let stamp = Stamp { segment: generation, sequence, record_bytes, offset };
+                    let stamp = Stamp {
+                        segment: generation,
+                        sequence,
+                        record_bytes,
+                        offset,
+                    };
                     self.next_sequence += 1;
                     return (batch, Ok((number, offset, stamp)));
                 }
@@ -241,7 +281,9 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
     }
 
-    /// Writes, flushes, checks the directory, updates the index and acknowledges. Depending on the step, a crash leaves: nothing or torn records, which the scan skips; complete but unacknowledged records; or records that are in the segment but not yet in the index.
+    /// Writes, flushes, checks the directory, updates the index and acknowledges. Depending on the
+    /// step, a crash leaves: nothing or torn records, which the scan skips; complete but
+    /// unacknowledged records; or records that are in the segment but not yet in the index.
     fn commit(&mut self, batch: Batch<D::File, M>) {
         if batch.is_empty() {
             return;
@@ -290,7 +332,9 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             match self.shared.locate(key) {
                 Ok(row) => tombstoned.push((*key, row)),
                 // Any remaining row points into a segment that was removed or reused.
-                Err(ShardError::NotFound | ShardError::Damaged) => self.shared.index.apply([(*key, None)]),
+                Err(ShardError::NotFound | ShardError::Damaged) => {
+                    self.shared.index.apply([(*key, None)])
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -299,7 +343,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         let tombstones = self.tombstones(&tombstoned);
         let mut proof = durable_if_empty(&tombstones);
         let batch_size = self.shared.space.tombstone_batch_size();
-        for (entries, rows) in tombstones.chunks(batch_size).zip(tombstoned.chunks(batch_size)) {
+        for (entries, rows) in tombstones
+            .chunks(batch_size)
+            .zip(tombstoned.chunks(batch_size))
+        {
             proof = Some(self.write_tombstones(entries, rows, Purpose::Tombstone)?);
         }
         for key in keys {
@@ -308,11 +355,22 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         proof.ok_or(ShardError::TargetOut)
     }
 
-    /// Zeroes the headers of the torn records that recovery found, before anything is appended. A tombstone would not work: a later rebuild would treat the header as a newer copy that supersedes the good one, and then delete it. After a crash during this step, the segment is still the last one, so the torn records are found again.
+    /// Zeroes the headers of the torn records that recovery found, before anything is appended. A
+    /// tombstone would not work: a later rebuild would treat the header as a newer copy that
+    /// supersedes the good one, and then delete it. After a crash during this step, the segment is
+    /// still the last one, so the torn records are found again.
     fn erase_torn(&mut self) -> std::io::Result<()> {
         let torn = std::mem::take(&mut self.torn);
-        let file = self.shared.space.lock().active.as_ref().map(|head| Arc::clone(&head.file));
-        let Some(file) = file.filter(|_| !torn.is_empty()) else { return Ok(()) };
+        let file = self
+            .shared
+            .space
+            .lock()
+            .active
+            .as_ref()
+            .map(|head| Arc::clone(&head.file));
+        let Some(file) = file.filter(|_| !torn.is_empty()) else {
+            return Ok(());
+        };
         let zeroes = AlignedBuffer::zeroed(BLOCK_BYTES);
         for offset in torn {
             self.engine.write(&file, offset.into(), &[&zeroes])?;
@@ -322,11 +380,19 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
 
     pub(super) fn tombstones(&self, tombstoned: &[(ShardKey, IndexRow)]) -> Vec<Tombstone> {
         let state = self.shared.space.lock();
-        let generation =
-            |row: &IndexRow| state.segments.get(&row.segment).map_or(0, |segment| segment.header.generation);
+        let generation = |row: &IndexRow| {
+            state
+                .segments
+                .get(&row.segment)
+                .map_or(0, |segment| segment.header.generation)
+        };
         tombstoned
             .iter()
-            .map(|(key, row)| Tombstone { key: *key, generation: generation(row), sequence: row.sequence })
+            .map(|(key, row)| Tombstone {
+                key: *key,
+                generation: generation(row),
+                sequence: row.sequence,
+            })
             .collect()
     }
 
@@ -336,7 +402,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         rows: &[(ShardKey, IndexRow)],
         purpose: Purpose,
     ) -> Result<Durable, ShardError> {
-        let mut records: Vec<AlignedBuffer> = entries.chunks(TOMBSTONES_MAX).map(write_tombstones).collect();
+        let mut records: Vec<AlignedBuffer> = entries
+            .chunks(TOMBSTONES_MAX)
+            .map(write_tombstones)
+            .collect();
         let bytes = (records.len() * BLOCK_BYTES) as u32;
         let (batch, placed) = self.allocate(Batch::new(), bytes, purpose);
         let (segment, _, first) = placed?;
@@ -344,13 +413,26 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         let offsets = (first.offset..).step_by(BLOCK_BYTES);
         for ((sequence, offset), record) in (first.sequence..).zip(offsets).zip(&mut records) {
             let record_bytes = BLOCK_BYTES as u32;
-            if !(Stamp { sequence, record_bytes, offset, ..first }).write(crc64, record) {
+            if !(Stamp {
+                sequence,
+                record_bytes,
+                offset,
+                ..first
+            })
+            .write(crc64, record)
+            {
                 return Err(ShardError::TargetOut);
             }
         }
         self.next_sequence = first.sequence + records.len() as u64;
         let parts: Vec<&[u8]> = records.iter().map(|record| &**record).collect();
-        let durable = write_durably(&mut self.engine, &self.shared, &position, &parts, "writing tombstones")?;
+        let durable = write_durably(
+            &mut self.engine,
+            &self.shared,
+            &position,
+            &parts,
+            "writing tombstones",
+        )?;
         let Shared { index, space, .. } = &*self.shared;
         let mut state = space.lock();
         state.add_tombstone_refs(segment, entries.iter().map(|entry| entry.generation));

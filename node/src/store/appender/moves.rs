@@ -1,6 +1,8 @@
 //! Relocates records within a target, so that their old segment can be reused.
 //!
-//! Depending on the step, a crash leaves duplicate records, of which the higher sequence wins, or old copies without a tombstone. Invariant: an old copy is tombstoned only after the new one is durable and indexed.
+//! Depending on the step, a crash leaves duplicate records, of which the higher sequence wins, or
+//! old copies without a tombstone. Invariant: an old copy is tombstoned only after the new one is
+//! durable and indexed.
 
 use super::Appender;
 use super::commit::{Batch, IndexUpdate, write_durably};
@@ -24,7 +26,8 @@ pub(in crate::store) struct MovedRecord {
 pub(in crate::store) struct MoveBatch {
     /// Their total size must fit in a segment.
     pub(in crate::store) records: Vec<MovedRecord>,
-    /// Tombstones for copies whose replacements are durable, and tombstones that are being relocated.
+    /// Tombstones for copies whose replacements are durable, and tombstones that are being
+    /// relocated.
     pub(in crate::store) tombstones: Vec<Tombstone>,
 }
 
@@ -38,7 +41,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             return Err(ShardError::Overloaded);
         }
         let old_copies = self.move_records(moves.records)?;
-        for entries in moves.tombstones.chunks(self.shared.space.tombstone_batch_size()) {
+        for entries in moves
+            .tombstones
+            .chunks(self.shared.space.tombstone_batch_size())
+        {
             self.write_tombstones(entries, &[], Purpose::MovedTombstone)?;
         }
         Ok(old_copies)
@@ -52,7 +58,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 records.push(moving);
             }
         }
-        let bytes = records.iter().map(|moving| moving.record.bytes().len() as u32).sum();
+        let bytes = records
+            .iter()
+            .map(|moving| moving.record.bytes().len() as u32)
+            .sum();
         if records.is_empty() {
             return Ok(Vec::new());
         }
@@ -62,20 +71,46 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         let mut moved = Vec::with_capacity(records.len());
         for (sequence, moving) in (first.sequence..).zip(&mut records) {
             let (key, record_bytes) = (moving.record.key(), moving.record.bytes().len() as u32);
-            if !moving.record.stamp(Stamp { sequence, record_bytes, offset, ..first }) {
+            if !moving.record.stamp(Stamp {
+                sequence,
+                record_bytes,
+                offset,
+                ..first
+            }) {
                 return Err(ShardError::Malformed);
             }
-            let row = IndexRow { segment, offset, sequence, ..moving.row };
-            moved.push(IndexUpdate { key, row, replaces: Some(moving.row) });
+            let row = IndexRow {
+                segment,
+                offset,
+                sequence,
+                ..moving.row
+            };
+            moved.push(IndexUpdate {
+                key,
+                row,
+                replaces: Some(moving.row),
+            });
             offset += record_bytes;
         }
         self.next_sequence = first.sequence + moved.len() as u64;
         let parts: Vec<&[u8]> = records.iter().map(|moving| moving.record.bytes()).collect();
-        write_durably(&mut self.engine, &self.shared, &position, &parts, "moving records")?;
-        let old: Vec<_> = records.iter().map(|moving| (moving.record.key(), moving.row)).collect();
+        write_durably(
+            &mut self.engine,
+            &self.shared,
+            &position,
+            &parts,
+            "moving records",
+        )?;
+        let old: Vec<_> = records
+            .iter()
+            .map(|moving| (moving.record.key(), moving.row))
+            .collect();
         let old_copies = self.tombstones(&old);
         self.update_index(&moved);
-        self.shared.space.moved_bytes.fetch_add(u64::from(bytes), Ordering::Relaxed);
+        self.shared
+            .space
+            .moved_bytes
+            .fetch_add(u64::from(bytes), Ordering::Relaxed);
         Ok(old_copies)
     }
 }

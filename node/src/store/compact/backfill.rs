@@ -1,6 +1,9 @@
 //! Scans unindexed segments into the index while the target keeps serving.
 //!
-//! Segments are scanned in write order, so that later copies supersede earlier ones and tombstones find the copies they delete. While there are requests, the scan pauses for a multiple of its working time. The appender applies the results; checkpoints record the progress, and the next start resumes from there.
+//! Segments are scanned in write order, so that later copies supersede earlier ones and tombstones
+//! find the copies they delete. While there are requests, the scan pauses for a multiple of its
+//! working time. The appender applies the results; checkpoints record the progress, and the next
+//! start resumes from there.
 //!
 //! Invariant: nothing is scanned until the appender has erased the torn records of a crash.
 
@@ -21,11 +24,13 @@ use tenfour_types::shard_service::ShardError;
 
 /// Shards per backfill batch. Concurrent stores wait while a batch is applied.
 const BATCH_SHARDS: usize = 256;
-/// Duration of one scan slice. If there were requests, the scan then pauses `IDLE_FACTOR` times as long.
+/// Duration of one scan slice. If there were requests, the scan then pauses `IDLE_FACTOR` times as
+/// long.
 const TIME_SLICE: Duration = Duration::from_millis(20);
 const IDLE_FACTOR: u32 = 3;
 const IDLE_MAX: Duration = Duration::from_secs(1);
-/// Attempts to scan a partly unreadable segment. With more than `UNREADABLE_MAX` such segments, the disk is considered failed.
+/// Attempts to scan a partly unreadable segment. With more than `UNREADABLE_MAX` such segments, the
+/// disk is considered failed.
 const ATTEMPTS_MAX: u32 = 3;
 const UNREADABLE_MAX: usize = 8;
 /// Delay after an error, or while too many rows await a checkpoint.
@@ -51,13 +56,21 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             let state = self.shared.space.lock();
             (state.unindexed_segments(), self.shared.index.generation())
         };
-        let Some((gap, segments)) = unread else { return Ok(()) };
+        let Some((gap, segments)) = unread else {
+            return Ok(());
+        };
         self.shared.rebuild_progress.begin(segments.len());
-        tracing::info!(segments = segments.len(), "rebuilding the index from segments");
+        tracing::info!(
+            segments = segments.len(),
+            "rebuilding the index from segments"
+        );
         let (mut remaining_gap, mut unreadable) = (Some(gap), 0);
         for header in &segments {
             let Some(gap) = remaining_gap else { break };
-            let mut read = SegmentOutcome { remaining_gap: Some(gap), has_unreadable: true };
+            let mut read = SegmentOutcome {
+                remaining_gap: Some(gap),
+                has_unreadable: true,
+            };
             for tries_left in (0..ATTEMPTS_MAX).rev() {
                 read = self.read_segment((gap, generation), header, tries_left == 0)?;
                 if !read.has_unreadable {
@@ -69,15 +82,22 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             unreadable += usize::from(read.has_unreadable);
             if unreadable > UNREADABLE_MAX {
                 // Unreadable records would be treated as dead, and overwritten.
-                self.shared.health.poison("rebuilding the index", &"too many segments are unreadable");
+                self.shared
+                    .health
+                    .poison("rebuilding the index", &"too many segments are unreadable");
                 return Err(ShardError::TargetOut);
             }
             self.shared.rebuild_progress.segment_read();
         }
         if let Some(gap) = remaining_gap {
             // The gap's last segments do not exist.
-            let empty_batch =
-                BackfillBatch { gap, generation, remaining_gap: None, segment: 0, found: Vec::new() };
+            let empty_batch = BackfillBatch {
+                gap,
+                generation,
+                remaining_gap: None,
+                segment: 0,
+                found: Vec::new(),
+            };
             submit(&self.queue, Some(empty_batch))?;
         }
         tracing::info!("index rebuild finished");
@@ -91,7 +111,13 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         header: &SegmentHeader,
         is_last_try: bool,
     ) -> Result<SegmentOutcome, ShardError> {
-        let Self { shared, engine, queue, pending_tombstones, .. } = self;
+        let Self {
+            shared,
+            engine,
+            queue,
+            pending_tombstones,
+            ..
+        } = self;
         let opened = shared.disk.open(&file_name(header.number));
         let opened = opened.and_then(|file| Ok((shared.disk.length(&file)?, file)));
         let (length, file) = opened.map_err(|error| {
@@ -108,14 +134,20 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             let is_in_gap = |found: &ScannedRecord| header.order < gap.to || found.offset < gap.end;
             let (mut found, mut shards, mut is_read) = (Vec::new(), 0, false);
             while shards < BATCH_SHARDS {
-                shared.rebuild_progress.step().map_err(|_| ShardError::TargetOut)?;
+                shared
+                    .rebuild_progress
+                    .step()
+                    .map_err(|_| ShardError::TargetOut)?;
                 let Some(record) = scan.next_record().filter(is_in_gap) else {
                     is_read = true;
                     break;
                 };
                 for key in keys(&record) {
                     // Warm the cache, so that the appender's own lookup does not wait for the disk.
-                    shared.index.get(&key).map_err(|error| shared.index_failed(&error))?;
+                    shared
+                        .index
+                        .get(&key)
+                        .map_err(|error| shared.index_failed(&error))?;
                     shards += 1;
                 }
                 found.push(record);
@@ -123,18 +155,33 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             }
             let has_unreadable = scan.has_unreadable();
             let is_done = is_read && (is_last_try || !has_unreadable);
-            let remaining_gap = if is_done { gap.after(header.order) } else { Some(gap) };
-            let batch = BackfillBatch { gap, generation, remaining_gap, segment: header.number, found };
+            let remaining_gap = if is_done {
+                gap.after(header.order)
+            } else {
+                Some(gap)
+            };
+            let batch = BackfillBatch {
+                gap,
+                generation,
+                remaining_gap,
+                segment: header.number,
+                found,
+            };
             let superseded = submit(queue, Some(batch))?;
             pending_tombstones.extend(
-                superseded.into_iter().take(PENDING_TOMBSTONES_MAX.saturating_sub(pending_tombstones.len())),
+                superseded
+                    .into_iter()
+                    .take(PENDING_TOMBSTONES_MAX.saturating_sub(pending_tombstones.len())),
             );
             while shared.index.recent_rows() >= ROWS_BEFORE_CHECKPOINT {
                 pause(shared, RETRY_INTERVAL);
                 submit(queue, None)?;
             }
             if is_read {
-                return Ok(SegmentOutcome { remaining_gap, has_unreadable });
+                return Ok(SegmentOutcome {
+                    remaining_gap,
+                    has_unreadable,
+                });
             }
         }
     }
@@ -156,7 +203,10 @@ struct Throttle {
 
 impl Throttle {
     fn new<D: Disk>(shared: &Shared<D>) -> Self {
-        Self { started: Instant::now(), requests: shared.health.requests.load(Ordering::Relaxed) }
+        Self {
+            started: Instant::now(),
+            requests: shared.health.requests.load(Ordering::Relaxed),
+        }
     }
 
     /// Pauses at the end of a time slice if there were requests during it.
@@ -186,7 +236,9 @@ fn submit<M: RecordMemory>(
     batch: Option<BackfillBatch>,
 ) -> Result<Vec<Tombstone>, ShardError> {
     let (sender, receiver) = sync_channel(1);
-    queue.push_background(AppendJob::Backfill(batch, sender)).map_err(|_| ShardError::Overloaded)?;
+    queue
+        .push_background(AppendJob::Backfill(batch, sender))
+        .map_err(|_| ShardError::Overloaded)?;
     receiver.recv().map_err(|_| ShardError::TargetOut)?
 }
 

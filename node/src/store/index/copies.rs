@@ -1,6 +1,7 @@
 //! Paginated listing of a target's copies in stripe order, for scrub and garbage collection.
 //!
-//! A page is only a hint: a copy that is stored, deleted or moved concurrently may or may not appear. Look a copy up again before acting on it.
+//! A page is only a hint: a copy that is stored, deleted or moved concurrently may or may not
+//! appear. Look a copy up again before acting on it.
 
 use super::{Index, IndexRow};
 use crate::store::record::ShardKey;
@@ -29,22 +30,35 @@ pub struct Page {
 
 impl Index {
     /// Returns up to about `limit` copies with keys greater than `after`.
-    pub(in crate::store) fn page(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, fjall::Error> {
+    pub(in crate::store) fn page(
+        &self,
+        after: Option<ShardKey>,
+        limit: usize,
+    ) -> Result<Page, fjall::Error> {
         loop {
             let checkpoints = self.checkpoints();
             let page = self.page_between_checkpoints(after, limit)?;
-            // Retry if a checkpoint moved rows from memory to fjall during the read, since both lookups may have missed them. Checkpoints happen only every few thousand rows.
+            // Retry if a checkpoint moved rows from memory to fjall during the read, since both
+            // lookups may have missed them. Checkpoints happen only every few thousand rows.
             if self.checkpoints() == checkpoints {
                 return Ok(page);
             }
         }
     }
 
-    fn page_between_checkpoints(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, fjall::Error> {
+    fn page_between_checkpoints(
+        &self,
+        after: Option<ShardKey>,
+        limit: usize,
+    ) -> Result<Page, fjall::Error> {
         let written = self.written_rows(after, limit)?;
-        let mut next = written.last().map(|(key, _)| *key).filter(|_| written.len() == limit);
-        let decoded =
-            written.into_iter().filter_map(|(key, value)| Some((key, IndexRow::from_bytes(&value)?)));
+        let mut next = written
+            .last()
+            .map(|(key, _)| *key)
+            .filter(|_| written.len() == limit);
+        let decoded = written
+            .into_iter()
+            .filter_map(|(key, value)| Some((key, IndexRow::from_bytes(&value)?)));
         let mut rows: BTreeMap<ShardKey, IndexRow> = decoded.collect();
         let is_before = |key: &ShardKey, end: Option<ShardKey>| end.is_none_or(|end| *key <= end);
         let mut new = Vec::new();
@@ -53,7 +67,8 @@ impl Index {
                 new.push((*key, *row));
             }
         });
-        // There may be far more unwritten rows than fit in a page, so sort only those that can be in it.
+        // There may be far more unwritten rows than fit in a page, so sort only those that can be
+        // in it.
         if new.len() > limit {
             let mut keys: Vec<ShardKey> = new.iter().map(|(key, _)| *key).collect();
             next = Some(*keys.select_nth_unstable(limit).1);
@@ -75,7 +90,10 @@ impl Index {
             record_bytes: record_bytes(row.payload_bytes as usize) as u64,
             sequence: row.sequence,
         };
-        Ok(Page { copies: rows.into_iter().take(limit).map(copy).collect(), next })
+        Ok(Page {
+            copies: rows.into_iter().take(limit).map(copy).collect(),
+            next,
+        })
     }
 }
 
@@ -91,13 +109,24 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let index = Index::open(dir.path(), 1).unwrap().unwrap();
         let key = |counter| ShardKey {
-            stripe: StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter },
+            stripe: StripeId {
+                meta_group: MetaGroupId(1),
+                lease: LeaseId(1),
+                counter,
+            },
             index: ShardIndex::new(0).unwrap(),
             digest: Digest([0; 16]),
         };
-        let row = Some(IndexRow { segment: 0, offset: 0, payload_bytes: 64, sequence: 1 });
+        let row = Some(IndexRow {
+            segment: 0,
+            offset: 0,
+            payload_bytes: 64,
+            sequence: 1,
+        });
         let checkpoint = || {
-            let frozen = index.freeze(Position::default(), CheckpointMeta::default).unwrap();
+            let frozen = index
+                .freeze(Position::default(), CheckpointMeta::default)
+                .unwrap();
             index.write(&frozen).unwrap();
         };
         // Enough rows that listing them takes longer than checkpointing one.
@@ -116,7 +145,14 @@ mod tests {
                 }
                 std::thread::sleep(std::time::Duration::from_millis(1));
                 checkpoint();
-                assert!(page.join().unwrap().copies.iter().any(|copy| copy.key == key(counter)), "{counter}");
+                assert!(
+                    page.join()
+                        .unwrap()
+                        .copies
+                        .iter()
+                        .any(|copy| copy.key == key(counter)),
+                    "{counter}"
+                );
             });
         }
     }

@@ -1,6 +1,9 @@
 //! The index's files: a fjall database, any part of which may be corrupt.
 //!
-//! fjall detects most corruption by checksum when it reads the data, possibly long after opening, and then returns an error or panics. It does not report when a damaged journal has lost the last rows of only one keyspace. So each checkpoint is written to both keyspaces, and is valid only if the two agree. Invariant: nothing here panics, whatever the files contain.
+//! fjall detects most corruption by checksum when it reads the data, possibly long after opening,
+//! and then returns an error or panics. It does not report when a damaged journal has lost the last
+//! rows of only one keyspace. So each checkpoint is written to both keyspaces, and is valid only if
+//! the two agree. Invariant: nothing here panics, whatever the files contain.
 
 use super::FrozenRows;
 use super::format::{Checkpoint, SegmentSummary, is_mirrored};
@@ -38,8 +41,8 @@ impl OpenDatabase {
     fn live_records(&self) -> Result<u64, fjall::Error> {
         let mut records = 0;
         for entry in self.meta.prefix(SEGMENT) {
-            records +=
-                SegmentSummary::from_bytes(0, &entry.value()?).map_or(0, |summary| summary.live.records);
+            records += SegmentSummary::from_bytes(0, &entry.value()?)
+                .map_or(0, |summary| summary.live.records);
         }
         Ok(records)
     }
@@ -76,9 +79,16 @@ impl IndexFiles {
                 .max_journaling_size(JOURNAL_BYTES_MAX)
                 .open()?;
             let options = || KeyspaceCreateOptions::default().max_memtable_size(MEMTABLE_BYTES_MAX);
-            let (rows, meta) = (database.keyspace("rows", options)?, database.keyspace("meta", options)?);
+            let (rows, meta) = (
+                database.keyspace("rows", options)?,
+                database.keyspace("meta", options)?,
+            );
             sync_keyspaces(dir)?;
-            Ok(Self(Some(OpenDatabase { database, rows, meta })))
+            Ok(Self(Some(OpenDatabase {
+                database,
+                rows,
+                meta,
+            })))
         })
     }
 
@@ -90,19 +100,23 @@ impl IndexFiles {
     }
 
     pub(super) fn checkpoint(&self) -> Result<Option<Checkpoint>, fjall::Error> {
-        Ok(self.load_value(CHECKPOINT)?.and_then(|value| Checkpoint::from_bytes(&value)))
+        Ok(self
+            .load_value(CHECKPOINT)?
+            .and_then(|value| Checkpoint::from_bytes(&value)))
     }
 
-    /// Returns whether the rows match the last checkpoint. For a checkpoint from an earlier version, this only detects the loss of all rows.
+    /// Returns whether the rows match the last checkpoint. For a checkpoint from an earlier
+    /// version, this only detects the loss of all rows.
     pub(super) fn is_complete(&self) -> Result<bool, fjall::Error> {
         let checkpoint = self.load_value(CHECKPOINT)?;
         self.with_database(|open| match checkpoint {
             None => Ok(open.rows.is_empty()?),
             // Written by a later version.
             Some(checkpoint) if Checkpoint::from_bytes(&checkpoint).is_none() => Ok(false),
-            Some(checkpoint) if is_mirrored(&checkpoint) => {
-                Ok(open.rows.get(CHECKPOINT)?.is_some_and(|mark| *mark == *checkpoint))
-            }
+            Some(checkpoint) if is_mirrored(&checkpoint) => Ok(open
+                .rows
+                .get(CHECKPOINT)?
+                .is_some_and(|mark| *mark == *checkpoint)),
             Some(_) => Ok(!open.rows.is_empty()? || open.live_records()? == 0),
         })
     }
@@ -147,9 +161,16 @@ impl IndexFiles {
         })
     }
 
-    pub(super) fn write(&self, target_generation: u64, frozen: &FrozenRows) -> Result<(), fjall::Error> {
+    pub(super) fn write(
+        &self,
+        target_generation: u64,
+        frozen: &FrozenRows,
+    ) -> Result<(), fjall::Error> {
         self.with_database(|open| {
-            let mut batch = open.database.batch().durability(Some(PersistMode::SyncData));
+            let mut batch = open
+                .database
+                .batch()
+                .durability(Some(PersistMode::SyncData));
             for (key, row) in frozen.rows.iter() {
                 match row {
                     Some(row) => batch.insert(&open.rows, key.to_bytes(), row.to_bytes()),
@@ -159,9 +180,18 @@ impl IndexFiles {
             for summary in &frozen.meta.segments {
                 batch.insert(&open.meta, segment_key(summary.segment), summary.to_bytes());
             }
-            let (position, generations_below, gap) =
-                (frozen.position, frozen.meta.generations_below, frozen.meta.gap);
-            let checkpoint = Checkpoint { target_generation, position, generations_below, gap }.to_bytes();
+            let (position, generations_below, gap) = (
+                frozen.position,
+                frozen.meta.generations_below,
+                frozen.meta.gap,
+            );
+            let checkpoint = Checkpoint {
+                target_generation,
+                position,
+                generations_below,
+                gap,
+            }
+            .to_bytes();
             batch.insert(&open.rows, CHECKPOINT, checkpoint.clone());
             batch.insert(&open.meta, CHECKPOINT, checkpoint);
             batch.commit()
@@ -182,7 +212,9 @@ impl IndexFiles {
             let mut segment_summaries = BTreeMap::new();
             for entry in open.meta.prefix(SEGMENT) {
                 let (key, value) = entry.into_inner()?;
-                let number = key.strip_prefix(SEGMENT.as_bytes()).and_then(|number| number.try_into().ok());
+                let number = key
+                    .strip_prefix(SEGMENT.as_bytes())
+                    .and_then(|number| number.try_into().ok());
                 let summary = number
                     .map(u32::from_be_bytes)
                     .and_then(|number| SegmentSummary::from_bytes(number, &value));

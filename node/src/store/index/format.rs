@@ -4,9 +4,12 @@ use crate::store::fields::Fields;
 use crate::store::segment::SegmentHeader;
 
 const VERSION: u8 = 1;
-/// Version of checkpoints and summaries that include segment headers. Older releases treat such an index as another target's and rebuild it, as they must: they would start segment generations that the checkpoint does not record.
+/// Version of checkpoints and summaries that include segment headers. Older releases treat such an
+/// index as another target's and rebuild it, as they must: they would start segment generations
+/// that the checkpoint does not record.
 const VERSION_WITH_HEADERS: u8 = 2;
-/// Version of checkpoints that include a gap. Older releases rebuild these too, since they would treat unscanned segments as dead.
+/// Version of checkpoints that include a gap. Older releases rebuild these too, since they would
+/// treat unscanned segments as dead.
 const VERSION_WITH_GAP: u8 = 3;
 
 /// The location of a shard copy.
@@ -31,7 +34,8 @@ pub(in crate::store) struct Position {
     pub(in crate::store) next_sequence: u64,
 }
 
-/// The part of the log that a rebuilding index has not scanned yet: a range of segment generations, scanned in order. The first may be partly indexed.
+/// The part of the log that a rebuilding index has not scanned yet: a range of segment generations,
+/// scanned in order. The first may be partly indexed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::store) struct Gap {
     /// Order of the first unindexed generation.
@@ -50,7 +54,10 @@ impl Gap {
 
     /// Returns the gap that remains once all generations up to `order` are scanned.
     pub(in crate::store) fn after(self, order: u64) -> Option<Self> {
-        (order < self.to).then(|| Self { from: order + 1, ..self })
+        (order < self.to).then(|| Self {
+            from: order + 1,
+            ..self
+        })
     }
 }
 
@@ -67,7 +74,8 @@ pub(in crate::store) struct LiveStats {
 pub(in crate::store) struct Checkpoint {
     pub(in crate::store) target_generation: u64,
     pub(in crate::store) position: Position,
-    /// The summaries include the headers of all generations with a lower order. `None` while an earlier version may still open the target.
+    /// The summaries include the headers of all generations with a lower order. `None` while an
+    /// earlier version may still open the target.
     pub(in crate::store) generations_below: Option<u64>,
     /// The unindexed part of the log before `position`.
     pub(in crate::store) gap: Option<Gap>,
@@ -129,7 +137,12 @@ pub(in crate::store) fn is_mirrored(checkpoint: &[u8]) -> bool {
 
 impl Checkpoint {
     pub(in crate::store) fn to_bytes(self) -> Vec<u8> {
-        let Self { target_generation, position, generations_below, gap } = self;
+        let Self {
+            target_generation,
+            position,
+            generations_below,
+            gap,
+        } = self;
         let mut out = vec![match (gap, generations_below) {
             (Some(_), _) => VERSION_WITH_GAP,
             (None, Some(_)) => VERSION_WITH_HEADERS,
@@ -141,7 +154,11 @@ impl Checkpoint {
         out.extend_from_slice(&position.next_sequence.to_le_bytes());
         out.push(1);
         match gap {
-            None => out.extend(generations_below.iter().flat_map(|order| order.to_le_bytes())),
+            None => out.extend(
+                generations_below
+                    .iter()
+                    .flat_map(|order| order.to_le_bytes()),
+            ),
             Some(Gap { from, to, end }) => {
                 // No generation has order 0.
                 for order in [generations_below.unwrap_or(0), from, to] {
@@ -159,7 +176,11 @@ impl Checkpoint {
         let target_generation = u64::from_le_bytes(fields.take()?);
         let order = u64::from_le_bytes(fields.take()?);
         let offset = u32::from_le_bytes(fields.take()?);
-        let position = Position { order, offset, next_sequence: u64::from_le_bytes(fields.take()?) };
+        let position = Position {
+            order,
+            offset,
+            next_sequence: u64::from_le_bytes(fields.take()?),
+        };
         let (generations_below, gap) = match *version {
             VERSION => (None, None),
             VERSION_WITH_HEADERS => {
@@ -168,19 +189,39 @@ impl Checkpoint {
             }
             VERSION_WITH_GAP => {
                 fields.take::<1>()?;
-                let generations_below = Some(u64::from_le_bytes(fields.take()?)).filter(|order| *order > 0);
-                let (from, to) = (u64::from_le_bytes(fields.take()?), u64::from_le_bytes(fields.take()?));
-                (generations_below, Some(Gap { from, to, end: u32::from_le_bytes(fields.take()?) }))
+                let generations_below =
+                    Some(u64::from_le_bytes(fields.take()?)).filter(|order| *order > 0);
+                let (from, to) = (
+                    u64::from_le_bytes(fields.take()?),
+                    u64::from_le_bytes(fields.take()?),
+                );
+                (
+                    generations_below,
+                    Some(Gap {
+                        from,
+                        to,
+                        end: u32::from_le_bytes(fields.take()?),
+                    }),
+                )
             }
             _ => return None,
         };
-        Some(Self { target_generation, position, generations_below, gap })
+        Some(Self {
+            target_generation,
+            position,
+            generations_below,
+            gap,
+        })
     }
 }
 
 impl SegmentSummary {
     pub(in crate::store) fn to_bytes(&self) -> Vec<u8> {
-        let LiveStats { order, records, bytes } = self.live;
+        let LiveStats {
+            order,
+            records,
+            bytes,
+        } = self.live;
         let mut out = match &self.header {
             Some(header) => [&[VERSION_WITH_HEADERS][..], &header.to_bytes()].concat(),
             None => [&[VERSION][..], &order.to_le_bytes()].concat(),
@@ -203,8 +244,17 @@ impl SegmentSummary {
             _ => return None,
         };
         let mut number = || fields.take().map(u64::from_le_bytes);
-        let live = LiveStats { order, records: number()?, bytes: number()? };
-        Some(Self { segment, live, header, tombstoned_generations: std::iter::from_fn(number).collect() })
+        let live = LiveStats {
+            order,
+            records: number()?,
+            bytes: number()?,
+        };
+        Some(Self {
+            segment,
+            live,
+            header,
+            tombstoned_generations: std::iter::from_fn(number).collect(),
+        })
     }
 }
 
@@ -214,23 +264,45 @@ mod tests {
 
     #[test]
     fn checkpoint_round_trips_gap_and_truncation_is_rejected() {
-        let position = Position { order: 9, offset: 4096, next_sequence: 77 };
-        let gap = Gap { from: 3, to: 8, end: 12_288 };
-        for (generations_below, gap) in
-            [(None, None), (Some(10), None), (None, Some(gap)), (Some(10), Some(gap))]
-        {
-            let checkpoint = Checkpoint { target_generation: 5, position, generations_below, gap };
+        let position = Position {
+            order: 9,
+            offset: 4096,
+            next_sequence: 77,
+        };
+        let gap = Gap {
+            from: 3,
+            to: 8,
+            end: 12_288,
+        };
+        for (generations_below, gap) in [
+            (None, None),
+            (Some(10), None),
+            (None, Some(gap)),
+            (Some(10), Some(gap)),
+        ] {
+            let checkpoint = Checkpoint {
+                target_generation: 5,
+                position,
+                generations_below,
+                gap,
+            };
             let bytes = checkpoint.to_bytes();
             assert_eq!(Checkpoint::from_bytes(&bytes), Some(checkpoint));
             if gap.is_some() {
-                assert!((0..bytes.len()).all(|part| Checkpoint::from_bytes(&bytes[..part]).is_none()));
+                assert!(
+                    (0..bytes.len()).all(|part| Checkpoint::from_bytes(&bytes[..part]).is_none())
+                );
             }
         }
     }
 
     #[test]
     fn a_gap_ends_with_its_last_segment() {
-        let gap = Gap { from: 3, to: 5, end: 4096 };
+        let gap = Gap {
+            from: 3,
+            to: 5,
+            end: 4096,
+        };
         assert!(!gap.contains(2) && gap.contains(3) && gap.contains(5) && !gap.contains(6));
         assert_eq!(gap.after(3), Some(Gap { from: 4, ..gap }));
         assert_eq!(gap.after(5), None);

@@ -1,8 +1,12 @@
-//! The index from shard keys to record locations. The segments are the source of truth, and the index is rebuilt from them whenever it is lost.
+//! The index from shard keys to record locations. The segments are the source of truth, and the
+//! index is rebuilt from them whenever it is lost.
 //!
-//! New rows are kept in memory. Once there are enough, they are frozen and written to fjall in one batch, together with the log position that they cover; startup replays the segments from that position. So a group commit needs no index write.
+//! New rows are kept in memory. Once there are enough, they are frozen and written to fjall in one
+//! batch, together with the log position that they cover; startup replays the segments from that
+//! position. So a group commit needs no index write.
 //!
-//! A checkpoint writes only the rows and segment summaries that changed since the previous one: fjall keeps the newest of each, and merges its files as they grow.
+//! A checkpoint writes only the rows and segment summaries that changed since the previous one:
+//! fjall keeps the newest of each, and merges its files as they grow.
 //!
 //! ```text
 //! keyspace "rows"   stripe [16] index [1] digest [16]  ->  version u8 = 1 | segment u32 | offset u32 | payload bytes u32 | sequence u64
@@ -16,7 +20,8 @@
 //!                                            then, u64 each, the segment generations that its tombstones refer to
 //! ```
 //!
-//! During a rebuild the index is incomplete, so a missing row proves nothing ([`Index::was_complete_since`]).
+//! During a rebuild the index is incomplete, so a missing row proves nothing
+//! ([`Index::was_complete_since`]).
 //!
 //! Invariant: a row is added only after its record is durable.
 
@@ -45,15 +50,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 pub(super) const ROWS_BEFORE_CHECKPOINT: usize = 16 << 10;
 /// Maximum number of new rows in memory. Beyond this, appends wait.
 pub(super) const ROWS_IN_MEMORY_MAX: usize = 4 * ROWS_BEFORE_CHECKPOINT;
-/// Maximum number of shards tracked as damaged. Tracking keeps a repaired copy from being mistaken for a duplicate.
+/// Maximum number of shards tracked as damaged. Tracking keeps a repaired copy from being mistaken
+/// for a duplicate.
 const DAMAGED_MAX: usize = 64 << 10;
 
 /// Maximum number of discarded indexes whose files could not be removed.
 const DAMAGED_INDEXES_MAX: u32 = 8;
 
 /// Logged, with the reason, when an index must be rebuilt.
-pub(super) const REBUILD_MESSAGE: &str =
-    "the index is damaged or missing; rebuilding it from the shards on the disk, with no loss of data";
+pub(super) const REBUILD_MESSAGE: &str = "the index is damaged or missing; rebuilding it from the shards on the disk, with no loss of \
+     data";
 
 pub(super) type Rows = HashMap<ShardKey, Option<IndexRow>>;
 
@@ -98,12 +104,15 @@ pub(super) enum RebuildReason {
 }
 
 impl Index {
-    /// Opens the index; a missing one opens as empty. The inner error is the reason why it must be rebuilt: it is corrupt, or belongs to another target. Rebuilding is left to the caller, which may find that the disk itself is failing.
+    /// Opens the index; a missing one opens as empty. The inner error is the reason why it must be
+    /// rebuilt: it is corrupt, or belongs to another target. Rebuilding is left to the caller,
+    /// which may find that the disk itself is failing.
     pub(super) fn open(
         dir: &Path,
         target_generation: u64,
     ) -> Result<Result<Self, RebuildReason>, fjall::Error> {
-        let opened = Self::open_once(dir, target_generation).and_then(|index| Ok((index.is_ours()?, index)));
+        let opened =
+            Self::open_once(dir, target_generation).and_then(|index| Ok((index.is_ours()?, index)));
         match opened {
             Ok((true, index)) => Ok(Ok(index)),
             Ok((false, _)) => Ok(Err(RebuildReason::Mismatch)),
@@ -129,14 +138,29 @@ impl Index {
         let checkpoint = files.checkpoint()?;
         let written = checkpoint.map(|checkpoint| checkpoint.position);
         let is_partial = checkpoint.is_some_and(|checkpoint| checkpoint.gap.is_some());
-        let layers = RwLock::new(Layers { written, ..Layers::default() });
-        let (files, is_broken, damaged) =
-            (RwLock::new(Some(files)), AtomicBool::new(false), Mutex::default());
+        let layers = RwLock::new(Layers {
+            written,
+            ..Layers::default()
+        });
+        let (files, is_broken, damaged) = (
+            RwLock::new(Some(files)),
+            AtomicBool::new(false),
+            Mutex::default(),
+        );
         let generation = AtomicU64::new(u64::from(is_partial));
-        Ok(Self { dir: dir.to_owned(), files, is_broken, generation, target_generation, layers, damaged })
+        Ok(Self {
+            dir: dir.to_owned(),
+            files,
+            is_broken,
+            generation,
+            target_generation,
+            layers,
+            damaged,
+        })
     }
 
-    /// While the files are being reopened or rebuilt, fails with EMFILE, which callers treat as transient.
+    /// While the files are being reopened or rebuilt, fails with EMFILE, which callers treat as
+    /// transient.
     fn files(&self) -> Result<MappedRwLockReadGuard<'_, IndexFiles>, fjall::Error> {
         let closed = || fjall::Error::from(io::Error::from_raw_os_error(libc::EMFILE));
         if self.is_broken() {
@@ -145,7 +169,9 @@ impl Index {
         RwLockReadGuard::try_map(self.files.read(), Option::as_ref).map_err(|_| closed())
     }
 
-    /// Reopens and reads the files, and checks that earlier checkpoints are still present. This is needed after an error, since fjall then stops writing and does not report its threads' errors. On failure the files stay closed, and this can be called again.
+    /// Reopens and reads the files, and checks that earlier checkpoints are still present. This is
+    /// needed after an error, since fjall then stops writing and does not report its threads'
+    /// errors. On failure the files stay closed, and this can be called again.
     pub(super) fn reopen(&self) -> Result<(), fjall::Error> {
         self.close();
         let files = IndexFiles::open(&self.dir)?;
@@ -178,7 +204,8 @@ impl Index {
         }
     }
 
-    /// Marks the files as corrupt, so that they are no longer read. Returns false if they were marked already.
+    /// Marks the files as corrupt, so that they are no longer read. Returns false if they were
+    /// marked already.
     pub(super) fn mark_broken(&self) -> bool {
         !self.is_broken.swap(true, Ordering::AcqRel)
     }
@@ -188,7 +215,8 @@ impl Index {
         self.is_broken.load(Ordering::Acquire)
     }
 
-    /// A counter that is odd while the index is incomplete. It increases whenever a gap opens, even during another gap, and when the index is complete again.
+    /// A counter that is odd while the index is incomplete. It increases whenever a gap opens, even
+    /// during another gap, and when the index is complete again.
     pub(super) fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
     }
@@ -198,21 +226,26 @@ impl Index {
         !self.generation().is_multiple_of(2)
     }
 
-    /// Returns whether the index has been complete ever since `generation` was read. Only then does a missing row prove that there is no copy.
+    /// Returns whether the index has been complete ever since `generation` was read. Only then does
+    /// a missing row prove that there is no copy.
     pub(super) fn was_complete_since(&self, generation: u64) -> bool {
         generation.is_multiple_of(2) && self.generation() == generation
     }
 
     /// Marks the index as incomplete until a checkpoint without a gap is written.
     pub(super) fn begin_gap(&self) {
-        self.generation.fetch_add(1 + u64::from(self.is_partial()), Ordering::AcqRel);
+        self.generation
+            .fetch_add(1 + u64::from(self.is_partial()), Ordering::AcqRel);
     }
 
     /// Takes over the files and rows of `rebuilt`. Keeps the damage marks of both indexes.
     pub(super) fn replace_with(&self, rebuilt: Self) {
         let mut layers = self.layers.write();
         let checkpoints = layers.checkpoints + 1;
-        *layers = Layers { checkpoints, ..rebuilt.layers.into_inner() };
+        *layers = Layers {
+            checkpoints,
+            ..rebuilt.layers.into_inner()
+        };
         *self.files.write() = rebuilt.files.into_inner();
         self.damaged.lock().extend(rebuilt.damaged.into_inner());
         self.is_broken.store(false, Ordering::Release);
@@ -237,7 +270,10 @@ impl Index {
                 return Ok(*row);
             }
         }
-        Ok(self.files()?.row(key)?.and_then(|value| IndexRow::from_bytes(&value)))
+        Ok(self
+            .files()?
+            .row(key)?
+            .and_then(|value| IndexRow::from_bytes(&value)))
     }
 
     /// Returns the number of checkpoints written since the index was opened.
@@ -255,10 +291,15 @@ impl Index {
     }
 
     /// Visits the rows that are not checkpointed yet, frozen ones first.
-    pub(super) fn for_each_unwritten_row(&self, visit: &mut dyn FnMut(&ShardKey, &Option<IndexRow>)) {
+    pub(super) fn for_each_unwritten_row(
+        &self,
+        visit: &mut dyn FnMut(&ShardKey, &Option<IndexRow>),
+    ) {
         let layers = self.layers.read();
         let frozen = layers.frozen.iter().flat_map(|rows| rows.iter());
-        frozen.chain(&layers.recent).for_each(|(key, row)| visit(key, row));
+        frozen
+            .chain(&layers.recent)
+            .for_each(|(key, row)| visit(key, row));
     }
 
     /// Records new locations; `None` removes a row.
@@ -283,10 +324,15 @@ impl Index {
         }
         let rows = Arc::new(std::mem::take(&mut layers.recent));
         layers.frozen = Some(Arc::clone(&rows));
-        Some(FrozenRows { rows, position, meta: make_meta() })
+        Some(FrozenRows {
+            rows,
+            position,
+            meta: make_meta(),
+        })
     }
 
-    /// Writes frozen rows durably. After an error, the rows stay in memory and the files must be reopened.
+    /// Writes frozen rows durably. After an error, the rows stay in memory and the files must be
+    /// reopened.
     pub(super) fn write(&self, frozen: &FrozenRows) -> Result<(), fjall::Error> {
         self.files()?.write(self.target_generation, frozen)?;
         let mut layers = self.layers.write();
@@ -324,7 +370,8 @@ impl Index {
         self.files()?.segment_summaries()
     }
 
-    /// Marks a copy as damaged or missing, so that a new store of the shard is not treated as a duplicate.
+    /// Marks a copy as damaged or missing, so that a new store of the shard is not treated as a
+    /// duplicate.
     pub(super) fn mark_damaged(&self, key: ShardKey) {
         let mut damaged = self.damaged.lock();
         if damaged.len() < DAMAGED_MAX || damaged.contains_key(&key) {
@@ -332,7 +379,8 @@ impl Index {
         }
     }
 
-    /// Records that no stripe references the shard, so it needs no repair. A damaged copy keeps its mark while it is present.
+    /// Records that no stripe references the shard, so it needs no repair. A damaged copy keeps its
+    /// mark while it is present.
     pub(super) fn mark_unreferenced(&self, key: &ShardKey, is_present: bool) {
         let mut damaged = self.damaged.lock();
         match damaged.get_mut(key) {
@@ -341,9 +389,15 @@ impl Index {
         }
     }
 
-    /// Returns the referenced shards whose copies are damaged or missing, and have not been stored again.
+    /// Returns the referenced shards whose copies are damaged or missing, and have not been stored
+    /// again.
     pub(super) fn damaged(&self) -> Vec<ShardKey> {
-        self.damaged.lock().iter().filter(|(_, is_referenced)| **is_referenced).map(|(key, _)| *key).collect()
+        self.damaged
+            .lock()
+            .iter()
+            .filter(|(_, is_referenced)| **is_referenced)
+            .map(|(key, _)| *key)
+            .collect()
     }
 
     /// Returns whether the copy was found damaged, and has not been stored again.
@@ -351,7 +405,8 @@ impl Index {
         self.damaged.lock().contains_key(key)
     }
 
-    /// Clears the copy's mark, and returns whether it may be damaged: it was marked, or the set of marks is full.
+    /// Clears the copy's mark, and returns whether it may be damaged: it was marked, or the set of
+    /// marks is full.
     pub(super) fn take_damaged(&self, key: &ShardKey) -> bool {
         let mut damaged = self.damaged.lock();
         let are_all_known = damaged.len() < DAMAGED_MAX;
@@ -359,7 +414,8 @@ impl Index {
     }
 }
 
-/// Removes an index. It is renamed first, so that a remaining user cannot write into its successor. Files that cannot be removed stay under the new name, and are retried on the next call.
+/// Removes an index. It is renamed first, so that a remaining user cannot write into its successor.
+/// Files that cannot be removed stay under the new name, and are retried on the next call.
 fn discard(dir: &Path) -> io::Result<()> {
     let names = (1..=DAMAGED_INDEXES_MAX).map(|number| {
         let mut name = dir.as_os_str().to_owned();
@@ -378,7 +434,8 @@ fn discard(dir: &Path) -> io::Result<()> {
     if !dir.try_exists()? {
         return Ok(());
     }
-    let aside = free.ok_or_else(|| io::Error::other("too many damaged indexes could not be removed"))?;
+    let aside =
+        free.ok_or_else(|| io::Error::other("too many damaged indexes could not be removed"))?;
     fs::rename(dir, &aside)?;
     if let Err(error) = remove(&aside) {
         tracing::info!(folder = %aside.display(), %error, "failed to remove a damaged index; will retry");
@@ -408,7 +465,13 @@ mod tests {
         let first = index.generation();
         index.begin_gap();
         assert!(index.is_partial() && index.generation() != first);
-        index.write(&index.freeze(Position::default(), CheckpointMeta::default).unwrap()).unwrap();
+        index
+            .write(
+                &index
+                    .freeze(Position::default(), CheckpointMeta::default)
+                    .unwrap(),
+            )
+            .unwrap();
         assert!(!index.is_partial() && !index.was_complete_since(whole));
     }
 }

@@ -1,4 +1,5 @@
-//! Separate queues for short and long reads, each with its own thread. A thread completes a batch only when all its reads are done, so in a shared queue short reads would wait for long ones.
+//! Separate queues for short and long reads, each with its own thread. A thread completes a batch
+//! only when all its reads are done, so in a shared queue short reads would wait for long ones.
 
 use super::Job;
 use crate::store::queue::{PushError, Queue};
@@ -8,7 +9,8 @@ use std::sync::Arc;
 const SHORT_BYTES_MAX: u32 = 256 << 10;
 
 pub(in crate::store) struct Lanes<M> {
-    /// Long ranges, whole copies and all background jobs. Its thread leaves disk capacity for the short lane.
+    /// Long ranges, whole copies and all background jobs. Its thread leaves disk capacity for the
+    /// short lane.
     pub(in crate::store) long: Arc<Queue<Job<M>>>,
     /// Short foreground fetches.
     pub(in crate::store) short: Arc<Queue<Job<M>>>,
@@ -18,12 +20,20 @@ impl<M> Lanes<M> {
     /// Creates lanes with `capacity` jobs each.
     pub(in crate::store) fn new(capacity: usize) -> Self {
         let short = Arc::new(Queue::new(capacity));
-        Self { long: Arc::new(Queue::sibling(&short)), short }
+        Self {
+            long: Arc::new(Queue::sibling(&short)),
+            short,
+        }
     }
 
     /// Adds a job, or returns it if its queue is full or closed.
-    pub(in crate::store) fn push(&self, job: Job<M>, is_background: bool) -> Result<(), PushError<Job<M>>> {
-        let is_short = matches!(&job, Job::Fetch { request: range, .. } if range.bytes <= SHORT_BYTES_MAX);
+    pub(in crate::store) fn push(
+        &self,
+        job: Job<M>,
+        is_background: bool,
+    ) -> Result<(), PushError<Job<M>>> {
+        let is_short =
+            matches!(&job, Job::Fetch { request: range, .. } if range.bytes <= SHORT_BYTES_MAX);
         match (is_background, is_short) {
             (true, _) => self.long.push_background(job),
             (false, true) => self.short.push(job),
@@ -57,10 +67,22 @@ mod tests {
     #[test]
     fn short_reads_do_not_wait_for_long_ones() {
         let lanes = Lanes::<Vec<u8>>::new(2);
-        let stripe = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(2), counter: 3 };
-        let key = ShardKey { stripe, index: ShardIndex::new(0).unwrap(), digest: Digest([0; _]) };
+        let stripe = StripeId {
+            meta_group: MetaGroupId(1),
+            lease: LeaseId(2),
+            counter: 3,
+        };
+        let key = ShardKey {
+            stripe,
+            index: ShardIndex::new(0).unwrap(),
+            digest: Digest([0; _]),
+        };
         let push = |bytes: u32, is_background: bool| {
-            let range = FetchRange { key, offset: 0, bytes };
+            let range = FetchRange {
+                key,
+                offset: 0,
+                bytes,
+            };
             let job = Job::Fetch {
                 request: range,
                 unverified: false,
@@ -73,7 +95,10 @@ mod tests {
         assert!(!push(SHORT_BYTES_MAX + 1, false), "its queue is full");
         assert!(push(SHORT_BYTES_MAX, false) && push(1, true));
         assert!(lanes.push(Job::Verify(key, Box::new(|_| {})), true).is_ok());
-        assert_eq!((lanes.long.len(), lanes.short.len(), lanes.len()), (4, 1, 5));
+        assert_eq!(
+            (lanes.long.len(), lanes.short.len(), lanes.len()),
+            (4, 1, 5)
+        );
         lanes.close();
         assert!(!push(1, false));
         assert_eq!(lanes.drain().count(), 5);

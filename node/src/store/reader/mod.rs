@@ -1,8 +1,15 @@
-//! The reader thread: takes a batch of requests, reads them concurrently, verifies them and responds.
+//! The reader thread: takes a batch of requests, reads them concurrently, verifies them and
+//! responds.
 //!
-//! All returned data is checked against its header, its table's digest and the CRC of each block, except for blocks that the peer verifies itself. The stamp and header confirm that it is the requested record. Only the requested blocks are read, plus the record's first block, which holds the header and table.
+//! All returned data is checked against its header, its table's digest and the CRC of each block,
+//! except for blocks that the peer verifies itself. The stamp and header confirm that it is the
+//! requested record. Only the requested blocks are read, plus the record's first block, which holds
+//! the header and table.
 //!
-//! An unreadable copy is treated like a damaged one, and rebuilt elsewhere on the disk; several of them take the target out of service ([`ReadFailures`]). A target that is out of service still serves reads, since each block has a checksum and it may hold the last good copy. But it never reports a copy as intact, since the caller might then delete other copies.
+//! An unreadable copy is treated like a damaged one, and rebuilt elsewhere on the disk; several of
+//! them take the target out of service ([`ReadFailures`]). A target that is out of service still
+//! serves reads, since each block has a checksum and it may hold the last good copy. But it never
+//! reports a copy as intact, since the caller might then delete other copies.
 
 mod lanes;
 mod unreadable;
@@ -30,7 +37,8 @@ use tenfour_types::shard_service::{ShardError, ShardTable};
 
 /// Maximum number of jobs read concurrently.
 const BATCH_JOBS_MAX: usize = 32;
-/// Batch size of the long lane while there are short reads, which would otherwise wait behind the long ones in the device's own queue.
+/// Batch size of the long lane while there are short reads, which would otherwise wait behind the
+/// long ones in the device's own queue.
 const LONG_BATCH_UNDER_CONTENTION: usize = 2;
 /// How long a short read limits the long lane's batches.
 const CONTENTION_WINDOW: Duration = Duration::from_secs(1);
@@ -39,7 +47,8 @@ const VERIFIES_MAX: usize = 4096;
 /// Attempts to read a whole copy before it counts as unreadable.
 const READ_ATTEMPTS: usize = 3;
 
-/// Returns the buffer size for a fetch of `bytes`: the range and the record's first block, each rounded to whole disk blocks.
+/// Returns the buffer size for a fetch of `bytes`: the range and the record's first block, each
+/// rounded to whole disk blocks.
 pub const fn fetch_buffer_bytes(bytes: usize) -> usize {
     bytes.next_multiple_of(BLOCK_BYTES) + 2 * BLOCK_BYTES
 }
@@ -82,7 +91,9 @@ pub(super) enum Job<M> {
 impl<M> Job<M> {
     pub(super) fn reject(self, error: ShardError) {
         match self {
-            Self::Fetch { memory, callback, .. } => callback(Err((memory, error))),
+            Self::Fetch {
+                memory, callback, ..
+            } => callback(Err((memory, error))),
             Self::Verify(_, callback) => callback(Err(error)),
         }
     }
@@ -127,8 +138,12 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             let mut started = Vec::new();
             for job in jobs.drain(..) {
                 match job {
-                    Job::Fetch { request, unverified, memory, callback } => match self.plan(request, &memory)
-                    {
+                    Job::Fetch {
+                        request,
+                        unverified,
+                        memory,
+                        callback,
+                    } => match self.plan(request, &memory) {
                         Ok(plan) => started.push(plan.into_pending(unverified, memory, callback)),
                         Err(error) => callback(Err((memory, error))),
                     },
@@ -142,9 +157,11 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             for fetch in started {
                 self.finish(fetch);
             }
-            // Verifications come from scrub and repair. Do one per batch, so that a fetch waits for at most one.
+            // Verifications come from scrub and repair. Do one per batch, so that a fetch waits for
+            // at most one.
             if let Some((key, callback)) = verifies.pop_front() {
-                let scratch = scratch.get_or_insert_with(|| AlignedBuffer::zeroed(RECORD_BYTES_MAX));
+                let scratch =
+                    scratch.get_or_insert_with(|| AlignedBuffer::zeroed(RECORD_BYTES_MAX));
                 callback(self.verify(&key, scratch));
             }
         }
@@ -170,22 +187,37 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
     }
 
     fn open(&self, segment: u32) -> Result<(Arc<D::File>, u64), ShardError> {
-        self.shared.open_segment(segment).map_err(|error| match error.kind() {
-            ErrorKind::NotFound => ShardError::Damaged,
-            _ if is_out_of_descriptors(&error) => ShardError::Overloaded,
-            _ => ShardError::Disk,
-        })
+        self.shared
+            .open_segment(segment)
+            .map_err(|error| match error.kind() {
+                ErrorKind::NotFound => ShardError::Damaged,
+                _ if is_out_of_descriptors(&error) => ShardError::Overloaded,
+                _ => ShardError::Disk,
+            })
     }
 
     fn read(&mut self, started: &mut [PendingFetch<D::File, M>]) {
         let mut reads = Vec::with_capacity(2 * started.len());
         for fetch in started.iter_mut() {
             let offset = u64::from(fetch.row.offset);
-            let (first, rest) = fetch.memory.split_at_mut_checked(fetch.first_bytes).unwrap_or_default();
-            reads.push(Read { file: &*fetch.file, offset, into: first, result: Ok(()) });
+            let (first, rest) = fetch
+                .memory
+                .split_at_mut_checked(fetch.first_bytes)
+                .unwrap_or_default();
+            reads.push(Read {
+                file: &*fetch.file,
+                offset,
+                into: first,
+                result: Ok(()),
+            });
             if let Some((offset, range)) = &fetch.second {
                 let into = rest.get_mut(..range.len()).unwrap_or_default();
-                reads.push(Read { file: &*fetch.file, offset: *offset, into, result: Ok(()) });
+                reads.push(Read {
+                    file: &*fetch.file,
+                    offset: *offset,
+                    into,
+                    result: Ok(()),
+                });
             }
         }
         if reads.is_empty() {
@@ -193,8 +225,11 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         }
         let timing = &self.shared.health.timing;
         timing.reads.run(|| self.engine.read(&mut reads));
-        let mut results =
-            reads.into_iter().map(|read| timing.count_errors(read.result)).collect::<Vec<_>>().into_iter();
+        let mut results = reads
+            .into_iter()
+            .map(|read| timing.count_errors(read.result))
+            .collect::<Vec<_>>()
+            .into_iter();
         for fetch in started {
             let count = if fetch.second.is_some() { 2 } else { 1 };
             fetch.result = results.by_ref().take(count).fold(Ok(()), io::Result::and);
@@ -203,7 +238,11 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
 
     fn finish(&mut self, fetch: PendingFetch<D::File, M>) {
         match self.check(&fetch) {
-            Ok(table) => (fetch.callback)(Ok(Fetched { memory: fetch.memory, range: fetch.range, table })),
+            Ok(table) => (fetch.callback)(Ok(Fetched {
+                memory: fetch.memory,
+                range: fetch.range,
+                table,
+            })),
             // Blame the copy only if it was not moved or deleted between the lookup and the read.
             Err(error) if self.shared.locate(&fetch.request.key) == Ok(fetch.row) => {
                 if matches!(error, ShardError::Damaged | ShardError::Disk) {
@@ -214,12 +253,17 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             }
             Err(_) => match self.plan(fetch.request, &fetch.memory) {
                 Ok(plan) => {
-                    let mut retry = [plan.into_pending(fetch.unverified, fetch.memory, fetch.callback)];
+                    let mut retry =
+                        [plan.into_pending(fetch.unverified, fetch.memory, fetch.callback)];
                     self.read(&mut retry);
                     let [retry] = retry;
                     match self.check(&retry) {
                         Ok(table) => {
-                            (retry.callback)(Ok(Fetched { memory: retry.memory, range: retry.range, table }));
+                            (retry.callback)(Ok(Fetched {
+                                memory: retry.memory,
+                                range: retry.range,
+                                table,
+                            }));
                         }
                         Err(error) => (retry.callback)(Err((retry.memory, error))),
                     }
@@ -231,7 +275,14 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
 
     /// Verifies the data read for a fetch.
     fn check(&self, fetch: &PendingFetch<D::File, M>) -> Result<ShardTable, ShardError> {
-        let PendingFetch { memory, request, row, generation, range, .. } = fetch;
+        let PendingFetch {
+            memory,
+            request,
+            row,
+            generation,
+            range,
+            ..
+        } = fetch;
         read_result(&fetch.result)?;
         let table = check_header(memory, request, row, *generation, self.target)?;
         if !fetch.unverified || self.shared.index.is_marked_damaged(&request.key) {
@@ -253,7 +304,11 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
     }
 
     /// Verifies a record, retrying after disk errors, and updates its damage mark.
-    fn verify_once(&mut self, key: &ShardKey, scratch: &mut AlignedBuffer) -> Result<(), ShardError> {
+    fn verify_once(
+        &mut self,
+        key: &ShardKey,
+        scratch: &mut AlignedBuffer,
+    ) -> Result<(), ShardError> {
         if self.shared.health.is_poisoned() {
             return Err(ShardError::TargetOut);
         }
@@ -269,12 +324,16 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             Ok(()) => {
                 self.shared.index.take_damaged(key);
             }
-            Err(error @ (ShardError::Damaged | ShardError::Disk)) if self.shared.locate(key) == located => {
+            Err(error @ (ShardError::Damaged | ShardError::Disk))
+                if self.shared.locate(key) == located =>
+            {
                 self.shared.index.mark_damaged(*key);
                 if let (Ok(row), ShardError::Disk) = (located, error)
                     && self.unreadable.record_and_check(&row, Instant::now())
                 {
-                    self.shared.health.poison("reading shards", &"too many shards are unreadable");
+                    self.shared
+                        .health
+                        .poison("reading shards", &"too many shards are unreadable");
                 }
             }
             Err(_) => {}
@@ -290,14 +349,27 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
     ) -> Result<(), ShardError> {
         let row = located?;
         let (file, generation) = self.open(row.segment)?;
-        let request = FetchRange { key: *key, offset: 0, bytes: row.payload_bytes };
+        let request = FetchRange {
+            key: *key,
+            offset: 0,
+            bytes: row.payload_bytes,
+        };
         let plan = ReadPlan::new(request, row, file, generation).ok_or(ShardError::Damaged)?;
-        let into = scratch.get_mut(..plan.first_bytes).ok_or(ShardError::Damaged)?;
+        let into = scratch
+            .get_mut(..plan.first_bytes)
+            .ok_or(ShardError::Damaged)?;
         let (timing, engine) = (&self.shared.health.timing, &mut self.engine);
-        let read =
-            timing.reads.run(|| crate::disk::read_one(engine, &plan.file, u64::from(row.offset), into));
+        let read = timing
+            .reads
+            .run(|| crate::disk::read_one(engine, &plan.file, u64::from(row.offset), into));
         read_result(&timing.count_errors(read))?;
-        let table = check_header(scratch, &plan.request, &plan.row, plan.generation, self.target)?;
+        let table = check_header(
+            scratch,
+            &plan.request,
+            &plan.row,
+            plan.generation,
+            self.target,
+        )?;
         check_blocks(scratch, &plan.request, &plan.range, &table)
     }
 }
@@ -316,20 +388,33 @@ struct ReadPlan<F> {
 impl<F> ReadPlan<F> {
     /// Returns `None` if the range is not verifiable: empty, out of bounds or not block-aligned.
     fn new(request: FetchRange, row: IndexRow, file: Arc<F>, generation: u64) -> Option<Self> {
-        let (offset, bytes, payload) =
-            (request.offset as usize, request.bytes as usize, row.payload_bytes as usize);
+        let (offset, bytes, payload) = (
+            request.offset as usize,
+            request.bytes as usize,
+            row.payload_bytes as usize,
+        );
         let end = offset.checked_add(bytes)?;
-        let whole_blocks =
-            offset.is_multiple_of(CRC_BLOCK_BYTES) && (end.is_multiple_of(CRC_BLOCK_BYTES) || end == payload);
+        let whole_blocks = offset.is_multiple_of(CRC_BLOCK_BYTES)
+            && (end.is_multiple_of(CRC_BLOCK_BYTES) || end == payload);
         if bytes == 0 || end > payload || !whole_blocks {
             return None;
         }
         let start = header_bytes(payload) + offset;
-        let disk_end = (start + bytes).next_multiple_of(BLOCK_BYTES).min(record_bytes(payload));
+        let disk_end = (start + bytes)
+            .next_multiple_of(BLOCK_BYTES)
+            .min(record_bytes(payload));
         let disk_start = start / BLOCK_BYTES * BLOCK_BYTES;
         if disk_start <= BLOCK_BYTES {
             let (range, second, first_bytes) = (start..start + bytes, None, disk_end);
-            return Some(Self { request, row, file, generation, range, second, first_bytes });
+            return Some(Self {
+                request,
+                row,
+                file,
+                generation,
+                range,
+                second,
+                first_bytes,
+            });
         }
         let into = BLOCK_BYTES + start - disk_start;
         let second = Some((
@@ -348,11 +433,26 @@ impl<F> ReadPlan<F> {
     }
 
     fn memory_bytes(&self) -> usize {
-        self.second.as_ref().map_or(self.first_bytes, |(_, range)| range.end)
+        self.second
+            .as_ref()
+            .map_or(self.first_bytes, |(_, range)| range.end)
     }
 
-    fn into_pending<M>(self, unverified: bool, memory: M, callback: FetchCallback<M>) -> PendingFetch<F, M> {
-        let Self { request, row, file, generation, range, second, first_bytes } = self;
+    fn into_pending<M>(
+        self,
+        unverified: bool,
+        memory: M,
+        callback: FetchCallback<M>,
+    ) -> PendingFetch<F, M> {
+        let Self {
+            request,
+            row,
+            file,
+            generation,
+            range,
+            second,
+            first_bytes,
+        } = self;
         let result = Ok(());
         PendingFetch {
             request,
@@ -401,7 +501,10 @@ fn check_header(
         return Err(damaged);
     }
     let block_sums = header.read_table(memory).map_err(|_| damaged)?;
-    Ok(ShardTable { payload_bytes: header.payload_bytes, block_sums })
+    Ok(ShardTable {
+        payload_bytes: header.payload_bytes,
+        block_sums,
+    })
 }
 
 /// Verifies the CRCs of the blocks that were read.
@@ -414,5 +517,9 @@ fn check_blocks(
     let bytes = memory.get(range.clone()).ok_or(ShardError::Damaged)?;
     let first = request.offset as usize / CRC_BLOCK_BYTES;
     let is_intact = verify_blocks(bytes, first, &table.block_sums).is_ok();
-    if is_intact || is_planted(Bug::DigestIgnored) { Ok(()) } else { Err(ShardError::Damaged) }
+    if is_intact || is_planted(Bug::DigestIgnored) {
+        Ok(())
+    } else {
+        Err(ShardError::Damaged)
+    }
 }

@@ -1,11 +1,14 @@
 //! Decides when read failures take a disk out of service.
 //!
-//! A single unreadable copy indicates a bad sector, and the shard is rebuilt elsewhere on the same disk. Several distinct ones within a day indicate a failing disk, which would also lose whatever is rebuilt on it. Each copy counts once, however often it is retried.
+//! A single unreadable copy indicates a bad sector, and the shard is rebuilt elsewhere on the same
+//! disk. Several distinct ones within a day indicate a failing disk, which would also lose whatever
+//! is rebuilt on it. Each copy counts once, however often it is retried.
 
 use crate::store::index::IndexRow;
 use std::time::{Duration, Instant};
 
-/// Maximum number of distinct unreadable copies within [`WINDOW`]. One more takes the target out of service.
+/// Maximum number of distinct unreadable copies within [`WINDOW`]. One more takes the target out of
+/// service.
 const COPIES_MAX: usize = 8;
 const WINDOW: Duration = Duration::from_secs(24 * 3600);
 
@@ -16,8 +19,13 @@ pub(in crate::store) struct ReadFailures(Vec<(u32, u32, Instant)>);
 impl ReadFailures {
     /// Records an unreadable copy, and returns whether to take the disk out of service.
     pub(in crate::store) fn record_and_check(&mut self, copy: &IndexRow, now: Instant) -> bool {
-        self.0.retain(|(.., noticed)| now.saturating_duration_since(*noticed) < WINDOW);
-        if self.0.iter().all(|(segment, offset, _)| (*segment, *offset) != (copy.segment, copy.offset)) {
+        self.0
+            .retain(|(.., noticed)| now.saturating_duration_since(*noticed) < WINDOW);
+        if self
+            .0
+            .iter()
+            .all(|(segment, offset, _)| (*segment, *offset) != (copy.segment, copy.offset))
+        {
             self.0.push((copy.segment, copy.offset, now));
         }
         self.0.len() > COPIES_MAX
@@ -31,7 +39,12 @@ mod tests {
     #[test]
     fn only_distinct_failures_within_a_day_fail_the_disk() {
         let (started, hour) = (Instant::now(), Duration::from_secs(3600));
-        let at = |offset| IndexRow { segment: 1, offset, payload_bytes: 1, sequence: 1 };
+        let at = |offset| IndexRow {
+            segment: 1,
+            offset,
+            payload_bytes: 1,
+            sequence: 1,
+        };
         let mut unreadable = ReadFailures::default();
         assert!((0..100).all(|_| !unreadable.record_and_check(&at(0), started)));
         assert!((1..8).all(|offset| !unreadable.record_and_check(&at(offset), started + hour)));

@@ -1,6 +1,7 @@
 //! Tracks the unindexed part of the log (the gap) while the index is rebuilt online.
 //!
-//! Invariant: a segment in the gap looks empty, but is not recycled until a checkpoint records that it is indexed.
+//! Invariant: a segment in the gap looks empty, but is not recycled until a checkpoint records that
+//! it is indexed.
 
 use super::{Segment, State};
 use crate::store::index::Gap;
@@ -14,13 +15,20 @@ const ROW_BYTES: u64 = 64;
 impl<F> State<F> {
     /// Returns whether the generation with this order is unindexed, or would be after a crash.
     pub(in crate::store) fn is_unindexed(&self, order: u64) -> bool {
-        [self.gap, self.checkpointed_gap].iter().flatten().any(|gap| gap.contains(order))
+        [self.gap, self.checkpointed_gap]
+            .iter()
+            .flatten()
+            .any(|gap| gap.contains(order))
     }
 
-    /// Returns an upper bound on the disk space for the missing rows, assuming that all records have the minimum size.
+    /// Returns an upper bound on the disk space for the missing rows, assuming that all records
+    /// have the minimum size.
     pub(in crate::store) fn unindexed_rows_bytes(&self, segment_bytes: u64) -> u64 {
-        let unindexed =
-            self.segments.values().filter(|segment| self.is_unindexed(segment.header.order)).count();
+        let unindexed = self
+            .segments
+            .values()
+            .filter(|segment| self.is_unindexed(segment.header.order))
+            .count();
         unindexed as u64 * (segment_bytes / record_bytes(SHARD_BYTES_MIN) as u64) * ROW_BYTES
     }
 
@@ -29,16 +37,28 @@ impl<F> State<F> {
         self.gap = match &self.active {
             Some(_) => {
                 let end = self.position();
-                Some(Gap { from: 0, to: end.order, end: end.offset })
+                Some(Gap {
+                    from: 0,
+                    to: end.order,
+                    end: end.offset,
+                })
             }
             None => {
                 let headers = self.segments.values().map(|segment| segment.header);
-                let newest =
-                    headers.filter(|header| !self.is_head(header.number)).map(|header| header.order).max();
-                newest.map(|to| Gap { from: 0, to, end: u32::MAX })
+                let newest = headers
+                    .filter(|header| !self.is_head(header.number))
+                    .map(|header| header.order)
+                    .max();
+                newest.map(|to| Gap {
+                    from: 0,
+                    to,
+                    end: u32::MAX,
+                })
             }
         };
-        self.segments.values_mut().for_each(|segment| *segment = Segment::new(segment.header));
+        self.segments
+            .values_mut()
+            .for_each(|segment| *segment = Segment::new(segment.header));
         self.totals = (0, 0);
         self.dead = self.segments.keys().copied().collect();
         self.dirty = self.segments.keys().copied().collect();
@@ -50,8 +70,9 @@ impl<F> State<F> {
     pub(in crate::store) fn unindexed_segments(&self) -> Option<(Gap, Vec<SegmentHeader>)> {
         let gap = self.gap?;
         let headers = self.segments.values().map(|segment| segment.header);
-        let mut unindexed_segments: Vec<SegmentHeader> =
-            headers.filter(|header| gap.contains(header.order)).collect();
+        let mut unindexed_segments: Vec<SegmentHeader> = headers
+            .filter(|header| gap.contains(header.order))
+            .collect();
         unindexed_segments.sort_unstable_by_key(|header| header.order);
         Some((gap, unindexed_segments))
     }
@@ -83,15 +104,36 @@ mod tests {
         }
         let (end, limit) = (FIRST_RECORD + 4096, 8 << 20);
         // The last segment is preallocated.
-        state.active = Some(WriteHead { number: 4, file: Arc::new(()), end, zeroed: limit, limit });
+        state.active = Some(WriteHead {
+            number: 4,
+            file: Arc::new(()),
+            end,
+            zeroed: limit,
+            limit,
+        });
         state.checkpointed_order = 5;
         assert_eq!(state.recyclable(), [0, 1, 2, 3, 5]);
-        let copy = IndexRow { segment: 1, offset: FIRST_RECORD, payload_bytes: 64, sequence: 1 };
+        let copy = IndexRow {
+            segment: 1,
+            offset: FIRST_RECORD,
+            payload_bytes: 64,
+            sequence: 1,
+        };
         state.account(&copy, true);
         state.mark_all_unindexed();
         assert_eq!((state.totals, state.recyclable()), ((0, 0), vec![5]));
         let (gap, unindexed_segments) = state.unindexed_segments().unwrap();
-        assert_eq!((gap, unindexed_segments.len()), (Gap { from: 0, to: 5, end }, 5));
+        assert_eq!(
+            (gap, unindexed_segments.len()),
+            (
+                Gap {
+                    from: 0,
+                    to: 5,
+                    end
+                },
+                5
+            )
+        );
         // The checkpointed gap decides, not the scan's progress.
         state.checkpointed_order = 5;
         state.checkpointed_gap = gap.after(1);

@@ -1,6 +1,9 @@
-//! Space accounting for a target: its segments, their live data, the next write position, and the space zeroed ahead.
+//! Space accounting for a target: its segments, their live data, the next write position, and the
+//! space zeroed ahead.
 //!
-//! This is only bookkeeping: `maintenance` writes zeroes and headers, and `appender` writes records. Invariant: records are placed only in space that was already written and flushed, so their `fdatasync` has no allocation to persist and cannot run out of space.
+//! This is only bookkeeping: `maintenance` writes zeroes and headers, and `appender` writes
+//! records. Invariant: records are placed only in space that was already written and flushed, so
+//! their `fdatasync` has no allocation to persist and cannot run out of space.
 
 mod gap;
 mod spare;
@@ -29,11 +32,13 @@ pub(super) struct Space<F> {
     pub(super) moved_per_second: AtomicU64,
     /// Total bytes moved by compaction.
     pub(super) moved_bytes: AtomicU64,
-    /// [`State::dead_bytes`] as last computed by the compactor. Walking all segments is too slow for status queries.
+    /// [`State::dead_bytes`] as last computed by the compactor. Walking all segments is too slow
+    /// for status queries.
     pub(super) dead_bytes: AtomicU64,
 }
 
-/// The purpose of an allocation. Tombstones and compaction may use a reserve that shards may not; otherwise a full target could never be emptied.
+/// The purpose of an allocation. Tombstones and compaction may use a reserve that shards may not;
+/// otherwise a full target could never be emptied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Purpose {
     Shard,
@@ -71,7 +76,8 @@ impl<F> Space<F> {
             moved_bytes: AtomicU64::new(0),
             dead_bytes: AtomicU64::new(0),
         };
-        // Let tombstones continue in the active segment, which would otherwise never be sealed and compacted.
+        // Let tombstones continue in the active segment, which would otherwise never be sealed and
+        // compacted.
         space.lock().free = space.reserved_segments(Purpose::Tombstone);
         space
     }
@@ -99,15 +105,26 @@ impl<F> Space<F> {
             }
         }
         let runs_low = state.runs_low(bytes);
-        let State { active, segments, .. } = &mut *state;
-        let Some(head) = active else { return Allocation::NotYet };
+        let State {
+            active, segments, ..
+        } = &mut *state;
+        let Some(head) = active else {
+            return Allocation::NotYet;
+        };
         let (number, offset, file) = (head.number, head.end, Arc::clone(&head.file));
         head.end += bytes;
         if runs_low {
             self.work.notify_one();
         }
-        let generation = segments.get(&number).map_or(0, |segment| segment.header.generation);
-        Allocation::At { number, generation, offset, file }
+        let generation = segments
+            .get(&number)
+            .map_or(0, |segment| segment.header.generation);
+        Allocation::At {
+            number,
+            generation,
+            offset,
+            file,
+        }
     }
 
     /// Waits until [`Space::allocate`] no longer returns `NotYet`.

@@ -2,7 +2,9 @@
 
 use super::Purpose;
 use crate::disk::BLOCK_BYTES;
-use crate::store::index::{CheckpointMeta, FrozenRows, Gap, IndexRow, LiveStats, Position, SegmentSummary};
+use crate::store::index::{
+    CheckpointMeta, FrozenRows, Gap, IndexRow, LiveStats, Position, SegmentSummary,
+};
 use crate::store::segment::{FIRST_RECORD, SegmentHeader};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -10,12 +12,14 @@ use tenfour_types::record::{RECORD_BYTES_MAX, record_bytes};
 
 /// Maximum bytes moved per flush, unless a single record is longer.
 pub(super) const MOVE_BATCH_BYTES_MAX: u32 = 2 << 20;
-/// Bounds on the bytes zeroed ahead of the last record. Within them, the amount follows how much the target holds.
+/// Bounds on the bytes zeroed ahead of the last record. Within them, the amount follows how much
+/// the target holds.
 const ZERO_AHEAD_BYTES_MIN: u32 = 4 << 20;
 const ZERO_AHEAD_BYTES_MAX: u32 = 32 << 20;
 // A batch larger than the half that is zeroed first would wait forever.
 const _: () = assert!(
-    ZERO_AHEAD_BYTES_MIN / 2 >= MOVE_BATCH_BYTES_MAX && MOVE_BATCH_BYTES_MAX as usize >= RECORD_BYTES_MAX
+    ZERO_AHEAD_BYTES_MIN / 2 >= MOVE_BATCH_BYTES_MAX
+        && MOVE_BATCH_BYTES_MAX as usize >= RECORD_BYTES_MAX
 );
 /// Maximum number of cached segment files. The least recently opened is evicted first.
 const OPEN_FILES_MAX: usize = 64;
@@ -38,23 +42,27 @@ pub(in crate::store) struct State<F> {
     pub(in crate::store) free: u64,
     /// Number of further segment files that fit on the disk, as of the last check.
     pub(in crate::store) files_left: u64,
-    /// Disk usage of the index when it was last complete; a rebuild needs as much again. `None` if it has been incomplete since startup.
+    /// Disk usage of the index when it was last complete; a rebuild needs as much again. `None` if
+    /// it has been incomplete since startup.
     pub(in crate::store) full_index_bytes: Option<u64>,
     /// Tombstones or moved records can only be placed in the spare segment reserved for them.
     pub(in crate::store) needs_spare: bool,
     pub(in crate::store) stopping: bool,
-    /// An append is in progress. Initially true, because torn records found by recovery are erased first.
+    /// An append is in progress. Initially true, because torn records found by recovery are erased
+    /// first.
     pub(in crate::store) is_appending: bool,
     /// The index is being rebuilt from the segments, so nothing may be appended.
     pub(in crate::store) is_rebuilding: bool,
     pub(in crate::store) checkpoint: Option<FrozenRows>,
     /// The checkpoint is waiting for free disk space.
     pub(in crate::store) is_checkpoint_blocked: bool,
-    /// Order of the last checkpoint's segment. All records in earlier segments are durably indexed, except for the gap.
+    /// Order of the last checkpoint's segment. All records in earlier segments are durably indexed,
+    /// except for the gap.
     pub(in crate::store) checkpointed_order: u64,
     /// The part of the log that is missing from the index.
     pub(in crate::store) gap: Option<Gap>,
-    /// The gap as of the last checkpoint. Anything backfilled since would be missing again after a crash.
+    /// The gap as of the last checkpoint. Anything backfilled since would be missing again after a
+    /// crash.
     pub(in crate::store) checkpointed_gap: Option<Gap>,
     pub(in crate::store) next_sequence: u64,
     /// Order of the next generation, including while its segment is being prepared.
@@ -78,8 +86,15 @@ pub(in crate::store) struct Segment {
 
 impl Segment {
     pub(in crate::store) fn new(header: SegmentHeader) -> Self {
-        let live = LiveStats { order: header.order, ..LiveStats::default() };
-        Self { header, live, tombstoned_generations: HashSet::new() }
+        let live = LiveStats {
+            order: header.order,
+            ..LiveStats::default()
+        };
+        Self {
+            header,
+            live,
+            tombstoned_generations: HashSet::new(),
+        }
     }
 }
 
@@ -101,7 +116,8 @@ impl<F> WriteHead<F> {
         self.limit / 16 / BLOCK_BYTES as u32 * BLOCK_BYTES as u32
     }
 
-    /// Whether the next segment should be prepared once `bytes` more are placed. Triggers before any writer has to stop at the reserve.
+    /// Whether the next segment should be prepared once `bytes` more are placed. Triggers before
+    /// any writer has to stop at the reserve.
     pub(in crate::store) fn needs_next_segment(&self, bytes: u32) -> bool {
         let left = self.limit.saturating_sub(self.end.saturating_add(bytes));
         left < ZERO_AHEAD_BYTES_MAX.max(self.reserve() + MOVE_BATCH_BYTES_MAX)
@@ -120,16 +136,27 @@ pub(super) enum Placement {
 
 impl<F> State<F> {
     pub(in crate::store) fn new(segments: BTreeMap<u32, Segment>, next_sequence: u64) -> Self {
-        let next_order = segments.values().map(|segment| segment.header.order + 1).max().unwrap_or(1);
+        let next_order = segments
+            .values()
+            .map(|segment| segment.header.order + 1)
+            .max()
+            .unwrap_or(1);
         let is_dead = |(_, segment): &(&u32, &Segment)| segment.live.records == 0;
         Self {
-            generations: segments.values().map(|segment| segment.header.generation).collect(),
-            dead: segments.iter().filter(is_dead).map(|(number, _)| *number).collect(),
+            generations: segments
+                .values()
+                .map(|segment| segment.header.generation)
+                .collect(),
+            dead: segments
+                .iter()
+                .filter(is_dead)
+                .map(|(number, _)| *number)
+                .collect(),
             dirty: segments.keys().copied().collect(),
             checkpoints_headers: false,
-            totals: segments
-                .values()
-                .fold((0, 0), |all, segment| (all.0 + segment.live.records, all.1 + segment.live.bytes)),
+            totals: segments.values().fold((0, 0), |all, segment| {
+                (all.0 + segment.live.records, all.1 + segment.live.bytes)
+            }),
             segments,
             active: None,
             next: None,
@@ -159,7 +186,11 @@ impl<F> State<F> {
             head.end.saturating_add(bytes) <= head.limit.saturating_sub(reserve)
         };
         let placement_in = |head: &WriteHead<F>| {
-            if head.end.saturating_add(bytes) <= head.zeroed { Placement::Here } else { Placement::Later }
+            if head.end.saturating_add(bytes) <= head.zeroed {
+                Placement::Here
+            } else {
+                Placement::Later
+            }
         };
         let is_tombstone = matches!(purpose, Purpose::Tombstone | Purpose::MovedTombstone);
         // The next segment is still unused, so it counts as free.
@@ -168,7 +199,8 @@ impl<F> State<F> {
             (Some(_), _) if is_barred => Placement::Full,
             (Some(head), Some(_)) if fits(head, 0) => placement_in(head),
             (_, Some(_)) if purpose == Purpose::Shard && self.free < reserved => Placement::Full,
-            // Switch even for a tombstone that may not use the next segment, because only a sealed segment can be compacted.
+            // Switch even for a tombstone that may not use the next segment, because only a sealed
+            // segment can be compacted.
             (_, Some(_)) => Placement::Next,
             (Some(head), None) if is_tombstone && fits(head, 0) => placement_in(head),
             (Some(head), None) if fits(head, head.reserve()) => placement_in(head),
@@ -178,13 +210,22 @@ impl<F> State<F> {
         }
     }
 
-    /// Returns how many bytes to zero ahead. If a new target zeroed as much as a busy one, it would delay its first writer and those of other targets on the same disk.
+    /// Returns how many bytes to zero ahead. If a new target zeroed as much as a busy one, it would
+    /// delay its first writer and those of other targets on the same disk.
     pub(in crate::store) fn zero_ahead_bytes(&self) -> u32 {
-        let Some(head) = &self.active else { return ZERO_AHEAD_BYTES_MIN };
-        let filled = self.segments.len().saturating_sub(1 + usize::from(self.next.is_some()));
-        let held =
-            head.end.saturating_add(head.limit.saturating_mul(u32::try_from(filled).unwrap_or(u32::MAX)));
-        held.clamp(ZERO_AHEAD_BYTES_MIN, ZERO_AHEAD_BYTES_MAX).next_power_of_two()
+        let Some(head) = &self.active else {
+            return ZERO_AHEAD_BYTES_MIN;
+        };
+        let filled = self
+            .segments
+            .len()
+            .saturating_sub(1 + usize::from(self.next.is_some()));
+        let held = head.end.saturating_add(
+            head.limit
+                .saturating_mul(u32::try_from(filled).unwrap_or(u32::MAX)),
+        );
+        held.clamp(ZERO_AHEAD_BYTES_MIN, ZERO_AHEAD_BYTES_MAX)
+            .next_power_of_two()
     }
 
     /// Whether placing `bytes` more requires maintenance: zeroing, or preparing the next segment.
@@ -192,8 +233,8 @@ impl<F> State<F> {
         let (no_next, full) = (self.next.is_none(), self.full);
         self.active.as_ref().is_none_or(|head| {
             let end = head.end.saturating_add(bytes);
-            let needs_zeroing =
-                head.zeroed.saturating_sub(end) < self.zero_ahead_bytes() && head.zeroed < head.limit;
+            let needs_zeroing = head.zeroed.saturating_sub(end) < self.zero_ahead_bytes()
+                && head.zeroed < head.limit;
             needs_zeroing || (no_next && !full && head.needs_next_segment(bytes))
         })
     }
@@ -206,15 +247,23 @@ impl<F> State<F> {
             (self.checkpointed_order..current).contains(&order) && !self.is_unindexed(order)
         };
         !self.is_checkpoint_blocked
-            && self.dead.iter().filter_map(|number| self.segments.get(number)).any(waits)
+            && self
+                .dead
+                .iter()
+                .filter_map(|number| self.segments.get(number))
+                .any(waits)
     }
 
-    /// Starts a new generation of a segment, ending the previous one. Returns whether there was a previous one.
+    /// Starts a new generation of a segment, ending the previous one. Returns whether there was a
+    /// previous one.
     pub(in crate::store) fn start_generation(&mut self, header: SegmentHeader) -> bool {
         let before = self.segments.insert(header.number, Segment::new(header));
         if let Some(before) = &before {
             self.generations.remove(&before.header.generation);
-            self.totals = (self.totals.0 - before.live.records, self.totals.1 - before.live.bytes);
+            self.totals = (
+                self.totals.0 - before.live.records,
+                self.totals.1 - before.live.bytes,
+            );
         }
         self.generations.insert(header.generation);
         self.dead.insert(header.number);
@@ -233,7 +282,10 @@ impl<F> State<F> {
 
     /// Returns the header of the newest generation.
     pub(in crate::store) fn newest(&self) -> Option<SegmentHeader> {
-        self.segments.values().map(|segment| segment.header).max_by_key(|header| header.order)
+        self.segments
+            .values()
+            .map(|segment| segment.header)
+            .max_by_key(|header| header.order)
     }
 
     /// Records that tombstones in segment `number` refer to these generations.
@@ -248,10 +300,13 @@ impl<F> State<F> {
         }
     }
 
-    /// Clears the tombstone references of this generation, whose tombstones have been rewritten elsewhere.
+    /// Clears the tombstone references of this generation, whose tombstones have been rewritten
+    /// elsewhere.
     pub(in crate::store) fn clear_tombstone_refs(&mut self, header: &SegmentHeader) {
         let segment = self.segments.get_mut(&header.number);
-        if let Some(segment) = segment.filter(|segment| segment.header.generation == header.generation) {
+        if let Some(segment) =
+            segment.filter(|segment| segment.header.generation == header.generation)
+        {
             segment.tombstoned_generations.clear();
             self.dirty.insert(header.number);
         }
@@ -268,11 +323,14 @@ impl<F> State<F> {
         }
     }
 
-    /// Adds a copy to the live counts, or subtracts it. Ignores copies from an earlier generation of their segment, which an old index may still list.
+    /// Adds a copy to the live counts, or subtracts it. Ignores copies from an earlier generation
+    /// of their segment, which an old index may still list.
     pub(in crate::store) fn account(&mut self, copy: &IndexRow, is_added: bool) {
         let record_bytes = record_bytes(copy.payload_bytes as usize) as u64;
         let segment = self.segments.get_mut(&copy.segment);
-        if let Some(segment) = segment.filter(|segment| copy.sequence >= segment.header.min_sequence) {
+        if let Some(segment) =
+            segment.filter(|segment| copy.sequence >= segment.header.min_sequence)
+        {
             self.dirty.insert(copy.segment);
             let live = &mut segment.live;
             if is_added {
@@ -298,7 +356,8 @@ impl<F> State<F> {
         (self.full, self.completely_full) = (false, false);
     }
 
-    /// Returns the summaries of the segments that changed since the last checkpoint. References to ended generations are omitted.
+    /// Returns the summaries of the segments that changed since the last checkpoint. References to
+    /// ended generations are omitted.
     pub(in crate::store) fn checkpoint_meta(&mut self) -> CheckpointMeta {
         let dirty = std::mem::take(&mut self.dirty);
         let summary = |segment: &Segment| SegmentSummary {
@@ -312,7 +371,11 @@ impl<F> State<F> {
                 .collect(),
         };
         CheckpointMeta {
-            segments: dirty.iter().filter_map(|number| self.segments.get(number)).map(summary).collect(),
+            segments: dirty
+                .iter()
+                .filter_map(|number| self.segments.get(number))
+                .map(summary)
+                .collect(),
             generations_below: self.checkpoints_headers.then_some(self.next_order),
             gap: self.gap,
         }
@@ -321,8 +384,9 @@ impl<F> State<F> {
     /// Returns the current end of the log.
     pub(in crate::store) fn position(&self) -> Position {
         let head = self.active.as_ref();
-        let order =
-            head.and_then(|head| self.segments.get(&head.number)).map_or(0, |segment| segment.header.order);
+        let order = head
+            .and_then(|head| self.segments.get(&head.number))
+            .map_or(0, |segment| segment.header.order);
         Position {
             order,
             offset: head.map_or(FIRST_RECORD, |head| head.end),
@@ -332,21 +396,33 @@ impl<F> State<F> {
 
     /// Whether this is the active or the next segment.
     pub(in crate::store) fn is_head(&self, number: u32) -> bool {
-        [&self.active, &self.next].into_iter().flatten().any(|head| head.number == number)
+        [&self.active, &self.next]
+            .into_iter()
+            .flatten()
+            .any(|head| head.number == number)
     }
 
-    /// Returns the segments that can be recycled: they have no live records, their tombstones refer to no other existing generation, and the checkpoint covers all their records (or an earlier run prepared them and never used them). Unindexed segments are excluded, because they only appear to be dead.
+    /// Returns the segments that can be recycled: they have no live records, their tombstones refer
+    /// to no other existing generation, and the checkpoint covers all their records (or an earlier
+    /// run prepared them and never used them). Unindexed segments are excluded, because they only
+    /// appear to be dead.
     pub(in crate::store) fn recyclable(&self) -> Vec<u32> {
         let current = self.position().order;
         let is_free = |segment: &Segment| {
             !self.is_head(segment.header.number)
                 && !self.is_unindexed(segment.header.order)
-                && (segment.header.order < self.checkpointed_order || segment.header.order > current)
+                && (segment.header.order < self.checkpointed_order
+                    || segment.header.order > current)
                 && segment.tombstoned_generations.iter().all(|generation| {
-                    *generation == segment.header.generation || !self.generations.contains(generation)
+                    *generation == segment.header.generation
+                        || !self.generations.contains(generation)
                 })
         };
-        self.dead.iter().copied().filter(|number| self.segments.get(number).is_some_and(is_free)).collect()
+        self.dead
+            .iter()
+            .copied()
+            .filter(|number| self.segments.get(number).is_some_and(is_free))
+            .collect()
     }
 }
 
@@ -365,16 +441,26 @@ mod tests {
             segment_bytes: 8 << 20,
             number,
         };
-        let copy =
-            |segment, payload_bytes| IndexRow { segment, offset: FIRST_RECORD, payload_bytes, sequence: 1 };
+        let copy = |segment, payload_bytes| IndexRow {
+            segment,
+            offset: FIRST_RECORD,
+            payload_bytes,
+            sequence: 1,
+        };
         state.start_generation(header(1, 1));
         state.start_generation(header(2, 2));
         let copies = [copy(1, 5_000), copy(2, 70_000), copy(2, 1)];
         copies.iter().for_each(|copy| state.account(copy, true));
         state.account(&copies[1], false);
-        let bytes = [5_000, 1].map(|bytes| record_bytes(bytes) as u64).iter().sum();
+        let bytes = [5_000, 1]
+            .map(|bytes| record_bytes(bytes) as u64)
+            .iter()
+            .sum();
         assert_eq!(
-            (state.totals, State::<()>::new(state.segments.clone(), 0).totals),
+            (
+                state.totals,
+                State::<()>::new(state.segments.clone(), 0).totals
+            ),
             ((2, bytes), (2, bytes))
         );
         state.start_generation(header(2, 3));
@@ -400,10 +486,23 @@ mod tests {
             state.start_generation(header(number, u64::from(number) + 1));
         }
         let summarised = |state: &mut State<()>| -> Vec<u32> {
-            state.checkpoint_meta().segments.iter().map(|summarised| summarised.segment).collect()
+            state
+                .checkpoint_meta()
+                .segments
+                .iter()
+                .map(|summarised| summarised.segment)
+                .collect()
         };
-        assert_eq!((summarised(&mut state).len(), summarised(&mut state)), (1000, vec![]));
-        let copy = IndexRow { segment: 5, offset: FIRST_RECORD, payload_bytes: 64, sequence: 1 };
+        assert_eq!(
+            (summarised(&mut state).len(), summarised(&mut state)),
+            (1000, vec![])
+        );
+        let copy = IndexRow {
+            segment: 5,
+            offset: FIRST_RECORD,
+            payload_bytes: 64,
+            sequence: 1,
+        };
         state.account(&copy, true);
         state.add_tombstone_refs(7, [105].into_iter());
         state.start_generation(header(9, 1001));
@@ -412,17 +511,19 @@ mod tests {
         state.clear_tombstone_refs(&header(7, 8));
         assert_eq!(summarised(&mut state), [5, 7]);
         state.enable_header_checkpoints();
-        let CheckpointMeta { segments, generations_below, .. } = state.checkpoint_meta();
+        let CheckpointMeta {
+            segments,
+            generations_below,
+            ..
+        } = state.checkpoint_meta();
         assert_eq!(
             (segments.len(), generations_below),
             (1000, Some(1002)),
             "the index does not have the headers yet"
         );
-        assert!(
-            segments
-                .iter()
-                .all(|summarised| summarised.header == Some(state.segments[&summarised.segment].header))
-        );
+        assert!(segments.iter().all(
+            |summarised| summarised.header == Some(state.segments[&summarised.segment].header)
+        ));
     }
 
     #[test]
@@ -430,13 +531,24 @@ mod tests {
         for limit in [1 << 20, 64 << 20, 512 << 20, 1 << 30] {
             let mut state = State::<()>::new(BTreeMap::new(), 0);
             for end in (FIRST_RECORD..limit).step_by(64 << 10) {
-                let head = WriteHead { number: 0, file: Arc::new(()), end, zeroed: limit, limit };
+                let head = WriteHead {
+                    number: 0,
+                    file: Arc::new(()),
+                    end,
+                    zeroed: limit,
+                    limit,
+                };
                 let needs_next_segment = head.needs_next_segment(0);
                 state.active = Some(head);
                 for purpose in [Purpose::Shard, Purpose::Move, Purpose::Tombstone] {
-                    let is_placed =
-                        matches!(state.placement(MOVE_BATCH_BYTES_MAX, purpose, 0), Placement::Here);
-                    assert!(is_placed || needs_next_segment, "{purpose:?} at {end} of {limit}");
+                    let is_placed = matches!(
+                        state.placement(MOVE_BATCH_BYTES_MAX, purpose, 0),
+                        Placement::Here
+                    );
+                    assert!(
+                        is_placed || needs_next_segment,
+                        "{purpose:?} at {end} of {limit}"
+                    );
                 }
             }
         }

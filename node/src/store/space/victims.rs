@@ -1,6 +1,8 @@
 //! Selects the segments to compact.
 //!
-//! Invariant: after the victims' live records have been appended again, fewer segments are in use than before, even if every new segment ends with a gap too small for the next record. Compaction therefore terminates, however large records are relative to a segment.
+//! Invariant: after the victims' live records have been appended again, fewer segments are in use
+//! than before, even if every new segment ends with a gap too small for the next record. Compaction
+//! therefore terminates, however large records are relative to a segment.
 
 use super::state::MOVE_BATCH_BYTES_MAX;
 use super::{Segment, Space, State};
@@ -17,19 +19,23 @@ const VICTIMS_MAX: usize = 16;
 const TOMBSTONE_RECORDS_MAX: usize = 16;
 
 impl<F> Space<F> {
-    /// Bytes moved per flush, unless a single record is longer. Small relative to a segment, since a batch must fit into one.
+    /// Bytes moved per flush, unless a single record is longer. Small relative to a segment, since
+    /// a batch must fit into one.
     pub(in crate::store) fn move_batch_bytes(&self) -> u32 {
         ((self.segment_bytes - FIRST_RECORD) / 32).min(MOVE_BATCH_BYTES_MAX)
     }
 
-    /// Number of copies tombstoned per flush. Keeps a batch small relative to the tombstone reserve.
+    /// Number of copies tombstoned per flush. Keeps a batch small relative to the tombstone
+    /// reserve.
     pub(in crate::store) fn tombstone_batch_size(&self) -> usize {
-        (self.move_batch_bytes() as usize / BLOCK_BYTES).clamp(1, TOMBSTONE_RECORDS_MAX) * TOMBSTONES_MAX
+        (self.move_batch_bytes() as usize / BLOCK_BYTES).clamp(1, TOMBSTONE_RECORDS_MAX)
+            * TOMBSTONES_MAX
     }
 
     /// Publishes the dead byte count for readers that do not take the lock.
     pub(in crate::store) fn publish_dead_bytes(&self, state: &State<F>) {
-        self.dead_bytes.store(state.dead_bytes(self), Ordering::Relaxed);
+        self.dead_bytes
+            .store(state.dead_bytes(self), Ordering::Relaxed);
     }
 }
 
@@ -38,23 +44,34 @@ impl<F> State<F> {
         self.free_segments(space) <= space.spare_segments() + space.segments_max() / 16
     }
 
-    /// Returns the segments to compact, among those that `is_eligible` accepts by generation and live record count. At least half of a segment must be dead, or a sixteenth if the target is nearly full.
+    /// Returns the segments to compact, among those that `is_eligible` accepts by generation and
+    /// live record count. At least half of a segment must be dead, or a sixteenth if the target is
+    /// nearly full.
     pub(in crate::store) fn victims(
         &self,
         space: &Space<F>,
         is_eligible: impl Fn(u64, u64) -> bool,
     ) -> Vec<SegmentHeader> {
         let usable = u64::from(space.segment_bytes - FIRST_RECORD);
-        let live_bytes_max = if self.is_nearly_full(space) { usable / 16 * 15 } else { usable / 2 };
+        let live_bytes_max = if self.is_nearly_full(space) {
+            usable / 16 * 15
+        } else {
+            usable / 2
+        };
         let is_candidate = |segment: &&Segment| {
-            let Segment { header, live, tombstoned_generations } = segment;
+            let Segment {
+                header,
+                live,
+                tombstoned_generations,
+            } = segment;
             live.bytes <= live_bytes_max
                 && (live.records > 0 || !tombstoned_generations.is_empty())
                 && is_eligible(header.generation, live.records)
         };
         let mut candidates: Vec<&Segment> = self.sealed_segments().filter(is_candidate).collect();
         candidates.sort_unstable_by_key(|segment| segment.live.bytes);
-        let (mut live_bytes, mut longest, mut victim_count) = (0, u64::from(space.move_batch_bytes()), 0);
+        let (mut live_bytes, mut longest, mut victim_count) =
+            (0, u64::from(space.move_batch_bytes()), 0);
         for (before, segment) in (0..).zip(candidates.iter().take(VICTIMS_MAX)) {
             live_bytes += segment.live.bytes;
             longest = longest.max(longest_record(segment.live));
@@ -62,30 +79,41 @@ impl<F> State<F> {
                 victim_count = before as usize + 1;
             }
         }
-        candidates.iter().take(victim_count).map(|segment| segment.header).collect()
+        candidates
+            .iter()
+            .take(victim_count)
+            .map(|segment| segment.header)
+            .collect()
     }
 
     /// Returns the dead bytes in sealed segments that cannot be recycled yet.
     fn dead_bytes(&self, space: &Space<F>) -> u64 {
         let usable = u64::from(space.segment_bytes - FIRST_RECORD);
-        self.sealed_segments().map(|segment| usable.saturating_sub(segment.live.bytes)).sum()
+        self.sealed_segments()
+            .map(|segment| usable.saturating_sub(segment.live.bytes))
+            .sum()
     }
 
     /// Returns the full segments that cannot be recycled yet.
     fn sealed_segments(&self) -> impl Iterator<Item = &Segment> {
         let (current, free) = (self.position().order, self.recyclable());
-        self.segments.values().filter(move |Segment { header, .. }| {
-            !self.is_head(header.number)
-                && header.order < current
-                && free.binary_search(&header.number).is_err()
-        })
+        self.segments
+            .values()
+            .filter(move |Segment { header, .. }| {
+                !self.is_head(header.number)
+                    && header.order < current
+                    && free.binary_search(&header.number).is_err()
+            })
     }
 }
 
-/// Upper bound on the size of a segment's longest record, given that every other takes at least one block.
+/// Upper bound on the size of a segment's longest record, given that every other takes at least one
+/// block.
 fn longest_record(live: LiveStats) -> u64 {
     let others = live.records.saturating_sub(1) * BLOCK_BYTES as u64;
-    live.bytes.saturating_sub(others).min(RECORD_BYTES_MAX as u64)
+    live.bytes
+        .saturating_sub(others)
+        .min(RECORD_BYTES_MAX as u64)
 }
 
 #[cfg(test)]
@@ -106,10 +134,22 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (disk, target) = (FaultyDisk::new(dir.path()), TargetId(1));
         let (cluster, node) = (ClusterId([1; 16]), NodeId(1));
-        let superblock = Superblock { cluster, target, node, generation: 1, segment_bytes: 1 << 20 };
+        let superblock = Superblock {
+            cluster,
+            target,
+            node,
+            generation: 1,
+            segment_bytes: 1 << 20,
+        };
         let held = superblock::create(&disk, superblock).unwrap();
-        let Recovered { index, space, .. } =
-            recover(&disk, &superblock, 4 << 20, &Progress::default(), usize::MAX).unwrap();
+        let Recovered { index, space, .. } = recover(
+            &disk,
+            &superblock,
+            4 << 20,
+            &Progress::default(),
+            usize::MAX,
+        )
+        .unwrap();
         let health = Arc::new(Health::new(target, disk.dir(), Arc::new(|_| {})));
         let shared = Arc::new(Shared {
             disk,

@@ -7,9 +7,14 @@ use std::path::Path;
 pub(super) async fn lose_a_disk(cluster: &mut Cluster) {
     cluster.stop_node(5).await;
     crate::support::remove_dir(&cluster.target_dir(5));
-    let replace = ClusterCommand::ReplaceTarget { node: NodeId(5), target: TargetId(5) };
+    let replace = ClusterCommand::ReplaceTarget {
+        node: NodeId(5),
+        target: TargetId(5),
+    };
     let replaced = cluster.metadata.cluster(replace).await.unwrap().unwrap();
-    let ClusterDone::Target(id) = replaced else { panic!("{replaced:?}") };
+    let ClusterDone::Target(id) = replaced else {
+        panic!("{replaced:?}")
+    };
     cluster.start_node(5, id.0).await;
 }
 
@@ -37,8 +42,14 @@ fn lost_target_is_rebuilt_across_repair_restart() {
         cluster.wait_until_repaired().await;
         let after = repair.progress();
         // A shard being stored when the first task was dropped may be counted by neither.
-        assert!(before + after.shards_rebuilt <= 20 && after.shards_left == 0, "{before} and {after:?}");
-        assert!(after.bytes_read >= 9 * after.bytes_rebuilt, "a shard is computed from ten: {after:?}");
+        assert!(
+            before + after.shards_rebuilt <= 20 && after.shards_left == 0,
+            "{before} and {after:?}"
+        );
+        assert!(
+            after.bytes_read >= 9 * after.bytes_rebuilt,
+            "a shard is computed from ten: {after:?}"
+        );
         drop(repair);
         cluster.shut_down().await;
     });
@@ -66,7 +77,10 @@ fn nothing_is_read_while_too_many_nodes_are_down() {
         }
         cluster.wait_until_repaired().await;
         let done = repair.progress();
-        assert_eq!((done.shards_rebuilt, done.bytes_read), (20, 10 * done.bytes_rebuilt));
+        assert_eq!(
+            (done.shards_rebuilt, done.bytes_read),
+            (20, 10 * done.bytes_rebuilt)
+        );
         drop(repair);
         cluster.shut_down().await;
     });
@@ -79,11 +93,21 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
         for number in 0..2 {
             cluster.put(number, 4032).await;
         }
-        let (map, rows) = (cluster.metadata.refresh_map().await.unwrap(), cluster.rows().await);
+        let (map, rows) = (
+            cluster.metadata.refresh_map().await.unwrap(),
+            cluster.rows().await,
+        );
         let lose = async |row: &StripeRow, index: ShardIndex| {
             let home = map.home(row, index).unwrap();
-            let target = cluster.nodes[&map.node_of(home).unwrap().0].node.target(home).unwrap();
-            let key = ShardKey { stripe: row.id, index, digest: row.digests[index.get()] };
+            let target = cluster.nodes[&map.node_of(home).unwrap().0]
+                .node
+                .target(home)
+                .unwrap();
+            let key = ShardKey {
+                stripe: row.id,
+                index,
+                digest: row.digests[index.get()],
+            };
             target.delete_async(vec![key]).await.unwrap();
             (target, key)
         };
@@ -105,9 +129,14 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
         }
         // A new map triggers an immediate retry.
         let is_same_epoch = cluster.metadata.refresh_map().await.unwrap().epoch == map.epoch;
-        assert!(tried[2] - tried[1] > Duration::from_secs(8) || !is_same_epoch, "{tried:?}");
+        assert!(
+            tried[2] - tried[1] > Duration::from_secs(8) || !is_same_epoch,
+            "{tried:?}"
+        );
 
-        let index = ShardIndex::all().find(|index| map.home(&rows[1], *index) == Some(target.id())).unwrap();
+        let index = ShardIndex::all()
+            .find(|index| map.home(&rows[1], *index) == Some(target.id()))
+            .unwrap();
         let (target, key) = lose(&rows[1], index).await;
         target.mark_missing(key);
         let started = Instant::now();
@@ -131,29 +160,45 @@ fn poisoned_disks_are_read_as_last_resort() {
             cluster.put(number, bytes).await;
         }
         for target in 1..=5 {
-            let poison = ClusterCommand::PoisonTarget { target: TargetId(target) };
+            let poison = ClusterCommand::PoisonTarget {
+                target: TargetId(target),
+            };
             cluster.metadata.cluster(poison).await.unwrap().unwrap();
         }
         let rows = cluster.rows().await;
         let map = cluster.metadata.refresh_map().await.unwrap();
-        assert!(rows.iter().all(|row| map.redundancy(row).survives.is_none()));
+        assert!(
+            rows.iter()
+                .all(|row| map.redundancy(row).survives.is_none())
+        );
         let nodes = cluster.nodes.values();
-        let repairs: Vec<_> = nodes.map(|running| running.node.repair(cluster.metadata.clone())).collect();
+        let repairs: Vec<_> = nodes
+            .map(|running| running.node.repair(cluster.metadata.clone()))
+            .collect();
         cluster.wait_until_repaired().await;
         drop(repairs);
         cluster.shut_down().await;
     });
 }
 
-/// Deletes two shards of a stripe from one target, and checks that both are rebuilt from a single read of the sources.
+/// Deletes two shards of a stripe from one target, and checks that both are rebuilt from a single
+/// read of the sources.
 async fn lose_two_shards_of_a_stripe(cluster: &Cluster) {
     let map = cluster.metadata.refresh_map().await.unwrap();
     let two_of = |row: StripeRow| {
         row.overrides.iter().find_map(|entry| {
-            let own = ShardIndex::all().find(|index| map.home(&row, *index) == Some(entry.target))?;
-            let key =
-                |index: ShardIndex| ShardKey { stripe: row.id, index, digest: row.digests[index.get()] };
-            Some((entry.target, vec![key(entry.index), key(own)], row.shard_bytes() as u64))
+            let own =
+                ShardIndex::all().find(|index| map.home(&row, *index) == Some(entry.target))?;
+            let key = |index: ShardIndex| ShardKey {
+                stripe: row.id,
+                index,
+                digest: row.digests[index.get()],
+            };
+            Some((
+                entry.target,
+                vec![key(entry.index), key(own)],
+                row.shard_bytes() as u64,
+            ))
         })
     };
     let (target, keys, bytes) = cluster.rows().await.into_iter().find_map(two_of).unwrap();
@@ -185,28 +230,51 @@ fn overridden_shards_return_home_and_absent_node_is_replaced() {
                 .map(|running| running.node.repair(cluster.metadata.clone()))
                 .collect::<Vec<_>>()
         };
-        // Two nodes are down during the writes, so their shards go to targets that already hold one.
+        // Two nodes are down during the writes, so their shards go to targets that already hold
+        // one.
         cluster.set_heartbeats([3, 9], false).await;
         for (number, bytes) in sizes() {
             cluster.put(number, bytes).await;
         }
-        assert!(cluster.rows().await.iter().all(|row| row.overrides.len() >= 2));
+        assert!(
+            cluster
+                .rows()
+                .await
+                .iter()
+                .all(|row| row.overrides.len() >= 2)
+        );
         lose_two_shards_of_a_stripe(&cluster).await;
         cluster.set_heartbeats([3, 9], true).await;
         let running = repairs(&cluster);
         cluster.wait_until_repaired().await;
-        let read: u64 = running.iter().map(|repair| repair.progress().bytes_read).sum();
-        let rebuilt: u64 = running.iter().map(|repair| repair.progress().bytes_rebuilt).sum();
-        assert_eq!(read, rebuilt, "the shards should be copied, not reconstructed");
+        let read: u64 = running
+            .iter()
+            .map(|repair| repair.progress().bytes_read)
+            .sum();
+        let rebuilt: u64 = running
+            .iter()
+            .map(|repair| repair.progress().bytes_rebuilt)
+            .sum();
+        assert_eq!(
+            read, rebuilt,
+            "the shards should be copied, not reconstructed"
+        );
         drop(running);
 
-        // Take one node out permanently: its shards must be reconstructed, and the other nodes share the work.
+        // Take one node out permanently: its shards must be reconstructed, and the other nodes
+        // share the work.
         cluster.stop_node(7).await;
-        let out = ClusterCommand::SetNodeState { node: NodeId(7), state: NodeState::Out };
+        let out = ClusterCommand::SetNodeState {
+            node: NodeId(7),
+            state: NodeState::Out,
+        };
         cluster.metadata.cluster(out).await.unwrap().unwrap();
         let running = repairs(&cluster);
         cluster.wait_until_repaired().await;
-        let busy = running.iter().filter(|repair| repair.progress().shards_rebuilt > 0).count();
+        let busy = running
+            .iter()
+            .filter(|repair| repair.progress().shards_rebuilt > 0)
+            .count();
         assert!(busy > 3, "only {busy} nodes took part");
         drop(running);
         cluster.shut_down().await;
@@ -217,9 +285,12 @@ fn overridden_shards_return_home_and_absent_node_is_replaced() {
 fn shard_is_rebuilt_despite_wrong_stored_parity() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        // The first ten sources differ per stripe, and for most stripes include the wrong parity shard.
+        // The first ten sources differ per stripe, and for most stripes include the wrong parity
+        // shard.
         for number in 0..5 {
-            cluster.put_modified(number, 4032, |shards| shards[DATA_SHARDS][7] ^= 1).await;
+            cluster
+                .put_modified(number, 4032, |shards| shards[DATA_SHARDS][7] ^= 1)
+                .await;
         }
         let map = cluster.metadata.refresh_map().await.unwrap();
         let mut repairs = Vec::new();
@@ -229,7 +300,11 @@ fn shard_is_rebuilt_despite_wrong_stored_parity() {
             let home = map.home(&row, index).unwrap();
             let node = &cluster.nodes[&map.node_of(home).unwrap().0].node;
             let target = node.target(home).unwrap();
-            let key = ShardKey { stripe: row.id, index, digest: row.digests[0] };
+            let key = ShardKey {
+                stripe: row.id,
+                index,
+                digest: row.digests[0],
+            };
             target.delete_async(vec![key]).await.unwrap();
             target.mark_missing(key);
             repairs.push(node.repair(cluster.metadata.clone()));
@@ -247,7 +322,8 @@ fn shard_is_rebuilt_despite_wrong_stored_parity() {
     });
 }
 
-/// The wrong parity shard is itself lost. It cannot be rebuilt, but must not block the repair of other shards.
+/// The wrong parity shard is itself lost. It cannot be rebuilt, but must not block the repair of
+/// other shards.
 #[test]
 fn shard_is_rebuilt_alongside_unrepairable_one() {
     run(async |provider| {
@@ -258,7 +334,9 @@ fn shard_is_rebuilt_alongside_unrepairable_one() {
         let down_node = map.node_of(first.slot(last_data).target).unwrap().0;
         // While its node is down, the data shard goes to the parity shard's target.
         cluster.set_heartbeats([down_node, down_node], false).await;
-        cluster.put_modified(0, 4032, |shards| shards[parity.get()][7] ^= 1).await;
+        cluster
+            .put_modified(0, 4032, |shards| shards[parity.get()][7] ^= 1)
+            .await;
         let row = cluster.rows().await.remove(0);
         let target = row.override_for(last_data).unwrap();
         assert_eq!(map.home(&row, parity), Some(target));
@@ -277,23 +355,40 @@ fn shard_is_rebuilt_alongside_unrepairable_one() {
             assert!(started.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        assert!(target.verify_async(keys[1]).await.is_err(), "wrong bytes were stored");
+        assert!(
+            target.verify_async(keys[1]).await.is_err(),
+            "wrong bytes were stored"
+        );
         drop(repair);
         cluster.shut_down().await;
     });
 }
 
-/// Flips a bit in each occurrence of `bytes` in a target's segments, and returns the number of occurrences.
+/// Flips a bit in each occurrence of `bytes` in a target's segments, and returns the number of
+/// occurrences.
 fn corrupt(dir: &Path, bytes: &[u8]) -> usize {
     let mut found = 0;
-    for entry in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
-        if !entry.file_name().unwrap().to_string_lossy().starts_with("segment-") {
+    for entry in std::fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+    {
+        if !entry
+            .file_name()
+            .unwrap()
+            .to_string_lossy()
+            .starts_with("segment-")
+        {
             continue;
         }
         let segment = std::fs::read(&entry).unwrap();
         let file = std::fs::File::options().write(true).open(&entry).unwrap();
-        for (at, _) in segment.chunks(64).enumerate().filter(|(_, chunk)| *chunk == bytes) {
-            file.write_all_at(&[bytes[7] ^ 1], at as u64 * 64 + 7).unwrap();
+        for (at, _) in segment
+            .chunks(64)
+            .enumerate()
+            .filter(|(_, chunk)| *chunk == bytes)
+        {
+            file.write_all_at(&[bytes[7] ^ 1], at as u64 * 64 + 7)
+                .unwrap();
             found += 1;
         }
     }
@@ -308,26 +403,46 @@ fn damaged_copy_is_rebuilt_in_place() {
             cluster.put(number, bytes).await;
         }
         let map = cluster.metadata.refresh_map().await.unwrap();
-        let row = cluster.rows().await.into_iter().find(|row| row.shard_bytes() > 50_000).unwrap();
+        let row = cluster
+            .rows()
+            .await
+            .into_iter()
+            .find(|row| row.shard_bytes() > 50_000)
+            .unwrap();
         let index = ShardIndex::new(4).unwrap();
         let home = map.home(&row, index).unwrap();
         let node = map.node_of(home).unwrap().0;
         // The row does not identify the object, so try the payloads of all objects.
         let rotten: usize = (0..20)
             .map(|number| {
-                corrupt(&cluster.target_dir(node), &payload(number * 100 + 4, row.shard_bytes())[..64])
+                corrupt(
+                    &cluster.target_dir(node),
+                    &payload(number * 100 + 4, row.shard_bytes())[..64],
+                )
             })
             .sum();
         assert!(rotten >= 1);
-        let repairs: Vec<_> =
-            cluster.nodes.values().map(|running| running.node.repair(cluster.metadata.clone())).collect();
+        let repairs: Vec<_> = cluster
+            .nodes
+            .values()
+            .map(|running| running.node.repair(cluster.metadata.clone()))
+            .collect();
         let target = cluster.nodes[&node].node.target(home).unwrap();
         let verify = async || {
-            let shard = ShardKey { stripe: row.id, index, digest: row.digests[index.get()] };
+            let shard = ShardKey {
+                stripe: row.id,
+                index,
+                digest: row.digests[index.get()],
+            };
             target.verify_async(shard).await
         };
         assert!(verify().await.is_err(), "the copy should be corrupt");
-        assert!(target.damaged().iter().any(|damaged| damaged.stripe == row.id));
+        assert!(
+            target
+                .damaged()
+                .iter()
+                .any(|damaged| damaged.stripe == row.id)
+        );
         let started = Instant::now();
         while verify().await.is_err() {
             assert!(started.elapsed() < REPAIR_TIMEOUT);
@@ -340,7 +455,8 @@ fn damaged_copy_is_rebuilt_in_place() {
     });
 }
 
-/// Repair verifies the reconstructed shard, not its ten sources. On a mismatch it verifies the sources, and rebuilds the corrupt one too.
+/// Repair verifies the reconstructed shard, not its ten sources. On a mismatch it verifies the
+/// sources, and rebuilds the corrupt one too.
 #[test]
 fn shard_is_rebuilt_despite_undetected_rot_in_a_source() {
     const STRIPES: u64 = 8;
@@ -358,15 +474,25 @@ fn shard_is_rebuilt_despite_undetected_rot_in_a_source() {
             rotted += (0..STRIPES)
                 .map(|number| corrupt(&dir, &payload(number * 100 + 4, 40_000)[..64]))
                 .sum::<usize>();
-            let target = cluster.nodes[&map.node_of(home).unwrap().0].node.target(home).unwrap();
-            let key = ShardKey { stripe: row.id, index: missing, digest: row.digests[missing.get()] };
+            let target = cluster.nodes[&map.node_of(home).unwrap().0]
+                .node
+                .target(home)
+                .unwrap();
+            let key = ShardKey {
+                stripe: row.id,
+                index: missing,
+                digest: row.digests[missing.get()],
+            };
             target.delete_async(vec![key]).await.unwrap();
             target.mark_missing(key);
             lost.push((target, key));
         }
         assert_eq!((lost.len(), rotted), (STRIPES as usize, STRIPES as usize));
-        let repairs: Vec<_> =
-            cluster.nodes.values().map(|running| running.node.repair(cluster.metadata.clone())).collect();
+        let repairs: Vec<_> = cluster
+            .nodes
+            .values()
+            .map(|running| running.node.repair(cluster.metadata.clone()))
+            .collect();
         let started = Instant::now();
         for (target, key) in lost {
             while target.verify_async(key).await != Ok(()) {
@@ -374,9 +500,18 @@ fn shard_is_rebuilt_despite_undetected_rot_in_a_source() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
-        // Each stripe reads a different ten of its thirteen sources, so most corrupt copies are read.
-        while repairs.iter().map(|repair| repair.progress().shards_rebuilt).sum::<u64>() <= STRIPES {
-            assert!(started.elapsed() < REPAIR_TIMEOUT, "no corrupt copy was found");
+        // Each stripe reads a different ten of its thirteen sources, so most corrupt copies are
+        // read.
+        while repairs
+            .iter()
+            .map(|repair| repair.progress().shards_rebuilt)
+            .sum::<u64>()
+            <= STRIPES
+        {
+            assert!(
+                started.elapsed() < REPAIR_TIMEOUT,
+                "no corrupt copy was found"
+            );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         drop(repairs);

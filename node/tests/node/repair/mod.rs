@@ -1,4 +1,5 @@
-//! Tests of repair, scrub and garbage collection with 14 nodes in one process, using the real fabric, disks and metadata service.
+//! Tests of repair, scrub and garbage collection with 14 nodes in one process, using the real
+//! fabric, disks and metadata service.
 
 mod garbage;
 mod hangs;
@@ -26,14 +27,15 @@ use tenfour_node::store::ShardKey;
 use tenfour_node::{Node, NodeConfig, ScrubConfig, TargetConfig};
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_rdma::{
-    Advertised, ClusterKey, ConnectOptions, Connection, Domain, DomainConfig, Endpoint, Provider, Received,
+    Advertised, ClusterKey, ConnectOptions, Connection, Domain, DomainConfig, Endpoint, Provider,
+    Received,
 };
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, SHARD_BYTES_MIN, TOTAL_SHARDS};
 use tenfour_types::record::{ShardHeader, header_bytes, record_bytes, shard_digest};
 use tenfour_types::shard_service::{FromNode, Hello, ShardError, TargetStatus};
 use tenfour_types::{
-    Body, BucketName, ETag, Extent, Headers, Manifest, NodeId, ObjectKey, Override, ShardIndex, StripeId,
-    StripeRow, TargetId, Wire,
+    Body, BucketName, ETag, Extent, Headers, Manifest, NodeId, ObjectKey, Override, ShardIndex,
+    StripeId, StripeRow, TargetId, Wire,
 };
 
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
@@ -62,7 +64,14 @@ async fn start_metadata(dir: &Path, listen: SocketAddr) -> (MetadataServer, Meta
             enabled: true,
             root: true,
         }),
-        ..MetadataServerConfig::new(1, CLUSTER, key(), [(1, listen)].into(), listen, dir.to_owned())
+        ..MetadataServerConfig::new(
+            1,
+            CLUSTER,
+            key(),
+            [(1, listen)].into(),
+            listen,
+            dir.to_owned(),
+        )
     };
     let server = MetadataServer::start(config).await.unwrap();
     loop {
@@ -101,18 +110,30 @@ struct Cluster {
 impl Cluster {
     async fn start(provider: Provider) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let listen = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let listen = std::net::TcpListener::bind("127.0.0.1:0")
+            .unwrap()
+            .local_addr()
+            .unwrap();
         let (server, metadata) = start_metadata(&dir.path().join("meta"), listen).await;
         let name = BucketName::new("bucket").unwrap();
-        let create = ClusterCommand::CreateBucket { name, owner: ROOT.to_owned(), created_ms: 1 };
-        let ClusterDone::Bucket(bucket) = metadata.cluster(create).await.unwrap().unwrap() else { panic!() };
+        let create = ClusterCommand::CreateBucket {
+            name,
+            owner: ROOT.to_owned(),
+            created_ms: 1,
+        };
+        let ClusterDone::Bucket(bucket) = metadata.cluster(create).await.unwrap().unwrap() else {
+            panic!()
+        };
         metadata.refresh_config().await.unwrap();
         let lease = metadata.lease("test").await.unwrap();
         let domain = Domain::open(DomainConfig::new(provider, "writer", key(), 64 << 20)).unwrap();
         let (nodes, live_nodes) = (BTreeMap::new(), Arc::<Mutex<BTreeSet<u32>>>::default());
         let full = Arc::<Mutex<BTreeSet<u32>>>::default();
-        let heartbeat_task =
-            tokio::spawn(send_heartbeats(metadata.clone(), Arc::clone(&live_nodes), Arc::clone(&full)));
+        let heartbeat_task = tokio::spawn(send_heartbeats(
+            metadata.clone(),
+            Arc::clone(&live_nodes),
+            Arc::clone(&full),
+        ));
         let scrub = ScrubConfig::default();
         let mut cluster = Self {
             dir,
@@ -152,8 +173,16 @@ impl Cluster {
         config.fabric = vec![endpoint.into()];
         let dir = self.target_dir(number);
         std::fs::create_dir_all(&dir).unwrap();
-        let (id, create) = (TargetId(target), !map.targets.contains_key(&TargetId(target)));
-        config.targets = vec![TargetConfig { id, dir, capacity_bytes: CAPACITY_BYTES, create }];
+        let (id, create) = (
+            TargetId(target),
+            !map.targets.contains_key(&TargetId(target)),
+        );
+        config.targets = vec![TargetConfig {
+            id,
+            dir,
+            capacity_bytes: CAPACITY_BYTES,
+            create,
+        }];
         config.segment_bytes = 8 << 20;
         config.staging_bytes = 16 << 20;
         config.collect.pause = Duration::from_millis(200);
@@ -162,16 +191,38 @@ impl Cluster {
         let endpoints = node.endpoints().iter();
         let register = ClusterCommand::RegisterNode {
             node: NodeId(number),
-            endpoints: endpoints.map(|at| Advertised::local(at.clone()).to_string()).collect(),
+            endpoints: endpoints
+                .map(|at| Advertised::local(at.clone()).to_string())
+                .collect(),
             rack: "r".to_owned(),
             targets: vec![(id, 1)],
         };
         self.metadata.cluster(register).await.unwrap().unwrap();
-        let hello = Hello { cluster: CLUSTER, node: NodeId(number), will_store: true };
-        let options = ConnectOptions { private_data: hello.to_bytes(), deadline: Duration::from_secs(5) };
-        let connection = self.domain.connect(&node.endpoints()[0], options).await.unwrap();
-        let Some(FromNode::Slots { slots, .. }) = next(&connection).await else { panic!() };
-        self.nodes.insert(number, RunningNode { node, connection, slots });
+        let hello = Hello {
+            cluster: CLUSTER,
+            node: NodeId(number),
+            will_store: true,
+        };
+        let options = ConnectOptions {
+            private_data: hello.to_bytes(),
+            deadline: Duration::from_secs(5),
+        };
+        let connection = self
+            .domain
+            .connect(&node.endpoints()[0], options)
+            .await
+            .unwrap();
+        let Some(FromNode::Slots { slots, .. }) = next(&connection).await else {
+            panic!()
+        };
+        self.nodes.insert(
+            number,
+            RunningNode {
+                node,
+                connection,
+                slots,
+            },
+        );
         self.live_nodes.lock().unwrap().insert(number);
     }
 
@@ -184,13 +235,24 @@ impl Cluster {
     async fn set_heartbeats(&self, nodes: [u32; 2], is_alive: bool) {
         for node in nodes {
             let mut live_nodes = self.live_nodes.lock().unwrap();
-            let _ = if is_alive { live_nodes.insert(node) } else { live_nodes.remove(&node) };
+            let _ = if is_alive {
+                live_nodes.insert(node)
+            } else {
+                live_nodes.remove(&node)
+            };
         }
-        let expected = if is_alive { NodeState::Up } else { NodeState::Down };
+        let expected = if is_alive {
+            NodeState::Up
+        } else {
+            NodeState::Down
+        };
         let started = Instant::now();
         loop {
             let map = self.metadata.refresh_map().await.unwrap();
-            if nodes.iter().all(|node| map.nodes[&NodeId(*node)].state == expected) {
+            if nodes
+                .iter()
+                .all(|node| map.nodes[&NodeId(*node)].state == expected)
+            {
                 return;
             }
             assert!(started.elapsed() < REPAIR_TIMEOUT, "{expected:?}");
@@ -198,26 +260,36 @@ impl Cluster {
         }
     }
 
-    /// Writes a single-stripe object. A shard whose home is unusable goes to the next shard's target.
+    /// Writes a single-stripe object. A shard whose home is unusable goes to the next shard's
+    /// target.
     async fn put(&mut self, number: u64, shard_bytes: usize) {
         self.put_modified(number, shard_bytes, |_| {}).await;
     }
 
     /// Like `put`, but applies `change` to the shards before their checksums are computed.
-    async fn put_modified(&mut self, number: u64, shard_bytes: usize, change: impl FnOnce(&mut [Vec<u8>])) {
+    async fn put_modified(
+        &mut self,
+        number: u64,
+        shard_bytes: usize,
+        change: impl FnOnce(&mut [Vec<u8>]),
+    ) {
         let map = self.metadata.refresh_map().await.unwrap();
         let name = ObjectKey::new(&format!("object-{number}")).unwrap();
         let meta_group = self.metadata.group_of(self.bucket.id, &name);
         let mut ticket = self.lease.stripe(meta_group);
         let group = tenfour_types::GroupId((number % map.groups.len() as u64) as u32);
-        let data: Vec<Vec<u8>> =
-            (0..DATA_SHARDS as u64).map(|shard| payload(number * 100 + shard, shard_bytes)).collect();
+        let data: Vec<Vec<u8>> = (0..DATA_SHARDS as u64)
+            .map(|shard| payload(number * 100 + shard, shard_bytes))
+            .collect();
         let mut parity = vec![vec![0; shard_bytes]; PARITY_SHARDS];
         let views: Vec<&[u8]> = data.iter().map(Vec::as_slice).collect();
         let mut outputs: Vec<&mut [u8]> = parity.iter_mut().map(Vec::as_mut_slice).collect();
         let codec = tenfour_erasure::best();
-        let (data_views, parity_outputs) = (views.as_slice().try_into().unwrap(), outputs.as_mut_slice());
-        codec.encode(data_views, parity_outputs.try_into().unwrap(), None).unwrap();
+        let (data_views, parity_outputs) =
+            (views.as_slice().try_into().unwrap(), outputs.as_mut_slice());
+        codec
+            .encode(data_views, parity_outputs.try_into().unwrap(), None)
+            .unwrap();
         let mut shards: Vec<Vec<u8>> = data.into_iter().chain(parity).collect();
         change(&mut shards);
         let mut row = StripeRow {
@@ -251,16 +323,24 @@ impl Cluster {
                 target,
                 digest,
             };
-            self.store(&header, &sums, shard, map.node_of(target).unwrap().0).await;
+            self.store(&header, &sums, shard, map.node_of(target).unwrap().0)
+                .await;
         }
         let command = self.lease.command();
         let id = command.id();
         let size = row.data_bytes;
-        let extent = Extent { stripe: row.id, offset: 0, bytes: size };
+        let extent = Extent {
+            stripe: row.id,
+            offset: 0,
+            bytes: size,
+        };
         let manifest = Manifest {
             version: id,
             size: u64::from(size),
-            etag: ETag { md5: [1; 16], parts: None },
+            etag: ETag {
+                md5: [1; 16],
+                parts: None,
+            },
             modified_ms: 1,
             checksums: Vec::new(),
             headers: Headers::default(),
@@ -274,23 +354,46 @@ impl Cluster {
             stripes: vec![row],
         };
         ticket.mark_commit_sent();
-        let envelope = Envelope { id, config: self.metadata.config().version, command: put };
-        self.metadata.commit(meta_group, envelope).await.unwrap().unwrap();
+        let envelope = Envelope {
+            id,
+            config: self.metadata.config().version,
+            command: put,
+        };
+        self.metadata
+            .commit(meta_group, envelope)
+            .await
+            .unwrap()
+            .unwrap();
         command.decided();
         ticket.committed();
     }
 
     async fn store(&mut self, header: &ShardHeader, sums: &[u64], shard: &[u8], node: u32) {
-        let mut record = self.domain.pool().lease(record_bytes(shard.len())).await.unwrap();
+        let mut record = self
+            .domain
+            .pool()
+            .lease(record_bytes(shard.len()))
+            .await
+            .unwrap();
         let start = header_bytes(shard.len());
         assert!(header.write(sums, crc64, &mut record[..start]));
         record[start..start + shard.len()].copy_from_slice(shard);
         let source = record.freeze().slice(0..start + shard.len()).unwrap();
         let running = self.nodes.get_mut(&node).unwrap();
         let to = running.slots[0].sub(0, source.len() as u32).unwrap();
-        drop(running.connection.post_write(source, to, Some(0)).await.unwrap());
+        drop(
+            running
+                .connection
+                .post_write(source, to, Some(0))
+                .await
+                .unwrap(),
+        );
         match next(&running.connection).await {
-            Some(FromNode::Stored { result: Ok(()), next, .. }) => running.slots[0] = next,
+            Some(FromNode::Stored {
+                result: Ok(()),
+                next,
+                ..
+            }) => running.slots[0] = next,
             other => panic!("{other:?}"),
         }
     }
@@ -298,7 +401,10 @@ impl Cluster {
     async fn rows(&self) -> Vec<StripeRow> {
         let mut rows = Vec::new();
         for group in self.metadata.index_groups() {
-            let query = IndexQuery::Stripes { after: None, limit: 4096 };
+            let query = IndexQuery::Stripes {
+                after: None,
+                limit: 4096,
+            };
             match self.metadata.query(group, query).await.unwrap().response {
                 IndexResponse::Stripes(page) => rows.extend(page),
                 other => panic!("{other:?}"),
@@ -307,15 +413,21 @@ impl Cluster {
         rows
     }
 
-    /// Waits until every slot is repaired and no stripe has an override, then verifies every shard at its home. Uses a single map for the check, since the balancer may move more slots at any time.
+    /// Waits until every slot is repaired and no stripe has an override, then verifies every shard
+    /// at its home. Uses a single map for the check, since the balancer may move more slots at any
+    /// time.
     async fn wait_until_repaired(&self) {
         let started = Instant::now();
         loop {
             let map = self.metadata.refresh_map().await.unwrap();
             let rows = self.rows().await;
-            // Check the slots too: redundancy also counts shards that are still at a slot's previous target.
-            let is_repaired =
-                map.groups.iter().flat_map(|row| &row.slots).all(|slot| slot.sources.is_empty());
+            // Check the slots too: redundancy also counts shards that are still at a slot's
+            // previous target.
+            let is_repaired = map
+                .groups
+                .iter()
+                .flat_map(|row| &row.slots)
+                .all(|slot| slot.sources.is_empty());
             if is_repaired && rows.iter().all(|row| map.redundancy(row).is_full()) {
                 let missing = self.missing(&map, &rows).await;
                 if missing.is_none() {
@@ -327,7 +439,9 @@ impl Cluster {
             assert!(
                 started.elapsed() < REPAIR_TIMEOUT,
                 "{:?}",
-                rows.iter().map(|row| map.redundancy(row)).collect::<Vec<_>>()
+                rows.iter()
+                    .map(|row| map.redundancy(row))
+                    .collect::<Vec<_>>()
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -343,7 +457,11 @@ impl Cluster {
             for index in ShardIndex::all() {
                 let home = map.home(row, index).unwrap();
                 let running = &self.nodes[&map.node_of(home).unwrap().0];
-                let shard = ShardKey { stripe: row.id, index, digest: row.digests[index.get()] };
+                let shard = ShardKey {
+                    stripe: row.id,
+                    index,
+                    digest: row.digests[index.get()],
+                };
                 if let Err(error) = running.node.target(home).unwrap().verify_async(shard).await {
                     return Some((row.id, home, error));
                 }
@@ -371,7 +489,11 @@ async fn send_heartbeats(
     loop {
         let nodes = live_nodes.lock().unwrap().clone();
         for node in nodes {
-            let used_bytes = if full.lock().unwrap().contains(&node) { CAPACITY_BYTES } else { 0 };
+            let used_bytes = if full.lock().unwrap().contains(&node) {
+                CAPACITY_BYTES
+            } else {
+                0
+            };
             let target = TargetStatus {
                 target: TargetId(node),
                 healthy: true,
@@ -381,7 +503,12 @@ async fn send_heartbeats(
                 flushes: 0,
             };
             let (epoch, targets) = (metadata.map().epoch, vec![target]);
-            let heartbeat = Heartbeat { node: NodeId(node), epoch, targets, ..Heartbeat::default() };
+            let heartbeat = Heartbeat {
+                node: NodeId(node),
+                epoch,
+                targets,
+                ..Heartbeat::default()
+            };
             // A lost heartbeat is harmless: another follows.
             let _ = metadata.heartbeat(heartbeat).await;
         }
@@ -390,7 +517,10 @@ async fn send_heartbeats(
 }
 
 async fn next(connection: &Connection) -> Option<FromNode> {
-    match tokio::time::timeout(Duration::from_secs(10), connection.recv()).await.expect("in time") {
+    match tokio::time::timeout(Duration::from_secs(10), connection.recv())
+        .await
+        .expect("in time")
+    {
         Ok(Received::Message(message)) => {
             let message: Bytes = message;
             Some(FromNode::from_bytes(&message).unwrap())
@@ -404,13 +534,24 @@ fn run<F: Future<Output = ()>>(test: impl Fn(Provider) -> F) {
 }
 
 fn run_on<F: Future<Output = ()>>(provider: Provider, test: impl Fn(Provider) -> F) {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .unwrap();
     runtime.block_on(async {
-        tokio::time::timeout(Duration::from_secs(120), test(provider)).await.expect("in time");
+        tokio::time::timeout(Duration::from_secs(120), test(provider))
+            .await
+            .expect("in time");
     });
 }
 
 /// Returns the numbers and shard sizes of the test objects.
 fn sizes() -> impl Iterator<Item = (u64, usize)> {
-    (0..20).map(|number| (number, [SHARD_BYTES_MIN, 4032, 40_000, 100_032][(number % 4) as usize]))
+    (0..20).map(|number| {
+        (
+            number,
+            [SHARD_BYTES_MIN, 4032, 40_000, 100_032][(number % 4) as usize],
+        )
+    })
 }

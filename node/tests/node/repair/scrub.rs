@@ -1,4 +1,5 @@
-//! Scrub with repair: one cycle finds every kind of damage, the damaged shards are rebuilt, and no others are rewritten.
+//! Scrub with repair: one cycle finds every kind of damage, the damaged shards are rebuilt, and no
+//! others are rewritten.
 
 use super::*;
 use crate::damaged::{files, flip, flush};
@@ -26,15 +27,29 @@ impl Record {
 
 /// Returns the shard records in a target's segment files, sorted by offset.
 fn records(dir: &Path) -> Vec<Record> {
-    let names = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let is_segment = |path: &PathBuf| path.file_name().unwrap().to_string_lossy().starts_with("segment-");
+    let names = std::fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    let is_segment = |path: &PathBuf| {
+        path.file_name()
+            .unwrap()
+            .to_string_lossy()
+            .starts_with("segment-")
+    };
     let mut found = Vec::new();
     for file in names.filter(is_segment) {
         let segment = std::fs::read(&file).unwrap();
         for (number, block) in segment.chunks(4096).enumerate() {
-            if let (Ok(_), Ok(header)) = (Stamp::read(block, crc64), ShardHeader::read(block, crc64)) {
+            if let (Ok(_), Ok(header)) =
+                (Stamp::read(block, crc64), ShardHeader::read(block, crc64))
+            {
                 let (file, at, bytes) = (file.clone(), number as u64 * 4096, header.record_bytes());
-                found.push(Record { file, at, header, bytes });
+                found.push(Record {
+                    file,
+                    at,
+                    header,
+                    bytes,
+                });
             }
         }
     }
@@ -42,7 +57,8 @@ fn records(dir: &Path) -> Vec<Record> {
     found
 }
 
-/// Damages shards on four nodes, differently on each, so that no stripe loses more than four. Returns the number damaged per node.
+/// Damages shards on four nodes, differently on each, so that no stripe loses more than four.
+/// Returns the number damaged per node.
 async fn damage(cluster: &Cluster) -> BTreeMap<u32, u64> {
     let records_of = |node: u32| records(&cluster.target_dir(node));
     let mut bad = BTreeMap::new();
@@ -59,20 +75,42 @@ async fn damage(cluster: &Cluster) -> BTreeMap<u32, u64> {
     let all = records_of(2);
     let misdirected = std::fs::read(&all[0].file).unwrap()[all[0].at as usize..][..4096].to_vec();
     all[1].write(0, &misdirected);
-    let long = all.iter().skip(2).find(|record| record.bytes > 8192).unwrap();
+    let long = all
+        .iter()
+        .skip(2)
+        .find(|record| record.bytes > 8192)
+        .unwrap();
     long.write(long.bytes - 8192, &[0; 4096]);
     bad.insert(2, 2);
 
     // A torn write, and a missing shard that its stripe row still references.
     let all = records_of(3);
     let torn = all.iter().find(|record| record.bytes > 8192).unwrap();
-    torn.write(torn.bytes / 8192 * 4096, &vec![0; torn.bytes - torn.bytes / 8192 * 4096]);
-    let lost = all.iter().find(|record| record.key() != torn.key()).unwrap().key();
-    cluster.nodes[&3].node.target(TargetId(3)).unwrap().delete_async(vec![lost]).await.unwrap();
+    torn.write(
+        torn.bytes / 8192 * 4096,
+        &vec![0; torn.bytes - torn.bytes / 8192 * 4096],
+    );
+    let lost = all
+        .iter()
+        .find(|record| record.key() != torn.key())
+        .unwrap()
+        .key();
+    cluster.nodes[&3]
+        .node
+        .target(TargetId(3))
+        .unwrap()
+        .delete_async(vec![lost])
+        .await
+        .unwrap();
     bad.insert(3, 2);
 
     let all = records_of(4);
-    File::options().write(true).open(&all[0].file).unwrap().set_len(FIRST_RECORD.into()).unwrap();
+    File::options()
+        .write(true)
+        .open(&all[0].file)
+        .unwrap()
+        .set_len(FIRST_RECORD.into())
+        .unwrap();
     bad.insert(4, all.len() as u64);
     bad
 }
@@ -88,10 +126,19 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
         assert!(bad[&1] >= 6 && bad[&4] == 20, "{bad:?}");
         let start = |running: &RunningNode| {
             let metadata = &cluster.metadata;
-            (running.node.repair(metadata.clone()), running.node.scrub(metadata))
+            (
+                running.node.repair(metadata.clone()),
+                running.node.scrub(metadata),
+            )
         };
-        let running: BTreeMap<u32, _> = cluster.nodes.iter().map(|(id, node)| (*id, start(node))).collect();
-        running.values().for_each(|(_, scrub)| scrub.request_cycle(1));
+        let running: BTreeMap<u32, _> = cluster
+            .nodes
+            .iter()
+            .map(|(id, node)| (*id, start(node)))
+            .collect();
+        running
+            .values()
+            .for_each(|(_, scrub)| scrub.request_cycle(1));
         let started = Instant::now();
         let expected = |node: &u32| bad.get(node).copied().unwrap_or(0);
         while !running.iter().all(|(node, (repair, scrub))| {
@@ -106,8 +153,16 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
         }
         for (node, (repair, scrub)) in &running {
             let (found, expected) = (scrub.progress(), expected(node));
-            assert_eq!(found.damaged + found.missing, expected, "node {node}: {found:?}");
-            assert_eq!(found.missing, u64::from(*node == 3), "node {node}: {found:?}");
+            assert_eq!(
+                found.damaged + found.missing,
+                expected,
+                "node {node}: {found:?}"
+            );
+            assert_eq!(
+                found.missing,
+                u64::from(*node == 3),
+                "node {node}: {found:?}"
+            );
             assert_eq!(repair.progress().shards_rebuilt, expected, "node {node}");
         }
         cluster.wait_until_repaired().await;
@@ -124,7 +179,10 @@ fn cycle_ends_when_writes_outpace_scrub() {
             cluster.put(number, bytes).await;
         }
         let bytes_per_second = cluster.nodes[&1].node.targets()[0].used_bytes;
-        cluster.scrub = ScrubConfig { cycle: None, bytes_per_second };
+        cluster.scrub = ScrubConfig {
+            cycle: None,
+            bytes_per_second,
+        };
         cluster.stop_node(1).await;
         cluster.start_node(1, 1).await;
         let scrub = cluster.nodes[&1].node.scrub(&cluster.metadata);
@@ -134,7 +192,11 @@ fn cycle_ends_when_writes_outpace_scrub() {
         while scrub.progress().fulfilled < 1 {
             cluster.put(number, 100_032).await;
             number += 1;
-            assert!(started.elapsed() < REPAIR_TIMEOUT / 2, "{:?}", scrub.progress());
+            assert!(
+                started.elapsed() < REPAIR_TIMEOUT / 2,
+                "{:?}",
+                scrub.progress()
+            );
         }
         assert!(
             scrub.progress().whole <= 20,
@@ -163,21 +225,34 @@ fn index_rebuild_causes_no_false_missing_repair_or_gc() {
         }
         let start = |running: &RunningNode| {
             let (node, metadata) = (&running.node, &cluster.metadata);
-            (node.repair(metadata.clone()), node.scrub(metadata), node.collect(metadata.clone()))
+            (
+                node.repair(metadata.clone()),
+                node.scrub(metadata),
+                node.collect(metadata.clone()),
+            )
         };
-        let running: BTreeMap<u32, _> = cluster.nodes.iter().map(|(id, node)| (*id, start(node))).collect();
-        running.values().for_each(|(_, scrub, _)| scrub.request_cycle(1));
-        let started = Instant::now();
-        while !running
+        let running: BTreeMap<u32, _> = cluster
+            .nodes
+            .iter()
+            .map(|(id, node)| (*id, start(node)))
+            .collect();
+        running
             .values()
-            .all(|(_, scrub, collector)| scrub.progress().fulfilled == 1 && collector.progress().rounds > 0)
-        {
+            .for_each(|(_, scrub, _)| scrub.request_cycle(1));
+        let started = Instant::now();
+        while !running.values().all(|(_, scrub, collector)| {
+            scrub.progress().fulfilled == 1 && collector.progress().rounds > 0
+        }) {
             assert!(started.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         for (node, (repair, scrub, collector)) in &running {
             let found = scrub.progress();
-            assert_eq!((found.damaged, found.unreadable, found.missing), (0, 0, 0), "node {node}");
+            assert_eq!(
+                (found.damaged, found.unreadable, found.missing),
+                (0, 0, 0),
+                "node {node}"
+            );
             assert_eq!(repair.progress().shards_rebuilt, 0, "node {node}");
             assert_eq!(collector.progress().copies_buried, 0, "node {node}");
         }

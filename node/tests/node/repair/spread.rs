@@ -1,4 +1,5 @@
-//! Shards that cannot return home are spread out, so that one node failure does not take several shards of a stripe.
+//! Shards that cannot return home are spread out, so that one node failure does not take several
+//! shards of a stripe.
 
 use super::*;
 use tenfour_metadata_client::api::cluster::RebalanceRate;
@@ -14,10 +15,18 @@ impl Cluster {
     async fn wait_for_full_reports(&self, nodes: usize) {
         let started = Instant::now();
         loop {
-            let response = self.metadata.cluster_query(ClusterQuery::Status).await.unwrap();
-            let ClusterResponse::Status(status) = response else { panic!("{response:?}") };
+            let response = self
+                .metadata
+                .cluster_query(ClusterQuery::Status)
+                .await
+                .unwrap();
+            let ClusterResponse::Status(status) = response else {
+                panic!("{response:?}")
+            };
             let targets = || status.targets.values().flatten();
-            if targets().filter(|target| target.used_bytes > 0).count() == nodes && targets().count() == 16 {
+            if targets().filter(|target| target.used_bytes > 0).count() == nodes
+                && targets().count() == 16
+            {
                 return;
             }
             assert!(started.elapsed() < REPAIR_TIMEOUT, "{:?}", status.targets);
@@ -39,37 +48,66 @@ fn shards_with_full_homes_spread_to_unused_nodes() {
         cluster.full.lock().unwrap().extend([3, 9]);
         let map = cluster.metadata.refresh_map().await.unwrap();
         let survive = |map: &ClusterMap, rows: &[StripeRow]| {
-            rows.iter().map(|row| map.redundancy(row).survives).collect::<BTreeSet<_>>()
+            rows.iter()
+                .map(|row| map.redundancy(row).survives)
+                .collect::<BTreeSet<_>>()
         };
-        assert!(survive(&map, &cluster.rows().await).iter().all(|nodes| *nodes < Some(4)));
+        assert!(
+            survive(&map, &cluster.rows().await)
+                .iter()
+                .all(|nodes| *nodes < Some(4))
+        );
 
         // Add two nodes, with automatic rebalancing paused.
         cluster
             .change(ClusterCommand::SetRebalanceRate {
-                rate: RebalanceRate { slots: Some(0), bytes_per_second: None },
+                rate: RebalanceRate {
+                    slots: Some(0),
+                    bytes_per_second: None,
+                },
             })
             .await;
         for number in 15..=16 {
             cluster.start_node(number, number).await;
         }
-        cluster.change(ClusterCommand::AdmitNodes { nodes: vec![NodeId(15), NodeId(16)] }).await;
+        cluster
+            .change(ClusterCommand::AdmitNodes {
+                nodes: vec![NodeId(15), NodeId(16)],
+            })
+            .await;
         cluster.wait_for_full_reports(2).await;
-        let repairs = [15, 16].map(|node| cluster.nodes[&node].node.repair(cluster.metadata.clone()));
+        let repairs =
+            [15, 16].map(|node| cluster.nodes[&node].node.repair(cluster.metadata.clone()));
         let started = Instant::now();
         let rows = loop {
-            let (map, rows) = (cluster.metadata.refresh_map().await.unwrap(), cluster.rows().await);
+            let (map, rows) = (
+                cluster.metadata.refresh_map().await.unwrap(),
+                cluster.rows().await,
+            );
             if survive(&map, &rows) == BTreeSet::from([Some(4)]) {
                 break rows;
             }
-            assert!(started.elapsed() < REPAIR_TIMEOUT, "{:?}", survive(&map, &rows));
+            assert!(
+                started.elapsed() < REPAIR_TIMEOUT,
+                "{:?}",
+                survive(&map, &rows)
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         };
         for row in &rows {
             for entry in &row.overrides {
                 let index = entry.index;
-                let shard = ShardKey { stripe: row.id, index, digest: row.digests[index.get()] };
+                let shard = ShardKey {
+                    stripe: row.id,
+                    index,
+                    digest: row.digests[index.get()],
+                };
                 let node = &cluster.nodes[&entry.target.0].node;
-                assert_eq!(node.target(entry.target).unwrap().verify_async(shard).await, Ok(()), "{entry:?}");
+                assert_eq!(
+                    node.target(entry.target).unwrap().verify_async(shard).await,
+                    Ok(()),
+                    "{entry:?}"
+                );
             }
         }
         drop(repairs);
@@ -77,7 +115,8 @@ fn shards_with_full_homes_spread_to_unused_nodes() {
     });
 }
 
-/// A shard of a down node is placed next to another shard, and a slot then moves to the same node before that shard has returned home.
+/// A shard of a down node is placed next to another shard, and a slot then moves to the same node
+/// before that shard has returned home.
 #[test]
 fn a_slot_keeps_its_sources_until_misplaced_shards_have_left_its_new_node() {
     run(async |provider| {
@@ -85,19 +124,36 @@ fn a_slot_keeps_its_sources_until_misplaced_shards_have_left_its_new_node() {
         cluster.set_heartbeats([3, 3], false).await;
         cluster.put(0, 4032).await;
         cluster.set_heartbeats([3, 3], true).await;
-        let (row, map) = (cluster.rows().await.remove(0), cluster.metadata.refresh_map().await.unwrap());
+        let (row, map) = (
+            cluster.rows().await.remove(0),
+            cluster.metadata.refresh_map().await.unwrap(),
+        );
         let entry = row.overrides[0];
         let others = [Some(entry.target), map.home(&row, entry.index)];
-        let index = ShardIndex::all().find(|index| !others.contains(&map.home(&row, *index))).unwrap();
+        let index = ShardIndex::all()
+            .find(|index| !others.contains(&map.home(&row, *index)))
+            .unwrap();
         let from = map.home(&row, index).unwrap();
-        let step = SlotMove { group: row.group, index, from, to: entry.target };
-        let moves = ClusterCommand::MoveSlots { epoch: map.epoch, moves: vec![step] };
+        let step = SlotMove {
+            group: row.group,
+            index,
+            from,
+            to: entry.target,
+        };
+        let moves = ClusterCommand::MoveSlots {
+            epoch: map.epoch,
+            moves: vec![step],
+        };
         cluster.metadata.cluster(moves).await.unwrap().unwrap();
 
         let (number, started) = (map.node_of(entry.target).unwrap().0, Instant::now());
         let first = cluster.nodes[&number].node.repair(cluster.metadata.clone());
         let target = cluster.nodes[&number].node.target(entry.target).unwrap();
-        let key = ShardKey { stripe: row.id, index, digest: row.digests[index.get()] };
+        let key = ShardKey {
+            stripe: row.id,
+            index,
+            digest: row.digests[index.get()],
+        };
         while target.verify_async(key).await != Ok(()) {
             assert!(started.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -112,8 +168,9 @@ fn a_slot_keeps_its_sources_until_misplaced_shards_have_left_its_new_node() {
         assert_eq!(map.redundancy(&row).survives, Some(3));
 
         let others = cluster.nodes.iter().filter(|(other, _)| **other != number);
-        let others: Vec<_> =
-            others.map(|(_, running)| running.node.repair(cluster.metadata.clone())).collect();
+        let others: Vec<_> = others
+            .map(|(_, running)| running.node.repair(cluster.metadata.clone()))
+            .collect();
         cluster.wait_until_repaired().await;
         drop((first, others, target));
         cluster.shut_down().await;

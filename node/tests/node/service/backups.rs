@@ -1,4 +1,5 @@
-//! Nodes serve metadata backups while there is no metadata service, and reject all other peers in that mode.
+//! Nodes serve metadata backups while there is no metadata service, and reject all other peers in
+//! that mode.
 
 use super::*;
 use std::io::Read;
@@ -17,14 +18,24 @@ async fn store_stripe(client: &mut Client, stripe: StripeId, mut bytes: Vec<u8>)
     let mut parity = vec![0; shard_bytes * PARITY_SHARDS];
     let data: Vec<&[u8]> = bytes.chunks(shard_bytes).collect();
     let mut outputs: Vec<&mut [u8]> = parity.chunks_mut(shard_bytes).collect();
-    let (data, outputs) =
-        (data.as_slice().try_into().unwrap(), outputs.as_mut_slice().try_into().expect("four"));
+    let (data, outputs) = (
+        data.as_slice().try_into().unwrap(),
+        outputs.as_mut_slice().try_into().expect("four"),
+    );
     tenfour_erasure::best().encode(data, outputs, None).unwrap();
-    for (index, payload) in ShardIndex::all().zip(bytes.chunks(shard_bytes).chain(parity.chunks(shard_bytes)))
+    for (index, payload) in
+        ShardIndex::all().zip(bytes.chunks(shard_bytes).chain(parity.chunks(shard_bytes)))
     {
         let (sums, payload_bytes) = (block_sums(payload), shard_bytes as u32);
         let digest = shard_digest(stripe, index, payload_bytes, &sums);
-        let header = ShardHeader { stripe, index, payload_bytes, epoch: Epoch(1), target: TARGET, digest };
+        let header = ShardHeader {
+            stripe,
+            index,
+            payload_bytes,
+            epoch: Epoch(1),
+            target: TARGET,
+            digest,
+        };
         let start = header_bytes(shard_bytes);
         let fill = |buffer: &mut Buffer| {
             assert!(header.write(&sums, crc64, &mut buffer[..start]));
@@ -40,8 +51,19 @@ async fn store_stripe(client: &mut Client, stripe: StripeId, mut bytes: Vec<u8>)
 fn backups_only_node_serves_restore_and_rejects_others() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        let part = GroupSnapshot { group: MetaGroupId(0), applied: 3, first_chunk: 1, chunks: 1, bytes: 9 };
-        let catalogue = Catalogue { cluster: CLUSTER, number: 7, taken_ms: 1, parts: vec![part] };
+        let part = GroupSnapshot {
+            group: MetaGroupId(0),
+            applied: 3,
+            first_chunk: 1,
+            chunks: 1,
+            bytes: 9,
+        };
+        let catalogue = Catalogue {
+            cluster: CLUSTER,
+            number: 7,
+            taken_ms: 1,
+            parts: vec![part],
+        };
         let mut client = cluster.client(provider).await;
         let sealer = Sealer::new(&key(), CLUSTER);
         for (number, content) in [(1, b"the state".to_vec()), (0, catalogue.to_bytes())] {
@@ -53,15 +75,28 @@ fn backups_only_node_serves_restore_and_rejects_others() {
         for backups_only in [false, true] {
             cluster.config.backups_only = backups_only;
             cluster.restart().await;
-            let gateway = Hello { cluster: CLUSTER, node: NODE, will_store: true };
+            let gateway = Hello {
+                cluster: CLUSTER,
+                node: NODE,
+                will_store: true,
+            };
             let served = Client::connect(cluster.node(), provider, &gateway).await;
             assert_eq!(matches!(served, Err(ConnectError::Rejected)), backups_only);
             let endpoints = cluster.node().endpoints().to_vec();
             let unreachable_endpoint = Endpoint::Shm("/nowhere/node.sock".into());
-            let addresses = [("there", endpoints), ("away", vec![unreachable_endpoint])]
-                .map(|(name, endpoints)| NodeAddress { name: name.to_owned(), endpoints });
-            let (disks, failed) = RecoveryDisks::from_nodes(CLUSTER, key(), &addresses).await.unwrap();
-            assert_eq!((disks.count(), failed.len(), failed[0].0.as_str()), (1, 1, "away"));
+            let addresses = [("there", endpoints), ("away", vec![unreachable_endpoint])].map(
+                |(name, endpoints)| NodeAddress {
+                    name: name.to_owned(),
+                    endpoints,
+                },
+            );
+            let (disks, failed) = RecoveryDisks::from_nodes(CLUSTER, key(), &addresses)
+                .await
+                .unwrap();
+            assert_eq!(
+                (disks.count(), failed.len(), failed[0].0.as_str()),
+                (1, 1, "away")
+            );
             let (disks, catalogue) = (Arc::new(disks), catalogue.clone());
             let read = tokio::task::spawn_blocking(move || {
                 let found = disks.backups();
@@ -73,7 +108,11 @@ fn backups_only_node_serves_restore_and_rejects_others() {
                 let in_use = disks.used_ids();
                 assert_eq!((in_use.lease, in_use.backup), (LeaseId(5), 7));
                 assert_eq!(in_use.targets, [(NODE, TARGET)]);
-                assert_eq!(disks.shards().count(), 1, "backup shards must not be listed as object shards");
+                assert_eq!(
+                    disks.shards().count(),
+                    1,
+                    "backup shards must not be listed as object shards"
+                );
             });
             read.await.unwrap();
         }

@@ -19,23 +19,39 @@ fn poisoned_target_returns_error_and_is_reported() {
         let disk = FaultyDisk::new(&dir.path().join("index"));
         let config = config(&dir, Provider::Shm);
         let shared = disk.clone();
-        let node = Node::start_on(config, move |_| Ok(shared.clone())).await.unwrap();
-        let mut client =
-            Client::connect(&node, Provider::Shm, &Hello { cluster: CLUSTER, node: NODE, will_store: true })
-                .await
-                .unwrap();
+        let node = Node::start_on(config, move |_| Ok(shared.clone()))
+            .await
+            .unwrap();
+        let mut client = Client::connect(
+            &node,
+            Provider::Shm,
+            &Hello {
+                cluster: CLUSTER,
+                node: NODE,
+                will_store: true,
+            },
+        )
+        .await
+        .unwrap();
         assert_eq!(client.store(1, 4096).await, Ok(()));
         let mut poisoned = node.poisoned();
         assert!(poisoned.borrow_and_update().is_empty());
         // Wait for zeroing to finish, so that the flush that fails is the record's.
         crate::support::wait_until_idle(&disk);
-        disk.set_faults(Faults { fail_flush_after: Some(0), ..Faults::default() });
+        disk.set_faults(Faults {
+            fail_flush_after: Some(0),
+            ..Faults::default()
+        });
         assert_eq!(client.store(2, 4096).await, Err(ShardError::TargetOut));
         poisoned.changed().await.unwrap();
         assert_eq!(*poisoned.borrow_and_update(), vec![TARGET]);
         assert!(!node.targets()[0].healthy && node.poison_reason(TARGET).is_some());
         assert_eq!(client.store(2, 4096).await, Err(ShardError::TargetOut));
-        assert_eq!(client.fetch_whole(1, 4096).await, Ok(()), "reads must still work");
+        assert_eq!(
+            client.fetch_whole(1, 4096).await,
+            Ok(()),
+            "reads must still work"
+        );
         assert_eq!(client.fetch_whole(2, 4096).await, Err(ShardError::NotFound));
         node.shutdown().await;
     });
@@ -48,16 +64,28 @@ fn full_disk_rejects_writes_and_serves_reads() {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(&dir.path().join("index"));
         let shared = disk.clone();
-        let node = Node::start_on(config(&dir, Provider::Shm), move |_| Ok(shared.clone())).await.unwrap();
-        let hello = Hello { cluster: CLUSTER, node: NODE, will_store: true };
+        let node = Node::start_on(config(&dir, Provider::Shm), move |_| Ok(shared.clone()))
+            .await
+            .unwrap();
+        let hello = Hello {
+            cluster: CLUSTER,
+            node: NODE,
+            will_store: true,
+        };
         let mut client = Client::connect(&node, Provider::Shm, &hello).await.unwrap();
         assert_eq!(client.store(0, SHARD_BYTES_MAX).await, Ok(()));
-        disk.set_faults(Faults { space_bytes: Some(0), ..Faults::default() });
+        disk.set_faults(Faults {
+            space_bytes: Some(0),
+            ..Faults::default()
+        });
         let mut stored = 1;
         while client.store(stored, SHARD_BYTES_MAX).await == Ok(()) {
             stored += 1;
         }
-        assert_eq!(client.store(stored, SHARD_BYTES_MAX).await, Err(ShardError::TargetFull));
+        assert_eq!(
+            client.store(stored, SHARD_BYTES_MAX).await,
+            Err(ShardError::TargetFull)
+        );
         for number in 0..stored {
             assert_eq!(client.fetch_whole(number, SHARD_BYTES_MAX).await, Ok(()));
         }
@@ -72,23 +100,45 @@ fn slow_disk_does_not_block_other_disks() {
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, Provider::Shm);
-        let slow = TargetConfig { id: TargetId(8), ..config.targets[0].clone() };
+        let slow = TargetConfig {
+            id: TargetId(8),
+            ..config.targets[0].clone()
+        };
         config.targets.push(slow);
         let disk = |name: &str| FaultyDisk::new(&dir.path().join(name));
         let disks = [(TARGET, disk("fast")), (TargetId(8), disk("slow"))];
         let shared = disks.clone();
         let disk_of = move |target: &TargetConfig| {
-            Ok(shared.iter().find(|(id, _)| *id == target.id).unwrap().1.clone())
+            Ok(shared
+                .iter()
+                .find(|(id, _)| *id == target.id)
+                .unwrap()
+                .1
+                .clone())
         };
         let node = Node::start_on(config, disk_of).await.unwrap();
-        let hello = Hello { cluster: CLUSTER, node: NODE, will_store: true };
+        let hello = Hello {
+            cluster: CLUSTER,
+            node: NODE,
+            will_store: true,
+        };
         let mut client = Client::connect(&node, Provider::Shm, &hello).await.unwrap();
         assert_eq!(client.store(1, 4096).await, Ok(()));
-        disks.iter().for_each(|(_, disk)| crate::support::wait_until_idle(disk));
+        disks
+            .iter()
+            .for_each(|(_, disk)| crate::support::wait_until_idle(disk));
         let delay = Duration::from_millis(300);
-        disks[1].1.set_faults(Faults { flush_delay: delay, read_delay: delay, ..Faults::default() });
-        client.write(0, |buffer| write_record(buffer, 2, 4096, TargetId(8)).1).await;
-        client.write(1, |buffer| write_record(buffer, 3, 4096, TARGET).1).await;
+        disks[1].1.set_faults(Faults {
+            flush_delay: delay,
+            read_delay: delay,
+            ..Faults::default()
+        });
+        client
+            .write(0, |buffer| write_record(buffer, 2, 4096, TargetId(8)).1)
+            .await;
+        client
+            .write(1, |buffer| write_record(buffer, 3, 4096, TARGET).1)
+            .await;
         assert_eq!(client.next_stored().await, Some((1, Ok(()))));
         assert_eq!(client.next_stored().await, Some((0, Ok(()))));
         node.shutdown().await;
@@ -102,15 +152,33 @@ fn storage_thread_panic_does_not_hang_peer() {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(&dir.path().join("index"));
         let shared = disk.clone();
-        let node = Node::start_on(config(&dir, Provider::Shm), move |_| Ok(shared.clone())).await.unwrap();
-        let hello = Hello { cluster: CLUSTER, node: NODE, will_store: true };
+        let node = Node::start_on(config(&dir, Provider::Shm), move |_| Ok(shared.clone()))
+            .await
+            .unwrap();
+        let hello = Hello {
+            cluster: CLUSTER,
+            node: NODE,
+            will_store: true,
+        };
         let mut client = Client::connect(&node, Provider::Shm, &hello).await.unwrap();
         assert_eq!(client.store(1, 4096).await, Ok(()));
         crate::support::wait_until_idle_for(&disk, Duration::from_millis(300));
-        disk.set_faults(Faults { panic_at: Some(DiskOp::Write), ..Faults::default() });
-        client.write(0, |buffer| write_record(buffer, 2, 4096, TARGET).1).await;
-        assert_eq!(client.next_stored().await, None, "the connection must be closed");
-        node.poisoned().wait_for(|poisoned| *poisoned == [TARGET]).await.unwrap();
+        disk.set_faults(Faults {
+            panic_at: Some(DiskOp::Write),
+            ..Faults::default()
+        });
+        client
+            .write(0, |buffer| write_record(buffer, 2, 4096, TARGET).1)
+            .await;
+        assert_eq!(
+            client.next_stored().await,
+            None,
+            "the connection must be closed"
+        );
+        node.poisoned()
+            .wait_for(|poisoned| *poisoned == [TARGET])
+            .await
+            .unwrap();
         let mut client = Client::connect(&node, Provider::Shm, &hello).await.unwrap();
         assert_eq!(client.store(3, 4096).await, Err(ShardError::TargetOut));
         node.shutdown().await;
@@ -125,16 +193,33 @@ fn empty_directory_is_rejected_for_existing_target() {
         let mut config = config(&dir, Provider::Shm);
         config.targets[0].create = false;
         let rejected = Node::start(config.clone()).await.err();
-        assert!(rejected.as_ref().unwrap().to_string().contains("no superblock"), "{rejected:?}");
+        assert!(
+            rejected
+                .as_ref()
+                .unwrap()
+                .to_string()
+                .contains("no superblock"),
+            "{rejected:?}"
+        );
         config.targets[0].create = true;
         for _ in 0..2 {
             Node::start(config.clone()).await.unwrap().shutdown().await;
         }
         config.cluster = ClusterId([1; 16]);
         let rejected = Node::start(config.clone()).await.err();
-        assert!(rejected.as_ref().unwrap().to_string().contains("belongs to cluster"), "{rejected:?}");
+        assert!(
+            rejected
+                .as_ref()
+                .unwrap()
+                .to_string()
+                .contains("belongs to cluster"),
+            "{rejected:?}"
+        );
         config.staging_bytes = 1 << 20;
-        assert!(matches!(Node::start(config).await.err(), Some(StartError::Config(_))));
+        assert!(matches!(
+            Node::start(config).await.err(),
+            Some(StartError::Config(_))
+        ));
     });
 }
 
@@ -147,35 +232,85 @@ fn failed_target_does_not_block_others() {
         let other = |id, name: &str, create| {
             let dir = dir.path().join(name);
             std::fs::create_dir_all(&dir).unwrap();
-            TargetConfig { id: TargetId(id), dir, create, ..good.clone() }
+            TargetConfig {
+                id: TargetId(id),
+                dir,
+                create,
+                ..good.clone()
+            }
         };
-        // Create two more targets. Then wipe one, and configure the other's directory for the wrong target.
-        config.targets = vec![good.clone(), other(20, "wiped", true), other(21, "taken", true)];
+        // Create two more targets. Then wipe one, and configure the other's directory for the wrong
+        // target.
+        config.targets = vec![
+            good.clone(),
+            other(20, "wiped", true),
+            other(21, "taken", true),
+        ];
         Node::start(config.clone()).await.unwrap().shutdown().await;
         std::fs::remove_dir_all(dir.path().join("wiped")).unwrap();
-        let missing = TargetConfig { dir: dir.path().join("gone"), ..other(23, "unused", false) };
-        let [wiped, borrowed] = [(20, "wiped"), (21, "empty")].map(|(id, name)| other(id, name, false));
-        config.targets = vec![good.clone(), wiped, borrowed, other(22, "taken", false), missing];
+        let missing = TargetConfig {
+            dir: dir.path().join("gone"),
+            ..other(23, "unused", false)
+        };
+        let [wiped, borrowed] =
+            [(20, "wiped"), (21, "empty")].map(|(id, name)| other(id, name, false));
+        config.targets = vec![
+            good.clone(),
+            wiped,
+            borrowed,
+            other(22, "taken", false),
+            missing,
+        ];
         config.missing_for = Duration::ZERO;
         let node = Node::start(config.clone()).await.unwrap();
-        let mut lost = node.poisoned().wait_for(|lost| lost.len() >= 2).await.unwrap().clone();
+        let mut lost = node
+            .poisoned()
+            .wait_for(|lost| lost.len() >= 2)
+            .await
+            .unwrap()
+            .clone();
         lost.sort_unstable();
         assert_eq!(lost, [TargetId(20), TargetId(23)]);
-        let unopened: Vec<_> = node.unopened_targets().iter().map(|(target, _)| *target).collect();
+        let unopened: Vec<_> = node
+            .unopened_targets()
+            .iter()
+            .map(|(target, _)| *target)
+            .collect();
         assert_eq!(unopened, [20, 21, 22, 23].map(TargetId));
-        assert!(node.unopened_targets()[0].1.contains("no superblock"), "{:?}", node.unopened_targets());
-        assert!(node.unopened_targets()[2].1.contains("21"), "{:?}", node.unopened_targets());
+        assert!(
+            node.unopened_targets()[0].1.contains("no superblock"),
+            "{:?}",
+            node.unopened_targets()
+        );
+        assert!(
+            node.unopened_targets()[2].1.contains("21"),
+            "{:?}",
+            node.unopened_targets()
+        );
         assert_eq!(node.misplaced(), [TargetId(21)]);
         let healthy = |status: &tenfour_types::shard_service::TargetStatus| status.healthy;
-        assert_eq!(node.targets().iter().filter(|status| healthy(status)).count(), 1);
+        assert_eq!(
+            node.targets()
+                .iter()
+                .filter(|status| healthy(status))
+                .count(),
+            1
+        );
         assert_eq!(node.targets().len(), 5);
-        let hello = Hello { cluster: CLUSTER, node: NODE, will_store: true };
+        let hello = Hello {
+            cluster: CLUSTER,
+            node: NODE,
+            will_store: true,
+        };
         let mut client = Client::connect(&node, provider, &hello).await.unwrap();
         assert_eq!(client.store(1, SHARD_BYTES_MIN).await, Ok(()));
         drop(client);
         node.shutdown().await;
         config.targets.remove(0);
-        assert!(matches!(Node::start(config).await, Err(StartError::Target { .. })));
+        assert!(matches!(
+            Node::start(config).await,
+            Err(StartError::Target { .. })
+        ));
     });
 }
 
@@ -197,7 +332,12 @@ async fn unwritable_mount_point_counts_as_missing_disk() {
         _ => RealDisk::open(&target.dir),
     };
     let node = Node::start_on(config, disk).await.unwrap();
-    let lost = node.poisoned().wait_for(|lost| !lost.is_empty()).await.unwrap().clone();
+    let lost = node
+        .poisoned()
+        .wait_for(|lost| !lost.is_empty())
+        .await
+        .unwrap()
+        .clone();
     assert_eq!(lost, [TargetId(20)]);
     node.shutdown().await;
 }
@@ -211,8 +351,15 @@ fn slow_opening_disk_does_not_block_others() {
         let mut config = config(&dir, Provider::Shm);
         let slow = dir.path().join("slow");
         std::fs::create_dir(&slow).unwrap();
-        config.targets.push(TargetConfig { id: SLOW, dir: slow, ..config.targets[0].clone() });
-        config.map = Arc::new(ClusterMap { epoch: Epoch(7), ..ClusterMap::default() });
+        config.targets.push(TargetConfig {
+            id: SLOW,
+            dir: slow,
+            ..config.targets[0].clone()
+        });
+        config.map = Arc::new(ClusterMap {
+            epoch: Epoch(7),
+            ..ClusterMap::default()
+        });
         let (open, held) = mpsc::channel::<()>();
         let held = Mutex::new(held);
         let endpoint = config.fabric[0].endpoint.clone();
@@ -222,7 +369,14 @@ fn slow_opening_disk_does_not_block_others() {
             }
             RealDisk::open(&target.dir)
         }));
-        let (hello, started) = (Hello { cluster: CLUSTER, node: NODE, will_store: true }, Instant::now());
+        let (hello, started) = (
+            Hello {
+                cluster: CLUSTER,
+                node: NODE,
+                will_store: true,
+            },
+            Instant::now(),
+        );
         let mut client = loop {
             match Client::connect_to(&endpoint, Provider::Shm, &hello).await {
                 Ok(client) => break client,
@@ -241,16 +395,32 @@ fn slow_opening_disk_does_not_block_others() {
             "a disk that is still opening returns a retryable error"
         );
         let out = node.offline_disks();
-        assert_eq!(out.iter().map(|disk| (disk.target, disk.is_late)).collect::<Vec<_>>(), [(SLOW, true)]);
+        assert_eq!(
+            out.iter()
+                .map(|disk| (disk.target, disk.is_late))
+                .collect::<Vec<_>>(),
+            [(SLOW, true)]
+        );
         assert!(
             out[0].folder.ends_with("slow") && !node.is_opening(),
             "the node must be up with its other disk"
         );
-        assert_eq!((node.poisoned().borrow().len(), node.unopened_targets().len()), (0, 0));
+        assert_eq!(
+            (
+                node.poisoned().borrow().len(),
+                node.unopened_targets().len()
+            ),
+            (0, 0)
+        );
         open.send(()).unwrap();
-        node.open_targets().wait_for(|targets| targets.contains_key(&SLOW)).await.unwrap();
+        node.open_targets()
+            .wait_for(|targets| targets.contains_key(&SLOW))
+            .await
+            .unwrap();
         assert_eq!(client.store_for(2, 4096, SLOW).await, Ok(()));
-        assert!(node.targets().iter().all(|target| target.healthy) && node.offline_disks().is_empty());
+        assert!(
+            node.targets().iter().all(|target| target.healthy) && node.offline_disks().is_empty()
+        );
         drop(client);
         node.shutdown().await;
     });
@@ -262,7 +432,10 @@ fn only_the_hung_disk_is_marked_lost() {
     run(|provider| async move {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, provider);
-        config.targets.push(TargetConfig { id: HUNG, ..config.targets[0].clone() });
+        config.targets.push(TargetConfig {
+            id: HUNG,
+            ..config.targets[0].clone()
+        });
         config.hung_after = Duration::from_millis(100);
         let (open, held) = mpsc::channel::<()>();
         let held = Mutex::new(held);
@@ -274,8 +447,15 @@ fn only_the_hung_disk_is_marked_lost() {
             RealDisk::open(&target.dir)
         };
         let node = Node::start_on(config, disk).await.unwrap();
-        node.poisoned().wait_for(|lost| lost.contains(&HUNG)).await.unwrap();
-        assert!(node.targets().iter().any(|target| target.target == TARGET && target.healthy));
+        node.poisoned()
+            .wait_for(|lost| lost.contains(&HUNG))
+            .await
+            .unwrap();
+        assert!(
+            node.targets()
+                .iter()
+                .any(|target| target.target == TARGET && target.healthy)
+        );
         let out = node.offline_disks();
         assert!(
             matches!(&out[..], [disk] if disk.target == HUNG && !disk.is_late),
@@ -299,7 +479,10 @@ fn late_mounted_disk_is_not_lost() {
             ..config.targets[0].clone()
         });
         Node::start(config.clone()).await.unwrap().shutdown().await;
-        config.targets.iter_mut().for_each(|target| target.create = false);
+        config
+            .targets
+            .iter_mut()
+            .for_each(|target| target.create = false);
         std::fs::rename(&mounted, &elsewhere).unwrap();
         std::fs::create_dir(&mounted).unwrap();
         let node = Node::start(config.clone()).await.unwrap();
@@ -307,9 +490,15 @@ fn late_mounted_disk_is_not_lost() {
         // A mount hides the existing directory.
         std::fs::remove_dir_all(&mounted).unwrap();
         std::fs::rename(&elsewhere, &mounted).unwrap();
-        node.open_targets().wait_for(|targets| targets.contains_key(&TargetId(20))).await.unwrap();
+        node.open_targets()
+            .wait_for(|targets| targets.contains_key(&TargetId(20)))
+            .await
+            .unwrap();
         assert_eq!(*node.poisoned().borrow(), []);
-        assert!(node.unopened_targets().is_empty() && node.targets().iter().all(|target| target.healthy));
+        assert!(
+            node.unopened_targets().is_empty()
+                && node.targets().iter().all(|target| target.healthy)
+        );
         node.shutdown().await;
     });
 }
@@ -323,7 +512,11 @@ fn locked_disk_is_served_once_released() {
         let mut config = config(&dir, Provider::Shm);
         let held = dir.path().join("held");
         std::fs::create_dir(&held).unwrap();
-        config.targets.push(TargetConfig { id: LOCKED, dir: held.clone(), ..config.targets[0].clone() });
+        config.targets.push(TargetConfig {
+            id: LOCKED,
+            dir: held.clone(),
+            ..config.targets[0].clone()
+        });
         Node::start(config.clone()).await.unwrap().shutdown().await;
         // Hold the lock, like a killed process that is stuck on another disk.
         let superblock = std::fs::File::open(held.join(SUPERBLOCK)).unwrap();
@@ -338,10 +531,20 @@ fn locked_disk_is_served_once_released() {
         assert!(reason.contains("another process"), "{reason}");
         // Long enough for the node to retry.
         tokio::time::sleep(Duration::from_secs(12)).await;
-        assert_eq!(node.unopened_targets().len(), 1, "the disk must be reported for alerting");
+        assert_eq!(
+            node.unopened_targets().len(),
+            1,
+            "the disk must be reported for alerting"
+        );
         drop(superblock);
-        node.open_targets().wait_for(|targets| targets.contains_key(&LOCKED)).await.unwrap();
-        assert!(node.unopened_targets().is_empty() && node.targets().iter().all(|target| target.healthy));
+        node.open_targets()
+            .wait_for(|targets| targets.contains_key(&LOCKED))
+            .await
+            .unwrap();
+        assert!(
+            node.unopened_targets().is_empty()
+                && node.targets().iter().all(|target| target.healthy)
+        );
         node.shutdown().await;
     });
 }
@@ -355,9 +558,16 @@ fn read_only_disk_is_lost_unless_fixed_in_time() {
         let mut config = config(&dir, Provider::Shm);
         let read_only_dir = dir.path().join("barred");
         std::fs::create_dir(&read_only_dir).unwrap();
-        config.targets.push(TargetConfig { id: READ_ONLY, dir: read_only_dir, ..config.targets[0].clone() });
+        config.targets.push(TargetConfig {
+            id: READ_ONLY,
+            dir: read_only_dir,
+            ..config.targets[0].clone()
+        });
         Node::start(config.clone()).await.unwrap().shutdown().await;
-        config.targets.iter_mut().for_each(|target| target.create = false);
+        config
+            .targets
+            .iter_mut()
+            .for_each(|target| target.create = false);
         let is_read_only = Arc::new(AtomicBool::new(true));
         let start = |config: NodeConfig| {
             let is_read_only = Arc::clone(&is_read_only);
@@ -369,9 +579,18 @@ fn read_only_disk_is_lost_unless_fixed_in_time() {
             })
         };
         let node = start(config.clone()).await.unwrap();
-        assert_eq!((node.unopened_targets().len(), node.poisoned().borrow().len()), (1, 0));
+        assert_eq!(
+            (
+                node.unopened_targets().len(),
+                node.poisoned().borrow().len()
+            ),
+            (1, 0)
+        );
         is_read_only.store(false, Ordering::Relaxed);
-        node.open_targets().wait_for(|targets| targets.contains_key(&READ_ONLY)).await.unwrap();
+        node.open_targets()
+            .wait_for(|targets| targets.contains_key(&READ_ONLY))
+            .await
+            .unwrap();
         assert_eq!(*node.poisoned().borrow(), []);
         node.shutdown().await;
 
@@ -381,7 +600,9 @@ fn read_only_disk_is_lost_unless_fixed_in_time() {
         let mut poisoned = node.poisoned();
         let lost = poisoned.wait_for(|lost| *lost == [READ_ONLY]);
         assert!(
-            tokio::time::timeout(Duration::from_secs(30), lost).await.is_ok(),
+            tokio::time::timeout(Duration::from_secs(30), lost)
+                .await
+                .is_ok(),
             "the disk was not marked lost, so its shards would never be rebuilt"
         );
         node.shutdown().await;

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use std::time::Duration;
 use tenfour_node::{Node, NodeConfig, TargetConfig};
 use tenfour_rdma::{
-    Buffer, ClusterKey, ConnectError, ConnectOptions, Connection, Domain, DomainConfig, Endpoint, Provider,
-    Received, Remote,
+    Buffer, ClusterKey, ConnectError, ConnectOptions, Connection, Domain, DomainConfig, Endpoint,
+    Provider, Received, Remote,
 };
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::record::{RECORD_BYTES_MAX, ShardHeader};
@@ -39,7 +39,12 @@ fn config(dir: &tempfile::TempDir, provider: Provider) -> NodeConfig {
     config.fabric = vec![endpoint.into()];
     let target = dir.path().join("target");
     std::fs::create_dir_all(&target).unwrap();
-    config.targets = vec![TargetConfig { id: TARGET, dir: target, capacity_bytes: 256 << 20, create: true }];
+    config.targets = vec![TargetConfig {
+        id: TARGET,
+        dir: target,
+        capacity_bytes: 256 << 20,
+        create: true,
+    }];
     config.segment_bytes = 16 << 20;
     config.staging_bytes = 40 << 20;
     config
@@ -52,9 +57,16 @@ impl Cluster {
 
     async fn start_with(provider: Provider, staging_bytes: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let config = NodeConfig { staging_bytes, ..config(&dir, provider) };
+        let config = NodeConfig {
+            staging_bytes,
+            ..config(&dir, provider)
+        };
         let node = Some(Node::start(config.clone()).await.unwrap());
-        Self { node, config, _dir: dir }
+        Self {
+            node,
+            config,
+            _dir: dir,
+        }
     }
 
     fn node(&self) -> &Node {
@@ -62,9 +74,17 @@ impl Cluster {
     }
 
     async fn client(&self, provider: Provider) -> Client {
-        Client::connect(self.node(), provider, &Hello { cluster: CLUSTER, node: NODE, will_store: true })
-            .await
-            .unwrap()
+        Client::connect(
+            self.node(),
+            provider,
+            &Hello {
+                cluster: CLUSTER,
+                node: NODE,
+                will_store: true,
+            },
+        )
+        .await
+        .unwrap()
     }
 
     async fn restart(&mut self) {
@@ -92,10 +112,22 @@ impl Client {
         hello: &Hello,
     ) -> Result<Self, ConnectError> {
         let domain = Domain::open(DomainConfig::new(provider, "client", key(), 64 << 20)).unwrap();
-        let options = ConnectOptions { private_data: hello.to_bytes(), deadline: Duration::from_secs(5) };
+        let options = ConnectOptions {
+            private_data: hello.to_bytes(),
+            deadline: Duration::from_secs(5),
+        };
         let connection = domain.connect(endpoint, options).await?;
-        assert_eq!(Hello::from_bytes(connection.peer_private_data()).as_ref(), Ok(hello));
-        let mut client = Self { domain, connection, slots: Vec::new(), epoch: Epoch(0), next_request: 0 };
+        assert_eq!(
+            Hello::from_bytes(connection.peer_private_data()).as_ref(),
+            Ok(hello)
+        );
+        let mut client = Self {
+            domain,
+            connection,
+            slots: Vec::new(),
+            epoch: Epoch(0),
+            next_request: 0,
+        };
         let FromNode::Slots { slots, epoch } = client.next().await.unwrap() else {
             panic!("expected Slots as the first message")
         };
@@ -104,8 +136,9 @@ impl Client {
     }
 
     async fn next(&self) -> Option<FromNode> {
-        let received =
-            tokio::time::timeout(Duration::from_secs(10), self.connection.recv()).await.expect("in time");
+        let received = tokio::time::timeout(Duration::from_secs(10), self.connection.recv())
+            .await
+            .expect("in time");
         match received {
             Ok(Received::Message(message)) => Some(FromNode::from_bytes(&message).unwrap()),
             Ok(other) => panic!("a node never writes with immediate data: {other:?}"),
@@ -119,7 +152,10 @@ impl Client {
     }
 
     async fn send(&self, message: &ToNode) {
-        self.connection.send(Bytes::from(message.to_bytes())).await.unwrap();
+        self.connection
+            .send(Bytes::from(message.to_bytes()))
+            .await
+            .unwrap();
     }
 
     /// Writes the bytes produced by `fill` to a slot, without waiting for the response.
@@ -128,7 +164,12 @@ impl Client {
         let length = fill(&mut buffer);
         let source = buffer.freeze().slice(0..length).unwrap();
         let to = self.slots[usize::from(slot)].sub(0, length as u32).unwrap();
-        drop(self.connection.post_write(source, to, Some(u32::from(slot))).await.unwrap());
+        drop(
+            self.connection
+                .post_write(source, to, Some(u32::from(slot)))
+                .await
+                .unwrap(),
+        );
     }
 
     /// Returns the slot and result of the next `Stored` message, and records the slot's new grant.
@@ -147,8 +188,14 @@ impl Client {
         self.store_for(number, bytes, TARGET).await
     }
 
-    async fn store_for(&mut self, number: u64, bytes: usize, target: TargetId) -> Result<(), ShardError> {
-        self.write(0, |buffer| write_record(buffer, number, bytes, target).1).await;
+    async fn store_for(
+        &mut self,
+        number: u64,
+        bytes: usize,
+        target: TargetId,
+    ) -> Result<(), ShardError> {
+        self.write(0, |buffer| write_record(buffer, number, bytes, target).1)
+            .await;
         let (slot, result) = self.next_stored().await.unwrap();
         assert_eq!(slot, 0);
         result
@@ -162,10 +209,23 @@ impl Client {
     ) -> Result<(Vec<u8>, ShardTable), ShardError> {
         let request = self.next_request_id();
         let buffer = self.domain.pool().lease(bytes as usize).await.unwrap();
-        let grant = self.connection.grant_write(buffer, 0..bytes as usize, GRANT_TTL).unwrap();
-        self.send(&ToNode::Fetch { request, shard, offset, bytes, into: grant.remote() }).await;
+        let grant = self
+            .connection
+            .grant_write(buffer, 0..bytes as usize, GRANT_TTL)
+            .unwrap();
+        self.send(&ToNode::Fetch {
+            request,
+            shard,
+            offset,
+            bytes,
+            into: grant.remote(),
+        })
+        .await;
         match self.next().await.unwrap() {
-            FromNode::Fetched { request: echoed, result } => {
+            FromNode::Fetched {
+                request: echoed,
+                result,
+            } => {
                 assert_eq!(echoed, request);
                 let sealed = grant.seal().await;
                 result.map(|table| (sealed.to_vec(), table))
@@ -175,12 +235,28 @@ impl Client {
     }
 
     /// Fetches a whole shard at the given map epoch, and returns only the outcome.
-    async fn fetch_at_epoch(&mut self, epoch: u64, shard: ShardRef, bytes: usize) -> Result<(), ShardError> {
+    async fn fetch_at_epoch(
+        &mut self,
+        epoch: u64,
+        shard: ShardRef,
+        bytes: usize,
+    ) -> Result<(), ShardError> {
         let request = self.next_request_id();
         let buffer = self.domain.pool().lease(bytes).await.unwrap();
-        let grant = self.connection.grant_write(buffer, 0..bytes, GRANT_TTL).unwrap();
+        let grant = self
+            .connection
+            .grant_write(buffer, 0..bytes, GRANT_TTL)
+            .unwrap();
         let (epoch, bytes, into) = (Epoch(epoch), bytes as u32, grant.remote());
-        self.send(&ToNode::FetchAtEpoch { epoch, request, shard, offset: 0, bytes, into }).await;
+        self.send(&ToNode::FetchAtEpoch {
+            epoch,
+            request,
+            shard,
+            offset: 0,
+            bytes,
+            into,
+        })
+        .await;
         match self.next().await.unwrap() {
             FromNode::Fetched { result, .. } => result.map(|_| ()),
             other => panic!("expected Fetched, found {other:?}"),
@@ -195,9 +271,20 @@ impl Client {
     ) -> Result<(Vec<u8>, ShardTable), ShardError> {
         let request = self.next_request_id();
         let buffer = self.domain.pool().lease(bytes).await.unwrap();
-        let grant = self.connection.grant_write(buffer, 0..bytes, GRANT_TTL).unwrap();
+        let grant = self
+            .connection
+            .grant_write(buffer, 0..bytes, GRANT_TTL)
+            .unwrap();
         let (epoch, bytes, into) = (self.epoch, bytes as u32, grant.remote());
-        self.send(&ToNode::FetchUnverified { epoch, request, shard, offset: 0, bytes, into }).await;
+        self.send(&ToNode::FetchUnverified {
+            epoch,
+            request,
+            shard,
+            offset: 0,
+            bytes,
+            into,
+        })
+        .await;
         match self.next().await.unwrap() {
             FromNode::Fetched { result, .. } => {
                 let sealed = grant.seal().await;
@@ -210,22 +297,41 @@ impl Client {
     async fn fetch_whole(&mut self, number: u64, bytes: usize) -> Result<(), ShardError> {
         let (found, table) = self.fetch(shard(number, bytes), 0, bytes as u32).await?;
         assert!(found == payload(number, bytes));
-        assert_eq!(table.block_sums, tenfour_erasure::block_sums(&found).to_vec());
+        assert_eq!(
+            table.block_sums,
+            tenfour_erasure::block_sums(&found).to_vec()
+        );
         Ok(())
     }
 }
 
 fn shard(number: u64, bytes: usize) -> ShardRef {
-    let ShardHeader { stripe, index, target, digest, .. } =
-        header_for(number, &payload(number, bytes), TARGET);
-    ShardRef { stripe, index, target, digest }
+    let ShardHeader {
+        stripe,
+        index,
+        target,
+        digest,
+        ..
+    } = header_for(number, &payload(number, bytes), TARGET);
+    ShardRef {
+        stripe,
+        index,
+        target,
+        digest,
+    }
 }
 
 fn run<F: Future<Output = ()>>(test: impl Fn(Provider) -> F) {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .unwrap();
     for provider in [Provider::Shm, Provider::Tcp] {
         runtime.block_on(async {
-            tokio::time::timeout(Duration::from_secs(15), test(provider)).await.expect("in time");
+            tokio::time::timeout(Duration::from_secs(15), test(provider))
+                .await
+                .expect("in time");
         });
     }
 }

@@ -1,22 +1,39 @@
-//! The node serves only peers that belong to the cluster, follow the protocol and have a recent enough map.
+//! The node serves only peers that belong to the cluster, follow the protocol and have a recent
+//! enough map.
 
 use super::*;
 use std::sync::Arc;
 use tenfour_node::StartError;
-use tenfour_placement::{ClusterMap, Node as Server, NodeState, PlacementGroup, Slot, Target, TargetState};
+use tenfour_placement::{
+    ClusterMap, Node as Server, NodeState, PlacementGroup, Slot, Target, TargetState,
+};
 use tenfour_types::limits::SHARD_BYTES_MIN;
 use tenfour_types::{ClusterId, NodeId};
 
-/// Returns a map in which this node has `TARGET`, which holds all slots of the only group except the first, held by `first`.
+/// Returns a map in which this node has `TARGET`, which holds all slots of the only group except
+/// the first, held by `first`.
 fn map_at_epoch(epoch: u64, first: TargetId, node: NodeState) -> Arc<ClusterMap> {
-    let slot = |index| Slot { target: if index == 0 { first } else { TARGET }, sources: Vec::new() };
-    let server = Server { endpoints: Vec::new(), rack: "r".to_owned(), state: node };
-    let target = Target { node: NODE, weight: 1, state: TargetState::Up };
+    let slot = |index| Slot {
+        target: if index == 0 { first } else { TARGET },
+        sources: Vec::new(),
+    };
+    let server = Server {
+        endpoints: Vec::new(),
+        rack: "r".to_owned(),
+        state: node,
+    };
+    let target = Target {
+        node: NODE,
+        weight: 1,
+        state: TargetState::Up,
+    };
     Arc::new(ClusterMap {
         epoch: Epoch(epoch),
         nodes: [(NODE, server)].into(),
         targets: [(TARGET, target)].into(),
-        groups: vec![PlacementGroup { slots: std::array::from_fn(slot) }],
+        groups: vec![PlacementGroup {
+            slots: std::array::from_fn(slot),
+        }],
     })
 }
 
@@ -39,14 +56,35 @@ fn stale_epoch_is_rejected_after_move_and_out_node_serves_nothing() {
             Ok(()),
             "a present shard is served at any epoch"
         );
-        assert_eq!(client.fetch_at_epoch(2, shard(3, bytes), bytes).await, Err(ShardError::StaleEpoch));
-        assert_eq!(client.fetch_at_epoch(3, shard(3, bytes), bytes).await, Err(ShardError::NotFound));
-        let gone = ShardRef { target: TargetId(98), ..shard(2, bytes) };
-        assert_eq!(client.fetch_at_epoch(2, gone, bytes).await, Err(ShardError::StaleEpoch));
-        assert_eq!(client.fetch_at_epoch(3, gone, bytes).await, Err(ShardError::UnknownTarget));
+        assert_eq!(
+            client.fetch_at_epoch(2, shard(3, bytes), bytes).await,
+            Err(ShardError::StaleEpoch)
+        );
+        assert_eq!(
+            client.fetch_at_epoch(3, shard(3, bytes), bytes).await,
+            Err(ShardError::NotFound)
+        );
+        let gone = ShardRef {
+            target: TargetId(98),
+            ..shard(2, bytes)
+        };
+        assert_eq!(
+            client.fetch_at_epoch(2, gone, bytes).await,
+            Err(ShardError::StaleEpoch)
+        );
+        assert_eq!(
+            client.fetch_at_epoch(3, gone, bytes).await,
+            Err(ShardError::UnknownTarget)
+        );
         node.set_map(&map_at_epoch(4, TargetId(99), NodeState::Out));
-        assert_eq!(client.fetch_at_epoch(4, shard(2, bytes), bytes).await, Err(ShardError::TargetOut));
-        assert_eq!(client.fetch_whole(2, bytes).await, Err(ShardError::TargetOut));
+        assert_eq!(
+            client.fetch_at_epoch(4, shard(2, bytes), bytes).await,
+            Err(ShardError::TargetOut)
+        );
+        assert_eq!(
+            client.fetch_whole(2, bytes).await,
+            Err(ShardError::TargetOut)
+        );
     });
 }
 
@@ -57,14 +95,32 @@ fn protocol_violation_closes_only_that_connection() {
         let mut good = cluster.client(provider).await;
         for case in 0..4 {
             let mut bad = cluster.client(provider).await;
-            let empty = bad.domain.pool().lease(64).await.unwrap().freeze().slice(0..0).unwrap();
+            let empty = bad
+                .domain
+                .pool()
+                .lease(64)
+                .await
+                .unwrap()
+                .freeze()
+                .slice(0..0)
+                .unwrap();
             match case {
-                0 => drop(bad.connection.post_send(Bytes::from_static(b"\x01\xff\xff\xff")).await),
+                0 => drop(
+                    bad.connection
+                        .post_send(Bytes::from_static(b"\x01\xff\xff\xff"))
+                        .await,
+                ),
                 1 => {
-                    drop(bad.connection.post_write(empty, bad.slots[0].sub(0, 0).unwrap(), Some(9999)).await);
+                    drop(
+                        bad.connection
+                            .post_write(empty, bad.slots[0].sub(0, 0).unwrap(), Some(9999))
+                            .await,
+                    );
                 }
                 2 => drop(
-                    bad.connection.post_write(empty, bad.slots[0].sub(0, 0).unwrap(), Some(1 << 20)).await,
+                    bad.connection
+                        .post_write(empty, bad.slots[0].sub(0, 0).unwrap(), Some(1 << 20))
+                        .await,
                 ),
                 _ => {
                     let shards = vec![shard(1, 64); 257];
@@ -82,19 +138,34 @@ fn protocol_violation_closes_only_that_connection() {
 fn peers_of_another_cluster_or_for_another_node_are_rejected() {
     run(async |provider| {
         let cluster = Cluster::start(provider).await;
-        let others = [(ClusterId([1; 16]), NODE), (CLUSTER, NodeId(99))].map(|(cluster, node)| Hello {
-            cluster,
-            node,
-            will_store: true,
-        });
+        let others =
+            [(ClusterId([1; 16]), NODE), (CLUSTER, NodeId(99))].map(|(cluster, node)| Hello {
+                cluster,
+                node,
+                will_store: true,
+            });
         for hello in others {
-            let rejected = Client::connect(cluster.node(), provider, &hello).await.err();
-            assert!(matches!(rejected, Some(ConnectError::Rejected)), "{rejected:?}");
+            let rejected = Client::connect(cluster.node(), provider, &hello)
+                .await
+                .err();
+            assert!(
+                matches!(rejected, Some(ConnectError::Rejected)),
+                "{rejected:?}"
+            );
         }
         let domain = Domain::open(DomainConfig::new(provider, "client", key(), 1 << 20)).unwrap();
-        let options = ConnectOptions { private_data: b"nonsense".to_vec(), deadline: GRANT_TTL };
-        let rejected = domain.connect(&cluster.node().endpoints()[0], options).await.err();
-        assert!(matches!(rejected, Some(ConnectError::Rejected)), "{rejected:?}");
+        let options = ConnectOptions {
+            private_data: b"nonsense".to_vec(),
+            deadline: GRANT_TTL,
+        };
+        let rejected = domain
+            .connect(&cluster.node().endpoints()[0], options)
+            .await
+            .err();
+        assert!(
+            matches!(rejected, Some(ConnectError::Rejected)),
+            "{rejected:?}"
+        );
     });
 }
 
@@ -102,10 +173,15 @@ fn peers_of_another_cluster_or_for_another_node_are_rejected() {
 fn dying_clients_leak_nothing() {
     run(async |provider| {
         let cluster = Cluster::start(provider).await;
-        // Each client takes 16 slots out of 30 MiB of staging memory, so the next would get fewer if any leaked.
+        // Each client takes 16 slots out of 30 MiB of staging memory, so the next would get fewer
+        // if any leaked.
         for round in 0..12_u64 {
             let client = loop {
-                let hello = Hello { cluster: CLUSTER, node: NODE, will_store: true };
+                let hello = Hello {
+                    cluster: CLUSTER,
+                    node: NODE,
+                    will_store: true,
+                };
                 match Client::connect(cluster.node(), provider, &hello).await {
                     Ok(client) if client.slots.len() == 16 => break client,
                     // The previous client is still being cleaned up.
@@ -135,7 +211,10 @@ fn twenty_gateways_are_admitted_and_the_first_get_full_slots() {
             clients.push(cluster.client(provider).await);
         }
         let slots: Vec<usize> = clients.iter().map(|client| client.slots.len()).collect();
-        assert!(slots.starts_with(&[16, 16, 16]) && slots.iter().all(|slots| *slots > 0), "{slots:?}");
+        assert!(
+            slots.starts_with(&[16, 16, 16]) && slots.iter().all(|slots| *slots > 0),
+            "{slots:?}"
+        );
         for (number, client) in (0..).zip(&mut clients) {
             assert_eq!(client.store(number, 4096).await, Ok(()));
         }

@@ -13,7 +13,11 @@ use tenfour_types::{Digest, GroupId, LeaseId, MetaGroupId, ShardIndex, StripeId,
 /// A stripe whose shards are not stored anywhere.
 fn lost_stripe() -> StripeRow {
     StripeRow {
-        id: StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 1 },
+        id: StripeId {
+            meta_group: MetaGroupId(1),
+            lease: LeaseId(1),
+            counter: 1,
+        },
         group: GroupId(0),
         epoch: Epoch(1),
         data_bytes: 1,
@@ -27,7 +31,10 @@ fn lost_stripe() -> StripeRow {
 fn shard_round_trips_and_survives_restart() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        cluster.node().set_map(&Arc::new(ClusterMap { epoch: Epoch(6), ..ClusterMap::default() }));
+        cluster.node().set_map(&Arc::new(ClusterMap {
+            epoch: Epoch(6),
+            ..ClusterMap::default()
+        }));
         let mut client = cluster.client(provider).await;
         assert_eq!((client.slots.len(), client.epoch), (16, Epoch(6)));
         let sizes = [SHARD_BYTES_MIN, 64, 100_032, SHARD_BYTES_MAX];
@@ -36,10 +43,17 @@ fn shard_round_trips_and_survives_restart() {
         }
         for restarted in [false, true] {
             for (number, bytes) in sizes.into_iter().enumerate() {
-                assert_eq!(client.fetch_whole(number as u64, bytes).await, Ok(()), "restarted {restarted}");
+                assert_eq!(
+                    client.fetch_whole(number as u64, bytes).await,
+                    Ok(()),
+                    "restarted {restarted}"
+                );
             }
             let block = CRC_BLOCK_BYTES as u32;
-            let (found, _) = client.fetch(shard(3, SHARD_BYTES_MAX), 7 * block, 3 * block).await.unwrap();
+            let (found, _) = client
+                .fetch(shard(3, SHARD_BYTES_MAX), 7 * block, 3 * block)
+                .await
+                .unwrap();
             assert!(found == payload(3, SHARD_BYTES_MAX)[7 * block as usize..10 * block as usize]);
             if !restarted {
                 cluster.restart().await;
@@ -58,7 +72,11 @@ fn concurrent_stores_share_flushes() {
         for round in 0..4 {
             for slot in 0..16_u16 {
                 let number = round * 100 + u64::from(slot);
-                client.write(slot, |buffer| write_record(buffer, number, SHARD_BYTES_MIN, TARGET).1).await;
+                client
+                    .write(slot, |buffer| {
+                        write_record(buffer, number, SHARD_BYTES_MIN, TARGET).1
+                    })
+                    .await;
             }
             let mut slots = Vec::new();
             for _ in 0..16 {
@@ -69,9 +87,15 @@ fn concurrent_stores_share_flushes() {
             slots.sort_unstable();
             assert_eq!(slots, (0..16).collect::<Vec<_>>());
         }
-        let [status] = &cluster.node().targets()[..] else { panic!("one target") };
+        let [status] = &cluster.node().targets()[..] else {
+            panic!("one target")
+        };
         assert_eq!((status.shards, status.healthy), (64, true));
-        assert!((1..=64).contains(&status.flushes), "{} flushes", status.flushes);
+        assert!(
+            (1..=64).contains(&status.flushes),
+            "{} flushes",
+            status.flushes
+        );
     });
 }
 
@@ -88,10 +112,19 @@ fn concurrent_fetches_all_complete() {
         let mut grants = Vec::new();
         for request in 0..40_u32 {
             let buffer = client.domain.pool().lease(bytes).await.unwrap();
-            let grant = client.connection.grant_write(buffer, 0..bytes, GRANT_TTL).unwrap();
+            let grant = client
+                .connection
+                .grant_write(buffer, 0..bytes, GRANT_TTL)
+                .unwrap();
             let shard = shard(u64::from(request % 4), bytes);
             client
-                .send(&ToNode::Fetch { request, shard, offset: 0, bytes: bytes as u32, into: grant.remote() })
+                .send(&ToNode::Fetch {
+                    request,
+                    shard,
+                    offset: 0,
+                    bytes: bytes as u32,
+                    into: grant.remote(),
+                })
                 .await;
             grants.push(Some(grant));
         }
@@ -111,7 +144,10 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
     run(async |provider| {
         let cluster = Cluster::start(provider).await;
         let mut client = cluster.client(provider).await;
-        assert_eq!(client.store_for(1, 4096, TargetId(99)).await, Err(ShardError::UnknownTarget));
+        assert_eq!(
+            client.store_for(1, 4096, TargetId(99)).await,
+            Err(ShardError::UnknownTarget)
+        );
         let flipped = |at: usize| {
             move |buffer: &mut Buffer| {
                 let (_, length) = write_record(buffer, 1, 4096, TARGET);
@@ -134,47 +170,127 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
                     length
                 })
                 .await;
-            assert_eq!(client.next_stored().await, Some((0, Err(ShardError::Malformed))));
+            assert_eq!(
+                client.next_stored().await,
+                Some((0, Err(ShardError::Malformed)))
+            );
         }
-        assert_eq!(client.fetch(shard(1, 4096), 0, 4096).await.unwrap_err(), ShardError::NotFound);
+        assert_eq!(
+            client.fetch(shard(1, 4096), 0, 4096).await.unwrap_err(),
+            ShardError::NotFound
+        );
         assert_eq!(client.store(1, 4096).await, Ok(()));
         // The previous record's bytes in the slot must not be accepted as a new record.
         client
             .connection
             .write(
-                client.domain.pool().lease(4096).await.unwrap().freeze().slice(0..0).unwrap(),
+                client
+                    .domain
+                    .pool()
+                    .lease(4096)
+                    .await
+                    .unwrap()
+                    .freeze()
+                    .slice(0..0)
+                    .unwrap(),
                 client.slots[0].sub(0, 0).unwrap(),
                 Some(0),
             )
             .await
             .unwrap();
-        assert_eq!(client.next_stored().await, Some((0, Err(ShardError::Malformed))));
-        let unknown = ShardRef { target: TargetId(99), ..shard(1, 4096) };
-        assert_eq!(client.fetch(unknown, 0, 4096).await.unwrap_err(), ShardError::UnknownTarget);
-        assert_eq!(client.fetch(shard(1, 4096), 64, 4032).await.unwrap_err(), ShardError::Malformed);
-        let other_digest = ShardRef { digest: tenfour_types::Digest([0; 16]), ..shard(1, 4096) };
-        assert_eq!(client.fetch(other_digest, 0, 4096).await.unwrap_err(), ShardError::NotFound);
+        assert_eq!(
+            client.next_stored().await,
+            Some((0, Err(ShardError::Malformed)))
+        );
+        let unknown = ShardRef {
+            target: TargetId(99),
+            ..shard(1, 4096)
+        };
+        assert_eq!(
+            client.fetch(unknown, 0, 4096).await.unwrap_err(),
+            ShardError::UnknownTarget
+        );
+        assert_eq!(
+            client.fetch(shard(1, 4096), 64, 4032).await.unwrap_err(),
+            ShardError::Malformed
+        );
+        let other_digest = ShardRef {
+            digest: tenfour_types::Digest([0; 16]),
+            ..shard(1, 4096)
+        };
+        assert_eq!(
+            client.fetch(other_digest, 0, 4096).await.unwrap_err(),
+            ShardError::NotFound
+        );
         let request = client.next_request_id();
-        client.send(&ToNode::Verify { request, shards: vec![shard(1, 4096), shard(2, 4096), unknown] }).await;
-        let results = vec![Ok(()), Err(ShardError::NotFound), Err(ShardError::UnknownTarget)];
-        assert_eq!(client.next().await, Some(FromNode::Verified { request, results }));
-        client.send(&ToNode::Verify { request, shards: Vec::new() }).await;
-        assert_eq!(client.next().await, Some(FromNode::Verified { request, results: Vec::new() }));
+        client
+            .send(&ToNode::Verify {
+                request,
+                shards: vec![shard(1, 4096), shard(2, 4096), unknown],
+            })
+            .await;
+        let results = vec![
+            Ok(()),
+            Err(ShardError::NotFound),
+            Err(ShardError::UnknownTarget),
+        ];
+        assert_eq!(
+            client.next().await,
+            Some(FromNode::Verified { request, results })
+        );
+        client
+            .send(&ToNode::Verify {
+                request,
+                shards: Vec::new(),
+            })
+            .await;
+        assert_eq!(
+            client.next().await,
+            Some(FromNode::Verified {
+                request,
+                results: Vec::new()
+            })
+        );
         // Repair is not running on this node, so it does not reconstruct for others.
         let (row, index) = (Box::new(lost_stripe()), ShardIndex::new(2).unwrap());
         let buffer = client.domain.pool().lease(4096).await.unwrap();
-        let grant = client.connection.grant_write(buffer, 0..SHARD_BYTES_MIN, GRANT_TTL).unwrap();
-        let rejection = |error| Some(FromNode::Fetched { request, result: Err(error) });
+        let grant = client
+            .connection
+            .grant_write(buffer, 0..SHARD_BYTES_MIN, GRANT_TTL)
+            .unwrap();
+        let rejection = |error| {
+            Some(FromNode::Fetched {
+                request,
+                result: Err(error),
+            })
+        };
         let into = grant.remote();
-        client.send(&ToNode::Reconstruct { request, row: row.clone(), index, into }).await;
+        client
+            .send(&ToNode::Reconstruct {
+                request,
+                row: row.clone(),
+                index,
+                into,
+            })
+            .await;
         assert_eq!(client.next().await, rejection(ShardError::Overloaded));
         let into = into.sub(0, 64).unwrap();
-        client.send(&ToNode::Reconstruct { request, row, index, into }).await;
+        client
+            .send(&ToNode::Reconstruct {
+                request,
+                row,
+                index,
+                into,
+            })
+            .await;
         assert_eq!(client.next().await, rejection(ShardError::Malformed));
         client.send(&ToNode::Status { request }).await;
         assert_eq!(
             client.next().await,
-            Some(FromNode::Status { request, targets: cluster.node().targets() })
+            Some(FromNode::Status {
+                request,
+                targets: cluster.node().targets()
+            })
         );
     });
 }
@@ -188,8 +304,14 @@ fn unverified_fetch_skips_checks_until_copy_is_marked_damaged() {
         for number in [1, 2] {
             assert_eq!(client.store(number, bytes).await, Ok(()));
         }
-        let good = (payload(1, bytes), tenfour_erasure::block_sums(&payload(1, bytes)).to_vec());
-        let (found, table) = client.fetch_unverified(shard(1, bytes), bytes).await.unwrap();
+        let good = (
+            payload(1, bytes),
+            tenfour_erasure::block_sums(&payload(1, bytes)).to_vec(),
+        );
+        let (found, table) = client
+            .fetch_unverified(shard(1, bytes), bytes)
+            .await
+            .unwrap();
         assert!((found, table.block_sums) == good);
 
         let file = cluster.config.targets[0].dir.join(file_name(0));
@@ -200,23 +322,48 @@ fn unverified_fetch_skips_checks_until_copy_is_marked_damaged() {
             file.write_all_at(&[byte[0] ^ 8], at).unwrap();
         };
         flip(header_bytes(bytes) + 20_000);
-        let (found, table) = client.fetch_unverified(shard(1, bytes), bytes).await.unwrap();
+        let (found, table) = client
+            .fetch_unverified(shard(1, bytes), bytes)
+            .await
+            .unwrap();
         assert!(found != good.0 && table.block_sums == good.1);
         assert_eq!(target.damaged(), []);
         let (request, shards) = (client.next_request_id(), vec![shard(1, bytes)]);
         client.send(&ToNode::Verify { request, shards }).await;
         let results = vec![Err(ShardError::Damaged)];
-        assert_eq!(client.next().await, Some(FromNode::Verified { request, results }));
+        assert_eq!(
+            client.next().await,
+            Some(FromNode::Verified { request, results })
+        );
         assert_eq!(target.damaged(), [ShardKey::from(&shard(1, bytes))]);
-        assert_eq!(client.fetch_unverified(shard(1, bytes), bytes).await.unwrap_err(), ShardError::Damaged);
+        assert_eq!(
+            client
+                .fetch_unverified(shard(1, bytes), bytes)
+                .await
+                .unwrap_err(),
+            ShardError::Damaged
+        );
         // Store the shard again, as repair would.
         assert_eq!(client.store(1, bytes).await, Ok(()));
-        assert!(client.fetch_unverified(shard(1, bytes), bytes).await.unwrap().0 == good.0);
+        assert!(
+            client
+                .fetch_unverified(shard(1, bytes), bytes)
+                .await
+                .unwrap()
+                .0
+                == good.0
+        );
         assert_eq!(target.damaged(), []);
 
         // The node still verifies the header and block table.
         flip(record_bytes(bytes) + TABLE_OFFSET + 3);
-        assert_eq!(client.fetch_unverified(shard(2, bytes), bytes).await.unwrap_err(), ShardError::Damaged);
+        assert_eq!(
+            client
+                .fetch_unverified(shard(2, bytes), bytes)
+                .await
+                .unwrap_err(),
+            ShardError::Damaged
+        );
         assert_eq!(target.damaged(), [ShardKey::from(&shard(2, bytes))]);
     });
 }

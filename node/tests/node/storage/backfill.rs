@@ -1,10 +1,11 @@
-//! A target keeps serving while its index is rebuilt: it accepts stores, returns the shards found so far, and never reports an unindexed shard as missing.
+//! A target keeps serving while its index is rebuilt: it accepts stores, returns the shards found
+//! so far, and never reports an unindexed shard as missing.
 
 use super::{SEGMENT, SMALL};
 use crate::damaged::{after_rebuild, retry_while_busy};
 use crate::support::{
-    Fixture, TestTarget, create, delete, fetch, key, open, open_early, settings, start_store, store, verify,
-    wait,
+    Fixture, TestTarget, create, delete, fetch, key, open, open_early, settings, start_store,
+    store, verify, wait,
 };
 use std::time::Duration;
 use tenfour_node::disk::{Disk as _, Faults};
@@ -14,11 +15,16 @@ use tenfour_types::shard_service::ShardError;
 
 /// Slows down reads, so that the rebuild is still running during the test.
 fn slow() -> Faults {
-    Faults { read_delay: Duration::from_millis(60), ..Faults::default() }
+    Faults {
+        read_delay: Duration::from_millis(60),
+        ..Faults::default()
+    }
 }
 
 fn put(target: &TestTarget, numbers: impl Iterator<Item = u64>) {
-    let responses: Vec<_> = numbers.map(|number| start_store(target, number, SMALL)).collect();
+    let responses: Vec<_> = numbers
+        .map(|number| start_store(target, number, SMALL))
+        .collect();
     assert!(responses.iter().all(|response| wait(response) == Ok(())));
 }
 
@@ -32,11 +38,24 @@ fn check(target: &TestTarget, is_present: impl Fn(u64) -> bool, numbers: std::op
     let mut expected: Vec<_> = held.map(|number| key(number, SMALL)).collect();
     expected.sort_unstable();
     for number in numbers {
-        let expected_result = if is_present(number) { Ok(()) } else { Err(ShardError::NotFound) };
-        assert_eq!(after_rebuild(target, || fetch(target, number, SMALL)), expected_result, "{number}");
+        let expected_result = if is_present(number) {
+            Ok(())
+        } else {
+            Err(ShardError::NotFound)
+        };
+        assert_eq!(
+            after_rebuild(target, || fetch(target, number, SMALL)),
+            expected_result,
+            "{number}"
+        );
     }
-    let listed = after_rebuild(target, || target.copies(None, 10_000)).unwrap().copies;
-    assert_eq!(listed.iter().map(|held| held.key).collect::<Vec<_>>(), expected);
+    let listed = after_rebuild(target, || target.copies(None, 10_000))
+        .unwrap()
+        .copies;
+    assert_eq!(
+        listed.iter().map(|held| held.key).collect::<Vec<_>>(),
+        expected
+    );
     assert_eq!(target.status().shards, expected.len() as u64);
     assert!(target.status().healthy);
 }
@@ -54,30 +73,51 @@ fn rebuilding_target_accepts_stores_and_never_reports_not_found() {
     assert!(target.rebuild_progress().is_some() && !target.status().healthy);
     let overloaded = Err(ShardError::Overloaded);
     // The most recently written shards are indexed last.
-    assert_eq!((fetch(&target, 998, SMALL), verify(&target, 998, SMALL)), (overloaded, overloaded));
-    assert_eq!((fetch(&target, 999, SMALL), fetch(&target, 5000, SMALL)), (overloaded, overloaded));
-    assert_eq!((store(&target, 1000, SMALL), fetch(&target, 1000, SMALL)), (Ok(()), Ok(())));
-    assert_eq!((store(&target, 997, SMALL), fetch(&target, 997, SMALL)), (Ok(()), Ok(())));
+    assert_eq!(
+        (fetch(&target, 998, SMALL), verify(&target, 998, SMALL)),
+        (overloaded, overloaded)
+    );
+    assert_eq!(
+        (fetch(&target, 999, SMALL), fetch(&target, 5000, SMALL)),
+        (overloaded, overloaded)
+    );
+    assert_eq!(
+        (store(&target, 1000, SMALL), fetch(&target, 1000, SMALL)),
+        (Ok(()), Ok(()))
+    );
+    assert_eq!(
+        (store(&target, 997, SMALL), fetch(&target, 997, SMALL)),
+        (Ok(()), Ok(()))
+    );
     assert_eq!(
         remove(&target, [1000].into_iter()),
         overloaded,
         "an unindexed copy could reappear after the delete"
     );
     assert!(target.copies(None, 10).is_err() && target.missing(vec![key(998, SMALL)]).is_err());
-    assert!(target.rebuild_progress().is_some(), "the rebuild should still be running");
+    assert!(
+        target.rebuild_progress().is_some(),
+        "the rebuild should still be running"
+    );
     fixture.disk.set_faults(Faults::default());
     let is_present = |number: u64| number >= 1000 || !number.is_multiple_of(3);
     check(&target, is_present, 0..1001);
     assert_eq!(remove(&target, [997].into_iter()), Ok(()));
     drop(target);
     let target = open(fixture.disk.clone(), config).unwrap();
-    check(&target, |number| is_present(number) && number != 997, 0..1001);
+    check(
+        &target,
+        |number| is_present(number) && number != 997,
+        0..1001,
+    );
 }
 
 /// Waits until `segments` segments have been read, and returns the total number to read.
 fn wait_for_segments(target: &TestTarget, segments: u64) -> u64 {
     loop {
-        let progress = target.rebuild_progress().expect("the rebuild should still be running");
+        let progress = target
+            .rebuild_progress()
+            .expect("the rebuild should still be running");
         match progress.segments() {
             (read, all) if all > 0 && read >= segments => return all,
             _ => std::thread::sleep(Duration::from_millis(5)),
@@ -116,7 +156,11 @@ fn rebuild_resumes_after_restart() {
         let is_present = |number: u64| number >= 1500 || !number.is_multiple_of(3);
         check(&target, is_present, 0..1510);
         drop(target);
-        check(&open(fixture.disk.clone(), config).unwrap(), is_present, 0..1510);
+        check(
+            &open(fixture.disk.clone(), config).unwrap(),
+            is_present,
+            0..1510,
+        );
     }
 }
 
@@ -149,16 +193,26 @@ fn unindexed_segment_is_not_reused() {
     fixture.disk.set_faults(slow());
     let target = open_early(fixture.disk.clone(), config, 0).unwrap();
     // More than fits.
-    let responses: Vec<_> = (1000..2000).map(|number| start_store(&target, number, SMALL)).collect();
+    let responses: Vec<_> = (1000..2000)
+        .map(|number| start_store(&target, number, SMALL))
+        .collect();
     let stored: Vec<u64> = (1000..)
         .zip(&responses)
         .filter(|(_, response)| wait(response) == Ok(()))
         .map(|(number, _)| number)
         .collect();
     fixture.disk.set_faults(Faults::default());
-    assert!(!stored.is_empty() && stored.len() < 1000, "{} fit", stored.len());
+    assert!(
+        !stored.is_empty() && stored.len() < 1000,
+        "{} fit",
+        stored.len()
+    );
     for number in (0..400).chain(stored) {
-        assert_eq!(after_rebuild(&target, || fetch(&target, number, SMALL)), Ok(()), "{number}");
+        assert_eq!(
+            after_rebuild(&target, || fetch(&target, number, SMALL)),
+            Ok(()),
+            "{number}"
+        );
     }
 }
 
@@ -172,7 +226,9 @@ fn space_is_reserved_for_rebuilding_a_lost_index() {
     drop(target);
     fixture.cut_power(0, None);
     let names = fixture.disk.names();
-    let held = (0..).take_while(|number| names.contains(&file_name(*number))).count() as u64;
+    let held = (0..)
+        .take_while(|number| names.contains(&file_name(*number)))
+        .count() as u64;
     assert!(held >= 200, "{held} segments");
     let used = (1 << 50) - fixture.disk.free_bytes().unwrap();
     let space_bytes = Some(used + 20 * u64::from(segment_bytes));
@@ -183,8 +239,14 @@ fn space_is_reserved_for_rebuilding_a_lost_index() {
     });
     let target = open_early(fixture.disk.clone(), config, 0).unwrap();
     let space = target.status().capacity_bytes / u64::from(segment_bytes) + spare_segments - held;
-    assert!(target.rebuild_progress().is_some(), "the rebuild should still be running");
-    assert!((12..=16).contains(&space), "space for {space} more segments");
+    assert!(
+        target.rebuild_progress().is_some(),
+        "the rebuild should still be running"
+    );
+    assert!(
+        (12..=16).contains(&space),
+        "space for {space} more segments"
+    );
     fixture.disk.set_faults(Faults::default());
     check(&target, |_| true, 0..2800);
 }
@@ -202,7 +264,14 @@ fn shard_stored_again_during_rebuild_is_deduplicated() {
     fixture.disk.set_faults(Faults::default());
     check(&target, |_| true, 0..300);
     assert_eq!(remove(&target, 250..300), Ok(()));
-    assert_eq!(retry_while_busy(|| fetch(&target, 299, SMALL)), Err(ShardError::NotFound));
+    assert_eq!(
+        retry_while_busy(|| fetch(&target, 299, SMALL)),
+        Err(ShardError::NotFound)
+    );
     drop(target);
-    check(&open(fixture.disk.clone(), config).unwrap(), |number| number < 250, 0..300);
+    check(
+        &open(fixture.disk.clone(), config).unwrap(),
+        |number| number < 250,
+        0..300,
+    );
 }

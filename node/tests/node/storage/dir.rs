@@ -28,7 +28,9 @@ fn a_real_dir_removed_moved_or_replaced_is_noticed() {
         match case {
             "removed" => remove_dir(&home),
             "moved" => std::fs::rename(&home, dir.path().join("elsewhere")).unwrap(),
-            "linked" => std::fs::hard_link(home.join(SUPERBLOCK), dir.path().join("second name")).unwrap(),
+            "linked" => {
+                std::fs::hard_link(home.join(SUPERBLOCK), dir.path().join("second name")).unwrap()
+            }
             _ => {
                 let copy = dir.path().join("copy");
                 std::fs::create_dir(&copy).unwrap();
@@ -37,7 +39,11 @@ fn a_real_dir_removed_moved_or_replaced_is_noticed() {
                 std::fs::rename(copy, &home).unwrap();
             }
         }
-        assert_eq!(store(&target, 2, SMALL), Err(ShardError::TargetOut), "{case}");
+        assert_eq!(
+            store(&target, 2, SMALL),
+            Err(ShardError::TargetOut),
+            "{case}"
+        );
         assert!(target.poison_reason().is_some(), "{case}");
     }
 }
@@ -51,13 +57,35 @@ fn foreign_directory_is_rejected() {
     let target = create(disk(), config).unwrap();
     assert!(matches!(open(disk(), config), Err(OpenError::InUse)));
     drop(target);
-    assert!(matches!(create(disk(), config), Err(OpenError::Exists { target: TARGET })));
-    let other = TargetSettings { cluster: ClusterId([1; 16]), ..config };
-    assert!(matches!(open(disk(), other), Err(OpenError::WrongCluster { found: CLUSTER, .. })));
-    for other in
-        [TargetSettings { target: TargetId(1), ..config }, TargetSettings { node: NodeId(1), ..config }]
-    {
-        assert!(matches!(open(disk(), other), Err(OpenError::WrongTarget { found: (NODE, TARGET), .. })));
+    assert!(matches!(
+        create(disk(), config),
+        Err(OpenError::Exists { target: TARGET })
+    ));
+    let other = TargetSettings {
+        cluster: ClusterId([1; 16]),
+        ..config
+    };
+    assert!(matches!(
+        open(disk(), other),
+        Err(OpenError::WrongCluster { found: CLUSTER, .. })
+    ));
+    for other in [
+        TargetSettings {
+            target: TargetId(1),
+            ..config
+        },
+        TargetSettings {
+            node: NodeId(1),
+            ..config
+        },
+    ] {
+        assert!(matches!(
+            open(disk(), other),
+            Err(OpenError::WrongTarget {
+                found: (NODE, TARGET),
+                ..
+            })
+        ));
     }
     let superblock = dir.path().join(SUPERBLOCK);
     let good = std::fs::read(&superblock).unwrap();
@@ -66,7 +94,10 @@ fn foreign_directory_is_rejected() {
     std::fs::write(&superblock, &one_copy).unwrap();
     drop(open(disk(), config).unwrap());
     std::fs::write(&superblock, vec![0; good.len()]).unwrap();
-    assert!(matches!(open(disk(), config), Err(OpenError::SuperblockDamaged)));
+    assert!(matches!(
+        open(disk(), config),
+        Err(OpenError::SuperblockDamaged)
+    ));
     std::fs::remove_file(&superblock).unwrap();
     assert!(matches!(open(disk(), config), Err(OpenError::Missing)));
     assert!(matches!(create(disk(), config), Err(OpenError::NotEmpty)));
@@ -76,11 +107,19 @@ fn foreign_directory_is_rejected() {
 fn unreadable_superblock_is_not_treated_as_damaged_or_replaced() {
     let fixture = Fixture::new();
     drop(create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap());
-    fixture.disk.set_faults(Faults { fail_reads: true, ..Faults::default() });
-    for rejected in
-        [open(fixture.disk.clone(), settings(SEGMENT, 4)), create(fixture.disk.clone(), settings(SEGMENT, 4))]
-    {
-        assert!(matches!(rejected, Err(OpenError::Disk(_))), "{:?}", rejected.err());
+    fixture.disk.set_faults(Faults {
+        fail_reads: true,
+        ..Faults::default()
+    });
+    for rejected in [
+        open(fixture.disk.clone(), settings(SEGMENT, 4)),
+        create(fixture.disk.clone(), settings(SEGMENT, 4)),
+    ] {
+        assert!(
+            matches!(rejected, Err(OpenError::Disk(_))),
+            "{:?}",
+            rejected.err()
+        );
     }
     fixture.disk.set_faults(Faults::default());
     drop(open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap());
@@ -89,7 +128,10 @@ fn unreadable_superblock_is_not_treated_as_damaged_or_replaced() {
 #[test]
 fn interrupted_creation_can_be_retried() {
     let mut fixture = Fixture::new();
-    fixture.disk.set_faults(Faults { fail_flush_after: Some(0), ..Faults::default() });
+    fixture.disk.set_faults(Faults {
+        fail_flush_after: Some(0),
+        ..Faults::default()
+    });
     assert!(create(fixture.disk.clone(), settings(SEGMENT, 4)).is_err());
     fixture.cut_power(3, None);
     assert!(matches!(

@@ -2,8 +2,8 @@
 
 use super::{SEGMENT, SMALL};
 use crate::support::{
-    Fixture, TARGET, create, delete, fetch, key, open, settings, start_store, start_verify, store, verify,
-    wait,
+    Fixture, TARGET, create, delete, fetch, key, open, settings, start_store, start_verify, store,
+    verify, wait,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -23,15 +23,30 @@ fn group_flush_precedes_every_acknowledgement() {
     for number in 1..=20 {
         let (_, flushes) = fixture.disk.counts();
         assert_eq!(store(&target, number, SMALL), Ok(()));
-        assert!(fixture.disk.counts().1 > flushes, "acknowledged without a flush");
+        assert!(
+            fixture.disk.counts().1 > flushes,
+            "acknowledged without a flush"
+        );
     }
-    assert_eq!(target.status().flushes - before, 20, "sequential stores take one flush each");
-    fixture.disk.set_faults(Faults { flush_delay: Duration::from_millis(20), ..Faults::default() });
+    assert_eq!(
+        target.status().flushes - before,
+        20,
+        "sequential stores take one flush each"
+    );
+    fixture.disk.set_faults(Faults {
+        flush_delay: Duration::from_millis(20),
+        ..Faults::default()
+    });
     let before = target.status().flushes;
-    let responses: Vec<_> = (100..200).map(|number| start_store(&target, number, SMALL)).collect();
+    let responses: Vec<_> = (100..200)
+        .map(|number| start_store(&target, number, SMALL))
+        .collect();
     assert!(responses.iter().all(|response| wait(response) == Ok(())));
     let flushes = target.status().flushes - before;
-    assert!((1..=10).contains(&flushes), "100 stores at once took {flushes} flushes");
+    assert!(
+        (1..=10).contains(&flushes),
+        "100 stores at once took {flushes} flushes"
+    );
 }
 
 #[test]
@@ -46,7 +61,10 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
     let target = Target::create(fixture.disk.clone(), settings(SEGMENT, 4), on_poison).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
     fixture.wait_until_idle();
-    fixture.disk.set_faults(Faults { fail_flush_after: Some(0), ..Faults::default() });
+    fixture.disk.set_faults(Faults {
+        fail_flush_after: Some(0),
+        ..Faults::default()
+    });
     assert_eq!(store(&target, 2, SMALL), Err(ShardError::TargetOut));
     // The disk's next flush would succeed, but the target must not retry.
     let (writes, flushes) = fixture.disk.counts();
@@ -62,11 +80,18 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
         Err(ShardError::TargetOut),
         "a copy on a poisoned target must not count as verified"
     );
-    assert_eq!(delete(&target, vec![key(1, SMALL)]), Err(ShardError::TargetOut));
+    assert_eq!(
+        delete(&target, vec![key(1, SMALL)]),
+        Err(ShardError::TargetOut)
+    );
     assert!(!target.status().healthy);
     assert!(target.poison_reason().unwrap().contains("flush"));
     drop(target);
-    assert_eq!(fixture.disk.counts(), (writes, flushes), "a poisoned target touched the disk");
+    assert_eq!(
+        fixture.disk.counts(),
+        (writes, flushes),
+        "a poisoned target touched the disk"
+    );
     assert_eq!(poisoned.load(Ordering::SeqCst), 1);
     fixture.cut_power(0, None);
     let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
@@ -83,18 +108,31 @@ fn a_failed_or_torn_write_poisons_and_leaves_no_half_shard() {
         fixture.wait_until_idle();
         let faults = Faults::default();
         fixture.disk.set_faults(if torn {
-            Faults { tear_write_after: Some(0), ..faults }
+            Faults {
+                tear_write_after: Some(0),
+                ..faults
+            }
         } else {
-            Faults { fail_writes_after: Some(0), ..faults }
+            Faults {
+                fail_writes_after: Some(0),
+                ..faults
+            }
         });
         assert_eq!(store(&target, 2, 40_000), Err(ShardError::TargetOut));
         drop(target);
         for seed in 0..8 {
-            let mut again = Fixture { disk: fixture.disk.clone(), ..Fixture::new() };
+            let mut again = Fixture {
+                disk: fixture.disk.clone(),
+                ..Fixture::new()
+            };
             again.cut_power(seed, None);
             let target = open(again.disk.clone(), settings(SEGMENT, 4)).unwrap();
             assert_eq!(fetch(&target, 1, SMALL), Ok(()));
-            assert_eq!(fetch(&target, 2, 40_000), Err(ShardError::NotFound), "torn {torn}, seed {seed}");
+            assert_eq!(
+                fetch(&target, 2, 40_000),
+                Err(ShardError::NotFound),
+                "torn {torn}, seed {seed}"
+            );
             assert_eq!(store(&target, 2, 40_000), Ok(()));
             assert_eq!(fetch(&target, 2, 40_000), Ok(()));
         }
@@ -108,16 +146,23 @@ fn recovery_flushes_unflushed_records() {
     let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
     fixture.wait_until_idle();
-    fixture.disk.set_faults(Faults { flush_delay: Duration::from_millis(300), ..Faults::default() });
+    fixture.disk.set_faults(Faults {
+        flush_delay: Duration::from_millis(300),
+        ..Faults::default()
+    });
     let (writes, _) = fixture.disk.counts();
     let response = start_store(&target, 2, SMALL);
     while fixture.disk.counts().0 == writes {
         std::thread::sleep(Duration::from_millis(1));
     }
-    let died = fixture.disk.after_process_death(&fixture.dir.path().join("index-died"));
+    let died = fixture
+        .disk
+        .after_process_death(&fixture.dir.path().join("index-died"));
     assert_eq!(wait(&response), Ok(()));
-    let lost =
-        Fixture { disk: died.after_power_cut(0, &fixture.dir.path().join("index-lost")), ..Fixture::new() };
+    let lost = Fixture {
+        disk: died.after_power_cut(0, &fixture.dir.path().join("index-lost")),
+        ..Fixture::new()
+    };
     let target = open(lost.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(
         fetch(&target, 2, SMALL),
@@ -126,10 +171,17 @@ fn recovery_flushes_unflushed_records() {
     );
     fixture.disk = died;
     // Long enough that no flush of zeroed-ahead space completes before the power cut.
-    fixture.disk.set_faults(Faults { flush_delay: Duration::from_millis(300), ..Faults::default() });
+    fixture.disk.set_faults(Faults {
+        flush_delay: Duration::from_millis(300),
+        ..Faults::default()
+    });
     let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 2, SMALL), Ok(()));
-    assert_eq!(target.status().shards, 2, "the second store must be deduplicated");
+    assert_eq!(
+        target.status().shards,
+        2,
+        "the second store must be deduplicated"
+    );
     fixture.cut_power(0, None);
     let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(fetch(&target, 2, SMALL), Ok(()));
@@ -147,7 +199,10 @@ fn storage_thread_panic_poisons_target_and_fails_waiters() {
         let target = Target::create(fixture.disk.clone(), settings(SEGMENT, 4), on_poison).unwrap();
         assert_eq!(store(&target, 0, SMALL), Ok(()));
         fixture.wait_until_idle();
-        fixture.disk.set_faults(Faults { panic_at: Some(call), ..Faults::default() });
+        fixture.disk.set_faults(Faults {
+            panic_at: Some(call),
+            ..Faults::default()
+        });
         // The current job is dropped with its thread; every other job gets a response.
         let responses: Vec<_> = (1..200)
             .map(|number| match call {
@@ -155,9 +210,16 @@ fn storage_thread_panic_poisons_target_and_fails_waiters() {
                 DiskOp::Create | DiskOp::Write => start_store(&target, number, SMALL),
             })
             .collect();
-        let responses: Vec<_> =
-            responses.iter().map(|response| response.recv_timeout(Duration::from_secs(10))).collect();
-        assert!(responses.iter().all(|response| *response != Err(RecvTimeoutError::Timeout)), "{call:?}");
+        let responses: Vec<_> = responses
+            .iter()
+            .map(|response| response.recv_timeout(Duration::from_secs(10)))
+            .collect();
+        assert!(
+            responses
+                .iter()
+                .all(|response| *response != Err(RecvTimeoutError::Timeout)),
+            "{call:?}"
+        );
         // The target is poisoned first, and stops serving reads shortly afterwards.
         for _ in 0..500 {
             if fetch(&target, 0, SMALL) == Err(ShardError::TargetOut) {
@@ -165,10 +227,16 @@ fn storage_thread_panic_poisons_target_and_fails_waiters() {
             }
             std::thread::sleep(Duration::from_millis(10));
         }
-        assert!(target.poison_reason().unwrap().contains("panicked"), "{call:?}");
+        assert!(
+            target.poison_reason().unwrap().contains("panicked"),
+            "{call:?}"
+        );
         assert_eq!(fetch(&target, 0, SMALL), Err(ShardError::TargetOut));
         assert_eq!(store(&target, 500, SMALL), Err(ShardError::TargetOut));
-        assert_eq!(delete(&target, vec![key(0, SMALL)]), Err(ShardError::TargetOut));
+        assert_eq!(
+            delete(&target, vec![key(0, SMALL)]),
+            Err(ShardError::TargetOut)
+        );
         drop(target);
         assert_eq!(poisoned.load(Ordering::SeqCst), 1, "{call:?}");
     }
@@ -180,13 +248,23 @@ fn recovery_rewrites_records_whose_flush_failed() {
     let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
     fixture.wait_until_idle();
-    fixture.disk.set_faults(Faults { fail_flush_after: Some(0), ..Faults::default() });
+    fixture.disk.set_faults(Faults {
+        fail_flush_after: Some(0),
+        ..Faults::default()
+    });
     assert_eq!(store(&target, 2, SMALL), Err(ShardError::TargetOut));
-    // The process dies before reporting the poisoned target. The record is readable, but the next flush would succeed without writing it.
-    fixture.disk = fixture.disk.after_process_death(&fixture.dir.path().join("index-died"));
+    // The process dies before reporting the poisoned target. The record is readable, but the next
+    // flush would succeed without writing it.
+    fixture.disk = fixture
+        .disk
+        .after_process_death(&fixture.dir.path().join("index-died"));
     let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 2, SMALL), Ok(()));
-    assert_eq!(target.status().shards, 2, "the second store must be deduplicated");
+    assert_eq!(
+        target.status().shards,
+        2,
+        "the second store must be deduplicated"
+    );
     fixture.cut_power(0, None);
     let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(fetch(&target, 2, SMALL), Ok(()));
@@ -197,10 +275,16 @@ fn fetches_do_not_wait_for_verifies() {
     let fixture = Fixture::new();
     let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
-    fixture.disk.set_faults(Faults { read_delay: Duration::from_millis(5), ..Faults::default() });
+    fixture.disk.set_faults(Faults {
+        read_delay: Duration::from_millis(5),
+        ..Faults::default()
+    });
     let verifies: Vec<_> = (0..100).map(|_| start_verify(&target, 1, SMALL)).collect();
     assert_eq!(fetch(&target, 1, SMALL), Ok(()));
-    let before = verifies.iter().filter(|response| response.try_recv().is_ok()).count();
+    let before = verifies
+        .iter()
+        .filter(|response| response.try_recv().is_ok())
+        .count();
     assert!(before < 30, "{before} copies were verified first");
     fixture.disk.set_faults(Faults::default());
 }

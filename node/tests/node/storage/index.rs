@@ -18,7 +18,10 @@ fn listed(target: &TestTarget, limit: usize) -> Vec<tenfour_node::store::ShardKe
         let page = target.copies(after, limit).unwrap();
         found.extend(page.copies.iter().map(|held| held.key));
         match page.next {
-            Some(next) => assert!(Some(next) > after.replace(next), "the page cursor must advance"),
+            Some(next) => assert!(
+                Some(next) > after.replace(next),
+                "the page cursor must advance"
+            ),
             None => return found,
         }
     }
@@ -30,7 +33,10 @@ fn shard_deleted_and_stored_again_survives_rebuild() {
     let config = settings(SEGMENT, 4);
     let target = create(fixture.disk.clone(), config).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
-    assert_eq!(delete(&target, vec![key(1, SMALL), key(2, SMALL), key(1, SMALL)]), Ok(()));
+    assert_eq!(
+        delete(&target, vec![key(1, SMALL), key(2, SMALL), key(1, SMALL)]),
+        Ok(())
+    );
     assert_eq!(store(&target, 1, SMALL), Ok(()));
     drop(target);
     fixture.cut_power(0, None);
@@ -45,7 +51,9 @@ fn the_index_dir_can_be_deleted_at_any_time() {
     let disk = || RealDisk::open(dir.path()).unwrap();
     let config = settings(8 << 20, 8);
     let target = create(disk(), config).unwrap();
-    let responses: Vec<_> = (0..3000).map(|number| start_store(&target, number, SMALL)).collect();
+    let responses: Vec<_> = (0..3000)
+        .map(|number| start_store(&target, number, SMALL))
+        .collect();
     assert!(responses.iter().all(|response| wait(response) == Ok(())));
     let status = target.status();
     drop(target);
@@ -69,7 +77,12 @@ fn the_index_dir_can_be_deleted_at_any_time() {
             (status.shards, status.used_bytes),
             "{case}"
         );
-        assert!((0..3000).step_by(97).all(|number| fetch(&target, number, SMALL) == Ok(())), "{case}");
+        assert!(
+            (0..3000)
+                .step_by(97)
+                .all(|number| fetch(&target, number, SMALL) == Ok(())),
+            "{case}"
+        );
     }
 }
 
@@ -79,7 +92,10 @@ fn listing_merges_memory_and_disk_and_omits_tombstoned() {
     let config = settings(4 << 20, 8);
     let target = create(fixture.disk.clone(), config).unwrap();
     let put = |target: &TestTarget, numbers: &[u64]| {
-        let responses: Vec<_> = numbers.iter().map(|number| start_store(target, *number, SMALL)).collect();
+        let responses: Vec<_> = numbers
+            .iter()
+            .map(|number| start_store(target, *number, SMALL))
+            .collect();
         assert!(responses.iter().all(|response| wait(response) == Ok(())));
     };
     let mut present: std::collections::BTreeSet<u64> = (0..300).step_by(3).collect();
@@ -90,7 +106,13 @@ fn listing_merges_memory_and_disk_and_omits_tombstoned() {
     let (more, deleted): (Vec<u64>, Vec<u64>) = ((1..400).step_by(7).collect(), (0..90).collect());
     put(&target, &more);
     present.extend(&more);
-    assert_eq!(delete(&target, deleted.iter().map(|number| key(*number, SMALL)).collect()), Ok(()));
+    assert_eq!(
+        delete(
+            &target,
+            deleted.iter().map(|number| key(*number, SMALL)).collect()
+        ),
+        Ok(())
+    );
     present.retain(|number| *number >= 90);
     let expected: Vec<_> = present.iter().map(|number| key(*number, SMALL)).collect();
     for limit in [1, 7, 64, 1000] {
@@ -116,18 +138,33 @@ fn stale_index_does_not_corrupt_counts_of_reused_segment() {
     let old = fixture.dir.path().join("old");
     copy_dir(&fixture.index_dir(), &old);
     let target = open(fixture.disk.clone(), config).unwrap();
-    assert_eq!(delete(&target, (0..40).map(|number| key(number, SMALL)).collect()), Ok(()));
-    // Churn until the segments of the first shards, and those with their tombstones, have been recycled.
+    assert_eq!(
+        delete(&target, (0..40).map(|number| key(number, SMALL)).collect()),
+        Ok(())
+    );
+    // Churn until the segments of the first shards, and those with their tombstones, have been
+    // recycled.
     for round in 1..8 {
         let numbers = round * 100..round * 100 + 40;
-        numbers.clone().for_each(|number| assert_eq!(store_when_space_is_free(&target, number), Ok(())));
-        assert_eq!(delete(&target, numbers.map(|number| key(number, SMALL)).collect()), Ok(()));
+        numbers
+            .clone()
+            .for_each(|number| assert_eq!(store_when_space_is_free(&target, number), Ok(())));
+        assert_eq!(
+            delete(&target, numbers.map(|number| key(number, SMALL)).collect()),
+            Ok(())
+        );
     }
     let present = (2000..2040).chain(0..20);
-    present.clone().for_each(|number| assert_eq!(store_when_space_is_free(&target, number), Ok(())));
+    present
+        .clone()
+        .for_each(|number| assert_eq!(store_when_space_is_free(&target, number), Ok(())));
     fixture.cut_power(0, Some(&old));
     let target = open(fixture.disk.clone(), config).unwrap();
-    assert!(present.clone().all(|number| fetch(&target, number, SMALL) == Ok(())));
+    assert!(
+        present
+            .clone()
+            .all(|number| fetch(&target, number, SMALL) == Ok(()))
+    );
     assert_eq!(target.status().shards, present.count() as u64);
 }
 
@@ -139,24 +176,47 @@ fn a_target_whose_index_has_no_room() {
     let target = create(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
     fixture.wait_until_idle();
-    fixture.disk.set_faults(Faults { space_bytes: Some(0), ..Faults::default() });
-    setrlimit(Resource::Fsize, Rlimit { current: Some(0), maximum: None }).unwrap();
+    fixture.disk.set_faults(Faults {
+        space_bytes: Some(0),
+        ..Faults::default()
+    });
+    setrlimit(
+        Resource::Fsize,
+        Rlimit {
+            current: Some(0),
+            maximum: None,
+        },
+    )
+    .unwrap();
     target.save_value("note", b"of somebody");
     assert_eq!(delete(&target, vec![key(1, SMALL)]), Ok(()));
     assert_eq!(store(&target, 2, SMALL), Ok(()));
     target.close();
     println!("\npoisoned: {:?}", target.poison_reason());
-    setrlimit(Resource::Fsize, Rlimit { current: None, maximum: None }).unwrap();
+    setrlimit(
+        Resource::Fsize,
+        Rlimit {
+            current: None,
+            maximum: None,
+        },
+    )
+    .unwrap();
     fixture.disk.set_faults(Faults::default());
     drop(target);
     let target = open(fixture.disk.clone(), settings(SEGMENT, 4)).unwrap();
-    assert_eq!((fetch(&target, 1, SMALL), fetch(&target, 2, SMALL)), (Err(ShardError::NotFound), Ok(())));
+    assert_eq!(
+        (fetch(&target, 1, SMALL), fetch(&target, 2, SMALL)),
+        (Err(ShardError::NotFound), Ok(()))
+    );
 }
 
 #[test]
 fn index_out_of_space_does_not_poison_target() {
     let output = run_in_subprocess("storage::index::a_target_whose_index_has_no_room", &[]);
-    assert!(output.contains("poisoned: None") && output.contains("1 passed"), "{output}");
+    assert!(
+        output.contains("poisoned: None") && output.contains("1 passed"),
+        "{output}"
+    );
 }
 
 /// Runs with the file descriptor limit exhausted.
@@ -171,15 +231,31 @@ fn a_target_without_descriptors() {
     drop(target);
     let target = open(disk(), config).unwrap();
     let original_limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..original_limit }).unwrap();
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: Some(0),
+            ..original_limit
+        },
+    )
+    .unwrap();
     for _ in 0..20 {
         assert_eq!(verify(&target, 0, SMALL), Err(ShardError::Overloaded));
         assert_eq!(fetch(&target, 1, SMALL), Err(ShardError::Overloaded));
     }
     // More than fits into the segments that are already open.
-    let responses: Vec<_> = (100..300).map(|number| start_store(&target, number, SMALL)).collect();
-    // The last store cannot complete. The wait also gives a faulty implementation time to poison the target.
-    assert!(responses.last().unwrap().recv_timeout(Duration::from_secs(2)).is_err());
+    let responses: Vec<_> = (100..300)
+        .map(|number| start_store(&target, number, SMALL))
+        .collect();
+    // The last store cannot complete. The wait also gives a faulty implementation time to poison
+    // the target.
+    assert!(
+        responses
+            .last()
+            .unwrap()
+            .recv_timeout(Duration::from_secs(2))
+            .is_err()
+    );
     setrlimit(Resource::Nofile, original_limit).unwrap();
     assert!(responses.iter().all(|response| wait(response) == Ok(())));
     assert!((0..300).all(|number| fetch(&target, number, SMALL) == Ok(())));
@@ -189,7 +265,10 @@ fn a_target_without_descriptors() {
 #[test]
 fn descriptor_exhaustion_does_not_poison_target() {
     let output = run_in_subprocess("storage::index::a_target_without_descriptors", &[]);
-    assert!(output.contains("poisoned: None") && output.contains("1 passed"), "{output}");
+    assert!(
+        output.contains("poisoned: None") && output.contains("1 passed"),
+        "{output}"
+    );
 }
 
 /// Runs while the process temporarily can neither write nor reopen the index.
@@ -199,12 +278,30 @@ fn a_target_whose_index_is_closed_for_a_while() {
     let fixture = Fixture::new();
     let target = create(fixture.disk.clone(), settings(SEGMENT, 64)).unwrap();
     let (files, length) = (getrlimit(Resource::Nofile), getrlimit(Resource::Fsize));
-    setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..files }).unwrap();
-    setrlimit(Resource::Fsize, Rlimit { current: Some(0), ..length }).unwrap();
-    // Enough to trigger a checkpoint. On a busy machine, that closes the index before the last store.
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: Some(0),
+            ..files
+        },
+    )
+    .unwrap();
+    setrlimit(
+        Resource::Fsize,
+        Rlimit {
+            current: Some(0),
+            ..length
+        },
+    )
+    .unwrap();
+    // Enough to trigger a checkpoint. On a busy machine, that closes the index before the last
+    // store.
     let is_stored = |number: &u64| {
         let result = store_when_space_is_free(&target, *number);
-        assert!(matches!(result, Ok(()) | Err(ShardError::Overloaded)), "{result:?}");
+        assert!(
+            matches!(result, Ok(()) | Err(ShardError::Overloaded)),
+            "{result:?}"
+        );
         result.is_ok()
     };
     let stored = (0..1200).take_while(is_stored).count() as u64;
@@ -215,7 +312,11 @@ fn a_target_whose_index_is_closed_for_a_while() {
         }
     };
     until(ShardError::Overloaded);
-    assert_eq!(fetch(&target, 1, SMALL), Ok(()), "rows in memory must still be served");
+    assert_eq!(
+        fetch(&target, 1, SMALL),
+        Ok(()),
+        "rows in memory must still be served"
+    );
     setrlimit(Resource::Fsize, length).unwrap();
     setrlimit(Resource::Nofile, files).unwrap();
     until(ShardError::NotFound);
@@ -225,6 +326,12 @@ fn a_target_whose_index_is_closed_for_a_while() {
 
 #[test]
 fn closed_index_returns_retryable_error() {
-    let output = run_in_subprocess("storage::index::a_target_whose_index_is_closed_for_a_while", &[]);
-    assert!(output.contains("poisoned: None") && output.contains("1 passed"), "{output}");
+    let output = run_in_subprocess(
+        "storage::index::a_target_whose_index_is_closed_for_a_while",
+        &[],
+    );
+    assert!(
+        output.contains("poisoned: None") && output.contains("1 passed"),
+        "{output}"
+    );
 }

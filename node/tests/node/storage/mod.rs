@@ -18,7 +18,8 @@ use tenfour_types::shard_service::ShardError;
 const SMALL: usize = SHARD_BYTES_MIN;
 const SEGMENT: u32 = 256 << 10;
 
-/// Stores a shard, retrying while the target is full. Freed space becomes available within a second.
+/// Stores a shard, retrying while the target is full. Freed space becomes available within a
+/// second.
 fn store_when_space_is_free(target: &TestTarget, number: u64) -> Result<(), ShardError> {
     let mut result = store(target, number, SMALL);
     for _ in 0..30 {

@@ -1,4 +1,5 @@
-//! Damage anywhere in the index files causes a rebuild, whether it is found at startup or by a later read. Neither the target nor any shard is lost.
+//! Damage anywhere in the index files causes a rebuild, whether it is found at startup or by a
+//! later read. Neither the target nor any shard is lost.
 
 use super::{SEGMENT, SMALL, store_when_space_is_free};
 use crate::damaged::{after_rebuild, files, flip, flush, retry_while_busy};
@@ -9,18 +10,33 @@ use tenfour_node::store::TargetSettings;
 use tenfour_types::shard_service::ShardError;
 
 const SETTINGS: fn() -> TargetSettings = || settings(SEGMENT, 40);
-/// Stores shards and deletes some, across several checkpoints. Returns the present and the deleted ones.
+/// Stores shards and deletes some, across several checkpoints. Returns the present and the deleted
+/// ones.
 fn populate(fixture: &mut Fixture) -> (Vec<u64>, Vec<u64>) {
     let target = create(fixture.disk.clone(), SETTINGS()).unwrap();
     let (mut present, mut deleted) = (Vec::new(), Vec::new());
     let mut target = Some(target);
     for part in 0..3 {
-        let current = target.take().unwrap_or_else(|| open(fixture.disk.clone(), SETTINGS()).unwrap());
+        let current = target
+            .take()
+            .unwrap_or_else(|| open(fixture.disk.clone(), SETTINGS()).unwrap());
         let numbers = part * 100..(part + 1) * 100;
-        let responses: Vec<_> = numbers.clone().map(|number| start_store(&current, number, SMALL)).collect();
+        let responses: Vec<_> = numbers
+            .clone()
+            .map(|number| start_store(&current, number, SMALL))
+            .collect();
         assert!(responses.iter().all(|response| wait(response) == Ok(())));
         let (kept, tombstoned): (Vec<u64>, Vec<u64>) = numbers.partition(|number| number % 3 != 0);
-        assert_eq!(delete(&current, tombstoned.iter().map(|number| key(*number, SMALL)).collect()), Ok(()));
+        assert_eq!(
+            delete(
+                &current,
+                tombstoned
+                    .iter()
+                    .map(|number| key(*number, SMALL))
+                    .collect()
+            ),
+            Ok(())
+        );
         present.extend(kept);
         deleted.extend(tombstoned);
         drop(current);
@@ -31,7 +47,11 @@ fn populate(fixture: &mut Fixture) -> (Vec<u64>, Vec<u64>) {
 
 fn check(target: &TestTarget, present: &[u64], deleted: &[u64], what: &str) {
     for number in present {
-        assert_eq!(after_rebuild(target, || fetch(target, *number, SMALL)), Ok(()), "{what}: {number}");
+        assert_eq!(
+            after_rebuild(target, || fetch(target, *number, SMALL)),
+            Ok(()),
+            "{what}: {number}"
+        );
     }
     for number in deleted {
         assert_eq!(
@@ -40,9 +60,19 @@ fn check(target: &TestTarget, present: &[u64], deleted: &[u64], what: &str) {
             "{what}: {number}"
         );
     }
-    let listed = after_rebuild(target, || target.copies(None, 1000)).unwrap().copies.len();
-    assert_eq!((listed, target.status().shards), (present.len(), present.len() as u64), "{what}");
-    assert!(target.status().healthy && target.poison_reason().is_none(), "{what}");
+    let listed = after_rebuild(target, || target.copies(None, 1000))
+        .unwrap()
+        .copies
+        .len();
+    assert_eq!(
+        (listed, target.status().shards),
+        (present.len(), present.len() as u64),
+        "{what}"
+    );
+    assert!(
+        target.status().healthy && target.poison_reason().is_none(),
+        "{what}"
+    );
 }
 
 #[test]
@@ -54,16 +84,21 @@ fn index_damaged_anywhere_is_rebuilt() {
         let name = path.strip_prefix(&intact).unwrap().to_owned();
         let length = path.metadata().unwrap().len();
         // Also corrupt a table's section count, from which fjall sizes an allocation.
-        let parts = std::fs::read(&path).unwrap().windows(4).rposition(|four| four == b"TOC!");
+        let parts = std::fs::read(&path)
+            .unwrap()
+            .windows(4)
+            .rposition(|four| four == b"TOC!");
         let parts = parts.map(|at| at as u64 + 4);
-        let offsets = [0, length / 2, length.saturating_sub(16)].into_iter().chain(parts);
+        let offsets = [0, length / 2, length.saturating_sub(16)]
+            .into_iter()
+            .chain(parts);
         for at in offsets.filter(|at| *at < length) {
             let what = format!("{} at {at} of {length}", name.display());
             println!("{what}");
             fixture.cut_power(0, Some(&intact));
             flip(&fixture.index_dir().join(&name), at);
-            let target =
-                open(fixture.disk.clone(), SETTINGS()).unwrap_or_else(|error| panic!("{what}: {error}"));
+            let target = open(fixture.disk.clone(), SETTINGS())
+                .unwrap_or_else(|error| panic!("{what}: {error}"));
             check(&target, &present, &deleted, &what);
             assert_eq!(store(&target, 1000, SMALL), Ok(()), "{what}");
             assert_eq!(delete(&target, vec![key(1000, SMALL)]), Ok(()), "{what}");
@@ -86,13 +121,18 @@ fn index_damaged_at_runtime_recovers_automatically() {
     }
     let results = (0..300).map(|number| fetch(&target, number, SMALL));
     assert!(
-        results.into_iter().any(|response| response == Err(ShardError::Overloaded)),
+        results
+            .into_iter()
+            .any(|response| response == Err(ShardError::Overloaded)),
         "the damage was not detected"
     );
     check(&target, &present, &deleted, "rebuilt");
     assert_eq!(target.damaged(), [key(5000, SMALL)]);
     assert_eq!(retry_while_busy(|| store(&target, 2001, SMALL)), Ok(()));
-    assert_eq!(retry_while_busy(|| delete(&target, vec![key(2001, SMALL)])), Ok(()));
+    assert_eq!(
+        retry_while_busy(|| delete(&target, vec![key(2001, SMALL)])),
+        Ok(())
+    );
     drop(target);
     let target = open(fixture.disk.clone(), SETTINGS()).unwrap();
     check(&target, &present, &deleted, "and opened again");
@@ -108,18 +148,25 @@ fn journal_damage_affecting_only_counts_loses_no_shard() {
     let target = open(fixture.disk.clone(), config).unwrap();
     (20..60).for_each(|number| assert_eq!(store(&target, number, SMALL), Ok(())));
     drop(target);
-    // Leave the rows in a table and their counts only in the journal, as happens when only one keyspace is flushed.
+    // Leave the rows in a table and their counts only in the journal, as happens when only one
+    // keyspace is flushed.
     flush(&fixture.index_dir(), &["rows"]).unwrap();
     let index = fixture.index_dir();
-    let journal = files(&index).into_iter().find(|path| path.extension().is_some_and(|end| end == "jnl"));
+    let journal = files(&index)
+        .into_iter()
+        .find(|path| path.extension().is_some_and(|end| end == "jnl"));
     let journal = journal.expect("a journal");
     let kept = journal.metadata().unwrap().len();
-    (0..kept.min(64)).step_by(16).for_each(|at| flip(&journal, at));
+    (0..kept.min(64))
+        .step_by(16)
+        .for_each(|at| flip(&journal, at));
     fixture.cut_power(0, Some(&index));
     let target = open(fixture.disk.clone(), config).unwrap();
     assert_eq!(target.status().shards, 60);
     // A segment wrongly counted as dead would now be recycled.
-    let more = (100..400).take_while(|number| store_when_space_is_free(&target, *number) == Ok(())).count();
+    let more = (100..400)
+        .take_while(|number| store_when_space_is_free(&target, *number) == Ok(()))
+        .count();
     assert!(more > 50);
     assert!((0..60).all(|number| fetch(&target, number, SMALL) == Ok(())));
 }

@@ -2,8 +2,8 @@
 
 use super::{SEGMENT, SMALL};
 use crate::support::{
-    Fixture, create, fetch, fetch_range, key, open, payload, record, settings, start_store, store, verify,
-    wait,
+    Fixture, create, fetch, fetch_range, key, open, payload, record, settings, start_store, store,
+    verify, wait,
 };
 use tenfour_node::disk::RealDisk;
 use tenfour_node::store::{Target, TargetSettings};
@@ -18,9 +18,23 @@ fn stored_shards_read_back_whole_and_in_ranges_on_every_kind_of_disk() {
     for plain in [false, true] {
         let dir = dir.path().join(format!("plain-{plain}"));
         std::fs::create_dir(&dir).unwrap();
-        let disk = || if plain { RealDisk::open_plain(&dir) } else { RealDisk::open(&dir) }.unwrap();
+        let disk = || {
+            if plain {
+                RealDisk::open_plain(&dir)
+            } else {
+                RealDisk::open(&dir)
+            }
+            .unwrap()
+        };
         let settings = settings(8 << 20, 4);
-        let sizes = [SMALL, 64, 16 << 10, (16 << 10) + 64, 100_032, SHARD_BYTES_MAX];
+        let sizes = [
+            SMALL,
+            64,
+            16 << 10,
+            (16 << 10) + 64,
+            100_032,
+            SHARD_BYTES_MAX,
+        ];
         let target = create(disk(), settings).unwrap();
         let check = |target: &_| {
             for (number, bytes) in sizes.into_iter().enumerate() {
@@ -30,8 +44,13 @@ fn stored_shards_read_back_whole_and_in_ranges_on_every_kind_of_disk() {
                 let whole = payload(number, bytes);
                 for start in (0..bytes).step_by(CRC_BLOCK_BYTES) {
                     let end = (start + 2 * CRC_BLOCK_BYTES).min(bytes);
-                    let range =
-                        fetch_range(target, key(number, bytes), start as u32, (end - start) as u32).unwrap();
+                    let range = fetch_range(
+                        target,
+                        key(number, bytes),
+                        start as u32,
+                        (end - start) as u32,
+                    )
+                    .unwrap();
                     assert!(range == whole[start..end], "{bytes} bytes from {start}");
                 }
             }
@@ -49,7 +68,10 @@ fn stored_shards_read_back_whole_and_in_ranges_on_every_kind_of_disk() {
         drop(target);
         let target = open(disk(), settings).unwrap();
         check(&target);
-        assert_eq!((target.status().shards, target.status().used_bytes), (sizes.len() as u64, used as u64));
+        assert_eq!(
+            (target.status().shards, target.status().used_bytes),
+            (sizes.len() as u64, used as u64)
+        );
     }
 }
 
@@ -60,9 +82,15 @@ fn a_range_that_cannot_be_verified_is_malformed() {
     assert_eq!(store(&target, 1, 40_000 / 64 * 64), Ok(()));
     let bytes = 40_000 / 64 * 64;
     let key = key(1, bytes);
-    for (offset, length) in
-        [(0, 0), (1, 64), (0, 100), (16 << 10, 100), (0, 1 << 20), (u32::MAX, 64), (48 << 10, 16 << 10)]
-    {
+    for (offset, length) in [
+        (0, 0),
+        (1, 64),
+        (0, 100),
+        (16 << 10, 100),
+        (0, 1 << 20),
+        (u32::MAX, 64),
+        (48 << 10, 16 << 10),
+    ] {
         assert_eq!(
             fetch_range(&target, key, offset, length),
             Err(ShardError::Malformed),
@@ -90,8 +118,14 @@ fn duplicate_store_writes_no_second_copy() {
 #[test]
 fn a_record_for_another_target_is_rejected() {
     let fixture = Fixture::new();
-    let target: Target<_> =
-        create(fixture.disk.clone(), TargetSettings { target: TargetId(8), ..settings(SEGMENT, 4) }).unwrap();
+    let target: Target<_> = create(
+        fixture.disk.clone(),
+        TargetSettings {
+            target: TargetId(8),
+            ..settings(SEGMENT, 4)
+        },
+    )
+    .unwrap();
     assert_eq!(store(&target, 1, SMALL), Err(ShardError::UnknownTarget));
 }
 
@@ -103,14 +137,25 @@ fn rejected_records_return_specific_errors() {
         let mut copy = tenfour_node::disk::AlignedBuffer::zeroed(memory.len());
         copy.copy_from_slice(&memory);
         change(&mut copy);
-        tenfour_node::store::Verified::verify(copy, bytes).map(drop).map_err(|(_, error)| error)
+        tenfour_node::store::Verified::verify(copy, bytes)
+            .map(drop)
+            .map_err(|(_, error)| error)
     };
     let whole = 192 + SMALL;
     assert_eq!(try_bytes(&|_| {}, whole), Ok(()));
     assert_eq!(try_bytes(&|_| {}, whole - 64), Err(ShardError::Malformed));
     assert_eq!(try_bytes(&|_| {}, 0), Err(ShardError::Malformed));
     assert_eq!(try_bytes(&|_| {}, usize::MAX), Err(ShardError::Malformed));
-    assert_eq!(try_bytes(&|bytes| bytes[70] ^= 1, whole), Err(ShardError::Malformed));
-    assert_eq!(try_bytes(&|bytes| bytes[130] ^= 1, whole), Err(ShardError::ChecksumMismatch));
-    assert_eq!(try_bytes(&|bytes| bytes[1000] ^= 1, whole), Err(ShardError::ChecksumMismatch));
+    assert_eq!(
+        try_bytes(&|bytes| bytes[70] ^= 1, whole),
+        Err(ShardError::Malformed)
+    );
+    assert_eq!(
+        try_bytes(&|bytes| bytes[130] ^= 1, whole),
+        Err(ShardError::ChecksumMismatch)
+    );
+    assert_eq!(
+        try_bytes(&|bytes| bytes[1000] ^= 1, whole),
+        Err(ShardError::ChecksumMismatch)
+    );
 }

@@ -2,8 +2,8 @@
 
 use super::{SEGMENT, SMALL, store_when_space_is_free};
 use crate::support::{
-    Fixture, TestTarget, copy_dir, create, delete, fetch, key, open, settings, start_store, store, verify,
-    wait,
+    Fixture, TestTarget, copy_dir, create, delete, fetch, key, open, settings, start_store, store,
+    verify, wait,
 };
 use std::time::Duration;
 use tenfour_node::disk::{Faults, RealDisk};
@@ -14,11 +14,14 @@ use tenfour_types::shard_service::ShardError;
 
 /// Stores the shards concurrently.
 fn put(target: &TestTarget, numbers: impl Iterator<Item = u64>, bytes: usize) {
-    let responses: Vec<_> = numbers.map(|number| start_store(target, number, bytes)).collect();
+    let responses: Vec<_> = numbers
+        .map(|number| start_store(target, number, bytes))
+        .collect();
     assert!(responses.iter().all(|response| wait(response) == Ok(())));
 }
 
-/// Deletes one shard, using a tombstone record of its own. Retries until there is space for it, which takes seconds, or up to a minute on a busy machine.
+/// Deletes one shard, using a tombstone record of its own. Retries until there is space for it,
+/// which takes seconds, or up to a minute on a busy machine.
 fn delete_one(target: &TestTarget, number: u64) {
     let mut result = Err(ShardError::TargetFull);
     for _ in 0..600 {
@@ -33,13 +36,18 @@ fn delete_one(target: &TestTarget, number: u64) {
 
 /// Stores shards until the target is full, and returns their number.
 fn fill(target: &TestTarget) -> u64 {
-    let stored = (0..).find(|number| store(target, *number, SMALL) != Ok(())).unwrap();
+    let stored = (0..)
+        .find(|number| store(target, *number, SMALL) != Ok(()))
+        .unwrap();
     assert_eq!(store(target, stored, SMALL), Err(ShardError::TargetFull));
     stored
 }
 
 fn delete_all(target: &TestTarget, numbers: impl Iterator<Item = u64>, bytes: usize) {
-    assert_eq!(delete(target, numbers.map(|number| key(number, bytes)).collect()), Ok(()));
+    assert_eq!(
+        delete(target, numbers.map(|number| key(number, bytes)).collect()),
+        Ok(())
+    );
 }
 
 /// Waits until compaction is idle, and returns the bytes moved.
@@ -65,7 +73,10 @@ fn full_target_rejects_before_enospc_and_serves_reads() {
         assert!(stored < 1000);
     }
     // Three segments, minus the tombstone reserve.
-    assert_eq!(stored, u64::from(3 * (SEGMENT - FIRST_RECORD) - SEGMENT / 16) / record_bytes(SMALL) as u64);
+    assert_eq!(
+        stored,
+        u64::from(3 * (SEGMENT - FIRST_RECORD) - SEGMENT / 16) / record_bytes(SMALL) as u64
+    );
     assert_eq!(store(&target, 5000, SMALL), Err(ShardError::TargetFull));
     let status = target.status();
     assert!(status.healthy);
@@ -76,7 +87,13 @@ fn full_target_rejects_before_enospc_and_serves_reads() {
     );
     assert!((0..stored).all(|number| fetch(&target, number, SMALL) == Ok(())));
     // Deleting still works on a full target.
-    assert_eq!(delete(&target, (0..stored).map(|number| key(number, SMALL)).collect()), Ok(()));
+    assert_eq!(
+        delete(
+            &target,
+            (0..stored).map(|number| key(number, SMALL)).collect()
+        ),
+        Ok(())
+    );
     assert_eq!(store_when_space_is_free(&target, 5000), Ok(()));
 }
 
@@ -87,10 +104,16 @@ fn scattered_deletions_free_a_full_target() {
     let stored = fill(&target);
     // Delete a small fraction of each segment.
     let is_deleted = |number: u64| number % 7 == 3;
-    (0..stored).filter(|number| is_deleted(*number)).for_each(|number| delete_one(&target, number));
+    (0..stored)
+        .filter(|number| is_deleted(*number))
+        .for_each(|number| delete_one(&target, number));
     assert_eq!(store_when_space_is_free(&target, 5000), Ok(()));
     for number in 0..stored {
-        let expected = if is_deleted(number) { Err(ShardError::NotFound) } else { Ok(()) };
+        let expected = if is_deleted(number) {
+            Err(ShardError::NotFound)
+        } else {
+            Ok(())
+        };
         assert_eq!(fetch(&target, number, SMALL), expected, "{number}");
     }
 }
@@ -106,7 +129,11 @@ fn spare_segments_stay_reserved_after_restart() {
         assert_eq!(store(&target, stored, SMALL), Err(ShardError::TargetFull));
         drop(target);
         let target = open(fixture.disk.clone(), settings(SEGMENT, segments)).unwrap();
-        assert_eq!(store(&target, stored, SMALL), Err(ShardError::TargetFull), "{segments} segments");
+        assert_eq!(
+            store(&target, stored, SMALL),
+            Err(ShardError::TargetFull),
+            "{segments} segments"
+        );
     }
 }
 
@@ -116,8 +143,13 @@ fn new_target_zeroes_little_ahead() {
     let target = create(RealDisk::open(dir.path()).unwrap(), settings(32 << 20, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
     std::thread::sleep(Duration::from_millis(300));
-    let files = std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().metadata().unwrap());
-    let bytes: u64 = files.filter(std::fs::Metadata::is_file).map(|file| file.len()).sum();
+    let files = std::fs::read_dir(dir.path())
+        .unwrap()
+        .map(|file| file.unwrap().metadata().unwrap());
+    let bytes: u64 = files
+        .filter(std::fs::Metadata::is_file)
+        .map(|file| file.len())
+        .sum();
     assert!(bytes < 8 << 20, "zeroed ahead: {bytes} bytes");
     put(&target, 2..40, SHARD_BYTES_MAX);
     assert_eq!(fetch(&target, 39, SHARD_BYTES_MAX), Ok(()));
@@ -127,7 +159,10 @@ fn new_target_zeroes_little_ahead() {
 fn a_disk_that_runs_out_of_space_is_full_not_broken() {
     let fixture = Fixture::new();
     let space_bytes = Some(u64::from(SEGMENT) * 6 + 10_000);
-    fixture.disk.set_faults(Faults { space_bytes, ..Faults::default() });
+    fixture.disk.set_faults(Faults {
+        space_bytes,
+        ..Faults::default()
+    });
     let target = create(fixture.disk.clone(), settings(SEGMENT, 100)).unwrap();
     let stored = fill(&target);
     assert!((60..200).contains(&stored), "{stored} stored");
@@ -147,11 +182,29 @@ fn deleted_shards_stay_deleted_and_segments_are_reused() {
     for round in 0..30_u64 {
         let numbers = round * 50..(round + 1) * 50;
         for number in numbers.clone() {
-            assert_eq!(store_when_space_is_free(&target, number), Ok(()), "round {round}");
+            assert_eq!(
+                store_when_space_is_free(&target, number),
+                Ok(()),
+                "round {round}"
+            );
         }
-        assert!(numbers.clone().all(|number| fetch(&target, number, SMALL) == Ok(())));
-        assert_eq!(delete(&target, numbers.clone().map(|number| key(number, SMALL)).collect()), Ok(()));
-        assert!(numbers.clone().all(|number| fetch(&target, number, SMALL) == Err(ShardError::NotFound)));
+        assert!(
+            numbers
+                .clone()
+                .all(|number| fetch(&target, number, SMALL) == Ok(()))
+        );
+        assert_eq!(
+            delete(
+                &target,
+                numbers.clone().map(|number| key(number, SMALL)).collect()
+            ),
+            Ok(())
+        );
+        assert!(
+            numbers
+                .clone()
+                .all(|number| fetch(&target, number, SMALL) == Err(ShardError::NotFound))
+        );
         if round % 5 == 4 {
             drop(target);
             // Lose the index every second time.
@@ -177,12 +230,19 @@ fn sparse_segments_are_compacted_without_loss() {
     delete_all(&target, (0..800).filter(|number| !is_live(number)), SMALL);
     // Thirteen of sixteen segments are in use and none is fully dead; these shards need ten more.
     for number in 1000..1600 {
-        assert_eq!(store_when_space_is_free(&target, number), Ok(()), "{number}");
+        assert_eq!(
+            store_when_space_is_free(&target, number),
+            Ok(()),
+            "{number}"
+        );
     }
     let check = |target: &TestTarget| {
         for number in (0..800).chain(1000..1600) {
-            let expected =
-                if number >= 1000 || is_live(&number) { Ok(()) } else { Err(ShardError::NotFound) };
+            let expected = if number >= 1000 || is_live(&number) {
+                Ok(())
+            } else {
+                Err(ShardError::NotFound)
+            };
             assert_eq!(fetch(target, number, SMALL), expected, "{number}");
             assert_eq!(verify(target, number, SMALL), expected, "{number}");
         }
@@ -190,7 +250,10 @@ fn sparse_segments_are_compacted_without_loss() {
     };
     check(&target);
     let moved = wait_for_compaction(&target);
-    assert!(moved >= 100 * record_bytes(SMALL) as u64, "{moved} bytes moved");
+    assert!(
+        moved >= 100 * record_bytes(SMALL) as u64,
+        "{moved} bytes moved"
+    );
     check(&target);
     drop(target);
     fixture.cut_power(0, None);
@@ -207,7 +270,10 @@ fn compaction_of_large_records_terminates_and_frees_full_target() {
         pairs += 1;
         assert!(pairs < 20);
     }
-    assert!(pairs >= 9, "expected one pair per segment, except the spare: {pairs}");
+    assert!(
+        pairs >= 9,
+        "expected one pair per segment, except the spare: {pairs}"
+    );
     delete_all(&target, 1000..1000 + pairs, small);
     // A segment fits two and a half of them, so compaction moves some and then stops.
     wait_for_compaction(&target);
@@ -218,7 +284,11 @@ fn compaction_of_large_records_terminates_and_frees_full_target() {
     assert!((0..pairs).all(|number| fetch(&target, number, large) == Ok(())));
     delete_all(&target, 0..pairs, large);
     for number in 2000..2400 {
-        assert_eq!(store_when_space_is_free(&target, number), Ok(()), "{number}");
+        assert_eq!(
+            store_when_space_is_free(&target, number),
+            Ok(()),
+            "{number}"
+        );
     }
 }
 
@@ -234,7 +304,10 @@ fn compaction_survives_power_cut() {
         copy_dir(&fixture.index_dir(), &old_index);
         let target = open(fixture.disk.clone(), config).unwrap();
         delete_all(&target, (0..500).filter(|number| number % 5 != 0), SMALL);
-        fixture.disk.set_faults(Faults { flush_delay: Duration::from_micros(500), ..Faults::default() });
+        fixture.disk.set_faults(Faults {
+            flush_delay: Duration::from_micros(500),
+            ..Faults::default()
+        });
         let limit = seed * 8 * record_bytes(SMALL) as u64;
         for _ in 0..1000 {
             if target.moved_bytes() >= limit {
@@ -248,8 +321,16 @@ fn compaction_survives_power_cut() {
         drop(target);
         let target = open(fixture.disk.clone(), config).unwrap();
         for number in 0..500 {
-            let expected = if number % 5 == 0 { Ok(()) } else { Err(ShardError::NotFound) };
-            assert_eq!(fetch(&target, number, SMALL), expected, "{number}, seed {seed}");
+            let expected = if number % 5 == 0 {
+                Ok(())
+            } else {
+                Err(ShardError::NotFound)
+            };
+            assert_eq!(
+                fetch(&target, number, SMALL),
+                expected,
+                "{number}, seed {seed}"
+            );
         }
         assert_eq!(target.status().shards, 100, "seed {seed}");
     }

@@ -1,4 +1,5 @@
-//! Tests which segment headers are read at startup: all of them, or only those newer than the last checkpoint, but never too few.
+//! Tests which segment headers are read at startup: all of them, or only those newer than the last
+//! checkpoint, but never too few.
 
 use super::SMALL;
 use crate::damaged::files;
@@ -29,7 +30,8 @@ const JOURNAL_FILE: &str = "lives";
 
 const SETTINGS: fn() -> TargetSettings = || settings(SEGMENT, 1000);
 
-/// Creates a target and reopens it, after which the index's journal file is no longer than its contents.
+/// Creates a target and reopens it, after which the index's journal file is no longer than its
+/// contents.
 fn create_at(fixture: &Fixture, level: Level) -> TestTarget {
     drop(create(fixture.disk.clone(), SETTINGS()).unwrap());
     open_at(fixture, level).0
@@ -45,21 +47,31 @@ fn open_at(fixture: &Fixture, level: Level) -> (TestTarget, u64) {
 }
 
 fn put(target: &TestTarget, numbers: impl Iterator<Item = u64>) {
-    let responses: Vec<_> = numbers.map(|number| start_store(target, number, BYTES)).collect();
+    let responses: Vec<_> = numbers
+        .map(|number| start_store(target, number, BYTES))
+        .collect();
     assert!(responses.iter().all(|response| wait(response) == Ok(())));
 }
 
 fn remove(target: &TestTarget, numbers: impl Iterator<Item = u64>) {
-    assert_eq!(delete(target, numbers.map(|number| key(number, BYTES)).collect()), Ok(()));
+    assert_eq!(
+        delete(target, numbers.map(|number| key(number, BYTES)).collect()),
+        Ok(())
+    );
 }
 
-/// Damages the header of the first segment, which holds shards 0 and 1. A startup that reads this header loses them.
+/// Damages the header of the first segment, which holds shards 0 and 1. A startup that reads this
+/// header loses them.
 fn damage_first_header(fixture: &Fixture) {
-    fixture.disk.damage(&file_name(0), |contents| contents[..8192].fill(0xff));
+    fixture
+        .disk
+        .damage(&file_name(0), |contents| contents[..8192].fill(0xff));
 }
 
 fn has(target: &TestTarget, numbers: impl IntoIterator<Item = u64>) -> bool {
-    numbers.into_iter().all(|number| fetch(target, number, BYTES) == Ok(()))
+    numbers
+        .into_iter()
+        .all(|number| fetch(target, number, BYTES) == Ok(()))
 }
 
 #[test]
@@ -74,9 +86,15 @@ fn start_reads_are_independent_of_segment_count_at_newest_level() {
         reads
     };
     let [few, many] = [40, 600].map(|shards| reads(Level::NEWEST, shards));
-    assert!(many < 30 && many <= few + 10, "{few} reads for 20 segments, {many} for 300");
+    assert!(
+        many < 30 && many <= few + 10,
+        "{few} reads for 20 segments, {many} for 300"
+    );
     let [few, many] = [40, 600].map(|shards| reads(RELEASED, shards));
-    assert!(many >= few + 2 * 250, "{few} reads for 20 segments, {many} for 300");
+    assert!(
+        many >= few + 2 * 250,
+        "{few} reads for 20 segments, {many} for 300"
+    );
 }
 
 #[test]
@@ -92,14 +110,22 @@ fn no_segment_generation_is_missed_at_any_crash_point() {
         damage_first_header(&fixture);
         let (target, _) = open_at(&fixture, Level::NEWEST);
         fixture.wait_until_idle();
-        fixture.disk.set_faults(Faults { fail_writes_after: Some(writes), ..Faults::default() });
+        fixture.disk.set_faults(Faults {
+            fail_writes_after: Some(writes),
+            ..Faults::default()
+        });
         // These go into recycled segments.
-        let stored = (100..140).take_while(|number| store(&target, *number, BYTES) == Ok(())).count() as u64;
+        let stored = (100..140)
+            .take_while(|number| store(&target, *number, BYTES) == Ok(()))
+            .count() as u64;
         drop(target);
         assert!(stored < 40);
         for seed in [0, 5] {
             let what = format!("{writes} writes, {stored} shards, seed {seed}");
-            let mut again = Fixture { disk: fixture.disk.clone(), ..Fixture::new() };
+            let mut again = Fixture {
+                disk: fixture.disk.clone(),
+                ..Fixture::new()
+            };
             again.cut_power(seed, Some(&checkpoint));
             let (target, _) = open_at(&again, Level::NEWEST);
             assert!(has(&target, (0..2).chain(100..100 + stored)), "{what}");
@@ -110,15 +136,23 @@ fn no_segment_generation_is_missed_at_any_crash_point() {
             put(&target, 200..210);
             drop(target);
             let (target, _) = open_at(&again, Level::NEWEST);
-            assert!(has(&target, (0..2).chain(100..100 + stored).chain(200..210)), "{what}, after reopening");
+            assert!(
+                has(&target, (0..2).chain(100..100 + stored).chain(200..210)),
+                "{what}, after reopening"
+            );
         }
     }
 }
 
 /// Opens the fjall journal of the index.
 fn journal(index: &Path) -> File {
-    let found = files(index).into_iter().find(|path| path.extension().is_some_and(|end| end == "jnl"));
-    File::options().write(true).open(found.expect("a journal")).unwrap()
+    let found = files(index)
+        .into_iter()
+        .find(|path| path.extension().is_some_and(|end| end == "jnl"));
+    File::options()
+        .write(true)
+        .open(found.expect("a journal"))
+        .unwrap()
 }
 
 #[test]
@@ -139,22 +173,35 @@ fn partial_checkpoint_is_ignored() {
     damage_first_header(&fixture);
     for part in 0..=12 {
         let length = before + (after - before) * part / 12;
-        let mut again = Fixture { disk: fixture.disk.clone(), ..Fixture::new() };
+        let mut again = Fixture {
+            disk: fixture.disk.clone(),
+            ..Fixture::new()
+        };
         again.cut_power(0, Some(&index));
         journal(&again.index_dir()).set_len(length).unwrap();
         let (target, _) = open_at(&again, Level::NEWEST);
-        assert!(has(&target, (0..10).chain(30..60)), "{length} of {before} to {after}");
-        let gone = (10..30).all(|number| fetch(&target, number, BYTES) == Err(ShardError::NotFound));
-        assert!(gone && target.status().shards == 40, "{length} of {before} to {after}");
+        assert!(
+            has(&target, (0..10).chain(30..60)),
+            "{length} of {before} to {after}"
+        );
+        let gone =
+            (10..30).all(|number| fetch(&target, number, BYTES) == Err(ShardError::NotFound));
+        assert!(
+            gone && target.status().shards == 40,
+            "{length} of {before} to {after}"
+        );
     }
 }
 
 /// Reads the checkpoint and the segment summaries from the index's `meta` keyspace.
 fn read_checkpoint(index: &Path, segments: u32) -> (Vec<u8>, Vec<Option<Vec<u8>>>) {
     let database = Database::builder(index).open().unwrap();
-    let meta = database.keyspace("meta", KeyspaceCreateOptions::default).unwrap();
+    let meta = database
+        .keyspace("meta", KeyspaceCreateOptions::default)
+        .unwrap();
     let get = |key: &[u8]| meta.get(key).unwrap().map(|value| value.to_vec());
-    let summaries = (0..segments).map(|number| get(&[&b"segment"[..], &number.to_be_bytes()].concat()));
+    let summaries =
+        (0..segments).map(|number| get(&[&b"segment"[..], &number.to_be_bytes()].concat()));
     (get(b"checkpoint").unwrap(), summaries.collect())
 }
 
@@ -174,19 +221,32 @@ fn index_stays_compatible_with_release_until_level_is_raised() {
     let (checkpoint, summaries) = read_checkpoint(&fixture.index_dir(), 30);
     assert_eq!(checkpoint[0], 1);
     for (number, summary) in (0..).zip(summaries) {
-        let (summary, mut order) = (summary.unwrap_or_else(|| panic!("no summary of segment {number}")), 0);
+        let (summary, mut order) = (
+            summary.unwrap_or_else(|| panic!("no summary of segment {number}")),
+            0,
+        );
         fixture.disk.damage(&file_name(number), |contents| {
             order = SegmentHeader::from_bytes(contents).unwrap().order;
         });
-        assert_eq!((summary[0], &summary[1..9]), (1, &order.to_le_bytes()[..]), "{number}");
+        assert_eq!(
+            (summary[0], &summary[1..9]),
+            (1, &order.to_le_bytes()[..]),
+            "{number}"
+        );
     }
     assert!(!fixture.disk.names().iter().any(|name| name == JOURNAL_FILE));
     // Simulate the release's checkpoint, which is shorter and stored in only one keyspace.
     {
         let database = Database::builder(fixture.index_dir()).open().unwrap();
-        let keyspace = |name| database.keyspace(name, KeyspaceCreateOptions::default).unwrap();
+        let keyspace = |name| {
+            database
+                .keyspace(name, KeyspaceCreateOptions::default)
+                .unwrap()
+        };
         keyspace("rows").remove("checkpoint").unwrap();
-        keyspace("meta").insert("checkpoint", &checkpoint[..29]).unwrap();
+        keyspace("meta")
+            .insert("checkpoint", &checkpoint[..29])
+            .unwrap();
         database.persist(PersistMode::SyncAll).unwrap();
     }
     let present = || (0..20).chain(30..64);
@@ -200,39 +260,61 @@ fn index_stays_compatible_with_release_until_level_is_raised() {
         "the checkpoint must have version 2, which makes the release rebuild the index"
     );
     let (target, reads) = open_at(&fixture, Level::NEWEST);
-    assert!(reads < 30 && has(&target, present()) && target.status().shards == 54, "{reads} reads");
+    assert!(
+        reads < 30 && has(&target, present()) && target.status().shards == 54,
+        "{reads} reads"
+    );
 }
 
 #[test]
 fn all_headers_are_read_without_intact_generation_journal() {
-    for case in ["missing", "damaged", "older than the checkpoint", "overtaken"] {
+    for case in [
+        "missing",
+        "damaged",
+        "older than the checkpoint",
+        "overtaken",
+    ] {
         let fixture = Fixture::new();
         let target = create_at(&fixture, Level::NEWEST);
         put(&target, 0..40);
         drop(target);
         let mut old = Vec::new();
-        fixture.disk.damage(JOURNAL_FILE, |contents| old.clone_from(contents));
+        fixture
+            .disk
+            .damage(JOURNAL_FILE, |contents| old.clone_from(contents));
         let checkpoint = fixture.dir.path().join("checkpoint");
         copy_dir(&fixture.index_dir(), &checkpoint);
         let (target, reads) = open_at(&fixture, Level::NEWEST);
         assert!(reads < 30, "{reads} reads");
         put(&target, 40..80);
         drop(target);
-        let mut again = Fixture { disk: fixture.disk.clone(), ..Fixture::new() };
-        let index = if case == "overtaken" { checkpoint } else { fixture.index_dir() };
+        let mut again = Fixture {
+            disk: fixture.disk.clone(),
+            ..Fixture::new()
+        };
+        let index = if case == "overtaken" {
+            checkpoint
+        } else {
+            fixture.index_dir()
+        };
         again.cut_power(0, Some(&index));
         again.disk.damage(JOURNAL_FILE, |contents| match case {
             "missing" => contents.clear(),
             "damaged" => contents.iter_mut().for_each(|byte| *byte ^= 0xff),
             "older than the checkpoint" => *contents = old,
             // As if so many generations had started since that the ring buffer has wrapped.
-            _ => contents.chunks_mut(64 << 10).for_each(|copy| copy[..30 * 64].fill(0)),
+            _ => contents
+                .chunks_mut(64 << 10)
+                .for_each(|copy| copy[..30 * 64].fill(0)),
         });
         let (target, reads) = open_at(&again, Level::NEWEST);
         assert!(reads > 80 && has(&target, 0..80), "{case}: {reads} reads");
         drop(target);
         let (target, reads) = open_at(&again, Level::NEWEST);
-        assert!(reads < 30 && has(&target, 0..80), "{case}, after reopening: {reads} reads");
+        assert!(
+            reads < 30 && has(&target, 0..80),
+            "{case}, after reopening: {reads} reads"
+        );
     }
 }
 
@@ -244,7 +326,9 @@ fn damaged_checkpointed_header_is_rewritten() {
     damage_first_header(&fixture);
     let is_header_valid = || {
         let mut header = None;
-        fixture.disk.damage(&file_name(0), |contents| header = SegmentHeader::from_bytes(contents));
+        fixture.disk.damage(&file_name(0), |contents| {
+            header = SegmentHeader::from_bytes(contents)
+        });
         header.is_some()
     };
     for _ in 0..600 {
@@ -271,12 +355,17 @@ fn full_disk_is_served_without_generation_journal() {
     let used: u64 = {
         let mut used = 0;
         for name in fixture.disk.names() {
-            fixture.disk.damage(&name, |contents| used += contents.len() as u64);
+            fixture
+                .disk
+                .damage(&name, |contents| used += contents.len() as u64);
         }
         used
     };
     let space_bytes = Some(used + u64::from(SEGMENT));
-    fixture.disk.set_faults(Faults { space_bytes, ..Faults::default() });
+    fixture.disk.set_faults(Faults {
+        space_bytes,
+        ..Faults::default()
+    });
     target.set_level(Level::NEWEST);
     remove(&target, 0..10);
     drop(target);
@@ -304,10 +393,17 @@ fn make_segments(dir: &Path, count: u32) {
         };
         let mut contents = vec![0; FIRST_RECORD as usize + record_bytes(SMALL)];
         let (headers, record) = contents.split_at_mut(FIRST_RECORD as usize);
-        headers.chunks_mut(4096).for_each(|copy| copy[..64].copy_from_slice(&header.to_bytes()));
+        headers
+            .chunks_mut(4096)
+            .for_each(|copy| copy[..64].copy_from_slice(&header.to_bytes()));
         write_record(record, u64::from(number), SMALL, TARGET);
         let record_bytes = record.len() as u32;
-        let stamp = Stamp { segment: header.generation, sequence: order, record_bytes, offset: FIRST_RECORD };
+        let stamp = Stamp {
+            segment: header.generation,
+            sequence: order,
+            record_bytes,
+            offset: FIRST_RECORD,
+        };
         assert!(stamp.write(crc64, record));
         std::fs::write(dir.join(file_name(number)), contents).unwrap();
     }
@@ -324,7 +420,8 @@ fn measure_start_time() {
     lose_index();
     make_segments(dir.path(), count);
     println!(
-        "| start with {count} segments | served after | index whole after | closed in |\n|---|---:|---:|---:|"
+        "| start with {count} segments | served after | index whole after | closed in \
+         |\n|---|---:|---:|---:|"
     );
     let start = |what: &str, level: Level, read_first: usize| {
         let started = Instant::now();
@@ -340,13 +437,20 @@ fn measure_start_time() {
         std::thread::sleep(Duration::from_millis(500));
         let started = Instant::now();
         drop(target);
-        println!("| {what} | {time_to_serve:.1?} | {whole:.1?} | {:.1?} |", started.elapsed());
+        println!(
+            "| {what} | {time_to_serve:.1?} | {whole:.1?} | {:.1?} |",
+            started.elapsed()
+        );
     };
     start("no index, all read first", RELEASED, usize::MAX);
     lose_index();
     start("no index, served meanwhile", RELEASED, FOREGROUND_SEGMENTS);
     start("level 2", RELEASED, FOREGROUND_SEGMENTS);
     // This start reads the index written at the previous level.
-    start("level 3, for the first time", Level::NEWEST, FOREGROUND_SEGMENTS);
+    start(
+        "level 3, for the first time",
+        Level::NEWEST,
+        FOREGROUND_SEGMENTS,
+    );
     start("level 3", Level::NEWEST, FOREGROUND_SEGMENTS);
 }

@@ -11,7 +11,8 @@ pub(super) const PRODUCE: i16 = 0;
 pub(super) const METADATA: i16 = 3;
 pub(super) const API_VERSIONS: i16 = 18;
 
-/// From version 6 on, a throttling broker responds at once and delays the next request. Before that it delays the response.
+/// From version 6 on, a throttling broker responds at once and delays the next request. Before that
+/// it delays the response.
 const PRODUCE_VERSIONS: RangeInclusive<i16> = 3..=7;
 /// From version 4 on, a request can decline the automatic creation of its topic.
 const METADATA_VERSIONS: RangeInclusive<i16> = 1..=4;
@@ -32,7 +33,8 @@ pub(super) struct TopicMetadata {
 
 pub(super) struct ProduceResponse {
     pub(super) error: i16,
-    /// How long to wait before the next request. It says nothing about whether the record was stored.
+    /// How long to wait before the next request. It says nothing about whether the record was
+    /// stored.
     pub(super) throttle: Duration,
 }
 
@@ -52,11 +54,18 @@ pub(super) fn read_versions(mut body: Bytes) -> io::Result<Versions> {
     check(body.try_get_i16()?)?;
     let mut supported = BTreeMap::new();
     for _ in 0..body.try_get_i32()? {
-        supported.insert(body.try_get_i16()?, body.try_get_i16()?..=body.try_get_i16()?);
+        supported.insert(
+            body.try_get_i16()?,
+            body.try_get_i16()?..=body.try_get_i16()?,
+        );
     }
     let newest = |api: i16, mut ours: RangeInclusive<i16>| {
-        let common = supported.get(&api).and_then(|theirs| ours.rfind(|version| theirs.contains(version)));
-        common.ok_or_else(|| io::Error::other("the Kafka broker supports no compatible protocol version"))
+        let common = supported
+            .get(&api)
+            .and_then(|theirs| ours.rfind(|version| theirs.contains(version)));
+        common.ok_or_else(|| {
+            io::Error::other("the Kafka broker supports no compatible protocol version")
+        })
     };
     Ok(Versions {
         produce: newest(PRODUCE, PRODUCE_VERSIONS)?,
@@ -74,17 +83,29 @@ pub(super) fn metadata_request(version: i16, topic: &str) -> Vec<u8> {
     body
 }
 
-pub(super) fn read_metadata(version: i16, topic: &str, mut body: Bytes) -> io::Result<TopicMetadata> {
+pub(super) fn read_metadata(
+    version: i16,
+    topic: &str,
+    mut body: Bytes,
+) -> io::Result<TopicMetadata> {
     if version >= 3 {
         body.try_get_i32()?; // throttle_time_ms
     }
     let mut brokers = BTreeMap::new();
     for _ in 0..body.try_get_i32()? {
-        let (id, host, port) = (body.try_get_i32()?, get_string(&mut body)?, body.try_get_i32()?);
+        let (id, host, port) = (
+            body.try_get_i32()?,
+            get_string(&mut body)?,
+            body.try_get_i32()?,
+        );
         get_string(&mut body)?; // rack
         brokers.insert(
             id,
-            if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") },
+            if host.contains(':') {
+                format!("[{host}]:{port}")
+            } else {
+                format!("{host}:{port}")
+            },
         );
     }
     if version >= 2 {
@@ -113,7 +134,12 @@ pub(super) fn read_metadata(version: i16, topic: &str, mut body: Bytes) -> io::R
 }
 
 /// A request that all in-sync replicas must acknowledge within `timeout`.
-pub(super) fn produce_request(topic: &str, partition: i32, batch: &[u8], timeout: Duration) -> Vec<u8> {
+pub(super) fn produce_request(
+    topic: &str,
+    partition: i32,
+    batch: &[u8],
+    timeout: Duration,
+) -> Vec<u8> {
     let mut body = Vec::new();
     body.put_i16(-1); // transactional_id
     body.put_i16(-1); // acks
@@ -128,9 +154,15 @@ pub(super) fn produce_request(topic: &str, partition: i32, batch: &[u8], timeout
 }
 
 pub(super) fn read_produce(version: i16, mut body: Bytes) -> io::Result<ProduceResponse> {
-    let (topics, _name, partitions) = (body.try_get_i32()?, get_string(&mut body)?, body.try_get_i32()?);
+    let (topics, _name, partitions) = (
+        body.try_get_i32()?,
+        get_string(&mut body)?,
+        body.try_get_i32()?,
+    );
     if (topics, partitions) != (1, 1) {
-        return Err(io::Error::other("the Kafka broker's response is not for exactly one partition"));
+        return Err(io::Error::other(
+            "the Kafka broker's response is not for exactly one partition",
+        ));
     }
     let (_partition, error) = (body.try_get_i32()?, body.try_get_i16()?);
     let (_base_offset, _log_append_time) = (body.try_get_i64()?, body.try_get_i64()?);

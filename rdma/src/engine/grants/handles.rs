@@ -1,4 +1,5 @@
-//! Grant handles, held by the granting side. Writable memory can be read only after the peer can no longer modify it.
+//! Grant handles, held by the granting side. Writable memory can be read only after the peer can no
+//! longer modify it.
 
 use super::{ADDRESS_BASE, GrantHandle, GrantKey, GrantTable, Memory, Right};
 use crate::memory::{Buffer, DeviceRegion, Frozen};
@@ -14,9 +15,12 @@ use std::time::Duration;
 #[derive(Debug)]
 pub struct Open;
 
-/// Allows the peer of one connection to WRITE to exactly this range, until the grant is sealed, dropped or expired.
+/// Allows the peer of one connection to WRITE to exactly this range, until the grant is sealed,
+/// dropped or expired.
 ///
-/// The bytes are accessible only through [`Grant::seal`], so they are never read while the peer can still modify them. Dropping the grant revokes it; the memory returns to the pool once no operation can access it.
+/// The bytes are accessible only through [`Grant::seal`], so they are never read while the peer can
+/// still modify them. Dropping the grant revokes it; the memory returns to the pool once no
+/// operation can access it.
 pub struct Grant<S = Open> {
     handle: GrantHandle,
     range: Range<usize>,
@@ -29,9 +33,12 @@ impl Grant<Open> {
         self.handle.remote
     }
 
-    /// Revokes the grant, waits for any WRITE in progress to finish or be aborted, and returns the bytes. Usually does not have to wait.
+    /// Revokes the grant, waits for any WRITE in progress to finish or be aborted, and returns the
+    /// bytes. Usually does not have to wait.
     pub async fn seal(self) -> Sealed {
-        let Self { mut handle, range, .. } = self;
+        let Self {
+            mut handle, range, ..
+        } = self;
         let writes = handle.encrypted_writes();
         let mut buffer = match handle.revoke(true) {
             Ok(Some(Memory::Writable(buffer))) => Some(buffer),
@@ -39,7 +46,10 @@ impl Grant<Open> {
             Err(receiver) => receiver.await.ok(),
             Ok(_) => None,
         };
-        if let Some(written) = buffer.as_mut().and_then(|buffer| buffer.get_mut(range.clone())) {
+        if let Some(written) = buffer
+            .as_mut()
+            .and_then(|buffer| buffer.get_mut(range.clone()))
+        {
             decrypt(written, writes).await;
         }
         Sealed { buffer, range }
@@ -60,7 +70,9 @@ async fn decrypt(written: &mut [u8], writes: Vec<EncryptedWrite>) {
     for chunk in writes {
         since_yield += chunk.bytes();
         if !chunk.open(written) {
-            tracing::warn!("data written by a peer failed authentication: it was modified in transit");
+            tracing::warn!(
+                "data written by a peer failed authentication: it was modified in transit"
+            );
         }
         if since_yield >= DECRYPT_YIELD_BYTES {
             since_yield = 0;
@@ -91,7 +103,10 @@ impl Deref for Sealed {
 
     /// The range that was granted.
     fn deref(&self) -> &[u8] {
-        self.buffer.as_ref().and_then(|buffer| buffer.get(self.range.clone())).unwrap_or_default()
+        self.buffer
+            .as_ref()
+            .and_then(|buffer| buffer.get(self.range.clone()))
+            .unwrap_or_default()
     }
 }
 
@@ -101,7 +116,8 @@ impl fmt::Debug for Sealed {
     }
 }
 
-/// Allows the peer of one connection to READ exactly this range, until the grant is revoked, dropped or expired. The bytes are immutable.
+/// Allows the peer of one connection to READ exactly this range, until the grant is revoked,
+/// dropped or expired. The bytes are immutable.
 pub struct ReadGrant {
     handle: GrantHandle,
 }
@@ -112,7 +128,8 @@ impl ReadGrant {
         self.handle.remote
     }
 
-    /// Rejects new READs. A READ in progress completes with the old bytes, and keeps them alive until then.
+    /// Rejects new READs. A READ in progress completes with the old bytes, and keeps them alive
+    /// until then.
     pub fn revoke(self) {}
 }
 
@@ -122,7 +139,8 @@ impl fmt::Debug for ReadGrant {
     }
 }
 
-/// Allows the peer of one connection to READ or WRITE exactly this range of device memory, until the grant is ended, dropped or expired.
+/// Allows the peer of one connection to READ or WRITE exactly this range of device memory, until
+/// the grant is ended, dropped or expired.
 pub struct DeviceGrant {
     handle: GrantHandle,
 }
@@ -160,8 +178,15 @@ pub(crate) fn grant_device(
     let (start, bytes) = check_range(range, region.bytes())?;
     let address = ADDRESS_BASE + region.host().offset() as u64 + start;
     let key = key(address, bytes, access)?;
-    let inserted =
-        table.insert(Memory::OnDevice { _keepalive: region.keepalive() }, address, bytes, expires, key);
+    let inserted = table.insert(
+        Memory::OnDevice {
+            _keepalive: region.keepalive(),
+        },
+        address,
+        bytes,
+        expires,
+        key,
+    );
     let handle = inserted.map_err(|(error, _)| error)?;
     Ok(DeviceGrant { handle })
 }
@@ -183,7 +208,11 @@ pub(crate) fn grant_write(
         Err(error) => return Err(NotGranted { error, buffer }),
     };
     match table.insert(Memory::Writable(buffer), address, bytes, expires, key) {
-        Ok(handle) => Ok(Grant { handle, range, state: PhantomData }),
+        Ok(handle) => Ok(Grant {
+            handle,
+            range,
+            state: PhantomData,
+        }),
         Err((error, Memory::Writable(buffer))) => Err(NotGranted { error, buffer }),
         Err(_) => unreachable!("a failed insert returns its memory"),
     }
@@ -207,12 +236,19 @@ pub(crate) fn grant_read(
 }
 
 /// Key allocator for providers that check accesses in this process.
-pub(crate) fn random_key(_address: u64, _bytes: u32, _right: Right) -> Result<GrantKey, GrantError> {
+pub(crate) fn random_key(
+    _address: u64,
+    _bytes: u32,
+    _right: Right,
+) -> Result<GrantKey, GrantError> {
     Ok(GrantKey::Random)
 }
 
 fn check_range(range: &Range<usize>, buffer_bytes: usize) -> Result<(u64, u32), GrantError> {
-    let bytes = range.end.checked_sub(range.start).ok_or(GrantError::OutOfRange)?;
+    let bytes = range
+        .end
+        .checked_sub(range.start)
+        .ok_or(GrantError::OutOfRange)?;
     let bytes = u32::try_from(bytes).map_err(|_| GrantError::OutOfRange)?;
     if range.end > buffer_bytes {
         return Err(GrantError::OutOfRange);

@@ -1,6 +1,7 @@
 //! Address handles for dynamically connected (DC) targets, which every work request needs.
 //!
-//! On Ethernet, the address is the target's GID, from which the kernel resolves the link-layer address. On InfiniBand it is the port's LID, plus the GID if the target is in another subnet.
+//! On Ethernet, the address is the target's GID, from which the kernel resolves the link-layer
+//! address. On InfiniBand it is the port's LID, plus the GID if the target is in another subnet.
 
 use super::super::ffi::ProtectionDomain;
 use super::port::{Gid, Port};
@@ -34,11 +35,17 @@ unsafe impl Sync for AddressHandle {}
 
 impl AddressHandle {
     /// May block on address resolution.
-    pub(super) fn create(domain: &Arc<ProtectionDomain>, mut address: ibv_ah_attr) -> io::Result<Self> {
+    pub(super) fn create(
+        domain: &Arc<ProtectionDomain>,
+        mut address: ibv_ah_attr,
+    ) -> io::Result<Self> {
         // SAFETY: a live domain and a structure of the right type, which is copied.
         let handle = unsafe { ibv_create_ah(domain.as_ptr(), &raw mut address) };
         let handle = NonNull::new(handle).ok_or_else(io::Error::last_os_error)?;
-        Ok(Self { handle, _domain: domain.clone() })
+        Ok(Self {
+            handle,
+            _domain: domain.clone(),
+        })
     }
 
     pub(super) fn as_ptr(&self) -> *mut ibv_ah {
@@ -56,7 +63,8 @@ impl Drop for AddressHandle {
     }
 }
 
-/// Builds the address attributes for reaching `target` from `port` and the local `gid`. The error is a one-line reason.
+/// Builds the address attributes for reaching `target` from `port` and the local `gid`. The error
+/// is a one-line reason.
 pub(super) fn address_attributes(
     target: &DynamicTarget,
     port: &Port,
@@ -96,27 +104,66 @@ mod tests {
     fn target_is_addressed_by_gid_or_lid() {
         let port = |is_ethernet| Port::for_tests(is_ethernet, (106, 3));
         let bytes = |address: &str| address.parse::<Ipv6Addr>().unwrap().octets();
-        let local_gid = Gid { index: 3, bytes: bytes("fe80::1"), is_version_2: true };
-        let target = |gid: Option<&str>, lid| DynamicTarget { number: 7, key: 9, gid: gid.map(bytes), lid };
+        let local_gid = Gid {
+            index: 3,
+            bytes: bytes("fe80::1"),
+            is_version_2: true,
+        };
+        let target = |gid: Option<&str>, lid| DynamicTarget {
+            number: 7,
+            key: 9,
+            gid: gid.map(bytes),
+            lid,
+        };
         let attributes =
-            address_attributes(&target(Some("::ffff:10.0.0.7"), 5), &port(true), local_gid).unwrap();
+            address_attributes(&target(Some("::ffff:10.0.0.7"), 5), &port(true), local_gid)
+                .unwrap();
         assert_eq!(
-            (attributes.is_global, attributes.grh.sgid_index, attributes.dlid, attributes.port_num),
+            (
+                attributes.is_global,
+                attributes.grh.sgid_index,
+                attributes.dlid,
+                attributes.port_num
+            ),
             (1, 3, 0, 1)
         );
         assert_eq!(
-            (attributes.grh.traffic_class, attributes.sl, attributes.grh.hop_limit),
+            (
+                attributes.grh.traffic_class,
+                attributes.sl,
+                attributes.grh.hop_limit
+            ),
             (106, 3, HOP_LIMIT)
         );
         // SAFETY: every member is plain bytes.
-        assert_eq!(unsafe { attributes.grh.dgid.raw }[10..], [0xff, 0xff, 10, 0, 0, 7]);
-        let attributes = address_attributes(&target(Some("fe80::9"), 5), &port(false), local_gid).unwrap();
-        assert_eq!((attributes.is_global, attributes.dlid, attributes.sl), (0, 5, 3), "the same subnet");
-        assert_eq!(address_attributes(&target(None, 5), &port(false), local_gid).unwrap().is_global, 0);
-        let attributes = address_attributes(&target(Some("fec0::9"), 5), &port(false), local_gid).unwrap();
-        assert_eq!((attributes.is_global, attributes.dlid), (1, 5), "another subnet");
+        assert_eq!(
+            unsafe { attributes.grh.dgid.raw }[10..],
+            [0xff, 0xff, 10, 0, 0, 7]
+        );
+        let attributes =
+            address_attributes(&target(Some("fe80::9"), 5), &port(false), local_gid).unwrap();
+        assert_eq!(
+            (attributes.is_global, attributes.dlid, attributes.sl),
+            (0, 5, 3),
+            "the same subnet"
+        );
+        assert_eq!(
+            address_attributes(&target(None, 5), &port(false), local_gid)
+                .unwrap()
+                .is_global,
+            0
+        );
+        let attributes =
+            address_attributes(&target(Some("fec0::9"), 5), &port(false), local_gid).unwrap();
+        assert_eq!(
+            (attributes.is_global, attributes.dlid),
+            (1, 5),
+            "another subnet"
+        );
         let error_for = |gid, lid, is_ethernet| {
-            address_attributes(&target(gid, lid), &port(is_ethernet), local_gid).err().unwrap()
+            address_attributes(&target(gid, lid), &port(is_ethernet), local_gid)
+                .err()
+                .unwrap()
         };
         assert!(error_for(None, 5, true).contains("Ethernet"));
         assert!(error_for(Some("::"), 5, true).contains("Ethernet"));

@@ -1,6 +1,9 @@
-//! A DC initiator: an unconnected queue pair. Each work request names a target, to which the device connects on demand.
+//! A DC initiator: an unconnected queue pair. Each work request names a target, to which the device
+//! connects on demand.
 //!
-//! It is created once, and leased to one transfer at a time ([`super::lending`]). A failure puts it in the error state, after which it is reset. The kernel defines the allowed transitions (`modify_dci_qp_is_ok` in `mlx5_ib`).
+//! It is created once, and leased to one transfer at a time ([`super::lending`]). A failure puts it
+//! in the error state, after which it is reset. The kernel defines the allowed transitions
+//! (`modify_dci_qp_is_ok` in `mlx5_ib`).
 //!
 //! Invariant: between transfers, nothing can be posted and no data moves.
 
@@ -16,7 +19,8 @@ use crate::foreign::ForeignError;
 use parking_lot::RwLock;
 use rdma_sys::{
     ibv_destroy_qp, ibv_modify_qp, ibv_qp_attr, ibv_qp_attr_mask as mask, ibv_qp_state as state,
-    ibv_send_flags, ibv_wr_complete, ibv_wr_rdma_read, ibv_wr_rdma_write, ibv_wr_set_sge, ibv_wr_start,
+    ibv_send_flags, ibv_wr_complete, ibv_wr_rdma_read, ibv_wr_rdma_write, ibv_wr_set_sge,
+    ibv_wr_start,
 };
 use std::io;
 use std::mem::zeroed;
@@ -31,7 +35,8 @@ struct Handle {
 
 // SAFETY: libibverbs is thread-safe.
 unsafe impl Send for Handle {}
-// SAFETY: as above; between `ibv_wr_start` and `ibv_wr_complete` the library holds a lock of the queue pair.
+// SAFETY: as above; between `ibv_wr_start` and `ibv_wr_complete` the library holds a lock of the
+// queue pair.
 unsafe impl Sync for Handle {}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -59,21 +64,35 @@ impl InitiatorQueuePair {
         queue: &CompletionQueue,
         requests: u32,
     ) -> Result<Self, ForeignError> {
-        let library =
-            Mlx5::for_device(context).map_err(|error| ForeignError::NotSupported(error.to_string()))?;
-        let reads = context.attributes().map_err(ForeignError::Device)?.max_qp_init_rd_atom;
-        let raw = library.create(context, domain, queue, requests).map_err(|error| match error.kind() {
-            // Devices and kernels without DC support return these errors.
-            io::ErrorKind::Unsupported | io::ErrorKind::InvalidInput => ForeignError::NotSupported(format!(
-                "{} does not support DC queue pairs: {error}",
-                context.name()
-            )),
-            _ => ForeignError::Device(error),
-        })?;
+        let library = Mlx5::for_device(context)
+            .map_err(|error| ForeignError::NotSupported(error.to_string()))?;
+        let reads = context
+            .attributes()
+            .map_err(ForeignError::Device)?
+            .max_qp_init_rd_atom;
+        let raw = library
+            .create(context, domain, queue, requests)
+            .map_err(|error| match error.kind() {
+                // Devices and kernels without DC support return these errors.
+                io::ErrorKind::Unsupported | io::ErrorKind::InvalidInput => {
+                    ForeignError::NotSupported(format!(
+                        "{} does not support DC queue pairs: {error}",
+                        context.name()
+                    ))
+                }
+                _ => ForeignError::Device(error),
+            })?;
         // SAFETY: a live queue pair, whose number never changes.
         let number = unsafe { (*raw.pair.as_ptr()).qp_num };
-        let handle = RwLock::new(Handle { raw, phase: Phase::Reset });
-        Ok(Self { handle, number, reads: reads.clamp(1, READS_MAX) as u8 })
+        let handle = RwLock::new(Handle {
+            raw,
+            phase: Phase::Reset,
+        });
+        Ok(Self {
+            handle,
+            number,
+            reads: reads.clamp(1, READS_MAX) as u8,
+        })
     }
 
     pub(super) fn number(&self) -> u32 {
@@ -101,14 +120,18 @@ impl InitiatorQueuePair {
         let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
         attributes.qp_state = state::IBV_QPS_INIT;
         attributes.port_num = port.number;
-        modify(&mut attributes, mask::IBV_QP_STATE | mask::IBV_QP_PKEY_INDEX | mask::IBV_QP_PORT)?;
+        modify(
+            &mut attributes,
+            mask::IBV_QP_STATE | mask::IBV_QP_PKEY_INDEX | mask::IBV_QP_PORT,
+        )?;
         attributes.qp_state = state::IBV_QPS_RTR;
         attributes.path_mtu = port.mtu;
         attributes.ah_attr.port_num = port.number;
         attributes.ah_attr.sl = port.class.1;
         let fields = mask::IBV_QP_STATE | mask::IBV_QP_PATH_MTU;
         // Older kernels reject a service level here, and use the one in each request's address.
-        modify(&mut attributes, fields | mask::IBV_QP_AV).or_else(|_| modify(&mut attributes, fields))?;
+        modify(&mut attributes, fields | mask::IBV_QP_AV)
+            .or_else(|_| modify(&mut attributes, fields))?;
         attributes.qp_state = state::IBV_QPS_RTS;
         attributes.timeout = ack_timeout();
         attributes.retry_cnt = RETRIES;
@@ -130,13 +153,23 @@ impl InitiatorQueuePair {
             return Err(io::ErrorKind::NotConnected.into());
         }
         let (local, address, key, is_read) = match request.work {
-            WorkKind::Write { local, address, key, immediate: None } => (local, address, key, false),
-            WorkKind::Read { local, address, key } => (local, address, key, true),
+            WorkKind::Write {
+                local,
+                address,
+                key,
+                immediate: None,
+            } => (local, address, key, false),
+            WorkKind::Read {
+                local,
+                address,
+                key,
+            } => (local, address, key, true),
             _ => return Err(io::ErrorKind::Unsupported.into()),
         };
         let extended = handle.raw.extended.as_ptr();
-        // SAFETY: a live queue pair, which is ready to send; the memory is owned by the pending operation until its completion, or until the
-        // queue pair is reset, and the address handle by the transfer.
+        // SAFETY: a live queue pair, which is ready to send; the memory is owned by the pending
+        // operation until its completion, or until the queue pair is reset, and the address handle
+        // by the transfer.
         check(unsafe {
             ibv_wr_start(extended);
             (*extended).wr_id = request.id;
@@ -147,7 +180,12 @@ impl InitiatorQueuePair {
                 ibv_wr_rdma_write(extended, key, address);
             }
             ibv_wr_set_sge(extended, local.key, local.address, local.bytes);
-            Setters::set(handle.raw.setters, to.address.as_ptr(), to.target.number, to.target.key);
+            Setters::set(
+                handle.raw.setters,
+                to.address.as_ptr(),
+                to.target.number,
+                to.target.key,
+            );
             ibv_wr_complete(extended)
         })
     }
@@ -165,7 +203,8 @@ impl InitiatorQueuePair {
         {
             let handle = self.handle.read();
             if handle.phase == Phase::InUse {
-                // SAFETY: a live queue pair. The error state makes a post in progress finish sooner.
+                // SAFETY: a live queue pair. The error state makes a post in progress finish
+                // sooner.
                 unsafe { enter_error(handle.raw.pair) };
             }
         }
@@ -179,7 +218,8 @@ impl InitiatorQueuePair {
         attributes.qp_state = state::IBV_QPS_RESET;
         let fields = mask::IBV_QP_STATE.0 as i32;
         // SAFETY: a live queue pair and a structure of the right type.
-        let reset = check(unsafe { ibv_modify_qp(handle.raw.pair.as_ptr(), &raw mut attributes, fields) });
+        let reset =
+            check(unsafe { ibv_modify_qp(handle.raw.pair.as_ptr(), &raw mut attributes, fields) });
         if reset.is_ok() {
             handle.phase = Phase::Reset;
             return true;
@@ -197,7 +237,9 @@ fn destroy(handle: &mut Handle) -> bool {
     // SAFETY: a live queue pair; the phase ensures that it is destroyed only once.
     let destroyed = check(unsafe { ibv_destroy_qp(handle.raw.pair.as_ptr()) });
     handle.phase = Phase::Destroyed;
-    destroyed.inspect_err(|error| tracing::error!(%error, "failed to destroy a queue pair")).is_ok()
+    destroyed
+        .inspect_err(|error| tracing::error!(%error, "failed to destroy a queue pair"))
+        .is_ok()
 }
 
 impl Drop for InitiatorQueuePair {

@@ -1,6 +1,9 @@
-//! A domain's pool of DC initiators, which are created on demand up to a limit, and leased to one transfer at a time. An initiator switches targets only after the previous one has acknowledged everything, so transfers that shared one would block each other.
+//! A domain's pool of DC initiators, which are created on demand up to a limit, and leased to one
+//! transfer at a time. An initiator switches targets only after the previous one has acknowledged
+//! everything, so transfers that shared one would block each other.
 //!
-//! Invariant: an initiator is returned only after the transfer has stopped polling its completions, so that none is attributed to another transfer.
+//! Invariant: an initiator is returned only after the transfer has stopped polling its completions,
+//! so that none is attributed to another transfer.
 
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
 use super::super::queue_pair::WorkRequest;
@@ -15,7 +18,8 @@ use std::mem::zeroed;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Maximum number of concurrent transfers; further ones wait. A single gateway user gets at most half of them.
+/// Maximum number of concurrent transfers; further ones wait. A single gateway user gets at most
+/// half of them.
 const TRANSFERS_MAX: usize = 512;
 /// Completions per poll.
 const BATCH: usize = 8;
@@ -44,7 +48,10 @@ pub(super) struct InitiatorLease {
 
 impl Default for InitiatorPool {
     fn default() -> Self {
-        Self { free: Mutex::default(), permits: Arc::new(Semaphore::new(TRANSFERS_MAX)) }
+        Self {
+            free: Mutex::default(),
+            permits: Arc::new(Semaphore::new(TRANSFERS_MAX)),
+        }
     }
 }
 
@@ -63,7 +70,12 @@ impl InitiatorPool {
             None => Arc::new(create()?),
         };
         initiator.activate(port).map_err(ForeignError::Device)?;
-        Ok(InitiatorLease { initiator, to, pool: self.clone(), _permit: permit })
+        Ok(InitiatorLease {
+            initiator,
+            to,
+            pool: self.clone(),
+            _permit: permit,
+        })
     }
 }
 
@@ -72,7 +84,8 @@ impl Initiator {
         // SAFETY: plain structures of numbers, for the library to fill in.
         let mut stale: [ibv_wc; BATCH] = unsafe { zeroed() };
         while self.queue.poll(&mut stale) > 0 {}
-        // Arm after draining the previous transfer's completions, which would otherwise trigger the one-shot event before anyone listens.
+        // Arm after draining the previous transfer's completions, which would otherwise trigger the
+        // one-shot event before anyone listens.
         self.queue.arm()?;
         self.queue_pair.activate(port)
     }

@@ -1,8 +1,10 @@
 //! Tracks one queue pair's outstanding operations and their completions.
 //!
-//! Every operation is signalled and looked up by id, so threads may post in any order. The first failure ends the queue pair, as it does in the device, and flushes all outstanding operations.
+//! Every operation is signalled and looked up by id, so threads may post in any order. The first
+//! failure ends the queue pair, as it does in the device, and flushes all outstanding operations.
 //!
-//! Invariant: an operation's memory is released only by its completion, or after the queue pair was destroyed or reset.
+//! Invariant: an operation's memory is released only by its completion, or after the queue pair was
+//! destroyed or reset.
 
 use super::super::ffi::{Access, ProtectionDomain, Region};
 use super::super::queue_pair::{LocalBuffer, WorkKind, WorkRequest};
@@ -107,7 +109,13 @@ impl Link {
     pub(super) fn local(&self) -> PairAddress {
         let port = &self.shared.port;
         let (number, gid, psn) = (self.transport.number(), self.gid.bytes, self.psn);
-        PairAddress { number, gid, psn, port: port.number, lid: port.lid }
+        PairAddress {
+            number,
+            gid,
+            psn,
+            port: port.number,
+            lid: port.lid,
+        }
     }
 
     pub(super) fn pool(&self) -> &Pool {
@@ -129,17 +137,39 @@ impl Link {
                 return Err(ForeignError::State);
             }
         }
-        self.transport.connect(&self.shared.port, self.gid, self.psn, peer).map_err(|error| {
-            self.fail(None, OperationError::Flushed);
-            ForeignError::Peer(error)
-        })
+        self.transport
+            .connect(&self.shared.port, self.gid, self.psn, peer)
+            .map_err(|error| {
+                self.fail(None, OperationError::Flushed);
+                ForeignError::Peer(error)
+            })
     }
 
     /// Registers exactly this range of the pool, for access by the queue pair's peer.
-    pub(super) fn register(&self, offset: usize, bytes: usize, access: Access) -> io::Result<Region> {
-        let memory = self.shared.pool.mapping().base().as_ptr().wrapping_add(offset);
-        // SAFETY: the range belongs to a buffer, so it is inside the pool's mapping. The region's holder keeps this link alive, and with it the pool.
-        unsafe { Region::register(&self.domain, memory, bytes, ADDRESS_BASE + offset as u64, access) }
+    pub(super) fn register(
+        &self,
+        offset: usize,
+        bytes: usize,
+        access: Access,
+    ) -> io::Result<Region> {
+        let memory = self
+            .shared
+            .pool
+            .mapping()
+            .base()
+            .as_ptr()
+            .wrapping_add(offset);
+        // SAFETY: the range belongs to a buffer, so it is inside the pool's mapping. The region's
+        // holder keeps this link alive, and with it the pool.
+        unsafe {
+            Region::register(
+                &self.domain,
+                memory,
+                bytes,
+                ADDRESS_BASE + offset as u64,
+                access,
+            )
+        }
     }
 
     /// Posts one operation: a READ into a buffer, or a WRITE of frozen memory.
@@ -152,12 +182,14 @@ impl Link {
         immediate: Option<u32>,
     ) -> Result<(), OperationError> {
         let (offset, fits) = match &memory {
-            OperationMemory::Buffer(buffer) => {
-                (buffer.pool_offset(), self.shared.pool.owns(buffer) && bytes <= buffer.len())
-            }
-            OperationMemory::Frozen(frozen) => {
-                (frozen.pool_offset(), self.shared.pool.owns_frozen(frozen) && bytes <= frozen.len())
-            }
+            OperationMemory::Buffer(buffer) => (
+                buffer.pool_offset(),
+                self.shared.pool.owns(buffer) && bytes <= buffer.len(),
+            ),
+            OperationMemory::Frozen(frozen) => (
+                frozen.pool_offset(),
+                self.shared.pool.owns_frozen(frozen) && bytes <= frozen.len(),
+            ),
         };
         // A link with a private protection domain has no pool registration to post from.
         let is_shared = Arc::ptr_eq(&self.domain, &self.shared.domain);
@@ -170,12 +202,29 @@ impl Link {
         };
         let (address, key) = (remote.address, remote.key);
         let work = match &memory {
-            OperationMemory::Buffer(_) => WorkKind::Read { local, address, key },
-            OperationMemory::Frozen(_) => WorkKind::Write { local, address, key, immediate },
+            OperationMemory::Buffer(_) => WorkKind::Read {
+                local,
+                address,
+                key,
+            },
+            OperationMemory::Frozen(_) => WorkKind::Write {
+                local,
+                address,
+                key,
+                immediate,
+            },
         };
-        self.permits.acquire().await.map_err(|_| OperationError::Flushed)?.forget();
+        self.permits
+            .acquire()
+            .await
+            .map_err(|_| OperationError::Flushed)?
+            .forget();
         let id = self.add_pending(memory, waiter)?;
-        let request = WorkRequest { id, signalled: true, work };
+        let request = WorkRequest {
+            id,
+            signalled: true,
+            work,
+        };
         if self.shared.is_software && request.bytes() > BLOCKING_POST_BYTES {
             let is_write = matches!(request.work, WorkKind::Write { .. });
             let mut writing = WriteGuard(is_write.then_some(&**self));
@@ -215,7 +264,9 @@ impl Link {
         if state.receives + state.arrivals.len() as u32 >= RECEIVES_MAX {
             return Err(OperationError::ReceiverNotReady);
         }
-        self.transport.post_receive(RECEIVE_FLAG).map_err(|_| OperationError::LocalProtection)?;
+        self.transport
+            .post_receive(RECEIVE_FLAG)
+            .map_err(|_| OperationError::LocalProtection)?;
         state.receives += 1;
         Ok(())
     }
@@ -248,7 +299,10 @@ impl Link {
             // SAFETY: plain structures of numbers, for the library to fill in.
             let mut completions: [ibv_wc; BATCH] = unsafe { zeroed() };
             let count = self.transport.queue().poll(&mut completions);
-            completions.iter().take(count).for_each(|completion| self.complete(completion));
+            completions
+                .iter()
+                .take(count)
+                .for_each(|completion| self.complete(completion));
             if count < BATCH {
                 return;
             }
@@ -258,7 +312,10 @@ impl Link {
     fn complete(&self, completion: &ibv_wc) {
         let is_receive = completion.wr_id & RECEIVE_FLAG != 0;
         if completion.status != status::IBV_WC_SUCCESS {
-            return self.fail((!is_receive).then_some(completion.wr_id), error_for_status(completion.status));
+            return self.fail(
+                (!is_receive).then_some(completion.wr_id),
+                error_for_status(completion.status),
+            );
         }
         if is_receive {
             return self.received(completion);
@@ -267,7 +324,9 @@ impl Link {
         let Some((memory, waiter)) = done else { return };
         self.permits.add_permits(1);
         match (memory, waiter) {
-            (OperationMemory::Buffer(buffer), Waiter::Buffer(waiter)) => drop(waiter.send(Ok(buffer))),
+            (OperationMemory::Buffer(buffer), Waiter::Buffer(waiter)) => {
+                drop(waiter.send(Ok(buffer)))
+            }
             (memory, Waiter::Unit(waiter)) => {
                 drop(memory);
                 let _ = waiter.send(Ok(()));
@@ -285,12 +344,16 @@ impl Link {
         {
             let mut state = self.state.lock();
             state.receives = state.receives.saturating_sub(1);
-            state.arrivals.push_back(Arrival { value, bytes: completion.byte_len });
+            state.arrivals.push_back(Arrival {
+                value,
+                bytes: completion.byte_len,
+            });
         }
         self.arrived.notify_waiters();
     }
 
-    /// Ends the queue pair; idempotent. Operation `number` fails with `error`, and the others are flushed. No data moves after this returns.
+    /// Ends the queue pair; idempotent. Operation `number` fails with `error`, and the others are
+    /// flushed. No data moves after this returns.
     pub(super) fn fail(&self, number: Option<u64>, error: OperationError) {
         let (pending, is_idle) = {
             let mut state = self.state.lock();
@@ -306,12 +369,17 @@ impl Link {
                 std::mem::forget(memory);
             }
             let is_failed_operation = number.is_none_or(|number| number == id);
-            waiter.fail(if is_failed_operation { error } else { OperationError::Flushed });
+            waiter.fail(if is_failed_operation {
+                error
+            } else {
+                OperationError::Flushed
+            });
         }
     }
 }
 
-/// Guards a WRITE that another thread is posting. If the caller is cancelled meanwhile, the WRITE could land at any later time, so dropping the guard ends the queue pair.
+/// Guards a WRITE that another thread is posting. If the caller is cancelled meanwhile, the WRITE
+/// could land at any later time, so dropping the guard ends the queue pair.
 struct WriteGuard<'a>(Option<&'a Link>);
 
 impl Drop for WriteGuard<'_> {

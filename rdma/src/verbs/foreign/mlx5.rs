@@ -1,12 +1,16 @@
-//! Bindings to libmlx5 for dynamically connected (DC) queue pairs. The library is loaded on first use, so that builds and other devices do not need it. For an mlx5 device, libibverbs has already loaded the same file as its driver.
+//! Bindings to libmlx5 for dynamically connected (DC) queue pairs. The library is loaded on first
+//! use, so that builds and other devices do not need it. For an mlx5 device, libibverbs has already
+//! loaded the same file as its driver.
 //!
-//! The structures are prefixes of those in rdma-core's `mlx5dv.h`; a mask in each says which fields are valid.
+//! The structures are prefixes of those in rdma-core's `mlx5dv.h`; a mask in each says which fields
+//! are valid.
 
 use super::super::context::Context;
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
 use rdma_sys::{
-    ibv_ah, ibv_context, ibv_destroy_qp, ibv_device, ibv_qp, ibv_qp_create_send_ops_flags as operations,
-    ibv_qp_ex, ibv_qp_init_attr_ex, ibv_qp_init_attr_mask as mask, ibv_qp_to_qp_ex, ibv_qp_type,
+    ibv_ah, ibv_context, ibv_destroy_qp, ibv_device, ibv_qp,
+    ibv_qp_create_send_ops_flags as operations, ibv_qp_ex, ibv_qp_init_attr_ex,
+    ibv_qp_init_attr_mask as mask, ibv_qp_to_qp_ex, ibv_qp_type,
 };
 use std::ffi::{CStr, c_uint, c_void};
 use std::io;
@@ -18,7 +22,8 @@ const LIBRARY: &CStr = c"libmlx5.so.1";
 /// `MLX5DV_QP_INIT_ATTR_MASK_QP_CREATE_FLAGS` and `MLX5DV_QP_INIT_ATTR_MASK_DC`.
 const HAS_FLAGS: u64 = 1;
 const HAS_DC: u64 = 1 << 1;
-/// `MLX5DV_QP_CREATE_DISABLE_SCATTER_TO_CQE`. Without it, short READs would arrive inside their completion, and be copied to the buffer's device address, which is not valid in this process.
+/// `MLX5DV_QP_CREATE_DISABLE_SCATTER_TO_CQE`. Without it, short READs would arrive inside their
+/// completion, and be copied to the buffer's device address, which is not valid in this process.
 const DISABLE_SCATTER_TO_CQE: u32 = 1 << 3;
 /// `MLX5DV_DCTYPE_DCI`.
 const INITIATOR: c_uint = 2;
@@ -52,7 +57,8 @@ impl Setters {
     /// Sets the DC target of the work request being built.
     ///
     /// # Safety
-    /// `this` must belong to a live queue pair between `ibv_wr_start` and `ibv_wr_complete`, and the address handle must be alive.
+    /// `this` must belong to a live queue pair between `ibv_wr_start` and `ibv_wr_complete`, and
+    /// the address handle must be alive.
     pub(super) unsafe fn set(this: NonNull<Self>, address: *mut ibv_ah, target: u32, key: u64) {
         // SAFETY: guaranteed by the caller. `raw_handles` has checked that the function exists.
         unsafe {
@@ -64,8 +70,11 @@ impl Setters {
 }
 
 type IsSupported = unsafe extern "C" fn(*mut ibv_device) -> bool;
-type CreatePair =
-    unsafe extern "C" fn(*mut ibv_context, *mut ibv_qp_init_attr_ex, *mut Attributes) -> *mut ibv_qp;
+type CreatePair = unsafe extern "C" fn(
+    *mut ibv_context,
+    *mut ibv_qp_init_attr_ex,
+    *mut Attributes,
+) -> *mut ibv_qp;
 type SettersOf = unsafe extern "C" fn(*mut ibv_qp_ex) -> *mut Setters;
 
 /// The resolved libmlx5 functions.
@@ -97,10 +106,17 @@ impl Mlx5 {
     /// Returns the library if it supports the device. The error is a one-line reason.
     pub(super) fn for_device(context: Context) -> Result<&'static Self, Mlx5Error> {
         static LOADED: OnceLock<Result<Mlx5, Mlx5Error>> = OnceLock::new();
-        let found = LOADED.get_or_init(Self::load).as_ref().map_err(Clone::clone)?;
+        let found = LOADED
+            .get_or_init(Self::load)
+            .as_ref()
+            .map_err(Clone::clone)?;
         // SAFETY: an open context, whose device is alive.
         let is_supported = unsafe { (found.is_supported)((*context.0.as_ptr()).device) };
-        if is_supported { Ok(found) } else { Err(Mlx5Error::OtherDevice(context.name())) }
+        if is_supported {
+            Ok(found)
+        } else {
+            Err(Mlx5Error::OtherDevice(context.name()))
+        }
     }
 
     fn load() -> Result<Self, Mlx5Error> {
@@ -125,7 +141,8 @@ impl Mlx5 {
         })
     }
 
-    /// Creates a DC initiator in the RESET state, for up to `requests` outstanding READs and WRITEs.
+    /// Creates a DC initiator in the RESET state, for up to `requests` outstanding READs and
+    /// WRITEs.
     pub(super) fn create(
         &self,
         context: Context,
@@ -140,18 +157,26 @@ impl Mlx5 {
         attributes.cap.max_send_wr = requests;
         attributes.cap.max_send_sge = 1;
         attributes.qp_type = ibv_qp_type::IBV_QPT_DRIVER;
-        attributes.comp_mask = (mask::IBV_QP_INIT_ATTR_PD | mask::IBV_QP_INIT_ATTR_SEND_OPS_FLAGS).0;
+        attributes.comp_mask =
+            (mask::IBV_QP_INIT_ATTR_PD | mask::IBV_QP_INIT_ATTR_SEND_OPS_FLAGS).0;
         attributes.pd = domain.as_ptr();
-        attributes.send_ops_flags =
-            u64::from((operations::IBV_QP_EX_WITH_RDMA_WRITE | operations::IBV_QP_EX_WITH_RDMA_READ).0);
+        attributes.send_ops_flags = u64::from(
+            (operations::IBV_QP_EX_WITH_RDMA_WRITE | operations::IBV_QP_EX_WITH_RDMA_READ).0,
+        );
         let mut dynamic = Attributes {
             comp_mask: HAS_FLAGS | HAS_DC,
             create_flags: DISABLE_SCATTER_TO_CQE,
-            dynamic: DynamicAttributes { kind: INITIATOR, access_key: 0 },
+            dynamic: DynamicAttributes {
+                kind: INITIATOR,
+                access_key: 0,
+            },
             send_ops_flags: 0,
         };
-        // SAFETY: an open context of a device of this library; the domain and the queue are the device's, and alive.
-        let pair = unsafe { (self.create_pair)(context.0.as_ptr(), &raw mut attributes, &raw mut dynamic) };
+        // SAFETY: an open context of a device of this library; the domain and the queue are the
+        // device's, and alive.
+        let pair = unsafe {
+            (self.create_pair)(context.0.as_ptr(), &raw mut attributes, &raw mut dynamic)
+        };
         let pair = NonNull::new(pair).ok_or_else(io::Error::last_os_error)?;
         // SAFETY: the queue pair was just created, and has no other owner.
         unsafe {
@@ -169,7 +194,11 @@ impl Mlx5 {
         unsafe {
             let extended = NonNull::new(ibv_qp_to_qp_ex(pair.as_ptr()))?;
             let setters = NonNull::new((self.setters_of)(extended.as_ptr()))?;
-            (*setters.as_ptr()).set_address.map(|_| RawQueuePair { pair, extended, setters })
+            (*setters.as_ptr()).set_address.map(|_| RawQueuePair {
+                pair,
+                extended,
+                setters,
+            })
         }
     }
 }
@@ -183,7 +212,10 @@ mod tests {
     #[test]
     fn struct_layout_matches_libmlx5() {
         assert_eq!(size_of::<Attributes>(), 40);
-        assert_eq!(offset_of!(Attributes, dynamic) + offset_of!(DynamicAttributes, access_key), 24);
+        assert_eq!(
+            offset_of!(Attributes, dynamic) + offset_of!(DynamicAttributes, access_key),
+            24
+        );
         assert_eq!(offset_of!(Attributes, send_ops_flags), 32);
         assert_eq!(offset_of!(Setters, set_address), 8);
     }

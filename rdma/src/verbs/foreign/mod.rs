@@ -1,8 +1,15 @@
 //! Implementation of `crate::foreign` on an RDMA device.
 //!
-//! A domain consists of one device, one protection domain and one pool, which is registered for local access only. Each queue pair has its own completion queue, so that none can starve another. All signal one completion channel, which a task waits on ([`link`] handles the completions). [`port`] selects a queue pair's source GID, and [`pair`] brings the queue pair up. On mlx5 devices ([`mlx5`]), dynamically connected targets are reached through leased queue pairs ([`initiator_pool`]).
+//! A domain consists of one device, one protection domain and one pool, which is registered for
+//! local access only. Each queue pair has its own completion queue, so that none can starve
+//! another. All signal one completion channel, which a task waits on ([`link`] handles the
+//! completions). [`port`] selects a queue pair's source GID, and [`pair`] brings the queue pair up.
+//! On mlx5 devices ([`mlx5`]), dynamically connected targets are reached through leased queue pairs
+//! ([`initiator_pool`]).
 //!
-//! Invariant: everything that the device can still access stays alive. A queue pair is destroyed before the memory of its operations, its completion queue and its protection domain. Resources that the device fails to release are leaked rather than freed.
+//! Invariant: everything that the device can still access stays alive. A queue pair is destroyed
+//! before the memory of its operations, its completion queue and its protection domain. Resources
+//! that the device fails to release are leaked rather than freed.
 
 mod address;
 mod initiator;
@@ -72,17 +79,29 @@ impl ForeignDomain {
         let bytes = config.pool_bytes;
         let failed = |source| OpenError::Device { bytes, source };
         let (context, port) = find_device(&config).map_err(failed)?;
-        let pool =
-            Pool::create_for_devices(&format!("tenfour-{}", config.name), bytes, numa_node(&context.name()))
-                .map_err(|source| OpenError::Memory { bytes, source })?;
+        let pool = Pool::create_for_devices(
+            &format!("tenfour-{}", config.name),
+            bytes,
+            numa_node(&context.name()),
+        )
+        .map_err(|source| OpenError::Memory { bytes, source })?;
         let domain = Arc::new(ProtectionDomain::allocate(&context).map_err(failed)?);
         let memory = pool.mapping().base().as_ptr();
         // SAFETY: the field order ensures that the pool's mapping outlives the region.
         let region = unsafe {
-            Region::register_pool(&domain, memory, pool.capacity_bytes(), ADDRESS_BASE, Access::Local)
+            Region::register_pool(
+                &domain,
+                memory,
+                pool.capacity_bytes(),
+                ADDRESS_BASE,
+                Access::Local,
+            )
         };
         let channel = Arc::new(CompletionChannel::create(&context).map_err(failed)?);
-        let is_software = !Path::new(SYSFS).join(context.name()).join("device").exists();
+        let is_software = !Path::new(SYSFS)
+            .join(context.name())
+            .join("device")
+            .exists();
         tracing::info!(
             device = context.name(),
             ?port,
@@ -109,18 +128,27 @@ impl ForeignDomain {
         &self.0.pool
     }
 
-    /// Returns whether the device has been removed. If so, this domain is unusable, but a new one may work.
+    /// Returns whether the device has been removed. If so, this domain is unusable, but a new one
+    /// may work.
     pub fn is_gone(&self) -> bool {
         self.0.context.attributes().is_err()
     }
 
-    /// Creates an unconnected queue pair. If `peer` is known, the source GID is chosen to match its address family. Requires a tokio runtime.
-    pub fn queue_pair(&self, access: Admits, peer: Option<&[u8; 16]>) -> Result<ForeignPair, ForeignError> {
+    /// Creates an unconnected queue pair. If `peer` is known, the source GID is chosen to match its
+    /// address family. Requires a tokio runtime.
+    pub fn queue_pair(
+        &self,
+        access: Admits,
+        peer: Option<&[u8; 16]>,
+    ) -> Result<ForeignPair, ForeignError> {
         let shared = &self.0;
         shared.ensure_task().map_err(ForeignError::Device)?;
         let number = shared.next.fetch_add(1, Ordering::Relaxed);
         let create = || {
-            let gid = shared.port.gid_for(peer).ok_or(io::ErrorKind::AddrNotAvailable)?;
+            let gid = shared
+                .port
+                .gid_for(peer)
+                .ok_or(io::ErrorKind::AddrNotAvailable)?;
             let domain = match access {
                 Admits::WriteOnly => Arc::new(ProtectionDomain::allocate(&shared.context)?),
                 Admits::None | Admits::ReadWrite => shared.domain.clone(),
@@ -139,22 +167,35 @@ impl ForeignDomain {
         create().map_err(ForeignError::Device)
     }
 
-    /// Returns a queue pair to `target` for one transfer. It is already connected, allows no remote access and carries no immediate data. Waits up to the operation timeout for a free initiator.
+    /// Returns a queue pair to `target` for one transfer. It is already connected, allows no remote
+    /// access and carries no immediate data. Waits up to the operation timeout for a free
+    /// initiator.
     pub async fn reach(&self, target: &DynamicTarget) -> Result<ForeignPair, ForeignError> {
         let (shared, target) = (self.0.clone(), *target);
         shared.ensure_task().map_err(ForeignError::Device)?;
-        let permit =
-            timeout(shared.operation_timeout, shared.initiators.permits.clone().acquire_owned()).await;
+        let permit = timeout(
+            shared.operation_timeout,
+            shared.initiators.permits.clone().acquire_owned(),
+        )
+        .await;
         let permit = permit.ok().and_then(Result::ok);
         let permit = permit.ok_or_else(|| ForeignError::Device(io::ErrorKind::TimedOut.into()))?;
         // May block while the kernel resolves the target's address.
         let reached = tokio::task::spawn_blocking(move || {
-            let gid = shared.port.gid_for(target.gid.as_ref()).ok_or(ForeignError::State)?;
+            let gid = shared
+                .port
+                .gid_for(target.gid.as_ref())
+                .ok_or(ForeignError::State)?;
             let attributes = address_attributes(&target, &shared.port, gid);
-            let attributes = attributes.map_err(|reason| ForeignError::NotSupported(reason.to_owned()))?;
-            let address = AddressHandle::create(&shared.domain, attributes).map_err(ForeignError::Peer)?;
+            let attributes =
+                attributes.map_err(|reason| ForeignError::NotSupported(reason.to_owned()))?;
+            let address =
+                AddressHandle::create(&shared.domain, attributes).map_err(ForeignError::Peer)?;
             let to = Destination { address, target };
-            let lease = shared.initiators.lease(|| shared.create_initiator(), &shared.port, to, permit)?;
+            let lease =
+                shared
+                    .initiators
+                    .lease(|| shared.create_initiator(), &shared.port, to, permit)?;
             let number = lease.initiator.number;
             Ok(shared.add_link(number, Transport::Dc(lease), shared.domain.clone(), gid))
         });
@@ -164,11 +205,17 @@ impl ForeignDomain {
 
 impl fmt::Debug for ForeignDomain {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "ForeignDomain({}, {:?})", self.0.context.name(), self.0.pool)
+        write!(
+            out,
+            "ForeignDomain({}, {:?})",
+            self.0.context.name(),
+            self.0.pool
+        )
     }
 }
 
-/// Returns the device that has the configured address or, if none is configured, the first with an active port.
+/// Returns the device that has the configured address or, if none is configured, the first with an
+/// active port.
 fn find_device(config: &ForeignConfig) -> io::Result<(OpenDevice, Port)> {
     let class = (config.tunables.traffic_class, config.tunables.service_level);
     // Keeps the devices open during the search.
@@ -182,12 +229,21 @@ fn find_device(config: &ForeignConfig) -> io::Result<(OpenDevice, Port)> {
         let text = "no RDMA device on this machine has an active port with an address";
         return Err(io::Error::other(text));
     };
-    let not_found =
-        |reason: &str| io::Error::other(format!("no active RDMA device has the address {address}{reason}"));
+    let not_found = |reason: &str| {
+        io::Error::other(format!(
+            "no active RDMA device has the address {address}{reason}"
+        ))
+    };
     let (context, number) = port_of(address).map_err(|error| not_found(&format!(" ({error})")))?;
-    let context = all.into_iter().find(|opened| **opened == context).ok_or_else(|| not_found(""))?;
+    let context = all
+        .into_iter()
+        .find(|opened| **opened == context)
+        .ok_or_else(|| not_found(""))?;
     let port = Port::active(*context, number, Some(address), class)?;
-    Ok((context, port.ok_or_else(|| not_found(": its port is down"))?))
+    Ok((
+        context,
+        port.ok_or_else(|| not_found(": its port is down"))?,
+    ))
 }
 
 impl Shared {
@@ -195,7 +251,8 @@ impl Shared {
     fn ensure_task(self: &Arc<Self>) -> io::Result<()> {
         let mut task = self.task.lock();
         if task.as_ref().is_none_or(JoinHandle::is_finished) {
-            // SAFETY: the descriptor stays open as long as the channel, to which the result holds a reference.
+            // SAFETY: the descriptor stays open as long as the channel, to which the result holds a
+            // reference.
             let channel = unsafe { AsyncFd::register(ReadableChannel(self.channel.clone()))? };
             *task = Some(tokio::spawn(run(Arc::downgrade(self), channel)));
         }
@@ -220,7 +277,12 @@ impl Shared {
         let queue = CompletionQueue::create(*self.context, SENDS_MAX, &self.channel, number, 0);
         let queue = queue.map_err(ForeignError::Device)?;
         let pair = InitiatorQueuePair::create(*self.context, &self.domain, &queue, SENDS_MAX)?;
-        Ok(Initiator { queue_pair: pair, queue, _domain: self.domain.clone(), number })
+        Ok(Initiator {
+            queue_pair: pair,
+            queue,
+            _domain: self.domain.clone(),
+            number,
+        })
     }
 
     fn remove_link(&self, number: usize) {
@@ -238,12 +300,16 @@ impl Drop for Shared {
 
 async fn run(shared: Weak<Shared>, channel: AsyncFd<ReadableChannel>) {
     loop {
-        let Ok(mut ready) = channel.readable().await else { return };
+        let Ok(mut ready) = channel.readable().await else {
+            return;
+        };
         let Some(number) = channel.get_ref().0.take_event() else {
             ready.clear_ready();
             continue;
         };
-        let Some(shared) = shared.upgrade() else { return };
+        let Some(shared) = shared.upgrade() else {
+            return;
+        };
         let link = shared.links.read().get(&number).and_then(Weak::upgrade);
         if let Some(link) = link {
             link.on_completion_event();
@@ -275,7 +341,8 @@ impl ForeignPair {
         self.link().local()
     }
 
-    /// Connects the queue pair; may be called only once. The peer need not be ready yet, since early packets are retransmitted.
+    /// Connects the queue pair; may be called only once. The peer need not be ready yet, since
+    /// early packets are retransmitted.
     pub async fn connect(&self, peer: PairAddress) -> Result<(), ForeignError> {
         let link = self.link().clone();
         // May block while the kernel resolves the peer's address.
@@ -291,8 +358,19 @@ impl ForeignPair {
         from: RemoteAddress,
     ) -> Result<ForeignCompletion<Buffer>, OperationError> {
         let (sender, outcome) = tokio::sync::oneshot::channel();
-        self.link().post(OperationMemory::Buffer(into), Waiter::Buffer(sender), bytes, from, None).await?;
-        Ok(ForeignCompletion { outcome, pair: self.clone() })
+        self.link()
+            .post(
+                OperationMemory::Buffer(into),
+                Waiter::Buffer(sender),
+                bytes,
+                from,
+                None,
+            )
+            .await?;
+        Ok(ForeignCompletion {
+            outcome,
+            pair: self.clone(),
+        })
     }
 
     /// Posts a WRITE to the peer's memory, with optional immediate data.
@@ -304,8 +382,19 @@ impl ForeignPair {
     ) -> Result<ForeignCompletion<()>, OperationError> {
         let (sender, outcome) = tokio::sync::oneshot::channel();
         let bytes = source.len();
-        self.link().post(OperationMemory::Frozen(source), Waiter::Unit(sender), bytes, to, immediate).await?;
-        Ok(ForeignCompletion { outcome, pair: self.clone() })
+        self.link()
+            .post(
+                OperationMemory::Frozen(source),
+                Waiter::Unit(sender),
+                bytes,
+                to,
+                immediate,
+            )
+            .await?;
+        Ok(ForeignCompletion {
+            outcome,
+            pair: self.clone(),
+        })
     }
 
     /// Posts a receive for one incoming WRITE with immediate data.
@@ -318,7 +407,8 @@ impl ForeignPair {
         self.link().arrival().await
     }
 
-    /// Lets the peer write to exactly this buffer until the result is ended or dropped. The queue pair must allow remote writes.
+    /// Lets the peer write to exactly this buffer until the result is ended or dropped. The queue
+    /// pair must allow remote writes.
     pub fn expose_to_write(&self, memory: Buffer) -> Result<Exposed<Buffer>, ForeignError> {
         let (offset, bytes) = (memory.pool_offset(), memory.len());
         if !self.link().pool().owns(&memory) {
@@ -327,7 +417,8 @@ impl ForeignPair {
         self.expose(memory, offset, bytes, Access::RemoteWrite)
     }
 
-    /// Lets the peer read exactly this buffer until the result is ended or dropped. The queue pair must allow remote reads and writes.
+    /// Lets the peer read exactly this buffer until the result is ended or dropped. The queue pair
+    /// must allow remote reads and writes.
     pub fn expose_to_read(&self, memory: Frozen) -> Result<Exposed<Frozen>, ForeignError> {
         let (offset, bytes) = (memory.pool_offset(), memory.len());
         if !self.link().pool().owns_frozen(&memory) {
@@ -343,10 +434,20 @@ impl ForeignPair {
         bytes: usize,
         access: Access,
     ) -> Result<Exposed<M>, ForeignError> {
-        let region = self.link().register(offset, bytes, access).map_err(ForeignError::Device)?;
-        let remote_address =
-            RemoteAddress { address: ADDRESS_BASE + offset as u64, key: region.remote_key() };
-        Ok(Exposed { region: Some(region), memory: Some(memory), place: remote_address, pair: self.clone() })
+        let region = self
+            .link()
+            .register(offset, bytes, access)
+            .map_err(ForeignError::Device)?;
+        let remote_address = RemoteAddress {
+            address: ADDRESS_BASE + offset as u64,
+            key: region.remote_key(),
+        };
+        Ok(Exposed {
+            region: Some(region),
+            memory: Some(memory),
+            place: remote_address,
+            pair: self.clone(),
+        })
     }
 
     /// Returns whether the queue pair can no longer transfer data.
@@ -354,7 +455,8 @@ impl ForeignPair {
         self.link().is_broken()
     }
 
-    /// Closes the queue pair and flushes outstanding operations. No data is transferred after this returns.
+    /// Closes the queue pair and flushes outstanding operations. No data is transferred after this
+    /// returns.
     pub fn close(&self) {
         self.link().fail(None, OperationError::Flushed);
     }
@@ -381,14 +483,23 @@ impl<M> Exposed<M> {
         self.place
     }
 
-    /// Revokes the peer's access and returns the memory. Returns `None` if the device fails to deregister it, in which case the connection is closed and the memory leaked.
+    /// Revokes the peer's access and returns the memory. Returns `None` if the device fails to
+    /// deregister it, in which case the connection is closed and the memory leaked.
     pub fn end(mut self) -> Option<M> {
-        if self.deregister() { self.memory.take() } else { None }
+        if self.deregister() {
+            self.memory.take()
+        } else {
+            None
+        }
     }
 
     fn deregister(&mut self) -> bool {
-        let Some(region) = self.region.take() else { return true };
-        let Err((region, error)) = region.deregister() else { return true };
+        let Some(region) = self.region.take() else {
+            return true;
+        };
+        let Err((region, error)) = region.deregister() else {
+            return true;
+        };
         tracing::warn!(%error, "exposed memory is still in use; destroying its queue pair");
         self.pair.close();
         match region.deregister() {
@@ -421,7 +532,8 @@ pub struct ForeignCompletion<T> {
 }
 
 impl<T> ForeignCompletion<T> {
-    /// Waits for the operation's completion, which is returned only once. A timeout closes the queue pair. After an error, the operation transfers no more data.
+    /// Waits for the operation's completion, which is returned only once. A timeout closes the
+    /// queue pair. After an error, the operation transfers no more data.
     pub async fn done(&mut self) -> Result<T, OperationError> {
         if self.outcome.is_terminated() {
             return Err(OperationError::Flushed);

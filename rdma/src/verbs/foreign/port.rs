@@ -1,6 +1,9 @@
 //! Device ports, and selection of a queue pair's source GID.
 //!
-//! RoCE requires both ends to use the same address family and RoCE version, but the peer's GID reveals only the family. IPv4 and global IPv6 addresses use RoCE v2, like all known clients. Link-local addresses use the port's first link-local GID, preferring RoCE v1, since that is the GID at index 0, which hipObject's test clients use.
+//! RoCE requires both ends to use the same address family and RoCE version, but the peer's GID
+//! reveals only the family. IPv4 and global IPv6 addresses use RoCE v2, like all known clients.
+//! Link-local addresses use the port's first link-local GID, preferring RoCE v1, since that is the
+//! GID at index 0, which hipObject's test clients use.
 
 use super::super::context::Context;
 use super::super::device::SYSFS;
@@ -61,28 +64,58 @@ impl Port {
         let attributes = attributes(context, number)?;
         let gids = gid_table(context, number, attributes.gid_tbl_len);
         let is_active = attributes.state == ibv_port_state::IBV_PORT_ACTIVE && !gids.is_empty();
-        let (lid, mtu) = (attributes.lid, attributes.active_mtu.max(ibv_mtu::IBV_MTU_256));
-        let (is_ethernet, preferred_gid) = (attributes.link_layer == ETHERNET, address.map(address_to_gid));
-        Ok(is_active.then_some(Self { number, lid, is_ethernet, mtu, class, gids, preferred_gid }))
+        let (lid, mtu) = (
+            attributes.lid,
+            attributes.active_mtu.max(ibv_mtu::IBV_MTU_256),
+        );
+        let (is_ethernet, preferred_gid) = (
+            attributes.link_layer == ETHERNET,
+            address.map(address_to_gid),
+        );
+        Ok(is_active.then_some(Self {
+            number,
+            lid,
+            is_ethernet,
+            mtu,
+            class,
+            gids,
+            preferred_gid,
+        }))
     }
 
     #[cfg(test)]
     pub(super) fn for_tests(is_ethernet: bool, class: (u8, u8)) -> Self {
         let (mtu, gids) = (ibv_mtu::IBV_MTU_1024, Vec::new());
-        Self { number: 1, lid: 0, is_ethernet, mtu, class, gids, preferred_gid: None }
+        Self {
+            number: 1,
+            lid: 0,
+            is_ethernet,
+            mtu,
+            class,
+            gids,
+            preferred_gid: None,
+        }
     }
 
     /// Selects the source GID for `peer`, which is `None` if the peer is not known yet.
     pub(super) fn gid_for(&self, peer: Option<&[u8; 16]>) -> Option<Gid> {
-        choose(&self.gids, self.preferred_gid.as_ref(), peer.filter(|gid| **gid != [0; 16]))
+        choose(
+            &self.gids,
+            self.preferred_gid.as_ref(),
+            peer.filter(|gid| **gid != [0; 16]),
+        )
     }
 }
 
 fn choose(gids: &[Gid], preferred_gid: Option<&[u8; 16]>, peer: Option<&[u8; 16]>) -> Option<Gid> {
     let first = |predicate: &dyn Fn(&Gid) -> bool| gids.iter().find(|gid| predicate(gid)).copied();
     let of_family = |gid: &[u8; 16]| {
-        let (family, version_2) = (Family::from_gid(gid), Family::from_gid(gid) != Family::LinkLocal);
-        let found = first(&|gid| Family::from_gid(&gid.bytes) == family && gid.is_version_2 == version_2);
+        let (family, version_2) = (
+            Family::from_gid(gid),
+            Family::from_gid(gid) != Family::LinkLocal,
+        );
+        let found =
+            first(&|gid| Family::from_gid(&gid.bytes) == family && gid.is_version_2 == version_2);
         found.or_else(|| first(&|gid| Family::from_gid(&gid.bytes) == family))
     };
     let ours = || {
@@ -94,11 +127,14 @@ fn choose(gids: &[Gid], preferred_gid: Option<&[u8; 16]>, peer: Option<&[u8; 16]
     };
     let chosen = match peer.map(Family::from_gid) {
         None => ours(),
-        Some(family) => {
-            ours().filter(|gid| Family::from_gid(&gid.bytes) == family).or_else(|| peer.and_then(of_family))
-        }
+        Some(family) => ours()
+            .filter(|gid| Family::from_gid(&gid.bytes) == family)
+            .or_else(|| peer.and_then(of_family)),
     };
-    chosen.or_else(ours).or_else(|| first(&|gid| gid.is_version_2)).or_else(|| first(&|_| true))
+    chosen
+        .or_else(ours)
+        .or_else(|| first(&|gid| gid.is_version_2))
+        .or_else(|| first(&|_| true))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -128,13 +164,16 @@ fn address_to_gid(address: IpAddr) -> [u8; 16] {
 fn attributes(context: Context, port: u8) -> io::Result<ibv_port_attr> {
     // SAFETY: a plain struct of integers.
     let mut attributes = unsafe { zeroed::<ibv_port_attr>() };
-    // SAFETY: an open context. The function fills in only a prefix of the struct (its legacy layout); the C header calls it the same way.
+    // SAFETY: an open context. The function fills in only a prefix of the struct (its legacy
+    // layout); the C header calls it the same way.
     check(unsafe { ibv_query_port(context.0.as_ptr(), port, (&raw mut attributes).cast()) })?;
     Ok(attributes)
 }
 
 fn gid_table(context: Context, port: u8, entries: i32) -> Vec<Gid> {
-    let dir = Path::new(SYSFS).join(context.name()).join(format!("ports/{port}/gid_attrs/types"));
+    let dir = Path::new(SYSFS)
+        .join(context.name())
+        .join(format!("ports/{port}/gid_attrs/types"));
     let mut found = Vec::new();
     for index in 0..entries.min(GIDS_MAX) {
         let mut gid = ibv_gid { raw: [0; 16] };
@@ -145,10 +184,16 @@ fn gid_table(context: Context, port: u8, entries: i32) -> Vec<Gid> {
         // SAFETY: every member is plain bytes.
         let bytes = unsafe { gid.raw };
         // Unused entries read as zeros.
-        let Ok(index) = u8::try_from(index) else { break };
+        let Ok(index) = u8::try_from(index) else {
+            break;
+        };
         if bytes.iter().any(|byte| *byte != 0) {
             let kind = std::fs::read_to_string(dir.join(index.to_string())).unwrap_or_default();
-            found.push(Gid { index, bytes, is_version_2: !kind.contains("v1") });
+            found.push(Gid {
+                index,
+                bytes,
+                is_version_2: !kind.contains("v1"),
+            });
         }
     }
     found
@@ -159,7 +204,11 @@ mod tests {
     use super::*;
 
     fn gid(index: u8, address: &str, is_version_2: bool) -> Gid {
-        Gid { index, bytes: address_to_gid(address.parse().unwrap()), is_version_2 }
+        Gid {
+            index,
+            bytes: address_to_gid(address.parse().unwrap()),
+            is_version_2,
+        }
     }
 
     #[test]
@@ -175,7 +224,9 @@ mod tests {
         let index = |preferred_gid: Option<&str>, peer: Option<&str>| {
             let bytes = |text: &str| address_to_gid(text.parse().unwrap());
             let (preferred_gid, peer) = (preferred_gid.map(bytes), peer.map(bytes));
-            choose(&gids, preferred_gid.as_ref(), peer.as_ref()).unwrap().index
+            choose(&gids, preferred_gid.as_ref(), peer.as_ref())
+                .unwrap()
+                .index
         };
         assert_eq!(index(None, None), 3);
         assert_eq!(index(None, Some("10.0.0.9")), 3);
@@ -184,7 +235,11 @@ mod tests {
         assert_eq!(index(Some("10.0.0.2"), Some("fe80::9")), 0);
         assert_eq!(index(None, Some("2001:db8::9")), 5);
         assert_eq!(index(Some("2001:db8::1"), Some("10.0.0.9")), 3);
-        assert_eq!(index(Some("192.168.1.1"), None), 3, "an address that no GID has, as on InfiniBand");
+        assert_eq!(
+            index(Some("192.168.1.1"), None),
+            3,
+            "an address that no GID has, as on InfiniBand"
+        );
         assert_eq!(choose(&gids[..1], None, None).unwrap().index, 0);
         assert_eq!(choose(&[], None, None), None);
     }

@@ -1,8 +1,12 @@
-//! A queue pair that is moved through its states (INIT, RTR, RTS, error) without the connection manager.
+//! A queue pair that is moved through its states (INIT, RTR, RTS, error) without the connection
+//! manager.
 //!
-//! Its parameters match those of the public clients, which allow a `max_rd_atomic` of at most 1 in each direction. As in those clients, each end uses its port's active MTU as the path MTU. Retry counts are finite: Soft-RoCE treats 7 as infinite.
+//! Its parameters match those of the public clients, which allow a `max_rd_atomic` of at most 1 in
+//! each direction. As in those clients, each end uses its port's active MTU as the path MTU. Retry
+//! counts are finite: Soft-RoCE treats 7 as infinite.
 //!
-//! Invariant: the queue pair is destroyed once, while no thread is posting to it (`RwLock`), and before its completion queue and protection domain.
+//! Invariant: the queue pair is destroyed once, while no thread is posting to it (`RwLock`), and
+//! before its completion queue and protection domain.
 
 use super::super::cm::{RETRIES, RNR_RETRIES, ack_timeout};
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
@@ -12,8 +16,9 @@ use super::port::{Gid, Port};
 use crate::foreign::{Admits, PairAddress};
 use parking_lot::RwLock;
 use rdma_sys::{
-    ibv_access_flags as access, ibv_create_qp, ibv_destroy_qp, ibv_gid, ibv_modify_qp, ibv_post_recv, ibv_qp,
-    ibv_qp_attr, ibv_qp_attr_mask as mask, ibv_qp_init_attr, ibv_qp_state as state, ibv_qp_type, ibv_recv_wr,
+    ibv_access_flags as access, ibv_create_qp, ibv_destroy_qp, ibv_gid, ibv_modify_qp,
+    ibv_post_recv, ibv_qp, ibv_qp_attr, ibv_qp_attr_mask as mask, ibv_qp_init_attr,
+    ibv_qp_state as state, ibv_qp_type, ibv_recv_wr,
 };
 use std::io;
 use std::mem::zeroed;
@@ -61,7 +66,10 @@ impl ManualQueuePair {
         let pair = NonNull::new(pair).ok_or_else(io::Error::last_os_error)?;
         // SAFETY: a live queue pair, whose number never changes.
         let number = unsafe { (*pair.as_ptr()).qp_num };
-        let this = Self { handle: RwLock::new(Some(Handle(pair))), number };
+        let this = Self {
+            handle: RwLock::new(Some(Handle(pair))),
+            number,
+        };
         // SAFETY: a plain struct of integers, for which all zeros is valid.
         let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
         attributes.qp_state = state::IBV_QPS_INIT;
@@ -69,10 +77,14 @@ impl ManualQueuePair {
         attributes.qp_access_flags = match admits {
             Admits::None => 0,
             Admits::WriteOnly => access::IBV_ACCESS_REMOTE_WRITE.0,
-            Admits::ReadWrite => access::IBV_ACCESS_REMOTE_WRITE.0 | access::IBV_ACCESS_REMOTE_READ.0,
+            Admits::ReadWrite => {
+                access::IBV_ACCESS_REMOTE_WRITE.0 | access::IBV_ACCESS_REMOTE_READ.0
+            }
         };
-        let fields =
-            mask::IBV_QP_STATE | mask::IBV_QP_PKEY_INDEX | mask::IBV_QP_PORT | mask::IBV_QP_ACCESS_FLAGS;
+        let fields = mask::IBV_QP_STATE
+            | mask::IBV_QP_PKEY_INDEX
+            | mask::IBV_QP_PORT
+            | mask::IBV_QP_ACCESS_FLAGS;
         this.modify(&mut attributes, fields)?;
         Ok(this)
     }
@@ -82,7 +94,13 @@ impl ManualQueuePair {
     }
 
     /// Connects to `peer` by moving to RTR and then RTS. May block on address resolution.
-    pub(super) fn connect(&self, port: &Port, gid: Gid, psn: u32, peer: &PairAddress) -> io::Result<()> {
+    pub(super) fn connect(
+        &self,
+        port: &Port,
+        gid: Gid,
+        psn: u32,
+        peer: &PairAddress,
+    ) -> io::Result<()> {
         // SAFETY: a plain struct of integers, for which all zeros is valid.
         let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
         attributes.qp_state = state::IBV_QPS_RTR;
@@ -95,7 +113,13 @@ impl ManualQueuePair {
         attributes.ah_attr.port_num = port.number;
         attributes.ah_attr.dlid = peer.lid;
         (attributes.ah_attr.grh.traffic_class, attributes.ah_attr.sl) = port.class;
-        attributes.ah_attr.grh.dgid = ibv_gid { raw: if peer.gid == [0; 16] { gid.bytes } else { peer.gid } };
+        attributes.ah_attr.grh.dgid = ibv_gid {
+            raw: if peer.gid == [0; 16] {
+                gid.bytes
+            } else {
+                peer.gid
+            },
+        };
         attributes.ah_attr.grh.sgid_index = gid.index;
         attributes.ah_attr.grh.hop_limit = HOP_LIMIT;
         let fields = mask::IBV_QP_STATE
@@ -130,12 +154,13 @@ impl ManualQueuePair {
         check(unsafe { ibv_modify_qp(handle.0.as_ptr(), attributes, fields.0 as i32) })
     }
 
-    /// Posts one work request. The pending operation must own the referenced memory until completion.
+    /// Posts one work request. The pending operation must own the referenced memory until
+    /// completion.
     pub(super) fn post(&self, request: WorkRequest) -> io::Result<()> {
         let handle = self.handle.read();
         let handle = handle.as_ref().ok_or(io::ErrorKind::NotConnected)?;
-        // SAFETY: a live queue pair; the memory is owned by the pending operation until its completion, or until the queue pair is
-        // destroyed.
+        // SAFETY: a live queue pair; the memory is owned by the pending operation until its
+        // completion, or until the queue pair is destroyed.
         let posted = unsafe { post(handle.0, &[request]) };
         posted.map_err(|_| io::ErrorKind::ConnectionReset.into())
     }
@@ -144,24 +169,35 @@ impl ManualQueuePair {
     pub(super) fn post_receive(&self, id: u64) -> io::Result<()> {
         let handle = self.handle.read();
         let handle = handle.as_ref().ok_or(io::ErrorKind::NotConnected)?;
-        let mut request = ibv_recv_wr { wr_id: id, next: null_mut(), sg_list: null_mut(), num_sge: 0 };
+        let mut request = ibv_recv_wr {
+            wr_id: id,
+            next: null_mut(),
+            sg_list: null_mut(),
+            num_sge: 0,
+        };
         let mut bad = null_mut();
         // SAFETY: a live queue pair and a well-formed request.
         check(unsafe { ibv_post_recv(handle.0.as_ptr(), &raw mut request, &raw mut bad) })
     }
 
-    /// Destroys the queue pair; idempotent. If this returns true, no more data is transferred in either direction.
+    /// Destroys the queue pair; idempotent. If this returns true, no more data is transferred in
+    /// either direction.
     pub(super) fn destroy(&self) -> bool {
         if let Some(handle) = self.handle.read().as_ref() {
             // SAFETY: a live queue pair. The error state makes concurrent posts finish sooner.
             unsafe { enter_error(handle.0) };
         }
-        // Held throughout, so that a concurrent caller cannot return before the queue pair is destroyed.
+        // Held throughout, so that a concurrent caller cannot return before the queue pair is
+        // destroyed.
         let mut guard = self.handle.write();
-        let Some(handle) = guard.take() else { return true };
+        let Some(handle) = guard.take() else {
+            return true;
+        };
         // SAFETY: a live queue pair, destroyed only here.
         let destroyed = check(unsafe { ibv_destroy_qp(handle.0.as_ptr()) });
-        destroyed.inspect_err(|error| tracing::error!(%error, "failed to destroy a queue pair")).is_ok()
+        destroyed
+            .inspect_err(|error| tracing::error!(%error, "failed to destroy a queue pair"))
+            .is_ok()
     }
 }
 

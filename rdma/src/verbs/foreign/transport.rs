@@ -1,4 +1,5 @@
-//! A link's transport: its own RC queue pair, which is connected once, or a leased DC initiator, which reaches its target on demand.
+//! A link's transport: its own RC queue pair, which is connected once, or a leased DC initiator,
+//! which reaches its target on demand.
 
 use super::super::ffi::CompletionQueue;
 use super::super::queue_pair::WorkRequest;
@@ -35,7 +36,13 @@ impl Transport {
     }
 
     /// May block on address resolution.
-    pub(super) fn connect(&self, port: &Port, gid: Gid, psn: u32, peer: &PairAddress) -> io::Result<()> {
+    pub(super) fn connect(
+        &self,
+        port: &Port,
+        gid: Gid,
+        psn: u32,
+        peer: &PairAddress,
+    ) -> io::Result<()> {
         match self {
             Self::Rc(pair, _) => pair.connect(port, gid, psn, peer),
             Self::Dc(_) => Err(io::ErrorKind::Unsupported.into()),
@@ -58,7 +65,8 @@ impl Transport {
         }
     }
 
-    /// Stops the transport. If this returns true, no more data moves for the link in either direction. `is_idle` means that nothing was outstanding and nothing has failed.
+    /// Stops the transport. If this returns true, no more data moves for the link in either
+    /// direction. `is_idle` means that nothing was outstanding and nothing has failed.
     pub(super) fn end(&self, is_idle: bool) -> bool {
         match self {
             Self::Rc(pair, _) => pair.destroy(),

@@ -1,6 +1,8 @@
-//! The device resources of a grant, and their release. See [`window`](super::window) for the rationale.
+//! The device resources of a grant, and their release. See [`window`](super::window) for the
+//! rationale.
 //!
-//! Invariant: the revocation callback runs exactly once, and only after the window is closed. No thread waits for it while holding a lock.
+//! Invariant: the revocation callback runs exactly once, and only after the window is closed. No
+//! thread waits for it while holding a lock.
 
 use super::VerbsLink;
 use crate::engine::guard::{OnRevoked, Permission};
@@ -21,14 +23,17 @@ const BIND_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct WindowGrant {
     pub(super) link: Weak<VerbsLink>,
     pub(super) binding: Option<Arc<WindowBinding>>,
-    /// A registration for this grant alone, if the device needs one. Deregistered after the window is released.
+    /// A registration for this grant alone, if the device needs one. Deregistered after the window
+    /// is released.
     pub(super) region: Option<Region>,
-    /// The registration that the window is bound to, for memory outside the pool. Dropped after the window and before the memory.
+    /// The registration that the window is bound to, for memory outside the pool. Dropped after the
+    /// window and before the memory.
     pub(super) host_registration: Option<Arc<HostRegistration>>,
     pub(super) host: Option<Arc<AdoptedMemory>>,
 }
 
-/// A window that is being closed, with its revocation callback. Dropping it deallocates the window and then runs the callback.
+/// A window that is being closed, with its revocation callback. Dropping it deallocates the window
+/// and then runs the callback.
 pub(super) struct ClosingWindow {
     window: Option<WindowGrant>,
     on_revoked: Option<OnRevoked>,
@@ -40,7 +45,10 @@ impl ClosingWindow {
     /// Returns the window to the free list, once the device has invalidated its key.
     pub(super) fn finish(mut self, link: &VerbsLink) {
         if let Some(mut window) = self.window.take()
-            && let Some(free) = window.binding.take().and_then(|binding| binding.take_free())
+            && let Some(free) = window
+                .binding
+                .take()
+                .and_then(|binding| binding.take_free())
         {
             link.windows.lock().push_back(free);
         }
@@ -58,17 +66,26 @@ impl Drop for ClosingWindow {
 
 impl Permission for WindowGrant {
     fn end(self: Box<Self>, on_revoked: OnRevoked) {
-        let (link, key) = (self.link.upgrade(), self.binding.as_ref().map(|binding| binding.key));
+        let (link, key) = (
+            self.link.upgrade(),
+            self.binding.as_ref().map(|binding| binding.key),
+        );
         let is_done = Arc::new(AtomicBool::new(false));
         let done = is_done.clone();
         let on_revoked: OnRevoked = Box::new(move || {
             on_revoked();
             done.store(true, Ordering::Release);
         });
-        let closing =
-            ClosingWindow { window: Some(*self), on_revoked: Some(on_revoked), key: key.unwrap_or(0) };
-        let Some(link) = link.filter(|_| key.is_some()) else { return drop(closing) };
-        // Behind in-flight data the invalidation may take longer, so leave it to the completion task in that case.
+        let closing = ClosingWindow {
+            window: Some(*self),
+            on_revoked: Some(on_revoked),
+            key: key.unwrap_or(0),
+        };
+        let Some(link) = link.filter(|_| key.is_some()) else {
+            return drop(closing);
+        };
+        // Behind in-flight data the invalidation may take longer, so leave it to the completion
+        // task in that case.
         if link.post_closing(closing).is_none() && link.state.lock().posted_data == 0 {
             link.spin_until(|| is_done.load(Ordering::Acquire), link.soon());
         }
@@ -77,20 +94,24 @@ impl Permission for WindowGrant {
 
 impl Drop for WindowGrant {
     fn drop(&mut self) {
-        let Some(binding) = self.binding.take() else { return };
+        let Some(binding) = self.binding.take() else {
+            return;
+        };
         if let Some(link) = self.link.upgrade()
             && !binding.is_completed()
             && !link.cancel_binding(&binding)
         {
             link.spin_until(|| binding.is_completed(), BIND_TIMEOUT.scaled());
             if !binding.is_completed() {
-                // In the error state a binding is flushed rather than executed, after which the window can be freed.
+                // In the error state a binding is flushed rather than executed, after which the
+                // window can be freed.
                 link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
                 link.queue_pair.fail();
                 link.spin_until(|| binding.is_completed(), BIND_TIMEOUT.scaled());
             }
             if !binding.is_completed() {
-                // Another thread may be about to post the binding, so leak it rather than risk a use after free.
+                // Another thread may be about to post the binding, so leak it rather than risk a
+                // use after free.
                 std::mem::forget((
                     binding,
                     self.region.take(),

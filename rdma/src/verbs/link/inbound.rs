@@ -1,8 +1,12 @@
 //! Handling of incoming operations and failed completions.
 //!
-//! A receive is copied out and reposted immediately, but its credit is returned only while the connection's user keeps up. A peer can therefore fill the receive queue and use up its credits, and must then wait.
+//! A receive is copied out and reposted immediately, but its credit is returned only while the
+//! connection's user keeps up. A peer can therefore fill the receive queue and use up its credits,
+//! and must then wait.
 //!
-//! The device reports a denied access to the responder only by flushing its receives. So if a queue pair is in the error state although no local operation failed, a request from the peer caused it.
+//! The device reports a denied access to the responder only by flushing its receives. So if a queue
+//! pair is in the error state although no local operation failed, a request from the peer caused
+//! it.
 
 use super::state::{Phase, State};
 use super::{RECEIVE_FLAG, VerbsLink};
@@ -17,7 +21,9 @@ use std::io;
 
 /// Number of receives available to messages and immediates, and so the peer's initial credits.
 pub(in crate::verbs) const DATA_RECEIVES: u32 = 64;
-/// Credits are returned after at most this many receives have been consumed. The receives beyond `DATA_RECEIVES` cover what a peer may send without credits: `DATA_RECEIVES / CREDIT_BATCH` credit messages, and its `Bye`.
+/// Credits are returned after at most this many receives have been consumed. The receives beyond
+/// `DATA_RECEIVES` cover what a peer may send without credits: `DATA_RECEIVES / CREDIT_BATCH`
+/// credit messages, and its `Bye`.
 const CREDIT_BATCH: u32 = 16;
 const _: () = assert!(DATA_RECEIVES / CREDIT_BATCH + 1 < RECEIVE_SLOTS as u32 - DATA_RECEIVES);
 
@@ -29,7 +35,8 @@ enum Arrival {
     Nothing,
 }
 
-/// Counts a receive that the peer consumed; returns `None` if the peer had no credit for it. Since receives are reposted immediately, only this check bounds how much a peer can make us buffer.
+/// Counts a receive that the peer consumed; returns `None` if the peer had no credit for it. Since
+/// receives are reposted immediately, only this check bounds how much a peer can make us buffer.
 fn use_credit(state: &mut State) -> Option<()> {
     state.owed += 1;
     (state.owed <= DATA_RECEIVES).then_some(())
@@ -82,7 +89,9 @@ impl VerbsLink {
         };
         let is_data = !matches!(arrival, Arrival::Nothing);
         match arrival {
-            Arrival::Complete(received) if self.pair.error().is_none() => self.pair.receives.push(received),
+            Arrival::Complete(received) if self.pair.error().is_none() => {
+                self.pair.receives.push(received)
+            }
             Arrival::Bye(bye) => self.on_peer_bye(bye),
             Arrival::Complete(_) | Arrival::Fragment | Arrival::Nothing => {}
         }
@@ -94,11 +103,18 @@ impl VerbsLink {
         }
     }
 
-    /// Parses a receive slot into its content and piggybacked credits. Returns `None` on a protocol violation.
-    fn parse_receive(&self, state: &mut State, slot: usize, completion: &ibv_wc) -> Option<(Arrival, u32)> {
+    /// Parses a receive slot into its content and piggybacked credits. Returns `None` on a protocol
+    /// violation.
+    fn parse_receive(
+        &self,
+        state: &mut State,
+        slot: usize,
+        completion: &ibv_wc,
+    ) -> Option<(Arrival, u32)> {
         if completion.opcode == opcode::IBV_WC_RECV_RDMA_WITH_IMM {
             // SAFETY: a completion with immediate data has this member set.
-            let value = u32::from_be(unsafe { completion.imm_data_invalidated_rkey_union.imm_data });
+            let value =
+                u32::from_be(unsafe { completion.imm_data_invalidated_rkey_union.imm_data });
             use_credit(state)?;
             let bytes = completion.byte_len;
             return Some((Arrival::Complete(Received::Immediate { value, bytes }), 0));
@@ -124,9 +140,9 @@ impl VerbsLink {
                 } else {
                     state.assembling.extend_from_slice(payload);
                     match last {
-                        true => {
-                            Arrival::Complete(Received::Message(std::mem::take(&mut state.assembling).into()))
-                        }
+                        true => Arrival::Complete(Received::Message(
+                            std::mem::take(&mut state.assembling).into(),
+                        )),
                         false => Arrival::Fragment,
                     }
                 }
@@ -135,7 +151,8 @@ impl VerbsLink {
         Some((arrival, credits))
     }
 
-    /// Returns credits to the peer once there are enough to justify a SEND, provided that the receive queue has space.
+    /// Returns credits to the peer once there are enough to justify a SEND, provided that the
+    /// receive queue has space.
     pub(super) fn return_credits(&self) {
         if self.state.lock().owed < CREDIT_BATCH {
             return;
@@ -157,7 +174,9 @@ impl VerbsLink {
     fn on_peer_bye(&self, bye: Bye) {
         match bye {
             Bye::Closed => self.fail(ConnectionError::PeerClosed, OperationError::Flushed),
-            Bye::SenderError(error) => self.fail(ConnectionError::Rejected(error), OperationError::Flushed),
+            Bye::SenderError(error) => {
+                self.fail(ConnectionError::Rejected(error), OperationError::Flushed)
+            }
             Bye::ReceiverError(error) => self.fail(ConnectionError::Operation(error), error),
         }
     }
@@ -175,7 +194,8 @@ impl VerbsLink {
         self.work.notify_one();
     }
 
-    /// Handles a failed send. `is_operation` is true if it belonged to an operation, which is then the oldest outstanding one.
+    /// Handles a failed send. `is_operation` is true if it belonged to an operation, which is then
+    /// the oldest outstanding one.
     pub(super) fn operation_failed(&self, outcome: status::Type, is_operation: bool) {
         let error = match outcome {
             status::IBV_WC_WR_FLUSH_ERR => {
@@ -197,11 +217,19 @@ impl VerbsLink {
             OperationError::RetryExceeded => ConnectionError::PeerGone,
             error => ConnectionError::Operation(error),
         };
-        self.fail(reason, if is_operation { error } else { OperationError::Flushed });
+        self.fail(
+            reason,
+            if is_operation {
+                error
+            } else {
+                OperationError::Flushed
+            },
+        );
         self.work.notify_one();
     }
 
-    /// Handles a flush: the queue pair is in the error state. If no local operation failed, the device rejected a request from the peer.
+    /// Handles a flush: the queue pair is in the error state. If no local operation failed, the
+    /// device rejected a request from the peer.
     fn on_flushed(&self) {
         self.reject(OperationError::RemoteAccess);
     }

@@ -1,6 +1,11 @@
-//! The lifecycle of a connection: its task waits for events that neither operations nor completions report, and performs the teardown.
+//! The lifecycle of a connection: its task waits for events that neither operations nor completions
+//! report, and performs the teardown.
 //!
-//! Teardown order: wait briefly for the `Bye` and the requests posted before it; disconnect, which moves the queue pair to the error state; wait for the device to flush outstanding requests; release the grants' windows; destroy the queue pair; release the operations' memory and the connection manager id. If the flush times out, the queue pair is destroyed anyway, which also stops all device access.
+//! Teardown order: wait briefly for the `Bye` and the requests posted before it; disconnect, which
+//! moves the queue pair to the error state; wait for the device to flush outstanding requests;
+//! release the grants' windows; destroy the queue pair; release the operations' memory and the
+//! connection manager id. If the flush times out, the queue pair is destroyed anyway, which also
+//! stops all device access.
 //!
 //! Invariant: the memory of operations is released only after the queue pair is destroyed.
 
@@ -27,9 +32,12 @@ impl VerbsLink {
         tokio::spawn(run(self.clone()));
     }
 
-    /// Enters the error state; later calls do nothing. Notifies the peer if possible, and leaves the teardown to the connection's task.
+    /// Enters the error state; later calls do nothing. Notifies the peer if possible, and leaves
+    /// the teardown to the connection's task.
     pub(crate) fn fail(&self, reason: ConnectionError, oldest: OperationError) {
-        let Some(held) = self.pair.fail(reason, oldest) else { return };
+        let Some(held) = self.pair.fail(reason, oldest) else {
+            return;
+        };
         let bye = match reason {
             ConnectionError::Closed => Some(Bye::Closed),
             ConnectionError::Operation(error @ OperationError::ReceiverNotReady) => {
@@ -51,20 +59,26 @@ impl VerbsLink {
 
     /// Wakes the connection's task if a new grant expires before the task's next wakeup.
     pub(crate) fn schedule_expiry(&self, expires: Duration) {
-        let is_sooner = Instant::now().checked_add(expires).is_some_and(|at| at < *self.next_wakeup.lock());
+        let is_sooner = Instant::now()
+            .checked_add(expires)
+            .is_some_and(|at| at < *self.next_wakeup.lock());
         if is_sooner {
             self.work.notify_one();
         }
     }
 
-    /// Handles a disconnect event from the connection manager. Polls completions first, since they may give a more precise reason.
+    /// Handles a disconnect event from the connection manager. Polls completions first, since they
+    /// may give a more precise reason.
     fn on_disconnected(&self) {
         self.cq_reservation.queue.poll_all();
         if self.pair.error().is_some() {
             return;
         }
         if self.queue_pair.is_in_error() {
-            self.fail(ConnectionError::Rejected(OperationError::RemoteAccess), OperationError::Flushed);
+            self.fail(
+                ConnectionError::Rejected(OperationError::RemoteAccess),
+                OperationError::Flushed,
+            );
         } else {
             self.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
         }
@@ -77,9 +91,13 @@ impl VerbsLink {
         self.state.lock().blocked_since.map(|since| since + timeout)
     }
 
-    /// Fails the connection if the wait for a credit has timed out. The wait restarts while an earlier operation is still outstanding on the device.
+    /// Fails the connection if the wait for a credit has timed out. The wait restarts while an
+    /// earlier operation is still outstanding on the device.
     fn check_not_ready(&self) {
-        if self.not_ready_deadline().is_none_or(|deadline| Instant::now() < deadline) {
+        if self
+            .not_ready_deadline()
+            .is_none_or(|deadline| Instant::now() < deadline)
+        {
             return;
         }
         let mut state = self.state.lock();
@@ -103,7 +121,10 @@ impl VerbsLink {
         // Work requests that were not flushed can no longer execute.
         let (held, posted) = {
             let mut state = self.state.lock();
-            (std::mem::take(&mut state.held), std::mem::take(&mut state.posted))
+            (
+                std::mem::take(&mut state.held),
+                std::mem::take(&mut state.posted),
+            )
         };
         for entry in &posted {
             if let PostedKind::Bind(binding) = &entry.kind {
@@ -118,19 +139,24 @@ async fn run(link: Arc<VerbsLink>) {
     let probe_every = link.pair.tunables.operation_timeout;
     let mut probe_at = Instant::now() + probe_every;
     while link.pair.error().is_none() {
-        // Without probes, an end that only receives would never notice that the peer's host died, since no disconnect is sent.
+        // Without probes, an end that only receives would never notice that the peer's host died,
+        // since no disconnect is sent.
         if Instant::now() >= probe_at {
             link.probe();
             probe_at = Instant::now() + probe_every;
         }
-        // From here on, a new grant that expires before the alarm set below triggers another iteration.
+        // From here on, a new grant that expires before the alarm set below triggers another
+        // iteration.
         *link.next_wakeup.lock() = probe_at;
         let expiry = link.pair.grants.expire_guards();
         link.check_not_ready();
         if link.owes_credits() && link.pair.receives.has_space() {
             link.queue_credits();
         }
-        let alarm = [expiry, link.not_ready_deadline()].into_iter().flatten().fold(probe_at, Instant::min);
+        let alarm = [expiry, link.not_ready_deadline()]
+            .into_iter()
+            .flatten()
+            .fold(probe_at, Instant::min);
         *link.next_wakeup.lock() = alarm;
         tokio::select! {
             event = link.cm.next_event() => match event {
@@ -150,20 +176,34 @@ async fn run(link: Arc<VerbsLink>) {
 
 async fn tear_down(link: &Arc<VerbsLink>) {
     // On timeout, the peer is not receiving; it will see the disconnect instead.
-    let _ =
-        timeout(BYE_TIMEOUT.scaled(), poll_until(link, || link.state.lock().bye != ByeState::Pending)).await;
+    let _ = timeout(
+        BYE_TIMEOUT.scaled(),
+        poll_until(link, || link.state.lock().bye != ByeState::Pending),
+    )
+    .await;
     link.state.lock().phase = Phase::Closed;
-    let _ = timeout(DRAIN_TIMEOUT.scaled(), poll_until(link, || !link.state.lock().posting)).await;
+    let _ = timeout(
+        DRAIN_TIMEOUT.scaled(),
+        poll_until(link, || !link.state.lock().posting),
+    )
+    .await;
     link.cm.disconnect();
     link.queue_pair.fail();
-    if timeout(DRAIN_TIMEOUT.scaled(), poll_until(link, || link.state.lock().is_drained())).await.is_err() {
+    if timeout(
+        DRAIN_TIMEOUT.scaled(),
+        poll_until(link, || link.state.lock().is_drained()),
+    )
+    .await
+    .is_err()
+    {
         tracing::debug!(connection = link.pair.id, "timed out flushing a queue pair");
     }
     link.destroy();
     link.shutdown.set();
 }
 
-/// Waits until `condition` holds. Polls the completion queue itself, so that it depends on no other task.
+/// Waits until `condition` holds. Polls the completion queue itself, so that it depends on no other
+/// task.
 async fn poll_until(link: &VerbsLink, condition: impl Fn() -> bool) {
     loop {
         link.cq_reservation.queue.poll_all();
@@ -177,10 +217,14 @@ async fn poll_until(link: &VerbsLink, condition: impl Fn() -> bool) {
 
 impl Drop for VerbsLink {
     fn drop(&mut self) {
-        // Needed if the runtime shut down before the connection's task finished, or the connection was never established.
-        self.pair.fail(ConnectionError::Closed, OperationError::Flushed).into_iter().for_each(|held| {
-            self.state.lock().held.extend(held);
-        });
+        // Needed if the runtime shut down before the connection's task finished, or the connection
+        // was never established.
+        self.pair
+            .fail(ConnectionError::Closed, OperationError::Flushed)
+            .into_iter()
+            .for_each(|held| {
+                self.state.lock().held.extend(held);
+            });
         self.destroy();
         self.shutdown.set();
     }

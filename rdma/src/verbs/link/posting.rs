@@ -1,4 +1,5 @@
-//! Posts queued work requests to the device, in order and from one thread at a time, as far as send queue space and credits allow.
+//! Posts queued work requests to the device, in order and from one thread at a time, as far as send
+//! queue space and credits allow.
 //!
 //! On a software device the post itself copies the data, so large posts run on a blocking thread.
 //!
@@ -58,13 +59,16 @@ impl VerbsLink {
     }
 
     fn post_chain(&self, chain: &[WorkRequest]) {
-        let Err(posted) = self.queue_pair.post(chain) else { return };
+        let Err(posted) = self.queue_pair.post(chain) else {
+            return;
+        };
         {
             // No other thread is posting, so the unposted requests are at the tail of `posted`.
             let mut state = self.state.lock();
             for _ in posted..chain.len() {
                 if let Some(entry) = state.posted.pop_back() {
-                    // The request was not executed, so a window that it would have closed is kept until teardown.
+                    // The request was not executed, so a window that it would have closed is kept
+                    // until teardown.
                     drop(state.retire(entry, false));
                 }
             }
@@ -80,7 +84,9 @@ impl VerbsLink {
             && let Some(control) = state.control.pop_front()
         {
             let (kind, work) = match control {
-                Control::Bind(binding) => (PostedKind::Bind(binding.clone()), WorkKind::Bind(binding)),
+                Control::Bind(binding) => {
+                    (PostedKind::Bind(binding.clone()), WorkKind::Bind(binding))
+                }
                 Control::Unbind(closing) => {
                     let work = WorkKind::Invalidate { key: closing.key };
                     (PostedKind::Unbind(closing), work)
@@ -89,28 +95,62 @@ impl VerbsLink {
                     state.credits_queued = false;
                     match self.take_owed_credits(state) {
                         0 => {
-                            // The receive queue may have filled since the credits became due. The connection's task returns them when it has space.
+                            // The receive queue may have filled since the credits became due. The
+                            // connection's task returns them when it has space.
                             self.work.notify_one();
                             continue;
                         }
-                        credits => {
-                            (PostedKind::Credits, inline(Header { kind: Kind::Credits, credits }, &[]))
-                        }
+                        credits => (
+                            PostedKind::Credits,
+                            inline(
+                                Header {
+                                    kind: Kind::Credits,
+                                    credits,
+                                },
+                                &[],
+                            ),
+                        ),
                     }
                 }
                 Control::Probe => {
-                    let local = LocalBuffer { address: 0, bytes: 0, key: 0 };
-                    (PostedKind::Probe, WorkKind::Write { local, address: 0, key: 0, immediate: None })
+                    let local = LocalBuffer {
+                        address: 0,
+                        bytes: 0,
+                        key: 0,
+                    };
+                    (
+                        PostedKind::Probe,
+                        WorkKind::Write {
+                            local,
+                            address: 0,
+                            key: 0,
+                            immediate: None,
+                        },
+                    )
                 }
-                Control::Bye(bye) => {
-                    (PostedKind::Bye, inline(Header { kind: Kind::Bye(bye), credits: 0 }, &[]))
-                }
+                Control::Bye(bye) => (
+                    PostedKind::Bye,
+                    inline(
+                        Header {
+                            kind: Kind::Bye(bye),
+                            credits: 0,
+                        },
+                        &[],
+                    ),
+                ),
             };
-            let entry = Posted { through: 0, sequence: 0, slot: None, signalled: true, kind };
+            let entry = Posted {
+                through: 0,
+                sequence: 0,
+                slot: None,
+                signalled: true,
+                kind,
+            };
             self.push_request(state, chain, entry, work);
         }
         state.blocked_since = state.blocked_since.filter(|_| state.credits == 0);
-        // Control requests go first: a message must not arrive before the window that it refers to is open.
+        // Control requests go first: a message must not arrive before the window that it refers to
+        // is open.
         while chain.len() < CHAIN_MAX
             && state.control.is_empty()
             && state.phase == Phase::Open
@@ -143,7 +183,11 @@ impl VerbsLink {
             return Err(outgoing);
         }
         let (slot, work) = match &outgoing.data {
-            Data::Write { local, to, immediate } => (
+            Data::Write {
+                local,
+                to,
+                immediate,
+            } => (
                 None,
                 WorkKind::Write {
                     local: *local,
@@ -152,18 +196,35 @@ impl VerbsLink {
                     immediate: *immediate,
                 },
             ),
-            Data::Read { local, from } => {
-                (None, WorkKind::Read { local: *local, address: from.address, key: from.key as u32 })
-            }
+            Data::Read { local, from } => (
+                None,
+                WorkKind::Read {
+                    local: *local,
+                    address: from.address,
+                    key: from.key as u32,
+                },
+            ),
             Data::Fragment { bytes, last } => {
                 let is_inline = HEADER_BYTES + bytes.len() <= INLINE_BYTES;
-                let slot = if is_inline { None } else { state.free_slots.pop() };
+                let slot = if is_inline {
+                    None
+                } else {
+                    state.free_slots.pop()
+                };
                 if slot.is_none() && !is_inline {
                     return Err(outgoing);
                 }
-                let header =
-                    Header { kind: Kind::Fragment { last: *last }, credits: self.take_owed_credits(state) };
-                (slot, slot.map_or_else(|| inline(header, bytes), |slot| self.stage(slot, header, bytes)))
+                let header = Header {
+                    kind: Kind::Fragment { last: *last },
+                    credits: self.take_owed_credits(state),
+                };
+                (
+                    slot,
+                    slot.map_or_else(
+                        || inline(header, bytes),
+                        |slot| self.stage(slot, header, bytes),
+                    ),
+                )
             }
         };
         state.credits -= u32::from(consumes);
@@ -173,21 +234,38 @@ impl VerbsLink {
             Data::Write { .. } | Data::Read { .. } => true,
         };
         let through = if is_last { sequence } else { sequence - 1 };
-        let entry = Posted { through, sequence, slot, signalled: outgoing.signalled, kind: PostedKind::Data };
+        let entry = Posted {
+            through,
+            sequence,
+            slot,
+            signalled: outgoing.signalled,
+            kind: PostedKind::Data,
+        };
         self.push_request(state, chain, entry, work);
         Ok(())
     }
 
-    fn push_request(&self, state: &mut State, chain: &mut Vec<WorkRequest>, entry: Posted, work: WorkKind) {
+    fn push_request(
+        &self,
+        state: &mut State,
+        chain: &mut Vec<WorkRequest>,
+        entry: Posted,
+        work: WorkKind,
+    ) {
         let number = state.oldest + state.posted.len() as u64;
         state.posted_data += usize::from(matches!(entry.kind, PostedKind::Data));
         let signalled = entry.signalled;
         state.posted.push_back(entry);
         let id = u64::from(self.number) << 32 | u64::from(number as u32 & !RECEIVE_FLAG);
-        chain.push(WorkRequest { id, signalled, work });
+        chain.push(WorkRequest {
+            id,
+            signalled,
+            work,
+        });
     }
 
-    /// Takes the credits to piggyback on an outgoing SEND. Returns 0 while the receive queue is full.
+    /// Takes the credits to piggyback on an outgoing SEND. Returns 0 while the receive queue is
+    /// full.
     fn take_owed_credits(&self, state: &mut State) -> u16 {
         if !self.pair.receives.has_space() {
             return 0;

@@ -67,9 +67,19 @@ pub(super) struct Outgoing {
 }
 
 pub(super) enum Data {
-    Write { local: LocalBuffer, to: Remote, immediate: Option<u32> },
-    Read { local: LocalBuffer, from: Remote },
-    Fragment { bytes: Bytes, last: bool },
+    Write {
+        local: LocalBuffer,
+        to: Remote,
+        immediate: Option<u32>,
+    },
+    Read {
+        local: LocalBuffer,
+        from: Remote,
+    },
+    Fragment {
+        bytes: Bytes,
+        last: bool,
+    },
 }
 
 pub(super) enum Control {
@@ -128,15 +138,21 @@ impl State {
         self.posted.is_empty() && self.receives == 0 && !self.posting
     }
 
-    /// Returns whether the device will still report an operation's completion. Requests after the last signalled one get no report.
+    /// Returns whether the device will still report an operation's completion. Requests after the
+    /// last signalled one get no report.
     pub(super) fn awaits_operation(&self) -> bool {
-        let mut reported = self.posted.iter().rev().skip_while(|entry| !entry.signalled);
+        let mut reported = self
+            .posted
+            .iter()
+            .rev()
+            .skip_while(|entry| !entry.signalled);
         reported.any(|entry| matches!(entry.kind, PostedKind::Data))
     }
 }
 
 impl State {
-    /// Releases the resources of a work request that is no longer on the device. Returns the window it closed, if any, which the caller must finish without holding the lock.
+    /// Releases the resources of a work request that is no longer on the device. Returns the window
+    /// it closed, if any, which the caller must finish without holding the lock.
     pub(super) fn retire(&mut self, entry: Posted, is_executed: bool) -> Option<ClosingWindow> {
         self.free_slots.extend(entry.slot);
         match entry.kind {
@@ -152,16 +168,21 @@ impl State {
 
     /// Takes the windows that the device will no longer invalidate.
     pub(super) fn take_unclosed_windows(&mut self) -> Vec<ClosingWindow> {
-        let waiting = std::mem::take(&mut self.control).into_iter().filter_map(|control| match control {
-            Control::Unbind(closing) => Some(closing),
-            // The binding was never posted, so release its waiters.
-            Control::Bind(binding) => {
-                binding.mark_completed();
-                None
-            }
-            Control::Credits | Control::Probe | Control::Bye(_) => None,
-        });
-        std::mem::take(&mut self.closing).into_iter().chain(waiting).collect()
+        let waiting = std::mem::take(&mut self.control)
+            .into_iter()
+            .filter_map(|control| match control {
+                Control::Unbind(closing) => Some(closing),
+                // The binding was never posted, so release its waiters.
+                Control::Bind(binding) => {
+                    binding.mark_completed();
+                    None
+                }
+                Control::Credits | Control::Probe | Control::Bye(_) => None,
+            });
+        std::mem::take(&mut self.closing)
+            .into_iter()
+            .chain(waiting)
+            .collect()
     }
 }
 

@@ -1,10 +1,19 @@
-//! Grants on a device: a type 2 memory window bound to exactly one range, one queue pair and one access right.
+//! Grants on a device: a type 2 memory window bound to exactly one range, one queue pair and one
+//! access right.
 //!
-//! A window is bound by a work request on the connection itself, so a message posted later cannot overtake it. For grants announced by other means, the caller waits briefly for the binding. Another work request (`IBV_WR_LOCAL_INV`) closes the window. Once that completes, no access is in progress or can succeed, and the window is reused for the connection's next grant. On hardware, allocating and freeing a window are firmware commands (`mlx5_alloc_mw` and `mlx5_dealloc_mw` in rdma-core's `providers/mlx5/verbs.c` call the kernel) that take longer than a small transfer, so they belong in connection setup and teardown.
+//! A window is bound by a work request on the connection itself, so a message posted later cannot
+//! overtake it. For grants announced by other means, the caller waits briefly for the binding.
+//! Another work request (`IBV_WR_LOCAL_INV`) closes the window. Once that completes, no access is
+//! in progress or can succeed, and the window is reused for the connection's next grant. On
+//! hardware, allocating and freeing a window are firmware commands (`mlx5_alloc_mw` and
+//! `mlx5_dealloc_mw` in rdma-core's `providers/mlx5/verbs.c` call the kernel) that take longer than
+//! a small transfer, so they belong in connection setup and teardown.
 //!
-//! A closed connection executes no work requests. Its windows are closed by deallocating them, which waits for accesses in progress.
+//! A closed connection executes no work requests. Its windows are closed by deallocating them,
+//! which waits for accesses in progress.
 //!
-//! Invariant: neither a window nor its memory is released until its binding has been executed, flushed or cancelled.
+//! Invariant: neither a window nor its memory is released until its binding has been executed,
+//! flushed or cancelled.
 
 use super::VerbsLink;
 use super::closing::{ClosingWindow, WindowGrant};
@@ -20,7 +29,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long to poll for the completion after opening or closing a window. Longer than an idle device needs.
+/// How long to poll for the completion after opening or closing a window. Longer than an idle
+/// device needs.
 const SPIN_TIME: Duration = Duration::from_micros(50);
 /// `SPIN_TIME` for software devices, where a kernel thread does the work.
 const SPIN_TIME_SOFTWARE: Duration = Duration::from_millis(5);
@@ -30,11 +40,12 @@ const BYTES_MAX: u32 = 1 << 31;
 const INITIAL_WINDOWS: usize = 16;
 
 impl VerbsLink {
-    /// Preallocates windows before the connection is established. Failures are ignored, since allocation may succeed later.
+    /// Preallocates windows before the connection is established. Failures are ignored, since
+    /// allocation may succeed later.
     pub(in crate::verbs) fn preallocate_windows(&self) {
         if self.device.grant_method != GrantMethod::Region {
-            let allocated =
-                (0..INITIAL_WINDOWS).map_while(|_| MemoryWindow::allocate(&self.device.domain).ok());
+            let allocated = (0..INITIAL_WINDOWS)
+                .map_while(|_| MemoryWindow::allocate(&self.device.domain).ok());
             self.windows.lock().extend(allocated);
         }
     }
@@ -45,7 +56,8 @@ impl VerbsLink {
         free.map_or_else(|| MemoryWindow::allocate(&self.device.domain), Ok)
     }
 
-    /// Grants the peer one kind of access to exactly this range of the pool or of caller-owned memory.
+    /// Grants the peer one kind of access to exactly this range of the pool or of caller-owned
+    /// memory.
     pub(crate) fn open_window(
         &self,
         address: u64,
@@ -64,10 +76,12 @@ impl VerbsLink {
             return Err(GrantError::NoResources);
         }
         let counted = host.clone();
-        let key = self.try_open(address, bytes, right, host).map_err(|error| {
-            tracing::warn!(%error, "failed to create a grant on the RDMA device");
-            GrantError::NoResources
-        })?;
+        let key = self
+            .try_open(address, bytes, right, host)
+            .map_err(|error| {
+                tracing::warn!(%error, "failed to create a grant on the RDMA device");
+                GrantError::NoResources
+            })?;
         if let Some(host) = counted {
             host.counts().record_transfer(bytes as usize);
         }
@@ -82,19 +96,36 @@ impl VerbsLink {
         host: Option<Arc<AdoptedMemory>>,
     ) -> io::Result<GrantKey> {
         let device = &self.device;
-        let mut window =
-            WindowGrant { link: self.weak(), binding: None, region: None, host_registration: None, host };
+        let mut window = WindowGrant {
+            link: self.weak(),
+            binding: None,
+            region: None,
+            host_registration: None,
+            host,
+        };
         let is_writable = window.host.as_ref().is_none_or(|host| host.is_writable());
-        let is_on_device = window.host.as_ref().is_some_and(|host| host.dma_buf().is_some());
-        // Windows cannot be bound to a DMA-BUF: the kernel does not accept that access flag for one (`UVERBS_METHOD_REG_DMABUF_MR` in uverbs_std_types_mr.c).
-        let method = if is_on_device { GrantMethod::Region } else { device.grant_method };
+        let is_on_device = window
+            .host
+            .as_ref()
+            .is_some_and(|host| host.dma_buf().is_some());
+        // Windows cannot be bound to a DMA-BUF: the kernel does not accept that access flag for one
+        // (`UVERBS_METHOD_REG_DMABUF_MR` in uverbs_std_types_mr.c).
+        let method = if is_on_device {
+            GrantMethod::Region
+        } else {
+            device.grant_method
+        };
         match (method, &window.host) {
             (GrantMethod::Window, None) => {}
             (GrantMethod::Window, Some(host)) => {
                 window.host_registration = Some(device.host_registration(host)?)
             }
             (GrantMethod::WindowOnRegion, _) => {
-                let access = if is_writable { Access::LocalAndWindows } else { Access::LocalReadAndWindows };
+                let access = if is_writable {
+                    Access::LocalAndWindows
+                } else {
+                    Access::LocalReadAndWindows
+                };
                 window.region = Some(self.register(&window, address, bytes, access)?);
             }
             (GrantMethod::Region, _) => {
@@ -110,7 +141,10 @@ impl VerbsLink {
             }
         }
         let free_window = self.take_free_window()?;
-        let shared = window.host_registration.as_ref().map_or(&device.region, |backing| backing.region());
+        let shared = window
+            .host_registration
+            .as_ref()
+            .map_or(&device.region, |backing| backing.region());
         let backing = window.region.as_ref().unwrap_or(shared);
         let binding = WindowBinding::new(free_window, backing, (address, bytes), right);
         let key = u64::from(binding.key);
@@ -120,8 +154,15 @@ impl VerbsLink {
         Ok(GrantKey::Device(key, Box::new(window)))
     }
 
-    /// Registers exactly this range. The caller stores the region in `window`, which also holds the memory.
-    fn register(&self, window: &WindowGrant, address: u64, bytes: u32, access: Access) -> io::Result<Region> {
+    /// Registers exactly this range. The caller stores the region in `window`, which also holds the
+    /// memory.
+    fn register(
+        &self,
+        window: &WindowGrant,
+        address: u64,
+        bytes: u32,
+        access: Access,
+    ) -> io::Result<Region> {
         let device = &self.device;
         let (base, begin) = match &window.host {
             None => (device.pool.mapping().base(), 0),
@@ -129,18 +170,31 @@ impl VerbsLink {
         };
         let from = (address - ADDRESS_BASE) as usize - begin;
         if let Some(dma_buf) = window.host.as_ref().and_then(|host| host.dma_buf()) {
-            return dma_buf::register(&device.domain, dma_buf, from, bytes as usize, address, access);
+            return dma_buf::register(
+                &device.domain,
+                dma_buf,
+                from,
+                bytes as usize,
+                address,
+                access,
+            );
         }
         let memory = base.as_ptr().wrapping_add(from);
-        // SAFETY: the range lies in the pool's mapping, which the device keeps alive, or in memory that the window keeps alive. Grants and windows are dropped before that memory.
+        // SAFETY: the range lies in the pool's mapping, which the device keeps alive, or in memory
+        // that the window keeps alive. Grants and windows are dropped before that memory.
         unsafe { Region::register(&device.domain, memory, bytes as usize, address, access) }
     }
 
     pub(super) fn soon(&self) -> Duration {
-        if self.device.is_software { SPIN_TIME_SOFTWARE } else { SPIN_TIME }
+        if self.device.is_software {
+            SPIN_TIME_SOFTWARE
+        } else {
+            SPIN_TIME
+        }
     }
 
-    /// Spins until `condition` holds or `timeout` passes. Polls the completion queue itself, so that it depends on no runtime task.
+    /// Spins until `condition` holds or `timeout` passes. Polls the completion queue itself, so
+    /// that it depends on no runtime task.
     pub(super) fn spin_until(&self, condition: impl Fn() -> bool, timeout: Duration) {
         let started = Instant::now();
         while !condition() && started.elapsed() < timeout {
@@ -149,7 +203,8 @@ impl VerbsLink {
         }
     }
 
-    /// Queues the invalidation of a window. Returns the window instead if the connection has ended and so executes no more requests.
+    /// Queues the invalidation of a window. Returns the window instead if the connection has ended
+    /// and so executes no more requests.
     pub(super) fn post_closing(&self, closing: ClosingWindow) -> Option<ClosingWindow> {
         {
             let mut state = self.state.lock();

@@ -1,7 +1,8 @@
 //! **Legacy: only for peers of release be64bb09**, which encrypt but do not speak TLS. Remove this
 //! module when that release is no longer supported.
 //!
-//! Keys that two ends have in common, and that cannot be computed from anything that is kept: forward secrecy.
+//! Keys that two ends have in common, and that cannot be computed from anything that is kept:
+//! forward secrecy.
 //!
 //! ```text
 //! secret           = HKDF-SHA256, extract: salt = session key of the handshake, input = X25519 of both nonces
@@ -11,7 +12,8 @@
 //! over shm, verbs  = expand(secret, "written by the initiator"), expand(secret, "written by the acceptor") beside the first two
 //! ```
 //!
-//! The session key covers the cluster key and both nonces: who has no cluster key cannot be one of the ends.
+//! The session key covers the cluster key and both nonces: who has no cluster key cannot be one of
+//! the ends.
 
 pub(crate) mod record;
 
@@ -31,33 +33,50 @@ pub(crate) struct EphemeralKeyPair {
 }
 
 impl EphemeralKeyPair {
-    /// Uses the system's random number generator, since a forked process would repeat its parent's user-space sequence.
+    /// Uses the system's random number generator, since a forked process would repeat its parent's
+    /// user-space sequence.
     pub(crate) fn generate() -> Result<Self, Unspecified> {
-        // Not AWS-LC's generator, whose slow first seeding unencrypted connections need not wait for.
+        // Not AWS-LC's generator, whose slow first seeding unencrypted connections need not wait
+        // for.
         let mut seed = Zeroizing::new([0; 32]);
         getrandom::fill(&mut *seed).map_err(|_| Unspecified)?;
         let private = PrivateKey::from_private_key(&X25519, &*seed)?;
-        let public = private.compute_public_key()?.as_ref().try_into().map_err(|_| Unspecified)?;
+        let public = private
+            .compute_public_key()?
+            .as_ref()
+            .try_into()
+            .map_err(|_| Unspecified)?;
         Ok(Self { private, public })
     }
 
-    /// Derives the shared secret. Fails if the peer's public key is a low-order point, which would make the secret independent of our key.
+    /// Derives the shared secret. Fails if the peer's public key is a low-order point, which would
+    /// make the secret independent of our key.
     pub(crate) fn agree(
         self,
         theirs: &[u8; PUBLIC_BYTES],
         session_key: &[u8; 32],
     ) -> Result<Agreed, Unspecified> {
-        agree(&self.private, UnparsedPublicKey::new(&X25519, theirs), Unspecified, |shared| {
-            Ok(Agreed(Salt::new(HKDF_SHA256, session_key).extract(shared)))
-        })
+        agree(
+            &self.private,
+            UnparsedPublicKey::new(&X25519, theirs),
+            Unspecified,
+            |shared| Ok(Agreed(Salt::new(HKDF_SHA256, session_key).extract(shared))),
+        )
     }
 }
 
 /// The two directions of a stream.
-pub(crate) fn records(secret: &Agreed, is_initiator: bool) -> Result<(Sealer, Opener), Unspecified> {
+pub(crate) fn records(
+    secret: &Agreed,
+    is_initiator: bool,
+) -> Result<(Sealer, Opener), Unspecified> {
     let initiators = secret.keys("initiator to acceptor")?;
     let acceptors = secret.keys("acceptor to initiator")?;
-    let (ours, theirs) = if is_initiator { (initiators, acceptors) } else { (acceptors, initiators) };
+    let (ours, theirs) = if is_initiator {
+        (initiators, acceptors)
+    } else {
+        (acceptors, initiators)
+    };
     Ok((Sealer::new(ours), Opener::new(theirs)))
 }
 
@@ -80,8 +99,14 @@ mod tests {
         sealer.seal([&b"10-4"[..]], usize::MAX, &mut first);
         sealer.seal([&b"over"[..], b" and out"], usize::MAX, &mut second);
         assert_documented(&[
-            ("initiator to acceptor", &secret.bytes("initiator to acceptor").unwrap()),
-            ("acceptor to initiator", &secret.bytes("acceptor to initiator").unwrap()),
+            (
+                "initiator to acceptor",
+                &secret.bytes("initiator to acceptor").unwrap(),
+            ),
+            (
+                "acceptor to initiator",
+                &secret.bytes("acceptor to initiator").unwrap(),
+            ),
             ("binding", &secret.bytes("binding").unwrap()),
             ("record 0", &first),
             ("record 1", &second),
@@ -92,11 +117,28 @@ mod tests {
     fn only_the_two_ends_share_the_secret() {
         let [left, right, third] = std::array::from_fn(|_| EphemeralKeyPair::generate().unwrap());
         let (to_left, to_right) = (left.public, right.public);
-        let left_binding = left.agree(&to_right, &[1; 32]).unwrap().bytes("binding").unwrap();
-        let right_binding = right.agree(&to_left, &[1; 32]).unwrap().bytes("binding").unwrap();
+        let left_binding = left
+            .agree(&to_right, &[1; 32])
+            .unwrap()
+            .bytes("binding")
+            .unwrap();
+        let right_binding = right
+            .agree(&to_left, &[1; 32])
+            .unwrap()
+            .bytes("binding")
+            .unwrap();
         assert_eq!(left_binding, right_binding);
-        assert_ne!(third.agree(&to_left, &[1; 32]).unwrap().bytes("binding").unwrap(), left_binding);
-        let zero = EphemeralKeyPair::generate().unwrap().agree(&[0; 32], &[1; 32]);
+        assert_ne!(
+            third
+                .agree(&to_left, &[1; 32])
+                .unwrap()
+                .bytes("binding")
+                .unwrap(),
+            left_binding
+        );
+        let zero = EphemeralKeyPair::generate()
+            .unwrap()
+            .agree(&[0; 32], &[1; 32]);
         assert!(zero.is_err(), "a low-order public key should be rejected");
     }
 }

@@ -7,8 +7,9 @@
 //! key       = expand(secret, "key"), 32 bytes; after 2^20 records the secret is expand(secret, "next"), and the key anew of that
 //! ```
 //!
-//! All numbers are little-endian. A record that was changed, repeated, left out or exchanged is not the next one, and ends the stream.
-//! 16 KiB are copied, encrypted and copied again within a core's first cache; and no key encrypts more than 16 GiB.
+//! All numbers are little-endian. A record that was changed, repeated, left out or exchanged is not
+//! the next one, and ends the stream. 16 KiB are copied, encrypted and copied again within a core's
+//! first cache; and no key encrypts more than 16 GiB.
 
 use crate::wire::keys::RecordKeys;
 use aws_lc_rs::aead::Aad;
@@ -32,7 +33,8 @@ impl Sealer {
         Self(keys)
     }
 
-    /// Encrypts `parts` into whole records and appends them to `out`, until at least `limit` bytes are consumed or the input ends. Returns the number of input bytes consumed.
+    /// Encrypts `parts` into whole records and appends them to `out`, until at least `limit` bytes
+    /// are consumed or the input ends. Returns the number of input bytes consumed.
     pub fn seal<'a>(
         &mut self,
         parts: impl IntoIterator<Item = &'a [u8]>,
@@ -66,7 +68,8 @@ impl Sealer {
         consumed
     }
 
-    /// Finishes the record at `out[begin..]`: fills in its header, encrypts it in place and appends the tag.
+    /// Finishes the record at `out[begin..]`: fills in its header, encrypts it in place and appends
+    /// the tag.
     #[allow(clippy::expect_used)] // AES-GCM's length limit is far above the size of a record.
     fn close(&mut self, out: &mut Vec<u8>, begin: usize, bytes: usize) {
         let (header, (key, nonce)) = ((bytes as u32).to_le_bytes(), self.0.next());
@@ -92,11 +95,21 @@ pub struct Opener {
 impl Opener {
     pub(crate) fn new(keys: RecordKeys) -> Self {
         let buffer = vec![0; RECEIVED_MAX * (PLAIN_BYTES_MAX + OVERHEAD_BYTES)].into_boxed_slice();
-        Self { keys, buffer, received: 0..0, plain: 0..0 }
+        Self {
+            keys,
+            buffer,
+            received: 0..0,
+            plain: 0..0,
+        }
     }
 
-    /// Returns the next plain text: at least one byte, or an empty slice at end of stream. `receive` reads the available bytes from the stream, and its errors are propagated. After `WouldBlock`, the call can be retried.
-    pub fn fill(&mut self, mut receive: impl FnMut(&mut [u8]) -> io::Result<usize>) -> io::Result<&[u8]> {
+    /// Returns the next plain text: at least one byte, or an empty slice at end of stream.
+    /// `receive` reads the available bytes from the stream, and its errors are propagated. After
+    /// `WouldBlock`, the call can be retried.
+    pub fn fill(
+        &mut self,
+        mut receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
+    ) -> io::Result<&[u8]> {
         while self.plain.is_empty() && !self.open()? {
             self.buffer.copy_within(self.received.clone(), 0);
             self.received = 0..self.received.len();
@@ -117,14 +130,19 @@ impl Opener {
     /// Decrypts the next record. Returns false if it has not been fully received.
     fn open(&mut self) -> io::Result<bool> {
         let received = &mut self.buffer[self.received.clone()];
-        let Some((header, rest)) = received.split_first_chunk_mut::<HEADER_BYTES>() else { return Ok(false) };
+        let Some((header, rest)) = received.split_first_chunk_mut::<HEADER_BYTES>() else {
+            return Ok(false);
+        };
         let bytes = u32::from_le_bytes(*header) as usize;
         if !(1..=PLAIN_BYTES_MAX).contains(&bytes) {
             return Err(authentication_error());
         }
-        let Some(record) = rest.get_mut(..bytes + TAG_BYTES) else { return Ok(false) };
+        let Some(record) = rest.get_mut(..bytes + TAG_BYTES) else {
+            return Ok(false);
+        };
         let (key, nonce) = self.keys.next();
-        key.open_in_place(nonce, Aad::from(*header), record).map_err(|_| authentication_error())?;
+        key.open_in_place(nonce, Aad::from(*header), record)
+            .map_err(|_| authentication_error())?;
         let begin = self.received.start + HEADER_BYTES;
         self.plain = begin..begin + bytes;
         self.received.start += bytes + OVERHEAD_BYTES;
@@ -212,12 +230,19 @@ mod tests {
             record
         });
         let reordered = |order: &[usize]| {
-            let stream: Vec<u8> = order.iter().flat_map(|number| records[*number].clone()).collect();
+            let stream: Vec<u8> = order
+                .iter()
+                .flat_map(|number| records[*number].clone())
+                .collect();
             open(&mut cipher_pair().1, &stream, usize::MAX).map(|plain| plain.len())
         };
         assert_eq!(reordered(&[0, 1, 2]).unwrap(), 300);
         for order in [&[0, 2][..], &[0, 0], &[1, 0], &[0, 1, 1]] {
-            assert_eq!(reordered(order).unwrap_err().kind(), io::ErrorKind::InvalidData, "{order:?}");
+            assert_eq!(
+                reordered(order).unwrap_err().kind(),
+                io::ErrorKind::InvalidData,
+                "{order:?}"
+            );
         }
         let cut = open(&mut cipher_pair().1, &records[0][..90], usize::MAX).unwrap_err();
         assert_eq!(cut.kind(), io::ErrorKind::UnexpectedEof);

@@ -1,6 +1,7 @@
 //! Browser sign-in: the authorization code flow with PKCE (OpenID Connect Core, RFC 6749 and 7636).
 //!
-//! Every value sent to the provider is a hash of one per-attempt secret, so an observer learns neither the secret nor the other values.
+//! Every value sent to the provider is a hash of one per-attempt secret, so an observer learns
+//! neither the secret nor the other values.
 
 use super::fetch::{self, FormPost, Resource};
 use super::jwt::UnverifiedToken;
@@ -24,7 +25,10 @@ pub struct SignInError(String);
 impl SignInError {
     /// No sign-in provider with this name is configured.
     pub fn unknown(name: &str) -> Self {
-        Self(format!("The gateway has no [[sign_in]] with the name {:?}", truncated(name)))
+        Self(format!(
+            "The gateway has no [[sign_in]] with the name {:?}",
+            truncated(name)
+        ))
     }
 
     /// Too many concurrent sign-ins.
@@ -42,7 +46,10 @@ impl SignInError {
 
     /// Sign-in with the provider failed.
     pub fn rejected(reason: &str) -> Self {
-        Self(format!("Sign-in with the identity provider failed: {}", truncated(reason)))
+        Self(format!(
+            "Sign-in with the identity provider failed: {}",
+            truncated(reason)
+        ))
     }
 }
 
@@ -53,10 +60,15 @@ fn truncated(text: &str) -> String {
 impl From<ProviderError> for SignInError {
     fn from(error: ProviderError) -> Self {
         match error {
-            // Connection details go only to the log, because unauthenticated users can start a sign-in.
+            // Connection details go only to the log, because unauthenticated users can start a
+            // sign-in.
             ProviderError::Unreachable(error) => {
-                tracing::warn!(error = error.to_string(), "request to an identity provider failed");
-                let text = "The identity provider could not be reached, or sent an invalid response. See the gateway's log for details";
+                tracing::warn!(
+                    error = error.to_string(),
+                    "request to an identity provider failed"
+                );
+                let text = "The identity provider could not be reached, or sent an invalid response. See \
+                     the gateway's log for details";
                 Self(text.to_owned())
             }
             ProviderError::Malformed(text) => Self(text.to_owned()),
@@ -101,7 +113,8 @@ impl SignInAttempt {
 }
 
 impl Client {
-    /// Returns the provider's URL at which the browser authenticates the user. The provider then redirects to `redirect_uri`.
+    /// Returns the provider's URL at which the browser authenticates the user. The provider then
+    /// redirects to `redirect_uri`.
     pub async fn authorization_url(
         &self,
         issuer: Issuer<'_>,
@@ -109,9 +122,11 @@ impl Client {
         redirect_uri: &str,
     ) -> Result<String, SignInError> {
         let endpoint = discovery(issuer).await?.authorization_endpoint;
-        let endpoint = endpoint
-            .ok_or_else(|| SignInError::rejected("its discovery document has no authorization endpoint"))?;
-        let challenge = URL_SAFE_NO_PAD.encode(digest(&SHA256, attempt.derive("verifier").as_bytes()));
+        let endpoint = endpoint.ok_or_else(|| {
+            SignInError::rejected("its discovery document has no authorization endpoint")
+        })?;
+        let challenge =
+            URL_SAFE_NO_PAD.encode(digest(&SHA256, attempt.derive("verifier").as_bytes()));
         let query = form(&[
             ("response_type", "code"),
             ("scope", "openid profile email"),
@@ -122,7 +137,10 @@ impl Client {
             ("code_challenge", challenge.as_str()),
             ("code_challenge_method", "S256"),
         ]);
-        Ok(format!("{endpoint}{}{query}", if endpoint.contains('?') { '&' } else { '?' }))
+        Ok(format!(
+            "{endpoint}{}{query}",
+            if endpoint.contains('?') { '&' } else { '?' }
+        ))
     }
 
     /// Exchanges this attempt's authorization code for an ID token.
@@ -148,8 +166,12 @@ impl Client {
             ("redirect_uri", redirect_uri),
             ("code_verifier", verifier.as_str()),
         ];
-        let supports =
-            |method: &str| document.token_endpoint_auth_methods_supported.iter().any(|known| known == method);
+        let supports = |method: &str| {
+            document
+                .token_endpoint_auth_methods_supported
+                .iter()
+                .any(|known| known == method)
+        };
         let mut authorization = None;
         if let Some(Token(secret)) = &self.secret {
             if supports("client_secret_post") && !supports("client_secret_basic") {
@@ -159,21 +181,31 @@ impl Client {
                 authorization = Some(format!("Basic {}", STANDARD.encode(credentials)));
             }
         }
-        // Some providers treat a `client_id` alongside Basic authentication as a second authentication method, which RFC 6749 forbids.
+        // Some providers treat a `client_id` alongside Basic authentication as a second
+        // authentication method, which RFC 6749 forbids.
         if authorization.is_none() {
             fields.push(("client_id", self.id.as_str()));
         }
-        let post = FormPost { form: form(&fields), authorization };
-        let response =
-            fetch::request(&endpoint, issuer, Resource::Form(&post)).await.map_err(ProviderError::from)?;
+        let post = FormPost {
+            form: form(&fields),
+            authorization,
+        };
+        let response = fetch::request(&endpoint, issuer, Resource::Form(&post))
+            .await
+            .map_err(ProviderError::from)?;
         let response: TokenResponse = serde_json::from_slice(&response).map_err(|_| {
-            SignInError::rejected("its response has no token; check that it supports the `openid` scope")
+            SignInError::rejected(
+                "its response has no token; check that it supports the `openid` scope",
+            )
         })?;
-        // STS verifies the rest of the token, but only this code can check that it belongs to this attempt.
+        // STS verifies the rest of the token, but only this code can check that it belongs to this
+        // attempt.
         let token = UnverifiedToken::parse(&response.id_token)
             .ok_or_else(|| SignInError::rejected("it returned no token that can be parsed"))?;
         if token.claim("nonce") != Some(attempt.derive("nonce").as_str()) {
-            return Err(SignInError::rejected("its token belongs to a different sign-in attempt"));
+            return Err(SignInError::rejected(
+                "its token belongs to a different sign-in attempt",
+            ));
         }
         Ok(response.id_token)
     }
@@ -199,11 +231,19 @@ mod tests {
         let restored = SignInAttempt::from_secret(attempt.secret()).unwrap();
         assert_eq!(attempt.derive("state"), restored.derive("state"));
         assert_ne!(attempt.derive("state"), attempt.derive("nonce"));
-        assert_ne!(attempt.derive("state"), SignInAttempt::new().derive("state"));
-        assert_eq!(attempt.derive("verifier").len(), 43, "the length that RFC 7636 requires");
+        assert_ne!(
+            attempt.derive("state"),
+            SignInAttempt::new().derive("state")
+        );
+        assert_eq!(
+            attempt.derive("verifier").len(),
+            43,
+            "the length that RFC 7636 requires"
+        );
         assert!(restored.matches_state(&attempt.derive("state")) && !restored.matches_state(""));
         assert!(
-            SignInAttempt::from_secret("").is_none() && SignInAttempt::from_secret(&"x".repeat(64)).is_none()
+            SignInAttempt::from_secret("").is_none()
+                && SignInAttempt::from_secret(&"x".repeat(64)).is_none()
         );
         assert_eq!(form(&[("a", "b c/d&e"), ("f", "")]), "a=b%20c%2Fd%26e&f=");
     }

@@ -1,6 +1,10 @@
 //! HTTP client for identity providers.
 //!
-//! The destination is controlled by whoever may create providers, by the providers, and by their DNS. To prevent request forgery, HTTPS is required, and loopback and link-local addresses are allowed only for local providers. The check applies to the resolved addresses, not to host names. Redirects are not followed, and nothing from a response is passed to the caller except public keys and the signing-in user's token.
+//! The destination is controlled by whoever may create providers, by the providers, and by their
+//! DNS. To prevent request forgery, HTTPS is required, and loopback and link-local addresses are
+//! allowed only for local providers. The check applies to the resolved addresses, not to host
+//! names. Redirects are not followed, and nothing from a response is passed to the caller except
+//! public keys and the signing-in user's token.
 
 use super::issuer::{Issuer, IssuerError};
 use bytes::Bytes;
@@ -31,12 +35,14 @@ const OPTIONAL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 pub enum FetchError {
     /// The URL is not allowed.
     #[error(
-        "{0} is not allowed: it must be an HTTPS URL of another machine, unless both it and the provider are on this machine"
+        "{0} is not allowed: it must be an HTTPS URL of another machine, unless both it and the \
+         provider are on this machine"
     )]
     Address(String),
     /// The host name resolves only to local addresses, which are not allowed.
     #[error(
-        "{0} resolves to the local address {1}; if that is intended, set `local_identity_providers = true` for the gateway"
+        "{0} resolves to the local address {1}; if that is intended, set \
+         `local_identity_providers = true` for the gateway"
     )]
     Local(String, IpAddr),
     /// The provider is unreachable, or sent an error or invalid response.
@@ -64,8 +70,14 @@ pub enum Resource<'a> {
 }
 
 /// Requests a resource at a URL that the issuer names.
-pub async fn request(url: &str, issuer: Issuer<'_>, resource: Resource<'_>) -> Result<Bytes, FetchError> {
-    let uri: Uri = url.parse().map_err(|_| FetchError::Address(url.to_owned()))?;
+pub async fn request(
+    url: &str,
+    issuer: Issuer<'_>,
+    resource: Resource<'_>,
+) -> Result<Bytes, FetchError> {
+    let uri: Uri = url
+        .parse()
+        .map_err(|_| FetchError::Address(url.to_owned()))?;
     let address = (host(&uri).to_owned(), port(&uri));
     let resolved = async { Ok(lookup_host(address).await?.collect()) };
     fetch(url, issuer, resolved, resource).await
@@ -78,34 +90,52 @@ async fn fetch(
     resolved: impl Future<Output = io::Result<Vec<SocketAddr>>>,
     resource: Resource<'_>,
 ) -> Result<Bytes, FetchError> {
-    let uri: Uri = url.parse().map_err(|_| FetchError::Address(url.to_owned()))?;
-    let is_provider_local = issuer.url.parse().is_ok_and(|provider| is_localhost(&provider));
+    let uri: Uri = url
+        .parse()
+        .map_err(|_| FetchError::Address(url.to_owned()))?;
+    let is_provider_local = issuer
+        .url
+        .parse()
+        .is_ok_and(|provider| is_localhost(&provider));
     if !is_allowed(&uri, is_provider_local) {
         return Err(FetchError::Address(url.to_owned()));
     }
-    let failed = |reason: &(dyn Display + Sync)| FetchError::Failed(url.to_owned(), reason.to_string());
+    let failed =
+        |reason: &(dyn Display + Sync)| FetchError::Failed(url.to_owned(), reason.to_string());
     let exchange = async {
         let is_guarded = !issuer.allows_local && !is_provider_local;
         let addresses = if !is_guarded && is_proxied(&uri) {
             // Leave the name to the proxy, unless it stands for this machine.
-            let resolved =
-                timeout(OPTIONAL_LOOKUP_TIMEOUT.scaled(), resolved).await.ok().and_then(Result::ok);
+            let resolved = timeout(OPTIONAL_LOOKUP_TIMEOUT.scaled(), resolved)
+                .await
+                .ok()
+                .and_then(Result::ok);
             resolved.filter(|resolved| resolved.iter().any(|address| is_local(address.ip())))
         } else {
             let resolved = resolved.await.map_err(|error| failed(&error))?;
             let is_permitted = |address: &SocketAddr| !is_guarded || !is_local(address.ip());
-            let permitted: Vec<_> =
-                resolved.iter().copied().filter(is_permitted).take(ADDRESSES_MAX).collect();
+            let permitted: Vec<_> = resolved
+                .iter()
+                .copied()
+                .filter(is_permitted)
+                .take(ADDRESSES_MAX)
+                .collect();
             if let (None, Some(address)) = (permitted.first(), resolved.first()) {
                 return Err(FetchError::Local(url.to_owned(), address.ip()));
             }
             Some(permitted)
         };
-        let client =
-            issuer.client(&uri, addresses, CONNECT_TIMEOUT.scaled()).await.map_err(|error| failed(&error))?;
-        get(&client, &uri, issuer, resource).await.map_err(|error| failed(&error))
+        let client = issuer
+            .client(&uri, addresses, CONNECT_TIMEOUT.scaled())
+            .await
+            .map_err(|error| failed(&error))?;
+        get(&client, &uri, issuer, resource)
+            .await
+            .map_err(|error| failed(&error))
     };
-    timeout(FETCH_TIMEOUT.scaled(), exchange).await.map_err(|_| failed(&"timed out"))?
+    timeout(FETCH_TIMEOUT.scaled(), exchange)
+        .await
+        .map_err(|_| failed(&"timed out"))?
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -130,21 +160,28 @@ async fn get(
     resource: Resource<'_>,
 ) -> Result<Bytes, GetError> {
     let authority = uri.authority().map_or("", |authority| authority.as_str());
-    // Kubernetes serves its keys only as a JWK set, and responds with 406 to a request for plain JSON.
+    // Kubernetes serves its keys only as a JWK set, and responds with 406 to a request for plain
+    // JSON.
     let accept = match resource {
         Resource::Keys => "application/jwk-set+json, application/json",
         Resource::Discovery | Resource::Form(_) => "application/json",
     };
     let (mut request, body) = match resource {
         Resource::Form(post) => {
-            let request =
-                Request::post(uri).header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
+            let request = Request::post(uri)
+                .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
             (request, Bytes::from(post.form.clone()))
         }
         Resource::Discovery | Resource::Keys => (Request::get(uri), Bytes::new()),
     };
-    request = request.header(header::HOST, authority).header(header::ACCEPT, accept);
-    if let Resource::Form(FormPost { authorization: Some(authorization), .. }) = resource {
+    request = request
+        .header(header::HOST, authority)
+        .header(header::ACCEPT, accept);
+    if let Resource::Form(FormPost {
+        authorization: Some(authorization),
+        ..
+    }) = resource
+    {
         request = request.header(header::AUTHORIZATION, authorization);
     } else if !matches!(resource, Resource::Form(_))
         && let Some(token) = issuer.bearer_token(uri).await?
@@ -156,11 +193,14 @@ async fn get(
     if response.status() != StatusCode::OK {
         return Err(GetError::Status(response.status()));
     }
-    let body = Limited::new(response.into_body(), DOCUMENT_BYTES_MAX).collect().await;
+    let body = Limited::new(response.into_body(), DOCUMENT_BYTES_MAX)
+        .collect()
+        .await;
     Ok(body.map_err(GetError::Body)?.to_bytes())
 }
 
-/// Whether a URL may be requested. Only a local provider may use localhost, and only there plain HTTP.
+/// Whether a URL may be requested. Only a local provider may use localhost, and only there plain
+/// HTTP.
 fn is_allowed(uri: &Uri, is_provider_local: bool) -> bool {
     if uri.authority().is_none_or(|at| at.as_str().contains('@')) {
         return false;
@@ -188,14 +228,20 @@ mod tests {
     use tokio::net::TcpListener;
 
     fn issuer(url: &str, allows_local: bool) -> Issuer<'_> {
-        Issuer { url, allows_local, config: None }
+        Issuer {
+            url,
+            allows_local,
+            config: None,
+        }
     }
 
     #[test]
     fn https_is_required_except_for_local_providers() {
-        let allowed = |url: &str, is_localhost| url.parse().is_ok_and(|uri| is_allowed(&uri, is_localhost));
+        let allowed =
+            |url: &str, is_localhost| url.parse().is_ok_and(|uri| is_allowed(&uri, is_localhost));
         assert!(
-            allowed("https://id.example/realms/a", false) && allowed("https://id.example/realms/a", true)
+            allowed("https://id.example/realms/a", false)
+                && allowed("https://id.example/realms/a", true)
         );
         for url in [
             "http://localhost:1/",
@@ -223,12 +269,25 @@ mod tests {
     #[test]
     fn loopback_and_link_local_addresses_are_local() {
         let local = |address: &str| is_local(address.parse().unwrap());
-        for address in
-            ["127.0.0.1", "127.9.9.9", "169.254.1.1", "0.0.0.0", "::1", "::", "fe80::1", "::ffff:127.0.0.1"]
-        {
+        for address in [
+            "127.0.0.1",
+            "127.9.9.9",
+            "169.254.1.1",
+            "0.0.0.0",
+            "::1",
+            "::",
+            "fe80::1",
+            "::ffff:127.0.0.1",
+        ] {
             assert!(local(address), "{address}");
         }
-        for address in ["10.0.0.1", "192.168.1.1", "203.0.113.1", "2001:db8::1", "fd00::1"] {
+        for address in [
+            "10.0.0.1",
+            "192.168.1.1",
+            "203.0.113.1",
+            "2001:db8::1",
+            "fd00::1",
+        ] {
             assert!(!local(address), "{address}");
         }
     }
@@ -239,10 +298,19 @@ mod tests {
         let at = server.local_addr().unwrap();
         let resolved = || std::future::ready(io::Result::Ok(vec![at]));
         let url = "https://id.example/keys";
-        let rejected =
-            fetch(url, issuer("https://id.example", false), resolved(), Resource::Keys).await.unwrap_err();
+        let rejected = fetch(
+            url,
+            issuer("https://id.example", false),
+            resolved(),
+            Resource::Keys,
+        )
+        .await
+        .unwrap_err();
         assert_eq!(rejected, FetchError::Local(url.to_owned(), at.ip()));
-        assert!(rejected.to_string().contains("local_identity_providers"), "{rejected}");
+        assert!(
+            rejected.to_string().contains("local_identity_providers"),
+            "{rejected}"
+        );
         // With `allows_local`, the server receives a TLS handshake, which is its first connection.
         let exchange = async {
             let (mut client, _) = server.accept().await.unwrap();
@@ -250,7 +318,12 @@ mod tests {
         };
         let (first, failed) = tokio::join!(
             exchange,
-            fetch(url, issuer("https://id.example", true), resolved(), Resource::Keys)
+            fetch(
+                url,
+                issuer("https://id.example", true),
+                resolved(),
+                Resource::Keys
+            )
         );
         assert_eq!(first, 22, "a handshake");
         assert!(matches!(failed, Err(FetchError::Failed(..))), "{failed:?}");
@@ -274,7 +347,10 @@ mod tests {
                         && exchange.contains(&format!("host: {at}\r\n")),
                     "{exchange}"
                 );
-                client.write_all(format!("HTTP/1.1 {response}").as_bytes()).await.unwrap();
+                client
+                    .write_all(format!("HTTP/1.1 {response}").as_bytes())
+                    .await
+                    .unwrap();
             }
         };
         let url = format!("http://{at}/a?b");
@@ -285,6 +361,9 @@ mod tests {
         };
         let ((), (read, moved)) = tokio::join!(server_task, client_task);
         assert_eq!(read.unwrap(), "{}");
-        assert_eq!(moved, Err(FetchError::Failed(url.clone(), "302 Found".to_owned())));
+        assert_eq!(
+            moved,
+            Err(FetchError::Failed(url.clone(), "302 Found".to_owned()))
+        );
     }
 }

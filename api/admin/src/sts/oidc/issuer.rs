@@ -1,4 +1,5 @@
-//! How this gateway reaches identity providers: which addresses are allowed, which CA it trusts, and which token it presents.
+//! How this gateway reaches identity providers: which addresses are allowed, which CA it trusts,
+//! and which token it presents.
 
 use hyper::Uri;
 use hyper::header::HeaderValue;
@@ -33,7 +34,8 @@ pub enum IssuerError {
     Task(#[from] JoinError),
 }
 
-/// Connection settings for one provider. They grant no trust: the provider must also be registered with IAM.
+/// Connection settings for one provider. They grant no trust: the provider must also be registered
+/// with IAM.
 #[derive(Clone, Debug, Default)]
 pub struct IdentityProviderConfig {
     /// The issuer's URL.
@@ -56,8 +58,9 @@ impl IdentityProviderConfig {
     pub fn validate(&self) -> Result<(), IssuerError> {
         let keys_url = self.jwks_url.as_ref().unwrap_or(&self.url);
         for url in [&self.url, keys_url] {
-            let is_valid =
-                |uri: Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
+            let is_valid = |uri: Uri| {
+                matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some()
+            };
             if !url.parse().is_ok_and(is_valid) {
                 return Err(IssuerError::Url(url.clone()));
             }
@@ -68,7 +71,11 @@ impl IdentityProviderConfig {
             }
             tls_client::config(self.ca_file.as_deref())?;
         }
-        self.token_file.as_deref().map(read_token).transpose().map(drop)
+        self.token_file
+            .as_deref()
+            .map(read_token)
+            .transpose()
+            .map(drop)
     }
 }
 
@@ -81,13 +88,20 @@ pub struct Issuers {
 impl Issuers {
     /// `allows_local`: host names may resolve to loopback and link-local addresses.
     pub fn new(allows_local: bool, configs: &[IdentityProviderConfig]) -> Self {
-        Self { allows_local, configs: configs.to_vec() }
+        Self {
+            allows_local,
+            configs: configs.to_vec(),
+        }
     }
 
     /// The issuer with this URL.
     pub fn get<'a>(&'a self, url: &'a str) -> Issuer<'a> {
         let config = self.configs.iter().find(|config| config.is_for(url));
-        Issuer { url, allows_local: self.allows_local, config }
+        Issuer {
+            url,
+            allows_local: self.allows_local,
+            config,
+        }
     }
 }
 
@@ -111,20 +125,33 @@ impl Issuer<'_> {
         let ca_file = config.and_then(|config| config.ca_file.clone());
         let connect_timeout = Some(connect_timeout);
         let client = spawn_blocking(move || {
-            HttpClient::new(Options { ca_file: ca_file.as_deref(), addresses, connect_timeout })
+            HttpClient::new(Options {
+                ca_file: ca_file.as_deref(),
+                addresses,
+                connect_timeout,
+            })
         });
         Ok(client.await??)
     }
 
     /// The `Authorization` header for a GET of `uri`.
     ///
-    /// A discovery document can name any host, so the token goes only to the issuer's own, or to one that the configured CA certifies:
-    /// Kubernetes advertises its keys at the API server's IP address.
+    /// A discovery document can name any host, so the token goes only to the issuer's own, or to
+    /// one that the configured CA certifies: Kubernetes advertises its keys at the API server's IP
+    /// address.
     pub(super) async fn bearer_token(self, uri: &Uri) -> Result<Option<HeaderValue>, IssuerError> {
-        let Some(IdentityProviderConfig { token_file: Some(file), ca_file, .. }) = self.config else {
+        let Some(IdentityProviderConfig {
+            token_file: Some(file),
+            ca_file,
+            ..
+        }) = self.config
+        else {
             return Ok(None);
         };
-        let is_own = self.url.parse().is_ok_and(|own: Uri| origin(&own) == origin(uri));
+        let is_own = self
+            .url
+            .parse()
+            .is_ok_and(|own: Uri| origin(&own) == origin(uri));
         let is_certified = ca_file.is_some() && uri.scheme_str() == Some("https");
         if !is_own && !is_certified {
             return Ok(None);
@@ -139,9 +166,12 @@ fn origin(uri: &Uri) -> (Option<&str>, Option<&str>, u16) {
 }
 
 fn read_token(file: &Path) -> Result<HeaderValue, IssuerError> {
-    let text = std::fs::read_to_string(file).map_err(|error| IssuerError::Read(file.to_owned(), error))?;
+    let text =
+        std::fs::read_to_string(file).map_err(|error| IssuerError::Read(file.to_owned(), error))?;
     let token = text.trim();
-    let header = HeaderValue::from_str(&format!("Bearer {token}")).ok().filter(|_| !token.is_empty());
+    let header = HeaderValue::from_str(&format!("Bearer {token}"))
+        .ok()
+        .filter(|_| !token.is_empty());
     let mut header = header.ok_or_else(|| IssuerError::NoToken(file.to_owned()))?;
     header.set_sensitive(true);
     Ok(header)
@@ -161,16 +191,29 @@ mod tests {
             token_file: Some(file.path().into()),
             ..Default::default()
         };
-        let private = IdentityProviderConfig { ca_file: Some("ca.crt".into()), ..public.clone() };
+        let private = IdentityProviderConfig {
+            ca_file: Some("ca.crt".into()),
+            ..public.clone()
+        };
         let sent = async |config: &IdentityProviderConfig, to: &str| {
             let issuers = Issuers::new(false, std::slice::from_ref(config));
-            issuers.get(url).bearer_token(&to.parse().unwrap()).await.unwrap()
+            issuers
+                .get(url)
+                .bearer_token(&to.parse().unwrap())
+                .await
+                .unwrap()
         };
-        assert_eq!(sent(&public, "https://id.example:443/keys").await.unwrap(), "Bearer first");
+        assert_eq!(
+            sent(&public, "https://id.example:443/keys").await.unwrap(),
+            "Bearer first"
+        );
         assert_eq!(sent(&public, "https://other.example/keys").await, None);
         assert_eq!(sent(&public, "https://id.example:8443/keys").await, None);
         assert_eq!(sent(&private, "http://id.example/keys").await, None);
         std::fs::write(&file, "rotated").unwrap();
-        assert_eq!(sent(&private, "https://other.example/keys").await.unwrap(), "Bearer rotated");
+        assert_eq!(
+            sent(&private, "https://other.example/keys").await.unwrap(),
+            "Bearer rotated"
+        );
     }
 }

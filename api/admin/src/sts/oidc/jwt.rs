@@ -1,6 +1,8 @@
-//! Parses and verifies identity providers' signed JSON Web Tokens (RFC 7515, 7519) and their keys (RFC 7517).
+//! Parses and verifies identity providers' signed JSON Web Tokens (RFC 7515, 7519) and their keys
+//! (RFC 7517).
 //!
-//! The key determines which algorithms are accepted, never the token alone. A public RSA key is therefore never used as an HMAC secret, and unsigned tokens are rejected.
+//! The key determines which algorithms are accepted, never the token alone. A public RSA key is
+//! therefore never used as an HMAC secret, and unsigned tokens are rejected.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -36,12 +38,19 @@ struct Header {
 impl<'a> UnverifiedToken<'a> {
     /// Parses a token, or returns `None` if it is malformed.
     pub fn parse(token: &'a str) -> Option<Self> {
-        let (signed, signature) = token.rsplit_once('.').filter(|_| token.len() <= TOKEN_BYTES_MAX)?;
+        let (signed, signature) = token
+            .rsplit_once('.')
+            .filter(|_| token.len() <= TOKEN_BYTES_MAX)?;
         let (header, _) = signed.split_once('.')?;
         let header: Header = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(header).ok()?).ok()?;
         let claims = insecure_decode_claims(token).ok()?;
         let is_valid = header.crit.is_none() && URL_SAFE_NO_PAD.decode(signature).is_ok();
-        is_valid.then_some(Self { signed, signature, header, claims })
+        is_valid.then_some(Self {
+            signed,
+            signature,
+            header,
+            claims,
+        })
     }
 
     /// Returns the claimed issuer.
@@ -54,7 +63,8 @@ impl<'a> UnverifiedToken<'a> {
         self.claims.get(name)?.as_str()
     }
 
-    /// Verifies the signature, and returns the claims. Returns `None` if no key matches the token's key id and algorithm, in which case the provider may have newer keys.
+    /// Verifies the signature, and returns the claims. Returns `None` if no key matches the token's
+    /// key id and algorithm, in which case the provider may have newer keys.
     pub fn verified_by(&self, keys: &[Key]) -> Option<Result<&Claims, WrongSignature>> {
         let matches_key_id = |key: &&Key| match (&self.header.kid, &key.id) {
             (Some(requested), Some(id)) => requested == id,
@@ -62,13 +72,25 @@ impl<'a> UnverifiedToken<'a> {
             (None, _) => true,
         };
         let name = self.header.alg.as_str();
-        let algorithm = if name == "Ed25519" { Algorithm::EdDSA } else { name.parse().ok()? };
-        let mut candidates =
-            keys.iter().filter(matches_key_id).filter(|key| key.supports(name, algorithm)).peekable();
+        let algorithm = if name == "Ed25519" {
+            Algorithm::EdDSA
+        } else {
+            name.parse().ok()?
+        };
+        let mut candidates = keys
+            .iter()
+            .filter(matches_key_id)
+            .filter(|key| key.supports(name, algorithm))
+            .peekable();
         candidates.peek()?;
         let is_signed = candidates.any(|key| {
-            jsonwebtoken::crypto::verify(self.signature, self.signed.as_bytes(), &key.material, algorithm)
-                .unwrap_or(false)
+            jsonwebtoken::crypto::verify(
+                self.signature,
+                self.signed.as_bytes(),
+                &key.material,
+                algorithm,
+            )
+            .unwrap_or(false)
         });
         Some(is_signed.then_some(&self.claims).ok_or(WrongSignature))
     }
@@ -110,7 +132,10 @@ pub fn keys(document: &[u8]) -> Option<Vec<Key>> {
         keys: Vec<Value>,
     }
     let set: JwkSet = serde_json::from_slice(document).ok()?;
-    let keys = set.keys.into_iter().filter_map(|key| Key::from_jwk(serde_json::from_value(key).ok()?));
+    let keys = set
+        .keys
+        .into_iter()
+        .filter_map(|key| Key::from_jwk(serde_json::from_value(key).ok()?));
     Some(keys.take(KEYS_MAX).collect())
 }
 
@@ -124,35 +149,65 @@ impl Key {
             (x.len() == length && y.len() == length)
                 .then(|| DecodingKey::from_ec_der(&[&[4][..], &x, &y].concat()))
         };
-        let (supported, material): (&[Algorithm], _) = match (jwk.kty.as_str(), jwk.crv.as_deref()) {
+        let (supported, material): (&[Algorithm], _) = match (jwk.kty.as_str(), jwk.crv.as_deref())
+        {
             // Some providers add a leading zero byte for the sign.
             ("RSA", _) => {
-                let (n, e) = (strip_leading_zeros(&bytes(jwk.n)?), strip_leading_zeros(&bytes(jwk.e)?));
-                (AlgorithmFamily::Rsa.algorithms(), DecodingKey::from_rsa_raw_components(&n, &e))
+                let (n, e) = (
+                    strip_leading_zeros(&bytes(jwk.n)?),
+                    strip_leading_zeros(&bytes(jwk.e)?),
+                );
+                (
+                    AlgorithmFamily::Rsa.algorithms(),
+                    DecodingKey::from_rsa_raw_components(&n, &e),
+                )
             }
-            ("EC", Some("P-256")) => (&[Algorithm::ES256], point(bytes(jwk.x)?, bytes(jwk.y)?, 32)?),
-            ("EC", Some("P-384")) => (&[Algorithm::ES384], point(bytes(jwk.x)?, bytes(jwk.y)?, 48)?),
-            ("OKP", Some("Ed25519")) => (&[Algorithm::EdDSA], DecodingKey::from_ed_der(&bytes(jwk.x)?)),
+            ("EC", Some("P-256")) => (
+                &[Algorithm::ES256],
+                point(bytes(jwk.x)?, bytes(jwk.y)?, 32)?,
+            ),
+            ("EC", Some("P-384")) => (
+                &[Algorithm::ES384],
+                point(bytes(jwk.x)?, bytes(jwk.y)?, 48)?,
+            ),
+            ("OKP", Some("Ed25519")) => (
+                &[Algorithm::EdDSA],
+                DecodingKey::from_ed_der(&bytes(jwk.x)?),
+            ),
             _ => return None,
         };
-        Some(Self { id: jwk.kid, algorithm: jwk.alg, supported, material })
+        Some(Self {
+            id: jwk.kid,
+            algorithm: jwk.alg,
+            supported,
+            material,
+        })
     }
 
     fn supports(&self, name: &str, algorithm: Algorithm) -> bool {
         self.supported.contains(&algorithm)
-            && self.algorithm.as_deref().is_none_or(|key_algorithm| key_algorithm == name)
+            && self
+                .algorithm
+                .as_deref()
+                .is_none_or(|key_algorithm| key_algorithm == name)
     }
 }
 
 fn strip_leading_zeros(number: &[u8]) -> Vec<u8> {
-    number.iter().copied().skip_while(|byte| *byte == 0).collect()
+    number
+        .iter()
+        .copied()
+        .skip_while(|byte| *byte == 0)
+        .collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use aws_lc_rs::rand::SystemRandom;
-    use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _};
+    use aws_lc_rs::signature::{
+        ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _,
+    };
     use serde_json::json;
 
     /// The example of RFC 7515, A.2, with its key.
@@ -165,7 +220,11 @@ mod tests {
 
     fn token(header: &Value, sign: impl Fn(&[u8]) -> Vec<u8>) -> String {
         let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
-        let signed = format!("{}.{}", encode(header.to_string().as_bytes()), encode(br#"{"sub":"me"}"#));
+        let signed = format!(
+            "{}.{}",
+            encode(header.to_string().as_bytes()),
+            encode(br#"{"sub":"me"}"#)
+        );
         let signature = encode(&sign(signed.as_bytes()));
         format!("{signed}.{signature}")
     }
@@ -190,10 +249,19 @@ mod tests {
         assert_eq!(is_signed(&other, &keys), Some(false));
         assert_eq!(is_signed(&format!("{signed}."), &keys), Some(false));
         assert_eq!(
-            is_signed(RS256, &key(json!({ "kty": "RSA", "n": N, "e": "AQAB", "alg": "PS256" }))),
+            is_signed(
+                RS256,
+                &key(json!({ "kty": "RSA", "n": N, "e": "AQAB", "alg": "PS256" }))
+            ),
             None
         );
-        assert_eq!(is_signed(RS256, &key(json!({ "kty": "RSA", "n": N, "e": "AQAB", "use": "enc" }))), None);
+        assert_eq!(
+            is_signed(
+                RS256,
+                &key(json!({ "kty": "RSA", "n": N, "e": "AQAB", "use": "enc" }))
+            ),
+            None
+        );
         assert_eq!(is_signed(RS256, &[]), None);
     }
 
@@ -201,38 +269,61 @@ mod tests {
     fn elliptic_curves_verify_and_algorithm_must_match_key() {
         let random = SystemRandom::new();
         let pair = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &random).unwrap();
-        let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pair.as_ref()).unwrap();
+        let pair =
+            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pair.as_ref()).unwrap();
         let point = pair.public_key().as_ref();
         let [x, y] = [&point[1..33], &point[33..]].map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
         let ec = key(json!({ "kty": "EC", "crv": "P-256", "kid": "1", "x": x, "y": y }));
         let sign = |text: &[u8]| pair.sign(&random, text).unwrap().as_ref().to_vec();
-        assert_eq!(is_signed(&token(&json!({ "alg": "ES256", "kid": "1" }), sign), &ec), Some(true));
         assert_eq!(
-            is_signed(&token(&json!({ "alg": "ES256", "kid": "1" }), |_| vec![0; 64]), &ec),
+            is_signed(&token(&json!({ "alg": "ES256", "kid": "1" }), sign), &ec),
+            Some(true)
+        );
+        assert_eq!(
+            is_signed(
+                &token(&json!({ "alg": "ES256", "kid": "1" }), |_| vec![0; 64]),
+                &ec
+            ),
             Some(false)
         );
-        for header in
-            [json!({ "alg": "ES256", "kid": "2" }), json!({ "alg": "none" }), json!({ "alg": "HS256" })]
-        {
+        for header in [
+            json!({ "alg": "ES256", "kid": "2" }),
+            json!({ "alg": "none" }),
+            json!({ "alg": "HS256" }),
+        ] {
             assert_eq!(is_signed(&token(&header, sign), &ec), None, "{header}");
         }
-        let critical = token(&json!({ "alg": "ES256", "crit": ["b64"], "b64": false }), sign);
+        let critical = token(
+            &json!({ "alg": "ES256", "crit": ["b64"], "b64": false }),
+            sign,
+        );
         assert!(UnverifiedToken::parse(&critical).is_none());
 
         let pair = Ed25519KeyPair::from_seed_unchecked(&[7; 32]).unwrap();
         let x = URL_SAFE_NO_PAD.encode(pair.public_key());
         let ed = key(json!({ "kty": "OKP", "crv": "Ed25519", "x": x }));
-        let signed = token(&json!({ "alg": "EdDSA" }), |text| pair.sign(text).as_ref().to_vec());
+        let signed = token(&json!({ "alg": "EdDSA" }), |text| {
+            pair.sign(text).as_ref().to_vec()
+        });
         assert_eq!(is_signed(&signed, &ed), Some(true));
         assert_eq!(is_signed(&signed, &ec), None);
-        let signed = token(&json!({ "alg": "Ed25519" }), |text| pair.sign(text).as_ref().to_vec());
+        let signed = token(&json!({ "alg": "Ed25519" }), |text| {
+            pair.sign(text).as_ref().to_vec()
+        });
         assert_eq!(is_signed(&signed, &ed), Some(true));
     }
 
     #[test]
     fn malformed_tokens_do_not_parse() {
-        for text in ["", ".", "..", "a.b.c", "e30.e30.", "e30.e30.e30.e30", &"a".repeat(TOKEN_BYTES_MAX + 1)]
-        {
+        for text in [
+            "",
+            ".",
+            "..",
+            "a.b.c",
+            "e30.e30.",
+            "e30.e30.e30.e30",
+            &"a".repeat(TOKEN_BYTES_MAX + 1),
+        ] {
             assert!(UnverifiedToken::parse(text).is_none(), "{text}");
         }
     }

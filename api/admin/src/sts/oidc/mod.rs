@@ -1,6 +1,8 @@
 //! Validates tokens from OpenID Connect identity providers: issuer, audience and subject.
 //!
-//! A provider's keys are located through its discovery document, and cached for an hour. A token with an unknown key triggers a refresh, but at most every ten seconds across all callers, because tokens come from unauthenticated clients.
+//! A provider's keys are located through its discovery document, and cached for an hour. A token
+//! with an unknown key triggers a refresh, but at most every ten seconds across all callers,
+//! because tokens come from unauthenticated clients.
 
 pub mod code_flow;
 mod fetch;
@@ -39,14 +41,17 @@ pub enum TokenError {
     /// The token is malformed, or fails validation.
     #[error("{0}")]
     Invalid(String),
-    #[error("Token expired: current date/time {now} must be before the expiration date/time {expires}")]
+    #[error(
+        "Token expired: current date/time {now} must be before the expiration date/time {expires}"
+    )]
     Expired {
         /// Seconds since the Unix epoch.
         now: u64,
         /// Seconds since the Unix epoch.
         expires: u64,
     },
-    /// The provider's keys could not be fetched. The cause is only logged, because the caller is unauthenticated.
+    /// The provider's keys could not be fetched. The cause is only logged, because the caller is
+    /// unauthenticated.
     #[error("The identity provider could not be reached, or sent an invalid response")]
     Unreachable,
 }
@@ -74,15 +79,16 @@ fn invalid(text: impl Into<String>) -> TokenError {
 }
 
 /// Error message for input that is not a JWT.
-pub const INVALID_JWT_MESSAGE: &str =
-    "The ID Token provided is not a valid JWT. (You may see this error if you sent an Access Token)";
+pub const INVALID_JWT_MESSAGE: &str = "The ID Token provided is not a valid JWT. (You may see this error if you sent an Access \
+     Token)";
 
 /// Returns a token's claimed issuer, without verifying it.
 pub fn issuer(token: &str) -> Option<String> {
     UnverifiedToken::parse(token)?.issuer().map(str::to_owned)
 }
 
-/// Returns a token's claims, if `provider` issued it for one of its client ids and it is currently valid.
+/// Returns a token's claims, if `provider` issued it for one of its client ids and it is currently
+/// valid.
 pub async fn claims(
     token: &str,
     provider: &OidcProvider,
@@ -91,9 +97,14 @@ pub async fn claims(
 ) -> Result<Claims, TokenError> {
     let token = UnverifiedToken::parse(token).ok_or_else(|| invalid(INVALID_JWT_MESSAGE))?;
     if token.issuer() != Some(provider.url.as_str()) {
-        return Err(invalid("The token was issued by a different identity provider"));
+        return Err(invalid(
+            "The token was issued by a different identity provider",
+        ));
     }
-    let (cache, issuer) = (KeyCache::for_provider(&provider.url), issuers.get(&provider.url));
+    let (cache, issuer) = (
+        KeyCache::for_provider(&provider.url),
+        issuers.get(&provider.url),
+    );
     let mut keys = cache.keys(false, issuer).await?;
     if token.verified_by(&keys).is_none() {
         keys = cache.keys(true, issuer).await?;
@@ -103,16 +114,24 @@ pub async fn claims(
     let bad_signature = "The token's signature does not match the identity provider's key";
     let claims = verified.map_err(|_| invalid(bad_signature))?;
     check_validity_period(claims, now_s)?;
-    if !audiences(claims).iter().any(|audience| provider.client_ids.contains(*audience)) {
+    if !audiences(claims)
+        .iter()
+        .any(|audience| provider.client_ids.contains(*audience))
+    {
         return Err(invalid("Incorrect token audience"));
     }
-    if claims.get("sub").and_then(Value::as_str).is_none_or(str::is_empty) {
+    if claims
+        .get("sub")
+        .and_then(Value::as_str)
+        .is_none_or(str::is_empty)
+    {
         return Err(invalid("Missing a required claim: sub"));
     }
     Ok(claims.clone())
 }
 
-/// Returns the token's audiences: the authorized party (`azp`) if present, and otherwise all of `aud`.
+/// Returns the token's audiences: the authorized party (`azp`) if present, and otherwise all of
+/// `aud`.
 pub fn audiences(claims: &Claims) -> Vec<&str> {
     match claims.get("azp").and_then(Value::as_str) {
         Some(party) => vec![party],
@@ -131,14 +150,25 @@ pub fn claim_strings(claim: Option<&Value>) -> Vec<&str> {
 
 fn check_validity_period(claims: &Claims, now_s: u64) -> Result<(), TokenError> {
     // Some providers send fractional seconds.
-    let seconds =
-        |name: &str| claims.get(name).and_then(Value::as_f64).map(|seconds| seconds.max(0.0) as u64);
+    let seconds = |name: &str| {
+        claims
+            .get(name)
+            .and_then(Value::as_f64)
+            .map(|seconds| seconds.max(0.0) as u64)
+    };
     let expires = seconds("exp").ok_or_else(|| invalid("Missing a required claim: exp"))?;
     if expires.saturating_add(SKEW_SECONDS) <= now_s {
-        return Err(TokenError::Expired { now: now_s, expires });
+        return Err(TokenError::Expired {
+            now: now_s,
+            expires,
+        });
     }
     let latest = now_s.saturating_add(SKEW_SECONDS);
-    if ["nbf", "iat"].into_iter().filter_map(seconds).any(|not_before| not_before > latest) {
+    if ["nbf", "iat"]
+        .into_iter()
+        .filter_map(seconds)
+        .any(|not_before| not_before > latest)
+    {
         return Err(invalid(
             "Token is not valid yet: check the clocks of the identity provider and the gateway",
         ));
@@ -178,19 +208,29 @@ impl KeyCache {
             return cache.clone();
         }
         if all.len() >= PROVIDERS_MAX {
-            // Some entries belong to deleted providers. The others' keys are fetched again on demand.
+            // Some entries belong to deleted providers. The others' keys are fetched again on
+            // demand.
             all.clear();
         }
-        let cache = Arc::new(Self { url: url.to_owned(), state: Mutex::default() });
+        let cache = Arc::new(Self {
+            url: url.to_owned(),
+            state: Mutex::default(),
+        });
         all.insert(url.to_owned(), cache.clone());
         cache
     }
 
-    /// Returns the keys, fetching them if they are stale or `force_refresh` is set, subject to the rate limit. Concurrent callers share one fetch.
-    async fn keys(&self, force_refresh: bool, issuer: Issuer<'_>) -> Result<Arc<Vec<Key>>, TokenError> {
+    /// Returns the keys, fetching them if they are stale or `force_refresh` is set, subject to the
+    /// rate limit. Concurrent callers share one fetch.
+    async fn keys(
+        &self,
+        force_refresh: bool,
+        issuer: Issuer<'_>,
+    ) -> Result<Arc<Vec<Key>>, TokenError> {
         let mut state = self.state.lock().await;
-        let recently_fetched =
-            state.last_attempt.is_some_and(|at| at.elapsed() < MIN_FETCH_INTERVAL.scaled());
+        let recently_fetched = state
+            .last_attempt
+            .is_some_and(|at| at.elapsed() < MIN_FETCH_INTERVAL.scaled());
         if recently_fetched || !force_refresh && state.keys().is_ok() {
             return state.keys();
         }
@@ -227,12 +267,17 @@ async fn fetch_keys(issuer: Issuer<'_>) -> Result<Vec<Key>, ProviderError> {
         Some(url) => fetch::request(url, Issuer { url, ..issuer }, Resource::Keys).await?,
         None => fetch::request(&discovery(issuer).await?.jwks_uri, issuer, Resource::Keys).await?,
     };
-    jwt::keys(&keys).ok_or(ProviderError::Malformed("The provider's keys are malformed"))
+    jwt::keys(&keys).ok_or(ProviderError::Malformed(
+        "The provider's keys are malformed",
+    ))
 }
 
 async fn discovery(issuer: Issuer<'_>) -> Result<Discovery, ProviderError> {
     let url = issuer.url;
-    let at = format!("{}/.well-known/openid-configuration", url.trim_end_matches('/'));
+    let at = format!(
+        "{}/.well-known/openid-configuration",
+        url.trim_end_matches('/')
+    );
     let document = fetch::request(&at, issuer, Resource::Discovery).await?;
     let discovery: Discovery = serde_json::from_slice(&document)
         .map_err(|_| ProviderError::Malformed("The provider's discovery document is malformed"))?;

@@ -1,4 +1,5 @@
-//! Delivers buffered access logs as objects, through the regular PUT path, on behalf of the bucket's owner.
+//! Delivers buffered access logs as objects, through the regular PUT path, on behalf of the
+//! bucket's owner.
 
 use super::{BucketLogs, LogKeyFormat, LogStream, LogTarget, PendingLines};
 use crate::dates::date;
@@ -24,7 +25,8 @@ const DATE_PATH_FORMAT: &[BorrowedFormatItem<'_>] = format_description!("[year]/
 const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[year]-[month]-[day]-[hour]-[minute]-[second]");
 
-/// Flushes the logs after each `interval`, whenever enough is buffered for an object, and once more at shutdown.
+/// Flushes the logs after each `interval`, whenever enough is buffered for an object, and once more
+/// at shutdown.
 pub async fn deliver(
     backend: &dyn Backend,
     logs: &BucketLogs,
@@ -46,11 +48,17 @@ pub async fn deliver(
 }
 
 impl BucketLogs {
-    /// Stores all buffered lines. After a failure other than an access error, they are kept for the next flush.
+    /// Stores all buffered lines. After a failure other than an access error, they are kept for the
+    /// next flush.
     pub async fn flush(&self, backend: &dyn Backend, region: &str) {
-        let PendingLines { streams, dropped, .. } = std::mem::take(&mut *self.0.pending.lock());
+        let PendingLines {
+            streams, dropped, ..
+        } = std::mem::take(&mut *self.0.pending.lock());
         if dropped > 0 {
-            tracing::warn!(lines = dropped, "dropped bucket access log lines: the buffer was full");
+            tracing::warn!(
+                lines = dropped,
+                "dropped bucket access log lines: the buffer was full"
+            );
         }
         for (streams, text) in streams {
             let Some(key) = streams.key(region, now_ms()) else {
@@ -62,7 +70,8 @@ impl BucketLogs {
                 Err(WriteError::Access(error)) => {
                     self.drop_lines(&text);
                     let (source, target) = (&streams.source, &streams.target.bucket);
-                    tracing::warn!(%source, target, %error, "dropped a bucket access log: it cannot be written to the configured target bucket");
+                    tracing::warn!(%source, target, %error, "dropped a bucket access log: it cannot be written to the configured \
+                         target bucket");
                 }
                 Err(error) => {
                     tracing::info!(source = %streams.source, %error, "failed to deliver a bucket access log; will retry");
@@ -81,7 +90,10 @@ impl LogTarget {
         let dirs = match self.keys {
             LogKeyFormat::Unsaid | LogKeyFormat::Simple => String::new(),
             LogKeyFormat::ByEventTime | LogKeyFormat::ByDeliveryTime => {
-                format!("{ACCOUNT}/{region}/{source}/{}/", at.format(DATE_PATH_FORMAT).ok()?)
+                format!(
+                    "{ACCOUNT}/{region}/{source}/{}/",
+                    at.format(DATE_PATH_FORMAT).ok()?
+                )
             }
         };
         ObjectKey::new(&format!("{}{dirs}{time}-{unique:016X}", self.prefix)).ok()
@@ -91,26 +103,51 @@ impl LogTarget {
 impl LogStream {
     fn key(&self, region: &str, now_ms: u64) -> Option<ObjectKey> {
         const DAY_MS: u64 = 86_400_000;
-        self.target.key(&self.source, region, self.day.map_or(now_ms, |day| day * DAY_MS))
+        self.target.key(
+            &self.source,
+            region,
+            self.day.map_or(now_ms, |day| day * DAY_MS),
+        )
     }
 
-    async fn store(&self, backend: &dyn Backend, key: ObjectKey, text: &str) -> Result<(), WriteError> {
+    async fn store(
+        &self,
+        backend: &dyn Backend,
+        key: ObjectKey,
+        text: &str,
+    ) -> Result<(), WriteError> {
         let mut headers = Headers(vec![("content-type".to_owned(), "text/plain".to_owned())]);
         let target = BucketName::new(&self.target.bucket).map_err(|_| AccessError::NoSuchBucket)?;
-        let encrypting =
-            WriteEncryption::for_bucket_default(backend, &target).await.map_err(|error| match error {
+        let encrypting = WriteEncryption::for_bucket_default(backend, &target)
+            .await
+            .map_err(|error| match error {
                 OpError::Write(error) => error,
                 error => WriteError::Metadata(error.to_string()),
             })?;
         encrypting.add_to_headers(&mut headers);
-        let authorizer = LogDeliveryAuthorizer { stream: self, target, key: key.clone() };
-        let to = Destination::Object { key, headers, precondition: Precondition::None };
-        let mut text = TextSource { rest: text.as_bytes(), size: text.len() as u64 };
-        encrypting.store(backend, &authorizer, to, &mut text).await.map(drop)
+        let authorizer = LogDeliveryAuthorizer {
+            stream: self,
+            target,
+            key: key.clone(),
+        };
+        let to = Destination::Object {
+            key,
+            headers,
+            precondition: Precondition::None,
+        };
+        let mut text = TextSource {
+            rest: text.as_bytes(),
+            size: text.len() as u64,
+        };
+        encrypting
+            .store(backend, &authorizer, to, &mut text)
+            .await
+            .map(drop)
     }
 }
 
-/// Allows delivery if the target bucket has the same owner as the source bucket, and its policy does not deny it.
+/// Allows delivery if the target bucket has the same owner as the source bucket, and its policy
+/// does not deny it.
 struct LogDeliveryAuthorizer<'a> {
     stream: &'a LogStream,
     target: BucketName,
@@ -121,8 +158,8 @@ impl Authorise for LogDeliveryAuthorizer<'_> {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         let target = config.buckets.get(&self.target);
         let target = target.ok_or(AccessError::NoSuchBucket)?;
-        let is_denied =
-            LogDelivery::evaluate(config, &self.stream.source, target, &self.key) == LogDelivery::Denied;
+        let is_denied = LogDelivery::evaluate(config, &self.stream.source, target, &self.key)
+            == LogDelivery::Denied;
         if target.owner == self.stream.owner && !is_denied {
             Ok(target.clone())
         } else {
@@ -154,7 +191,10 @@ impl Source for TextSource<'_> {
     }
 
     async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
-        Ok(Summary { etag: digested.etag, checksums: Vec::new() })
+        Ok(Summary {
+            etag: digested.etag,
+            checksums: Vec::new(),
+        })
     }
 }
 
@@ -165,17 +205,31 @@ mod tests {
     #[test]
     fn keys_match_aws_log_format() {
         let key = |keys, day| {
-            let target = LogTarget { bucket: "logs".into(), prefix: "p/".into(), keys };
-            let series =
-                LogStream { source: BucketName::new("photos").unwrap(), owner: "a".into(), target, day };
+            let target = LogTarget {
+                bucket: "logs".into(),
+                prefix: "p/".into(),
+                keys,
+            };
+            let series = LogStream {
+                source: BucketName::new("photos").unwrap(),
+                owner: "a".into(),
+                target,
+                day,
+            };
             let key = series.key("us-east-1", 784_111_777_000).unwrap();
             let (known, unique) = key.as_str().rsplit_once('-').unwrap();
-            assert!(unique.len() == 16 && unique.chars().all(|next| next.is_ascii_hexdigit()), "{unique}");
+            assert!(
+                unique.len() == 16 && unique.chars().all(|next| next.is_ascii_hexdigit()),
+                "{unique}"
+            );
             known.to_owned()
         };
         assert_eq!(key(LogKeyFormat::Simple, None), "p/1994-11-06-08-49-37");
         let dirs = "p/000000000000/us-east-1/photos";
-        assert_eq!(key(LogKeyFormat::ByDeliveryTime, None), format!("{dirs}/1994/11/06/1994-11-06-08-49-37"));
+        assert_eq!(
+            key(LogKeyFormat::ByDeliveryTime, None),
+            format!("{dirs}/1994/11/06/1994-11-06-08-49-37")
+        );
         assert_eq!(
             key(LogKeyFormat::ByEventTime, Some(9074)),
             format!("{dirs}/1994/11/05/1994-11-05-00-00-00")

@@ -1,4 +1,5 @@
-//! Formats a line of an S3 server access log: space-separated fields in a fixed order, with `-` for unknown values.
+//! Formats a line of an S3 server access log: space-separated fields in a fixed order, with `-` for
+//! unknown values.
 
 use super::super::record::{METHOD_MAX, SHORT_TEXT_MAX, TEXT_MAX, truncate};
 use crate::dates::date;
@@ -91,22 +92,36 @@ pub struct AccessLogEntry<'a> {
 impl AccessLogEntry<'_> {
     pub(super) fn line(&self, owner: &str, bucket: &str) -> String {
         let time = date(self.time_ms).format(TIME_FORMAT).unwrap_or_default();
-        let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
-        let source = self.source.map(|address| address.to_canonical().to_string());
+        let number =
+            |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
+        let source = self
+            .source
+            .map(|address| address.to_canonical().to_string());
         let (method, url, version) = self.request;
-        let request = format!("{} {} {version}", truncate(method, METHOD_MAX), truncate(url, TEXT_MAX));
+        let request = format!(
+            "{} {} {version}",
+            truncate(method, METHOD_MAX),
+            truncate(url, TEXT_MAX)
+        );
         let mut line = String::with_capacity(512);
-        // Writing to a `String` cannot fail. Host id, access point and `aclRequired` are always `-`.
+        // Writing to a `String` cannot fail. Host id, access point and `aclRequired` are always
+        // `-`.
         let _ = writeln!(
             line,
-            "{} {} [{time}] {} {} {} {} {} \"{}\" {} {} {} {} {} {} \"{}\" \"{}\" {} - {} {} {} {} {} - -",
+            "{} {} [{time}] {} {} {} {} {} \"{}\" {} {} {} {} {} {} \"{}\" \"{}\" {} - {} {} {} \
+             {} {} - -",
             unquoted(Some(owner)),
             unquoted(Some(bucket)),
             unquoted(source.as_deref()),
             unquoted(self.requester),
             unquoted(Some(self.request_id)),
             unquoted(Some(self.operation)),
-            unquoted(self.key.filter(|key| !key.is_empty()).map(|key| truncate(key, TEXT_MAX)).as_deref()),
+            unquoted(
+                self.key
+                    .filter(|key| !key.is_empty())
+                    .map(|key| truncate(key, TEXT_MAX))
+                    .as_deref()
+            ),
             quoted(Some(&request)),
             number(self.status.map(u64::from)),
             unquoted(self.error),
@@ -142,7 +157,8 @@ fn quoted(text: Option<&str>) -> Cow<'_, str> {
     escaped(text, |next| next == '"')
 }
 
-/// Percent-encodes delimiters and control characters, so that client input cannot end a field or a line.
+/// Percent-encodes delimiters and control characters, so that client input cannot end a field or a
+/// line.
 fn escaped(text: Option<&str>, is_delimiter: impl Fn(char) -> bool) -> Cow<'_, str> {
     let text = text.filter(|text| !text.is_empty()).unwrap_or("-");
     let needs_escape = |next: char| next.is_control() || is_delimiter(next);
@@ -167,18 +183,32 @@ pub fn operation(method: &str, has_key: bool, query: Option<&str>, is_copy: bool
     if method == "OPTIONS" {
         return "REST.OPTIONS.PREFLIGHT".to_owned();
     }
-    let names =
-        || query.unwrap_or_default().split('&').map(|pair| pair.split('=').next().unwrap_or_default());
+    let names = || {
+        query
+            .unwrap_or_default()
+            .split('&')
+            .map(|pair| pair.split('=').next().unwrap_or_default())
+    };
     let has = |name: &str| names().any(|known| known == name);
     let resource = if has("uploadId") {
         if method == "PUT" { "PART" } else { "UPLOAD" }
     } else if has("tagging") {
         if has_key { "OBJECT_TAGGING" } else { "TAGGING" }
     } else {
-        let known = SUBRESOURCES.iter().find(|(name, _)| has(name)).map(|(_, resource)| *resource);
+        let known = SUBRESOURCES
+            .iter()
+            .find(|(name, _)| has(name))
+            .map(|(_, resource)| *resource);
         known.unwrap_or(if has_key { "OBJECT" } else { "BUCKET" })
     };
-    format!("REST.{}.{resource}", if is_copy { "COPY".into() } else { truncate(method, METHOD_MAX) })
+    format!(
+        "REST.{}.{resource}",
+        if is_copy {
+            "COPY".into()
+        } else {
+            truncate(method, METHOD_MAX)
+        }
+    )
 }
 
 #[cfg(test)]
@@ -189,11 +219,26 @@ mod tests {
     fn operation_names_match_aws() {
         for (method, has_key, query, expected) in [
             ("GET", true, None, "REST.GET.OBJECT"),
-            ("GET", false, Some("list-type=2&prefix=acl"), "REST.GET.BUCKET"),
-            ("PUT", true, Some("partNumber=1&uploadId=x"), "REST.PUT.PART"),
+            (
+                "GET",
+                false,
+                Some("list-type=2&prefix=acl"),
+                "REST.GET.BUCKET",
+            ),
+            (
+                "PUT",
+                true,
+                Some("partNumber=1&uploadId=x"),
+                "REST.PUT.PART",
+            ),
             ("POST", true, Some("uploads"), "REST.POST.UPLOADS"),
             ("POST", true, Some("uploadId=x"), "REST.POST.UPLOAD"),
-            ("POST", false, Some("delete"), "REST.POST.MULTI_OBJECT_DELETE"),
+            (
+                "POST",
+                false,
+                Some("delete"),
+                "REST.POST.MULTI_OBJECT_DELETE",
+            ),
             ("GET", false, Some("versioning"), "REST.GET.VERSIONING"),
             ("GET", true, Some("tagging="), "REST.GET.OBJECT_TAGGING"),
             ("OPTIONS", true, None, "REST.OPTIONS.PREFLIGHT"),
@@ -221,8 +266,9 @@ mod tests {
         };
         assert_eq!(
             entry.line("alice smith", "photos"),
-            "alice%20smith photos [06/Nov/1994:08:49:37 +0000] 10.0.0.9 - 00AB REST.GET.OBJECT a%20b \"GET /photos/a%20b HTTP/1.1\" 200 - 5 5 7 - \
-             \"-\" \"one%22 200 %0A[é\" - - - - - - - - -\n"
+            "alice%20smith photos [06/Nov/1994:08:49:37 +0000] 10.0.0.9 - 00AB REST.GET.OBJECT \
+             a%20b \"GET /photos/a%20b HTTP/1.1\" 200 - 5 5 7 - \"-\" \"one%22 200 %0A[é\" - - - \
+             - - - - - -\n"
         );
     }
 }

@@ -1,6 +1,8 @@
-//! S3 server access logging. Each gateway buffers lines in Amazon's format, and stores them as objects in the target bucket that the owner has configured.
+//! S3 server access logging. Each gateway buffers lines in Amazon's format, and stores them as
+//! objects in the target bucket that the owner has configured.
 //!
-//! Delivery is best effort, as on S3: buffered lines are lost if a gateway crashes, and lines are dropped when the buffer is full.
+//! Delivery is best effort, as on S3: buffered lines are lost if a gateway crashes, and lines are
+//! dropped when the buffer is full.
 
 mod delivery;
 mod line;
@@ -55,7 +57,11 @@ impl LogTarget {
     /// Returns the log target in a bucket's settings, if logging is configured.
     pub fn from_settings(settings: &BucketSettings) -> Option<Arc<Option<Self>>> {
         let text = settings.documents.get(DOCUMENT)?;
-        Some(settings.memo.get_or_init(|| serde_json::from_str(text).ok()))
+        Some(
+            settings
+                .memo
+                .get_or_init(|| serde_json::from_str(text).ok()),
+        )
     }
 }
 
@@ -101,14 +107,22 @@ pub struct BucketLog {
 impl BucketLogs {
     /// Creates an empty buffer that counts dropped lines in `dropped`.
     pub fn new(dropped: Arc<AtomicU64>) -> Self {
-        Self(Arc::new(Shared { dropped, ..Shared::default() }))
+        Self(Arc::new(Shared {
+            dropped,
+            ..Shared::default()
+        }))
     }
 
     /// Returns the bucket's log, if logging is enabled for it.
     pub fn for_bucket(&self, bucket: &BucketName, config: &Config) -> Option<BucketLog> {
         let entry = config.buckets.get(bucket)?;
         let target = (*LogTarget::from_settings(config.settings.get(&entry.id)?)?).clone()?;
-        Some(BucketLog { logs: self.clone(), source: bucket.clone(), owner: entry.owner.clone(), target })
+        Some(BucketLog {
+            logs: self.clone(),
+            source: bucket.clone(),
+            owner: entry.owner.clone(),
+            target,
+        })
     }
 
     /// Whether no lines are buffered.
@@ -122,11 +136,13 @@ impl BucketLogs {
         count
     }
 
-    /// Buffers lines, or drops them if there is no space. Returns whether they made the stream reach `OBJECT_BYTES`.
+    /// Buffers lines, or drops them if there is no space. Returns whether they made the stream
+    /// reach `OBJECT_BYTES`.
     fn append(&self, stream: LogStream, lines: &str) -> bool {
         let mut pending = self.0.pending.lock();
         let stream_bytes = pending.streams.get(&stream).map_or(0, String::len);
-        if pending.bytes + lines.len() > BYTES_MAX || stream_bytes + lines.len() > STREAM_BYTES_MAX {
+        if pending.bytes + lines.len() > BYTES_MAX || stream_bytes + lines.len() > STREAM_BYTES_MAX
+        {
             pending.dropped += self.drop_lines(lines);
             return false;
         }
@@ -143,9 +159,22 @@ impl BucketLog {
     pub fn write(&self, entry: &AccessLogEntry<'_>) {
         const DAY_MS: u64 = 86_400_000;
         let day = (self.target.keys == LogKeyFormat::ByEventTime).then_some(entry.time_ms / DAY_MS);
-        let Self { source, owner, target, .. } = self;
-        let stream = LogStream { source: source.clone(), owner: owner.clone(), target: target.clone(), day };
-        if self.logs.append(stream, &entry.line(owner, source.as_str())) {
+        let Self {
+            source,
+            owner,
+            target,
+            ..
+        } = self;
+        let stream = LogStream {
+            source: source.clone(),
+            owner: owner.clone(),
+            target: target.clone(),
+            day,
+        };
+        if self
+            .logs
+            .append(stream, &entry.line(owner, source.as_str()))
+        {
             self.logs.0.is_due.notify_one();
         }
     }
@@ -163,7 +192,11 @@ mod tests {
             logs: logs.clone(),
             source: BucketName::new(name).unwrap(),
             owner: "a".into(),
-            target: LogTarget { bucket: "logs".into(), prefix: String::new(), keys: LogKeyFormat::Simple },
+            target: LogTarget {
+                bucket: "logs".into(),
+                prefix: String::new(),
+                keys: LogKeyFormat::Simple,
+            },
         };
         let long = "x".repeat(64 << 10);
         let entry = AccessLogEntry {
@@ -192,6 +225,9 @@ mod tests {
         quiet.write(&entry);
         assert_eq!(dropped.load(Ordering::Relaxed), before);
         let pending = logs.0.pending.lock();
-        assert!(pending.streams.len() == 2 && pending.streams.values().all(|text| text.ends_with("- -\n")));
+        assert!(
+            pending.streams.len() == 2
+                && pending.streams.values().all(|text| text.ends_with("- -\n"))
+        );
     }
 }

@@ -47,7 +47,8 @@ enum SignatureType {
 }
 
 impl HttpConditions {
-    /// Captures a request. `is_control` marks RDMA control requests, whose headers do not describe their object.
+    /// Captures a request. `is_control` marks RDMA control requests, whose headers do not describe
+    /// their object.
     pub fn new(parts: &Parts, signature: &SignatureKind, is_tls: bool, is_control: bool) -> Self {
         let signature = match signature {
             SignatureKind::Header(_) => SignatureType::Header,
@@ -57,21 +58,33 @@ impl HttpConditions {
             SignatureKind::Form => SignatureType::Form,
             SignatureKind::Anonymous => SignatureType::Anonymous,
         };
-        Self { headers: parts.headers.clone(), uri: parts.uri.clone(), is_tls, is_control, signature }
+        Self {
+            headers: parts.headers.clone(),
+            uri: parts.uri.clone(),
+            is_tls,
+            is_control,
+            signature,
+        }
     }
 
     /// Returns the signing time as the client sent it.
     fn signed_at<'a>(&'a self, query: &'a Query) -> Option<&'a str> {
         Some(match self.signature {
             SignatureType::Presigned => query.get("X-Amz-Date")?,
-            SignatureType::Header | SignatureType::HeaderV2 => {
-                self.headers.get("x-amz-date").or_else(|| self.headers.get(DATE))?.to_str().ok()?
+            SignatureType::Header | SignatureType::HeaderV2 => self
+                .headers
+                .get("x-amz-date")
+                .or_else(|| self.headers.get(DATE))?
+                .to_str()
+                .ok()?,
+            SignatureType::PresignedV2 | SignatureType::Form | SignatureType::Anonymous => {
+                return None;
             }
-            SignatureType::PresignedV2 | SignatureType::Form | SignatureType::Anonymous => return None,
         })
     }
 
-    /// Whether a header may become a condition key: it either describes the client, or the operation honours it.
+    /// Whether a header may become a condition key: it either describes the client, or the
+    /// operation honours it.
     fn header_applies(&self, name: &str, query: &Query) -> bool {
         match name {
             "user-agent" | "referer" => true,
@@ -85,14 +98,23 @@ impl HttpConditions {
 fn signature_age(signed_at: &str) -> Option<ConditionValue> {
     let date = dates::parse(signed_at)?;
     let signed_ms = u64::try_from((date - OffsetDateTime::UNIX_EPOCH).whole_milliseconds()).ok()?;
-    Some(("s3:signatureAge".to_owned(), now_ms().saturating_sub(signed_ms).to_string()))
+    Some((
+        "s3:signatureAge".to_owned(),
+        now_ms().saturating_sub(signed_ms).to_string(),
+    ))
 }
 
-/// The condition keys of a form's signature, which is in its body. `date` is the field `x-amz-date`, which only version 4 signs.
+/// The condition keys of a form's signature, which is in its body. `date` is the field
+/// `x-amz-date`, which only version 4 signs.
 pub fn form_signature_conditions(is_v2: bool, date: Option<&str>) -> Vec<ConditionValue> {
-    let version =
-        ("s3:signatureversion".to_owned(), if is_v2 { "AWS" } else { "AWS4-HMAC-SHA256" }.to_owned());
-    [version].into_iter().chain(date.filter(|_| !is_v2).and_then(signature_age)).collect()
+    let version = (
+        "s3:signatureversion".to_owned(),
+        if is_v2 { "AWS" } else { "AWS4-HMAC-SHA256" }.to_owned(),
+    );
+    [version]
+        .into_iter()
+        .chain(date.filter(|_| !is_v2).and_then(signature_age))
+        .collect()
 }
 
 impl ConditionSource for HttpConditions {
@@ -106,14 +128,22 @@ impl ConditionSource for HttpConditions {
             SignatureType::Form => (Some("POST"), None),
             SignatureType::Anonymous => (None, None),
         };
-        kind.into_iter().for_each(|kind| context.add("s3:authType", kind));
-        version.into_iter().for_each(|version| context.add("s3:signatureversion", version));
-        let Some(query) = Query::parse(self.uri.query()) else { return };
+        kind.into_iter()
+            .for_each(|kind| context.add("s3:authType", kind));
+        version
+            .into_iter()
+            .for_each(|version| context.add("s3:signatureversion", version));
+        let Some(query) = Query::parse(self.uri.query()) else {
+            return;
+        };
         if let Some((key, age)) = self.signed_at(&query).and_then(signature_age) {
             context.add(&key, age);
         }
         for (name, key) in PARAMETERS.into_iter().filter(|_| !self.is_control) {
-            query.get(name).into_iter().for_each(|value| context.add(key, value));
+            query
+                .get(name)
+                .into_iter()
+                .for_each(|value| context.add(key, value));
         }
         let mut headers = self.headers.clone();
         let mut sha256 = None;
@@ -124,7 +154,9 @@ impl ConditionSource for HttpConditions {
         }
         let header = |name: &str| {
             let moved = || sha256.clone().filter(|_| name == "x-amz-content-sha256");
-            joined(&headers, name).or_else(moved).filter(|_| self.header_applies(name, &query))
+            joined(&headers, name)
+                .or_else(moved)
+                .filter(|_| self.header_applies(name, &query))
         };
         for (name, value) in from_headers(header) {
             context.add(&name, value);
@@ -139,15 +171,23 @@ mod tests {
 
     fn context_for(uri: &str, headers: &[(&str, &str)], signature: &SignatureKind) -> Context {
         let mut context = Context::default();
-        HttpConditions::new(&parts("GET", uri, headers), signature, true, false).add_to(&mut context);
+        HttpConditions::new(&parts("GET", uri, headers), signature, true, false)
+            .add_to(&mut context);
         context
     }
 
     #[test]
     fn headers_and_query_become_condition_keys() {
-        let headers =
-            [("x-amz-tagging", "a=1&b+c=%C3%A4"), ("x-amz-acl", "private"), ("referer", "http://x/")];
-        let context = context_for("/b?prefix=&max-keys=7&versionId=3", &headers, &SignatureKind::PresignedV2);
+        let headers = [
+            ("x-amz-tagging", "a=1&b+c=%C3%A4"),
+            ("x-amz-acl", "private"),
+            ("referer", "http://x/"),
+        ];
+        let context = context_for(
+            "/b?prefix=&max-keys=7&versionId=3",
+            &headers,
+            &SignatureKind::PresignedV2,
+        );
         let get = |key| context.get(key).map(|values| values.join(","));
         for (key, value) in [
             ("aws:SecureTransport", "true"),
@@ -170,14 +210,33 @@ mod tests {
     fn headers_are_interpreted_as_the_operation_does() {
         let tag = |uri, headers: &[(&str, &str)], kind| {
             let context = context_for(uri, headers, kind);
-            context.get("s3:RequestObjectTag/a").map(|values| values.join(","))
+            context
+                .get("s3:RequestObjectTag/a")
+                .map(|values| values.join(","))
         };
         let (v2, v4) = (&SignatureKind::HeaderV2, &SignatureKind::PresignedV4);
-        assert_eq!(tag("/b/k", &[("x-amz-tagging", "a=ä")], v2).as_deref(), Some("ä"));
-        assert_eq!(tag("/b/k", &[("x-amz-tagging", ""), ("x-amz-tagging", "a=1")], v2).as_deref(), Some("1"));
-        assert_eq!(tag("/b/k?X-Amz-Tagging=a%3D1", &[("x-amz-tagging", "")], v4).as_deref(), Some("1"));
+        assert_eq!(
+            tag("/b/k", &[("x-amz-tagging", "a=ä")], v2).as_deref(),
+            Some("ä")
+        );
+        assert_eq!(
+            tag(
+                "/b/k",
+                &[("x-amz-tagging", ""), ("x-amz-tagging", "a=1")],
+                v2
+            )
+            .as_deref(),
+            Some("1")
+        );
+        assert_eq!(
+            tag("/b/k?X-Amz-Tagging=a%3D1", &[("x-amz-tagging", "")], v4).as_deref(),
+            Some("1")
+        );
         assert_eq!(tag("/b/k?tagging", &[("x-amz-tagging", "a=1")], v2), None);
-        assert_eq!(tag("/b", &[("x-amz-tagging", "a=1")], &SignatureKind::Form), None);
+        assert_eq!(
+            tag("/b", &[("x-amz-tagging", "a=1")], &SignatureKind::Form),
+            None
+        );
     }
 
     #[test]
@@ -185,7 +244,15 @@ mod tests {
         let uri = "/b/k?X-Amz-Acl=private&X-Amz-Date=20200101T000000Z";
         let presigned = context_for(uri, &[], &SignatureKind::PresignedV4);
         assert_eq!(presigned.get("s3:x-amz-acl").unwrap(), ["private"]);
-        assert!(presigned.get("s3:signatureAge").unwrap()[0].parse::<u64>().unwrap() > 86_400_000);
-        assert_eq!(context_for(uri, &[], &SignatureKind::Anonymous).get("s3:x-amz-acl"), None);
+        assert!(
+            presigned.get("s3:signatureAge").unwrap()[0]
+                .parse::<u64>()
+                .unwrap()
+                > 86_400_000
+        );
+        assert_eq!(
+            context_for(uri, &[], &SignatureKind::Anonymous).get("s3:x-amz-acl"),
+            None
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Normalises `x-amz-copy-source` for s3s. S3 decodes `+` as a space (a literal plus is `%2B`), and accepts unencoded non-ASCII characters.
+//! Normalises `x-amz-copy-source` for s3s. S3 decodes `+` as a space (a literal plus is `%2B`), and
+//! accepts unencoded non-ASCII characters.
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
@@ -14,7 +15,9 @@ pub fn change(headers: &HeaderMap) -> Option<(HeaderName, Option<HeaderValue>)> 
         byte => format!("%{byte:02X}"),
     };
     let source: String = original.as_bytes().iter().map(encode).collect();
-    let changed = HeaderValue::from_str(&source).ok().filter(|source| source != original)?;
+    let changed = HeaderValue::from_str(&source)
+        .ok()
+        .filter(|source| source != original)?;
     Some((COPY_SOURCE, Some(changed)))
 }
 
@@ -30,7 +33,10 @@ mod tests {
             Some(changed?.to_str().unwrap().to_owned())
         };
         assert_eq!(read("/b/a+b%2Bc").as_deref(), Some("/b/a%20b%2Bc"));
-        assert_eq!(read("b/ä?versionId=null").as_deref(), Some("b/%C3%A4?versionId=null"));
+        assert_eq!(
+            read("b/ä?versionId=null").as_deref(),
+            Some("b/%C3%A4?versionId=null")
+        );
         assert_eq!(read("/b/a%20b%2Bc"), None);
         assert_eq!(change(&HeaderMap::new()), None);
     }

@@ -1,4 +1,6 @@
-//! Normalises dates that s3s cannot parse. The Java SDK sends single-digit days, the Rust SDK sends fractional seconds, HTTP has two obsolete formats (RFC 9110, section 5.6.7), and `Expires` may be any text.
+//! Normalises dates that s3s cannot parse. The Java SDK sends single-digit days, the Rust SDK sends
+//! fractional seconds, HTTP has two obsolete formats (RFC 9110, section 5.6.7), and `Expires` may
+//! be any text.
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
@@ -7,7 +9,8 @@ use tenfour_ops::dates::http_date;
 use time::format_description::well_known::{Iso8601, Rfc2822, Rfc3339};
 use time::{OffsetDateTime, PrimitiveDateTime};
 
-/// The date headers, and whether an invalid date is ignored in each (RFC 9110, section 13.1.3). A copy must not proceed on a condition that could not be parsed.
+/// The date headers, and whether an invalid date is ignored in each (RFC 9110, section 13.1.3). A
+/// copy must not proceed on a condition that could not be parsed.
 const DATES: [(&str, bool); 7] = [
     ("expires", true),
     ("if-modified-since", true),
@@ -18,11 +21,14 @@ const DATES: [(&str, bool); 7] = [
     ("x-amz-if-match-last-modified-time", false),
 ];
 
-/// Returns replacements for the date headers that s3s would reject. A `None` value removes the header.
+/// Returns replacements for the date headers that s3s would reject. A `None` value removes the
+/// header.
 pub fn changes(headers: &HeaderMap) -> Vec<(HeaderName, Option<HeaderValue>)> {
     let change = |(name, ignore_if_invalid): (&'static str, bool)| {
         let mut values = headers.get_all(name).iter();
-        let (Some(value), None) = (values.next(), values.next()) else { return None };
+        let (Some(value), None) = (values.next(), values.next()) else {
+            return None;
+        };
         let text = value.to_str().unwrap_or_default();
         if value.is_empty() || Timestamp::parse(TimestampFormat::HttpDate, text).is_ok() {
             return None;
@@ -35,12 +41,18 @@ pub fn changes(headers: &HeaderMap) -> Vec<(HeaderName, Option<HeaderValue>)> {
 
 /// Reformats a date as an HTTP date, truncated to seconds.
 pub fn to_http_date(text: &str) -> Option<String> {
-    Some(http_date(u64::try_from(parse(text)?.unix_timestamp()).ok()?.saturating_mul(1000)))
+    Some(http_date(
+        u64::try_from(parse(text)?.unix_timestamp())
+            .ok()?
+            .saturating_mul(1000),
+    ))
 }
 
 /// Reformats a date as RFC 3339. Returns `None` if it already has that format, or is invalid.
 pub fn rfc3339(text: &str) -> Option<String> {
-    OffsetDateTime::parse(text, &Rfc3339).err().and_then(|_| parse(text)?.format(&Rfc3339).ok())
+    OffsetDateTime::parse(text, &Rfc3339)
+        .err()
+        .and_then(|_| parse(text)?.format(&Rfc3339).ok())
 }
 
 /// Parses a date in any format that clients send.
@@ -60,14 +72,23 @@ pub fn parse_iso(text: &str) -> Option<OffsetDateTime> {
     match text.as_bytes() {
         [_, _, _, _, b'-', _, _, b'-', _, _] => text.push_str("T00:00:00"),
         // strftime's `%z` has no colon, even after a time that has some.
-        [.., b'+' | b'-', b'0'..=b'9', b'0'..=b'9', b'0'..=b'9', b'0'..=b'9'] if text.contains(':') => {
+        [
+            ..,
+            b'+' | b'-',
+            b'0'..=b'9',
+            b'0'..=b'9',
+            b'0'..=b'9',
+            b'0'..=b'9',
+        ] if text.contains(':') => {
             text.insert(text.len() - 2, ':');
         }
         _ => {}
     }
     let zoned = OffsetDateTime::parse(&text, &Iso8601::DEFAULT);
     zoned
-        .or_else(|_| PrimitiveDateTime::parse(&text, &Iso8601::DEFAULT).map(PrimitiveDateTime::assume_utc))
+        .or_else(|_| {
+            PrimitiveDateTime::parse(&text, &Iso8601::DEFAULT).map(PrimitiveDateTime::assume_utc)
+        })
         .ok()
 }
 
@@ -76,11 +97,15 @@ fn reorder_obsolete_format(text: &str) -> Option<String> {
     let words: Vec<&str> = text.split_ascii_whitespace().collect();
     match *words {
         // Tuesday, 09-Aug-22 01:01:01 GMT
-        [weekday, date, time, "GMT"] => {
-            Some(format!("{}, {} {time} GMT", weekday.get(..3)?, date.replace('-', " ")))
-        }
+        [weekday, date, time, "GMT"] => Some(format!(
+            "{}, {} {time} GMT",
+            weekday.get(..3)?,
+            date.replace('-', " ")
+        )),
         // Tue Aug  9 01:01:01 2022
-        [weekday, month, day, time, year] => Some(format!("{weekday}, {day} {month} {year} {time} GMT")),
+        [weekday, month, day, time, year] => {
+            Some(format!("{weekday}, {day} {month} {year} {time} GMT"))
+        }
         _ => None,
     }
 }
@@ -91,8 +116,10 @@ mod tests {
 
     /// Returns a header's replacement, or `None` if it is unchanged.
     fn changed(name: &'static str, value: &'static str) -> Option<Option<String>> {
-        let headers =
-            HeaderMap::from_iter([(HeaderName::from_static(name), HeaderValue::from_static(value))]);
+        let headers = HeaderMap::from_iter([(
+            HeaderName::from_static(name),
+            HeaderValue::from_static(value),
+        )]);
         let change = changes(&headers).pop()?.1;
         Some(change.map(|value| value.to_str().unwrap().to_owned()))
     }
@@ -100,7 +127,11 @@ mod tests {
     #[test]
     fn dates_are_rewritten_as_http_dates() {
         for (name, _) in DATES {
-            assert_eq!(changed(name, "Tue, 09 Aug 2022 01:01:01 GMT"), None, "{name}");
+            assert_eq!(
+                changed(name, "Tue, 09 Aug 2022 01:01:01 GMT"),
+                None,
+                "{name}"
+            );
             assert_eq!(changed(name, ""), None, "{name}");
             for date in [
                 "Tue, 9 Aug 2022 01:01:01 GMT",
@@ -116,10 +147,21 @@ mod tests {
 
     #[test]
     fn invalid_dates_are_removed_where_ignorable() {
-        for text in ["0", "never", "Tue, 9 Aug", ".", "Tue Aug 9 2022 GMT", "T, 09-Aug-22 01:01:01 GMT"] {
+        for text in [
+            "0",
+            "never",
+            "Tue, 9 Aug",
+            ".",
+            "Tue Aug 9 2022 GMT",
+            "T, 09-Aug-22 01:01:01 GMT",
+        ] {
             assert_eq!(changed("expires", text), Some(None), "{text}");
             assert_eq!(changed("if-modified-since", text), Some(None), "{text}");
-            assert_eq!(changed("x-amz-copy-source-if-unmodified-since", text), None, "{text}");
+            assert_eq!(
+                changed("x-amz-copy-source-if-unmodified-since", text),
+                None,
+                "{text}"
+            );
         }
         let mut duplicated = HeaderMap::new();
         for _ in 0..2 {

@@ -1,4 +1,5 @@
-//! Identifies XML request bodies, and normalises them for s3s after their signature has been verified.
+//! Identifies XML request bodies, and normalises them for s3s after their signature has been
+//! verified.
 
 use super::xml::normalize;
 use crate::body::buffered::{is_aws_chunked, verify};
@@ -11,7 +12,8 @@ use hyper::{HeaderMap, Method};
 use s3s::{Body, S3Request, S3Result};
 use tenfour_ops::transfer::SourceError;
 
-/// Maximum size of a request body other than object data. Fits a DeleteObjects with 1,000 keys, or a list of 10,000 parts with checksums.
+/// Maximum size of a request body other than object data. Fits a DeleteObjects with 1,000 keys, or
+/// a list of 10,000 parts with checksums.
 pub const XML_BYTES_MAX: u64 = 4 << 20;
 /// Subresources whose PUT body is an XML document.
 const SUBRESOURCES: [&str; 16] = [
@@ -41,7 +43,8 @@ pub struct BucketTags(pub String);
 #[derive(Clone)]
 pub struct BlockedEncryptionTypes(pub String);
 
-/// Returns whether the body is the XML document of a supported operation: keys to delete, a list of parts, or a configuration. Only for requests that do not carry object data.
+/// Returns whether the body is the XML document of a supported operation: keys to delete, a list of
+/// parts, or a configuration. Only for requests that do not carry object data.
 pub fn is_document(parts: &Parts) -> bool {
     let query = parts.uri.query();
     let has_any = |names: &[&str]| Query::parse(query).is_some_and(|query| query.has_any(names));
@@ -49,22 +52,33 @@ pub fn is_document(parts: &Parts) -> bool {
         Method::POST => has_any(&["delete", "uploadId"]),
         Method::PUT => {
             !parts.headers.contains_key("x-amz-copy-source")
-                && (has_any(&SUBRESOURCES) || reject_unknown_subresource("CreateBucket", query).is_ok())
+                && (has_any(&SUBRESOURCES)
+                    || reject_unknown_subresource("CreateBucket", query).is_ok())
         }
         _ => false,
     }
 }
 
-/// Reads the request's XML document, and normalises it for s3s. Digests and signatures are checked against the original bytes.
+/// Reads the request's XML document, and normalises it for s3s. Digests and signatures are checked
+/// against the original bytes.
 pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
     let max_bytes = usize::try_from(XML_BYTES_MAX).unwrap_or(usize::MAX);
     // Other body errors are reported by the code that receives the body.
     let received = request.input.store_all_limited(max_bytes).await;
     let xml = received.map_err(|_| s3(SourceError::SignatureMismatch))?;
     if is_aws_chunked(&request.headers) {
-        let expected = ExpectedDigests::for_document(&request.headers, request.uri.query()).map_err(s3)?;
-        let trailers = request.trailing_headers.as_ref().and_then(s3s::TrailingHeaders::take);
-        verify(&xml, &expected, &header_pairs(&trailers.unwrap_or_default())).map_err(s3)?;
+        let expected =
+            ExpectedDigests::for_document(&request.headers, request.uri.query()).map_err(s3)?;
+        let trailers = request
+            .trailing_headers
+            .as_ref()
+            .and_then(s3s::TrailingHeaders::take);
+        verify(
+            &xml,
+            &expected,
+            &header_pairs(&trailers.unwrap_or_default()),
+        )
+        .map_err(s3)?;
     }
     if xml.is_empty() {
         return Ok(Body::empty());
@@ -87,20 +101,31 @@ fn split_blocked_types(document: &[u8]) -> Option<(String, BlockedEncryptionType
         .filter(|text| text.starts_with("<ServerSideEncryptionConfiguration>"))?;
     let (before, rest) = text.split_once("<BlockedEncryptionTypes>")?;
     let (blocked, after) = rest.rsplit_once("</BlockedEncryptionTypes>")?;
-    Some(([before, after].concat(), BlockedEncryptionTypes(blocked.to_owned())))
+    Some((
+        [before, after].concat(),
+        BlockedEncryptionTypes(blocked.to_owned()),
+    ))
 }
 
 /// Extracts the tags from a `CreateBucketConfiguration`.
 fn bucket_tags(document: &[u8]) -> Option<BucketTags> {
-    let text = std::str::from_utf8(document).ok()?.strip_prefix("<CreateBucketConfiguration>")?;
+    let text = std::str::from_utf8(document)
+        .ok()?
+        .strip_prefix("<CreateBucketConfiguration>")?;
     let (_, tags) = text.split_once("<Tags>")?;
     let (tags, _) = tags.split_once("</Tags>")?;
-    Some(BucketTags(format!("<Tagging><TagSet>{tags}</TagSet></Tagging>")))
+    Some(BucketTags(format!(
+        "<Tagging><TagSet>{tags}</TagSet></Tagging>"
+    )))
 }
 
 fn header_pairs(headers: &HeaderMap) -> Vec<(String, String)> {
-    let text = |value: &hyper::header::HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
-    headers.iter().map(|(name, value)| (name.as_str().to_owned(), text(value))).collect()
+    let text =
+        |value: &hyper::header::HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
+    headers
+        .iter()
+        .map(|(name, value)| (name.as_str().to_owned(), text(value)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -111,7 +136,15 @@ mod tests {
     #[test]
     fn xml_documents_are_distinguished_from_other_bodies() {
         let is = |method: &str, uri: &str| {
-            is_document(&Request::builder().method(method).uri(uri).body(()).unwrap().into_parts().0)
+            is_document(
+                &Request::builder()
+                    .method(method)
+                    .uri(uri)
+                    .body(())
+                    .unwrap()
+                    .into_parts()
+                    .0,
+            )
         };
         for uri in ["/b?delete", "/b?delete=", "/b/k?uploadId=u"] {
             assert!(is("POST", uri), "{uri}");
@@ -119,7 +152,10 @@ mod tests {
         assert!(is("PUT", "/b") && is("PUT", "/b?x-id=CreateBucket"));
         assert!(is("PUT", "/b?tagging") && is("PUT", "/b/k?retention&versionId=v"));
         assert!(
-            !is("POST", "/b/k?uploads") && !is("PUT", "/b?policy") && !is("GET", "/b") && !is("DELETE", "/b")
+            !is("POST", "/b/k?uploads")
+                && !is("PUT", "/b?policy")
+                && !is("GET", "/b")
+                && !is("DELETE", "/b")
         );
     }
 
@@ -129,7 +165,8 @@ mod tests {
                              <Value>&lt;/Tags></Value></Tag></Tags></CreateBucketConfiguration>";
         let tags = bucket_tags(configuration.as_bytes()).unwrap().0;
         assert!(
-            tags.starts_with("<Tagging><TagSet><Tag>") && tags.ends_with("</Tag></TagSet></Tagging>"),
+            tags.starts_with("<Tagging><TagSet><Tag>")
+                && tags.ends_with("</Tag></TagSet></Tagging>"),
             "{tags}"
         );
         assert!(bucket_tags(b"<CreateBucketConfiguration></CreateBucketConfiguration>").is_none());

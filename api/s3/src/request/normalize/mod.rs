@@ -1,13 +1,18 @@
 //! Normalises requests that S3 accepts but the stricter s3s rejects:
 //!
-//! - An invalid `Range`: malformed, reversed, multiple ranges or another unit. RFC 9110 (section 14.2) and S3 respond with the whole object.
-//! - Empty `x-amz-*` headers, which are ignored, and alternative spellings of values (see the tables below).
+//! - An invalid `Range`: malformed, reversed, multiple ranges or another unit. RFC 9110 (section
+//!   14.2) and S3 respond with the whole object.
+//! - Empty `x-amz-*` headers, which are ignored, and alternative spellings of values (see the
+//!   tables below).
 //! - Other date formats ([`dates`]).
 //! - XML documents that S3 parses more leniently ([`xml`]).
 //! - A copy source that uses `+` for a space ([`copy_source`]).
 //! - Non-ASCII text in headers that are stored with an object, and repeated headers of that kind.
 //!
-//! All of these may be signed, so they cannot be changed before verification. s3s first verifies the original request and routes it here. It is then normalised, stripped of its signature, and passed back to s3s with the verified requester in its extensions. That identity cannot be forged, because nothing that a client sends reaches a request's extensions.
+//! All of these may be signed, so they cannot be changed before verification. s3s first verifies
+//! the original request and routes it here. It is then normalised, stripped of its signature, and
+//! passed back to s3s with the verified requester in its extensions. That identity cannot be
+//! forged, because nothing that a client sends reaches a request's extensions.
 
 mod copy_source;
 pub mod dates;
@@ -30,19 +35,25 @@ use tenfour_ops::requester::Requester;
 /// Normalised by [`dates`], unlike the other stored headers.
 const EXPIRES_HEADER: &str = "expires";
 
-/// Returns the canonical spelling of a value, or `None` to leave it. An empty result removes a query parameter.
+/// Returns the canonical spelling of a value, or `None` to leave it. An empty result removes a
+/// query parameter.
 type Rewrite = fn(&str) -> Option<String>;
 
 const HEADERS: [(&str, Rewrite); 4] = [
     (LOCK_UNTIL, dates::rfc3339),
     ("x-amz-bucket-object-lock-enabled", lower_case),
     ("x-amz-bypass-governance-retention", lower_case),
-    ("x-amz-server-side-encryption-bucket-key-enabled", lower_case),
+    (
+        "x-amz-server-side-encryption-bucket-key-enabled",
+        lower_case,
+    ),
 ];
 
 const PARAMETERS: [(&str, Rewrite); 8] = [
     ("encoding-type", remove_if_empty),
-    ("fetch-owner", |value| remove_if_empty(value).or_else(|| lower_case(value))),
+    ("fetch-owner", |value| {
+        remove_if_empty(value).or_else(|| lower_case(value))
+    }),
     ("max-buckets", remove_if_empty),
     ("max-keys", remove_if_empty),
     ("max-parts", remove_if_empty),
@@ -59,12 +70,14 @@ fn remove_if_empty(value: &str) -> Option<String> {
     value.is_empty().then(String::new)
 }
 
-/// Returns whether an `x-amz-*` header is significant even when empty. User metadata may be empty, and dropping the others would make a PUT store an empty object.
+/// Returns whether an `x-amz-*` header is significant even when empty. User metadata may be empty,
+/// and dropping the others would make a PUT store an empty object.
 pub fn keeps_empty_value(name: &str) -> bool {
     name.starts_with(USER_PREFIX) || name == "x-amz-copy-source" || name.contains("rdma")
 }
 
-/// Returns the headers in the form that operations and policies read, or `None` if they already have it.
+/// Returns the headers in the form that operations and policies read, or `None` if they already
+/// have it.
 pub fn canonical(headers: &HeaderMap) -> Option<HeaderMap> {
     // `Some(None)` removes the header.
     let change = |name: &HeaderName, value: &HeaderValue| {
@@ -73,11 +86,18 @@ pub fn canonical(headers: &HeaderMap) -> Option<HeaderMap> {
             return (name.starts_with("x-amz-") && !keeps_empty_value(name)).then_some(None);
         }
         let (_, rewrite) = HEADERS.iter().find(|(known, _)| *known == name)?;
-        HeaderValue::try_from(rewrite(value.to_str().ok()?)?).ok().map(Some)
+        HeaderValue::try_from(rewrite(value.to_str().ok()?)?)
+            .ok()
+            .map(Some)
     };
-    headers.iter().find_map(|(name, value)| change(name, value))?;
+    headers
+        .iter()
+        .find_map(|(name, value)| change(name, value))?;
     let apply_changes = |(name, value): (&HeaderName, &HeaderValue)| {
-        Some((name.clone(), change(name, value).unwrap_or_else(|| Some(value.clone()))?))
+        Some((
+            name.clone(),
+            change(name, value).unwrap_or_else(|| Some(value.clone()))?,
+        ))
     };
     Some(headers.iter().filter_map(apply_changes).collect())
 }
@@ -95,7 +115,8 @@ struct Changes {
 #[derive(Clone)]
 struct AsSent(HeaderMap);
 
-/// Marks a request for normalisation if S3 would accept it but s3s might not. `has_document` means that its body is XML.
+/// Marks a request for normalisation if S3 would accept it but s3s might not. `has_document` means
+/// that its body is XML.
 pub fn mark(parts: &mut request::Parts, has_document: bool) {
     let mut headers = dates::changes(&parts.headers);
     headers.extend(copy_source::change(&parts.headers));
@@ -105,24 +126,32 @@ pub fn mark(parts: &mut request::Parts, has_document: bool) {
         headers.push((RANGE, None));
     }
     let has_parameter = is_read
-        && parts
-            .uri
-            .query()
-            .is_some_and(|query| query.split('&').any(|pair| rewrite_parameter(pair).is_some()));
+        && parts.uri.query().is_some_and(|query| {
+            query
+                .split('&')
+                .any(|pair| rewrite_parameter(pair).is_some())
+        });
     if has_document || has_parameter || !headers.is_empty() || canonical(&parts.headers).is_some() {
-        parts.extensions.insert(Changes { headers, has_document });
+        parts.extensions.insert(Changes {
+            headers,
+            has_document,
+        });
     }
 }
 
-/// Returns the stored headers that s3s would reject. They can be hidden from s3s, because the stored values come from `AsSent`.
+/// Returns the stored headers that s3s would reject. They can be hidden from s3s, because the
+/// stored values come from `AsSent`.
 fn unparsable_headers(headers: &HeaderMap) -> impl Iterator<Item = HeaderName> {
     let is_unparsable = |name: &&HeaderName| {
         let mut values = headers.get_all(*name).iter();
-        // s3s also decodes RFC 2047 encoded words in metadata, and rejects text that only resembles one.
+        // s3s also decodes RFC 2047 encoded words in metadata, and rejects text that only resembles
+        // one.
         let is_plain = |value: &HeaderValue| value.to_str().is_ok_and(|text| !text.contains("=?"));
         !values.next().is_some_and(is_plain) || values.next().is_some()
     };
-    let kept = headers.keys().filter(|name| is_stored(name.as_str()) && *name != EXPIRES_HEADER);
+    let kept = headers
+        .keys()
+        .filter(|name| is_stored(name.as_str()) && *name != EXPIRES_HEADER);
     kept.filter(is_unparsable).cloned()
 }
 
@@ -131,13 +160,17 @@ fn has_invalid_range(headers: &HeaderMap) -> bool {
     let mut ranges = headers.get_all(RANGE).iter();
     let (first, second) = (ranges.next(), ranges.next());
     // s3s parses `bytes=-` as a suffix of zero bytes.
-    let is_valid = |text: &str| text.is_empty() || (text != "bytes=-" && Range::parse(text).is_ok());
+    let is_valid =
+        |text: &str| text.is_empty() || (text != "bytes=-" && Range::parse(text).is_ok());
     first.is_some_and(|first| second.is_some() || !first.to_str().is_ok_and(is_valid))
 }
 
 /// Returns the request's headers as the client sent them.
 pub fn as_sent<T>(request: &S3Request<T>) -> &HeaderMap {
-    request.extensions.get::<AsSent>().map_or(&request.headers, |sent| &sent.0)
+    request
+        .extensions
+        .get::<AsSent>()
+        .map_or(&request.headers, |sent| &sent.0)
 }
 
 /// Returns the headers as the client sent them, if the request was normalised.
@@ -145,7 +178,8 @@ pub fn sent(extensions: &Extensions) -> Option<HeaderMap> {
     extensions.get::<AsSent>().map(|sent| sent.0.clone())
 }
 
-/// An s3s route that normalises marked requests, and forwards them to the inner service without their signature.
+/// An s3s route that normalises marked requests, and forwards them to the inner service without
+/// their signature.
 pub struct Normalized(pub S3Service);
 
 #[async_trait::async_trait]
@@ -160,9 +194,15 @@ impl S3Route for Normalized {
     }
 
     async fn call(&self, mut request: S3Request<Body>) -> S3Result<S3Response<Body>> {
-        let internal = |reason: &str| s3(errors::rejection(S3ErrorCode::InternalError, reason.to_owned()));
+        let internal = |reason: &str| {
+            s3(errors::rejection(
+                S3ErrorCode::InternalError,
+                reason.to_owned(),
+            ))
+        };
         let signer = request.credentials.as_ref();
-        let requester = signer.map(|known| Requester::new(&known.access_key, known.secret_key.expose()));
+        let requester =
+            signer.map(|known| Requester::new(&known.access_key, known.secret_key.expose()));
         let requester = requester.unwrap_or_else(Requester::anonymous);
         let changes = request
             .extensions
@@ -176,13 +216,17 @@ impl S3Route for Normalized {
         let sent = canonical(&request.headers).unwrap_or(request.headers);
         let mut normalized = Request::new(body);
         *normalized.method_mut() = request.method;
-        *normalized.uri_mut() =
-            strip_signature(&request.uri).ok_or_else(|| internal("failed to rebuild the request URI"))?;
+        *normalized.uri_mut() = strip_signature(&request.uri)
+            .ok_or_else(|| internal("failed to rebuild the request URI"))?;
         *normalized.headers_mut() = apply_changes(sent.clone(), changes.headers);
         *normalized.extensions_mut() = request.extensions;
         normalized.extensions_mut().insert(requester);
         normalized.extensions_mut().insert(AsSent(sent));
-        let response = self.0.call(normalized).await.map_err(|_| internal("failed to build the response"))?;
+        let response = self
+            .0
+            .call(normalized)
+            .await
+            .map_err(|_| internal("failed to build the response"))?;
         let (parts, body) = response.into_parts();
         let mut response = S3Response::with_headers(body, parts.headers);
         (response.status, response.extensions) = (Some(parts.status), parts.extensions);
@@ -190,7 +234,10 @@ impl S3Route for Normalized {
     }
 }
 
-fn apply_changes(mut headers: HeaderMap, changes: Vec<(HeaderName, Option<HeaderValue>)>) -> HeaderMap {
+fn apply_changes(
+    mut headers: HeaderMap,
+    changes: Vec<(HeaderName, Option<HeaderValue>)>,
+) -> HeaderMap {
     headers.remove(AUTHORIZATION);
     for (name, value) in changes {
         match value {
@@ -201,7 +248,8 @@ fn apply_changes(mut headers: HeaderMap, changes: Vec<(HeaderName, Option<Header
     headers
 }
 
-/// Returns the replacement for a query pair that s3s would reject. An empty string removes the pair.
+/// Returns the replacement for a query pair that s3s would reject. An empty string removes the
+/// pair.
 fn rewrite_parameter(pair: &str) -> Option<String> {
     let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
     let (_, rewrite) = PARAMETERS.iter().find(|(known, _)| *known == name)?;
@@ -217,12 +265,16 @@ pub fn strip_signature(uri: &Uri) -> Option<Uri> {
     let is_signature = |pair: &&str| {
         let name = pair.split('=').next().unwrap_or_default();
         let name = percent_decode(name, true).unwrap_or_default();
-        name.starts_with("X-Amz-") || ["Signature", "AWSAccessKeyId", "Expires"].contains(&name.as_str())
+        name.starts_with("X-Amz-")
+            || ["Signature", "AWSAccessKeyId", "Expires"].contains(&name.as_str())
     };
     let query = uri.query().unwrap_or_default();
-    let kept = query.split('&').filter(|pair| !pair.is_empty() && !is_signature(pair));
-    let kept: Vec<String> =
-        kept.map(|pair| rewrite_parameter(pair).unwrap_or_else(|| pair.to_owned())).collect();
+    let kept = query
+        .split('&')
+        .filter(|pair| !pair.is_empty() && !is_signature(pair));
+    let kept: Vec<String> = kept
+        .map(|pair| rewrite_parameter(pair).unwrap_or_else(|| pair.to_owned()))
+        .collect();
     format!("{}?{}", uri.path(), kept.join("&")).parse().ok()
 }
 
@@ -242,7 +294,14 @@ mod tests {
 
     #[test]
     fn only_invalid_ranges_are_marked() {
-        for range in ["bytes=5-2", "bytes=0-1,4-5", "bytes=a-b", "lines=1-2", "bytes=-", "bytes"] {
+        for range in [
+            "bytes=5-2",
+            "bytes=0-1,4-5",
+            "bytes=a-b",
+            "lines=1-2",
+            "bytes=-",
+            "bytes",
+        ] {
             assert!(is_marked(Method::GET, &[range]), "{range}");
             assert!(is_marked(Method::HEAD, &[range]), "{range}");
             assert!(!is_marked(Method::PUT, &[range]), "{range}");
@@ -265,16 +324,35 @@ mod tests {
     fn a_date_in_the_uri_is_rewritten() {
         let canonical_uri = "/b/k?response-expires=Tue%2C%2009%20Aug%202022%2001%3A01%3A01%20GMT";
         let is_marked = |method: Method, uri: &str| {
-            let mut parts = Request::builder().method(method).uri(uri).body(()).unwrap().into_parts().0;
+            let mut parts = Request::builder()
+                .method(method)
+                .uri(uri)
+                .body(())
+                .unwrap()
+                .into_parts()
+                .0;
             mark(&mut parts, false);
             parts.extensions.get::<Changes>().is_some()
         };
-        for odd in ["Tue%2C%209%20Aug%202022%2001%3A01%3A01%20GMT", "Tue,+09+Aug+2022+01:01:01.5+GMT"] {
+        for odd in [
+            "Tue%2C%209%20Aug%202022%2001%3A01%3A01%20GMT",
+            "Tue,+09+Aug+2022+01:01:01.5+GMT",
+        ] {
             let uri = format!("/b/k?X-Amz-Signature=s&response-expires={odd}");
-            assert!(is_marked(Method::GET, &uri) && is_marked(Method::HEAD, &uri), "{odd}");
+            assert!(
+                is_marked(Method::GET, &uri) && is_marked(Method::HEAD, &uri),
+                "{odd}"
+            );
             assert!(!is_marked(Method::PUT, &uri), "{odd}");
-            assert_eq!(strip_signature(&uri.parse().unwrap()).unwrap(), canonical_uri, "{odd}");
+            assert_eq!(
+                strip_signature(&uri.parse().unwrap()).unwrap(),
+                canonical_uri,
+                "{odd}"
+            );
         }
-        assert!(!is_marked(Method::GET, canonical_uri) && !is_marked(Method::GET, "/b/k?response-expires=0"));
+        assert!(
+            !is_marked(Method::GET, canonical_uri)
+                && !is_marked(Method::GET, "/b/k?response-expires=0")
+        );
     }
 }

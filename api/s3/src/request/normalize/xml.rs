@@ -1,6 +1,10 @@
-//! Parses request XML and rewrites it for s3s: strips namespace prefixes and attributes, and preserves text.
+//! Parses request XML and rewrites it for s3s: strips namespace prefixes and attributes, and
+//! preserves text.
 //!
-//! The parser is lenient where the meaning is unambiguous. It accepts characters that XML 1.0 excludes, raw or as references, because keys contain them and clients send them. It also accepts a byte order mark, UTF-16, and whitespace around numbers, booleans and ETags. Anything ambiguous is rejected.
+//! The parser is lenient where the meaning is unambiguous. It accepts characters that XML 1.0
+//! excludes, raw or as references, because keys contain them and clients send them. It also accepts
+//! a byte order mark, UTF-16, and whitespace around numbers, booleans and ETags. Anything ambiguous
+//! is rejected.
 
 use super::dates;
 use crate::errors::{self, Rejection};
@@ -16,7 +20,8 @@ use tenfour_ops::transient::TransientKind;
 
 /// Maximum size of the rewritten document, which can grow: each `&` in CDATA becomes five bytes.
 const OUTPUT_BYTES_MAX: usize = 8 << 20;
-/// Root elements that older SDKs name after the type or the parameter, and the names that s3s expects.
+/// Root elements that older SDKs name after the type or the parameter, and the names that s3s
+/// expects.
 const ROOTS: [(&str, &str); 10] = [
     ("BucketLifecycleConfiguration", "LifecycleConfiguration"),
     ("BucketVersioningConfiguration", "VersioningConfiguration"),
@@ -25,7 +30,10 @@ const ROOTS: [(&str, &str); 10] = [
     ("CreateBucketConstraint", "CreateBucketConfiguration"),
     ("DeleteObjects", "Delete"),
     ("MultipartUpload", "CompleteMultipartUpload"),
-    ("NotificationConfigurationDeprecated", "NotificationConfiguration"),
+    (
+        "NotificationConfigurationDeprecated",
+        "NotificationConfiguration",
+    ),
     ("ObjectLockLegalHold", "LegalHold"),
     ("ObjectLockRetention", "Retention"),
 ];
@@ -47,7 +55,9 @@ pub fn normalize(xml: &[u8]) -> Result<Bytes, Rejection> {
             }
             Event::Text(text) => document.text(&text.xml10_content().map_err(malformed)?)?,
             Event::CData(text) => document.text(&text.xml10_content().map_err(malformed)?)?,
-            Event::GeneralRef(name) => document.text(&resolve_entity(&name.decode().map_err(malformed)?)?)?,
+            Event::GeneralRef(name) => {
+                document.text(&resolve_entity(&name.decode().map_err(malformed)?)?)?
+            }
             Event::Decl(_) | Event::PI(_) | Event::Comment(_) | Event::DocType(_) => {}
             Event::Eof => return document.finish(),
         }
@@ -66,7 +76,10 @@ fn decode_text(xml: &[u8]) -> Result<Cow<'_, str>, Rejection> {
     let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
         let (pairs, odd) = rest.as_chunks::<2>();
         let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
-        String::from_utf16(&units).ok().filter(|_| odd.is_empty()).map(Cow::Owned)
+        String::from_utf16(&units)
+            .ok()
+            .filter(|_| odd.is_empty())
+            .map(Cow::Owned)
     };
     let text = match xml {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
@@ -76,13 +89,18 @@ fn decode_text(xml: &[u8]) -> Result<Cow<'_, str>, Rejection> {
     text.ok_or_else(|| malformed("it is not valid UTF-8"))
 }
 
-/// Resolves one of the five predefined entities or a numeric reference, including characters that XML 1.0 excludes.
+/// Resolves one of the five predefined entities or a numeric reference, including characters that
+/// XML 1.0 excludes.
 fn resolve_entity(name: &str) -> Result<Cow<'static, str>, Rejection> {
-    let number = name.strip_prefix('#').and_then(|number| match number.strip_prefix('x') {
-        Some(digits) => u32::from_str_radix(digits, 16).ok(),
-        None => number.parse().ok(),
-    });
-    let character = number.and_then(char::from_u32).map(|character| Cow::Owned(character.to_string()));
+    let number = name
+        .strip_prefix('#')
+        .and_then(|number| match number.strip_prefix('x') {
+            Some(digits) => u32::from_str_radix(digits, 16).ok(),
+            None => number.parse().ok(),
+        });
+    let character = number
+        .and_then(char::from_u32)
+        .map(|character| Cow::Owned(character.to_string()));
     let known = character.or_else(|| resolve_xml_entity(name).map(Cow::Borrowed));
     known.ok_or_else(|| malformed(format!("unknown entity &{name};")))
 }
@@ -103,7 +121,10 @@ impl DocumentWriter {
             return Err(malformed("it has more than one root element"));
         }
         self.write_text()?;
-        self.write(Event::Start(BytesStart::new(name(tag.local_name().as_ref(), self.depth == 0)?)))?;
+        self.write(Event::Start(BytesStart::new(name(
+            tag.local_name().as_ref(),
+            self.depth == 0,
+        )?)))?;
         (self.depth, self.is_leaf) = (self.depth + 1, true);
         Ok(())
     }
@@ -123,7 +144,10 @@ impl DocumentWriter {
     fn text(&mut self, text: &str) -> Result<(), Rejection> {
         if self.depth > 0 {
             self.text.push_str(text);
-        } else if !text.trim_matches(['\u{feff}', ' ', '\t', '\r', '\n']).is_empty() {
+        } else if !text
+            .trim_matches(['\u{feff}', ' ', '\t', '\r', '\n'])
+            .is_empty()
+        {
             return Err(malformed("it has text outside the root element"));
         }
         Ok(())
@@ -158,14 +182,19 @@ impl DocumentWriter {
 /// Validates an element name, and maps legacy root names to those that s3s expects.
 fn name(local: &[u8], is_root: bool) -> Result<String, Rejection> {
     let name = std::str::from_utf8(local).map_err(malformed)?;
-    if name.is_empty() || !name.chars().all(|letter| letter.is_alphanumeric() || "-_.".contains(letter)) {
+    if name.is_empty()
+        || !name
+            .chars()
+            .all(|letter| letter.is_alphanumeric() || "-_.".contains(letter))
+    {
         return Err(malformed(format!("invalid element name {name:?}")));
     }
     let renamed = ROOTS.iter().find(|(old, _)| is_root && *old == name);
     Ok(renamed.map_or(name, |(_, new)| *new).to_owned())
 }
 
-/// Normalises a leaf element's text for s3s. Surrounding whitespace is kept only in free text, such as keys.
+/// Normalises a leaf element's text for s3s. Surrounding whitespace is kept only in free text, such
+/// as keys.
 fn value(name: &str, text: String) -> Result<String, Rejection> {
     let token = text.trim();
     let invalid = |what: &str| Err(malformed(format!("{token:?} in <{name}> is {what}")));
@@ -197,13 +226,16 @@ fn value(name: &str, text: String) -> Result<String, Rejection> {
         },
         "Date" | "RetainUntilDate" => Ok(dates::rfc3339(token).unwrap_or_else(|| token.to_owned())),
         "LastModifiedTime" => Ok(dates::to_http_date(token).unwrap_or_else(|| token.to_owned())),
-        "ETag" | "VersionId" | "LocationConstraint" | "EncryptionType" | "SSEAlgorithm" | "Mode"
-        | "Status" | "ObjectLockEnabled" | "Payer" | "ObjectOwnership" => Ok(token.to_owned()),
+        "ETag" | "VersionId" | "LocationConstraint" | "EncryptionType" | "SSEAlgorithm"
+        | "Mode" | "Status" | "ObjectLockEnabled" | "Payer" | "ObjectOwnership" => {
+            Ok(token.to_owned())
+        }
         _ => match name.strip_prefix("Checksum") {
             Some(kind) if TransientKind::parse(kind).is_some() => Err(errors::rejection(
                 S3ErrorCode::InvalidRequest,
                 format!(
-                    "<{name}> cannot be verified: parts store only CRC32, CRC32C, CRC64NVME, SHA1 or SHA256. Omit it."
+                    "<{name}> cannot be verified: parts store only CRC32, CRC32C, CRC64NVME, SHA1 \
+                     or SHA256. Omit it."
                 ),
             )),
             Some(_) => Ok(token.to_owned()),
@@ -233,9 +265,15 @@ mod tests {
             ("a<!-- no --><?no ?>b", "ab"),
             (" a ", " a "),
             ("a\r\nb\rc&#13;&#xA;", "a\nb\nc\r\n"),
-            ("&#x1;\u{1}&#0;\u{fffe}&#xFFFF;&#128512;", "\u{1}\u{1}\0\u{fffe}\u{ffff}😀"),
+            (
+                "&#x1;\u{1}&#0;\u{fffe}&#xFFFF;&#128512;",
+                "\u{1}\u{1}\0\u{fffe}\u{ffff}😀",
+            ),
         ] {
-            assert_eq!(read(format!("<a><Key>{input}</Key></a>")), Ok(format!("<a><Key>{key}</Key></a>")));
+            assert_eq!(
+                read(format!("<a><Key>{input}</Key></a>")),
+                Ok(format!("<a><Key>{key}</Key></a>"))
+            );
         }
     }
 
@@ -245,8 +283,7 @@ mod tests {
         let expected = "<Delete><Quiet>true</Quiet><Object></Object></Delete>";
         assert_eq!(read(prefixed).unwrap(), expected);
         let old = "<CompletedMultipartUpload><Part><PartNumber>\n7\n</PartNumber></Part></CompletedMultipartUpload>";
-        let new =
-            "<CompleteMultipartUpload><Part><PartNumber>7</PartNumber></Part></CompleteMultipartUpload>";
+        let new = "<CompleteMultipartUpload><Part><PartNumber>7</PartNumber></Part></CompleteMultipartUpload>";
         assert_eq!(read(old).unwrap(), new);
     }
 
@@ -255,8 +292,14 @@ mod tests {
         let text = "<Key>ä😀</Key>";
         assert_eq!(read(format!("\u{feff}{text}")).unwrap(), text);
         let units = || std::iter::once(0xfeff).chain(text.encode_utf16());
-        assert_eq!(read(units().flat_map(u16::to_le_bytes).collect::<Vec<u8>>()).unwrap(), text);
-        assert_eq!(read(units().flat_map(u16::to_be_bytes).collect::<Vec<u8>>()).unwrap(), text);
+        assert_eq!(
+            read(units().flat_map(u16::to_le_bytes).collect::<Vec<u8>>()).unwrap(),
+            text
+        );
+        assert_eq!(
+            read(units().flat_map(u16::to_be_bytes).collect::<Vec<u8>>()).unwrap(),
+            text
+        );
         assert!(read(b"<Key>\xe4</Key>").unwrap_err().contains("UTF-8"));
     }
 
@@ -277,15 +320,23 @@ mod tests {
             "<PartNumber>1,5</PartNumber>",
             "<PartNumber/>",
         ] {
-            assert!(read(xml).unwrap_err().starts_with("The XML you provided"), "{xml}");
+            assert!(
+                read(xml).unwrap_err().starts_with("The XML you provided"),
+                "{xml}"
+            );
         }
         let longer = format!("<a><![CDATA[{}]]></a>", "&".repeat(OUTPUT_BYTES_MAX / 5));
         assert!(read(longer).unwrap_err().contains("too long"));
-        assert!(read("<ChecksumSHA512>a</ChecksumSHA512>").unwrap_err().contains("Omit it"));
+        assert!(
+            read("<ChecksumSHA512>a</ChecksumSHA512>")
+                .unwrap_err()
+                .contains("Omit it")
+        );
     }
 
     proptest! {
-        /// A key from a listing can be sent back in a request exactly as it appeared in the response.
+        /// A key from a listing can be sent back in a request exactly as it appeared in the
+        /// response.
         #[test]
         fn every_text_comes_back(text in "(\\PC|\\p{Cc}|[<&>\"'\\]\u{fffe}\u{ffff}\u{2028}]){0,20}") {
             let escaped = quick_xml::escape::escape(text.as_str());

@@ -9,7 +9,8 @@ use tenfour_report::node_actions::{self, NodeActionError, is_leaving, targets_of
 use tenfour_types::{NodeId, TargetId};
 use tokio::time::sleep;
 
-/// Removes a node that nothing depends on. With `wait`, first waits for a drain in progress to finish.
+/// Removes a node that nothing depends on. With `wait`, first waits for a drain in progress to
+/// finish.
 pub(super) async fn remove(
     metadata: &Metadata,
     cluster: &ClusterArguments,
@@ -18,7 +19,10 @@ pub(super) async fn remove(
 ) -> Result<()> {
     let number = node.0;
     let map = metadata.refresh_map().await?;
-    if !map.nodes.contains_key(&node) && cluster.config.is_none() && remove_node(&cluster.data, number)? {
+    if !map.nodes.contains_key(&node)
+        && cluster.config.is_none()
+        && remove_node(&cluster.data, number)?
+    {
         println!("node {number} had already left the cluster; its process has been stopped");
         return Ok(());
     }
@@ -38,7 +42,8 @@ pub(super) async fn remove(
     Ok(())
 }
 
-/// Fails, or with `wait` waits, while any of the node's targets holds a shard whose home is elsewhere.
+/// Fails, or with `wait` waits, while any of the node's targets holds a shard whose home is
+/// elsewhere.
 async fn wait_for_no_displaced_shards(
     metadata: &Metadata,
     node: NodeId,

@@ -1,6 +1,8 @@
 //! `tenfour admin node`: grows and shrinks a cluster.
 //!
-//! Each command submits one action ([`crate::report::node_actions`]) and prints its consequences. The cluster then does the work in the background, and `tenfour status` shows the progress. This module also starts and stops node processes under `tenfour up`, and implements `--wait`.
+//! Each command submits one action ([`crate::report::node_actions`]) and prints its consequences.
+//! The cluster then does the work in the background, and `tenfour status` shows the progress. This
+//! module also starts and stops node processes under `tenfour up`, and implements `--wait`.
 
 mod leave;
 
@@ -10,7 +12,9 @@ use tenfour_daemon::connect::{ClusterArguments, READY_TIMEOUT, connect};
 use tenfour_daemon::local::layout::add_nodes;
 use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
-use tenfour_report::node_actions::{self, describe_nodes, is_leaving, node_state, pending_slots, targets_of};
+use tenfour_report::node_actions::{
+    self, describe_nodes, is_leaving, node_state, pending_slots, targets_of,
+};
 use tenfour_report::rebalancing::{self, pending_nodes};
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
@@ -20,9 +24,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Subcommands of `tenfour admin node`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum NodeCommand {
-    /// Admit new nodes, and move the minimum number of shards to them. In a cluster run by `tenfour up`, starts them first.
+    /// Admit new nodes, and move the minimum number of shards to them. In a cluster run by
+    /// `tenfour up`, starts them first.
     Add {
-        /// Ids of registered nodes that are waiting, or whose drain should be cancelled [default: all waiting nodes, or else a new one started by `tenfour up`].
+        /// Ids of registered nodes that are waiting, or whose drain should be cancelled [default:
+        /// all waiting nodes, or else a new one started by `tenfour up`].
         nodes: Vec<u32>,
         /// Number of node processes to start in a cluster run by `tenfour up` [default: 1].
         #[arg(long, value_name = "N", conflicts_with = "nodes")]
@@ -37,7 +43,8 @@ pub enum NodeCommand {
         #[arg(long)]
         wait: bool,
     },
-    /// Move all shards off a node. It keeps serving them until they have moved. `add` cancels the drain.
+    /// Move all shards off a node. It keeps serving them until they have moved. `add` cancels the
+    /// drain.
     Drain {
         /// Node id.
         node: u32,
@@ -55,7 +62,8 @@ pub enum NodeCommand {
     Replace {
         /// Id of the node to replace.
         old: u32,
-        /// Id of a registered node that is waiting. If omitted in a cluster run by `tenfour up`, a new node is started.
+        /// Id of a registered node that is waiting. If omitted in a cluster run by `tenfour up`, a
+        /// new node is started.
         new: Option<u32>,
         /// Cluster to connect to.
         #[command(flatten)]
@@ -81,7 +89,8 @@ pub enum NodeCommand {
         #[arg(long)]
         wait: bool,
     },
-    /// Return a node that was marked out, and whose disks are intact, to service. Start the node afterwards.
+    /// Return a node that was marked out, and whose disks are intact, to service. Start the node
+    /// afterwards.
     Return {
         /// Node id.
         node: u32,
@@ -93,35 +102,83 @@ pub enum NodeCommand {
 
 pub(super) async fn run(command: NodeCommand) -> Result<()> {
     match command {
-        NodeCommand::Add { nodes, count, hold, which: cluster, wait } => {
+        NodeCommand::Add {
+            nodes,
+            count,
+            hold,
+            which: cluster,
+            wait,
+        } => {
             let metadata = connect(&cluster.section()?).await?;
             add(&metadata, &cluster, nodes, count, hold).await?;
-            if wait && !hold { wait_until_balanced(&metadata).await } else { Ok(()) }
+            if wait && !hold {
+                wait_until_balanced(&metadata).await
+            } else {
+                Ok(())
+            }
         }
-        NodeCommand::Drain { node, force, which: cluster, wait } => {
+        NodeCommand::Drain {
+            node,
+            force,
+            which: cluster,
+            wait,
+        } => {
             let metadata = connect(&cluster.section()?).await?;
-            println!("{}", node_actions::drain(&metadata, NodeId(node), force).await?);
-            if wait { wait_until_empty(&metadata, NodeId(node)).await } else { Ok(()) }
+            println!(
+                "{}",
+                node_actions::drain(&metadata, NodeId(node), force).await?
+            );
+            if wait {
+                wait_until_empty(&metadata, NodeId(node)).await
+            } else {
+                Ok(())
+            }
         }
-        NodeCommand::Replace { old, new, which: cluster, wait } => {
+        NodeCommand::Replace {
+            old,
+            new,
+            which: cluster,
+            wait,
+        } => {
             let metadata = connect(&cluster.section()?).await?;
             replace(&metadata, &cluster, NodeId(old), new).await?;
-            if wait { wait_until_empty(&metadata, NodeId(old)).await } else { Ok(()) }
+            if wait {
+                wait_until_empty(&metadata, NodeId(old)).await
+            } else {
+                Ok(())
+            }
         }
-        NodeCommand::Remove { node, force, accept_loss, which: cluster, wait } => {
+        NodeCommand::Remove {
+            node,
+            force,
+            accept_loss,
+            which: cluster,
+            wait,
+        } => {
             let metadata = connect(&cluster.section()?).await?;
             if force {
-                println!("{}", node_actions::declare_lost(&metadata, NodeId(node), accept_loss).await?);
+                println!(
+                    "{}",
+                    node_actions::declare_lost(&metadata, NodeId(node), accept_loss).await?
+                );
             }
             if force && !wait {
-                println!("once nothing depends on it, remove it with `tenfour admin node remove {node}`");
+                println!(
+                    "once nothing depends on it, remove it with `tenfour admin node remove {node}`"
+                );
                 return Ok(());
             }
             leave::remove(&metadata, &cluster, NodeId(node), wait).await
         }
-        NodeCommand::Return { node, which: cluster } => {
+        NodeCommand::Return {
+            node,
+            which: cluster,
+        } => {
             let metadata = connect(&cluster.section()?).await?;
-            println!("{}", node_actions::return_to_service(&metadata, NodeId(node)).await?);
+            println!(
+                "{}",
+                node_actions::return_to_service(&metadata, NodeId(node)).await?
+            );
             Ok(())
         }
     }
@@ -137,13 +194,16 @@ async fn add(
     let is_local = cluster.config.is_none();
     if !is_local && (count.is_some() || hold) {
         bail!(
-            "--count and --hold apply only to a cluster run by `tenfour up`; otherwise start `tenfour node` on the new machines, which then register and wait"
+            "--count and --hold apply only to a cluster run by `tenfour up`; otherwise start \
+             `tenfour node` on the new machines, which then register and wait"
         );
     }
     let nodes: Vec<NodeId> = match (nodes.is_empty(), is_local) {
         (false, _) => nodes.into_iter().map(NodeId).collect(),
         (true, _) => match pending_nodes(&*metadata.refresh_map().await?) {
-            waiting_nodes if !is_local || (!waiting_nodes.is_empty() && count.is_none() && !hold) => {
+            waiting_nodes
+                if !is_local || (!waiting_nodes.is_empty() && count.is_none() && !hold) =>
+            {
                 waiting_nodes
             }
             _ => start(metadata, cluster, count.unwrap_or(1)).await?,
@@ -151,12 +211,14 @@ async fn add(
     };
     if nodes.is_empty() {
         bail!(
-            "no node is waiting to be admitted; start `tenfour node --config FILE` on the new machine, which then registers and waits"
+            "no node is waiting to be admitted; start `tenfour node --config FILE` on the new \
+             machine, which then registers and waits"
         );
     }
     if hold {
         println!(
-            "{} started and waiting: admit them with `tenfour admin node add`, or use one with `tenfour admin node replace`",
+            "{} started and waiting: admit them with `tenfour admin node add`, or use one with \
+             `tenfour admin node replace`",
             describe_nodes(&nodes)
         );
         return Ok(());
@@ -167,14 +229,20 @@ async fn add(
 
 /// Asks `tenfour up` to start more nodes, and waits until they have registered.
 async fn start(metadata: &Metadata, cluster: &ClusterArguments, count: u32) -> Result<Vec<NodeId>> {
-    let nodes: Vec<NodeId> = add_nodes(&cluster.data, count)?.into_iter().map(NodeId).collect();
+    let nodes: Vec<NodeId> = add_nodes(&cluster.data, count)?
+        .into_iter()
+        .map(NodeId)
+        .collect();
     let deadline = Instant::now() + READY_TIMEOUT.scaled();
     loop {
         let map = metadata.refresh_map().await?;
-        let Some(late) = nodes.iter().find(|node| !map.nodes.contains_key(node)) else { return Ok(nodes) };
+        let Some(late) = nodes.iter().find(|node| !map.nodes.contains_key(node)) else {
+            return Ok(nodes);
+        };
         if Instant::now() > deadline {
             bail!(
-                "node {0} has not registered after {1} s; see its log in {2}. Once it has registered, admit it with `tenfour admin node add {0}`",
+                "node {0} has not registered after {1} s; see its log in {2}. Once it has \
+                 registered, admit it with `tenfour admin node add {0}`",
                 late.0,
                 READY_TIMEOUT.scaled().as_secs(),
                 cluster.data.join("logs").display()
@@ -193,23 +261,34 @@ async fn replace(
     node_state(&*metadata.refresh_map().await?, old)?;
     let new = match new {
         Some(new) => NodeId(new),
-        None if cluster.config.is_none() => match pending_nodes(&*metadata.refresh_map().await?).first() {
-            Some(pending) => *pending,
-            None => start(metadata, cluster, 1).await?.first().copied().unwrap_or_default(),
-        },
-        None => bail!("specify the node that replaces node {}; it must be registered and waiting", old.0),
+        None if cluster.config.is_none() => {
+            match pending_nodes(&*metadata.refresh_map().await?).first() {
+                Some(pending) => *pending,
+                None => start(metadata, cluster, 1)
+                    .await?
+                    .first()
+                    .copied()
+                    .unwrap_or_default(),
+            }
+        }
+        None => bail!(
+            "specify the node that replaces node {}; it must be registered and waiting",
+            old.0
+        ),
     };
     println!("{}", node_actions::replace(metadata, old, new).await?);
     Ok(())
 }
 
-/// Waits until no slot references a target of the node. Fails if the node is not draining, or its drain is cancelled.
+/// Waits until no slot references a target of the node. Fails if the node is not draining, or its
+/// drain is cancelled.
 async fn wait_until_empty(metadata: &Metadata, node: NodeId) -> Result<()> {
     wait_until(metadata, |map| {
         let slots = map.slots_referencing(&targets_of(map, node));
         if slots > 0 && !is_leaving(map, node) {
             bail!(
-                "node {0} holds {slots} slots and is not draining; drain it with `tenfour admin node drain {0}`",
+                "node {0} holds {slots} slots and is not draining; drain it with `tenfour admin \
+                 node drain {0}`",
                 node.0
             );
         }
@@ -227,7 +306,10 @@ async fn wait_until_balanced(metadata: &Metadata) -> Result<()> {
     Ok(())
 }
 
-async fn wait_until(metadata: &Metadata, left: impl Fn(&ClusterMap) -> Result<usize>) -> Result<()> {
+async fn wait_until(
+    metadata: &Metadata,
+    left: impl Fn(&ClusterMap) -> Result<usize>,
+) -> Result<()> {
     let (mut last_reported, mut epoch) = (usize::MAX, None);
     loop {
         let map = metadata.refresh_map().await?;
@@ -240,9 +322,12 @@ async fn wait_until(metadata: &Metadata, left: impl Fn(&ClusterMap) -> Result<us
                 eprintln!("{left} slots remaining");
                 last_reported = left;
             }
-            if map.slots_moving() == 0 && rebalancing::fetch_rates(metadata).await?.pace.slots == Some(0) {
+            if map.slots_moving() == 0
+                && rebalancing::fetch_rates(metadata).await?.pace.slots == Some(0)
+            {
                 bail!(
-                    "{left} slots remain, but rebalancing is paused; resume it with `tenfour admin rebalance --resume`"
+                    "{left} slots remain, but rebalancing is paused; resume it with `tenfour \
+                     admin rebalance --resume`"
                 );
             }
         }

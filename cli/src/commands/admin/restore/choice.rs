@@ -1,4 +1,5 @@
-//! Lists the metadata backups and selects the one to restore: the newest restorable one, unless the cluster was bootstrapped twice.
+//! Lists the metadata backups and selects the one to restore: the newest restorable one, unless the
+//! cluster was bootstrapped twice.
 
 use anyhow::{Result, anyhow, bail};
 use std::time::SystemTime;
@@ -17,14 +18,16 @@ pub(super) struct BackupFilter {
     pub(super) before_ms: Option<u64>,
 }
 
-/// Parses a timestamp such as 2026-12-24T09:30:00Z, or an age such as 90min, into milliseconds since the Unix epoch.
+/// Parses a timestamp such as 2026-12-24T09:30:00Z, or an age such as 90min, into milliseconds
+/// since the Unix epoch.
 pub(super) fn parse_time(text: &str) -> Result<u64> {
     if let Some(ms) = parse_iso_date(text) {
         return Ok(ms);
     }
     let ago: Period = text.parse().map_err(|_| {
         anyhow::anyhow!(
-            "invalid time {text:?}: use a timestamp such as 2026-12-24T09:30:00Z, or an age such as 90min or 2h"
+            "invalid time {text:?}: use a timestamp such as 2026-12-24T09:30:00Z, or an age such \
+             as 90min or 2h"
         )
     })?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
@@ -44,7 +47,11 @@ pub(super) fn list(found: &[FoundBackup]) {
             iso_date(backup.catalogue.taken_ms),
             format!("{} ago", age(backup.catalogue.taken_ms)),
             ByteSize(backup.catalogue.bytes()).to_string(),
-            if backup.is_full() { "all".to_owned() } else { format!("changes since {}", backup.parent) },
+            if backup.is_full() {
+                "all".to_owned()
+            } else {
+                format!("changes since {}", backup.parent)
+            },
             match chains.chain_to(found.number) {
                 Ok(_) => "whole".to_owned(),
                 Err(missing) => format!("cannot be restored without backup {missing}"),
@@ -52,35 +59,61 @@ pub(super) fn list(found: &[FoundBackup]) {
         ],
         Err(reason) => {
             let dash = || "-".to_owned();
-            vec![found.number.to_string(), dash(), dash(), dash(), dash(), reason.to_string()]
+            vec![
+                found.number.to_string(),
+                dash(),
+                dash(),
+                dash(),
+                dash(),
+                reason.to_string(),
+            ]
         }
     };
     let rows: Vec<Vec<String>> = found.iter().map(row).collect();
     table::print(&["backup", "taken", "", "size", "holds", "state"], &rows);
 }
 
-/// Returns the chain of the newest restorable backup that matches the filter, and prints why any newer ones cannot be used.
+/// Returns the chain of the newest restorable backup that matches the filter, and prints why any
+/// newer ones cannot be used.
 ///
-/// A cluster that was bootstrapped again over disks with old backups numbers its own from 1. If numbers and times disagree on which backup is the newest, this fails, and the operator must choose.
+/// A cluster that was bootstrapped again over disks with old backups numbers its own from 1. If
+/// numbers and times disagree on which backup is the newest, this fails, and the operator must
+/// choose.
 pub(super) fn choose(found: &[FoundBackup], filter: BackupFilter) -> Result<Chain> {
     let matches_filter = |backup: &Backup| {
-        filter.number.is_none_or(|number| number == backup.catalogue.number)
-            && filter.before_ms.is_none_or(|before| backup.catalogue.taken_ms <= before)
+        filter
+            .number
+            .is_none_or(|number| number == backup.catalogue.number)
+            && filter
+                .before_ms
+                .is_none_or(|before| backup.catalogue.taken_ms <= before)
     };
     let chains = Chains::new(complete_backups(found));
-    let restorable = complete_backups(found)
-        .filter(|backup| matches_filter(backup) && chains.chain_to(backup.catalogue.number).is_ok());
+    let restorable = complete_backups(found).filter(|backup| {
+        matches_filter(backup) && chains.chain_to(backup.catalogue.number).is_ok()
+    });
     let restorable: Vec<&Backup> = restorable.collect();
-    let first = restorable.iter().max_by_key(|backup| backup.catalogue.number);
-    // A full backup can have a higher number than an incremental one taken later. Within a series, the applied log indexes determine the newest.
+    let first = restorable
+        .iter()
+        .max_by_key(|backup| backup.catalogue.number);
+    // A full backup can have a higher number than an incremental one taken later. Within a series,
+    // the applied log indexes determine the newest.
     let log_position = |backup: &Backup| {
-        let applied = backup.catalogue.parts.iter().map(|part| u128::from(part.applied));
+        let applied = backup
+            .catalogue
+            .parts
+            .iter()
+            .map(|part| u128::from(part.applied));
         (applied.sum::<u128>(), backup.catalogue.number)
     };
-    let is_same_series = |one: &Backup, other: &Backup| one.series == other.series && one.series != 0;
+    let is_same_series =
+        |one: &Backup, other: &Backup| one.series == other.series && one.series != 0;
     let newest = first.and_then(|first| {
-        let same = restorable.iter().filter(|backup| is_same_series(first, backup));
-        same.max_by_key(|backup| log_position(backup)).or(Some(first))
+        let same = restorable
+            .iter()
+            .filter(|backup| is_same_series(first, backup));
+        same.max_by_key(|backup| log_position(backup))
+            .or(Some(first))
     });
     for FoundBackup { number, backup } in found {
         if newest.is_some_and(|newest| *number <= newest.catalogue.number) {
@@ -93,7 +126,8 @@ pub(super) fn choose(found: &[FoundBackup], filter: BackupFilter) -> Result<Chai
             Ok(backup) if matches_filter(backup) => {
                 if let Err(missing) = chains.chain_to(*number) {
                     eprintln!(
-                        "  backup {number} cannot be used without backup {missing}, which is missing or damaged"
+                        "  backup {number} cannot be used without backup {missing}, which is \
+                         missing or damaged"
                     );
                 }
             }
@@ -102,17 +136,31 @@ pub(super) fn choose(found: &[FoundBackup], filter: BackupFilter) -> Result<Chai
     }
     let Some(newest) = newest else {
         match (filter, found.len()) {
-            (BackupFilter { number: Some(filter), .. }, _) => {
+            (
+                BackupFilter {
+                    number: Some(filter),
+                    ..
+                },
+                _,
+            ) => {
                 bail!(
-                    "there is no complete backup {filter} on these disks; --list shows the available backups"
+                    "there is no complete backup {filter} on these disks; --list shows the \
+                     available backups"
                 )
             }
             (_, 0) => bail!(
-                "these disks hold no backup of the metadata: none was ever taken, or too many disks are missing. \
-                 Nothing was changed"
+                "these disks hold no backup of the metadata: none was ever taken, or too many \
+                 disks are missing. Nothing was changed"
             ),
-            (BackupFilter { before_ms: Some(before), .. }, _) => bail!(
-                "no usable backup on these disks was taken before {}; --list shows the available backups. Nothing was changed",
+            (
+                BackupFilter {
+                    before_ms: Some(before),
+                    ..
+                },
+                _,
+            ) => bail!(
+                "no usable backup on these disks was taken before {}; --list shows the available \
+                 backups. Nothing was changed",
                 iso_date(before)
             ),
             (_, count) => {
@@ -121,15 +169,23 @@ pub(super) fn choose(found: &[FoundBackup], filter: BackupFilter) -> Result<Chai
         }
     };
     let (number, taken_ms) = (newest.catalogue.number, newest.catalogue.taken_ms);
-    let later = restorable.iter().filter(|other| !is_same_series(newest, other));
-    let later = later.max_by_key(|other| other.catalogue.taken_ms).map(|other| &other.catalogue);
+    let later = restorable
+        .iter()
+        .filter(|other| !is_same_series(newest, other));
+    let later = later
+        .max_by_key(|other| other.catalogue.taken_ms)
+        .map(|other| &other.catalogue);
     if let Some(later) = later.filter(|later| later.taken_ms > taken_ms) {
         bail!(
-            "backup {number} has the highest number, but backup {} was taken later: the cluster was bootstrapped again between them, or a clock was wrong. Check --list, and choose one with --backup N. Nothing was changed",
+            "backup {number} has the highest number, but backup {} was taken later: the cluster \
+             was bootstrapped again between them, or a clock was wrong. Check --list, and choose \
+             one with --backup N. Nothing was changed",
             later.number
         );
     }
-    chains.chain_to(number).map_err(|missing| anyhow!("backup {missing} is missing"))
+    chains
+        .chain_to(number)
+        .map_err(|missing| anyhow!("backup {missing} is missing"))
 }
 
 #[cfg(test)]
@@ -142,36 +198,80 @@ mod tests {
     /// Runs `choose` on `(number, taken_ms)` pairs; `None` means that the backup is incomplete.
     fn choose_from(backups: &[(u64, Option<u64>)], requested: Option<u64>) -> Result<u64> {
         let found = |&(number, taken_ms): &(u64, Option<u64>)| {
-            let catalogue =
-                |taken_ms| Catalogue { cluster: ClusterId([1; 16]), number, taken_ms, parts: Vec::new() };
+            let catalogue = |taken_ms| Catalogue {
+                cluster: ClusterId([1; 16]),
+                number,
+                taken_ms,
+                parts: Vec::new(),
+            };
             FoundBackup {
                 number,
-                backup: taken_ms.map(catalogue).map(Backup::from).ok_or(IncompleteBackup::Unfinished),
+                backup: taken_ms
+                    .map(catalogue)
+                    .map(Backup::from)
+                    .ok_or(IncompleteBackup::Unfinished),
             }
         };
         let found: Vec<FoundBackup> = backups.iter().map(found).collect();
-        let requested = BackupFilter { number: requested, before_ms: None };
+        let requested = BackupFilter {
+            number: requested,
+            before_ms: None,
+        };
         choose(&found, requested).map(|chain| chain.newest().catalogue.number)
     }
 
     #[test]
     fn newest_backup_is_chosen_unless_bootstrapped_twice() {
-        assert_eq!(choose_from(&[(9, None), (8, Some(80)), (7, Some(70))], None).unwrap(), 8);
-        let bootstrapped_twice = [(502, Some(80)), (501, Some(70)), (3, Some(95)), (2, Some(90))];
-        let reason = choose_from(&bootstrapped_twice, None).unwrap_err().to_string();
-        assert!(reason.contains("backup 502 has") && reason.contains("backup 3 was taken later"), "{reason}");
+        assert_eq!(
+            choose_from(&[(9, None), (8, Some(80)), (7, Some(70))], None).unwrap(),
+            8
+        );
+        let bootstrapped_twice = [
+            (502, Some(80)),
+            (501, Some(70)),
+            (3, Some(95)),
+            (2, Some(90)),
+        ];
+        let reason = choose_from(&bootstrapped_twice, None)
+            .unwrap_err()
+            .to_string();
+        assert!(
+            reason.contains("backup 502 has") && reason.contains("backup 3 was taken later"),
+            "{reason}"
+        );
         assert_eq!(choose_from(&bootstrapped_twice, Some(3)).unwrap(), 3);
         assert_eq!(choose_from(&bootstrapped_twice, Some(502)).unwrap(), 502);
     }
 
     /// A backup of one index group at log index `applied`; incremental if `parent` is given.
     fn backup(number: u64, applied: u64, parent: Option<(u64, u64)>) -> FoundBackup {
-        let part = GroupSnapshot { group: MetaGroupId(1), applied, first_chunk: 1, chunks: 1, bytes: 1 };
-        let catalogue =
-            Catalogue { cluster: ClusterId([1; 16]), number, taken_ms: applied, parts: vec![part] };
-        let since = parent.map(|(_, since)| (MetaGroupId(1), since)).into_iter().collect();
+        let part = GroupSnapshot {
+            group: MetaGroupId(1),
+            applied,
+            first_chunk: 1,
+            chunks: 1,
+            bytes: 1,
+        };
+        let catalogue = Catalogue {
+            cluster: ClusterId([1; 16]),
+            number,
+            taken_ms: applied,
+            parts: vec![part],
+        };
+        let since = parent
+            .map(|(_, since)| (MetaGroupId(1), since))
+            .into_iter()
+            .collect();
         let parent = parent.map_or(0, |(parent, _)| parent);
-        FoundBackup { number, backup: Ok(Backup { catalogue, series: 7, parent, since }) }
+        FoundBackup {
+            number,
+            backup: Ok(Backup {
+                catalogue,
+                series: 7,
+                parent,
+                since,
+            }),
+        }
     }
 
     #[test]
@@ -184,13 +284,33 @@ mod tests {
             backup(1, 10, None),
         ];
         let choose_from = |found: &[FoundBackup], before_ms| {
-            let chain = choose(found, BackupFilter { number: None, before_ms })?;
-            Ok::<_, anyhow::Error>(chain.backups().map(|backup| backup.catalogue.number).collect::<Vec<_>>())
+            let chain = choose(
+                found,
+                BackupFilter {
+                    number: None,
+                    before_ms,
+                },
+            )?;
+            Ok::<_, anyhow::Error>(
+                chain
+                    .backups()
+                    .map(|backup| backup.catalogue.number)
+                    .collect::<Vec<_>>(),
+            )
         };
-        assert_eq!(choose_from(&found, None).unwrap(), [6, 5], "backup 5 was taken after backup 6");
+        assert_eq!(
+            choose_from(&found, None).unwrap(),
+            [6, 5],
+            "backup 5 was taken after backup 6"
+        );
         assert_eq!(choose_from(&found, Some(54)).unwrap(), [1, 3, 4]);
         assert_eq!(choose_from(&found, Some(30)).unwrap(), [1, 3]);
-        assert!(choose_from(&found, Some(9)).unwrap_err().to_string().contains("before 1970-01-01"));
+        assert!(
+            choose_from(&found, Some(9))
+                .unwrap_err()
+                .to_string()
+                .contains("before 1970-01-01")
+        );
         found[2].backup = Err(IncompleteBackup::Missing { chunks: 1 });
         assert_eq!(
             choose_from(&found, Some(54)).unwrap(),
@@ -204,6 +324,11 @@ mod tests {
         assert_eq!(parse_time("1970-01-02T00:00:00Z").unwrap(), 86_400_000);
         let (now, hour_ago) = (parse_time("0").unwrap(), parse_time("1h").unwrap());
         assert!((3_599_000..=3_601_000).contains(&(now - hour_ago)));
-        assert!(parse_time("yesterday").unwrap_err().to_string().contains("2026-12-24"));
+        assert!(
+            parse_time("yesterday")
+                .unwrap_err()
+                .to_string()
+                .contains("2026-12-24")
+        );
     }
 }

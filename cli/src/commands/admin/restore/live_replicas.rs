@@ -1,4 +1,5 @@
-//! Checks for running replicas before a restore replaces them: if they form a majority, nothing is lost and no restore is needed.
+//! Checks for running replicas before a restore replaces them: if they form a majority, nothing is
+//! lost and no restore is needed.
 
 use anyhow::{Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +16,9 @@ pub(super) enum RestoreSource {
     Replica,
 }
 
-/// Returns the replicas that respond. Fails if the one at `own_address` is running, or if the others make this restore unnecessary. `section` supplies the last known addresses, since replicas may have moved since the configuration file was written.
+/// Returns the replicas that respond. Fails if the one at `own_address` is running, or if the
+/// others make this restore unnecessary. `section` supplies the last known addresses, since
+/// replicas may have moved since the configuration file was written.
 pub(super) async fn responding_replicas(
     section: &ClusterSection,
     peers: &BTreeMap<u64, HostPort>,
@@ -36,20 +39,37 @@ fn check_status(
     own_address: Option<&HostPort>,
     source: RestoreSource,
 ) -> Result<Vec<ReplicaStatus>> {
-    if status.replicas.iter().any(|(address, _)| Some(address) == own_address) {
+    if status
+        .replicas
+        .iter()
+        .any(|(address, _)| Some(address) == own_address)
+    {
         bail!("this host's replica is running; stop it first (`systemctl stop tenfour@meta`)");
     }
     // A replica that knows no voters has an empty directory and is waiting to join.
-    let is_member =
-        |replica: &ReplicaStatus| replica.groups.iter().any(|group: &GroupStatus| !group.voters.is_empty());
-    let replicas = status.replicas.into_iter().map(|(_, replica)| replica).filter(is_member);
+    let is_member = |replica: &ReplicaStatus| {
+        replica
+            .groups
+            .iter()
+            .any(|group: &GroupStatus| !group.voters.is_empty())
+    };
+    let replicas = status
+        .replicas
+        .into_iter()
+        .map(|(_, replica)| replica)
+        .filter(is_member);
     // Deduplicate: a replica with several addresses responds once per address.
-    let members: BTreeMap<u64, ReplicaStatus> = replicas.map(|replica| (replica.replica, replica)).collect();
+    let members: BTreeMap<u64, ReplicaStatus> =
+        replicas.map(|replica| (replica.replica, replica)).collect();
     // Not every responding replica is a voter in every group.
     let is_majority_with = |extra: usize| {
         let mut groups = members.values().flat_map(|replica| &replica.groups);
         groups.all(|group| {
-            let responding = group.voters.iter().filter(|voter| members.contains_key(voter)).count();
+            let responding = group
+                .voters
+                .iter()
+                .filter(|voter| members.contains_key(voter))
+                .count();
             group.voters.is_empty() || responding + extra > group.voters.len() / 2
         })
     };
@@ -58,13 +78,17 @@ fn check_status(
     match source {
         _ if members.is_empty() => {}
         RestoreSource::Backup if is_majority_with(0) => bail!(
-            "replicas {numbers} are responding and form a majority, so nothing is lost. Start this replica with an empty directory and `replace_lost = true` to rejoin them"
+            "replicas {numbers} are responding and form a majority, so nothing is lost. Start \
+             this replica with an empty directory and `replace_lost = true` to rejoin them"
         ),
         RestoreSource::Replica if is_majority_with(1) => bail!(
-            "replica {numbers} is responding and forms a majority with this one, so nothing is lost. Start this replica unchanged"
+            "replica {numbers} is responding and forms a majority with this one, so nothing is \
+             lost. Start this replica unchanged"
         ),
         RestoreSource::Backup => bail!(
-            "replica {numbers} is responding, and is newer than any backup. Restore from it by running `tenfour admin restore-metadata --from-replica FOLDER` on its host. To restore a backup anyway, stop it first"
+            "replica {numbers} is responding, and is newer than any backup. Restore from it by \
+             running `tenfour admin restore-metadata --from-replica FOLDER` on its host. To \
+             restore a backup anyway, stop it first"
         ),
         RestoreSource::Replica => {}
     }
@@ -72,14 +96,21 @@ fn check_status(
 }
 
 /// Fails if a responding replica has a longer log than `survivor` in any group.
-pub(super) fn reject_if_behind(survivor: &Survivor, responding_replicas: &[ReplicaStatus]) -> Result<()> {
+pub(super) fn reject_if_behind(
+    survivor: &Survivor,
+    responding_replicas: &[ReplicaStatus],
+) -> Result<()> {
     for (group, end) in survivor.log_ends() {
         let is_ahead = |other: &&ReplicaStatus| {
-            other.groups.iter().any(|view| view.group == group && view.last_log_index > end)
+            other
+                .groups
+                .iter()
+                .any(|view| view.group == group && view.last_log_index > end)
         };
         if let Some(other) = responding_replicas.iter().find(is_ahead) {
             bail!(
-                "replica {} is responding, and is ahead of this one in metadata group {group}. Restore from it on its host, or stop it first",
+                "replica {} is responding, and is ahead of this one in metadata group {group}. \
+                 Restore from it on its host, or stop it first",
                 other.replica
             );
         }
@@ -110,11 +141,24 @@ mod tests {
             applied_index: 9,
             purged_index: 0,
         };
-        let status =
-            |replica, voters| (address(replica), ReplicaStatus { replica, groups: vec![group(voters)] });
+        let status = |replica, voters| {
+            (
+                address(replica),
+                ReplicaStatus {
+                    replica,
+                    groups: vec![group(voters)],
+                },
+            )
+        };
         // Replica 77 has an empty directory and is waiting to join.
-        let replicas = replicas.iter().map(|replica| status(*replica, voters)).chain([status(77, 0)]);
-        let status = MetadataStatus { replicas: replicas.collect(), unreachable: Vec::new() };
+        let replicas = replicas
+            .iter()
+            .map(|replica| status(*replica, voters))
+            .chain([status(77, 0)]);
+        let status = MetadataStatus {
+            replicas: replicas.collect(),
+            unreachable: Vec::new(),
+        };
         check_status(status, Some(&address(own_address)), source)
             .map(|responding_replicas| responding_replicas.len())
             .map_err(|error| error.to_string())
@@ -123,8 +167,16 @@ mod tests {
     #[test]
     fn restore_is_rejected_while_a_majority_survives() {
         assert_eq!(check_with(&[], 3, 1, RestoreSource::Backup), Ok(0));
-        assert!(check_with(&[2, 3], 3, 1, RestoreSource::Backup).unwrap_err().contains("form a majority"));
-        assert!(check_with(&[2], 3, 1, RestoreSource::Backup).unwrap_err().contains("--from-replica"));
+        assert!(
+            check_with(&[2, 3], 3, 1, RestoreSource::Backup)
+                .unwrap_err()
+                .contains("form a majority")
+        );
+        assert!(
+            check_with(&[2], 3, 1, RestoreSource::Backup)
+                .unwrap_err()
+                .contains("--from-replica")
+        );
         let with_learner = check_with(&[2, 4], 3, 1, RestoreSource::Backup).unwrap_err();
         assert!(
             with_learner.contains("--from-replica"),
@@ -135,7 +187,11 @@ mod tests {
                 .unwrap_err()
                 .contains("Start this replica unchanged")
         );
-        assert!(check_with(&[1], 3, 1, RestoreSource::Replica).unwrap_err().contains("stop it first"));
+        assert!(
+            check_with(&[1], 3, 1, RestoreSource::Replica)
+                .unwrap_err()
+                .contains("stop it first")
+        );
         assert_eq!(check_with(&[2], 5, 1, RestoreSource::Replica), Ok(1));
     }
 }

@@ -1,6 +1,10 @@
-//! `tenfour admin restore-metadata`: restores lost metadata from a backup on the nodes' disks, or from the last surviving replica.
+//! `tenfour admin restore-metadata`: restores lost metadata from a backup on the nodes' disks, or
+//! from the last surviving replica.
 //!
-//! Connects the disk reader (`tenfour_node::offline_recovery`) to the replica builder (`tenfour_metadata::restore`), and reports the result. A single-machine cluster must be stopped: its directory and all targets are locked. In a multi-host cluster, the nodes run but the replicas do not.
+//! Connects the disk reader (`tenfour_node::offline_recovery`) to the replica builder
+//! (`tenfour_metadata::restore`), and reports the result. A single-machine cluster must be stopped:
+//! its directory and all targets are locked. In a multi-host cluster, the nodes run but the
+//! replicas do not.
 
 mod choice;
 mod live_replicas;
@@ -34,31 +38,50 @@ pub struct RestoreArguments {
     /// Directory of a stopped cluster created by `tenfour up`.
     #[arg(long, value_name = "DIR", default_value = "tenfour-data")]
     data: PathBuf,
-    /// For a multi-machine cluster: the configuration file for all hosts, or that of this host's metadata replica. The replica is restored while the nodes are running.
+    /// For a multi-machine cluster: the configuration file for all hosts, or that of this host's
+    /// metadata replica. The replica is restored while the nodes are running.
     #[arg(long, value_name = "FILE", conflicts_with = "data")]
     config: Option<PathBuf>,
-    /// This machine's host in a configuration file for all hosts [default: the one that matches its host name].
+    /// This machine's host in a configuration file for all hosts [default: the one that matches its
+    /// host name].
     #[arg(long, value_name = "NAME", env = "TENFOUR_HOST")]
     host: Option<String>,
-    /// With --config: addresses of one or more nodes; the others are discovered from them [default: the nodes in a file for all hosts].
-    #[arg(long, value_name = "ADDRESS:PORT,…", value_delimiter = ',', requires = "config")]
+    /// With --config: addresses of one or more nodes; the others are discovered from them [default:
+    /// the nodes in a file for all hosts].
+    #[arg(
+        long,
+        value_name = "ADDRESS:PORT,…",
+        value_delimiter = ',',
+        requires = "config"
+    )]
     nodes: Vec<String>,
-    /// With --config: read these disk directories instead of contacting running nodes. They must be accessible from this machine, and cover at least 10 of 14 nodes.
-    #[arg(long, value_name = "DIR,…", value_delimiter = ',', requires = "config", conflicts_with = "nodes")]
+    /// With --config: read these disk directories instead of contacting running nodes. They must be
+    /// accessible from this machine, and cover at least 10 of 14 nodes.
+    #[arg(
+        long,
+        value_name = "DIR,…",
+        value_delimiter = ',',
+        requires = "config",
+        conflicts_with = "nodes"
+    )]
     targets: Vec<PathBuf>,
-    /// With --config: directory in which to create the data directories of all replicas, to be copied to their machines.
+    /// With --config: directory in which to create the data directories of all replicas, to be
+    /// copied to their machines.
     #[arg(long, value_name = "DIR", requires = "config")]
     into: Option<PathBuf>,
     /// Number of the backup to restore [default: the newest restorable one].
     #[arg(long, value_name = "N")]
     backup: Option<u64>,
-    /// Restore the newest backup taken at or before this time: a timestamp such as 2026-12-24T09:30:00Z, or an age such as 90min.
+    /// Restore the newest backup taken at or before this time: a timestamp such as
+    /// 2026-12-24T09:30:00Z, or an age such as 90min.
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "backup")]
     before: Option<u64>,
-    /// Restore from the directory of the last surviving replica instead of a backup. Use this only if the other replicas are permanently lost.
+    /// Restore from the directory of the last surviving replica instead of a backup. Use this only
+    /// if the other replicas are permanently lost.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["backup", "before", "list"])]
     from_replica: Option<PathBuf>,
-    /// With --from-replica: do not compare the replica's state with the nodes' disks. This is faster, and safe if the replica was not lagging.
+    /// With --from-replica: do not compare the replica's state with the nodes' disks. This is
+    /// faster, and safe if the replica was not lagging.
     #[arg(long, requires = "from_replica")]
     skip_disks: bool,
     /// With --from-replica: confirm that changes which this replica had not received will be lost.
@@ -109,45 +132,63 @@ pub async fn run(arguments: RestoreArguments) -> Result<()> {
 impl RestoreJob {
     /// Blocking; do not call from an async task.
     fn run(&self, arguments: &RestoreArguments) -> Result<()> {
-        // With `--from-replica`, do not resume an interrupted restore from a backup: its state is older than the replica's.
-        let is_requested =
-            |interrupted: &Restored| arguments.from_replica.is_none() || interrupted.is_from_replica();
+        // With `--from-replica`, do not resume an interrupted restore from a backup: its state is
+        // older than the replica's.
+        let is_requested = |interrupted: &Restored| {
+            arguments.from_replica.is_none() || interrupted.is_from_replica()
+        };
         if !arguments.list
             && let Some(restored) = resume(&self.replicas)?.filter(is_requested)
             && !self.is_superseded(&restored)?
         {
             println!(
-                "an earlier restore was interrupted after all replicas were built; finishing it instead of starting over"
+                "an earlier restore was interrupted after all replicas were built; finishing it \
+                 instead of starting over"
             );
-            self.publish(restored, arguments.replace || arguments.from_replica.is_some())?;
+            self.publish(
+                restored,
+                arguments.replace || arguments.from_replica.is_some(),
+            )?;
             println!("{}", self.next_steps);
             return Ok(());
         }
         if let Some(dir) = &arguments.from_replica {
             return self.run_from_replica(dir, arguments.yes);
         }
-        let disks = self.disks()?.context("restoring a backup requires access to the disks")?;
+        let disks = self
+            .disks()?
+            .context("restoring a backup requires access to the disks")?;
         let found = disks.backups();
         if arguments.list {
             list(&found);
             return Ok(());
         }
-        let chain = choose(&found, BackupFilter { number: arguments.backup, before_ms: arguments.before })?;
+        let chain = choose(
+            &found,
+            BackupFilter {
+                number: arguments.backup,
+                before_ms: arguments.before,
+            },
+        )?;
         if !arguments.replace {
             self.check_destinations_empty()?;
         }
         let catalogue = &chain.newest().catalogue;
         let open: &mut dyn FnMut(u64, &GroupSnapshot) -> _ =
             &mut |number, part| Ok(disks.snapshot(number, part));
-        let state = RestoreFrom::Backup { chain: &chain, open };
-        let built = self.build(state, &self.others, Some(&disks)).map_err(|error| {
-            match error.downcast_ref() {
+        let state = RestoreFrom::Backup {
+            chain: &chain,
+            open,
+        };
+        let built = self
+            .build(state, &self.others, Some(&disks))
+            .map_err(|error| match error.downcast_ref() {
                 Some(RestoreError::Backup { .. }) => error.context(
-                    "a backup is damaged. Nothing was changed; choose an earlier one with --backup N or --before TIME",
+                    "a backup is damaged. Nothing was changed; choose an earlier one with \
+                     --backup N or --before TIME",
                 ),
                 _ => error,
-            }
-        });
+            });
         let (restored, compared, differences) = built?;
         self.publish(restored, arguments.replace)?;
         println!(
@@ -162,11 +203,14 @@ impl RestoreJob {
         Ok(())
     }
 
-    /// Returns whether a backup was taken after an interrupted restore built these replicas. If so, the cluster has since run without them, and they are stale.
+    /// Returns whether a backup was taken after an interrupted restore built these replicas. If so,
+    /// the cluster has since run without them, and they are stale.
     fn is_superseded(&self, interrupted: &Restored) -> Result<bool> {
         let completed_ms = interrupted.completed_ms()?;
         // If the disks cannot be read, finish the interrupted restore.
-        let Ok(Some(disks)) = self.disks() else { return Ok(false) };
+        let Ok(Some(disks)) = self.disks() else {
+            return Ok(false);
+        };
         let found = disks.backups();
         let mut complete = found.iter().filter_map(|found| found.backup.as_ref().ok());
         Ok(complete.any(|backup| backup.catalogue.taken_ms > completed_ms))
@@ -175,23 +219,33 @@ impl RestoreJob {
     fn run_from_replica(&self, dir: &Path, is_confirmed: bool) -> Result<()> {
         if !is_confirmed {
             bail!(
-                "the state of the replica in {} will become the cluster's metadata. Changes that it had not received will be permanently lost: the most recent writes, or more if it was lagging. If another replica, or just its disk, can be recovered, do that instead, and nothing is lost. To continue, add --yes",
+                "the state of the replica in {} will become the cluster's metadata. Changes that \
+                 it had not received will be permanently lost: the most recent writes, or more if \
+                 it was lagging. If another replica, or just its disk, can be recovered, do that \
+                 instead, and nothing is lost. To continue, add --yes",
                 dir.display()
             );
         }
         let survivor = Survivor::open(dir, self.section.cluster_id()?).context(
-            "failed to open the replica's store; the replica must be stopped (`systemctl stop tenfour@meta`)",
+            "failed to open the replica's store; the replica must be stopped (`systemctl stop \
+             tenfour@meta`)",
         )?;
         let others = self.joining_replicas(&survivor)?;
         let (disks, known) = (self.disks()?, survivor.backups()?);
-        let found = disks.as_ref().map(|disks| disks.backups()).unwrap_or_default();
-        let complete = found.iter().filter_map(|found| Some(&found.backup.as_ref().ok()?.catalogue));
+        let found = disks
+            .as_ref()
+            .map(|disks| disks.backups())
+            .unwrap_or_default();
+        let complete = found
+            .iter()
+            .filter_map(|found| Some(&found.backup.as_ref().ok()?.catalogue));
         if let Some(newer) = complete
             .max_by_key(|complete| complete.number)
             .filter(|complete| complete.number > known.last_started)
         {
             bail!(
-                "this replica was lagging: backup {}, taken {} ago, is newer. Omit --from-replica to restore that backup, or add --skip-disks to use the replica anyway",
+                "this replica was lagging: backup {}, taken {} ago, is newer. Omit --from-replica \
+                 to restore that backup, or add --skip-disks to use the replica anyway",
                 newer.number,
                 age(newer.taken_ms)
             );
@@ -200,9 +254,15 @@ impl RestoreJob {
         let (restored, compared, differences) = self.build(state, &others, disks.as_ref())?;
         drop(survivor);
         self.publish(restored, true)?;
-        println!("restored the metadata from the replica in {}", dir.display());
+        println!(
+            "restored the metadata from the replica in {}",
+            dir.display()
+        );
         if let Some(backup) = known.newest() {
-            println!("the newest backup known to the replica was taken {} ago", age(backup.taken_ms));
+            println!(
+                "the newest backup known to the replica was taken {} ago",
+                age(backup.taken_ms)
+            );
         }
         if disks.is_some() {
             print_comparison(&compared, "this state", &differences);
@@ -212,23 +272,34 @@ impl RestoreJob {
         Ok(())
     }
 
-    /// Returns the replicas that must rejoin the survivor. Uses the survivor's membership, since the configuration file may be out of date. Fails if running replicas form a majority with the survivor, or are ahead of it.
+    /// Returns the replicas that must rejoin the survivor. Uses the survivor's membership, since
+    /// the configuration file may be out of date. Fails if running replicas form a majority with
+    /// the survivor, or are ahead of it.
     fn joining_replicas(&self, survivor: &Survivor) -> Result<BTreeMap<u64, HostPort>> {
         if self.lock.is_some() {
             return Ok(BTreeMap::new());
         }
         let mut others = survivor.other_members()?;
-        let live_check =
-            live_replicas::responding_replicas(&self.section, &others, None, RestoreSource::Replica);
+        let live_check = live_replicas::responding_replicas(
+            &self.section,
+            &others,
+            None,
+            RestoreSource::Replica,
+        );
         live_replicas::reject_if_behind(survivor, &Handle::current().block_on(live_check)?)?;
         let is_built = |id: &u64, at: &HostPort| {
-            self.replicas.contains_key(id) || self.replicas.values().any(|location| location.address == *at)
+            self.replicas.contains_key(id)
+                || self
+                    .replicas
+                    .values()
+                    .any(|location| location.address == *at)
         };
         others.retain(|id, at| !is_built(id, at));
         Ok(others)
     }
 
-    /// Builds the replicas. Also returns the comparison with the disks, and the path of the file that lists the mismatches.
+    /// Builds the replicas. Also returns the comparison with the disks, and the path of the file
+    /// that lists the mismatches.
     fn build(
         &self,
         state: RestoreFrom<'_>,
@@ -242,7 +313,9 @@ impl RestoreJob {
             state,
             others,
             in_use: &in_use,
-            shards: shards.as_mut().map(|shards| shards as &mut dyn Iterator<Item = StoredShard>),
+            shards: shards
+                .as_mut()
+                .map(|shards| shards as &mut dyn Iterator<Item = StoredShard>),
             on_mismatch: &mut |mismatch| differences.record(&mismatch),
         };
         let (restored, compared) = restore(&self.replicas, source)?;
@@ -255,7 +328,8 @@ impl RestoreJob {
             DiskSource::Skipped => return Ok(None),
             DiskSource::Directories(dirs) => {
                 let (disks, failed) = RecoveryDisks::open(cluster, key, dirs);
-                let describe = |(dir, error): (PathBuf, _)| (dir.display().to_string(), format!("{error}"));
+                let describe =
+                    |(dir, error): (PathBuf, _)| (dir.display().to_string(), format!("{error}"));
                 (disks, failed.into_iter().map(describe).collect::<Vec<_>>())
             }
             DiskSource::Nodes(addresses) => Handle::current()
@@ -268,11 +342,14 @@ impl RestoreJob {
         if disks.count() == 0 {
             match &self.shards {
                 DiskSource::Nodes(addresses) => bail!(
-                    "none of the {} nodes returned its disks' contents; check that they are running. A node that is waiting for metadata starts serving them ten seconds after it starts",
+                    "none of the {} nodes returned its disks' contents; check that they are \
+                     running. A node that is waiting for metadata starts serving them ten seconds \
+                     after it starts",
                     addresses.len()
                 ),
                 _ => bail!(
-                    "none of the {} disk directories can be read; check that the cluster is stopped",
+                    "none of the {} disk directories can be read; check that the cluster is \
+                     stopped",
                     failed.len()
                 ),
             }
@@ -292,18 +369,29 @@ impl RestoreJob {
 
     /// Accepts the empty store that a replica leaves when it is started on a host without metadata.
     fn check_no_metadata_in(&self, dir: &Path) -> Result<()> {
-        if self.lock.is_none() && is_uninitialised(dir)? { Ok(()) } else { Err(metadata_exists_error(dir)) }
+        if self.lock.is_none() && is_uninitialised(dir)? {
+            Ok(())
+        } else {
+            Err(metadata_exists_error(dir))
+        }
     }
 
-    /// Moves the completed replicas into place. Existing data is moved aside only now that they are complete; real metadata only if `replace` is set.
+    /// Moves the completed replicas into place. Existing data is moved aside only now that they are
+    /// complete; real metadata only if `replace` is set.
     fn publish(&self, restored: Restored, replace: bool) -> Result<()> {
         for dir in restored.occupied_dirs()? {
             if !replace {
                 self.check_no_metadata_in(dir)?;
             }
-            let seconds = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
+            let seconds = SystemTime::now()
+                .duration_since(SystemTime::UNIX_EPOCH)?
+                .as_secs();
             let aside = restored.move_aside(dir, seconds)?;
-            println!("  moved the contents of {} to {}", dir.display(), aside.display());
+            println!(
+                "  moved the contents of {} to {}",
+                dir.display(),
+                aside.display()
+            );
         }
         Ok(restored.publish()?)
     }
@@ -311,7 +399,10 @@ impl RestoreJob {
 
 fn metadata_exists_error(dir: &Path) -> anyhow::Error {
     anyhow!(
-        "{} still holds metadata. If a majority of the replicas is intact, nothing is lost: start them. If this is the only one left, restore from it with --from-replica {0}. To restore the backup anyway, add --replace, which moves the existing data aside and deletes nothing",
+        "{} still holds metadata. If a majority of the replicas is intact, nothing is lost: start \
+         them. If this is the only one left, restore from it with --from-replica {0}. To restore \
+         the backup anyway, add --replace, which moves the existing data aside and deletes \
+         nothing",
         dir.display()
     )
 }

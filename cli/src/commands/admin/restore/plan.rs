@@ -1,4 +1,5 @@
-//! Builds the `RestoreJob` for a single-machine cluster, or for a metadata host of a multi-host cluster.
+//! Builds the `RestoreJob` for a single-machine cluster, or for a metadata host of a multi-host
+//! cluster.
 
 use super::live_replicas::{self, RestoreSource};
 use super::{DiskSource, RestoreArguments, RestoreJob};
@@ -26,10 +27,15 @@ pub(super) fn for_local_cluster(arguments: &RestoreArguments) -> Result<RestoreJ
     let section = cluster_section_of(root)?;
     check_file_owner(&root.join("cluster.toml"))?;
     let stopped = StoppedCluster::lock(root)?;
-    let replicas = stopped
-        .replicas()
-        .into_iter()
-        .map(|(id, address, dir)| (id, ReplicaLocation { address: address.into(), dir }));
+    let replicas = stopped.replicas().into_iter().map(|(id, address, dir)| {
+        (
+            id,
+            ReplicaLocation {
+                address: address.into(),
+                dir,
+            },
+        )
+    });
     let replicas: BTreeMap<_, _> = replicas.collect();
     if arguments.from_replica.is_some() && !arguments.replace {
         ensure_no_intact_majority(replicas.values().map(|place| &*place.dir))?;
@@ -44,23 +50,40 @@ pub(super) fn for_local_cluster(arguments: &RestoreArguments) -> Result<RestoreJ
             DiskSource::Directories(stopped.targets())
         },
         report: root.join("restored-metadata.txt"),
-        masters: Some(last_gateway_keys(root).and_then(|keys| keys.master_keys()).unwrap_or_default()),
+        masters: Some(
+            last_gateway_keys(root)
+                .and_then(|keys| keys.master_keys())
+                .unwrap_or_default(),
+        ),
         next_steps: format!("start the cluster: tenfour up --data {}", root.display()),
         lock: Some(stopped),
     })
 }
 
-/// Plans the restore of a multi-host cluster: either this host's replica in place, or, with `--into`, all replicas in one directory, to be copied to their hosts.
-pub(super) async fn for_multi_host_cluster(arguments: &RestoreArguments, path: &Path) -> Result<RestoreJob> {
+/// Plans the restore of a multi-host cluster: either this host's replica in place, or, with
+/// `--into`, all replicas in one directory, to be copied to their hosts.
+pub(super) async fn for_multi_host_cluster(
+    arguments: &RestoreArguments,
+    path: &Path,
+) -> Result<RestoreJob> {
     let mut file: MetaFile = config::read_process_config(path, arguments.host.as_deref())?;
     file.cluster.add_known_replicas(path);
     file.cluster.apply_to_process();
     let parse_peer = |(id, address): (&String, &HostPort)| {
-        let id: u64 = id.parse().with_context(|| format!("peers: invalid replica id {id:?}"))?;
+        let id: u64 = id
+            .parse()
+            .with_context(|| format!("peers: invalid replica id {id:?}"))?;
         Ok((id, address.clone()))
     };
-    let configured = file.peers.iter().map(parse_peer).collect::<Result<BTreeMap<u64, HostPort>>>()?;
-    let own_address = configured.get(&file.id).cloned().unwrap_or_else(|| file.listen.clone());
+    let configured = file
+        .peers
+        .iter()
+        .map(parse_peer)
+        .collect::<Result<BTreeMap<u64, HostPort>>>()?;
+    let own_address = configured
+        .get(&file.id)
+        .cloned()
+        .unwrap_or_else(|| file.listen.clone());
     let (shards, topology) = find_disks(arguments, path, &file.cluster).await?;
     // Probe both current and configured addresses for replicas that are still running.
     file.cluster.metadata.extend(configured.values().cloned());
@@ -71,7 +94,10 @@ pub(super) async fn for_multi_host_cluster(arguments: &RestoreArguments, path: &
         );
     }
     // Nodes report no replicas as long as these are the initial ones, which every file names.
-    let peers = topology.map(current_replicas).filter(|found| !found.is_empty()).unwrap_or(configured);
+    let peers = topology
+        .map(current_replicas)
+        .filter(|found| !found.is_empty())
+        .unwrap_or(configured);
     let mut job = RestoreJob {
         section: file.cluster,
         replicas: BTreeMap::new(),
@@ -87,48 +113,80 @@ pub(super) async fn for_multi_host_cluster(arguments: &RestoreArguments, path: &
     }
     if let Some(into) = &arguments.into {
         require_declared_mounts(into)?;
-        std::fs::create_dir_all(into).with_context(|| format!("failed to create {}", into.display()))?;
+        std::fs::create_dir_all(into)
+            .with_context(|| format!("failed to create {}", into.display()))?;
         let hosts = format_replicas(&peers);
-        let locate =
-            |(id, address)| (id, ReplicaLocation { address, dir: into.join(format!("replica-{id}")) });
+        let locate = |(id, address)| {
+            (
+                id,
+                ReplicaLocation {
+                    address,
+                    dir: into.join(format!("replica-{id}")),
+                },
+            )
+        };
         job.replicas = peers.into_iter().map(locate).collect();
         job.report = into.join("restored-metadata.txt");
         job.next_steps = format!(
-            "copy {}/replica-N to the machine of replica N ({hosts}), as the `folder` in its configuration, and start all replicas. Set `replace_lost = true` where the configured id differs from N",
+            "copy {}/replica-N to the machine of replica N ({hosts}), as the `folder` in its \
+             configuration, and start all replicas. Set `replace_lost = true` where the \
+             configured id differs from N",
             into.display()
         );
         return Ok(job);
     }
     if !arguments.targets.is_empty() && arguments.from_replica.is_none() {
         bail!(
-            "--into DIR is required: the directory in which to create the replicas' data directories, to be copied to their machines"
+            "--into DIR is required: the directory in which to create the replicas' data \
+             directories, to be copied to their machines"
         );
     }
     check_file_owner(&file.folder)?;
     require_mounted(&file.folder)?;
-    let from = if arguments.from_replica.is_some() { RestoreSource::Replica } else { RestoreSource::Backup };
+    let from = if arguments.from_replica.is_some() {
+        RestoreSource::Replica
+    } else {
+        RestoreSource::Backup
+    };
     live_replicas::responding_replicas(&job.section, &peers, Some(&own_address), from).await?;
     job.report = file.folder.with_file_name("restored-metadata.txt");
-    job.others =
-        peers.into_iter().filter(|(id, address)| *id != file.id && *address != own_address).collect();
+    job.others = peers
+        .into_iter()
+        .filter(|(id, address)| *id != file.id && *address != own_address)
+        .collect();
     if arguments.from_replica.is_none() && !job.others.is_empty() {
-        println!("the other metadata replicas: {}", format_replicas(&job.others));
+        println!(
+            "the other metadata replicas: {}",
+            format_replicas(&job.others)
+        );
     }
-    job.replicas = BTreeMap::from([(file.id, ReplicaLocation { address: own_address, dir: file.folder })]);
-    job.next_steps = "start this replica (`systemctl start tenfour@meta`), then start the others with empty directories and `replace_lost = true` in the `meta` options; they join automatically. Until then, this replica holds the only copy of the metadata"
-        .to_owned();
+    job.replicas = BTreeMap::from([(
+        file.id,
+        ReplicaLocation {
+            address: own_address,
+            dir: file.folder,
+        },
+    )]);
+    job.next_steps =
+        "start this replica (`systemctl start tenfour@meta`), then start the others with empty \
+         directories and `replace_lost = true` in the `meta` options; they join automatically. \
+         Until then, this replica holds the only copy of the metadata"
+            .to_owned();
     Ok(job)
 }
 
-/// The disks to read, and the newest topology that they hold. The configuration file only provides the first nodes to ask: hosts may have joined or
-/// been replaced since it was written.
+/// The disks to read, and the newest topology that they hold. The configuration file only provides
+/// the first nodes to ask: hosts may have joined or been replaced since it was written.
 async fn find_disks(
     arguments: &RestoreArguments,
     path: &Path,
     section: &ClusterSection,
 ) -> Result<(DiskSource, Option<Topology>)> {
     if !arguments.targets.is_empty() {
-        let stored = arguments.targets.iter().filter_map(|dir| topology_of(dir, section.cluster_id().ok()?));
+        let stored = arguments
+            .targets
+            .iter()
+            .filter_map(|dir| topology_of(dir, section.cluster_id().ok()?));
         let topology = stored.max_by_key(|topology| topology.changed_ms);
         let shards = if arguments.skip_disks {
             DiskSource::Skipped
@@ -142,33 +200,57 @@ async fn find_disks(
         seeds => seeds?,
     };
     let (cluster, key) = (section.cluster_id()?, section.cluster_key()?);
-    let found = discover(cluster, &key, seeds).await.context("failed to connect to the nodes")?;
+    let found = discover(cluster, &key, seeds)
+        .await
+        .context("failed to connect to the nodes")?;
     Ok((
-        if arguments.skip_disks { DiskSource::Skipped } else { DiskSource::Nodes(found.nodes) },
+        if arguments.skip_disks {
+            DiskSource::Skipped
+        } else {
+            DiskSource::Nodes(found.nodes)
+        },
         found.topology,
     ))
 }
 
-/// One replica per address: while a replica replaces its lost store, both its old and its new, higher id are members.
+/// One replica per address: while a replica replaces its lost store, both its old and its new,
+/// higher id are members.
 fn current_replicas(topology: Topology) -> BTreeMap<u64, HostPort> {
-    let by_address: BTreeMap<HostPort, u64> =
-        topology.replicas.into_iter().map(|(id, address)| (address, id)).collect();
-    by_address.into_iter().map(|(address, id)| (id, address)).collect()
+    let by_address: BTreeMap<HostPort, u64> = topology
+        .replicas
+        .into_iter()
+        .map(|(id, address)| (address, id))
+        .collect();
+    by_address
+        .into_iter()
+        .map(|(address, id)| (id, address))
+        .collect()
 }
 
 fn format_replicas(replicas: &BTreeMap<u64, HostPort>) -> String {
-    replicas.iter().map(|(id, address)| format!("{id} at {address}")).collect::<Vec<_>>().join(", ")
+    replicas
+        .iter()
+        .map(|(id, address)| format!("{id} at {address}"))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
-/// Fails if `path` belongs to another user: restored files are owned by the user who runs this command.
+/// Fails if `path` belongs to another user: restored files are owned by the user who runs this
+/// command.
 fn check_file_owner(path: &Path) -> Result<()> {
-    let existing = path.ancestors().find_map(|ancestor| Some((ancestor, ancestor.metadata().ok()?)));
-    let Some((existing, found)) = existing else { return Ok(()) };
+    let existing = path
+        .ancestors()
+        .find_map(|ancestor| Some((ancestor, ancestor.metadata().ok()?)));
+    let Some((existing, found)) = existing else {
+        return Ok(());
+    };
     let (owner, user) = (found.uid(), geteuid().as_raw());
-    // If the directory does not exist yet, any user with permission may create it, except root, who has permission everywhere.
+    // If the directory does not exist yet, any user with permission may create it, except root, who
+    // has permission everywhere.
     if owner != user && (existing == path || user == 0) {
         bail!(
-            "{} is owned by user {owner}, who could not start the metadata service if user {user} restored it; run this as user {owner}",
+            "{} is owned by user {owner}, who could not start the metadata service if user {user} \
+             restored it; run this as user {owner}",
             existing.display()
         );
     }
@@ -187,19 +269,27 @@ fn nodes(arguments: &RestoreArguments, path: &Path) -> Result<Vec<NodeAddress>> 
     let table = read_table(path)?;
     if !SharedConfig::is_shared(&table) {
         bail!(
-            "{} lists no nodes; pass the address of at least one with --nodes ADDRESS:PORT,…, or, if no node is running, their disk directories with --targets DIR,…",
+            "{} lists no nodes; pass the address of at least one with --nodes ADDRESS:PORT,…, or, \
+             if no node is running, their disk directories with --targets DIR,…",
             path.display()
         );
     }
     let shared = SharedConfig::read(table)?;
     let mut addresses = Vec::new();
-    for host in shared.hosts.iter().filter(|host| host.roles().any(|role| role == "node")) {
+    for host in shared
+        .hosts
+        .iter()
+        .filter(|host| host.roles().any(|role| role == "node"))
+    {
         let file: NodeFile = shared.process_config(host, "node")?.try_into()?;
         // Only the host itself knows which interfaces `auto` selects.
-        let listen = file.listen.iter().map(|resolve| match resolve.strip_prefix("auto:").map(str::parse) {
-            Some(Ok(port)) => host.endpoint(port),
-            _ => resolve.clone(),
-        });
+        let listen =
+            file.listen.iter().map(
+                |resolve| match resolve.strip_prefix("auto:").map(str::parse) {
+                    Some(Ok(port)) => host.endpoint(port),
+                    _ => resolve.clone(),
+                },
+            );
         // An unresolvable node is reported like an unresponsive one.
         let endpoints = endpoints(&listen.collect::<Vec<_>>()).unwrap_or_default();
         addresses.push(NodeAddress::new(host.name.clone(), endpoints));
@@ -208,5 +298,9 @@ fn nodes(arguments: &RestoreArguments, path: &Path) -> Result<Vec<NodeAddress>> 
 }
 
 fn endpoints(addresses: &[String]) -> Result<Vec<Endpoint>> {
-    Ok(Fabric::Auto.endpoints(addresses)?.into_iter().map(|at| at.endpoint).collect())
+    Ok(Fabric::Auto
+        .endpoints(addresses)?
+        .into_iter()
+        .map(|at| at.endpoint)
+        .collect())
 }

@@ -1,4 +1,5 @@
-//! Reports the result of a restore: a summary, and a file with one line for each stripe on which the restored state and the disks disagree.
+//! Reports the result of a restore: a summary, and a file with one line for each stripe on which
+//! the restored state and the disks disagree.
 
 use anyhow::{Context, Result};
 use std::fs::File;
@@ -16,14 +17,20 @@ pub(super) struct DifferenceLog {
 }
 
 impl DifferenceLog {
-    /// Creates the file at `path`, or in the temporary directory if that fails (the directory may belong to another user).
+    /// Creates the file at `path`, or in the temporary directory if that fails (the directory may
+    /// belong to another user).
     pub(super) fn create(path: &Path) -> Result<Self> {
         let name = path.file_name().unwrap_or_default();
         let candidates = [path.to_owned(), std::env::temp_dir().join(name)];
         let mut last_error = None;
         for path in candidates {
             match File::create(&path) {
-                Ok(file) => return Ok(Self { path, out: BufWriter::new(file) }),
+                Ok(file) => {
+                    return Ok(Self {
+                        path,
+                        out: BufWriter::new(file),
+                    });
+                }
                 Err(error) => last_error = Some(error),
             }
         }
@@ -42,23 +49,35 @@ impl DifferenceLog {
 
     /// Flushes the file and returns its path.
     pub(super) fn finish(mut self) -> Result<PathBuf> {
-        self.out.flush().context("failed to write the complete list of stripes")?;
+        self.out
+            .flush()
+            .context("failed to write the complete list of stripes")?;
         Ok(self.path)
     }
 }
 
 /// Prints how the disks differ from the restored state. `state` names it, such as `the backup`.
 pub(super) fn print_comparison(compared: &Comparison, state: &str, differences: &Path) {
-    let Comparison { stripes, unreadable, moved_shards, newer, newer_bytes, .. } = compared;
+    let Comparison {
+        stripes,
+        unreadable,
+        moved_shards,
+        newer,
+        newer_bytes,
+        ..
+    } = compared;
     println!(
-        "the metadata references {stripes} stripes; {unreadable} of them cannot be read from these disks"
+        "the metadata references {stripes} stripes; {unreadable} of them cannot be read from \
+         these disks"
     );
     if *moved_shards > 0 {
         println!("{moved_shards} shards had moved since {state}, and were found");
     }
     if *newer > 0 {
         println!(
-            "{newer} stripes (at most {}) were written after {state}, and belong to no known object. They stay on the disks, and garbage collection is suspended, until you run `tenfour admin collect resume`",
+            "{newer} stripes (at most {}) were written after {state}, and belong to no known \
+             object. They stay on the disks, and garbage collection is suspended, until you run \
+             `tenfour admin collect resume`",
             ByteSize(*newer_bytes)
         );
     }

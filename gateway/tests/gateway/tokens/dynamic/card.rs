@@ -26,9 +26,26 @@ async fn start(tokens: TokenConfig) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     // Use a short timeout for unresponsive peers.
-    let tunables = Tunables { operation_timeout: Duration::from_secs(1), ..Tunables::default() };
-    let tokens = TokenConfig { memory_bytes: MEMORY_BYTES, tunables, ..tokens };
-    with_bucket(ModelServer::with_model(model, HttpConfig { tokens, ..HttpConfig::default() }).await).await
+    let tunables = Tunables {
+        operation_timeout: Duration::from_secs(1),
+        ..Tunables::default()
+    };
+    let tokens = TokenConfig {
+        memory_bytes: MEMORY_BYTES,
+        tunables,
+        ..tokens
+    };
+    with_bucket(
+        ModelServer::with_model(
+            model,
+            HttpConfig {
+                tokens,
+                ..HttpConfig::default()
+            },
+        )
+        .await,
+    )
+    .await
 }
 
 /// Waits until all client sessions and their memory are released.
@@ -55,14 +72,24 @@ impl Client {
         let mut memory = NamedTempFile::new().unwrap();
         memory.write_all(bytes).unwrap();
         let mut process = Command::new(
-            std::env::var_os(CLIENT).expect("the mock card's client program, set by the parent test"),
+            std::env::var_os(CLIENT)
+                .expect("the mock card's client program, set by the parent test"),
         );
-        let process = process.arg(memory.path()).arg(key).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let process = process
+            .arg(memory.path())
+            .arg(key)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut process = process.spawn().unwrap();
         let mut stdout = BufReader::new(process.stdout.take().unwrap());
         let mut token = String::new();
         stdout.read_line(&mut token).unwrap();
-        Self { process, stdout, memory, token: token.trim().to_owned() }
+        Self {
+            process,
+            stdout,
+            memory,
+            token: token.trim().to_owned(),
+        }
     }
 
     fn with(bytes: &[u8]) -> Self {
@@ -74,7 +101,10 @@ impl Client {
         writeln!(self.process.stdin.as_ref().unwrap(), "{instruction}").unwrap();
         let mut line = String::new();
         self.stdout.read_line(&mut line).unwrap();
-        let numbers: Vec<u32> = line.split_whitespace().map(|number| number.parse().unwrap()).collect();
+        let numbers: Vec<u32> = line
+            .split_whitespace()
+            .map(|number| number.parse().unwrap())
+            .collect();
         (numbers[0], numbers[1])
     }
 
@@ -102,7 +132,10 @@ fn get(path: &str, token: &str) -> Call {
 
 fn assert_served(response: &TestResponse, reply: &str, bytes: usize) {
     let header = |name: &str| response.headers[name].to_str().unwrap();
-    assert_eq!((header("x-amz-rdma-reply"), header("content-length")), (reply, "0"));
+    assert_eq!(
+        (header("x-amz-rdma-reply"), header("content-length")),
+        (reply, "0")
+    );
     assert_eq!(header("x-amz-rdma-bytes-transferred"), bytes.to_string());
     assert!(header("x-tenfour-transport").starts_with("http+verbs"));
     assert!(response.body.as_ref().unwrap().is_empty());
@@ -111,21 +144,45 @@ fn assert_served(response: &TestResponse, reply: &str, bytes: usize) {
 /// Asserts that the descriptor is declined in a way that makes clients fall back to HTTP.
 async fn assert_declined(world: &ModelServer, token: &str, reason: &str) {
     let declined = put("/photos/new", token).send(world.address).await;
-    assert_eq!(outcome(&declined), (501, "RDMANotSupported".into(), Some("501")), "{token}");
-    assert!(declined.text().contains(reason) && declined.text().contains("over HTTP"), "{}", declined.text());
+    assert_eq!(
+        outcome(&declined),
+        (501, "RDMANotSupported".into(), Some("501")),
+        "{token}"
+    );
+    assert!(
+        declined.text().contains(reason) && declined.text().contains("over HTTP"),
+        "{}",
+        declined.text()
+    );
     assert_eq!(read_over_http(world, "/photos/new").await, None);
-    ok(Call::new("PUT", "/photos/old", ALICE).body("by http"), world).await;
+    ok(
+        Call::new("PUT", "/photos/old", ALICE).body("by http"),
+        world,
+    )
+    .await;
     let fetched = ok(get("/photos/old", token), world).await;
     assert_eq!(
-        (fetched.text().as_str(), &fetched.headers["x-amz-rdma-reply"]),
+        (
+            fetched.text().as_str(),
+            &fetched.headers["x-amz-rdma-reply"]
+        ),
         ("by http", &"501".parse().unwrap())
     );
-    assert!(fetched.headers["x-tenfour-rdma-reason"].to_str().unwrap().contains(reason));
+    assert!(
+        fetched.headers["x-tenfour-rdma-reason"]
+            .to_str()
+            .unwrap()
+            .contains(reason)
+    );
 }
 
 async fn assert_all_ok(world: &ModelServer, calls: Vec<Call>) {
     let responses = join_all(calls.iter().map(|call| call.send(world.address))).await;
-    assert!(responses.iter().all(|response| response.status == StatusCode::OK));
+    assert!(
+        responses
+            .iter()
+            .all(|response| response.status == StatusCode::OK)
+    );
 }
 
 async fn round_trip_objects(world: &ModelServer, sizes: &[usize]) {
@@ -133,10 +190,16 @@ async fn round_trip_objects(world: &ModelServer, sizes: &[usize]) {
         let (bytes, path) = (pattern(size as u64, size), format!("/photos/{size}"));
         let (from, into) = (Client::with(&bytes), Client::with(&vec![0; size + 5]));
         assert_served(&ok(put(&path, &from.token), world).await, "200", size);
-        assert!(read_over_http(world, &path).await.unwrap() == bytes, "{size} in");
+        assert!(
+            read_over_http(world, &path).await.unwrap() == bytes,
+            "{size} in"
+        );
         assert_served(&ok(get(&path, &into.token), world).await, "200", size);
         let memory = into.memory();
-        assert!(memory[..size] == bytes && memory[size..] == [0; 5], "{size} out");
+        assert!(
+            memory[..size] == bytes && memory[size..] == [0; 5],
+            "{size} out"
+        );
         from.stop();
         into.stop();
     }
@@ -151,12 +214,26 @@ mod ethernet {
     async fn dell_descriptor_headers_are_served() {
         let world = start(TokenConfig::default()).await;
         for header in ["x-rdma-info", "x-amz-meta-rdma-token"] {
-            let (from, into) = (Client::with(header.as_bytes()), Client::with(&vec![0; header.len()]));
+            let (from, into) = (
+                Client::with(header.as_bytes()),
+                Client::with(&vec![0; header.len()]),
+            );
             let put = Call::new("PUT", "/photos/k", ALICE).header("content-length", "0");
-            assert_served(&ok(put.header(header, &from.token), &world).await, "200", header.len());
-            let fetched = ok(Call::new("GET", "/photos/k", ALICE).header(header, &into.token), &world).await;
+            assert_served(
+                &ok(put.header(header, &from.token), &world).await,
+                "200",
+                header.len(),
+            );
+            let fetched = ok(
+                Call::new("GET", "/photos/k", ALICE).header(header, &into.token),
+                &world,
+            )
+            .await;
             assert_eq!(into.memory(), header.as_bytes());
-            assert!(!fetched.headers.contains_key(header), "the descriptor must not be stored");
+            assert!(
+                !fetched.headers.contains_key(header),
+                "the descriptor must not be stored"
+            );
             from.stop();
             into.stop();
         }
@@ -172,27 +249,59 @@ mod ethernet {
         assert_eq!(counters.puts.load(Ordering::Relaxed), 5);
         assert_eq!(counters.gets.load(Ordering::Relaxed), 5);
         let client = Client::with(b"hello world");
-        // Test ranges, parts, and a subrange of a larger registration in the format of older clients.
-        assert_served(&ok(put("/photos/k", &client.token), &world).await, "200", 11);
+        // Test ranges, parts, and a subrange of a larger registration in the format of older
+        // clients.
+        assert_served(
+            &ok(put("/photos/k", &client.token), &world).await,
+            "200",
+            11,
+        );
         let into = Client::with(&[b'.'; 8]);
-        assert_served(&ok(get("/photos/k", &into.token).header("range", "bytes=6-"), &world).await, "206", 5);
+        assert_served(
+            &ok(
+                get("/photos/k", &into.token).header("range", "bytes=6-"),
+                &world,
+            )
+            .await,
+            "206",
+            5,
+        );
         assert_eq!(into.memory(), b"world...");
-        assert_eq!(outcome(&get("/photos/k", &into.token).send(world.address).await).1, "InvalidRDMAToken");
+        assert_eq!(
+            outcome(&get("/photos/k", &into.token).send(world.address).await).1,
+            "InvalidRDMAToken"
+        );
         let base_address = u64::from_str_radix(&client.token[..16], 16).unwrap();
         let part = format!("{}:{:016x}:{:016x}", client.token, base_address + 6, 4);
         assert_served(&ok(put("/photos/part", &part), &world).await, "200", 4);
-        assert_eq!(read_over_http(&world, "/photos/part").await.unwrap(), b"worl");
+        assert_eq!(
+            read_over_http(&world, "/photos/part").await.unwrap(),
+            b"worl"
+        );
         let id = upload(&world, "/photos/parts").await;
-        let stored =
-            ok(put(&format!("/photos/parts?partNumber=1&uploadId={id}"), &client.token), &world).await;
+        let stored = ok(
+            put(
+                &format!("/photos/parts?partNumber=1&uploadId={id}"),
+                &client.token,
+            ),
+            &world,
+        )
+        .await;
         assert_served(&stored, "200", 11);
         let wrong = put("/photos/k", &client.token).header("x-amz-checksum-crc32", "AAAAAA==");
         assert_eq!(outcome(&wrong.send(world.address).await).1, "BadDigest");
         // A request body takes precedence over the descriptor.
-        let body_and_token =
-            Call::new("PUT", "/photos/both", ALICE).header(TOKEN, &client.token).body("by http");
-        assert_eq!(ok(body_and_token, &world).await.headers["x-amz-rdma-reply"], "501");
-        assert_eq!(read_over_http(&world, "/photos/both").await.unwrap(), b"by http");
+        let body_and_token = Call::new("PUT", "/photos/both", ALICE)
+            .header(TOKEN, &client.token)
+            .body("by http");
+        assert_eq!(
+            ok(body_and_token, &world).await.headers["x-amz-rdma-reply"],
+            "501"
+        );
+        assert_eq!(
+            read_over_http(&world, "/photos/both").await.unwrap(),
+            b"by http"
+        );
         client.stop();
         into.stop();
         wait_until_empty(&world).await;
@@ -208,30 +317,71 @@ mod ethernet {
         let base_address = u64::from_str_radix(&client.token[..16], 16).unwrap();
         let further = client.token_with(0, &format!("{:016x}", base_address + 1));
         let longer = client.token_with(1, "000186a1");
-        let (other_key, other_target) = (client.token_with(2, "0badc0de"), client.token_with(4, "0c0ffe"));
+        let (other_key, other_target) = (
+            client.token_with(2, "0badc0de"),
+            client.token_with(4, "0c0ffe"),
+        );
         ok(Call::new("PUT", "/photos/old", ALICE).body("old"), &world).await;
         for token in [&further, &longer, &other_key, &other_target] {
             let failed = put("/photos/old", token).send(world.address).await;
-            assert_eq!(outcome(&failed), (500, "RDMATransferFailed".into(), None), "{token}");
-            assert_eq!(read_over_http(&world, "/photos/old").await.unwrap(), b"old", "{token}");
+            assert_eq!(
+                outcome(&failed),
+                (500, "RDMATransferFailed".into(), None),
+                "{token}"
+            );
+            assert_eq!(
+                read_over_http(&world, "/photos/old").await.unwrap(),
+                b"old",
+                "{token}"
+            );
         }
-        assert_served(&ok(put("/photos/k", &client.token), &world).await, "200", 100_000);
+        assert_served(
+            &ok(put("/photos/k", &client.token), &world).await,
+            "200",
+            100_000,
+        );
         for token in [&further, &other_key, &other_target] {
             let failed = get("/photos/k", token).send(world.address).await;
-            assert_eq!(outcome(&failed), (500, "RDMATransferFailed".into(), None), "{token}");
+            assert_eq!(
+                outcome(&failed),
+                (500, "RDMATransferFailed".into(), None),
+                "{token}"
+            );
         }
         client.command("close");
-        assert_eq!(outcome(&get("/photos/k", &client.token).send(world.address).await).0, 500);
-        // Each failure resets an initiator. One that has just finished may be returned too late for the next request.
+        assert_eq!(
+            outcome(&get("/photos/k", &client.token).send(world.address).await).0,
+            500
+        );
+        // Each failure resets an initiator. One that has just finished may be returned too late for
+        // the next request.
         let after = client.command("count");
-        assert!(after.1 - before.1 == 8 && after.0 - before.0 <= 2, "{before:?} {after:?}");
+        assert!(
+            after.1 - before.1 == 8 && after.0 - before.0 <= 2,
+            "{before:?} {after:?}"
+        );
         let other = Client::with(&pattern(2, 5000));
-        assert_served(&ok(put("/photos/k", &other.token), &world).await, "200", 5000);
+        assert_served(
+            &ok(put("/photos/k", &other.token), &world).await,
+            "200",
+            5000,
+        );
         // With a DC key other than the gateway's, the target does not respond.
         let wrong_key = Client::start(b"hello", "0x1234");
-        assert_eq!(outcome(&put("/photos/k", &wrong_key.token).send(world.address).await).0, 500);
-        let keyed = start(TokenConfig { dc_key: 0x1234, ..TokenConfig::default() }).await;
-        assert_served(&ok(put("/photos/k", &wrong_key.token), &keyed).await, "200", 5);
+        assert_eq!(
+            outcome(&put("/photos/k", &wrong_key.token).send(world.address).await).0,
+            500
+        );
+        let keyed = start(TokenConfig {
+            dc_key: 0x1234,
+            ..TokenConfig::default()
+        })
+        .await;
+        assert_served(
+            &ok(put("/photos/k", &wrong_key.token), &keyed).await,
+            "200",
+            5,
+        );
         for client in [client, other, wrong_key] {
             client.stop();
         }
@@ -245,30 +395,60 @@ mod ethernet {
     async fn unresponsive_client_fails_only_its_own_transfer() {
         let world = start(TokenConfig::default()).await;
         let mut stalled = Client::with(&pattern(1, 3 << 20));
-        let (from, into) = (Client::with(&pattern(2, 1 << 20)), Client::with(&vec![0; 1 << 20]));
-        assert_served(&ok(put("/photos/large", &stalled.token), &world).await, "200", 3 << 20);
+        let (from, into) = (
+            Client::with(&pattern(2, 1 << 20)),
+            Client::with(&vec![0; 1 << 20]),
+        );
+        assert_served(
+            &ok(put("/photos/large", &stalled.token), &world).await,
+            "200",
+            3 << 20,
+        );
         stalled.command("stall");
         let (address, token) = (world.address, stalled.token.clone());
         let (lost_put, lost_get) = (put("/photos/k", &token), get("/photos/large", &token));
-        let lost = tokio::spawn(async move { tokio::join!(lost_put.send(address), lost_get.send(address)) });
-        assert_served(&ok(put("/photos/k", &from.token), &world).await, "200", 1 << 20);
-        assert_served(&ok(get("/photos/k", &into.token), &world).await, "200", 1 << 20);
+        let lost =
+            tokio::spawn(
+                async move { tokio::join!(lost_put.send(address), lost_get.send(address)) },
+            );
+        assert_served(
+            &ok(put("/photos/k", &from.token), &world).await,
+            "200",
+            1 << 20,
+        );
+        assert_served(
+            &ok(get("/photos/k", &into.token), &world).await,
+            "200",
+            1 << 20,
+        );
         assert!(into.memory() == pattern(2, 1 << 20));
         let (put_response, get_response) = lost.await.unwrap();
-        assert_eq!(outcome(&put_response), (500, "RDMATransferFailed".into(), None));
-        assert_eq!(outcome(&get_response), (500, "RDMATransferFailed".into(), None));
+        assert_eq!(
+            outcome(&put_response),
+            (500, "RDMATransferFailed".into(), None)
+        );
+        assert_eq!(
+            outcome(&get_response),
+            (500, "RDMATransferFailed".into(), None)
+        );
         assert!(read_over_http(&world, "/photos/k").await.unwrap() == pattern(2, 1 << 20));
         // A client that disconnects receives no more data, and holds no memory.
         wait_until_empty(&world).await;
         let mut abandoned = TcpStream::connect(address).unwrap();
-        abandoned.write_all(get("/photos/large", &token).head(address).as_bytes()).unwrap();
+        abandoned
+            .write_all(get("/photos/large", &token).head(address).as_bytes())
+            .unwrap();
         while world.tokens.used_bytes() == 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         drop(abandoned);
         wait_until_empty(&world).await;
         stalled.command("go");
-        assert_served(&ok(put("/photos/k", &stalled.token), &world).await, "200", 3 << 20);
+        assert_served(
+            &ok(put("/photos/k", &stalled.token), &world).await,
+            "200",
+            3 << 20,
+        );
         for client in [stalled, from, into] {
             client.stop();
         }
@@ -279,7 +459,9 @@ mod ethernet {
     #[ignore = "needs the card's stand-in, which other tests start"]
     async fn concurrent_clients_get_separate_initiators() {
         let world = start(TokenConfig::default()).await;
-        let clients: Vec<Client> = (0..24).map(|i| Client::with(&pattern(i, 700_000))).collect();
+        let clients: Vec<Client> = (0..24)
+            .map(|i| Client::with(&pattern(i, 700_000)))
+            .collect();
         for _ in 0..3 {
             let puts = clients.iter().enumerate();
             let puts = puts.map(|(i, client)| put(&format!("/photos/{i}"), &client.token));
@@ -307,8 +489,12 @@ mod ethernet {
         assert_declined(&world, &by_lid, "Ethernet").await;
         assert_declined(&world, &client.token_with(6, &"0".repeat(32)), "Ethernet").await;
         // An unreachable address.
-        assert_declined(&world, &client.token_with(6, "00000000000000000000ffffc0000201"), "cannot reach")
-            .await;
+        assert_declined(
+            &world,
+            &client.token_with(6, "00000000000000000000ffffc0000201"),
+            "cannot reach",
+        )
+        .await;
         // A zero-length region.
         assert_declined(&world, &client.token_with(1, "00000000"), "no memory").await;
         assert_served(&ok(put("/photos/k", &client.token), &world).await, "200", 5);
@@ -362,12 +548,20 @@ mod cuobject {
         fn start(bytes: &[u8]) -> Self {
             let mut memory = NamedTempFile::new().unwrap();
             memory.write_all(bytes).unwrap();
-            let program = std::env::var_os(CLIENT).expect("the client program built by tools/check-cuobject");
-            let process =
-                Command::new(program).arg(memory.path()).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+            let program =
+                std::env::var_os(CLIENT).expect("the client program built by tools/check-cuobject");
+            let process = Command::new(program)
+                .arg(memory.path())
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn();
             let mut process = process.unwrap();
             let stdout = BufReader::new(process.stdout.take().unwrap());
-            Self { process, stdout, memory }
+            Self {
+                process,
+                stdout,
+                memory,
+            }
         }
 
         fn command(&mut self, instruction: &str) -> String {
@@ -377,12 +571,14 @@ mod cuobject {
             line.trim().to_owned()
         }
 
-        /// Makes the library PUT or GET all of its memory, sending one request for each chunk that it asks for. Returns its final result.
+        /// Makes the library PUT or GET all of its memory, sending one request for each chunk that
+        /// it asks for. Returns its final result.
         async fn call(&mut self, world: &ModelServer, instruction: &str) -> String {
             let mut line = self.command(instruction);
             while !line.starts_with('=') {
                 let chunk: Vec<&str> = line.split(' ').collect();
-                let (token, offset, size) = (chunk[0], chunk[1].parse::<usize>().unwrap(), chunk[2]);
+                let (token, offset, size) =
+                    (chunk[0], chunk[1].parse::<usize>().unwrap(), chunk[2]);
                 let bytes: usize = size.parse().unwrap();
                 let response = match instruction {
                     "put" => ok(put(&format!("/photos/{offset}"), token), world).await,

@@ -1,4 +1,7 @@
-//! Tests clients that use a dynamically connected (DC) target, as cuObject does. No hardware is needed: a mock of the card and its libraries (`card.c`) moves real data between processes, and checks every field, state and key. The tests here start child test processes with the mock preloaded; each client is a separate process (`client.c`).
+//! Tests clients that use a dynamically connected (DC) target, as cuObject does. No hardware is
+//! needed: a mock of the card and its libraries (`card.c`) moves real data between processes, and
+//! checks every field, state and key. The tests here start child test processes with the mock
+//! preloaded; each client is a separate process (`client.c`).
 
 mod card;
 
@@ -14,9 +17,18 @@ fn compile(into: &Path, arguments: &[&str]) {
     let compiler = std::env::var("CC").unwrap_or_else(|_| "cc".to_owned());
     let common = ["-std=gnu11", "-Wall", "-Wextra", "-Werror", "-O1", "-o"];
     let mut command = Command::new(compiler);
-    let output =
-        command.current_dir(sources).args(common).arg(into).args(arguments).output().expect("a C compiler");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let output = command
+        .current_dir(sources)
+        .args(common)
+        .arg(into)
+        .args(arguments)
+        .output()
+        .expect("a C compiler");
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 /// Runs the tests of a module of [`card`] with a mock card of this kind.
@@ -25,14 +37,33 @@ fn with_card(kind: &str, module: &str) {
     let path_in_dir = |name: &str| -> PathBuf { dir.path().join(name) };
     let library = path_in_dir("libmlx5.so.1");
     let text = library.to_str().unwrap();
-    compile(&library, &["-fPIC", "-shared", "-Wl,-soname,libmlx5.so.1", "card.c", "-lpthread"]);
+    compile(
+        &library,
+        &[
+            "-fPIC",
+            "-shared",
+            "-Wl,-soname,libmlx5.so.1",
+            "card.c",
+            "-lpthread",
+        ],
+    );
     compile(&path_in_dir("client"), &["client.c", text]);
     std::fs::write(path_in_dir("fabric"), "").unwrap();
     let mut tests = Command::new(std::env::current_exe().unwrap());
-    tests.args(["--ignored", "--test-threads=1", &format!("tokens::dynamic::card::{module}::")]);
-    tests.env("LD_PRELOAD", &library).env("TENFOUR_FABRIC", path_in_dir("fabric")).env("TENFOUR_CARD", kind);
+    tests.args([
+        "--ignored",
+        "--test-threads=1",
+        &format!("tokens::dynamic::card::{module}::"),
+    ]);
+    tests
+        .env("LD_PRELOAD", &library)
+        .env("TENFOUR_FABRIC", path_in_dir("fabric"))
+        .env("TENFOUR_CARD", kind);
     let output = tests.env(CLIENT, path_in_dir("client")).output().unwrap();
-    let (out, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let (out, errors) = (
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr),
+    );
     let has_run = out.contains("test result: ok. ") && !out.contains("test result: ok. 0 passed");
     assert!(output.status.success() && has_run, "{out}\n{errors}");
 }

@@ -1,7 +1,7 @@
 //! Buckets, users and their settings, and the units in which they are distributed.
 //!
-//! Versions of a [`Config`] share all entries that did not change, so creating the next version, and finding what changed between two, costs as much as
-//! the change.
+//! Versions of a [`Config`] share all entries that did not change, so creating the next version,
+//! and finding what changed between two, costs as much as the change.
 
 use super::{Bucket, BucketSettings, Grouping, Identities, User};
 use crate::api::memo::Memo;
@@ -31,7 +31,8 @@ pub struct Config {
     /// Values computed from this version.
     #[serde(skip)]
     pub memo: Memo,
-    /// The latest results of [`Config::derive`], shared by all versions that descend from each other.
+    /// The latest results of [`Config::derive`], shared by all versions that descend from each
+    /// other.
     #[serde(skip)]
     pub lineage: Arc<Memo>,
 }
@@ -84,7 +85,8 @@ pub struct ConfigBatch {
     pub version: ConfigVersion,
     /// [`Identities::revision`] when the batch was read.
     pub identities_revision: u64,
-    /// The values when the batch was read. They are newer than `version` if more changes follow, so a config is only consistent after the last batch.
+    /// The values when the batch was read. They are newer than `version` if more changes follow, so
+    /// a config is only consistent after the last batch.
     pub entries: Vec<ConfigEntry>,
     /// No further pages or changes follow.
     pub is_last: bool,
@@ -105,20 +107,26 @@ impl Config {
         identities.revision = batch.identities_revision;
         for entry in batch.entries {
             match entry {
-                ConfigEntry::Slots(slots, grouping) => (self.slots, self.grouping) = (slots, grouping),
+                ConfigEntry::Slots(slots, grouping) => {
+                    (self.slots, self.grouping) = (slots, grouping)
+                }
                 ConfigEntry::Bucket(name, bucket) => self.buckets.set(name, bucket),
                 ConfigEntry::Settings(bucket, settings) => self.settings.set(bucket, settings),
                 ConfigEntry::User(access_key, user) => self.users.set(access_key, user),
                 ConfigEntry::Document(name, text) => identities.documents.set(name, text),
             }
         }
-        Self { version: batch.version, memo: Memo::default(), ..self }
+        Self {
+            version: batch.version,
+            memo: Memo::default(),
+            ..self
+        }
     }
 
     /// A value that depends on many entries, computed once per version and incrementally.
     ///
-    /// `update` gets the value for another version (older or newer) and that version, and returns the value for `self`. `T::default()` must be the
-    /// value for an empty config.
+    /// `update` gets the value for another version (older or newer) and that version, and returns
+    /// the value for `self`. `T::default()` must be the value for an empty config.
     pub fn derive<T: Default + Send + Sync + 'static>(
         &self,
         update: impl FnOnce(&Arc<T>, &Config) -> Arc<T>,
@@ -129,7 +137,13 @@ impl Config {
             let mut latest = latest.lock();
             let value = update(&latest.1, &latest.0);
             // Keeping the lineage would be a reference cycle.
-            *latest = (Self { lineage: Arc::default(), ..self.clone() }, Arc::clone(&value));
+            *latest = (
+                Self {
+                    lineage: Arc::default(),
+                    ..self.clone()
+                },
+                Arc::clone(&value),
+            );
             value
         })
     }
@@ -141,7 +155,11 @@ impl Config {
     /// The buckets that an access key owns, by name.
     pub fn buckets_of(&self, owner: &str) -> Vec<&Bucket> {
         let index = self.bucket_index();
-        let names = index.by_owner.get(owner).into_iter().flat_map(SharedMap::keys);
+        let names = index
+            .by_owner
+            .get(owner)
+            .into_iter()
+            .flat_map(SharedMap::keys);
         names.filter_map(|name| self.buckets.get(name)).collect()
     }
 
@@ -150,8 +168,8 @@ impl Config {
         let index = self.derive(|index: &Arc<DocumentIndex>, other| {
             let mut index = DocumentIndex::clone(index);
             for (bucket, old, new) in other.settings.diff(&self.settings) {
-                let [old, new]: [BTreeSet<&str>; 2] =
-                    [old, new].map(|settings| settings.into_iter().flat_map(|one| one.names()).collect());
+                let [old, new]: [BTreeSet<&str>; 2] = [old, new]
+                    .map(|settings| settings.into_iter().flat_map(|one| one.names()).collect());
                 for name in old.symmetric_difference(&new) {
                     set_member(&mut index.0, name, *bucket, new.contains(name));
                 }

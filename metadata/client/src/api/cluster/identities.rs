@@ -1,4 +1,5 @@
-//! IAM documents for users, groups, roles and policies. The metadata service stores them without interpreting them.
+//! IAM documents for users, groups, roles and policies. The metadata service stores them without
+//! interpreting them.
 
 use super::User;
 use serde::{Deserialize, Serialize};

@@ -36,10 +36,13 @@ pub struct Locations {
 impl Locations {
     /// Whether the replica hosts the group, or the group's location is unknown.
     pub fn may_host(&self, group: MetaGroupId, replica: u64) -> bool {
-        self.groups.get(&group).is_none_or(|location| location.replicas.contains(&replica))
+        self.groups
+            .get(&group)
+            .is_none_or(|location| location.replicas.contains(&replica))
     }
 
-    /// Whether the group is known to be hosted only by other replicas, and is not moving to this one.
+    /// Whether the group is known to be hosted only by other replicas, and is not moving to this
+    /// one.
     pub fn is_elsewhere(&self, group: MetaGroupId, replica: u64) -> bool {
         let is_incoming = |current: &GroupMove| current.group == group && current.to == replica;
         !self.may_host(group, replica) && !self.current.as_ref().is_some_and(is_incoming)

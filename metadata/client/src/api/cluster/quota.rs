@@ -4,7 +4,8 @@ use super::{BucketSettings, Identities};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Name of the quota document in a bucket's settings. A user's quota is the identity document `quota/ACCESS-KEY`.
+/// Name of the quota document in a bucket's settings. A user's quota is the identity document
+/// `quota/ACCESS-KEY`.
 const DOCUMENT: &str = "quota";
 
 /// Limits on a bucket, or on everything that a user owns. `None` means unlimited.
@@ -27,21 +28,31 @@ impl Quota {
     }
 
     pub fn from_settings(settings: &BucketSettings) -> Self {
-        settings.documents.get(Self::BUCKET_DOCUMENT).map(|text| Self::parse(text)).unwrap_or_default()
+        settings
+            .documents
+            .get(Self::BUCKET_DOCUMENT)
+            .map(|text| Self::parse(text))
+            .unwrap_or_default()
     }
 
     /// Returns all user quotas, with their access keys.
     pub fn user_quotas(identities: &Identities) -> impl Iterator<Item = (&str, Self)> {
         let from = identities.documents.range(Self::user_document("")..);
         from.map_while(|(name, text)| {
-            Some((name.strip_prefix(DOCUMENT)?.strip_prefix('/')?, Self::parse(text)))
+            Some((
+                name.strip_prefix(DOCUMENT)?.strip_prefix('/')?,
+                Self::parse(text),
+            ))
         })
     }
 
     /// Parses the `Display` format, such as `bytes=5 objects=7`.
     pub fn parse(text: &str) -> Self {
         let mut quota = Self::default();
-        for (name, value) in text.split_whitespace().filter_map(|word| word.split_once('=')) {
+        for (name, value) in text
+            .split_whitespace()
+            .filter_map(|word| word.split_once('='))
+        {
             let value = value.parse().ok();
             match name {
                 "bytes" => quota.bytes = value,
@@ -60,8 +71,14 @@ impl Quota {
 
 impl fmt::Display for Quota {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let limits = [("bytes", self.bytes), ("objects", self.objects), ("buckets", self.buckets)];
-        let words = limits.iter().filter_map(|(name, limit)| Some(format!("{name}={}", (*limit)?)));
+        let limits = [
+            ("bytes", self.bytes),
+            ("objects", self.objects),
+            ("buckets", self.buckets),
+        ];
+        let words = limits
+            .iter()
+            .filter_map(|(name, limit)| Some(format!("{name}={}", (*limit)?)));
         out.write_str(&words.collect::<Vec<_>>().join(" "))
     }
 }
@@ -74,22 +91,44 @@ mod tests {
     fn quota_documents_round_trip() {
         let quotas = [
             Quota::default(),
-            Quota { bytes: Some(u64::MAX), ..Quota::default() },
-            Quota { bytes: Some(0), objects: Some(7), buckets: Some(2) },
+            Quota {
+                bytes: Some(u64::MAX),
+                ..Quota::default()
+            },
+            Quota {
+                bytes: Some(0),
+                objects: Some(7),
+                buckets: Some(2),
+            },
         ];
         for quota in quotas {
             assert_eq!(Quota::parse(&quota.to_string()), quota);
         }
-        assert_eq!(Quota::parse("objects=7 parts=9 bytes"), Quota { objects: Some(7), ..Quota::default() });
+        assert_eq!(
+            Quota::parse("objects=7 parts=9 bytes"),
+            Quota {
+                objects: Some(7),
+                ..Quota::default()
+            }
+        );
 
         let mut identities = Identities::default();
-        for (name, text) in
-            [("policy/a", ""), ("quota/A", "buckets=1"), ("quota/b/c", "bytes=2"), ("role/quota", "")]
-        {
-            identities.documents.insert(name.to_owned(), text.to_owned());
+        for (name, text) in [
+            ("policy/a", ""),
+            ("quota/A", "buckets=1"),
+            ("quota/b/c", "bytes=2"),
+            ("role/quota", ""),
+        ] {
+            identities
+                .documents
+                .insert(name.to_owned(), text.to_owned());
         }
-        let found: Vec<_> =
-            Quota::user_quotas(&identities).map(|(key, quota)| (key, quota.to_string())).collect();
-        assert_eq!(found, [("A", "buckets=1".to_owned()), ("b/c", "bytes=2".to_owned())]);
+        let found: Vec<_> = Quota::user_quotas(&identities)
+            .map(|(key, quota)| (key, quota.to_string()))
+            .collect();
+        assert_eq!(
+            found,
+            [("A", "buckets=1".to_owned()), ("b/c", "bytes=2".to_owned())]
+        );
     }
 }

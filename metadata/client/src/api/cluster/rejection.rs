@@ -1,7 +1,9 @@
 //! Errors with which group 0 rejects commands.
 
 use serde::{Deserialize, Serialize};
-use tenfour_types::limits::{ACCESS_KEY_BYTES_MAX, BUCKET_ALLOWANCE_BYTES, BUCKET_SETTINGS_BYTES_MAX};
+use tenfour_types::limits::{
+    ACCESS_KEY_BYTES_MAX, BUCKET_ALLOWANCE_BYTES, BUCKET_SETTINGS_BYTES_MAX,
+};
 use tenfour_types::{MetaGroupId, NodeId, TargetId};
 use thiserror::Error;
 
@@ -22,7 +24,9 @@ pub enum ClusterRejection {
     #[error("the bucket is not empty")]
     BucketNotEmpty,
     /// Too many buckets of a user, or buckets and users of the cluster.
-    #[error("the user's bucket limit, or the cluster's limit on buckets and users, has been reached")]
+    #[error(
+        "the user's bucket limit, or the cluster's limit on buckets and users, has been reached"
+    )]
     TooManyBuckets,
     #[error("no such user")]
     NoSuchUser,
@@ -64,7 +68,8 @@ pub enum ClusterRejection {
     #[error("node {} is still needed by {slots} placement group slots", .node.0)]
     NodeStillNeeded { node: NodeId, slots: u32 },
     #[error(
-        "a node or disk with this id was removed from the cluster, and ids are never reused; use new ids and empty directories"
+        "a node or disk with this id was removed from the cluster, and ids are never reused; use \
+         new ids and empty directories"
     )]
     WasRemoved,
     /// The command was based on a stale map.
@@ -74,13 +79,15 @@ pub enum ClusterRejection {
     VersioningNeeded,
     #[error("object lock requires versioning; enable versioning first")]
     VersioningOff,
-    #[error("settings are limited to {} KiB per bucket, and to 3 MiB for all buckets and users together", super::SETTING_BYTES_MAX >> 10)]
+    #[error("settings are limited to {} KiB per bucket, and to 3 MiB for all buckets and users \
+         together", super::SETTING_BYTES_MAX >> 10)]
     SettingTooLong,
     #[error("users, groups, roles or policies were changed concurrently; try again")]
     IdentitiesChanged,
     #[error("the bucket's quota was changed or redistributed concurrently")]
     QuotaChanged,
-    #[error("metadata group {number} is being split; wait until `tenfour status` shows that the split has finished", number = .0.0)]
+    #[error("metadata group {number} is being split; wait until `tenfour status` shows that the split \
+         has finished", number = .0.0)]
     SplitInProgress(MetaGroupId),
     /// The group does not exist, or has only one key slot.
     #[error("metadata group {number} does not exist, or cannot be split further", number = .0.0)]
@@ -88,23 +95,26 @@ pub enum ClusterRejection {
     #[error("nothing to cancel: no metadata group is in the copy phase of a split")]
     NoSplitToCancel,
     /// Only one group can move at a time, and not during a split.
-    #[error("metadata group {number} is being moved; wait until `tenfour admin move-group` shows that the move has finished", number = .0.0)]
+    #[error("metadata group {number} is being moved; wait until `tenfour admin move-group` shows that \
+         the move has finished", number = .0.0)]
     MoveInProgress(MetaGroupId),
     /// The group does not exist, is not on the source replica, or is already on the destination.
-    #[error("metadata group {number} cannot be moved between these replicas; `tenfour admin move-group` shows which replicas host it", number = .0.0)]
+    #[error("metadata group {number} cannot be moved between these replicas; `tenfour admin \
+         move-group` shows which replicas host it", number = .0.0)]
     CannotMove(MetaGroupId),
     #[error("nothing to cancel: no metadata group is being moved")]
     NoMoveToCancel,
     /// The settings of one bucket exceed their limit.
     #[error(
-        "the lifecycle, notification, CORS and tag settings of a bucket are limited to {} KiB together: use fewer or shorter rules",
+        "the lifecycle, notification, CORS and tag settings of a bucket are limited to {} KiB \
+         together: use fewer or shorter rules",
         BUCKET_SETTINGS_BYTES_MAX >> 10
     )]
     BucketSettingsTooLarge,
     /// The settings of one owner's buckets exceed their limit.
     #[error(
-        "the buckets of this owner are limited to {} MiB of lifecycle, notification, CORS and tag settings, beyond {} KiB per bucket: remove \
-         rules from another of its buckets",
+        "the buckets of this owner are limited to {} MiB of lifecycle, notification, CORS and tag \
+         settings, beyond {} KiB per bucket: remove rules from another of its buckets",
         .limit_bytes >> 20,
         BUCKET_ALLOWANCE_BYTES >> 10
     )]

@@ -8,7 +8,9 @@ use tenfour_types::{RetentionMode, Versioning};
 /// Limit on the total size of a bucket's documents, below level 4.
 pub const SETTING_BYTES_MAX: usize = 256 << 10;
 
-/// The documents that count against the limits of a bucket and its owner. Gateways limit each of the others, such as the policy, to a few KiB. No shared limit applies to those, so an administrator can always restrict a bucket.
+/// The documents that count against the limits of a bucket and its owner. Gateways limit each of
+/// the others, such as the policy, to a few KiB. No shared limit applies to those, so an
+/// administrator can always restrict a bucket.
 const SIZE_LIMITED_DOCUMENTS: [&str; 4] = ["cors", "lifecycle", "notification", "tagging"];
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -16,7 +18,8 @@ pub struct BucketSettings {
     pub versioning: Versioning,
     /// Once enabled, object lock cannot be disabled.
     pub object_lock: Option<ObjectLock>,
-    /// S3 documents that are opaque to the metadata service, keyed by subresource name (`lifecycle`, `cors`, …).
+    /// S3 documents that are opaque to the metadata service, keyed by subresource name
+    /// (`lifecycle`, `cors`, …).
     pub documents: BTreeMap<String, String>,
     /// Cache of values parsed from the documents.
     #[serde(skip)]
@@ -28,13 +31,18 @@ impl BucketSettings {
     pub const OBJECT_LOCK: &str = "object-lock";
 
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
-        self.documents.keys().map(String::as_str).chain(self.object_lock.map(|_| Self::OBJECT_LOCK))
+        self.documents
+            .keys()
+            .map(String::as_str)
+            .chain(self.object_lock.map(|_| Self::OBJECT_LOCK))
     }
 
     /// The size of the documents that count against the limits of the bucket and its owner.
     pub fn limited_bytes(&self) -> usize {
-        let limited =
-            self.documents.iter().filter(|(name, _)| SIZE_LIMITED_DOCUMENTS.contains(&name.as_str()));
+        let limited = self
+            .documents
+            .iter()
+            .filter(|(name, _)| SIZE_LIMITED_DOCUMENTS.contains(&name.as_str()));
         limited.map(|(name, text)| name.len() + text.len()).sum()
     }
 }

@@ -67,14 +67,26 @@ mod tests {
 
     #[test]
     fn descendants_include_all_groups_split_from_a_group() {
-        let parents =
-            [(3, 1), (4, 2), (5, 3), (6, 1)].map(|(child, parent)| (MetaGroupId(child), MetaGroupId(parent)));
-        let grouping = Grouping { since: ConfigVersion(9), parents: parents.into() };
+        let parents = [(3, 1), (4, 2), (5, 3), (6, 1)]
+            .map(|(child, parent)| (MetaGroupId(child), MetaGroupId(parent)));
+        let grouping = Grouping {
+            since: ConfigVersion(9),
+            parents: parents.into(),
+        };
         let with_descendants = |group| {
-            grouping.with_descendants(MetaGroupId(group)).into_iter().map(|group| group.0).collect::<Vec<_>>()
+            grouping
+                .with_descendants(MetaGroupId(group))
+                .into_iter()
+                .map(|group| group.0)
+                .collect::<Vec<_>>()
         };
         assert_eq!(
-            [with_descendants(1), with_descendants(2), with_descendants(3), with_descendants(5)],
+            [
+                with_descendants(1),
+                with_descendants(2),
+                with_descendants(3),
+                with_descendants(5)
+            ],
             [vec![1, 3, 5, 6], vec![2, 4], vec![3, 5], vec![5]]
         );
     }

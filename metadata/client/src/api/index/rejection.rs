@@ -24,13 +24,15 @@ pub enum IndexRejection {
     /// A part that is not the last is smaller than `PART_BYTES_MIN`.
     #[error("part {0} is too small")]
     PartTooSmall(u32),
-    /// The shards were written under a map so old that their locations can no longer be determined. Write them again.
+    /// The shards were written under a map so old that their locations can no longer be determined.
+    /// Write them again.
     #[error("the shards were written under a map older than epoch {oldest}")]
     StaleEpoch {
         /// The oldest accepted epoch.
         oldest: Epoch,
     },
-    /// Buckets or users changed since the command was authorised: refresh the config, authorise again, send under a new id.
+    /// Buckets or users changed since the command was authorised: refresh the config, authorise
+    /// again, send under a new id.
     #[error("the command was authorised with an outdated version of buckets and users")]
     StaleConfig {
         /// The group's version.
@@ -39,7 +41,8 @@ pub enum IndexRejection {
     /// The bucket's incarnation is closed.
     #[error("the bucket was deleted")]
     BucketClosed,
-    /// The lease has ended or is unknown. An earlier transmission of the command may have been applied.
+    /// The lease has ended or is unknown. An earlier transmission of the command may have been
+    /// applied.
     #[error("the lease has ended")]
     LeaseEnded,
     /// The command is below its lease's watermark: its reply is no longer known.
@@ -48,7 +51,8 @@ pub enum IndexRejection {
     /// The key does not belong to this group, or the command contradicts itself.
     #[error("malformed command: {0}")]
     Malformed(String),
-    /// Its retention or a legal hold keeps the version from being deleted, or the retention from being shortened.
+    /// Its retention or a legal hold keeps the version from being deleted, or the retention from
+    /// being shortened.
     #[error("the version is locked")]
     Locked,
     #[error("no such version")]
@@ -59,7 +63,8 @@ pub enum IndexRejection {
     /// The group's share of the bucket's quota cannot accommodate this additional usage.
     #[error("the bucket's quota is exceeded")]
     QuotaExceeded(Usage),
-    /// The key moved to another group in a split. Refresh the config, and send the same command there.
+    /// The key moved to another group in a split. Refresh the config, and send the same command
+    /// there.
     #[error("the key has moved to another metadata group in a split")]
     Moved,
 }

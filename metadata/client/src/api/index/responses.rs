@@ -8,19 +8,22 @@ use super::versions::{EventPage, VersionPage};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tenfour_types::{
-    Attributes, BucketId, ChecksumKind, ConfigVersion, ETag, Extent, GroupId, Headers, Manifest, Override,
-    StripeId, StripeRow, UploadId,
+    Attributes, BucketId, ChecksumKind, ConfigVersion, ETag, Extent, GroupId, Headers, Manifest,
+    Override, StripeId, StripeRow, UploadId,
 };
 
 /// The response to an [`IndexQuery`], with the versions of the state that produced it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct IndexResponseAt {
-    /// The config version that the group is fenced to. If it is newer than the caller's, the caller must authorise again.
+    /// The config version that the group is fenced to. If it is newer than the caller's, the caller
+    /// must authorise again.
     pub config: ConfigVersion,
     /// Log index of the state that was read, which is the unit of a reader's floor.
     pub applied: u64,
     pub response: IndexResponse,
-    /// The config version of the last split that this group knows of ([`Grouping::since`](crate::api::cluster::Grouping)). If the caller's differs, it has either missed a group, or queried one that does not have its keys yet.
+    /// The config version of the last split that this group knows of
+    /// ([`Grouping::since`](crate::api::cluster::Grouping)). If the caller's differs, it has either
+    /// missed a group, or queried one that does not have its keys yet.
     pub grouping_version: ConfigVersion,
 }
 
@@ -29,7 +32,8 @@ pub struct IndexResponseAt {
 pub enum IndexResponse {
     /// For `Object` and `Version`; `None` if it does not exist.
     Object(Option<ObjectView>),
-    /// Up to `SEGMENTS_MAX` segments from the start of the range; `None` if the version is no longer known.
+    /// Up to `SEGMENTS_MAX` segments from the start of the range; `None` if the version is no
+    /// longer known.
     Segments(Option<Vec<Segment>>),
     List(ListPage),
     Uploads(Vec<UploadView>),
@@ -68,7 +72,8 @@ pub struct StripePage<T> {
 /// The oldest replaced data that has not been released yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PendingRelease {
-    /// The log index at which it was replaced: it waits for every lease whose `reads_below` is lower.
+    /// The log index at which it was replaced: it waits for every lease whose `reads_below` is
+    /// lower.
     pub since: u64,
     /// No lease blocks it, so each following watermark releases a part.
     pub is_releasable: bool,
@@ -81,9 +86,14 @@ pub enum StripeState {
     Undecided,
     /// The stripe has no row and never will, so all its shards are garbage.
     Garbage,
-    /// The stripe has a row. Its shards are on its placement group's targets, except for `overrides`.
-    Referenced { group: GroupId, overrides: Vec<Override> },
-    /// The stripe's lease is newer than any that this group knows, or it belongs to another group. With intact metadata this never happens for a stored shard.
+    /// The stripe has a row. Its shards are on its placement group's targets, except for
+    /// `overrides`.
+    Referenced {
+        group: GroupId,
+        overrides: Vec<Override>,
+    },
+    /// The stripe's lease is newer than any that this group knows, or it belongs to another group.
+    /// With intact metadata this never happens for a stored shard.
     Unknown,
 }
 

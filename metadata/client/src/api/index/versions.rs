@@ -4,8 +4,8 @@ use super::Precondition;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tenfour_types::{
-    Attributes, BucketId, ChecksumKind, CommandId, ETag, ObjectKey, Retention, VersionId, VersionRef,
-    Versioning,
+    Attributes, BucketId, ChecksumKind, CommandId, ETag, ObjectKey, Retention, VersionId,
+    VersionRef, Versioning,
 };
 
 /// Parameters for creating a version.
@@ -127,7 +127,8 @@ pub struct EventPage {
 pub struct Backlog {
     /// Number of pending events.
     pub waiting: u64,
-    /// Number of events dropped because the backlog was full, or the target rejected them permanently.
+    /// Number of events dropped because the backlog was full, or the target rejected them
+    /// permanently.
     pub dropped: u64,
     /// Events below this number are delivered.
     pub delivered_below: u64,

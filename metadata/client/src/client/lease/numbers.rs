@@ -30,7 +30,9 @@ impl SequenceTracker {
     }
     /// Returns the number below which all are decided.
     pub(super) fn watermark(&self) -> u64 {
-        self.open.first_key_value().map_or(self.next(), |(number, _)| *number)
+        self.open
+            .first_key_value()
+            .map_or(self.next(), |(number, _)| *number)
     }
     /// Returns the next number to be allocated.
     pub(super) fn next(&self) -> u64 {
@@ -45,7 +47,10 @@ mod tests {
     #[test]
     fn number_stays_open_until_all_shares_are_decided() {
         let mut numbers = SequenceTracker::default();
-        assert_eq!((numbers.allocate(), numbers.allocate(), numbers.watermark()), (1, 2, 1));
+        assert_eq!(
+            (numbers.allocate(), numbers.allocate(), numbers.watermark()),
+            (1, 2, 1)
+        );
         numbers.share(1);
         numbers.close(2);
         numbers.close(1);

@@ -38,7 +38,8 @@ pub(super) enum TicketState {
     Closed,
 }
 
-/// A stripe id. Dropping the ticket abandons the stripe, unless a commit has been sent; then it must be decided explicitly.
+/// A stripe id. Dropping the ticket abandons the stripe, unless a commit has been sent; then it
+/// must be decided explicitly.
 #[must_use]
 pub struct StripeTicket {
     pub(super) id: StripeId,
@@ -50,18 +51,26 @@ impl StripeTicket {
     pub fn id(&self) -> StripeId {
         self.id
     }
-    /// Returns another ticket for a further command that references the stripe, which is decided once all its tickets are. Must be called before this one is decided.
+    /// Returns another ticket for a further command that references the stripe, which is decided
+    /// once all its tickets are. Must be called before this one is decided.
     pub fn share(&self) -> Self {
         let mut state = self.lease.shared.state.lock();
         state.stripes.share(self.id.counter);
         drop(state);
-        Self { id: self.id, lease: self.lease.clone(), state: TicketState::Open }
+        Self {
+            id: self.id,
+            lease: self.lease.clone(),
+            state: TicketState::Open,
+        }
     }
-    /// Call this before sending a commit that references the stripe. From then on, dropping the ticket decides nothing.
+    /// Call this before sending a commit that references the stripe. From then on, dropping the
+    /// ticket decides nothing.
     pub fn mark_commit_sent(&mut self) {
         self.state = TicketState::CommitSent;
     }
-    /// Reverses [`StripeTicket::mark_commit_sent`] after the commit was rejected and will not be resent. The stripe may then be used in another commit, or abandoned by dropping it. Call it only after a reply, never after [`crate::client::MetadataError::OutcomeUnknown`].
+    /// Reverses [`StripeTicket::mark_commit_sent`] after the commit was rejected and will not be
+    /// resent. The stripe may then be used in another commit, or abandoned by dropping it. Call it
+    /// only after a reply, never after [`crate::client::MetadataError::OutcomeUnknown`].
     pub fn mark_commit_rejected(&mut self) {
         self.state = TicketState::Open;
     }
@@ -109,14 +118,25 @@ impl ReadTicket {
 }
 
 impl Clone for ReadTicket {
-    /// The clone keeps the original's read number, because a group created by a later split may hold the data, and keeps it only for earlier reads.
+    /// The clone keeps the original's read number, because a group created by a later split may
+    /// hold the data, and keeps it only for earlier reads.
     fn clone(&self) -> Self {
-        let Self { number, group, applied, lease } = self;
+        let Self {
+            number,
+            group,
+            applied,
+            lease,
+        } = self;
         let mut state = lease.shared.state.lock();
         state.reads.share(*number);
         state.group(*group).hold(*applied);
         drop(state);
-        Self { number: *number, group: *group, applied: *applied, lease: lease.clone() }
+        Self {
+            number: *number,
+            group: *group,
+            applied: *applied,
+            lease: lease.clone(),
+        }
     }
 }
 

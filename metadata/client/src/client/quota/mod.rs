@@ -1,6 +1,7 @@
 //! Bucket usage over all index groups, and the distribution of quotas among them.
 //!
-//! Each group rejects writes beyond its share, so a quota holds exactly, however many gateways write at once. To raise one group's share, the others' are lowered first.
+//! Each group rejects writes beyond its share, so a quota holds exactly, however many gateways
+//! write at once. To raise one group's share, the others' are lowered first.
 
 mod plan;
 
@@ -17,7 +18,8 @@ use tenfour_types::{BucketId, MetaGroupId, Scaled as _};
 const STEPS_MAX: usize = 32;
 /// Initial delay between polls while the groups learn of a new allocation; it grows.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
-/// Time allowed for the groups to agree on an allocation; longer than slow disks or a leader change need. Groups that still disagree come from a restored state.
+/// Time allowed for the groups to agree on an allocation; longer than slow disks or a leader change
+/// need. Groups that still disagree come from a restored state.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a bucket's quota allows a write.
@@ -46,9 +48,17 @@ impl Allocation {
             (group, usage.first().copied().unwrap_or_default())
         };
         let groups: Vec<(MetaGroupId, BucketUsage)> = groups.into_iter().map(first_usage).collect();
-        let revision = groups.iter().map(|(_, usage)| usage.revision).max().unwrap_or(0);
+        let revision = groups
+            .iter()
+            .map(|(_, usage)| usage.revision)
+            .max()
+            .unwrap_or(0);
         let is_converged = groups.iter().all(|(_, usage)| usage.revision == revision);
-        Self { groups, revision, is_converged }
+        Self {
+            groups,
+            revision,
+            is_converged,
+        }
     }
 }
 
@@ -57,7 +67,9 @@ impl Metadata {
     pub async fn usage(&self, buckets: &[BucketId]) -> Result<Option<Vec<Usage>>, MetadataError> {
         let mut all = Vec::with_capacity(buckets.len());
         for batch in buckets.chunks(USAGE_BUCKETS_MAX) {
-            let Some(groups) = self.usage_by_group(batch).await? else { return Ok(None) };
+            let Some(groups) = self.usage_by_group(batch).await? else {
+                return Ok(None);
+            };
             let sum = |at: usize| {
                 let per_group = groups.iter().filter_map(|(_, usage)| usage.get(at));
                 per_group.fold(Usage::default(), |sum, usage| sum.plus(usage.used))
@@ -71,7 +83,9 @@ impl Metadata {
         &self,
         buckets: &[BucketId],
     ) -> Result<Option<Vec<(MetaGroupId, Vec<BucketUsage>)>>, MetadataError> {
-        let query = IndexQuery::Usage { buckets: buckets.to_vec() };
+        let query = IndexQuery::Usage {
+            buckets: buckets.to_vec(),
+        };
         let usage = |(group, response): (MetaGroupId, IndexResponseAt)| match response.response {
             IndexResponse::Usage(usage) => Ok(usage.map(|usage| (group, usage))),
             _ => Err(invalid_response()),
@@ -81,11 +95,14 @@ impl Metadata {
         Ok(groups.into_iter().collect())
     }
 
-    /// Returns the latest allocation, once all groups have it or the timeout has passed. Returns `None` until all rows are counted.
+    /// Returns the latest allocation, once all groups have it or the timeout has passed. Returns
+    /// `None` until all rows are counted.
     async fn last_allocation(&self, bucket: BucketId) -> Result<Option<Allocation>, MetadataError> {
         let mut waited = Duration::ZERO;
         loop {
-            let Some(groups) = self.usage_by_group(&[bucket]).await? else { return Ok(None) };
+            let Some(groups) = self.usage_by_group(&[bucket]).await? else {
+                return Ok(None);
+            };
             let allocation = Allocation::new(groups);
             if allocation.is_converged || waited >= CONVERGENCE_TIMEOUT {
                 return Ok(Some(allocation));
@@ -96,7 +113,9 @@ impl Metadata {
         }
     }
 
-    /// Ensures that the groups' shares do not exceed the bucket's quota in total, and that the group in `need` has space for the additional usage. If the quota has changed, the new one is used.
+    /// Ensures that the groups' shares do not exceed the bucket's quota in total, and that the
+    /// group in `need` has space for the additional usage. If the quota has changed, the new one is
+    /// used.
     pub async fn allocate_quota(
         &self,
         bucket: BucketId,
@@ -108,24 +127,48 @@ impl Metadata {
             let Some(allocation) = self.last_allocation(bucket).await? else {
                 return Ok(QuotaCheck::NotCounted);
             };
-            let Allocation { groups, revision, is_converged } = allocation;
+            let Allocation {
+                groups,
+                revision,
+                is_converged,
+            } = allocation;
             if !is_converged {
                 // Zero is the only share that is safe without knowing the others.
-                let empty_share = QuotaShare { objects: Some(0), bytes: Some(0) };
-                let shares = groups.iter().map(|(group, _)| (*group, empty_share)).collect();
-                self.commit_allocation(bucket, &mut quota, revision, shares).await?;
+                let empty_share = QuotaShare {
+                    objects: Some(0),
+                    bytes: Some(0),
+                };
+                let shares = groups
+                    .iter()
+                    .map(|(group, _)| (*group, empty_share))
+                    .collect();
+                self.commit_allocation(bucket, &mut quota, revision, shares)
+                    .await?;
                 continue;
             }
-            let used = groups.iter().fold(Usage::default(), |sum, (_, usage)| sum.plus(usage.used));
-            let at = groups.iter().position(|(group, _)| *group == needy).unwrap_or(0);
+            let used = groups
+                .iter()
+                .fold(Usage::default(), |sum, (_, usage)| sum.plus(usage.used));
+            let at = groups
+                .iter()
+                .position(|(group, _)| *group == needy)
+                .unwrap_or(0);
             let plan = |quota, part: fn(&BucketUsage) -> GroupQuota, need| {
                 let parts: Vec<GroupQuota> = groups.iter().map(|(_, usage)| part(usage)).collect();
                 plan::next_step(quota, &parts, (at, need))
             };
-            let objects =
-                |usage: &BucketUsage| GroupQuota { used: usage.used.objects, share: usage.share.objects };
-            let bytes = |usage: &BucketUsage| GroupQuota { used: usage.used.bytes, share: usage.share.bytes };
-            let steps = (plan(quota.objects, objects, need.objects), plan(quota.bytes, bytes, need.bytes));
+            let objects = |usage: &BucketUsage| GroupQuota {
+                used: usage.used.objects,
+                share: usage.share.objects,
+            };
+            let bytes = |usage: &BucketUsage| GroupQuota {
+                used: usage.used.bytes,
+                share: usage.share.bytes,
+            };
+            let steps = (
+                plan(quota.objects, objects, need.objects),
+                plan(quota.bytes, bytes, need.bytes),
+            );
             let (objects, bytes) = match steps {
                 (Step::Full, _) | (_, Step::Full) => return Ok(QuotaCheck::Full(used)),
                 (Step::Settled, Step::Settled) => return Ok(QuotaCheck::Available(used)),
@@ -136,14 +179,20 @@ impl Metadata {
                 Step::Settled | Step::Full => known,
             };
             let shares = groups.iter().enumerate().map(|(at, (group, usage))| {
-                let QuotaShare { objects: known_objects, bytes: known_bytes } = usage.share;
+                let QuotaShare {
+                    objects: known_objects,
+                    bytes: known_bytes,
+                } = usage.share;
                 let share = QuotaShare {
                     objects: share(&objects, at, known_objects),
                     bytes: share(&bytes, at, known_bytes),
                 };
                 (*group, share)
             });
-            if !self.commit_allocation(bucket, &mut quota, revision, shares.collect()).await? {
+            if !self
+                .commit_allocation(bucket, &mut quota, revision, shares.collect())
+                .await?
+            {
                 return Ok(QuotaCheck::Available(used));
             }
         }
@@ -152,7 +201,8 @@ impl Metadata {
         ))
     }
 
-    /// Commits an allocation, and returns whether the bucket still exists. After a concurrent reallocation or quota change, reloads `quota`.
+    /// Commits an allocation, and returns whether the bucket still exists. After a concurrent
+    /// reallocation or quota change, reloads `quota`.
     async fn commit_allocation(
         &self,
         bucket: BucketId,
@@ -161,7 +211,12 @@ impl Metadata {
         shares: Vec<(MetaGroupId, QuotaShare)>,
     ) -> Result<bool, MetadataError> {
         match self
-            .cluster(ClusterCommand::DistributeQuota { bucket, quota: *quota, revision, shares })
+            .cluster(ClusterCommand::DistributeQuota {
+                bucket,
+                quota: *quota,
+                revision,
+                shares,
+            })
             .await?
         {
             Ok(_) => Ok(true),

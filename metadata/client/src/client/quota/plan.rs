@@ -1,6 +1,9 @@
 //! Plans the distribution of a byte or object quota among the index groups, one step at a time.
 //!
-//! Invariant: the groups' capacities never exceed the quota in total, unless their usage already does. A group's capacity is the greater of its share and its usage. A share is therefore raised only with capacity that no other group can use any more, as observed in the groups after their shares were lowered.
+//! Invariant: the groups' capacities never exceed the quota in total, unless their usage already
+//! does. A group's capacity is the greater of its share and its usage. A share is therefore raised
+//! only with capacity that no other group can use any more, as observed in the groups after their
+//! shares were lowered.
 
 /// One group's usage and share.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -26,10 +29,18 @@ fn sum(values: impl Iterator<Item = u64>) -> u64 {
 }
 
 /// Returns the next step towards giving the group at index `at` space for `need` more.
-pub(super) fn next_step(quota: Option<u64>, parts: &[GroupQuota], (at, need): (usize, u64)) -> Step {
+pub(super) fn next_step(
+    quota: Option<u64>,
+    parts: &[GroupQuota],
+    (at, need): (usize, u64),
+) -> Step {
     let Some(quota) = quota else {
         let is_free = parts.iter().all(|part| part.share.is_none());
-        return if is_free { Step::Settled } else { Step::Allocate(vec![None; parts.len()]) };
+        return if is_free {
+            Step::Settled
+        } else {
+            Step::Allocate(vec![None; parts.len()])
+        };
     };
     let rest = quota.saturating_sub(sum(parts.iter().map(|part| part.used)));
     if need > rest {
@@ -38,17 +49,29 @@ pub(super) fn next_step(quota: Option<u64>, parts: &[GroupQuota], (at, need): (u
     let count = parts.len().max(1) as u64;
     let is_limited = parts.iter().all(|part| part.share.is_some());
     let capacity = |part: &GroupQuota| part.share.unwrap_or(0).max(part.used);
-    let free = quota.checked_sub(sum(parts.iter().map(capacity))).filter(|_| is_limited);
-    let space = parts.get(at).map_or(u64::MAX, |part| capacity(part) - part.used);
+    let free = quota
+        .checked_sub(sum(parts.iter().map(capacity)))
+        .filter(|_| is_limited);
+    let space = parts
+        .get(at)
+        .map_or(u64::MAX, |part| capacity(part) - part.used);
     let shortfall = need.saturating_sub(space);
     let allocate = |share: &dyn Fn(usize, &GroupQuota) -> u64| {
-        Step::Allocate(parts.iter().enumerate().map(|(index, part)| Some(share(index, part))).collect())
+        Step::Allocate(
+            parts
+                .iter()
+                .enumerate()
+                .map(|(index, part)| Some(share(index, part)))
+                .collect(),
+        )
     };
     match free {
         Some(_) if shortfall == 0 => Step::Settled,
         Some(free) if shortfall <= free => {
             let (each, left) = ((free - shortfall) / count, (free - shortfall) % count);
-            allocate(&|index, part| capacity(part) + each + if index == at { shortfall + left } else { 0 })
+            allocate(&|index, part| {
+                capacity(part) + each + if index == at { shortfall + left } else { 0 }
+            })
         }
         // The quota is used up, so no group may store more.
         None if rest == 0 && parts.iter().all(|part| part.share == Some(0)) => Step::Settled,
@@ -79,7 +102,10 @@ mod tests {
                 Step::Settled => return (steps, true),
                 Step::Full => return (steps, false),
                 Step::Allocate(shares) => {
-                    parts.iter_mut().zip(shares).for_each(|(part, share)| part.share = share);
+                    parts
+                        .iter_mut()
+                        .zip(shares)
+                        .for_each(|(part, share)| part.share = share);
                 }
             }
         }
@@ -92,17 +118,31 @@ mod tests {
         assert_eq!(settle(Some(100), &mut parts, (0, 0)), (1, true));
         assert_eq!(parts.map(|part| part.share), [Some(25); 4]);
         parts[1].used = 10;
-        assert_eq!(settle(Some(100), &mut parts, (2, 90)), (2, true), "others are lowered first");
-        assert_eq!(parts.map(|part| part.share), [Some(0), Some(10), Some(90), Some(0)]);
+        assert_eq!(
+            settle(Some(100), &mut parts, (2, 90)),
+            (2, true),
+            "others are lowered first"
+        );
+        assert_eq!(
+            parts.map(|part| part.share),
+            [Some(0), Some(10), Some(90), Some(0)]
+        );
         assert_eq!(settle(Some(100), &mut parts, (2, 91)), (0, false));
-        assert_eq!(settle(Some(200), &mut parts, (0, 20)), (1, true), "added quota is allocated in one step");
+        assert_eq!(
+            settle(Some(200), &mut parts, (0, 20)),
+            (1, true),
+            "added quota is allocated in one step"
+        );
         assert_eq!(settle(None, &mut parts, (0, u64::MAX)), (1, true));
         assert_eq!(parts.map(|part| part.share), [None; 4]);
     }
 
     #[test]
     fn over_quota_bucket_rejects_writes_until_usage_drops() {
-        let mut parts = [GroupQuota { used: 60, share: None }; 2];
+        let mut parts = [GroupQuota {
+            used: 60,
+            share: None,
+        }; 2];
         assert_eq!(settle(Some(100), &mut parts, (0, 0)), (1, true));
         assert_eq!(settle(Some(100), &mut parts, (0, 1)), (0, false));
         parts[1].used = 30;

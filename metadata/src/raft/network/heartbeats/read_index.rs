@@ -1,10 +1,19 @@
-//! `ReadIndex` for linearizable reads, bypassing openraft's core. The core blocks on each log flush, at the leader and at the followers, so reads would otherwise wait for unrelated disk writes.
+//! `ReadIndex` for linearizable reads, bypassing openraft's core. The core blocks on each log
+//! flush, at the leader and at the followers, so reads would otherwise wait for unrelated disk
+//! writes.
 //!
-//! A read sees all previously acknowledged writes if the leader has applied everything that was committed when the read arrived, and no other replica had become leader by then. A leader knows the commit index once one of its own entries is committed. No other leader exists if, after the read arrived, a majority confirms that their persisted votes are for this leader: another leader would have needed one of those votes.
+//! A read sees all previously acknowledged writes if the leader has applied everything that was
+//! committed when the read arrived, and no other replica had become leader by then. A leader knows
+//! the commit index once one of its own entries is committed. No other leader exists if, after the
+//! read arrived, a majority confirms that their persisted votes are for this leader: another leader
+//! would have needed one of those votes.
 //!
-//! The voters are taken from metrics, which openraft updates between iterations of its core loop. The second step of a membership change comes at least one iteration after the first, so the metrics miss at most the first step, in which a leader still needs a majority of the old voters.
+//! The voters are taken from metrics, which openraft updates between iterations of its core loop.
+//! The second step of a membership change comes at least one iteration after the first, so the
+//! metrics miss at most the first step, in which a leader still needs a majority of the old voters.
 //!
-//! A confirmation renews no lease, so a leader with a hung disk is still replaced. All unusual cases fall back to openraft.
+//! A confirmation renews no lease, so a leader with a hung disk is still replaced. All unusual
+//! cases fall back to openraft.
 
 use super::{GroupLiveness, has_majority, is_leader, is_stable};
 use crate::raft::network::encode;
@@ -17,20 +26,30 @@ use tenfour_types::Level;
 use tokio::time::timeout;
 
 impl GroupLiveness {
-    /// Returns `true` if this replica was the leader after the call started, and has applied everything committed by then. On `false`, the caller must fall back to openraft.
+    /// Returns `true` if this replica was the leader after the call started, and has applied
+    /// everything committed by then. On `false`, the caller must fall back to openraft.
     pub(crate) async fn confirm_leadership(&self) -> bool {
         let metrics = self.raft.server_metrics().borrow().clone();
         let (vote, membership) = (metrics.vote, metrics.membership_config.membership());
-        let committed = self.network.log.committed().filter(|last| last.leader_id == vote.leader_id);
-        let Some(committed) = committed.filter(|_| is_leader(&metrics) && is_stable(membership, metrics.id))
+        let committed = self
+            .network
+            .log
+            .committed()
+            .filter(|last| last.leader_id == vote.leader_id);
+        let Some(committed) =
+            committed.filter(|_| is_leader(&metrics) && is_stable(membership, metrics.id))
         else {
             return false;
         };
-        let peers = self.peers(&metrics).filter(|_| Level::process_max() >= GROUP_HEARTBEATS);
+        let peers = self
+            .peers(&metrics)
+            .filter(|_| Level::process_max() >= GROUP_HEARTBEATS);
         let Some(peers) = peers else { return false };
         let mut following = BTreeSet::from([metrics.id]);
         let followed = async {
-            let probes = peers.iter().map(|(id, link)| self.probe_follower(vote, *id, link));
+            let probes = peers
+                .iter()
+                .map(|(id, link)| self.probe_follower(vote, *id, link));
             let mut probes: FuturesUnordered<_> = probes.collect();
             while !has_majority(membership, |id| following.contains(id)) {
                 match probes.next().await {
@@ -45,16 +64,25 @@ impl GroupLiveness {
         if !is_followed || *self.network.vote.lock() != Some(vote) {
             return false;
         }
-        self.applied.clone().wait_for(|applied| *applied >= committed.index).await.is_ok()
+        self.applied
+            .clone()
+            .wait_for(|applied| *applied >= committed.index)
+            .await
+            .is_ok()
     }
 
     /// Returns the peer's id if it confirms that it follows `vote`.
     async fn probe_follower(&self, vote: Vote, id: u64, link: &Link) -> Option<u64> {
-        let connection =
-            link.connection().await.ok().filter(|connection| connection.max_level >= GROUP_HEARTBEATS)?;
+        let connection = link
+            .connection()
+            .await
+            .ok()
+            .filter(|connection| connection.max_level >= GROUP_HEARTBEATS)?;
         let (group, wait) = (self.network.group, self.heartbeat);
-        let response =
-            connection.request_with_timeout(wait, Kind::ConfirmLeader, group, encode(&vote)).await.ok()?;
+        let response = connection
+            .request_with_timeout(wait, Kind::ConfirmLeader, group, encode(&vote))
+            .await
+            .ok()?;
         (response.kind == Kind::Done && response.decode() == Some(true)).then_some(id)
     }
 }

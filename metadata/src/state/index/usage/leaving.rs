@@ -1,8 +1,11 @@
-//! Per-bucket usage of the keys that a pending split will move, so that both groups know their usage as soon as the split takes effect.
+//! Per-bucket usage of the keys that a pending split will move, so that both groups know their
+//! usage as soon as the split takes effect.
 //!
 //! The invariant is the same as for the group's own usage, restricted to these keys.
 
-use super::{CountProgress, Sums, UsageRow, count_uploads, count_versions, progress_with_tag, successor};
+use super::{
+    CountProgress, Sums, UsageRow, count_uploads, count_versions, progress_with_tag, successor,
+};
 use crate::state::index::IndexTxn;
 use crate::state::index::slots::LeavingKeys;
 use crate::state::keys::{self, tag};
@@ -25,13 +28,21 @@ pub(in crate::state::index) fn is_counted(table: &dyn Table) -> Result<bool, Tab
 /// Starts counting from zero.
 pub(in crate::state::index) fn begin(table: &mut dyn TableMut) -> Result<(), TableError> {
     clear(table)?;
-    rows::put(table, Space::State, keys::state(tag::LEAVING_COUNTED), &CountProgress::Versions(Vec::new()))
+    rows::put(
+        table,
+        Space::State,
+        keys::state(tag::LEAVING_COUNTED),
+        &CountProgress::Versions(Vec::new()),
+    )
 }
 
 /// Discards the counts.
 pub(in crate::state::index) fn clear(table: &mut dyn TableMut) -> Result<(), TableError> {
     for (bucket, _) in all_usage(table)? {
-        table.remove(Space::State, &keys::state_number(tag::LEAVING_USAGE, bucket.0));
+        table.remove(
+            Space::State,
+            &keys::state_number(tag::LEAVING_USAGE, bucket.0),
+        );
     }
     table.remove(Space::State, &keys::state(tag::LEAVING_COUNTED));
     Ok(())
@@ -56,14 +67,24 @@ fn change(
         return Ok(());
     }
     let known = load(table, bucket)?;
-    let changed = BucketUsage { used: known.used.plus(added).minus(removed), ..known };
-    rows::put(table, Space::State, keys::state_number(tag::LEAVING_USAGE, bucket.0), &changed)
+    let changed = BucketUsage {
+        used: known.used.plus(added).minus(removed),
+        ..known
+    };
+    rows::put(
+        table,
+        Space::State,
+        keys::state_number(tag::LEAVING_USAGE, bucket.0),
+        &changed,
+    )
 }
 
 fn is_leaving(leaving: &LeavingKeys, row: UsageRow<'_>) -> bool {
     let place = match row {
         UsageRow::Version(key) => keys::parse_bucket_and_key(key),
-        UsageRow::Upload(key) => keys::bucket_of_upload(key).zip(keys::parse_upload(key).map(|(key, _)| key)),
+        UsageRow::Upload(key) => {
+            keys::bucket_of_upload(key).zip(keys::parse_upload(key).map(|(key, _)| key))
+        }
     };
     place.is_some_and(|(bucket, key)| leaving.has_key(bucket, &key))
 }
@@ -76,8 +97,12 @@ pub(super) fn record_change(
     before: Usage,
     after: Usage,
 ) -> Result<(), TableError> {
-    let Some(leaving) = LeavingKeys::load(table)? else { return Ok(()) };
-    if !is_leaving(&leaving, row) || !count_progress(table)?.is_some_and(|counted| counted.covers(row)) {
+    let Some(leaving) = LeavingKeys::load(table)? else {
+        return Ok(());
+    };
+    if !is_leaving(&leaving, row)
+        || !count_progress(table)?.is_some_and(|counted| counted.covers(row))
+    {
         return Ok(());
     }
     change(table, bucket, before, after)
@@ -90,12 +115,21 @@ pub(super) fn record_move(
     [from, to]: [&[u8]; 2],
     bytes: u64,
 ) -> Result<(), TableError> {
-    if LeavingKeys::load(table)?.is_none_or(|leaving| !is_leaving(&leaving, UsageRow::Version(from))) {
+    if LeavingKeys::load(table)?
+        .is_none_or(|leaving| !is_leaving(&leaving, UsageRow::Version(from)))
+    {
         return Ok(());
     }
-    let Some(counted) = count_progress(table)? else { return Ok(()) };
-    let usage =
-        |key| if counted.covers(UsageRow::Version(key)) { Usage::object(bytes) } else { Usage::default() };
+    let Some(counted) = count_progress(table)? else {
+        return Ok(());
+    };
+    let usage = |key| {
+        if counted.covers(UsageRow::Version(key)) {
+            Usage::object(bytes)
+        } else {
+            Usage::default()
+        }
+    };
     change(table, bucket, usage(from), usage(to))
 }
 
@@ -105,47 +139,79 @@ pub(in crate::state::index) fn backfill(
     limit: u32,
 ) -> Result<IndexReply, TableError> {
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
-    let (Some(leaving), Some(counted)) = (LeavingKeys::load(group.table)?, count_progress(group.table)?)
-    else {
+    let (Some(leaving), Some(counted)) = (
+        LeavingKeys::load(group.table)?,
+        count_progress(group.table)?,
+    ) else {
         return Ok(Ok(IndexDone::Done));
     };
     let filter = |row: UsageRow<'_>| is_leaving(&leaving, row);
     let (found, upto): (Sums, CountProgress) = match counted {
-        CountProgress::Versions(upto) => count_versions(group.table, &successor(upto), limit, &filter)?,
-        CountProgress::Uploads(upto) => count_uploads(group.table, &successor(upto), limit, &filter)?,
+        CountProgress::Versions(upto) => {
+            count_versions(group.table, &successor(upto), limit, &filter)?
+        }
+        CountProgress::Uploads(upto) => {
+            count_uploads(group.table, &successor(upto), limit, &filter)?
+        }
         CountProgress::All => return Ok(Ok(IndexDone::Done)),
     };
     for (bucket, usage) in found {
         change(group.table, bucket, Usage::default(), usage)?;
     }
-    rows::put(group.table, Space::State, keys::state(tag::LEAVING_COUNTED), &upto)?;
+    rows::put(
+        group.table,
+        Space::State,
+        keys::state(tag::LEAVING_COUNTED),
+        &upto,
+    )?;
     Ok(Ok(IndexDone::Done))
 }
 
-/// Subtracts the leaving usage from the parent, and stores the child's usage and quota share for `take_over`. The two shares add up to the original one.
+/// Subtracts the leaving usage from the parent, and stores the child's usage and quota share for
+/// `take_over`. The two shares add up to the original one.
 pub(in crate::state::index) fn hand_over(table: &mut dyn TableMut) -> Result<(), TableError> {
     for (bucket, known) in super::all_usage(table, tag::USAGE)? {
         let leaving_usage = load(table, bucket)?.used;
         let staying = known.used.minus(leaving_usage);
         let (objects, child_objects) =
             split_share(known.share.objects, staying.objects, leaving_usage.objects);
-        let (bytes, child_bytes) = split_share(known.share.bytes, staying.bytes, leaving_usage.bytes);
+        let (bytes, child_bytes) =
+            split_share(known.share.bytes, staying.bytes, leaving_usage.bytes);
         super::save(
             table,
             bucket,
-            &BucketUsage { used: staying, share: QuotaShare { objects, bytes }, ..known },
+            &BucketUsage {
+                used: staying,
+                share: QuotaShare { objects, bytes },
+                ..known
+            },
         )?;
-        let share = QuotaShare { objects: child_objects, bytes: child_bytes };
-        let child_usage = BucketUsage { used: leaving_usage, share, ..known };
-        rows::put(table, Space::State, keys::state_number(tag::LEAVING_USAGE, bucket.0), &child_usage)?;
+        let share = QuotaShare {
+            objects: child_objects,
+            bytes: child_bytes,
+        };
+        let child_usage = BucketUsage {
+            used: leaving_usage,
+            share,
+            ..known
+        };
+        rows::put(
+            table,
+            Space::State,
+            keys::state_number(tag::LEAVING_USAGE, bucket.0),
+            &child_usage,
+        )?;
     }
     table.remove(Space::State, &keys::state(tag::LEAVING_COUNTED));
     Ok(())
 }
 
-/// Splits a quota share: each group gets its current usage, as far as the share allows, plus half of the remainder.
+/// Splits a quota share: each group gets its current usage, as far as the share allows, plus half
+/// of the remainder.
 fn split_share(share: Option<u64>, staying: u64, leaving: u64) -> (Option<u64>, Option<u64>) {
-    let Some(share) = share else { return (None, None) };
+    let Some(share) = share else {
+        return (None, None);
+    };
     let free = share.saturating_sub(staying.saturating_add(leaving));
     let first = share.min(staying) + free / 2;
     (Some(first), Some(share - first))
@@ -166,9 +232,21 @@ pub(in crate::state::index) fn take_over(table: &mut dyn TableMut) -> Result<(),
 pub(in crate::state::index) fn recount(table: &mut dyn TableMut) -> Result<(), TableError> {
     clear(table)?;
     for (bucket, known) in super::all_usage(table, tag::USAGE)? {
-        super::save(table, bucket, &BucketUsage { used: Usage::default(), ..known })?;
+        super::save(
+            table,
+            bucket,
+            &BucketUsage {
+                used: Usage::default(),
+                ..known
+            },
+        )?;
     }
-    rows::put(table, Space::State, keys::state(tag::COUNT_PROGRESS), &CountProgress::Versions(Vec::new()))
+    rows::put(
+        table,
+        Space::State,
+        keys::state(tag::COUNT_PROGRESS),
+        &CountProgress::Versions(Vec::new()),
+    )
 }
 
 #[cfg(test)]
@@ -177,12 +255,20 @@ mod tests {
 
     #[test]
     fn split_shares_add_up_to_the_original() {
-        for (share, staying, leaving) in
-            [(100, 30, 20), (100, 0, 0), (10, 30, 20), (0, 3, 2), (51, 25, 25), (u64::MAX, 1, 1)]
-        {
+        for (share, staying, leaving) in [
+            (100, 30, 20),
+            (100, 0, 0),
+            (10, 30, 20),
+            (0, 3, 2),
+            (51, 25, 25),
+            (u64::MAX, 1, 1),
+        ] {
             let (first, second) = split_share(Some(share), staying, leaving);
             assert_eq!(first.unwrap() + second.unwrap(), share);
-            assert!(share < staying + leaving || (first.unwrap() >= staying && second.unwrap() >= leaving));
+            assert!(
+                share < staying + leaving
+                    || (first.unwrap() >= staying && second.unwrap() >= leaving)
+            );
         }
         assert_eq!(split_share(None, 1, 1), (None, None));
     }

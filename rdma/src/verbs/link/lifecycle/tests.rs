@@ -1,12 +1,13 @@
-//! Connection lifecycle tests. Run them in a VM with an RDMA device: `tools/with-rxe -- target/release/deps/tenfour_rdma-… --ignored verbs::`.
+//! Connection lifecycle tests. Run them in a VM with an RDMA device: `tools/with-rxe --
+//! target/release/deps/tenfour_rdma-… --ignored verbs::`.
 
 use crate::config::Tunables;
 use crate::link::Link;
 use crate::verbs::link::DATA_RECEIVES;
 use crate::verbs::{VerbsListener, accept, handshake};
 use crate::{
-    ClusterKey, ConnectOptions, Connection, ConnectionError, Domain, DomainConfig, Endpoint, Provider,
-    WHILE_CONNECTED,
+    ClusterKey, ConnectOptions, Connection, ConnectionError, Domain, DomainConfig, Endpoint,
+    Provider, WHILE_CONNECTED,
 };
 use bytes::Bytes;
 use std::time::Duration;
@@ -20,26 +21,51 @@ async fn idle_end_detects_loss_of_peer_host() {
     let key = ClusterKey::generate();
     let open = |name, operation_timeout| {
         let mut config = DomainConfig::new(Provider::Verbs, name, key.clone(), 1 << 20);
-        config.tunables = Tunables { operation_timeout, ..Tunables::default() };
+        config.tunables = Tunables {
+            operation_timeout,
+            ..Tunables::default()
+        };
         Domain::open(config).unwrap()
     };
-    // The server must never probe: it would find its own queue pair destroyed, and notify the client.
-    let (server, client) =
-        (open("server", Duration::from_secs(3600)), open("client", Duration::from_secs(1)));
-    let mut listener =
-        VerbsListener::bind(server.devices().unwrap().clone(), "10.77.0.1:0".parse().unwrap(), 1).unwrap();
+    // The server must never probe: it would find its own queue pair destroyed, and notify the
+    // client.
+    let (server, client) = (
+        open("server", Duration::from_secs(3600)),
+        open("client", Duration::from_secs(1)),
+    );
+    let mut listener = VerbsListener::bind(
+        server.devices().unwrap().clone(),
+        "10.77.0.1:0".parse().unwrap(),
+        1,
+    )
+    .unwrap();
     let at = Endpoint::Verbs(listener.local_address());
     let accepted = async {
         let request = listener.accept().await.unwrap();
         let (session, setup, pending) =
-            handshake(server.local(), server.devices().unwrap(), request, &key).await.unwrap();
-        let link = accept(server.local(), pending, session, setup, Vec::new()).await.unwrap();
-        (Connection::new(server.reserve_connection().unwrap().open(Link::Verbs(link.clone()))), link)
+            handshake(server.local(), server.devices().unwrap(), request, &key)
+                .await
+                .unwrap();
+        let link = accept(server.local(), pending, session, setup, Vec::new())
+            .await
+            .unwrap();
+        (
+            Connection::new(
+                server
+                    .reserve_connection()
+                    .unwrap()
+                    .open(Link::Verbs(link.clone())),
+            ),
+            link,
+        )
     };
-    let (listening, (_peer, link)) = tokio::join!(client.connect(&at, ConnectOptions::default()), accepted);
+    let (listening, (_peer, link)) =
+        tokio::join!(client.connect(&at, ConnectOptions::default()), accepted);
     let listening = listening.unwrap();
     let buffer = client.pool().try_lease(4096).unwrap();
-    let grant = listening.grant_write(buffer, 0..4096, WHILE_CONNECTED).unwrap();
+    let grant = listening
+        .grant_write(buffer, 0..4096, WHILE_CONNECTED)
+        .unwrap();
     // Simulate a power failure: the server sends no disconnect and stops responding.
     link.device.links.remove(link.number);
     link.queue_pair.destroy();
@@ -54,24 +80,49 @@ async fn idle_end_detects_loss_of_peer_host() {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(60), all_freed).await.expect("the grant's memory should return to the pool");
+    timeout(Duration::from_secs(60), all_freed)
+        .await
+        .expect("the grant's memory should return to the pool");
 }
 
-/// Credits become due while another thread is posting, and the receive queue is full by the time that thread finishes.
+/// Credits become due while another thread is posting, and the receive queue is full by the time
+/// that thread finishes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn deferred_credits_are_returned_when_queue_drains() {
     TimeScale::try_from(8.0).unwrap().set_for_process();
     let key = ClusterKey::generate();
-    let open = |name| Domain::open(DomainConfig::new(Provider::Verbs, name, key.clone(), 1 << 20)).unwrap();
+    let open = |name| {
+        Domain::open(DomainConfig::new(
+            Provider::Verbs,
+            name,
+            key.clone(),
+            1 << 20,
+        ))
+        .unwrap()
+    };
     let (local, remote) = (open("near"), open("far"));
-    let mut listener = remote.listen(&"verbs:10.77.0.1:0".parse().unwrap()).await.unwrap();
+    let mut listener = remote
+        .listen(&"verbs:10.77.0.1:0".parse().unwrap())
+        .await
+        .unwrap();
     let at = listener.local_endpoint();
-    let accepted = async { listener.accept().await.unwrap().accept(Vec::new()).await.unwrap() };
+    let accepted = async {
+        listener
+            .accept()
+            .await
+            .unwrap()
+            .accept(Vec::new())
+            .await
+            .unwrap()
+    };
     let (sender, receiver) = tokio::join!(local.connect(&at, ConnectOptions::default()), accepted);
     let sender = sender.unwrap();
-    let Link::Verbs(link) = receiver.link() else { panic!("expected a verbs link") };
-    // Enough messages that the queue has space when credits are next due, but is full once the sender has used all its credits.
+    let Link::Verbs(link) = receiver.link() else {
+        panic!("expected a verbs link")
+    };
+    // Enough messages that the queue has space when credits are next due, but is full once the
+    // sender has used all its credits.
     for _ in 0..230 {
         sender.send(Bytes::new()).await.unwrap();
     }
@@ -92,7 +143,10 @@ async fn deferred_credits_are_returned_when_queue_drains() {
     link.state.lock().posting = false;
     link.pump();
     for _ in 0..330 {
-        receiver.recv().await.expect("the sender should get credits rather than time out");
+        receiver
+            .recv()
+            .await
+            .expect("the sender should get credits rather than time out");
     }
     for sent in waiting {
         sent.await.unwrap();

@@ -1,4 +1,5 @@
-//! Memory window tests. Run them in a VM with an RDMA device: `tools/with-rxe -- target/release/deps/tenfour_rdma-… --ignored verbs::`.
+//! Memory window tests. Run them in a VM with an RDMA device: `tools/with-rxe --
+//! target/release/deps/tenfour_rdma-… --ignored verbs::`.
 
 use crate::config::{TRAFFIC_CLASS, Tunables};
 use crate::link::Link;
@@ -23,11 +24,26 @@ fn open(name: &str, key: &ClusterKey, tunables: Tunables) -> Domain {
 async fn connect(tunables: Tunables) -> ([Domain; 2], [Connection; 2]) {
     TimeScale::try_from(8.0).unwrap().set_for_process();
     let key = ClusterKey::generate();
-    let (local, remote) = (open("near", &key, tunables.clone()), open("far", &key, Tunables::default()));
-    let mut listener = remote.listen(&"verbs:10.77.0.1:0".parse().unwrap()).await.unwrap();
+    let (local, remote) = (
+        open("near", &key, tunables.clone()),
+        open("far", &key, Tunables::default()),
+    );
+    let mut listener = remote
+        .listen(&"verbs:10.77.0.1:0".parse().unwrap())
+        .await
+        .unwrap();
     let at = listener.local_endpoint();
-    let accepted = async { listener.accept().await.unwrap().accept(Vec::new()).await.unwrap() };
-    let (connected, accepted) = tokio::join!(local.connect(&at, ConnectOptions::default()), accepted);
+    let accepted = async {
+        listener
+            .accept()
+            .await
+            .unwrap()
+            .accept(Vec::new())
+            .await
+            .unwrap()
+    };
+    let (connected, accepted) =
+        tokio::join!(local.connect(&at, ConnectOptions::default()), accepted);
     ([local, remote], [connected.unwrap(), accepted])
 }
 
@@ -37,14 +53,25 @@ fn filled(domain: &Domain, byte: u8) -> Buffer {
     buffer
 }
 
-/// Mimics a PUT and a GET: one end grants access, the other writes and reads, and the grants are revoked.
+/// Mimics a PUT and a GET: one end grants access, the other writes and reads, and the grants are
+/// revoked.
 async fn transfer([local, remote]: &[Domain; 2], [ours, theirs]: &[Connection; 2], byte: u8) {
-    let grant = ours.grant_write(filled(local, 0), 0..BYTES, WHILE_CONNECTED).unwrap();
-    let written = theirs.post_write(filled(remote, byte).freeze(), grant.remote(), None).await.unwrap();
+    let grant = ours
+        .grant_write(filled(local, 0), 0..BYTES, WHILE_CONNECTED)
+        .unwrap();
+    let written = theirs
+        .post_write(filled(remote, byte).freeze(), grant.remote(), None)
+        .await
+        .unwrap();
     written.await.unwrap();
     assert!(grant.seal().await.iter().all(|found| *found == byte));
-    let grant = ours.grant_read(filled(local, !byte).freeze(), 0..BYTES, WHILE_CONNECTED).unwrap();
-    let read = theirs.post_read(filled(remote, 0), grant.remote()).await.unwrap();
+    let grant = ours
+        .grant_read(filled(local, !byte).freeze(), 0..BYTES, WHILE_CONNECTED)
+        .unwrap();
+    let read = theirs
+        .post_read(filled(remote, 0), grant.remote())
+        .await
+        .unwrap();
     assert!(read.await.unwrap().iter().all(|found| *found == !byte));
     grant.revoke();
 }
@@ -60,10 +87,16 @@ async fn transfers_issue_no_firmware_commands() {
     // More rounds than a window has distinct keys.
     for round in 0..=600_u32 {
         let time_limit = Duration::from_secs(60);
-        timeout(time_limit, transfer(&domains, &ends, round as u8)).await.expect("transfer timed out");
+        timeout(time_limit, transfer(&domains, &ends, round as u8))
+            .await
+            .expect("transfer timed out");
     }
     assert_eq!(FIRMWARE_COMMANDS.load(Ordering::Relaxed), before);
-    let free = || domains.iter().all(|domain| domain.pool().free_bytes() == domain.pool().capacity_bytes());
+    let free = || {
+        domains
+            .iter()
+            .all(|domain| domain.pool().free_bytes() == domain.pool().capacity_bytes())
+    };
     while !free() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -73,14 +106,21 @@ async fn transfers_issue_no_firmware_commands() {
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn old_key_cannot_access_next_grant() {
     let (domains, [ours, theirs]) = connect(Tunables::default()).await;
-    let old = ours.grant_write(filled(&domains[0], 0), 0..BYTES, WHILE_CONNECTED).unwrap();
+    let old = ours
+        .grant_write(filled(&domains[0], 0), 0..BYTES, WHILE_CONNECTED)
+        .unwrap();
     let remote = old.remote();
     drop(old);
     let next: Vec<_> = (0..32)
-        .map(|_| ours.grant_write(filled(&domains[0], 0), 0..BYTES, WHILE_CONNECTED).unwrap())
+        .map(|_| {
+            ours.grant_write(filled(&domains[0], 0), 0..BYTES, WHILE_CONNECTED)
+                .unwrap()
+        })
         .collect();
     assert!(next.iter().all(|grant| grant.remote().key != remote.key));
-    let written = theirs.post_write(filled(&domains[1], 9).freeze(), remote, None).await;
+    let written = theirs
+        .post_write(filled(&domains[1], 9).freeze(), remote, None)
+        .await;
     let rejected = timeout(Duration::from_secs(60), async { written?.await })
         .await
         .expect("the write should complete or fail in time");
@@ -94,9 +134,15 @@ async fn old_key_cannot_access_next_grant() {
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn packets_use_initiators_traffic_class() {
     for traffic_class in [TRAFFIC_CLASS, 0x20] {
-        let (_domains, ends) = connect(Tunables { traffic_class, ..Tunables::default() }).await;
+        let (_domains, ends) = connect(Tunables {
+            traffic_class,
+            ..Tunables::default()
+        })
+        .await;
         for end in &ends {
-            let Link::Verbs(link) = end.link() else { panic!("expected a verbs link") };
+            let Link::Verbs(link) = end.link() else {
+                panic!("expected a verbs link")
+            };
             assert_eq!(link.queue_pair.traffic_class(), traffic_class);
         }
     }
@@ -114,8 +160,13 @@ async fn pool_uses_reserved_huge_pages() {
     );
     let domain = open("huge", &ClusterKey::generate(), Tunables::default());
     let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
-    let (_, pool_mapping) = maps.split_once("tenfour-huge").expect("the pool should be mapped");
-    let size = pool_mapping.lines().find_map(|line| line.strip_prefix("KernelPageSize:")).unwrap();
+    let (_, pool_mapping) = maps
+        .split_once("tenfour-huge")
+        .expect("the pool should be mapped");
+    let size = pool_mapping
+        .lines()
+        .find_map(|line| line.strip_prefix("KernelPageSize:"))
+        .unwrap();
     assert_eq!(size.trim(), "2048 kB");
     drop(domain);
     std::fs::write(pages, "0").unwrap();
